@@ -18,11 +18,12 @@ import (
 )
 
 const (
-	callTime  = 5 * time.Second // of one request
+	callTime  = 5 * time.Second // per request
 	answerMax = 64 << 20        // bytes
 )
 
-// Client asks the engine behind a socket, and never starts one.
+// Client is a client for the engine API on a Unix socket. It never causes a stopped engine to start through socket
+// activation.
 type Client struct {
 	socket   string
 	presence *presence
@@ -30,7 +31,7 @@ type Client struct {
 	ping     ping
 }
 
-// New returns a client. Neither the socket nor an engine need be there yet.
+// New returns a Client. The socket does not have to exist yet, and the engine does not have to be running.
 func New(socket string) *Client {
 	return newClient(socket, findEngine, func(ctx context.Context) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
@@ -53,26 +54,28 @@ func newClient(socket string, find func() (string, error), connect func(context.
 	return &Client{socket: socket, presence: p, http: http.Client{Transport: &http.Transport{DialContext: dial, MaxIdleConnsPerHost: inspectors}}}
 }
 
-// Close closes the connections that are kept for the next call.
+// Close closes the client's idle connections.
 func (c *Client) Close() {
 	c.ping.close()
 	c.http.CloseIdleConnections()
 }
 
-// Given reports whether there is a socket.
+// HasSocket reports whether the socket path refers to a socket.
 func (c *Client) Given() bool {
 	info, err := os.Stat(c.socket)
 	return err == nil && info.Mode().Type() == os.ModeSocket
 }
 
-// Withheld reports whether something else stands for the socket, such as /dev/null. One that is not there may come yet.
+// SocketMasked reports whether the socket path refers to something other than a socket, such as /dev/null. It returns
+// false if the path does not exist, because the socket may still be created.
 func (c *Client) Withheld() bool {
 	info, err := os.Stat(c.socket)
 	return err == nil && info.Mode().Type() != os.ModeSocket
 }
 
-// Left reports whether the socket is there, and nobody serves it: the engine that made it ended. It connects in any case,
-// and is for the moment in which an engine calls, which runs then.
+// SocketStale reports whether the socket exists but refuses connections, which means that the engine that created it
+// has exited. Unlike other methods, it connects unconditionally, so call it only while handling a call from the engine,
+// when an engine is known to be running.
 func (c *Client) Left(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
@@ -80,10 +83,10 @@ func (c *Client) Left(ctx context.Context) bool {
 	if err == nil {
 		conn.Close()
 	}
-	return c.Given() && errors.Is(err, syscall.ECONNREFUSED) // as /dev/null says, too
+	return c.Given() && errors.Is(err, syscall.ECONNREFUSED) // connecting to /dev/null returns the same error
 }
 
-// Error is an answer of the engine that is no success.
+// Error is an error response from the engine API.
 type Error struct {
 	Status  int
 	Message string
@@ -93,15 +96,15 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("the Docker API returned status %d: %s", e.Status, e.Message)
 }
 
-// call does one request. Without a version in its path, an engine answers as the newest version that it knows, which
-// all engines from 20.10 on do (moby, daemon/server/middleware/version.go).
+// call performs one request with the default timeout. The path contains no API version, so the engine responds with the
+// newest version that it supports. All engines since 20.10 behave this way (moby, daemon/server/middleware/version.go).
 func (c *Client) call(ctx context.Context, method, path string, query url.Values, body, answer any) error {
 	ctx, cancel := context.WithTimeout(ctx, callTime)
 	defer cancel()
 	return c.exchange(ctx, method, path, query, body, answer)
 }
 
-// exchange is a call that may last as long as ctx.
+// do is like call, but is limited only by ctx.
 func (c *Client) exchange(ctx context.Context, method, path string, query url.Values, body, answer any) error {
 	resp, err := c.send(ctx, method, path, query, body)
 	if err != nil {
@@ -117,7 +120,8 @@ func (c *Client) exchange(ctx context.Context, method, path string, query url.Va
 	return nil
 }
 
-// send returns a successful response, which the caller closes. Any other one is an *Error.
+// send sends a request and returns the response, whose body the caller must close. It returns an *Error if the status
+// is not 2xx.
 func (c *Client) send(ctx context.Context, method, path string, query url.Values, body any) (*http.Response, error) {
 	var text []byte
 	if body != nil {
@@ -135,7 +139,7 @@ func (c *Client) send(ctx context.Context, method, path string, query url.Values
 	resp, err := c.http.Do(req)
 	if err != nil {
 		if failed := (*url.Error)(nil); errors.As(err, &failed) {
-			err = failed.Err // without the address, which means nothing on a socket
+			err = failed.Err // omit the URL, which is meaningless for a Unix socket
 		}
 		return nil, err
 	}
@@ -146,37 +150,38 @@ func (c *Client) send(ctx context.Context, method, path string, query url.Values
 	var failed struct {
 		Message string `json:"message"`
 	}
-	_ = json.NewDecoder(io.LimitReader(resp.Body, answerMax)).Decode(&failed) // without a message, the status must do
+	_ = json.NewDecoder(io.LimitReader(resp.Body, answerMax)).Decode(&failed) // if there is no message, the status is enough
 	return nil, &Error{Status: resp.StatusCode, Message: failed.Message}
 }
 
-// done reads what is left of a response, so that its connection serves the next call.
+// drain reads and closes the rest of a response body, so that the connection can be reused.
 func done(resp *http.Response) {
 	_, _ = io.Copy(io.Discard, resp.Body)
 	resp.Body.Close()
 }
 
-// overlap is how far back a stream of events begins: an engine answers before it listens to its own events, and when it
-// ends a stream, it may drop the last ones.
+// eventOverlap is how far in the past an event stream starts. The engine sends the response header before it subscribes
+// to its own events, and it may drop the last events when it closes a stream.
 const overlap = time.Second
 
-// containerEvents leave out the commands in containers: those of health checks make more events than all else.
+// containerEvents is the filter for container events. It excludes exec events, because health checks generate more of
+// them than all other events combined.
 const containerEvents = `{"type": {"container": true, "network": true},
 	"event": {"start": true, "die": true, "rename": true, "health_status": true, "connect": true, "disconnect": true}}`
 
-// event has those fields of an event that say which container it is about.
+// event contains the fields of an engine event that identify the affected container.
 type event struct {
 	Type, Action string
 	TimeNano     int64
 	Actor        struct {
-		ID         string // of the container or network
+		ID         string // container or network ID
 		Attributes struct {
-			Container string // that a network was connected to
+			Container string // ID of the container in a network event
 		}
 	}
 }
 
-// events opens a stream of events, which the engine is to end at a moment.
+// events opens an event stream that the engine closes at the time until.
 func (c *Client) events(ctx context.Context, filters string, until time.Time) (io.ReadCloser, error) {
 	moment := func(t time.Time) string { return fmt.Sprintf("%d.%09d", t.Unix(), t.Nanosecond()) }
 	resp, err := c.send(ctx, http.MethodGet, "/events", url.Values{
@@ -188,29 +193,29 @@ func (c *Client) events(ctx context.Context, filters string, until time.Time) (i
 	return resp.Body, nil
 }
 
-// Info is what an engine says of itself.
+// Info contains system information about the engine.
 type Info struct {
 	ServerVersion       string
 	DockerRootDir       string
-	DefaultAddressPools []struct{ Base netip.Prefix } // from which networks without a subnet get one; empty: as the engine has them
+	DefaultAddressPools []struct{ Base netip.Prefix } // pools for networks without --subnet; empty means the built-in defaults
 }
 
-// Info asks an engine about itself.
+// Info returns system information about the engine.
 func (c *Client) Info(ctx context.Context) (Info, error) {
 	var out Info
 	return out, c.call(ctx, http.MethodGet, "/info", nil, nil, &out)
 }
 
-// Plugin is a managed plugin, as it was installed.
+// Plugin describes an installed managed plugin.
 type Plugin struct {
 	ID        string `json:"Id"`
-	Name      string // with its tag, as networks name it
+	Name      string // includes the tag, as in the driver name of a network
 	Reference string `json:"PluginReference"` // see Pulled
 	Enabled   bool
 	Config    struct {
 		Interface struct{ Socket string }
-		Mounts    []Mount                 // what the engine mounts: those of Settings stay behind after an upgrade
-		Env       []struct{ Name string } // what may be set
+		Mounts    []Mount                 // the effective mounts; Settings.Mounts is stale after an upgrade
+		Env       []struct{ Name string } // the settings that the plugin declares
 	}
 	Settings struct {
 		Mounts []Mount
@@ -218,14 +223,15 @@ type Plugin struct {
 	}
 }
 
-// Pulled reports whether the plugin came from a registry. Its reference begins with that then. The reference of one that was
-// made on this host is what its user typed, and Docker Hub may have a stranger's under it (moby, plugin/backend_linux.go).
+// Pulled reports whether the plugin was pulled from an image registry, in which case its reference starts with the
+// registry's host name. The reference of a locally created plugin is whatever the user typed, and an unrelated plugin
+// may exist under that name on Docker Hub (moby, plugin/backend_linux.go).
 func (p Plugin) Pulled() bool {
 	registry, _, found := strings.Cut(p.Reference, "/")
 	return found && (strings.ContainsAny(registry, ".:") || registry == "localhost")
 }
 
-// Setting returns the value of a variable, and whether the plugin has one of that name.
+// Setting returns the value of an environment variable and reports whether the plugin declares it.
 func (p Plugin) Setting(name string) (value string, known bool) {
 	for _, e := range p.Config.Env {
 		known = known || e.Name == name
@@ -238,10 +244,10 @@ func (p Plugin) Setting(name string) (value string, known bool) {
 	return value, known
 }
 
-// Mount is a place of the host in a plugin.
+// Mount is a host path that is mounted into a plugin.
 type Mount struct{ Name, Source string }
 
-// Plugin looks up a managed plugin by its id or name.
+// Plugin returns the managed plugin with the given ID or name.
 func (c *Client) Plugin(ctx context.Context, id string) (Plugin, error) {
 	var p Plugin
 	return p, c.call(ctx, http.MethodGet, "/plugins/"+url.PathEscape(id)+"/json", nil, nil, &p)

@@ -17,15 +17,15 @@ import (
 )
 
 const (
-	renewal    = 5 * time.Minute        // after which the engine ends a stream of events, and the next one begins
-	grace      = 10 * time.Second       // after which a stream that did not end counts as dead
-	reconnect  = 500 * time.Millisecond // between a stream that failed and the next one
-	listTime   = 30 * time.Second       // of a listing
-	settle     = 50 * time.Millisecond  // between an event and the inspection, which covers what else happens meanwhile
-	inspectors = 8                      // inspections at a time, those apart that are slow
-	slow       = time.Second            // after which nothing waits for an inspection
-	patience   = time.Minute            // after which an inspection is given up, and begun again
-	retryMax   = 5 * time.Second        // between attempts to inspect a container
+	renewal    = 5 * time.Minute        // after this time, the event stream ends and is reopened
+	grace      = 10 * time.Second       // a stream that stays open this much longer is considered dead
+	reconnect  = 500 * time.Millisecond // delay before reopening a failed stream
+	listTime   = 30 * time.Second       // timeout for listing containers
+	settle     = 50 * time.Millisecond  // delay between an event and the inspection, to batch events
+	inspectors = 8                      // limit on concurrent inspections, not counting slow ones
+	slow       = time.Second            // after this time, an inspection no longer blocks other work
+	patience   = time.Minute            // after this time, an inspection is canceled and retried
+	retryMax   = 5 * time.Second        // maximum delay between attempts to inspect a container
 )
 
 var (
@@ -33,39 +33,40 @@ var (
 	errNotInspected = errors.New("no response from Docker yet")
 )
 
-// Containers knows the endpoints of all running containers of an engine. Events say which containers changed, and only
-// these are inspected. What is gone is removed without an inspection, which would wait: the engine holds the lock of a
-// container while it starts it or takes its networks down.
+// Containers tracks the endpoints of all running containers. It watches engine events and inspects only the containers
+// that have changed. Stopped containers and disconnected endpoints are removed without an inspection. An inspection
+// would block, because the engine holds a container's lock while it starts the container or tears down its networks.
 type Containers struct {
 	client  *Client
 	log     logrus.FieldLogger
 	renewal time.Duration
 	changed notify.List
-	slots   chan struct{}  // of inspections
-	work    sync.WaitGroup // has the goroutines of a stream
+	slots   chan struct{}  // semaphore that limits concurrent inspections
+	work    sync.WaitGroup // goroutines started for the current event stream
 
 	mu        sync.Mutex
-	running   map[string]*container // by id
-	endpoints map[string]Endpoint   // of those that run
-	outdated  bool                  // endpoints is older than running
+	running   map[string]*container // keyed by container ID
+	endpoints map[string]Endpoint   // endpoints of the running containers
+	outdated  bool                  // endpoints must be rebuilt from running
 	err       error                 // why running may be incomplete
 }
 
 type container struct {
 	id        string
 	endpoints []Endpoint
-	stale     bool  // something happened since the last inspection began
-	busy      bool  // a goroutine inspects it until it is not stale
+	stale     bool  // an event arrived after the last inspection started
+	busy      bool  // a goroutine is inspecting the container until it is no longer stale
 	err       error // why endpoints may be out of date
 }
 
-// NewContainers returns an empty list, which Run fills.
+// NewContainers returns an empty Containers. Call Run to populate it.
 func NewContainers(client *Client, log logrus.FieldLogger) *Containers {
 	return &Containers{client: client, log: log, renewal: renewal, slots: make(chan struct{}, inspectors), err: errNotListed}
 }
 
-// Endpoints returns the endpoints of all running containers by id, not to be changed. While the engine is away, and
-// until it has told of all containers again, they are as they were before.
+// Endpoints returns the endpoints of all running containers, keyed by endpoint ID. The caller must not modify the
+// result. While the engine is unreachable, and until all containers have been listed again, Endpoints returns the last
+// known state.
 func (c *Containers) Endpoints() map[string]Endpoint {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -73,7 +74,7 @@ func (c *Containers) Endpoints() map[string]Endpoint {
 	return c.endpoints
 }
 
-// collect brings endpoints up to date, under the lock, unless running may be incomplete.
+// collect rebuilds c.endpoints, unless c.running may be incomplete. The caller must hold c.mu.
 func (c *Containers) collect() {
 	if !c.outdated || c.err != nil {
 		return
@@ -87,10 +88,10 @@ func (c *Containers) collect() {
 	c.outdated = false
 }
 
-// Subscribe returns a channel that receives a value after Endpoints or Err changed.
+// Subscribe returns a channel that is signaled when the result of Endpoints or Err changes.
 func (c *Containers) Subscribe() <-chan struct{} { return c.changed.Subscribe() }
 
-// Err says why Endpoints may be out of date. It is nil while they are current.
+// Err returns the reason why Endpoints may be out of date, or nil if it is current.
 func (c *Containers) Err() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -105,7 +106,7 @@ func (c *Containers) Err() error {
 	return nil
 }
 
-// Run keeps the list until ctx ends. An engine may be off, restart or answer late meanwhile.
+// Run keeps the endpoints up to date until ctx is canceled. It tolerates an engine that is stopped, restarting or slow.
 func (c *Containers) Run(ctx context.Context) error {
 	for all := true; c.client.presence.await(ctx); {
 		err := c.follow(ctx, all)
@@ -117,9 +118,9 @@ func (c *Containers) Run(ctx context.Context) error {
 	return nil
 }
 
-// follow lists the containers, inspects all or only those it did not know, and then does what the events say. It
-// returns nil if the stream of events ended when the engine was asked to end it. Nothing else would tell a stream with
-// nobody at its other end from a quiet engine.
+// follow lists the containers and then processes events. It inspects all listed containers if all is true, and only new
+// ones otherwise. It returns nil if the engine closed the event stream at the requested time. Requesting an end time is
+// the only way to distinguish a dead connection from an idle engine.
 func (c *Containers) follow(ctx context.Context, all bool) error {
 	until := time.Now().Add(c.renewal)
 	ctx, cancel := context.WithDeadline(ctx, until.Add(grace))
@@ -136,7 +137,7 @@ func (c *Containers) follow(ctx context.Context, all bool) error {
 	}
 	for events := json.NewDecoder(stream); ; {
 		var e event
-		if err := events.Decode(&e); err == io.EOF && time.Until(until) < settle { // two processes, two clocks
+		if err := events.Decode(&e); err == io.EOF && time.Until(until) < settle { // allow for clock skew between the two processes
 			return nil
 		} else if err != nil {
 			return fmt.Errorf("read Docker events: %w", err)
@@ -145,7 +146,7 @@ func (c *Containers) follow(ctx context.Context, all bool) error {
 	}
 }
 
-// lost notes that the engine tells no news.
+// streamFailed records that updates from the engine have stopped.
 func (c *Containers) lost(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -155,11 +156,11 @@ func (c *Containers) lost(err error) {
 	if c.err == nil || c.err.Error() != err.Error() {
 		c.changed.Notify()
 	}
-	c.collect() // the last that is known, whether or not somebody asked in time
+	c.collect() // preserve the last known state, even if Endpoints was not called in time
 	c.err = err
 }
 
-// list learns which containers run, paused ones included.
+// list fetches the running containers, including paused ones, and schedules their inspection.
 func (c *Containers) list(ctx context.Context, all bool) error {
 	var listed []struct {
 		ID string `json:"Id"`
@@ -200,7 +201,7 @@ func (c *Containers) list(ctx context.Context, all bool) error {
 	return nil
 }
 
-// complete notes that all containers of a listing are inspected, but for slow ones.
+// complete records that all listed containers have been inspected, except for slow inspections.
 func (c *Containers) complete(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -214,7 +215,7 @@ func (c *Containers) complete(ctx context.Context) {
 	c.touch()
 }
 
-// touch notes, under the lock, that there is another list.
+// markChanged records that the endpoints have changed. The caller must hold c.mu.
 func (c *Containers) touch() {
 	c.outdated = true
 	if c.err == nil {
@@ -222,8 +223,8 @@ func (c *Containers) touch() {
 	}
 }
 
-// apply does, for one event, what is to do. What happened before the listing may have been followed by its contrary, so
-// nothing is removed for it.
+// apply processes one event. old is true if the event predates the container listing. Such an event never removes
+// anything, because a later event may have reversed it.
 func (c *Containers) apply(ctx context.Context, e event, old bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -236,7 +237,7 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 	case e.Action == "start" && ctr == nil:
 		ctr = &container{id: id}
 		c.running[id] = ctr
-	case ctr == nil: // its start will come
+	case ctr == nil: // the container's start event will follow
 		return
 	case e.Action == "die" && !old:
 		delete(c.running, id)
@@ -252,7 +253,7 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 	c.inspectSoon(ctx, ctr, func() {})
 }
 
-// set stores, under the lock, what endpoints a container has.
+// set stores the endpoints of a container. The caller must hold c.mu.
 func (c *Containers) set(ctr *container, endpoints []Endpoint) {
 	if !reflect.DeepEqual(ctr.endpoints, endpoints) {
 		ctr.endpoints = endpoints
@@ -260,7 +261,8 @@ func (c *Containers) set(ctr *container, endpoints []Endpoint) {
 	}
 }
 
-// inspectSoon has a container inspected, under the lock. It calls answered once: when that is done, or takes long.
+// inspectSoon schedules the inspection of a container. It calls done once, when the inspection has finished or has
+// become slow. The caller must hold c.mu.
 func (c *Containers) inspectSoon(ctx context.Context, ctr *container, answered func()) {
 	ctr.stale = true
 	if ctr.busy {
@@ -271,7 +273,7 @@ func (c *Containers) inspectSoon(ctx context.Context, ctr *container, answered f
 	c.work.Go(func() { c.refresh(ctx, ctr, sync.OnceFunc(answered)) })
 }
 
-// refresh inspects a container until it succeeds and nothing happened meanwhile.
+// refresh inspects a container repeatedly until an inspection succeeds without a concurrent event.
 func (c *Containers) refresh(ctx context.Context, ctr *container, answered func()) {
 	defer answered()
 	for pause := settle; c.begin(ctx, ctr, pause); {
@@ -297,7 +299,7 @@ func (c *Containers) refresh(ctx context.Context, ctr *container, answered func(
 	}
 }
 
-// begin waits for a slot to inspect a container. It returns false if there is no need any more.
+// begin waits for pause and then for a free inspection slot. It returns false if the inspection is no longer needed.
 func (c *Containers) begin(ctx context.Context, ctr *container, pause time.Duration) bool {
 	ready := notify.Wait(ctx, nil, pause)
 	if ready {
@@ -320,8 +322,8 @@ func (c *Containers) begin(ctx context.Context, ctr *container, pause time.Durat
 	return false
 }
 
-// finish stores what an inspection found. It returns false if something happened since that began, which the answer may
-// not know.
+// finish stores the result of an inspection. It returns false if an event arrived during the inspection, because the
+// result may not reflect that event.
 func (c *Containers) finish(ctr *container, endpoints []Endpoint, running bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -343,7 +345,7 @@ func (c *Containers) finish(ctr *container, endpoints []Endpoint, running bool) 
 	return true
 }
 
-// failed notes that a container is to be inspected again.
+// failed records an inspection error and marks the container for another inspection.
 func (c *Containers) failed(ctx context.Context, ctr *container, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,6 +1,6 @@
-// Package engine asks the Docker engine of this host by its API, for what a
-// network driver is not told: names, health, and networks that went in silence.
+// Package engine is a client for the API of the local Docker Engine. It provides information that Docker does not pass
+// to a network driver: container names, health status, and networks that were removed without notice.
 //
-// Within a call of the driver, only lists may be requested, and only with a timeout. An engine holds the lock of a container
-// while it waits for the driver, and at boot it answers no request before its containers have started.
+// While handling a driver call, use only list requests, and always with a timeout. The engine holds a container's lock
+// while it waits for the driver, and during boot it answers no requests until its containers have started.
 package engine

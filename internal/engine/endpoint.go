@@ -13,34 +13,34 @@ import (
 	"strings"
 )
 
-// Endpoint is a container on a network, as the engine knows it.
+// Endpoint is the engine's view of a container's connection to a network.
 type Endpoint struct {
-	ID          string            // Docker's endpoint id
-	Network     string            // Docker's network id
-	NetworkName string            // as docker network ls has it
-	Container   string            // its id
-	Name        string            // its name, as docker ps has it
-	Names       []string          // by which others find it on this network; the first is for reverse look-ups
-	Links       map[string]string // names that the container gave to others with --link, and what these are called
-	Sandbox     string            // path of its network namespace
-	Waiting     bool              // it has a health check that has not passed: it is starting, or unhealthy
+	ID          string            // Docker endpoint ID
+	Network     string            // Docker network ID
+	NetworkName string            // as shown by docker network ls
+	Container   string            // container ID
+	Name        string            // container name, as shown by docker ps
+	Names       []string          // DNS names on this network; the first is used for reverse lookups
+	Links       map[string]string // --link aliases, mapped to the names of the linked containers
+	Sandbox     string            // path of the container's network namespace
+	Waiting     bool              // the health check status is starting or unhealthy
 
-	rank [4]int // among the endpoints of the container, see Order
+	rank [4]int // sort key among the container's endpoints; see Order
 }
 
-// Order compares endpoints of one container. Docker looks for a name in its networks in this order (moby,
-// daemon/libnetwork/sandbox.go): those of a swarm first, then by priority, those with a way out, those with more gateways,
-// and by name.
+// Order compares two endpoints of a container in the order in which Docker searches their networks for a name (moby,
+// daemon/libnetwork/sandbox.go). Swarm networks come first. Ties are broken by gateway priority, then by preferring
+// non-internal networks, then by the number of gateways, and finally by network name.
 func Order(a, b Endpoint) int {
 	return cmp.Or(slices.Compare(a.rank[:], b.rank[:]), cmp.Compare(a.NetworkName, b.NetworkName))
 }
 
-// inspection has those fields of an inspected container that endpoints need.
+// inspection contains the fields of a container inspect response that are needed to build Endpoints.
 type inspection struct {
 	ID    string `json:"Id"`
 	Name  string
 	State struct {
-		Running bool // or paused, or about to be started again
+		Running bool // also true while paused or restarting
 		Health  struct{ Status string }
 	}
 	Config          struct{ Hostname string }
@@ -50,12 +50,12 @@ type inspection struct {
 			EndpointID, NetworkID    string
 			Aliases, DNSNames, Links []string
 			Gateway, IPv6Gateway     string
-			GwPriority               int // from engine 28 on
+			GwPriority               int // Docker Engine 28 and later
 		}
 	}
 }
 
-// inspect returns the endpoints of a container, and whether it runs.
+// inspect returns the endpoints of a container and reports whether it is running.
 func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, error) {
 	var in inspection
 	err := c.exchange(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
@@ -67,14 +67,14 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 		return nil, false, err
 	}
 	var networks []Network
-	if len(in.NetworkSettings.Networks) > 1 { // else there is no order
+	if len(in.NetworkSettings.Networks) > 1 { // network details are needed only to order the endpoints
 		networks, err = c.Networks(ctx)
 	}
 	return in.endpoints(networks), true, err
 }
 
-// endpoints returns those of a container, sorted. Docker's networks bridge, host and none, whose names no other network can
-// have, are left out: nothing is found there by name.
+// endpoints returns the container's endpoints, sorted by ID. It omits Docker's predefined networks bridge, host and
+// none, because they have no name resolution. No other network can have these names.
 func (in *inspection) endpoints(networks []Network) []Endpoint {
 	var out []Endpoint
 	known := map[string]Network{}
@@ -87,7 +87,7 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 			continue
 		}
 		names := at.DNSNames
-		if len(names) == 0 { // before engine 25
+		if len(names) == 0 { // before Docker Engine 25
 			names = slices.Concat([]string{name}, at.Aliases, []string{short(in.ID), in.Config.Hostname})
 		}
 		ep := Endpoint{
@@ -112,7 +112,7 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 	return out
 }
 
-// count says how many are true.
+// count returns the number of arguments that are true.
 func count(facts ...bool) (n int) {
 	for _, is := range facts {
 		if is {
@@ -122,7 +122,8 @@ func count(facts ...bool) (n int) {
 	return n
 }
 
-// distinct leaves out names that DNS takes for one of those before, and those that a container has for itself.
+// distinct removes case-insensitive duplicates from names. It also removes the empty name and "localhost", which always
+// refers to the querying container itself.
 func distinct(names []string) []string {
 	var out []string
 	seen := map[string]bool{"": true, "localhost": true}
@@ -135,7 +136,7 @@ func distinct(names []string) []string {
 	return out
 }
 
-// without returns the endpoints that are not on a network.
+// without returns the endpoints that are not on the given network.
 func without(endpoints []Endpoint, network string) []Endpoint {
 	var out []Endpoint
 	for _, ep := range endpoints {
@@ -146,13 +147,14 @@ func without(endpoints []Endpoint, network string) []Endpoint {
 	return out
 }
 
-// short is how users know the id of a container.
+// shortID truncates a container ID to the 12 characters that the Docker CLI shows.
 func short(id string) string { return id[:min(12, len(id))] }
 
-// containerName is what Docker takes for one (moby, daemon/names/names.go), ids included.
+// containerName matches valid container names (moby, daemon/names/names.go), which include container IDs.
 var containerName = regexp.MustCompile(`^[a-zA-Z0-9][a-zA-Z0-9_.-]*$`)
 
-// Runs reports whether a container runs, by its name or id. ok is false if the engine has none that is called so.
+// IsRunning reports whether the container with the given name or ID is running. ok is false if there is no such
+// container.
 func (c *Client) Runs(ctx context.Context, name string) (running, ok bool, err error) {
 	if !containerName.MatchString(name) {
 		return false, false, nil
@@ -166,14 +168,14 @@ func (c *Client) Runs(ctx context.Context, name string) (running, ok bool, err e
 	return in.State.Running, err == nil, err
 }
 
-// PublishedPort is the port of a container to which the engine itself leads a port of the host.
+// PublishedPort is a container port to which the engine itself forwards a host port.
 type PublishedPort struct {
-	Name    string // of the container; empty: nobody has the host's port
+	Name    string // container name; empty if no container publishes the host port
 	Port    uint16
 	Sandbox string
 }
 
-// Published finds the running container that has a port of the host.
+// Published returns the running container that publishes a host port.
 func (c *Client) Published(ctx context.Context, proto string, port uint16) (PublishedPort, error) {
 	filter, _ := json.Marshal(map[string][]string{"publish": {fmt.Sprintf("%d/%s", port, proto)}})
 	var listed []struct {

@@ -12,19 +12,21 @@ import (
 	"time"
 )
 
-// createTime bounds the making and removing of a network, within which the engine calls the driver several times.
+// changeTimeout limits requests such as creating or removing a network, during which the engine calls the driver
+// several times.
 const createTime = time.Minute
 
-// ErrInUse is why an engine does not remove a network: containers run in it.
+// ErrInUse is returned when the engine refuses to remove a network because running containers use it.
 var ErrInUse = errors.New("the network is in use by containers")
 
-// Network is a network of the engine, with all that it is made from. Texts are as users gave them.
+// Network is a Docker network with all parameters that are needed to create it. String values are exactly as the user
+// entered them.
 type Network struct {
 	ID         string `json:"Id,omitempty"`
 	Name       string
 	Driver     string
-	Scope      string `json:",omitempty"` // local, or swarm: a Swarm has it
-	EnableIPv4 *bool  `json:",omitempty"` // nil: yes
+	Scope      string `json:",omitempty"` // local, or swarm for a Swarm network
+	EnableIPv4 *bool  `json:",omitempty"` // nil means true
 	EnableIPv6 bool
 	Internal   bool
 	Attachable bool
@@ -33,7 +35,7 @@ type Network struct {
 	IPAM       IPAM
 }
 
-// IPAM is where a network has its addresses from.
+// IPAM is the address management configuration of a network.
 type IPAM struct {
 	Driver  string
 	Options map[string]string `json:",omitempty"`
@@ -54,19 +56,20 @@ func (c *Client) Networks(ctx context.Context) ([]Network, error) {
 	return out, c.call(ctx, http.MethodGet, "/networks", nil, nil, &out)
 }
 
-// CreateNetwork makes a network, and returns its id. The engine refuses a name that it has.
+// CreateNetwork creates a network and returns its ID. The engine rejects a name that is already in use.
 func (c *Client) CreateNetwork(ctx context.Context, n Network) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, createTime)
 	defer cancel()
 	var made struct{ ID string }
 	err := c.exchange(ctx, http.MethodPost, "/networks/create", nil, struct {
 		Network
-		CheckDuplicate bool // engines before 25 allow two networks of one name otherwise
+		CheckDuplicate bool // otherwise, Docker Engine before 25 allows duplicate names
 	}{n, true}, &made)
 	return made.ID, err
 }
 
-// Used reports whether any container is to be in a network, running or not. One that never started knows it by name alone.
+// NetworkUsed reports whether any container, running or stopped, is configured to use a network. A container that has
+// never started refers to the network only by name.
 func (c *Client) Used(ctx context.Context, id, name string) (byID, byName bool, err error) {
 	filters, err := json.Marshal(map[string]map[string]bool{"network": {name: true}})
 	if err != nil {
@@ -88,8 +91,9 @@ func (c *Client) Used(ctx context.Context, id, name string) (byID, byName bool, 
 	return byID, byName, nil
 }
 
-// Awaits reports whether a container that does not run yet is to be in a bridge with a gateway, and lists the ids of all its
-// networks. It works while the engine starts the container: a list does not wait for its lock, as an inspection does.
+// PendingNetworks returns the IDs of all networks that a container will join when it starts, and reports whether one of
+// them is a bridge network with a gateway. It returns no networks for a running container. It works while the engine is
+// starting the container, because listing containers, unlike inspecting one, does not wait for the container's lock.
 func (c *Client) Awaits(ctx context.Context, name string) (bridge bool, networks []string, err error) {
 	filters, err := json.Marshal(map[string]map[string]bool{"name": {"^/?" + regexp.QuoteMeta(name) + "$": true}})
 	if err != nil {
@@ -114,7 +118,8 @@ func (c *Client) Awaits(ctx context.Context, name string) (bridge bool, networks
 	return bridge, networks, err
 }
 
-// RemoveNetwork removes a network, or fails with ErrInUse. One that is not there is removed.
+// RemoveNetwork removes a network. It returns ErrInUse if containers use the network, and nil if the network does not
+// exist.
 func (c *Client) RemoveNetwork(ctx context.Context, id string) error {
 	ctx, cancel := context.WithTimeout(ctx, createTime)
 	defer cancel()
@@ -130,11 +135,12 @@ func (c *Client) RemoveNetwork(ctx context.Context, id string) error {
 	return err
 }
 
-// networkEvents are those of networks that come and go.
+// networkEvents is the filter for the creation and removal of networks.
 const networkEvents = `{"type": {"network": true}, "event": {"create": true, "destroy": true}}`
 
-// WatchNetworks waits for the engine, and calls changed once it will miss nothing more, and whenever a network came or
-// went. It returns nil after a while, to be called again: nothing else would tell a dead engine from a quiet one.
+// WatchNetworks waits until the engine is running and subscribes to its events. It calls changed once when the
+// subscription is active, and again whenever a network is created or removed. It periodically returns nil and should
+// then be called again, because that is the only way to distinguish a dead connection from an idle engine.
 func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
 	c.presence.await(ctx)
 	until := time.Now().Add(renewal)
@@ -156,7 +162,7 @@ func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
 	}
 }
 
-// DriverName is by which name the engine knows the managed plugin that serves a socket, "" if there is none.
+// DriverName returns the name of the enabled managed plugin that serves the given socket, or "" if there is none.
 func (c *Client) DriverName(ctx context.Context, socket string) (string, error) {
 	plugins, err := c.Plugins(ctx)
 	if err != nil {

@@ -17,37 +17,37 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// ErrStopped is why an engine is not asked.
+// ErrStopped is returned instead of sending a request when the engine is not running.
 var ErrStopped = errors.New("dockerd is stopped, and isthmus never starts it")
 
 const (
-	// listeners has the sockets of this machine's network namespace, which is that of the engine.
+	// unixSocketTable lists the Unix sockets in the host's network namespace, in which the engine also runs.
 	listeners = "/proc/net/unix"
-	// listening marks those that take connections (__SO_ACCEPTCON in the kernel).
+	// flagListening marks listening sockets in that table (__SO_ACCEPTCON in the kernel).
 	listening = "00010000"
-	// lookAgain is how often to see whether an engine has come.
+	// pollInterval is how often to check whether the engine has started.
 	lookAgain = 500 * time.Millisecond
-	// stopTime is within which systemd has an engine stopped that it shall stop (DefaultTimeoutStopSec).
+	// stopTimeout is the time within which systemd finishes stopping the engine (DefaultTimeoutStopSec).
 	stopTime = 100 * time.Second
 )
 
-// presence tells whether an engine runs, without a connection to its socket. Where systemd holds that (docker.socket), a
-// connection starts the engine again: also one that came while it stopped, since systemd finds it in the queue then
-// (systemd, src/core/socket.c, socket_enter_listening).
+// detector determines whether the engine is running without connecting to its API socket. If systemd owns that socket
+// (docker.socket), any connection starts the engine again. This includes a connection made while the engine is shutting
+// down, because systemd finds it in the accept queue afterwards (systemd, src/core/socket.c, socket_enter_listening).
 //
-// A running engine listens on another socket, too, which dies with it. One that stops is known by the connections that it
-// closes: engines from 24 on close those that are idle, and then end their containers. Earlier ones go on answering on
-// those that they have, so connections are kept for the next call.
+// A running engine also listens on a second socket that disappears when it exits. A shutdown in progress is detected
+// from closed connections: Docker Engine 24 and later close idle connections before they stop their containers. Earlier
+// versions keep answering on existing connections, so the client keeps its connections open between calls.
 type presence struct {
 	find func() (string, error) // see findEngine
 
 	mu       sync.Mutex
-	stopping string    // the engine that closed a connection
-	since    time.Time // when it did
-	goes     string    // one that went on after that: something in between closes connections
+	stopping string    // ID of the engine that closed a connection
+	since    time.Time // when it closed the connection
+	goes     string    // ID of an engine that kept running afterwards, so an intermediary closed the connection
 }
 
-// check returns the engine that may be asked, or ErrStopped.
+// check returns the ID of the running engine, or ErrStopped if the engine is stopped or stopping.
 func (p *presence) check() (string, error) {
 	id, err := p.find()
 	if err != nil {
@@ -64,7 +64,7 @@ func (p *presence) check() (string, error) {
 	return id, nil
 }
 
-// closes notes that an engine closed a connection.
+// noteClosed records that the engine with the given ID closed a connection.
 func (p *presence) closes(id string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -73,7 +73,7 @@ func (p *presence) closes(id string) {
 	}
 }
 
-// await returns when an engine runs; false when ctx ended.
+// await blocks until the engine is running. It returns false if ctx is canceled first.
 func (p *presence) await(ctx context.Context) bool {
 	for ctx.Err() == nil {
 		if _, err := p.check(); !errors.Is(err, ErrStopped) {
@@ -84,11 +84,11 @@ func (p *presence) await(ctx context.Context) bool {
 	return false
 }
 
-// watched wraps a connection to detect when a stopping engine closes it.
+// watchedConn wraps a connection to detect when a stopping engine closes it.
 type watched struct {
 	net.Conn
 	closed func()
-	active time.Time // of the dial, or of the last data from the engine; only the transport's single reader uses it
+	active time.Time // time of the dial or the last read; used only by the transport's single reader
 }
 
 func (w *watched) Read(b []byte) (int, error) {
@@ -96,21 +96,23 @@ func (w *watched) Read(b []byte) (int, error) {
 	if n > 0 {
 		w.active = time.Now()
 	}
-	if (err == io.EOF || errors.Is(err, syscall.ECONNRESET)) && !timedOut(time.Since(w.active)) { // else this end closed it
+	if (err == io.EOF || errors.Is(err, syscall.ECONNRESET)) && !timedOut(time.Since(w.active)) { // other errors mean that this side closed it
 		w.closed()
 	}
 	return n, err
 }
 
-// timedOut reports whether a running engine closes a connection that has been idle for this long. An engine waits five minutes
-// for a request (moby, daemon/command/daemon.go, ReadHeaderTimeout). The HTTP transport keeps connections that it dialled and did
-// not need, and engines that were built with old Go releases apply the timeout to used connections too.
+// timedOut reports whether a connection that was idle for this long was probably closed by the engine's timeout rather
+// than by a shutdown. The engine waits five minutes for a request (moby, daemon/command/daemon.go, ReadHeaderTimeout).
+// The HTTP transport keeps connections that it dialed but never used, and engines built with old Go releases also apply
+// the timeout to connections that were used.
 func timedOut(idle time.Duration) bool {
 	const timeout, tolerance = 5 * time.Minute, 30 * time.Second
 	return (idle - timeout).Abs() < tolerance
 }
 
-// findEngine returns what tells the engine that runs from one before and after it, "" if there is none.
+// findEngine returns an ID that distinguishes the running engine process from earlier and later ones, or "" if no
+// engine is running.
 func findEngine() (string, error) {
 	f, err := os.Open(listeners)
 	if err != nil {
@@ -120,8 +122,9 @@ func findEngine() (string, error) {
 	return engineIn(f)
 }
 
-// engineIn finds the socket on which all engines listen, DIR/libnetwork/ID.sock, where DIR is their --exec-root (moby,
-// libnetwork/sandbox_externalkey_unix.go). An engine has it from before its containers start until they have ended.
+// parseEngineID searches a Unix socket table for DIR/libnetwork/ID.sock, where DIR is the engine's --exec-root, and
+// returns the inodes of the matches. Every engine version listens on this socket (moby,
+// libnetwork/sandbox_externalkey_unix.go) from before its containers start until after they have stopped.
 func engineIn(list io.Reader) (string, error) {
 	id := ""
 	lines := bufio.NewScanner(list)

@@ -26,13 +26,14 @@ func (c *Client) Attached(ctx context.Context, networks []Network) ([]string, er
 	for _, ctr := range containers {
 		attached := false
 		for key, at := range ctr.NetworkSettings.Networks {
-			// A container that never started has only what the user wrote: a name or a prefix of the ID.
+			// A container that has never started has only the reference that the user entered, which is a name or a
+			// prefix of the ID.
 			attached = attached || slices.ContainsFunc(networks, func(n Network) bool {
 				return at.NetworkID == n.ID || key == n.Name || len(key) >= 12 && strings.HasPrefix(n.ID, key)
 			})
 		}
 		for _, name := range ctr.Names {
-			if name = strings.TrimPrefix(name, "/"); attached && !strings.Contains(name, "/") { // The others are aliases of --link.
+			if name = strings.TrimPrefix(name, "/"); attached && !strings.Contains(name, "/") { // Names with a slash are --link aliases.
 				names = append(names, name)
 			}
 		}

@@ -14,22 +14,23 @@ import (
 )
 
 const (
-	// pingTime is far more than a running engine needs for a ping, which takes no lock.
+	// pingTimeout is far longer than a running engine needs to answer a ping, which takes no locks.
 	pingTime = 2 * time.Second
-	// startTime limits a request that waits for an engine to boot, or for a container to start.
+	// startTimeout limits a request that waits for the engine to boot or for a container to start.
 	startTime = 10 * time.Minute
 )
 
-// ping is the request by which Booting watches the engine.
+// ping is the outstanding request that Booting uses to watch the engine.
 type ping struct {
 	mu     sync.Mutex
 	sent   time.Time
-	done   chan struct{} // nil while there is no request
+	done   chan struct{} // nil while no request is outstanding
 	cancel context.CancelFunc
 }
 
-// Booting reports whether the engine accepts connections without answering them. An engine does that while it starts the
-// containers that have a restart policy (moby, daemon/command/daemon.go). Only the first call during a boot waits.
+// Booting reports whether the engine accepts connections but does not answer requests. The engine is in this state
+// while it starts the containers that have a restart policy (moby, daemon/command/daemon.go). Only the first call
+// during a boot blocks.
 func (c *Client) Booting(ctx context.Context) bool {
 	p := &c.ping
 	p.mu.Lock()
@@ -40,7 +41,7 @@ func (c *Client) Booting(ctx context.Context) bool {
 		go func() {
 			defer close(done)
 			defer cancel()
-			_ = c.exchange(request, http.MethodGet, "/_ping", nil, nil, nil) // An engine that fails is not booting either.
+			_ = c.exchange(request, http.MethodGet, "/_ping", nil, nil, nil) // Any response or error means that the engine is not booting.
 			p.mu.Lock()
 			defer p.mu.Unlock()
 			p.done = nil
@@ -65,18 +66,18 @@ func (p *ping) close() {
 	}
 }
 
-// listed is a container in a list.
+// containerSummary is an entry in the engine's container list.
 type listed struct {
 	ID              string `json:"Id"`
 	State           string
 	HostConfig      struct{ NetworkMode string }
 	NetworkSettings struct {
-		Networks map[string]struct{ NetworkID, MacAddress string } // by name
+		Networks map[string]struct{ NetworkID, MacAddress string } // keyed by network name
 	}
 }
 
-// listAll lists the containers that pass the filters, running or not. A list does not wait for the lock of a container
-// that is starting, as an inspection does.
+// listAll returns the running and stopped containers that match the filters. Unlike an inspection, a list request does
+// not wait for the lock of a starting container.
 func (c *Client) listAll(ctx context.Context, filters map[string][]string) ([]listed, error) {
 	text, err := json.Marshal(filters)
 	if err != nil {
@@ -89,9 +90,9 @@ func (c *Client) listAll(ctx context.Context, filters map[string][]string) ([]li
 	return out, nil
 }
 
-// FirstMAC returns the --mac-address of a container that is starting for the first time, in the network whose ID matches.
-// The MAC is empty if the user chose none. For other containers known is false, because the list then shows the MAC in use
-// (moby, daemon/container/view.go).
+// FirstMAC returns the --mac-address of a container that is starting for the first time, on the network whose ID
+// satisfies matches. mac is empty if the user did not specify one. known is false for containers that have run before,
+// because the list then shows the MAC address in use instead of the configured one (moby, daemon/container/view.go).
 func (c *Client) FirstMAC(ctx context.Context, name string, matches func(networkID string) bool) (mac string, known bool, err error) {
 	found, err := c.listAll(ctx, map[string][]string{"name": {"^/?" + regexp.QuoteMeta(name) + "$"}, "status": {"created"}})
 	if err != nil || len(found) != 1 {
@@ -99,7 +100,7 @@ func (c *Client) FirstMAC(ctx context.Context, name string, matches func(network
 	}
 	networks, err := c.Networks(ctx)
 	for _, n := range networks {
-		for key, at := range found[0].NetworkSettings.Networks { // The key is what the user wrote: a name or a prefix of the ID.
+		for key, at := range found[0].NetworkSettings.Networks { // The key is the name or ID prefix that the user entered.
 			if matches(n.ID) && (key == n.Name || strings.HasPrefix(n.ID, key) && len(key) >= 12) {
 				return at.MacAddress, true, nil
 			}
@@ -108,14 +109,15 @@ func (c *Client) FirstMAC(ctx context.Context, name string, matches func(network
 	return "", false, err
 }
 
-// Failed is a container with a restart policy that has run before, and whose last start failed.
+// FailedContainer is a container that has a restart policy, has run before, and failed to start the last time.
 type Failed struct {
 	ID, Name string
-	Error    string // of the last start
-	Shares   string // name or ID of the container whose network namespace it uses, if any
+	Error    string // error of the last start
+	Shares   string // name or ID of the container whose network namespace it shares, if any
 }
 
-// Failed lists such containers, if they are in a network whose ID matches or use the network namespace of another container.
+// FailedContainers returns the failed containers that are on a network whose ID satisfies matches, or that share the
+// network namespace of another container.
 func (c *Client) Failed(ctx context.Context, matches func(networkID string) bool) ([]Failed, error) {
 	stopped, err := c.listAll(ctx, map[string][]string{"status": {"created", "exited", "restarting"}})
 	if err != nil {
