@@ -1,4 +1,4 @@
-// Package enginetest has engines that tests play count as running.
+// Package enginetest makes the fake engines in tests appear to be running.
 package enginetest
 
 import (
@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// Run listens as an engine does while it runs, until the test ends.
+// Run listens on the socket by which package engine detects a running Docker Engine. The socket is closed when the test
+// ends.
 func Run(t testing.TB) {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "libnetwork")
