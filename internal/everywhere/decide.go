@@ -18,86 +18,88 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Network is a Docker network of this host.
+// Network is a local Docker network.
 type Network struct {
 	ID       string
 	Template cluster.Template
-	Ours     bool // isthmus is its driver
+	Ours     bool // the network's driver is isthmus
 }
 
-// shareable reports whether the user wants the network on all hosts.
+// shareable reports whether the network is an isthmus network with everywhere=on.
 func (n Network) shareable() bool {
 	word, _ := choice.Of(n.Template.Options["everywhere"], "off", "on")
 	return n.Ours && word == "on"
 }
 
-// memory is what this host remembers of its networks.
+// localState is the state that this host persists about its shared networks.
 type memory struct {
-	Made    map[string]made    `json:"made"`    // by Docker id
-	Removed map[string]removed `json:"removed"` // by Shared.ID: what the user removed here, and the cluster must hear of
+	Made    map[string]made    `json:"made"`    // keyed by Docker network ID
+	Removed map[string]removed `json:"removed"` // removals by the user that the cluster has yet to process, keyed by Shared.ID
 }
 
-// made says which shared network a Docker network is.
+// localNetwork links a Docker network to a shared network.
 type made struct {
 	Shared   string           `json:"shared"` // Shared.ID
 	Template cluster.Template `json:"template"`
-	Agreed   bool             `json:"agreed"` // the registry had it, in this era; else it is to be proposed
+	Agreed   bool             `json:"agreed"` // the cluster state has contained it in this epoch; otherwise it must be proposed
 	Era      string           `json:"era"`
 }
 
 type removed struct {
 	Name   string `json:"name"`
 	Docker string `json:"docker"`
-	Agreed bool   `json:"agreed"` // the registry had it: nothing that was proposed can add it any more
+	Agreed bool   `json:"agreed"` // the cluster state has contained it, so no pending proposal can add it again
 }
 
 func (m memory) clone() memory { return memory{maps.Clone(m.Made), maps.Clone(m.Removed)} }
 
-// eraOf changes when a registry is rebuilt, perhaps without what it had last. What is missing then was not removed.
+// epochOf returns a value that changes whenever the cluster state is rebuilt. A rebuild can lose recent changes, so a
+// network that is missing in a new epoch must not be treated as removed.
 func eraOf(r *cluster.Registry) string { return fmt.Sprintf("%s/%d", r.Cluster, r.Gen) }
 
-// view is all that a decision depends on. The registry is as new as this host's own last change.
+// view is the input to a decision. Its cluster state is at least as new as this host's last proposal.
 type view struct {
 	host     cluster.HostID
 	registry *cluster.Registry
-	networks []Network         // of the engine
-	driver   map[string]bool   // Docker networks that the driver has. The engine lists none while it makes or removes it
-	inUse    map[uint32]bool   // cluster networks in which containers of other hosts run
-	settled  bool              // inUse is complete
-	kept     map[string]string // made.Shared of Docker networks that were not removed, since containers use them
+	networks []Network         // as listed by the engine
+	driver   map[string]bool   // Docker networks known to the driver; the engine omits those being created or removed
+	inUse    map[uint32]bool   // cluster networks that have running containers on other hosts
+	settled  bool              // gossip has converged, so inUse is complete
+	kept     map[string]string // Shared.ID of each Docker network that was kept because containers use it
 
-	justRemoved map[string]bool // names of networks that the user removed here less than graceTime ago
+	justRemoved map[string]bool // names of the networks that the user removed less than graceTime ago
 }
 
-// keeps reports whether containers kept the engine from removing a network, as which it was shared then.
+// keptInUse reports whether removing the network failed because containers use it, while it was linked to the same
+// shared network as now.
 func (v view) keeps(n Network, own made) bool {
 	shared, ok := v.kept[n.ID]
 	return ok && shared == own.Shared
 }
 
-// decision is what to do now. All steps can be done in any order.
+// decision lists the actions to perform. They can be performed in any order.
 type decision struct {
-	memory   memory // to be stored before the steps
+	memory   memory // must be stored before the actions run
 	create   []cluster.Shared
 	remove   []Network
-	doubles  []Network // to remove, since another network has their name
+	doubles  []Network // networks to remove because another network has the same name
 	share    []cluster.Share
 	unshare  []string
 	problems []problem.Problem
-	waits    bool // for news of the registry, or of other hosts' containers
+	waits    bool // further actions depend on updates to the cluster state or remote containers
 }
 
 func (d *decision) empty() bool {
 	return len(d.create)+len(d.remove)+len(d.doubles)+len(d.share)+len(d.unshare) == 0
 }
 
-// decide compares what the cluster agreed about with what this host has.
+// decide compares the shared networks in the cluster state with the local networks and returns the necessary actions.
 func decide(v view, m memory) decision {
 	d := decision{memory: m.clone()}
 	shared := v.registry.Shared()
 	d.forgetVanished(v)
 	d.decideRemoved(v, shared)
-	there := map[string]bool{} // by Shared.ID
+	there := map[string]bool{} // shared networks that exist locally, keyed by Shared.ID
 	doubled := d.decideDoubles(v)
 	for _, n := range v.networks {
 		if n.shareable() && !doubled[n.Template.Name] {
@@ -112,8 +114,8 @@ func decide(v view, m memory) decision {
 	return d
 }
 
-// forgetVanished drops what neither the engine nor the driver has, though nobody removed it, as after somebody deleted
-// the engine's files. It is made again.
+// forgetVanished drops networks that were never removed but that neither the engine nor the driver knows, for example
+// because the engine's data directory was deleted. These networks are then recreated.
 func (d *decision) forgetVanished(v view) {
 	for id := range d.memory.Made {
 		if !v.driver[id] && !slices.ContainsFunc(v.networks, func(n Network) bool { return n.ID == id }) {
@@ -122,7 +124,7 @@ func (d *decision) forgetVanished(v view) {
 	}
 }
 
-// decideRemoved tells the cluster what the user removed here, unless it is in use elsewhere.
+// decideRemoved unshares the networks that the user removed locally, unless they are in use on other hosts.
 func (d *decision) decideRemoved(v view, shared []cluster.Network) {
 	for _, id := range slices.Sorted(maps.Keys(d.memory.Removed)) {
 		i := slices.IndexFunc(shared, func(n cluster.Network) bool { return n.Shared.ID == id })
@@ -130,7 +132,7 @@ func (d *decision) decideRemoved(v view, shared []cluster.Network) {
 		case i < 0 && d.memory.Removed[id].Agreed:
 			delete(d.memory.Removed, id)
 		case i < 0:
-			d.unshare = append(d.unshare, id) // comes after the proposal to share it, which may be under way yet
+			d.unshare = append(d.unshare, id) // ordered after the proposal to share it, which may still be in flight
 		case !v.settled, v.inUse[shared[i].ID] && v.justRemoved[shared[i].Shared.Name]:
 			d.waits = true
 		case v.inUse[shared[i].ID]:
@@ -141,8 +143,9 @@ func (d *decision) decideRemoved(v view, shared []cluster.Network) {
 	}
 }
 
-// decideDoubles removes one of the networks that have the same name, which engines before 25 allow, and returns these names.
-// Each command that has such a name fails. What the loop made goes first.
+// decideDuplicates handles networks that have the same name, which Docker Engine before 25 allows and which makes every
+// command that uses the name fail. It removes one network for each such name, preferring a network that the loop
+// created, and returns the set of duplicated names.
 func (d *decision) decideDoubles(v view) map[string]bool {
 	byName, doubled := map[string][]Network{}, map[string]bool{}
 	for _, n := range v.networks {
@@ -172,8 +175,9 @@ func (d *decision) decideDoubles(v view) map[string]bool {
 	return doubled
 }
 
-// alike reports whether two templates make the same network. Compose labels one with its own version and project, and
-// engines 28.0 and 28.1 add whether it has IPv4 and IPv6 to its options.
+// equivalent reports whether two templates describe the same network. It ignores the labels in which Compose records
+// its version and project, and the options in which Docker Engine 28.0 and 28.1 record whether IPv4 and IPv6 are
+// enabled.
 func alike(a, b cluster.Template) bool {
 	for _, t := range []*cluster.Template{&a, &b} {
 		t.Labels, t.Options = maps.Clone(t.Labels), maps.Clone(t.Options)
@@ -183,18 +187,18 @@ func alike(a, b cluster.Template) bool {
 	return a.Equal(b)
 }
 
-// decideNetwork finds the shared network that a Docker network is, or shares it, or removes it.
+// decideNetwork links a Docker network to the corresponding shared network, shares it, or removes it.
 func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, there map[string]bool) {
 	for _, r := range d.memory.Removed {
 		if r.Docker == n.ID {
-			return // it went after the engine was asked
+			return // the network was removed after the engine listed it
 		}
 	}
 	own, known := d.memory.Made[n.ID]
 	if !known {
 		own.Template = n.Template
 	}
-	var same *cluster.Shared // by name, which is unique
+	var same *cluster.Shared // shared network with the same name; names are unique
 	var at cluster.Network
 	for _, s := range shared {
 		if s.Shared.Name == n.Template.Name {
@@ -203,29 +207,30 @@ func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, th
 	}
 	switch {
 	case !v.driver[n.ID]:
-		// A former self of this host had it, before a reset. It is of no use, and in the way of the shared one.
+		// The network is left over from before this host was reset. It is unusable and blocks the creation of the
+		// shared network.
 		if same != nil {
 			d.replace(v, n, at)
 			there[same.ID] = true
 		}
 	case same != nil && (own.Shared == same.ID || alike(own.Template, same.Template)):
 		there[same.ID] = true
-		delete(d.memory.Removed, same.ID) // the user wants it again
+		delete(d.memory.Removed, same.ID) // the user has recreated the network
 		d.memory.Made[n.ID] = made{Shared: same.ID, Template: same.Template, Agreed: true, Era: eraOf(v.registry)}
 	case same != nil:
-		if _, going := d.memory.Removed[same.ID]; !going { // else this one can be shared soon
+		if _, going := d.memory.Removed[same.ID]; !going { // otherwise the name will soon be free, and this network can be shared
 			d.replace(v, n, at)
 			there[same.ID] = true
 		}
 	case known && own.Agreed && own.Era == eraOf(v.registry) && !v.keeps(n, own):
-		d.remove = append(d.remove, n) // as everywhere
+		d.remove = append(d.remove, n) // it was removed from the cluster
 	default:
 		d.shareNetwork(v, n, own)
 	}
 }
 
-// replace removes a network in favour of the shared one of its name. Hosts that create a network at once without a
-// subnet have different ones, of which the first one stays.
+// replace removes a local network in favor of the shared network with the same name. If hosts concurrently create a
+// network without specifying a subnet, they get different subnets, and the network that is shared first wins.
 func (d *decision) replace(v view, n Network, by cluster.Network) {
 	if !v.keeps(n, d.memory.Made[n.ID]) {
 		d.remove = append(d.remove, n)
@@ -234,7 +239,7 @@ func (d *decision) replace(v view, n Network, by cluster.Network) {
 	d.problems = append(d.problems, otherNetwork(v.registry, by))
 }
 
-// shareNetwork proposes a network once the registry has it, with this host.
+// shareNetwork proposes to share a network once the cluster state lists this host as one of its holders.
 func (d *decision) shareNetwork(v view, n Network, own made) {
 	at, ok := v.registry.NetworkOf(own.Template.Pools())
 	if !ok || !at.HeldBy(v.host) {
@@ -254,11 +259,11 @@ func (d *decision) shareNetwork(v view, n Network, own made) {
 	d.share = append(d.share, cluster.Share{Network: at.ID, ID: own.Shared, Template: own.Template})
 }
 
-// decideMissing creates a shared network, unless its name is taken.
+// decideMissing creates a shared network locally, unless its name is already in use.
 func (d *decision) decideMissing(v view, n cluster.Network) {
 	for id, own := range d.memory.Made {
 		if own.Shared == n.Shared.ID && v.driver[id] {
-			d.waits = true // Docker is about to remove it, and will tell
+			d.waits = true // Docker is removing the network and will call the driver
 			return
 		}
 	}
@@ -274,7 +279,8 @@ func (d *decision) decideMissing(v view, n cluster.Network) {
 	d.create = append(d.create, *n.Shared)
 }
 
-// text is a name of a user for people, who may type it into a shell: one that could be taken for something else is quoted.
+// quoteName formats a user-supplied name for messages. It quotes names that contain special characters, because users
+// may paste them into a shell.
 func text(name string) string {
 	if strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }) {
 		name = strconv.Quote(name)
@@ -297,11 +303,11 @@ func prefixes(n cluster.Network) string {
 
 const (
 	notGiven = "isthmus has no access to the Docker API on this host, which it needs to manage networks"
-	// remindTime is for how long a user may wonder why a network is back.
+	// keptNoticeTime is how long Problems explains why a network that the user removed has been recreated.
 	remindTime = 10 * time.Minute
 )
 
-// Problems says what is not as users want it.
+// Problems returns the current problems with shared networks.
 func (l *Loop) Problems() []problem.Problem {
 	r := l.Ledger.Registry()
 	shared := r.Shared()
@@ -332,7 +338,8 @@ func (l *Loop) Problems() []problem.Problem {
 	return out
 }
 
-// users lists the containers of other hosts, by cluster network. Those of a host that does not answer are among them.
+// users returns the containers on other hosts, keyed by cluster network ID. It includes containers on hosts that are
+// not responding.
 func (l *Loop) users(r *cluster.Registry) map[uint32][]string {
 	out := map[uint32][]string{}
 	for _, s := range l.Gossip.Streams() {
@@ -354,7 +361,8 @@ func (l *Loop) users(r *cluster.Registry) map[uint32][]string {
 	return out
 }
 
-// uses reports whether containers of this host run in a network, so that its user wants it again.
+// uses reports whether local containers are running on a network, which shows that the user wants the network after
+// all.
 func (l *Loop) uses(network uint32) bool {
 	for _, s := range l.Gossip.Streams() {
 		for key := range s.Records {
@@ -366,7 +374,7 @@ func (l *Loop) uses(network uint32) bool {
 	return false
 }
 
-// otherNetwork is the problem of a host that has a network of its own under the name of a shared one.
+// otherNetwork returns the problem for a host that has an unrelated network with the same name as a shared network.
 func otherNetwork(r *cluster.Registry, shared cluster.Network) problem.Problem {
 	return problem.New(problem.NetworkOther, problem.Facts{
 		Subject: shared.Shared.Name, Address: prefixes(shared), Words: problem.Words{"by": r.HostName(shared.Shared.Host)},

@@ -1,14 +1,16 @@
-// Package everywhere has all hosts make and remove the networks that users created with everywhere=on.
+// Package everywhere creates and removes networks with the option everywhere=on on all hosts.
 //
-// The registry says which networks these are (cluster.Shared), and a host remembers which of its Docker networks is which
-// of them. From both, and from what the engine has, [decide] says what is to be done, and [Loop] does it:
+// The cluster state lists these shared networks (cluster.Shared), and each host stores which of its Docker networks
+// corresponds to which shared network. [decide] compares both with the engine's networks to determine the necessary
+// actions, and [Loop] performs them:
 //
-//   - a new Docker network is shared, and a shared one that this host does not have is created;
-//   - one that the user removed here is not shared any more, and one that is not shared any more is removed here.
+//   - A new local Docker network is shared with the cluster, and a shared network that is missing locally is created.
+//   - A network that the user removed locally is unshared, and a network that is no longer shared is removed locally.
 //
-// Docker does not ask a driver whether a network may go, so the cluster decides afterwards: a network that containers of any
-// host use stays, and is made again where it was removed. All hosts know of containers that run. Those that are stopped are
-// known to their own host, which shares the network anew when the others gave it up. Networks without everywhere=on are never touched.
+// Docker does not ask a driver for permission to remove a network, so the cluster decides afterwards. If containers on
+// any host still use the network, it stays shared and is recreated on the host where it was removed. Running containers
+// are known to all hosts. Stopped containers are known only to their own host, which shares the network again if the
+// other hosts have removed it. Networks without everywhere=on are never touched.
 //
-// Where the user and the loop create a network at the same moment, the user's stays (race.go).
+// If the user and the loop create the same network concurrently, the user's network wins (see race.go).
 package everywhere

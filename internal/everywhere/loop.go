@@ -16,80 +16,86 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Engine is this host's. It calls the driver while it makes or removes a network, so nothing that the driver waits for may
-// wait for it, but for a bounded time and about another network.
+// Engine is the local Docker Engine. The engine calls the driver while it creates or removes a network. To avoid
+// deadlocks, code that the driver waits for may wait for the engine only with a timeout and only regarding a different
+// network.
 type Engine interface {
-	// Given reports whether the user lets isthmus ask it at all.
+	// HasSocket reports whether the user has given isthmus access to the engine API.
 	Given() bool
 	Networks(ctx context.Context) ([]Network, error)
 	Create(ctx context.Context, t cluster.Template) (id string, err error)
-	// Used reports whether any container is to be in a network, running or not: one that knows it by its id, and one that
-	// never started, and will take any network of the name.
+	// NetworkUsed reports whether any container, running or stopped, is configured to use a network. byID is true if a
+	// container refers to the network by ID. byName is true if a container has never started and would therefore use
+	// any network with that name.
 	Used(ctx context.Context, id, name string) (byID, byName bool, err error)
-	// Remove fails with ErrInUse while containers run in the network. One that is not there is removed.
+	// Remove removes a network. It returns ErrInUse if running containers use the network, and nil if the network does
+	// not exist.
 	Remove(ctx context.Context, id string) error
-	// WatchNetworks calls changed when it will miss nothing more, and whenever networks came or went. It returns nil to be
-	// called again at once.
+	// WatchNetworks calls changed once when its subscription is active, and again whenever a network is created or
+	// removed. If it returns nil, it should be called again immediately.
 	WatchNetworks(ctx context.Context, changed func()) error
 }
 
-// ErrInUse is why an engine does not remove a network.
+// ErrInUse is returned when a network cannot be removed because containers use it.
 var ErrInUse = errors.New("the network is in use by containers")
 
-// Ledger is what the cluster agreed about.
+// Ledger provides access to the replicated cluster state.
 type Ledger interface {
 	Propose(ctx context.Context, c cluster.Command) (cluster.Result, error)
 	Registry() *cluster.Registry
-	// Fresh reports whether Registry is newer than all that earlier runs of this host were told.
+	// Fresh reports whether the local copy of the cluster state includes everything that earlier runs of this host have
+	// seen.
 	Fresh() bool
-	// Understood refuses what not all hosts understand.
+	// Understood returns an error unless all hosts support commands of the given version.
 	Understood(ctx context.Context, version uint64) error
 	Subscribe() <-chan struct{}
 }
 
-// Gossip is what hosts say of themselves.
+// Gossip provides the records that hosts publish about their containers.
 type Gossip interface {
 	Streams() []cluster.Stream
-	// Settled reports whether absence from Streams means absence.
+	// Settled reports whether gossip has converged, so that a record that is missing from Streams is known not to
+	// exist.
 	Settled() bool
 	Subscribe() <-chan struct{}
 }
 
-// Config is what a Loop needs.
+// Config holds the dependencies of a Loop.
 type Config struct {
 	Host   cluster.HostID
 	DB     *bbolt.DB
 	Engine Engine
 	Ledger Ledger
 	Gossip Gossip
-	Driver func(network string) bool  // whether the driver has a Docker network
-	Holds  func(cluster.PoolKey) bool // whether the engine has requested a pool, and not released it
-	Remedy string                     // how users give the plugin the engine's socket
+	Driver func(network string) bool  // reports whether the driver knows a Docker network ID
+	Holds  func(cluster.PoolKey) bool // reports whether the engine has requested a pool and not released it
+	Remedy string                     // instructions for giving the plugin access to the engine's socket
 	Log    logrus.FieldLogger
 }
 
-// Loop keeps the networks of this host as all hosts have them. Its methods may be called at the same time.
+// Loop keeps the local Docker networks in sync with the cluster's shared networks. Its methods are safe for concurrent
+// use.
 type Loop struct {
 	Config
 	kick  chan struct{}
 	grace time.Duration // see graceTime
 
 	mu       sync.Mutex
-	memory   memory               // as stored
+	memory   memory               // mirrors the database
 	kept     map[string]string    // see view
-	index    uint64               // of this host's last change to the registry
-	going    map[string]bool      // Docker networks that this loop removes
-	paused   bool                 // this host leaves the cluster
-	lately   map[string]time.Time // when the user removed a network here, by name
+	index    uint64               // Raft index of this host's last proposal
+	going    map[string]bool      // Docker networks that the loop itself is removing
+	paused   bool                 // this host is leaving the cluster
+	lately   map[string]time.Time // when the user last removed a local network, by name
 	problems []problem.Problem
-	failures []problem.Problem // of the newest steps
+	failures []problem.Problem // failures of the most recent actions
 
-	requested map[cluster.PoolKey]time.Time // when the engine requested pools last
+	requested map[cluster.PoolKey]time.Time // when the engine last requested each pool
 	attempts  []*attempt
-	contests  int // requests that wait for an attempt
+	contests  int // number of pool requests that are waiting for an attempt
 }
 
-// Open reads what earlier runs remembered.
+// Open loads the stored state and returns a Loop.
 func Open(c Config) (*Loop, error) {
 	m, err := load(c.DB)
 	return &Loop{
@@ -101,12 +107,12 @@ func Open(c Config) (*Loop, error) {
 const (
 	retryFirst = time.Second
 	retryMost  = time.Minute
-	// graceTime is how long a network that others use stays away after the user removed it. They may be stopping, too, or the
-	// user is about to create it again.
+	// graceTime is how long the loop waits before it recreates a network that the user removed while other hosts still
+	// use it. The containers on those hosts may be about to stop, or the user may be about to recreate the network.
 	graceTime = 5 * time.Second
 )
 
-// Run follows the registry and the engine until ctx ends.
+// Run reacts to changes in the cluster state and in the engine until ctx is canceled.
 func (l *Loop) Run(ctx context.Context) error {
 	agreed, heard := l.Ledger.Subscribe(), l.Gossip.Subscribe()
 	var watching sync.WaitGroup
@@ -133,7 +139,7 @@ func (l *Loop) Run(ctx context.Context) error {
 			case <-l.kick:
 			case <-news:
 			case <-later:
-			case <-agreed: // most of what the cluster agrees about has nothing to do with this
+			case <-agreed: // most changes to the cluster state do not affect shared networks
 				now := l.interest()
 				asleep, seen = now == seen && !waits, now
 			}
@@ -142,7 +148,8 @@ func (l *Loop) Run(ctx context.Context) error {
 	return nil
 }
 
-// watch has Run look when the engine's networks change. An engine that does not answer may be starting.
+// watch wakes Run whenever the engine's networks change. It retries after errors, because the engine may still be
+// starting.
 func (l *Loop) watch(ctx context.Context) {
 	for pause := retryFirst; ctx.Err() == nil; {
 		err := l.Engine.WatchNetworks(ctx, func() { pause = retryFirst; notify.Send(l.kick) })
@@ -153,7 +160,7 @@ func (l *Loop) watch(ctx context.Context) {
 	}
 }
 
-// interest is the part of the registry that matters here.
+// fingerprint summarizes the part of the cluster state that the loop depends on, so that Run can ignore other changes.
 func (l *Loop) interest() string {
 	r := l.Ledger.Registry()
 	out := fmt.Sprint(eraOf(r), l.Ledger.Fresh())
@@ -163,7 +170,8 @@ func (l *Loop) interest() string {
 	return out
 }
 
-// settle takes steps until none is left. It says whether any news may bring more.
+// converge plans and executes actions until none remain. It reports whether further actions depend on updates from the
+// cluster.
 func (l *Loop) settle(ctx context.Context) (waits bool, err error) {
 	for ctx.Err() == nil && l.Engine.Given() {
 		d, err := l.look(ctx)
@@ -180,8 +188,8 @@ func (l *Loop) settle(ctx context.Context) (waits bool, err error) {
 	return false, nil
 }
 
-// look decides what to do, and stores what must be known when it is done. It returns nil while the registry here is
-// older than what this host knows of it.
+// plan decides on the next actions and stores the state that must be persisted before they run. It returns nil while
+// the loop is paused or the local copy of the cluster state is older than changes that this host has already seen.
 func (l *Loop) look(ctx context.Context) (*decision, error) {
 	v := view{host: l.Host, registry: l.Ledger.Registry(), driver: map[string]bool{}}
 	l.mu.Lock()
@@ -190,8 +198,8 @@ func (l *Loop) look(ctx context.Context) (*decision, error) {
 	if old {
 		return nil, nil
 	}
-	// The order counts: the engine lists no network that it removes, and then tells the driver, which tells Removed before
-	// it drops the network.
+	// Query the engine before the driver. When the engine removes a network, it first stops listing it and then calls
+	// the driver, which calls NetworkRemoved before it deletes the network.
 	var err error
 	if v.networks, err = l.Engine.Networks(ctx); err != nil {
 		return nil, fmt.Errorf("list Docker networks: %w", err)
@@ -217,14 +225,14 @@ func (l *Loop) look(ctx context.Context) (*decision, error) {
 	d := decide(v, l.memory)
 	for id, own := range d.memory.Made {
 		if _, known := l.memory.Made[id]; !known {
-			delete(l.lately, own.Template.Name) // the user has made it again
+			delete(l.lately, own.Template.Name) // the user has recreated the network
 		}
 	}
 	l.problems = d.problems
 	return &d, l.remember(d.memory)
 }
 
-// remember stores the memory if it changed. The caller holds mu.
+// saveState stores the state if it has changed. The caller must hold l.mu.
 func (l *Loop) remember(m memory) error {
 	if reflect.DeepEqual(m, l.memory) {
 		return nil
@@ -236,7 +244,7 @@ func (l *Loop) remember(m memory) error {
 	return nil
 }
 
-// update changes the memory.
+// update applies change to a copy of the state and stores the result.
 func (l *Loop) update(change func(m memory)) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -245,7 +253,7 @@ func (l *Loop) update(change func(m memory)) error {
 	return l.remember(m)
 }
 
-// do takes all steps, whatever becomes of each.
+// execute performs all actions of a decision, even if some of them fail.
 func (l *Loop) do(ctx context.Context, d *decision) error {
 	var failures []problem.Problem
 	var errs []error
@@ -322,13 +330,14 @@ func (l *Loop) create(ctx context.Context, s cluster.Shared) error {
 	return l.update(func(m memory) { m.Made[id] = made{Shared: s.ID, Template: s.Template, Agreed: true, Era: era} })
 }
 
-// remove removes a Docker network here, and keeps it if containers use it. double says that another one has its name.
+// remove removes a local Docker network unless containers use it. duplicate is true if another network has the same
+// name.
 func (l *Loop) remove(ctx context.Context, n Network, double bool) error {
 	err := l.removeUnused(ctx, n, double)
 	if errors.Is(err, ErrInUse) {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.kept[n.ID] = l.memory.Made[n.ID].Shared // what to do about it is another decision
+		l.kept[n.ID] = l.memory.Made[n.ID].Shared // the next decision handles the kept network
 		return nil
 	}
 	if err == nil {
@@ -337,8 +346,9 @@ func (l *Loop) remove(ctx context.Context, n Network, double bool) error {
 	return err
 }
 
-// removeUnused speaks for stopped containers. The engine does not, and they could never start again: they know a network by its
-// id. One that the driver does not have is lost to them anyway.
+// removeUnused removes a network unless containers use it, including stopped containers. The engine does not check for
+// stopped containers, which refer to the network by ID and could never start again. The check is skipped if the driver
+// does not know the network, because such a network is unusable anyway.
 func (l *Loop) removeUnused(ctx context.Context, n Network, double bool) error {
 	l.setGoing(n.ID, true)
 	defer l.setGoing(n.ID, false)
@@ -362,7 +372,8 @@ func (l *Loop) setGoing(id string, is bool) {
 	}
 }
 
-// Removed takes down that a Docker network is being removed. If the user does that, all hosts will.
+// NetworkRemoved records that a Docker network is being removed. If the user initiated the removal, the network will be
+// removed on all hosts.
 func (l *Loop) Removed(network string) error {
 	defer notify.Send(l.kick)
 	return l.update(func(m memory) {
@@ -379,8 +390,8 @@ func (l *Loop) Removed(network string) error {
 	})
 }
 
-// Withdraw removes the shared networks from this host alone, which is about to leave the cluster. If it stays, resume
-// makes them again.
+// Withdraw removes the shared networks from this host only, in preparation for leaving the cluster. If the host ends up
+// staying, call resume to recreate them.
 func (l *Loop) Withdraw(ctx context.Context) (resume func(), err error) {
 	for id, own := range l.pause(true) {
 		l.setGoing(id, true)
@@ -399,7 +410,7 @@ func (l *Loop) pause(is bool) map[string]made {
 	return l.memory.clone().Made
 }
 
-// Check says why a network cannot be created with everywhere=on.
+// Check returns an error if networks with everywhere=on cannot be created.
 func (l *Loop) Check(ctx context.Context) error {
 	if !l.Engine.Given() {
 		return errors.New(notGiven + "; " + l.Remedy)

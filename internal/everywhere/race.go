@@ -11,30 +11,33 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// The user may create a network at the moment when the loop does, as Compose does on two hosts at once. Engines before 25
-// look whether a name is free and take it much later (moby, daemon/network.go, createNetwork), so both would succeed. Both
-// begin with a request for the same pool, though. The user's network is the one to stay: a command waits for it.
+// The user and the loop may create the same network concurrently, for example when Compose runs on two hosts at once.
+// Docker Engine before 25 checks that a name is free long before it claims the name (moby, daemon/network.go,
+// createNetwork), so both requests would succeed. However, both start by requesting the same pool, which allows the
+// loop to detect the race. The user's network wins, because a command is waiting for it.
 
 const (
-	// creationTime is how long the engine may take from its request for a pool to the network.
+	// creationTime is the maximum expected time between the engine's pool request and the creation of the network.
 	creationTime = 20 * time.Second
-	// engineTime is how long it may take between two steps for which it asks nobody.
+	// engineStepTime is the maximum expected time between two steps of the engine that involve no plugin call.
 	engineTime = 2 * time.Second
 )
 
-// errUser is why the loop creates a network later, if at all.
+// errConcurrent indicates that another request is creating the network, so the loop postpones or abandons its own
+// attempt.
 var errUser = errors.New("the network is being created by another request")
 
-// attempt is the loop's newest try to create a network.
+// attempt is the loop's most recent attempt to create a network.
 type attempt struct {
 	template  cluster.Template
-	requested map[cluster.PoolKey]bool // since it began, by whomever
-	done      chan struct{}            // closed when the following are set
-	id        string                   // of the network; empty: it failed
+	requested map[cluster.PoolKey]bool // pools that anyone has requested since the attempt started
+	done      chan struct{}            // closed after id and ended are set
+	id        string                   // ID of the created network; empty if the attempt failed
 	ended     time.Time
 }
 
-// attempt begins one, unless the user is creating a network on its pools.
+// attempt starts an attempt to create a network. It returns errConcurrent if the user is creating a network on the same
+// pools. The caller must call end with the result.
 func (l *Loop) attempt(t cluster.Template) (end func(id string), err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -59,12 +62,14 @@ func (l *Loop) attempt(t cluster.Template) (end func(id string), err error) {
 	}, nil
 }
 
-// over reports whether the engine refuses all who want the name by now. The caller holds Loop.mu.
+// expired reports whether the attempt ended long enough ago that the engine itself rejects duplicates of the name. The
+// caller must hold Loop.mu.
 func (a *attempt) over() bool { return !a.ended.IsZero() && time.Since(a.ended) > engineTime }
 
-// Requested is told of each pool that the engine requests. If that is for the second of two networks, one of them the
-// loop's, it returns a function that waits for the first, and fails if the second must not be. Meanwhile the pool is to be
-// released, and requested anew afterwards.
+// PoolRequested must be called for each pool that the engine requests. It returns nil unless the request is for the
+// second of two concurrently created networks, one of which is the loop's. In that case, it returns a function that
+// waits for the first network and returns an error if the second must not be created. The caller must release the pool
+// before calling that function and request the pool again afterwards.
 func (l *Loop) Requested(pool cluster.PoolKey) (contest func(context.Context) error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -94,8 +99,9 @@ func (l *Loop) Requested(pool cluster.PoolKey) (contest func(context.Context) er
 	}
 }
 
-// makeWay removes the network of an attempt. Nothing says whose request waits for that. If it is the attempt's own, that
-// does not end, although the engine has the network.
+// yield waits for an attempt to end and removes the network that it created. There is no way to tell whether the
+// waiting pool request is the user's or the attempt's own. If it is the attempt's own, the attempt never ends even
+// though the engine lists the network, and yield returns errConcurrent.
 func (l *Loop) makeWay(ctx context.Context, a *attempt) error {
 	for pause, there := engineTime/10, false; ; {
 		if !notify.Wait(ctx, a.done, pause) {
