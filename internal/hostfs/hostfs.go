@@ -1,5 +1,5 @@
-// Package hostfs resolves paths of the host from inside a managed plugin, which has parts of the host's file system below a
-// directory. The kernel would resolve an absolute symbolic link there against the plugin's own root.
+// Package hostfs resolves host paths from inside a managed plugin, in which parts of the host's file system are mounted
+// under a directory. The kernel would resolve absolute symbolic links in that directory against the plugin's own root.
 package hostfs
 
 import (
@@ -8,14 +8,14 @@ import (
 	"strings"
 )
 
-// Root is the directory below which a managed plugin has the host's /etc and /proc.
+// Root is the directory under which the host's /etc and /proc are mounted in a managed plugin.
 const Root = "/host"
 
-// maxLinks is the kernel's limit for one lookup, see path_resolution(7).
+// maxLinks is the kernel's limit on symbolic links in one path lookup; see path_resolution(7).
 const maxLinks = 40
 
-// Resolve follows the symbolic links in a path of the host as if root were the root directory. It returns a path of the host,
-// without root. Components that do not exist are kept, so the result also shows where a dangling link leads.
+// Resolve follows the symbolic links in a host path as if root were the root directory. It returns a host path without
+// the root prefix. Components that do not exist are kept, so the result also shows the target of a dangling link.
 func Resolve(root, path string) string {
 	resolved, rest := "/", strings.Split(path, "/")
 	for links := 0; len(rest) > 0; {
@@ -35,5 +35,5 @@ func Resolve(root, path string) string {
 	return resolved
 }
 
-// Path returns where this process finds a file of the host.
+// Path returns the path at which this process can access a host file.
 func Path(root, path string) string { return filepath.Join(root, Resolve(root, path)) }
