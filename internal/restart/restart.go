@@ -1,11 +1,11 @@
-// Package restart starts containers again whose start failed for a temporary reason in isthmus.
+// Package restart retries the start of containers that failed to start because of a temporary error in isthmus.
 //
-// Docker applies a restart policy to a container that exits, but does not repeat a start that fails (moby, daemon/daemon.go,
-// restore, and daemon/monitor.go). After a power cut, a parent interface, a DHCP server or the cluster's quorum may become
-// available later than the engine.
+// Docker applies a restart policy when a container exits, but does not retry a failed start (moby, daemon/daemon.go,
+// restore, and daemon/monitor.go). After a power failure, a parent interface, a DHCP server or the cluster's quorum may
+// become available later than the engine.
 //
-// Nothing is stored here. The plugin ends temporary errors with Marker, and the engine stores the error of the last start
-// with each container.
+// The package keeps no persistent state. The plugin appends Marker to temporary errors, and the engine stores the error
+// of each container's last start.
 package restart
 
 import (
@@ -22,7 +22,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Marker ends a temporary error. Engines store it, so later releases must recognize it.
+// Marker is the suffix of temporary errors. The engine stores these errors, so future releases must continue to
+// recognize it.
 const Marker = " [isthmus: temporary]"
 
 // The pause between rounds doubles from firstPause to longestPause.
@@ -31,13 +32,13 @@ const (
 	longestPause = 16 * time.Second
 )
 
-// Engine is the Docker engine of this host.
+// Engine is the local Docker Engine.
 type Engine interface {
 	Failed(ctx context.Context, matches func(networkID string) bool) ([]engine.Failed, error)
 	Start(ctx context.Context, id string) error
 }
 
-// Restarter retries the failed starts on one host.
+// Restarter retries the failed container starts on one host.
 type Restarter struct {
 	engine Engine
 	ours   func(networkID string) bool
@@ -49,12 +50,12 @@ type Restarter struct {
 	starting string
 }
 
-// New returns a Restarter for the containers in the networks that ours matches.
+// New returns a Restarter for the containers on the networks for which ours returns true.
 func New(e Engine, ours func(networkID string) bool, log logrus.FieldLogger) *Restarter {
 	return &Restarter{engine: e, ours: ours, log: log, wake: make(chan struct{}, 1)}
 }
 
-// Wake reports that a start has failed with Marker.
+// Wake notifies the Restarter that a container start has failed with Marker.
 func (r *Restarter) Wake() { notify.Send(r.wake) }
 
 // Starting returns the name of the container that Run is starting, or "". Run starts one container at a time.
@@ -64,13 +65,13 @@ func (r *Restarter) Starting() string {
 	return r.starting
 }
 
-// Problems lists the containers that wait for another try.
+// Problems returns a problem for each container that is waiting for a retry.
 func (r *Restarter) Problems() (out []problem.Problem) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, c := range r.waiting {
 		cause, _, _ := strings.Cut(c.Error, Marker)
-		if _, own, found := strings.Cut(cause, "Driver."); found { // The engine's prefix ends with the name of the call.
+		if _, own, found := strings.Cut(cause, "Driver."); found { // Strip the engine's prefix, which ends with the name of the call.
 			_, cause, _ = strings.Cut(own, ": ")
 		}
 		out = append(out, problem.New(problem.ContainerWaiting, problem.Facts{Container: c.Name, Seen: cause}))
@@ -78,7 +79,8 @@ func (r *Restarter) Problems() (out []problem.Problem) {
 	return out
 }
 
-// Run looks for failed starts at the beginning and after each Wake, and retries them until none is left.
+// Run checks for failed starts at startup and after each Wake, and retries them until none remain. It returns when ctx
+// is canceled.
 func (r *Restarter) Run(ctx context.Context) error {
 	for pause := firstPause; notify.Wait(ctx, nil, pause); {
 		if !r.round(ctx) {
@@ -94,7 +96,7 @@ func (r *Restarter) Run(ctx context.Context) error {
 	return nil
 }
 
-// round tries each waiting container once. It reports whether there was none.
+// round tries to start each waiting container once. It reports whether no containers were waiting.
 func (r *Restarter) round(ctx context.Context) (idle bool) {
 	failed, err := r.engine.Failed(ctx, r.ours)
 	if err != nil {
@@ -119,7 +121,7 @@ func (r *Restarter) round(ctx context.Context) (idle bool) {
 	return len(waiting) == 0
 }
 
-// start starts one container, and reports whether it runs.
+// start starts one container and reports whether it succeeded.
 func (r *Restarter) start(ctx context.Context, c engine.Failed) bool {
 	r.mu.Lock()
 	r.starting = c.Name
