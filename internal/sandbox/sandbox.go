@@ -1,5 +1,5 @@
-// Package sandbox enters network namespaces: those of containers, which Docker
-// calls sandboxes, and the host's own.
+// Package sandbox runs code inside network namespaces, either the host's or a container's. Docker calls a container's
+// network namespace a sandbox.
 package sandbox
 
 import (
@@ -12,19 +12,20 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Dir is Docker's usual directory of sandboxes.
+// Dir is the default directory in which Docker mounts sandboxes.
 const Dir = "/var/run/docker/netns"
 
-// ErrNone says that a path is not, or is no longer, a mounted network namespace.
+// ErrNone indicates that a path is not, or is no longer, a mounted network namespace.
 var ErrNone = errors.New("the container's network namespace does not exist")
 
-// ErrUnmounted is an ErrNone that has a file: the engine has not mounted the namespace yet,
-// or not any more, or mounts it where this program does not see it.
+// ErrUnmounted wraps ErrNone and indicates that the file exists but no namespace is mounted on it. The engine may not
+// have mounted the namespace yet, may have already unmounted it, or may have mounted it where this process cannot see
+// it.
 var ErrUnmounted = fmt.Errorf("%w: nothing is mounted at its path", ErrNone)
 
-// Open opens the namespace of a sandbox, for Enter; the caller closes it. An engine
-// with another --exec-root names its own path, and a managed plugin has that
-// directory as dir.
+// Open opens the network namespace of a sandbox for use with Enter. The caller must close the file. If path does not
+// exist, Open looks for the same file name in dir. This supports an engine with a custom --exec-root, whose sandbox
+// directory is mounted at dir in a managed plugin.
 func Open(path, dir string) (*os.File, error) {
 	ns, err := os.Open(path)
 	if errors.Is(err, os.ErrNotExist) {
@@ -47,15 +48,15 @@ func Open(path, dir string) (*os.File, error) {
 	return ns, nil
 }
 
-// Enter runs fn in a network namespace, on a thread that is thrown away
-// afterwards: there is no way back that could fail. Sockets that fn opens stay
-// in that namespace.
+// Enter runs fn in the network namespace ns. It uses a dedicated thread that is discarded afterwards, which avoids
+// switching back to the original namespace, a step that could fail. Sockets that fn opens remain in ns.
 func Enter(ns int, fn func() error) error {
 	done := make(chan error, 1)
 	go func() {
-		runtime.LockOSThread() // and never unlocked, so that the thread ends with the goroutine
+		runtime.LockOSThread() // never unlocked, so that the thread exits with the goroutine
 		if unix.Gettid() == unix.Getpid() {
-			// The first thread cannot be thrown away, and /proc/self is its view.
+			// The main thread cannot be discarded, and /proc/self reflects its namespace. Keep it locked and retry on
+			// another thread.
 			done <- Enter(ns, fn)
 			runtime.UnlockOSThread()
 			return
