@@ -1,3 +1,3 @@
-// Package within looks out from a network namespace, as a program in the container would: at its interfaces and routes, for an
-// answer to echoes and to a name, and for who listens. It changes nothing there.
+// Package within probes the network from inside a network namespace, as a program in the container would. It inspects
+// interfaces, routes and listening sockets, sends pings, and resolves names. It does not modify the namespace.
 package within

@@ -24,17 +24,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// View is what a namespace has for packets from one of its addresses to another one.
+// View describes the interfaces and the route that a namespace uses for packets from one of its addresses to a
+// destination.
 type View struct {
-	Name   string // of the interface that has the address; empty: none has
+	Name   string // interface that has the source address; empty if none does
 	Up     bool
 	MTU    int
-	Dev    string     // by which packets leave; empty: there is no route
-	Via    netip.Addr // their gateway
-	DevMTU int        // the MTU of Dev
+	Dev    string     // outgoing interface; empty if there is no route
+	Via    netip.Addr // gateway of the route
+	DevMTU int        // MTU of Dev
 }
 
-// Look returns the view from an address in a namespace.
+// Inspect returns the View for packets from one address to another in namespace ns.
 func Look(ns *os.File, from, to netip.Addr) (v View, err error) {
 	err = sandbox.Enter(int(ns.Fd()), func() error {
 		in, err := netlink.NewHandle(unix.NETLINK_ROUTE)
@@ -60,7 +61,7 @@ func Look(ns *os.File, from, to netip.Addr) (v View, err error) {
 			}
 		}
 		routes, err := in.RouteGet(to.AsSlice())
-		if err == nil && len(routes) > 0 { // an error says that there is none
+		if err == nil && len(routes) > 0 { // an error means that there is no route
 			dev := byIndex[routes[0].LinkIndex]
 			v.Dev, v.DevMTU, v.Via = dev.Name, dev.MTU, addrOf(routes[0].Gw)
 		}
@@ -77,11 +78,11 @@ func addrOf(ip net.IP) netip.Addr {
 	return a.Unmap()
 }
 
-// again is the pause before an echo that was not answered is sent once more.
+// retryInterval is how long Ping waits for a reply before it resends a request.
 const again = 500 * time.Millisecond
 
-// Echo asks an address by ICMP, in IP packets of several sizes that no router may split. It returns how long each answer took,
-// 0 where none came before ctx ended, which must end.
+// Ping sends ICMP echo requests to an address, one for each of the given IP packet sizes, with fragmentation disabled.
+// It returns the round-trip time for each size, or 0 if no reply arrived in time. ctx must have a deadline.
 func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time.Duration, error) {
 	took := make([]time.Duration, len(sizes))
 	family := familyOf(to)
@@ -105,7 +106,8 @@ func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time
 	return took, nil
 }
 
-// Lost asks an address by n small echoes, each once, and counts those without an answer after a time.
+// CountLost sends n small echo requests to an address without retries, and returns how many of them are still
+// unanswered after wait.
 func Lost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Duration) (lost int, err error) {
 	family := familyOf(to)
 	conn, err := family.open(ctx, ns)
@@ -113,7 +115,7 @@ func Lost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Dura
 		return 0, fmt.Errorf("ping %s: %w", to, err)
 	}
 	defer conn.Close()
-	const atOnce, pause = 10, 20 * time.Millisecond // so that no queue overflows, that of the socket among them
+	const atOnce, pause = 10, 20 * time.Millisecond // pace the requests so that no queue overflows, including the socket's
 	id, sent, took := rand.IntN(1<<16), time.Now(), make([]time.Duration, n)
 	for i := 0; i < n && ctx.Err() == nil; i++ {
 		family.send(conn, to, id, i, 64)
@@ -130,7 +132,7 @@ func Lost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Dura
 	return lost, ctx.Err()
 }
 
-// open returns a socket in a namespace.
+// open opens an ICMP socket in namespace ns.
 func (f family) open(ctx context.Context, ns *os.File) (conn net.PacketConn, err error) {
 	err = sandbox.Enter(int(ns.Fd()), func() (err error) {
 		conn, err = (&net.ListenConfig{Control: f.control}).ListenPacket(ctx, f.network, f.any)
@@ -139,19 +141,20 @@ func (f family) open(ctx context.Context, ns *os.File) (conn net.PacketConn, err
 	return conn, err
 }
 
-// send sends an echo in an IP packet of a size. One that cannot be sent is not answered.
+// send sends an echo request in an IP packet of the given size. Errors are ignored, so a request that cannot be sent
+// counts as lost.
 func (f family) send(conn net.PacketConn, to netip.Addr, id, seq, size int) {
 	m := icmp.Message{Type: f.request, Body: &icmp.Echo{ID: id, Seq: seq, Data: make([]byte, max(0, size-f.headers))}}
-	if b, err := m.Marshal(nil); err == nil { // the kernel fills in the checksum of ICMPv6
+	if b, err := m.Marshal(nil); err == nil { // the kernel computes the ICMPv6 checksum
 		_, _ = conn.WriteTo(b, &net.IPAddr{IP: to.AsSlice()})
 	}
 }
 
-// family is what differs between ICMP and ICMPv6.
+// family holds the parameters that differ between ICMP and ICMPv6.
 type family struct {
 	network, any   string
 	protocol       int
-	headers        int // of IP and ICMP, in bytes
+	headers        int // combined size of the IP and ICMP headers in bytes
 	request, reply icmp.Type
 	control        func(_, _ string, c syscall.RawConn) error
 }
@@ -163,7 +166,7 @@ func familyOf(a netip.Addr) family {
 	return family{"ip6:ipv6-icmp", "::", 58, 40 + 8, ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply, whole(unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)}
 }
 
-// whole has packets leave as they are, or not at all.
+// dontFragment returns a socket control function that sets the given option to disable fragmentation.
 func whole(level, option, value int) func(_, _ string, c syscall.RawConn) error {
 	return func(_, _ string, c syscall.RawConn) error {
 		var failed error
@@ -172,7 +175,8 @@ func whole(level, option, value int) func(_, _ string, c syscall.RawConn) error 
 	}
 }
 
-// receive takes answers until all are there, which it reports, or until the time is over.
+// receive records the round-trip times of replies in took until all replies have arrived or the deadline until has
+// passed. It reports whether all replies arrived.
 func (f family) receive(conn net.PacketConn, to netip.Addr, id int, sent, until time.Time, took []time.Duration) (all bool) {
 	_ = conn.SetReadDeadline(until)
 	b := make([]byte, 1<<16)
@@ -191,7 +195,7 @@ func (f family) receive(conn net.PacketConn, to netip.Addr, id int, sent, until 
 			return false
 		}
 		if err != nil {
-			continue // of one of them, such as "too long"
+			continue // the error concerns a single request, such as "message too long"
 		}
 		m, err := icmp.ParseMessage(f.protocol, b[:n])
 		if err != nil || m.Type != f.reply {
@@ -204,10 +208,10 @@ func (f family) receive(conn net.PacketConn, to netip.Addr, id int, sent, until 
 	}
 }
 
-// Listens reports whether a program in a namespace takes what comes to a port, of tcp or udp. What it serves at its loopback
-// address alone does not count.
+// Listens reports whether a program in namespace ns listens on a TCP or UDP port. Sockets that are bound only to the
+// loopback address do not count.
 func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
-	// The states TCP_LISTEN, and TCP_CLOSE for a UDP socket that is not connected (include/net/tcp_states.h).
+	// The states are TCP_LISTEN and, for an unconnected UDP socket, TCP_CLOSE (include/net/tcp_states.h).
 	state := map[string]string{"tcp": "0A", "udp": "07"}[proto]
 	if state == "" {
 		return false, fmt.Errorf("cannot list listening sockets for protocol %s", proto)
@@ -215,7 +219,7 @@ func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
 	err = sandbox.Enter(int(ns.Fd()), func() error {
 		for _, name := range []string{proto, proto + "6"} {
 			f, err := os.Open("/proc/thread-self/net/" + name)
-			if os.IsNotExist(err) { // no IPv6
+			if os.IsNotExist(err) { // IPv6 is disabled
 				continue
 			}
 			if err != nil {
@@ -231,7 +235,8 @@ func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
 	return found, err
 }
 
-// listens reads a line such as "0: 00000000:1F90 00000000:0000 0A ...", see get_tcp4_sock in net/ipv4/tcp_ipv4.c.
+// listens reports whether a line such as "0: 00000000:1F90 00000000:0000 0A ..." describes a non-loopback socket with
+// the given state and port. See get_tcp4_sock in net/ipv4/tcp_ipv4.c for the format.
 func listens(line, state string, port uint16) bool {
 	words := strings.Fields(line)
 	if len(words) < 4 || words[3] != state {
@@ -243,11 +248,12 @@ func listens(line, state string, port uint16) bool {
 	return err == nil && uint16(at) == port && !loopback
 }
 
-// Resolver is where containers ask for names (moby, daemon/libnetwork/sandbox_dns_unix.go).
+// Resolver is the address of Docker's embedded DNS server inside containers (moby,
+// daemon/libnetwork/sandbox_dns_unix.go).
 const Resolver = "127.0.0.11:53"
 
-// Resolve asks the resolver of a container's namespace for the addresses of a name. No error and no address: it has none of that
-// family.
+// Resolve looks up a name with the DNS server in a container's namespace. It returns no addresses and no error if the
+// name exists but has no address of the requested family.
 func Resolve(ctx context.Context, ns *os.File, name string, v6 bool) (out []netip.Addr, err error) {
 	var conn net.Conn
 	err = sandbox.Enter(int(ns.Fd()), func() (err error) {
