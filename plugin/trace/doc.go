@@ -1,2 +1,3 @@
-// Package trace finds out which way packets take between containers of the cluster, and where it is wrong.
+// Package trace implements the isthmus trace command. It determines the path that packets take between containers in
+// the cluster and finds the hop at which they are dropped.
 package trace

@@ -15,14 +15,14 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// candidate is an address of a running container of the cluster.
+// candidate is one address of a running container in the cluster.
 type candidate struct {
 	driver.TraceEnd
 	id    cluster.EndpointID
-	names []string // by which others find it
+	names []string // DNS names of the container
 }
 
-// candidates lists the containers on all hosts, those here first.
+// candidates returns the container addresses on all hosts, starting with the local containers.
 func (t *Tracer) candidates() []candidate {
 	var here, elsewhere []candidate
 	told := map[cluster.EndpointID]cluster.Record{}
@@ -50,17 +50,18 @@ func (t *Tracer) candidates() []candidate {
 	return slices.Concat(here, elsewhere)
 }
 
-// container is what a candidate is one address of.
+// container returns a key that identifies the container to which the address belongs.
 func (c candidate) container() string { return string(c.Host) + " " + cmp.Or(c.Name, c.id.String()) }
 
-// called reports whether a container has a name, in Docker or for others in its networks.
+// hasName reports whether text is the container's Docker name or one of its DNS names.
 func (c candidate) called(text string) bool {
 	return text != "" && c.Name == text || slices.ContainsFunc(c.names, func(name string) bool { return strings.EqualFold(name, text) })
 }
 
-// hasID compares with the id of the container, whose first twelve digits are one of its names, and with that of the endpoint.
+// hasID reports whether text is a prefix of the endpoint ID or the container ID. Only the first twelve digits of the
+// container ID are compared, which are available as one of the container's DNS names.
 func (c candidate) hasID(text string) bool {
-	const least, short = 4, 12 // digits
+	const least, short = 4, 12 // number of hex digits
 	if len(text) < least || strings.Trim(text, "0123456789abcdef") != "" {
 		return false
 	}
@@ -69,7 +70,7 @@ func (c candidate) hasID(text string) bool {
 	})
 }
 
-// pick returns the candidates that a text means: by address, by name, or else by id.
+// match returns the candidates that text refers to. It tries text as an IP address, then as a name, and then as an ID.
 func pick(known []candidate, text string) (out []candidate) {
 	if a, err := netip.ParseAddr(text); err == nil {
 		return matching(known, func(c candidate) bool { return c.Addr == a.Unmap() })
@@ -89,7 +90,8 @@ func matching(known []candidate, is func(candidate) bool) (out []candidate) {
 	return out
 }
 
-// one demands that all candidates are addresses of one container. Docker's names mean a container of this host first.
+// uniqueContainer returns an error if the candidates belong to more than one container. A single local container takes
+// precedence over remote containers, as it does for Docker names.
 func one(found []candidate, text string, here cluster.HostID, hostName func(cluster.HostID) string) ([]candidate, error) {
 	containers := func(list []candidate) (out []string) {
 		for _, c := range list {
@@ -112,7 +114,7 @@ func one(found []candidate, text string, here cluster.HostID, hostName func(clus
 	return nil, fmt.Errorf("multiple containers are named %q; specify one by its address: %s", text, strings.Join(list, ", "))
 }
 
-// ends returns the ends of candidates, those of the wanted family first.
+// ends returns the trace ends of the candidates, starting with the preferred address family.
 func ends(found []candidate, v6 bool) (out []driver.TraceEnd) {
 	for _, family := range []bool{v6, !v6} {
 		for _, c := range found {
@@ -124,7 +126,7 @@ func ends(found []candidate, v6 bool) (out []driver.TraceEnd) {
 	return out
 }
 
-// from finds the end at which packets begin.
+// resolveSource returns the possible ends for the source of a trace.
 func (t *Tracer) from(ctx context.Context, req report.TraceRequest, known []candidate) ([]driver.TraceEnd, error) {
 	found, err := one(pick(known, req.From), req.From, t.Self, t.Registry().HostName)
 	if err != nil {
@@ -139,7 +141,8 @@ func (t *Tracer) from(ctx context.Context, req report.TraceRequest, known []cand
 	return nil, t.notFound(ctx, req.From)
 }
 
-// to finds the end to which they go. Where that has a name, hop says what the container at the other end is answered.
+// resolveDestination returns the possible ends for the destination of a trace. If the destination is a DNS name, hop
+// describes how the name resolves in the source container.
 func (t *Tracer) to(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
 	found := pick(known, req.To)
 	id, at, isHost := t.host(req.To)
@@ -149,9 +152,9 @@ func (t *Tracer) to(ctx context.Context, req report.TraceRequest, from []driver.
 		return []driver.TraceEnd{{Name: t.Registry().HostName(id), Host: id, Addr: at}}, nil, nil
 	case len(found) == 0 && notAddr == nil:
 		return []driver.TraceEnd{t.addressOfNobody(a.Unmap(), from)}, nil, nil
-	case len(found) > 0 && (notAddr == nil || !share(from, ends(found, false))): // no resolver tells of it
+	case len(found) > 0 && (notAddr == nil || !share(from, ends(found, false))): // an IP address, or a name that the source cannot resolve
 		return ends(found, req.IPv6), nil, nil
-	case from[0].Network == 0 || len(found) > 0 && !found[0].called(req.To): // a host, or an id
+	case from[0].Network == 0 || len(found) > 0 && !found[0].called(req.To): // the source is a host, or the destination is an ID
 		if found, err = one(found, req.To, t.Self, t.Registry().HostName); err == nil && len(found) == 0 {
 			err = t.notFound(ctx, req.To)
 		}
@@ -160,7 +163,8 @@ func (t *Tracer) to(ctx context.Context, req report.TraceRequest, from []driver.
 	return t.named(ctx, req, from, known, found)
 }
 
-// addressOfNobody is an end that no container has, in the network of the other end or outside.
+// unassignedEnd returns the end for an address that no container has. The address may be in one of the source's
+// networks or outside the cluster.
 func (t *Tracer) addressOfNobody(a netip.Addr, from []driver.TraceEnd) driver.TraceEnd {
 	end := driver.TraceEnd{Addr: a}
 	for _, own := range from {
@@ -173,7 +177,8 @@ func (t *Tracer) addressOfNobody(a netip.Addr, from []driver.TraceEnd) driver.Tr
 	return end
 }
 
-// named has the container at the other end ask for a name. found are those in its networks that should be the answer.
+// resolveName resolves the destination name from inside the source container. found contains the containers to which
+// the name is expected to resolve.
 func (t *Tracer) named(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known, found []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
 	answer, err := ask(ctx, t, from[0].Host, nameMethod, nameRequest{from[0], req.To, req.IPv6}, t.ownName)
 	if err != nil {
@@ -197,7 +202,8 @@ func (t *Tracer) named(ctx context.Context, req report.TraceRequest, from []driv
 	return to, answer.Hop, nil
 }
 
-// withheld says why a container is not told the address of one that runs in its network: the name is right.
+// nameWithheldProblem explains why a name does not resolve although it belongs to a running container in the source's
+// network.
 func withheld(asks driver.TraceEnd, host problem.Host, known driver.TraceKnown) problem.Problem {
 	if p, ok := known.About(host.ID, problem.HostOff, problem.PluginOff, problem.HostFiltered, problem.GossipSilent); ok {
 		return p
@@ -205,14 +211,14 @@ func withheld(asks driver.TraceEnd, host problem.Host, known driver.TraceKnown) 
 	return problem.New(problem.TraceNameWithheld, problem.Facts{Container: asks.String(), Hosts: []problem.Host{host}})
 }
 
-// share reports whether two containers are in one network.
+// shareNetwork reports whether the two containers have a network in common.
 func share(from, to []driver.TraceEnd) bool {
 	return slices.ContainsFunc(from, func(a driver.TraceEnd) bool {
 		return slices.ContainsFunc(to, func(b driver.TraceEnd) bool { return a.Network == b.Network })
 	})
 }
 
-// host finds a host of the cluster by its name or address.
+// host returns the ID and underlay address of the cluster host with the given name or address.
 func (t *Tracer) host(text string) (cluster.HostID, netip.Addr, bool) {
 	a, _ := netip.ParseAddr(text)
 	for _, m := range t.Members() {
@@ -223,10 +229,11 @@ func (t *Tracer) host(text string) (cluster.HostID, netip.Addr, bool) {
 	return "", netip.Addr{}, false
 }
 
-// findMost bounds how many hosts are asked for a container that is in no network of the cluster.
+// maxFindHosts limits how many hosts are queried for a container that is not in any cluster network.
 const findMost = 64
 
-// notFound asks the engines of all hosts why nobody hears of a container.
+// notFound returns an error that explains why a container is unknown to the cluster. It queries the engines of the live
+// hosts for the container's state.
 func (t *Tracer) notFound(ctx context.Context, name string) error {
 	var mu sync.Mutex
 	var wait sync.WaitGroup

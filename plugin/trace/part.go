@@ -20,14 +20,15 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// This file is the part of one host in a trace. It only looks, but for echoes to the other end.
+// This file implements the part of a trace that runs on each involved host. It only reads state, apart from sending
+// pings to the other end.
 
-// What hosts ask each other for a trace.
+// RPC methods that hosts call on each other during a trace.
 const (
-	partMethod = "trace.part" // the way on that host, from an end there
-	nameMethod = "trace.name" // what a container there is answered for a name
-	portMethod = "trace.port" // who has a published port
-	findMethod = "trace.find" // what its engine knows of a container
+	partMethod = "trace.part" // trace the local part of a path
+	nameMethod = "trace.name" // resolve a name from inside a container
+	portMethod = "trace.port" // trace a published port
+	findMethod = "trace.find" // look up a container in the engine
 )
 
 type (
@@ -35,12 +36,12 @@ type (
 		Own   driver.TraceEnd `json:"own"`
 		Peer  driver.TraceEnd `json:"peer"`
 		Probe bool            `json:"probe,omitempty"`
-		Back  bool            `json:"back,omitempty"` // Own is the one that is asked
+		Back  bool            `json:"back,omitempty"` // Own is the destination of the trace
 	}
 	partReply struct {
 		Hops   []driver.TraceHop  `json:"hops"`
 		Echoes []report.TraceEcho `json:"echoes,omitempty"`
-		Apart  bool               `json:"apart,omitempty"` // the ends share no network
+		Apart  bool               `json:"apart,omitempty"` // the two ends have no network in common
 	}
 	nameRequest struct {
 		Own  driver.TraceEnd `json:"own"`
@@ -68,7 +69,7 @@ type (
 	}
 )
 
-// Answer answers what other hosts ask for a trace.
+// RegisterHandlers registers the RPC handlers that serve trace requests from other hosts.
 func (t *Tracer) Answer() {
 	transport.Handle(t.Transport, partMethod, answerAny(t.ownPart))
 	transport.Handle(t.Transport, nameMethod, answerAny(t.ownName))
@@ -76,15 +77,15 @@ func (t *Tracer) Answer() {
 	transport.Handle(t.Transport, findMethod, answerAny(t.ownFind))
 }
 
-// answerAny answers all hosts alike.
+// anyCaller adapts fn to an RPC handler that ignores the identity of the calling host.
 func answerAny[Req, Resp any](fn func(context.Context, Req) (Resp, error)) func(context.Context, cluster.HostID, Req) (Resp, error) {
 	return func(ctx context.Context, _ cluster.HostID, req Req) (Resp, error) { return fn(ctx, req) }
 }
 
-// echoTime is how long echoes are waited for.
+// pingTimeout is how long a trace waits for ping replies.
 const echoTime = 1500 * time.Millisecond
 
-// So many echoes show whether a way loses packets, and so long the last of them is waited for.
+// The packet loss test sends lossProbes pings and waits lossTimeout for the last reply.
 const (
 	manyEchoes = 100
 	lossTime   = 700 * time.Millisecond
@@ -97,7 +98,7 @@ func (t *Tracer) ownPart(ctx context.Context, req partRequest) (part partReply, 
 	}
 	own := req.Own
 	inside := look(ns, unseen, own.Addr, req.Peer.Addr)
-	if req.Peer.Network == 0 && inside.Dev != inside.Name { // it leaves by another network of the container
+	if req.Peer.Network == 0 && inside.Dev != inside.Name { // the packets leave through another network of the container
 		if via := t.Driver.TraceVia(own, inside.Dev); via != own {
 			own, inside = via, look(ns, unseen, via.Addr, req.Peer.Addr)
 		}
@@ -115,7 +116,7 @@ func (t *Tracer) ownPart(ctx context.Context, req partRequest) (part partReply, 
 	return part, err
 }
 
-// namespaceOf opens the namespace of an end here; that of this host itself for the host.
+// namespaceOf opens the network namespace of a local end. If the end is the host itself, it opens the host's namespace.
 func (t *Tracer) namespaceOf(end driver.TraceEnd) (*os.File, error) {
 	if end.Network == 0 {
 		return os.Open("/proc/self/ns/net")
@@ -139,8 +140,8 @@ func look(ns *os.File, unseen error, from, to netip.Addr) driver.TraceInside {
 	return out
 }
 
-// echoes asks the other end with a small packet and one of full size. Outside of the cluster it asks the first router
-// alone, unless the user wants more.
+// ping pings the other end with one small and one MTU-sized packet. If the other end is outside the cluster, it pings
+// only the first router, unless the user passed --probe.
 func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, req partRequest, way driver.TraceWay) (out []report.TraceEcho, e driver.TraceEcho) {
 	to, name := req.Peer.Addr, req.Peer.String()
 	if req.Peer.Host == "" && !req.Probe {
@@ -161,7 +162,7 @@ func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, r
 			e.Host = err != nil || answered[0]
 		})
 	} else {
-		e.Host = true // nothing to ask
+		e.Host = true // there is no remote host to ping
 	}
 	sizes := []int{64, max(64, way.MTU)}
 	took, err := within.Echo(ctx, ns, to, sizes...)
@@ -175,7 +176,7 @@ func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, r
 		e.End = e.End || t > 0
 		out = append(out, report.TraceEcho{From: own.String(), To: name, Size: sizes[i], Millis: float64(t.Microseconds()) / 1000})
 	}
-	if took[0] > 0 && req.Peer.Network != 0 && req.Peer.Host != t.Self { // hosts and routers may limit what they answer
+	if took[0] > 0 && req.Peer.Network != 0 && req.Peer.Host != t.Self { // only for containers; hosts and routers may rate-limit replies
 		if lost, err := within.Lost(whole, ns, to, manyEchoes, lossTime); err == nil {
 			e.Sent, e.Lost = manyEchoes, lost
 		}
@@ -183,7 +184,8 @@ func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, r
 	return out, e
 }
 
-// vtepOf is the underlay address of a host; invalid where it has none here.
+// vtepOf returns the underlay address of a host, or the zero Addr if the host has no address that is reachable from
+// here.
 func (t *Tracer) vtepOf(host cluster.HostID) netip.Addr {
 	for _, m := range t.Members() {
 		if m.ID == host && host != "" && !cluster.Relayed(m.Info.VTEP) {
@@ -193,7 +195,7 @@ func (t *Tracer) vtepOf(host cluster.HostID) netip.Addr {
 	return netip.Addr{}
 }
 
-// ownName asks as a container here would, and says who answers.
+// localName resolves a name from inside a local container and reports which resolver answered.
 func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error) {
 	hop := &driver.TraceHop{Host: t.Name, Kind: "name", Text: req.Name}
 	ns, err := t.namespaceOf(req.Own)
@@ -228,7 +230,8 @@ func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error
 	return nameReply{Addrs: addrs, Hop: hop}, nil
 }
 
-// ownPort finds the container that has a port of this host, whether isthmus or Docker itself published it.
+// localPort traces a published port of this host to its container, regardless of whether isthmus or Docker published
+// the port.
 func (t *Tracer) ownPort(ctx context.Context, req portRequest) (out portReply, err error) {
 	port, own, ok := t.Driver.TracePort(req.Proto, req.Port)
 	if !ok {
@@ -254,7 +257,7 @@ func (t *Tracer) ownPort(ctx context.Context, req portRequest) (out portReply, e
 	return portReply{append(way.Hops, t.listener(ns, unseen, own.String(), req.Proto, port.To.Port())), own.String(), port.To.String()}, nil
 }
 
-// outside is the hop that keeps everybody outside from a published port, if there is one.
+// inboundHops returns the hop that blocks all external access to a published port, or nil if there is none.
 func (t *Tracer) outside(ctx context.Context, known driver.TraceKnown, delivers string) []driver.TraceHop {
 	hop, wrong := t.Driver.TraceOutside(ctx, known, delivers)
 	if !wrong {
@@ -282,7 +285,7 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 	return portReply{append(hops, t.listener(ns, unseen, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
 }
 
-// listener says whether a program in a container takes what comes to its port.
+// listener returns a hop that shows whether a program in the container listens on the port.
 func (t *Tracer) listener(ns *os.File, unseen error, who, proto string, port uint16) driver.TraceHop {
 	hop := driver.TraceHop{Host: t.Name, Kind: "program", Text: fmt.Sprintf("%s listens on %s %d", who, proto, port)}
 	found, err := false, unseen
@@ -300,7 +303,7 @@ func (t *Tracer) listener(ns *os.File, unseen error, who, proto string, port uin
 	return hop
 }
 
-// ownFind says what the engine here knows of a container that nobody hears of.
+// localFind returns the local engine's state of a container that is unknown to the cluster.
 func (t *Tracer) ownFind(ctx context.Context, req findRequest) (findReply, error) {
 	running, ok, err := t.Engine.Runs(ctx, req.Name)
 	switch {
