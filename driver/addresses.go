@@ -15,9 +15,9 @@ import (
 
 // syncLeases updates the stored lease IDs of endpoints whose leases have been renumbered, for example after the cluster
 // state was rebuilt.
-func (d *Driver) followLeases(in *intent.Intent) {
+func (d *Driver) syncLeases(in *intent.Intent) {
 	for _, e := range in.Endpoints {
-		now := d.leased(in.Networks[e.Network], e)
+		now := d.withLeases(in.Networks[e.Network], e)
 		if (now.Lease4 == e.Lease4 || now.Lease4 == 0) && (now.Lease6 == e.Lease6 || now.Lease6 == 0) {
 			continue
 		}
@@ -34,11 +34,11 @@ func (d *Driver) followLeases(in *intent.Intent) {
 
 // assignHostAddrs allocates addresses to the host itself if the network requires them. The network must already exist
 // in the kernel, so that IPAM can probe the LAN for address conflicts.
-func (d *Driver) giveHostAddrs(ctx context.Context, n intent.Network) (intent.Network, error) {
+func (d *Driver) assignHostAddrs(ctx context.Context, n intent.Network) (intent.Network, error) {
 	if !n.Options.HostAccess && !intent.HostGateway(n.Def) || len(n.HostAddrs) > 0 {
 		return n, nil
 	}
-	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil { // the VLAN interface may have just been created
+	if err := d.inventory.refreshLinks(ctx, d.intervals.SandboxScan); err != nil { // the VLAN interface may have just been created
 		return n, err
 	}
 	var err error
@@ -55,7 +55,7 @@ func (d *Driver) giveHostAddrs(ctx context.Context, n intent.Network) (intent.Ne
 		return nil
 	})
 	if err != nil {
-		d.releaseHost(ctx, n.Pools, n.HostAddrs)
+		d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 		return n, err
 	}
 	return n, d.loop.Sync(ctx, n.Cluster)
@@ -77,7 +77,7 @@ func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr,
 		}
 		a, err := d.cfg.Hosts.HostAddress(ctx, pool)
 		if err != nil {
-			d.releaseHost(ctx, n.Pools, out)
+			d.releaseHostAddrs(ctx, n.Pools, out)
 			return nil, fmt.Errorf("allocate a host address from %s: %w", pool, err)
 		}
 		has[pool.Prefix.Addr().Is4()] = true
@@ -88,7 +88,7 @@ func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr,
 
 // releaseHostAddrs releases the given host addresses unless a network still uses them. An address that cannot be
 // released now is reclaimed later; see AddressInUse.
-func (d *Driver) releaseHost(ctx context.Context, pools []cluster.PoolKey, addrs []netip.Addr) {
+func (d *Driver) releaseHostAddrs(ctx context.Context, pools []cluster.PoolKey, addrs []netip.Addr) {
 	for _, a := range addrs {
 		pool, ok := intent.Network{Pools: pools}.PoolOf(a)
 		if !ok || d.store.Intent().HasHostAddr(pool, a) {
@@ -124,20 +124,20 @@ func (d *Driver) Networked(pool cluster.PoolKey) bool { return d.store.Intent().
 // for error messages.
 func (d *Driver) WhoHolds(pool cluster.PoolKey, addr netip.Addr) string {
 	if d.Live(pool, addr) {
-		return d.world().HostName(d.cfg.Host)
+		return d.planInput().HostName(d.cfg.Host)
 	}
-	return d.remoteHolder(pool, addr)
+	return d.remoteOwner(pool, addr)
 }
 
 // remoteOwner returns the name of the remote host whose endpoint has the address, or "" if there is none.
-func (d *Driver) remoteHolder(pool cluster.PoolKey, addr netip.Addr) string {
+func (d *Driver) remoteOwner(pool cluster.PoolKey, addr netip.Addr) string {
 	networks := map[uint32]bool{}
 	for id, n := range d.cfg.Ledger.Registry().Networks {
 		if slices.Contains(n.Pools, pool) {
 			networks[id] = true
 		}
 	}
-	v := d.world()
+	v := d.planInput()
 	for _, s := range v.Streams {
 		for _, r := range s.Records {
 			if v.Admits(s.Owner) && networks[r.Network] && (r.IPv4 == addr || r.IPv6 == addr) {

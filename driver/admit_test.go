@@ -87,11 +87,11 @@ func TestDuplicateIsLoud(t *testing.T) {
 	}
 	h.lacks("neigh 10.1.0.2")
 	// The other host's plan, of the same two records.
-	in, v := h.store.Intent(), h.world()
-	mine := plan.Make(in, v).Records
+	in, v := h.store.Intent(), h.planInput()
+	local := plan.Make(in, v).Records
 	v.Host, v.VTEP = "host2", netip.MustParseAddr("192.0.2.2")
 	v.Streams = []cluster.Stream{{Owner: "host1", Info: cluster.HostInfo{VTEP: netip.MustParseAddr("192.0.2.1")}, Records: map[cluster.RecordKey]cluster.Record{}}}
-	for _, r := range mine {
+	for _, r := range local {
 		v.Streams[0].Records[r.Key()] = r
 	}
 	theirs := &intent.Intent{Networks: in.Networks, Endpoints: map[string]intent.Endpoint{"e": {
@@ -155,9 +155,9 @@ func TestCutOff(t *testing.T) {
 					down = down || ok && l.Kind == kernel.Veth && l.Down
 				}
 				web, ok := h.kernel.Interface("/s/web", "eth0")
-				bystander, there := h.kernel.Interface("/s/bystander", "eth0")
-				if !ok || !there || bystander.Link.Down {
-					t.Fatalf("interfaces: %v %v, the bystander %+v", ok, there, bystander)
+				bystander, remote := h.kernel.Interface("/s/bystander", "eth0")
+				if !ok || !remote || bystander.Link.Down {
+					t.Fatalf("interfaces: %v %v, the bystander %+v", ok, remote, bystander)
 				}
 				return web.Link.Down || down
 			}
@@ -213,7 +213,7 @@ func TestCutOffOrphan(t *testing.T) {
 	h.stop()
 	h.start(hasty)
 	h.ok(h.store.Edit(func(in *intent.Intent) error { delete(in.Endpoints, "web"); return nil }))
-	h.await("it is found", func() bool { return len(h.world().Orphans) == 1 })
+	h.await("it is found", func() bool { return len(h.planInput().Orphans) == 1 })
 	down := func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down }
 	h.addresses.lose("10.1.0.0/16", "10.1.0.2", "")
 	h.await("it is cut off", down)
@@ -303,7 +303,7 @@ func TestHostCutOffForAMoment(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	patient := hasty
-	patient.letIn = time.Minute
+	patient.unfenceWait = time.Minute
 	h.restart(patient)
 	h.SetCutOff("its blocks wait for the cluster")
 	done := make(chan error, 1)
@@ -388,7 +388,7 @@ func TestAttachedByNewerRegistry(t *testing.T) {
 	h.stop()
 	h.SetCutOff("not confirmed yet")
 	h.cfg.Ledger = confirming{h.ledger, h}
-	h.check(h.world().HostCutOff != "", "it is let in with an old registry")
+	h.check(h.planInput().HostCutOff != "", "it is let in with an old registry")
 }
 
 // TestAttached: a container that Docker removed counts no more, although nobody said so.
@@ -399,7 +399,7 @@ func TestAttached(t *testing.T) {
 	h.run("db", "app", "10.1.0.3/16")
 	h.ok(h.endpoint("starting", "app", "10.1.0.4/16"))
 	h.await("both interfaces are seen", func() bool {
-		return !slices.ContainsFunc(h.Endpoints(), func(e EndpointStatus) bool { return e.Sandbox != "" && e.Inside == "" })
+		return !slices.ContainsFunc(h.Endpoints(), func(e EndpointStatus) bool { return e.Sandbox != "" && e.SandboxIfname == "" })
 	})
 	if n := h.Attached(context.Background()); n != 2 {
 		t.Errorf("%d containers are attached, want 2", n)

@@ -454,7 +454,7 @@ func TestIfname(t *testing.T) {
 		{"eth0:1", "", "", "need up to 15"},
 		{"eth%d", "", "", "need up to 15"},
 	} {
-		whole, prefix, err := ifname(c.in)
+		whole, prefix, err := parseIfname(c.in)
 		if whole != c.whole || prefix != c.prefix || (err == nil) != (c.err == "") || !strings.Contains(errorText(err), c.err) {
 			t.Errorf("ifname(%q) = %q, %q, %v; want %+v", c.in, whole, prefix, err, c)
 		}

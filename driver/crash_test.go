@@ -148,7 +148,7 @@ func (d *docker) healthy() error {
 	if err != nil {
 		return err
 	}
-	if ops := kernel.Diff(have, plan.Make(d.store.Intent(), d.world()).State, kernel.Options{}); len(ops) > 0 {
+	if ops := kernel.Diff(have, plan.Make(d.store.Intent(), d.planInput()).State, kernel.Options{}); len(ops) > 0 {
 		return fmt.Errorf("not as planned: %v", ops)
 	}
 	told := ", " + d.heard.told() + ", "

@@ -86,7 +86,7 @@ type Everywhere interface {
 	// Check returns an error if everywhere=on cannot be used. It does not query the engine.
 	Check(ctx context.Context) error
 	// NetworkRemoved is called with the ID of a network that Docker is removing, before the driver deletes the network.
-	Removed(network string) error
+	NetworkRemoved(network string) error
 }
 
 // HostAddresses allocates cluster addresses to the host itself, in the same way as to a container. An address stays
@@ -160,9 +160,9 @@ func (c Config) check() error {
 //
 // The driver's state is divided among its components, each of which has its own lock. planInput combines their state.
 type Driver struct {
-	underlay   // provides SetUnderlay and SetPathMTU
-	hostCutOff // provides SetFenced
-	routers    // provides Announced, AnnouncedChanged, Import and LinkTo
+	underlay  // provides SetUnderlay and SetPathMTU
+	hostFence // provides SetFenced
+	routers   // provides Announced, AnnouncedChanged, Import and LinkTo
 
 	cfg       Config
 	log       logrus.FieldLogger
@@ -173,7 +173,7 @@ type Driver struct {
 	inventory *inventory
 	paths     *monitor.Paths
 	gateways  *monitor.Gateways
-	vteps     *vteps
+	vteps     *vtepResolver
 	peers     peers
 	ports     ports
 	fast      *fastPath
@@ -201,18 +201,18 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	}
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.World{Named: cfg.Named}.ContainerName}}
 	d.inventory = newInventory(cfg, s, i)
-	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: forLoop{d}, Log: cfg.Log, Intervals: i.Intervals})
+	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: loopAdapter{d}, Log: cfg.Log, Intervals: i.Intervals})
 	d.registrar = &registrar{
 		host: cfg.Host, ledger: cfg.Ledger, store: s, driver: d, inventory: d.inventory, loop: d.loop, addresses: cfg.Addresses,
 		log: cfg.Log, retry: i.Retry, kick: make(chan struct{}, 1), creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 	}
 	d.inventory.registrar, d.inventory.loop = d.registrar, d.loop
 	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: map[cluster.HostID]int{}}
-	d.hostCutOff = hostCutOff{loop: d.loop, log: cfg.Log, changed: make(chan struct{})}
-	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, inventory: d.inventory, enabled: cfg.BGP, unnumbered: cfg.Unnumbered, told: make(chan struct{}, 1)}
+	d.hostFence = hostFence{loop: d.loop, log: cfg.Log, changed: make(chan struct{})}
+	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, inventory: d.inventory, enabled: cfg.BGP, unnumbered: cfg.Unnumbered, changed: make(chan struct{}, 1)}
 	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), log: cfg.Log}
-	d.vteps = &vteps{resolve: cfg.Resolve, store: s, loop: d.loop, log: cfg.Log}
-	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Gossip, Driver: forMonitors{d}, Log: cfg.Log, Interval: i.echo, Audit: i.Audit}
+	d.vteps = &vtepResolver{resolve: cfg.Resolve, store: s, loop: d.loop, log: cfg.Log}
+	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Gossip, Driver: monitorAdapter{d}, Log: cfg.Log, Interval: i.ping, Resync: i.Resync}
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)
 	return d, nil
 }
@@ -224,14 +224,14 @@ func (d *Driver) Run(ctx context.Context) error {
 	defer d.ports.Close()
 	// Refresh the paths and subscribe before the first reconcile. That reconcile removes routes that are not in the
 	// plan, and no update after it may be missed.
-	d.paths.Look(ctx)
-	news := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe()}
-	agreed := d.cfg.Ledger.Subscribe()
+	d.paths.Refresh(ctx)
+	sources := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe()}
+	clusterChanged := d.cfg.Ledger.Subscribe()
 	g, ctx := errgroup.WithContext(ctx)
-	for _, changed := range news {
-		g.Go(func() error { return d.noticeNews(ctx, changed) })
+	for _, changed := range sources {
+		g.Go(func() error { return d.forwardChanges(ctx, changed) })
 	}
-	g.Go(func() error { return d.noticeClusterState(ctx, agreed) })
+	g.Go(func() error { return d.forwardClusterChanges(ctx, clusterChanged) })
 	g.Go(func() error { return d.paths.Run(ctx) })
 	g.Go(func() error { return d.gateways.Run(ctx) })
 	g.Go(func() error { return d.loop.Run(ctx) })
@@ -250,23 +250,23 @@ func (d *Driver) Wake() { d.loop.Wake() }
 
 // intervals holds the driver's timing parameters. Tests use shorter values.
 type intervals struct {
-	echo  time.Duration // time between two pings to the same host
-	letIn time.Duration // how long a call waits for this host to be unfenced
+	ping        time.Duration // time between two pings to the same host
+	unfenceWait time.Duration // how long a call waits for this host to be unfenced
 	reconcile.Intervals
 }
 
 // defaultIntervals are the intervals used in production. Address changes are announced several times, because the
 // kernel does not update a container's neighbor entry that changed within the last second (neigh/default/locktime).
 var defaultIntervals = intervals{
-	echo:  time.Second,
-	letIn: 1500 * time.Millisecond,
+	ping:        time.Second,
+	unfenceWait: 1500 * time.Millisecond,
 	Intervals: reconcile.Intervals{
-		Audit:    10 * time.Second,
-		Sandbox:  time.Minute,
-		Unseen:   200 * time.Millisecond,
-		Forget:   time.Minute,
-		Retry:    250 * time.Millisecond,
-		Announce: []time.Duration{0, 1200 * time.Millisecond, 3 * time.Second},
+		Resync:         10 * time.Second,
+		SandboxScan:    time.Minute,
+		InterfacePoll:  200 * time.Millisecond,
+		EndpointExpiry: time.Minute,
+		Retry:          250 * time.Millisecond,
+		Announce:       []time.Duration{0, 1200 * time.Millisecond, 3 * time.Second},
 	},
 }
 

@@ -28,7 +28,7 @@ func TestNewTunnelKeyIsTold(t *testing.T) {
 	h.door = unwatched{h.kernel}
 	h.secret = cluster.WireGuardKey{1}
 	rare := hasty
-	rare.Audit, rare.Sandbox = time.Hour, time.Hour
+	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
 	t.Cleanup(func() { h.stop() })
 	h.ok(h.CreateNetwork(t.Context(), request("app", []string{"10.1.0.0/16"}, "encrypt=wireguard")))

@@ -22,18 +22,18 @@ import (
 // CreateEndpoint stores the endpoint. The response contains a MAC address only if Docker did not supply one, and no
 // other fields, because Docker treats it as an error if the driver returns a field that Docker has already set.
 func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRequest) (*network.CreateEndpointResponse, error) {
-	e, given, err := parseEndpoint(r)
+	e, hasMAC, err := parseEndpoint(r)
 	if err == nil {
 		err = d.checkAddresses(ctx, e)
 	}
-	var terms Terms
+	var dhcp Terms
 	if err == nil {
-		terms, err = d.dhcpTerms(ctx, e, given, r.Options[macKey] != nil)
+		dhcp, err = d.dhcpOptions(ctx, e, hasMAC, r.Options[macKey] != nil)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
-	routes := d.withoutDockerSubnets(terms.Routes, e)
+	routes := d.withoutDockerSubnets(dhcp.Routes, e)
 	err = d.store.Edit(func(in *intent.Intent) error {
 		n, ok := in.Networks[e.Network]
 		if !ok {
@@ -43,33 +43,33 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
 		}
 		if n.SharesParentMAC() {
-			if given {
-				if err := d.world().CheckMAC(n, e.MAC); err != nil {
+			if hasMAC {
+				if err := d.planInput().CheckMAC(n, e.MAC); err != nil {
 					return err
 				}
 			}
 			e.MAC = cluster.MAC{}
-		} else if !given && n.Kind() == intent.LAN {
+		} else if !hasMAC && n.Kind() == intent.LAN {
 			// Derive the MAC address from the IP address, so that the next container with this IP address gets the same
 			// one. Devices in the LAN would learn a new MAC address from the wire, but containers on the same parent
 			// interface would not.
 			e.MAC = intent.DeriveMAC(d.cfg.Host, "container "+n.Pools[0].String()+" "+e.IPs()[0].String())
 		}
 		if old, ok := in.Endpoints[e.ID]; ok {
-			if old.IPv4 != e.IPv4 || old.IPv6 != e.IPv6 || given && old.MAC != e.MAC {
+			if old.IPv4 != e.IPv4 || old.IPv6 != e.IPv6 || hasMAC && old.MAC != e.MAC {
 				return fmt.Errorf("endpoint %s already exists with different addresses", intent.ShortID(e.ID))
 			}
 			e = old
 			return nil
 		}
-		e.Router, e.MTU, e.Routes = terms.Router, terms.MTU, routes
-		if !given && !n.SharesParentMAC() {
-			e.MAC = cmp.Or(terms.MAC, e.MAC)
+		e.Router, e.MTU, e.Routes = dhcp.Router, dhcp.MTU, routes
+		if !hasMAC && !n.SharesParentMAC() {
+			e.MAC = cmp.Or(dhcp.MAC, e.MAC)
 		}
-		if err := d.admit(in, n, e); err != nil {
+		if err := d.admitEndpoint(in, n, e); err != nil {
 			return err
 		}
-		e = d.leased(n, e)
+		e = d.withLeases(n, e)
 		in.Endpoints[e.ID] = e
 		return nil
 	})
@@ -80,7 +80,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	// reconcile.
 	d.loop.Wake()
 	response := &network.CreateEndpointResponse{Interface: &network.EndpointInterface{}}
-	if !given && !e.MAC.IsZero() {
+	if !hasMAC && !e.MAC.IsZero() {
 		response.Interface.MacAddress = e.MAC.String()
 	}
 	return response, nil
@@ -88,7 +88,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 
 // checkAddresses returns an error if this host may not use the endpoint's addresses. Otherwise it marks them as in use.
 func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
-	if err := d.awaitLetIn(ctx, d.intervals.letIn); err != nil {
+	if err := d.awaitUnfenced(ctx, d.intervals.unfenceWait); err != nil {
 		return err
 	}
 	n := d.store.Intent().Networks[e.Network]
@@ -107,7 +107,7 @@ func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 // checkLeased rejects an endpoint that would be fenced immediately, either because this host has lost the lease for its
 // address or because the host itself needs the address.
 func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
-	if err := d.world().CheckServed(n, e); err != nil {
+	if err := d.planInput().CheckServed(n, e); err != nil {
 		return err
 	}
 	if n.Options.Foreign {
@@ -137,7 +137,7 @@ func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
 }
 
 // withLeases returns e with the IDs of the leases that cover its addresses.
-func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
+func (d *Driver) withLeases(n intent.Network, e intent.Endpoint) intent.Endpoint {
 	if n.Options.Foreign {
 		return e
 	}
@@ -152,7 +152,7 @@ func (d *Driver) leased(n intent.Network, e intent.Endpoint) intent.Endpoint {
 }
 
 // parseEndpoint converts a request to an Endpoint and reports whether Docker supplied a MAC address.
-func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given bool, err error) {
+func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC bool, err error) {
 	e = intent.Endpoint{ID: r.EndpointID, Network: r.NetworkID}
 	if e.ID == "" || r.Interface == nil {
 		return e, false, fmt.Errorf("the request has no endpoint ID or no interface")
@@ -171,13 +171,13 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 	if !e.IPv4.IsValid() && !e.IPv6.IsValid() {
 		return e, false, fmt.Errorf("the endpoint has no IP address")
 	}
-	given = r.Interface.MacAddress != ""
-	if given {
+	hasMAC = r.Interface.MacAddress != ""
+	if hasMAC {
 		if e.MAC, err = cluster.ParseMAC(r.Interface.MacAddress); err != nil {
-			return e, given, err
+			return e, hasMAC, err
 		}
 		if e.MAC[0]&1 != 0 || e.MAC.IsZero() {
-			return e, given, fmt.Errorf("MAC address %s is not a valid unicast address; choose another --mac-address", e.MAC)
+			return e, hasMAC, fmt.Errorf("MAC address %s is not a valid unicast address; choose another --mac-address", e.MAC)
 		}
 	} else {
 		rand.Read(e.MAC[:])
@@ -186,35 +186,35 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, given b
 	for _, key := range slices.Sorted(maps.Keys(r.Options)) {
 		switch {
 		case key == ifnameKey:
-			if e.Name, e.Ifname, err = ifname(fmt.Sprint(r.Options[key])); err != nil {
-				return e, given, err
+			if e.Name, e.Ifname, err = parseIfname(fmt.Sprint(r.Options[key])); err != nil {
+				return e, hasMAC, err
 			}
 		case !strings.HasPrefix(key, "com.docker."):
-			return e, given, fmt.Errorf("unknown endpoint option %s; only Docker's own endpoint options are supported", key)
+			return e, hasMAC, fmt.Errorf("unknown endpoint option %s; only Docker's own endpoint options are supported", key)
 		}
 	}
-	return e, given, nil
+	return e, hasMAC, nil
 }
 
 // validIfname matches the interface names that the kernel accepts (dev_valid_name in net/core/dev.c), except for name
 // templates that contain "%".
-var ifnames = regexp.MustCompile(`^[!-$&-.0-9;-~]+$`)
+var validIfname = regexp.MustCompile(`^[!-$&-.0-9;-~]+$`)
 
 // maxIfnameLen is IFNAMSIZ minus the terminating NUL.
-const longestIfname = 15
+const maxIfnameLen = 15
 
 // parseIfname validates the interface name that a user requested, and returns the full name and its prefix. Engines
 // that do not accept a full name from a plugin append a number to the prefix, counting from 0 for each prefix. If the
 // name is too long for the kernel, only the prefix is returned.
-func ifname(name string) (whole, prefix string, err error) {
-	const longestPrefix = longestIfname - 3
+func parseIfname(name string) (whole, prefix string, err error) {
+	const longestPrefix = maxIfnameLen - 3
 	prefix = strings.TrimRight(name, "0123456789")
 	switch {
-	case !ifnames.MatchString(name) || name == "." || name == ".." || len(name) > longestIfname && (prefix == "" || len(prefix) > longestPrefix):
-		return "", "", fmt.Errorf("invalid interface name %q; use up to %d letters, digits or punctuation characters other than '/', ':' and '%%'", name, longestIfname)
+	case !validIfname.MatchString(name) || name == "." || name == ".." || len(name) > maxIfnameLen && (prefix == "" || len(prefix) > longestPrefix):
+		return "", "", fmt.Errorf("invalid interface name %q; use up to %d letters, digits or punctuation characters other than '/', ':' and '%%'", name, maxIfnameLen)
 	case strings.HasPrefix(name, kernel.Prefix):
 		return "", "", fmt.Errorf("interface name %q starts with %q, which is reserved for the interfaces of isthmus; choose another name", name, kernel.Prefix)
-	case len(name) > longestIfname:
+	case len(name) > maxIfnameLen:
 		return "", prefix, nil
 	}
 	return name, prefix[:min(len(prefix), longestPrefix)], nil
@@ -222,7 +222,7 @@ func ifname(name string) (whole, prefix string, err error) {
 
 // admitEndpoint rejects an endpoint whose IP or MAC address is in use or does not fit the network. It removes stale
 // endpoints that have the same address.
-func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) error {
+func (d *Driver) admitEndpoint(in *intent.Intent, n intent.Network, e intent.Endpoint) error {
 	for _, a := range e.Addrs() {
 		if _, ok := n.PoolOf(a.Addr()); !ok {
 			return fmt.Errorf("address %s is outside the network's subnets (%s)", a.Addr(), intent.PoolText(n.Pools))
@@ -249,7 +249,7 @@ func (d *Driver) admit(in *intent.Intent, n intent.Network, e intent.Endpoint) e
 	}
 	if n.Options.Foreign {
 		for a, pool := range n.PoolsOf(e) {
-			if host := d.remoteHolder(pool, a); host != "" {
+			if host := d.remoteOwner(pool, a); host != "" {
 				return fmt.Errorf("address %s is in use by a container on %s; give each host its own --ip-range, or use --ipam-driver %s", a, host, d.cfg.Name)
 			}
 		}
@@ -270,7 +270,7 @@ func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 // Leave records that the endpoint has left its container. Docker then moves the interface back to the host, and
 // DeleteEndpoint removes it.
 func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return d.remove(ctx, "leave", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) {
 		e.Sandbox, e.Inside, e.Gone = "", "", false
@@ -280,7 +280,7 @@ func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
 
 // DeleteEndpoint deletes the endpoint and removes its interface. Deleting an unknown endpoint succeeds.
 func (d *Driver) DeleteEndpoint(ctx context.Context, r *network.DeleteEndpointRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return d.remove(ctx, "delete endpoint", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) {
 		delete(in.Endpoints, e.ID)

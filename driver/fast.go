@@ -24,18 +24,18 @@ type fastPath struct {
 
 	applying sync.Mutex // acquired before mu
 
-	mu    sync.Mutex
-	off   bool                         // the fast path is disabled on this host
-	links map[uint32][]kernel.FastLink // interfaces in the latest plan, by network ID
-	plain map[uint32]string            // why a network uses the kernel path, by network ID
-	why   string                       // why all networks use the kernel path
-	taken map[string]string            // why an interface uses the kernel path, by name
+	mu            sync.Mutex
+	off           bool                         // the fast path is disabled on this host
+	links         map[uint32][]kernel.FastLink // interfaces in the latest plan, by network ID
+	networkReason map[uint32]string            // why a network uses the kernel path, by network ID
+	hostReason    string                       // why all networks use the kernel path
+	linkReason    map[string]string            // why an interface uses the kernel path, by name
 }
 
 // plan selects the fast path interfaces for the given networks. A network stays on the kernel path if a firewall rule
 // must see each of its packets.
 func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segment) {
-	own, plain := map[uint32][]kernel.FastLink{}, map[uint32]string{}
+	selected, reasons := map[uint32][]kernel.FastLink{}, map[uint32]string{}
 	uplinks := w.FastUplinks()
 	f.mu.Lock()
 	off := f.off
@@ -49,26 +49,26 @@ func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segm
 			why = cmp.Or(why, "no underlay interface is an Ethernet interface")
 		}
 		if why != "" {
-			plain[s.Cluster] = why
+			reasons[s.Cluster] = why
 		} else if len(links) > 0 {
-			own[s.Cluster] = links
+			selected[s.Cluster] = links
 		}
 	}
-	f.spareCounted(ctx, w, segments, uplinks, own, plain)
+	f.excludeFiltered(ctx, w, segments, uplinks, selected, reasons)
 	for _, s := range segments {
-		if len(own[s.Cluster]) > 0 && !intent.Encrypted(s.Def) {
-			own[s.Cluster] = append(own[s.Cluster], uplinks...)
+		if len(selected[s.Cluster]) > 0 && !intent.Encrypted(s.Def) {
+			selected[s.Cluster] = append(selected[s.Cluster], uplinks...)
 		}
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.links, f.plain = own, plain
+	f.links, f.networkReason = selected, reasons
 }
 
 // excludeFiltered removes from links the networks that have, or may have, a firewall rule that must see every packet,
 // and records why in reasons.
-func (f *fastPath) spareCounted(ctx context.Context, w plan.World, segments []*plan.Segment, uplinks []kernel.FastLink, own map[uint32][]kernel.FastLink, plain map[uint32]string) {
-	fast := slices.DeleteFunc(slices.Clone(segments), func(s *plan.Segment) bool { return own[s.Cluster] == nil })
+func (f *fastPath) excludeFiltered(ctx context.Context, w plan.World, segments []*plan.Segment, uplinks []kernel.FastLink, links map[uint32][]kernel.FastLink, reasons map[uint32]string) {
+	fast := slices.DeleteFunc(slices.Clone(segments), func(s *plan.Segment) bool { return links[s.Cluster] == nil })
 	chains, err := f.kernel.Counted(ctx, w.FastFlows(uplinks, fast...))
 	if err == nil && len(chains) == 0 {
 		return
@@ -81,14 +81,14 @@ func (f *fastPath) spareCounted(ctx context.Context, w plan.World, segments []*p
 			} else if chains[flow] == "" {
 				continue
 			}
-			delete(own, s.Cluster)
-			plain[s.Cluster] = cmp.Or(plain[s.Cluster], why)
+			delete(links, s.Cluster)
+			reasons[s.Cluster] = cmp.Or(reasons[s.Cluster], why)
 		}
 	}
 }
 
 // reconciled is called after each reconcile, when the planned interfaces exist.
-func (f *fastPath) passed() { notify.Send(f.changed) }
+func (f *fastPath) reconciled() { notify.Send(f.changed) }
 
 // run applies the selected interfaces to the kernel after each reconcile until ctx is canceled.
 func (f *fastPath) run(ctx context.Context) error {
@@ -115,13 +115,13 @@ func (f *fastPath) apply(ctx context.Context) {
 	if err != nil {
 		why = err.Error()
 	}
-	taken := map[string]string{}
+	linkReason := map[string]string{}
 	for _, l := range set {
-		taken[l.Dev] = l.Plain
+		linkReason[l.Dev] = l.Plain
 	}
 	f.mu.Lock()
-	changed := f.why != why
-	f.why, f.taken = why, taken
+	changed := f.hostReason != why
+	f.hostReason, f.linkReason = why, linkReason
 	f.mu.Unlock()
 	if changed && why != "" && ctx.Err() == nil {
 		f.log.WithField("cause", why).Info("the fast path is unavailable; container traffic uses the kernel path")
@@ -143,9 +143,9 @@ func (f *fastPath) status(s *plan.Segment) string {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	why := cmp.Or(f.plain[s.Cluster], f.why)
+	why := cmp.Or(f.networkReason[s.Cluster], f.hostReason)
 	for _, l := range f.links[s.Cluster] {
-		why = cmp.Or(why, f.taken[l.Dev])
+		why = cmp.Or(why, f.linkReason[l.Dev])
 	}
 	return cmp.Or(why, "on")
 }

@@ -26,14 +26,14 @@ func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogg
 	if err != nil {
 		log.WithError(err).Debug("cannot determine which packets the firewall drops")
 	}
-	return rejections(rejected, u.Name)
+	return rejectionProblems(rejected, u.Name)
 }
 
 // rejectionProblems returns the distinct problems for packets that the firewall drops. underlay is the interface on
 // which tunnel packets arrive.
-func rejections(rejected []kernel.Packet, underlay string) (problems []problem.Problem) {
+func rejectionProblems(rejected []kernel.Packet, underlay string) (problems []problem.Problem) {
 	for _, c := range rejected {
-		if p := rejection(c, underlay); !slices.ContainsFunc(problems, p.Same) {
+		if p := rejectionProblem(c, underlay); !slices.ContainsFunc(problems, p.Same) {
 			problems = append(problems, p)
 		}
 	}
@@ -42,7 +42,7 @@ func rejections(rejected []kernel.Packet, underlay string) (problems []problem.P
 
 // rejectionProblem returns the problem for one dropped packet. Users rely on DOCKER-USER to block outside access to
 // containers, so the remedy must not weaken that protection.
-func rejection(c kernel.Packet, underlay string) problem.Problem {
+func rejectionProblem(c kernel.Packet, underlay string) problem.Problem {
 	program, forward := iptables(c.Src), strings.HasSuffix(c.Chain, " filter FORWARD")
 	switch {
 	case c.Chain == "" && c.Asymmetric:
@@ -60,7 +60,7 @@ func rejection(c kernel.Packet, underlay string) problem.Problem {
 	case strings.HasSuffix(c.Chain, " DOCKER-USER"):
 		return problem.New(problem.RuleDrops, problem.Facts{Address: c.Pool.String(), Words: problem.Words{"program": program}})
 	}
-	return problem.New(problem.ChainDrops, problem.Facts{Subject: c.Chain, Words: problem.Words{"chain": chainWords(c.Chain), "from": c.In, "to": c.Out}})
+	return problem.New(problem.ChainDrops, problem.Facts{Subject: c.Chain, Words: problem.Words{"chain": chainArgs(c.Chain), "from": c.In, "to": c.Out}})
 }
 
 // iptables returns the name of the iptables command for the address family of a.
@@ -74,7 +74,7 @@ func iptables(a netip.Addr) string {
 func udpPort(port uint16) string { return fmt.Sprintf("%d/udp", port) }
 
 // chainArgs formats an nftables chain (family, table and name) as quoted shell arguments.
-func chainWords(chain string) problem.Shell {
+func chainArgs(chain string) problem.Shell {
 	words := strings.Fields(chain)
 	for i, word := range words {
 		words[i] = problem.Quote(word)
@@ -89,7 +89,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	if _, cut := problem.Find(found, problem.TunnelCut, problem.HostSilent); !cut {
 		return nil
 	}
-	w := d.world()
+	w := d.planInput()
 	w.Index = plan.IndexOf(w.Members)
 	link, err := d.cfg.Kernel.LinkTowards(ctx, w.VTEP)
 	if err != nil {
@@ -100,15 +100,15 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 		var packets []kernel.Packet
 		for _, p := range found {
 			for _, h := range p.Hosts {
-				there := w.VtepOf(h.ID)
-				if !there.IsValid() || cluster.Relayed(there) || w.Forwarded {
+				remote := w.VtepOf(h.ID)
+				if !remote.IsValid() || cluster.Relayed(remote) || w.Forwarded {
 					continue // the addresses that these packets have on this host are unknown
 				}
-				hosts[there] = h
-				for _, port := range portsInDoubt(w, p.Code, h.ID, peers[h.ID]) {
+				hosts[remote] = h
+				for _, port := range suspectPorts(w, p.Code, h.ID, peers[h.ID]) {
 					packets = append(packets,
-						kernel.Packet{In: link.Name, Src: there, Dst: w.VTEP, Port: port, Cut: true},
-						kernel.Packet{Out: link.Name, Src: w.VTEP, Dst: there, Port: port, Cut: true})
+						kernel.Packet{In: link.Name, Src: remote, Dst: w.VTEP, Port: port, Cut: true},
+						kernel.Packet{Out: link.Name, Src: w.VTEP, Dst: remote, Port: port, Cut: true})
 				}
 			}
 		}
@@ -138,7 +138,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 }
 
 // suspectPorts returns the UDP ports whose blocking could cause the given problem with a host.
-func portsInDoubt(w plan.World, code problem.Code, host cluster.HostID, peer Ways) (ports []uint16) {
+func suspectPorts(w plan.World, code problem.Code, host cluster.HostID, peer Ways) (ports []uint16) {
 	if code == problem.HostSilent {
 		return []uint16{w.Member(host).Address.Port()}
 	}
@@ -157,20 +157,20 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 	var rules []kernel.Packet // dropped packets without the remote address
 	others := map[kernel.Packet][]netip.Addr{}
 	for _, p := range dropped {
-		rule, there := kernel.Packet{In: p.In, Out: p.Out, Port: p.Port, Chain: p.Chain}, p.Src
+		rule, remote := kernel.Packet{In: p.In, Out: p.Out, Port: p.Port, Chain: p.Chain}, p.Src
 		if p.In == "" {
-			there = p.Dst
+			remote = p.Dst
 		}
 		if others[rule] == nil {
 			rules = append(rules, rule)
 		}
-		if !slices.Contains(others[rule], there) {
-			others[rule] = append(others[rule], there)
+		if !slices.Contains(others[rule], remote) {
+			others[rule] = append(others[rule], remote)
 		}
 	}
 	for _, rule := range rules {
 		if rule.Chain == "" {
-			out = append(out, rejection(rule, link))
+			out = append(out, rejectionProblem(rule, link))
 			continue
 		}
 		var about []problem.Host
@@ -178,7 +178,7 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 			about = append(about, hosts[a])
 		}
 		out = append(out, problem.New(problem.PortDropped, problem.Facts{
-			Hosts: about, Port: udpPort(rule.Port), Subject: rule.Chain, Words: problem.Words{"command": letPass(rule, others[rule])},
+			Hosts: about, Port: udpPort(rule.Port), Subject: rule.Chain, Words: problem.Words{"command": acceptCommand(rule, others[rule])},
 		}))
 	}
 	return out
@@ -187,7 +187,7 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 // acceptCommand returns a command that inserts a rule at the top of a chain to accept packets from or to the given
 // hosts. It uses iptables for tables that iptables manages, because iptables may be unable to parse rules that nft adds
 // to them.
-func letPass(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
+func acceptCommand(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
 	list := make([]string, len(hosts))
 	for i, a := range hosts {
 		list[i] = a.String()
@@ -207,5 +207,5 @@ func letPass(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
 		}
 		return problem.Shell(fmt.Sprintf("%s -I %s -%s %s -p udp --dport %d -j ACCEPT", iptables(hosts[0]), chain, end, strings.Join(list, ","), rule.Port))
 	}
-	return problem.Shell(fmt.Sprintf("nft insert rule %s %s %saddr '{ %s }' udp dport %d accept", chainWords(rule.Chain), ip, end, strings.Join(list, ", "), rule.Port))
+	return problem.Shell(fmt.Sprintf("nft insert rule %s %s %saddr '{ %s }' udp dport %d accept", chainArgs(rule.Chain), ip, end, strings.Join(list, ", "), rule.Port))
 }

@@ -64,7 +64,7 @@ func TestChainIsAProblem(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("rt", []string{"10.2.0.0/16"}, "mode=routed"))
 	h.ok(h.create("rt2", []string{"10.3.0.0/16"}, "mode=routed"))
-	w := h.worldWithLeases()
+	w := h.planInputWithLeases()
 	for _, c := range []struct {
 		chain  string
 		code   problem.Code
@@ -122,7 +122,7 @@ func TestDroppedPorts(t *testing.T) {
 		t.Errorf("without a cut: %v", got)
 	}
 	cut := []problem.Problem{problem.New(problem.TunnelCut, problem.Facts{
-		Hosts: h.world().About("host2"), Seen: "no VXLAN packet arrives", Words: problem.Words{"pass": "UDP port 8475", "between": ""},
+		Hosts: h.planInput().About("host2"), Seen: "no VXLAN packet arrives", Words: problem.Words{"pass": "UDP port 8475", "between": ""},
 	})}
 	got := h.DroppedPorts(t.Context(), cut)
 	if causes, _ := problem.Causes(problem.Explain(append(cut, got...))); len(causes) != 1 || causes[0].Code != problem.FirewalldDrops || causes[0].Port != "8475/udp" {

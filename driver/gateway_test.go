@@ -151,8 +151,8 @@ func TestStandInIsDeaf(t *testing.T) {
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.0"), true)
 	h.awaitHas("addr 10.1.0.1/32 dev is-b4097")
 	h.kernel.ResetLog()
-	asked := door.asked.Load()
-	h.await("it was asked again", func() bool { return door.asked.Load() > asked+10 })
+	requested := door.asked.Load()
+	h.await("it was asked again", func() bool { return door.asked.Load() > requested+10 })
 	h.ok(h.loop.Sync(anyContext, 0))
 	if log := strings.Join(h.kernel.Log(), "\n"); strings.Contains(log, "addr 10.1.0.1/32") {
 		t.Errorf("this host was the gateway, and was not:\n%s", log)
@@ -194,25 +194,25 @@ func TestHostAccess(t *testing.T) {
 			h.contains("link " + shim + " type ")
 			h.contains("addr 10.1.0.9/32 dev " + shim)
 			h.contains("addr fd01::9/128 dev " + shim)
-			pool, mine := pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.9")
-			h.check(h.Live(pool, mine), "its address is free")
-			h.check(!h.Live(pools("10.2.0.0/16")[0], mine), "it is in another pool")
+			pool, local := pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.9")
+			h.check(h.Live(pool, local), "its address is free")
+			h.check(!h.Live(pools("10.2.0.0/16")[0], local), "it is in another pool")
 			h.run("web", "lan", "10.1.0.2/16")
 			h.awaitHas("fib 10.1.0.2/32 dev " + shim + " src 10.1.0.9")
 			if n := h.Networks()[0]; fmt.Sprint(n.Host) != "[10.1.0.9 fd01::9]" {
 				t.Fatalf("status %+v", n)
 			}
 			// A restart asks nobody, and what is deleted by hand comes back.
-			asked := h.hosts.asked
+			requested := h.hosts.asked
 			h.hosts.fail(errors.New("no answer"))
 			h.restart(hasty)
 			h.kernel.Delete(kernel.Link{Name: shim}.Key())
 			h.awaitHas("fib 10.1.0.2/32 dev " + shim + " src 10.1.0.9")
-			h.check(h.hosts.asked == asked, "it asked again")
+			h.check(h.hosts.asked == requested, "it asked again")
 			h.hosts.fail(nil)
 			// Another Docker network that is the same has the same address.
 			h.ok(h.create("same", []string{"10.1.0.0/16", "fd01::/64"}, append([]string{"parent=eth1"}, options...)...))
-			h.check(h.hosts.asked == asked, "it asked for a second address")
+			h.check(h.hosts.asked == requested, "it asked for a second address")
 			h.ends("web")
 			h.lacks("fib ")
 			h.ok(h.delete("lan"))
@@ -221,7 +221,7 @@ func TestHostAccess(t *testing.T) {
 			h.ok(h.delete("same"))
 			h.clean()
 			h.check(h.hosts.held() == 0, "the address was not given back")
-			h.check(!h.Live(pool, mine), "its address is still live")
+			h.check(!h.Live(pool, local), "its address is still live")
 		})
 	}
 }
@@ -313,7 +313,7 @@ type starting struct {
 
 func (s *starting) Name(cluster.PoolKey, netip.Addr) string { return s.name }
 
-func (s *starting) Awaits(context.Context, string) (bool, []string, error) {
+func (s *starting) PendingNetworks(context.Context, string) (bool, []string, error) {
 	return s.bridge, s.networks, s.err
 }
 

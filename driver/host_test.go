@@ -59,17 +59,17 @@ type host struct {
 // hasty makes the loop fast enough for tests, but forgets nothing: a slow
 // machine is no reason. announce has two times, so that a repetition is seen.
 var hasty = intervals{
-	echo: 50 * time.Millisecond, letIn: 20 * time.Millisecond,
+	ping: 50 * time.Millisecond, unfenceWait: 20 * time.Millisecond,
 	Intervals: reconcile.Intervals{
-		Audit: 50 * time.Millisecond, Sandbox: 20 * time.Millisecond, Unseen: 2 * time.Millisecond,
-		Forget: time.Hour, Retry: 2 * time.Millisecond, Announce: []time.Duration{0, 10 * time.Millisecond},
+		Resync: 50 * time.Millisecond, SandboxScan: 20 * time.Millisecond, InterfacePoll: 2 * time.Millisecond,
+		EndpointExpiry: time.Hour, Retry: 2 * time.Millisecond, Announce: []time.Duration{0, 10 * time.Millisecond},
 	},
 }
 
 // impatient also forgets what Docker forgot; for when Docker is done.
 var impatient = func() intervals {
 	p := hasty
-	p.Forget = 40 * time.Millisecond
+	p.EndpointExpiry = 40 * time.Millisecond
 	return p
 }()
 
@@ -377,7 +377,7 @@ func TestPassesVisitNobody(t *testing.T) {
 func TestModeIsLookedAtAnew(t *testing.T) {
 	h := startHost(t)
 	slow := hasty
-	slow.Sandbox = defaultIntervals.Sandbox
+	slow.SandboxScan = defaultIntervals.SandboxScan
 	h.restart(slow)
 	h.lan("mode=ipvlan")
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) {

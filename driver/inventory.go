@@ -39,10 +39,10 @@ type inventory struct {
 	mu        sync.Mutex
 	orphans   []plan.Found
 	scanned   bool            // at least one scan of all sandboxes has succeeded
-	cutOff    map[string]bool // interfaces found fenced since the last takeFenced, keyed by plan.Identity
+	fenced    map[string]bool // interfaces found fenced since the last takeFenced, keyed by plan.Identity
 	resetting bool            // orphans are ignored; see reset
 	links     []kernel.Device
-	children  children
+	children  sandboxChildren
 
 	schedule scanSchedule
 }
@@ -50,7 +50,7 @@ type inventory struct {
 func newInventory(cfg Config, s *store, i intervals) *inventory {
 	return &inventory{
 		kernel: cfg.Kernel, store: s, ledger: cfg.Ledger, addresses: cfg.Addresses, log: cfg.Log, intervals: i,
-		cutOff: map[string]bool{}, schedule: scanSchedule{complete: make(chan struct{})},
+		fenced: map[string]bool{}, schedule: scanSchedule{complete: make(chan struct{})},
 	}
 }
 
@@ -79,11 +79,11 @@ func (i *inventory) reset() {
 }
 
 // takeFenced returns the interfaces that were found fenced since the previous call.
-func (i *inventory) takeCutOff() map[string]bool {
+func (i *inventory) takeFenced() map[string]bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	found := i.cutOff
-	i.cutOff = map[string]bool{}
+	found := i.fenced
+	i.fenced = map[string]bool{}
 	return found
 }
 
@@ -139,7 +139,7 @@ func (i *inventory) checkFree(ctx context.Context, n intent.Network, e intent.En
 	select {
 	case <-i.schedule.complete:
 	case <-ctx.Done():
-	case <-time.After(scanTime):
+	case <-time.After(scanTimeout):
 	}
 	taken := func() (netip.Addr, bool) {
 		for a, pool := range n.PoolsOf(e) {
@@ -163,22 +163,22 @@ func (i *inventory) checkFree(ctx context.Context, n intent.Network, e intent.En
 
 // sandboxChildren caches the interfaces inside sandboxes whose parents are host interfaces, keyed by the parent's
 // kernel.Device.Index.
-type children struct {
-	of   map[int][]kernel.Child
-	seen time.Time
+type sandboxChildren struct {
+	byParent map[int][]kernel.Child
+	scanned  time.Time
 }
 
 // refreshLinks lists this host's interfaces if the host has any network. Cached data about sandboxes is used if it is
 // younger than age. Stale data never applies to a recreated interface, because that interface has a new index.
 func (i *inventory) refreshLinks(ctx context.Context, age time.Duration) error {
 	i.mu.Lock()
-	needed, inside := slices.ContainsFunc(i.orphans, plan.Found.InLAN), i.children
+	needed, cached := slices.ContainsFunc(i.orphans, plan.Found.InLAN), i.children
 	i.mu.Unlock()
 	var links []kernel.Device
 	var err error
 	switch in := i.store.Intent(); {
 	case needed || in.HasKind(intent.LAN):
-		links, inside, err = i.linksWithChildren(ctx, inside, age)
+		links, cached, err = i.linksWithChildren(ctx, cached, age)
 	case len(in.Networks) > 0 || i.mayHaveOrphans(): // needed to determine the uplinks
 		links, err = i.kernel.Links(ctx)
 	}
@@ -187,39 +187,39 @@ func (i *inventory) refreshLinks(ctx context.Context, age time.Duration) error {
 	}
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	i.links, i.children = links, inside
+	i.links, i.children = links, cached
 	return nil
 }
 
 // linksWithChildren returns this host's interfaces with their child interfaces. cached is the result of an earlier
 // sandbox scan. If it is older than age, the sandboxes are scanned again.
-func (i *inventory) linksWithChildren(ctx context.Context, inside children, age time.Duration) ([]kernel.Device, children, error) {
-	if now := time.Now(); inside.seen.IsZero() || now.Sub(inside.seen) >= age {
+func (i *inventory) linksWithChildren(ctx context.Context, cached sandboxChildren, age time.Duration) ([]kernel.Device, sandboxChildren, error) {
+	if now := time.Now(); cached.scanned.IsZero() || now.Sub(cached.scanned) >= age {
 		of, err := i.kernel.SandboxChildren(ctx)
 		if err != nil {
-			return nil, inside, err
+			return nil, cached, err
 		}
-		inside = children{of, now}
+		cached = sandboxChildren{of, now}
 	}
 	links, err := i.kernel.Links(ctx)
 	if err != nil {
-		return nil, inside, err
+		return nil, cached, err
 	}
 	for n := range links {
-		links[n].Children = slices.Concat(links[n].Children, inside.of[links[n].Index])
+		links[n].Children = slices.Concat(links[n].Children, cached.byParent[links[n].Index])
 	}
-	return links, inside, nil
+	return links, cached, nil
 }
 
 const (
-	firstScanTime = 3 * time.Second  // limits the sandbox scan at startup
-	scanTime      = 10 * time.Second // how long a new endpoint waits for the scan after the first reconcile
+	firstScanTimeout = 3 * time.Second  // limits the sandbox scan at startup
+	scanTimeout      = 10 * time.Second // how long a new endpoint waits for the scan after the first reconcile
 )
 
 // ScanSandboxes scans the sandboxes for addresses that are in use. Call it before allocating any address, because the
 // stored state may have been rolled back to a time before some container got its address.
 func (d *Driver) Find(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, firstScanTime)
+	ctx, cancel := context.WithTimeout(ctx, firstScanTimeout)
 	defer cancel()
 	if err := d.inventory.scan(ctx); err != nil {
 		d.log.WithError(err).Warn("cannot scan all container network namespaces yet; addresses that are missing from the stored state may go undetected")
@@ -229,20 +229,20 @@ func (d *Driver) Find(ctx context.Context) {
 // scanSchedule determines when the sandboxes are scanned again. All fields except complete are accessed only by the
 // reconcile loop.
 type scanSchedule struct {
-	last      time.Time
-	firstPass time.Time     // when the first reconcile finished
-	logged    string        // error of the last scan, to avoid logging it twice
-	complete  chan struct{} // closed after a full scan that follows the first reconcile
-	once      sync.Once
+	last           time.Time
+	firstReconcile time.Time     // when the first reconcile finished
+	logged         string        // error of the last scan, to avoid logging it twice
+	complete       chan struct{} // closed after a full scan that follows the first reconcile
+	once           sync.Once
 }
 
 // rescan scans the sandboxes if a scan is due.
 func (i *inventory) rescan(ctx context.Context) {
 	now, s := time.Now(), &i.schedule
 	i.mu.Lock()
-	interval := i.intervals.Sandbox
+	interval := i.intervals.SandboxScan
 	if len(i.orphans) > 0 || !i.scanned {
-		interval = min(interval, i.intervals.Audit)
+		interval = min(interval, i.intervals.Resync)
 	}
 	i.mu.Unlock()
 	if now.Sub(s.last) < interval {
@@ -257,10 +257,10 @@ func (i *inventory) rescan(ctx context.Context) {
 	} else {
 		s.logged = ""
 	}
-	if s.firstPass.IsZero() {
+	if s.firstReconcile.IsZero() {
 		return
 	}
-	if i.unaddressed() && now.Sub(s.firstPass) < scanTime {
+	if i.hasOrphanWithoutAddress() && now.Sub(s.firstReconcile) < scanTimeout {
 		s.last = time.Time{}
 		i.loop.Wake()
 		return
@@ -271,16 +271,16 @@ func (i *inventory) rescan(ctx context.Context) {
 // reconciled schedules another sandbox scan after the first reconcile. When the previous process exited, Docker may
 // have been about to move an interface into a sandbox. The first reconcile removes such interfaces if they are still on
 // the host. The second scan finds those that Docker moved after the first scan.
-func (i *inventory) passed() {
-	if s := &i.schedule; s.firstPass.IsZero() {
-		s.firstPass, s.last = time.Now(), time.Time{}
+func (i *inventory) reconciled() {
+	if s := &i.schedule; s.firstReconcile.IsZero() {
+		s.firstReconcile, s.last = time.Now(), time.Time{}
 		i.loop.Wake()
 	}
 }
 
 // hasOrphanWithoutAddress reports whether an orphan has no address yet. Docker assigns the address shortly after it
 // moves the interface into the sandbox.
-func (i *inventory) unaddressed() bool {
+func (i *inventory) hasOrphanWithoutAddress() bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	return slices.ContainsFunc(i.orphans, func(f plan.Found) bool { return len(f.Addrs) == 0 })
@@ -299,11 +299,11 @@ func (i *inventory) scan(ctx context.Context) error {
 	interfaces, err := i.kernel.SandboxInterfaces(ctx, slices.Sorted(maps.Keys(dirs))...)
 	now := i.store.Intent() // endpoints may have been added or removed during the scan
 	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, now.Merged()
-	found, cutOff := make([]plan.Found, 0, len(interfaces)), map[string]bool{}
+	found, fenced := make([]plan.Found, 0, len(interfaces)), map[string]bool{}
 	for _, t := range interfaces {
 		found = append(found, i.withLeases(plan.Found{SandboxInterface: t}, w, networks))
 		if t.CutOff {
-			cutOff[plan.Identity(t.MAC, t.Link)] = true
+			fenced[plan.Identity(t.MAC, t.Link)] = true
 		}
 	}
 	slices.SortFunc(found, func(a, b plan.Found) int {
@@ -316,10 +316,10 @@ func (i *inventory) scan(ctx context.Context) error {
 		toCount = slices.DeleteFunc(slices.Clone(found), func(f plan.Found) bool { return f.In(before) && !f.In(now) })
 	}
 	i.mu.Unlock()
-	i.countAddresses(toCount, w, networks) // called without the lock, because IPAM may call back into the driver
+	i.adoptAddresses(toCount, w, networks) // called without the lock, because IPAM may call back into the driver
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	maps.Copy(i.cutOff, cutOff)
+	maps.Copy(i.fenced, fenced)
 	if err != nil && i.scanned {
 		return err
 	}
@@ -348,7 +348,7 @@ func (i *inventory) withLeases(f plan.Found, w plan.World, networks []intent.Mer
 }
 
 // adoptAddresses marks the addresses of the given interfaces as in use in IPAM.
-func (i *inventory) countAddresses(found []plan.Found, w plan.World, networks []intent.Merged) {
+func (i *inventory) adoptAddresses(found []plan.Found, w plan.World, networks []intent.Merged) {
 	for _, f := range found {
 		n, _ := w.NetworkOf(f, networks)
 		for _, p := range f.Addrs {

@@ -27,7 +27,7 @@ type JoinResponse struct {
 // Join creates the interface that Docker will move into the container. It returns once the endpoint has been handed to
 // gossip, which may be before other hosts have received it.
 func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	e, n, err := d.endpoint(r.EndpointID)
 	if err == nil {
@@ -45,9 +45,9 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		// A LAN whose DHCP server names no router must not get a default route through docker_gwbridge.
 		answer.DisableGatewayService = n.Options.Internal || n.L3() || d.usesDHCP(n.Pools)
 	} else {
-		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsGateway(ctx, e, n)
+		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsOtherGateway(ctx, e, n)
 	}
-	v := d.world()
+	v := d.planInput()
 	elsewhere := v.RoutesElsewhere(d.store.Intent(), r.SandboxKey, e.ID)
 	routes := slices.DeleteFunc(v.ContainerRoutes(n, e), func(r kernel.SandboxRoute) bool { return elsewhere[r.Dst] })
 	for _, r := range routes {
@@ -76,24 +76,24 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 	if sandbox == "" {
 		return errors.New("the request has no sandbox key")
 	}
-	if err := d.awaitLetIn(ctx, d.intervals.letIn); err != nil {
+	if err := d.awaitUnfenced(ctx, d.intervals.unfenceWait); err != nil {
 		return err
 	}
 	if err := d.checkLeased(n, e); err != nil {
 		return err
 	}
-	return d.world().CheckPassages(d.store.Intent(), n, sandbox)
+	return d.planInput().CheckPassages(d.store.Intent(), n, sandbox)
 }
 
 // join creates the interface and records that the endpoint is in the sandbox.
 func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) error {
 	if e.Sandbox != sandbox || !d.inSandbox(ctx, e) {
-		if err := d.makeInterface(ctx, e.ID); err != nil {
+		if err := d.createInterface(ctx, e.ID); err != nil {
 			// The underlying device may have just been deleted. Reconcile to recreate it, and try again.
 			if sync := d.loop.Sync(ctx, n.Cluster); sync != nil {
 				return sync
 			}
-			if err := d.makeInterface(ctx, e.ID); err != nil {
+			if err := d.createInterface(ctx, e.ID); err != nil {
 				return err
 			}
 		}
@@ -138,12 +138,12 @@ func (d *Driver) interfaceName(ctx context.Context, e intent.Endpoint) (string, 
 
 // createInterface creates an endpoint's interface in the host's namespace. It holds the kernel lock, because a
 // reconcile that started before the endpoint was stored would remove the interface.
-func (d *Driver) makeInterface(ctx context.Context, id string) error {
+func (d *Driver) createInterface(ctx context.Context, id string) error {
 	if err := d.loop.Lock(ctx); err != nil {
 		return err
 	}
 	defer d.loop.Unlock()
-	in := d.store.Intent().Around(id)
+	in := d.store.Intent().OnlyNetworkOf(id)
 	if n := in.Networks[in.Endpoints[id].Network]; intent.ParentUseOf(n.Def).Kind == kernel.IPvlan {
 		// Creating an ipvlan interface in a different mode would change the mode of all other ipvlan interfaces on the
 		// same parent, so the inventory must be up to date.
@@ -151,7 +151,7 @@ func (d *Driver) makeInterface(ctx context.Context, id string) error {
 			return err
 		}
 	}
-	v := d.world()
+	v := d.planInput()
 	if n := in.Networks[in.Endpoints[id].Network]; n.Def.Submode != "source" {
 		v.Streams = v.NarrowPaths(n.Cluster) // remote endpoints are irrelevant here and can be numerous
 	}
@@ -178,18 +178,18 @@ type Containers interface {
 	Name(cluster.PoolKey, netip.Addr) string
 	// PendingNetworks returns the IDs of all networks that a starting container will join, and reports whether one of
 	// them is a Docker bridge network with a gateway. It returns no networks for a running container.
-	Awaits(ctx context.Context, name string) (bridge bool, networks []string, err error)
+	PendingNetworks(ctx context.Context, name string) (bridge bool, networks []string, err error)
 }
 
 const (
-	awaitsTime     = 2 * time.Second
-	mostRemembered = 256 // maximum length of Network.NoGwbridge
+	networksQueryTimeout = 2 * time.Second
+	maxNoGwbridge        = 256 // maximum length of Network.NoGwbridge
 )
 
 // getsOtherGateway reports whether the container of an endpoint with an explicit interface name is about to get a
 // gateway from another network. While the engine boots, it starts containers but does not answer API requests. In that
 // case, the result from the container's previous start is used.
-func (d *Driver) getsGateway(ctx context.Context, e intent.Endpoint, n intent.Network) bool {
+func (d *Driver) getsOtherGateway(ctx context.Context, e intent.Endpoint, n intent.Network) bool {
 	if e.Name == "" || !n.ByDocker() || d.cfg.Containers == nil {
 		return false
 	}
@@ -198,18 +198,18 @@ func (d *Driver) getsGateway(ctx context.Context, e intent.Endpoint, n intent.Ne
 	if name == "" {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, awaitsTime)
+	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
 	defer cancel()
-	gets, networks, err := d.cfg.Containers.Awaits(ctx, name)
+	gets, networks, err := d.cfg.Containers.PendingNetworks(ctx, name)
 	if err != nil {
 		d.log.WithError(err).WithField("container", name).Debug("cannot query Docker for the networks of a container")
-		return slices.Contains(n.OwnGateway, name)
+		return slices.Contains(n.NoGwbridge, name)
 	}
 	for _, id := range networks {
 		other, ours := d.store.Intent().Networks[id]
 		gets = gets || ours && !other.Options.Internal && len(other.Gateways) > 0 && !other.L3()
 	}
-	if gets != slices.Contains(n.OwnGateway, name) {
+	if gets != slices.Contains(n.NoGwbridge, name) {
 		d.rememberGateway(n.ID, name, gets)
 	}
 	return gets
@@ -218,11 +218,11 @@ func (d *Driver) getsGateway(ctx context.Context, e intent.Endpoint, n intent.Ne
 func (d *Driver) rememberGateway(network, container string, gets bool) {
 	err := d.store.Edit(func(in *intent.Intent) error {
 		if n, ok := in.Networks[network]; ok {
-			names := slices.DeleteFunc(slices.Clone(n.OwnGateway), func(name string) bool { return name == container })
+			names := slices.DeleteFunc(slices.Clone(n.NoGwbridge), func(name string) bool { return name == container })
 			if gets {
 				names = append(names, container)
 			}
-			n.OwnGateway = names[max(0, len(names)-mostRemembered):]
+			n.NoGwbridge = names[max(0, len(names)-maxNoGwbridge):]
 			in.Networks[network] = n
 		}
 		return nil

@@ -61,7 +61,7 @@ func (d *Driver) checkDHCP(n intent.Network, def cluster.Definition) error {
 // container's configuration.
 func (d *Driver) checkParent(ctx context.Context, n intent.Network) error {
 	check := func() error {
-		if w := d.world(); n.Kind() == intent.LAN {
+		if w := d.planInput(); n.Kind() == intent.LAN {
 			if fault := w.ParentConflict(n, w.ParentOf(n), nil, false); fault != nil {
 				return fault
 			}
@@ -87,16 +87,16 @@ func (d *Driver) IsOn(network string, pool cluster.PoolKey) bool {
 
 // dhcpOptions returns the options of an endpoint's DHCP lease, if it has one. hasMAC is true if Docker set e.MAC, and
 // userMAC is true if the user specified it.
-func (d *Driver) dhcpTerms(ctx context.Context, e intent.Endpoint, given, chosen bool) (Terms, error) {
+func (d *Driver) dhcpOptions(ctx context.Context, e intent.Endpoint, hasMAC, userMAC bool) (Terms, error) {
 	n := d.store.Intent().Networks[e.Network]
 	pool, ok := n.PoolOf(e.IPv4.Addr())
 	if !ok || n.Kind() != intent.LAN || !d.usesDHCP(n.Pools) {
 		return Terms{}, nil
 	}
-	if !given || n.SharesParentMAC() {
-		e.MAC, chosen = cluster.MAC{}, false
+	if !hasMAC || n.SharesParentMAC() {
+		e.MAC, userMAC = cluster.MAC{}, false
 	}
-	return d.cfg.DHCP.Attach(ctx, pool, e.IPv4.Addr(), e.MAC, chosen)
+	return d.cfg.DHCP.Attach(ctx, pool, e.IPv4.Addr(), e.MAC, userMAC)
 }
 
 // withoutDockerSubnets removes the subnets of this host's other Docker networks from the routes of a DHCP server. Docker
@@ -131,7 +131,7 @@ type LAN struct {
 func (d *Driver) LAN(pool cluster.PoolKey) (LAN, bool) {
 	for _, n := range d.store.Intent().Networks {
 		if slices.Contains(n.Pools, pool) && n.Kind() == intent.LAN && !n.L3() && n.Options.Parent != "" {
-			dev, exists := d.world().Link(n.Options.Parent)
+			dev, exists := d.planInput().Link(n.Options.Parent)
 			return LAN{n.Options.Parent, dev.MAC, n.SharesParentMAC(), !exists, dev.Up}, true
 		}
 	}

@@ -114,7 +114,7 @@ func newStage(t *testing.T) *stage {
 	t.Cleanup(k.Close)
 	h.door = k
 	p := hasty
-	p.Audit, p.Sandbox = 500*time.Millisecond, 500*time.Millisecond
+	p.Resync, p.SandboxScan = 500*time.Millisecond, 500*time.Millisecond
 	h.start(p)
 	t.Cleanup(func() { h.stop() })
 	s.host = h
@@ -180,7 +180,7 @@ func TestLANOnThisKernel(t *testing.T) {
 			s.ok(s.loop.Sync(anyContext, 0))
 			have, err := s.door.Dump(anyContext)
 			s.ok(err)
-			if ops := kernel.Diff(have, plan.Make(s.store.Intent(), s.world()).State, kernel.Options{}); len(ops) > 0 {
+			if ops := kernel.Diff(have, plan.Make(s.store.Intent(), s.planInput()).State, kernel.Options{}); len(ops) > 0 {
 				t.Fatalf("never as planned: %v", ops)
 			}
 			for _, mtu := range []string{"1400", "1500"} {
@@ -247,7 +247,7 @@ func TestNarrowHostOnThisKernel(t *testing.T) {
 			s := newStage(t)
 			s.stop()
 			p := hasty
-			p.Audit, p.Sandbox = 10*time.Second, time.Hour // only what changed is looked at
+			p.Resync, p.SandboxScan = 10*time.Second, time.Hour // only what changed is looked at
 			s.start(p)
 			s.sh("ip -n %H link add eth1 type bridge; ip -n %H addr add 192.0.2.1/24 dev eth1; ip -n %H link set eth1 up")
 			s.heard.say("host2", cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.1.1")})

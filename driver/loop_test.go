@@ -213,7 +213,7 @@ func TestSandboxNotYet(t *testing.T) {
 		t.Fatalf("published %s", told)
 	}
 	h.ok(h.kernel.Take(r.InterfaceName.SrcName, "/s/web", "eth3"))
-	h.await("its name is seen", func() bool { return h.Endpoints()[0].Inside == "eth3" })
+	h.await("its name is seen", func() bool { return h.Endpoints()[0].SandboxIfname == "eth3" })
 }
 
 // TestUnseenSandbox: the engine mounts sandboxes where the plugin does not see them. Status says what to do, and the
@@ -255,11 +255,11 @@ func TestUnseenSandbox(t *testing.T) {
 				h.await("it is a problem", says)
 			}
 			h.restart(impatient)
-			there := func(id string) bool { _, ok := h.store.Intent().Endpoints[id]; return ok }
+			remote := func(id string) bool { _, ok := h.store.Intent().Endpoints[id]; return ok }
 			if !c.first {
-				h.await("what is gone is forgotten", func() bool { return !there("gone") && (c.remedy != "" || !there("web")) })
+				h.await("what is gone is forgotten", func() bool { return !remote("gone") && (c.remedy != "" || !remote("web")) })
 			}
-			h.check(there("web") == (c.remedy != ""), "the container is taken for one that is gone")
+			h.check(remote("web") == (c.remedy != ""), "the container is taken for one that is gone")
 			h.kernel.Heal()
 			h.await("it is no problem any more", func() bool { return !says() })
 		})
@@ -440,7 +440,7 @@ func TestStatus(t *testing.T) {
 		t.Fatalf("networks %+v", n)
 	}
 	e := h.Endpoints()
-	if len(e) != 2 || e[0].State != "joined" || e[0].Inside != "eth0" || e[1].Host != "host2" || e[1].State != "alive" || e[1].VTEP.String() != "192.0.2.2" {
+	if len(e) != 2 || e[0].State != "joined" || e[0].SandboxIfname != "eth0" || e[1].Host != "host2" || e[1].State != "alive" || e[1].VTEP.String() != "192.0.2.2" {
 		t.Fatalf("endpoints %+v", e)
 	}
 	pool, v6 := pools("10.1.0.0/16")[0], pools("fd01::/64")[0]

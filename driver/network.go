@@ -23,12 +23,12 @@ import (
 // CreateNetwork stores the network and creates its interfaces. It contacts no other host if the local copy of the
 // cluster state already contains the network and this host still has addresses for it.
 func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	n, err := d.parseNetwork(r)
 	d.cfg.Addresses.Requested(n.Pools)
 	if err == nil {
-		n.Options.Attach, err = plan.Attach(n.Options, d.makes(ctx))
+		n.Options.Attach, err = plan.Attach(n.Options, d.linkSupport(ctx))
 	}
 	if err != nil {
 		return fmt.Errorf("create network: %w", err)
@@ -41,7 +41,7 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 		if err := d.loop.Sync(ctx, old.Cluster); err != nil {
 			return err
 		}
-		if _, err := d.giveHostAddrs(ctx, old); err != nil {
+		if _, err := d.assignHostAddrs(ctx, old); err != nil {
 			return fmt.Errorf("create network: %w", err)
 		}
 		return nil
@@ -74,24 +74,24 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 			}
 		}
 	}
-	if err := d.registrar.checkOthers(n); err != nil {
+	if err := d.registrar.checkExternalVXLAN(n); err != nil {
 		return err
 	}
 	var err error
-	if n.VTEPs, err = d.vteps.lookUp(ctx, n.Options); err != nil {
+	if n.VTEPs, err = d.vteps.lookup(ctx, n.Options); err != nil {
 		return err
 	}
 	site, err := d.site(ctx, n)
 	if err != nil {
 		return err
 	}
-	if d.encrypts(n, site.World) && n.Options.FallsBack() {
+	if d.encryptsByDefault(n, site.World) && n.Options.HasFallback() {
 		return fmt.Errorf("option fallback=%s conflicts with this host's setting ENCRYPT=on; omit fallback, or add -o encrypt=off", n.Options.Fallback)
 	}
 	mode := plan.ModeOf(n.Options.Mode)
-	asked := d.ask(n, site.World)
+	requested := d.requestedDefinition(n, site.World)
 	expected := n
-	expected.Def = d.registrar.expected(n.Pools, asked)
+	expected.Def = d.registrar.expectedDefinition(n.Pools, requested)
 	if err := mode.Check(expected, site); err != nil {
 		return err
 	}
@@ -105,14 +105,14 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 		d.log.WithFields(logrus.Fields{"network": intent.ShortID(n.ID), "subnets": intent.PoolText(n.Pools)}).
 			Info("another Docker network on this host has the same subnets; both are treated as one network, and a container can join only one of them")
 	}
-	done := d.registrar.holdOff(n.Pools)
+	done := d.registrar.suspend(n.Pools)
 	defer done()
-	n, err = d.storeNetwork(ctx, n, asked, site)
+	n, err = d.storeNetwork(ctx, n, requested, site)
 	if err == nil {
 		err = d.loop.Sync(ctx, n.Cluster)
 	}
 	if err == nil {
-		n, err = d.giveHostAddrs(ctx, n)
+		n, err = d.assignHostAddrs(ctx, n)
 	}
 	if err != nil {
 		d.undoNetwork(ctx, n)
@@ -122,10 +122,10 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 
 // site collects the information about this host that a mode needs to validate a network.
 func (d *Driver) site(ctx context.Context, n intent.Network) (plan.Site, error) {
-	s := plan.Site{World: d.world(), Networks: d.store.Intent().Merged(), HostAddrs: d.cfg.Hosts != nil, Makes: d.makes(ctx)}
+	s := plan.Site{World: d.planInput(), Networks: d.store.Intent().Merged(), HostAddrs: d.cfg.Hosts != nil, Makes: d.linkSupport(ctx)}
 	var err error
 	if intent.KindOf(n.Options.Mode) == intent.LAN {
-		s.Links, _, err = d.inventory.linksWithChildren(ctx, children{}, 0)
+		s.Links, _, err = d.inventory.linksWithChildren(ctx, sandboxChildren{}, 0)
 	} else {
 		s.Links, err = d.cfg.Kernel.Links(ctx)
 	}
@@ -137,15 +137,15 @@ func (d *Driver) site(ctx context.Context, n intent.Network) (plan.Site, error) 
 
 // definitionWithoutVLAN returns the definition that the network's options request, with the VLAN left empty so that it
 // matches any VLAN.
-func (d *Driver) define(n intent.Network) cluster.Definition {
-	def := d.ask(n, d.world())
+func (d *Driver) definitionWithoutVLAN(n intent.Network) cluster.Definition {
+	def := d.requestedDefinition(n, d.planInput())
 	def.VLAN = ""
 	return def
 }
 
 // requestedDefinition returns the definition that the network's options request, including the VLAN.
-func (d *Driver) ask(n intent.Network, w plan.World) cluster.Definition {
-	if d.encrypts(n, w) && !n.Options.FallsBack() {
+func (d *Driver) requestedDefinition(n intent.Network, w plan.World) cluster.Definition {
+	if d.encryptsByDefault(n, w) && !n.Options.HasFallback() {
 		n.Options.Encrypt = intent.EncryptWireGuard
 	}
 	return plan.ModeOf(n.Options.Mode).Define(n, w)
@@ -153,26 +153,26 @@ func (d *Driver) ask(n intent.Network, w plan.World) cluster.Definition {
 
 // encryptsByDefault reports whether this host's ENCRYPT setting enables encryption for the network. The setting applies
 // only to networks that no other host has yet.
-func (d *Driver) encrypts(n intent.Network, w plan.World) bool {
+func (d *Driver) encryptsByDefault(n intent.Network, w plan.World) bool {
 	agreed, _ := w.Registry.NetworkOf(n.Pools)
 	others := slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != d.cfg.Host })
 	return d.cfg.Encrypt && !others && n.Options.Encrypt == "" && intent.KindOf(n.Options.Mode) != intent.LAN
 }
 
-func (d *Driver) makes(ctx context.Context) func(kernel.Kind) (bool, error) {
+func (d *Driver) linkSupport(ctx context.Context) func(kernel.Kind) (bool, error) {
 	return func(k kernel.Kind) (bool, error) { return d.cfg.Kernel.Supports(ctx, k) }
 }
 
 // storeNetwork registers the network in the cluster state, leases its first address blocks, and stores it locally.
-func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, asked cluster.Definition, site plan.Site) (intent.Network, error) {
-	agreed, err := d.registrar.agreeOn(ctx, n, asked)
+func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, requested cluster.Definition, site plan.Site) (intent.Network, error) {
+	agreed, err := d.registrar.register(ctx, n, requested)
 	if err != nil {
 		return n, err
 	}
 	n.Cluster, n.Def = agreed.ID, agreed.Def
 	site.Creator = d.cfg.Ledger.Registry().HostName(agreed.Creator)
 	site.Networks = d.store.Intent().Merged() // a concurrent call may have stored another network
-	if err := plan.CheckAgreed(n, asked, site.Creator); err != nil {
+	if err := plan.CheckAgreed(n, requested, site.Creator); err != nil {
 		return n, err
 	}
 	if err := plan.ModeOf(n.Def.Mode).Check(n, site); err != nil {
@@ -197,27 +197,27 @@ func (d *Driver) undoNetwork(ctx context.Context, n intent.Network) {
 	if err := d.dropNetwork(n); err != nil {
 		d.log.WithError(err).Error("failed to roll back the creation of a network")
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTime)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
 	defer cancel()
 	if n.Cluster != 0 { // otherwise the cluster rejected the network, and the kernel has nothing to clean up
 		if err := d.loop.Sync(ctx, n.Cluster); err != nil {
 			d.log.WithError(err).Warn("failed to roll back the creation of a network; retrying in the background")
 		}
 	}
-	d.releaseHost(ctx, n.Pools, n.HostAddrs)
+	d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 }
 
 // DeleteNetwork removes the network. Its interfaces are removed when the last Docker network with the same pools is
 // deleted. Deleting an unknown network succeeds.
 func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	n, ok := d.store.Intent().Networks[r.NetworkID]
 	if !ok {
 		return nil
 	}
 	if n.Options.Everywhere && d.cfg.Everywhere != nil {
-		if err := d.cfg.Everywhere.Removed(n.ID); err != nil {
+		if err := d.cfg.Everywhere.NetworkRemoved(n.ID); err != nil {
 			return fmt.Errorf("delete network: %w", err)
 		}
 	}
@@ -227,7 +227,7 @@ func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequ
 	if err := d.loop.Sync(ctx, n.Cluster); err != nil {
 		return fmt.Errorf("delete network: %w", err)
 	}
-	d.releaseHost(ctx, n.Pools, n.HostAddrs)
+	d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 	return nil
 }
 
@@ -260,8 +260,8 @@ func (d *Driver) dropNetwork(n intent.Network) error {
 // Docker waits indefinitely for a response and shows the user nothing in the meantime, so every call has a timeout.
 // Rolling back a failed call can take an additional undoTimeout.
 const (
-	callTime = 8500 * time.Millisecond
-	undoTime = time.Second
+	callTimeout = 8500 * time.Millisecond
+	undoTimeout = time.Second
 )
 
 // Keys of Docker's own options.
@@ -287,7 +287,7 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 	case map[string]string:
 		texts = generic
 	}
-	w := d.world()
+	w := d.planInput()
 	own := w.HostName(d.cfg.Host)
 	var err error
 	if n.Options, err = intent.ParseOptions(texts, own); err != nil {
@@ -370,40 +370,40 @@ var ErrNoNetwork = errors.New("no such network on this host; specify a Docker ne
 
 // Forget removes networks that Docker no longer knows, together with their endpoints. selector is a Docker network ID
 // or a prefix of one, a VNI, or a pool. Forget returns the pools that no local network uses anymore.
-func (d *Driver) Forget(ctx context.Context, what string) ([]cluster.PoolKey, error) {
+func (d *Driver) Forget(ctx context.Context, selector string) ([]cluster.PoolKey, error) {
 	in := d.store.Intent()
 	var found []intent.Network
 	clusters := map[uint32]bool{}
 	for _, id := range slices.Sorted(maps.Keys(in.Networks)) {
 		n := in.Networks[id]
-		named := slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool { return p.String() == what || p.Prefix.String() == what })
-		if named || n.Def.VNI != 0 && fmt.Sprint(n.Def.VNI) == what || len(what) >= 4 && strings.HasPrefix(id, what) {
+		named := slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool { return p.String() == selector || p.Prefix.String() == selector })
+		if named || n.Def.VNI != 0 && fmt.Sprint(n.Def.VNI) == selector || len(selector) >= 4 && strings.HasPrefix(id, selector) {
 			found = append(found, n)
 			clusters[n.Cluster] = true
 		}
 	}
 	switch {
 	case len(found) == 0:
-		return nil, fmt.Errorf("forget network %s: %w", what, ErrNoNetwork)
+		return nil, fmt.Errorf("forget network %s: %w", selector, ErrNoNetwork)
 	case len(clusters) > 1:
-		return nil, fmt.Errorf("forget network %s: %d networks match; specify one by its VNI or subnet", what, len(clusters))
+		return nil, fmt.Errorf("forget network %s: %d networks match; specify one by its VNI or subnet", selector, len(clusters))
 	}
 	for _, e := range in.Endpoints {
 		if e.Joined() && slices.ContainsFunc(found, func(n intent.Network) bool { return n.ID == e.Network }) {
-			return nil, fmt.Errorf("forget network %s: a container is still connected (endpoint %s); stop it first", what, intent.ShortID(e.ID))
+			return nil, fmt.Errorf("forget network %s: a container is still connected (endpoint %s); stop it first", selector, intent.ShortID(e.ID))
 		}
 	}
 	var pools []cluster.PoolKey
 	for _, n := range found {
 		if err := d.dropNetwork(n); err != nil {
-			return nil, fmt.Errorf("forget network %s: %w", what, err)
+			return nil, fmt.Errorf("forget network %s: %w", selector, err)
 		}
 		pools = append(pools, n.Pools...)
 	}
 	pools = slices.DeleteFunc(cluster.PoolSet(pools), d.Networked)
 	err := d.loop.Sync(ctx, found[0].Cluster)
 	for _, n := range found {
-		d.releaseHost(ctx, n.Pools, n.HostAddrs)
+		d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 	}
 	return pools, err
 }
@@ -426,7 +426,7 @@ func (d *Driver) Reset(ctx context.Context) error {
 	}
 	d.fast.stop(ctx)
 	for _, n := range networks {
-		d.releaseHost(ctx, n.Pools, n.HostAddrs)
+		d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 	}
 	return nil
 }

@@ -214,7 +214,7 @@ func TestRefusedHostIsQuiet(t *testing.T) {
 			reg.Networks[1] = cluster.Network{ID: 1, Pools: []cluster.PoolKey{key}, Holders: []cluster.HostID{"host1"}}
 		})
 		s := &store{}
-		s.now.Store(&intent.Intent{})
+		s.current.Store(&intent.Intent{})
 		log := logrus.New()
 		log.SetOutput(io.Discard)
 		r := &registrar{
@@ -282,13 +282,13 @@ func steps(t testing.TB, networks int) func() {
 			in.Networks[docker] = intent.Network{ID: docker, Cluster: id, Pools: pools, Def: def}
 		}
 	})
-	s.now.Store(&in)
+	s.current.Store(&in)
 	r := &registrar{
 		host: "host1", ledger: l, store: s, driver: &Driver{}, inventory: noOrphans(s, l),
 		creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 	}
 	return func() {
-		if err := r.step(t.Context()); err != nil || l.count() > 0 {
+		if err := r.sync(t.Context()); err != nil || l.count() > 0 {
 			t.Fatalf("%d proposals, %v", l.count(), err)
 		}
 	}
@@ -303,7 +303,7 @@ type fakeSharing struct {
 
 func (f *fakeSharing) Check(context.Context) error { return f.why }
 
-func (f *fakeSharing) Removed(network string) error {
+func (f *fakeSharing) NetworkRemoved(network string) error {
 	f.removed = append(f.removed, network)
 	f.missed = f.missed || !f.has(network)
 	return nil
@@ -375,7 +375,7 @@ func TestVTEPsFollowTheirNames(t *testing.T) {
 	var found []netip.Addr
 	var err error
 	idle := reconcile.New(reconcile.Config{}) // never runs
-	v := &vteps{store: h.store, loop: idle, log: h.log, resolve: func(context.Context, []string) ([]netip.Addr, error) { return found, err }}
+	v := &vtepResolver{store: h.store, loop: idle, log: h.log, resolve: func(context.Context, []string) ([]netip.Addr, error) { return found, err }}
 	if e := v.store.Edit(func(in *intent.Intent) error {
 		n := in.Networks["app"]
 		n.Options.VTEPs = "switch1.example"
@@ -396,7 +396,7 @@ func TestVTEPsFollowTheirNames(t *testing.T) {
 		{[]netip.Addr{b}, nil, "[192.0.2.9]", 0},
 	} {
 		found, err = c.found, c.err
-		v.lookAgain(t.Context())
+		v.refresh(t.Context())
 		if got := fmt.Sprint(v.store.Intent().Networks["app"].VTEPs); got != c.want || len(v.problems()) != c.problems {
 			t.Errorf("after %v, %v: %s, problems %v", c.found, c.err, got, v.problems())
 		}

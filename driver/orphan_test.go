@@ -205,7 +205,7 @@ func TestOrphanThatComesLate(t *testing.T) {
 	h.addresses.counted()
 	h.kernel.Fail(1, "sandboxes", errors.New("it is not there yet"))
 	rare := hasty
-	rare.Audit, rare.Sandbox = time.Hour, time.Hour
+	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
 	h.refused(h.endpoint("other", "app", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container of this host that the plugin does not know, whose state was lost or set back: start the container again, so that it gets another one")
 	if got := h.addresses.counted(); got != "10.1.0.0/16 10.1.0.3" {
@@ -241,7 +241,7 @@ func TestOrphanWithoutAddress(t *testing.T) {
 	forgetEndpoint(h)
 	h.door = &unaddressed{Kernel: h.kernel}
 	rare := hasty
-	rare.Audit, rare.Sandbox = time.Hour, time.Hour
+	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
 	if err := h.endpoint("other", "app", "10.1.0.3/16"); err == nil || !strings.Contains(err.Error(), "is in use by a container of this host") {
 		t.Errorf("the address was given out again: %v", err)
@@ -387,7 +387,7 @@ func TestCutOffOrphanInALAN(t *testing.T) {
 			h.stop()
 			forgetEndpoint(h)
 			h.start(hasty)
-			h.await("it is found", func() bool { return len(h.world().Orphans) == 1 })
+			h.await("it is found", func() bool { return len(h.planInput().Orphans) == 1 })
 			h.addresses.lose("10.1.0.0/16", "10.1.0.2", "")
 			h.await("it is cut off", func() bool { return h.down("web") })
 			h.await("it is a problem", h.problem(problem.ContainerCut, "container web ", "10.1.0.2"))
@@ -406,7 +406,7 @@ func TestCutOffAndMadeAnew(t *testing.T) {
 		t.Run(at(options), func(t *testing.T) {
 			h := startHost(t)
 			slow := hasty
-			slow.Sandbox = 1 << 40 // no periodic look will help
+			slow.SandboxScan = 1 << 40 // no periodic look will help
 			device := func() {
 				h.kernel.RemoveDevice("eth1")
 				h.kernel.SetDevice(nic("eth1"))

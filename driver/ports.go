@@ -21,19 +21,19 @@ import (
 // endpoint. If the container uses docker_gwbridge, Docker publishes the ports instead. Docker Engine 29 and later may
 // repeat the call without revoking first, in which case the new ports replace the old ones.
 func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.ProgramExternalConnectivityRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	wants, err := portmap.ParseRequests(r.Options)
+	requests, err := portmap.ParseRequests(r.Options)
 	e, n, unknown := d.endpoint(r.EndpointID)
-	if unknown != nil && len(wants) > 0 {
+	if unknown != nil && len(requests) > 0 {
 		err = unknown
 	}
 	if err == nil && !n.PublishesPorts() {
 		return nil
 	}
 	if err == nil {
-		wants, addrs := d.portsFor(ctx, e, wants)
-		err = d.ports.publish(e, wants, addrs)
+		requests, addrs := d.portsFor(ctx, e, requests)
+		err = d.ports.publish(e, requests, addrs)
 	}
 	if err == nil {
 		err = d.loop.Sync(ctx, n.Cluster)
@@ -48,10 +48,10 @@ func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.Pro
 // Docker Engine 28 and later may choose different gateway endpoints for IPv4 and IPv6. They request all ports from both
 // endpoints, so only the routes in the sandbox reveal which endpoint serves which family. Older engines use one gateway
 // endpoint for both families and make the call before the sandbox exists.
-func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, wants []portmap.Request) ([]portmap.Request, []netip.Addr) {
+func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, requests []portmap.Request) ([]portmap.Request, []netip.Addr) {
 	four, six, err := d.cfg.Kernel.Bypassed(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
 	if errors.Is(err, kernel.ErrNoSandbox) {
-		return wants, e.IPs()
+		return requests, e.IPs()
 	}
 	if err != nil {
 		d.log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("cannot determine which ports another network publishes; trying to publish all ports")
@@ -64,7 +64,7 @@ func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, wants []portma
 	others := func(w portmap.Request) bool {
 		return w.Host.IsValid() && !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return a.Is4() == w.Host.Is4() })
 	}
-	return slices.DeleteFunc(wants, others), addrs
+	return slices.DeleteFunc(requests, others), addrs
 }
 
 // ports manages the published ports of local containers.
@@ -78,11 +78,11 @@ type ports struct {
 }
 
 // publish binds the ports of an endpoint and stores them.
-func (p *ports) publish(e intent.Endpoint, wants []portmap.Request, addrs []netip.Addr) error {
+func (p *ports) publish(e intent.Endpoint, requests []portmap.Request, addrs []netip.Addr) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	before := p.store.Intent().Ports[e.ID]
-	got, err := p.Hold(e.ID, wants, addrs, before.Got)
+	got, err := p.Reserve(e.ID, requests, addrs, before.Got)
 	if err != nil {
 		return err
 	}
@@ -90,7 +90,7 @@ func (p *ports) publish(e intent.Endpoint, wants []portmap.Request, addrs []neti
 		switch _, ok := in.Endpoints[e.ID]; {
 		case !ok:
 			return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
-		case len(wants) == 0:
+		case len(requests) == 0:
 			delete(in.Ports, e.ID)
 		default:
 			in.Ports[e.ID] = intent.Ports{Endpoint: e.ID, Got: got}
@@ -106,7 +106,7 @@ func (p *ports) publish(e intent.Endpoint, wants []portmap.Request, addrs []neti
 // RevokeExternalConnectivity releases the published ports of an endpoint. Not all engine versions call it, so Leave
 // also releases the ports.
 func (d *Driver) RevokeExternalConnectivity(ctx context.Context, r *network.RevokeExternalConnectivityRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	if _, ok := d.store.Intent().Ports[r.EndpointID]; !ok {
 		return nil

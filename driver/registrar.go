@@ -51,7 +51,7 @@ type proposal struct {
 // suspend prevents run from proposing changes to the given pools until done is called. It is used while a network is
 // being created. A proposal that is already in flight for these pools is canceled first, because it could otherwise
 // take effect in the middle of the creation.
-func (r *registrar) holdOff(pools []cluster.PoolKey) (done func()) {
+func (r *registrar) suspend(pools []cluster.PoolKey) (done func()) {
 	r.mu.Lock()
 	for _, p := range pools {
 		r.creating[p]++
@@ -77,17 +77,17 @@ func (r *registrar) holdOff(pools []cluster.PoolKey) (done func()) {
 func (r *registrar) wake() { notify.Send(r.kick) }
 
 func (r *registrar) run(ctx context.Context) error {
-	agreed := r.ledger.Subscribe()
-	const most = 30 * time.Second
+	clusterChanged := r.ledger.Subscribe()
+	const maxDelay = 30 * time.Second
 	retry := r.retry
 	for {
-		wait, news := most, agreed
-		if err := r.step(ctx); err == nil {
+		wait, updates := maxDelay, clusterChanged
+		if err := r.sync(ctx); err == nil {
 			retry = r.retry
 		} else if ctx.Err() == nil {
-			wait, retry = retry, min(retry*2, most)
+			wait, retry = retry, min(retry*2, maxDelay)
 			if errors.As(err, new(*cluster.Refusal)) {
-				news = nil // other changes to the cluster state are unlikely to lift a rejection
+				updates = nil // other changes to the cluster state are unlikely to lift a rejection
 			}
 			r.log.WithError(err).WithField("again", wait.String()).Info("failed to register this host's networks in the cluster state; retrying")
 		}
@@ -97,7 +97,7 @@ func (r *registrar) run(ctx context.Context) error {
 			timer.Stop()
 			return nil
 		case <-r.kick:
-		case <-news:
+		case <-updates:
 		case <-timer.C:
 		}
 		timer.Stop()
@@ -105,7 +105,7 @@ func (r *registrar) run(ctx context.Context) error {
 }
 
 // sync compares the cluster state with the intent once and proposes the necessary changes.
-func (r *registrar) step(ctx context.Context) error {
+func (r *registrar) sync(ctx context.Context) error {
 	reg := r.ledger.Registry()
 	r.mu.Lock()
 	stale := reg.Index < r.index
@@ -117,16 +117,16 @@ func (r *registrar) step(ctx context.Context) error {
 	var errs []error
 	agreed := map[uint32]bool{}
 	for _, m := range in.Merged() {
-		if agreed[m.Cluster] = r.agreed(reg, in, m); agreed[m.Cluster] {
+		if agreed[m.Cluster] = r.inSync(reg, in, m); agreed[m.Cluster] {
 			r.noteRefusal(m.Cluster, nil)
 		} else {
-			errs = append(errs, r.enter(ctx, reg, m))
+			errs = append(errs, r.addHolder(ctx, reg, m))
 		}
 	}
-	r.driver.followLeases(in)
+	r.driver.syncLeases(in)
 	for _, id := range slices.Sorted(maps.Keys(reg.Networks)) {
 		if n := reg.Networks[id]; !agreed[id] && n.HeldBy(r.host) && !r.inventory.holdsNetwork(id) {
-			errs = append(errs, r.leave(ctx, n))
+			errs = append(errs, r.removeHolder(ctx, n))
 		}
 	}
 	for pool := range in.Detaching {
@@ -137,22 +137,22 @@ func (r *registrar) step(ctx context.Context) error {
 
 // inSync reports whether the cluster state matches the local definition of a network. This is true for almost all
 // networks on every change of the cluster state, so the check avoids iterating over other networks.
-func (r *registrar) agreed(reg *cluster.Registry, in *intent.Intent, m intent.Merged) bool {
+func (r *registrar) inSync(reg *cluster.Registry, in *intent.Intent, m intent.Merged) bool {
 	n := reg.Networks[m.Cluster]
 	return n.HeldBy(r.host) && !slices.ContainsFunc(m.DockerIDs, func(id string) bool {
-		mine := in.Networks[id]
-		return !slices.Equal(mine.Pools, n.Pools) || mine.Def != n.Def
+		local := in.Networks[id]
+		return !slices.Equal(local.Pools, n.Pools) || local.Def != n.Def
 	})
 }
 
 // addHolder registers this host as a holder of a network and adopts the cluster's definition of it.
-func (r *registrar) enter(ctx context.Context, reg *cluster.Registry, m intent.Merged) error {
+func (r *registrar) addHolder(ctx context.Context, reg *cluster.Registry, m intent.Merged) error {
 	needed := func(in *intent.Intent) bool { return in.Defines(m.Pools, m.Def) }
 	return r.inBackground(ctx, m.Pools, needed, func(ctx context.Context) error {
 		n, ok := reg.NetworkOf(m.Pools)
 		var err error
 		if !ok || !n.HeldBy(r.host) {
-			n, err = r.attach(ctx, m.Network, m.Def, r.driver.define(m.Network))
+			n, err = r.attach(ctx, m.Network, m.Def, r.driver.definitionWithoutVLAN(m.Network))
 		}
 		r.noteRefusal(m.Cluster, err)
 		if err != nil {
@@ -163,7 +163,7 @@ func (r *registrar) enter(ctx context.Context, reg *cluster.Registry, m intent.M
 }
 
 // removeHolder deregisters this host from a network that it no longer has.
-func (r *registrar) leave(ctx context.Context, n cluster.Network) error {
+func (r *registrar) removeHolder(ctx context.Context, n cluster.Network) error {
 	needed := func(in *intent.Intent) bool { return !in.HasNetwork(n.Pools) }
 	return r.inBackground(ctx, n.Pools, needed, func(ctx context.Context) error {
 		return r.detach(ctx, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: n.ID}})
@@ -256,10 +256,10 @@ func (r *registrar) propose(ctx context.Context, cmd cluster.Command) (cluster.R
 func (r *registrar) adopt(n cluster.Network) error {
 	changed := false
 	err := r.store.Edit(func(in *intent.Intent) error {
-		for id, mine := range in.Networks {
-			if slices.Equal(mine.Pools, n.Pools) && (mine.Cluster != n.ID || mine.Def != n.Def) {
-				mine.Cluster, mine.Def, changed = n.ID, n.Def, true
-				in.Networks[id] = mine
+		for id, local := range in.Networks {
+			if slices.Equal(local.Pools, n.Pools) && (local.Cluster != n.ID || local.Def != n.Def) {
+				local.Cluster, local.Def, changed = n.ID, n.Def, true
+				in.Networks[id] = local
 			}
 		}
 		return nil

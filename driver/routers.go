@@ -24,17 +24,17 @@ type routers struct {
 	inventory  *inventory
 	loop       *reconcile.Loop
 
-	mu       sync.Mutex
-	blocks   map[netip.Prefix]netip.Addr     // blocks to announce, from the latest plan
-	far6     netip.Addr                      // global IPv6 address of the underlay interface, from the latest plan
-	planned  bool                            // at least one plan has been computed
-	told     chan struct{}                   // see AnnouncedChanged
-	offered  map[netip.Prefix][][]netip.Addr // see Import
-	heard    bool                            // Import has been called, possibly with no routes
-	imported []kernel.Route                  // routes with their best reachable next hops
-	links    []string                        // interfaces of all offered next hops, with or without carrier
-	resolved bool                            // imported reflects the received routes
-	rerouted bool                            // imported has changed since the last takeRerouted
+	mu         sync.Mutex
+	blocks     map[netip.Prefix]netip.Addr     // blocks to announce, from the latest plan
+	globalIPv6 netip.Addr                      // global IPv6 address of the underlay interface, from the latest plan
+	planned    bool                            // at least one plan has been computed
+	changed    chan struct{}                   // see AnnouncedChanged
+	offered    map[netip.Prefix][][]netip.Addr // see Import
+	received   bool                            // Import has been called, possibly with no routes
+	imported   []kernel.Route                  // routes with their best reachable next hops
+	links      []string                        // interfaces of all offered next hops, with or without carrier
+	resolved   bool                            // imported reflects the received routes
+	rerouted   bool                            // imported has changed since the last takeRerouted
 }
 
 // Announced returns the address blocks that routers should route to this host, each with its next hop. The next hops
@@ -46,16 +46,16 @@ func (r *routers) Announced() (nextHops map[netip.Prefix]netip.Addr, known bool)
 }
 
 // AnnouncedChanged returns a channel with a buffer of one that is signaled when the result of Announced changes.
-func (r *routers) Told() <-chan struct{} { return r.told }
+func (r *routers) Told() <-chan struct{} { return r.changed }
 
 // announce stores the blocks to announce from a new plan.
 func (r *routers) announce(blocks map[netip.Prefix]netip.Addr, far6 netip.Addr) {
 	r.mu.Lock()
 	same := r.planned && maps.Equal(r.blocks, blocks)
-	r.blocks, r.far6, r.planned = blocks, far6, true
+	r.blocks, r.globalIPv6, r.planned = blocks, far6, true
 	r.mu.Unlock()
 	if !same {
-		notify.Send(r.told)
+		notify.Send(r.changed)
 	}
 }
 
@@ -64,7 +64,7 @@ func (r *routers) announce(blocks map[netip.Prefix]netip.Addr, far6 netip.Addr) 
 // the map. Until the first call, the routes that the previous process imported stay in the kernel.
 func (r *routers) Import(routes map[netip.Prefix][][]netip.Addr) {
 	r.mu.Lock()
-	r.offered, r.heard = routes, true
+	r.offered, r.received = routes, true
 	r.mu.Unlock()
 	r.loop.Wake()
 }
@@ -81,7 +81,7 @@ func (r *routers) addTo(w *plan.World) {
 // update.
 func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems []problem.Problem) {
 	r.mu.Lock()
-	offered, heard := r.offered, r.heard
+	offered, received := r.offered, r.received
 	r.mu.Unlock()
 	type found struct {
 		dev     string
@@ -125,7 +125,7 @@ func (r *routers) resolve(ctx context.Context, links []kernel.Device) (problems 
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.rerouted = r.rerouted || !slices.Equal(r.imported, list)
-	r.imported, r.links, r.resolved = list, slices.Sorted(maps.Keys(used)), heard
+	r.imported, r.links, r.resolved = list, slices.Sorted(maps.Keys(used)), received
 	return problems
 }
 
@@ -160,7 +160,7 @@ func (r *routers) LinkTo(ctx context.Context, router netip.Addr) (RouterLink, er
 	if link.Name == "" {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		return RouterLink{IPv6: r.far6}, nil
+		return RouterLink{IPv6: r.globalIPv6}, nil
 	}
 	if i := slices.IndexFunc(links, func(l kernel.Device) bool { return l.Name == link.Name }); i >= 0 {
 		link.Addrs = links[i].Addrs

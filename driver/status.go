@@ -79,20 +79,20 @@ type NetworkStatus struct {
 
 // EndpointStatus describes a local or remote endpoint.
 type EndpointStatus struct {
-	Network string        `json:"network"` // pools of the network
-	VNI     uint32        `json:"vni"`
-	ID      string        `json:"id"` // 32 hex digits
-	Host    string        `json:"host"`
-	VTEP    netip.Addr    `json:"vtep"`
-	MAC     cluster.MAC   `json:"mac"`
-	IPv4    netip.Addr    `json:"ipv4,omitzero"`
-	IPv6    netip.Addr    `json:"ipv6,omitzero"`
-	Name    string        `json:"name,omitempty"`
-	Names   cluster.Names `json:"names,omitempty"`   // DNS names of the container
-	State   string        `json:"state"`             // local: created, joined, gone, found (orphan), cut off (lease lost); remote: alive, failed
-	Inside  string        `json:"inside,omitempty"`  // interface name inside the container
-	Sandbox string        `json:"sandbox,omitempty"` // local endpoints only
-	Ports   []PortStatus  `json:"ports,omitempty"`   // local endpoints only; ports that isthmus publishes and Docker does not list
+	Network       string        `json:"network"` // pools of the network
+	VNI           uint32        `json:"vni"`
+	ID            string        `json:"id"` // 32 hex digits
+	Host          string        `json:"host"`
+	VTEP          netip.Addr    `json:"vtep"`
+	MAC           cluster.MAC   `json:"mac"`
+	IPv4          netip.Addr    `json:"ipv4,omitzero"`
+	IPv6          netip.Addr    `json:"ipv6,omitzero"`
+	Name          string        `json:"name,omitempty"`
+	Names         cluster.Names `json:"names,omitempty"`   // DNS names of the container
+	State         string        `json:"state"`             // local: created, joined, gone, found (orphan), cut off (lease lost); remote: alive, failed
+	SandboxIfname string        `json:"inside,omitempty"`  // interface name inside the container
+	Sandbox       string        `json:"sandbox,omitempty"` // local endpoints only
+	Ports         []PortStatus  `json:"ports,omitempty"`   // local endpoints only; ports that isthmus publishes and Docker does not list
 }
 
 // PortStatus is a published port.
@@ -139,7 +139,7 @@ func (d *Driver) Held() []Held {
 
 // Report returns the results of both Status and Networks, computed from a single plan so that they are consistent.
 func (d *Driver) Report() (Status, []NetworkStatus) {
-	in, v := d.store.Intent(), d.worldWithLeases()
+	in, v := d.store.Intent(), d.planInputWithLeases()
 	p := plan.Make(in, v)
 	made, err := d.loop.Last()
 	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made)
@@ -182,12 +182,12 @@ func (d *Driver) Pulse() Status {
 
 // Aliases for the reconcile loop's counters and repair categories.
 type (
-	Work       = reconcile.Work
+	Work       = reconcile.Stats
 	RepairKind = reconcile.RepairKind
 )
 
 // Stats returns the counters of the reconcile loop since the driver was opened.
-func (d *Driver) Work() Work { return d.loop.Work() }
+func (d *Driver) Work() Work { return d.loop.Stats() }
 
 // WireGuardPort returns the UDP port of WireGuard for a given VXLAN port.
 func WireGuardPort(vxlan uint16) uint16 { return plan.WireGuardPort(vxlan) }
@@ -220,7 +220,7 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 			}
 			n.Parent, n.VLAN, n.Host = s.Options.Parent, s.Def.VLAN, s.HostAddrs
 			if s.Options.HasOthers() { // report the network as the user configured it
-				n.Mode, n.Attach, n.Parent, n.VLAN, n.Others = intent.ModeVXLAN, string(kin.Kind), s.Options.Below, "", s.Options.JoinedBy()
+				n.Mode, n.Attach, n.Parent, n.VLAN, n.Others = intent.ModeVXLAN, string(kin.Kind), s.Options.Below, "", s.Options.ExternalOptions()
 			}
 		}
 		if intent.HostGateway(s.Def) {
@@ -253,7 +253,7 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 // Endpoints returns the endpoints of all networks on this host, local endpoints first. It returns them as recorded, so
 // the list may contain duplicates.
 func (d *Driver) Endpoints() []EndpointStatus {
-	v := d.worldWithLeases()
+	v := d.planInputWithLeases()
 	in := d.store.Intent()
 	scratch := &plan.Plan{KeepLinks: map[string]bool{}} // collects problems, which are discarded
 	networks := scratch.AddOrphans(v, in.Merged())
@@ -274,7 +274,7 @@ func (d *Driver) Endpoints() []EndpointStatus {
 			}
 			out = append(out, EndpointStatus{
 				Network: intent.PoolText(n.Pools), VNI: n.Def.VNI, ID: cluster.EndpointIDOf(e.ID).String(), Host: v.HostName(v.Host), VTEP: v.VTEP,
-				MAC: e.MAC, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), State: state, Inside: e.Inside, Sandbox: e.Sandbox, Ports: ports,
+				MAC: e.MAC, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), State: state, SandboxIfname: e.Inside, Sandbox: e.Sandbox, Ports: ports,
 			})
 		}
 	}
@@ -319,7 +319,7 @@ type peers struct {
 // PeerPaths returns the remote hosts whose containers are reached over the underlay, with the paths to each. The caller
 // must not modify the result.
 func (d *Driver) Ways() map[cluster.HostID]Ways {
-	paths, _ := d.paths.Known()
+	paths, _ := d.paths.Snapshot()
 	return d.peers.of(d.cfg.Host, d.cfg.Ledger.Registry(), paths, plan.WireGuardPort(d.cfg.Port))
 }
 

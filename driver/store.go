@@ -17,18 +17,18 @@ import (
 // store keeps the intent on disk and in memory. Readers share an immutable copy. An edit is written to disk before it
 // becomes visible to readers.
 type store struct {
-	db  *bbolt.DB
-	mu  sync.Mutex // serializes edits
-	now atomic.Pointer[intent.Intent]
+	db      *bbolt.DB
+	mu      sync.Mutex // serializes edits
+	current atomic.Pointer[intent.Intent]
 
 	rebooted bool // see noteBoot
 }
 
 var (
-	networkBucket  = []byte("driver.networks")
-	endpointBucket = []byte("driver.endpoints")
-	partingBucket  = []byte("driver.parting")
-	portsBucket    = []byte("driver.ports")
+	networkBucket   = []byte("driver.networks")
+	endpointBucket  = []byte("driver.endpoints")
+	detachingBucket = []byte("driver.parting")
+	portsBucket     = []byte("driver.ports")
 )
 
 // openStore loads the intent from the database.
@@ -38,7 +38,7 @@ func openStore(db *bbolt.DB) (*store, error) {
 		return firstError(
 			load(tx, networkBucket, func(n intent.Network) { in.Networks[n.ID] = n }),
 			load(tx, endpointBucket, func(e intent.Endpoint) { in.Endpoints[e.ID] = e }),
-			load(tx, partingBucket, func(p cluster.PoolKey) { in.Detaching[p] = p }),
+			load(tx, detachingBucket, func(p cluster.PoolKey) { in.Detaching[p] = p }),
 			load(tx, portsBucket, func(p intent.Ports) { in.Ports[p.Endpoint] = p }),
 		)
 	})
@@ -46,18 +46,18 @@ func openStore(db *bbolt.DB) (*store, error) {
 		return nil, fmt.Errorf("open networks: %w", err)
 	}
 	s := &store{db: db}
-	s.now.Store(in)
+	s.current.Store(in)
 	return s, nil
 }
 
 // Intent returns the current intent, which must not be modified.
-func (s *store) Intent() *intent.Intent { return s.now.Load() }
+func (s *store) Intent() *intent.Intent { return s.current.Load() }
 
 // Edit applies fn to a copy of the intent and commits the changes. If fn or the write fails, the intent is unchanged.
 func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	old := s.now.Load()
+	old := s.current.Load()
 	in := &intent.Intent{Networks: maps.Clone(old.Networks), Endpoints: maps.Clone(old.Endpoints), Detaching: maps.Clone(old.Detaching), Ports: maps.Clone(old.Ports)}
 	if err := fn(in); err != nil {
 		return err
@@ -66,7 +66,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	var writes []write
 	writes = changes(writes, networkBucket, old.Networks, in.Networks, func(a, b intent.Network) bool { return reflect.DeepEqual(a, b) })
 	writes = changes(writes, endpointBucket, old.Endpoints, in.Endpoints, func(a, b intent.Endpoint) bool { return a == b })
-	writes = changes(writes, partingBucket, old.Detaching, in.Detaching, func(a, b cluster.PoolKey) bool { return a == b })
+	writes = changes(writes, detachingBucket, old.Detaching, in.Detaching, func(a, b cluster.PoolKey) bool { return a == b })
 	writes = changes(writes, portsBucket, old.Ports, in.Ports, func(a, b intent.Ports) bool { return reflect.DeepEqual(a, b) })
 	if len(writes) == 0 {
 		return nil
@@ -82,7 +82,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	if err != nil {
 		return fmt.Errorf("store networks: %w", err)
 	}
-	s.now.Store(in)
+	s.current.Store(in)
 	return nil
 }
 

@@ -55,14 +55,14 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 // SetPathMTU records the measured path MTU to a host, which is the size in bytes of the largest IP packet that arrives
 // unfragmented. A value of 0 means that the path supports the full interface MTU. The path MTU is set on the routes to
 // that host, and overlays lower their MTU to match.
-func (u *underlay) PathMTU(host cluster.HostID, fits int) {
+func (u *underlay) PathMTU(host cluster.HostID, mtu int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.pathMTU[host] == fits {
+	if u.pathMTU[host] == mtu {
 		return
 	}
-	if fits > 0 {
-		u.pathMTU[host] = fits
+	if mtu > 0 {
+		u.pathMTU[host] = mtu
 	} else {
 		delete(u.pathMTU, host)
 	}
@@ -106,13 +106,13 @@ func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World)
 }
 
 const (
-	lookupTime  = 3 * time.Second
-	lookupEvery = time.Minute
+	lookupTimeout  = 3 * time.Second
+	lookupInterval = time.Minute
 )
 
 // vtepResolver periodically resolves the external VTEPs that users specify with -o vteps. The latest addresses are
 // stored with the network, so that a restart does not depend on DNS.
-type vteps struct {
+type vtepResolver struct {
 	resolve func(context.Context, []string) ([]netip.Addr, error)
 	store   *store
 	loop    *reconcile.Loop
@@ -123,14 +123,14 @@ type vteps struct {
 }
 
 // lookup resolves the VTEP names in a network's options. On error, it also returns the addresses that did resolve.
-func (v *vteps) lookUp(ctx context.Context, o intent.Options) ([]netip.Addr, error) {
+func (v *vtepResolver) lookup(ctx context.Context, o intent.Options) ([]netip.Addr, error) {
 	switch {
 	case o.VTEPs == "":
 		return nil, nil
 	case v.resolve == nil:
 		return nil, errors.New("option vteps is not available because no name resolver is configured")
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookupTime)
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	found, err := v.resolve(ctx, strings.Split(o.VTEPs, ","))
 	slices.SortFunc(found, netip.Addr.Compare)
@@ -140,26 +140,26 @@ func (v *vteps) lookUp(ctx context.Context, o intent.Options) ([]netip.Addr, err
 	return slices.Compact(found), err
 }
 
-func (v *vteps) run(ctx context.Context) error {
+func (v *vtepResolver) run(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-notify.Tick(lookupEvery):
-			v.lookAgain(ctx)
+		case <-notify.Tick(lookupInterval):
+			v.refresh(ctx)
 		}
 	}
 }
 
 // refresh resolves the VTEP names of all networks. If a name fails to resolve, the network keeps its previous
 // addresses.
-func (v *vteps) lookAgain(ctx context.Context) {
+func (v *vtepResolver) refresh(ctx context.Context) {
 	failed := map[string]error{}
 	for id, n := range v.store.Intent().Networks {
 		if n.Options.VTEPs == "" {
 			continue
 		}
-		found, err := v.lookUp(ctx, n.Options)
+		found, err := v.lookup(ctx, n.Options)
 		if err != nil {
 			failed[id] = err
 			found = append(found, n.VTEPs...)
@@ -180,7 +180,7 @@ func (v *vteps) lookAgain(ctx context.Context) {
 }
 
 // save stores new VTEP addresses for a network if the network still exists.
-func (v *vteps) save(id string, found []netip.Addr) {
+func (v *vtepResolver) save(id string, found []netip.Addr) {
 	err := v.store.Edit(func(in *intent.Intent) error {
 		if n, ok := in.Networks[id]; ok {
 			n.VTEPs = found
@@ -197,7 +197,7 @@ func (v *vteps) save(id string, found []netip.Addr) {
 }
 
 // problems returns a problem for each network whose VTEP names did not all resolve in the last refresh.
-func (v *vteps) problems() (out []problem.Problem) {
+func (v *vtepResolver) problems() (out []problem.Problem) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(v.failed)) {

@@ -66,7 +66,7 @@ func (in *Intent) Merged() []Merged {
 
 // OnlyNetworkOf returns a copy of the intent that contains all networks, but only the endpoints that are in the same
 // cluster network as the given endpoint.
-func (in *Intent) Around(endpoint string) *Intent {
+func (in *Intent) OnlyNetworkOf(endpoint string) *Intent {
 	network := in.Networks[in.Endpoints[endpoint].Network].Cluster
 	out := &Intent{Networks: in.Networks, Endpoints: map[string]Endpoint{}}
 	for id, e := range in.Endpoints {
@@ -103,9 +103,9 @@ func (in *Intent) HasHostAddr(pool cluster.PoolKey, a netip.Addr) bool {
 }
 
 // Any reports whether at least one local network satisfies the predicate.
-func (in *Intent) Any(is func(Network) bool) bool {
+func (in *Intent) Any(match func(Network) bool) bool {
 	for _, n := range in.Networks {
-		if is(n) {
+		if match(n) {
 			return true
 		}
 	}
@@ -113,7 +113,7 @@ func (in *Intent) Any(is func(Network) bool) bool {
 }
 
 // BGPPools returns the subnets of the networks whose address blocks are announced via BGP, keyed by cluster network ID.
-func (in *Intent) ByBGP() map[uint32][]netip.Prefix {
+func (in *Intent) BGPPools() map[uint32][]netip.Prefix {
 	out := map[uint32][]netip.Prefix{}
 	for _, n := range in.Networks {
 		if n.ByBGP() {
@@ -130,15 +130,15 @@ func (in *Intent) Conflict(n Network) error {
 		if id == n.ID || !slices.Equal(other.Pools, n.Pools) {
 			continue
 		}
-		theirs := other.Options.local()
-		for i, ours := range n.Options.local() {
-			if ours != theirs[i] {
+		existing := other.Options.localSettings()
+		for i, requested := range n.Options.localSettings() {
+			if requested != existing[i] {
 				remedy := "use the same value or different subnets"
-				if ours.key == "parent" {
+				if requested.key == "parent" {
 					remedy += ". If the parent interfaces are in separate LANs, add --ipam-opt space=NAME -o space=NAME"
 				}
 				return fmt.Errorf("networks %s and %s on this host have the same subnets (%s) and are therefore one network, but the first has %s=%s and the second has %s=%s; %s",
-					ShortID(id), ShortID(n.ID), PoolText(n.Pools), theirs[i].key, theirs[i].value, ours.key, ours.value, remedy)
+					ShortID(id), ShortID(n.ID), PoolText(n.Pools), existing[i].key, existing[i].value, requested.key, requested.value, remedy)
 			}
 		}
 	}

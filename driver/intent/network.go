@@ -32,18 +32,18 @@ type Network struct {
 	VTEPs []netip.Addr `json:"vteps,omitempty"`
 	// NoGwbridge lists the names of the containers that did not need docker_gwbridge at their last start, because
 	// another network provided a gateway.
-	OwnGateway []string `json:"ownGateway,omitempty"`
+	NoGwbridge []string `json:"ownGateway,omitempty"`
 }
 
 // encryptedPrefix is prepended to the mode of an encrypted network on disk. Releases without encryption support do not
 // recognize the resulting mode, so they leave the network untouched instead of sending its packets unencrypted.
-const sealed = "encrypted "
+const encryptedPrefix = "encrypted "
 
 // MarshalJSON encodes the network in its on-disk format. See encryptedPrefix.
 func (n Network) MarshalJSON() ([]byte, error) {
 	type stored Network
 	if Encrypted(n.Def) {
-		n.Def.Mode = sealed + n.Def.Mode
+		n.Def.Mode = encryptedPrefix + n.Def.Mode
 	}
 	return json.Marshal(stored(n))
 }
@@ -52,7 +52,7 @@ func (n Network) MarshalJSON() ([]byte, error) {
 func (n *Network) UnmarshalJSON(b []byte) error {
 	type stored Network
 	err := json.Unmarshal(b, (*stored)(n))
-	n.Def.Mode = strings.TrimPrefix(n.Def.Mode, sealed)
+	n.Def.Mode = strings.TrimPrefix(n.Def.Mode, encryptedPrefix)
 	return err
 }
 
@@ -251,7 +251,7 @@ func Modes(kinds ...Kind) (names []string) {
 func Knows(mode string) bool { return mode == "" || slices.Contains(Modes(), mode) }
 
 // linkKindOf returns the type of interface that a mode creates on its parent, or "" if the mode has no parent.
-func linkOf(mode string) kernel.Kind {
+func linkKindOf(mode string) kernel.Kind {
 	for _, m := range modes {
 		if m.name == mode {
 			return m.link
@@ -315,18 +315,18 @@ func Differences(want, have cluster.Definition) []cluster.Difference {
 
 // Complete returns the definition that results from a request if no other host constrains the network. before is the
 // network's previous definition.
-func Complete(asked, before cluster.Definition) cluster.Definition {
-	asked = asked.WithDefaults()
-	if KindOf(asked.Mode) == LAN {
-		asked.Encrypt, asked.Underlay = cmp.Or(asked.Encrypt, before.Encrypt), before.Underlay // both are irrelevant in a LAN
-		return asked
+func Complete(requested, before cluster.Definition) cluster.Definition {
+	requested = requested.WithDefaults()
+	if KindOf(requested.Mode) == LAN {
+		requested.Encrypt, requested.Underlay = cmp.Or(requested.Encrypt, before.Encrypt), before.Underlay // both are irrelevant in a LAN
+		return requested
 	}
-	asked.Encrypt = cmp.Or(asked.Encrypt, "off")
-	asked.VNI = cmp.Or(asked.VNI, before.VNI)
-	if !UsesVXLAN(asked) {
-		asked.VNI = 0
+	requested.Encrypt = cmp.Or(requested.Encrypt, "off")
+	requested.VNI = cmp.Or(requested.VNI, before.VNI)
+	if !UsesVXLAN(requested) {
+		requested.VNI = 0
 	}
-	return asked
+	return requested
 }
 
 // ParentUse describes how a network uses its parent interface. The kernel allows only one type of child interface on a
@@ -339,7 +339,7 @@ type ParentUse struct {
 // ParentUseOf returns how a LAN network uses its parent interface.
 func ParentUseOf(def cluster.Definition) ParentUse {
 	def = def.WithDefaults()
-	return ParentUse{linkOf(def.Mode), def.Submode, def.Flag}
+	return ParentUse{linkKindOf(def.Mode), def.Submode, def.Flag}
 }
 
 // Exclusive reports whether a single container has exclusive use of the parent interface.
@@ -354,7 +354,7 @@ func (u ParentUse) String() string {
 }
 
 // reservedRanges lists the address ranges that cannot be used for containers.
-var special = []struct{ prefix, name string }{
+var reservedRanges = []struct{ prefix, name string }{
 	{"127.0.0.0/8", "loopback"}, {"::1/128", "loopback"},
 	{"169.254.0.0/16", "link-local"}, {"fe80::/10", "link-local"},
 	{"224.0.0.0/4", "multicast"}, {"ff00::/8", "multicast"},
@@ -362,20 +362,20 @@ var special = []struct{ prefix, name string }{
 
 // CheckSubnet returns an error if subnet p has no usable address for a container.
 func (o Options) CheckSubnet(p netip.Prefix) error {
-	for _, s := range special {
+	for _, s := range reservedRanges {
 		if r := netip.MustParsePrefix(s.prefix); r.Overlaps(p) {
 			return fmt.Errorf("subnet %s overlaps the %s range %s; choose another --subnet", p, s.name, r)
 		}
 	}
-	least, beside := 30, "the gateway"
+	maxBits, reserved := 30, "the gateway"
 	switch {
 	case p.Addr().Is6():
-		least = 126
+		maxBits = 126
 	case o.HostAccess || KindOf(o.Mode) == Routed || IsHostGateway(o.Gateway):
-		least, beside = 29, "the gateway and this host"
+		maxBits, reserved = 29, "the gateway and this host"
 	}
-	if p.Bits() > least {
-		return fmt.Errorf("subnet %s has no address left for a container after reserving addresses for %s; choose a --subnet of /%d or larger", p, beside, least)
+	if p.Bits() > maxBits {
+		return fmt.Errorf("subnet %s has no address left for a container after reserving addresses for %s; choose a --subnet of /%d or larger", p, reserved, maxBits)
 	}
 	return nil
 }

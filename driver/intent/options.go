@@ -80,17 +80,17 @@ func ParseOptions(in map[string]string, host string) (Options, error) {
 			return o, fmt.Errorf("option parent is not set for this host; add -o parent.%s=INTERFACE, or -o parent=INTERFACE as the default for all hosts", host)
 		}
 	}
-	if err := o.share(); err != nil {
+	if err := o.resolveExternalVXLAN(); err != nil {
 		return o, err
 	}
-	return o, o.checkTogether()
+	return o, o.checkConflicts()
 }
 
 // HasFallback reports whether a fallback tunnel is configured for hosts that do not share a subnet.
-func (o Options) FallsBack() bool { return o.Fallback != "" && o.Fallback != "none" }
+func (o Options) HasFallback() bool { return o.Fallback != "" && o.Fallback != "none" }
 
 // checkConflicts rejects invalid combinations of options.
-func (o Options) checkTogether() error {
+func (o Options) checkConflicts() error {
 	switch {
 	case o.Source != "" && o.MacvlanMode != "source":
 		return fmt.Errorf("option source requires -o macvlan_mode=source")
@@ -108,7 +108,7 @@ func (o Options) checkTogether() error {
 		return fmt.Errorf("option ipam=foreign does not work with gateway=%s, because all hosts must agree on the gateway address; use isthmus as --ipam-driver", o.Gateway)
 	case o.Foreign && KindOf(o.Mode) == Routed:
 		return fmt.Errorf("option ipam=foreign does not work with mode %s, because hosts route the address blocks that isthmus leases to them; use isthmus as --ipam-driver", o.Mode)
-	case o.Encrypt == EncryptWireGuard && o.FallsBack():
+	case o.Encrypt == EncryptWireGuard && o.HasFallback():
 		return fmt.Errorf("option fallback=%s does not work with encrypt=wireguard, which already tunnels to all hosts; omit fallback", o.Fallback)
 	case o.MTU != 0 && o.UnderlayMTU != 0:
 		return fmt.Errorf("options mtu and %s both set the MTU (the latter sets the underlay MTU); use only one of them", dockerMTU)
@@ -127,21 +127,21 @@ func (o *Options) parse(key, value string) error {
 		return fmt.Errorf("unknown option %s; mode %s supports %s", key, o.Mode, keysOf(o.Mode))
 	}
 	p := all[i]
-	if !p.in(o.Mode) {
+	if !p.appliesTo(o.Mode) {
 		return fmt.Errorf("option %s applies only to mode %s; mode %s supports %s", key, strings.Join(p.modes, " or "), o.Mode, keysOf(o.Mode))
 	}
-	said := fmt.Sprintf("option %s=%s", key, value)
-	value = cmp.Or(strings.TrimSpace(value), p.alone)
+	label := fmt.Sprintf("option %s=%s", key, value)
+	value = cmp.Or(strings.TrimSpace(value), p.implied)
 	if value == "" { // typically caused by an unset shell variable
-		return fmt.Errorf("%s has no value; specify a value, or omit the option", said)
+		return fmt.Errorf("%s has no value; specify a value, or omit the option", label)
 	}
-	if _, on := choice.Of(value, "on"); on && p.on != "" {
-		value = p.on
+	if _, on := choice.Of(value, "on"); on && p.onAlias != "" {
+		value = p.onAlias
 	}
 	if p.Values != nil {
 		word, ok := choice.Of(value, p.Values...)
 		if !ok {
-			return fmt.Errorf("%s is invalid; valid values are %s", said, strings.Join(p.Values, ", "))
+			return fmt.Errorf("%s is invalid; valid values are %s", label, strings.Join(p.Values, ", "))
 		}
 		value = word
 	}
@@ -149,7 +149,7 @@ func (o *Options) parse(key, value string) error {
 		return nil
 	}
 	if err := p.Set(o, value); err != nil {
-		return fmt.Errorf("%s: %w", said, err)
+		return fmt.Errorf("%s: %w", label, err)
 	}
 	return nil
 }
@@ -158,7 +158,7 @@ func (o *Options) parse(key, value string) error {
 func keysOf(mode string) string {
 	var keys []string
 	for _, p := range OptionKeys {
-		if p.in(mode) && p.Set != nil {
+		if p.appliesTo(mode) && p.Set != nil {
 			keys = append(keys, p.Key)
 		}
 	}
@@ -167,7 +167,7 @@ func keysOf(mode string) string {
 
 // localSettings returns the options that must match between two Docker networks with the same pools on one host. All of
 // them except the mode may differ between hosts.
-func (o Options) local() []setting {
+func (o Options) localSettings() []setting {
 	return []setting{
 		{"mode", o.Mode},
 		{"attach", o.Attach},
@@ -189,8 +189,8 @@ func (o Options) local() []setting {
 type setting struct{ key, value string }
 
 // OnOff formats a boolean as "on" or "off".
-func OnOff(is bool) string {
-	if is {
+func OnOff(on bool) string {
+	if on {
 		return "on"
 	}
 	return "off"
@@ -205,22 +205,22 @@ const (
 
 // option describes one -o option.
 type option struct {
-	Key    string
-	modes  []string // modes that support the option; nil means all
-	Values []string // valid values, default first; nil leaves validation to Set
-	on     string   // value for which "on" is an alias
-	alone  string   // value used if the key has none; empty means a value is required
-	Set    func(o *Options, value string) error
+	Key     string
+	modes   []string // modes that support the option; nil means all
+	Values  []string // valid values, default first; nil leaves validation to Set
+	onAlias string   // value for which "on" is an alias
+	implied string   // value used if the key has none; empty means a value is required
+	Set     func(o *Options, value string) error
 }
 
-func (p option) in(mode string) bool { return p.modes == nil || slices.Contains(p.modes, mode) }
+func (p option) appliesTo(mode string) bool { return p.modes == nil || slices.Contains(p.modes, mode) }
 
 // dockerKeys lists Docker's own options that isthmus supports. As in Docker's overlay driver, the MTU option refers to
 // the underlay, and "encrypted" needs no value.
 var dockerKeys = []option{
 	{Key: dockerMTU, Set: func(o *Options, v string) (err error) { o.UnderlayMTU, err = number(v, 68, 65535); return }},
 	{Key: overlayVNI, Set: setVNI},
-	{Key: "encrypted", modes: Modes(Overlay, Routed), Values: []string{"off", EncryptWireGuard}, on: EncryptWireGuard, alone: EncryptWireGuard, Set: setEncrypt},
+	{Key: "encrypted", modes: Modes(Overlay, Routed), Values: []string{"off", EncryptWireGuard}, onAlias: EncryptWireGuard, implied: EncryptWireGuard, Set: setEncrypt},
 }
 
 // OptionKeys lists all options in the order in which the manual documents them.
@@ -235,7 +235,7 @@ var OptionKeys = []option{
 	{Key: "port", modes: []string{"vxlan"}, Set: func(o *Options, v string) error { n, err := number(v, 1, 65535); o.Port = uint16(n); return err }},
 	{Key: "arp", modes: []string{"vxlan"}, Values: []string{"suppress", "flood"}, Set: func(o *Options, v string) error { o.ARP = v; return nil }},
 	{Key: "bum", modes: []string{"vxlan"}, Values: []string{"replicate", "none"}, Set: func(o *Options, v string) error { o.BUM = v; return nil }},
-	{Key: "encrypt", modes: Modes(Overlay, Routed), Values: []string{"off", EncryptWireGuard}, on: EncryptWireGuard, Set: setEncrypt},
+	{Key: "encrypt", modes: Modes(Overlay, Routed), Values: []string{"off", EncryptWireGuard}, onAlias: EncryptWireGuard, Set: setEncrypt},
 	{Key: "gateway", modes: []string{"vxlan"}, Set: setGateway},
 	{Key: "parent", modes: append(Modes(LAN), "vxlan"), Set: func(o *Options, v string) error { o.Parent = v; return checkParent(v) }},
 	{Key: "vlan_protocol", modes: Modes(LAN), Values: []string{"802.1q", "802.1ad"}, Set: func(o *Options, v string) error { o.VLANProtocol = v; return nil }},
@@ -396,10 +396,10 @@ func setSpace(o *Options, value string) error {
 	return nil
 }
 
-func number(value string, least, most int) (int, error) {
+func number(value string, lo, hi int) (int, error) {
 	n, err := strconv.Atoi(value)
-	if err != nil || n < least || n > most {
-		return 0, fmt.Errorf("must be a number from %d to %d", least, most)
+	if err != nil || n < lo || n > hi {
+		return 0, fmt.Errorf("must be a number from %d to %d", lo, hi)
 	}
 	return n, nil
 }

@@ -50,20 +50,20 @@ func (m *Gateways) Dead() map[cluster.HostID]bool {
 }
 
 // Run pings the gateways until ctx is canceled.
-func (m *Gateways) Run(ctx context.Context) error { return every(ctx, m.cfg.Interval, m.ask) }
+func (m *Gateways) Run(ctx context.Context) error { return every(ctx, m.cfg.Interval, m.probe) }
 
 // probe sends one ping from the local underlay address to the underlay address of each gateway.
-func (m *Gateways) ask(ctx context.Context) {
+func (m *Gateways) probe(ctx context.Context) {
 	m.mu.Lock()
 	watch := m.watch
 	m.mu.Unlock()
 	dead := map[cluster.HostID]bool{}
 	if len(watch) > 0 {
-		hosts, echoes, own := []cluster.HostID{}, []kernel.Echo{}, m.cfg.Driver.World().VTEP
+		hosts, echoes, own := []cluster.HostID{}, []kernel.Echo{}, m.cfg.Driver.PlanInput().VTEP
 		for host, vtep := range watch {
 			hosts, echoes = append(hosts, host), append(echoes, kernel.Echo{Src: own, Dst: vtep})
 		}
-		answers, err := m.cfg.echo(ctx, echoes)
+		answers, err := m.cfg.ping(ctx, echoes)
 		if err != nil {
 			m.cfg.Log.WithError(err).Warn("cannot ping the gateway hosts")
 			return
@@ -74,11 +74,11 @@ func (m *Gateways) ask(ctx context.Context) {
 			m.health[host] = h
 			// A host that has never replied may be behind a firewall that drops pings. It is considered dead only until
 			// gossip has converged.
-			dead[host] = h.known && !h.native && (m.answered[host] || !m.cfg.Members.Settled())
+			dead[host] = h.known && !h.direct && (m.answered[host] || !m.cfg.Members.Settled())
 		}
 	}
-	forget(m.health, watch)
-	forget(m.answered, watch)
+	dropUnwatched(m.health, watch)
+	dropUnwatched(m.answered, watch)
 	maps.DeleteFunc(dead, func(_ cluster.HostID, is bool) bool { return !is })
 	m.mu.Lock()
 	same := maps.Equal(m.dead, dead)
@@ -90,7 +90,7 @@ func (m *Gateways) ask(ctx context.Context) {
 }
 
 // dropUnwatched deletes the entries for hosts that are no longer watched.
-func forget[V any](known map[cluster.HostID]V, watch map[cluster.HostID]netip.Addr) {
+func dropUnwatched[V any](known map[cluster.HostID]V, watch map[cluster.HostID]netip.Addr) {
 	maps.DeleteFunc(known, func(host cluster.HostID, _ V) bool { _, ok := watch[host]; return !ok })
 }
 
@@ -102,13 +102,13 @@ type Config struct {
 	Log     logrus.FieldLogger
 
 	Interval time.Duration // time between two pings to the same host
-	Audit    time.Duration // time between refreshes of healthy paths and third-party routes
+	Resync   time.Duration // time between refreshes of healthy paths and third-party routes
 }
 
 // Driver supplies the monitors' input and is notified of their results.
 type Driver interface {
 	Intent() *intent.Intent
-	World() plan.World
+	PlanInput() plan.World
 	MayHaveOrphans() bool // reports whether local containers may be missing from the intent
 	Changed()             // called when a monitor's result has changed
 }
@@ -120,7 +120,7 @@ type Members interface {
 }
 
 // ping sends the echo requests and reports which of them were answered. Its timeout is shorter than the ping interval.
-func (c Config) echo(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
+func (c Config) ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.Interval*8/10)
 	defer cancel()
 	return c.Kernel.Ping(ctx, echoes)

@@ -42,8 +42,8 @@ func TestHealth(t *testing.T) {
 				}
 				h = h.observe(via, c == '+')
 			}
-			if h.native != tc.native || h.known != tc.known {
-				t.Errorf("native %v, known %v", h.native, h.known)
+			if h.direct != tc.native || h.known != tc.known {
+				t.Errorf("native %v, known %v", h.direct, h.known)
 			}
 		})
 	}
@@ -143,7 +143,7 @@ func TestInitialHealth(t *testing.T) {
 	}{"probe route": {echo, false}, "block": {block, true}, "tunnel": {detour, false}} {
 		have := kernel.State{}
 		have.Put(tc.have)
-		if got := initialHealth(withHolders(withoutTunnel(have), nil), plan.Target{Host: "two", V4: true}, plan.Path{Via: via}); got.native != tc.native || got.via != via {
+		if got := initialHealth(withHolders(withoutTunnel(have), nil), plan.Target{Host: "two", V4: true}, plan.Path{Via: via}); got.direct != tc.native || got.via != via {
 			t.Errorf("%s: %+v", name, got)
 		}
 	}

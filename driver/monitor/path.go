@@ -29,10 +29,10 @@ type Paths struct {
 	otherRoutes []kernel.OtherRoute
 
 	// The remaining fields are accessed only by the Run goroutine.
-	health   map[plan.Target]health
-	looked   time.Time      // last refresh of all hosts and of third-party routes
-	dumped   bool           // previous has been read from the kernel
-	previous []kernel.Route // see previousRoutes
+	health          map[plan.Target]health
+	lastFullRefresh time.Time      // last refresh of all hosts and of third-party routes
+	dumped          bool           // previous has been read from the kernel
+	previous        []kernel.Route // see previousRoutes
 }
 
 // NewPaths returns a monitor that does not know any paths yet.
@@ -48,7 +48,7 @@ func (m *Paths) Watch(echoes map[plan.Target]plan.Echo) {
 }
 
 // Snapshot returns the path to each host and the third-party routes on this host. Both results are immutable.
-func (m *Paths) Known() (map[plan.Target]plan.Path, []kernel.OtherRoute) {
+func (m *Paths) Snapshot() (map[plan.Target]plan.Path, []kernel.OtherRoute) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.paths, m.otherRoutes
@@ -61,16 +61,16 @@ func (m *Paths) Reroute() { notify.Send(m.rerouted) }
 // Run refreshes and probes the paths until ctx is canceled.
 func (m *Paths) Run(ctx context.Context) error {
 	for {
-		if await(ctx, m, notify.Tick(m.cfg.Interval)); ctx.Err() != nil {
+		if waitAndReroute(ctx, m, notify.Tick(m.cfg.Interval)); ctx.Err() != nil {
 			return nil
 		}
-		m.Look(ctx)
-		m.ask(ctx)
+		m.Refresh(ctx)
+		m.probe(ctx)
 	}
 }
 
 // waitAndReroute waits until done is ready or ctx is canceled, and handles Reroute requests in the meantime.
-func await[T any](ctx context.Context, m *Paths, done <-chan T) {
+func waitAndReroute[T any](ctx context.Context, m *Paths, done <-chan T) {
 	for {
 		select {
 		case <-ctx.Done():
@@ -78,29 +78,29 @@ func await[T any](ctx context.Context, m *Paths, done <-chan T) {
 		case <-done:
 			return
 		case <-m.rerouted:
-			m.looked = time.Time{}
-			m.Look(ctx)
+			m.lastFullRefresh = time.Time{}
+			m.Refresh(ctx)
 		}
 	}
 }
 
 // Refresh looks up the next hop to every host and reads the third-party routes.
-func (m *Paths) Look(ctx context.Context) {
+func (m *Paths) Refresh(ctx context.Context) {
 	in := m.cfg.Driver.Intent()
-	if !in.HasKind(intent.Routed) && len(in.ByBGP()) == 0 && !m.cfg.Driver.MayHaveOrphans() {
+	if !in.HasKind(intent.Routed) && len(in.BGPPools()) == 0 && !m.cfg.Driver.MayHaveOrphans() {
 		clear(m.health) // the results would be stale by the time they are needed again
 		m.previous = nil
 		m.publish(nil, nil)
 		return
 	}
-	settled := m.cfg.Members.Settled() // read before PlanInput, so that a host missing from the input is known to be new
-	v := m.cfg.Driver.World()
+	converged := m.cfg.Members.Settled() // read before PlanInput, so that a host missing from the input is known to be new
+	v := m.cfg.Driver.PlanInput()
 	v.Index = plan.IndexOf(v.Members)
-	paths, otherRoutes := m.Known()
+	paths, otherRoutes := m.Snapshot()
 	now := time.Now()
-	all := now.Sub(m.looked) >= m.cfg.Audit
-	previous, byBGP := m.previousRoutes(ctx, v.Registry, settled), map[uint32][]oldRoute{}
-	for network, pools := range in.ByBGP() {
+	all := now.Sub(m.lastFullRefresh) >= m.cfg.Resync
+	previous, byBGP := m.previousRoutes(ctx, v.Registry, converged), map[uint32][]previousRoute{}
+	for network, pools := range in.BGPPools() {
 		byBGP[network] = inPools(previous, pools)
 	}
 	found := map[plan.Target]plan.Path{}
@@ -110,7 +110,7 @@ func (m *Paths) Look(ctx context.Context) {
 			path := paths[to]
 			// Route lookups are expensive with a thousand hosts. Between full refreshes, skip paths that work or are
 			// unused, because they are unlikely to have changed.
-			if all || !path.Via.IsValid() || m.inDoubt(to, path, byBGP) {
+			if all || !path.Via.IsValid() || m.isSuspect(to, path, byBGP) {
 				if !path.Via.IsValid() {
 					path = previousPath(previous, to)
 				}
@@ -133,7 +133,7 @@ func (m *Paths) Look(ctx context.Context) {
 	maps.DeleteFunc(m.health, func(to plan.Target, _ health) bool { _, ok := found[to]; return !ok })
 	if all {
 		if list, err := m.cfg.Kernel.OtherRoutes(ctx); err == nil {
-			otherRoutes, m.looked = list, now
+			otherRoutes, m.lastFullRefresh = list, now
 		}
 	}
 	m.publish(found, otherRoutes)
@@ -142,12 +142,12 @@ func (m *Paths) Look(ctx context.Context) {
 // isSuspect reports whether a path should be looked up again. That is the case if pings on it are being lost. For a
 // host behind a router, it is also the case if the router does not reach the host in one of the BGP networks, or if
 // there are no BGP networks.
-func (m *Paths) inDoubt(to plan.Target, path plan.Path, byBGP map[uint32][]oldRoute) bool {
+func (m *Paths) isSuspect(to plan.Target, path plan.Path, byBGP map[uint32][]previousRoute) bool {
 	if !path.Routed {
 		return m.health[to].misses > 0
 	}
 	for to.Network = range byBGP {
-		if h := m.health[to]; h.misses > 0 || !h.native {
+		if h := m.health[to]; h.misses > 0 || !h.direct {
 			return true
 		}
 	}
@@ -155,7 +155,7 @@ func (m *Paths) inDoubt(to plan.Target, path plan.Path, byBGP map[uint32][]oldRo
 }
 
 // withHealth returns path with the results of its pings filled in.
-func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []oldRoute) plan.Path {
+func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []previousRoute) plan.Path {
 	h, known := m.health[to]
 	switch {
 	case !path.Via.IsValid():
@@ -167,7 +167,7 @@ func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []oldRoute) 
 		h = health{via: path.Via}
 	}
 	m.health[to] = h
-	path.Native, path.OwnTable, path.Why = h.native, h.ownTable(to.V4), h.why()
+	path.Native, path.OwnTable, path.Why = h.direct, h.ownTable(to.V4), h.reason()
 	return path
 }
 
@@ -179,14 +179,14 @@ func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.World,
 	if !vtep.IsValid() {
 		return plan.Path{Why: "the host has not announced its underlay address"}
 	}
-	apart := !to.V4 && vtep.Is4() // IPv6 needs a next hop other than the VTEP
+	separate6 := !to.V4 && vtep.Is4() // IPv6 needs a next hop other than the VTEP
 	// A host replies to pings at its IPv6 underlay address even if it does not forward, so rely on what it announces.
-	forwards := to.V4 || info.Near6.IsValid() || !apart && info.Far6.IsValid()
-	if !forwards && (info.VTEP.IsValid() || apart && !last.Via.IsValid()) {
+	forwards := to.V4 || info.Near6.IsValid() || !separate6 && info.Far6.IsValid()
+	if !forwards && (info.VTEP.IsValid() || separate6 && !last.Via.IsValid()) {
 		return plan.Path{Why: "the host does not forward IPv6 packets that arrive on its underlay interface (set FORWARD=on on that host to enable forwarding)"}
 	}
 	hop, err := k.NextHop(ctx, vtep)
-	if err == nil && apart {
+	if err == nil && separate6 {
 		switch {
 		case !info.Near6.IsValid(): // the host's announcement has not been received yet
 			return plan.Path{Via: last.Via, Dev: last.Dev, Routed: hop.Via.IsValid()}
@@ -220,7 +220,7 @@ func (m *Paths) publish(paths map[plan.Target]plan.Path, otherRoutes []kernel.Ot
 
 // probe sends one ping to each live host over its most recently found path. If the host did not reply last time, probe
 // also pings one of its containers.
-func (m *Paths) ask(ctx context.Context) {
+func (m *Paths) probe(ctx context.Context) {
 	m.mu.Lock()
 	watch, paths := m.watch, m.paths
 	m.mu.Unlock()
@@ -235,7 +235,7 @@ func (m *Paths) ask(ctx context.Context) {
 			continue
 		}
 		echoes, targets = append(echoes, p.Echo), append(targets, to)
-		if m.health[to].silent && p.Container.Dst.IsValid() {
+		if m.health[to].hostMissed && p.Container.Dst.IsValid() {
 			echoes, targets = append(echoes, p.Container), append(targets, to)
 		}
 	}
@@ -247,9 +247,9 @@ func (m *Paths) ask(ctx context.Context) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		answered, err = m.cfg.echo(ctx, echoes)
+		answered, err = m.cfg.ping(ctx, echoes)
 	}()
-	await(ctx, m, done)
+	waitAndReroute(ctx, m, done)
 	<-done
 	if err != nil {
 		m.cfg.Log.WithError(err).Warn("cannot ping other hosts to check whether they are directly reachable")
@@ -262,7 +262,7 @@ func (m *Paths) ask(ctx context.Context) {
 	}
 	for to, answers := range reached {
 		h := m.health[to].observe(watch[to].Via, answers)
-		h.silent = silent[to]
+		h.hostMissed = silent[to]
 		m.health[to] = h
 	}
 }
@@ -270,7 +270,7 @@ func (m *Paths) ask(ctx context.Context) {
 // A path is used after repliesToUse consecutive replies and abandoned after missesToLeave consecutive losses. At one
 // ping per second, a change is detected within 3 s, and a single lost packet has no effect.
 const (
-	answersToUse  = 2
+	repliesToUse  = 2
 	missesToLeave = 3
 	missesToAvoid = 12 // longer than gossip takes to detect a failed host
 )
@@ -278,10 +278,10 @@ const (
 // health tracks the ping results for one host via one next hop. The zero value represents a host that has not been
 // pinged yet.
 type health struct {
-	native, known   bool // whether the host is reachable without a tunnel, and whether that is established
+	direct, known   bool // whether the host is reachable without a tunnel, and whether that is established
 	avoided         bool // unreachable for a long time; a single reply does not clear this
-	silent          bool // the host itself did not reply to the last ping
-	answers, misses int  // consecutive counts
+	hostMissed      bool // the host itself did not reply to the last ping
+	replies, misses int  // consecutive counts
 	via             netip.Addr
 }
 
@@ -291,15 +291,15 @@ func (h health) observe(via netip.Addr, answered bool) health {
 		h = health{via: via}
 	}
 	if answered {
-		h.answers, h.misses = h.answers+1, 0
-		if h.answers >= answersToUse {
-			h.native, h.known, h.avoided = true, true, false
+		h.replies, h.misses = h.replies+1, 0
+		if h.replies >= repliesToUse {
+			h.direct, h.known, h.avoided = true, true, false
 		}
 		return h
 	}
-	h.answers, h.misses = 0, h.misses+1
+	h.replies, h.misses = 0, h.misses+1
 	if h.misses >= missesToLeave {
-		h.native, h.known = false, true
+		h.direct, h.known = false, true
 	}
 	h.avoided = h.avoided || h.misses >= missesToAvoid
 	return h
@@ -311,12 +311,12 @@ func (h health) observe(via netip.Addr, answered bool) health {
 // IPv6 needs it immediately if net.ipv6.conf.all.forwarding is off, because the kernel then skips routes whose next hop
 // is unreachable (RFC 4191, section 3.2; rt6_check_neigh). Pings would be answered through the tunnel or, if there is
 // no tunnel, would not trigger neighbor discovery for the next hop for a minute.
-func (h health) ownTable(v4 bool) bool { return h.avoided || !v4 && h.known && !h.native }
+func (h health) ownTable(v4 bool) bool { return h.avoided || !v4 && h.known && !h.direct }
 
 // reason explains why the host is not directly reachable. It returns "" if the host is reachable.
-func (h health) why() string {
+func (h health) reason() string {
 	switch {
-	case h.native:
+	case h.direct:
 		return ""
 	case h.known:
 		return fmt.Sprintf("the host does not answer pings via %s to its own address in the network", h.via)
@@ -328,14 +328,14 @@ func (h health) why() string {
 // monitor relies on them until pings prove otherwise.
 
 // previousRoute is a route that the previous process installed, either to an address block or for pings.
-type oldRoute struct {
+type previousRoute struct {
 	kernel.Route
 	holder cluster.HostID // host that leases the destination; empty if unknown
 }
 
 // previousRoutes returns the routes of the previous process. It reads them once, before this process changes any. They
 // are discarded after gossip has converged, because any host that appears later is new.
-func (m *Paths) previousRoutes(ctx context.Context, r *cluster.Registry, settled bool) []oldRoute {
+func (m *Paths) previousRoutes(ctx context.Context, r *cluster.Registry, converged bool) []previousRoute {
 	if !m.dumped {
 		have, err := m.cfg.Kernel.Dump(ctx)
 		m.dumped = err == nil
@@ -345,7 +345,7 @@ func (m *Paths) previousRoutes(ctx context.Context, r *cluster.Registry, settled
 		return nil
 	}
 	out := withHolders(m.previous, r)
-	if settled {
+	if converged {
 		m.previous = nil
 	}
 	return out
@@ -362,16 +362,16 @@ func withoutTunnel(have kernel.State) (out []kernel.Route) {
 }
 
 // withHolders annotates each route with the host that leases its destination, if the cluster state contains the lease.
-func withHolders(routes []kernel.Route, r *cluster.Registry) []oldRoute {
+func withHolders(routes []kernel.Route, r *cluster.Registry) []previousRoute {
 	holders := map[netip.Prefix]cluster.HostID{}
 	if r != nil {
 		for _, l := range r.Leases.All() {
 			holders[l.Block] = l.Holder
 		}
 	}
-	out := make([]oldRoute, 0, len(routes))
+	out := make([]previousRoute, 0, len(routes))
 	for _, f := range routes {
-		o := oldRoute{Route: f, holder: holders[f.Dst]}
+		o := previousRoute{Route: f, holder: holders[f.Dst]}
 		for bits := f.Dst.Bits(); f.HostOnly && o.holder == "" && bits > 0; bits-- { // a ping route leads to a single address within a block
 			block, _ := f.Dst.Addr().Prefix(bits)
 			o.holder = holders[block]
@@ -382,7 +382,7 @@ func withHolders(routes []kernel.Route, r *cluster.Registry) []oldRoute {
 }
 
 // inPools returns the routes whose destinations overlap any of the pools.
-func inPools(routes []oldRoute, pools []netip.Prefix) (out []oldRoute) {
+func inPools(routes []previousRoute, pools []netip.Prefix) (out []previousRoute) {
 	for _, r := range routes {
 		if slices.ContainsFunc(pools, r.Dst.Overlaps) {
 			out = append(out, r)
@@ -394,7 +394,7 @@ func inPools(routes []oldRoute, pools []netip.Prefix) (out []oldRoute) {
 // initialHealth derives the health of a path that has not been pinged yet from the routes of the previous process. A
 // route to one host via a router proves nothing about other hosts behind that router. A route whose next hop is the
 // host itself counts even if its lease is unknown.
-func initialHealth(routes []oldRoute, to plan.Target, path plan.Path) health {
+func initialHealth(routes []previousRoute, to plan.Target, path plan.Path) health {
 	h := health{via: path.Via}
 	for _, r := range routes {
 		switch {
@@ -403,7 +403,7 @@ func initialHealth(routes []oldRoute, to plan.Target, path plan.Path) health {
 		case r.HostOnly:
 			return health{via: path.Via, known: true, avoided: true}
 		case !r.Dst.IsSingleIP(): // a route to a single address may have been used only for pings
-			h.native, h.known = true, true
+			h.direct, h.known = true, true
 		}
 	}
 	return h
@@ -411,7 +411,7 @@ func initialHealth(routes []oldRoute, to plan.Target, path plan.Path) health {
 
 // previousPath returns the path over which the previous process reached a host's blocks, or the zero Path if there was
 // none.
-func previousPath(routes []oldRoute, to plan.Target) plan.Path {
+func previousPath(routes []previousRoute, to plan.Target) plan.Path {
 	for _, r := range routes {
 		if r.holder == to.Host && r.Dst.Addr().Is4() == to.V4 {
 			return plan.Path{Via: r.Via, Dev: r.Dev}

@@ -39,7 +39,7 @@ func (w *world) Intent() *intent.Intent    { return w.intent }
 func (w *world) MayHaveOrphans() bool      { return w.orphans }
 func (w *world) Changed()                  {}
 
-func (w *world) World() plan.World {
+func (w *world) PlanInput() plan.World {
 	return plan.World{Cluster: plan.Cluster{Host: "host1", Members: w.members, Registry: w.registry}, VTEP: netip.MustParseAddr("192.0.2.1")}
 }
 
@@ -76,7 +76,7 @@ func TestIPv6PathOutlivesTheProcess(t *testing.T) {
 	w := restarted(t, route("fd01::8/125", "fe80::2"))
 	check := func(when string) {
 		t.Helper()
-		w.Look(t.Context())
+		w.Refresh(t.Context())
 		if got := w.paths[plan.Target{Host: "host2"}]; !got.Native || got.Via != netip.MustParseAddr("fe80::2") || got.Dev != "eth0" || got.Routed {
 			t.Errorf("%s: %+v", when, got)
 		}
@@ -99,7 +99,7 @@ func TestRouterSpeaksForNobodyElse(t *testing.T) {
 	for _, vtep := range []string{"192.0.2.2", "192.0.2.3"} {
 		w.kernel.SetNextHop(netip.MustParseAddr(vtep), kernel.NextHop{Dev: "eth0", Via: netip.MustParseAddr("192.0.2.254")})
 	}
-	w.Look(t.Context())
+	w.Refresh(t.Context())
 	w.intent = &intent.Intent{Networks: map[string]intent.Network{}}
 	for id, subnet := range []string{"10.1.0.0/16", "10.2.0.0/16"} {
 		w.intent.Networks[subnet] = intent.Network{
@@ -107,7 +107,7 @@ func TestRouterSpeaksForNobodyElse(t *testing.T) {
 			Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix(subnet)}},
 		}
 	}
-	w.Look(t.Context())
+	w.Refresh(t.Context())
 	for to, native := range map[plan.Target]bool{
 		{Host: "host2", V4: true}:             false, // nobody is asked there
 		{Host: "host2", V4: true, Network: 1}: true,
@@ -126,7 +126,7 @@ func TestAvoidedOutlivesTheProcess(t *testing.T) {
 	own := route("10.1.0.8/32", "192.0.2.2")
 	own.HostOnly = true
 	w := restarted(t, own)
-	w.Look(t.Context())
+	w.Refresh(t.Context())
 	if got := w.paths[plan.Target{Host: "host2", V4: true}]; got.Native || !got.OwnTable {
 		t.Errorf("%+v", got)
 	}
@@ -140,15 +140,15 @@ func TestAvoidedOutlivesTheProcess(t *testing.T) {
 func TestPathsThatNobodyNeeds(t *testing.T) {
 	w := restarted(t, route("10.1.0.8/29", "192.0.2.2"))
 	to := plan.Target{Host: "host2", V4: true}
-	w.Look(t.Context())
+	w.Refresh(t.Context())
 	if !w.paths[to].Native {
 		t.Fatalf("%+v", w.paths[to])
 	}
 	w.kernel.Delete(route("10.1.0.8/29", "192.0.2.2").Key())
 	w.settled, w.orphans = true, false
-	w.Look(t.Context())
+	w.Refresh(t.Context())
 	w.orphans = true // somebody needs them again
-	w.Look(t.Context())
+	w.Refresh(t.Context())
 	if w.paths[to].Native {
 		t.Errorf("%+v", w.paths[to])
 	}

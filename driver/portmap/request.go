@@ -102,11 +102,11 @@ func (r Request) String() string {
 
 // candidates returns the host ports to try in order, starting with previously assigned ports. Zero lets the kernel
 // choose. It is repeated because the kernel's choice may be in use in the other address family.
-func (r Request) candidates(ends, before []kernel.PublishedPort) (out []uint16) {
+func (r Request) candidates(pairs, before []kernel.PublishedPort) (out []uint16) {
 	for _, b := range before {
 		port := b.Host.Port()
 		fits := r.First == 0 || r.First <= port && port <= r.Last
-		if fits && b.Proto == r.Proto && slices.ContainsFunc(ends, func(e kernel.PublishedPort) bool { return e.Host.Addr() == b.Host.Addr() && e.To.Port() == b.To.Port() }) {
+		if fits && b.Proto == r.Proto && slices.ContainsFunc(pairs, func(e kernel.PublishedPort) bool { return e.Host.Addr() == b.Host.Addr() && e.To.Port() == b.To.Port() }) {
 			out = append(out, port)
 		}
 	}
@@ -123,7 +123,7 @@ func (r Request) candidates(ends, before []kernel.PublishedPort) (out []uint16) 
 }
 
 // addressPairs pairs each host address that a request covers with the container address of the same family.
-func ends(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, err error) {
+func addressPairs(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, err error) {
 	for _, a := range addrs {
 		host := r.Host
 		switch {
@@ -145,15 +145,15 @@ func ends(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, err error)
 // DescribeOwner describes the program that has bound a port, as a phrase that starts with "by". A managed plugin cannot
 // see the host's processes, so it reports the user ID instead.
 func WhoHolds(proto string, at netip.AddrPort) string {
-	ask := map[string]string{"tcp": "ss -Hlntp", "udp": "ss -Hlnup", "sctp": "ss -HlnSp"}[proto]
-	remedy := fmt.Sprintf("on the host, %s 'sport = :%d' shows which", ask, at.Port())
+	command := map[string]string{"tcp": "ss -Hlntp", "udp": "ss -Hlnup", "sctp": "ss -HlnSp"}[proto]
+	remedy := fmt.Sprintf("on the host, %s 'sport = :%d' shows which", command, at.Port())
 	// Use thread-self, because the main thread may currently be in a container's network namespace.
 	for _, table := range []string{"/proc/thread-self/net/" + proto, "/proc/thread-self/net/" + proto + "6"} {
-		uid, inode := lookInTable(table, at)
+		uid, inode := findSocket(table, at)
 		if inode == "" {
 			continue
 		}
-		if name := processWith("socket:[" + inode + "]"); name != "" {
+		if name := processWithFile("socket:[" + inode + "]"); name != "" {
 			return "by " + name
 		}
 		return fmt.Sprintf("by a program that runs with user ID %s (%s)", uid, remedy)
@@ -165,8 +165,8 @@ func WhoHolds(proto string, at netip.AddrPort) string {
 // is empty if the socket belongs to the kernel or the process is not visible.
 func Holder(proto string, at netip.AddrPort) (process string, held bool) {
 	for _, table := range []string{"/proc/thread-self/net/" + proto, "/proc/thread-self/net/" + proto + "6"} {
-		if _, inode := lookInTable(table, at); inode != "" {
-			return processWith("socket:[" + inode + "]"), true
+		if _, inode := findSocket(table, at); inode != "" {
+			return processWithFile("socket:[" + inode + "]"), true
 		}
 	}
 	return "", false
@@ -174,7 +174,7 @@ func Holder(proto string, at netip.AddrPort) (process string, held bool) {
 
 // findSocket searches a table such as /proc/net/tcp for a socket that conflicts with at, and returns its user ID and
 // inode. It prefers a listening socket.
-func lookInTable(file string, at netip.AddrPort) (uid, inode string) {
+func findSocket(file string, at netip.AddrPort) (uid, inode string) {
 	f, err := os.Open(file)
 	if err != nil {
 		return "", ""
@@ -222,7 +222,7 @@ func parseTableAddr(text string) (netip.AddrPort, bool) {
 }
 
 // processWithFile returns the name and PID of a process that has target open, or "" if no visible process does.
-func processWith(target string) string {
+func processWithFile(target string) string {
 	list, _ := filepath.Glob("/proc/[0-9]*/fd/*")
 	for _, file := range list {
 		if to, err := os.Readlink(file); err != nil || to != target {

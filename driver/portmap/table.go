@@ -49,7 +49,7 @@ func (x portIndex) remove(h binding) {
 // family that both the container and the host support.
 //
 // Reserve returns the sorted ports to publish. To get the same ports after a restart, pass that result as before.
-func (t *Table) Hold(owner string, wants []Request, addrs []netip.Addr, before []kernel.PublishedPort) ([]kernel.PublishedPort, error) {
+func (t *Table) Reserve(owner string, requests []Request, addrs []netip.Addr, before []kernel.PublishedPort) ([]kernel.PublishedPort, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.closed {
@@ -59,13 +59,13 @@ func (t *Table) Hold(owner string, wants []Request, addrs []netip.Addr, before [
 	for _, b := range before {
 		previous[b.To.Port()] = append(previous[b.To.Port()], b)
 	}
-	mine := portIndex{}
+	pending := portIndex{}
 	var fresh, all []binding
-	for _, w := range wants {
-		got, err := t.find(owner, w, addrs, previous[w.Port], mine)
+	for _, w := range requests {
+		got, err := t.bindRequest(owner, w, addrs, previous[w.Port], pending)
 		for _, h := range got {
 			all = append(all, h)
-			mine.add(h)
+			pending.add(h)
 			if !t.owns(h) {
 				fresh = append(fresh, h)
 			}
@@ -139,14 +139,14 @@ func (t *Table) Close() {
 
 // bindRequest binds the port for one request in one or both address families. pending contains the bindings for the
 // earlier requests in the same Reserve call.
-func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kernel.PublishedPort, mine portIndex) ([]binding, error) {
-	ends, err := ends(w, addrs)
+func (t *Table) bindRequest(owner string, w Request, addrs []netip.Addr, before []kernel.PublishedPort, pending portIndex) ([]binding, error) {
+	pairs, err := addressPairs(w, addrs)
 	if err != nil {
 		return nil, err
 	}
 	var first error
-	for _, port := range w.candidates(ends, before) {
-		got, err := t.take(owner, port, ends, mine)
+	for _, port := range w.candidates(pairs, before) {
+		got, err := t.bindPort(owner, port, pairs, pending)
 		if err == nil {
 			return got, nil
 		}
@@ -162,17 +162,17 @@ func (t *Table) find(owner string, w Request, addrs []netip.Addr, before []kerne
 
 // bindPort binds one port number on all given host addresses. It skips IPv6 if the host does not support it, unless the
 // request specifies an IPv6 address.
-func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, mine portIndex) (out []binding, err error) {
+func (t *Table) bindPort(owner string, port uint16, pairs []kernel.PublishedPort, pending portIndex) (out []binding, err error) {
 	defer func() {
 		if err != nil {
 			release(slices.DeleteFunc(out, t.owns))
 			out = nil
 		}
 	}()
-	for _, e := range ends {
+	for _, e := range pairs {
 		e.Host = netip.AddrPortFrom(e.Host.Addr(), port)
-		s, err := t.socketFor(owner, e, mine)
-		if errors.Is(err, errNoFamily) && e.Host.Addr().IsUnspecified() && len(ends) > 1 {
+		s, err := t.socketFor(owner, e, pending)
+		if errors.Is(err, errNoIPv6) && e.Host.Addr().IsUnspecified() && len(pairs) > 1 {
 			continue
 		}
 		if err != nil {
@@ -189,8 +189,8 @@ func (t *Table) take(owner string, port uint16, ends []kernel.PublishedPort, min
 
 // socketFor returns a socket for the host port of e. It reuses the owner's socket if the owner has already reserved the
 // port.
-func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine portIndex) (socket, error) {
-	for _, h := range mine[e.Host.Port()] {
+func (t *Table) socketFor(owner string, e kernel.PublishedPort, pending portIndex) (socket, error) {
+	for _, h := range pending[e.Host.Port()] {
 		if overlaps(h.PublishedPort, e) {
 			return nil, fmt.Errorf("%s is published twice, for container ports %d and %d", e.Host, h.To.Port(), e.To.Port())
 		}
@@ -204,7 +204,7 @@ func (t *Table) socketFor(owner string, e kernel.PublishedPort, mine portIndex) 
 		}
 	}
 	s, err := bind(e.Proto, e.Host)
-	if errors.Is(err, errTaken) {
+	if errors.Is(err, errPortInUse) {
 		return nil, fmt.Errorf("%s is in use %s; choose another host port, or stop that program", e.Host, WhoHolds(e.Proto, e.Host))
 	}
 	return s, err
@@ -254,26 +254,26 @@ type socket interface {
 }
 
 var (
-	errTaken    = errors.New("port is in use")
-	errNoFamily = errors.New("IPv6 is not available on this host")
+	errPortInUse = errors.New("port is in use")
+	errNoIPv6    = errors.New("IPv6 is not available on this host")
 )
 
 // bind binds a host port in the network namespace of the calling process. If the port is 0, the kernel chooses one. The
 // socket never accepts connections. bind returns errPortInUse if another program has bound the port.
 func bind(proto string, at netip.AddrPort) (socket, error) {
-	f, err := bound(proto, at, false)
+	f, err := openSocket(proto, at, false)
 	if proto == "tcp" && errors.Is(err, unix.EADDRINUSE) {
 		// Closed connections may still occupy the port in TIME_WAIT. SO_REUSEADDR ignores them but still conflicts with
 		// a listening program. The socket then has to listen, which prevents other sockets from binding the port.
-		f, err = bound(proto, at, true)
+		f, err = openSocket(proto, at, true)
 	}
 	switch {
 	case err == nil:
 		return f, nil
 	case errors.Is(err, unix.EADDRINUSE):
-		return nil, errTaken
+		return nil, errPortInUse
 	case errors.Is(err, unix.EAFNOSUPPORT), errors.Is(err, unix.EADDRNOTAVAIL) && at.Addr() == netip.IPv6Unspecified():
-		return nil, errNoFamily
+		return nil, errNoIPv6
 	case errors.Is(err, unix.EADDRNOTAVAIL):
 		return nil, fmt.Errorf("%s is not an address of this host", at.Addr())
 	case errors.Is(err, unix.EPROTONOSUPPORT) && proto == "sctp":
@@ -285,7 +285,7 @@ func bind(proto string, at netip.AddrPort) (socket, error) {
 	return nil, fmt.Errorf("bind %s %s: %w", proto, at, err)
 }
 
-func bound(proto string, at netip.AddrPort, listen bool) (fd, error) {
+func openSocket(proto string, at netip.AddrPort, listen bool) (fd, error) {
 	family, typ, number := unix.AF_INET, unix.SOCK_STREAM, unix.IPPROTO_TCP
 	switch proto {
 	case "udp":

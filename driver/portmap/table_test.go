@@ -79,7 +79,7 @@ func asking(proto string, host netip.Addr, first, last uint16) portmap.Request {
 // mustHold binds ports, and returns the host's port of the first one.
 func mustHold(t *testing.T, p *portmap.Table, owner string, before []kernel.PublishedPort, wants ...portmap.Request) ([]kernel.PublishedPort, uint16) {
 	t.Helper()
-	got, err := p.Hold(owner, wants, container, before)
+	got, err := p.Reserve(owner, wants, container, before)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -123,7 +123,7 @@ func TestPortsHold(t *testing.T) {
 			}
 			// Of somebody else it is refused, by any address that overlaps.
 			for _, host := range []netip.Addr{loopback, {}, netip.IPv4Unspecified()} {
-				_, err := p.Hold("two", []portmap.Request{asking(proto, host, port, port)}, container, nil)
+				_, err := p.Reserve("two", []portmap.Request{asking(proto, host, port, port)}, container, nil)
 				if err == nil || !strings.Contains(err.Error(), "it is published for container endpoint one on 10.1.0.2") {
 					t.Errorf("by %v: %v", host, err)
 				}
@@ -150,7 +150,7 @@ func TestPortsConflict(t *testing.T) {
 	taken := netip.MustParseAddrPort(l.Addr().String()).Port()
 	var p portmap.Table
 	kept, port := mustHold(t, &p, "one", nil, asking("tcp", loopback, 0, 0))
-	_, err = p.Hold("one", []portmap.Request{asking("udp", loopback, port, port), asking("tcp", loopback, taken, taken)}, container, nil)
+	_, err = p.Reserve("one", []portmap.Request{asking("udp", loopback, port, port), asking("tcp", loopback, taken, taken)}, container, nil)
 	want := fmt.Sprintf("publish 127.0.0.1 port %d/tcp for 80: 127.0.0.1:%d is taken: by portmap.test (process ", taken, taken)
 	if err == nil || !strings.HasPrefix(err.Error(), want) || !strings.HasSuffix(err.Error(), "choose another host port, or stop that program") {
 		t.Errorf("error %v, want %s...", err, want)
@@ -166,11 +166,11 @@ func TestPortsConflict(t *testing.T) {
 	}
 	// The next one of a range is taken instead, and if there is none, it says so.
 	if taken < 65535 && free("tcp", taken+1) {
-		got, err := p.Hold("two", []portmap.Request{asking("tcp", loopback, taken, taken+1)}, container, nil)
+		got, err := p.Reserve("two", []portmap.Request{asking("tcp", loopback, taken, taken+1)}, container, nil)
 		if err != nil || got[0].Host.Port() != taken+1 {
 			t.Errorf("of a range: %v, %v", got, err)
 		}
-		if _, err := p.Hold("three", []portmap.Request{asking("tcp", loopback, taken, taken+1)}, container, nil); err == nil || !strings.Contains(err.Error(), "no port of the range is free") {
+		if _, err := p.Reserve("three", []portmap.Request{asking("tcp", loopback, taken, taken+1)}, container, nil); err == nil || !strings.Contains(err.Error(), "no port of the range is free") {
 			t.Errorf("of a full range: %v", err)
 		}
 		p.Release("two")
@@ -185,7 +185,7 @@ func TestPortsReplace(t *testing.T) {
 	if !free("tcp", first) || free("udp", second) {
 		t.Error("the old port is held, or the new one is not")
 	}
-	if got, err := p.Hold("one", nil, container, nil); err != nil || len(got) != 0 || len(p.Owners()) != 0 || !free("udp", second) {
+	if got, err := p.Reserve("one", nil, container, nil); err != nil || len(got) != 0 || len(p.Owners()) != 0 || !free("udp", second) {
 		t.Errorf("nothing: %v, %v, %v", got, err, p.Owners())
 	}
 }
@@ -197,7 +197,7 @@ func BenchmarkPortsKeep(b *testing.B) {
 	for port := range uint16(10000) {
 		wants = append(wants, portmap.Request{Proto: "udp", Port: port + 20000, Host: loopback, First: port + 20000, Last: port + 20000})
 	}
-	got, err := p.Hold("one", wants, container, nil)
+	got, err := p.Reserve("one", wants, container, nil)
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -236,13 +236,13 @@ func TestPortsFamilies(t *testing.T) {
 		{asking("tcp", netip.IPv6Unspecified(), 0, 0), container[:1], "the container has no ipv6 address in this network"},
 		{asking("tcp", netip.MustParseAddr("198.51.100.7"), 0, 0), container, "198.51.100.7 is no address of this host"},
 	} {
-		if _, err := p.Hold("two", []portmap.Request{c.request}, c.addrs, nil); err == nil || !strings.Contains(err.Error(), c.want) {
+		if _, err := p.Reserve("two", []portmap.Request{c.request}, c.addrs, nil); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%v: %v, want %s", c.request, err, c.want)
 		}
 	}
 	other := asking("tcp", loopback, port, port)
 	other.Port = 81
-	if _, err := p.Hold("one", []portmap.Request{asking("tcp", netip.Addr{}, port, port), other}, container, nil); err == nil || !strings.Contains(err.Error(), "is published twice, for ports 80 and 81") {
+	if _, err := p.Reserve("one", []portmap.Request{asking("tcp", netip.Addr{}, port, port), other}, container, nil); err == nil || !strings.Contains(err.Error(), "is published twice, for ports 80 and 81") {
 		t.Errorf("one port for two: %v", err)
 	}
 }
@@ -254,7 +254,7 @@ func TestPortsSCTP(t *testing.T) {
 	if len(got) != 1 || got[0].Host.Port() != 45678 {
 		t.Errorf("got %v", got)
 	}
-	if _, err := p.Hold("two", []portmap.Request{asking("sctp", loopback, 45678, 45678)}, container, nil); err == nil {
+	if _, err := p.Reserve("two", []portmap.Request{asking("sctp", loopback, 45678, 45678)}, container, nil); err == nil {
 		t.Error("held twice")
 	}
 }

@@ -39,7 +39,7 @@ type Driver interface {
 	// Publish announces this host's records to the other hosts.
 	Publish([]cluster.Record)
 	// Reconciled is called after each reconcile with the repairs that it made.
-	Passed([]Repair)
+	Reconciled([]Repair)
 	// LeaseOf returns the ID of the lease that covers a local address, or 0 if there is none.
 	LeaseOf(cluster.PoolKey, netip.Addr) uint64
 	// ContainerName returns the name of an endpoint's container for use in problem reports.
@@ -56,70 +56,70 @@ type Store interface {
 
 // Input is the data from which a reconcile computes its plan.
 type Input struct {
-	Intent   *intent.Intent
-	World    plan.World
-	Problems []problem.Problem // problems found while gathering the input
-	CutOff   map[string]bool   // interfaces found fenced since the last reconcile, keyed by plan.Identity
+	Intent    *intent.Intent
+	PlanInput plan.World
+	Problems  []problem.Problem // problems found while gathering the input
+	Fenced    map[string]bool   // interfaces found fenced since the last reconcile, keyed by plan.Identity
 }
 
 // Intervals holds the timing parameters of a Loop.
 type Intervals struct {
-	Audit    time.Duration   // minimum time between periodic full resyncs
-	Sandbox  time.Duration   // time between scans of all sandboxes
-	Unseen   time.Duration   // polling interval while Docker moves an interface into a sandbox
-	Forget   time.Duration   // time after which an endpoint without a container is removed
-	Retry    time.Duration   // delay after the first failed reconcile; doubles up to Resync
-	Announce []time.Duration // delays after an address change at which it is announced
+	Resync         time.Duration   // minimum time between periodic full resyncs
+	SandboxScan    time.Duration   // time between scans of all sandboxes
+	InterfacePoll  time.Duration   // polling interval while Docker moves an interface into a sandbox
+	EndpointExpiry time.Duration   // time after which an endpoint without a container is removed
+	Retry          time.Duration   // delay after the first failed reconcile; doubles up to Resync
+	Announce       []time.Duration // delays after an address change at which it is announced
 }
 
 // Loop reconciles the kernel state. Apart from Join and the fast path, it is the only part of the driver that modifies
 // the kernel.
 type Loop struct {
-	cfg    Config
-	kick   chan struct{} // requests an immediate reconcile
-	notice chan struct{} // requests a rate-limited reconcile
-	kernel chan struct{} // semaphore with one slot; see Lock
+	cfg        Config
+	kick       chan struct{} // requests an immediate reconcile
+	changed    chan struct{} // requests a rate-limited reconcile
+	kernelLock chan struct{} // semaphore with one slot; see Lock
 
-	mu     sync.Mutex
-	asked  uint64 // most recent ticket issued by Sync
-	last   result
-	work   Work
-	passed chan struct{} // closed and replaced when last changes
+	mu         sync.Mutex
+	lastTicket uint64 // most recent ticket issued by Sync
+	last       result
+	stats      Stats
+	done       chan struct{} // closed and replaced when last changes
 
 	// The remaining fields are accessed only by the Run goroutine.
 	failures      int               // number of consecutive failed reconciles
-	logged        string            // most recently logged error
+	lastLogged    string            // most recently logged error
 	networks      map[string]uint32 // cluster network by interface name, for the current and previous plan
 	planner       plan.Planner
 	restorer      restorer
-	cutter        cutter
+	fencer        fencer
 	announcements announcements
-	damage        damage
+	drift         driftDetector
 }
 
 // result is the outcome of one reconcile.
 type result struct {
-	upTo     uint64 // highest Sync ticket that the reconcile covers
-	err      error
-	general  error            // error that affects all networks
-	errs     map[uint32]error // interface and firewall errors, by cluster network
-	problems []problem.Problem
-	planned  []problem.Problem // problems reported by the plan itself
+	ticket       uint64 // highest Sync ticket that the reconcile covers
+	err          error
+	globalErr    error            // error that affects all networks
+	networkErrs  map[uint32]error // interface and firewall errors, by cluster network
+	problems     []problem.Problem
+	planProblems []problem.Problem // problems reported by the plan itself
 
 	planning, applying time.Duration
 	repairs            []Repair
-	whole              bool // no network was skipped as unchanged
+	full               bool // no network was skipped as unchanged
 	objects            int  // number of objects in the plan
 }
 
 // New returns a Loop. The loop does nothing until Run is called.
 func New(cfg Config) *Loop {
 	l := &Loop{
-		cfg: cfg, kick: make(chan struct{}, 1), notice: make(chan struct{}, 1), kernel: make(chan struct{}, 1),
-		passed: make(chan struct{}), networks: map[string]uint32{},
-		work: Work{Repairs: noRepairs()},
+		cfg: cfg, kick: make(chan struct{}, 1), changed: make(chan struct{}, 1), kernelLock: make(chan struct{}, 1),
+		done: make(chan struct{}), networks: map[string]uint32{},
+		stats: Stats{Repairs: zeroRepairCounts()},
 	}
-	l.restorer, l.cutter, l.announcements = newRestorer(l), newCutter(&l.cfg), newAnnouncements(cfg.Announce)
+	l.restorer, l.fencer, l.announcements = newRestorer(l), newFencer(&l.cfg), newAnnouncements(cfg.Announce)
 	return l
 }
 
@@ -128,7 +128,7 @@ func (l *Loop) Wake() { notify.Send(l.kick) }
 
 // NotifyChange requests a reconcile that is subject to the rate limit. Changes are batched until the limit allows the
 // next reconcile.
-func (l *Loop) Notice() { notify.Send(l.notice) }
+func (l *Loop) NotifyChange() { notify.Send(l.changed) }
 
 // Sync waits for a reconcile that starts after the call and therefore includes all earlier edits. It returns the errors
 // that this reconcile encountered for the interfaces and firewall rules of the given network. If network is 0, it
@@ -136,22 +136,22 @@ func (l *Loop) Notice() { notify.Send(l.notice) }
 // because they should not prevent a container from starting.
 func (l *Loop) Sync(ctx context.Context, network uint32) error {
 	l.mu.Lock()
-	l.asked++
-	ticket := l.asked
+	l.lastTicket++
+	ticket := l.lastTicket
 	l.mu.Unlock()
 	l.Wake()
 	for {
 		l.mu.Lock()
-		r, passed := l.last, l.passed
+		r, done := l.last, l.done
 		l.mu.Unlock()
-		if r.upTo >= ticket {
+		if r.ticket >= ticket {
 			if network == 0 {
 				return r.err
 			}
-			return errors.Join(r.general, r.errs[network])
+			return errors.Join(r.globalErr, r.networkErrs[network])
 		}
 		select {
-		case <-passed:
+		case <-done:
 		case <-ctx.Done():
 			return fmt.Errorf("apply network: timed out waiting for the kernel to be updated: %w", ctx.Err())
 		}
@@ -170,13 +170,13 @@ func (l *Loop) Last() ([]problem.Problem, error) {
 func (l *Loop) Problems() []problem.Problem {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return slices.Concat(l.last.planned, l.last.problems)
+	return slices.Concat(l.last.planProblems, l.last.problems)
 }
 
 // Lock acquires the kernel lock, which blocks reconciles until Unlock is called.
 func (l *Loop) Lock(ctx context.Context) error {
 	select {
-	case l.kernel <- struct{}{}:
+	case l.kernelLock <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("acquire the kernel lock: %w", ctx.Err())
@@ -184,12 +184,12 @@ func (l *Loop) Lock(ctx context.Context) error {
 }
 
 // Unlock releases the kernel lock.
-func (l *Loop) Unlock() { <-l.kernel }
+func (l *Loop) Unlock() { <-l.kernelLock }
 
 // Watch triggers reconciles on kernel change notifications until ctx is canceled.
 func (l *Loop) Watch(ctx context.Context) error {
 	for {
-		err := l.cfg.Kernel.Watch(ctx, l.notice)
+		err := l.cfg.Kernel.Watch(ctx, l.changed)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -197,7 +197,7 @@ func (l *Loop) Watch(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(l.cfg.Audit):
+		case <-time.After(l.cfg.Resync):
 		}
 	}
 }
@@ -206,31 +206,31 @@ func (l *Loop) Watch(ctx context.Context) error {
 func (l *Loop) Run(ctx context.Context) error {
 	timer := time.NewTimer(0) // the first reconcile runs immediately
 	defer timer.Stop()
-	var due, rested, audit time.Time // next reconcile, end of the rate limit, next full resync
+	var due, notBefore, nextResync time.Time // next reconcile, end of the rate limit, next full resync
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-l.kick:
 			due = time.Time{}
-		case <-l.notice:
-			due = earlier(due, rested)
+		case <-l.changed:
+			due = earlier(due, notBefore)
 		case <-timer.C:
 		}
 		if now := time.Now(); !now.Before(due) {
-			r := l.pass(ctx, !now.Before(audit))
+			r := l.reconcile(ctx, !now.Before(nextResync))
 			if ctx.Err() != nil {
 				return nil
 			}
 			l.logError(r.err)
 			end := time.Now()
-			unasked := l.between(end.Sub(now), r.objects)
-			if r.whole || r.planning == 0 {
-				audit = end.Add(unasked)
+			interval := l.resyncInterval(end.Sub(now), r.objects)
+			if r.full || r.planning == 0 {
+				nextResync = end.Add(interval)
 			}
-			rested, due = end.Add(l.rest(end.Sub(now))), earlier(audit, end.Add(l.pause(end, unasked)))
+			notBefore, due = end.Add(l.rateLimit(end.Sub(now))), earlier(nextResync, end.Add(l.nextDelay(end, interval)))
 			l.finish(r)
-			l.cfg.Driver.Passed(r.repairs)
+			l.cfg.Driver.Reconciled(r.repairs)
 		}
 		next := due
 		if at := l.announce(ctx, time.Now()); !at.IsZero() {
@@ -242,25 +242,25 @@ func (l *Loop) Run(ctx context.Context) error {
 
 // rateLimit returns how long change notifications are held back after a reconcile of the given duration. It limits the
 // reconciles that they trigger to half of one CPU, and to less while reconciles are failing.
-func (l *Loop) rest(took time.Duration) time.Duration {
+func (l *Loop) rateLimit(took time.Duration) time.Duration {
 	return min(max(took, 5*time.Millisecond, l.backoff()), time.Second)
 }
 
 // resyncInterval returns the time until the next periodic reconcile, given the duration and size of the last reconcile.
 // Full resyncs and the periodic reconciles between them each use about 0.5% of one CPU. The object count caps the
 // interval, because a small reconcile that was slow only indicates a busy machine.
-func (l *Loop) between(took time.Duration, objects int) time.Duration {
-	return max(l.cfg.Audit, min(200*took, time.Duration(objects)*5*time.Millisecond))
+func (l *Loop) resyncInterval(took time.Duration, objects int) time.Duration {
+	return max(l.cfg.Resync, min(200*took, time.Duration(objects)*5*time.Millisecond))
 }
 
 // nextDelay returns the time until the next reconcile if nothing triggers one earlier. It shortens wait after a failure
 // and while Docker is moving an interface.
-func (l *Loop) pause(now time.Time, wait time.Duration) time.Duration {
+func (l *Loop) nextDelay(now time.Time, wait time.Duration) time.Duration {
 	if l.failures > 0 {
-		wait = min(l.cfg.Audit, l.backoff())
+		wait = min(l.cfg.Resync, l.backoff())
 	}
 	if l.restorer.waiting(now) {
-		wait = min(wait, l.cfg.Unseen)
+		wait = min(wait, l.cfg.InterfacePoll)
 	}
 	return wait
 }
@@ -281,12 +281,12 @@ func (l *Loop) logError(err error) {
 		if l.failures > 0 {
 			l.cfg.Log.WithField("attempts", l.failures+1).Info("reconciled the kernel state after earlier failures")
 		}
-		l.failures, l.logged = 0, ""
+		l.failures, l.lastLogged = 0, ""
 		return
 	}
 	l.failures++
-	if text := err.Error(); text != l.logged {
-		l.logged = text
+	if text := err.Error(); text != l.lastLogged {
+		l.lastLogged = text
 		l.cfg.Log.WithError(err).Warn("failed to reconcile the kernel state; retrying")
 	}
 }
@@ -296,9 +296,9 @@ func (l *Loop) finish(r result) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.last = r
-	l.work.add(r)
-	close(l.passed)
-	l.passed = make(chan struct{})
+	l.stats.add(r)
+	close(l.done)
+	l.done = make(chan struct{})
 }
 
 func earlier(a, b time.Time) time.Time {
@@ -309,7 +309,7 @@ func earlier(a, b time.Time) time.Time {
 }
 
 // Stats holds the cumulative counters of a Loop.
-type Work struct {
+type Stats struct {
 	Passes   uint64
 	Planning time.Duration // total time spent gathering input and planning
 	Applying time.Duration // total time spent reading and changing the kernel state
@@ -324,7 +324,7 @@ type RepairKind struct {
 
 // zeroRepairCounts returns a zero counter for every kind of repair, so that the first repair of a kind shows up as an
 // increase in the metrics.
-func noRepairs() map[RepairKind]uint64 {
+func zeroRepairCounts() map[RepairKind]uint64 {
 	all := map[RepairKind]uint64{repairedInterface: 0}
 	for _, object := range []string{"address", "firewall", "link", "peer", "route"} {
 		all[RepairKind{object, "changed"}], all[RepairKind{object, "deleted"}] = 0, 0
@@ -337,7 +337,7 @@ func noRepairs() map[RepairKind]uint64 {
 var repairedInterface = RepairKind{"container interface", "deleted"}
 
 // add adds the result of one reconcile to the counters.
-func (w *Work) add(r result) {
+func (w *Stats) add(r result) {
 	if r.planning == 0 {
 		return // the reconcile failed before planning
 	}
@@ -354,10 +354,10 @@ func (w *Work) add(r result) {
 }
 
 // Stats returns a snapshot of the loop's counters.
-func (l *Loop) Work() Work {
+func (l *Loop) Stats() Stats {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	w := l.work
+	w := l.stats
 	w.Repairs = maps.Clone(w.Repairs)
 	return w
 }

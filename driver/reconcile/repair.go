@@ -18,22 +18,22 @@ type Repair struct {
 }
 
 // driftDetector distinguishes repairs of external changes from the ordinary changes that a reconcile applies.
-type damage struct {
-	last    compared            // from the previous reconcile; zero if there was none or it failed
-	resting map[string]compared // for skipped interfaces, the last comparison that included their entries
+type driftDetector struct {
+	last    comparison            // from the previous reconcile; zero if there was none or it failed
+	skipped map[string]comparison // for skipped interfaces, the last comparison that included their entries
 }
 
 // comparison records the desired state of one reconcile and which of its objects were missing or had to be changed.
-type compared struct {
+type comparison struct {
 	planned kernel.State
 	touched map[kernel.Key]bool
 }
 
 // wasInSync reports whether o matched the plan when it was last compared.
-func (d *damage) wasWell(o kernel.Object) bool {
+func (d *driftDetector) wasInSync(o kernel.Object) bool {
 	key := o.Key()
-	c, rested := d.resting[key.Dev]
-	if !rested || !key.IsEntry() {
+	c, skipped := d.skipped[key.Dev]
+	if !skipped || !key.IsEntry() {
 		c = d.last
 	}
 	return c.planned[key] == o && !c.touched[key]
@@ -41,7 +41,7 @@ func (d *damage) wasWell(o kernel.Object) bool {
 
 // find returns the operations that are repairs. An operation is a repair if its object matched the plan at the start of
 // the previous reconcile and is still planned, but is now missing or different.
-func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []kernel.Op) {
+func (d *driftDetector) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []kernel.Op) {
 	want := p.State
 	touched := make(map[kernel.Key]bool, len(ops))
 	for _, op := range ops {
@@ -54,7 +54,7 @@ func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []ke
 	}
 	for _, op := range ops {
 		key := op.Object.Key()
-		if op.Action == kernel.Remove || !d.wasWell(op.Object) {
+		if op.Action == kernel.Remove || !d.wasInSync(op.Object) {
 			continue
 		}
 		if _, gateway := op.Object.(kernel.Gateway); gateway && op.Action == kernel.Set {
@@ -66,13 +66,13 @@ func (d *damage) find(have kernel.State, p plan.Plan, ops []kernel.Op) (out []ke
 		}
 		out = append(out, op)
 	}
-	resting := make(map[string]compared, len(p.Resting))
+	skipped := make(map[string]comparison, len(p.Resting))
 	for link := range p.Resting {
-		if resting[link] = d.resting[link]; resting[link].planned == nil {
-			resting[link] = d.last
+		if skipped[link] = d.skipped[link]; skipped[link].planned == nil {
+			skipped[link] = d.last
 		}
 	}
-	d.last, d.resting = compared{want, touched}, resting
+	d.last, d.skipped = comparison{want, touched}, skipped
 	return out
 }
 
@@ -86,7 +86,7 @@ func deviceOf(o kernel.Object) string {
 
 // describeRepairs converts repair operations to Repairs. It omits objects on an interface that was itself repaired,
 // because they were lost together with the interface.
-func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segment) (out []Repair) {
+func describeRepairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segment) (out []Repair) {
 	links := map[string]bool{}
 	type group struct {
 		one, many, dev string
@@ -94,7 +94,7 @@ func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segmen
 	}
 	var groups []group // in the order of ops, which starts with interfaces
 	members := map[group][]kernel.Object{}
-	say := func(dev string, kind RepairKind, format string, args ...any) {
+	add := func(dev string, kind RepairKind, format string, args ...any) {
 		r := Repair{Kind: kind, Text: fmt.Sprintf(format, args...)}
 		if s := devices[dev]; s != nil {
 			r.Network = intent.PoolText(s.Pools)
@@ -103,23 +103,23 @@ func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segmen
 	}
 	for _, op := range ops {
 		key := op.Object.Key()
-		was, there := have[key]
+		was, exists := have[key]
 		if l, ok := op.Object.(kernel.Link); ok {
 			if links[l.Name] = true; links[l.Parent] || links[l.Master] {
 				continue
 			}
-			if there {
-				say(l.Name, kindOf(key, true), "%s (%s) %s; repaired by isthmus", l.Name, l.Kind, difference(was.(kernel.Link), l))
+			if exists {
+				add(l.Name, kindOf(key, true), "%s (%s) %s; repaired by isthmus", l.Name, l.Kind, difference(was.(kernel.Link), l))
 			} else {
-				say(l.Name, kindOf(key, false), "%s (%s) was deleted; recreated by isthmus", l.Name, l.Kind)
+				add(l.Name, kindOf(key, false), "%s (%s) was deleted; recreated by isthmus", l.Name, l.Kind)
 			}
 			continue
 		}
-		g := group{dev: deviceOf(op.Object), gone: !there}
+		g := group{dev: deviceOf(op.Object), gone: !exists}
 		if links[g.dev] {
 			continue
 		}
-		if g.one, g.many = words(key.Type); g.one == "firewall rule" {
+		if g.one, g.many = objectNouns(key.Type); g.one == "firewall rule" {
 			g.dev = ""
 		}
 		if members[g] == nil {
@@ -136,17 +136,17 @@ func repairs(ops []kernel.Op, have kernel.State, devices map[string]*plan.Segmen
 			}
 		}
 		if g.gone {
-			say(g.dev, kind, "%s %s deleted; recreated by isthmus", what, was)
+			add(g.dev, kind, "%s %s deleted; recreated by isthmus", what, was)
 		} else {
-			say(g.dev, kind, "%s %s changed; repaired by isthmus", what, was)
+			add(g.dev, kind, "%s %s changed; repaired by isthmus", what, was)
 		}
 	}
 	return out
 }
 
 // kindOf returns the user-facing kind of a repair. exists is true if the object was modified rather than deleted.
-func kindOf(k kernel.Key, there bool) RepairKind {
-	cause := map[bool]string{true: "changed", false: "deleted"}[there]
+func kindOf(k kernel.Key, exists bool) RepairKind {
+	cause := map[bool]string{true: "changed", false: "deleted"}[exists]
 	switch k.Type {
 	case "fdb", "neigh":
 		return RepairKind{}
@@ -178,7 +178,7 @@ func difference(was, is kernel.Link) string {
 }
 
 // objectNouns returns the singular and plural noun for a kernel.Key type.
-func words(of string) (one, many string) {
+func objectNouns(of string) (one, many string) {
 	switch of {
 	case "addr":
 		return "address", "addresses"

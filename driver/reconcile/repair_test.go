@@ -67,14 +67,14 @@ func TestRepairs(t *testing.T) {
 			tt.plan(want)
 		}
 		var got []string
-		d, ops := damage{last: compared{planned: left}}, kernel.Diff(have, want, kernel.Options{})
-		for _, r := range repairs(d.find(have, plan.Plan{State: want}, ops), have, devices) {
+		d, ops := driftDetector{last: comparison{planned: left}}, kernel.Diff(have, want, kernel.Options{})
+		for _, r := range describeRepairs(d.find(have, plan.Plan{State: want}, ops), have, devices) {
 			got = append(got, fmt.Sprintf("%s: %s", r.Network, r.Text))
 		}
 		if !slices.Equal(got, tt.want) {
 			t.Errorf("%s: %q, want %q", tt.name, got, tt.want)
 		}
-		if first := (&damage{}).find(have, plan.Plan{State: want}, ops); len(first) > 0 {
+		if first := (&driftDetector{}).find(have, plan.Plan{State: want}, ops); len(first) > 0 {
 			t.Errorf("%s: the first pass repairs %v", tt.name, first)
 		}
 	}
@@ -85,7 +85,7 @@ func TestWaitingIsNoDamage(t *testing.T) {
 	port := kernel.Link{Name: "is-p1", Kind: kernel.Veth, Ownership: kernel.Adopted}
 	want, have := kernel.State{}, kernel.State{}
 	want.Put(port, kernel.Addr{Dev: "is-p1", Prefix: netip.MustParsePrefix("169.254.47.15/32")})
-	d := damage{last: compared{planned: want}}
+	d := driftDetector{last: comparison{planned: want}}
 	d.find(have, plan.Plan{State: want}, kernel.Diff(have, want, kernel.Options{}))
 	have.Put(port)
 	ops := kernel.Diff(have, want, kernel.Options{})
@@ -100,7 +100,7 @@ func TestRepairAfterRest(t *testing.T) {
 	without, with := kernel.State{}, kernel.State{}
 	without.Put(link)
 	with.Put(link, kernel.FDB{Dev: link.Name, MAC: cluster.MAC{2, 1}, Dst: netip.MustParseAddr("192.0.2.2")})
-	var d damage
+	var d driftDetector
 	d.find(with, plan.Plan{State: with}, nil)
 	for range 2 {
 		d.find(without, plan.Plan{State: without, Resting: map[string]bool{link.Name: true}}, nil)
@@ -111,7 +111,7 @@ func TestRepairAfterRest(t *testing.T) {
 }
 
 func TestAuditsTakeTheirShare(t *testing.T) {
-	l := New(Config{Intervals: Intervals{Audit: 10 * time.Second}})
+	l := New(Config{Intervals: Intervals{Resync: 10 * time.Second}})
 	for _, tt := range []struct {
 		took    time.Duration
 		objects int
@@ -121,7 +121,7 @@ func TestAuditsTakeTheirShare(t *testing.T) {
 		{2 * time.Second, 100, 10 * time.Second},
 		{2 * time.Second, 300_000, 400 * time.Second},
 	} {
-		if got := l.between(tt.took, tt.objects); got != tt.want {
+		if got := l.resyncInterval(tt.took, tt.objects); got != tt.want {
 			t.Errorf("%v after %d objects in %v, want %v", got, tt.objects, tt.took, tt.want)
 		}
 	}

@@ -27,14 +27,14 @@ type restorer struct {
 	cfg  *Config
 	loop *Loop
 
-	pending map[string]bool      // IDs of the endpoints that need checking
-	unnamed map[string]time.Time // since when a joined endpoint has not appeared in its sandbox
-	idle    map[string]time.Time // since when an endpoint has had no container
-	visited time.Time            // time of the last scan of all sandboxes
-	sighted bool                 // this process has been able to enter at least one sandbox
-	unseen  map[string]unseen    // keyed by endpoint ID
-	placed  map[string]placement // configuration with which each interface was last found or created
-	recheck map[string]time.Time // when to check a new LAN interface a second time; zero once done
+	pending          map[string]bool             // IDs of the endpoints that need checking
+	awaitingName     map[string]time.Time        // since when a joined endpoint has not appeared in its sandbox
+	idle             map[string]time.Time        // since when an endpoint has had no container
+	lastScan         time.Time                   // time of the last scan of all sandboxes
+	sandboxesVisible bool                        // this process has been able to enter at least one sandbox
+	invisible        map[string]invisibleSandbox // keyed by endpoint ID
+	placed           map[string]placement        // configuration with which each interface was last found or created
+	recheck          map[string]time.Time        // when to check a new LAN interface a second time; zero once done
 }
 
 // placement is the configuration of an interface and, for LAN networks, the index of its parent.
@@ -44,13 +44,13 @@ type placement struct {
 }
 
 func newRestorer(l *Loop) restorer {
-	return restorer{cfg: &l.cfg, loop: l, pending: map[string]bool{}, unnamed: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, unseen: map[string]unseen{}, recheck: map[string]time.Time{}}
+	return restorer{cfg: &l.cfg, loop: l, pending: map[string]bool{}, awaitingName: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, invisible: map[string]invisibleSandbox{}, recheck: map[string]time.Time{}}
 }
 
 // waiting reports whether Docker is expected to move an interface into a sandbox shortly.
 func (r *restorer) waiting(now time.Time) bool {
-	for _, since := range r.unnamed {
-		if now.Sub(since) < 100*r.cfg.Unseen {
+	for _, since := range r.awaitingName {
+		if now.Sub(since) < 100*r.cfg.InterfacePoll {
 			return true
 		}
 	}
@@ -59,35 +59,35 @@ func (r *restorer) waiting(now time.Time) bool {
 
 // restore checks and repairs all interfaces that need it, and returns the endpoints whose containers are gone. partial
 // is true if gossip has not converged yet.
-func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, partial bool, res *result) map[cluster.EndpointID]bool {
+func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, partial bool, res *result) map[cluster.EndpointID]bool {
 	now := time.Now()
-	all := now.Sub(r.visited) >= r.cfg.Sandbox
+	all := now.Sub(r.lastScan) >= r.cfg.SandboxScan
 	if all {
-		r.visited = now
+		r.lastScan = now
 	}
 	gone := map[cluster.EndpointID]bool{}
-	known, unnamed, untaken := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	known, unnamed, notMoved := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, h := range want.Interfaces {
 		id, e := h.Endpoint.ID, h.Endpoint
 		known[id], unnamed[id] = true, e.Inside == ""
-		r.sighted = r.sighted || e.Inside != "" // possibly observed before the plugin restarted
+		r.sandboxesVisible = r.sandboxesVisible || e.Inside != "" // possibly observed before the plugin restarted
 		if r.recheckDue(h, now) || all || r.affected(h, a) {
 			r.pending[id] = true
 		}
-		_, here := a.have[kernel.Link{Name: h.Link.Name}.Key()]
+		_, onHost := a.current[kernel.Link{Name: h.Link.Name}.Key()]
 		switch {
-		case here && e.Inside == "":
-			untaken[id] = true
-		case here: // Docker moved the interface back, but its Leave call was lost
+		case onHost && e.Inside == "":
+			notMoved[id] = true
+		case onHost: // Docker moved the interface back, but its Leave call was lost
 			r.edit(e, func(e *intent.Endpoint) { e.Sandbox, e.Inside, e.Gone = "", "", false })
 		case e.Gone && !all:
 		case e.Inside == "" && !r.observe(ctx, h):
-			untaken[id] = r.sighted
+			notMoved[id] = r.sandboxesVisible
 		case h.Fault != nil || partial && h.Incomplete():
 			// The endpoint stays pending until its interface can be created and the necessary data from other hosts has
 			// arrived.
 		case r.pending[id]:
-			if r.remake(ctx, h, res) {
+			if r.recreate(ctx, h, res) {
 				gone[cluster.EndpointIDOf(id)] = true
 			}
 		}
@@ -95,10 +95,10 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applied, parti
 	maps.DeleteFunc(r.pending, func(id string, _ bool) bool { return !known[id] })
 	maps.DeleteFunc(r.placed, func(id string, _ placement) bool { return !known[id] })
 	maps.DeleteFunc(r.recheck, func(id string, _ time.Time) bool { return !known[id] })
-	maps.DeleteFunc(r.unseen, func(id string, _ unseen) bool { return !unnamed[id] })
-	res.problems = append(res.problems, r.unseenProblems(now)...)
-	noteSince(r.unnamed, unnamed, now)
-	r.dropForgotten(untaken, now)
+	maps.DeleteFunc(r.invisible, func(id string, _ invisibleSandbox) bool { return !unnamed[id] })
+	res.problems = append(res.problems, r.invisibleProblems(now)...)
+	trackSince(r.awaitingName, unnamed, now)
+	r.dropStale(notMoved, now)
 	return gone
 }
 
@@ -110,7 +110,7 @@ func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 	switch at, scheduled := r.recheck[id]; {
 	case !h.InLAN || h.Endpoint.Inside == "":
 	case !scheduled:
-		r.recheck[id] = now.Add(10 * r.cfg.Unseen)
+		r.recheck[id] = now.Add(10 * r.cfg.InterfacePoll)
 	case !at.IsZero() && now.After(at):
 		r.recheck[id] = time.Time{}
 		return true
@@ -119,8 +119,8 @@ func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 }
 
 // affected reports whether an interface may have been deleted or needs to be updated.
-func (r *restorer) affected(h plan.Interface, a applied) bool {
-	if a.made[h.Below()] {
+func (r *restorer) affected(h plan.Interface, a applyResult) bool {
+	if a.changedLinks[h.Below()] {
 		return true
 	}
 	was := r.placed[h.Endpoint.ID]
@@ -130,7 +130,7 @@ func (r *restorer) affected(h plan.Interface, a applied) bool {
 	if was.Down && !h.Link.Down { // the interface could not be recreated while it was down
 		return true
 	}
-	_, below := a.have[kernel.Link{Name: h.Below()}.Key()]
+	_, below := a.current[kernel.Link{Name: h.Below()}.Key()]
 	return !below
 }
 
@@ -139,14 +139,14 @@ func (r *restorer) affected(h plan.Interface, a applied) bool {
 func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	name, err := r.cfg.Kernel.InterfaceName(ctx, h.Interface)
 	if errors.Is(err, kernel.ErrNoSandbox) {
-		r.notSeen(h.Endpoint.ID, h.Endpoint.Sandbox, err)
+		r.noteInvisible(h.Endpoint.ID, h.Endpoint.Sandbox, err)
 		return false
 	}
-	r.sighted = true
-	delete(r.unseen, h.Endpoint.ID)
+	r.sandboxesVisible = true
+	delete(r.invisible, h.Endpoint.ID)
 	// If there is no name, Docker is still moving the interface, or the interface was deleted before it was observed.
 	r.pending[h.Endpoint.ID] = err == nil && name == ""
-	if name != "" && r.rightSource(ctx, h) {
+	if name != "" && r.fixLinkLocalScope(ctx, h) {
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Inside = name })
 	}
 	return true
@@ -154,7 +154,7 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 
 // fixLinkLocalScope prevents a container with a link-local gateway from using a user-assigned link-local address as the
 // source of all its packets. It returns false if it is too early and the call must be repeated.
-func (r *restorer) rightSource(ctx context.Context, h plan.Interface) bool {
+func (r *restorer) fixLinkLocalScope(ctx context.Context, h plan.Interface) bool {
 	if !h.HasLinkLocalGateway() {
 		return true
 	}
@@ -166,7 +166,7 @@ func (r *restorer) rightSource(ctx context.Context, h plan.Interface) bool {
 }
 
 // recreate recreates the interface if it is missing. It reports whether the sandbox is gone.
-func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (gone bool) {
+func (r *restorer) recreate(ctx context.Context, h plan.Interface, res *result) (gone bool) {
 	made, err := r.cfg.Kernel.RestoreInterface(ctx, h.Interface)
 	switch {
 	case errors.Is(err, kernel.ErrNoSandbox):
@@ -181,7 +181,7 @@ func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (g
 	}
 	delete(r.pending, h.Endpoint.ID)
 	r.placed[h.Endpoint.ID] = placement{h.Link, h.ParentIndex}
-	r.sighted = true
+	r.sandboxesVisible = true
 	if made {
 		res.repairs = append(res.repairs, Repair{repairedInterface, "", "interface " + h.Name + " of a container was deleted; recreated by isthmus"})
 		r.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(h.Endpoint.ID), "interface": h.Name}).Info("recreated a container's interface")
@@ -195,19 +195,19 @@ func (r *restorer) remake(ctx context.Context, h plan.Interface, res *result) (g
 // dropStale removes endpoints that have had no container for so long that Docker must have forgotten them. The limit is
 // longer for an interface that Docker has not moved after Join, because the machine may just be slow. An endpoint is
 // kept while its sandbox file exists, because the container may be running.
-func (r *restorer) dropForgotten(untaken map[string]bool, now time.Time) {
+func (r *restorer) dropStale(notMoved map[string]bool, now time.Time) {
 	in := r.cfg.Store.Intent()
 	idle := map[string]bool{}
 	for id, e := range in.Endpoints {
-		idle[id] = !e.Joined() || untaken[id]
+		idle[id] = !e.Joined() || notMoved[id]
 	}
-	noteSince(r.idle, idle, now)
+	trackSince(r.idle, idle, now)
 	for id, begin := range r.idle {
-		limit := r.cfg.Forget
-		if untaken[id] {
+		limit := r.cfg.EndpointExpiry
+		if notMoved[id] {
 			limit *= 5
 		}
-		if now.Sub(begin) >= limit && !r.unseen[id].empty {
+		if now.Sub(begin) >= limit && !r.invisible[id].unmounted {
 			r.cfg.Log.WithField("endpoint", intent.ShortID(id)).Info("removing an endpoint whose container no longer exists")
 			r.edit(in.Endpoints[id], nil)
 		}
@@ -215,7 +215,7 @@ func (r *restorer) dropForgotten(untaken map[string]bool, now time.Time) {
 }
 
 // trackSince updates times so that it records, for each member of set, when the member was first seen in the set.
-func noteSince(times map[string]time.Time, set map[string]bool, now time.Time) {
+func trackSince(times map[string]time.Time, set map[string]bool, now time.Time) {
 	maps.DeleteFunc(times, func(id string, _ time.Time) bool { return !set[id] })
 	for id, in := range set {
 		if _, ok := times[id]; in && !ok {
@@ -236,33 +236,33 @@ func (r *restorer) edit(seen intent.Endpoint, change func(*intent.Endpoint)) {
 
 // invisibleSandbox is a sandbox that this process has never been able to enter, although Docker has moved an interface
 // into it.
-type unseen struct {
-	path  string
-	since time.Time
-	empty bool // the file exists without a mount, so the engine has not removed the sandbox
+type invisibleSandbox struct {
+	path      string
+	since     time.Time
+	unmounted bool // the file exists without a mount, so the engine has not removed the sandbox
 }
 
 // noteInvisible records why the sandbox of an endpoint cannot be entered.
-func (r *restorer) notSeen(id, path string, why error) {
-	u := r.unseen[id]
+func (r *restorer) noteInvisible(id, path string, why error) {
+	u := r.invisible[id]
 	if u.path != path {
-		u = unseen{path: path, since: time.Now()}
+		u = invisibleSandbox{path: path, since: time.Now()}
 	}
-	u.empty = errors.Is(why, kernel.ErrUnmounted)
-	r.unseen[id] = u
+	u.unmounted = errors.Is(why, kernel.ErrUnmounted)
+	r.invisible[id] = u
 }
 
 // invisibleProblems reports that the engine's sandboxes are not visible to the plugin. A missing sandbox file counts as
 // evidence only if no sandbox has ever been visible, because the container may simply be gone.
-func (r *restorer) unseenProblems(now time.Time) (out []problem.Problem) {
+func (r *restorer) invisibleProblems(now time.Time) (out []problem.Problem) {
 	found := map[string]problem.Problem{}
-	for _, u := range r.unseen {
+	for _, u := range r.invisible {
 		root := filepath.Dir(filepath.Dir(u.path)) // the engine's --exec-root
 		var p problem.Problem
 		switch {
-		case now.Sub(u.since) < 50*r.cfg.Unseen || !u.empty && r.sighted:
+		case now.Sub(u.since) < 50*r.cfg.InterfacePoll || !u.unmounted && r.sandboxesVisible:
 			continue
-		case u.empty || root == "/run/docker" || root == "/var/run/docker":
+		case u.unmounted || root == "/run/docker" || root == "/var/run/docker":
 			p = problem.New(problem.SandboxesUnshared, problem.Facts{})
 		default: // a managed plugin sees only the directory that its settings specify
 			p = problem.New(problem.SandboxesElsewhere, problem.Facts{Subject: root})
@@ -278,42 +278,42 @@ func (r *restorer) unseenProblems(now time.Time) (out []problem.Problem) {
 // fencer fences macvlan and ipvlan interfaces from inside their sandboxes. These interfaces have no host side that the
 // plan could bring down. A fenced interface carries a marker that survives plugin restarts and the loss of the plugin's
 // state.
-type cutter struct {
-	cfg  *Config
-	done map[string]lastCut // interfaces confirmed to be fenced, keyed by plan.Identity
-	all  map[string]bool    // interfaces that this or an earlier process may have fenced
+type fencer struct {
+	cfg         *Config
+	confirmed   map[string]fenceRecord // interfaces confirmed to be fenced, keyed by plan.Identity
+	maybeFenced map[string]bool        // interfaces that this or an earlier process may have fenced
 }
 
 // fenceRecord records when and in which sandbox an interface was last confirmed to be fenced.
-type lastCut struct {
+type fenceRecord struct {
 	sandbox string
 	seen    time.Time
 }
 
-func newCutter(cfg *Config) cutter {
-	return cutter{cfg: cfg, done: map[string]lastCut{}, all: map[string]bool{}}
+func newFencer(cfg *Config) fencer {
+	return fencer{cfg: cfg, confirmed: map[string]fenceRecord{}, maybeFenced: map[string]bool{}}
 }
 
 // update fences the interfaces that the plan lists, and unfences the interfaces whose addresses are leased to this host
 // again. found contains the interfaces that a sandbox scan found fenced.
-func (d *cutter) update(ctx context.Context, want plan.Plan, found map[string]bool, r *result) {
-	maps.Copy(d.all, found)
-	cut := map[string]bool{}
+func (d *fencer) update(ctx context.Context, want plan.Plan, found map[string]bool, r *result) {
+	maps.Copy(d.maybeFenced, found)
+	fenced := map[string]bool{}
 	for _, h := range want.CutOff {
-		cut[h.Identity()] = true
-		d.cutOff(ctx, h, r)
+		fenced[h.Identity()] = true
+		d.fence(ctx, h, r)
 	}
-	maps.DeleteFunc(d.done, func(who string, _ lastCut) bool { return !cut[who] })
-	for _, who := range slices.Sorted(maps.Keys(d.all)) {
-		if h, ok := want.Entitled(who, d.cfg.Driver.LeaseOf); ok && !cut[who] {
-			d.connect(ctx, h, r)
+	maps.DeleteFunc(d.confirmed, func(identity string, _ fenceRecord) bool { return !fenced[identity] })
+	for _, identity := range slices.Sorted(maps.Keys(d.maybeFenced)) {
+		if h, ok := want.Entitled(identity, d.cfg.Driver.LeaseOf); ok && !fenced[identity] {
+			d.unfence(ctx, h, r)
 		}
 	}
 }
 
-func (d *cutter) cutOff(ctx context.Context, h plan.Interface, r *result) {
-	e, who, now := h.Endpoint, h.Identity(), time.Now()
-	if at, ok := d.done[who]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Audit {
+func (d *fencer) fence(ctx context.Context, h plan.Interface, r *result) {
+	e, identity, now := h.Endpoint, h.Identity(), time.Now()
+	if at, ok := d.confirmed[identity]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Resync {
 		return // each check requires entering the sandbox
 	}
 	changed, err := d.cfg.Kernel.CutOff(ctx, h.Interface)
@@ -324,27 +324,27 @@ func (d *cutter) cutOff(ctx context.Context, h plan.Interface, r *result) {
 		r.err = errors.Join(r.err, problem.New(problem.ContainerUncut, problem.Facts{Container: d.cfg.Driver.ContainerName(e), Seen: err.Error()}))
 		return
 	}
-	d.all[who] = true
+	d.maybeFenced[identity] = true
 	if e.Inside != "" { // otherwise Docker may still be moving the interface, and it is not fenced yet
-		d.done[who] = lastCut{e.Sandbox, now}
+		d.confirmed[identity] = fenceRecord{e.Sandbox, now}
 	}
 	if changed {
 		d.log(e).Warn("fenced a container because its address is no longer leased to this host")
 	}
 }
 
-func (d *cutter) connect(ctx context.Context, h plan.Interface, r *result) {
+func (d *fencer) unfence(ctx context.Context, h plan.Interface, r *result) {
 	changed, err := d.cfg.Kernel.Reconnect(ctx, h.Interface)
 	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
 		r.err = errors.Join(r.err, err)
 		return
 	}
-	delete(d.all, h.Identity())
+	delete(d.maybeFenced, h.Identity())
 	if changed {
 		d.log(h.Endpoint).Info("unfenced a container because its address is leased to this host")
 	}
 }
 
-func (d *cutter) log(e intent.Endpoint) logrus.FieldLogger {
+func (d *fencer) log(e intent.Endpoint) logrus.FieldLogger {
 	return d.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(e.ID), "sandbox": e.Sandbox})
 }

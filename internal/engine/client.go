@@ -18,15 +18,15 @@ import (
 )
 
 const (
-	callTime  = 5 * time.Second // per request
-	answerMax = 64 << 20        // bytes
+	callTimeout     = 5 * time.Second // per request
+	maxResponseSize = 64 << 20        // bytes
 )
 
 // Client is a client for the engine API on a Unix socket. It never causes a stopped engine to start through socket
 // activation.
 type Client struct {
 	socket   string
-	presence *presence
+	detector *detector
 	http     http.Client
 	ping     ping
 }
@@ -39,7 +39,7 @@ func New(socket string) *Client {
 }
 
 func newClient(socket string, find func() (string, error), connect func(context.Context) (net.Conn, error)) *Client {
-	p := &presence{find: find}
+	p := &detector{find: find}
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		id, err := p.check()
 		if err != nil {
@@ -49,9 +49,9 @@ func newClient(socket string, find func() (string, error), connect func(context.
 		if err != nil {
 			return nil, err
 		}
-		return &watched{Conn: conn, closed: func() { p.closes(id) }, active: time.Now()}, nil
+		return &watchedConn{Conn: conn, closed: func() { p.noteClosed(id) }, active: time.Now()}, nil
 	}
-	return &Client{socket: socket, presence: p, http: http.Client{Transport: &http.Transport{DialContext: dial, MaxIdleConnsPerHost: inspectors}}}
+	return &Client{socket: socket, detector: p, http: http.Client{Transport: &http.Transport{DialContext: dial, MaxIdleConnsPerHost: maxInspections}}}
 }
 
 // Close closes the client's idle connections.
@@ -77,7 +77,7 @@ func (c *Client) Withheld() bool {
 // has exited. Unlike other methods, it connects unconditionally, so call it only while handling a call from the engine,
 // when an engine is known to be running.
 func (c *Client) Left(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", c.socket)
 	if err == nil {
@@ -99,22 +99,22 @@ func (e *Error) Error() string {
 // call performs one request with the default timeout. The path contains no API version, so the engine responds with the
 // newest version that it supports. All engines since 20.10 behave this way (moby, daemon/server/middleware/version.go).
 func (c *Client) call(ctx context.Context, method, path string, query url.Values, body, answer any) error {
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	return c.exchange(ctx, method, path, query, body, answer)
+	return c.do(ctx, method, path, query, body, answer)
 }
 
 // do is like call, but is limited only by ctx.
-func (c *Client) exchange(ctx context.Context, method, path string, query url.Values, body, answer any) error {
+func (c *Client) do(ctx context.Context, method, path string, query url.Values, body, answer any) error {
 	resp, err := c.send(ctx, method, path, query, body)
 	if err != nil {
 		return err
 	}
-	defer done(resp)
+	defer drain(resp)
 	if answer == nil {
 		return nil
 	}
-	if err := json.NewDecoder(io.LimitReader(resp.Body, answerMax)).Decode(answer); err != nil {
+	if err := json.NewDecoder(io.LimitReader(resp.Body, maxResponseSize)).Decode(answer); err != nil {
 		return fmt.Errorf("read Docker's response to %s %s: %w", method, path, err)
 	}
 	return nil
@@ -146,23 +146,23 @@ func (c *Client) send(ctx context.Context, method, path string, query url.Values
 	if resp.StatusCode/100 == 2 {
 		return resp, nil
 	}
-	defer done(resp)
+	defer drain(resp)
 	var failed struct {
 		Message string `json:"message"`
 	}
-	_ = json.NewDecoder(io.LimitReader(resp.Body, answerMax)).Decode(&failed) // if there is no message, the status is enough
+	_ = json.NewDecoder(io.LimitReader(resp.Body, maxResponseSize)).Decode(&failed) // if there is no message, the status is enough
 	return nil, &Error{Status: resp.StatusCode, Message: failed.Message}
 }
 
 // drain reads and closes the rest of a response body, so that the connection can be reused.
-func done(resp *http.Response) {
+func drain(resp *http.Response) {
 	_, _ = io.Copy(io.Discard, resp.Body)
 	resp.Body.Close()
 }
 
 // eventOverlap is how far in the past an event stream starts. The engine sends the response header before it subscribes
 // to its own events, and it may drop the last events when it closes a stream.
-const overlap = time.Second
+const eventOverlap = time.Second
 
 // containerEvents is the filter for container events. It excludes exec events, because health checks generate more of
 // them than all other events combined.
@@ -185,7 +185,7 @@ type event struct {
 func (c *Client) events(ctx context.Context, filters string, until time.Time) (io.ReadCloser, error) {
 	moment := func(t time.Time) string { return fmt.Sprintf("%d.%09d", t.Unix(), t.Nanosecond()) }
 	resp, err := c.send(ctx, http.MethodGet, "/events", url.Values{
-		"filters": {filters}, "since": {moment(time.Now().Add(-overlap))}, "until": {moment(until)},
+		"filters": {filters}, "since": {moment(time.Now().Add(-eventOverlap))}, "until": {moment(until)},
 	}, nil)
 	if err != nil {
 		return nil, err

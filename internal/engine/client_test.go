@@ -132,7 +132,7 @@ func TestLook(t *testing.T) {
 		name        string
 		running, ok bool
 	}{{"web", true, true}, {"off", false, true}, {"nosuch", false, false}, {"../containers/web", false, false}, {"", false, false}} {
-		if running, ok, err := client.Runs(t.Context(), c.name); running != c.running || ok != c.ok || err != nil {
+		if running, ok, err := client.IsRunning(t.Context(), c.name); running != c.running || ok != c.ok || err != nil {
 			t.Errorf("%q runs: %t, is there: %t, %v", c.name, running, ok, err)
 		}
 	}
@@ -198,7 +198,7 @@ func TestUsed(t *testing.T) {
 		id, name     string
 		byID, byName bool
 	}{{"77aa", "app", true, false}, {"88bb", "app", false, false}, {"99cc", "new", false, true}} { // 88bb took the place of the container's
-		if byID, byName, err := client.Used(t.Context(), c.id, c.name); byID != c.byID || byName != c.byName || err != nil {
+		if byID, byName, err := client.NetworkUsed(t.Context(), c.id, c.name); byID != c.byID || byName != c.byName || err != nil {
 			t.Errorf("%s %s: %t, %t, %v", c.id, c.name, byID, byName, err)
 		}
 	}
@@ -220,7 +220,7 @@ func TestAwaits(t *testing.T) {
 		`[]`: "false [] <nil>",
 	} {
 		container = listed
-		if got := fmt.Sprint(client.Awaits(t.Context(), "web.1")); got != want {
+		if got := fmt.Sprint(client.PendingNetworks(t.Context(), "web.1")); got != want {
 			t.Errorf("%s: %s, want %s", listed, got, want)
 		}
 	}

@@ -17,15 +17,15 @@ import (
 )
 
 const (
-	renewal    = 5 * time.Minute        // after this time, the event stream ends and is reopened
-	grace      = 10 * time.Second       // a stream that stays open this much longer is considered dead
-	reconnect  = 500 * time.Millisecond // delay before reopening a failed stream
-	listTime   = 30 * time.Second       // timeout for listing containers
-	settle     = 50 * time.Millisecond  // delay between an event and the inspection, to batch events
-	inspectors = 8                      // limit on concurrent inspections, not counting slow ones
-	slow       = time.Second            // after this time, an inspection no longer blocks other work
-	patience   = time.Minute            // after this time, an inspection is canceled and retried
-	retryMax   = 5 * time.Second        // maximum delay between attempts to inspect a container
+	streamLifetime = 5 * time.Minute        // after this time, the event stream ends and is reopened
+	streamGrace    = 10 * time.Second       // a stream that stays open this much longer is considered dead
+	reconnectDelay = 500 * time.Millisecond // delay before reopening a failed stream
+	listTimeout    = 30 * time.Second       // timeout for listing containers
+	inspectDelay   = 50 * time.Millisecond  // delay between an event and the inspection, to batch events
+	maxInspections = 8                      // limit on concurrent inspections, not counting slow ones
+	slowInspection = time.Second            // after this time, an inspection no longer blocks other work
+	inspectTimeout = time.Minute            // after this time, an inspection is canceled and retried
+	retryMax       = 5 * time.Second        // maximum delay between attempts to inspect a container
 )
 
 var (
@@ -37,12 +37,12 @@ var (
 // that have changed. Stopped containers and disconnected endpoints are removed without an inspection. An inspection
 // would block, because the engine holds a container's lock while it starts the container or tears down its networks.
 type Containers struct {
-	client  *Client
-	log     logrus.FieldLogger
-	renewal time.Duration
-	changed notify.List
-	slots   chan struct{}  // semaphore that limits concurrent inspections
-	work    sync.WaitGroup // goroutines started for the current event stream
+	client         *Client
+	log            logrus.FieldLogger
+	streamLifetime time.Duration
+	changed        notify.List
+	slots          chan struct{}  // semaphore that limits concurrent inspections
+	work           sync.WaitGroup // goroutines started for the current event stream
 
 	mu        sync.Mutex
 	running   map[string]*container // keyed by container ID
@@ -61,7 +61,7 @@ type container struct {
 
 // NewContainers returns an empty Containers. Call Run to populate it.
 func NewContainers(client *Client, log logrus.FieldLogger) *Containers {
-	return &Containers{client: client, log: log, renewal: renewal, slots: make(chan struct{}, inspectors), err: errNotListed}
+	return &Containers{client: client, log: log, streamLifetime: streamLifetime, slots: make(chan struct{}, maxInspections), err: errNotListed}
 }
 
 // Endpoints returns the endpoints of all running containers, keyed by endpoint ID. The caller must not modify the
@@ -100,7 +100,7 @@ func (c *Containers) Err() error {
 	}
 	for _, ctr := range c.running {
 		if ctr.err != nil {
-			return fmt.Errorf("inspect container %s: %w", short(ctr.id), ctr.err)
+			return fmt.Errorf("inspect container %s: %w", shortID(ctr.id), ctr.err)
 		}
 	}
 	return nil
@@ -108,11 +108,11 @@ func (c *Containers) Err() error {
 
 // Run keeps the endpoints up to date until ctx is canceled. It tolerates an engine that is stopped, restarting or slow.
 func (c *Containers) Run(ctx context.Context) error {
-	for all := true; c.client.presence.await(ctx); {
+	for all := true; c.client.detector.await(ctx); {
 		err := c.follow(ctx, all)
 		if all = err != nil; all && ctx.Err() == nil {
-			c.lost(err)
-			notify.Wait(ctx, nil, reconnect)
+			c.streamFailed(err)
+			notify.Wait(ctx, nil, reconnectDelay)
 		}
 	}
 	return nil
@@ -122,8 +122,8 @@ func (c *Containers) Run(ctx context.Context) error {
 // ones otherwise. It returns nil if the engine closed the event stream at the requested time. Requesting an end time is
 // the only way to distinguish a dead connection from an idle engine.
 func (c *Containers) follow(ctx context.Context, all bool) error {
-	until := time.Now().Add(c.renewal)
-	ctx, cancel := context.WithDeadline(ctx, until.Add(grace))
+	until := time.Now().Add(c.streamLifetime)
+	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
 	defer c.work.Wait()
 	defer cancel()
 	stream, err := c.client.events(ctx, containerEvents, until)
@@ -137,7 +137,7 @@ func (c *Containers) follow(ctx context.Context, all bool) error {
 	}
 	for events := json.NewDecoder(stream); ; {
 		var e event
-		if err := events.Decode(&e); err == io.EOF && time.Until(until) < settle { // allow for clock skew between the two processes
+		if err := events.Decode(&e); err == io.EOF && time.Until(until) < inspectDelay { // allow for clock skew between the two processes
 			return nil
 		} else if err != nil {
 			return fmt.Errorf("read Docker events: %w", err)
@@ -147,7 +147,7 @@ func (c *Containers) follow(ctx context.Context, all bool) error {
 }
 
 // streamFailed records that updates from the engine have stopped.
-func (c *Containers) lost(err error) {
+func (c *Containers) streamFailed(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.err == nil || c.err == errNotListed {
@@ -165,9 +165,9 @@ func (c *Containers) list(ctx context.Context, all bool) error {
 	var listed []struct {
 		ID string `json:"Id"`
 	}
-	limited, cancel := context.WithTimeout(ctx, listTime)
+	limited, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
-	if err := c.client.exchange(limited, http.MethodGet, "/containers/json", nil, nil, &listed); err != nil {
+	if err := c.client.do(limited, http.MethodGet, "/containers/json", nil, nil, &listed); err != nil {
 		return err
 	}
 	c.mu.Lock()
@@ -191,7 +191,7 @@ func (c *Containers) list(ctx context.Context, all bool) error {
 	}
 	for id := range before {
 		if c.running[id] == nil {
-			c.touch()
+			c.markChanged()
 		}
 	}
 	c.work.Go(func() {
@@ -212,11 +212,11 @@ func (c *Containers) complete(ctx context.Context) {
 		c.log.Info("receiving container updates from Docker again")
 	}
 	c.err = nil
-	c.touch()
+	c.markChanged()
 }
 
 // markChanged records that the endpoints have changed. The caller must hold c.mu.
-func (c *Containers) touch() {
+func (c *Containers) markChanged() {
 	c.outdated = true
 	if c.err == nil {
 		c.changed.Notify()
@@ -242,7 +242,7 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 	case e.Action == "die" && !old:
 		delete(c.running, id)
 		if len(ctr.endpoints) > 0 {
-			c.touch()
+			c.markChanged()
 		}
 		return
 	case e.Action == "disconnect" && !old:
@@ -257,44 +257,44 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 func (c *Containers) set(ctr *container, endpoints []Endpoint) {
 	if !reflect.DeepEqual(ctr.endpoints, endpoints) {
 		ctr.endpoints = endpoints
-		c.touch()
+		c.markChanged()
 	}
 }
 
 // inspectSoon schedules the inspection of a container. It calls done once, when the inspection has finished or has
 // become slow. The caller must hold c.mu.
-func (c *Containers) inspectSoon(ctx context.Context, ctr *container, answered func()) {
+func (c *Containers) inspectSoon(ctx context.Context, ctr *container, done func()) {
 	ctr.stale = true
 	if ctr.busy {
-		answered()
+		done()
 		return
 	}
 	ctr.busy = true
-	c.work.Go(func() { c.refresh(ctx, ctr, sync.OnceFunc(answered)) })
+	c.work.Go(func() { c.refresh(ctx, ctr, sync.OnceFunc(done)) })
 }
 
 // refresh inspects a container repeatedly until an inspection succeeds without a concurrent event.
-func (c *Containers) refresh(ctx context.Context, ctr *container, answered func()) {
-	defer answered()
-	for pause := settle; c.begin(ctx, ctr, pause); {
+func (c *Containers) refresh(ctx context.Context, ctr *container, done func()) {
+	defer done()
+	for pause := inspectDelay; c.begin(ctx, ctr, pause); {
 		free := sync.OnceFunc(func() { <-c.slots })
-		late := time.AfterFunc(slow, func() {
+		late := time.AfterFunc(slowInspection, func() {
 			free()
-			answered()
+			done()
 		})
-		limited, cancel := context.WithTimeout(ctx, patience)
+		limited, cancel := context.WithTimeout(ctx, inspectTimeout)
 		endpoints, running, err := c.client.inspect(limited, ctr.id)
 		cancel()
 		late.Stop()
 		free()
 		if err != nil {
 			c.failed(ctx, ctr, err)
-			answered()
+			done()
 			pause = min(4*pause, retryMax)
 		} else if c.finish(ctr, endpoints, running) {
 			return
 		} else {
-			pause = settle
+			pause = inspectDelay
 		}
 	}
 }
@@ -339,7 +339,7 @@ func (c *Containers) finish(ctr *container, endpoints []Endpoint, running bool) 
 	}
 	if ctr.err != nil {
 		ctr.err = nil
-		c.touch()
+		c.markChanged()
 	}
 	c.set(ctr, endpoints)
 	return true
@@ -354,8 +354,8 @@ func (c *Containers) failed(ctx context.Context, ctr *container, err error) {
 		return
 	}
 	if ctr.err == nil || ctr.err == errNotInspected {
-		c.log.WithError(err).WithField("container", short(ctr.id)).Warn("cannot inspect a container; retrying")
-		c.touch()
+		c.log.WithError(err).WithField("container", shortID(ctr.id)).Warn("cannot inspect a container; retrying")
+		c.markChanged()
 	}
 	ctr.err = err
 }

@@ -89,7 +89,7 @@ func TestBurstIsInspectedOnce(t *testing.T) {
 func TestLockedContainersHoldUpNoOther(t *testing.T) {
 	bubble(t, func(f *fake) {
 		free := make(chan struct{})
-		for n := range 2 * inspectors {
+		for n := range 2 * maxInspections {
 			id := fmt.Sprint("locked", n)
 			f.set(id, id, "", "app")
 			f.locked[id] = free
@@ -103,13 +103,13 @@ func TestLockedContainersHoldUpNoOther(t *testing.T) {
 		b.engine.start("c2", "db", "app")
 		b.await("so is a new one", func() bool { return len(b.list.Endpoints()) == 2 })
 		if !race.Enabled {
-			time.Sleep(patience + time.Second)
+			time.Sleep(inspectTimeout + time.Second)
 			if n := b.engine.inspections("locked0"); n != 2 {
-				b.Errorf("after %s the locked one was inspected %d times", patience, n)
+				b.Errorf("after %s the locked one was inspected %d times", inspectTimeout, n)
 			}
 		}
 		close(b.engine.locked["locked0"])
-		b.await("all are there", func() bool { return len(b.list.Endpoints()) == 2*inspectors+2 && b.list.Err() == nil })
+		b.await("all are there", func() bool { return len(b.list.Endpoints()) == 2*maxInspections+2 && b.list.Err() == nil })
 	})
 }
 
@@ -163,10 +163,10 @@ func TestStreamIsRenewed(t *testing.T) {
 		f.set("c2", "db", "", "app")
 	}, func(b *bench) {
 		b.names("db on app", "web on app")
-		time.Sleep(renewal / 2)
+		time.Sleep(streamLifetime / 2)
 		b.engine.do(func() { delete(b.engine.running, "c1") }) // its event is lost
 		b.engine.set("c3", "new", "", "app")
-		time.Sleep(renewal)
+		time.Sleep(streamLifetime)
 		b.names("db on app", "new on app")
 		if b.engine.lists != 2 || b.engine.inspections("c2") != 1 {
 			b.Errorf("%d listings, %d inspections", b.engine.lists, b.engine.inspections("c2"))
@@ -174,7 +174,7 @@ func TestStreamIsRenewed(t *testing.T) {
 
 		b.engine.do(func() { b.engine.frozen = true })
 		b.engine.set("c2", "sql", "", "app")
-		time.Sleep(renewal + 2*grace)
+		time.Sleep(streamLifetime + 2*streamGrace)
 		b.names("new on app", "sql on app")
 	})
 }
@@ -314,7 +314,7 @@ func TestIdleConnectionsAreNoStop(t *testing.T) {
 				go io.Copy(io.Discard, unused)
 				for second := range 20 * 60 {
 					time.Sleep(time.Second)
-					if _, err := b.list.client.presence.check(); err != nil {
+					if _, err := b.list.client.detector.check(); err != nil {
 						b.Fatalf("after %d s: %v", second, err)
 					}
 				}
@@ -325,17 +325,17 @@ func TestIdleConnectionsAreNoStop(t *testing.T) {
 
 // TestConnectionsClosedBetween: a proxy before the engine may close idle connections, which is no reason to give it up.
 func TestConnectionsClosedBetween(t *testing.T) {
-	p := &presence{find: func() (string, error) { return "1", nil }}
-	p.closes("1")
+	p := &detector{find: func() (string, error) { return "1", nil }}
+	p.noteClosed("1")
 	if _, err := p.check(); err != ErrStopped {
 		t.Errorf("an engine that closes connections may be asked: %v", err)
 	}
-	p.since = p.since.Add(-stopTime)
+	p.since = p.since.Add(-stopTimeout)
 	for range 2 {
 		if id, err := p.check(); id != "1" || err != nil {
 			t.Errorf("an engine that goes on may not be asked: %v", err)
 		}
-		p.closes("1")
+		p.noteClosed("1")
 	}
 }
 
@@ -346,11 +346,11 @@ func TestEngineIn(t *testing.T) {
 00000000563535aa: 00000002 00000000 00010000 0001 01 28906 /var/run/docker/metrics.sock
 00000000563535ab: 00000003 00000000 00000000 0001 03 28907 /var/run/docker/libnetwork/0d1e2f3a4b5c.sock
 `
-	if id, err := engineIn(strings.NewReader(list)); id != "" || err != nil {
+	if id, err := parseEngineID(strings.NewReader(list)); id != "" || err != nil {
 		t.Errorf("without an engine it finds %q, %v", id, err)
 	}
 	const one = "00000000563535ac: 00000002 00000000 00010000 0001 01 28908 /run/snap.docker/libnetwork/0d1e2f3a4b5c.sock\n"
-	if id, err := engineIn(strings.NewReader(list + one)); id == "" || err != nil {
+	if id, err := parseEngineID(strings.NewReader(list + one)); id == "" || err != nil {
 		t.Errorf("it finds no engine: %v", err)
 	}
 }
@@ -359,7 +359,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // TestManyContainersAreInspected lists ten times as many containers as are inspected at a time, and starts as many again.
 func TestManyContainersAreInspected(t *testing.T) {
-	const count = 10 * inspectors
+	const count = 10 * maxInspections
 	bubble(t, func(f *fake) {
 		for n := range count {
 			f.set(fmt.Sprint("old", n), fmt.Sprint("old", n), "", "app")

@@ -58,7 +58,7 @@ type inspection struct {
 // inspect returns the endpoints of a container and reports whether it is running.
 func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, error) {
 	var in inspection
-	err := c.exchange(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
+	err := c.do(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
 	var failed *Error
 	if errors.As(err, &failed) && failed.Status == http.StatusNotFound {
 		return nil, false, nil
@@ -88,7 +88,7 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 		}
 		names := at.DNSNames
 		if len(names) == 0 { // before Docker Engine 25
-			names = slices.Concat([]string{name}, at.Aliases, []string{short(in.ID), in.Config.Hostname})
+			names = slices.Concat([]string{name}, at.Aliases, []string{shortID(in.ID), in.Config.Hostname})
 		}
 		ep := Endpoint{
 			ID: at.EndpointID, Network: at.NetworkID, NetworkName: network, Container: in.ID, Name: name, Names: distinct(names),
@@ -148,14 +148,14 @@ func without(endpoints []Endpoint, network string) []Endpoint {
 }
 
 // shortID truncates a container ID to the 12 characters that the Docker CLI shows.
-func short(id string) string { return id[:min(12, len(id))] }
+func shortID(id string) string { return id[:min(12, len(id))] }
 
 // containerName matches valid container names (moby, daemon/names/names.go), which include container IDs.
 var containerName = regexp.MustCompile(`^[a-zA-Z0-9][a-zA-Z0-9_.-]*$`)
 
 // IsRunning reports whether the container with the given name or ID is running. ok is false if there is no such
 // container.
-func (c *Client) Runs(ctx context.Context, name string) (running, ok bool, err error) {
+func (c *Client) IsRunning(ctx context.Context, name string) (running, ok bool, err error) {
 	if !containerName.MatchString(name) {
 		return false, false, nil
 	}

@@ -14,7 +14,7 @@ import (
 
 // changeTimeout limits requests such as creating or removing a network, during which the engine calls the driver
 // several times.
-const createTime = time.Minute
+const changeTimeout = time.Minute
 
 // ErrInUse is returned when the engine refuses to remove a network because running containers use it.
 var ErrInUse = errors.New("the network is in use by containers")
@@ -58,10 +58,10 @@ func (c *Client) Networks(ctx context.Context) ([]Network, error) {
 
 // CreateNetwork creates a network and returns its ID. The engine rejects a name that is already in use.
 func (c *Client) CreateNetwork(ctx context.Context, n Network) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, createTime)
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 	var made struct{ ID string }
-	err := c.exchange(ctx, http.MethodPost, "/networks/create", nil, struct {
+	err := c.do(ctx, http.MethodPost, "/networks/create", nil, struct {
 		Network
 		CheckDuplicate bool // otherwise, Docker Engine before 25 allows duplicate names
 	}{n, true}, &made)
@@ -70,7 +70,7 @@ func (c *Client) CreateNetwork(ctx context.Context, n Network) (string, error) {
 
 // NetworkUsed reports whether any container, running or stopped, is configured to use a network. A container that has
 // never started refers to the network only by name.
-func (c *Client) Used(ctx context.Context, id, name string) (byID, byName bool, err error) {
+func (c *Client) NetworkUsed(ctx context.Context, id, name string) (byID, byName bool, err error) {
 	filters, err := json.Marshal(map[string]map[string]bool{"network": {name: true}})
 	if err != nil {
 		return false, false, err
@@ -94,7 +94,7 @@ func (c *Client) Used(ctx context.Context, id, name string) (byID, byName bool, 
 // PendingNetworks returns the IDs of all networks that a container will join when it starts, and reports whether one of
 // them is a bridge network with a gateway. It returns no networks for a running container. It works while the engine is
 // starting the container, because listing containers, unlike inspecting one, does not wait for the container's lock.
-func (c *Client) Awaits(ctx context.Context, name string) (bridge bool, networks []string, err error) {
+func (c *Client) PendingNetworks(ctx context.Context, name string) (bridge bool, networks []string, err error) {
 	filters, err := json.Marshal(map[string]map[string]bool{"name": {"^/?" + regexp.QuoteMeta(name) + "$": true}})
 	if err != nil {
 		return false, nil, err
@@ -121,9 +121,9 @@ func (c *Client) Awaits(ctx context.Context, name string) (bridge bool, networks
 // RemoveNetwork removes a network. It returns ErrInUse if containers use the network, and nil if the network does not
 // exist.
 func (c *Client) RemoveNetwork(ctx context.Context, id string) error {
-	ctx, cancel := context.WithTimeout(ctx, createTime)
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
-	err := c.exchange(ctx, http.MethodDelete, "/networks/"+id, nil, nil, nil)
+	err := c.do(ctx, http.MethodDelete, "/networks/"+id, nil, nil, nil)
 	if failed, ok := errors.AsType[*Error](err); ok {
 		switch failed.Status {
 		case http.StatusNotFound:
@@ -142,9 +142,9 @@ const networkEvents = `{"type": {"network": true}, "event": {"create": true, "de
 // subscription is active, and again whenever a network is created or removed. It periodically returns nil and should
 // then be called again, because that is the only way to distinguish a dead connection from an idle engine.
 func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
-	c.presence.await(ctx)
-	until := time.Now().Add(renewal)
-	ctx, cancel := context.WithDeadline(ctx, until.Add(grace))
+	c.detector.await(ctx)
+	until := time.Now().Add(streamLifetime)
+	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
 	defer cancel()
 	stream, err := c.events(ctx, networkEvents, until)
 	if err != nil {
@@ -154,7 +154,7 @@ func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
 	changed()
 	for events := json.NewDecoder(stream); ; changed() {
 		var e event
-		if err := events.Decode(&e); err == io.EOF && time.Until(until) < settle {
+		if err := events.Decode(&e); err == io.EOF && time.Until(until) < inspectDelay {
 			return nil
 		} else if err != nil {
 			return fmt.Errorf("read Docker events: %w", err)

@@ -17,9 +17,9 @@ func (c *Client) Attached(ctx context.Context, networks []Network) ([]string, er
 			Networks map[string]struct{ NetworkID string }
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, createTime)
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
-	if err := c.exchange(ctx, http.MethodGet, "/containers/json", url.Values{"all": {"1"}}, nil, &containers); err != nil {
+	if err := c.do(ctx, http.MethodGet, "/containers/json", url.Values{"all": {"1"}}, nil, &containers); err != nil {
 		return nil, fmt.Errorf("list containers: %w", err)
 	}
 	var names []string
@@ -58,7 +58,7 @@ func (c *Client) RemovePlugin(ctx context.Context, id string) error {
 }
 
 func (c *Client) changePlugin(ctx context.Context, method, path string, query url.Values) error {
-	ctx, cancel := context.WithTimeout(ctx, createTime)
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
-	return c.exchange(ctx, method, "/plugins/"+path, query, nil, nil)
+	return c.do(ctx, method, "/plugins/"+path, query, nil, nil)
 }

@@ -15,9 +15,9 @@ import (
 
 const (
 	// pingTimeout is far longer than a running engine needs to answer a ping, which takes no locks.
-	pingTime = 2 * time.Second
+	pingTimeout = 2 * time.Second
 	// startTimeout limits a request that waits for the engine to boot or for a container to start.
-	startTime = 10 * time.Minute
+	startTimeout = 10 * time.Minute
 )
 
 // ping is the outstanding request that Booting uses to watch the engine.
@@ -35,19 +35,19 @@ func (c *Client) Booting(ctx context.Context) bool {
 	p := &c.ping
 	p.mu.Lock()
 	if p.done == nil {
-		request, cancel := context.WithTimeout(context.Background(), startTime)
+		request, cancel := context.WithTimeout(context.Background(), startTimeout)
 		done := make(chan struct{})
 		p.sent, p.done, p.cancel = time.Now(), done, cancel
 		go func() {
 			defer close(done)
 			defer cancel()
-			_ = c.exchange(request, http.MethodGet, "/_ping", nil, nil, nil) // Any response or error means that the engine is not booting.
+			_ = c.do(request, http.MethodGet, "/_ping", nil, nil, nil) // Any response or error means that the engine is not booting.
 			p.mu.Lock()
 			defer p.mu.Unlock()
 			p.done = nil
 		}()
 	}
-	done, rest := p.done, pingTime-time.Since(p.sent)
+	done, rest := p.done, pingTimeout-time.Since(p.sent)
 	p.mu.Unlock()
 	select {
 	case <-done:
@@ -67,7 +67,7 @@ func (p *ping) close() {
 }
 
 // containerSummary is an entry in the engine's container list.
-type listed struct {
+type containerSummary struct {
 	ID              string `json:"Id"`
 	State           string
 	HostConfig      struct{ NetworkMode string }
@@ -78,12 +78,12 @@ type listed struct {
 
 // listAll returns the running and stopped containers that match the filters. Unlike an inspection, a list request does
 // not wait for the lock of a starting container.
-func (c *Client) listAll(ctx context.Context, filters map[string][]string) ([]listed, error) {
+func (c *Client) listAll(ctx context.Context, filters map[string][]string) ([]containerSummary, error) {
 	text, err := json.Marshal(filters)
 	if err != nil {
 		return nil, err
 	}
-	var out []listed
+	var out []containerSummary
 	if err := c.call(ctx, http.MethodGet, "/containers/json", url.Values{"all": {"1"}, "filters": {string(text)}}, nil, &out); err != nil {
 		return nil, fmt.Errorf("list containers: %w", err)
 	}
@@ -110,20 +110,20 @@ func (c *Client) FirstMAC(ctx context.Context, name string, matches func(network
 }
 
 // FailedContainer is a container that has a restart policy, has run before, and failed to start the last time.
-type Failed struct {
-	ID, Name string
-	Error    string // error of the last start
-	Shares   string // name or ID of the container whose network namespace it shares, if any
+type FailedContainer struct {
+	ID, Name         string
+	Error            string // error of the last start
+	NetworkContainer string // name or ID of the container whose network namespace it shares, if any
 }
 
 // FailedContainers returns the failed containers that are on a network whose ID satisfies matches, or that share the
 // network namespace of another container.
-func (c *Client) Failed(ctx context.Context, matches func(networkID string) bool) ([]Failed, error) {
+func (c *Client) FailedContainers(ctx context.Context, matches func(networkID string) bool) ([]FailedContainer, error) {
 	stopped, err := c.listAll(ctx, map[string][]string{"status": {"created", "exited", "restarting"}})
 	if err != nil {
 		return nil, err
 	}
-	var out []Failed
+	var out []FailedContainer
 	for _, l := range stopped {
 		shares, relevant := strings.CutPrefix(l.HostConfig.NetworkMode, "container:")
 		if !relevant {
@@ -147,10 +147,10 @@ func (c *Client) Failed(ctx context.Context, matches func(networkID string) bool
 		if failed, ok := errors.AsType[*Error](err); ok && failed.Status == http.StatusNotFound {
 			continue
 		} else if err != nil {
-			return nil, fmt.Errorf("inspect container %s: %w", short(l.ID), err)
+			return nil, fmt.Errorf("inspect container %s: %w", shortID(l.ID), err)
 		}
 		if policy := in.HostConfig.RestartPolicy.Name; policy != "" && policy != "no" && in.State.Error != "" && !in.State.StartedAt.IsZero() {
-			out = append(out, Failed{l.ID, strings.TrimPrefix(in.Name, "/"), in.State.Error, shares})
+			out = append(out, FailedContainer{l.ID, strings.TrimPrefix(in.Name, "/"), in.State.Error, shares})
 		}
 	}
 	return out, nil
@@ -158,9 +158,9 @@ func (c *Client) Failed(ctx context.Context, matches func(networkID string) bool
 
 // Start starts a container. It succeeds if the container is running already.
 func (c *Client) Start(ctx context.Context, id string) error {
-	ctx, cancel := context.WithTimeout(ctx, startTime)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	err := c.exchange(ctx, http.MethodPost, "/containers/"+id+"/start", nil, nil, nil)
+	err := c.do(ctx, http.MethodPost, "/containers/"+id+"/start", nil, nil, nil)
 	if failed, ok := errors.AsType[*Error](err); ok && failed.Status == http.StatusNotModified {
 		return nil
 	}

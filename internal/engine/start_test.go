@@ -30,9 +30,9 @@ func TestBooting(t *testing.T) {
 	if !c.Booting(t.Context()) {
 		t.Fatal("an engine that does not answer is not booting")
 	}
-	answered := c.ping.done
+	done := c.ping.done
 	serve()
-	if <-answered; c.Booting(t.Context()) {
+	if <-done; c.Booting(t.Context()) {
 		t.Error("an engine that answers is booting")
 	}
 }
@@ -54,8 +54,8 @@ func TestFailed(t *testing.T) {
 	}
 	c, serve := clientOfBootingEngine(t, answers)
 	serve()
-	got, err := c.Failed(t.Context(), func(id string) bool { return id == "ours" })
-	if want := []Failed{{"late", "late", "failed", ""}, {"sidecar", "sidecar", "failed", "late"}}; err != nil || !slices.Equal(got, want) {
+	got, err := c.FailedContainers(t.Context(), func(id string) bool { return id == "ours" })
+	if want := []FailedContainer{{"late", "late", "failed", ""}, {"sidecar", "sidecar", "failed", "late"}}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("got %v, %v; want %v", got, err, want)
 	}
 }

@@ -32,82 +32,84 @@ func (n Network) shareable() bool {
 }
 
 // localState is the state that this host persists about its shared networks.
-type memory struct {
-	Made    map[string]made    `json:"made"`    // keyed by Docker network ID
-	Removed map[string]removed `json:"removed"` // removals by the user that the cluster has yet to process, keyed by Shared.ID
+type localState struct {
+	Networks map[string]localNetwork `json:"made"`    // keyed by Docker network ID
+	Removed  map[string]removal      `json:"removed"` // removals by the user that the cluster has yet to process, keyed by Shared.ID
 }
 
 // localNetwork links a Docker network to a shared network.
-type made struct {
-	Shared   string           `json:"shared"` // Shared.ID
-	Template cluster.Template `json:"template"`
-	Agreed   bool             `json:"agreed"` // the cluster state has contained it in this epoch; otherwise it must be proposed
-	Era      string           `json:"era"`
+type localNetwork struct {
+	Shared    string           `json:"shared"` // Shared.ID
+	Template  cluster.Template `json:"template"`
+	Committed bool             `json:"agreed"` // the cluster state has contained it in this epoch; otherwise it must be proposed
+	Epoch     string           `json:"era"`
 }
 
-type removed struct {
-	Name   string `json:"name"`
-	Docker string `json:"docker"`
-	Agreed bool   `json:"agreed"` // the cluster state has contained it, so no pending proposal can add it again
+type removal struct {
+	Name      string `json:"name"`
+	Docker    string `json:"docker"`
+	Committed bool   `json:"agreed"` // the cluster state has contained it, so no pending proposal can add it again
 }
 
-func (m memory) clone() memory { return memory{maps.Clone(m.Made), maps.Clone(m.Removed)} }
+func (m localState) clone() localState {
+	return localState{maps.Clone(m.Networks), maps.Clone(m.Removed)}
+}
 
 // epochOf returns a value that changes whenever the cluster state is rebuilt. A rebuild can lose recent changes, so a
 // network that is missing in a new epoch must not be treated as removed.
-func eraOf(r *cluster.Registry) string { return fmt.Sprintf("%s/%d", r.Cluster, r.Gen) }
+func epochOf(r *cluster.Registry) string { return fmt.Sprintf("%s/%d", r.Cluster, r.Gen) }
 
 // view is the input to a decision. Its cluster state is at least as new as this host's last proposal.
 type view struct {
-	host     cluster.HostID
-	registry *cluster.Registry
-	networks []Network         // as listed by the engine
-	driver   map[string]bool   // Docker networks known to the driver; the engine omits those being created or removed
-	inUse    map[uint32]bool   // cluster networks that have running containers on other hosts
-	settled  bool              // gossip has converged, so inUse is complete
-	kept     map[string]string // Shared.ID of each Docker network that was kept because containers use it
+	host      cluster.HostID
+	registry  *cluster.Registry
+	networks  []Network         // as listed by the engine
+	driver    map[string]bool   // Docker networks known to the driver; the engine omits those being created or removed
+	inUse     map[uint32]bool   // cluster networks that have running containers on other hosts
+	converged bool              // gossip has converged, so inUse is complete
+	kept      map[string]string // Shared.ID of each Docker network that was kept because containers use it
 
 	justRemoved map[string]bool // names of the networks that the user removed less than graceTime ago
 }
 
 // keptInUse reports whether removing the network failed because containers use it, while it was linked to the same
 // shared network as now.
-func (v view) keeps(n Network, own made) bool {
+func (v view) keptInUse(n Network, own localNetwork) bool {
 	shared, ok := v.kept[n.ID]
 	return ok && shared == own.Shared
 }
 
 // decision lists the actions to perform. They can be performed in any order.
 type decision struct {
-	memory   memory // must be stored before the actions run
-	create   []cluster.Shared
-	remove   []Network
-	doubles  []Network // networks to remove because another network has the same name
-	share    []cluster.Share
-	unshare  []string
-	problems []problem.Problem
-	waits    bool // further actions depend on updates to the cluster state or remote containers
+	state      localState // must be stored before the actions run
+	create     []cluster.Shared
+	remove     []Network
+	duplicates []Network // networks to remove because another network has the same name
+	share      []cluster.Share
+	unshare    []string
+	problems   []problem.Problem
+	pending    bool // further actions depend on updates to the cluster state or remote containers
 }
 
 func (d *decision) empty() bool {
-	return len(d.create)+len(d.remove)+len(d.doubles)+len(d.share)+len(d.unshare) == 0
+	return len(d.create)+len(d.remove)+len(d.duplicates)+len(d.share)+len(d.unshare) == 0
 }
 
 // decide compares the shared networks in the cluster state with the local networks and returns the necessary actions.
-func decide(v view, m memory) decision {
-	d := decision{memory: m.clone()}
+func decide(v view, m localState) decision {
+	d := decision{state: m.clone()}
 	shared := v.registry.Shared()
 	d.forgetVanished(v)
 	d.decideRemoved(v, shared)
-	there := map[string]bool{} // shared networks that exist locally, keyed by Shared.ID
-	doubled := d.decideDoubles(v)
+	present := map[string]bool{} // shared networks that exist locally, keyed by Shared.ID
+	duplicated := d.decideDuplicates(v)
 	for _, n := range v.networks {
-		if n.shareable() && !doubled[n.Template.Name] {
-			d.decideNetwork(v, n, shared, there)
+		if n.shareable() && !duplicated[n.Template.Name] {
+			d.decideNetwork(v, n, shared, present)
 		}
 	}
 	for _, n := range shared {
-		if _, going := d.memory.Removed[n.Shared.ID]; !going && !there[n.Shared.ID] && !doubled[n.Shared.Name] {
+		if _, removing := d.state.Removed[n.Shared.ID]; !removing && !present[n.Shared.ID] && !duplicated[n.Shared.Name] {
 			d.decideMissing(v, n)
 		}
 	}
@@ -117,26 +119,26 @@ func decide(v view, m memory) decision {
 // forgetVanished drops networks that were never removed but that neither the engine nor the driver knows, for example
 // because the engine's data directory was deleted. These networks are then recreated.
 func (d *decision) forgetVanished(v view) {
-	for id := range d.memory.Made {
+	for id := range d.state.Networks {
 		if !v.driver[id] && !slices.ContainsFunc(v.networks, func(n Network) bool { return n.ID == id }) {
-			delete(d.memory.Made, id)
+			delete(d.state.Networks, id)
 		}
 	}
 }
 
 // decideRemoved unshares the networks that the user removed locally, unless they are in use on other hosts.
 func (d *decision) decideRemoved(v view, shared []cluster.Network) {
-	for _, id := range slices.Sorted(maps.Keys(d.memory.Removed)) {
+	for _, id := range slices.Sorted(maps.Keys(d.state.Removed)) {
 		i := slices.IndexFunc(shared, func(n cluster.Network) bool { return n.Shared.ID == id })
 		switch {
-		case i < 0 && d.memory.Removed[id].Agreed:
-			delete(d.memory.Removed, id)
+		case i < 0 && d.state.Removed[id].Committed:
+			delete(d.state.Removed, id)
 		case i < 0:
 			d.unshare = append(d.unshare, id) // ordered after the proposal to share it, which may still be in flight
-		case !v.settled, v.inUse[shared[i].ID] && v.justRemoved[shared[i].Shared.Name]:
-			d.waits = true
+		case !v.converged, v.inUse[shared[i].ID] && v.justRemoved[shared[i].Shared.Name]:
+			d.pending = true
 		case v.inUse[shared[i].ID]:
-			delete(d.memory.Removed, id)
+			delete(d.state.Removed, id)
 		default:
 			d.unshare = append(d.unshare, id)
 		}
@@ -146,8 +148,8 @@ func (d *decision) decideRemoved(v view, shared []cluster.Network) {
 // decideDuplicates handles networks that have the same name, which Docker Engine before 25 allows and which makes every
 // command that uses the name fail. It removes one network for each such name, preferring a network that the loop
 // created, and returns the set of duplicated names.
-func (d *decision) decideDoubles(v view) map[string]bool {
-	byName, doubled := map[string][]Network{}, map[string]bool{}
+func (d *decision) decideDuplicates(v view) map[string]bool {
+	byName, duplicated := map[string][]Network{}, map[string]bool{}
 	for _, n := range v.networks {
 		byName[n.Template.Name] = append(byName[n.Template.Name], n)
 	}
@@ -156,29 +158,29 @@ func (d *decision) decideDoubles(v view) map[string]bool {
 		if len(all) == 1 || !slices.ContainsFunc(all, Network.shareable) {
 			continue
 		}
-		doubled[name] = true
+		duplicated[name] = true
 		var ids []string
 		var spare Network
 		for _, n := range all {
 			ids = append(ids, fmt.Sprintf("%.12s", n.ID))
-			if own, known := d.memory.Made[n.ID]; n.shareable() && !v.keeps(n, own) && (known || spare.ID == "") {
+			if own, known := d.state.Networks[n.ID]; n.shareable() && !v.keptInUse(n, own) && (known || spare.ID == "") {
 				spare = n
 			}
 		}
 		if spare.ID != "" {
-			d.doubles = append(d.doubles, spare)
+			d.duplicates = append(d.duplicates, spare)
 			continue
 		}
 		slices.Sort(ids)
 		d.problems = append(d.problems, problem.New(problem.NetworkTwice, problem.Facts{Subject: name, Seen: strings.Join(ids, ", ")}))
 	}
-	return doubled
+	return duplicated
 }
 
 // equivalent reports whether two templates describe the same network. It ignores the labels in which Compose records
 // its version and project, and the options in which Docker Engine 28.0 and 28.1 record whether IPv4 and IPv6 are
 // enabled.
-func alike(a, b cluster.Template) bool {
+func equivalent(a, b cluster.Template) bool {
 	for _, t := range []*cluster.Template{&a, &b} {
 		t.Labels, t.Options = maps.Clone(t.Labels), maps.Clone(t.Options)
 		maps.DeleteFunc(t.Labels, func(key, _ string) bool { return strings.HasPrefix(key, "com.docker.compose.") })
@@ -188,13 +190,13 @@ func alike(a, b cluster.Template) bool {
 }
 
 // decideNetwork links a Docker network to the corresponding shared network, shares it, or removes it.
-func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, there map[string]bool) {
-	for _, r := range d.memory.Removed {
+func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, present map[string]bool) {
+	for _, r := range d.state.Removed {
 		if r.Docker == n.ID {
 			return // the network was removed after the engine listed it
 		}
 	}
-	own, known := d.memory.Made[n.ID]
+	own, known := d.state.Networks[n.ID]
 	if !known {
 		own.Template = n.Template
 	}
@@ -211,18 +213,18 @@ func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, th
 		// shared network.
 		if same != nil {
 			d.replace(v, n, at)
-			there[same.ID] = true
+			present[same.ID] = true
 		}
-	case same != nil && (own.Shared == same.ID || alike(own.Template, same.Template)):
-		there[same.ID] = true
-		delete(d.memory.Removed, same.ID) // the user has recreated the network
-		d.memory.Made[n.ID] = made{Shared: same.ID, Template: same.Template, Agreed: true, Era: eraOf(v.registry)}
+	case same != nil && (own.Shared == same.ID || equivalent(own.Template, same.Template)):
+		present[same.ID] = true
+		delete(d.state.Removed, same.ID) // the user has recreated the network
+		d.state.Networks[n.ID] = localNetwork{Shared: same.ID, Template: same.Template, Committed: true, Epoch: epochOf(v.registry)}
 	case same != nil:
-		if _, going := d.memory.Removed[same.ID]; !going { // otherwise the name will soon be free, and this network can be shared
+		if _, removing := d.state.Removed[same.ID]; !removing { // otherwise the name will soon be free, and this network can be shared
 			d.replace(v, n, at)
-			there[same.ID] = true
+			present[same.ID] = true
 		}
-	case known && own.Agreed && own.Era == eraOf(v.registry) && !v.keeps(n, own):
+	case known && own.Committed && own.Epoch == epochOf(v.registry) && !v.keptInUse(n, own):
 		d.remove = append(d.remove, n) // it was removed from the cluster
 	default:
 		d.shareNetwork(v, n, own)
@@ -232,7 +234,7 @@ func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, th
 // replace removes a local network in favor of the shared network with the same name. If hosts concurrently create a
 // network without specifying a subnet, they get different subnets, and the network that is shared first wins.
 func (d *decision) replace(v view, n Network, by cluster.Network) {
-	if !v.keeps(n, d.memory.Made[n.ID]) {
+	if !v.keptInUse(n, d.state.Networks[n.ID]) {
 		d.remove = append(d.remove, n)
 		return
 	}
@@ -240,10 +242,10 @@ func (d *decision) replace(v view, n Network, by cluster.Network) {
 }
 
 // shareNetwork proposes to share a network once the cluster state lists this host as one of its holders.
-func (d *decision) shareNetwork(v view, n Network, own made) {
+func (d *decision) shareNetwork(v view, n Network, own localNetwork) {
 	at, ok := v.registry.NetworkOf(own.Template.Pools())
 	if !ok || !at.HeldBy(v.host) {
-		d.waits = true
+		d.pending = true
 		return
 	}
 	if at.Shared != nil {
@@ -252,18 +254,18 @@ func (d *decision) shareNetwork(v view, n Network, own made) {
 		}))
 		return
 	}
-	if own.Shared == "" || own.Agreed {
-		own = made{Shared: fmt.Sprintf("%.12s-%d", n.ID, v.registry.Index), Template: own.Template, Era: eraOf(v.registry)}
-		d.memory.Made[n.ID] = own
+	if own.Shared == "" || own.Committed {
+		own = localNetwork{Shared: fmt.Sprintf("%.12s-%d", n.ID, v.registry.Index), Template: own.Template, Epoch: epochOf(v.registry)}
+		d.state.Networks[n.ID] = own
 	}
 	d.share = append(d.share, cluster.Share{Network: at.ID, ID: own.Shared, Template: own.Template})
 }
 
 // decideMissing creates a shared network locally, unless its name is already in use.
 func (d *decision) decideMissing(v view, n cluster.Network) {
-	for id, own := range d.memory.Made {
+	for id, own := range d.state.Networks {
 		if own.Shared == n.Shared.ID && v.driver[id] {
-			d.waits = true // Docker is removing the network and will call the driver
+			d.pending = true // Docker is removing the network and will call the driver
 			return
 		}
 	}
@@ -281,7 +283,7 @@ func (d *decision) decideMissing(v view, n cluster.Network) {
 
 // quoteName formats a user-supplied name for messages. It quotes names that contain special characters, because users
 // may paste them into a shell.
-func text(name string) string {
+func quoteName(name string) string {
 	if strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }) {
 		name = strconv.Quote(name)
 	}
@@ -302,9 +304,9 @@ func prefixes(n cluster.Network) string {
 }
 
 const (
-	notGiven = "isthmus has no access to the Docker API on this host, which it needs to manage networks"
+	noAccess = "isthmus has no access to the Docker API on this host, which it needs to manage networks"
 	// keptNoticeTime is how long Problems explains why a network that the user removed has been recreated.
-	remindTime = 10 * time.Minute
+	keptNoticeTime = 10 * time.Minute
 )
 
 // Problems returns the current problems with shared networks.
@@ -315,7 +317,7 @@ func (l *Loop) Problems() []problem.Problem {
 		var missing []string
 		for _, n := range shared {
 			if !n.HeldBy(l.Host) {
-				missing = append(missing, text(n.Shared.Name))
+				missing = append(missing, quoteName(n.Shared.Name))
 			}
 		}
 		if len(missing) == 0 {
@@ -328,8 +330,8 @@ func (l *Loop) Problems() []problem.Problem {
 	defer l.mu.Unlock()
 	out := slices.Concat(l.problems, l.failures)
 	for _, n := range shared {
-		when, removed := l.lately[n.Shared.Name]
-		if _, going := l.memory.Removed[n.Shared.ID]; removed && !going && time.Since(when) < remindTime && len(users[n.ID]) > 0 && !l.uses(n.ID) {
+		when, removed := l.removedAt[n.Shared.Name]
+		if _, removing := l.state.Removed[n.Shared.ID]; removed && !removing && time.Since(when) < keptNoticeTime && len(users[n.ID]) > 0 && !l.uses(n.ID) {
 			out = append(out, problem.New(problem.NetworkKept, problem.Facts{
 				Subject: n.Shared.Name, Seen: list(users[n.ID]), Words: problem.Words{"at": when.Format(time.TimeOnly)},
 			}))
@@ -352,7 +354,7 @@ func (l *Loop) users(r *cluster.Registry) map[uint32][]string {
 				continue
 			}
 			name := cmp.Or(record.Name, cmp.Or(record.IPv4, record.IPv6).String())
-			out[record.Network] = append(out[record.Network], fmt.Sprintf("%s on %s", text(name), h.Name))
+			out[record.Network] = append(out[record.Network], fmt.Sprintf("%s on %s", quoteName(name), h.Name))
 		}
 	}
 	for _, names := range out {
@@ -391,7 +393,7 @@ func list(names []string) string {
 
 var bucket, key = []byte("everywhere"), []byte("memory")
 
-func load(db *bbolt.DB) (m memory, err error) {
+func load(db *bbolt.DB) (m localState, err error) {
 	err = db.View(func(tx *bbolt.Tx) error {
 		if b := tx.Bucket(bucket); b != nil && b.Get(key) != nil {
 			return json.Unmarshal(b.Get(key), &m)
@@ -401,16 +403,16 @@ func load(db *bbolt.DB) (m memory, err error) {
 	if err != nil {
 		return m, fmt.Errorf("read bucket %s: %w", bucket, err)
 	}
-	if m.Made == nil {
-		m.Made = map[string]made{}
+	if m.Networks == nil {
+		m.Networks = map[string]localNetwork{}
 	}
 	if m.Removed == nil {
-		m.Removed = map[string]removed{}
+		m.Removed = map[string]removal{}
 	}
 	return m, nil
 }
 
-func save(db *bbolt.DB, m memory) error {
+func save(db *bbolt.DB, m localState) error {
 	text, err := json.Marshal(m)
 	if err != nil {
 		return err

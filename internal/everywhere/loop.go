@@ -27,7 +27,7 @@ type Engine interface {
 	// NetworkUsed reports whether any container, running or stopped, is configured to use a network. byID is true if a
 	// container refers to the network by ID. byName is true if a container has never started and would therefore use
 	// any network with that name.
-	Used(ctx context.Context, id, name string) (byID, byName bool, err error)
+	NetworkUsed(ctx context.Context, id, name string) (byID, byName bool, err error)
 	// Remove removes a network. It returns ErrInUse if running containers use the network, and nil if the network does
 	// not exist.
 	Remove(ctx context.Context, id string) error
@@ -80,33 +80,33 @@ type Loop struct {
 	kick  chan struct{}
 	grace time.Duration // see graceTime
 
-	mu       sync.Mutex
-	memory   memory               // mirrors the database
-	kept     map[string]string    // see view
-	index    uint64               // Raft index of this host's last proposal
-	going    map[string]bool      // Docker networks that the loop itself is removing
-	paused   bool                 // this host is leaving the cluster
-	lately   map[string]time.Time // when the user last removed a local network, by name
-	problems []problem.Problem
-	failures []problem.Problem // failures of the most recent actions
+	mu        sync.Mutex
+	state     localState           // mirrors the database
+	kept      map[string]string    // see view
+	index     uint64               // Raft index of this host's last proposal
+	removing  map[string]bool      // Docker networks that the loop itself is removing
+	paused    bool                 // this host is leaving the cluster
+	removedAt map[string]time.Time // when the user last removed a local network, by name
+	problems  []problem.Problem
+	failures  []problem.Problem // failures of the most recent actions
 
 	requested map[cluster.PoolKey]time.Time // when the engine last requested each pool
 	attempts  []*attempt
-	contests  int // number of pool requests that are waiting for an attempt
+	waiters   int // number of pool requests that are waiting for an attempt
 }
 
 // Open loads the stored state and returns a Loop.
 func Open(c Config) (*Loop, error) {
 	m, err := load(c.DB)
 	return &Loop{
-		Config: c, kick: make(chan struct{}, 1), grace: graceTime, memory: m, requested: map[cluster.PoolKey]time.Time{},
-		kept: map[string]string{}, going: map[string]bool{}, lately: map[string]time.Time{},
+		Config: c, kick: make(chan struct{}, 1), grace: graceTime, state: m, requested: map[cluster.PoolKey]time.Time{},
+		kept: map[string]string{}, removing: map[string]bool{}, removedAt: map[string]time.Time{},
 	}, err
 }
 
 const (
 	retryFirst = time.Second
-	retryMost  = time.Minute
+	retryMax   = time.Minute
 	// graceTime is how long the loop waits before it recreates a network that the user removed while other hosts still
 	// use it. The containers on those hosts may be about to stop, or the user may be about to recreate the network.
 	graceTime = 5 * time.Second
@@ -114,34 +114,34 @@ const (
 
 // Run reacts to changes in the cluster state and in the engine until ctx is canceled.
 func (l *Loop) Run(ctx context.Context) error {
-	agreed, heard := l.Ledger.Subscribe(), l.Gossip.Subscribe()
+	clusterChanged, gossipChanged := l.Ledger.Subscribe(), l.Gossip.Subscribe()
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	watching.Go(func() { l.watch(ctx) })
 	retry, seen := retryFirst, ""
 	for ctx.Err() == nil {
-		waits, err := l.settle(ctx)
+		pending, err := l.converge(ctx)
 		var later <-chan time.Time
 		if err == nil {
 			retry = retryFirst
 		} else if ctx.Err() == nil {
 			l.Log.WithError(err).WithField("again", retry.String()).Info("failed to synchronize the networks with everywhere=on; retrying")
-			later, retry = time.After(retry), min(2*retry, retryMost)
+			later, retry = time.After(retry), min(2*retry, retryMax)
 		}
-		news := heard
-		if !waits {
-			news = nil
+		updates := gossipChanged
+		if !pending {
+			updates = nil
 		}
 		for asleep := true; asleep; {
 			asleep = false
 			select {
 			case <-ctx.Done():
 			case <-l.kick:
-			case <-news:
+			case <-updates:
 			case <-later:
-			case <-agreed: // most changes to the cluster state do not affect shared networks
-				now := l.interest()
-				asleep, seen = now == seen && !waits, now
+			case <-clusterChanged: // most changes to the cluster state do not affect shared networks
+				now := l.fingerprint()
+				asleep, seen = now == seen && !pending, now
 			}
 		}
 	}
@@ -155,15 +155,15 @@ func (l *Loop) watch(ctx context.Context) {
 		err := l.Engine.WatchNetworks(ctx, func() { pause = retryFirst; notify.Send(l.kick) })
 		if err != nil && notify.Wait(ctx, nil, pause) {
 			l.Log.WithError(err).Debug("cannot watch Docker for network changes")
-			pause = min(2*pause, retryMost)
+			pause = min(2*pause, retryMax)
 		}
 	}
 }
 
 // fingerprint summarizes the part of the cluster state that the loop depends on, so that Run can ignore other changes.
-func (l *Loop) interest() string {
+func (l *Loop) fingerprint() string {
 	r := l.Ledger.Registry()
-	out := fmt.Sprint(eraOf(r), l.Ledger.Fresh())
+	out := fmt.Sprint(epochOf(r), l.Ledger.Fresh())
 	for _, n := range r.Shared() {
 		out += " " + n.Shared.ID
 	}
@@ -172,17 +172,17 @@ func (l *Loop) interest() string {
 
 // converge plans and executes actions until none remain. It reports whether further actions depend on updates from the
 // cluster.
-func (l *Loop) settle(ctx context.Context) (waits bool, err error) {
+func (l *Loop) converge(ctx context.Context) (pending bool, err error) {
 	for ctx.Err() == nil && l.Engine.Given() {
-		d, err := l.look(ctx)
+		d, err := l.plan(ctx)
 		switch {
 		case err != nil:
 			return false, err
 		case d == nil:
 			return true, nil
 		}
-		if err := l.do(ctx, d); err != nil || d.empty() {
-			return err == nil && d.waits, err
+		if err := l.execute(ctx, d); err != nil || d.empty() {
+			return err == nil && d.pending, err
 		}
 	}
 	return false, nil
@@ -190,7 +190,7 @@ func (l *Loop) settle(ctx context.Context) (waits bool, err error) {
 
 // plan decides on the next actions and stores the state that must be persisted before they run. It returns nil while
 // the loop is paused or the local copy of the cluster state is older than changes that this host has already seen.
-func (l *Loop) look(ctx context.Context) (*decision, error) {
+func (l *Loop) plan(ctx context.Context) (*decision, error) {
 	v := view{host: l.Host, registry: l.Ledger.Registry(), driver: map[string]bool{}}
 	l.mu.Lock()
 	old := l.paused || !l.Ledger.Fresh() || v.registry.Index < l.index
@@ -204,7 +204,7 @@ func (l *Loop) look(ctx context.Context) (*decision, error) {
 	if v.networks, err = l.Engine.Networks(ctx); err != nil {
 		return nil, fmt.Errorf("list Docker networks: %w", err)
 	}
-	v.settled, v.inUse = l.Gossip.Settled(), map[uint32]bool{}
+	v.converged, v.inUse = l.Gossip.Settled(), map[uint32]bool{}
 	for network := range l.users(v.registry) {
 		v.inUse[network] = true
 	}
@@ -213,63 +213,63 @@ func (l *Loop) look(ctx context.Context) (*decision, error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for id := range l.memory.Made {
+	for id := range l.state.Networks {
 		if _, listed := v.driver[id]; !listed {
 			v.driver[id] = l.Driver(id)
 		}
 	}
 	v.kept, v.justRemoved = l.kept, map[string]bool{}
-	for name, when := range l.lately {
+	for name, when := range l.removedAt {
 		v.justRemoved[name] = time.Since(when) < l.grace
 	}
-	d := decide(v, l.memory)
-	for id, own := range d.memory.Made {
-		if _, known := l.memory.Made[id]; !known {
-			delete(l.lately, own.Template.Name) // the user has recreated the network
+	d := decide(v, l.state)
+	for id, own := range d.state.Networks {
+		if _, known := l.state.Networks[id]; !known {
+			delete(l.removedAt, own.Template.Name) // the user has recreated the network
 		}
 	}
 	l.problems = d.problems
-	return &d, l.remember(d.memory)
+	return &d, l.saveState(d.state)
 }
 
 // saveState stores the state if it has changed. The caller must hold l.mu.
-func (l *Loop) remember(m memory) error {
-	if reflect.DeepEqual(m, l.memory) {
+func (l *Loop) saveState(m localState) error {
+	if reflect.DeepEqual(m, l.state) {
 		return nil
 	}
 	if err := save(l.DB, m); err != nil {
 		return fmt.Errorf("store networks: %w", err)
 	}
-	l.memory = m
+	l.state = m
 	return nil
 }
 
 // update applies change to a copy of the state and stores the result.
-func (l *Loop) update(change func(m memory)) error {
+func (l *Loop) update(change func(m localState)) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	m := l.memory.clone()
+	m := l.state.clone()
 	change(m)
-	return l.remember(m)
+	return l.saveState(m)
 }
 
 // execute performs all actions of a decision, even if some of them fail.
-func (l *Loop) do(ctx context.Context, d *decision) error {
+func (l *Loop) execute(ctx context.Context, d *decision) error {
 	var failures []problem.Problem
 	var errs []error
 	note := func(err error, do, name, where string) {
 		if err == nil {
 			return
 		}
-		errs = append(errs, fmt.Errorf("%s network %s %s: %w", do, text(name), where, err))
+		errs = append(errs, fmt.Errorf("%s network %s %s: %w", do, quoteName(name), where, err))
 		if p, known := errors.AsType[problem.Problem](err); known {
 			failures = append(failures, p)
-		} else if !errors.Is(err, errUser) {
+		} else if !errors.Is(err, errConcurrent) {
 			failures = append(failures, problem.New(problem.NetworkFails, problem.Facts{Subject: name, Seen: err.Error(), Words: problem.Words{"do": do, "where": where}}))
 		}
 	}
 	for _, id := range d.unshare {
-		note(l.unshare(ctx, id), "remove", d.memory.Removed[id].Name, "from all hosts")
+		note(l.unshare(ctx, id), "remove", d.state.Removed[id].Name, "from all hosts")
 	}
 	for _, c := range d.share {
 		note(l.share(ctx, c), "create", c.Template.Name, "on all hosts")
@@ -277,7 +277,7 @@ func (l *Loop) do(ctx context.Context, d *decision) error {
 	for _, n := range d.remove {
 		note(l.remove(ctx, n, false), "remove", n.Template.Name, "as all hosts did")
 	}
-	for _, n := range d.doubles {
+	for _, n := range d.duplicates {
 		note(l.remove(ctx, n, true), "remove", n.Template.Name, "of which it has two")
 	}
 	for _, s := range d.create {
@@ -307,9 +307,9 @@ func (l *Loop) unshare(ctx context.Context, id string) error {
 	if _, err := l.propose(ctx, cluster.Command{Unshare: &cluster.Unshare{ID: id}}); err != nil {
 		return err
 	}
-	return l.update(func(m memory) {
+	return l.update(func(m localState) {
 		if r, ok := m.Removed[id]; ok {
-			r.Agreed = true
+			r.Committed = true
 			m.Removed[id] = r
 		}
 	})
@@ -326,18 +326,20 @@ func (l *Loop) create(ctx context.Context, s cluster.Shared) error {
 		return err
 	}
 	l.Log.WithField("network", s.Name).Info("created a network with everywhere=on on this host")
-	era := eraOf(l.Ledger.Registry())
-	return l.update(func(m memory) { m.Made[id] = made{Shared: s.ID, Template: s.Template, Agreed: true, Era: era} })
+	epoch := epochOf(l.Ledger.Registry())
+	return l.update(func(m localState) {
+		m.Networks[id] = localNetwork{Shared: s.ID, Template: s.Template, Committed: true, Epoch: epoch}
+	})
 }
 
 // remove removes a local Docker network unless containers use it. duplicate is true if another network has the same
 // name.
-func (l *Loop) remove(ctx context.Context, n Network, double bool) error {
-	err := l.removeUnused(ctx, n, double)
+func (l *Loop) remove(ctx context.Context, n Network, duplicate bool) error {
+	err := l.removeUnused(ctx, n, duplicate)
 	if errors.Is(err, ErrInUse) {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.kept[n.ID] = l.memory.Made[n.ID].Shared // the next decision handles the kept network
+		l.kept[n.ID] = l.state.Networks[n.ID].Shared // the next decision handles the kept network
 		return nil
 	}
 	if err == nil {
@@ -349,42 +351,42 @@ func (l *Loop) remove(ctx context.Context, n Network, double bool) error {
 // removeUnused removes a network unless containers use it, including stopped containers. The engine does not check for
 // stopped containers, which refer to the network by ID and could never start again. The check is skipped if the driver
 // does not know the network, because such a network is unusable anyway.
-func (l *Loop) removeUnused(ctx context.Context, n Network, double bool) error {
-	l.setGoing(n.ID, true)
-	defer l.setGoing(n.ID, false)
+func (l *Loop) removeUnused(ctx context.Context, n Network, duplicate bool) error {
+	l.setRemoving(n.ID, true)
+	defer l.setRemoving(n.ID, false)
 	if l.Driver(n.ID) {
-		byID, byName, err := l.Engine.Used(ctx, n.ID, n.Template.Name)
+		byID, byName, err := l.Engine.NetworkUsed(ctx, n.ID, n.Template.Name)
 		if err != nil {
 			return err
 		}
-		if byID || byName && !double {
+		if byID || byName && !duplicate {
 			return ErrInUse
 		}
 	}
 	return l.Engine.Remove(ctx, n.ID)
 }
 
-func (l *Loop) setGoing(id string, is bool) {
+func (l *Loop) setRemoving(id string, is bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if delete(l.going, id); is {
-		l.going[id] = true
+	if delete(l.removing, id); is {
+		l.removing[id] = true
 	}
 }
 
 // NetworkRemoved records that a Docker network is being removed. If the user initiated the removal, the network will be
 // removed on all hosts.
-func (l *Loop) Removed(network string) error {
+func (l *Loop) NetworkRemoved(network string) error {
 	defer notify.Send(l.kick)
-	return l.update(func(m memory) {
-		own, ok := m.Made[network]
+	return l.update(func(m localState) {
+		own, ok := m.Networks[network]
 		if !ok {
 			return
 		}
-		delete(m.Made, network)
-		if !l.going[network] {
-			m.Removed[own.Shared] = removed{Name: own.Template.Name, Docker: network, Agreed: own.Agreed}
-			l.lately[own.Template.Name] = time.Now()
+		delete(m.Networks, network)
+		if !l.removing[network] {
+			m.Removed[own.Shared] = removal{Name: own.Template.Name, Docker: network, Committed: own.Committed}
+			l.removedAt[own.Template.Name] = time.Now()
 			time.AfterFunc(l.grace, func() { notify.Send(l.kick) })
 		}
 	})
@@ -394,26 +396,26 @@ func (l *Loop) Removed(network string) error {
 // staying, call resume to recreate them.
 func (l *Loop) Withdraw(ctx context.Context) (resume func(), err error) {
 	for id, own := range l.pause(true) {
-		l.setGoing(id, true)
+		l.setRemoving(id, true)
 		if failed := l.Engine.Remove(ctx, id); failed != nil {
-			err = errors.Join(err, fmt.Errorf("remove network %s: %w", text(own.Template.Name), failed))
+			err = errors.Join(err, fmt.Errorf("remove network %s: %w", quoteName(own.Template.Name), failed))
 		}
-		l.setGoing(id, false)
+		l.setRemoving(id, false)
 	}
 	return func() { l.pause(false); notify.Send(l.kick) }, err
 }
 
-func (l *Loop) pause(is bool) map[string]made {
+func (l *Loop) pause(is bool) map[string]localNetwork {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.paused = is
-	return l.memory.clone().Made
+	return l.state.clone().Networks
 }
 
 // Check returns an error if networks with everywhere=on cannot be created.
 func (l *Loop) Check(ctx context.Context) error {
 	if !l.Engine.Given() {
-		return errors.New(notGiven + "; " + l.Remedy)
+		return errors.New(noAccess + "; " + l.Remedy)
 	}
 	return l.Ledger.Understood(ctx, cluster.ShareVersion)
 }

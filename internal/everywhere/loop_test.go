@@ -57,7 +57,7 @@ func TestRun(t *testing.T) {
 			t.Fatal("a new network is not shared")
 		}
 		other.sync()
-		if _, err := other.loop.settle(ctx); err != nil || len(other.networks) != 1 {
+		if _, err := other.loop.converge(ctx); err != nil || len(other.networks) != 1 {
 			t.Fatalf("the other host has %v, %v", other.networks, err)
 		}
 		runs.networks[id].containers = 1
@@ -65,7 +65,7 @@ func TestRun(t *testing.T) {
 			other.drop(made)
 		}
 		other.sync()
-		if _, err := other.loop.settle(ctx); err != nil || len(other.networks) != 1 {
+		if _, err := other.loop.converge(ctx); err != nil || len(other.networks) != 1 {
 			t.Fatalf("a network in use is not back: %v, %v", other.networks, err)
 		}
 		said := other.loop.Problems()
@@ -77,7 +77,7 @@ func TestRun(t *testing.T) {
 			other.drop(made)
 		}
 		other.sync()
-		if _, err := other.loop.settle(ctx); err != nil {
+		if _, err := other.loop.converge(ctx); err != nil {
 			t.Fatal(err)
 		}
 		runs.sync()
@@ -106,7 +106,7 @@ func TestStoppedContainers(t *testing.T) {
 		for made := range prunes.networks {
 			prunes.drop(made)
 		}
-		prunes.loop.settle(t.Context())
+		prunes.loop.converge(t.Context())
 		w.settle(t.Context())
 		if holds.networks[id] == nil || len(prunes.networks) != 1 {
 			t.Fatalf("there are %v, and on the other host %v", holds.networks, prunes.networks)
@@ -125,12 +125,12 @@ func TestStoppedContainers(t *testing.T) {
 // TestWantedAgain: who removed a network that others use, and uses it again, is not told to remove it.
 func TestWantedAgain(t *testing.T) {
 	for name, again := range map[string]func(h *host){
-		"finds it": func(h *host) { h.loop.settle(t.Context()) },
+		"finds it": func(h *host) { h.loop.converge(t.Context()) },
 		"makes it": func(h *host) {
 			if _, err := h.Create(t.Context(), app("everywhere")); err != nil {
 				t.Fatal(err)
 			}
-			h.loop.settle(t.Context())
+			h.loop.converge(t.Context())
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -168,7 +168,7 @@ func TestWithdraw(t *testing.T) {
 	w.settle(t.Context())
 	leaving := w.hosts[1]
 	stay, err := leaving.loop.Withdraw(t.Context())
-	leaving.loop.settle(t.Context())
+	leaving.loop.converge(t.Context())
 	if err != nil || len(leaving.networks) > 0 || len(w.r.Shared()) != 1 {
 		t.Errorf("it has %v, all hosts %v; %v", leaving.networks, w.r.Shared(), err)
 	}
@@ -191,9 +191,9 @@ func TestSocketMissing(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.hosts[0].sync()
-	w.hosts[0].loop.settle(t.Context())
+	w.hosts[0].loop.converge(t.Context())
 	blind.sync()
-	blind.loop.settle(t.Context())
+	blind.loop.converge(t.Context())
 	if said := blind.loop.Problems(); len(said) != 1 || !strings.Contains(said[0].Cause, "app") || !strings.Contains(said[0].Remedy, "docker.source=") {
 		t.Errorf("it says %v", said)
 	}
@@ -201,7 +201,7 @@ func TestSocketMissing(t *testing.T) {
 
 func TestText(t *testing.T) {
 	for name, want := range map[string]string{"app": "app", "a b": `'a b'`, "a\x1b[2Jb": `'"a\x1b[2Jb"'`, "ä": "ä", "$(x)": `'$(x)'`, "it's": `'it'\''s'`} {
-		if got := text(name); got != want {
+		if got := quoteName(name); got != want {
 			t.Errorf("%q: %s", name, got)
 		}
 	}
@@ -218,7 +218,7 @@ func TestOldCopy(t *testing.T) {
 	h.cut = true
 	h.start()
 	h.copy = old
-	h.loop.settle(t.Context())
+	h.loop.converge(t.Context())
 	if len(h.networks) != 1 {
 		t.Errorf("it has %v", h.networks)
 	}
@@ -277,7 +277,7 @@ func shared(t *testing.T) (*world, *host) {
 		t.Fatal(err)
 	}
 	w.hosts[0].sync()
-	w.hosts[0].loop.settle(t.Context())
+	w.hosts[0].loop.converge(t.Context())
 	w.hosts[1].sync()
 	return w, w.hosts[1]
 }
@@ -296,8 +296,8 @@ func TestUserAndLoop(t *testing.T) {
 				var loop sync.WaitGroup
 				loop.Go(func() {
 					time.Sleep(loopBegins)
-					if d, err := h.loop.look(t.Context()); err == nil {
-						h.loop.do(t.Context(), d)
+					if d, err := h.loop.plan(t.Context()); err == nil {
+						h.loop.execute(t.Context(), d)
 					}
 				})
 				time.Sleep(begins)
@@ -305,7 +305,7 @@ func TestUserAndLoop(t *testing.T) {
 				loop.Wait()
 				said := h.loop.Problems()
 				if e.double || len(h.networks) != 1 || err == nil && h.networks[id] == nil || err != nil && !strings.Contains(err.Error(), "name is taken") ||
-					len(said) > 0 && !strings.Contains(said[0].Cause, "name is taken") || len(h.loop.memory.Removed) > 0 {
+					len(said) > 0 && !strings.Contains(said[0].Cause, "name is taken") || len(h.loop.state.Removed) > 0 {
 					t.Errorf("the user begins after %s and requests %s later: got %q, %v; the host has %v, two at some time: %t; it says %v",
 						begins, before, id, err, h.networks, e.double, said)
 				}
@@ -335,7 +335,7 @@ func TestDoubles(t *testing.T) {
 			made := slices.Collect(maps.Keys(h.networks))[0]
 			users := h.add(c.other)
 			h.networks[made].containers, h.networks[users].containers, h.awaited = c.made, c.users, c.awaited
-			if _, err := h.loop.settle(t.Context()); err != nil {
+			if _, err := h.loop.converge(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			var stays []string
@@ -362,12 +362,12 @@ func TestRemovedOnBoth(t *testing.T) {
 			used.containers = 1
 			h.sync()
 			h.drop(slices.Collect(maps.Keys(h.networks))[0])
-			if h.loop.settle(t.Context()); len(h.networks) > 0 {
+			if h.loop.converge(t.Context()); len(h.networks) > 0 {
 				t.Error("it is back at once")
 			}
 			used.containers = stay
 			h.sync()
-			h.loop.settle(t.Context())
+			h.loop.converge(t.Context())
 			time.Sleep(graceTime)
 			if w.settle(t.Context()); len(h.networks) != stay || len(w.r.Shared()) != stay {
 				t.Errorf("with %d containers elsewhere it has %v, and all hosts %v", stay, h.networks, w.r.Shared())
@@ -382,7 +382,7 @@ func TestOtherCompose(t *testing.T) {
 	own := app("everywhere")
 	own.Labels = map[string]string{"com.docker.compose.version": "2.26.1"}
 	id := h.add(own)
-	if h.loop.settle(t.Context()); h.networks[id] == nil || len(h.loop.Problems()) > 0 {
+	if h.loop.converge(t.Context()); h.networks[id] == nil || len(h.loop.Problems()) > 0 {
 		t.Errorf("it has %v, and says %v", h.networks, h.loop.Problems())
 	}
 }

@@ -20,12 +20,12 @@ const (
 	// creationTime is the maximum expected time between the engine's pool request and the creation of the network.
 	creationTime = 20 * time.Second
 	// engineStepTime is the maximum expected time between two steps of the engine that involve no plugin call.
-	engineTime = 2 * time.Second
+	engineStepTime = 2 * time.Second
 )
 
 // errConcurrent indicates that another request is creating the network, so the loop postpones or abandons its own
 // attempt.
-var errUser = errors.New("the network is being created by another request")
+var errConcurrent = errors.New("the network is being created by another request")
 
 // attempt is the loop's most recent attempt to create a network.
 type attempt struct {
@@ -46,14 +46,14 @@ func (l *Loop) attempt(t cluster.Template) (end func(id string), err error) {
 			delete(l.requested, pool)
 		}
 	}
-	if l.contests > 0 || slices.ContainsFunc(t.Pools(), func(pool cluster.PoolKey) bool {
+	if l.waiters > 0 || slices.ContainsFunc(t.Pools(), func(pool cluster.PoolKey) bool {
 		at, ok := l.requested[pool]
-		return ok && (time.Since(at) < engineTime || l.Holds(pool))
+		return ok && (time.Since(at) < engineStepTime || l.Holds(pool))
 	}) {
-		return nil, errUser
+		return nil, errConcurrent
 	}
 	a := &attempt{template: t, requested: map[cluster.PoolKey]bool{}, done: make(chan struct{})}
-	l.attempts = append(slices.DeleteFunc(l.attempts, (*attempt).over), a)
+	l.attempts = append(slices.DeleteFunc(l.attempts, (*attempt).expired), a)
 	return func(id string) {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -64,17 +64,17 @@ func (l *Loop) attempt(t cluster.Template) (end func(id string), err error) {
 
 // expired reports whether the attempt ended long enough ago that the engine itself rejects duplicates of the name. The
 // caller must hold Loop.mu.
-func (a *attempt) over() bool { return !a.ended.IsZero() && time.Since(a.ended) > engineTime }
+func (a *attempt) expired() bool { return !a.ended.IsZero() && time.Since(a.ended) > engineStepTime }
 
 // PoolRequested must be called for each pool that the engine requests. It returns nil unless the request is for the
 // second of two concurrently created networks, one of which is the loop's. In that case, it returns a function that
 // waits for the first network and returns an error if the second must not be created. The caller must release the pool
 // before calling that function and request the pool again afterwards.
-func (l *Loop) Requested(pool cluster.PoolKey) (contest func(context.Context) error) {
+func (l *Loop) Requested(pool cluster.PoolKey) (wait func(context.Context) error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.requested[pool] = time.Now()
-	i := slices.IndexFunc(l.attempts, func(a *attempt) bool { return !a.over() && slices.Contains(a.template.Pools(), pool) })
+	i := slices.IndexFunc(l.attempts, func(a *attempt) bool { return !a.expired() && slices.Contains(a.template.Pools(), pool) })
 	if i < 0 {
 		return nil
 	}
@@ -83,15 +83,15 @@ func (l *Loop) Requested(pool cluster.PoolKey) (contest func(context.Context) er
 		a.requested[pool] = true
 		return nil
 	}
-	l.contests++
+	l.waiters++
 	return func(ctx context.Context) error {
-		err := l.makeWay(ctx, a)
+		err := l.yield(ctx, a)
 		l.Log.WithField("network", a.template.Name).WithField("second goes on", err == nil).Info("two requests created the same network concurrently")
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.contests--
+		l.waiters--
 		if err != nil {
-			return fmt.Errorf("network %s on %s was created concurrently and exists or will exist shortly; use that network: %w", text(a.template.Name), pool, err)
+			return fmt.Errorf("network %s on %s was created concurrently and exists or will exist shortly; use that network: %w", quoteName(a.template.Name), pool, err)
 		}
 		l.requested[pool] = time.Now()
 		l.attempts = slices.DeleteFunc(l.attempts, func(b *attempt) bool { return a == b })
@@ -102,27 +102,27 @@ func (l *Loop) Requested(pool cluster.PoolKey) (contest func(context.Context) er
 // yield waits for an attempt to end and removes the network that it created. There is no way to tell whether the
 // waiting pool request is the user's or the attempt's own. If it is the attempt's own, the attempt never ends even
 // though the engine lists the network, and yield returns errConcurrent.
-func (l *Loop) makeWay(ctx context.Context, a *attempt) error {
-	for pause, there := engineTime/10, false; ; {
+func (l *Loop) yield(ctx context.Context, a *attempt) error {
+	for pause, present := engineStepTime/10, false; ; {
 		if !notify.Wait(ctx, a.done, pause) {
 			return ctx.Err()
 		}
 		select {
 		case <-a.done:
-			return l.removeMade(ctx, a)
+			return l.removeCreated(ctx, a)
 		default:
 		}
-		if there {
-			return errUser
+		if present {
+			return errConcurrent
 		}
 		listed, err := l.Engine.Networks(ctx)
-		if there = err == nil && slices.ContainsFunc(listed, func(n Network) bool { return n.Template.Name == a.template.Name }); there {
-			pause = engineTime
+		if present = err == nil && slices.ContainsFunc(listed, func(n Network) bool { return n.Template.Name == a.template.Name }); present {
+			pause = engineStepTime
 		}
 	}
 }
 
-func (l *Loop) removeMade(ctx context.Context, a *attempt) error {
+func (l *Loop) removeCreated(ctx context.Context, a *attempt) error {
 	if a.id == "" {
 		return nil
 	}

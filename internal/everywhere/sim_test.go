@@ -106,7 +106,7 @@ func (w *world) newHost(name string, db *bbolt.DB) *host {
 		w: w, name: name, key: ed25519.NewKeyFromSeed(seed[:]).Public().(ed25519.PublicKey), copy: w.r, db: db,
 		networks: map[string]*docker{}, driver: map[string]bool{}, byHand: map[string]bool{},
 	}
-	if err := save(db, memory{}); err != nil {
+	if err := save(db, localState{}); err != nil {
 		w.t.Fatal(err)
 	}
 	h.start()
@@ -266,7 +266,7 @@ func (h *host) attach(ctx context.Context, pools []cluster.PoolKey) error {
 	return err
 }
 
-func (h *host) Used(_ context.Context, id, _ string) (byID, byName bool, err error) {
+func (h *host) NetworkUsed(_ context.Context, id, _ string) (byID, byName bool, err error) {
 	n, ok := h.networks[id]
 	return ok && (n.stopped || n.containers > 0), h.awaited, h.crash("when it looks for containers")
 }
@@ -294,7 +294,7 @@ func (h *host) drop(id string) error {
 	h.w.tell("%s removes %s", h.name, id)
 	delete(h.networks, id)
 	delete(h.byHand, id)
-	if err := h.loop.Removed(id); err != nil {
+	if err := h.loop.NetworkRemoved(id); err != nil {
 		h.w.t.Fatal(err)
 	}
 	delete(h.driver, id)
@@ -387,8 +387,8 @@ func (w *world) settled() error {
 		for _, p := range h.loop.Problems() {
 			said += p.Cause + "; "
 		}
-		if len(h.loop.memory.Removed) > 0 {
-			return fmt.Errorf("%s still has to tell of %v", h.name, h.loop.memory.Removed)
+		if len(h.loop.state.Removed) > 0 {
+			return fmt.Errorf("%s still has to tell of %v", h.name, h.loop.state.Removed)
 		}
 		names := map[string]*docker{}
 		for _, n := range h.networks {
@@ -444,7 +444,7 @@ func TestSimulation(t *testing.T) {
 					h.register(ctx)
 				default:
 					if !h.off {
-						h.loop.settle(ctx)
+						h.loop.converge(ctx)
 					}
 				}
 			}
@@ -469,7 +469,7 @@ func (w *world) settle(ctx context.Context) {
 			h.sync()
 			h.register(ctx)
 			h.sync()
-			if _, failed := h.loop.settle(ctx); failed != nil {
+			if _, failed := h.loop.converge(ctx); failed != nil {
 				w.tell("%s: %v", h.name, failed)
 			}
 		}
@@ -508,7 +508,7 @@ func (w *world) accidents(ctx context.Context) {
 	w.tell("%s loses its engine's files", h.name)
 	clear(h.networks)
 	clear(h.byHand)
-	h.loop.settle(ctx)
+	h.loop.converge(ctx)
 	clear(h.driver) // which it finds out later
 	w.settle(ctx)
 	if got := has(); !slices.Equal(got, want) {
@@ -551,9 +551,9 @@ func (w *world) removeOne(ctx context.Context) {
 			on.drop(id)
 		}
 	}
-	on.loop.settle(ctx)
+	on.loop.converge(ctx)
 	on.start()
-	on.loop.settle(ctx)
+	on.loop.converge(ctx)
 	for _, n := range on.networks {
 		if n.Template.Name == gone.Name && !used {
 			w.t.Errorf("%s has %s again before it could tell anybody", on.name, gone.Name)

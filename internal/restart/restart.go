@@ -34,7 +34,7 @@ const (
 
 // Engine is the local Docker Engine.
 type Engine interface {
-	Failed(ctx context.Context, matches func(networkID string) bool) ([]engine.Failed, error)
+	FailedContainers(ctx context.Context, matches func(networkID string) bool) ([]engine.FailedContainer, error)
 	Start(ctx context.Context, id string) error
 }
 
@@ -46,7 +46,7 @@ type Restarter struct {
 	wake   chan struct{}
 
 	mu       sync.Mutex
-	waiting  []engine.Failed
+	waiting  []engine.FailedContainer
 	starting string
 }
 
@@ -98,12 +98,12 @@ func (r *Restarter) Run(ctx context.Context) error {
 
 // round tries to start each waiting container once. It reports whether no containers were waiting.
 func (r *Restarter) round(ctx context.Context) (idle bool) {
-	failed, err := r.engine.Failed(ctx, r.ours)
+	failed, err := r.engine.FailedContainers(ctx, r.ours)
 	if err != nil {
 		r.log.WithError(err).Debug("cannot list stopped containers")
 		return false
 	}
-	waiting := slices.DeleteFunc(slices.Clone(failed), func(c engine.Failed) bool { return !strings.Contains(c.Error, Marker) })
+	waiting := slices.DeleteFunc(slices.Clone(failed), func(c engine.FailedContainer) bool { return !strings.Contains(c.Error, Marker) })
 	r.mu.Lock()
 	r.waiting = slices.Clone(waiting)
 	r.mu.Unlock()
@@ -113,7 +113,7 @@ func (r *Restarter) round(ctx context.Context) (idle bool) {
 		}
 		// Containers with --network container:NAME failed because that container was not running.
 		for _, other := range failed {
-			if other.Shares != "" && (other.Shares == c.Name || strings.HasPrefix(c.ID, other.Shares)) {
+			if other.NetworkContainer != "" && (other.NetworkContainer == c.Name || strings.HasPrefix(c.ID, other.NetworkContainer)) {
 				r.start(ctx, other)
 			}
 		}
@@ -122,7 +122,7 @@ func (r *Restarter) round(ctx context.Context) (idle bool) {
 }
 
 // start starts one container and reports whether it succeeded.
-func (r *Restarter) start(ctx context.Context, c engine.Failed) bool {
+func (r *Restarter) start(ctx context.Context, c engine.FailedContainer) bool {
 	r.mu.Lock()
 	r.starting = c.Name
 	r.mu.Unlock()
@@ -131,7 +131,7 @@ func (r *Restarter) start(ctx context.Context, c engine.Failed) bool {
 	r.mu.Lock()
 	r.starting = ""
 	if err == nil {
-		r.waiting = slices.DeleteFunc(r.waiting, func(w engine.Failed) bool { return w.ID == c.ID })
+		r.waiting = slices.DeleteFunc(r.waiting, func(w engine.FailedContainer) bool { return w.ID == c.ID })
 	}
 	r.mu.Unlock()
 	switch {

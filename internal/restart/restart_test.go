@@ -17,17 +17,17 @@ import (
 // fakeEngine fails each start with the error in next, and records the error as an engine does.
 type fakeEngine struct {
 	*Restarter
-	failed  []engine.Failed
+	failed  []engine.FailedContainer
 	next    string
 	started []string // what Starting returned during each successful start
 }
 
-func (e *fakeEngine) Failed(context.Context, func(string) bool) ([]engine.Failed, error) {
+func (e *fakeEngine) FailedContainers(context.Context, func(string) bool) ([]engine.FailedContainer, error) {
 	return slices.Clone(e.failed), nil
 }
 
 func (e *fakeEngine) Start(_ context.Context, id string) error {
-	i := slices.IndexFunc(e.failed, func(c engine.Failed) bool { return c.ID == id })
+	i := slices.IndexFunc(e.failed, func(c engine.FailedContainer) bool { return c.ID == id })
 	if e.next != "" {
 		e.failed[i].Error = e.next
 		return errors.New(e.next)
@@ -36,7 +36,7 @@ func (e *fakeEngine) Start(_ context.Context, id string) error {
 	return nil
 }
 
-func newEngine(failed ...engine.Failed) *fakeEngine {
+func newEngine(failed ...engine.FailedContainer) *fakeEngine {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	e := &fakeEngine{failed: failed}
@@ -48,16 +48,16 @@ const parentMissing = "failed to create endpoint web on network lan: NetworkDriv
 
 func TestRetriesUntilStarted(t *testing.T) {
 	e := newEngine(
-		engine.Failed{ID: "aa01", Name: "web", Error: parentMissing},
-		engine.Failed{ID: "bb01", Name: "by-id", Error: "cannot join network of a non running container", Shares: "aa01"},
-		engine.Failed{ID: "bb02", Name: "by-name", Error: "cannot join network of a non running container", Shares: "web"},
-		engine.Failed{ID: "cc01", Name: "broken", Error: "executable file not found"},
-		engine.Failed{ID: "cc02", Name: "of-broken", Error: "cannot join network of a non running container", Shares: "broken"},
+		engine.FailedContainer{ID: "aa01", Name: "web", Error: parentMissing},
+		engine.FailedContainer{ID: "bb01", Name: "by-id", Error: "cannot join network of a non running container", NetworkContainer: "aa01"},
+		engine.FailedContainer{ID: "bb02", Name: "by-name", Error: "cannot join network of a non running container", NetworkContainer: "web"},
+		engine.FailedContainer{ID: "cc01", Name: "broken", Error: "executable file not found"},
+		engine.FailedContainer{ID: "cc02", Name: "of-broken", Error: "cannot join network of a non running container", NetworkContainer: "broken"},
 	)
 	want := []string{"web", "by-id", "by-name"}
 	for n := range 100 {
 		want = append(want, fmt.Sprint("c", n))
-		e.failed = append(e.failed, engine.Failed{ID: fmt.Sprint("dd", n), Name: want[len(want)-1], Error: parentMissing})
+		e.failed = append(e.failed, engine.FailedContainer{ID: fmt.Sprint("dd", n), Name: want[len(want)-1], Error: parentMissing})
 	}
 	e.next = parentMissing
 	if e.round(t.Context()) || len(e.Problems()) != 101 || !strings.HasSuffix(e.Problems()[0].Cause, "start failed: join: parent eth1 does not exist") {
@@ -73,7 +73,7 @@ func TestRetriesUntilStarted(t *testing.T) {
 }
 
 func TestStopsAtPermanentError(t *testing.T) {
-	e := newEngine(engine.Failed{ID: "aa01", Name: "web", Error: parentMissing})
+	e := newEngine(engine.FailedContainer{ID: "aa01", Name: "web", Error: parentMissing})
 	e.next = "address 10.0.0.5 is in use by web on host2"
 	e.round(t.Context())
 	e.next = ""

@@ -24,37 +24,37 @@ type candidate struct {
 
 // candidates returns the container addresses on all hosts, starting with the local containers.
 func (t *Tracer) candidates() []candidate {
-	var here, elsewhere []candidate
-	told := map[cluster.EndpointID]cluster.Record{}
+	var local, remote []candidate
+	records := map[cluster.EndpointID]cluster.Record{}
 	for key, r := range t.Records() {
-		told[key.Endpoint] = r
+		records[key.Endpoint] = r
 	}
 	for end, id := range t.Driver.TraceEnds() {
-		end.Name = told[id].Name
-		here = append(here, candidate{end, id, told[id].Names.List()})
+		end.Name = records[id].Name
+		local = append(local, candidate{end, id, records[id].Names.List()})
 	}
 	for _, s := range t.Streams() {
 		for _, r := range s.Records {
 			for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
 				if r.Endpoint != (cluster.EndpointID{}) && a.IsValid() && s.Owner != t.Self {
-					elsewhere = append(elsewhere, candidate{driver.TraceEnd{Name: r.Name, Host: s.Owner, Network: r.Network, Addr: a}, r.Endpoint, r.Names.List()})
+					remote = append(remote, candidate{driver.TraceEnd{Name: r.Name, Host: s.Owner, Network: r.Network, Addr: a}, r.Endpoint, r.Names.List()})
 				}
 			}
 		}
 	}
-	for _, list := range [][]candidate{here, elsewhere} {
+	for _, list := range [][]candidate{local, remote} {
 		slices.SortFunc(list, func(a, b candidate) int {
 			return cmp.Or(cmp.Compare(a.Host, b.Host), cmp.Compare(a.Network, b.Network), a.Addr.Compare(b.Addr))
 		})
 	}
-	return slices.Concat(here, elsewhere)
+	return slices.Concat(local, remote)
 }
 
 // container returns a key that identifies the container to which the address belongs.
 func (c candidate) container() string { return string(c.Host) + " " + cmp.Or(c.Name, c.id.String()) }
 
 // hasName reports whether text is the container's Docker name or one of its DNS names.
-func (c candidate) called(text string) bool {
+func (c candidate) hasName(text string) bool {
 	return text != "" && c.Name == text || slices.ContainsFunc(c.names, func(name string) bool { return strings.EqualFold(name, text) })
 }
 
@@ -71,11 +71,11 @@ func (c candidate) hasID(text string) bool {
 }
 
 // match returns the candidates that text refers to. It tries text as an IP address, then as a name, and then as an ID.
-func pick(known []candidate, text string) (out []candidate) {
+func match(known []candidate, text string) (out []candidate) {
 	if a, err := netip.ParseAddr(text); err == nil {
 		return matching(known, func(c candidate) bool { return c.Addr == a.Unmap() })
 	}
-	if out = matching(known, func(c candidate) bool { return c.called(text) }); out == nil {
+	if out = matching(known, func(c candidate) bool { return c.hasName(text) }); out == nil {
 		out = matching(known, func(c candidate) bool { return c.hasID(text) })
 	}
 	return out
@@ -92,7 +92,7 @@ func matching(known []candidate, is func(candidate) bool) (out []candidate) {
 
 // uniqueContainer returns an error if the candidates belong to more than one container. A single local container takes
 // precedence over remote containers, as it does for Docker names.
-func one(found []candidate, text string, here cluster.HostID, hostName func(cluster.HostID) string) ([]candidate, error) {
+func uniqueContainer(found []candidate, text string, local cluster.HostID, hostName func(cluster.HostID) string) ([]candidate, error) {
 	containers := func(list []candidate) (out []string) {
 		for _, c := range list {
 			if !slices.Contains(out, c.container()) {
@@ -101,7 +101,7 @@ func one(found []candidate, text string, here cluster.HostID, hostName func(clus
 		}
 		return out
 	}
-	if own := matching(found, func(c candidate) bool { return c.Host == here }); len(containers(own)) == 1 {
+	if own := matching(found, func(c candidate) bool { return c.Host == local }); len(containers(own)) == 1 {
 		return own, nil
 	}
 	if len(containers(found)) < 2 {
@@ -127,8 +127,8 @@ func ends(found []candidate, v6 bool) (out []driver.TraceEnd) {
 }
 
 // resolveSource returns the possible ends for the source of a trace.
-func (t *Tracer) from(ctx context.Context, req report.TraceRequest, known []candidate) ([]driver.TraceEnd, error) {
-	found, err := one(pick(known, req.From), req.From, t.Self, t.Registry().HostName)
+func (t *Tracer) resolveSource(ctx context.Context, req report.TraceRequest, known []candidate) ([]driver.TraceEnd, error) {
+	found, err := uniqueContainer(match(known, req.From), req.From, t.Self, t.Registry().HostName)
 	if err != nil {
 		return nil, err
 	}
@@ -143,29 +143,29 @@ func (t *Tracer) from(ctx context.Context, req report.TraceRequest, known []cand
 
 // resolveDestination returns the possible ends for the destination of a trace. If the destination is a DNS name, hop
 // describes how the name resolves in the source container.
-func (t *Tracer) to(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
-	found := pick(known, req.To)
+func (t *Tracer) resolveDestination(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
+	found := match(known, req.To)
 	id, at, isHost := t.host(req.To)
 	a, notAddr := netip.ParseAddr(req.To)
 	switch {
 	case len(found) == 0 && isHost:
 		return []driver.TraceEnd{{Name: t.Registry().HostName(id), Host: id, Addr: at}}, nil, nil
 	case len(found) == 0 && notAddr == nil:
-		return []driver.TraceEnd{t.addressOfNobody(a.Unmap(), from)}, nil, nil
-	case len(found) > 0 && (notAddr == nil || !share(from, ends(found, false))): // an IP address, or a name that the source cannot resolve
+		return []driver.TraceEnd{t.unassignedEnd(a.Unmap(), from)}, nil, nil
+	case len(found) > 0 && (notAddr == nil || !shareNetwork(from, ends(found, false))): // an IP address, or a name that the source cannot resolve
 		return ends(found, req.IPv6), nil, nil
-	case from[0].Network == 0 || len(found) > 0 && !found[0].called(req.To): // the source is a host, or the destination is an ID
-		if found, err = one(found, req.To, t.Self, t.Registry().HostName); err == nil && len(found) == 0 {
+	case from[0].Network == 0 || len(found) > 0 && !found[0].hasName(req.To): // the source is a host, or the destination is an ID
+		if found, err = uniqueContainer(found, req.To, t.Self, t.Registry().HostName); err == nil && len(found) == 0 {
 			err = t.notFound(ctx, req.To)
 		}
 		return ends(found, req.IPv6), nil, err
 	}
-	return t.named(ctx, req, from, known, found)
+	return t.resolveName(ctx, req, from, known, found)
 }
 
 // unassignedEnd returns the end for an address that no container has. The address may be in one of the source's
 // networks or outside the cluster.
-func (t *Tracer) addressOfNobody(a netip.Addr, from []driver.TraceEnd) driver.TraceEnd {
+func (t *Tracer) unassignedEnd(a netip.Addr, from []driver.TraceEnd) driver.TraceEnd {
 	end := driver.TraceEnd{Addr: a}
 	for _, own := range from {
 		for _, p := range t.Registry().Networks[own.Network].Pools {
@@ -179,16 +179,16 @@ func (t *Tracer) addressOfNobody(a netip.Addr, from []driver.TraceEnd) driver.Tr
 
 // resolveName resolves the destination name from inside the source container. found contains the containers to which
 // the name is expected to resolve.
-func (t *Tracer) named(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known, found []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
-	answer, err := ask(ctx, t, from[0].Host, nameMethod, nameRequest{from[0], req.To, req.IPv6}, t.ownName)
+func (t *Tracer) resolveName(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known, found []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
+	answer, err := call(ctx, t, from[0].Host, nameMethod, nameRequest{from[0], req.To, req.IPv6}, t.localName)
 	if err != nil {
-		h := unanswered(t.about(from[0].Host), err, t.Problems())
+		h := unansweredHop(t.problemHost(from[0].Host), err, t.Problems())
 		answer.Hop = &h
 	} else if len(found) > 0 && answer.Hop.Wrong() {
-		*answer.Hop = answer.Hop.With(withheld(from[0], t.about(found[0].Host), t.Problems()))
+		*answer.Hop = answer.Hop.With(nameWithheldProblem(from[0], t.problemHost(found[0].Host), t.Problems()))
 	}
 	for _, a := range answer.Addrs {
-		near := matching(known, func(c candidate) bool { return c.Addr == a && share(from, []driver.TraceEnd{c.TraceEnd}) })
+		near := matching(known, func(c candidate) bool { return c.Addr == a && shareNetwork(from, []driver.TraceEnd{c.TraceEnd}) })
 		if to = append(to, ends(near, a.Is6())...); len(near) == 0 {
 			to = append(to, driver.TraceEnd{Name: req.To, Addr: a})
 		}
@@ -204,15 +204,15 @@ func (t *Tracer) named(ctx context.Context, req report.TraceRequest, from []driv
 
 // nameWithheldProblem explains why a name does not resolve although it belongs to a running container in the source's
 // network.
-func withheld(asks driver.TraceEnd, host problem.Host, known driver.TraceKnown) problem.Problem {
-	if p, ok := known.About(host.ID, problem.HostOff, problem.PluginOff, problem.HostFiltered, problem.GossipSilent); ok {
+func nameWithheldProblem(asks driver.TraceEnd, host problem.Host, known driver.TraceProblems) problem.Problem {
+	if p, ok := known.ForHost(host.ID, problem.HostOff, problem.PluginOff, problem.HostFiltered, problem.GossipSilent); ok {
 		return p
 	}
 	return problem.New(problem.TraceNameWithheld, problem.Facts{Container: asks.String(), Hosts: []problem.Host{host}})
 }
 
 // shareNetwork reports whether the two containers have a network in common.
-func share(from, to []driver.TraceEnd) bool {
+func shareNetwork(from, to []driver.TraceEnd) bool {
 	return slices.ContainsFunc(from, func(a driver.TraceEnd) bool {
 		return slices.ContainsFunc(to, func(b driver.TraceEnd) bool { return a.Network == b.Network })
 	})
@@ -230,27 +230,27 @@ func (t *Tracer) host(text string) (cluster.HostID, netip.Addr, bool) {
 }
 
 // maxFindHosts limits how many hosts are queried for a container that is not in any cluster network.
-const findMost = 64
+const maxFindHosts = 64
 
 // notFound returns an error that explains why a container is unknown to the cluster. It queries the engines of the live
 // hosts for the container's state.
 func (t *Tracer) notFound(ctx context.Context, name string) error {
 	var mu sync.Mutex
 	var wait sync.WaitGroup
-	var said []string
+	var states []string
 	members := slices.DeleteFunc(t.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive })
-	for _, m := range members[:min(len(members), findMost)] {
+	for _, m := range members[:min(len(members), maxFindHosts)] {
 		wait.Go(func() {
-			if found, err := ask(ctx, t, m.ID, findMethod, findRequest{name}, t.ownFind); err == nil && found.State != "" {
+			if found, err := call(ctx, t, m.ID, findMethod, findRequest{name}, t.localFind); err == nil && found.State != "" {
 				mu.Lock()
 				defer mu.Unlock()
-				said = append(said, fmt.Sprintf("container %q on %s %s", name, m.Info.Name, found.State))
+				states = append(states, fmt.Sprintf("container %q on %s %s", name, m.Info.Name, found.State))
 			}
 		})
 	}
 	wait.Wait()
-	if slices.Sort(said); len(said) > 0 {
-		return fmt.Errorf("%s", strings.Join(said, "; "))
+	if slices.Sort(states); len(states) > 0 {
+		return fmt.Errorf("%s", strings.Join(states, "; "))
 	}
 	return fmt.Errorf("%q is not a running container in an isthmus network, a host, or an IP address; see isthmus endpoints", name)
 }

@@ -33,15 +33,15 @@ const (
 
 type (
 	partRequest struct {
-		Own   driver.TraceEnd `json:"own"`
-		Peer  driver.TraceEnd `json:"peer"`
-		Probe bool            `json:"probe,omitempty"`
-		Back  bool            `json:"back,omitempty"` // Own is the destination of the trace
+		Own     driver.TraceEnd `json:"own"`
+		Peer    driver.TraceEnd `json:"peer"`
+		Probe   bool            `json:"probe,omitempty"`
+		Reverse bool            `json:"back,omitempty"` // Own is the destination of the trace
 	}
 	partReply struct {
-		Hops   []driver.TraceHop  `json:"hops"`
-		Echoes []report.TraceEcho `json:"echoes,omitempty"`
-		Apart  bool               `json:"apart,omitempty"` // the two ends have no network in common
+		Hops     []driver.TraceHop  `json:"hops"`
+		Echoes   []report.TraceEcho `json:"echoes,omitempty"`
+		Disjoint bool               `json:"apart,omitempty"` // the two ends have no network in common
 	}
 	nameRequest struct {
 		Own  driver.TraceEnd `json:"own"`
@@ -71,48 +71,48 @@ type (
 
 // RegisterHandlers registers the RPC handlers that serve trace requests from other hosts.
 func (t *Tracer) Answer() {
-	transport.Handle(t.Transport, partMethod, answerAny(t.ownPart))
-	transport.Handle(t.Transport, nameMethod, answerAny(t.ownName))
-	transport.Handle(t.Transport, portMethod, answerAny(t.ownPort))
-	transport.Handle(t.Transport, findMethod, answerAny(t.ownFind))
+	transport.Handle(t.Transport, partMethod, anyCaller(t.localPart))
+	transport.Handle(t.Transport, nameMethod, anyCaller(t.localName))
+	transport.Handle(t.Transport, portMethod, anyCaller(t.localPort))
+	transport.Handle(t.Transport, findMethod, anyCaller(t.localFind))
 }
 
 // anyCaller adapts fn to an RPC handler that ignores the identity of the calling host.
-func answerAny[Req, Resp any](fn func(context.Context, Req) (Resp, error)) func(context.Context, cluster.HostID, Req) (Resp, error) {
+func anyCaller[Req, Resp any](fn func(context.Context, Req) (Resp, error)) func(context.Context, cluster.HostID, Req) (Resp, error) {
 	return func(ctx context.Context, _ cluster.HostID, req Req) (Resp, error) { return fn(ctx, req) }
 }
 
 // pingTimeout is how long a trace waits for ping replies.
-const echoTime = 1500 * time.Millisecond
+const pingTimeout = 1500 * time.Millisecond
 
 // The packet loss test sends lossProbes pings and waits lossTimeout for the last reply.
 const (
-	manyEchoes = 100
-	lossTime   = 700 * time.Millisecond
+	lossProbes  = 100
+	lossTimeout = 700 * time.Millisecond
 )
 
-func (t *Tracer) ownPart(ctx context.Context, req partRequest) (part partReply, err error) {
-	ns, unseen := t.namespaceOf(req.Own)
+func (t *Tracer) localPart(ctx context.Context, req partRequest) (part partReply, err error) {
+	ns, nsErr := t.namespaceOf(req.Own)
 	if ns != nil {
 		defer ns.Close()
 	}
 	own := req.Own
-	inside := look(ns, unseen, own.Addr, req.Peer.Addr)
+	inside := inspectNamespace(ns, nsErr, own.Addr, req.Peer.Addr)
 	if req.Peer.Network == 0 && inside.Dev != inside.Name { // the packets leave through another network of the container
 		if via := t.Driver.TraceVia(own, inside.Dev); via != own {
-			own, inside = via, look(ns, unseen, via.Addr, req.Peer.Addr)
+			own, inside = via, inspectNamespace(ns, nsErr, via.Addr, req.Peer.Addr)
 		}
 	}
-	way, err := t.Driver.Trace(ctx, own, req.Peer, driver.TraceSight{
-		Inside: inside, Back: req.Back, Known: t.Problems(),
-		Echo: func(way driver.TraceWay) (e driver.TraceEcho) {
-			if inside.Unseen == "" {
-				part.Echoes, e = t.echoes(ctx, ns, own, req, way)
+	path, err := t.Driver.Trace(ctx, own, req.Peer, driver.TraceInput{
+		Namespace: inside, Reverse: req.Reverse, Problems: t.Problems(),
+		Ping: func(path driver.TracePath) (e driver.TracePing) {
+			if inside.Err == "" {
+				part.Echoes, e = t.ping(ctx, ns, own, req, path)
 			}
 			return e
 		},
 	})
-	part.Hops, part.Apart = way.Hops, way.Apart
+	part.Hops, part.Disjoint = path.Hops, path.Disjoint
 	return part, err
 }
 
@@ -128,57 +128,57 @@ func (t *Tracer) namespaceOf(end driver.TraceEnd) (*os.File, error) {
 	return sandbox.Open(path, sandbox.Dir)
 }
 
-func look(ns *os.File, unseen error, from, to netip.Addr) driver.TraceInside {
+func inspectNamespace(ns *os.File, nsErr error, from, to netip.Addr) driver.TraceNamespace {
 	var v within.View
-	if unseen == nil {
-		v, unseen = within.Look(ns, from, to)
+	if nsErr == nil {
+		v, nsErr = within.Inspect(ns, from, to)
 	}
-	out := driver.TraceInside{Name: v.Name, Up: v.Up, MTU: v.MTU, Dev: v.Dev, DevMTU: v.DevMTU, Via: v.Via}
-	if unseen != nil {
-		out.Unseen = unseen.Error()
+	out := driver.TraceNamespace{Name: v.Name, Up: v.Up, MTU: v.MTU, Dev: v.Dev, DevMTU: v.DevMTU, Via: v.Via}
+	if nsErr != nil {
+		out.Err = nsErr.Error()
 	}
 	return out
 }
 
 // ping pings the other end with one small and one MTU-sized packet. If the other end is outside the cluster, it pings
 // only the first router, unless the user passed --probe.
-func (t *Tracer) echoes(ctx context.Context, ns *os.File, own driver.TraceEnd, req partRequest, way driver.TraceWay) (out []report.TraceEcho, e driver.TraceEcho) {
+func (t *Tracer) ping(ctx context.Context, ns *os.File, own driver.TraceEnd, req partRequest, path driver.TracePath) (out []report.TraceEcho, e driver.TracePing) {
 	to, name := req.Peer.Addr, req.Peer.String()
 	if req.Peer.Host == "" && !req.Probe {
-		to = way.Router
+		to = path.Router
 		name = "router " + to.String()
 	}
 	if !to.IsValid() || own.Addr.Is4() != to.Is4() {
 		return nil, e
 	}
 	whole := ctx
-	ctx, cancel := context.WithTimeout(ctx, echoTime)
+	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
-	there := t.vtepOf(req.Peer.Host)
+	vtep := t.vtepOf(req.Peer.Host)
 	var host sync.WaitGroup
-	if there.IsValid() && req.Peer.Host != t.Self {
+	if vtep.IsValid() && req.Peer.Host != t.Self {
 		host.Go(func() {
-			answered, err := t.Kernel.Ping(ctx, []kernel.Echo{{Dst: there}})
-			e.Host = err != nil || answered[0]
+			answered, err := t.Kernel.Ping(ctx, []kernel.Echo{{Dst: vtep}})
+			e.HostReplied = err != nil || answered[0]
 		})
 	} else {
-		e.Host = true // there is no remote host to ping
+		e.HostReplied = true // there is no remote host to ping
 	}
-	sizes := []int{64, max(64, way.MTU)}
-	took, err := within.Echo(ctx, ns, to, sizes...)
+	sizes := []int{64, max(64, path.MTU)}
+	took, err := within.Ping(ctx, ns, to, sizes...)
 	host.Wait()
 	if err != nil {
 		t.Log.WithError(err).Debug("cannot send pings for a trace")
 		return nil, e
 	}
-	e.Asked = true
+	e.Attempted = true
 	for i, t := range took {
-		e.End = e.End || t > 0
+		e.PeerReplied = e.PeerReplied || t > 0
 		out = append(out, report.TraceEcho{From: own.String(), To: name, Size: sizes[i], Millis: float64(t.Microseconds()) / 1000})
 	}
 	if took[0] > 0 && req.Peer.Network != 0 && req.Peer.Host != t.Self { // only for containers; hosts and routers may rate-limit replies
-		if lost, err := within.Lost(whole, ns, to, manyEchoes, lossTime); err == nil {
-			e.Sent, e.Lost = manyEchoes, lost
+		if lost, err := within.CountLost(whole, ns, to, lossProbes, lossTimeout); err == nil {
+			e.Sent, e.Lost = lossProbes, lost
 		}
 	}
 	return out, e
@@ -196,7 +196,7 @@ func (t *Tracer) vtepOf(host cluster.HostID) netip.Addr {
 }
 
 // localName resolves a name from inside a local container and reports which resolver answered.
-func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error) {
+func (t *Tracer) localName(ctx context.Context, req nameRequest) (nameReply, error) {
 	hop := &driver.TraceHop{Host: t.Name, Kind: "name", Text: req.Name}
 	ns, err := t.namespaceOf(req.Own)
 	if err != nil {
@@ -205,7 +205,7 @@ func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error
 		return nameReply{Hop: hop}, nil
 	}
 	defer ns.Close()
-	ctx, cancel := context.WithTimeout(ctx, 2*echoTime)
+	ctx, cancel := context.WithTimeout(ctx, 2*pingTimeout)
 	defer cancel()
 	addrs, err := within.Resolve(ctx, ns, req.Name, req.IPv6)
 	if err == nil && len(addrs) == 0 {
@@ -232,7 +232,7 @@ func (t *Tracer) ownName(ctx context.Context, req nameRequest) (nameReply, error
 
 // localPort traces a published port of this host to its container, regardless of whether isthmus or Docker published
 // the port.
-func (t *Tracer) ownPort(ctx context.Context, req portRequest) (out portReply, err error) {
+func (t *Tracer) localPort(ctx context.Context, req portRequest) (out portReply, err error) {
 	port, own, ok := t.Driver.TracePort(req.Proto, req.Port)
 	if !ok {
 		return t.dockerPort(ctx, req)
@@ -242,24 +242,24 @@ func (t *Tracer) ownPort(ctx context.Context, req portRequest) (out portReply, e
 			own.Name = c.Name
 		}
 	}
-	ns, unseen := t.namespaceOf(own)
+	ns, nsErr := t.namespaceOf(own)
 	if ns != nil {
 		defer ns.Close()
 	}
 	known := t.Problems()
-	way, err := t.Driver.TracePublished(ctx, port, own, driver.TraceSight{Inside: look(ns, unseen, own.Addr, t.Underlay()), Known: known})
+	path, err := t.Driver.TracePublished(ctx, port, own, driver.TraceInput{Namespace: inspectNamespace(ns, nsErr, own.Addr, t.Underlay()), Problems: known})
 	if err != nil {
 		return out, err
 	}
 	if !port.Host.Addr().IsLoopback() {
-		way.Hops = slices.Insert(way.Hops, 1, t.outside(ctx, known, way.Delivers)...)
+		path.Hops = slices.Insert(path.Hops, 1, t.inboundHops(ctx, known, path.DeliveryDev)...)
 	}
-	return portReply{append(way.Hops, t.listener(ns, unseen, own.String(), req.Proto, port.To.Port())), own.String(), port.To.String()}, nil
+	return portReply{append(path.Hops, t.listener(ns, nsErr, own.String(), req.Proto, port.To.Port())), own.String(), port.To.String()}, nil
 }
 
 // inboundHops returns the hop that blocks all external access to a published port, or nil if there is none.
-func (t *Tracer) outside(ctx context.Context, known driver.TraceKnown, delivers string) []driver.TraceHop {
-	hop, wrong := t.Driver.TraceOutside(ctx, known, delivers)
+func (t *Tracer) inboundHops(ctx context.Context, known driver.TraceProblems, deliveryDev string) []driver.TraceHop {
+	hop, wrong := t.Driver.TraceInbound(ctx, known, deliveryDev)
 	if !wrong {
 		return nil
 	}
@@ -277,35 +277,35 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 		return portReply{Hops: []driver.TraceHop{hop.With(problem.New(problem.TraceUnpublished, problem.Facts{}))}}, nil
 	}
 	hop.Text += fmt.Sprintf(" is forwarded to port %d of %s by Docker", p.Port, p.Name)
-	ns, unseen := sandbox.Open(p.Sandbox, sandbox.Dir)
-	if unseen == nil {
+	ns, nsErr := sandbox.Open(p.Sandbox, sandbox.Dir)
+	if nsErr == nil {
 		defer ns.Close()
 	}
-	hops := append([]driver.TraceHop{hop}, t.outside(ctx, t.Problems(), "")...)
-	return portReply{append(hops, t.listener(ns, unseen, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
+	hops := append([]driver.TraceHop{hop}, t.inboundHops(ctx, t.Problems(), "")...)
+	return portReply{append(hops, t.listener(ns, nsErr, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
 }
 
 // listener returns a hop that shows whether a program in the container listens on the port.
-func (t *Tracer) listener(ns *os.File, unseen error, who, proto string, port uint16) driver.TraceHop {
-	hop := driver.TraceHop{Host: t.Name, Kind: "program", Text: fmt.Sprintf("%s listens on %s %d", who, proto, port)}
-	found, err := false, unseen
+func (t *Tracer) listener(ns *os.File, nsErr error, container, proto string, port uint16) driver.TraceHop {
+	hop := driver.TraceHop{Host: t.Name, Kind: "program", Text: fmt.Sprintf("%s listens on %s %d", container, proto, port)}
+	found, err := false, nsErr
 	if err == nil {
 		found, err = within.Listens(ns, proto, port)
 	}
 	switch {
 	case err != nil:
 		hop.Unknown = true
-		hop = hop.With(problem.New(problem.TraceUnseen, problem.Facts{Container: who, Seen: err.Error()}))
+		hop = hop.With(problem.New(problem.TraceUnseen, problem.Facts{Container: container, Seen: err.Error()}))
 	case !found:
-		hop.Text = fmt.Sprintf("%s %d of %s", proto, port, who)
+		hop.Text = fmt.Sprintf("%s %d of %s", proto, port, container)
 		hop = hop.With(problem.New(problem.TraceNoListener, problem.Facts{}))
 	}
 	return hop
 }
 
 // localFind returns the local engine's state of a container that is unknown to the cluster.
-func (t *Tracer) ownFind(ctx context.Context, req findRequest) (findReply, error) {
-	running, ok, err := t.Engine.Runs(ctx, req.Name)
+func (t *Tracer) localFind(ctx context.Context, req findRequest) (findReply, error) {
+	running, ok, err := t.Engine.IsRunning(ctx, req.Name)
 	switch {
 	case err != nil:
 		return findReply{}, errors.New("cannot query Docker")

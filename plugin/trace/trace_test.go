@@ -41,7 +41,7 @@ func TestTraceEnds(t *testing.T) {
 		{"", ""},
 		{"db", `several containers are called "db": name one by its address, of 10.1.0.5 on host2, 10.1.0.6 on host3`},
 	} {
-		found, err := one(pick(known, c.text), c.text, "host1", func(id cluster.HostID) string { return string(id) })
+		found, err := uniqueContainer(match(known, c.text), c.text, "host1", func(id cluster.HostID) string { return string(id) })
 		var got []string
 		for _, e := range ends(found, false) {
 			got = append(got, e.Addr.String())
@@ -66,7 +66,7 @@ func TestTraceEnds(t *testing.T) {
 // TestTraceJudged: a way is well only if no hop is wrong and all echoes are answered.
 func TestTraceJudged(t *testing.T) {
 	well, wrong := driver.TraceHop{}, driver.TraceHop{}.With(problem.New(problem.TraceMissing, problem.Facts{}))
-	old := unanswered(problem.Host{Name: "host2"}, fmt.Errorf("ask host host2: %w", transport.ErrNoMethod), nil)
+	old := unansweredHop(problem.Host{Name: "host2"}, fmt.Errorf("ask host host2: %w", transport.ErrNoMethod), nil)
 	answered, lost := report.TraceEcho{Millis: 1}, report.TraceEcho{}
 	for _, c := range []struct {
 		hops   []driver.TraceHop
@@ -82,7 +82,7 @@ func TestTraceJudged(t *testing.T) {
 		{[]driver.TraceHop{well, old}, []report.TraceEcho{answered}, "false 1 trace-earlier"},
 	} {
 		r := report.Trace{Hops: c.hops, Echoes: c.echoes}
-		judge(&r, true)
+		setVerdict(&r, true)
 		if got := fmt.Sprint(r.Well, " ", r.First, " ", r.Code); got != c.want || (r.Cause == "") != (r.Well || r.First >= 0) {
 			t.Errorf("%+v %+v: %q, want %q", c.hops, c.echoes, got, c.want)
 		}
@@ -95,10 +95,10 @@ func TestTraceJudged(t *testing.T) {
 // TestTraceOfDeadHost: the name of a container there is right, and the host is what is wrong.
 func TestTraceOfDeadHost(t *testing.T) {
 	host2, web := problem.Host{ID: "2", Name: "host2"}, driver.TraceEnd{Name: "web"}
-	off := driver.TraceKnown{problem.New(problem.HostOff, problem.Facts{Hosts: []problem.Host{host2}})}
-	stopped := driver.TraceKnown{problem.New(problem.PluginOff, problem.Facts{Hosts: []problem.Host{host2}})}
+	off := driver.TraceProblems{problem.New(problem.HostOff, problem.Facts{Hosts: []problem.Host{host2}})}
+	stopped := driver.TraceProblems{problem.New(problem.PluginOff, problem.Facts{Hosts: []problem.Host{host2}})}
 	for _, c := range []struct {
-		known      driver.TraceKnown
+		known      driver.TraceProblems
 		name, part problem.Code
 		wrong      bool
 	}{
@@ -106,10 +106,10 @@ func TestTraceOfDeadHost(t *testing.T) {
 		{stopped, problem.PluginOff, problem.PluginOff, false},
 		{nil, problem.TraceNameWithheld, problem.TraceUnanswered, false},
 	} {
-		if got := withheld(web, host2, c.known); got.Code != c.name {
+		if got := nameWithheldProblem(web, host2, c.known); got.Code != c.name {
 			t.Errorf("the name: %s, want %s", got.Code, c.name)
 		}
-		if got := unanswered(host2, context.DeadlineExceeded, c.known); got.Code != c.part || got.Wrong() != c.wrong {
+		if got := unansweredHop(host2, context.DeadlineExceeded, c.known); got.Code != c.part || got.Wrong() != c.wrong {
 			t.Errorf("its part: %+v, want %s", got, c.part)
 		}
 	}

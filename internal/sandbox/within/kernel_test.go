@@ -49,7 +49,7 @@ func TestLook(t *testing.T) {
 		{"ip link set eth0 mtu 1400 down", here, there, View{Name: "eth0", MTU: 1400}},
 	} {
 		a.Sh("%s", c.change)
-		if got, err := Look(ns, c.from, c.to); err != nil || got != c.want {
+		if got, err := Inspect(ns, c.from, c.to); err != nil || got != c.want {
 			t.Errorf("%s, from %s to %s: %+v, %v, want %+v", c.change, c.from, c.to, got, err, c.want)
 		}
 	}
@@ -62,7 +62,7 @@ func TestEcho(t *testing.T) {
 		t.Helper()
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
-		took, err := Echo(ctx, ns, to, sizes...)
+		took, err := Ping(ctx, ns, to, sizes...)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -156,7 +156,7 @@ func TestResolve(t *testing.T) {
 // TestLost: each echo is sent once, so that those which get lost are counted.
 func TestLost(t *testing.T) {
 	_, b, ns := pair(t)
-	if _, err := Echo(t.Context(), ns, there, 64); err != nil { // they know each other's MAC then
+	if _, err := Ping(t.Context(), ns, there, 64); err != nil { // they know each other's MAC then
 		t.Fatal(err)
 	}
 	for _, c := range []struct {
@@ -167,7 +167,7 @@ func TestLost(t *testing.T) {
 		{"nft 'add table ip lossy; add chain ip lossy in { type filter hook input priority 0; }; add rule ip lossy in icmp type echo-request numgen inc mod 10 0 drop'", 10},
 	} {
 		b.Sh("%s", c.change)
-		if lost, err := Lost(t.Context(), ns, there, 100, time.Second); err != nil || lost != c.want {
+		if lost, err := CountLost(t.Context(), ns, there, 100, time.Second); err != nil || lost != c.want {
 			t.Errorf("%s: %d lost, %v, want %d", c.change, lost, err, c.want)
 		}
 	}

@@ -36,7 +36,7 @@ type View struct {
 }
 
 // Inspect returns the View for packets from one address to another in namespace ns.
-func Look(ns *os.File, from, to netip.Addr) (v View, err error) {
+func Inspect(ns *os.File, from, to netip.Addr) (v View, err error) {
 	err = sandbox.Enter(int(ns.Fd()), func() error {
 		in, err := netlink.NewHandle(unix.NETLINK_ROUTE)
 		if err != nil {
@@ -79,11 +79,11 @@ func addrOf(ip net.IP) netip.Addr {
 }
 
 // retryInterval is how long Ping waits for a reply before it resends a request.
-const again = 500 * time.Millisecond
+const retryInterval = 500 * time.Millisecond
 
 // Ping sends ICMP echo requests to an address, one for each of the given IP packet sizes, with fragmentation disabled.
 // It returns the round-trip time for each size, or 0 if no reply arrived in time. ctx must have a deadline.
-func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time.Duration, error) {
+func Ping(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time.Duration, error) {
 	took := make([]time.Duration, len(sizes))
 	family := familyOf(to)
 	conn, err := family.open(ctx, ns)
@@ -99,7 +99,7 @@ func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time
 				family.send(conn, to, id, i, size)
 			}
 		}
-		if family.receive(conn, to, id, sent, time.Now().Add(again), took) {
+		if family.receive(conn, to, id, sent, time.Now().Add(retryInterval), took) {
 			break
 		}
 	}
@@ -108,7 +108,7 @@ func Echo(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time
 
 // CountLost sends n small echo requests to an address without retries, and returns how many of them are still
 // unanswered after wait.
-func Lost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Duration) (lost int, err error) {
+func CountLost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Duration) (lost int, err error) {
 	family := familyOf(to)
 	conn, err := family.open(ctx, ns)
 	if err != nil {
@@ -161,13 +161,13 @@ type family struct {
 
 func familyOf(a netip.Addr) family {
 	if a.Is4() {
-		return family{"ip4:icmp", "0.0.0.0", 1, 20 + 8, ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply, whole(unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)}
+		return family{"ip4:icmp", "0.0.0.0", 1, 20 + 8, ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply, dontFragment(unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)}
 	}
-	return family{"ip6:ipv6-icmp", "::", 58, 40 + 8, ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply, whole(unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)}
+	return family{"ip6:ipv6-icmp", "::", 58, 40 + 8, ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply, dontFragment(unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)}
 }
 
 // dontFragment returns a socket control function that sets the given option to disable fragmentation.
-func whole(level, option, value int) func(_, _ string, c syscall.RawConn) error {
+func dontFragment(level, option, value int) func(_, _ string, c syscall.RawConn) error {
 	return func(_, _ string, c syscall.RawConn) error {
 		var failed error
 		err := c.Control(func(fd uintptr) { failed = unix.SetsockoptInt(int(fd), level, option, value) })

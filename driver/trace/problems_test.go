@@ -23,17 +23,17 @@ func about(code problem.Code, host cluster.HostID) problem.Problem {
 
 // TestConclusions: a trace names the cause that the diagnosis of the host has, if that is of this way and the echoes agree.
 func TestConclusions(t *testing.T) {
-	answered, silent, dead := trace.Echo{Asked: true, End: true, Host: true}, trace.Echo{Asked: true, Host: true}, trace.Echo{Asked: true}
+	answered, silent, dead := trace.Ping{Attempted: true, PeerReplied: true, HostReplied: true}, trace.Ping{Attempted: true, HostReplied: true}, trace.Ping{Attempted: true}
 	unmasqueraded := func(subnet string) []problem.Problem {
 		return []problem.Problem{problem.New(problem.MasqueradeMissing, problem.Facts{Link: "docker_gwbridge", Address: subnet})}
 	}
-	lossy := func(lost int) trace.Echo {
-		return trace.Echo{Asked: true, End: true, Host: true, Sent: 100, Lost: lost}
+	lossy := func(lost int) trace.Ping {
+		return trace.Ping{Attempted: true, PeerReplied: true, HostReplied: true, Sent: 100, Lost: lost}
 	}
 	for _, c := range []struct {
 		name  string
 		peer  trace.End
-		echo  trace.Echo
+		echo  trace.Ping
 		known []problem.Problem
 		want  problem.Code
 	}{
@@ -57,9 +57,9 @@ func TestConclusions(t *testing.T) {
 		{"no forwarding, inside of an overlay", peer(1), answered, []problem.Problem{about(problem.ForwardOff, "")}, ""},
 	} {
 		h := host1(true)
-		h.Inside, h.Echo, h.Known = inside(), c.echo, problem.Explain(c.known)
+		h.Namespace, h.Ping, h.Problems = inside(), c.echo, problem.Explain(c.known)
 		if c.peer == world {
-			h.Inside.Dev, h.Inside.Via = "eth1", addr("172.18.0.1")
+			h.Namespace.Dev, h.Namespace.Via = "eth1", addr("172.18.0.1")
 		}
 		if got := firstCode(trace.Make(h, own(1), c.peer)); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
@@ -67,8 +67,8 @@ func TestConclusions(t *testing.T) {
 	}
 }
 
-func firstCode(w trace.Way) problem.Code {
-	if i := trace.First(w.Hops); i >= 0 {
+func firstCode(w trace.Path) problem.Code {
+	if i := trace.FirstFault(w.Hops); i >= 0 {
 		return w.Hops[i].Code
 	}
 	return ""
@@ -94,9 +94,9 @@ func TestRerouted(t *testing.T) {
 		{6, "eth0", "10.6.0.99", false, problem.TraceOtherGateway},
 	} {
 		h := host1(true)
-		h.World.Links = append(h.World.Links, kernel.Device{Name: "gwbridge", Kind: kernel.Bridge, Up: true, Addrs: []netip.Prefix{prefix("172.18.0.1/16")}})
-		h.Inside, h.Echo = inside(), trace.Echo{Asked: true, Host: true, End: c.answered}
-		h.Inside.Dev, h.Inside.Via = c.dev, addr(c.via)
+		h.Input.Links = append(h.Input.Links, kernel.Device{Name: "gwbridge", Kind: kernel.Bridge, Up: true, Addrs: []netip.Prefix{prefix("172.18.0.1/16")}})
+		h.Namespace, h.Ping = inside(), trace.Ping{Attempted: true, HostReplied: true, PeerReplied: c.answered}
+		h.Namespace.Dev, h.Namespace.Via = c.dev, addr(c.via)
 		if got := firstCode(trace.Make(h, own(c.network), world)); got != c.want {
 			t.Errorf("%+v: %q", c, got)
 		}
@@ -104,10 +104,10 @@ func TestRerouted(t *testing.T) {
 	// Routes as they were given are never blamed, in any mode.
 	for id := range definitions {
 		h := host1(true)
-		h.Inside, h.Echo = inside(), trace.Echo{Asked: true, Host: true}
+		h.Namespace, h.Ping = inside(), trace.Ping{Attempted: true, HostReplied: true}
 		for _, s := range h.Plan.Segments {
 			if s.Cluster == id && s.Kind() == intent.Routed {
-				h.Inside.Via = s.GatewayOf(at(id, 2))
+				h.Namespace.Via = s.GatewayOf(at(id, 2))
 			}
 		}
 		if got := firstCode(trace.Make(h, own(id), peer(id))); got != "" {
@@ -129,7 +129,7 @@ func TestOutside(t *testing.T) {
 		{problem.ForwardDropped, rule, problem.ForwardDropped},
 		{problem.DiskFull, rule, problem.TraceUnforwarded},
 	} {
-		if hop, wrong := trace.Outside(trace.Known{about(c.known, "")}, c.dropped); hop.Code != c.want || wrong != hop.Wrong() || wrong != (c.want != "") {
+		if hop, wrong := trace.InboundFault(trace.Problems{about(c.known, "")}, c.dropped); hop.Code != c.want || wrong != hop.Wrong() || wrong != (c.want != "") {
 			t.Errorf("%s: %+v, %t, want %q", c.known, hop, wrong, c.want)
 		}
 	}

@@ -41,12 +41,12 @@ func TestDamage(t *testing.T) {
 		{"an endpoint's neighbour and rules deleted", all, []kernel.Object{link, route}, all, []RepairKind{{"firewall", "deleted"}}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			var d damage
+			var d driftDetector
 			see := func(have, want []kernel.Object) (kinds []RepairKind) {
 				h, w := kernel.State{}, kernel.State{}
 				h.Put(have...)
 				w.Put(want...)
-				for _, r := range repairs(d.find(h, plan.Plan{State: w}, kernel.Diff(h, w, kernel.Options{})), h, nil) {
+				for _, r := range describeRepairs(d.find(h, plan.Plan{State: w}, kernel.Diff(h, w, kernel.Options{})), h, nil) {
 					if r.Kind.Object != "" {
 						kinds = append(kinds, r.Kind)
 					}

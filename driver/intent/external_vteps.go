@@ -15,11 +15,11 @@ import (
 // device.
 
 // standardVXLANPort is the default UDP port of VXLAN (RFC 7348, section 5).
-const othersPort = 4789
+const standardVXLANPort = 4789
 
 // externalSegmentPrefix marks a value of cluster.Definition.VLAN as a VXLAN segment rather than a VLAN. It is followed
 // by the options that a host needs to join the segment.
-const segmentBegin = "vxlan "
+const externalSegmentPrefix = "vxlan "
 
 var errNoGroup = errors.New("option discovery=multicast requires the multicast group that all VTEPs use; add -o group=, such as 239.1.2.3")
 
@@ -28,7 +28,7 @@ func (o Options) HasOthers() bool { return o.Port != 0 }
 
 // resolveExternalVXLAN validates the options for external VTEPs. If the network has external VTEPs, it rewrites the
 // options to describe a macvlan network on top of a VXLAN device.
-func (o *Options) share() error {
+func (o *Options) resolveExternalVXLAN() error {
 	o.multicast = o.multicast || o.Group.IsValid()
 	switch {
 	case !o.multicast && o.VTEPs == "" && o.Port != 0:
@@ -49,7 +49,7 @@ func (o *Options) share() error {
 		}
 	}
 	if o.Port == 0 {
-		o.Port = othersPort
+		o.Port = standardVXLANPort
 	}
 	o.Mode, o.Below, o.Parent, o.multicast = ModeMacvlan, o.Parent, fmt.Sprintf("%sm%d", kernel.Prefix, o.VNI), false
 	return nil
@@ -58,18 +58,18 @@ func (o *Options) share() error {
 // CheckExternalVXLAN returns an error if the options select a different VXLAN segment than agreed, the definition in
 // the cluster state. creator is the name of the host that created the network. agreed is empty for a new network.
 func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition, creator string) error {
-	has, is := strings.CutPrefix(agreed.VLAN, segmentBegin)
+	segment, external := strings.CutPrefix(agreed.VLAN, externalSegmentPrefix)
 	switch {
-	case is && o.OthersVXLAN() != agreed.VLAN:
-		how := "-o vteps=ADDRESSES"
-		if strings.Contains(has, "group=") {
-			how = "-o discovery=multicast"
+	case external && o.OthersVXLAN() != agreed.VLAN:
+		flags := "-o vteps=ADDRESSES"
+		if strings.Contains(segment, "group=") {
+			flags = "-o discovery=multicast"
 		}
-		for _, word := range strings.Fields(has) {
-			how += " -o " + word
+		for _, word := range strings.Fields(segment) {
+			flags += " -o " + word
 		}
-		return fmt.Errorf("network %s was created on %s as a VXLAN with external VTEPs; use %s", PoolText(pools), creator, how)
-	case is || !o.HasOthers():
+		return fmt.Errorf("network %s was created on %s as a VXLAN with external VTEPs; use %s", PoolText(pools), creator, flags)
+	case external || !o.HasOthers():
 		return nil
 	case agreed.Mode != "":
 		return fmt.Errorf("network %s was created on %s with mode=%s and without external VTEPs; omit discovery, group, port and vteps, or use another --subnet",
@@ -88,16 +88,16 @@ func (o Options) OthersVXLAN() string {
 	if !o.HasOthers() {
 		return ""
 	}
-	return segmentBegin + o.JoinedBy()
+	return externalSegmentPrefix + o.ExternalOptions()
 }
 
 // ExternalOptions returns the options of a network with external VTEPs that must be identical on all hosts.
-func (o Options) JoinedBy() string {
+func (o Options) ExternalOptions() string {
 	text := fmt.Sprintf("vni=%d", o.VNI)
 	if o.Group.IsValid() {
 		text += fmt.Sprintf(" group=%s", o.Group)
 	}
-	if o.Port != othersPort {
+	if o.Port != standardVXLANPort {
 		text += fmt.Sprintf(" port=%d", o.Port)
 	}
 	return text

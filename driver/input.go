@@ -18,14 +18,14 @@ import (
 )
 
 // planInput returns everything that this host currently knows, except for the data that only IPAM has.
-func (d *Driver) world() plan.World {
+func (d *Driver) planInput() plan.World {
 	// Read the fencing state first. A host is unfenced because of a newer cluster state, and the same input must
 	// contain that newer state.
 	w := plan.World{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, Named: d.cfg.Named}
-	w.HostCutOff, _ = d.hostCutOff.why()
+	w.HostCutOff, _ = d.hostFence.state()
 	w.Forwarded, w.WireGuard.Secret = d.cfg.Forwarded, d.cfg.Secret
 	w.WireGuard.Key, _ = d.cfg.Kernel.WireGuardKey()
-	w.Paths, w.OtherRoutes = d.paths.Known()
+	w.Paths, w.OtherRoutes = d.paths.Snapshot()
 	w.DeadGateways = d.gateways.Dead()
 	d.underlay.addTo(&w)
 	d.inventory.addTo(&w)
@@ -37,51 +37,51 @@ func (d *Driver) world() plan.World {
 
 // planInputWithLeases is like planInput but includes the data from IPAM. The caller must not hold any locks, because
 // IPAM may be calling the driver at the same time.
-func (d *Driver) worldWithLeases() plan.World {
-	w := d.world()
+func (d *Driver) planInputWithLeases() plan.World {
+	w := d.planInput()
 	w.Claims, w.Unleased = d.cfg.Addresses.Claims(), d.cfg.Addresses.Unleased()
 	return w
 }
 
 // hostName returns the display name of a host.
-func (d *Driver) hostName(h cluster.HostID) string { return d.world().HostName(h) }
+func (d *Driver) hostName(h cluster.HostID) string { return d.planInput().HostName(h) }
 
 // loopAdapter implements reconcile.Driver. It is a separate type so that these methods are not part of Driver's API.
-type forLoop struct{ *Driver }
+type loopAdapter struct{ *Driver }
 
 // Gather collects the input for a reconcile.
-func (d forLoop) Gather(ctx context.Context) (reconcile.Input, error) {
+func (d loopAdapter) Gather(ctx context.Context) (reconcile.Input, error) {
 	d.inventory.rescan(ctx)
-	if err := d.inventory.refreshLinks(ctx, d.intervals.Sandbox); err != nil {
+	if err := d.inventory.refreshLinks(ctx, d.intervals.SandboxScan); err != nil {
 		return reconcile.Input{}, err
 	}
 	var problems []problem.Problem
-	if len(d.store.Intent().ByBGP()) > 0 {
+	if len(d.store.Intent().BGPPools()) > 0 {
 		problems = d.routers.resolve(ctx, d.inventory.allLinks())
 	}
 	lost, more := d.ports.rebind()
-	w := d.worldWithLeases()
+	w := d.planInputWithLeases()
 	return reconcile.Input{
-		Intent: d.store.Intent().WithoutPorts(lost), World: w, // read in this order, so that the intent is the newer of the two
-		Problems: slices.Concat(problems, more, d.vteps.problems()), CutOff: d.inventory.takeCutOff(),
+		Intent: d.store.Intent().WithoutPorts(lost), PlanInput: w, // read in this order, so that the intent is the newer of the two
+		Problems: slices.Concat(problems, more, d.vteps.problems()), Fenced: d.inventory.takeFenced(),
 	}, nil
 }
 
 // forwardChanges notifies the loop of each signal on a channel until ctx is canceled.
-func (d *Driver) noticeNews(ctx context.Context, news <-chan struct{}) error {
+func (d *Driver) forwardChanges(ctx context.Context, changed <-chan struct{}) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-news:
-			d.loop.Notice()
+		case <-changed:
+			d.loop.NotifyChange()
 		}
 	}
 }
 
 // forwardClusterChanges notifies the loop when the cluster state changes, unless the change cannot affect the plan.
 // Changes are never filtered while orphans may exist, because their pools are not in the intent.
-func (d *Driver) noticeClusterState(ctx context.Context, changed <-chan struct{}) error {
+func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struct{}) error {
 	var noticed *cluster.Registry
 	for {
 		select {
@@ -91,14 +91,14 @@ func (d *Driver) noticeClusterState(ctx context.Context, changed <-chan struct{}
 		}
 		if r := d.cfg.Ledger.Registry(); d.inventory.mayHaveOrphans() || !r.OnlyOtherPoolsChanged(noticed, d.cfg.Host, d.store.Intent().UsesPool) {
 			noticed = r
-			d.loop.Notice()
+			d.loop.NotifyChange()
 		}
 	}
 }
 
 // Planned passes a new plan to the monitors, the BGP state and the fast path. It returns problems for the planned
 // traffic that the host's firewall rejects.
-func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
+func (d loopAdapter) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
 	d.routers.announce(p.BGP, w.Member(w.Host).Info.Far6)
@@ -107,9 +107,9 @@ func (d forLoop) Planned(ctx context.Context, w plan.World, p plan.Plan) []probl
 }
 
 // Reconciled notifies the inventory, the fast path and Config.OnReconcile that a reconcile has finished.
-func (d forLoop) Passed(repairs []Repair) {
-	d.inventory.passed()
-	d.fast.passed()
+func (d loopAdapter) Reconciled(repairs []Repair) {
+	d.inventory.reconciled()
+	d.fast.reconciled()
 	if d.routers.takeRerouted() {
 		d.paths.Reroute()
 	}
@@ -118,27 +118,27 @@ func (d forLoop) Passed(repairs []Repair) {
 
 // Publish passes the records to names.Publisher, which adds container names and forwards the records to gossip. With
 // NAMES=off, the records go directly to gossip.
-func (d forLoop) Publish(records []cluster.Record) { d.cfg.Publisher.Publish(records) }
+func (d loopAdapter) Publish(records []cluster.Record) { d.cfg.Publisher.Publish(records) }
 
-func (d forLoop) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
+func (d loopAdapter) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
 	return d.cfg.Addresses.LeaseOf(pool, a)
 }
 
-func (d forLoop) ContainerName(e intent.Endpoint) string {
+func (d loopAdapter) ContainerName(e intent.Endpoint) string {
 	return plan.World{Named: d.cfg.Named}.ContainerName(e)
 }
 
 // monitorAdapter implements monitor.Driver.
-type forMonitors struct{ *Driver }
+type monitorAdapter struct{ *Driver }
 
-func (d forMonitors) Intent() *intent.Intent { return d.store.Intent() }
-func (d forMonitors) World() plan.World      { return d.world() }
-func (d forMonitors) MayHaveOrphans() bool   { return d.inventory.mayHaveOrphans() }
-func (d forMonitors) Changed()               { d.loop.Wake() }
+func (d monitorAdapter) Intent() *intent.Intent { return d.store.Intent() }
+func (d monitorAdapter) PlanInput() plan.World  { return d.planInput() }
+func (d monitorAdapter) MayHaveOrphans() bool   { return d.inventory.mayHaveOrphans() }
+func (d monitorAdapter) Changed()               { d.loop.Wake() }
 
 // hostFence tracks whether and why the local containers are fenced off from containers on other hosts. They are fenced
 // while this host must not participate in the cluster.
-type hostCutOff struct {
+type hostFence struct {
 	log  logrus.FieldLogger
 	loop *reconcile.Loop
 
@@ -153,7 +153,7 @@ type hostCutOff struct {
 // While the host is fenced, its network devices still exist but are down, LAN interfaces are fenced inside their
 // sandboxes, no endpoints are announced to other hosts, and no container can start. Running containers recover without
 // a restart when the fence is lifted.
-func (c *hostCutOff) SetCutOff(reason string) {
+func (c *hostFence) SetCutOff(reason string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.reason == reason {
@@ -170,7 +170,7 @@ func (c *hostCutOff) SetCutOff(reason string) {
 	c.loop.Wake()
 }
 
-func (c *hostCutOff) why() (reason string, changed <-chan struct{}) {
+func (c *hostFence) state() (reason string, changed <-chan struct{}) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.reason, c.changed
@@ -178,11 +178,11 @@ func (c *hostCutOff) why() (reason string, changed <-chan struct{}) {
 
 // awaitUnfenced waits up to limit for the fence to be lifted, which takes a moment after the plugin starts. On timeout,
 // it returns a temporary error that contains the reason for the fence.
-func (c *hostCutOff) awaitLetIn(ctx context.Context, limit time.Duration) error {
+func (c *hostFence) awaitUnfenced(ctx context.Context, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for {
-		reason, changed := c.why()
+		reason, changed := c.state()
 		if reason == "" {
 			return nil
 		}

@@ -15,21 +15,21 @@ import (
 
 // Snapshot is the state of one host at the time of a trace.
 type Snapshot struct {
-	World  plan.World
-	Plan   plan.Plan
-	Kernel kernel.State
-	Back   bool   // the local end is the destination; connections start at the peer
-	Inside Inside // network namespace of the local end
-	Next   kernel.NextHop
-	NoNext string // why the underlay has no route, if it has none
-	Echo   Echo
-	Drops  []problem.Problem // problems for the Path.Packets that the firewall drops
-	Known  Known             // the host's diagnosis, including the problems of Plan
+	Input      plan.World
+	Plan       plan.Plan
+	Kernel     kernel.State
+	Reverse    bool      // the local end is the destination; connections start at the peer
+	Namespace  Namespace // network namespace of the local end
+	Next       kernel.NextHop
+	NextHopErr string // why the underlay has no route, if it has none
+	Ping       Ping
+	Drops      []problem.Problem // problems for the Path.Packets that the firewall drops
+	Problems   Problems          // the host's diagnosis, including the problems of Plan
 }
 
 // Namespace is what was observed in the network namespace of an end.
-type Inside struct {
-	Unseen string // why the namespace could not be inspected
+type Namespace struct {
+	Err    string // why the namespace could not be inspected
 	Name   string // interface that has the address; empty if none does
 	Up     bool
 	MTU    int
@@ -39,102 +39,102 @@ type Inside struct {
 }
 
 // Ping holds the results of pinging the peer.
-type Echo struct {
-	Asked bool // the peer was pinged, and so was its host if it is remote
-	End   bool // the peer replied
-	Host  bool // the peer's host replied
+type Ping struct {
+	Attempted   bool // the peer was pinged, and so was its host if it is remote
+	PeerReplied bool // the peer replied
+	HostReplied bool // the peer's host replied
 
 	Sent, Lost int // packet loss test, run only for containers that reply
 }
 
 // Path is the part of a packet's path that lies on one host.
-type Way struct {
-	Hops    []Hop
-	Packets []kernel.Packet // packets that the firewall must accept
-	MTU     int             // largest packet that passes unfragmented; 0 if unknown
-	Router  netip.Addr      // first router outside the cluster, if packets leave the cluster
-	Apart   bool            // the two ends have no network in common
+type Path struct {
+	Hops     []Hop
+	Packets  []kernel.Packet // packets that the firewall must accept
+	MTU      int             // largest packet that passes unfragmented; 0 if unknown
+	Router   netip.Addr      // first router outside the cluster, if packets leave the cluster
+	Disjoint bool            // the two ends have no network in common
 
-	Delivers string // interface that delivers a published port's packets to the container
+	DeliveryDev string // interface that delivers a published port's packets to the container
 }
 
 // builder constructs a Path hop by hop.
-type walk struct {
+type builder struct {
 	Snapshot
-	own, peer End
-	mends     map[kernel.Key]kernel.Op // operations that a reconcile would apply now
-	segment   *plan.Segment            // network of the local end
-	published bool                     // the path starts at a published port, so the peer is arbitrary
-	filtered  bool                     // firewall faults have already been added
-	Way
+	own, peer     End
+	pendingOps    map[kernel.Key]kernel.Op // operations that a reconcile would apply now
+	segment       *plan.Segment            // network of the local end
+	published     bool                     // the path starts at a published port, so the peer is arbitrary
+	firewallAdded bool                     // firewall faults have already been added
+	Path
 }
 
 // Make returns the path from own, which is on this host, toward peer.
-func Make(h Snapshot, own, peer End) Way {
-	w := begin(h, own, peer)
+func Make(h Snapshot, own, peer End) Path {
+	w := newBuilder(h, own, peer)
 	if own.Network == 0 {
 		w.fromHost()
 	} else if w.container() {
-		w.leave()
+		w.egress()
 	}
-	return w.end()
+	return w.finish()
 }
 
-func begin(h Snapshot, own, peer End) *walk {
-	w := &walk{Snapshot: h, own: own, peer: peer, mends: map[kernel.Key]kernel.Op{}}
-	rules := kernel.Options{KeepRemote: h.World.Partial, Leave: h.Plan.Keep(h.World), Stale: h.Plan.Stale(h.Kernel)}
+func newBuilder(h Snapshot, own, peer End) *builder {
+	w := &builder{Snapshot: h, own: own, peer: peer, pendingOps: map[kernel.Key]kernel.Op{}}
+	rules := kernel.Options{KeepRemote: h.Input.Partial, Leave: h.Plan.Keep(h.Input), Stale: h.Plan.Stale(h.Kernel)}
 	for _, op := range kernel.Diff(h.Kernel, h.Plan.State, rules) {
-		w.mends[op.Object.Key()] = op
+		w.pendingOps[op.Object.Key()] = op
 	}
 	w.segment = w.segmentOf(own.Network)
 	return w
 }
 
-func (w *walk) end() Way {
-	name := w.World.HostName(w.World.Host)
+func (w *builder) finish() Path {
+	name := w.Input.HostName(w.Input.Host)
 	for i := range w.Hops {
 		w.Hops[i].Host = name
 	}
-	return w.Way
+	return w.Path
 }
 
 // egress adds the hops that follow the container's interface.
-func (w *walk) leave() {
+func (w *builder) egress() {
 	s := w.segment
 	switch {
-	case w.peer.Network != 0 && w.peer.Network != s.Cluster && !w.joined():
-		other := w.World.Registry.Networks[w.peer.Network]
-		w.Apart = true
-		w.wrong("network", fmt.Sprintf("%s, but %s is in %s", intent.PoolText(s.Pools), w.peer, intent.PoolText(other.Pools)),
+	case w.peer.Network != 0 && w.peer.Network != s.Cluster && !w.connected():
+		other := w.Input.Registry.Networks[w.peer.Network]
+		w.Disjoint = true
+		w.addFault("network", fmt.Sprintf("%s, but %s is in %s", intent.PoolText(s.Pools), w.peer, intent.PoolText(other.Pools)),
 			problem.New(problem.TraceApart, problem.Facts{}))
 	case s.Kind() == intent.LAN:
 		w.lan()
 	case w.peer.Network != 0 && w.peer.Host == "":
-		w.nobody()
+		w.addUnassigned()
 	case w.peer.Network == s.Cluster && s.Kind() == intent.Overlay:
 		w.bridged(s)
-	case w.peer.Network == s.Cluster && w.here():
+	case w.peer.Network == s.Cluster && w.peerIsLocal():
 		w.delivery()
 	case !intent.HostGateway(s.Def):
-		w.byDocker()
-	case s.Options.Internal && !w.joined():
-		w.wrong("gateway", "none", problem.New(problem.TraceInternal, problem.Facts{}))
+		w.viaDockerBridge()
+	case s.Options.Internal && !w.connected():
+		w.addFault("gateway", "none", problem.New(problem.TraceInternal, problem.Facts{}))
 	default:
 		w.gateway()
 	}
 }
 
 // peerIsLocal reports whether both ends are on this host.
-func (w *walk) here() bool { return w.peer.Host == w.World.Host }
+func (w *builder) peerIsLocal() bool { return w.peer.Host == w.Input.Host }
 
 // connected reports whether both ends are in the same cluster network or in two networks that are connected with
 // route_to.
-func (w *walk) joined() bool {
+func (w *builder) connected() bool {
 	a, b := min(w.own.Network, w.peer.Network), max(w.own.Network, w.peer.Network)
 	return a == b || w.Plan.State[kernel.Passage{A: a, B: b}.Key()] != nil
 }
 
-func (w *walk) segmentOf(network uint32) *plan.Segment {
+func (w *builder) segmentOf(network uint32) *plan.Segment {
 	i := slices.IndexFunc(w.Plan.Segments, func(s *plan.Segment) bool { return network != 0 && s.Cluster == network })
 	if i < 0 {
 		return nil
@@ -143,7 +143,7 @@ func (w *walk) segmentOf(network uint32) *plan.Segment {
 }
 
 // limitMTU lowers the MTU of the path to the smallest of the given values. Zero means unknown.
-func (w *walk) limitMTU(limits ...int) {
+func (w *builder) limitMTU(limits ...int) {
 	for _, mtu := range limits {
 		if mtu > 0 && (w.MTU == 0 || mtu < w.MTU) {
 			w.MTU = mtu
@@ -151,36 +151,36 @@ func (w *walk) limitMTU(limits ...int) {
 	}
 }
 
-func (w *walk) add(kind, text string) { w.Hops = append(w.Hops, Hop{Kind: kind, Text: text}) }
+func (w *builder) add(kind, text string) { w.Hops = append(w.Hops, Hop{Kind: kind, Text: text}) }
 
-func (w *walk) wrong(kind, text string, p problem.Problem) {
+func (w *builder) addFault(kind, text string, p problem.Problem) {
 	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text}.With(p))
 }
 
-func (w *walk) unknown(kind, text string, p problem.Problem) {
+func (w *builder) addUnknown(kind, text string, p problem.Problem) {
 	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text, Unknown: true}.With(p))
 }
 
 // addObject adds a hop for a planned kernel object, with a fault if the actual object differs.
-func (w *walk) object(kind, text string, o kernel.Object) {
+func (w *builder) addObject(kind, text string, o kernel.Object) {
 	p, _ := w.differs(o)
 	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text, Object: o.String()}.With(p))
 }
 
 // differs reports whether the actual kernel object differs from the planned object o. If so, it returns a problem that
 // describes the difference or the reason why isthmus cannot repair it.
-func (w *walk) differs(o kernel.Object) (problem.Problem, bool) {
-	if _, differs := w.mends[o.Key()]; !differs {
+func (w *builder) differs(o kernel.Object) (problem.Problem, bool) {
+	if _, differs := w.pendingOps[o.Key()]; !differs {
 		return problem.Problem{}, false
 	}
 	switch o.(type) {
 	case kernel.Uplink, kernel.Gateway: // some of their sysctls can be set only by the user
 		onLink := func(p problem.Problem) bool { return p.Link == "" || p.Link == o.Key().Dev }
-		if p, ok := w.Known.find(onLink, problem.ForwardOff, problem.Forward6Off, problem.SourceStrict); ok {
+		if p, ok := w.Problems.find(onLink, problem.ForwardOff, problem.Forward6Off, problem.SourceStrict); ok {
 			return p, true
 		}
 	}
-	if p, ok := problem.Find(w.Known, problem.KernelRefuses); ok {
+	if p, ok := problem.Find(w.Problems, problem.KernelRefuses); ok {
 		return p, true
 	}
 	if have := w.Kernel[o.Key()]; have != nil {
@@ -190,35 +190,35 @@ func (w *walk) differs(o kernel.Object) (problem.Problem, bool) {
 }
 
 // networkProblem returns a problem of the local end's network that has one of the codes and satisfies the predicate.
-func (w *walk) ofNetwork(is func(problem.Problem) bool, codes ...problem.Code) (problem.Problem, bool) {
+func (w *builder) networkProblem(is func(problem.Problem) bool, codes ...problem.Code) (problem.Problem, bool) {
 	if w.segment == nil {
 		return problem.Problem{}, false
 	}
 	pools := intent.PoolText(w.segment.Pools)
-	return w.Known.find(func(p problem.Problem) bool { return p.Network == pools && is(p) }, codes...)
+	return w.Problems.find(func(p problem.Problem) bool { return p.Network == pools && is(p) }, codes...)
 }
 
 // addressProblem is like networkProblem for problems that concern address a.
-func (w *walk) ofAddress(a netip.Addr, codes ...problem.Code) (problem.Problem, bool) {
-	return w.ofNetwork(func(p problem.Problem) bool { return p.Address == a.String() }, codes...)
+func (w *builder) addressProblem(a netip.Addr, codes ...problem.Code) (problem.Problem, bool) {
+	return w.networkProblem(func(p problem.Problem) bool { return p.Address == a.String() }, codes...)
 }
 
 // downReason returns the reason why isthmus keeps the local end, or an interface on its path, down.
-func (w *walk) keptDown() problem.Problem {
-	if p, ok := w.ofAddress(w.own.Addr, problem.ContainerCut); ok {
+func (w *builder) downReason() problem.Problem {
+	if p, ok := w.addressProblem(w.own.Addr, problem.ContainerCut); ok {
 		return p
 	}
-	if w.World.HostCutOff != "" {
-		return problem.New(problem.HostCut, problem.Facts{Seen: w.World.HostCutOff})
+	if w.Input.HostCutOff != "" {
+		return problem.New(problem.HostCut, problem.Facts{Seen: w.Input.HostCutOff})
 	}
-	if p, ok := w.ofNetwork(func(problem.Problem) bool { return true }, problem.SubnetNeeded); ok {
+	if p, ok := w.networkProblem(func(problem.Problem) bool { return true }, problem.SubnetNeeded); ok {
 		return p
 	}
 	return problem.New(problem.TraceKeptDown, problem.Facts{})
 }
 
 // addLink adds a hop for an interface that isthmus manages.
-func (w *walk) link(kind, name string) {
+func (w *builder) addLink(kind, name string) {
 	l, ok := w.Plan.State[kernel.Link{Name: name}.Key()].(kernel.Link)
 	if !ok {
 		return
@@ -230,26 +230,26 @@ func (w *walk) link(kind, name string) {
 	if l.MTU > 0 {
 		text += fmt.Sprintf(", MTU %d", l.MTU)
 	}
-	w.object(kind, text, l)
+	w.addObject(kind, text, l)
 	if h := &w.Hops[len(w.Hops)-1]; l.Down && h.Fault == "" {
-		*h = h.With(w.keptDown())
+		*h = h.With(w.downReason())
 	}
 }
 
 // container adds the hops for the local container's interface and its attachment to the host. It returns false if the
 // path ends there.
-func (w *walk) container() bool {
+func (w *builder) container() bool {
 	s, a := w.segment, w.own.Addr
 	if s == nil {
-		w.wrong("container", w.own.String(), problem.New(problem.TraceNoNetwork, problem.Facts{}))
+		w.addFault("container", w.own.String(), problem.New(problem.TraceNoNetwork, problem.Facts{}))
 		return false
 	}
 	i := slices.IndexFunc(s.Endpoints, func(e intent.Endpoint) bool { return slices.Contains(e.IPs(), a) && e.Sandbox != "" })
 	if i < 0 {
-		w.wrong("container", w.own.String(), problem.New(problem.TraceNoContainer, problem.Facts{Address: a.String()}))
+		w.addFault("container", w.own.String(), problem.New(problem.TraceNoContainer, problem.Facts{Address: a.String()}))
 		return false
 	}
-	e, in := s.Endpoints[i], w.Inside
+	e, in := s.Endpoints[i], w.Namespace
 	text := fmt.Sprintf("%s, %s on %s, MTU %d", w.own, a, cmp.Or(in.Name, e.Inside), in.MTU)
 	if w.own.Name == "" {
 		text = fmt.Sprintf("%s on %s, MTU %d", a, cmp.Or(in.Name, e.Inside), in.MTU)
@@ -257,41 +257,41 @@ func (w *walk) container() bool {
 	place, to := w.Plan.ByEndpoint[e.ID], w.peer.Addr.String()
 	switch {
 	case place.Link.Down || s.CutOff[e.ID]:
-		w.wrong("container", text, w.keptDown())
-	case in.Unseen != "":
-		w.unknown("container", w.own.String(), problem.New(problem.TraceUnseen, problem.Facts{Container: w.own.String(), Seen: in.Unseen}))
+		w.addFault("container", text, w.downReason())
+	case in.Err != "":
+		w.addUnknown("container", w.own.String(), problem.New(problem.TraceUnseen, problem.Facts{Container: w.own.String(), Seen: in.Err}))
 	case in.Name == "":
-		w.wrong("container", fmt.Sprintf("%s, %s", w.own, a), problem.New(problem.TraceNoInterface, problem.Facts{}))
+		w.addFault("container", fmt.Sprintf("%s, %s", w.own, a), problem.New(problem.TraceNoInterface, problem.Facts{}))
 	case !in.Up:
-		w.wrong("container", text, problem.New(problem.TraceDown, problem.Facts{Link: in.Name}))
+		w.addFault("container", text, problem.New(problem.TraceDown, problem.Facts{Link: in.Name}))
 	case in.Dev == "":
-		w.wrong("container", text, problem.New(problem.TraceNoRoute, problem.Facts{Address: to}))
-	case w.peer.Network != 0 && w.joined() && in.Dev != in.Name:
-		w.wrong("container", text, problem.New(problem.TraceOtherLink, problem.Facts{Address: to, Link: in.Dev}))
-	case !w.Echo.End && !w.published && w.rerouted(e): // a user-defined route that works is not a fault
+		w.addFault("container", text, problem.New(problem.TraceNoRoute, problem.Facts{Address: to}))
+	case w.peer.Network != 0 && w.connected() && in.Dev != in.Name:
+		w.addFault("container", text, problem.New(problem.TraceOtherLink, problem.Facts{Address: to, Link: in.Dev}))
+	case !w.Ping.PeerReplied && !w.published && w.gatewayOverridden(e): // a user-defined route that works is not a fault
 		seen := "by " + in.Dev
 		if in.Via.IsValid() {
 			seen = fmt.Sprintf("via %s", in.Via)
 		}
-		p := problem.New(problem.TraceOtherGateway, problem.Facts{Container: cmp.Or(w.own.Name, w.World.ContainerName(e)), Address: to, Seen: seen})
-		w.Hops = append(w.Hops, Hop{Kind: "container", Text: text, Unknown: !w.Echo.Asked}.With(p))
+		p := problem.New(problem.TraceOtherGateway, problem.Facts{Container: cmp.Or(w.own.Name, w.Input.ContainerName(e)), Address: to, Seen: seen})
+		w.Hops = append(w.Hops, Hop{Kind: "container", Text: text, Unknown: !w.Ping.Attempted}.With(p))
 	default:
 		w.add("container", text)
 	}
 	w.limitMTU(in.MTU, in.DevMTU)
 	if place.Host.Name != "" {
-		w.link("veth", place.Host.Name)
-		w.link("bridge", place.Host.Master)
+		w.addLink("veth", place.Host.Name)
+		w.addLink("bridge", place.Host.Master)
 	}
 	return true
 }
 
 // gatewayOverridden reports whether a container routes to the peer through a gateway other than the one that it was
 // assigned.
-func (w *walk) rerouted(e intent.Endpoint) bool {
-	s, in := w.segment, w.Inside
+func (w *builder) gatewayOverridden(e intent.Endpoint) bool {
+	s, in := w.segment, w.Namespace
 	if in.Dev != in.Name { // the route uses a Docker bridge, whose gateway should be this host
-		_, bridges := plan.Uplinks(w.World.Links, w.World.VTEP)
+		_, bridges := plan.Uplinks(w.Input.Links, w.Input.VTEP)
 		return slices.ContainsFunc(bridges, func(l kernel.Device) bool {
 			return slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Contains(in.Via) && !in.Via.IsLinkLocalUnicast() }) &&
 				!slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr() == in.Via })
@@ -300,7 +300,7 @@ func (w *walk) rerouted(e intent.Endpoint) bool {
 	if _, near := s.PoolOf(w.peer.Addr); near && !in.Via.IsValid() {
 		return false
 	}
-	routes := w.World.ContainerRoutes(s.Network, e)
+	routes := w.Input.ContainerRoutes(s.Network, e)
 	if s.Kind() == intent.LAN {
 		if routes = s.LANRoutes(e); !slices.ContainsFunc(routes, func(r kernel.SandboxRoute) bool { return r.Dst.Contains(w.peer.Addr) }) {
 			return false // no route was assigned; the container may have learned one from a LAN router
@@ -363,7 +363,7 @@ func Join(from, to []Hop) []Hop {
 
 // FirstFault returns the index of the first failed hop. If no hop failed, it returns the index of the first hop that
 // could not be checked, or -1 if there is none.
-func First(hops []Hop) int {
+func FirstFault(hops []Hop) int {
 	if i := slices.IndexFunc(hops, Hop.Wrong); i >= 0 {
 		return i
 	}
@@ -371,11 +371,11 @@ func First(hops []Hop) int {
 }
 
 // Problems is the list of problems that a host reports in its status.
-type Known []problem.Problem
+type Problems []problem.Problem
 
 // ForHost returns a problem that concerns the given remote host, trying the codes in order. If that problem is caused
 // by another problem, ForHost returns the cause instead, so that trace and status report the same root cause.
-func (k Known) About(host cluster.HostID, codes ...problem.Code) (problem.Problem, bool) {
+func (k Problems) ForHost(host cluster.HostID, codes ...problem.Code) (problem.Problem, bool) {
 	p, ok := k.find(func(p problem.Problem) bool { return host != "" && p.About(host) }, codes...)
 	if cause, has := k.find(func(q problem.Problem) bool { return len(q.Hosts) == 0 || q.About(host) }, p.Because); ok && p.Because != "" && has {
 		return cause, true
@@ -385,11 +385,11 @@ func (k Known) About(host cluster.HostID, codes ...problem.Code) (problem.Proble
 
 // ForwardingProblem returns the problem that prevents the host from forwarding packets between containers and external
 // networks, if there is one.
-func (k Known) Unforwarded() (problem.Problem, bool) {
+func (k Problems) ForwardingProblem() (problem.Problem, bool) {
 	return problem.Find(k, problem.ForwardOff, problem.ForwardDropped, problem.ForwardPolicy)
 }
 
-func (k Known) find(is func(problem.Problem) bool, codes ...problem.Code) (problem.Problem, bool) {
+func (k Problems) find(is func(problem.Problem) bool, codes ...problem.Code) (problem.Problem, bool) {
 	for _, code := range codes {
 		if i := slices.IndexFunc(k, func(p problem.Problem) bool { return p.Code == code && is(p) }); i >= 0 {
 			return k[i], true

@@ -18,79 +18,79 @@ import (
 // the underlay.
 
 // bridged adds the hops for Ethernet frames in an overlay.
-func (w *walk) bridged(s *plan.Segment) {
-	w.link("vxlan", s.Device)
-	if w.here() {
+func (w *builder) bridged(s *plan.Segment) {
+	w.addLink("vxlan", s.Device)
+	if w.peerIsLocal() {
 		return
 	}
-	mac, heard := w.Plan.Owners[plan.Address{Network: s.Cluster, IP: w.peer.Addr}]
-	if !heard {
-		w.unheard()
+	mac, known := w.Plan.Owners[plan.Address{Network: s.Cluster, IP: w.peer.Addr}]
+	if !known {
+		w.addUnknownPeer()
 		return
 	}
 	if n, ok := w.Plan.State[kernel.Neighbour{Dev: s.Device, IP: w.peer.Addr}.Key()]; ok {
-		w.object("neighbour", fmt.Sprintf("%s is at %s", w.peer.Addr, mac), n)
+		w.addObject("neighbour", fmt.Sprintf("%s is at %s", w.peer.Addr, mac), n)
 	}
 	w.forwarding(s.Device, mac)
 	if s.Options.Attach == "bridge" {
-		w.passes(s.Announcer, s.Announcer)
+		w.checkForward(s.Announcer, s.Announcer)
 	}
 	w.tunnel(intent.Encrypted(s.Def))
 }
 
 // forwarding adds the FDB entry that sends frames for a MAC address to a remote host.
-func (w *walk) forwarding(device string, mac cluster.MAC) {
+func (w *builder) forwarding(device string, mac cluster.MAC) {
 	f, ok := w.Plan.State[kernel.FDB{Dev: device, MAC: mac}.Key()].(kernel.FDB)
 	if !ok {
-		w.unheard()
+		w.addUnknownPeer()
 		return
 	}
-	behind := f.Dst.String()
+	via := f.Dst.String()
 	if f.Dst == cluster.WireGuardAddr(w.peer.Host) {
-		behind = w.World.HostName(w.peer.Host) + ", encrypted"
+		via = w.Input.HostName(w.peer.Host) + ", encrypted"
 	}
-	w.object("fdb", fmt.Sprintf("%s via %s", mac, behind), f)
+	w.addObject("fdb", fmt.Sprintf("%s via %s", mac, via), f)
 }
 
 // addUnknownPeer adds a fault for a peer to which this host has no forwarding entry.
-func (w *walk) unheard() {
-	p, ok := w.ofAddress(w.peer.Addr, problem.ContainerIgnored, problem.ContainerTwice)
+func (w *builder) addUnknownPeer() {
+	p, ok := w.addressProblem(w.peer.Addr, problem.ContainerIgnored, problem.ContainerTwice)
 	if !ok {
-		p, ok = w.Known.About(w.peer.Host, ignored...)
+		p, ok = w.Problems.ForHost(w.peer.Host, ignoredHostCodes...)
 	}
 	if !ok {
 		p = problem.New(problem.TraceUnheard, problem.Facts{Subject: w.peer.String()})
 	}
-	w.wrong("neighbour", w.peer.Addr.String(), p)
+	w.addFault("neighbour", w.peer.Addr.String(), p)
 }
 
 // ignoredHostCodes lists the problems that cause this host to send no traffic to another host.
-var ignored = []problem.Code{problem.HostRemoved, problem.HostUnconfirmed, problem.HostAddressless, problem.HostSameAddress, problem.HostOtherFamily}
+var ignoredHostCodes = []problem.Code{problem.HostRemoved, problem.HostUnconfirmed, problem.HostAddressless, problem.HostSameAddress, problem.HostOtherFamily}
 
 // addUnassigned adds a hop for a peer address that is not assigned to any container. With arp=flood the result is
 // inconclusive, because a container may have added the address to its interface itself.
-func (w *walk) nobody() {
-	w.Apart = w.segment.Def.ARP != "flood"
-	if w.Apart {
-		w.wrong("neighbour", w.peer.Addr.String(), problem.New(problem.TraceNobody, problem.Facts{}))
+func (w *builder) addUnassigned() {
+	w.Disjoint = w.segment.Def.ARP != "flood"
+	if w.Disjoint {
+		w.addFault("neighbour", w.peer.Addr.String(), problem.New(problem.TraceNobody, problem.Facts{}))
 	} else {
-		w.unknown("neighbour", w.peer.Addr.String(), problem.New(problem.TraceUngiven, problem.Facts{}))
+		w.addUnknown("neighbour", w.peer.Addr.String(), problem.New(problem.TraceUngiven, problem.Facts{}))
 	}
 }
 
 // tunnel adds the hops for a tunnel between hosts, including WireGuard if encrypted is true.
-func (w *walk) tunnel(encrypted bool) {
-	port := w.World.Port
+func (w *builder) tunnel(encrypted bool) {
+	port := w.Input.Port
 	if encrypted {
 		port = plan.WireGuardPort(port)
 		w.wireguard()
 	}
-	here, there := w.World.VTEP, w.World.VtepOf(w.peer.Host)
-	if !cluster.Relayed(here) && !cluster.Relayed(there) && there.IsValid() {
-		w.Packets = append(w.Packets, kernel.Packet{In: w.Next.Dev, Src: there, Dst: here, Port: port})
-		if admit, ok := w.Plan.State[kernel.Guard{Rule: kernel.AllowVTEP, Peer: there}.Key()]; ok && !encrypted {
+	local, remote := w.Input.VTEP, w.Input.VtepOf(w.peer.Host)
+	if !cluster.Relayed(local) && !cluster.Relayed(remote) && remote.IsValid() {
+		w.Packets = append(w.Packets, kernel.Packet{In: w.Next.Dev, Src: remote, Dst: local, Port: port})
+		if admit, ok := w.Plan.State[kernel.Guard{Rule: kernel.AllowVTEP, Peer: remote}.Key()]; ok && !encrypted {
 			if p, differs := w.differs(admit); differs {
-				w.wrong("firewall", fmt.Sprintf("accepts tunnel traffic from %s", there), p)
+				w.addFault("firewall", fmt.Sprintf("accepts tunnel traffic from %s", remote), p)
 			}
 		}
 		w.firewall()
@@ -98,16 +98,16 @@ func (w *walk) tunnel(encrypted bool) {
 	w.underlay()
 }
 
-func (w *walk) wireguard() {
-	w.link("tunnel", kernel.WireGuardLink)
+func (w *builder) wireguard() {
+	w.addLink("tunnel", kernel.WireGuardLink)
 	at := cluster.WireGuardAddr(w.peer.Host)
 	for _, o := range w.Plan.State {
 		if p, ok := o.(kernel.Peer); ok && slices.Contains(strings.Split(p.Allowed, ","), at.String()+"/128") {
-			w.object("peer", fmt.Sprintf("%s at %s", w.World.HostName(w.peer.Host), endpointText(p.Endpoint)), p)
+			w.addObject("peer", fmt.Sprintf("%s at %s", w.Input.HostName(w.peer.Host), endpointText(p.Endpoint)), p)
 			return
 		}
 	}
-	w.wrong("peer", w.World.HostName(w.peer.Host), problem.New(problem.HostKeyless, problem.Facts{Hosts: w.World.About(w.peer.Host)}))
+	w.addFault("peer", w.Input.HostName(w.peer.Host), problem.New(problem.HostKeyless, problem.Facts{Hosts: w.Input.About(w.peer.Host)}))
 }
 
 func endpointText(at netip.AddrPort) string {
@@ -118,17 +118,17 @@ func endpointText(at netip.AddrPort) string {
 }
 
 // underlay adds the hop across the underlay to the remote host or to an external address.
-func (w *walk) underlay() {
-	if w.here() {
-		w.add("host", fmt.Sprintf("%s, %s", w.World.HostName(w.peer.Host), w.peer.Addr))
+func (w *builder) underlay() {
+	if w.peerIsLocal() {
+		w.add("host", fmt.Sprintf("%s, %s", w.Input.HostName(w.peer.Host), w.peer.Addr))
 		return
 	}
 	to, host := w.peer.Addr, ""
 	if w.peer.Host != "" {
-		to, host = w.World.VtepOf(w.peer.Host), w.World.HostName(w.peer.Host)
+		to, host = w.Input.VtepOf(w.peer.Host), w.Input.HostName(w.peer.Host)
 	}
 	if by, relayed := w.Plan.Relayed[w.peer.Host]; relayed {
-		w.add("underlay", fmt.Sprintf("relayed by %s", w.World.HostName(by)))
+		w.add("underlay", fmt.Sprintf("relayed by %s", w.Input.HostName(by)))
 		return
 	}
 	if cluster.Relayed(to) {
@@ -142,111 +142,111 @@ func (w *walk) underlay() {
 	if w.Next.Via.IsValid() {
 		text += fmt.Sprintf(" via router %s", w.Next.Via)
 	}
-	if dev, ok := w.World.Link(w.Next.Dev); ok {
-		text += fmt.Sprintf(", MTU %d", cmp.Or(w.World.PathMTU[w.peer.Host], dev.MTU))
+	if dev, ok := w.Input.Link(w.Next.Dev); ok {
+		text += fmt.Sprintf(", MTU %d", cmp.Or(w.Input.PathMTU[w.peer.Host], dev.MTU))
 		if w.peer.Network == 0 { // A probe to a container has the network's MTU, which the underlay must carry.
 			w.limitMTU(dev.MTU)
 		}
 	}
-	if w.NoNext != "" {
-		p, ok := problem.Find(w.Known, problem.LinkDown)
+	if w.NextHopErr != "" {
+		p, ok := problem.Find(w.Problems, problem.LinkDown)
 		if !ok {
-			p = problem.New(problem.TraceNoWay, problem.Facts{Address: to.String(), Seen: w.NoNext})
+			p = problem.New(problem.TraceNoWay, problem.Facts{Address: to.String(), Seen: w.NextHopErr})
 		}
-		w.wrong("underlay", fmt.Sprintf("to %s", to), p)
+		w.addFault("underlay", fmt.Sprintf("to %s", to), p)
 		return
 	}
-	w.Hops = append(w.Hops, Hop{Kind: "underlay", Text: text}.With(w.between()))
+	w.Hops = append(w.Hops, Hop{Kind: "underlay", Text: text}.With(w.underlayProblem()))
 }
 
 // underlayProblem returns the problem on the path to the peer's host, or the zero Problem if there is none. A known
 // connectivity problem counts only if the pings also failed, because it may concern another type of tunnel or may have
 // just been resolved.
-func (w *walk) between() problem.Problem {
+func (w *builder) underlayProblem() problem.Problem {
 	host := w.peer.Host
 	if host == "" {
 		return problem.Problem{}
 	}
-	if w.Echo.Asked && !w.Echo.End {
+	if w.Ping.Attempted && !w.Ping.PeerReplied {
 		codes := []problem.Code{problem.HostOff, problem.HostFiltered, problem.RouteDead, problem.RouteMissing, problem.Translated, problem.HostSilent, problem.TunnelCut, problem.NoRelay, problem.GossipSilent}
-		if p, ok := w.Known.About(host, codes...); ok {
+		if p, ok := w.Problems.ForHost(host, codes...); ok {
 			return p
 		}
-		if p, ok := w.ofNetwork(func(p problem.Problem) bool { return p.About(host) }, problem.Unreached, problem.FallbackFails); ok {
+		if p, ok := w.networkProblem(func(p problem.Problem) bool { return p.About(host) }, problem.Unreached, problem.FallbackFails); ok {
 			return p
 		}
-		if p, ok := problem.Find(w.Known, problem.LinkDown, problem.AddressLost, problem.RouterSilent, problem.Alone); ok {
+		if p, ok := problem.Find(w.Problems, problem.LinkDown, problem.AddressLost, problem.RouterSilent, problem.Alone); ok {
 			return p
 		}
-		if !w.Echo.Host {
+		if !w.Ping.HostReplied {
 			return problem.New(problem.TraceSilent, problem.Facts{
-				Hosts: w.World.About(host), Words: problem.Words{"vxlan": w.World.Port, "wireguard": plan.WireGuardPort(w.World.Port)},
+				Hosts: w.Input.About(host), Words: problem.Words{"vxlan": w.Input.Port, "wireguard": plan.WireGuardPort(w.Input.Port)},
 			})
 		}
 	}
-	if p, ok := w.ofNetwork(func(p problem.Problem) bool { return len(p.Hosts) == 0 || p.About(host) }, problem.MTUFixed, problem.MTUIPv6); ok {
+	if p, ok := w.networkProblem(func(p problem.Problem) bool { return len(p.Hosts) == 0 || p.About(host) }, problem.MTUFixed, problem.MTUIPv6); ok {
 		return p
 	}
-	if p, ok := w.Known.About(host, problem.PacketsLost, problem.Offload, problem.PathNarrow, problem.PathSmall); ok {
+	if p, ok := w.Problems.ForHost(host, problem.PacketsLost, problem.Offload, problem.PathNarrow, problem.PathSmall); ok {
 		return p
 	}
 	return w.loss(w.Next.Dev)
 }
 
 // lossTolerance is the number of lost pings that is attributed to chance.
-const fewLost = 2
+const lossTolerance = 2
 
 // loss returns a problem if many of the pings sent through an interface were lost. The host's continuous diagnosis
 // needs about 30 s to confirm packet loss, so the trace measures it separately.
-func (w *walk) loss(link string) problem.Problem {
-	if w.Echo.Lost <= fewLost {
+func (w *builder) loss(link string) problem.Problem {
+	if w.Ping.Lost <= lossTolerance {
 		return problem.Problem{}
 	}
-	return problem.New(problem.TraceLoss, problem.Facts{Subject: w.peer.String(), Link: link, Words: problem.Words{"lost": w.Echo.Lost, "sent": w.Echo.Sent}})
+	return problem.New(problem.TraceLoss, problem.Facts{Subject: w.peer.String(), Link: link, Words: problem.Words{"lost": w.Ping.Lost, "sent": w.Ping.Sent}})
 }
 
 // The following methods trace packets that this host routes.
 
 // delivery adds the hops that deliver routed packets to the local container, and returns the interface that leads to
 // the container.
-func (w *walk) delivery() (dev string) {
+func (w *builder) delivery() (dev string) {
 	one := netip.PrefixFrom(w.own.Addr, w.own.Addr.BitLen())
 	r, ok := w.Plan.State[kernel.Route{Dst: one}.Key()].(kernel.Route)
 	if dev = r.Dev; !ok {
 		dev = w.segment.Announcer
 	}
 	if n, ok := w.Plan.State[kernel.Neighbour{Dev: dev, IP: w.own.Addr}.Key()].(kernel.Neighbour); ok {
-		w.object("neighbour", fmt.Sprintf("%s is at %s", w.own.Addr, n.MAC), n)
+		w.addObject("neighbour", fmt.Sprintf("%s is at %s", w.own.Addr, n.MAC), n)
 	}
 	if ok {
-		w.object("route", routeText(r), r)
+		w.addObject("route", routeText(r), r)
 	}
 	if g, ok := w.Plan.State[kernel.Gateway{Dev: dev}.Key()]; ok {
-		w.object("gateway", dev+" forwards packets", g)
+		w.addObject("gateway", dev+" forwards packets", g)
 	}
 	return dev
 }
 
 // gateway adds the hops for packets that the container sends through its gateway.
-func (w *walk) gateway() {
+func (w *builder) gateway() {
 	s := w.segment
-	if host := s.GatewayHost; host != "" && host != w.World.Host {
-		w.add("gateway", "host "+w.World.HostName(host)+", which routes all traffic that leaves the network")
+	if host := s.GatewayHost; host != "" && host != w.Input.Host {
+		w.add("gateway", "host "+w.Input.HostName(host)+", which routes all traffic that leaves the network")
 		return
 	}
 	w.routed(w.delivery())
 }
 
 // routed follows this host's routes for packets that arrive on interface in.
-func (w *walk) routed(in string) {
-	r, ok := w.longest()
+func (w *builder) routed(in string) {
+	r, ok := w.longestMatch()
 	switch {
-	case w.peer.Network == 0 && w.here():
+	case w.peer.Network == 0 && w.peerIsLocal():
 		w.underlay()
 		return
 	case w.peer.Network == 0 && !ok:
 		w.nat()
-		w.passes(in, w.Next.Dev)
+		w.checkForward(in, w.Next.Dev)
 		w.underlay()
 		return
 	case !ok || r.Dev == "":
@@ -254,29 +254,29 @@ func (w *walk) routed(in string) {
 		return
 	}
 	w.limitMTU(r.MTU)
-	w.object("route", routeText(r), r)
+	w.addObject("route", routeText(r), r)
 	if other := w.segmentOf(w.peer.Network); other != nil && other.Kind() == intent.Overlay && r.Dev == other.Announcer {
-		w.passes(in, r.Dev)
+		w.checkForward(in, r.Dev)
 		w.bridged(other)
 		return
 	}
-	w.passes(in, r.Dev)
-	if w.here() {
+	w.checkForward(in, r.Dev)
+	if w.peerIsLocal() {
 		return
 	}
 	if up, ok := w.Plan.State[kernel.Uplink{Dev: r.Dev}.Key()]; ok {
-		w.object("gateway", r.Dev+" forwards packets", up)
+		w.addObject("gateway", r.Dev+" forwards packets", up)
 	}
 	switch l, _ := w.Plan.State[kernel.Link{Name: r.Dev}.Key()].(kernel.Link); l.Kind {
 	case kernel.VXLAN:
-		w.link("vxlan", l.Name)
+		w.addLink("vxlan", l.Name)
 		if n, ok := w.Plan.State[kernel.Neighbour{Dev: l.Name, IP: r.Via}.Key()].(kernel.Neighbour); ok {
-			w.object("neighbour", fmt.Sprintf("%s is at %s", n.IP, n.MAC), n)
+			w.addObject("neighbour", fmt.Sprintf("%s is at %s", n.IP, n.MAC), n)
 			w.forwarding(l.Name, n.MAC)
 		}
 		w.tunnel(false)
 	case kernel.IPIP, kernel.GRE:
-		w.link("tunnel", l.Name)
+		w.addLink("tunnel", l.Name)
 		w.underlay()
 	case kernel.WireGuard:
 		w.tunnel(true)
@@ -286,7 +286,7 @@ func (w *walk) routed(in string) {
 }
 
 // longestMatch returns the planned route with the longest prefix that matches the peer's address.
-func (w *walk) longest() (best kernel.Route, ok bool) {
+func (w *builder) longestMatch() (best kernel.Route, ok bool) {
 	for _, o := range w.Plan.State {
 		if r, is := o.(kernel.Route); is && !r.HostOnly && r.Dst.Contains(w.peer.Addr) && (!ok || r.Dst.Bits() > best.Dst.Bits()) {
 			best, ok = r, true
@@ -295,26 +295,26 @@ func (w *walk) longest() (best kernel.Route, ok bool) {
 	return best, ok
 }
 
-func (w *walk) unrouted() {
-	p, ok := w.ofNetwork(func(p problem.Problem) bool { return p.About(w.peer.Host) }, problem.Unreached, problem.FallbackFails, problem.HostKeyless)
+func (w *builder) unrouted() {
+	p, ok := w.networkProblem(func(p problem.Problem) bool { return p.About(w.peer.Host) }, problem.Unreached, problem.FallbackFails, problem.HostKeyless)
 	if !ok {
-		p, ok = w.Known.About(w.peer.Host, ignored...)
+		p, ok = w.Problems.ForHost(w.peer.Host, ignoredHostCodes...)
 	}
 	if !ok {
-		p = problem.New(problem.TraceUnrouted, problem.Facts{Hosts: w.World.About(w.peer.Host)})
+		p = problem.New(problem.TraceUnrouted, problem.Facts{Hosts: w.Input.About(w.peer.Host)})
 	}
-	w.wrong("route", fmt.Sprintf("no route to %s", w.peer.Addr), p)
+	w.addFault("route", fmt.Sprintf("no route to %s", w.peer.Addr), p)
 }
 
 // checkForward records the first packet of a forwarded connection for the firewall check, and adds any firewall faults.
-func (w *walk) passes(in, out string) {
+func (w *builder) checkForward(in, out string) {
 	var pool netip.Prefix
 	if w.segment != nil && w.own.Network == w.peer.Network {
 		key, _ := w.segment.PoolOf(w.own.Addr)
 		pool = key.Prefix
 	}
 	first := kernel.Packet{In: in, Out: out, Src: w.own.Addr, Dst: w.peer.Addr, Pool: pool, Forward: true}
-	if w.Back {
+	if w.Reverse {
 		first.In, first.Out, first.Src, first.Dst = first.Out, first.In, first.Dst, first.Src
 	}
 	w.Packets = append(w.Packets, first)
@@ -322,13 +322,13 @@ func (w *walk) passes(in, out string) {
 }
 
 // firewall adds a fault for each known firewall drop. It does so only once per path.
-func (w *walk) firewall() {
-	if w.filtered {
+func (w *builder) firewall() {
+	if w.firewallAdded {
 		return
 	}
-	w.filtered = true
+	w.firewallAdded = true
 	for _, p := range w.Drops {
-		w.wrong("firewall", "drops packets", p)
+		w.addFault("firewall", "drops packets", p)
 	}
 }
 

@@ -19,91 +19,91 @@ import (
 
 // reconcile brings the kernel into the desired state once. If fullResync is true, it ignores the planner's cache and
 // compares everything.
-func (l *Loop) pass(ctx context.Context, audit bool) result {
+func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 	if err := l.Lock(ctx); err != nil {
 		return result{err: err}
 	}
 	defer l.Unlock()
 	l.mu.Lock()
-	r := result{upTo: l.asked, errs: map[uint32]error{}}
+	r := result{ticket: l.lastTicket, networkErrs: map[uint32]error{}}
 	l.mu.Unlock()
 
 	began := time.Now()
 	in, err := l.cfg.Driver.Gather(ctx)
 	if err != nil {
-		r.err, r.general = err, err
+		r.err, r.globalErr = err, err
 		return r
 	}
-	if stirred, known := l.cfg.Kernel.Stirred(); audit || !known {
+	if changed, known := l.cfg.Kernel.Stirred(); fullResync || !known {
 		l.planner.InvalidateAll()
 	} else {
-		l.planner.Invalidate(stirred)
+		l.planner.Invalidate(changed)
 	}
-	want := l.planner.Make(in.Intent, in.World)
-	r.whole, r.objects = len(want.Resting) == 0, len(want.State)
-	r.planned, r.planning = want.Problems, time.Since(began)
-	r.problems = append(in.Problems, l.cfg.Driver.Planned(ctx, in.World, want)...)
+	want := l.planner.Make(in.Intent, in.PlanInput)
+	r.full, r.objects = len(want.Resting) == 0, len(want.State)
+	r.planProblems, r.planning = want.Problems, time.Since(began)
+	r.problems = append(in.Problems, l.cfg.Driver.Planned(ctx, in.PlanInput, want)...)
 	l.cfg.Kernel.WatchLinks(want.WatchLinks...)
 	for dev, s := range want.Devices {
 		l.networks[dev] = s.Cluster
 	}
-	a := l.apply(ctx, want, in.World, &r)
-	if key, _ := l.cfg.Kernel.WireGuardKey(); key != in.World.WireGuard.Key {
+	a := l.apply(ctx, want, in.PlanInput, &r)
+	if key, _ := l.cfg.Kernel.WireGuardKey(); key != in.PlanInput.WireGuard.Key {
 		l.Wake() // a new WireGuard device has a new key, which must be published
 	}
 	maps.DeleteFunc(l.networks, func(dev string, _ uint32) bool { return r.err == nil && want.Devices[dev] == nil })
-	if a.have != nil {
-		gone := l.restorer.restore(ctx, want, a, in.World.Partial, &r)
+	if a.current != nil {
+		gone := l.restorer.restore(ctx, want, a, in.PlanInput.Partial, &r)
 		l.cfg.Driver.Publish(slices.DeleteFunc(want.Records, func(rec cluster.Record) bool { return gone[rec.Endpoint] }))
-		l.announcements.queueChanges(want, a.first, time.Now())
+		l.announcements.queueChanges(want, a.before, time.Now())
 	}
-	l.cutter.update(ctx, want, in.CutOff, &r)
+	l.fencer.update(ctx, want, in.Fenced, &r)
 	r.applying = time.Since(began) - r.planning
 	if r.err != nil {
-		l.damage = damage{}
+		l.drift = driftDetector{}
 	}
-	if r.err != nil || a.unfinished || in.World.Partial || want.Keep(in.World) != nil {
+	if r.err != nil || a.incomplete || in.PlanInput.Partial || want.Keep(in.PlanInput) != nil {
 		l.planner.InvalidateAll() // the kernel's entries may differ from the plan
 	}
 	return r
 }
 
 // applyResult records what apply observed and changed.
-type applied struct {
-	first kernel.State    // state before any change; nil if it could not be read
-	have  kernel.State    // state after creating interfaces, before the remaining changes
-	made  map[string]bool // interfaces that were created or modified
+type applyResult struct {
+	before       kernel.State    // state before any change; nil if it could not be read
+	current      kernel.State    // state after creating interfaces, before the remaining changes
+	changedLinks map[string]bool // interfaces that were created or modified
 
-	unfinished bool // an operation failed, or an interface with skipped entries changed
+	incomplete bool // an operation failed, or an interface with skipped entries changed
 }
 
 // apply compares the kernel state with the plan and applies the difference. If it changed any interfaces, it compares a
 // second time, because the kernel flushes their neighbor entries. Entries for remote endpoints are removed only after
 // gossip has converged.
-func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *result) applied {
-	a := applied{made: map[string]bool{}}
+func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *result) applyResult {
+	a := applyResult{changedLinks: map[string]bool{}}
 	rules := kernel.Options{KeepRemote: w.Partial, Leave: want.Keep(w)}
 	var failed error
 	for attempt := 0; attempt < 2; attempt++ {
 		have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
 		if err != nil {
 			r.err = fmt.Errorf("read kernel state: %w", err)
-			r.general = r.err
+			r.globalErr = r.err
 			return a
 		}
 		rules.Stale = want.Stale(have)
 		ops := kernel.Diff(have, want.State, rules)
 		if err := l.checkRenames(ctx, w.Links, ops); err != nil {
-			r.err, r.general = err, err
+			r.err, r.globalErr = err, err
 			return a
 		}
-		if a.first == nil {
-			a.first, r.repairs = have, repairs(l.damage.find(have, want, ops), have, want.Devices)
+		if a.before == nil {
+			a.before, r.repairs = have, describeRepairs(l.drift.find(have, want, ops), have, want.Devices)
 			for _, repair := range r.repairs {
 				l.cfg.Log.WithField("network", repair.Network).Info(repair.Text)
 			}
 		}
-		a.have = have
+		a.current = have
 		if len(ops) == 0 {
 			return a
 		}
@@ -113,9 +113,9 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		failed = l.cfg.Kernel.Do(ctx, ops)
 		for _, op := range ops {
 			if o, ok := op.Object.(kernel.Link); ok && op.Action != kernel.Remove {
-				a.made[o.Name] = true
+				a.changedLinks[o.Name] = true
 				if want.Resting[o.Name] { // the kernel's change notification had not arrived yet
-					a.unfinished = true
+					a.incomplete = true
 					l.Wake()
 				}
 			}
@@ -125,8 +125,8 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		}
 	}
 	if failed != nil {
-		a.unfinished = true
-		l.attribute(ctx, want, rules, failed, r)
+		a.incomplete = true
+		l.attributeError(ctx, want, rules, failed, r)
 	}
 	return a
 }
@@ -167,16 +167,16 @@ func touchesLinks(ops []kernel.Op) bool {
 // attributeError assigns a kernel error to the networks that it affects, so that a network with complete interfaces and
 // firewall rules does not fail because of another network. It compares the state again to find out which operations are
 // outstanding, and uses the error only as the explanation.
-func (l *Loop) attribute(ctx context.Context, want plan.Plan, rules kernel.Options, failed error, r *result) {
+func (l *Loop) attributeError(ctx context.Context, want plan.Plan, rules kernel.Options, failed error, r *result) {
 	r.err = failed
 	have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
 	if err != nil {
-		r.general = failed
+		r.globalErr = failed
 		return
 	}
 	rules.Stale = want.Stale(have)
 	ops := kernel.Diff(have, want.State, rules)
-	if len(ops) > 0 && !slices.ContainsFunc(ops, func(op kernel.Op) bool { return !forUser(op) }) {
+	if len(ops) > 0 && !slices.ContainsFunc(ops, func(op kernel.Op) bool { return !needsUserAction(op) }) {
 		r.err, r.problems = nil, append(r.problems, problemsOf(failed)...)
 		return
 	}
@@ -193,8 +193,8 @@ func (l *Loop) attribute(ctx context.Context, want plan.Plan, rules kernel.Optio
 			}
 		}
 		for _, network := range networks {
-			if !errors.Is(r.errs[network], cause) { // one failed transaction can explain many operations
-				r.errs[network] = errors.Join(r.errs[network], cause)
+			if !errors.Is(r.networkErrs[network], cause) { // one failed transaction can explain many operations
+				r.networkErrs[network] = errors.Join(r.networkErrs[network], cause)
 			}
 		}
 	}
@@ -202,7 +202,7 @@ func (l *Loop) attribute(ctx context.Context, want plan.Plan, rules kernel.Optio
 
 // needsUserAction reports whether only the user can complete op. That is the case for interface sysctls that isthmus is
 // not permitted to set or that the kernel lacks. Retrying quickly would not help, and everything else still works.
-func forUser(op kernel.Op) bool {
+func needsUserAction(op kernel.Op) bool {
 	switch op.Object.(type) {
 	case kernel.Gateway, kernel.Uplink:
 		return op.Action == kernel.Set
@@ -232,7 +232,7 @@ func (l *Loop) networkOf(want plan.Plan, op kernel.Op) (network uint32, ok bool)
 		return network, ok
 	case kernel.Gateway, kernel.Source:
 		network, ok = l.networks[o.Key().Dev]
-		return network, ok && !forUser(op)
+		return network, ok && !needsUserAction(op)
 	case kernel.Pool:
 		return o.Network, op.Action != kernel.Remove
 	case kernel.PublishedPort:

@@ -76,7 +76,7 @@ func host1(direct bool) trace.Snapshot {
 			w.Streams = []cluster.Stream{{Owner: host, Info: info, Records: records}}
 		}
 	}
-	h := trace.Snapshot{World: w, Plan: plan.Make(in, w), Next: kernel.NextHop{Dev: "eth0"}, Echo: trace.Echo{Asked: true, End: true, Host: true}}
+	h := trace.Snapshot{Input: w, Plan: plan.Make(in, w), Next: kernel.NextHop{Dev: "eth0"}, Ping: trace.Ping{Attempted: true, PeerReplied: true, HostReplied: true}}
 	h.Kernel = maps.Clone(h.Plan.State)
 	return h
 }
@@ -91,8 +91,8 @@ func peer(network uint32) trace.End {
 
 var world = trace.End{Addr: addr("198.51.100.7")}
 
-func inside() trace.Inside {
-	return trace.Inside{Name: "eth0", Up: true, MTU: 1450, Dev: "eth0"}
+func inside() trace.Namespace {
+	return trace.Namespace{Name: "eth0", Up: true, MTU: 1450, Dev: "eth0"}
 }
 
 // TestWays: the hops of a way on which all is well.
@@ -188,7 +188,7 @@ underlay eth0 to 192.0.2.2, MTU 1500`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h := host1(!strings.HasPrefix(c.name, "fallback"))
-			h.Inside = inside()
+			h.Namespace = inside()
 			var got strings.Builder
 			for _, hop := range trace.Make(h, c.own, c.peer).Hops {
 				fmt.Fprintf(&got, "\n%s %s", hop.Kind, hop.Text)
@@ -229,7 +229,7 @@ func TestFirstWrong(t *testing.T) {
 		{"no device", own(1), peer(1), gone(kernel.Link{Name: "is-v4097"}), "vxlan: it is missing"},
 		{"it cannot be mended", own(1), peer(1), func(h *trace.Snapshot) {
 			delete(h.Kernel, kernel.Link{Name: "is-v4097"}.Key())
-			h.Known = trace.Known{problem.New(problem.KernelRefuses, problem.Facts{Seen: "no memory"})}
+			h.Problems = trace.Problems{problem.New(problem.KernelRefuses, problem.Facts{Seen: "no memory"})}
 		}, "vxlan: containers here may lack links, routes or rules: the kernel refuses: no memory"},
 		{"this host lets nobody in", own(1), peer(1), gone(kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}), "firewall: it is missing"},
 		{"no WireGuard peer", own(2), peer(2), func(h *trace.Snapshot) {
@@ -238,28 +238,28 @@ func TestFirstWrong(t *testing.T) {
 		{"a rule of somebody", own(4), peer(4), func(h *trace.Snapshot) {
 			h.Drops = []problem.Problem{problem.New(problem.RuleDrops, problem.Facts{Address: "10.4.0.0/24", Words: problem.Words{"program": "iptables"}})}
 		}, "firewall: containers here get nothing from other hosts in 10.4.0.0/24: a rule in DOCKER-USER"},
-		{"a cut link", own(1), peer(1), func(h *trace.Snapshot) { h.Echo = trace.Echo{Asked: true} }, "underlay: host2 does not answer this host: see that it is up, and let UDP ports 8475 and 8476 pass"},
-		{"no way out", own(1), world, func(h *trace.Snapshot) { h.NoNext = "network is unreachable" }, "underlay: this host has no way there: network is unreachable"},
-		{"an interface that is down", own(1), peer(1), func(h *trace.Snapshot) { h.Inside.Up = false }, "container: eth0 is down"},
-		{"no interface", own(1), peer(1), func(h *trace.Snapshot) { h.Inside = trace.Inside{} }, "container: no interface in it has that address"},
-		{"no route in the container", own(1), world, func(h *trace.Snapshot) { h.Inside.Dev = "" }, "container: it has no route to 198.51.100.7"},
-		{"another way in the container", own(1), peer(1), func(h *trace.Snapshot) { h.Inside.Dev = "eth1" }, "container: it sends to 10.1.0.10 by eth1"},
-		{"a namespace that nobody sees", own(1), peer(1), func(h *trace.Snapshot) { h.Inside = trace.Inside{Unseen: "nothing is mounted"} }, "container: the namespace of web cannot be seen: nothing is mounted"},
+		{"a cut link", own(1), peer(1), func(h *trace.Snapshot) { h.Ping = trace.Ping{Attempted: true} }, "underlay: host2 does not answer this host: see that it is up, and let UDP ports 8475 and 8476 pass"},
+		{"no way out", own(1), world, func(h *trace.Snapshot) { h.NextHopErr = "network is unreachable" }, "underlay: this host has no way there: network is unreachable"},
+		{"an interface that is down", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Up = false }, "container: eth0 is down"},
+		{"no interface", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{} }, "container: no interface in it has that address"},
+		{"no route in the container", own(1), world, func(h *trace.Snapshot) { h.Namespace.Dev = "" }, "container: it has no route to 198.51.100.7"},
+		{"another way in the container", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Dev = "eth1" }, "container: it sends to 10.1.0.10 by eth1"},
+		{"a namespace that nobody sees", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{Err: "nothing is mounted"} }, "container: the namespace of web cannot be seen: nothing is mounted"},
 		{"a container that is not here", trace.End{Name: "old", Host: "host1", Network: 1, Addr: at(1, 5)}, peer(1), func(*trace.Snapshot) {}, "container: no container here has 10.1.0.5"},
 		{"one that nobody told of", own(1), trace.End{Name: "new", Host: "host2", Network: 1, Addr: at(1, 12)}, func(*trace.Snapshot) {}, "neighbour: this host has not heard of new"},
 		{"two networks", own(1), peer(3), func(*trace.Snapshot) {}, "network: they share no network"},
 		{"an address of nobody", own(1), trace.End{Network: 1, Addr: at(1, 99)}, func(*trace.Snapshot) {}, "neighbour: no container of the cluster has that address"},
 		{"a LAN and an overlay", own(5), peer(1), func(*trace.Snapshot) {}, "network: they share no network"},
-		{"a parent that is down", own(5), peer(5), func(h *trace.Snapshot) { h.World.Links[0].Up = false }, "parent: its containers here are cut off: parent eth0 is down"},
-		{"a parent without a cable", own(5), peer(5), func(h *trace.Snapshot) { h.World.Links[0].Carrier = false }, "parent: its containers reach nobody outside of this host: parent eth0 has no carrier"},
+		{"a parent that is down", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Up = false }, "parent: its containers here are cut off: parent eth0 is down"},
+		{"a parent without a cable", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Carrier = false }, "parent: its containers reach nobody outside of this host: parent eth0 has no carrier"},
 		{"the host itself in an overlay", trace.End{Host: "host1", Addr: addr("192.0.2.1")}, peer(1), func(*trace.Snapshot) {}, "route: this host itself is not in 10.1.0.0/24: publish a port"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h := host1(true)
-			h.Inside = inside()
+			h.Namespace = inside()
 			c.fault(&h)
 			hops := trace.Make(h, c.own, c.peer).Hops
-			i := trace.First(hops)
+			i := trace.FirstFault(hops)
 			if i < 0 {
 				t.Fatalf("all is well: %+v", hops)
 			}
@@ -292,18 +292,18 @@ func TestProbeSize(t *testing.T) {
 	for _, c := range []struct {
 		name      string
 		own, peer trace.End
-		inside    trace.Inside
+		inside    trace.Namespace
 		want      int
 	}{
-		{"host to a container in an overlay", host, peer(6), trace.Inside{MTU: 1500, Dev: "overlay", DevMTU: 1450}, 1450},
-		{"host with its address on the loopback", host, world, trace.Inside{MTU: 65536, Dev: "eth0", DevMTU: 1500}, 1500},
-		{"container through docker_gwbridge", own(1), world, trace.Inside{MTU: 8950, Dev: "eth1", DevMTU: 1400}, 1400},
-		{"container through a smaller uplink", own(6), world, trace.Inside{MTU: 8950, Dev: "eth0", DevMTU: 8950}, 1500},
-		{"container to container", own(1), peer(1), trace.Inside{MTU: 1450, Dev: "eth0", DevMTU: 1450}, 1450},
+		{"host to a container in an overlay", host, peer(6), trace.Namespace{MTU: 1500, Dev: "overlay", DevMTU: 1450}, 1450},
+		{"host with its address on the loopback", host, world, trace.Namespace{MTU: 65536, Dev: "eth0", DevMTU: 1500}, 1500},
+		{"container through docker_gwbridge", own(1), world, trace.Namespace{MTU: 8950, Dev: "eth1", DevMTU: 1400}, 1400},
+		{"container through a smaller uplink", own(6), world, trace.Namespace{MTU: 8950, Dev: "eth0", DevMTU: 8950}, 1500},
+		{"container to container", own(1), peer(1), trace.Namespace{MTU: 1450, Dev: "eth0", DevMTU: 1450}, 1450},
 	} {
 		h := host1(true)
-		h.Inside = c.inside
-		h.Inside.Name, h.Inside.Up = "eth0", true
+		h.Namespace = c.inside
+		h.Namespace.Name, h.Namespace.Up = "eth0", true
 		if got := trace.Make(h, c.own, c.peer).MTU; got != c.want {
 			t.Errorf("%s: the probe has %d bytes, want %d", c.name, got, c.want)
 		}
