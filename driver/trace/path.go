@@ -269,7 +269,7 @@ func (w *builder) container() bool {
 	case w.peer.Network != 0 && w.connected() && in.Dev != in.Name:
 		w.addFault("container", text, problem.New(problem.TraceOtherLink, problem.Facts{Address: to, Link: in.Dev}))
 	case !w.Ping.PeerReplied && !w.published && w.gatewayOverridden(e): // a user-defined route that works is not a fault
-		seen := "by " + in.Dev
+		seen := "directly on " + in.Dev
 		if in.Via.IsValid() {
 			seen = fmt.Sprintf("via %s", in.Via)
 		}

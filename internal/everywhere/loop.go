@@ -275,13 +275,13 @@ func (l *Loop) execute(ctx context.Context, d *decision) error {
 		note(l.share(ctx, c), "create", c.Template.Name, "on all hosts")
 	}
 	for _, n := range d.remove {
-		note(l.remove(ctx, n, false), "remove", n.Template.Name, "as all hosts did")
+		note(l.remove(ctx, n, false), "remove", n.Template.Name, "(removed from the cluster)")
 	}
 	for _, n := range d.duplicates {
-		note(l.remove(ctx, n, true), "remove", n.Template.Name, "of which it has two")
+		note(l.remove(ctx, n, true), "remove", n.Template.Name, "(a duplicate)")
 	}
 	for _, s := range d.create {
-		note(l.create(ctx, s), "create", s.Name, "as all hosts have it")
+		note(l.create(ctx, s), "create", s.Name, "(defined for all hosts)")
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
