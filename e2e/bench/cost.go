@@ -41,7 +41,7 @@ func costs(paths [][2]end, batches int) ([]float64, error) {
 			var cpu unix.CPUSet
 			cpu.Set(runtime.NumCPU() - 1)
 			if err := unix.SchedSetaffinity(0, &cpu); err != nil {
-				return fmt.Errorf("stay on one processor: %w", err)
+				return fmt.Errorf("pin thread to a CPU: %w", err)
 			}
 			var pairs [][2]int
 			for _, p := range paths {
@@ -70,7 +70,7 @@ func costs(paths [][2]end, batches int) ([]float64, error) {
 		}()
 	}()
 	if err := <-done; err != nil {
-		return nil, fmt.Errorf("measure processor time: %w", err)
+		return nil, fmt.Errorf("measure CPU time: %w", err)
 	}
 	return out, nil
 }
@@ -138,7 +138,7 @@ func busyTime() (time.Duration, error) {
 	first, _, _ := strings.Cut(string(b), "\n")
 	var user, nice, system, idle, wait, irq, softirq int64
 	if _, err := fmt.Sscanf(first, "cpu %d %d %d %d %d %d %d", &user, &nice, &system, &idle, &wait, &irq, &softirq); err != nil {
-		return 0, fmt.Errorf("read processor time from %q: %w", first, err)
+		return 0, fmt.Errorf("read CPU time from %q: %w", first, err)
 	}
 	return time.Duration(user+nice+system+irq+softirq) * 10 * time.Millisecond, nil
 }
@@ -180,7 +180,7 @@ func onThread(e end, processor int, fn func() error) error {
 	var cpu unix.CPUSet
 	cpu.Set(processor)
 	if err := unix.SchedSetaffinity(0, &cpu); err != nil {
-		return fmt.Errorf("stay on one processor: %w", err)
+		return fmt.Errorf("pin thread to a CPU: %w", err)
 	}
 	if err := enter(e); err != nil {
 		return err
@@ -340,7 +340,7 @@ func idle(ctx context.Context, o options) (err error) {
 			}
 		}
 	}
-	progress(fmt.Sprintf("leaving all alone for %s", calm+o.idle))
+	progress(fmt.Sprintf("measuring idle hosts for %s", calm+o.idle))
 	if err := sleep(ctx, calm); err != nil {
 		return err
 	}
@@ -357,7 +357,7 @@ func idle(ctx context.Context, o options) (err error) {
 	}
 	now, then := after[0]-before[0], after[1]-before[1]
 	share := func(t time.Duration) float64 { return 100 * t.Seconds() / o.idle.Seconds() / float64(size) }
-	fmt.Printf("\nProcessor time of %d idle hosts with one network, now / at %s: %.2f (a host takes %.2f %% of a processor, and took %.2f %%).\n",
+	fmt.Printf("\nCPU time of %d idle hosts with one network, current / %s: %.2f (a host uses %.2f %% of a CPU now, and used %.2f %% before).\n",
 		size, o.idleAgainst, now.Seconds()/then.Seconds(), share(now), share(then))
 	return nil
 }
@@ -399,7 +399,7 @@ func pluginTime(ctx context.Context, h *lab.Host) (time.Duration, error) {
 		err = fmt.Errorf("%d fields", len(f))
 	}
 	if err != nil {
-		return 0, fmt.Errorf("read the processor time of the plugin on %s: %w", h.Name, err)
+		return 0, fmt.Errorf("read the CPU time of the plugin on %s: %w", h.Name, err)
 	}
 	return time.Duration(user+system) * 10 * time.Millisecond, nil // USER_HZ
 }

@@ -51,24 +51,24 @@ type options struct {
 
 func main() {
 	var o options
-	flag.IntVar(&o.rounds, "rounds", 12, "interleaved rounds of the paths; 0 leaves them out")
-	flag.IntVar(&o.blocks, "refills", 200, "blocks that each host leases; 0 leaves that out")
+	flag.IntVar(&o.rounds, "rounds", 12, "number of interleaved measurement rounds; 0 skips the path benchmark")
+	flag.IntVar(&o.blocks, "refills", 200, "number of address blocks that each host leases; 0 skips the address benchmark")
 	// Several keep all processors busy, so that throughput shows what a path
 	// costs and not how fast one process copies.
-	flag.IntVar(&o.streams, "streams", 8, "connections at once, where there are several")
+	flag.IntVar(&o.streams, "streams", 8, "number of parallel connections in the multi-flow TCP benchmark")
 	flag.StringVar(&o.congestion, "congestion", "cubic", "congestion control algorithm of bulk TCP, such as bbr")
-	flag.DurationVar(&o.length, "for", 400*time.Millisecond, "length of each measurement")
-	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "how many idle hosts to watch, with either plugin")
-	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit whose plugin the others have")
-	flag.DurationVar(&o.idle, "idle", time.Minute, "how long to watch idle hosts, beside those of an earlier release; 0 leaves that out")
-	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "what to take paths of (vxlan: and host-gw and routed); what the kernel lacks is left out; names: look-ups; encrypted: encrypted networks")
-	flag.BoolVar(&o.inPlugin, "in-plugin", false, "with -machine and -paths encrypted: have the plugin encrypt, as where the kernel lacks WireGuard")
-	flag.StringVar(&o.only, "only", "", "regular expression of the paths to measure beside the plain one; empty: all")
-	flag.StringVar(&o.write, "write", "", "page to write the table of paths to, between its marks, such as docs/benchmarks.md")
-	flag.StringVar(&o.wire, "wire", "", "speed of the hosts' interfaces, such as 10gbit; empty: as fast as the processor")
+	flag.DurationVar(&o.length, "for", 400*time.Millisecond, "duration of each measurement")
+	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "number of idle hosts for each plugin version")
+	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit to compare with in the idle benchmark")
+	flag.DurationVar(&o.idle, "idle", time.Minute, "duration of the idle benchmark, which compares with an earlier release; 0 skips it")
+	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or encrypted for encrypted networks")
+	flag.BoolVar(&o.inPlugin, "in-plugin", false, "with -machine and -paths encrypted: encrypt in user space, as on a kernel without WireGuard")
+	flag.StringVar(&o.only, "only", "", "regular expression that selects the paths to measure in addition to the baseline; empty selects all")
+	flag.StringVar(&o.write, "write", "", "manual page in which to replace the table between the markers, such as docs/benchmarks.md")
+	flag.StringVar(&o.wire, "wire", "", "rate limit for the hosts' interfaces, such as 10gbit; empty means unlimited")
 	flag.StringVar(&o.plugin, "plugin", "build/plugin", "directory of the managed plugin")
-	flag.StringVar(&o.against, "against", "", "earlier commit whose plugin to measure beside this one, in alternating rounds, in place of all other paths and of refills: container start, TCP, round trip")
-	release := flag.String("machine", "", "Debian release whose kernel to measure on, such as bookworm, in an emulated machine")
+	flag.StringVar(&o.against, "against", "", "earlier commit to compare with in alternating rounds (container start, TCP, latency); replaces the other benchmarks")
+	release := flag.String("machine", "", "Debian release, such as bookworm, on whose kernel to measure in an emulated machine")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -80,7 +80,7 @@ func main() {
 
 func (o options) run(ctx context.Context, release string) error {
 	if o.inPlugin && (release == "" || o.paths != "encrypted") {
-		return errors.New("--in-plugin takes the kernel's WireGuard away, which only a machine may lose: add --machine bookworm --paths encrypted")
+		return errors.New("--in-plugin deletes the kernel's WireGuard module, so it needs an emulated machine; add --machine bookworm --paths encrypted")
 	}
 	var err error
 	if o.plugin, err = filepath.Abs(o.plugin); err != nil {
@@ -106,7 +106,7 @@ func (o options) run(ctx context.Context, release string) error {
 	}
 	if o.against != "" {
 		if release != "" {
-			return errors.New("an emulated machine has no history to build an earlier commit from: leave out -machine or -against")
+			return errors.New("an emulated machine has no Git history from which to build an earlier commit; omit -machine or -against")
 		}
 		return against(ctx, o)
 	}
@@ -148,7 +148,7 @@ func (o options) kinds() (kinds []lanKind, tunnels bool, err error) {
 		case name == "vxlan":
 			tunnels = true
 		case i < 0:
-			return nil, false, fmt.Errorf("paths of %q: use some of vxlan, macvlan and ipvlan, with commas between", name)
+			return nil, false, fmt.Errorf("unknown value %q in -paths; use a comma-separated list of vxlan, macvlan and ipvlan", name)
 		default:
 			kinds = append(kinds, lanKinds[i])
 		}
@@ -164,7 +164,7 @@ func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []rati
 	}
 	wire := ""
 	if o.wire != "" {
-		wire = ", a wire of " + o.wire
+		wire = ", link rate limited to " + o.wire
 		if err := limit(ctx, l, o.wire); err != nil {
 			return err
 		}
@@ -184,7 +184,7 @@ func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []rati
 	if err := measure(ctx, o, paths); err != nil {
 		return err
 	}
-	text := fmt.Sprintf("%s\nMedians of %d interleaved rounds of %s each, in parentheses the middle half of them; ratios are of the same round.\n%s%s, load %s before. Bulk TCP uses %s.\n",
+	text := fmt.Sprintf("%s\nMedians of %d interleaved rounds of %s each, with the interquartile range in parentheses. Each ratio compares results from the same round.\n%s%s, load average %s before the run. Bulk TCP uses %s.\n",
 		table(plain, rows, o.streams), o.rounds, o.length, machine, wire, before, strings.ToUpper(o.congestion))
 	fmt.Print("\n", text)
 	if o.write == "" || plain == nil {
@@ -207,14 +207,14 @@ func describe(ctx context.Context, l *lab.Lab) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	model := "unknown processor"
+	model := "unknown CPU"
 	for line := range strings.Lines(string(info)) {
 		if key, value, _ := strings.Cut(line, ":"); strings.TrimSpace(key) == "model name" {
 			model = strings.TrimSpace(value)
 		}
 	}
 	release, _, _ := strings.Cut(unix.ByteSliceToString(name.Release[:]), "-")
-	return fmt.Sprintf("Both hosts on one machine: %d processors (%s), Linux %s, engine %s", runtime.NumCPU(), model, release, strings.TrimSpace(engine)), nil
+	return fmt.Sprintf("Both hosts run on one machine: %d CPUs (%s), Linux %s, Docker Engine %s", runtime.NumCPU(), model, release, strings.TrimSpace(engine)), nil
 }
 
 // limit gives the hosts' interfaces the speed of a real one. The burst is several
@@ -252,7 +252,7 @@ func inMachine(ctx context.Context, release, plugin string, args []string, befor
 	}
 	defer os.RemoveAll(dir)
 	payload := filepath.Join(dir, "payload")
-	progress("building what runs in the machine")
+	progress("building the programs for the machine")
 	for _, program := range []string{"bench", "lab/box"} {
 		cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-ldflags", "-s -w",
 			"-o", filepath.Join(payload, filepath.Base(program)), "github.com/isthmus-net/isthmus/e2e/"+program)
@@ -270,7 +270,7 @@ func inMachine(ctx context.Context, release, plugin string, args []string, befor
 		return err
 	}
 	if out.Status != 0 {
-		return errors.New("it failed in the machine, as printed above")
+		return errors.New("the benchmark failed in the machine; see the output above")
 	}
 	return nil
 }
@@ -355,7 +355,7 @@ func write(page, text, chart string) error {
 	before, rest, begun := bytes.Cut(b, []byte(beginMark))
 	_, after, ended := bytes.Cut(rest, []byte(endMark))
 	if !begun || !ended {
-		return errors.New("write the table: " + page + " lacks the marks for it")
+		return errors.New("write the table: " + page + " has no markers for the table")
 	}
 	// Not by appending to one of the parts: all share the memory of the page.
 	all := slices.Concat(before, []byte(beginMark+text+endMark), after)
@@ -370,7 +370,7 @@ var charted = []struct {
 	measure       int
 	name, reading string
 	most          float64 // at the right end
-}{{one, "TCP, 1 flow", "longer is better", 1.4}, {p50, "round trip", "shorter is better", 1.8}, {processor, "processor time of a round trip", "shorter is better", 2.3}}
+}{{one, "TCP, 1 flow", "longer is better", 1.4}, {p50, "latency", "shorter is better", 1.8}, {processor, "CPU time per round trip", "shorter is better", 2.3}}
 
 // chart draws a bar for each path in each column, beside a line where the plain host path is.
 func chart(rows []ratio) string {
@@ -384,7 +384,7 @@ func chart(rows []ratio) string {
 		if strings.HasPrefix(r.name, "isthmus") {
 			colour = "#2f6f9f"
 		}
-		if strings.HasSuffix(r.name, "plain path") {
+		if strings.HasSuffix(r.name, "kernel path") {
 			colour = "#a9c6da"
 		}
 		y := 46 + height*i

@@ -86,7 +86,7 @@ func networksOf(ctx context.Context, l *lab.Lab, kinds []lanKind, tunnels bool) 
 			return nil, err
 		}
 		if !has {
-			progress(fmt.Sprintf("this kernel lacks %s, which is left out; -machine has one with it", k.name))
+			progress(fmt.Sprintf("skipping %s, which this kernel does not support; use -machine to measure it", k.name))
 			continue
 		}
 		others = append(others, named{"Docker's " + k.name, "docker-" + k.name})
@@ -99,7 +99,7 @@ func networksOf(ctx context.Context, l *lab.Lab, kinds []lanKind, tunnels bool) 
 		return nil, err
 	}
 	others = append(others, named{"flannel, vxlan", "flannel-vxlan"}, named{"flannel, host-gw", "flannel-host-gw"})
-	made, err := routed(ctx, l.Hosts(), "", ", plain path")
+	made, err := routed(ctx, l.Hosts(), "", ", kernel path")
 	return append(append(others, made...), ours...), err
 }
 
@@ -165,11 +165,11 @@ var measures = [...]struct {
 	one:         {"TCP, 1 flow", "Gbit/s", 1e-3},
 	several:     {"TCP, %d flows", "Gbit/s", 1e-3},
 	packetRate:  {"small packets", "k/s", 1e-3},
-	p50:         {"round trip p50", "µs", 1},
-	p99:         {"round trip p99", "µs", 1},
+	p50:         {"latency p50", "µs", 1},
+	p99:         {"latency p99", "µs", 1},
 	connectRate: {"new connections", "k/s", 1e-3},
-	processor:   {"processor time, round trip", "µs", 1},
-	gigabyte:    {"processor time, GB", "ms", 1},
+	processor:   {"CPU time per round trip", "µs", 1},
+	gigabyte:    {"CPU time per GB", "ms", 1},
 }
 
 const (
@@ -198,7 +198,7 @@ func hostPath(ctx context.Context, hosts []*lab.Host) (*path, error) {
 	return p, nil
 }
 
-const plainName = "plain host path"
+const plainName = "host-to-host"
 
 // containerPath is from the second host to the first, with a container at both ends, on a
 // network that both have.
@@ -239,7 +239,7 @@ func (p *path) ask(ctx context.Context, into any, args ...string) error {
 		err = json.Unmarshal([]byte(out), into)
 	}
 	if err != nil {
-		return fmt.Errorf("measure %s by %v: %w", p.name, args, err)
+		return fmt.Errorf("measure %s with %v: %w", p.name, args, err)
 	}
 	return nil
 }
@@ -258,7 +258,7 @@ func (p *path) throughput(ctx context.Context, o options) error {
 func (p *path) oneFlow(o options, others bool) error {
 	bytes, spent, err := bulk(p.ends, o.congestion, o.length, others)
 	if err != nil {
-		return fmt.Errorf("measure one flow by %s: %w", p.name, err)
+		return fmt.Errorf("measure one flow over %s: %w", p.name, err)
 	}
 	p.note(one, float64(bytes)*8/1e6/o.length.Seconds())
 	p.note(gigabyte, spent.Seconds()*1000/(float64(bytes)/1e9))

@@ -58,7 +58,7 @@ func against(ctx context.Context, o options) (err error) {
 	}
 	var rows []ratio
 	for i, now := range paths[0] {
-		rows = append(rows, ratio{now.name + ", now / at " + o.against, now, paths[1][i]})
+		rows = append(rows, ratio{now.name + ", current / " + o.against, now, paths[1][i]})
 	}
 	if err := report(ctx, o, l, nil, rows); err != nil {
 		return err
@@ -71,8 +71,8 @@ func against(ctx context.Context, o options) (err error) {
 		}
 	}
 	now, then := begun[0], begun[1]
-	fmt.Printf("\nStart of a container, now / at %s: docker run returns after %s of the time, the other host has its forwarding entry after %s "+
-		"(now %.0f and %.0f ms).\n", o.against, spread(ratios(now.run, then.run), "%.2f"), spread(ratios(now.entry, then.entry), "%.2f"),
+	fmt.Printf("\nContainer start, current / %s: ratio %s until docker run returns, and %s until the other host has the forwarding entry "+
+		"(currently %.0f and %.0f ms).\n", o.against, spread(ratios(now.run, then.run), "%.2f"), spread(ratios(now.entry, then.entry), "%.2f"),
 		median(now.run), median(now.entry))
 	return nil
 }
@@ -133,7 +133,7 @@ func encrypted(ctx context.Context, o options) (err error) {
 	ours := []struct{ name, network, options string }{
 		{"isthmus vxlan", "vxlan", "mode=vxlan"},
 		{"isthmus vxlan, encrypted", "vxlan-encrypted", "encrypt=wireguard"},
-		{"isthmus vxlan, encrypted, plain path", "vxlan-plain", "encrypt=wireguard fast=off"},
+		{"isthmus vxlan, encrypted, kernel path", "vxlan-plain", "encrypt=wireguard fast=off"},
 		{"isthmus host-gw, encrypted", "gw-encrypted", "mode=host-gw encrypt=wireguard"},
 	}
 	all := []named{{"Docker's overlay", "overlay"}}

@@ -70,7 +70,7 @@ func (s *starts) measure(ctx context.Context) error {
 				return nil
 			}
 		case <-deadline:
-			return fmt.Errorf("measure starts: the other host never had an entry for %s of %s", name, s.host.Name)
+			return fmt.Errorf("measure starts: the other host never got a forwarding entry for %s on %s", name, s.host.Name)
 		}
 	}
 }
@@ -89,7 +89,7 @@ func startsOf(ctx context.Context, hosts []*lab.Host, rounds int) error {
 			return err
 		}
 	}
-	fmt.Printf("start of a container on host 1: docker run returns after %.0f ms, host 2 has its forwarding entry after %.0f ms (medians of %d)\n",
+	fmt.Printf("container start on host 1: docker run returns after %.0f ms, and host 2 has the forwarding entry after %.0f ms (medians of %d)\n",
 		median(s.run), median(s.entry), rounds)
 	return nil
 }
@@ -224,11 +224,11 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 		}
 	}
 	w := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(w, "request for an address, three hosts\tp50 ms\tp99 ms\tmost ms\tsamples")
+	fmt.Fprintln(w, "address request, three hosts\tp50 ms\tp99 ms\tmax ms\tsamples")
 	for _, row := range []struct {
 		name string
 		took []float64
-	}{{"one at hand", hand}, {"a new block first, on the leader", leader}, {"a new block first, on another host", follower}} {
+	}{{"from a leased block", hand}, {"with a new block, on the leader", leader}, {"with a new block, on a follower", follower}} {
 		fmt.Fprintf(w, "%s\t%.1f\t%.1f\t%.1f\t%d\n", row.name, quantile(row.took, 0.5), quantile(row.took, 0.99), quantile(row.took, 1), len(row.took))
 	}
 	return w.Flush()
@@ -269,7 +269,7 @@ func (c *caller) forget(ctx context.Context, subnet string) error {
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("wait until %s has given back %s: %w", c.host.Name, subnet, ctx.Err())
+			return fmt.Errorf("wait until %s has released %s: %w", c.host.Name, subnet, ctx.Err())
 		case <-time.After(20 * time.Millisecond):
 		}
 	}
@@ -318,7 +318,7 @@ func (c *caller) awaitVoters(ctx context.Context, n int) error {
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("wait for %d voters on %s: there are %+v", n, c.host.Name, status.Ledger.Voters)
+			return fmt.Errorf("wait for %d voters on %s: the voters are %+v", n, c.host.Name, status.Ledger.Voters)
 		case <-time.After(time.Second):
 		}
 	}
@@ -362,7 +362,7 @@ func names(ctx context.Context, o options) (err error) {
 			server = strings.TrimSpace(out)
 		}
 	}
-	rows := []struct{ what, ours, docker string }{{"a name of the network", "web", "near"}, {"a name outside", "example.com", "example.com"}}
+	rows := []struct{ what, ours, docker string }{{"container name", "web", "near"}, {"external name", "example.com", "example.com"}}
 	times, rates := make([][2][]float64, len(rows)), make([][2][]float64, len(rows))
 	for round := range o.rounds {
 		progress(fmt.Sprintf("round %d of %d", round+1, o.rounds))
@@ -382,7 +382,7 @@ func names(ctx context.Context, o options) (err error) {
 			}
 		}
 	}
-	fmt.Printf("| look-up of | µs | Docker's resolver alone, µs | ratio | look-ups a second / Docker's |\n|---|---|---|---|---|\n")
+	fmt.Printf("| lookup | isthmus, µs | Docker's resolver, µs | latency ratio | throughput ratio |\n|---|---|---|---|---|\n")
 	for i, r := range rows {
 		fmt.Printf("| %s | %.0f | %.0f | %s | %s |\n", r.what, median(times[i][0]), median(times[i][1]),
 			spread(ratios(times[i][0], times[i][1]), "%.2f"), spread(ratios(rates[i][0], rates[i][1]), "%.2f"))
@@ -399,7 +399,7 @@ func ask(ctx context.Context, h *lab.Host, container, name string, clients int, 
 		err = json.Unmarshal([]byte(out), &got)
 	}
 	if err != nil {
-		return got, fmt.Errorf("ask for %s in %s: %w", name, container, err)
+		return got, fmt.Errorf("resolve %s in %s: %w", name, container, err)
 	}
 	return got, nil
 }

@@ -39,7 +39,7 @@ func TestRatiosAreOfRounds(t *testing.T) {
 }
 
 func TestTable(t *testing.T) {
-	plain, ours := &path{name: "plain host path"}, &path{name: "isthmus routed"}
+	plain, ours := &path{name: "host-to-host"}, &path{name: "isthmus routed"}
 	for m := range measures {
 		plain.figures[m] = []float64{100, 200, 300}
 		ours.figures[m] = []float64{110, 190, 300}

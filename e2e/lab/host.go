@@ -55,7 +55,7 @@ func (h *Host) Client() *http.Client {
 			var d net.Dialer
 			conn, err := d.DialContext(ctx, "unix", h.Path("/run/docker.sock"))
 			if err == nil && !h.pid().alive() { // it may be that of another host by now
-				return nil, errors.Join(errors.New("the host is off"), conn.Close())
+				return nil, errors.Join(errors.New("the host is powered off"), conn.Close())
 			}
 			return conn, err
 		},
@@ -226,7 +226,7 @@ func (h *Host) StartEngineAsync(ctx context.Context) error {
 func (h *Host) awaitEngine(ctx context.Context, pid int) error {
 	return await(ctx, "start engine of "+h.Name, func() (bool, error) {
 		if !h.running(pid) {
-			return false, fmt.Errorf("it ended:\n%s", tail(h.Logs(), 20))
+			return false, fmt.Errorf("the process exited:\n%s", tail(h.Logs(), 20))
 		}
 		return h.answers(ctx), nil
 	})
@@ -281,7 +281,7 @@ func (h *Host) endEngine(ctx context.Context, signal string) error {
 	if _, err := h.Exec(ctx, "kill", "-"+signal, strconv.Itoa(pid)); err != nil {
 		return err
 	}
-	return await(ctx, "end engine of "+h.Name, func() (bool, error) { return !h.running(pid), nil })
+	return await(ctx, "stop engine of "+h.Name, func() (bool, error) { return !h.running(pid), nil })
 }
 
 // Logs returns all that the host's engine ever logged; plugins log there too.

@@ -51,7 +51,7 @@ func Up(ctx context.Context, c Config) (*Lab, error) {
 	}
 	if err := l.up(ctx); err != nil {
 		if ctx.Err() != nil { // what failed then failed for that
-			err = fmt.Errorf("make lab: %w", context.Cause(ctx))
+			err = fmt.Errorf("create lab: %w", context.Cause(ctx))
 		}
 		return nil, errors.Join(err, l.Down())
 	}
@@ -74,7 +74,7 @@ func reserve(ctx context.Context, c Config) (*Lab, error) {
 		c.ID = hex.EncodeToString(b)
 	}
 	if _, err := readState(c.ID); err == nil {
-		return nil, fmt.Errorf("make lab: %q is up already; end it with `lab down --id %s`, or choose another id", c.ID, c.ID)
+		return nil, fmt.Errorf("create lab: %q is already running; stop it with `lab down --id %s`, or choose another ID", c.ID, c.ID)
 	}
 	owner, err := processOf(os.Getpid())
 	if err != nil {
@@ -105,7 +105,7 @@ func (l *Lab) node(name string) *node {
 }
 
 func (l *Lab) up(ctx context.Context) error {
-	l.config.Progress("building the tool that runs on the hosts")
+	l.config.Progress("building the box tool for the hosts")
 	if err := l.buildTool(ctx); err != nil {
 		return err
 	}
@@ -159,11 +159,11 @@ func Attach(id string) (*Lab, error) {
 	}
 	switch {
 	case !s.live():
-		return nil, fmt.Errorf("attach to lab %q: it has ended; `lab sweep` removes what is left of it", id)
+		return nil, fmt.Errorf("attach to lab %q: the lab is no longer running; run `lab sweep` to remove its files", id)
 	case !s.Config.Detached:
-		return nil, fmt.Errorf("attach to lab %q: it belongs to process %d, and ends with that", id, s.Owner.Pid)
+		return nil, fmt.Errorf("attach to lab %q: the lab is not detached and belongs to process %d", id, s.Owner.Pid)
 	case !s.Made:
-		return nil, fmt.Errorf("attach to lab %q: process %d is still making it", id, s.Owner.Pid)
+		return nil, fmt.Errorf("attach to lab %q: process %d is still creating the lab", id, s.Owner.Pid)
 	}
 	s.Config.Progress = func(string) {}
 	l := assemble(s)
@@ -255,17 +255,17 @@ func (c Config) checked() (Config, error) {
 	}
 	switch {
 	case c.ID != "" && !idPattern.MatchString(c.ID):
-		return c, fmt.Errorf("make lab: id %q: use up to 31 of a-z, 0-9 and -", c.ID)
+		return c, fmt.Errorf("create lab: invalid id %q; use up to 31 characters from a-z, 0-9 and -", c.ID)
 	case c.Hosts < 1 || c.Hosts > 200:
-		return c, fmt.Errorf("make lab: %d hosts: use 1 to 200", c.Hosts)
+		return c, fmt.Errorf("create lab: %d hosts are not supported; use 1 to 200", c.Hosts)
 	case c.MTU < 1280 || c.MTU > 65535:
-		return c, fmt.Errorf("make lab: MTU %d: use 1280 to 65535", c.MTU)
+		return c, fmt.Errorf("create lab: MTU %d is not supported; use 1280 to 65535", c.MTU)
 	case c.Engine != "" && !idPattern.MatchString(c.Engine):
-		return c, fmt.Errorf("make lab: engine %q: use the name of a Debian release, or moby", c.Engine)
+		return c, fmt.Errorf("create lab: invalid engine %q; use the name of a Debian release, or moby", c.Engine)
 	case c.Systemd && c.Engine != "":
-		return c, errors.New("make lab: hosts with systemd have the engine of Debian trixie: name no other")
+		return c, errors.New("create lab: hosts with systemd always use the engine of Debian trixie; omit the engine")
 	case os.Geteuid() != 0:
-		return c, errors.New("make lab: need root, for namespaces and mounts")
+		return c, errors.New("create lab: root privileges are required for namespaces and mounts")
 	}
 	return c, nil
 }

@@ -166,7 +166,7 @@ func TestOwner(t *testing.T) {
 			cmd.Process.Signal(c.signal)
 			go io.Copy(io.Discard, stdout)
 			if cmd.Wait() == nil {
-				t.Error("the owner ended well")
+				t.Error("the owner exited with status 0")
 			}
 			within(t, 10*time.Second, "namespaces are gone", func() bool { return len(made.left(t)) == 0 })
 			if c.signal == os.Kill {
@@ -189,7 +189,7 @@ func TestTwoLabs(t *testing.T) {
 	if reaches(ctx, a.Host(1), "10.99.0.2") || !reaches(ctx, b.Host(1), "10.99.0.2") {
 		t.Error("a host is reached from the other lab, or not from its own")
 	}
-	if _, err := lab.Up(ctx, lab.Config{ID: a.ID(), Hosts: 1}); err == nil || !strings.Contains(err.Error(), "is up already") {
+	if _, err := lab.Up(ctx, lab.Config{ID: a.ID(), Hosts: 1}); err == nil || !strings.Contains(err.Error(), "is already running") {
 		t.Errorf("making a lab of the same name again said: %v", err)
 	}
 	if swept, err := lab.Sweep(ctx); err != nil || slices.Contains(swept, a.ID()) || slices.Contains(swept, b.ID()) {

@@ -98,7 +98,7 @@ func (l *Lab) Isolate(host int) error {
 // ways. It replaces what was said of the two before; 0 ends it.
 func (l *Lab) Loss(a, b, percent int) error {
 	if percent < 0 || percent > 100 {
-		return fmt.Errorf("set loss: %d is no percentage", percent)
+		return fmt.Errorf("set loss: %d is not a percentage", percent)
 	}
 	return l.change(func(s *links) {
 		for _, p := range []pair{{a, b}, {b, a}} {

@@ -119,7 +119,7 @@ func (n *node) enter(ctx context.Context, namespaces, args []string) *exec.Cmd {
 	all := slices.Concat([]string{"-t", strconv.Itoa(first.Pid)}, namespaces, []string{"--"}, args)
 	cmd := exec.CommandContext(ctx, "nsenter", all...)
 	if !first.alive() { // its number may be that of a process on another host by now
-		cmd.Err = errors.New("the host is off")
+		cmd.Err = errors.New("the host is powered off")
 	}
 	cmd.Env = boot.Environ()
 	// nsenter forks to enter a pid namespace: only the group reaches the child.

@@ -48,7 +48,7 @@ func (l *Lab) startRegistry(ctx context.Context) error {
 	return await(ctx, "start registry", func() (bool, error) {
 		if !l.sw.running(pid) {
 			said, _ := os.ReadFile(l.sw.disk(log))
-			return false, fmt.Errorf("it ended:\n%s", tail(string(said), 10))
+			return false, fmt.Errorf("the process exited:\n%s", tail(string(said), 10))
 		}
 		return l.sw.listens(registryPort), nil
 	})
@@ -127,7 +127,7 @@ func (l *Lab) buildTool(ctx context.Context) error {
 			return err
 		}
 		if out, err := exec.CommandContext(ctx, "cp", tool, l.toolPath()).CombinedOutput(); err != nil {
-			return fmt.Errorf("copy the tool that %s names: %w: %s", prebuilt, err, out)
+			return fmt.Errorf("copy the tool from $%s: %w: %s", prebuilt, err, out)
 		}
 		return nil
 	}

@@ -43,7 +43,7 @@ func readState(id string) (state, error) {
 	var s state
 	b, err := os.ReadFile(statePath(id))
 	if err != nil {
-		return s, fmt.Errorf("find lab %q: %w; `lab list` names those that are up", id, err)
+		return s, fmt.Errorf("find lab %q: %w; `lab list` shows the running labs", id, err)
 	}
 	if err := json.Unmarshal(b, &s); err != nil {
 		return s, fmt.Errorf("read state of lab %q: %w", id, err)
@@ -166,7 +166,7 @@ func sweep(ctx context.Context) ([]string, error) {
 func remove(ctx context.Context, id string, s state) error {
 	for name, first := range s.Nodes {
 		if err := first.kill(ctx); err != nil {
-			return fmt.Errorf("end %s of lab %s: %w", name, id, err)
+			return fmt.Errorf("stop %s of lab %s: %w", name, id, err)
 		}
 	}
 	// A maker that was killed may have booted a host that it had not noted yet.
@@ -217,7 +217,7 @@ func startTime(pid int) (uint64, error) {
 		return 0, fmt.Errorf("find process %d: unknown format of stat", pid)
 	}
 	if f[0][0] == 'Z' {
-		return 0, fmt.Errorf("find process %d: it has ended", pid)
+		return 0, fmt.Errorf("find process %d: the process has exited", pid)
 	}
 	return strconv.ParseUint(string(f[19]), 10, 64)
 }

@@ -33,13 +33,13 @@ var stationPattern = regexp.MustCompile(`^[a-z][a-z0-9]{0,14}$`)
 // route but theirs. It ends with the lab, or with Station.Remove.
 func (l *Lab) Station(ctx context.Context, name string, addrs ...netip.Prefix) (*Station, error) {
 	if !stationPattern.MatchString(name) || name == "lo" || name == bridge {
-		return nil, fmt.Errorf("add station %q: use up to 15 of a-z and 0-9, a letter first", name)
+		return nil, fmt.Errorf("add station %q: invalid name; use up to 15 characters from a-z and 0-9, starting with a letter", name)
 	}
 	l.mu.Lock()
 	_, taken := l.state.Nodes[name]
 	l.mu.Unlock()
 	if taken {
-		return nil, fmt.Errorf("add station %q: the lab has that name already", name)
+		return nil, fmt.Errorf("add station %q: the name is already in use", name)
 	}
 	s := &Station{Name: name, node: l.node(name), lab: l}
 	if err := s.start(ctx, addrs); err != nil {
@@ -214,7 +214,7 @@ func (c *Capture) Stop(ctx context.Context) ([]string, error) {
 		select {
 		case <-c.marked:
 		case <-c.done:
-			err = errors.New("tcpdump ended early")
+			err = errors.New("tcpdump exited early")
 		case <-ctx.Done():
 			err = ctx.Err()
 		}
@@ -223,7 +223,7 @@ func (c *Capture) Stop(ctx context.Context) ([]string, error) {
 	<-c.done
 	c.cmd.Wait()
 	if err != nil {
-		return nil, fmt.Errorf("end capture on %s of %s: %w", c.iface, c.host.Name, err)
+		return nil, fmt.Errorf("stop capture on %s of %s: %w", c.iface, c.host.Name, err)
 	}
 	// What came after the marker is of the time after the call.
 	return c.Packets(), nil

@@ -234,7 +234,7 @@ func testStation(t *testing.T, l *lab.Lab) {
 	}
 	s, err := l.Station(ctx, "printer", netip.MustParsePrefix("10.99.0.90/24"), netip.MustParsePrefix("fd99::90/64"))
 	do(err)
-	if _, err := l.Station(ctx, "printer"); err == nil || !strings.Contains(err.Error(), "has that name already") {
+	if _, err := l.Station(ctx, "printer"); err == nil || !strings.Contains(err.Error(), "is already in use") {
 		t.Errorf("a second station of one name: %v", err)
 	}
 	for _, to := range []string{"10.99.0.90", "fd99::90"} {

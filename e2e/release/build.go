@@ -24,7 +24,7 @@ func Build(ctx context.Context, commit, dir string) (string, error) {
 	}
 	root := strings.TrimSpace(string(top))
 	if out, err := exec.CommandContext(ctx, "git", "-C", root, "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
-		return fail("this clone has not got it; git fetch --unshallow brings the whole history to a shallow one", err, out)
+		return fail("the commit is missing from this clone (run git fetch --unshallow if the clone is shallow)", err, out)
 	}
 	source := filepath.Join(dir, "source.tar")
 	if out, err := exec.CommandContext(ctx, "git", "-C", root, "archive", "-o", source, commit).CombinedOutput(); err != nil {

@@ -42,11 +42,11 @@ type options struct {
 }
 
 func main() {
-	sizes := flag.String("hosts", "10,30,100,1000", "sizes of the cluster, from 9")
+	sizes := flag.String("hosts", "10,30,100,1000", "comma-separated cluster sizes, each at least 9")
 	var o options
-	flag.IntVar(&o.networks, "networks", 380, "that each host has")
-	flag.BoolVar(&o.joinOnly, "join", false, "end when the first hosts have joined")
-	flag.BoolVar(&o.changesOnly, "changes", false, "end after the rows for a lease and a network")
+	flag.IntVar(&o.networks, "networks", 380, "number of networks on each host")
+	flag.BoolVar(&o.joinOnly, "join", false, "stop after the first hosts have joined")
+	flag.BoolVar(&o.changesOnly, "changes", false, "stop after measuring a lease and a network")
 	flag.BoolVar(&o.drivers, "drivers", true, "the measured host runs the network driver and IPAM")
 	flag.BoolVar(&o.records, "records", true, "the simulated hosts publish a gossip record for each network and block")
 	flag.StringVar(&o.profiles, "profiles", "", "write a CPU profile of the measured host for each row to this `directory`")
@@ -57,7 +57,7 @@ func main() {
 	for text := range strings.SplitSeq(*sizes, ",") {
 		hosts, err := strconv.Atoi(text)
 		if err != nil || hosts <= wholeHosts {
-			check(fmt.Errorf("-hosts: %q is no number above %d", text, wholeHosts))
+			check(fmt.Errorf("-hosts: %q is not a number greater than %d", text, wholeHosts))
 		}
 		check(measure(hosts, o))
 	}
@@ -133,7 +133,7 @@ func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
 	made := time.Since(begun)
 	r.add(dir) // two voters are never wanted
 	r.await(func() bool { return r.ask(p, order{}).Status.Role == ledger.Voter })
-	fmt.Printf("  the registry has %.1f MB; a new host follows after %.1f s, has a new network after %.1f s, and a vote after %.0f s\n",
+	fmt.Printf("  the cluster state is %.1f MB; a new host has a copy after %.1f s, creates a network after %.1f s, and becomes a voter after %.0f s\n",
 		float64(size)/1e6, follows.Seconds(), made.Seconds(), time.Since(begun).Seconds())
 	if joinOnly {
 		return
@@ -154,16 +154,16 @@ func (r *run) costs(crowd *crowd, networks int) {
 	const changes, apart = 40, 300 * time.Millisecond // so that each is written by itself
 	leader := r.leader()
 	voters := slices.DeleteFunc(r.voters, func(p *process) bool { return p == leader })
-	fmt.Printf("  %-24s %-9s %12s %10s %10s %12s %10s\n", "", "", "processor ms", "disk kB", "sent kB", "received kB", "memory MB")
+	fmt.Printf("  %-24s %-9s %12s %10s %10s %12s %10s\n", "", "", "CPU ms", "disk kB", "sent kB", "received kB", "memory MB")
 	time.Sleep(5 * time.Second) // what joining began comes to rest
-	r.row("idle, a minute", 0.5, leader, func() { time.Sleep(30 * time.Second) })
-	r.row("a lease", changes, leader, func() {
+	r.row("idle, per minute", 0.5, leader, func() { time.Sleep(30 * time.Second) })
+	r.row("new lease", changes, leader, func() {
 		for i := range changes {
 			r.ask(voters[0], order{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(i % networks)}}}})
 			time.Sleep(apart)
 		}
 	})
-	r.row("a network", changes/2, leader, func() {
+	r.row("new network", changes/2, leader, func() {
 		for i := range changes / 2 {
 			r.network(voters[0], networks+1+i)
 			time.Sleep(apart)
@@ -172,26 +172,26 @@ func (r *run) costs(crowd *crowd, networks int) {
 	if r.changesOnly {
 		return
 	}
-	r.row("a new leader", 1, nil, func() {
+	r.row("leader change", 1, nil, func() {
 		leader.kill()
 		r.await(func() bool { return r.leader() != leader && crowd.following() == crowd.size })
 	})
 	leader = r.leader()
 	voters = slices.DeleteFunc(voters, func(p *process) bool { return p == leader })
 	r.idle = nil
-	r.row("no leader, a minute", 1, nil, func() {
+	r.row("no leader, first minute", 1, nil, func() {
 		leader.kill()
 		voters[0].kill()
 		time.Sleep(time.Minute)
 	})
-	r.row("no leader, the next one", 1, nil, func() { time.Sleep(time.Minute) })
+	r.row("no leader, second minute", 1, nil, func() { time.Sleep(time.Minute) })
 	r.err = errors.Join(r.err, voters[0].start())
 	r.await(func() bool {
 		return slices.ContainsFunc(voters, func(p *process) bool { s := r.ask(p, order{}).Status; return s.Leader == p.id() })
 	})
 	begun := time.Now()
 	r.ask(r.follower, order{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(0)}}}})
-	fmt.Printf("  with a leader again, the follower has a lease after %.2f s\n", time.Since(begun).Seconds())
+	fmt.Printf("  after a leader is elected again, the follower gets a lease in %.2f s\n", time.Since(begun).Seconds())
 }
 
 // row prints what one of so many things costs the follower, and under a leader that stays also the leader. The first row says what idle hosts
@@ -259,7 +259,7 @@ func (r *run) ask(p *process, o order) (a answer) {
 func (r *run) await(ok func() bool) bool {
 	for begun := time.Now(); r.err == nil && !ok(); time.Sleep(100 * time.Millisecond) {
 		if time.Since(begun) > 2*time.Minute {
-			r.err = fmt.Errorf("nothing goes on: %+v", r.ask(r.hosts[len(r.hosts)-1], order{}).Status)
+			r.err = fmt.Errorf("timed out waiting for the cluster: %+v", r.ask(r.hosts[len(r.hosts)-1], order{}).Status)
 		}
 	}
 	return r.err == nil

@@ -34,7 +34,7 @@ type Play struct {
 
 // Plays are all.
 var Plays = []Play{
-	{"segments", Pair.segments}, {"port-again", Pair.portAgain}, {"half-closed", Pair.halfClosed}, {"idle", Pair.idle},
+	{"segments", Pair.segments}, {"port-reuse", Pair.portAgain}, {"half-closed", Pair.halfClosed}, {"idle", Pair.idle},
 	{"closed-window", Pair.closedWindow}, {"short-and-long", Pair.shortAndLong}, {"ftp", Pair.ftp},
 }
 
@@ -56,7 +56,7 @@ func (p Pair) pump(from, to *net.TCPConn, size int, r *rand.Rand) error {
 		_ = to.SetReadDeadline(time.Now().Add(p.Patience))
 		n, err := to.Read(got)
 		if _, _ = data.Read(want[:n]); err != nil || !bytes.Equal(got[:n], want[:n]) {
-			return fmt.Errorf("after %d of %d bytes: %w", have, size, cmp.Or(err, errors.New("others arrive")))
+			return fmt.Errorf("after %d of %d bytes: %w", have, size, cmp.Or(err, errors.New("the received data differs")))
 		}
 		have += n
 	}
@@ -87,7 +87,7 @@ func (p Pair) busy(port int, r *rand.Rand, fn func(connection) error, options ..
 func (p Pair) ends(c *net.TCPConn, by error) error {
 	_ = c.SetReadDeadline(time.Now().Add(p.Patience))
 	if _, err := c.Read(make([]byte, 1)); !errors.Is(err, by) {
-		return fmt.Errorf("not %v, but %v", by, err)
+		return fmt.Errorf("want %v, got %v", by, err)
 	}
 	return nil
 }

@@ -167,9 +167,9 @@ func (s *Stream) receive(c *net.UDPConn, peer netip.Addr) {
 			return
 		}
 		i, look := int(b[0]-'A')%len(kinds), binary.BigEndian.Uint32(b[1:])
-		what := kinds[i].name + " back"
+		what := kinds[i].name + " reply"
 		if peer == s.pair.A.IP {
-			what = kinds[i].name + " there"
+			what = kinds[i].name + " request"
 			_, _, _ = c.WriteMsgUDPAddrPort(b[:n], s.headers(kinds[i]), from)
 		}
 		headers, _ := unix.ParseSocketControlMessage(control[:told])
@@ -180,7 +180,7 @@ func (s *Stream) receive(c *net.UDPConn, peer netip.Addr) {
 			what += " translated"
 		}
 		if !bytes.Equal(b[:n], s.datagram(i, look)) {
-			what += " damaged"
+			what += " corrupted"
 		}
 		s.mu.Lock()
 		if look == s.look {
@@ -250,7 +250,7 @@ func (s Seen) Share() (sum int) {
 // Differences lists them. What arrives at one only is a difference, however rare; shares may differ by a few datagrams.
 func (s Seen) Differences(other Seen) (out []string) {
 	if s.TCP != other.TCP {
-		out = append(out, fmt.Sprintf("TCP goes on: %v and %v", s.TCP, other.TCP))
+		out = append(out, fmt.Sprintf("TCP makes progress: %v and %v", s.TCP, other.TCP))
 	}
 	all := maps.Clone(s.UDP)
 	maps.Copy(all, other.UDP)

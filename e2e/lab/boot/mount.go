@@ -28,7 +28,7 @@ func mountAll(c Config) error {
 	}
 	layers := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", c.Lower, c.Disk, c.Work)
 	if err := unix.Mount("overlay", c.Root, "overlay", 0, layers); err != nil {
-		return fmt.Errorf("mount disk on %s (%s): %w; an overlay cannot lie on another one, name a directory elsewhere in ISTHMUS_LAB_DIR", c.Root, layers, err)
+		return fmt.Errorf("mount disk on %s (%s): %w; the disk must not be on an overlay file system, so set ISTHMUS_LAB_DIR to another directory", c.Root, layers, err)
 	}
 	if err := os.MkdirAll(c.Root+machine, 0o755); err != nil {
 		return err
@@ -62,7 +62,7 @@ func mountAll(c Config) error {
 	}
 
 	if err := unix.Unmount(machine, unix.MNT_DETACH); err != nil {
-		return fmt.Errorf("leave the machine's root: %w", err)
+		return fmt.Errorf("unmount the machine's root: %w", err)
 	}
 	os.Remove(machine)
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_SHARED, ""); err != nil {
@@ -167,7 +167,7 @@ func joinCgroups(path string) error {
 			}
 			dir = filepath.Join(dir, name)
 			if err := os.Mkdir(dir, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
-				return fmt.Errorf("make cgroup: %w", err)
+				return fmt.Errorf("create cgroup: %w", err)
 			}
 			inheritCpuset(dir)
 		}
@@ -231,7 +231,7 @@ func enter(args []string) error {
 		return background(args[1], args[2:])
 	}
 	if len(args) == 0 {
-		return errors.New("enter host: name a command")
+		return errors.New("enter host: no command given")
 	}
 	program, err := lookPath(args[0])
 	if err != nil {

@@ -30,8 +30,8 @@ type target struct {
 }
 
 func (t *target) options(flags *pflag.FlagSet) {
-	flags.IntVar(&t.port, "port", 0, "Port, if not that of serve.")
-	flags.DurationVar(&t.timeout, "timeout", 3*time.Second, "How long to wait for an answer.")
+	flags.IntVar(&t.port, "port", 0, "Port, if it differs from the default port of serve.")
+	flags.DurationVar(&t.timeout, "timeout", 3*time.Second, "How long to wait for a reply.")
 }
 
 func (t *target) at(addr string, usual int) string {
@@ -70,7 +70,7 @@ func (t *tcp) run(ctx context.Context, args []string) error {
 		return err
 	}
 	if !bytes.Equal(sent, got) {
-		return fmt.Errorf("read echo of %s: other bytes returned than were sent", args[0])
+		return fmt.Errorf("read echo of %s: the received data differs from the sent data", args[0])
 	}
 	report(map[string]any{"bytes": t.size, "micros": time.Since(begin).Microseconds(), "local": c.LocalAddr().String()})
 	return nil
@@ -84,10 +84,10 @@ type udp struct {
 
 func (u *udp) options(flags *pflag.FlagSet) {
 	u.target.options(flags)
-	flags.IntVar(&u.size, "size", 100, "Bytes of each datagram, at least 16.")
+	flags.IntVar(&u.size, "size", 100, "Size of each datagram in bytes, at least 16.")
 	flags.IntVar(&u.count, "count", 1, "Datagrams to send.")
-	flags.DurationVar(&u.interval, "interval", 10*time.Millisecond, "Time between two.")
-	flags.DurationVar(&u.linger, "linger", 200*time.Millisecond, "How long to wait for duplicates when all have returned.")
+	flags.DurationVar(&u.interval, "interval", 10*time.Millisecond, "Interval between datagrams.")
+	flags.DurationVar(&u.linger, "linger", 200*time.Millisecond, "How long to wait for duplicates after all replies have arrived.")
 }
 
 // run sends numbered datagrams that carry a token of this run.
@@ -126,7 +126,7 @@ func (u *udp) run(ctx context.Context, args []string) error {
 			return fmt.Errorf("read echo of %s: %w", args[0], err)
 		}
 		if n != u.size || !bytes.Equal(got[8:n], sent[8:]) {
-			return fmt.Errorf("read echo of %s: other bytes returned than were sent", args[0])
+			return fmt.Errorf("read echo of %s: the received data differs from the sent data", args[0])
 		}
 		seen[binary.BigEndian.Uint64(got)]++
 		if len(seen) == u.count {
@@ -144,7 +144,7 @@ func (u *udp) run(ctx context.Context, args []string) error {
 	}
 	report(map[string]any{"sent": u.count, "received": len(seen), "duplicates": duplicates})
 	if len(seen) != u.count || duplicates > 0 {
-		return fmt.Errorf("read echo of %s: %d of %d returned, %d twice", args[0], len(seen), u.count, duplicates)
+		return fmt.Errorf("read echo of %s: received %d of %d replies, with %d duplicates", args[0], len(seen), u.count, duplicates)
 	}
 	return nil
 }
@@ -157,8 +157,8 @@ type server struct {
 func (s *server) options(flags *pflag.FlagSet) {
 	flags.IntVar(&s.echo, "echo", echoPort, "Port of the TCP and UDP echo.")
 	flags.IntVar(&s.sink, "sink", sinkPort, "Port of the TCP sink.")
-	flags.IntVar(&s.http, "http", httpPort, "Port of the HTTP server, which answers with the host's name.")
-	flags.StringVar(&s.socket, "socket", "", "Also accept connections on a unix socket, as the engine wants of a plugin.")
+	flags.IntVar(&s.http, "http", httpPort, "Port of the HTTP server, which replies with the host name.")
+	flags.StringVar(&s.socket, "socket", "", "Also accept connections on this Unix socket, as Docker expects of a plugin.")
 }
 
 // run serves IPv4 and IPv6 on all addresses until it is told to end.
@@ -288,8 +288,8 @@ type throughput struct {
 
 func (t *throughput) options(flags *pflag.FlagSet) {
 	t.target.options(flags)
-	flags.DurationVar(&t.length, "for", 5*time.Second, "How long.")
-	flags.IntVar(&t.streams, "streams", 1, "Connections at once.")
+	flags.DurationVar(&t.length, "for", 5*time.Second, "Duration of the measurement.")
+	flags.IntVar(&t.streams, "streams", 1, "Number of parallel connections.")
 	flags.StringVar(&t.congestion, "congestion", "", "Congestion control algorithm, if not the system's default.")
 }
 
@@ -357,8 +357,8 @@ type rr struct {
 
 func (r *rr) options(flags *pflag.FlagSet) {
 	r.target.options(flags)
-	flags.DurationVar(&r.length, "for", 5*time.Second, "How long.")
-	flags.IntVar(&r.size, "size", 1, "Bytes of request and of response.")
+	flags.DurationVar(&r.length, "for", 5*time.Second, "Duration of the measurement.")
+	flags.IntVar(&r.size, "size", 1, "Size of each request and response in bytes.")
 }
 
 // roundTrips are times in microseconds.
@@ -391,7 +391,7 @@ func (r *rr) run(ctx context.Context, args []string) error {
 		now = after
 	}
 	if len(times) == 0 {
-		return errors.New("measure round trips: none was made")
+		return errors.New("measure latency: no round trip completed")
 	}
 	slices.Sort(times)
 	micros := func(d time.Duration) float64 { return float64(d.Nanoseconds()) / 1000 }

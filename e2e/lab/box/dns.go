@@ -20,7 +20,7 @@ import (
 type nameServer struct{ Deny bool } // it prints itself once it answers
 
 func (s *nameServer) options(flags *pflag.FlagSet) {
-	flags.BoolVar(&s.Deny, "deny", false, "Know none.")
+	flags.BoolVar(&s.Deny, "deny", false, "Answer every query with NXDOMAIN.")
 }
 
 // records are what it has of each name.
@@ -62,8 +62,8 @@ type asker struct {
 }
 
 func (a *asker) options(flags *pflag.FlagSet) {
-	flags.DurationVar(&a.length, "for", time.Second, "How long.")
-	flags.IntVar(&a.clients, "clients", 1, "Questions at a time.")
+	flags.DurationVar(&a.length, "for", time.Second, "Duration of the measurement.")
+	flags.IntVar(&a.clients, "clients", 1, "Number of parallel queries.")
 }
 
 // asked is how fast a resolver answers.
@@ -117,7 +117,7 @@ func (a *asker) run(ctx context.Context, names []string) error {
 type resolver struct{ every time.Duration }
 
 func (r *resolver) options(flags *pflag.FlagSet) {
-	flags.DurationVar(&r.every, "watch", 0, "Ask again and again, so often, and print what changes.")
+	flags.DurationVar(&r.every, "watch", 0, "Repeat the query at this interval, and print each change.")
 }
 
 // answer is what a resolver says of a name, sorted.
@@ -203,10 +203,10 @@ type query struct {
 }
 
 func (q *query) options(flags *pflag.FlagSet) {
-	flags.StringSliceVar(&q.types, "type", []string{"A", "AAAA"}, "Types of records. PTR asks for the names of the addresses.")
-	flags.BoolVar(&q.tcp, "tcp", false, "Ask by TCP.")
+	flags.StringSliceVar(&q.types, "type", []string{"A", "AAAA"}, "Record types. PTR does a reverse lookup of the name's addresses.")
+	flags.BoolVar(&q.tcp, "tcp", false, "Query over TCP.")
 	flags.BoolVar(&q.ttl, "ttl", false, "Print the TTL of each record instead of its data.")
-	flags.Uint16Var(&q.size, "size", 0, "Answers by UDP may have so many bytes (EDNS).")
+	flags.Uint16Var(&q.size, "size", 0, "EDNS buffer size for UDP responses, in bytes.")
 }
 
 // run asks the resolver of /etc/resolv.conf, and prints a line for each question: its type, the status and what was found,

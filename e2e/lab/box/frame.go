@@ -29,8 +29,8 @@ type frame struct {
 func (f *frame) options(flags *pflag.FlagSet) {
 	flags.StringVar(&f.to, "to", "ff:ff:ff:ff:ff:ff", "Destination hardware address.")
 	flags.StringVar(&f.from, "from", "", "Source hardware address, if not the interface's.")
-	flags.Uint16Var(&f.kind, "type", 0x88b5, "EtherType; the default is one kept for experiments.")
-	flags.StringVar(&f.payload, "payload", "", "What follows the EtherType, in hexadecimal.")
+	flags.Uint16Var(&f.kind, "type", 0x88b5, "EtherType; the default is reserved for experiments.")
+	flags.StringVar(&f.payload, "payload", "", "Payload after the EtherType, in hexadecimal.")
 }
 
 func (f *frame) run(_ context.Context, args []string) error {
@@ -67,7 +67,7 @@ func (f *frame) run(_ context.Context, args []string) error {
 type advertisement struct{ lifetime time.Duration }
 
 func (a *advertisement) options(flags *pflag.FlagSet) {
-	flags.DurationVar(&a.lifetime, "lifetime", 30*time.Minute, "How long the sender is a default router.")
+	flags.DurationVar(&a.lifetime, "lifetime", 30*time.Minute, "Router lifetime.")
 }
 
 // run sends an advertisement as RFC 4861, section 4.2, has it, to all nodes.
@@ -117,7 +117,7 @@ type sniffer struct {
 
 func (s *sniffer) options(flags *pflag.FlagSet) {
 	flags.IPNetSliceVar(&s.subnets, "subnet", nil, "Also print the addresses of packets from or to these subnets.")
-	flags.DurationVar(&s.again, "again", time.Hour, "After so long, print again what was printed before.")
+	flags.DurationVar(&s.again, "again", time.Hour, "Print a repeated line again after this time.")
 }
 
 var sprayed = regexp.MustCompile(`<<([a-z0-9 .:+-]{12,})>>`) // too long for what is encrypted to have it by chance
@@ -191,8 +191,8 @@ type spray struct {
 }
 
 func (s *spray) options(flags *pflag.FlagSet) {
-	flags.IntVar(&s.rounds, "rounds", 0, "How many packets of each kind; 0 for no end.")
-	flags.DurationVar(&s.pause, "pause", 20*time.Millisecond, "Time between two rounds.")
+	flags.IntVar(&s.rounds, "rounds", 0, "Number of packets of each kind; 0 means unlimited.")
+	flags.DurationVar(&s.pause, "pause", 20*time.Millisecond, "Interval between rounds.")
 }
 
 // run goes on whatever becomes of its packets, links and routes: those who listen judge.
@@ -213,7 +213,7 @@ func (s *spray) run(ctx context.Context, args []string) error {
 		for _, kind := range a.Kinds {
 			send := s.sender(a, kind)
 			if send == nil {
-				return fmt.Errorf("no such kind of packet: %q", kind)
+				return fmt.Errorf("unknown packet kind %q", kind)
 			}
 			senders = append(senders, send)
 		}

@@ -38,31 +38,31 @@ const (
 
 func main() {
 	boot.Main(os.Args[1:])
-	program.Run(program.Group("box", "What the lab's hosts and containers answer, ask and measure with",
-		command("serve", "Answer: TCP and UDP echo, a TCP sink that measures, HTTP", new(server)),
-		command("tcp ADDR", "Send bytes to an echo server and compare what returns", new(tcp)),
-		command("udp ADDR", "Send datagrams to an echo server and count what returns", new(udp)),
+	program.Run(program.Group("box", "Traffic generator, server and measurement tool for lab hosts and containers",
+		command("serve", "Run TCP and UDP echo servers, a TCP sink and an HTTP server", new(server)),
+		command("tcp ADDR", "Send data to a TCP echo server and verify the reply", new(tcp)),
+		command("udp ADDR", "Send datagrams to a UDP echo server and count the replies", new(udp)),
 		command("get URL", "Fetch from an HTTP server", new(getter)),
-		command("lookup NAME...", "Ask the resolver of /etc/resolv.conf for names, or for those of addresses", new(resolver)),
-		command("query NAME...", "Ask that resolver for records of any type, by UDP or TCP", new(query)),
-		command("ask NAME", "Measure how fast that resolver answers", new(asker)),
-		command("dns", "Be a DNS server that knows all names", new(nameServer)),
-		command("recv [GROUP]", "Print each datagram to a port, or to a multicast group there", new(receiver)),
+		command("lookup NAME...", "Resolve names or addresses with the resolver in /etc/resolv.conf", new(resolver)),
+		command("query NAME...", "Query the resolver for records of any type, over UDP or TCP", new(query)),
+		command("ask NAME", "Measure the latency and throughput of the resolver", new(asker)),
+		command("dns", "Run a DNS server that answers for every name", new(nameServer)),
+		command("recv [GROUP]", "Print each datagram that arrives on a port, optionally after joining a multicast group", new(receiver)),
 		command("send ADDR PAYLOAD", "Send datagrams to an address, a broadcast address or a multicast group", new(sender)),
-		command("meet NAME [ADDR]...", "Talk to others that do the same, until the input ends; print who is heard, and how", new(meeting)),
-		command("stream ADDR", "Keep a numbered flow to an echo server; report loss, duplicates and gaps at the end", new(stream)),
+		command("meet NAME [ADDR]...", "Exchange packets with other box meet processes until the input is closed, and print what arrives", new(meeting)),
+		command("stream ADDR", "Send a numbered stream to an echo server, and report loss, duplicates and gaps at the end", new(stream)),
 		command("throughput ADDR", "Measure TCP throughput to the sink of serve", new(throughput)),
-		command("connections ADDR", "Measure how many TCP connections a second the echo of serve takes", new(connections)),
-		command("datagrams ADDR", "Measure how many small datagrams a second return from the echo of serve", new(datagrams)),
-		command("rr ADDR", "Measure TCP request-response times to the echo of serve", new(rr)),
+		command("connections ADDR", "Measure TCP connections per second to the echo server", new(connections)),
+		command("datagrams ADDR", "Measure small datagrams per second returned by the echo server", new(datagrams)),
+		command("rr ADDR", "Measure TCP request-response latency to the echo server", new(rr)),
 		command("frame IFACE", "Send one Ethernet frame", new(frame)),
-		command("spray FILE", "Send labelled packets by every kind of socket, as a list of aims in JSON says", new(spray)),
-		command("sniff", "Print the labels of such packets that arrive, as plain lines", new(sniffer)),
-		command("ra IFACE PREFIX", "Send one IPv6 router advertisement, of a prefix for addresses without state", new(advertisement)),
-		program.Command("programs", "Print the programs that are attached to links", programs),
-		program.Command("bystander LINK...", "Keep programs at links that pass every packet on, until the input ends", bystander),
-		program.Command("record", "Print each change of links and forwarding entries with its time, missing none", record),
-		program.Command("idle", "Print each time that this process had to wait for a CPU or the disk", idle)))
+		command("spray FILE", "Send labeled packets of various kinds to the targets in a JSON file", new(spray)),
+		command("sniff", "Print the labels of arriving spray packets, one per line", new(sniffer)),
+		command("ra IFACE PREFIX", "Send one IPv6 router advertisement with a prefix for SLAAC", new(advertisement)),
+		program.Command("programs", "Print the BPF programs that are attached to interfaces", programs),
+		program.Command("bystander LINK...", "Attach pass-through BPF programs to interfaces until the input is closed", bystander),
+		program.Command("record", "Print every change to interfaces and forwarding entries with a timestamp", record),
+		program.Command("idle", "Print each occasion on which this process had to wait for a CPU or the disk", idle)))
 }
 
 func command(use, short string, a interface {
@@ -80,7 +80,7 @@ func report(v any) { json.NewEncoder(os.Stdout).Encode(v) }
 type getter struct{ timeout time.Duration }
 
 func (g *getter) options(flags *pflag.FlagSet) {
-	flags.DurationVar(&g.timeout, "timeout", 3*time.Second, "How long to wait for all of it.")
+	flags.DurationVar(&g.timeout, "timeout", 3*time.Second, "Timeout for the whole request.")
 }
 
 // run prints what the server answered, as it came.
@@ -256,7 +256,7 @@ func record(ctx context.Context, _ []string) error {
 		case errors.Is(err, unix.EINTR):
 			continue
 		case errors.Is(err, unix.ENOBUFS):
-			return errors.New("record changes: some were missed: they came faster than they could be read")
+			return errors.New("record changes: some notifications were lost because the receive buffer overflowed")
 		case err != nil:
 			return fmt.Errorf("record changes: %w", err)
 		}

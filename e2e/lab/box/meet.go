@@ -27,9 +27,9 @@ type meeting struct {
 }
 
 func (m *meeting) options(flags *pflag.FlagSet) {
-	flags.StringVar(&m.id, "meeting", "meet", "What tells it from earlier ones, of which words may still be on the way.")
-	flags.StringVar(&m.iface, "iface", "eth0", "Interface to meet on, or an address of it.")
-	flags.DurationVar(&m.interval, "interval", 100*time.Millisecond, "Time between two rounds.")
+	flags.StringVar(&m.id, "meeting", "meet", "ID that distinguishes this exchange from earlier ones, whose packets may still be in transit.")
+	flags.StringVar(&m.iface, "iface", "eth0", "Name or address of the interface to use.")
+	flags.DurationVar(&m.interval, "interval", 100*time.Millisecond, "Interval between rounds.")
 }
 
 // Where everybody listens, and what is sent to everybody.

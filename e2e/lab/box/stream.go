@@ -30,11 +30,11 @@ type stream struct {
 
 func (s *stream) options(flags *pflag.FlagSet) {
 	s.target.options(flags)
-	flags.StringVar(&s.over, "over", "tcp", "tcp or udp.")
-	flags.IntVar(&s.size, "size", 64, "Bytes of each message, at least 8.")
-	flags.DurationVar(&s.interval, "interval", 10*time.Millisecond, "Time between two messages.")
-	flags.DurationVar(&s.length, "for", 0, "How long; 0: until told to end.")
-	flags.DurationVar(&s.linger, "linger", time.Second, "How long to wait for the last echoes.")
+	flags.StringVar(&s.over, "over", "tcp", "Protocol: tcp or udp.")
+	flags.IntVar(&s.size, "size", 64, "Size of each message in bytes, at least 8.")
+	flags.DurationVar(&s.interval, "interval", 10*time.Millisecond, "Interval between messages.")
+	flags.DurationVar(&s.length, "for", 0, "Duration; 0 runs until interrupted.")
+	flags.DurationVar(&s.linger, "linger", time.Second, "How long to wait for the last replies.")
 }
 
 // flow is what became of a stream. Gaps are times in which nothing returned.
@@ -52,7 +52,7 @@ type flow struct {
 // end. A TCP connection that breaks is not dialled again.
 func (s *stream) run(ctx context.Context, args []string) error {
 	if s.over != "tcp" && s.over != "udp" {
-		return fmt.Errorf("stream over %q: say tcp or udp", s.over)
+		return fmt.Errorf("unknown protocol %q; use tcp or udp", s.over)
 	}
 	if s.length > 0 {
 		var cancel context.CancelFunc
@@ -170,8 +170,8 @@ type rate struct {
 
 func (r *rate) options(flags *pflag.FlagSet) {
 	r.target.options(flags)
-	flags.DurationVar(&r.length, "for", 5*time.Second, "How long.")
-	flags.IntVar(&r.clients, "clients", 8, "How many at once.")
+	flags.DurationVar(&r.length, "for", 5*time.Second, "Duration of the measurement.")
+	flags.IntVar(&r.clients, "clients", 8, "Number of parallel clients.")
 }
 
 // measure has clients call do until the time is over, and prints how often a second it succeeded.
@@ -265,7 +265,7 @@ type receiver struct {
 func (r *receiver) options(flags *pflag.FlagSet) {
 	flags.StringVar(&r.iface, "iface", "", "Interface to join the group on.")
 	flags.IntVar(&r.port, "port", 7100, "UDP port.")
-	flags.IntVar(&r.count, "count", 0, "End after so many. 0: when told to.")
+	flags.IntVar(&r.count, "count", 0, "Exit after this many datagrams; 0 runs until interrupted.")
 }
 
 // delivery is one datagram as it came; a duplicate is one more.
@@ -331,7 +331,7 @@ func (r *receiver) run(ctx context.Context, args []string) error {
 			if r.count == 0 {
 				return nil
 			}
-			return fmt.Errorf("receive: %d of %d came", i, r.count)
+			return fmt.Errorf("receive: only %d of %d datagrams arrived", i, r.count)
 		case d := <-deliveries:
 			report(d)
 		}
@@ -362,10 +362,10 @@ type sender struct {
 }
 
 func (s *sender) options(flags *pflag.FlagSet) {
-	flags.StringVar(&s.iface, "iface", "", "Interface to send on, whatever the routes say.")
+	flags.StringVar(&s.iface, "iface", "", "Interface to send on, regardless of the routing table.")
 	flags.IntVar(&s.port, "port", 7100, "UDP port.")
-	flags.IntVar(&s.count, "count", 1, "Datagrams to send. Where there are several, each has its number after the payload.")
-	flags.DurationVar(&s.interval, "interval", 10*time.Millisecond, "Time between two.")
+	flags.IntVar(&s.count, "count", 1, "Number of datagrams to send. If there are several, a sequence number follows each payload.")
+	flags.DurationVar(&s.interval, "interval", 10*time.Millisecond, "Interval between datagrams.")
 }
 
 func (s *sender) run(ctx context.Context, args []string) error {

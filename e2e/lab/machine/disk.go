@@ -85,7 +85,7 @@ func makeDisk(ctx context.Context, release, dir string) error {
 func kernelOf(root string) (string, error) {
 	found, err := filepath.Glob(filepath.Join(root, "lib/modules/*/modules.dep"))
 	if err != nil || len(found) != 1 {
-		return "", errors.Join(fmt.Errorf("find kernel in %s: %d with modules, want 1", root, len(found)), err)
+		return "", errors.Join(fmt.Errorf("find kernel in %s: found %d kernels with modules, want 1", root, len(found)), err)
 	}
 	return filepath.Base(filepath.Dir(found[0])), nil
 }
@@ -103,7 +103,7 @@ func makeFileSystem(ctx context.Context, dir, image string, size int64) error {
 	}
 	out, err := exec.CommandContext(ctx, "mkfs.ext4", "-q", "-O", "^has_journal", "-m", "0", "-d", dir, image).CombinedOutput()
 	if err != nil {
-		return fmt.Errorf("make file system of %s: %w: %s", dir, err, bytes.TrimSpace(out))
+		return fmt.Errorf("create file system from %s: %w: %s", dir, err, bytes.TrimSpace(out))
 	}
 	return nil
 }
@@ -155,18 +155,18 @@ func makeInitrd(ctx context.Context, root, version string) ([]byte, error) {
 	a.device("dev/console", 0o20600, 5, 1) // else nobody hears what init says
 	busybox, err := os.ReadFile(filepath.Join(root, "bin/busybox"))
 	if err != nil {
-		return nil, fmt.Errorf("make initrd: %w", err)
+		return nil, fmt.Errorf("create initrd: %w", err)
 	}
 	a.add("bin/busybox", 0o100755, busybox)
 	files, err := modules(ctx, root, version, initrdModules)
 	if err != nil {
-		return nil, fmt.Errorf("make initrd: %w", err)
+		return nil, fmt.Errorf("create initrd: %w", err)
 	}
 	var list strings.Builder
 	for _, file := range files {
 		content, err := uncompressed(ctx, file)
 		if err != nil {
-			return nil, fmt.Errorf("make initrd: %w", err)
+			return nil, fmt.Errorf("create initrd: %w", err)
 		}
 		name := strings.TrimSuffix(path.Base(file), ".xz")
 		a.add("modules/"+name, 0o100644, content)

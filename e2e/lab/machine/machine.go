@@ -99,7 +99,7 @@ func Run(ctx context.Context, d Disk, payload, console string, jobs []Job, r Rea
 			err = context.Cause(ctx)
 		}
 		said, _ := os.ReadFile(console)
-		return fmt.Errorf("machine with Debian %s: %w; the end of its console:\n%s", d.Release, err, tail(said, 40))
+		return fmt.Errorf("machine with Debian %s: %w; last console output:\n%s", d.Release, err, tail(said, 40))
 	}
 	return nil
 }
@@ -187,7 +187,7 @@ func (q *qemu) off(orderly bool) error {
 	if !orderly {
 		q.cmd.Process.Kill()
 		<-q.ended
-		return errors.New("it does not power off")
+		return errors.New("the machine did not power off")
 	}
 	if q.err != nil {
 		return fmt.Errorf("%s: %w: %s", program, q.err, strings.TrimSpace(q.stderr.String()))
@@ -204,7 +204,7 @@ func (q *qemu) follow(port net.Listener, mark string, jobs int, r Reader, up fun
 	conn, err := port.Accept()
 	if err != nil {
 		<-q.ended
-		return fmt.Errorf("%s ended: %w: %s", program, q.err, strings.TrimSpace(q.stderr.String()))
+		return fmt.Errorf("%s exited: %w: %s", program, q.err, strings.TrimSpace(q.stderr.String()))
 	}
 	defer conn.Close()
 	if err := conn.SetReadDeadline(time.Now().Add(bootLimit)); err != nil {
@@ -216,9 +216,9 @@ func (q *qemu) follow(port net.Listener, mark string, jobs int, r Reader, up fun
 		version, status, ours := told(mark, strings.TrimSuffix(string(line), "\n"))
 		switch {
 		case errors.Is(err, io.EOF):
-			return fmt.Errorf("it went down when %d of %d jobs were done", done, jobs)
+			return fmt.Errorf("the machine stopped after %d of %d jobs", done, jobs)
 		case err != nil:
-			return fmt.Errorf("it does not come up: %w", err)
+			return fmt.Errorf("the machine did not boot: %w", err)
 		case ours && version != "":
 			err = conn.SetReadDeadline(time.Time{})
 			up(version)

@@ -52,7 +52,7 @@ func Test(ctx context.Context, d Disk, s Suite, w io.Writer, progress func(strin
 		return fmt.Errorf("build tests for the machine: %w", err)
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, bootLimit+time.Duration(len(jobs))*(s.Limit+time.Minute),
-		errors.New("the tests do not end, although their time is over"))
+		errors.New("the tests are still running after their timeout"))
 	defer cancel()
 	c := &converter{names: names, w: w}
 	err = Run(ctx, d, payload, console, jobs, c, progress)

@@ -50,9 +50,9 @@ func Command(use, short string, run func(context.Context, []string) error) *cobr
 func Group(name, short string, commands ...*cobra.Command) *cobra.Command {
 	group := &cobra.Command{Use: name, Short: short, Run: func(*cobra.Command, []string) {}, Args: func(_ *cobra.Command, args []string) error {
 		if len(args) > 0 {
-			return fmt.Errorf("there is no command %q", args[0])
+			return fmt.Errorf("unknown command %q", args[0])
 		}
-		return errors.New("name a command")
+		return errors.New("a command is required")
 	}}
 	group.AddCommand(commands...)
 	return group

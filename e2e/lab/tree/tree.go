@@ -33,15 +33,15 @@ func Cached(name string, fill func(dir string) error) (string, error) {
 		return dir, nil // whatever else is being filled
 	}
 	if err := os.MkdirAll(cacheDir(), 0o755); err != nil {
-		return "", fmt.Errorf("make tree %s: %w", name, err)
+		return "", fmt.Errorf("create tree %s: %w", name, err)
 	}
 	f, err := os.OpenFile(filepath.Join(cacheDir(), "lock"), os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
-		return "", fmt.Errorf("make tree %s: %w", name, err)
+		return "", fmt.Errorf("create tree %s: %w", name, err)
 	}
 	defer f.Close()
 	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
-		return "", fmt.Errorf("make tree %s: lock cache: %w", name, err)
+		return "", fmt.Errorf("create tree %s: lock cache: %w", name, err)
 	}
 	if _, err := os.Stat(dir); err == nil {
 		return dir, nil
@@ -51,7 +51,7 @@ func Cached(name string, fill func(dir string) error) (string, error) {
 		return "", err
 	}
 	if err := fill(half); err != nil {
-		return "", errors.Join(fmt.Errorf("make tree %s: %w", dir, err), os.RemoveAll(half))
+		return "", errors.Join(fmt.Errorf("create tree %s: %w", dir, err), os.RemoveAll(half))
 	}
 	return dir, os.Rename(half, dir)
 }
@@ -105,7 +105,7 @@ func aptMirror(ctx context.Context) (string, error) {
 			return uri, nil
 		}
 	}
-	return "", fmt.Errorf("find Debian mirror: apt knows none; add one to its sources")
+	return "", fmt.Errorf("find Debian mirror: none is configured; add one to apt's sources")
 }
 
 // tail returns the last n lines of a text.

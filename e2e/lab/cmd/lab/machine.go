@@ -17,7 +17,7 @@ func machineCommand() *cobra.Command {
 	var release, console string
 	var suite machine.Suite
 	disk := func(ctx context.Context) (machine.Disk, error) { return machine.DiskOf(ctx, release, progress) }
-	test := program.Command("test PACKAGE...", "Run tests in a machine; prints what go test -json prints", func(ctx context.Context, packages []string) error {
+	test := program.Command("test PACKAGE...", "Run tests in a virtual machine, with the output format of go test -json", func(ctx context.Context, packages []string) error {
 		d, err := disk(ctx)
 		if err != nil {
 			return err
@@ -25,11 +25,11 @@ func machineCommand() *cobra.Command {
 		suite.Packages, suite.Console = packages, console
 		return machine.Test(ctx, d, suite, os.Stdout, progress)
 	})
-	test.Flags().StringVar(&suite.Tags, "tags", "", "Build tags, joined by commas.")
-	test.Flags().StringVar(&suite.Run, "run", ".", "Pattern, as for go test.")
-	test.Flags().DurationVar(&suite.Limit, "limit", 20*time.Minute, "For the tests of a package.")
+	test.Flags().StringVar(&suite.Tags, "tags", "", "Comma-separated build tags.")
+	test.Flags().StringVar(&suite.Run, "run", ".", "Pattern that selects tests, as for go test.")
+	test.Flags().DurationVar(&suite.Limit, "limit", 20*time.Minute, "Timeout for the tests of each package.")
 	test.Flags().StringVar(&suite.Plugin, "plugin", "build/plugin", "Directory of the managed plugin.")
-	run := program.Command("exec COMMAND [ARGUMENT]...", "Start a machine, run a command on it, power it off", func(ctx context.Context, args []string) error {
+	run := program.Command("exec COMMAND [ARGUMENT]...", "Start a virtual machine, run a command in it, and power it off", func(ctx context.Context, args []string) error {
 		d, err := disk(ctx)
 		if err != nil {
 			return err
@@ -37,10 +37,10 @@ func machineCommand() *cobra.Command {
 		return runIn(ctx, d, console, args)
 	})
 	run.Flags().SetInterspersed(false)
-	cmd := program.Group("machine", "Run tests or a command on another kernel, in a machine that qemu emulates", test, run)
+	cmd := program.Group("machine", "Run tests or a command on another kernel, in a qemu virtual machine", test, run)
 	cmd.PersistentFlags().StringVar(&release, "release", "bookworm",
 		"Debian release whose kernel and engine to run: bookworm has Linux 6.1, trixie 6.12.")
-	cmd.PersistentFlags().StringVar(&console, "console", "build/console", "File that gets what the kernel says.")
+	cmd.PersistentFlags().StringVar(&console, "console", "build/console", "File for the kernel's console output.")
 	return cmd
 }
 
@@ -62,7 +62,7 @@ func runIn(ctx context.Context, d machine.Disk, console string, args []string) e
 		return err
 	}
 	if p.Status != 0 {
-		return fmt.Errorf("the command ended with status %d", p.Status)
+		return fmt.Errorf("the command exited with status %d", p.Status)
 	}
 	return nil
 }

@@ -18,16 +18,16 @@ import (
 )
 
 func main() {
-	root := program.Group("lab", "Docker hosts on this machine: namespaces with an engine each, joined by a switch",
+	root := program.Group("lab", "Run several Docker hosts on this machine, each in its own namespaces, connected by a switch",
 		upCommand(),
-		program.Command("down", "End the hosts and remove their disks", onLab((*lab.Lab).Down)),
+		program.Command("down", "Stop the hosts and remove their disks", onLab((*lab.Lab).Down)),
 		program.Command("list", "List the labs of this machine", list),
 		runCommand("exec HOST COMMAND [ARGUMENT]...", "Run a command on a host"),
 		runCommand("docker HOST ARGUMENT...", "Run docker on a host", "docker"),
 		pushCommand(), rebootCommand(), cutCommand(),
-		program.Command("heal", "Undo every cut", onLab((*lab.Lab).Heal)),
-		program.Command("logs HOST", "Print what a host's engine and plugins logged", logs),
-		program.Command("sweep", "Remove what is left of labs whose owner is gone", sweep),
+		program.Command("heal", "Restore all connections between hosts", onLab((*lab.Lab).Heal)),
+		program.Command("logs HOST", "Print the logs of a host's engine and plugins", logs),
+		program.Command("sweep", "Remove the leftovers of labs whose owner has exited", sweep),
 		machineCommand())
 	root.PersistentFlags().StringVar(&id, "id", cmp.Or(os.Getenv("ISTHMUS_LAB"), "demo"), "Name of the lab ($ISTHMUS_LAB).")
 	program.Run(root)
@@ -38,14 +38,14 @@ var id string
 
 func upCommand() *cobra.Command {
 	config := lab.Config{Detached: true}
-	cmd := program.Command("up", "Start hosts, each with its own Docker engine; they stay up until down", func(ctx context.Context, _ []string) error {
+	cmd := program.Command("up", "Start hosts, each with its own Docker Engine; they run until lab down", func(ctx context.Context, _ []string) error {
 		return up(ctx, config)
 	})
-	cmd.Flags().IntVar(&config.Hosts, "hosts", 3, "How many.")
-	cmd.Flags().StringVar(&config.Engine, "engine", "", "Debian release to take the engine from; none: this machine's docker.io.")
-	cmd.Flags().BoolVar(&config.Systemd, "systemd", false, "systemd as the first process, of Debian trixie.")
+	cmd.Flags().IntVar(&config.Hosts, "hosts", 3, "Number of hosts.")
+	cmd.Flags().StringVar(&config.Engine, "engine", "", "Debian release to take Docker Engine from; the default is this machine's docker.io.")
+	cmd.Flags().BoolVar(&config.Systemd, "systemd", false, "Boot Debian trixie with systemd as PID 1.")
 	cmd.Flags().IntVar(&config.MTU, "mtu", 1500, "MTU of the underlay in bytes.")
-	cmd.Flags().BoolVar(&config.IPv6Underlay, "ipv6-underlay", false, "No IPv4 on the underlay.")
+	cmd.Flags().BoolVar(&config.IPv6Underlay, "ipv6-underlay", false, "Use an IPv6-only underlay.")
 	return cmd
 }
 
@@ -82,10 +82,10 @@ func list(context.Context, []string) error {
 	w := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(w, "ID\tHOSTS\tENGINE\tSTATE\tSINCE")
 	for _, l := range labs {
-		state := "ends with its test"
+		state := "owned by a test"
 		switch {
 		case !l.Live:
-			state = "left behind: lab sweep"
+			state = "stale (run lab sweep)"
 		case !l.Made:
 			state = "starting"
 		case l.Detached:
@@ -134,7 +134,7 @@ func runCommand(use, short string, before ...string) *cobra.Command {
 
 func pushCommand() *cobra.Command {
 	var name string
-	cmd := program.Command("push DIR", "Push a managed plugin, config.json and rootfs, to the lab's registry, and print its reference", func(ctx context.Context, args []string) error {
+	cmd := program.Command("push DIR", "Push a managed plugin (config.json and rootfs) to the lab's registry, and print its reference", func(ctx context.Context, args []string) error {
 		l, err := lab.Attach(id)
 		if err != nil {
 			return err
@@ -151,7 +151,7 @@ func pushCommand() *cobra.Command {
 
 func rebootCommand() *cobra.Command {
 	var engine, noEngine bool
-	cmd := program.Command("reboot HOST", "Power a host off and on; its disk stays", func(ctx context.Context, args []string) error {
+	cmd := program.Command("reboot HOST", "Power-cycle a host, keeping its disk", func(ctx context.Context, args []string) error {
 		_, h, err := host(args[0])
 		if err != nil {
 			return err
@@ -162,7 +162,7 @@ func rebootCommand() *cobra.Command {
 		return h.Boot(ctx)
 	})
 	cmd.Flags().BoolVar(&engine, "engine", true, "Start the engine again.")
-	cmd.Flags().BoolVar(&noEngine, "no-engine", false, "Do not.")
+	cmd.Flags().BoolVar(&noEngine, "no-engine", false, "Do not start the engine.")
 	return cmd
 }
 
@@ -183,8 +183,8 @@ func cutCommand() *cobra.Command {
 		}
 		return l.Loss(from.Index, to.Index, loss)
 	})
-	cmd.Flags().BoolVar(&oneWay, "one-way", false, "Only what the first sends.")
-	cmd.Flags().IntVar(&loss, "loss", 100, "Percentage of frames to drop, both ways.")
+	cmd.Flags().BoolVar(&oneWay, "one-way", false, "Drop only the frames that the first host sends.")
+	cmd.Flags().IntVar(&loss, "loss", 100, "Percentage of frames to drop in both directions.")
 	return cmd
 }
 
