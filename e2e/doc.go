@@ -1,4 +1,3 @@
-// Package e2e tests isthmus end to end: real Docker engines on several hosts
-// of the lab, the managed plugin installed from a registry, real packets and
-// real faults. Build tag e2e, root; see scripts/test.
+// Package e2e tests isthmus end to end. The tests run real Docker engines on several lab hosts, install the managed
+// plugin from a registry, send real traffic and inject faults. They need root and the build tag e2e; see scripts/test.
 package e2e

@@ -18,25 +18,24 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
-// An end is one end of a path: a network namespace and its address there.
+// An end is one end of a path: a network namespace and an address in it.
 type end struct {
-	space string // file that stands for it
+	space string // path of the namespace file
 	addr  netip.Addr
 }
 
-// packets is how many go each way in one batch.
+// packets is the number of packets per direction in one batch.
 const packets = 500
 
-// costs returns what the kernel spends on a round trip of two small UDP packets
-// over each path, in microseconds of processor time: each packet is carried
-// through both hosts by the thread that sends it, nobody is woken and nobody
-// waits, so that other load on the machine changes little. Batches of all paths
-// are interleaved; the result is the fastest tenth of each.
+// costs returns the CPU time in microseconds that the kernel spends on one round trip of small UDP packets over each
+// path. The sending thread carries each packet through both hosts without wakeups or waiting, so other load on the
+// machine has little effect. The batches of all paths are interleaved, and the result is the 10th percentile for each
+// path.
 func costs(paths [][2]end, batches int) ([]float64, error) {
 	var out []float64
 	done := make(chan error)
 	go func() {
-		runtime.LockOSThread() // never unlocked: the thread, elsewhere now, ends with the goroutine
+		runtime.LockOSThread() // never unlocked, so that the thread, now in another namespace, exits with the goroutine
 		done <- func() error {
 			var cpu unix.CPUSet
 			cpu.Set(runtime.NumCPU() - 1)
@@ -75,7 +74,7 @@ func costs(paths [][2]end, batches int) ([]float64, error) {
 	return out, nil
 }
 
-// connected opens a UDP socket at each end, connected to the other one.
+// connected opens a UDP socket at each end and connects the two.
 func connected(ends [2]end) (pair [2]int, err error) {
 	pair = [2]int{-1, -1}
 	at := func(e end) *unix.SockaddrInet4 { return &unix.SockaddrInet4{Port: 7777, Addr: e.addr.As4()} }
@@ -93,7 +92,7 @@ func connected(ends [2]end) (pair [2]int, err error) {
 	return pair, nil
 }
 
-// batch returns the microseconds of processor time of one round trip.
+// batch runs one batch and returns the CPU time per round trip in microseconds.
 func batch(pair [2]int) (float64, error) {
 	buffer := make([]byte, 8)
 	start, err := processorTime()
@@ -122,14 +121,14 @@ func batch(pair [2]int) (float64, error) {
 	return float64((stop - start).Nanoseconds()) / 1000 / packets, err
 }
 
-// processorTime is that of the calling thread.
+// cpuTime returns the CPU time of the calling thread.
 func processorTime() (time.Duration, error) {
 	var t unix.Timespec
 	err := unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &t)
 	return time.Duration(t.Nano()), err
 }
 
-// busyTime is the processor time of the whole machine, to a hundredth of a second.
+// busyTime returns the CPU time of the whole machine, with a resolution of 10 ms.
 func busyTime() (time.Duration, error) {
 	b, err := os.ReadFile("/proc/stat")
 	if err != nil {
@@ -143,20 +142,20 @@ func busyTime() (time.Duration, error) {
 	return time.Duration(user+nice+system+irq+softirq) * 10 * time.Millisecond, nil
 }
 
-// settling is how long a TCP flow takes to find its speed, with which bulk begins.
+// warmup is the time that a TCP flow gets to reach full speed before bulk starts measuring.
 const settling = 200 * time.Millisecond
 
-// A flow is one of TCP with a thread at each end, which have a processor each, as on two machines.
+// A flow is a TCP connection with one thread at each end. Each thread has its own CPU, as it would on two machines.
 type flow struct {
 	congestion string // the sender's congestion control algorithm
 
-	phase atomic.Int32 // settling, measured, over
+	phase atomic.Int32 // 0: warming up, 1: measuring, 2: done
 	spent [2]time.Duration
-	busy  time.Duration // of the whole machine
+	busy  time.Duration // CPU time of the whole machine
 }
 
-// bulk sends one TCP flow over a path, and returns how many bytes came through in a time, and the processor time for them: that
-// of the two threads, or of the whole machine where others do a part of the work.
+// bulk sends one TCP flow over a path for the given duration, and returns the bytes transferred and the CPU time used.
+// The CPU time covers the two threads, or the whole machine if others is set because other threads do part of the work.
 func bulk(ends [2]end, congestion string, length time.Duration, others bool) (bytes int64, spent time.Duration, err error) {
 	f := flow{congestion: congestion}
 	listens, done := make(chan error, 1), make(chan error, 2)
@@ -174,9 +173,9 @@ func bulk(ends [2]end, congestion string, length time.Duration, others bool) (by
 	return bytes, f.spent[0] + f.spent[1], err
 }
 
-// onThread runs fn on a processor, in the namespace of an end.
+// onThread runs fn on the given CPU in the network namespace of an end.
 func onThread(e end, processor int, fn func() error) error {
-	runtime.LockOSThread() // never unlocked: the thread, elsewhere now, ends with the goroutine
+	runtime.LockOSThread() // never unlocked, so that the thread, now in another namespace, exits with the goroutine
 	var cpu unix.CPUSet
 	cpu.Set(processor)
 	if err := unix.SchedSetaffinity(0, &cpu); err != nil {
@@ -200,7 +199,7 @@ func enter(e end) error {
 	return nil
 }
 
-// flowPort is where bulk listens, and flowPatience how long it waits for a packet.
+// flowPort is the port on which bulk listens.
 const flowPort = 7778
 
 var flowPatience = unix.NsecToTimeval(int64(5 * time.Second))
@@ -214,7 +213,7 @@ func (f *flow) receive(at end, listens chan<- error, length time.Duration, bytes
 	}
 	listens <- err
 	if err != nil {
-		return nil // it is said
+		return nil // already reported through listens
 	}
 	c, _, err := unix.Accept4(l, unix.SOCK_CLOEXEC)
 	if err != nil {
@@ -268,7 +267,7 @@ func (f *flow) send(to end) error {
 	if err := errors.Join(unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &flowPatience), unix.Connect(c, &unix.SockaddrInet4{Port: flowPort, Addr: to.addr.As4()})); err != nil {
 		return fmt.Errorf("connect to %s: %w", to.addr, err)
 	}
-	b := make([]byte, 1<<20) // much larger than a packet of many segments: the rest of each write goes in a small one
+	b := make([]byte, 1<<20) // much larger than a GSO packet, because the remainder of each write goes out as a small packet
 	var before time.Duration
 	for phase := int32(0); phase < 2; {
 		if now := f.phase.Load(); now != phase {
@@ -286,14 +285,14 @@ func (f *flow) send(to end) error {
 	return nil
 }
 
-// idleRelease is what the processor time of idle hosts is held against where nobody names another one.
+// idleRelease is the default baseline for the CPU time of idle hosts: release 0.2.0.
 const idleRelease = "4f32766"
 
-// calm is how long a start keeps a host busy.
+// startupTime is how long a host stays busy after it starts.
 const calm = 30 * time.Second
 
-// idle measures what the plugin takes while nothing happens: on some hosts with one network, beside as many others with the
-// plugin of an earlier commit.
+// idle measures the CPU time of idle plugins. It compares a cluster with one network against a cluster of the same size
+// that runs an earlier commit.
 func idle(ctx context.Context, o options) (err error) {
 	dir, err := os.MkdirTemp("", "isthmus-release-")
 	if err != nil {
@@ -333,7 +332,7 @@ func idle(ctx context.Context, o options) (err error) {
 			if err != nil {
 				return err
 			}
-			err = c.awaitVoters(ctx, min(size, 5)) // a cluster has no more
+			err = c.awaitVoters(ctx, min(size, 5)) // a cluster has at most five voters
 			c.dir.Close()
 			if err != nil {
 				return err
@@ -371,7 +370,7 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// spent is the processor time that the plugins of each cluster have taken.
+// clusterCPUTime returns the total CPU time of the plugins in each cluster.
 func spent(ctx context.Context, clusters [2][]*lab.Host) (out [2]time.Duration, err error) {
 	for i, hosts := range clusters {
 		for _, h := range hosts {
@@ -385,14 +384,14 @@ func spent(ctx context.Context, clusters [2][]*lab.Host) (out [2]time.Duration, 
 	return out, nil
 }
 
-// pluginTime is the processor time that the plugin of a host has taken.
+// pluginTime returns the CPU time that the plugin of a host has used.
 func pluginTime(ctx context.Context, h *lab.Host) (time.Duration, error) {
 	out, err := h.Exec(ctx, "sh", "-c", "cat /proc/$(pidof isthmus)/stat")
 	if err != nil {
 		return 0, err
 	}
 	var user, system int64
-	_, fields, _ := strings.Cut(out, ") ") // behind the name of the program
+	_, fields, _ := strings.Cut(out, ") ") // skip the command name
 	if f := strings.Fields(fields); len(f) > 12 {
 		_, err = fmt.Sscan(f[11]+" "+f[12], &user, &system)
 	} else {

@@ -1,8 +1,11 @@
-// Command bench measures ways between two hosts of a lab, side by side in interleaved rounds: the plain host path, Docker's own
-// drivers (Swarm overlay, macvlan, ipvlan), what flannel makes, and isthmus in each mode, with the fast path and without. It
-// prints a table of ratios to the plain host path, since absolute figures of a shared machine mean little. It also measures
-// requests for addresses, and idle hosts beside those of an earlier release. With -against it measures the plugin of an earlier
-// commit beside the present one. With -write it puts the table into a page, and a chart beside that.
+// Command bench measures the network performance between two lab hosts in interleaved rounds. It compares host-to-host
+// traffic, Docker's own drivers (Swarm overlay, macvlan, ipvlan), flannel's data paths, and isthmus in each mode with
+// and without the fast path. It prints ratios to host-to-host traffic, because absolute numbers from a shared machine
+// mean little.
+//
+// It also measures address requests, and the CPU time of idle hosts compared with an earlier release. With -against, it
+// compares the current plugin with an earlier commit. With -write, it updates the table in a manual page and writes a
+// chart next to the page.
 package main
 
 import (
@@ -29,7 +32,7 @@ import (
 
 const driver = "isthmus:latest"
 
-// options say what to measure, and for how long.
+// options holds the command-line flags.
 type options struct {
 	rounds      int
 	blocks      int
@@ -53,8 +56,8 @@ func main() {
 	var o options
 	flag.IntVar(&o.rounds, "rounds", 12, "number of interleaved measurement rounds; 0 skips the path benchmark")
 	flag.IntVar(&o.blocks, "refills", 200, "number of address blocks that each host leases; 0 skips the address benchmark")
-	// Several keep all processors busy, so that throughput shows what a path
-	// costs and not how fast one process copies.
+	// Several connections keep all CPUs busy, so that throughput reflects the cost of a path and not the copy speed of
+	// one process.
 	flag.IntVar(&o.streams, "streams", 8, "number of parallel connections in the multi-flow TCP benchmark")
 	flag.StringVar(&o.congestion, "congestion", "cubic", "congestion control algorithm of bulk TCP, such as bbr")
 	flag.DurationVar(&o.length, "for", 400*time.Millisecond, "duration of each measurement")
@@ -93,9 +96,9 @@ func (o options) run(ctx context.Context, release string) error {
 		return encrypted(ctx, o)
 	case o.paths == "encrypted":
 		var before []machine.Job
-		if o.inPlugin { // the machine's disk is thrown away
+		if o.inPlugin { // the machine's disk is discarded afterwards
 			before = append(before, machine.Job{Args: []string{"find", "/lib/modules", "-name", "wireguard.ko*", "-delete"}},
-				machine.Job{Args: []string{"modprobe", "tun"}}) // elsewhere udev has it load when it is opened
+				machine.Job{Args: []string{"modprobe", "tun"}}) // on a real host, udev loads it on demand
 		}
 		return inMachine(ctx, release, o.plugin, []string{"-rounds", fmt.Sprint(o.rounds), "-streams", fmt.Sprint(o.streams), "-for", o.length.String(),
 			"-congestion", o.congestion, "-paths", o.paths, "-only", o.only}, before...)
@@ -130,7 +133,7 @@ func (o options) run(ctx context.Context, release string) error {
 	return nil
 }
 
-// up makes hosts. What down meets is the error, where there was none.
+// up starts a lab. down removes the lab, and stores its own error in the argument unless that already holds an error.
 func up(ctx context.Context, hosts int) (l *lab.Lab, down func(*error), err error) {
 	l, err = lab.Up(ctx, lab.Config{Hosts: hosts, Progress: progress})
 	return l, func(err *error) {
@@ -140,7 +143,7 @@ func up(ctx context.Context, hosts int) (l *lab.Lab, down func(*error), err erro
 	}, err
 }
 
-// kinds understands what to take paths of.
+// kinds parses the -paths flag.
 func (o options) kinds() (kinds []lanKind, tunnels bool, err error) {
 	for name := range strings.SplitSeq(o.paths, ",") {
 		i := slices.IndexFunc(lanKinds, func(k lanKind) bool { return k.name == name })
@@ -156,7 +159,7 @@ func (o options) kinds() (kinds []lanKind, tunnels bool, err error) {
 	return kinds, tunnels, nil
 }
 
-// report measures the paths and prints the table, and under what conditions it came to be.
+// report measures the paths, and prints the table and the conditions of the measurement.
 func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []ratio) error {
 	machine, err := describe(ctx, l)
 	if err != nil {
@@ -193,7 +196,7 @@ func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []rati
 	return write(o.write, text, chart(rows))
 }
 
-// describe names the machine.
+// describe returns a description of the test machine.
 func describe(ctx context.Context, l *lab.Lab) (string, error) {
 	var name unix.Utsname
 	if err := unix.Uname(&name); err != nil {
@@ -217,8 +220,8 @@ func describe(ctx context.Context, l *lab.Lab) (string, error) {
 	return fmt.Sprintf("Both hosts run on one machine: %d CPUs (%s), Linux %s, Docker Engine %s", runtime.NumCPU(), model, release, strings.TrimSpace(engine)), nil
 }
 
-// limit gives the hosts' interfaces the speed of a real one. The burst is several
-// times the largest packet that the kernel segments late, which would be cut up otherwise.
+// limit limits the rate of the hosts' interfaces to simulate a real NIC. The burst is several times the size of the
+// largest GSO packet, which tbf would otherwise segment.
 func limit(ctx context.Context, l *lab.Lab, rate string) error {
 	for _, h := range l.Hosts() {
 		if _, err := h.Exec(ctx, "tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", rate, "burst", "512kb", "latency", "5ms"); err != nil {
@@ -228,7 +231,7 @@ func limit(ctx context.Context, l *lab.Lab, rate string) error {
 	return nil
 }
 
-// load is the machine's average of the last minute.
+// load returns the one-minute load average.
 func load() (string, error) {
 	b, err := os.ReadFile("/proc/loadavg")
 	if err != nil {
@@ -238,9 +241,8 @@ func load() (string, error) {
 	return minute, nil
 }
 
-// inMachine runs this program with the given flags on the kernel of a Debian
-// release, in a machine that is emulated: what it prints tells nothing but
-// ratios. Programs in before run first.
+// inMachine runs this program with the given flags in an emulated machine with the kernel of a Debian release. Only the
+// ratios are meaningful under emulation. The jobs in before run first.
 func inMachine(ctx context.Context, release, plugin string, args []string, before ...machine.Job) (err error) {
 	disk, err := machine.DiskOf(ctx, release, progress)
 	if err != nil {
@@ -256,7 +258,7 @@ func inMachine(ctx context.Context, release, plugin string, args []string, befor
 	for _, program := range []string{"bench", "lab/box"} {
 		cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-ldflags", "-s -w",
 			"-o", filepath.Join(payload, filepath.Base(program)), "github.com/isthmus-net/isthmus/e2e/"+program)
-		cmd.Env = append(os.Environ(), "CGO_ENABLED=0") // the machine's C library is another
+		cmd.Env = append(os.Environ(), "CGO_ENABLED=0") // the machine has a different C library
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("build %s: %w; run it inside the repository: %s", program, err, out)
 		}
@@ -275,8 +277,8 @@ func inMachine(ctx context.Context, release, plugin string, args []string, befor
 	return nil
 }
 
-// quantile returns the value below which that part of the values is, between two
-// of them when it falls there; part is 0 to 1. There must be a value.
+// quantile returns a quantile of the values, interpolating linearly. part must be between 0 and 1, and values must not
+// be empty.
 func quantile(values []float64, part float64) float64 {
 	s := slices.Sorted(slices.Values(values))
 	place := part * float64(len(s)-1)
@@ -287,14 +289,13 @@ func quantile(values []float64, part float64) float64 {
 
 func median(values []float64) float64 { return quantile(values, 0.5) }
 
-// spread renders the median, and in parentheses where the middle half of the
-// values is.
+// spread formats the median, followed by the interquartile range in parentheses.
 func spread(values []float64, format string) string {
 	return fmt.Sprintf(format+" ("+format+"–"+format+")", median(values), quantile(values, 0.25), quantile(values, 0.75))
 }
 
-// ratios divides what two paths had in the same round: what slows both down, as
-// other work on the machine does, is not in it.
+// ratios divides the results of two paths round by round. This cancels out effects that slow down both paths, such as
+// other load on the machine.
 func ratios(of, to []float64) []float64 {
 	var all []float64
 	for i := range of {
@@ -309,7 +310,8 @@ type ratio struct {
 	of, to *path
 }
 
-// table renders what was measured as Markdown: a path by itself, if there is one, and ratios. What was not measured is left out.
+// table formats the results as Markdown: absolute numbers for the baseline, if there is one, and ratios for the other
+// paths. It omits columns that were not measured.
 func table(plain *path, rows []ratio, streams int) string {
 	var b strings.Builder
 	var taken []int
@@ -338,15 +340,16 @@ func table(plain *path, rows []ratio, streams int) string {
 	return b.String()
 }
 
-// figures are the ratios of each round.
+// figures returns the ratio of each round.
 func (r ratio) figures(measure int) []float64 {
 	return ratios(r.of.figures[measure], r.to.figures[measure])
 }
 
-// Marks in a page, between which write puts what was measured.
+// beginMark and endMark delimit the part of a manual page that write replaces.
 const beginMark, endMark = "<!-- measured: scripts/bench writes this -->\n", "<!-- end -->\n"
 
-// write puts a text between the marks of a page, and a chart beside it: a file of the same name that ends with .svg.
+// write replaces the text between the markers of a page, and writes the chart to a file with the same name and the
+// extension .svg.
 func write(page, text, chart string) error {
 	b, err := os.ReadFile(page)
 	if err != nil {
@@ -357,7 +360,7 @@ func write(page, text, chart string) error {
 	if !begun || !ended {
 		return errors.New("write the table: " + page + " has no markers for the table")
 	}
-	// Not by appending to one of the parts: all share the memory of the page.
+	// Appending to before would overwrite after, because both share the page's buffer.
 	all := slices.Concat(before, []byte(beginMark+text+endMark), after)
 	if err := os.WriteFile(page, all, 0o644); err != nil {
 		return err
@@ -365,14 +368,14 @@ func write(page, text, chart string) error {
 	return os.WriteFile(strings.TrimSuffix(page, ".md")+".svg", []byte(chart), 0o644)
 }
 
-// charted are the columns of the chart. Longer is better in the first, and worse in the others.
+// charted lists the columns of the chart. Longer bars are better in the first column and worse in the others.
 var charted = []struct {
 	measure       int
 	name, reading string
-	most          float64 // at the right end
+	most          float64 // value at the right edge
 }{{one, "TCP, 1 flow", "longer is better", 1.4}, {p50, "latency", "shorter is better", 1.8}, {processor, "CPU time per round trip", "shorter is better", 2.3}}
 
-// chart draws a bar for each path in each column, beside a line where the plain host path is.
+// chart draws a bar for each path in each column, and a line at the host-to-host baseline.
 func chart(rows []ratio) string {
 	const left, width, gap, height = 230, 190, 25, 22
 	var b strings.Builder

@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// compare measures all paths in one lab, and how soon another host knows of a container.
+// compare measures all paths in one lab, and how quickly another host learns of a new container.
 func compare(ctx context.Context, o options, kinds []lanKind, tunnels bool) (err error) {
 	l, down, err := up(ctx, 2)
 	if err != nil {
@@ -23,7 +23,7 @@ func compare(ctx context.Context, o options, kinds []lanKind, tunnels bool) (err
 	if err != nil {
 		return err
 	}
-	if tunnels { // before the plugin: both hosts are added at once
+	if tunnels { // set up the Swarm for both hosts before installing the plugin
 		if err := l.Swarm(ctx); err != nil {
 			return err
 		}
@@ -49,7 +49,7 @@ func compare(ctx context.Context, o options, kinds []lanKind, tunnels bool) (err
 	return startsOf(ctx, l.Hosts(), o.rounds)
 }
 
-// rowsOf starts the containers of the networks to measure, which are compared with base.
+// rowsOf starts containers in the selected networks, and returns table rows that compare them with base.
 func (o options) rowsOf(ctx context.Context, l *lab.Lab, networks []named, base *path) (rows []ratio, err error) {
 	only, err := regexp.Compile(o.only)
 	if err != nil {
@@ -68,10 +68,10 @@ func (o options) rowsOf(ctx context.Context, l *lab.Lab, networks []named, base 
 	return rows, nil
 }
 
-// named is a network, and what the table calls a path through it.
+// named is a network and the label of its table row.
 type named struct{ name, network string }
 
-// networksOf makes networks of Docker's own drivers, of flannel, and of isthmus.
+// networksOf creates the networks of Docker's own drivers, flannel and isthmus.
 func networksOf(ctx context.Context, l *lab.Lab, kinds []lanKind, tunnels bool) (all []named, err error) {
 	var others, ours []named
 	if tunnels {
@@ -103,7 +103,7 @@ func networksOf(ctx context.Context, l *lab.Lab, kinds []lanKind, tunnels bool) 
 	return append(append(others, made...), ours...), err
 }
 
-// modes are those whose packets meet the host's stack.
+// modes lists the modes whose packets pass through the host's network stack.
 var modes = []struct{ name, option string }{
 	{"isthmus vxlan", "attach=macvlan"},
 	{"isthmus vxlan, bridge", "attach=bridge"},
@@ -111,8 +111,8 @@ var modes = []struct{ name, option string }{
 	{"isthmus routed", "mode=routed"},
 }
 
-// routed gives the hosts, which are a cluster by themselves, a network of each mode, for each suffix of names: the second is
-// for networks without the fast path.
+// createModeNetworks creates one network of each mode on a cluster for each label suffix. The networks for the second
+// suffix have fast=off.
 func routed(ctx context.Context, hosts []*lab.Host, suffixes ...string) (all []named, err error) {
 	for i, m := range modes {
 		for n, suffix := range suffixes {
@@ -132,7 +132,7 @@ func routed(ctx context.Context, hosts []*lab.Host, suffixes ...string) (all []n
 	return all, nil
 }
 
-// install makes the hosts a cluster by themselves.
+// install installs the plugin on the hosts, which form a cluster of their own.
 func install(ctx context.Context, hosts []*lab.Host, ref string) error {
 	progress("installing the plugin")
 	var names []string
@@ -147,17 +147,17 @@ func install(ctx context.Context, hosts []*lab.Host, ref string) error {
 	return nil
 }
 
-// A path is one way from one host to another, and what was measured of it, one
-// figure a round.
+// A path is one data path between two hosts, with one result per round for each metric.
 type path struct {
 	name    string
-	ends    [2]end // the one that asks, and the one that serves
+	ends    [2]end // client and server
 	asks    *lab.Host
-	sandbox string // whose network the one that asks is in; empty: the host's
+	sandbox string // network namespace of the client; empty for the host's
 	figures [len(measures)][]float64
 }
 
-// measures are the columns of the table, with the unit of the plain path's figures, and what makes one of them.
+// measures lists the columns of the table, with the unit of the baseline and the factor that converts a result to that
+// unit.
 var measures = [...]struct {
 	name, unit string
 	by         float64
@@ -183,10 +183,10 @@ const (
 	gigabyte
 )
 
-// batchesPerRound are those of costs, at about 20 ms each.
+// batchesPerRound is the number of batches that costs runs per round. Each takes about 20 ms.
 const batchesPerRound = 20
 
-// hostPath is from the second host to the first, without any container.
+// hostPath returns the path from the second host to the first, without containers.
 func hostPath(ctx context.Context, hosts []*lab.Host) (*path, error) {
 	if err := hosts[0].Command(ctx, "box", "serve").Start(); err != nil {
 		return nil, err
@@ -200,8 +200,8 @@ func hostPath(ctx context.Context, hosts []*lab.Host) (*path, error) {
 
 const plainName = "host-to-host"
 
-// containerPath is from the second host to the first, with a container at both ends, on a
-// network that both have.
+// containerPath starts a container on each host in the given network, and returns the path from the second host to the
+// first.
 func containerPath(ctx context.Context, hosts []*lab.Host, name, network string) (*path, error) {
 	progress("starting containers of " + name)
 	p := &path{name: name, asks: hosts[1]}
@@ -215,7 +215,7 @@ func containerPath(ctx context.Context, hosts []*lab.Host, name, network string)
 			return nil, err
 		}
 		sandbox, addr, _ := strings.Cut(out, " ")
-		// Seen from here, the host's symbolic link /var/run would lead to this machine's /run.
+		// From outside the host, its symbolic link /var/run would resolve to this machine's /run.
 		p.ends[i].space = h.Path(strings.TrimPrefix(sandbox, "/var"))
 		if p.ends[i].addr, err = netip.ParseAddr(addr); err != nil {
 			return nil, fmt.Errorf("find %s of %s on %s: %w", id, network, h.Name, err)
@@ -227,8 +227,8 @@ func containerPath(ctx context.Context, hosts []*lab.Host, name, network string)
 	return p, nil
 }
 
-// ask runs a measurement of box at the path's asking end. In a container it is
-// entered without the engine, which would take longer than a measurement does.
+// runBox runs a box measurement at the client end of the path. It enters containers with nsenter, because docker exec
+// would take longer than the measurement.
 func (p *path) ask(ctx context.Context, into any, args ...string) error {
 	args = append(append([]string{"box"}, args...), p.ends[1].addr.String())
 	if p.sandbox != "" {
@@ -280,10 +280,10 @@ func (p *path) roundTrips(ctx context.Context, length time.Duration) error {
 	return err
 }
 
-// measure takes rounds: in each, one measurement of all paths, then the next, so
-// that what is compared is close in time.
+// measure runs the rounds. Within a round, it measures one metric on all paths before the next metric, so that compared
+// results are close in time.
 func measure(ctx context.Context, o options, paths []*path) error {
-	others := o.paths == "encrypted" // threads do the encryption that neither send nor receive
+	others := o.paths == "encrypted" // encryption runs in threads other than the sender and receiver
 	for round := range o.rounds {
 		progress(fmt.Sprintf("round %d of %d", round+1, o.rounds))
 		for _, step := range []func(p *path) error{
@@ -294,14 +294,14 @@ func measure(ctx context.Context, o options, paths []*path) error {
 			func(p *path) error { return p.rate(ctx, connectRate, "connections", o.length) },
 		} {
 			for i := range paths {
-				// Each round begins with another path, so that none profits from its place.
+				// Rotate the order in each round, so that no path benefits from its position.
 				if err := step(paths[(i+round)%len(paths)]); err != nil {
 					return err
 				}
 			}
 		}
 		if others {
-			continue // costs sees one thread alone
+			continue // costs measures only one thread
 		}
 		var ends [][2]end
 		for _, p := range paths {

@@ -10,8 +10,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
-// against measures the plugin beside that of an earlier commit: each on two hosts of its
-// own in one lab, with the same networks, in alternating rounds.
+// compareCommit compares the plugin with an earlier commit in alternating rounds. Each version runs on its own two
+// hosts in one lab, with the same networks.
 func against(ctx context.Context, o options) (err error) {
 	dir, err := os.MkdirTemp("", "isthmus-release-")
 	if err != nil {
@@ -64,7 +64,7 @@ func against(ctx context.Context, o options) (err error) {
 		return err
 	}
 	for round := range o.rounds {
-		for i := range begun { // each is first in every other round
+		for i := range begun { // alternate the order between rounds
 			if err := begun[(i+round)%2].measure(ctx); err != nil {
 				return err
 			}
@@ -77,9 +77,10 @@ func against(ctx context.Context, o options) (err error) {
 	return nil
 }
 
-// flannel gives the hosts two bridges each, and makes ways between them as flannel does (pkg/backend/vxlan, pkg/backend/hostgw
-// and pkg/trafficmngr there): a VXLAN device that learns nothing, with a route, a neighbour and a forwarding entry for each
-// other host, and a route by its address. Its rules accept what comes from the subnets and goes there.
+// flannel creates two bridges on each host and connects the hosts as flannel does (see pkg/backend/vxlan,
+// pkg/backend/hostgw and pkg/trafficmngr in flannel). The vxlan backend is a non-learning VXLAN device with a route, a
+// neighbor and a forwarding entry for each remote host. The host-gw backend is a route via the remote host's address.
+// Firewall rules accept traffic from and to the subnets.
 func flannel(ctx context.Context, l *lab.Lab) error {
 	for i, h := range l.Hosts() {
 		other := l.Hosts()[1-i]
@@ -107,7 +108,7 @@ func flannel(ctx context.Context, l *lab.Lab) error {
 	return nil
 }
 
-// encrypted measures encrypted networks beside Docker's encrypted overlay, which needs IPsec in the kernel.
+// encrypted compares encrypted networks with Docker's encrypted overlay, which needs IPsec in the kernel.
 func encrypted(ctx context.Context, o options) (err error) {
 	l, down, err := up(ctx, 2)
 	if err != nil {
@@ -156,7 +157,7 @@ func encrypted(ctx context.Context, o options) (err error) {
 	return report(ctx, o, l, base, rows)
 }
 
-// createWith creates a network of isthmus with some options.
+// createWith creates an isthmus network with the given options.
 func createWith(ctx context.Context, h *lab.Host, name, subnet, options string) error {
 	args := []string{"network", "create", "-d", driver, "--ipam-driver", driver, "--subnet", subnet}
 	for _, o := range strings.Fields(options) {
@@ -166,22 +167,21 @@ func createWith(ctx context.Context, h *lab.Host, name, subnet, options string) 
 	return err
 }
 
-// A lanKind is a way to put containers into a LAN, by Docker's driver of that
-// name and by isthmus in the mode of that name.
+// A lanKind is a way to attach containers to a LAN. Both a Docker driver and an isthmus mode have its name.
 type lanKind struct {
 	name   string
-	parent string // an interface of its own: one has children of one kind, and the plain path is by one without
-	subnet string // of the LAN, without its last number
+	parent string // dedicated, because a parent supports only one kind of child and the baseline must have none
+	subnet string // the LAN's subnet without the last octet
 }
 
-// lanKinds are in their default modes: bridge, and l2.
+// lanKinds use their default modes, bridge and l2.
 var lanKinds = []lanKind{
 	{"macvlan", "eth1", "10.97.1."},
 	{"ipvlan", "eth2", "10.97.2."},
 }
 
-// prepare gives both hosts the parent and both networks, or says that the kernel
-// has not got the kind.
+// prepare creates the parent interface and both networks on both hosts. It returns false if the kernel does not support
+// the kind.
 func (k lanKind) prepare(ctx context.Context, l *lab.Lab) (bool, error) {
 	for i, h := range l.Hosts() {
 		if err := l.AddLink(ctx, h.Index, k.parent); err != nil {
@@ -190,7 +190,7 @@ func (k lanKind) prepare(ctx context.Context, l *lab.Lab) (bool, error) {
 		if has, err := k.known(ctx, h); !has {
 			return false, err
 		}
-		// Docker gives each host's first container the same address, unless each is told a part of its own.
+		// Each host needs its own range, or Docker would give the first container of both hosts the same address.
 		common := []string{"--subnet", k.subnet + "0/24", "--gateway", k.subnet + "254", "-o", "parent=" + k.parent}
 		for _, args := range [][]string{
 			append([]string{"-d", k.name, "--ip-range", fmt.Sprintf("%s%d/28", k.subnet, 16+16*i)}, append(common, "docker-"+k.name)...),
@@ -205,7 +205,8 @@ func (k lanKind) prepare(ctx context.Context, l *lab.Lab) (bool, error) {
 	return true, nil
 }
 
-// known makes a link of the kind, which loads its module, and removes it.
+// supported reports whether the kernel supports the kind. It creates and deletes a test interface, which loads the
+// module.
 func (k lanKind) known(ctx context.Context, h *lab.Host) (bool, error) {
 	_, err := h.Exec(ctx, "ip", "link", "add", "link", k.parent, "name", "probe", "type", k.name)
 	if err != nil {

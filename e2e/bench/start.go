@@ -18,20 +18,20 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// starts are those of containers on one host, while another one is watched.
+// starts measures container starts on one host while it watches the FDB of another host.
 type starts struct {
 	host       *lab.Host
 	seen       chan sighting
-	run, entry []float64 // ms until docker run returned, and until the other host had the forwarding entry
+	run, entry []float64 // ms until docker run returned, and until the other host had the FDB entry
 }
 
-// A sighting is a change of forwarding entries.
+// An fdbEvent is a change to the forwarding database.
 type sighting struct {
 	line string
 	at   time.Time
 }
 
-// watchStarts is for starts on the first host. It watches the second until ctx ends.
+// watchStarts prepares to measure starts on the first host. It watches the second host until ctx is canceled.
 func watchStarts(ctx context.Context, hosts []*lab.Host) (*starts, error) {
 	monitor := hosts[1].Command(ctx, "stdbuf", "-oL", "bridge", "monitor", "fdb")
 	out, err := monitor.StdoutPipe()
@@ -75,8 +75,7 @@ func (s *starts) measure(ctx context.Context) error {
 	}
 }
 
-// startsOf measures how long after a container's start on host 1 the forwarding
-// entry for it is on host 2, beside how long the start itself takes.
+// startsOf measures how long a container takes to start on host 1, and how long until host 2 has its forwarding entry.
 func startsOf(ctx context.Context, hosts []*lab.Host, rounds int) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -94,12 +93,12 @@ func startsOf(ctx context.Context, hosts []*lab.Host, rounds int) error {
 	return nil
 }
 
-// A caller speaks to the plugin of a host as its engine does.
+// A pluginClient calls the plugin of a host as its engine would.
 type caller struct {
 	host   *lab.Host
-	dir    *os.File // of the socket, kept open
+	dir    *os.File // the socket's directory, kept open
 	leads  bool
-	held   []map[string]any // addresses
+	held   []map[string]any // allocated addresses
 	client http.Client
 }
 
@@ -108,7 +107,7 @@ func newCaller(ctx context.Context, h *lab.Host) (*caller, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The whole path is too long for the address of a socket.
+	// The full path exceeds the length limit of a socket address.
 	dir, err := os.Open(h.Path("/run/docker/plugins/" + strings.TrimSpace(id)))
 	if err != nil {
 		return nil, err
@@ -146,7 +145,7 @@ func (c *caller) call(ctx context.Context, method string, request map[string]any
 	return answer, nil
 }
 
-// address requests any address of a pool, and says how long that took.
+// address requests any address from a pool and returns the duration of the request in milliseconds.
 func (c *caller) address(ctx context.Context, pool any) (float64, error) {
 	begin := time.Now()
 	answer, err := c.call(ctx, "IpamDriver.RequestAddress", map[string]any{"PoolID": pool})
@@ -158,12 +157,10 @@ func (c *caller) address(ctx context.Context, pool any) (float64, error) {
 	return took, nil
 }
 
-// refills measures on three hosts, all voters, how long a request for an address
-// takes while the host has one at hand, and while it must first lease a block
-// from the cluster: through the log of three hosts, with each one's disk. The
-// requests are those of an engine, to the plugin's own socket. A pool that is
-// new to a host has no block there, so each pool gives one sample, and is given
-// back.
+// refills measures the latency of address requests on three voters. It compares requests that a leased block can serve
+// with requests that must first lease a block, which commits an entry to the Raft log on the disks of three hosts. It
+// sends the requests to the plugin's socket, as an engine would. A host has no block in a new pool, so each pool yields
+// one sample and is then released.
 func refills(ctx context.Context, samples int, plugin string) (err error) {
 	l, down, err := up(ctx, 3)
 	if err != nil {
@@ -186,7 +183,7 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 		defer c.dir.Close()
 		callers = append(callers, c)
 	}
-	// The first pool founds the cluster.
+	// The first pool bootstraps the cluster.
 	if _, err := callers[0].call(ctx, "IpamDriver.RequestPool", map[string]any{"Pool": "10.255.0.0/24"}); err != nil {
 		return err
 	}
@@ -234,8 +231,8 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 	return w.Flush()
 }
 
-// forget gives a pool back for good, with the addresses of it, and waits until
-// the cluster knows: what is measured next shall not wait for it.
+// forget permanently releases a pool and its addresses, and waits until the cluster has committed that, so that the
+// next measurement is not delayed.
 func (c *caller) forget(ctx context.Context, subnet string) error {
 	pool := c.held[0]["PoolID"]
 	for _, a := range c.held {
@@ -275,7 +272,7 @@ func (c *caller) forget(ctx context.Context, subnet string) error {
 	}
 }
 
-// get asks the plugin's own API.
+// get queries the plugin's own API.
 func (c *caller) get(name string, into any) error {
 	res, err := c.client.Get("http://plugin/isthmus/v1/" + name)
 	if err != nil {
@@ -285,8 +282,7 @@ func (c *caller) get(name string, into any) error {
 	return json.NewDecoder(res.Body).Decode(into)
 }
 
-// awaitVoters waits until the host's plugin is in a cluster with that many voters, and
-// learns whether it leads.
+// awaitVoters waits until the host's cluster has n healthy voters, and records whether the host is the leader.
 func (c *caller) awaitVoters(ctx context.Context, n int) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
@@ -326,8 +322,8 @@ func (c *caller) awaitVoters(ctx context.Context, n int) error {
 
 func progress(step string) { fmt.Fprintln(os.Stderr, step) }
 
-// names measures look-ups in containers, beside those that Docker's resolver answers alone: of a name of the network, and
-// of one that a server outside answers.
+// measureDNS compares DNS lookups in containers with and without isthmus, for a container name and for a name that an
+// external server answers.
 func names(ctx context.Context, o options) (err error) {
 	l, down, err := up(ctx, 1)
 	if err != nil {
@@ -392,7 +388,7 @@ func names(ctx context.Context, o options) (err error) {
 
 type asked struct{ PerSecond, P50Micros float64 }
 
-// ask measures look-ups of a name in a container.
+// measureLookups measures lookups of a name in a container.
 func ask(ctx context.Context, h *lab.Host, container, name string, clients int, length time.Duration) (got asked, err error) {
 	out, err := h.Docker(ctx, "exec", container, "box", "ask", "--for", length.String(), "--clients", fmt.Sprint(clients), name)
 	if err == nil {

@@ -31,7 +31,7 @@ func TestQuantile(t *testing.T) {
 	}
 }
 
-// A round in which all was slow does not show in the ratio.
+// A round in which both paths were slow must not affect the ratio.
 func TestRatiosAreOfRounds(t *testing.T) {
 	if got := spread(ratios([]float64{50, 10, 110}, []float64{100, 20, 100}), "%.2f"); got != "0.50 (0.50–0.80)" {
 		t.Errorf("ratio is %s", got)

@@ -1,32 +1,29 @@
-// Package lab makes several Docker hosts on one Linux machine, for tests,
-// benchmarks and the demo.
+// Package lab runs several Docker hosts on one Linux machine, for tests, benchmarks and the demo.
 //
-// A host is a set of namespaces (pid, network, mount, UTS, IPC, cgroup) with a
-// Docker engine of its own in it. Its disk is an overlay of the machine's root,
-// or of a Debian tree with another engine, so that /etc, /var/lib/docker and
-// all else it writes is its own and outlives a reboot; /run and /tmp are empty
-// at each boot. Its eth0 is plugged into a bridge in a namespace of its own,
-// the switch, where links are cut and made lossy, and where a registry listens.
-// A [Station] is another machine of that LAN: a network namespace without files.
+// A host is a set of namespaces (PID, network, mount, UTS, IPC, cgroup) with its own Docker Engine. Its disk is an
+// overlay on the machine's root, or on a Debian tree with another engine version. Everything that the host writes, such
+// as /etc and /var/lib/docker, is therefore private and survives a reboot; /run and /tmp are empty after each boot. The
+// host's eth0 is connected to the switch, a bridge in a separate namespace that can drop frames and also runs an image
+// registry. A [Station] is an external device in the same LAN: a network namespace that uses the machine's files.
 //
 //	machine ── box (pid 1 of switch) ── br0, docker-registry
-//	        ├─ box (pid 1 of host1) ── eth0, dockerd, containers, plugins
-//	        ├─ box (pid 1 of host2) ── eth0, dockerd, ...
-//	        └─ box (pid 1 of a station) ── eth0, what a test starts there
+//	    ├─ box (pid 1 of host1) ── eth0, dockerd, containers, plugins
+//	    ├─ box (pid 1 of host2) ── eth0, dockerd, ...
+//	    └─ box (pid 1 of a station) ── eth0, processes started by a test
 //
-// Nothing of a lab is in the machine's own network namespace or mount table, so
-// labs do not meet each other, and ending the first processes ends it all. These
-// end with the process that made the lab, whatever ends that, unless the lab is
-// detached; [Sweep] then removes what is left on disk.
+// A lab adds nothing to the machine's own network namespace or mount table. Labs are therefore isolated from each
+// other, and killing their init processes removes everything. Unless the lab is detached, the init processes exit when
+// the process that created the lab exits for any reason. [Sweep] then removes the remaining files.
 //
-// With Config.Systemd, a host is a Debian whose services systemd starts, the engine
-// among them: what packages install runs there as on a real machine.
+// With Config.Systemd, a host runs Debian with systemd, which starts the engine and other services. Packages then
+// behave as they do on a real machine.
 //
-// Hosts are numbered from 1, as their names (host1) and addresses (10.99.0.1).
+// Hosts are numbered from 1, as are their names (host1) and addresses (10.99.0.1).
 //
-// Traps: the clean-up of a network namespace by the kernel is asynchronous, and
-// a process of the machine inside it keeps it alive; so enter a host only by
-// [Host.Command] or [Host.Capture], which are ended with the host. Kernel
-// modules, clock, memory and the kernel log are the machine's. Offloads make
-// frames on a veth far longer than the MTU; see [Lab.PathMTU].
+// # Traps
+//
+//   - The kernel cleans up network namespaces asynchronously, and any process inside a namespace keeps it alive. Enter
+//     a host only with [Host.Command] or [Host.Capture], whose processes exit with the host.
+//   - All hosts share the machine's kernel modules, clock, memory and kernel log.
+//   - With offloads, frames on a veth can be much larger than the MTU; see [Lab.PathMTU].
 package lab

@@ -9,8 +9,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestEngines runs each engine that is not this machine's. It has a tag of its
-// own, as the first run fetches and builds for some minutes.
+// TestEngines runs each engine version other than the installed one. It has its own build tag because the first run
+// spends minutes on downloads and builds.
 func TestEngines(t *testing.T) {
 	for _, c := range []struct{ engine, api string }{
 		{"trixie", "1.45"},
@@ -34,7 +34,7 @@ func TestEngines(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := must(h.Docker(ctx, "run", "--rm", lab.Image, "hostname")); got == "" {
-				t.Error("a container said nothing")
+				t.Error("a container printed nothing")
 			}
 		})
 	}

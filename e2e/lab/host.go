@@ -23,14 +23,14 @@ import (
 // Host is one Docker host of a lab.
 type Host struct {
 	*node
-	Name  string // host1
-	Index int    // 1
+	Name  string // for example host1
+	Index int    // for example 1
 	lab   *Lab
 
 	panics bool // see ExpectEnginePanic
 }
 
-// IP is the host's address on the underlay: IPv4, but with IPv6Underlay.
+// IP returns the host's underlay address, which is IPv4 unless Config.IPv6Underlay is set.
 func (h *Host) IP() netip.Addr {
 	if h.lab.config.IPv6Underlay {
 		return h.IP6()
@@ -38,23 +38,23 @@ func (h *Host) IP() netip.Addr {
 	return address(underlay4, h.Index)
 }
 
-// IP6 is the host's IPv6 address on the underlay.
+// IP6 returns the host's IPv6 underlay address.
 func (h *Host) IP6() netip.Addr { return address(underlay6, h.Index) }
 
-// Docker runs the docker command of the host and returns what it printed.
+// Docker runs the docker command on the host and returns its output.
 func (h *Host) Docker(ctx context.Context, args ...string) (string, error) {
 	return h.Exec(ctx, append([]string{"docker"}, args...)...)
 }
 
-// Client talks HTTP to the host's engine, without a process per call. Requests
-// go to http://docker/...
+// Client returns an HTTP client for the host's Engine API, which avoids starting a process for each call. Use URLs of
+// the form http://docker/...
 func (h *Host) Client() *http.Client {
 	return &http.Client{Transport: &http.Transport{
 		DisableKeepAlives: true,
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			var d net.Dialer
 			conn, err := d.DialContext(ctx, "unix", h.Path("/run/docker.sock"))
-			if err == nil && !h.pid().alive() { // it may be that of another host by now
+			if err == nil && !h.pid().alive() { // the PID may have been reused by another host
 				return nil, errors.Join(errors.New("the host is powered off"), conn.Close())
 			}
 			return conn, err
@@ -62,7 +62,7 @@ func (h *Host) Client() *http.Client {
 	}}
 }
 
-// SetMTU changes the MTU in bytes of the host's underlay link, on both ends.
+// SetMTU sets the MTU of the host's underlay interface and of its switch port.
 func (h *Host) SetMTU(ctx context.Context, mtu int) error {
 	if _, err := h.ip(ctx, "link", "set", "eth0", "mtu", strconv.Itoa(mtu)); err != nil {
 		return err
@@ -71,7 +71,7 @@ func (h *Host) SetMTU(ctx context.Context, mtu int) error {
 	return err
 }
 
-// install writes what a host's disk has before it boots for the first time.
+// install populates the host's disk before its first boot.
 func (h *Host) install() error {
 	if err := os.MkdirAll(filepath.Join(h.dir, "docker"), 0o710); err != nil {
 		return err
@@ -106,7 +106,7 @@ func (h *Host) install() error {
 	return installTool(h.lab.toolPath(), h.node)
 }
 
-// chooseLegacy does what update-alternatives would.
+// chooseLegacy selects iptables-legacy, as update-alternatives would.
 func (h *Host) chooseLegacy() error {
 	dir := h.disk("/etc/alternatives")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -132,7 +132,7 @@ func (l *Lab) hostsFile() string {
 	return b.String()
 }
 
-// gateway is the switch's address, the default route of every host.
+// gateway returns the switch's address, which is the default gateway of every host.
 func (l *Lab) gateway() netip.Addr {
 	if l.config.IPv6Underlay {
 		return address(underlay6, switchIndex)
@@ -140,7 +140,7 @@ func (l *Lab) gateway() netip.Addr {
 	return address(underlay4, switchIndex)
 }
 
-// powerOn boots the host and plugs it in. No engine runs then.
+// powerOn boots the host and connects it to the switch, without starting the engine.
 func (h *Host) powerOn(ctx context.Context) error {
 	if err := h.boot(h.lab.toolPath(), h.lab.config.Detached); err != nil {
 		return err
@@ -151,8 +151,7 @@ func (h *Host) powerOn(ctx context.Context) error {
 	return h.lab.plugIn(ctx, h)
 }
 
-// PowerOff ends all that runs on the host at once, as pulling its cord would.
-// What is on its disk stays.
+// PowerOff simulates a power cut by killing all processes on the host at once. The disk is preserved.
 func (h *Host) PowerOff(ctx context.Context) error {
 	if err := h.halt(ctx); err != nil {
 		return err
@@ -179,21 +178,20 @@ func (h *Host) Reboot(ctx context.Context) error {
 const (
 	engineLog  = "/var/log/dockerd.log"
 	enginePID  = "/run/docker.pid"
-	startLimit = 3 * time.Minute // an engine that clears up after a crash, on a busy machine, needs its time
+	startLimit = 3 * time.Minute // crash recovery on a busy machine can be slow
 	stopLimit  = 60 * time.Second
-	lastWords  = 60 // lines of a log
+	lastWords  = 60 // log lines to search for transientErrors
 )
 
-// again is in the last words of engines that systemd would start again.
+// transientErrors are log messages of engine failures after which systemd would restart the engine.
 var again = []string{
-	// It gave its containerd 15 s, which is not enough on an emulated machine, and a busy one.
+	// The engine waits 15 s for containerd, which is too short on an emulated or busy machine.
 	"timeout waiting for containerd to start",
-	// It gave a network plugin less than two, and crashed when it had none (moby, pull request 51488).
+	// The engine waits less than 2 s for a network plugin, and crashes if the plugin is late (moby pull request 51488).
 	"drivers/remote.(*driver).getCapabilities",
 }
 
-// StartEngine starts the host's engine and waits until it answers. An engine
-// that runs is left alone.
+// StartEngine starts the host's engine unless it is already running, and waits until it responds.
 func (h *Host) StartEngine(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startLimit)
 	defer cancel()
@@ -215,7 +213,7 @@ func (h *Host) StartEngine(ctx context.Context) error {
 	}
 }
 
-// StartEngineAsync starts the host's engine without waiting for its answer.
+// StartEngineAsync starts the host's engine without waiting for it to respond.
 func (h *Host) StartEngineAsync(ctx context.Context) error {
 	if _, err := h.start(ctx, engineLog, "dockerd"); err != nil {
 		return fmt.Errorf("start engine of %s: %w", h.Name, err)
@@ -248,7 +246,7 @@ func (h *Host) answers(ctx context.Context) bool {
 	return resp.StatusCode == http.StatusOK
 }
 
-// enginePID finds the running engine, in terms of the host's processes.
+// enginePID returns the PID of the running engine in the host's PID namespace.
 func (h *Host) enginePID() (int, error) {
 	b, err := os.ReadFile(h.Path(enginePID))
 	if err != nil {
@@ -265,10 +263,10 @@ func (h *Host) enginePID() (int, error) {
 	return pid, nil
 }
 
-// StopEngine ends the engine in good order, containers and plugins first.
+// StopEngine stops the engine gracefully, which first stops containers and plugins.
 func (h *Host) StopEngine(ctx context.Context) error { return h.endEngine(ctx, "TERM") }
 
-// KillEngine ends the engine at once; containers and plugins run on.
+// KillEngine kills the engine. Containers and plugins keep running.
 func (h *Host) KillEngine(ctx context.Context) error { return h.endEngine(ctx, "KILL") }
 
 func (h *Host) endEngine(ctx context.Context, signal string) error {
@@ -284,7 +282,7 @@ func (h *Host) endEngine(ctx context.Context, signal string) error {
 	return await(ctx, "stop engine of "+h.Name, func() (bool, error) { return !h.running(pid), nil })
 }
 
-// Logs returns all that the host's engine ever logged; plugins log there too.
+// Logs returns the complete log of the host's engine, which includes the output of plugins.
 func (h *Host) Logs() string {
 	if h.systemd {
 		return h.journal()
@@ -302,7 +300,7 @@ func tail(text string, n int) string {
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
 
-// onlineUnit holds back what needs the network until the host is plugged in, as a machine's network manager does.
+// onlineUnit delays network-online.target until the host is connected to the switch, as a network manager would.
 const onlineUnit = `[Unit]
 Before=network-online.target
 [Service]
@@ -310,7 +308,7 @@ Type=oneshot
 ExecStart=/bin/sh -c 'until ip -4 route show default | grep -q . || ip -6 route show default | grep -q .; do sleep 0.1; done'
 `
 
-// installSystemd writes what a host with systemd has beyond Debian's packages.
+// installSystemd adds onlineUnit to a host with systemd.
 func (h *Host) installSystemd() error {
 	const unit = "/etc/systemd/system/lab-online.service"
 	if err := h.WriteFile(unit, onlineUnit, 0o644); err != nil {
@@ -323,10 +321,10 @@ func (h *Host) installSystemd() error {
 	return os.Symlink(unit, filepath.Join(wants, "lab-online.service"))
 }
 
-// startEngineService waits for systemd, and for the engine that it starts.
+// startEngineService waits for systemd to boot, and then for the engine's service.
 func (h *Host) startEngineService(ctx context.Context) error {
 	err := await(ctx, "boot "+h.Name, func() (bool, error) {
-		_, err := os.Stat(h.Path("/run/systemd/private")) // where systemctl asks
+		_, err := os.Stat(h.Path("/run/systemd/private")) // the socket that systemctl uses
 		return err == nil, nil
 	})
 	if err != nil {
@@ -338,7 +336,7 @@ func (h *Host) startEngineService(ctx context.Context) error {
 	return await(ctx, "start engine of "+h.Name, func() (bool, error) { return h.answers(ctx), nil })
 }
 
-// journal is what the services of a host with systemd logged since it booted.
+// journal returns the systemd journal of the current boot.
 func (h *Host) journal() string {
 	out, err := h.Exec(context.Background(), "journalctl", "--no-pager", "-b")
 	if err != nil {
@@ -347,8 +345,9 @@ func (h *Host) journal() string {
 	return out
 }
 
-// Compose runs docker-compose for a project of a file of the machine, which is
-// copied to the host: h.Compose(ctx, "examples/a.yml", "shop", "up", "-d").
+// Compose copies a Compose file from the machine to the host and runs docker-compose on it, for example:
+//
+//	h.Compose(ctx, "examples/a.yml", "shop", "up", "-d")
 func (h *Host) Compose(ctx context.Context, file, project string, args ...string) (string, error) {
 	content, err := os.ReadFile(file)
 	if err != nil {
@@ -361,7 +360,7 @@ func (h *Host) Compose(ctx context.Context, file, project string, args ...string
 	return h.Exec(ctx, append([]string{"docker-compose", "-f", copied, "-p", project}, args...)...)
 }
 
-// InstallCompose makes the newest Compose the docker compose of all hosts.
+// InstallCompose installs the newest Compose as the docker compose plugin on all hosts.
 func (l *Lab) InstallCompose(ctx context.Context) error {
 	path, err := tree.Compose(ctx, l.config.Progress)
 	if err != nil {
@@ -376,7 +375,7 @@ func (l *Lab) InstallCompose(ctx context.Context) error {
 	return err
 }
 
-// Swarm joins all engines into one Swarm, host1 being the manager.
+// Swarm joins all engines into one Swarm, with host1 as the manager.
 func (l *Lab) Swarm(ctx context.Context) error {
 	manager := l.Host(1)
 	if _, err := manager.Docker(ctx, "swarm", "init", "--advertise-addr", manager.IP().String()); err != nil {

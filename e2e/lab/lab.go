@@ -25,8 +25,7 @@ import (
 
 const switchName = "switch"
 
-// Lab is a set of hosts, other machines, and the switch between them. Its methods may be called
-// concurrently.
+// Lab is a set of hosts and stations that are connected by a switch. Its methods may be called concurrently.
 type Lab struct {
 	config Config
 	dir    string
@@ -37,9 +36,8 @@ type Lab struct {
 	state state
 }
 
-// Up makes a lab, removing those that were left behind first. It returns when
-// every engine answers and has the image [Image]. Unless detached, the lab ends
-// with this process; Down must be called either way to remove it.
+// Up removes stale labs and creates a new one. It returns when every engine responds and has the image [Image]. Unless
+// the lab is detached, it stops when this process exits. In either case, the caller must call Down to remove it.
 func Up(ctx context.Context, c Config) (*Lab, error) {
 	c, err := c.checked()
 	if err != nil {
@@ -50,7 +48,7 @@ func Up(ctx context.Context, c Config) (*Lab, error) {
 		return nil, err
 	}
 	if err := l.up(ctx); err != nil {
-		if ctx.Err() != nil { // what failed then failed for that
+		if ctx.Err() != nil { // the cancellation caused the failure
 			err = fmt.Errorf("create lab: %w", context.Cause(ctx))
 		}
 		return nil, errors.Join(err, l.Down())
@@ -58,7 +56,7 @@ func Up(ctx context.Context, c Config) (*Lab, error) {
 	return l, nil
 }
 
-// reserve takes an id for the lab, so that no one else takes or sweeps it.
+// reserve claims an ID for the lab, so that no other process uses or sweeps it.
 func reserve(ctx context.Context, c Config) (*Lab, error) {
 	unlock, err := lock()
 	if err != nil {
@@ -84,7 +82,7 @@ func reserve(ctx context.Context, c Config) (*Lab, error) {
 	return l, l.state.write()
 }
 
-// assemble makes the values of a lab without starting anything.
+// assemble builds a Lab from its state without starting anything.
 func assemble(s state) *Lab {
 	l := &Lab{config: s.Config, dir: s.Dir, state: s}
 	l.sw = l.node(switchName)
@@ -151,7 +149,7 @@ func (l *Lab) up(ctx context.Context) error {
 	return l.state.write()
 }
 
-// Attach returns a detached lab that another process made.
+// Attach returns a detached lab that another process created.
 func Attach(id string) (*Lab, error) {
 	s, err := readState(id)
 	if err != nil {
@@ -173,7 +171,7 @@ func Attach(id string) (*Lab, error) {
 	return l, nil
 }
 
-// Down ends every process of the lab and removes its disks.
+// Down kills every process of the lab and removes its disks.
 func (l *Lab) Down() error {
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
@@ -187,7 +185,7 @@ func (l *Lab) Down() error {
 	return remove(ctx, l.config.ID, l.state)
 }
 
-// ID names the lab among those of the machine.
+// ID returns the lab's ID, which is unique on the machine.
 func (l *Lab) ID() string { return l.config.ID }
 
 // Hosts returns all hosts, host1 first.
@@ -196,7 +194,7 @@ func (l *Lab) Hosts() []*Host { return append([]*Host(nil), l.hosts...) }
 // Host returns host i, counted from 1.
 func (l *Lab) Host(i int) *Host { return l.hosts[i-1] }
 
-// remember notes a node's new first process for other processes and for Sweep.
+// saveNode records a node's new init process for other processes and for Sweep.
 func (l *Lab) remember(n *node) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -204,7 +202,7 @@ func (l *Lab) remember(n *node) error {
 	return l.state.write()
 }
 
-// forget is for a node that is gone for good.
+// deleteNode removes a node permanently from the lab's state.
 func (l *Lab) forget(n *node) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -212,32 +210,31 @@ func (l *Lab) forget(n *node) error {
 	return l.state.write()
 }
 
-// Config says what lab to make. The zero value is three hosts with this
-// machine's engine on an IPv4 and IPv6 underlay with an MTU of 1500 bytes.
+// Config describes a lab. The zero value is three hosts with this machine's engine, on a dual-stack underlay with an
+// MTU of 1500 bytes.
 type Config struct {
-	// ID names the lab among those of the machine; drawn when empty.
+	// ID identifies the lab on the machine. If it is empty, a random ID is chosen.
 	ID string `json:"id"`
-	// Hosts is how many there are, 1 to 200.
+	// Hosts is the number of hosts, from 1 to 200.
 	Hosts int `json:"hosts"`
-	// IPv6Underlay leaves the hosts without an IPv4 address on the underlay.
-	// Otherwise they have both, and know each other's names by IPv4.
+	// IPv6Underlay gives the hosts only an IPv6 address on the underlay. Otherwise they have both families, and their
+	// names resolve to the IPv4 addresses.
 	IPv6Underlay bool `json:"ipv6Underlay,omitempty"`
-	// MTU of every underlay link in bytes.
+	// MTU is the MTU of every underlay interface in bytes.
 	MTU int `json:"mtu"`
-	// Engine is empty for docker.io as installed on the machine, the name of
-	// the Debian release that it is taken from, such as trixie or sid, or moby
-	// for the newest version, built from source.
+	// Engine selects the Docker Engine: empty for the docker.io package installed on the machine, a Debian release such
+	// as trixie or sid, or moby for the newest version, built from source.
 	Engine string `json:"engine,omitempty"`
-	// Legacy is the host whose iptables is iptables-legacy, as on Ubuntu 20.04: what its
-	// engine writes is not in nftables. None when 0.
+	// Legacy is the number of the host that uses iptables-legacy, as Ubuntu 20.04 does, or 0 for none. The rules of
+	// that host's engine are not visible in nftables.
 	Legacy int `json:"legacy,omitempty"`
-	// Remapped is the host whose engine gives containers users of their own (userns-remap). None when 0.
+	// Remapped is the number of the host whose engine uses userns-remap, or 0 for none.
 	Remapped int `json:"remapped,omitempty"`
-	// Systemd is the first process of each host, of Debian trixie, and the engine a service of it.
+	// Systemd makes each host boot Debian trixie with systemd, which runs the engine as a service.
 	Systemd bool `json:"systemd,omitempty"`
-	// Detached labs stay up when the process that made them ends.
+	// Detached keeps the lab running after the process that created it exits.
 	Detached bool `json:"detached,omitempty"`
-	// Progress is told of each long step. It may be nil.
+	// Progress is called before each slow step. It may be nil.
 	Progress func(step string) `json:"-"`
 }
 
@@ -270,8 +267,8 @@ func (c Config) checked() (Config, error) {
 	return c, nil
 }
 
-// The underlay is the same in every lab. The switch is the hosts' default
-// gateway, forwards nothing, and refuses their DNS queries at once.
+// Every lab uses the same underlay subnets. The switch is the hosts' default gateway, but it forwards nothing and
+// rejects DNS queries immediately.
 var (
 	underlay4 = netip.MustParsePrefix("10.99.0.0/24")
 	underlay6 = netip.MustParsePrefix("fd99::/64")
@@ -288,11 +285,10 @@ func address(p netip.Prefix, index int) netip.Addr {
 
 func mac(index int) string { return fmt.Sprintf("02:00:0a:63:00:%02x", index) }
 
-// runDir holds what is known of running labs; it is empty after the machine
-// booted, as it must be.
+// runDir holds the state of running labs. It is under /run because it must be empty after the machine boots.
 const runDir = "/run/isthmus-lab"
 
-// diskDir holds the hosts' disks. It must not lie on an overlay.
+// diskDir returns the directory for the hosts' disks. It must not be on an overlay file system.
 func diskDir() string {
 	if dir := os.Getenv("ISTHMUS_LAB_DIR"); dir != "" {
 		return dir
@@ -304,10 +300,9 @@ func statePath(id string) string  { return filepath.Join(runDir, id, "state.json
 func labDir(id string) string     { return filepath.Join(diskDir(), id) }
 func cgroupPath(id string) string { return "isthmus-lab-" + id }
 
-// New makes a lab that ends with the test, or when the test is interrupted.
-// When the test failed, the ends of the engines' logs are shown; it fails if one
-// has the crash of a Go program, since the engine starts a plugin again in silence.
-// Progress goes to the test's log.
+// New creates a lab that is removed when the test ends or is interrupted. Progress goes to the test's log. If the test
+// fails, the last lines of the engine logs are printed. A Go crash in those logs fails the test, because the engine
+// would otherwise restart a crashed plugin unnoticed.
 func New(t testing.TB, c Config) *Lab {
 	t.Helper()
 	if c.Progress == nil {
@@ -355,8 +350,9 @@ func New(t testing.TB, c Config) *Lab {
 	return l
 }
 
-// Must takes the answer of a command that has to succeed:
-// lab.Must(t)(h.Docker(ctx, "ps")).
+// Must returns a function that fails the test if a command failed, and otherwise returns its output:
+//
+//	lab.Must(t)(h.Docker(ctx, "ps"))
 func Must(t testing.TB) func(answer string, err error) string {
 	return func(answer string, err error) string {
 		t.Helper()
@@ -367,10 +363,10 @@ func Must(t testing.TB) func(answer string, err error) string {
 	}
 }
 
-// ExpectEnginePanic is for a test that makes the engine itself panic. A crash of a plugin still fails it.
+// ExpectEnginePanic allows the host's engine to panic without failing the test. A plugin crash still fails the test.
 func (h *Host) ExpectEnginePanic() { h.panics = true }
 
-// watchedLogs are the lines in which no crash may be.
+// watchedLogs returns the log lines that must not contain a crash.
 func (h *Host) watchedLogs() string {
 	if !h.panics {
 		return h.Logs()
@@ -378,11 +374,11 @@ func (h *Host) watchedLogs() string {
 	return strings.Join(slices.DeleteFunc(strings.Split(h.Logs(), "\n"), func(line string) bool { return !strings.Contains(line, " plugin=") }), "\n")
 }
 
-// trace begins the stack of a Go program that ended by a panic, a fault of its own or a signal.
+// stackTrace matches the start of the stack trace that a Go program prints after a panic, a fatal error or a signal.
 var trace = regexp.MustCompile(`(?m)^.*\bgoroutine \d+ .*\[`)
 
-// crashIn returns the lines around the first crash in the log of an engine, which has a line for each
-// line of its plugins; empty if there is none.
+// crashIn returns the lines around the first crash in an engine log, which includes the output of plugins. It returns
+// "" if there is no crash.
 func crashIn(log string) string {
 	at := trace.FindStringIndex(log)
 	if at == nil {

@@ -27,8 +27,7 @@ func within(t *testing.T, limit time.Duration, what string, cond func() bool) {
 	}
 }
 
-// TestHosts goes through what other tests rely on, in one lab, as starting one
-// is the costly part.
+// TestHosts checks the lab features that other tests rely on. It uses a single lab because starting one is slow.
 func TestHosts(t *testing.T) {
 	var made trace
 	t.Run("lab", func(t *testing.T) {
@@ -98,7 +97,7 @@ func testSnapshot(t *testing.T, l *lab.Lab) {
 		}
 		return s
 	}
-	must(h.Exec(ctx, "iptables-legacy", "-t", "mangle", "-S")) // a table stays once somebody asked for it
+	must(h.Exec(ctx, "iptables-legacy", "-t", "mangle", "-S")) // listing a table creates it permanently
 	before := take()
 	must(h.Docker(ctx, "network", "create", "passing"))
 	must(h.Docker(ctx, "run", "--rm", "--network", "passing", lab.Image, "true"))
@@ -129,8 +128,7 @@ func testSnapshot(t *testing.T, l *lab.Lab) {
 	}
 }
 
-// TestOwner ends a process that made a lab, in the ways that leave it no time
-// to clean up, and sees that the lab is gone, and swept by the next.
+// TestOwner kills and interrupts a process that created a lab. The lab must stop, and Sweep must remove its leftovers.
 func TestOwner(t *testing.T) {
 	if id := os.Getenv("LAB_TEST_OWN"); id != "" {
 		l := lab.New(t, lab.Config{ID: id, Hosts: 1})
@@ -179,7 +177,7 @@ func TestOwner(t *testing.T) {
 	}
 }
 
-// TestTwoLabs has two labs at once, with the same addresses.
+// TestTwoLabs runs two labs with the same addresses at the same time.
 func TestTwoLabs(t *testing.T) {
 	ctx := t.Context()
 	a, b := lab.New(t, lab.Config{Hosts: 1}), lab.New(t, lab.Config{Hosts: 2})
@@ -201,7 +199,7 @@ func TestTwoLabs(t *testing.T) {
 	lab.Must(t)(a.Host(1).Docker(ctx, "ps"))
 }
 
-// trace is what was seen of labs while they were up.
+// trace records the IDs and namespaces of labs while they run.
 type trace struct{ ids, namespaces []string }
 
 func (r *trace) note(t *testing.T, l *lab.Lab) {
@@ -210,7 +208,7 @@ func (r *trace) note(t *testing.T, l *lab.Lab) {
 	r.namespaces = append(r.namespaces, namespaces(t, l)...)
 }
 
-// namespaces lists those of all hosts, containers included, by inode.
+// namespaces returns the inode numbers of the namespaces of all hosts and their containers.
 func namespaces(t *testing.T, l *lab.Lab) []string {
 	t.Helper()
 	var list []string
@@ -222,7 +220,7 @@ func namespaces(t *testing.T, l *lab.Lab) []string {
 	return slices.DeleteFunc(list, func(ns string) bool { return slices.Contains(shared, ns) })
 }
 
-// machineNamespaces are those that hosts may share with the machine.
+// machineNamespaces returns the namespaces of the machine, which hosts may share.
 func machineNamespaces(t *testing.T) []string {
 	t.Helper()
 	var list []string
@@ -236,7 +234,7 @@ func machineNamespaces(t *testing.T) []string {
 	return list
 }
 
-// left lists namespaces that exist still.
+// left returns the recorded namespaces that still exist.
 func (r *trace) left(t *testing.T) []string {
 	t.Helper()
 	out, err := exec.Command("lsns", "-n", "-o", "NS").Output()
@@ -247,7 +245,7 @@ func (r *trace) left(t *testing.T) []string {
 	return slices.DeleteFunc(slices.Clone(r.namespaces), func(ns string) bool { return !slices.Contains(now, ns) })
 }
 
-// gone fails the test when anything of the labs is left.
+// gone fails the test if anything is left of the recorded labs.
 func (r *trace) gone(t *testing.T) {
 	t.Helper()
 	if len(r.namespaces) < 5 {
@@ -285,7 +283,7 @@ func testEngine(t *testing.T, l *lab.Lab) {
 		t.Error("a killed engine answers")
 	}
 	must(h.Exec(ctx, "pgrep", "-f", "sleep 1000"))
-	for range 2 { // the second time it runs already
+	for range 2 { // the second call finds the engine running
 		if err := h.StartEngine(ctx); err != nil {
 			t.Fatal(err)
 		}
@@ -337,9 +335,8 @@ func testReboot(t *testing.T, l *lab.Lab) {
 	must(h.Docker(ctx, "rm", "-f", "always"))
 }
 
-// testPlugin installs a managed plugin from the registry on every host: a volume
-// plugin, which needs nothing of the engine, but on the host's network and with
-// the sandboxes' directory mounted as a network plugin has it.
+// testPlugin installs a managed plugin from the registry on every host. It is a volume plugin, which needs nothing from
+// the engine, but it uses the host's network and mounts the sandbox directory like a network plugin.
 func testPlugin(t *testing.T, l *lab.Lab) {
 	ctx, must := t.Context(), lab.Must(t)
 	dir := t.TempDir()
@@ -376,7 +373,7 @@ func testPlugin(t *testing.T, l *lab.Lab) {
 		if got := must(h.Docker(ctx, "plugin", "inspect", "-f", "{{.Enabled}} {{.Settings.Env}}", "isthmus")); got != "true [WHO="+h.Name+"]" {
 			t.Errorf("the plugin of %s is %s", h.Name, got)
 		}
-		must(h.Exec(ctx, "box", "tcp", h.IP().String())) // it is on the host's network
+		must(h.Exec(ctx, "box", "tcp", h.IP().String())) // the plugin is in the host's network namespace
 		must(h.Docker(ctx, "run", "-d", "--name", "sandbox", lab.Image, "sleep", "1000"))
 		key := must(h.Docker(ctx, "inspect", "-f", "{{.NetworkSettings.SandboxKey}}", "sandbox"))
 		pid := must(h.Exec(ctx, "pgrep", "-f", "^/box serve"))

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// pair is one direction between two hosts, "1>2" in text.
+// pair is one direction between two hosts. Its text form is "1>2".
 type pair struct{ from, to int }
 
 func (p pair) MarshalText() ([]byte, error) { return fmt.Appendf(nil, "%d>%d", p.from, p.to), nil }
@@ -26,10 +26,10 @@ func (p pair) compare(q pair) int {
 	return p.to - q.to
 }
 
-// links is what the switch does to frames. The switch is told the whole of it at
-// each change, so that no order of calls leaves anything behind.
+// links describes which frames the switch drops. Each change replaces the whole ruleset, so the order of calls cannot
+// leave stale rules.
 type links struct {
-	Loss map[pair]int `json:"loss,omitempty"` // percent of frames dropped; 100 is a cut
+	Loss map[pair]int `json:"loss,omitempty"` // percentage of frames to drop
 	MTU  map[pair]int `json:"mtu,omitempty"`  // IP packets longer than this are dropped
 }
 
@@ -52,7 +52,7 @@ func (s links) ruleset() string {
 	return b.String()
 }
 
-// change edits the links, tells the switch, and notes them for other processes.
+// change edits the links, applies them to the switch, and saves them for other processes.
 func (l *Lab) change(edit func(*links)) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -74,16 +74,15 @@ func (l *Lab) change(edit func(*links)) error {
 	return l.state.write()
 }
 
-// Cut drops all frames between two hosts, both ways. Both still reach the
-// others and the switch.
+// Cut drops all frames between two hosts in both directions. Both hosts still reach the other hosts and the switch.
 func (l *Lab) Cut(a, b int) error { return l.Loss(a, b, 100) }
 
-// CutOneWay drops all frames that from sends to to.
+// CutOneWay drops all frames that host from sends to host to.
 func (l *Lab) CutOneWay(from, to int) error {
 	return l.change(func(s *links) { s.Loss[pair{from, to}] = 100 })
 }
 
-// Isolate cuts a host off from every other.
+// Isolate drops all frames between a host and every other host.
 func (l *Lab) Isolate(host int) error {
 	return l.change(func(s *links) {
 		for _, h := range l.hosts {
@@ -94,8 +93,8 @@ func (l *Lab) Isolate(host int) error {
 	})
 }
 
-// Loss drops that many percent of the frames between two hosts, at random, both
-// ways. It replaces what was said of the two before; 0 ends it.
+// Loss randomly drops a percentage of the frames between two hosts in both directions. It replaces any earlier loss or
+// cut between them; 0 removes it.
 func (l *Lab) Loss(a, b, percent int) error {
 	if percent < 0 || percent > 100 {
 		return fmt.Errorf("set loss: %d is not a percentage", percent)
@@ -111,10 +110,9 @@ func (l *Lab) Loss(a, b, percent int) error {
 	})
 }
 
-// PathMTU makes the path between two hosts narrower than their links say: the
-// switch drops IP packets longer than bytes, without a word. Offloads are
-// switched off on both hosts' links, as they would carry long packets past it;
-// they come on again at the host's next boot.
+// PathMTU lowers the path MTU between two hosts below their interface MTU. The switch silently drops IP packets that
+// are longer than bytes. PathMTU also disables offloads on both hosts until their next boot, so that the switch sees
+// packets at their wire size.
 func (l *Lab) PathMTU(a, b, bytes int) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -128,10 +126,10 @@ func (l *Lab) PathMTU(a, b, bytes int) error {
 	return l.change(func(s *links) { s.MTU[pair{a, b}], s.MTU[pair{b, a}] = bytes, bytes })
 }
 
-// HostDown takes the carrier off a host's link, as pulling its cable would.
+// HostDown removes the carrier from a host's interface, as if its cable were unplugged.
 func (l *Lab) HostDown(host int) error { return l.setPort(host, "down") }
 
-// HostUp puts the cable back.
+// HostUp restores the carrier after HostDown.
 func (l *Lab) HostUp(host int) error { return l.setPort(host, "up") }
 
 func (l *Lab) setPort(host int, state string) error {
@@ -141,8 +139,7 @@ func (l *Lab) setPort(host int, state string) error {
 	return err
 }
 
-// Delay holds each frame to a host back for d, in the switch. It fails where
-// the kernel has no netem.
+// Delay makes the switch delay each frame to a host by d. It fails if the kernel lacks netem.
 func (l *Lab) Delay(host int, d time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
@@ -153,8 +150,8 @@ func (l *Lab) Delay(host int, d time.Duration) error {
 	return nil
 }
 
-// AddLink gives a host one more interface in the LAN, up and without addresses,
-// by which it does not tell of its others. It is gone when the host boots.
+// AddLink connects another interface of a host to the switch. The interface is up, has no addresses, and does not
+// answer ARP requests for the host's other addresses. It lasts until the host's next boot.
 func (l *Lab) AddLink(ctx context.Context, host int, dev string) error {
 	h := l.Host(host)
 	if err := l.connect(ctx, h.node, h.Name+"-"+dev, dev, ""); err != nil {
@@ -166,10 +163,9 @@ func (l *Lab) AddLink(ctx context.Context, host int, dev string) error {
 	return h.batch(ctx, "link set "+dev+" up")
 }
 
-// Hairpin makes the switch return frames to the host that they came from, when
-// their receiver is there, as a switch for VEPA does (reflective relay), or ends
-// that. It is a setting of the host's ports that Heal leaves alone and the host's
-// next boot ends.
+// Hairpin enables or disables reflective relay on the switch ports of a host, as VEPA requires. The switch then returns
+// frames to the host that sent them if their destination is on that host. The setting lasts until the host's next boot,
+// and Heal does not change it.
 func (l *Lab) Hairpin(ctx context.Context, host int, on bool) error {
 	h, state := l.Host(host), "off"
 	if on {
@@ -186,9 +182,8 @@ func (l *Lab) Hairpin(ctx context.Context, host int, on bool) error {
 	return l.sw.batch(ctx, lines...)
 }
 
-// Heal undoes cuts, losses, narrow paths, delays and pulled cables. MTUs set by
-// Host.SetMTU, links and hairpins stay, and hosts that are powered off are left
-// alone.
+// Heal undoes cuts, loss, low path MTUs, delays and HostDown. It keeps the effects of Host.SetMTU, AddLink and Hairpin,
+// and skips hosts that are powered off.
 func (l *Lab) Heal() error {
 	if err := l.change(func(s *links) { clear(s.Loss); clear(s.MTU) }); err != nil {
 		return err
@@ -201,7 +196,7 @@ func (l *Lab) Heal() error {
 			return err
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-		// There is none to remove unless Delay was called.
+		// Ignore the error, because the qdisc exists only after Delay.
 		l.sw.tool(ctx, "tc", "qdisc", "del", "dev", h.Name, "root").Run()
 		cancel()
 	}

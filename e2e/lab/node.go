@@ -19,11 +19,10 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab/boot"
 )
 
-// node is what a host and the switch have in common: a first process, the
-// namespaces it holds, and a disk.
+// node is the common part of hosts, stations and the switch: an init process, its namespaces, and a disk.
 type node struct {
 	name   string
-	dir    string // of the machine; holds disk, work, root, console
+	dir    string // directory on the machine with disk, work, root and console
 	cgroup string
 	lower  string
 	binds  map[string]string
@@ -32,10 +31,10 @@ type node struct {
 
 	mu    sync.RWMutex
 	first process
-	ended chan struct{} // closed when a first process that this process started was reaped
+	ended chan struct{} // closed when the init process has been reaped, if this process started it
 }
 
-// boot starts the node's first process, running tool.
+// boot starts tool as the node's init process.
 func (n *node) boot(tool string, detached bool) error {
 	for _, dir := range []string{"disk", "work", "root"} {
 		if err := os.MkdirAll(filepath.Join(n.dir, dir), 0o755); err != nil {
@@ -73,7 +72,7 @@ func (n *node) pid() process {
 	return n.first
 }
 
-// halt ends all processes of the node, and with them its namespaces.
+// halt kills all processes of the node, which also destroys its namespaces.
 func (n *node) halt(ctx context.Context) error {
 	n.mu.RLock()
 	first, ended := n.first, n.ended
@@ -87,8 +86,8 @@ func (n *node) halt(ctx context.Context) error {
 	return removeCgroups(ctx, n.cgroup)
 }
 
-// removeCgroups waits until the kernel has emptied the groups of processes that
-// were killed, which takes it a moment.
+// removeCgroups removes the cgroups under path. It retries because the kernel takes a moment to remove killed processes
+// from them.
 func removeCgroups(ctx context.Context, path string) error {
 	var last error
 	err := await(ctx, "remove cgroups "+path, func() (bool, error) {
@@ -101,15 +100,14 @@ func removeCgroups(ctx context.Context, path string) error {
 	return nil
 }
 
-// Command prepares a command that runs on the host, with the host's files,
-// processes, network and environment. Ending ctx kills it and its children.
+// Command returns a command that runs on the host, with the host's files, processes, network and environment. Canceling
+// ctx kills the command and its children.
 func (n *node) Command(ctx context.Context, args ...string) *exec.Cmd {
 	return n.enter(ctx, []string{"-m", "-u", "-i", "-n", "-p", "-C", "-r", "-w"}, append([]string{boot.Tool, "enter"}, args...))
 }
 
-// tool prepares a command of the machine that sees the host's network and ends
-// with the host, but has the machine's files: it works whatever the host's disk
-// holds.
+// tool returns a command that runs in the node's network and PID namespaces but with the machine's files. It works
+// regardless of what is on the node's disk, and exits with the node.
 func (n *node) tool(ctx context.Context, args ...string) *exec.Cmd {
 	return n.enter(ctx, []string{"-n", "-p"}, args)
 }
@@ -118,19 +116,19 @@ func (n *node) enter(ctx context.Context, namespaces, args []string) *exec.Cmd {
 	first := n.pid()
 	all := slices.Concat([]string{"-t", strconv.Itoa(first.Pid)}, namespaces, []string{"--"}, args)
 	cmd := exec.CommandContext(ctx, "nsenter", all...)
-	if !first.alive() { // its number may be that of a process on another host by now
+	if !first.alive() { // the PID may have been reused by a process on another host
 		cmd.Err = errors.New("the host is powered off")
 	}
 	cmd.Env = boot.Environ()
-	// nsenter forks to enter a pid namespace: only the group reaches the child.
+	// nsenter forks to enter a PID namespace, so only a signal to the process group reaches the child.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = 5 * time.Second
 	return cmd
 }
 
-// Exec runs a command on the host and returns what it printed. The error holds
-// what it printed to standard error.
+// Exec runs a command on the host and returns its standard output. On failure, the error includes the standard error
+// output.
 func (n *node) Exec(ctx context.Context, args ...string) (string, error) {
 	return n.run(n.Command(ctx, args...), args)
 }
@@ -145,8 +143,8 @@ func (n *node) run(cmd *exec.Cmd, args []string) (string, error) {
 	return strings.TrimSpace(stdout.String()), err
 }
 
-// start runs a command in the background, with its output appended to a file on
-// the node's disk, and returns its process id there.
+// start runs a command in the background, appends its output to a file on the node's disk, and returns its PID on the
+// node.
 func (n *node) start(ctx context.Context, log string, args ...string) (int, error) {
 	out, err := n.Exec(ctx, append([]string{"-log", log}, args...)...)
 	if err != nil {
@@ -155,27 +153,26 @@ func (n *node) start(ctx context.Context, log string, args ...string) (int, erro
 	return strconv.Atoi(out)
 }
 
-// running says whether the node has a process of that id.
+// running reports whether the node has a process with the given PID.
 func (n *node) running(pid int) bool {
 	_, err := os.Stat(n.Path(fmt.Sprintf("/proc/%d", pid)))
 	return err == nil
 }
 
-// Path is where the machine finds a file of the host, while that is up. Write
-// /run, not /var/run: an absolute symbolic link on the way leads to the
-// machine's own file.
+// Path returns the path on the machine of a file on the running host. Use /run instead of /var/run, because absolute
+// symbolic links resolve to the machine's own files.
 func (n *node) Path(file string) string {
 	return fmt.Sprintf("/proc/%d/root%s", n.pid().Pid, file)
 }
 
-// disk is where the machine finds a file that the host wrote, up or not.
+// disk returns the path on the machine of a file that the node wrote, whether or not the node is running.
 func (n *node) disk(file string) string { return filepath.Join(n.dir, "disk", file) }
 
-// DiskPath is where the machine finds a file that the host wrote, also while
-// the host is off. While it is up such files are only to be read.
+// DiskPath returns the path on the machine of a file that the host wrote. It also works while the host is powered off.
+// While the host is running, the file must not be modified through this path.
 func (n *node) DiskPath(file string) string { return n.disk(file) }
 
-// WriteFile makes a file on the host, and the directories above it.
+// WriteFile writes a file on the host and creates its parent directories.
 func (n *node) WriteFile(file, content string, mode os.FileMode) error {
 	path := n.disk(file)
 	if n.pid().alive() {
@@ -190,7 +187,7 @@ func (n *node) WriteFile(file, content string, mode os.FileMode) error {
 	return os.Chmod(path, mode)
 }
 
-// CopyDir copies a directory of the machine to the host, with modes and links.
+// CopyDir copies a directory from the machine to the host, preserving modes and links.
 func (n *node) CopyDir(from, to string) error {
 	target := n.Path(to)
 	if err := os.MkdirAll(target, 0o755); err != nil {
@@ -204,13 +201,13 @@ func (n *node) CopyDir(from, to string) error {
 
 const bridge = "br0"
 
-// ip runs ip(8) of the machine in the node's network.
+// ip runs the machine's ip(8) in the node's network namespace.
 func (n *node) ip(ctx context.Context, args ...string) (string, error) {
 	args = append([]string{"ip"}, args...)
 	return n.run(n.tool(ctx, args...), args)
 }
 
-// batch runs one ip(8) command a line, all in one process.
+// batch runs several ip(8) commands in one process.
 func (n *node) batch(ctx context.Context, lines ...string) error {
 	cmd := n.tool(ctx, "ip", "-batch", "-")
 	cmd.Stdin = strings.NewReader(strings.Join(lines, "\n") + "\n")
@@ -241,7 +238,7 @@ func (l *Lab) startSwitch(ctx context.Context) error {
 	if err := l.sw.batch(ctx, lines...); err != nil {
 		return err
 	}
-	// A switch does not route, and shows no frame to the IP firewall.
+	// A switch must not pass bridged frames to iptables.
 	for _, family := range []string{"arptables", "iptables", "ip6tables"} {
 		if err := l.sw.setSysctl(ctx, "net.bridge.bridge-nf-call-"+family, "0"); err != nil {
 			return err
@@ -265,8 +262,7 @@ func (l *Lab) addressLines(dev string, index int) []string {
 	return lines
 }
 
-// plugIn connects a host that has booted with the switch, by the same hardware
-// address each time.
+// plugIn connects a booted host to the switch. The host gets the same MAC address at each boot.
 func (l *Lab) plugIn(ctx context.Context, h *Host) error {
 	if err := l.connect(ctx, h.node, h.Name, "eth0", mac(h.Index)); err != nil {
 		return err
@@ -279,12 +275,12 @@ func (l *Lab) plugIn(ctx context.Context, h *Host) error {
 	return h.batch(ctx, lines...)
 }
 
-// connect makes a port of the switch that leads to a new interface dev of n, with
-// the hardware address mac, or a random one.
+// connect creates a switch port that is connected to a new interface dev on n. If mac is empty, the interface gets a
+// random MAC address.
 func (l *Lab) connect(ctx context.Context, n *node, port, dev, mac string) error {
 	mtu := strconv.Itoa(l.config.MTU)
-	// A node's first process has a number in the machine's pid namespace, but
-	// none in the switch's.
+	// Enter only the switch's network namespace. The node's init process has a PID in the machine's PID namespace, but
+	// not in the switch's.
 	args := []string{"ip", "link", "add", port, "mtu", mtu, "type", "veth",
 		"peer", "name", dev, "mtu", mtu, "netns", strconv.Itoa(n.pid().Pid)}
 	if mac != "" {
@@ -297,8 +293,7 @@ func (l *Lab) connect(ctx context.Context, n *node, port, dev, mac string) error
 	return l.sw.batch(ctx, fmt.Sprintf("link set %s master %s up", port, bridge))
 }
 
-// portsOf names the ports of the switch that lead to a node: its own, and those
-// of AddLink.
+// portsOf returns the names of the switch ports that are connected to a node, including ports from AddLink.
 func (l *Lab) portsOf(ctx context.Context, name string) ([]string, error) {
 	out, err := l.sw.ip(ctx, "-o", "link", "show", "master", bridge)
 	var ports []string
@@ -312,14 +307,14 @@ func (l *Lab) portsOf(ctx context.Context, name string) ([]string, error) {
 	return ports, err
 }
 
-// unplug removes the switch's ends, which the kernel would do by itself, but
-// only some time after the node is gone.
+// unplug deletes the switch ports of a node. The kernel would also delete them, but only some time after the node has
+// exited.
 func (l *Lab) unplug(ctx context.Context, name string) error {
 	ports, err := l.portsOf(ctx, name)
 	for _, port := range ports {
 		_, failed := l.sw.ip(ctx, "link", "del", port)
 		gone := failed != nil && (strings.Contains(failed.Error(), "Cannot find device") || strings.Contains(failed.Error(), "No such device"))
-		if failed != nil && !gone { // before ip looked, or after
+		if failed != nil && !gone { // the kernel may delete the port before or after ip looks it up
 			err = errors.Join(err, failed)
 		}
 	}

@@ -31,7 +31,7 @@ http: {addr: ":5000"}
 `
 )
 
-// Registry is the address of the lab's image registry as hosts know it.
+// Registry returns the address under which hosts reach the lab's image registry.
 func (l *Lab) Registry() string { return registryAddress }
 
 func (l *Lab) startRegistry(ctx context.Context) error {
@@ -54,21 +54,19 @@ func (l *Lab) startRegistry(ctx context.Context) error {
 	})
 }
 
-// listens says whether somebody accepts TCP connections on all addresses of a
-// node, by the table that proc_net_tcp(5) describes.
+// listens reports whether a node has a TCP socket listening on the port on all addresses, according to proc_net_tcp(5).
 func (n *node) listens(port int) bool {
 	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/tcp6", n.pid().Pid))
 	return err == nil && strings.Contains(string(b), fmt.Sprintf("%032d:%04X %032d:0000 0A", 0, port, 0))
 }
 
-// PushPlugin makes a managed plugin of dir, which holds config.json and rootfs,
-// pushes it to the lab's registry as isthmus:latest, and returns the reference
-// to install it by.
+// PushPlugin creates a managed plugin from dir, which contains config.json and rootfs, and pushes it to the lab's
+// registry as isthmus:latest. It returns the reference to install.
 func (l *Lab) PushPlugin(ctx context.Context, dir string) (string, error) {
 	return l.PushPluginAs(ctx, dir, "isthmus:latest")
 }
 
-// PushPluginAs is PushPlugin under another name and tag.
+// PushPluginAs is like PushPlugin with a different name and tag.
 func (l *Lab) PushPluginAs(ctx context.Context, dir, name string) (string, error) {
 	h := l.Host(1)
 	const copied = "/var/tmp/plugin"
@@ -87,8 +85,8 @@ func (l *Lab) PushPluginAs(ctx context.Context, dir, name string) (string, error
 	return ref, err
 }
 
-// PushImage pushes [Image] to the lab's registry, and returns its reference there. The nodes
-// of a Swarm ask a registry for each task, and wait long for one that is out of reach.
+// PushImage pushes [Image] to the lab's registry and returns its reference. Swarm nodes query the registry for each
+// task, and wait for a long time if it is unreachable.
 func (l *Lab) PushImage(ctx context.Context) (string, error) {
 	const ref = registryAddress + "/box"
 	if _, err := l.Host(1).Docker(ctx, "tag", Image, ref); err != nil {
@@ -98,15 +96,15 @@ func (l *Lab) PushImage(ctx context.Context) (string, error) {
 	return ref, err
 }
 
-// InstallPlugin installs and enables a plugin of the registry under the alias
-// isthmus. Settings are as for docker plugin install: JOIN=host1. ISTHMUS_LAB_SETTINGS has more, for all hosts.
+// InstallPlugin installs and enables a plugin from the registry under the alias isthmus. Settings have the format of
+// docker plugin install, for example JOIN=host1. ISTHMUS_LAB_SETTINGS adds settings for all hosts.
 func (h *Host) InstallPlugin(ctx context.Context, ref string, settings ...string) error {
 	args := []string{"plugin", "install", "--grant-all-permissions", "--alias", "isthmus", ref}
 	_, err := h.Docker(ctx, slices.Concat(args, settings, strings.Fields(os.Getenv("ISTHMUS_LAB_SETTINGS")))...)
 	return err
 }
 
-// Image is on every engine of a lab: busybox, and the tool box on its PATH.
+// Image is the container image that every engine of a lab has. It contains BusyBox and the box tool.
 const Image = "lab/box"
 
 const (
@@ -114,11 +112,10 @@ const (
 	busybox     = "/bin/busybox"
 )
 
-// toolPath is where the machine has the tool, for as long as the lab is up.
+// toolPath returns the path of the box tool on the machine. The file exists as long as the lab does.
 func (l *Lab) toolPath() string { return filepath.Join(l.dir, "box") }
 
-// prebuilt names the variable that holds the path of the tool where that is built
-// already.
+// prebuilt is the environment variable that can hold the path of a prebuilt box tool.
 const prebuilt = "ISTHMUS_LAB_TOOL"
 
 func (l *Lab) buildTool(ctx context.Context) error {
@@ -139,7 +136,7 @@ func (l *Lab) buildTool(ctx context.Context) error {
 	return nil
 }
 
-// installTool puts the tool on the disk of a node that is not up.
+// installTool puts the box tool on the disk of a node that is not running.
 func installTool(tool string, n *node) error {
 	path := n.disk(boot.Tool)
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
@@ -148,7 +145,7 @@ func installTool(tool string, n *node) error {
 	return os.Link(tool, path)
 }
 
-// buildImage makes the file system of Image as a tar archive.
+// buildImage returns the file system of Image as a tar archive.
 func buildImage(tool string) ([]byte, error) {
 	var b bytes.Buffer
 	w := tar.NewWriter(&b)

@@ -9,12 +9,12 @@ import (
 	"strings"
 )
 
-// Snapshot lists all that the host's kernel holds for networking: links,
-// addresses, routes of all tables, rules, permanent neighbours and forwarding
-// entries, the nftables ruleset and that of iptables-legacy, programs at tc, and sysctls of forwarding
-// and of devices that outlive a network. One object a line, sorted; without
-// counters, indices and all else that changes by itself, so that two snapshots
-// differ only in what was made or removed between them.
+// Snapshot returns the network state of the host's kernel: interfaces, addresses, routes of all tables, rules,
+// permanent neighbors and forwarding entries, the nftables and iptables-legacy rulesets, tc programs, and the sysctls
+// for forwarding and for interfaces that outlive a network.
+//
+// The result has one sorted line per object. It omits counters, indexes and other volatile data, so that two snapshots
+// differ only in objects that were created or removed between them.
 func (h *Host) Snapshot(ctx context.Context) ([]string, error) {
 	var lines []string
 	for _, read := range []func(context.Context) ([]string, error){
@@ -30,8 +30,8 @@ func (h *Host) Snapshot(ctx context.Context) ([]string, error) {
 	return lines, nil
 }
 
-// Difference renders what was removed ("- ") and added ("+ ") between two
-// snapshots, and is empty when they are equal.
+// Difference returns the lines that were removed ("- ") and added ("+ ") between two snapshots, or "" if they are
+// equal.
 func Difference(before, after []string) string {
 	count := map[string]int{}
 	for _, line := range before {
@@ -70,12 +70,12 @@ func show[T any](ctx context.Context, n *node, render func(T) []string, args ...
 	return lines, nil
 }
 
-// line joins the words that are not empty.
+// line joins the nonempty words into one line.
 func line(words ...string) []string {
 	return []string{strings.Join(slices.DeleteFunc(words, func(w string) bool { return w == "" }), " ")}
 }
 
-// field renders a named value that may be absent.
+// field formats a name and a value, or returns "" if the value is absent.
 func field(name string, value any) string {
 	if s := fmt.Sprint(value); s != "" && s != "0" && s != "<nil>" {
 		return name + " " + s
@@ -198,7 +198,7 @@ func (h *Host) nftLines(ctx context.Context) ([]string, error) {
 	return flattenRuleset(out), err
 }
 
-// flattenRuleset names table and chain on each line, since lines are sorted.
+// flattenRuleset prefixes each line with its table and chain, so that the lines can be sorted.
 func flattenRuleset(ruleset string) []string {
 	var lines, scope []string
 	for text := range strings.Lines(ruleset) {
@@ -217,7 +217,7 @@ func flattenRuleset(ruleset string) []string {
 	return lines
 }
 
-// legacyLines makes no table: the programs ask for those that exist.
+// legacyLines returns the iptables-legacy rules. The save commands read only existing tables, so they create none.
 func (h *Host) legacyLines(ctx context.Context) ([]string, error) {
 	args := []string{"sh", "-ec", "for family in iptables ip6tables; do $family-legacy-save | sed \"s/^/$family /\"; done"}
 	out, err := h.run(h.tool(ctx, args...), args)
@@ -244,8 +244,8 @@ func (h *Host) programLines(ctx context.Context) ([]string, error) {
 	return strings.FieldsFunc(out, func(c rune) bool { return c == '\n' }), err
 }
 
-// sysctlLines leaves out devices that Docker makes and removes. It reads the files:
-// newer versions of sysctl fail on what nobody may read, such as stable_secret.
+// sysctlLines omits the interfaces that Docker creates and removes. It reads the files directly, because newer versions
+// of sysctl fail on unreadable entries such as stable_secret.
 func (h *Host) sysctlLines(ctx context.Context) ([]string, error) {
 	files := []string{"net/ipv4/ip_forward", "net/bridge/*", "net/core/*"}
 	for _, family := range []string{"ipv4", "ipv6"} {
@@ -268,7 +268,7 @@ func (h *Host) sysctlLines(ctx context.Context) ([]string, error) {
 		}
 		lines = append(lines, "sysctl "+strings.ReplaceAll(name, "/", ".")+" = "+value)
 	}
-	if len(lines) == 0 { // grep ends with the same status for one that it cannot read
+	if len(lines) == 0 { // grep has the same exit status for one unreadable file as for a complete failure
 		return nil, fmt.Errorf("read sysctls of %s: no sysctl is readable", h.Name)
 	}
 	return lines, nil

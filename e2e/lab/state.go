@@ -19,19 +19,19 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab/boot"
 )
 
-// state is what another process needs to know of a lab.
+// state is the information about a lab that other processes need.
 type state struct {
 	Config Config             `json:"config"`
-	Dir    string             `json:"dir"`   // the disks
-	Tree   string             `json:"tree"`  // what the hosts' disks lie on
-	Owner  process            `json:"owner"` // who ends it; for a detached lab, who is making it
+	Dir    string             `json:"dir"`   // directory of the disks
+	Tree   string             `json:"tree"`  // lower directories of the hosts' overlays
+	Owner  process            `json:"owner"` // the process that removes the lab; for a detached lab, the process that creates it
 	Made   bool               `json:"made"`
 	Since  time.Time          `json:"since"`
-	Nodes  map[string]process `json:"nodes"` // first process of the switch and each host
+	Nodes  map[string]process `json:"nodes"` // init process of the switch and of each host
 	Links  links              `json:"links"`
 }
 
-// live says whether somebody still wants the lab.
+// live reports whether the lab is still in use.
 func (s state) live() bool {
 	if s.Config.Detached && s.Made {
 		return s.Nodes[switchName].alive()
@@ -66,7 +66,7 @@ func (s state) write() error {
 	return os.Rename(path+".new", path)
 }
 
-// lock holds off every other process that makes or sweeps labs.
+// lock excludes other processes that create or sweep labs.
 func lock() (unlock func(), err error) {
 	if err := os.MkdirAll(runDir, 0o755); err != nil {
 		return nil, fmt.Errorf("lock labs: %w", err)
@@ -82,18 +82,18 @@ func lock() (unlock func(), err error) {
 	return func() { f.Close() }, nil
 }
 
-// Summary is a line of List.
+// Summary describes one lab in the result of List.
 type Summary struct {
 	ID       string
 	Hosts    int
 	Engine   string
 	Detached bool
-	Live     bool // false: left behind, for Sweep
-	Made     bool // false: not all of it is up yet
+	Live     bool // false if the lab is stale and Sweep would remove it
+	Made     bool // false while the lab is starting
 	Since    time.Time
 }
 
-// List returns the labs of the machine by id.
+// List returns the labs on the machine, sorted by ID.
 func List() ([]Summary, error) {
 	ids, err := labIDs()
 	if err != nil {
@@ -111,7 +111,7 @@ func List() ([]Summary, error) {
 	return list, nil
 }
 
-// labIDs names all labs of which something is left.
+// labIDs returns the IDs of all labs that have state or disks.
 func labIDs() ([]string, error) {
 	seen := map[string]bool{}
 	for _, dir := range []string{runDir, diskDir()} {
@@ -133,8 +133,7 @@ func labIDs() ([]string, error) {
 	return ids, nil
 }
 
-// Sweep removes all that is left of labs whose owner is gone, and returns
-// their ids. Labs that are up stay.
+// Sweep removes the leftovers of labs whose owner has exited, and returns their IDs. It does not touch running labs.
 func Sweep(ctx context.Context) ([]string, error) {
 	unlock, err := lock()
 	if err != nil {
@@ -162,14 +161,14 @@ func sweep(ctx context.Context) ([]string, error) {
 	return swept, errors.Join(errs...)
 }
 
-// remove ends every process of a lab and removes its files.
+// remove kills every process of a lab and removes its files.
 func remove(ctx context.Context, id string, s state) error {
 	for name, first := range s.Nodes {
 		if err := first.kill(ctx); err != nil {
 			return fmt.Errorf("stop %s of lab %s: %w", name, id, err)
 		}
 	}
-	// A maker that was killed may have booted a host that it had not noted yet.
+	// If the creator was killed, it may have booted a host without recording it.
 	pids, err := boot.CgroupProcesses(cgroupPath(id))
 	if err != nil {
 		return fmt.Errorf("remove lab %s: %w", id, err)
@@ -194,8 +193,8 @@ func remove(ctx context.Context, id string, s state) error {
 	return os.RemoveAll(filepath.Dir(statePath(id)))
 }
 
-// process is one process of the machine for all time: ids are used again, start
-// times are not. The zero value is a process that has ended.
+// process identifies a process by its PID and start time, because PIDs alone are reused. The zero value is a process
+// that has exited.
 type process struct {
 	Pid   int    `json:"pid"`
 	Start uint64 `json:"start"` // clock ticks since the machine booted
@@ -227,8 +226,8 @@ func (p process) alive() bool {
 	return p.Pid > 0 && err == nil && start == p.Start
 }
 
-// kill ends the process at once and waits until it has; when it is the first
-// of a pid namespace, all others of that have ended too by then.
+// kill kills the process and waits until it has exited. If it is the init process of a PID namespace, all other
+// processes in that namespace have exited by then.
 func (p process) kill(ctx context.Context) error {
 	if !p.alive() {
 		return nil
@@ -261,7 +260,7 @@ func (p process) kill(ctx context.Context) error {
 	}
 }
 
-// await polls cond until it holds or fails, or ctx ends.
+// await polls cond until it returns true or an error, or until ctx is canceled.
 func await(ctx context.Context, what string, cond func() (bool, error)) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()

@@ -18,19 +18,20 @@ import (
 	"syscall"
 )
 
-// Station is a machine of the LAN that is no host: one interface, eth0, plugged
-// into the switch. Its methods may be called concurrently.
+// Station is an external device in the LAN, with one interface, eth0, that is connected to the switch. Its methods may
+// be called concurrently.
 type Station struct {
 	Name string
 	node *node
 	lab  *Lab
 }
 
-// A station's port in the switch has its name; "-" is for further ports of hosts.
+// stationPattern matches valid station names. A station's switch port has the station's name, and "-" is reserved for
+// the additional ports of hosts.
 var stationPattern = regexp.MustCompile(`^[a-z][a-z0-9]{0,14}$`)
 
-// Station adds a machine to the LAN with these addresses on its eth0, and no
-// route but theirs. It ends with the lab, or with Station.Remove.
+// Station adds an external device with the given addresses on eth0 and only their connected routes. It exists until the
+// lab stops or Station.Remove is called.
 func (l *Lab) Station(ctx context.Context, name string, addrs ...netip.Prefix) (*Station, error) {
 	if !stationPattern.MatchString(name) || name == "lo" || name == bridge {
 		return nil, fmt.Errorf("add station %q: invalid name; use up to 15 characters from a-z and 0-9, starting with a letter", name)
@@ -48,8 +49,8 @@ func (l *Lab) Station(ctx context.Context, name string, addrs ...netip.Prefix) (
 	return s, nil
 }
 
-// Cable connects a host directly to a station, by a new interface at each end. Both interfaces are down. The host's end
-// has carrier only while the station's end is up.
+// Cable connects a host directly to a station with a new interface at each end. Both interfaces start down. The host's
+// end has a carrier only while the station's end is up.
 func (l *Lab) Cable(ctx context.Context, host int, dev string, to *Station, toDev string) error {
 	add := l.sw.enter(ctx, []string{"-n"}, []string{
 		"ip", "link", "add", dev, "netns", strconv.Itoa(l.Host(host).pid().Pid), "type", "veth", "peer", "name", toDev, "netns", strconv.Itoa(to.node.pid().Pid),
@@ -58,7 +59,8 @@ func (l *Lab) Cable(ctx context.Context, host int, dev string, to *Station, toDe
 	return err
 }
 
-// Switch is where commands see all that passes between the hosts. It must not be removed.
+// Switch returns the switch as a station, on which commands can see all traffic between the hosts. It must not be
+// removed.
 func (l *Lab) Switch() *Station { return &Station{Name: l.sw.name, node: l.sw, lab: l} }
 
 func (s *Station) start(ctx context.Context, addrs []netip.Prefix) error {
@@ -82,9 +84,8 @@ func (s *Station) start(ctx context.Context, addrs []netip.Prefix) error {
 	return s.node.batch(ctx, lines...)
 }
 
-// Command prepares a command of this machine, with its files and its tools and
-// the lab's own, box, that sees the station's network and ends with the station.
-// Ending ctx kills it and its children.
+// Command returns a command that runs in the station's network namespace, with the machine's files and programs and the
+// box tool. The command exits with the station. Canceling ctx kills the command and its children.
 func (s *Station) Command(ctx context.Context, args ...string) *exec.Cmd {
 	cmd := s.node.tool(ctx, args...)
 	for i, v := range cmd.Env {
@@ -95,13 +96,13 @@ func (s *Station) Command(ctx context.Context, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// Exec runs such a command and returns what it printed. The error holds what it
-// printed to standard error.
+// Exec runs a command on the station and returns its standard output. On failure, the error includes the standard error
+// output.
 func (s *Station) Exec(ctx context.Context, args ...string) (string, error) {
 	return s.node.run(s.Command(ctx, args...), args)
 }
 
-// Remove ends all that runs on the station and takes it off the switch.
+// Remove kills all processes of the station and disconnects it from the switch.
 func (s *Station) Remove(ctx context.Context) error {
 	if err := s.node.halt(ctx); err != nil {
 		return err
@@ -115,11 +116,10 @@ func (s *Station) Remove(ctx context.Context) error {
 	return os.RemoveAll(s.node.dir)
 }
 
-// markerType is the EtherType of the frame that ends a capture: one of those
-// that IEEE 802 keeps for experiments.
+// markerType is the EtherType of the frame that marks the end of a capture. IEEE 802 reserves it for experiments.
 const markerType = "0x88b5"
 
-// Capture is a tcpdump that runs on a host.
+// Capture is a tcpdump process on a host.
 type Capture struct {
 	host  *Host
 	iface string
@@ -129,12 +129,11 @@ type Capture struct {
 	mu      sync.Mutex
 	packets []string
 	marked  chan struct{} // closed when the marker was seen
-	done    chan struct{} // closed when tcpdump ended
+	done    chan struct{} // closed when tcpdump has exited
 }
 
-// Capture records the packets of an interface of the host's that match a filter
-// of pcap-filter(7), until Stop. It returns when recording has begun. eth0 is
-// the underlay.
+// Capture records the packets on a host interface that match a pcap-filter(7) expression, until Stop is called. It
+// returns once recording has started. The underlay interface is eth0.
 func (h *Host) Capture(ctx context.Context, iface, filter string) (*Capture, error) {
 	expression := "ether proto " + markerType
 	if filter != "" {
@@ -172,7 +171,7 @@ func (h *Host) Capture(ctx context.Context, iface, filter string) (*Capture, err
 	return fail(errors.Join(cmd.Wait(), errors.New(said.String())))
 }
 
-// read collects packets; tcpdump indents the lines that continue one.
+// read collects the packets from tcpdump's output, in which continuation lines are indented.
 func (c *Capture) read(stdout io.Reader) {
 	defer close(c.done)
 	lines := bufio.NewScanner(stdout)
@@ -181,7 +180,7 @@ func (c *Capture) read(stdout io.Reader) {
 		text := lines.Text()
 		c.mu.Lock()
 		switch {
-		case text == "": // its last word
+		case text == "": // printed when tcpdump exits
 		case strings.Contains(text, "ethertype Unknown ("+markerType+")"):
 			select {
 			case <-c.marked:
@@ -197,16 +196,15 @@ func (c *Capture) read(stdout io.Reader) {
 	}
 }
 
-// Packets returns what was seen so far, one packet each, as tcpdump -nn -e -v
-// prints it on one line.
+// Packets returns the packets so far, each on one line in the format of tcpdump -nn -e -v.
 func (c *Capture) Packets() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.packets)
 }
 
-// Stop ends the capture and returns all packets. None that passed before the
-// call is missing: a frame is sent after them, and awaited.
+// Stop ends the capture and returns all packets. It sends a marker frame and waits for it, so the result includes every
+// packet from before the call.
 func (c *Capture) Stop(ctx context.Context) ([]string, error) {
 	defer c.end()
 	_, err := c.host.run(c.host.tool(ctx, c.host.lab.toolPath(), "frame", c.iface), []string{"box", "frame", c.iface})
@@ -225,6 +223,6 @@ func (c *Capture) Stop(ctx context.Context) ([]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("stop capture on %s of %s: %w", c.iface, c.host.Name, err)
 	}
-	// What came after the marker is of the time after the call.
+	// Any packets after the marker arrived after the call.
 	return c.Packets(), nil
 }

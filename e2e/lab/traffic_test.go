@@ -47,7 +47,7 @@ func testLinks(t *testing.T, l *lab.Lab) {
 	expect(one, "host2", false)
 	c, err := two.Capture(ctx, "eth0", "icmp and dst "+one.IP().String())
 	do(err)
-	expect(two, "host1", false) // the request arrives, its answer does not
+	expect(two, "host1", false) // the request arrives, but the reply is dropped
 	packets, err := c.Stop(ctx)
 	do(err)
 	if len(packets) != 1 {
@@ -215,8 +215,8 @@ func decode(t *testing.T, text string, into any) {
 	}
 }
 
-// testStation: a machine of the LAN is reached as hosts are, and leaves nothing;
-// a second link works as the first; with hairpin a host hears its own macvlan.
+// testStation checks that a station is reachable and can be removed cleanly, that an additional host interface works,
+// and that a host reaches its own macvlan interface through a hairpin switch.
 func testStation(t *testing.T, l *lab.Lab) {
 	ctx, one := t.Context(), l.Host(1)
 	must := lab.Must(t)

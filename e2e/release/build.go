@@ -1,5 +1,5 @@
-// Package release builds the plugin as it was at an earlier commit, from the
-// history of this repository, to hold it against the present one.
+// Package release builds the plugin of an earlier commit from this repository's history, for comparison with the
+// current plugin.
 package release
 
 import (
@@ -12,8 +12,8 @@ import (
 	"strings"
 )
 
-// Build makes the managed plugin of a commit inside dir, which is empty, and returns
-// its directory, with config.json and rootfs. It works in any folder of the repository.
+// Build builds the managed plugin of a commit in the empty directory dir, and returns the directory that contains
+// config.json and rootfs. It can be called from any directory in the repository.
 func Build(ctx context.Context, commit, dir string) (string, error) {
 	fail := func(what string, err error, out []byte) (string, error) {
 		return "", fmt.Errorf("build the plugin of commit %s: %s: %w: %s", commit, what, err, bytes.TrimSpace(out))

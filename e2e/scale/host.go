@@ -32,26 +32,26 @@ import (
 
 var secret = []byte("of hosts on loopback")
 
-// order is what a host is told to do, and answer how it is afterwards.
+// A request is a command for a host process, which responds with a reply.
 type order struct {
-	Restore *[2]int // a registry of so many hosts and networks
-	Crowd   int     // so many of its hosts are at addresses, as gossip would tell
+	Restore *[2]int // restores a cluster state with this many hosts and networks
+	Crowd   int     // sets the addresses of this many simulated hosts, as gossip would
 	Propose []cluster.Command
-	Create  int    // starts both drivers, and creates so many networks through them
+	Create  int    // starts both drivers and creates this many networks through them
 	Records bool   // with Create: the simulated hosts publish gossip records
-	Profile string // starts a CPU profile in this file; the next order ends it
-	Collect bool   // garbage, as Go does every two minutes in any case
+	Profile string // starts a CPU profile in this file; the next request stops it
+	Collect bool   // collects garbage, as Go does every two minutes anyway
 }
 
 type answer struct {
 	Error  string
 	Status ledger.Status
-	Size   int // of the registry that was restored, as JSON
+	Size   int // size of the restored cluster state as JSON
 	Cost   cost
-	Memory float64 // bytes that are in use
+	Memory float64 // live heap in bytes
 }
 
-// cost is seconds of a processor, and bytes written, sent and received.
+// cost holds CPU seconds and the bytes written to disk, sent and received.
 type cost [4]float64
 
 func (c cost) plus(d cost, times float64) cost {
@@ -61,7 +61,7 @@ func (c cost) plus(d cost, times float64) cost {
 	return c
 }
 
-// process is a whole host, seen from outside.
+// process is the parent's handle for a real host process.
 type process struct {
 	dir   string
 	index int
@@ -76,7 +76,7 @@ func (p *process) id() cluster.HostID {
 	return cluster.HostIDOf(keyOf(p.index).Public().(ed25519.PublicKey))
 }
 
-// addressOf is one that no other run on this machine has.
+// addressOf returns a loopback address for a host that is unique among concurrent runs on this machine.
 func addressOf(run, index int) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, byte(1 + run>>8%250), byte(run), 1}), uint16(20000+index))
 }
@@ -114,7 +114,7 @@ func (p *process) ask(o order) (a answer, err error) {
 	return a, nil
 }
 
-// host is the same from inside.
+// host is the state of a real host inside its own process.
 type host struct {
 	transport *transport.Transport
 	ledger    *ledger.Ledger
@@ -123,7 +123,7 @@ type host struct {
 	records   []cluster.Record
 }
 
-// serve is a host until its input ends.
+// serve runs a host until its input is closed.
 func serve(args []string) error {
 	index, err := strconv.Atoi(args[1])
 	if err != nil {
@@ -182,7 +182,7 @@ func open(dir string, index int) (*host, error) {
 	return h, err
 }
 
-// ledgersCluster is the cluster to which the ledger of a host belongs.
+// ledgerCluster gives the transport the cluster ID of a host's ledger.
 type ledgersCluster struct {
 	transport.OpenCluster
 	host *host
@@ -190,7 +190,8 @@ type ledgersCluster struct {
 
 func (c ledgersCluster) ID() cluster.ID { return c.host.ledger.ID() }
 
-// unlisted keeps gossip from dialling the hosts of the registry: most of them only follow the log.
+// unlisted hides the hosts in the cluster state from gossip, because most of them are simulated and only follow the
+// Raft log.
 type unlisted struct{ *ledger.Ledger }
 
 func (unlisted) Registry() *cluster.Registry { return &cluster.Registry{} }

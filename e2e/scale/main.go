@@ -1,11 +1,12 @@
-// Scale prints what the size of a cluster costs one host: make bench-scale.
+// Scale measures the load that a cluster of a given size puts on one host. Run it with make bench-scale.
 //
-// Eight hosts are whole, with ledger and gossip, each in a process of its own so that the kernel says what it cost: five voters and
-// three followers, of which the last to join is measured. The other hosts are in the registry and follow the leader
-// over real connections, but keep no copy and do not gossip: a thousand copies do not fit one machine. All talk over loopback.
+// Eight real hosts run the ledger and gossip, each in its own process so that the kernel accounts for its resource
+// usage. Five are voters and three are followers. The remaining hosts are simulated: they exist in the cluster state
+// and follow the leader over real connections, but keep no copy and do not gossip, because a thousand copies would not
+// fit on one machine. All hosts communicate over loopback.
 //
-// The host that comes last ("follower") is the measured host. It also runs the network driver and IPAM, on a fake kernel (plugin.go),
-// and sees the simulated hosts as members with gossip records (view.go).
+// The last host to join ("follower") is the measured host. It also runs the network driver and IPAM on a fake kernel
+// (plugin.go), and sees the simulated hosts as members with gossip records (view.go).
 package main
 
 import (
@@ -34,7 +35,7 @@ import (
 
 const wholeHosts = 8
 
-// options are the flags that apply to each size of the cluster.
+// options are the flags that apply to every cluster size.
 type options struct {
 	networks                                int
 	joinOnly, changesOnly, drivers, records bool
@@ -70,12 +71,12 @@ func check(err error) {
 	}
 }
 
-// run is one cluster. After its first error it does nothing more.
+// run is the benchmark of one cluster. After the first error, its methods do nothing.
 type run struct {
 	options
 	hosts, voters []*process
 	follower      *process
-	idle          map[*process]cost // in a second
+	idle          map[*process]cost // per second
 	err           error
 }
 
@@ -121,7 +122,7 @@ func (r *run) add(dir string) *process {
 	return p
 }
 
-// assemble has the first host restore a registry, and the others join.
+// assemble makes the first host restore a cluster state, and makes the other hosts join.
 func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
 	first := r.add(dir)
 	size := r.ask(first, order{Restore: &[2]int{others, networks}}).Size
@@ -131,7 +132,7 @@ func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
 	follows := time.Since(begun)
 	r.network(p, networks)
 	made := time.Since(begun)
-	r.add(dir) // two voters are never wanted
+	r.add(dir) // a cluster of two hosts has only one voter
 	r.await(func() bool { return r.ask(p, order{}).Status.Role == ledger.Voter })
 	fmt.Printf("  the cluster state is %.1f MB; a new host has a copy after %.1f s, creates a network after %.1f s, and becomes a voter after %.0f s\n",
 		float64(size)/1e6, follows.Seconds(), made.Seconds(), time.Since(begun).Seconds())
@@ -149,13 +150,13 @@ func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
 	}
 }
 
-// costs prints the table. Another voter than the leader makes the changes.
+// costs measures and prints the table. A voter other than the leader proposes the changes.
 func (r *run) costs(crowd *crowd, networks int) {
-	const changes, apart = 40, 300 * time.Millisecond // so that each is written by itself
+	const changes, apart = 40, 300 * time.Millisecond // spaced so that each change is written separately
 	leader := r.leader()
 	voters := slices.DeleteFunc(r.voters, func(p *process) bool { return p == leader })
 	fmt.Printf("  %-24s %-9s %12s %10s %10s %12s %10s\n", "", "", "CPU ms", "disk kB", "sent kB", "received kB", "memory MB")
-	time.Sleep(5 * time.Second) // what joining began comes to rest
+	time.Sleep(5 * time.Second) // wait for the activity from joining to end
 	r.row("idle, per minute", 0.5, leader, func() { time.Sleep(30 * time.Second) })
 	r.row("new lease", changes, leader, func() {
 		for i := range changes {
@@ -194,8 +195,8 @@ func (r *run) costs(crowd *crowd, networks int) {
 	fmt.Printf("  after a leader is elected again, the follower gets a lease in %.2f s\n", time.Since(begun).Seconds())
 }
 
-// row prints what one of so many things costs the follower, and under a leader that stays also the leader. The first row says what idle hosts
-// cost, which later ones leave out.
+// row runs do, which performs count operations, and prints the cost per operation for the follower and, if leader is
+// not nil, for the leader. The first row measures idle hosts, and later rows subtract that cost.
 func (r *run) row(what string, count float64, leader *process, do func()) {
 	who := []*process{r.follower}
 	if leader != nil {
@@ -227,7 +228,7 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 	}
 }
 
-// network has a host make one that is new, with its first block.
+// network makes a host create a new network and lease its first block.
 func (r *run) network(p *process, number int) {
 	pool := ledgertest.PoolOf(number)
 	r.ask(p, order{Propose: []cluster.Command{
@@ -236,7 +237,7 @@ func (r *run) network(p *process, number int) {
 	}})
 }
 
-// leader is the one that the follower follows.
+// leader returns the leader according to the measured host.
 func (r *run) leader() (leader *process) {
 	r.await(func() bool {
 		id := r.ask(r.follower, order{}).Status.Leader
@@ -265,7 +266,7 @@ func (r *run) await(ok func() bool) bool {
 	return r.err == nil
 }
 
-// crowd is the hosts that only load the voters.
+// simulatedHosts are the hosts that exist only to put load on the voters.
 type crowd struct {
 	sync.WaitGroup
 	size   int
@@ -274,7 +275,7 @@ type crowd struct {
 
 func (c *crowd) following() int { return int(c.served.Load()) }
 
-// gather has hosts follow who leads a cluster, until ctx ends.
+// startSimulated starts simulated hosts that follow the cluster's leader until ctx is canceled.
 func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
 	c := &crowd{size: size}
 	for i := range size {
@@ -291,7 +292,7 @@ func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
 	return c, nil
 }
 
-// follow waits at a voter until that knows a leader, and says there that it is up to date.
+// follow waits until a voter knows the leader, and then follows that leader, claiming to be up to date.
 func (c *crowd) follow(ctx context.Context, client *rpc.Client, of ledger.Status) {
 	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true}
 	for ; ctx.Err() == nil; time.Sleep(rand.N(time.Second)) {

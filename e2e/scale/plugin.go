@@ -125,8 +125,8 @@ type noLAN struct{}
 func (noLAN) Probe(context.Context, cluster.PoolKey, netip.Addr) (string, bool) { return "", false }
 func (noLAN) Conflicts(cluster.PoolKey) []netip.Addr                            { return nil }
 
-// fakeKernel stores forwarding and neighbour entries by interface. Like Linux, and unlike kerneltest.Fake, it then spends no time
-// on the entries of interfaces that the driver does not ask for.
+// fakeKernel stores forwarding and neighbor entries by interface. Like Linux, and unlike kerneltest.Fake, it therefore
+// spends no time on the entries of interfaces that the driver does not request.
 type fakeKernel struct {
 	*kerneltest.Fake
 	mu      sync.Mutex

@@ -20,7 +20,7 @@ type clusterView struct {
 	mu      sync.Mutex
 	members []cluster.Member
 	streams []cluster.Stream
-	source  *cluster.Registry // of the ledger
+	source  *cluster.Registry // the ledger's cluster state
 	viewed  *cluster.Registry // source, with a session for each simulated host
 }
 

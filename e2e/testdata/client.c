@@ -1,4 +1,4 @@
-// Looks up names as programs do that use a C library.
+// Resolves names through the C library, as most programs do.
 #include <arpa/inet.h>
 #include <netdb.h>
 #include <netinet/in.h>

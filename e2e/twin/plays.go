@@ -1,5 +1,6 @@
-// Package twin plays traffic between two containers, and says what arrived, in terms that can be compared with those of two other
-// containers. One process holds the sockets of both ends, each made in its container's namespace.
+// Package twin generates traffic between two containers and summarizes what arrived, so that the result can be compared
+// with another pair of containers. One process holds the sockets of both ends, each created in its container's network
+// namespace.
 package twin
 
 import (
@@ -23,22 +24,23 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// Forgotten is after how long hosts should forget a connection whose data nobody acknowledged. Linux takes five minutes.
+// ConntrackTimeout is the conntrack timeout that hosts should use for connections with unacknowledged data. The Linux
+// default is five minutes.
 const Forgotten = 15 * time.Second
 
-// A Play is a way to use TCP that has to work behind any firewall which minds states.
+// A Scenario is a TCP usage pattern that must work through any stateful firewall.
 type Play struct {
 	Name string
 	Do   func(Pair, *rand.Rand) error
 }
 
-// Plays are all.
+// Scenarios lists all scenarios.
 var Plays = []Play{
 	{"segments", Pair.segments}, {"port-reuse", Pair.portAgain}, {"half-closed", Pair.halfClosed}, {"idle", Pair.idle},
 	{"closed-window", Pair.closedWindow}, {"short-and-long", Pair.shortAndLong}, {"ftp", Pair.ftp},
 }
 
-// pump sends so many bytes in writes of many sizes, and compares what arrives.
+// pump sends size bytes in writes of varying sizes and verifies the received data.
 func (p Pair) pump(from, to *net.TCPConn, size int, r *rand.Rand) error {
 	seed, sizes := [32]byte{byte(r.Int())}, rand.New(rand.NewPCG(r.Uint64(), 0))
 	go func() {
@@ -46,7 +48,7 @@ func (p Pair) pump(from, to *net.TCPConn, size int, r *rand.Rand) error {
 		for left := size; left > 0; {
 			n, _ := data.Read(b[:min(left, []int{1, 100, 1448, 9000, len(b)}[sizes.IntN(5)])])
 			if _, err := from.Write(b[:n]); err != nil {
-				return // and it does not arrive
+				return // the reader reports the missing data
 			}
 			left -= n
 		}
@@ -70,7 +72,7 @@ func (p Pair) bothWays(c connection, size int, r *rand.Rand) error {
 	return p.pump(c.server, c.client, size, r)
 }
 
-// busy makes a connection that has carried enough for the fast path, and ends it after fn.
+// withBusyConn opens a connection, sends enough data to engage the fast path, calls fn and closes the connection.
 func (p Pair) busy(port int, r *rand.Rand, fn func(connection) error, options ...option) error {
 	c, err := p.connect(port, port, options...)
 	if err != nil {
@@ -83,7 +85,7 @@ func (p Pair) busy(port int, r *rand.Rand, fn func(connection) error, options ..
 	return fn(c)
 }
 
-// ends waits until a socket is told so.
+// expectReadError checks that the next read from a socket fails with the given error.
 func (p Pair) ends(c *net.TCPConn, by error) error {
 	_ = c.SetReadDeadline(time.Now().Add(p.Patience))
 	if _, err := c.Read(make([]byte, 1)); !errors.Is(err, by) {
@@ -101,7 +103,7 @@ func (p Pair) segments(r *rand.Rand) error {
 	return nil
 }
 
-// portAgain uses the same ports at once, after either side reset the connection.
+// portReuse reuses the same ports immediately after either side has reset the connection.
 func (p Pair) portAgain(r *rand.Rand) error {
 	port := 21000 + r.IntN(1000)
 	for n := range 4 {
@@ -129,7 +131,7 @@ func (p Pair) idle(r *rand.Rand) error {
 		r := rand.New(rand.NewPCG(r.Uint64(), 0))
 		all.Go(func() error {
 			return p.busy(0, r, func(c connection) error {
-				time.Sleep(Forgotten + time.Second) // the silence is what is played
+				time.Sleep(Forgotten + time.Second) // the idle period is what is tested
 				return p.bothWays(c, 1000, r)
 			})
 		})
@@ -137,7 +139,7 @@ func (p Pair) idle(r *rand.Rand) error {
 	return all.Wait()
 }
 
-// closedWindow has a receiver that reads nothing for a while.
+// closedWindow closes the receive window by not reading for a while.
 func (p Pair) closedWindow(r *rand.Rand) error {
 	return p.busy(0, r, func(c connection) error {
 		_ = c.client.SetWriteDeadline(time.Now().Add(2 * time.Second))
@@ -167,7 +169,8 @@ func (p Pair) shortAndLong(r *rand.Rand) error {
 	return all.Wait()
 }
 
-// ftp announces ports from 20000 to 20999, to which a firewall lets pass only what its helper saw announced.
+// ftp announces data ports from 20000 to 20999, which the firewall opens only if its conntrack helper saw the
+// announcement.
 func (p Pair) ftp(r *rand.Rand) error {
 	c, err := p.connect(0, 21)
 	if err != nil {
@@ -198,16 +201,16 @@ func (p Pair) ftp(r *rand.Rand) error {
 	return nil
 }
 
-// End is a container, by one of its addresses.
+// End is a container and one of its addresses.
 type End struct {
-	Sandbox string // file of its network namespace
+	Sandbox string // path of its network namespace
 	IP      netip.Addr
 }
 
-// Pair are two, of which the first begins all.
+// Pair is two containers. A initiates all traffic.
 type Pair struct {
 	A, B     End
-	Patience time.Duration // with what has to arrive
+	Patience time.Duration // for data that must arrive
 }
 
 func (e End) in(fn func() error) error {
@@ -234,7 +237,7 @@ func with(options ...option) func(_, _ string, c syscall.RawConn) error {
 	}
 }
 
-// udp opens a socket that is told of the headers of what it gets.
+// udp opens a UDP socket that reports the TTL and TOS of received packets.
 func (e End) udp(port int) (c *net.UDPConn, err error) {
 	options := []option{{unix.SOL_IP, unix.IP_RECVTTL, 1}, {unix.SOL_IP, unix.IP_RECVTOS, 1}}
 	if e.IP.Is6() {
@@ -249,10 +252,10 @@ func (e End) udp(port int) (c *net.UDPConn, err error) {
 	return c, err
 }
 
-// connection has both ends of one by TCP.
+// connection holds both ends of a TCP connection.
 type connection struct{ client, server *net.TCPConn }
 
-// connect makes one between two ports; 0 is any.
+// connect opens a connection between two ports. Port 0 selects any free port.
 func (p Pair) connect(from, to int, options ...option) (c connection, err error) {
 	var l net.Listener
 	if err := p.B.in(func() (err error) {
@@ -278,7 +281,7 @@ func (p Pair) connect(from, to int, options ...option) (c connection, err error)
 	return c, err
 }
 
-// abort ends a connection, and leaves nothing that would be sent again.
+// abort resets a connection, so that nothing is left to retransmit.
 func (c connection) abort() {
 	for _, end := range []*net.TCPConn{c.client, c.server} {
 		_ = end.SetLinger(0)

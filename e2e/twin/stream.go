@@ -18,16 +18,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Port is the first of the two at which the second container of a stream answers.
+// Port is the first of two consecutive ports on which the second container of a stream replies.
 const Port = 6000
 
-// A kind of datagrams. They begin with a letter that says which, from A on, and the number of their look.
+// A kind describes one type of test datagram. Each datagram starts with a letter for its kind, from A on, and the
+// number of its sample.
 type kind struct {
 	name     string
-	flow     int // the fast path carries none whose TOS keeps changing, but in a tunnel
-	size     int // 0: as the MTU allows
+	flow     int // separate flows, because the fast path carries a flow with a changing TOS only in a tunnel
+	size     int // 0 for the largest size that fits the MTU
 	ttl, tos int
-	segments int // that the sender leaves to the link to cut
+	segments int // number of UDP GSO segments
 }
 
 var kinds = []kind{
@@ -36,7 +37,8 @@ var kinds = []kind{
 	{"ECT(0)", 1, 60, 64, 2, 1}, {"ECT(1)", 1, 60, 64, 1, 1}, {"EF and CE", 1, 60, 64, 0xb8 | 3, 1},
 }
 
-// Stream is traffic that goes on while hosts change: datagrams of each kind and a connection of TCP, all answered.
+// Stream is continuous traffic that runs while the hosts are changed. It consists of datagrams of each kind and one TCP
+// connection, all with replies.
 type Stream struct {
 	pair    Pair
 	full    int
@@ -47,18 +49,18 @@ type Stream struct {
 
 	mu      sync.Mutex
 	look    uint32
-	sent    int                   // of each kind, for this look
+	sent    int                   // datagrams of each kind in the current sample
 	arrived map[string]int        // by kind, direction and headers
-	behind  map[*net.UDPConn]bool // the last that a socket got was of this look
-	trips   int                   // by TCP
+	behind  map[*net.UDPConn]bool // sockets whose latest datagram belongs to the current sample
+	trips   int                   // completed TCP exchanges
 }
 
 const (
 	pace    = 30 * time.Millisecond
-	perLook = 25 // which take longer than the fast path trusts what it has learnt
+	perLook = 25 // enough datagrams to outlast the fast path's cached decisions
 )
 
-// Start begins a stream.
+// Start starts a stream between a pair of containers.
 func Start(p Pair) (s *Stream, err error) {
 	s = &Stream{pair: p, arrived: map[string]int{}, behind: map[*net.UDPConn]bool{}}
 	if err := p.A.in(func() error {
@@ -84,7 +86,7 @@ func Start(p Pair) (s *Stream, err error) {
 	return s, s.Answer(p.B)
 }
 
-// Answer has another container with the same address answer the datagrams.
+// SetResponder makes b reply to the datagrams. It must have the same address as the previous responder.
 func (s *Stream) Answer(b End) error {
 	for i, former := range s.answers {
 		if former != nil {
@@ -100,7 +102,7 @@ func (s *Stream) Answer(b End) error {
 	return nil
 }
 
-// Stop ends it.
+// Stop stops the stream.
 func (s *Stream) Stop() {
 	s.tcp.abort()
 	for _, c := range slices.Concat(s.asking[:], s.answers[:]) {
@@ -119,7 +121,8 @@ func (s *Stream) datagram(i int, look uint32) []byte {
 	return b
 }
 
-// send keeps no beat: of two streams that pass one limit in step, the later one would always find that used up.
+// send sends datagrams at random intervals. If two streams passed one rate limit in lockstep, the later one would
+// always find the limit exhausted.
 func (s *Stream) send() {
 	for {
 		time.Sleep(pace/2 + rand.N(pace))
@@ -158,7 +161,7 @@ func message(level, name int32, value any) []byte {
 	return b
 }
 
-// receive notes what arrives, and answers the first container.
+// receive records arriving datagrams, and replies if they come from the first container.
 func (s *Stream) receive(c *net.UDPConn, peer netip.Addr) {
 	b, control := make([]byte, 1<<16), make([]byte, 128)
 	for {
@@ -193,7 +196,7 @@ func (s *Stream) receive(c *net.UDPConn, peer netip.Addr) {
 	}
 }
 
-// talk sends one message at a time, so that segments have the same sizes whatever the load.
+// exchangeTCP sends one message at a time, so that segment sizes do not depend on the load.
 func (s *Stream) talk() {
 	b := make([]byte, 4000)
 	for range time.Tick(pace) {
@@ -214,20 +217,20 @@ func (s *Stream) talk() {
 	}
 }
 
-// Seen is what arrived in a moment.
+// Sample describes the traffic that arrived during one short interval.
 type Seen struct {
-	UDP map[string]int // percent, by kind, direction, TTL and TOS
-	TCP bool           // it goes on
+	UDP map[string]int // percentage delivered, by kind, direction, TTL and TOS
+	TCP bool           // whether the TCP connection made progress
 }
 
-// Look watches the stream for a moment.
+// Sample observes the stream for a short interval.
 func (s *Stream) Look() Seen {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.look++
 	s.sent, s.trips, s.arrived = 0, 0, map[string]int{}
 	clear(s.behind)
-	for s.sent < perLook+4 || len(s.behind) > 0 && s.sent < 2*perLook { // the last ones are on their way
+	for s.sent < perLook+4 || len(s.behind) > 0 && s.sent < 2*perLook { // wait for the datagrams in transit
 		s.mu.Unlock()
 		time.Sleep(2 * pace)
 		s.mu.Lock()
@@ -239,7 +242,7 @@ func (s *Stream) Look() Seen {
 	return seen
 }
 
-// Share is the percentage of all datagrams that arrived.
+// DeliveryRate returns the percentage of all datagrams that arrived.
 func (s Seen) Share() (sum int) {
 	for _, percent := range s.UDP {
 		sum += percent
@@ -247,7 +250,8 @@ func (s Seen) Share() (sum int) {
 	return sum / (2 * len(kinds))
 }
 
-// Differences lists them. What arrives at one only is a difference, however rare; shares may differ by a few datagrams.
+// Differences returns the differences between two samples. A kind of datagram that arrived in only one sample is always
+// a difference. Otherwise, the counts may differ by a few datagrams.
 func (s Seen) Differences(other Seen) (out []string) {
 	if s.TCP != other.TCP {
 		out = append(out, fmt.Sprintf("TCP makes progress: %v and %v", s.TCP, other.TCP))

@@ -1,16 +1,14 @@
-// Package boot is what a lab host does before anything else runs on it: its
-// first process makes the host's own cgroups, disk, /proc, /sys, /run and name,
-// says that it is ready, and then only waits for orphans to end.
+// Package boot implements the init process of a lab host. The process sets up the host's cgroups, disk, /proc, /sys,
+// /run and host name, reports that it is ready, and then only reaps orphans.
 //
-// The lab starts it with [Command] inside new pid, mount, net, UTS and IPC
-// namespaces. All that later runs on the host lives in that pid namespace, so
-// killing the first process ends the host as pulling its power cord would, and
-// the namespaces, mounts and links go with it; what is on its disk stays.
+// The lab starts it with [Start] in new PID, mount, network, UTS and IPC namespaces. Everything that later runs on the
+// host is in that PID namespace. Killing the init process therefore acts like a power cut: the processes, namespaces,
+// mounts and interfaces disappear, and the disk is preserved.
 //
-// Two stages are needed: a cgroup namespace takes its root from the cgroups its
-// maker is in, and belongs to one thread, so the first stage joins the cgroups,
-// unshares, and executes the second from that same thread.
+// Booting takes two stages, because a cgroup namespace is rooted at the cgroups of its creator and applies to one
+// thread. The first stage joins the cgroups, unshares the namespace, and executes the second stage from the same
+// thread.
 //
-// The host's standard input carries one Config and then stays open: its end is
-// the end of the owner, and unless the Config says Detached, the host ends too.
+// The init process reads one Config from its standard input, which then stays open. End of file means that the owner
+// has exited, and the host stops unless Config.Detached is set.
 package boot

@@ -16,11 +16,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Main runs the command that args name and does not return if it is one of
-// this package's; otherwise it returns false.
+// Main runs the command in args and exits if the command belongs to this package. Otherwise it returns false.
 //
-//	enter CMD ARG...        run a command among the host's processes
-//	enter -log FILE CMD...  start it in the background, print its process id
+//	enter CMD ARG...        run a command in the host's cgroups
+//	enter -log FILE CMD...  start the command in the background and print its PID
 func Main(args []string) bool {
 	if len(args) == 0 {
 		return false
@@ -38,7 +37,7 @@ func Main(args []string) bool {
 	default:
 		return false
 	}
-	// A first process that fails is read by Start; all others by a person.
+	// Start reads the errors of an init process from standard output. Errors of enter are for users.
 	out := os.Stdout
 	if args[0] == stageEnter {
 		out = os.Stderr
@@ -72,8 +71,8 @@ func bootHost() error {
 	if err := unix.Sethostname([]byte(c.Name)); err != nil {
 		return fmt.Errorf("set host name: %w", err)
 	}
-	// Docker sets its FORWARD policy to DROP only when it is the one that
-	// enables forwarding; a new namespace may inherit it enabled.
+	// Docker sets the FORWARD policy to DROP only if it enables forwarding itself, and a new namespace may inherit
+	// enabled forwarding.
 	if err := os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0); err != nil {
 		return fmt.Errorf("disable forwarding: %w", err)
 	}
@@ -104,19 +103,19 @@ func bootHost() error {
 	return nil
 }
 
-// Config describes one host to its first process. All paths are the machine's.
+// Config describes a host to its init process. All paths are on the machine.
 type Config struct {
 	Name     string            `json:"name"`
-	Lower    string            `json:"lower"` // the read-only tree below the host's disk, "/" or a chroot tree
-	Disk     string            `json:"disk"`  // what the host wrote, kept over a reboot
-	Work     string            `json:"work"`  // scratch of overlayfs, on the file system of Disk
-	Root     string            `json:"root"`  // an empty directory to mount the whole on
+	Lower    string            `json:"lower"` // read-only lower layer of the disk: "/" or a chroot tree
+	Disk     string            `json:"disk"`  // upper layer with the host's changes, which survives reboots
+	Work     string            `json:"work"`  // overlayfs work directory, on the same file system as Disk
+	Root     string            `json:"root"`  // empty directory on which the overlay is mounted
 	Binds    map[string]string `json:"binds"` // directory on the host -> directory on the machine
 	Detached bool              `json:"detached"`
-	Systemd  bool              `json:"systemd"` // systemd follows as the first process, and has the services of Lower
+	Systemd  bool              `json:"systemd"` // execute the systemd in Lower as the init process
 }
 
-// Tool is where a host finds this program.
+// Tool is the path of this program on a host.
 const Tool = "/usr/local/bin/box"
 
 const (
@@ -127,16 +126,15 @@ const (
 	ready       = "ready\n"
 )
 
-// Process is the first process of a host.
+// Process is the init process of a host.
 type Process struct {
 	*exec.Cmd
 	owner io.Closer
 }
 
-// Start boots a host: tool is the path of the program that calls [Main], cgroup
-// the host's path below every cgroup mount, console the file that gets what the
-// host says later. It returns when the host is ready for commands, or why not.
-// Process.Wait must be called.
+// Start boots a host. tool is the path of the program that calls [Main], cgroup is the host's path in every cgroup
+// hierarchy, and console receives the host's later output. Start returns when the host is ready for commands or has
+// failed to boot. The caller must call Process.Wait.
 func Start(tool, cgroup string, console *os.File, c Config) (*Process, error) {
 	cmd := exec.Command(tool, stageCgroup, cgroup)
 	cmd.Env = Environ()
@@ -182,15 +180,15 @@ func (p *Process) stop() {
 	p.Wait()
 }
 
-// Wait waits for the end of the host, and releases what was held for it.
+// Wait waits for the host to stop and releases its resources.
 func (p *Process) Wait() error {
 	err := p.Cmd.Wait()
 	p.owner.Close()
 	return err
 }
 
-// Environ is the environment of every process of a host. Debian's own
-// directories come first: a machine may carry other programs of the same names.
+// Environ returns the environment of every process on a host. Debian's own directories come first in PATH, because the
+// machine may have other programs with the same names.
 func Environ() []string {
 	return []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/sbin:/usr/local/bin", "HOME=/root", "LANG=C.UTF-8", "TERM=dumb"}
 }
@@ -203,8 +201,8 @@ func lookPath(name string) (string, error) {
 	return program, nil
 }
 
-// background starts a command that outlives this process, as a child of the
-// host's first process, with its output appended to file.
+// background starts a command that outlives this process and becomes a child of the host's init process. Its output is
+// appended to file.
 func background(file string, args []string) error {
 	program, err := lookPath(args[0])
 	if err != nil {
@@ -228,8 +226,8 @@ func background(file string, args []string) error {
 	return nil
 }
 
-// runSystemd has systemd take the place of this process, as in a container: it leaves the machine's clock, modules and
-// consoles alone then.
+// runSystemd replaces this process with systemd in container mode, in which systemd leaves the machine's clock, modules
+// and consoles alone.
 func runSystemd(c Config) error {
 	if !c.Detached {
 		keeper := exec.Command("/proc/self/exe", stageKeep)
@@ -258,14 +256,15 @@ func runSystemd(c Config) error {
 	return syscall.Exec("/sbin/init", []string{"/sbin/init"}, append(Environ(), "container=lab"))
 }
 
-// keep ends the host when its owner has ended. In a pid namespace, powering off does that.
+// watchOwner stops the host when its owner exits. In a PID namespace, the power-off system call stops only that
+// namespace.
 func keep() error {
 	io.Copy(io.Discard, os.Stdin)
 	return unix.Reboot(unix.LINUX_REBOOT_CMD_POWER_OFF)
 }
 
-// systemd makes what that expects of a container: its own devices, sysctls of its network alone, and cgroup2 without the
-// older hierarchies beside it.
+// systemd sets up what systemd expects in a container: a private /dev, read-only sysctls except for the network, and
+// cgroup2 without version 1 hierarchies.
 func (m *mounter) systemd() {
 	m.mount("/proc/sys", "/proc/sys", "", unix.MS_BIND, "")
 	m.mount("", "/proc/sys", "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, "")
@@ -286,5 +285,5 @@ func (m *mounter) systemd() {
 	}
 
 	m.mount("cgroup2", cgroupRoot, "cgroup2", 0, "")
-	m.mkdir(cgroupRoot + "/" + hostGroup) // for commands from outside
+	m.mkdir(cgroupRoot + "/" + hostGroup) // for commands that enter from outside
 }

@@ -14,10 +14,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-const machine = "/.machine" // the machine's root, while the host's is being built
+const machine = "/.machine" // mount point of the machine's root during setup
 
-// mountAll makes the host's own root. All mounts are shared in the end, as
-// systemd leaves them on a real host: plugins receive new sandboxes that way.
+// mountAll builds the host's root file system. Finally it makes all mounts shared, as systemd does on a real host, so
+// that new sandboxes propagate to plugins.
 func mountAll(c Config) error {
 	cgroups, err := cgroupMounts()
 	if err != nil {
@@ -71,7 +71,7 @@ func mountAll(c Config) error {
 	return nil
 }
 
-// mounter keeps the first error, so that a list of mounts reads as a list.
+// mounter performs a sequence of mounts and keeps the first error.
 type mounter struct{ err error }
 
 func (m *mounter) mkdir(dir string) {
@@ -90,9 +90,9 @@ func (m *mounter) mount(source, target, kind string, flags uintptr, data string)
 	}
 }
 
-// cgroups mounts what the machine has, which in the host's cgroup namespace
-// shows the host's part of it alone. With cgroup2 a group that has processes
-// cannot have limited children, so the host's own move into a child first.
+// cgroups mounts the same hierarchies as the machine. The host's cgroup namespace shows only the host's subtree. In
+// cgroup2, a group with processes cannot enable controllers for its children, so the host's processes first move into a
+// child group.
 func (m *mounter) cgroups(list []cgroupMount) {
 	for i, c := range list {
 		if i == 0 && c.dir != cgroupRoot {
@@ -110,7 +110,7 @@ func (m *mounter) cgroups(list []cgroupMount) {
 	}
 }
 
-// cgroupMounts lists the machine's mounts of cgroup hierarchies.
+// cgroupMounts returns the mounted cgroup hierarchies.
 func cgroupMounts() ([]cgroupMount, error) {
 	b, err := os.ReadFile("/proc/self/mountinfo")
 	if err != nil {
@@ -143,7 +143,7 @@ func cgroupMounts() ([]cgroupMount, error) {
 
 const (
 	cgroupRoot = "/sys/fs/cgroup"
-	hostGroup  = "host" // where the host's own processes are in cgroup2
+	hostGroup  = "host" // the cgroup2 group of the host's own processes
 )
 
 type cgroupMount struct {
@@ -152,8 +152,7 @@ type cgroupMount struct {
 	options string // controllers or name of a version 1 hierarchy
 }
 
-// joinCgroups makes the group path in every hierarchy and moves this process
-// into it.
+// joinCgroups creates the group path in every hierarchy and moves this process into it.
 func joinCgroups(path string) error {
 	list, err := cgroupMounts()
 	if err != nil {
@@ -185,8 +184,8 @@ func join(dir string) error {
 	return nil
 }
 
-// inheritCpuset gives a new version 1 cpuset its parent's CPUs: it starts with
-// none, and then takes no process.
+// inheritCpuset copies the parent's CPUs and memory nodes to a new version 1 cpuset, which starts empty and would
+// accept no process.
 func inheritCpuset(dir string) {
 	for _, file := range []string{"cpuset.cpus", "cpuset.mems"} {
 		own, err := os.ReadFile(filepath.Join(dir, file))
@@ -199,8 +198,8 @@ func inheritCpuset(dir string) {
 	}
 }
 
-// enableControllers passes each cgroup2 controller on to the children of a
-// group. One that cannot be passed on is one that containers do without.
+// enableControllers enables each cgroup2 controller for the children of a group. It ignores errors, because containers
+// work without the affected controller.
 func enableControllers(dir string) {
 	b, err := os.ReadFile(filepath.Join(dir, "cgroup.controllers"))
 	if err != nil {
@@ -211,8 +210,8 @@ func enableControllers(dir string) {
 	}
 }
 
-// enter moves this process, which was brought into the host's namespaces from
-// outside, into the host's cgroups, and runs a command in its place.
+// enter moves this process, which has entered the host's namespaces from outside, into the host's cgroups and executes
+// a command.
 func enter(args []string) error {
 	list, err := cgroupMounts()
 	if err != nil {
@@ -240,8 +239,7 @@ func enter(args []string) error {
 	return fmt.Errorf("run %s: %w", program, unix.Exec(program, args, os.Environ()))
 }
 
-// RemoveCgroups removes the group path and all below it from every hierarchy.
-// Its processes must have ended.
+// RemoveCgroups removes the group path and its descendants from every hierarchy. Their processes must have exited.
 func RemoveCgroups(path string) error {
 	dirs, err := groups(path)
 	if err != nil {
@@ -256,8 +254,7 @@ func RemoveCgroups(path string) error {
 	return errors.Join(errs...)
 }
 
-// CgroupProcesses lists the processes in the group path and all below it, as
-// the machine numbers them.
+// CgroupProcesses returns the machine PIDs of the processes in the group path and its descendants.
 func CgroupProcesses(path string) ([]int, error) {
 	dirs, err := groups(path)
 	if err != nil {
@@ -267,7 +264,7 @@ func CgroupProcesses(path string) ([]int, error) {
 	for _, dir := range dirs {
 		b, err := os.ReadFile(filepath.Join(dir, "cgroup.procs"))
 		if err != nil {
-			continue // removed meanwhile
+			continue // removed concurrently
 		}
 		for field := range strings.FieldsSeq(string(b)) {
 			if pid, err := strconv.Atoi(field); err == nil && pid > 0 {
@@ -279,8 +276,7 @@ func CgroupProcesses(path string) ([]int, error) {
 	return slices.Compact(pids), nil
 }
 
-// groups lists the directories of the group path in all hierarchies, each
-// before those in it.
+// groups returns the directories of the group path and its descendants in all hierarchies, parents first.
 func groups(path string) ([]string, error) {
 	list, err := cgroupMounts()
 	if err != nil {

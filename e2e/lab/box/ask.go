@@ -23,7 +23,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// target is how to ask an address.
+// target holds the flags that all clients share.
 type target struct {
 	port    int
 	timeout time.Duration
@@ -90,7 +90,7 @@ func (u *udp) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&u.linger, "linger", 200*time.Millisecond, "How long to wait for duplicates after all replies have arrived.")
 }
 
-// run sends numbered datagrams that carry a token of this run.
+// run sends numbered datagrams with random data that identifies this run.
 func (u *udp) run(ctx context.Context, args []string) error {
 	c, err := net.Dial("udp", u.at(args[0], echoPort))
 	if err != nil {
@@ -161,7 +161,7 @@ func (s *server) options(flags *pflag.FlagSet) {
 	flags.StringVar(&s.socket, "socket", "", "Also accept connections on this Unix socket, as Docker expects of a plugin.")
 }
 
-// run serves IPv4 and IPv6 on all addresses until it is told to end.
+// run serves on all IPv4 and IPv6 addresses until ctx is canceled.
 func (s *server) run(ctx context.Context, _ []string) error {
 	echo, err := net.Listen("tcp", portOf(s.echo))
 	if err != nil {
@@ -247,20 +247,20 @@ func echoUDP(c net.PacketConn) error {
 			return err
 		}
 		if err == nil {
-			c.WriteTo(b[:n], from) // a lost answer is the asker's to count
+			c.WriteTo(b[:n], from) // the client counts lost replies
 		}
 	}
 }
 
-// received is what the sink measured of one connection.
+// received is the sink's measurement of one connection.
 type received struct {
 	Bytes   int64   `json:"bytes"`
 	Seconds float64 `json:"seconds"`
 	Mbit    float64 `json:"mbitPerSecond"`
 }
 
-// measureSink reads to the end and answers with what came, timed here, where no
-// send buffer flatters.
+// measureSink reads until EOF and replies with the measured throughput. Measuring at the receiver keeps the send buffer
+// from inflating the result.
 func measureSink(c net.Conn) {
 	b := make([]byte, 256<<10)
 	var total int64
@@ -293,7 +293,7 @@ func (t *throughput) options(flags *pflag.FlagSet) {
 	flags.StringVar(&t.congestion, "congestion", "", "Congestion control algorithm, if not the system's default.")
 }
 
-// run prints the sum over all connections of what the other end received.
+// run prints the total throughput of all connections, as measured by the receiver.
 func (t *throughput) run(ctx context.Context, args []string) error {
 	g, ctx := errgroup.WithContext(ctx)
 	results := make([]received, t.streams)
@@ -361,7 +361,7 @@ func (r *rr) options(flags *pflag.FlagSet) {
 	flags.IntVar(&r.size, "size", 1, "Size of each request and response in bytes.")
 }
 
-// roundTrips are times in microseconds.
+// roundTrips holds latency statistics in microseconds.
 type roundTrips struct {
 	Count int     `json:"count"`
 	Mean  float64 `json:"meanMicros"`

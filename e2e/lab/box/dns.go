@@ -17,19 +17,19 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-type nameServer struct{ Deny bool } // it prints itself once it answers
+type nameServer struct{ Deny bool } // printed as JSON when the server is ready
 
 func (s *nameServer) options(flags *pflag.FlagSet) {
 	flags.BoolVar(&s.Deny, "deny", false, "Answer every query with NXDOMAIN.")
 }
 
-// records are what it has of each name.
+// records are the records that the server returns for every name.
 var records = map[uint16]string{
 	dns.TypeA: "A 192.0.2.1", dns.TypeTXT: "TXT outside", dns.TypeSOA: "SOA ns. mail. 1 2 3 4 5", dns.TypeNS: "NS ns.",
 	dns.TypeMX: "MX 1 mail.", dns.TypeSRV: "SRV 0 0 80 web.", dns.TypeCAA: `CAA 0 issue "ca"`, dns.TypeHTTPS: "HTTPS 1 .",
 }
 
-// run answers every question with the same record of its type, or denies that there is such a name.
+// run answers every query with the fixed record of its type, or with NXDOMAIN if Deny is set.
 func (s *nameServer) run(ctx context.Context, _ []string) error {
 	answer := dns.HandlerFunc(func(w dns.ResponseWriter, q *dns.Msg) {
 		r := new(dns.Msg).SetReply(q)
@@ -66,13 +66,13 @@ func (a *asker) options(flags *pflag.FlagSet) {
 	flags.IntVar(&a.clients, "clients", 1, "Number of parallel queries.")
 }
 
-// asked is how fast a resolver answers.
+// queryStats is the throughput and latency of a resolver.
 type asked struct {
 	PerSecond float64 `json:"perSecond"`
 	P50       float64 `json:"p50Micros"`
 }
 
-// ask asks the resolver of /etc/resolv.conf for the address of a name, again and again.
+// run repeatedly queries the resolver in /etc/resolv.conf for the address of a name.
 func (a *asker) run(ctx context.Context, names []string) error {
 	config, err := dns.ClientConfigFromFile("/etc/resolv.conf")
 	if err != nil {
@@ -86,7 +86,7 @@ func (a *asker) run(ctx context.Context, names []string) error {
 		group.Go(func() error {
 			client := dns.Client{Timeout: 5 * time.Second}
 			for time.Since(begun) < a.length && ctx.Err() == nil {
-				// A new socket each time, as the resolvers of C libraries do.
+				// Use a new socket for each query, as C library resolvers do.
 				r, took, err := client.ExchangeContext(ctx, new(dns.Msg).SetQuestion(dns.Fqdn(names[0]), dns.TypeA), server)
 				if errors.Is(err, os.ErrDeadlineExceeded) {
 					continue // a lost packet
@@ -120,11 +120,11 @@ func (r *resolver) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&r.every, "watch", 0, "Repeat the query at this interval, and print each change.")
 }
 
-// answer is what a resolver says of a name, sorted.
+// answer is the response of a resolver for one name, with sorted records.
 type answer struct {
 	Name  string    `json:"name"`
 	Time  time.Time `json:"time"`
-	Code  string    `json:"code"` // NOERROR, NXDOMAIN, or why there is none
+	Code  string    `json:"code"` // NOERROR, NXDOMAIN, or the error if there was no response
 	Found []string  `json:"found"`
 }
 
@@ -140,7 +140,7 @@ func (r *resolver) run(ctx context.Context, names []string) error {
 		}
 		return nil
 	}
-	var asking sync.WaitGroup // each by itself: the resolver may wait long for one of them
+	var asking sync.WaitGroup // one goroutine per name, because a query may block for a long time
 	for _, name := range names {
 		asking.Go(func() { watch(ctx, server, name, r.every) })
 	}
@@ -148,7 +148,7 @@ func (r *resolver) run(ctx context.Context, names []string) error {
 	return nil
 }
 
-// watch reports each change of an answer until ctx ends.
+// watch prints each change of the answer until ctx is canceled.
 func watch(ctx context.Context, server, name string, every time.Duration) {
 	last := ""
 	for ctx.Err() == nil {
@@ -164,7 +164,8 @@ func watch(ctx context.Context, server, name string, every time.Duration) {
 	}
 }
 
-// lookup asks for both families, or for the name of an address, by UDP and, where that has no room, by TCP.
+// lookup queries the A and AAAA records of a name, or the PTR record of an address. It uses UDP and retries truncated
+// responses over TCP.
 func lookup(ctx context.Context, server, name string) answer {
 	a := answer{Name: name, Found: []string{}}
 	questions := map[uint16]string{dns.TypeA: dns.Fqdn(name), dns.TypeAAAA: dns.Fqdn(name)}
@@ -209,8 +210,8 @@ func (q *query) options(flags *pflag.FlagSet) {
 	flags.Uint16Var(&q.size, "size", 0, "EDNS buffer size for UDP responses, in bytes.")
 }
 
-// run asks the resolver of /etc/resolv.conf, and prints a line for each question: its type, the status and what was found,
-// sorted. An answer that was cut is asked for again by TCP, as all clients do.
+// run queries the resolver in /etc/resolv.conf and prints one line per query with the type, the response code and the
+// sorted records. Like any client, it retries truncated responses over TCP.
 func (q *query) run(ctx context.Context, names []string) error {
 	config, err := dns.ClientConfigFromFile("/etc/resolv.conf")
 	if err != nil {

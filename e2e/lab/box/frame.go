@@ -70,7 +70,7 @@ func (a *advertisement) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&a.lifetime, "lifetime", 30*time.Minute, "Router lifetime.")
 }
 
-// run sends an advertisement as RFC 4861, section 4.2, has it, to all nodes.
+// run sends a router advertisement (RFC 4861, section 4.2) to the all-nodes group.
 func (a *advertisement) run(_ context.Context, args []string) error {
 	prefix, err := netip.ParsePrefix(args[1])
 	if err != nil {
@@ -120,9 +120,10 @@ func (s *sniffer) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&s.again, "again", time.Hour, "Print a repeated line again after this time.")
 }
 
-var sprayed = regexp.MustCompile(`<<([a-z0-9 .:+-]{12,})>>`) // too long for what is encrypted to have it by chance
+var sprayed = regexp.MustCompile(`<<([a-z0-9 .:+-]{12,})>>`) // long enough not to occur in ciphertext by chance
 
-// run prints "listening", and then the labels of spray in what arrives by any link, however deep in tunnels.
+// run prints "listening", and then the spray labels in packets that arrive on any interface, at any depth of
+// encapsulation.
 func (s *sniffer) run(ctx context.Context, _ []string) error {
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM, int(networkOrder(unix.ETH_P_ALL)))
 	if err != nil {
@@ -168,16 +169,17 @@ func (s *sniffer) run(ctx context.Context, _ []string) error {
 	return nil
 }
 
-// sprayPort is the source of all that has no connection, so that what is forged passes for a part of somebody else's flow.
+// sprayPort is the source port of all connectionless packets, so that a forged packet looks like part of another
+// sender's flow.
 const sprayPort = 7002
 
-// An aim says where packets go, and of which kinds. Each bears <<LABEL KIND>>, for sniff.
+// A sprayTarget is a destination and the kinds of packets to send to it. Each packet contains <<LABEL KIND>> for sniff.
 type aim struct {
 	Label  string
 	To     netip.AddrPort
 	Kinds  []string
-	Forged netip.Addr // source of the kind of that name
-	Head   []byte     // comes before the label
+	Forged netip.Addr // source address for the kind "forged"
+	Head   []byte     // bytes to send before the label
 }
 
 type spray struct {
@@ -195,7 +197,7 @@ func (s *spray) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&s.pause, "pause", 20*time.Millisecond, "Interval between rounds.")
 }
 
-// run goes on whatever becomes of its packets, links and routes: those who listen judge.
+// run keeps sending regardless of errors and of changes to interfaces and routes. The receivers decide the outcome.
 func (s *spray) run(ctx context.Context, args []string) error {
 	text, err := os.ReadFile(args[0])
 	if err != nil {
@@ -245,7 +247,7 @@ func (s *spray) open() (err error) {
 	return unix.Bind(s.udp, &unix.SockaddrInet6{Port: sprayPort})
 }
 
-// sender returns what sends one packet of a kind.
+// sender returns a function that sends one packet of a kind, or nil if the kind is unknown.
 func (s *spray) sender(a aim, kind string) func() {
 	to, data := a.To.Addr(), fmt.Appendf(slices.Clone(a.Head), "<<%s %s>>", a.Label, kind)
 	ports := binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(nil, sprayPort), a.To.Port())
@@ -267,7 +269,7 @@ func (s *spray) sender(a aim, kind string) func() {
 	case "syn", "ack", "rst", "syn+fin":
 		flags := map[string]byte{"syn": 2, "ack": 16, "rst": 4, "syn+fin": 3}[kind]
 		segment := slices.Concat(ports, []byte{8: 5 << 4, flags, 0xff, 15: 0}, data)
-		segment[1] += flags // each has a port of its own, and is no part of what another one began
+		segment[1] += flags // a separate port for each kind, so that they do not share a conntrack entry
 		return func() { s.sendRaw(sourceFor(a.To), to, unix.IPPROTO_TCP, segment) }
 	case "forged":
 		return func() { s.sendRaw(a.Forged, to, unix.IPPROTO_UDP, datagram) }
@@ -277,7 +279,7 @@ func (s *spray) sender(a aim, kind string) func() {
 	return nil
 }
 
-// connected sends by a connection, and by a new one when that fails.
+// connected returns a function that sends over a connection and reconnects after failures.
 func connected(network string, to netip.AddrPort, data []byte) func() {
 	due := make(chan struct{}, 1)
 	go func() {
@@ -301,7 +303,8 @@ func connected(network string, to netip.AddrPort, data []byte) func() {
 	}
 }
 
-// closeWhenSilent reads echoes. After a fault, a connection may wait for minutes, or have the address of another link.
+// closeWhenIdle reads the replies and closes the connection if none arrives for 3 s. After a fault, a connection may
+// otherwise stall for minutes or keep the source address of another interface.
 func closeWhenSilent(c net.Conn) {
 	defer c.Close()
 	for b := make([]byte, 2048); ; {
@@ -312,7 +315,7 @@ func closeWhenSilent(c net.Conn) {
 	}
 }
 
-// sourceFor is the address that the kernel would send from; there is none without a route.
+// sourceFor returns the source address that the kernel would choose, or the zero value if there is no route.
 func sourceFor(to netip.AddrPort) netip.Addr {
 	c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(to))
 	if err != nil {
@@ -331,7 +334,7 @@ func (s *spray) sendRaw(from, to netip.Addr, protocol byte, body []byte) {
 	}
 }
 
-// sendFrames gives a datagram to each neighbour on each link, whatever the routes say.
+// sendFrames sends a datagram to every neighbor on every interface, bypassing the routing table.
 func (s *spray) sendFrames(to netip.Addr, datagram []byte) {
 	kind := map[bool]uint16{true: unix.ETH_P_IP, false: unix.ETH_P_IPV6}[to.Is4()]
 	for _, a := range s.addrs {
@@ -353,7 +356,7 @@ func networkOrder(v uint16) uint16 {
 	return binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, v))
 }
 
-// ipPacket puts a header before TCP, UDP or ICMP, and fills in the checksums.
+// ipPacket prepends an IP header to a TCP, UDP or ICMP message and computes the checksums.
 func ipPacket(from, to netip.Addr, protocol byte, body []byte) []byte {
 	body = slices.Clone(body)
 	ends, size := append(from.AsSlice(), to.AsSlice()...), binary.BigEndian.AppendUint16(nil, uint16(len(body)))
@@ -372,7 +375,7 @@ func ipPacket(from, to netip.Addr, protocol byte, body []byte) []byte {
 	return append(header, body...)
 }
 
-// internetSum is the checksum of RFC 1071. It is never 0, which to UDP means none.
+// internetSum returns the RFC 1071 checksum. It never returns 0, which means "no checksum" in UDP.
 func internetSum(data []byte) uint16 {
 	sum := 0
 	for i, b := range data {

@@ -1,7 +1,6 @@
-// Command box is the program that the lab puts on its hosts and into its
-// containers: it boots hosts, answers and asks over every kind of traffic,
-// measures, and records what the kernel changes. What it saw it prints as JSON, one object a line; it exits with 0
-// when all went as asked.
+// Command box is the tool that the lab installs on its hosts and in its containers. It boots hosts, acts as a client
+// and a server for every kind of test traffic, measures performance, and records kernel changes. Most commands print
+// their results as JSON, one object per line. The exit status is 0 on success.
 package main
 
 import (
@@ -29,7 +28,7 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab/program"
 )
 
-// The ports of serve.
+// The default ports of box serve.
 const (
 	echoPort = 7000
 	sinkPort = 7001
@@ -74,7 +73,7 @@ func command(use, short string, a interface {
 	return cmd
 }
 
-// report prints one line of JSON, in one write.
+// report prints one line of JSON with a single write.
 func report(v any) { json.NewEncoder(os.Stdout).Encode(v) }
 
 type getter struct{ timeout time.Duration }
@@ -83,7 +82,7 @@ func (g *getter) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&g.timeout, "timeout", 3*time.Second, "Timeout for the whole request.")
 }
 
-// run prints what the server answered, as it came.
+// run prints the response body unchanged.
 func (g *getter) run(ctx context.Context, args []string) error {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
@@ -103,8 +102,9 @@ func (g *getter) run(ctx context.Context, args []string) error {
 	return err
 }
 
-// bystander is another tool with programs at links, before and behind those that are there. They pass every packet on. It
-// prints how many it attached, none where the kernel has no tcx, and takes them away when its input ends.
+// bystander simulates a third-party tool. It attaches pass-through tcx programs before and after the existing programs
+// of the interfaces, prints how many it attached (0 if the kernel lacks tcx), and detaches them when its input is
+// closed.
 func bystander(_ context.Context, links []string) error {
 	const next = -1 // TCX_NEXT
 	attached := 0
@@ -139,7 +139,7 @@ func bystander(_ context.Context, links []string) error {
 	return err
 }
 
-// programs prints those that are attached to links at tc, a line each.
+// programs prints the tcx programs of all interfaces, one per line.
 func programs(context.Context, []string) error {
 	links, err := net.Interfaces()
 	if err != nil {
@@ -149,7 +149,7 @@ func programs(context.Context, []string) error {
 		for way, at := range map[string]ebpf.AttachType{"in": ebpf.AttachTCXIngress, "out": ebpf.AttachTCXEgress} {
 			found, err := link.QueryPrograms(link.QueryOptions{Target: l.Index, Attach: at})
 			if errors.Is(err, unix.EINVAL) || errors.Is(err, ebpf.ErrNotSupported) {
-				return nil // an older kernel has none
+				return nil // older kernels lack tcx
 			}
 			if errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENODEV) {
 				continue
@@ -179,9 +179,8 @@ const (
 	diskTick = 200 * time.Millisecond
 )
 
-// idle prints {"ready":true}, sleeps again and again, and prints each time that
-// it was kept from waking, or that the disk kept it waiting: when it went on, and
-// how much too late.
+// idle prints {"ready":true} and then repeatedly sleeps and writes to the disk. Whenever a wakeup or a write is late,
+// it prints the time and the delay.
 func idle(ctx context.Context, _ []string) error {
 	f, err := os.CreateTemp("", "idle")
 	if err != nil {
@@ -222,22 +221,21 @@ func idle(ctx context.Context, _ []string) error {
 	return <-written
 }
 
-// change is one that the kernel told of: of a link, or of an entry in the
-// forwarding database of a device that sends to other hosts.
+// change is a kernel notification about an interface, or about an FDB entry that points to a remote host.
 type change struct {
-	At   int64      `json:"at"`   // nanoseconds of the machine's clock, when it was read
+	At   int64      `json:"at"`   // when the notification was read, in Unix nanoseconds
 	What string     `json:"what"` // link or fdb
 	Gone bool       `json:"gone,omitempty"`
 	MAC  string     `json:"mac"`
-	Name string     `json:"name,omitempty"` // of a link
-	Dst  netip.Addr `json:"dst,omitzero"`   // of an entry: the host to send to
+	Name string     `json:"name,omitempty"` // interface name
+	Dst  netip.Addr `json:"dst,omitzero"`   // remote host of an FDB entry
 }
 
-// recordBuffer holds what the kernel says while this process waits for a CPU.
+// recordBuffer is the size of the socket buffer that holds notifications while this process waits for a CPU.
 const recordBuffer = 64 << 20
 
-// record prints {"ready":true} when it listens, and then every change until it is
-// told to end. It fails rather than miss one.
+// record prints {"ready":true} once it has subscribed, and then every change until ctx is canceled. It fails if a
+// notification is lost.
 func record(ctx context.Context, _ []string) error {
 	s, err := nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_NEIGH)
 	if err != nil {
@@ -273,7 +271,7 @@ func record(ctx context.Context, _ []string) error {
 	}
 }
 
-// changeOf reads a notification; What is empty when it tells of something else.
+// changeOf parses a notification. What is empty if the notification is irrelevant.
 func changeOf(h unix.NlMsghdr, data []byte) (change, error) {
 	switch h.Type {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:

@@ -20,7 +20,7 @@ import (
 )
 
 type meeting struct {
-	name     string // of this one
+	name     string // name of this participant
 	id       string
 	iface    string
 	interval time.Duration
@@ -32,7 +32,7 @@ func (m *meeting) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&m.interval, "interval", 100*time.Millisecond, "Interval between rounds.")
 }
 
-// Where everybody listens, and what is sent to everybody.
+// meetPort is the port on which all participants listen.
 const meetPort = 7200
 
 var (
@@ -41,16 +41,16 @@ var (
 	everyone   = netip.MustParseAddr("255.255.255.255")
 )
 
-// heard is what came from another one: its question, its answer to a question of
-// ours, or what it sent to everybody. A kind is reported when it first arrives,
-// and whenever one datagram has arrived in more copies than any before.
+// A reception is a packet from another participant: a question, an answer to a local question, or a multicast or
+// broadcast. Each kind is reported when it first arrives, and again whenever one datagram arrives in more copies than
+// any earlier one.
 type heard struct {
 	From   string `json:"from"`
 	Kind   string `json:"kind"`
 	Copies int    `json:"copies"`
 }
 
-// word is one datagram: who said what as the how many.
+// A meetMessage is one datagram, with its sender, kind and sequence number.
 type word struct {
 	meeting, from, kind, number string
 }
@@ -67,9 +67,9 @@ func parseWord(b []byte) (word, bool) {
 	return word{meeting: f[0], from: f[1], kind: f[2], number: f[3]}, true
 }
 
-// run asks every address, and says something to the multicast groups and to the
-// broadcast address, again and again, until its input ends. It answers those who
-// ask. It prints {"ready":true} once it listens, then what it hears.
+// run repeatedly sends a question to each address and a message to the multicast groups and the broadcast address,
+// until its input is closed. It answers the questions of other participants. It prints {"ready":true} once it is
+// listening, and then each reception.
 func (m *meeting) run(ctx context.Context, args []string) error {
 	m.name = args[0]
 	iface, err := interfaceOf(m.iface)
@@ -128,7 +128,7 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 				if a.Is4() {
 					c = v4
 				}
-				// That some cannot be reached is what others find out here.
+				// Ignore errors, because unreachable destinations are what the test measures.
 				c.WriteTo(w.bytes(), net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, meetPort)))
 			}
 			round++
@@ -142,7 +142,7 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 	}
 }
 
-// interfaceOf finds an interface by its name, or by an address.
+// interfaceOf returns the interface with the given name or address.
 func interfaceOf(what string) (*net.Interface, error) {
 	want, err := netip.ParseAddr(what)
 	if err != nil {
@@ -176,11 +176,11 @@ func kindTo(a netip.Addr) string {
 	return "question"
 }
 
-// listen opens the socket of one family on the interface alone.
+// listen opens the socket for one address family and binds it to the interface.
 func (m *meeting) listen(ctx context.Context, network string, iface *net.Interface) (net.PacketConn, error) {
 	config := net.ListenConfig{Control: control(func(fd int) error {
 		err := unix.BindToDevice(fd, iface.Name)
-		if network == "udp4" { // else it gets what others of the machine joined
+		if network == "udp4" { // otherwise it would receive the groups that other sockets have joined
 			err = errors.Join(err, unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MULTICAST_ALL, 0))
 		}
 		return err
@@ -203,8 +203,8 @@ func (m *meeting) listen(ctx context.Context, network string, iface *net.Interfa
 	return c, nil
 }
 
-// hear answers questions and passes on all that others say, until c is closed.
-// Errors are those of earlier datagrams, which their senders count as unheard.
+// receive answers questions and passes all messages from other participants to the channel, until c is closed. It
+// ignores read errors, which refer to earlier datagrams that the test counts as not received.
 func (m *meeting) hear(ctx context.Context, c net.PacketConn, family string, words chan<- word) {
 	b := make([]byte, 1500)
 	for {
@@ -216,7 +216,7 @@ func (m *meeting) hear(ctx context.Context, c net.PacketConn, family string, wor
 		if err != nil || !ok || w.meeting != m.id {
 			continue
 		}
-		if w.from == m.name { // it came back, as a switch that reflects frames has it
+		if w.from == m.name { // a hairpin switch reflected the message
 			continue
 		}
 		if w.kind == "question" {

@@ -37,19 +37,19 @@ func (s *stream) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&s.linger, "linger", time.Second, "How long to wait for the last replies.")
 }
 
-// flow is what became of a stream. Gaps are times in which nothing returned.
+// flow is the result of a stream. A gap is an interval without replies.
 type flow struct {
 	Sent       int      `json:"sent"`
-	Received   int      `json:"received"` // distinct
+	Received   int      `json:"received"` // excluding duplicates
 	Duplicates int      `json:"duplicates"`
 	Lost       int      `json:"lost"`
-	LostRanges [][2]int `json:"lostRanges,omitempty"` // first and last number of each run
+	LostRanges [][2]int `json:"lostRanges,omitempty"` // first and last sequence number of each range
 	MaxGap     float64  `json:"maxGapMillis"`
 	Broken     string   `json:"broken,omitempty"` // why the connection ended early
 }
 
-// run prints {"ready":true} when the first echo returned, and the flow at the
-// end. A TCP connection that breaks is not dialled again.
+// run prints {"ready":true} after the first reply, and the flow at the end. It does not reconnect a broken TCP
+// connection.
 func (s *stream) run(ctx context.Context, args []string) error {
 	if s.over != "tcp" && s.over != "udp" {
 		return fmt.Errorf("unknown protocol %q; use tcp or udp", s.over)
@@ -69,7 +69,7 @@ func (s *stream) run(ctx context.Context, args []string) error {
 	go s.receive(c, echoes, broken)
 
 	var f flow
-	var missing []bool // by number: sent, but not returned
+	var missing []bool // by sequence number: sent but not yet echoed
 	last := time.Now()
 	note := func(n uint64) {
 		if n >= uint64(len(missing)) {
@@ -122,7 +122,7 @@ loop:
 			binary.BigEndian.PutUint64(message, uint64(f.Sent))
 			missing = append(missing, true)
 			f.Sent++
-			// UDP reports an earlier datagram's ICMP error here; its loss is counted.
+			// With UDP, Write returns the ICMP error of an earlier datagram, which is counted as lost.
 			if _, err := c.Write(message); err != nil && !s.udp() {
 				f.Broken = err.Error()
 				break loop
@@ -161,7 +161,7 @@ func (s *stream) receive(c net.Conn, echoes chan<- uint64, broken chan<- error) 
 	}
 }
 
-// rate measures how often something is done, by several at once.
+// rate measures the rate of an operation with several parallel clients.
 type rate struct {
 	target
 	length  time.Duration
@@ -174,7 +174,7 @@ func (r *rate) options(flags *pflag.FlagSet) {
 	flags.IntVar(&r.clients, "clients", 8, "Number of parallel clients.")
 }
 
-// measure has clients call do until the time is over, and prints how often a second it succeeded.
+// measure makes the clients call do until the time is up, and prints the successes per second.
 func (r *rate) measure(ctx context.Context, do func(context.Context) (int, error)) error {
 	var total atomic.Int64
 	begun := time.Now()
@@ -198,7 +198,7 @@ func (r *rate) measure(ctx context.Context, do func(context.Context) (int, error
 	return nil
 }
 
-// connections begins and ends one after the other, with one byte each way.
+// connections repeatedly opens a connection, exchanges one byte and closes it.
 type connections struct{ rate }
 
 func (c *connections) run(ctx context.Context, args []string) error {
@@ -209,7 +209,7 @@ func (c *connections) run(ctx context.Context, args []string) error {
 			return 0, err
 		}
 		defer conn.Close()
-		_ = conn.(*net.TCPConn).SetLinger(0) // or the ports would be used up
+		_ = conn.(*net.TCPConn).SetLinger(0) // avoids TIME_WAIT, which would exhaust the ports
 		b := []byte{1}
 		if _, err := conn.Write(b); err != nil {
 			return 0, err
@@ -219,13 +219,13 @@ func (c *connections) run(ctx context.Context, args []string) error {
 	})
 }
 
-// datagrams sends small ones in bursts, and counts what returns.
+// datagrams sends bursts of small datagrams and counts the replies.
 type datagrams struct{ rate }
 
 const burst = 16
 
 func (d *datagrams) run(ctx context.Context, args []string) error {
-	free := make(chan net.Conn, d.clients) // each client has one at a time
+	free := make(chan net.Conn, d.clients) // each client takes one socket at a time
 	for range d.clients {
 		conn, err := net.Dial("udp", d.at(args[0], echoPort))
 		if err != nil {
@@ -268,7 +268,7 @@ func (r *receiver) options(flags *pflag.FlagSet) {
 	flags.IntVar(&r.count, "count", 0, "Exit after this many datagrams; 0 runs until interrupted.")
 }
 
-// delivery is one datagram as it came; a duplicate is one more.
+// delivery is one received datagram. Duplicates are reported separately.
 type delivery struct {
 	From    string `json:"from"`
 	To      string `json:"to"`
@@ -276,10 +276,10 @@ type delivery struct {
 	Payload string `json:"payload"`
 }
 
-// run prints {"ready":true} once it listens, then each delivery.
+// run prints {"ready":true} once it is listening, and then each delivery.
 func (r *receiver) run(ctx context.Context, args []string) error {
-	// Without this option Linux gives a socket the datagrams of groups that
-	// others of the machine joined, on any interface.
+	// Unless IP_MULTICAST_ALL is off, Linux delivers datagrams for the groups that any socket has joined on any
+	// interface.
 	config := net.ListenConfig{Control: control(func(fd int) error {
 		return errors.Join(unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MULTICAST_ALL, 0), unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1))
 	})}
@@ -418,7 +418,7 @@ func (s *sender) run(ctx context.Context, args []string) error {
 	return nil
 }
 
-// control sets options of a socket before it is bound.
+// control returns a function that sets socket options before the socket is bound.
 func control(set func(fd int) error) func(string, string, syscall.RawConn) error {
 	return func(_, _ string, raw syscall.RawConn) error {
 		var err error

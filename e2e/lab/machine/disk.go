@@ -16,16 +16,15 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 )
 
-// Disk is what a machine starts from: files that are only read.
+// Disk is the set of read-only files from which a machine boots.
 type Disk struct {
-	Release string // Debian's name of it
-	Kernel  string // path of the kernel's image
-	Initrd  string // path of what mounts the disk
+	Release string // name of the Debian release
+	Kernel  string // path of the kernel image
+	Initrd  string // path of the initrd, which mounts the disk
 	Image   string // path of the ext4 file system with everything else
 }
 
-// kernelPackage is the kernel without drivers of real hardware, which a machine
-// has none of. Network modules are all there.
+// kernelPackage is Debian's kernel without drivers for physical hardware. It has all network modules.
 const kernelPackage = "linux-image-cloud-amd64"
 
 // packages lists what hosts, labs and their tests need inside a machine. Compose is
@@ -35,8 +34,8 @@ func packages(release string) []string {
 	return append(list, kernelPackage, "docker-registry", "busybox-static", "tcpdump", "ethtool", "dnsmasq-base", "iputils-ping", "frr", "bird2")
 }
 
-// DiskOf returns the disk of a release, such as bookworm with Linux 6.1 or trixie
-// with 6.12, and makes it when it is not in the cache, which takes minutes.
+// DiskOf returns the disk for a Debian release, such as bookworm with Linux 6.1 or trixie with 6.12. If the disk is not
+// cached, DiskOf builds it, which takes minutes.
 func DiskOf(ctx context.Context, release string, progress func(string)) (Disk, error) {
 	made := sha256.Sum256(fmt.Append(nil, packages(release), initrdModules, initrdScript, payloadDir))
 	dir, err := tree.Cached(fmt.Sprintf("machine-%s-%x", release, made[:4]), func(dir string) error {
@@ -69,7 +68,7 @@ func makeDisk(ctx context.Context, release, dir string) error {
 	if err := os.WriteFile(filepath.Join(dir, "initrd"), initrd, 0o644); err != nil {
 		return err
 	}
-	if err := os.RemoveAll(filepath.Join(root, "boot")); err != nil { // an initrd of Debian's, which no one reads
+	if err := os.RemoveAll(filepath.Join(root, "boot")); err != nil { // contains Debian's initrd, which is unused
 		return err
 	}
 	if err := os.MkdirAll(filepath.Join(root, payloadDir), 0o755); err != nil {
@@ -81,7 +80,7 @@ func makeDisk(ctx context.Context, release, dir string) error {
 	return os.RemoveAll(root)
 }
 
-// kernelOf returns the version of the one kernel that a tree has.
+// kernelOf returns the version of the only kernel in a tree.
 func kernelOf(root string) (string, error) {
 	found, err := filepath.Glob(filepath.Join(root, "lib/modules/*/modules.dep"))
 	if err != nil || len(found) != 1 {
@@ -90,8 +89,7 @@ func kernelOf(root string) (string, error) {
 	return filepath.Base(filepath.Dir(found[0])), nil
 }
 
-// makeFileSystem writes a directory into a sparse image of an ext4 file system of
-// size bytes, for which nothing needs to be mounted.
+// makeFileSystem creates a sparse ext4 image of size bytes from a directory, without mounting anything.
 func makeFileSystem(ctx context.Context, dir, image string, size int64) error {
 	f, err := os.Create(image)
 	if err != nil {
@@ -108,8 +106,7 @@ func makeFileSystem(ctx context.Context, dir, image string, size int64) error {
 	return nil
 }
 
-// modules lists the files of a kernel's modules and of those they need, in the
-// order in which they are to be loaded.
+// modules returns the files of the named kernel modules and their dependencies, in load order.
 func modules(ctx context.Context, root, version string, names []string) ([]string, error) {
 	args := append([]string{"--show-depends", "--dirname", root, "--set-version", version, "--all"}, names...)
 	out, err := exec.CommandContext(ctx, "modprobe", args...).CombinedOutput()
@@ -120,7 +117,7 @@ func modules(ctx context.Context, root, version string, names []string) ([]strin
 	seen := map[string]bool{}
 	for line := range strings.Lines(string(out)) {
 		f := strings.Fields(line)
-		if len(f) >= 2 && f[0] == "insmod" && !seen[f[1]] { // the rest is built in
+		if len(f) >= 2 && f[0] == "insmod" && !seen[f[1]] { // other lines are built-in modules
 			seen[f[1]] = true
 			files = append(files, f[1])
 		}
@@ -128,9 +125,9 @@ func modules(ctx context.Context, root, version string, names []string) ([]strin
 	return files, nil
 }
 
-const payloadDir = "/isthmus" // where the machine finds the second disk
+const payloadDir = "/isthmus" // mount point of the second disk in the machine
 
-// initrdModules is what it takes to find the disks and the port.
+// initrdModules are the modules needed for the disks and the serial port.
 var initrdModules = []string{"virtio_pci", "virtio_blk", "virtio_console", "ext4"}
 
 const initrdScript = `#!/bin/busybox sh
@@ -146,13 +143,13 @@ exec /bin/busybox switch_root /root /bin/sh ` + payloadDir + `/` + initFile + `
 die "nothing to start"
 `
 
-// makeInitrd returns the initial RAM disk of the kernel in a tree.
+// makeInitrd returns an initrd for the kernel in a tree.
 func makeInitrd(ctx context.Context, root, version string) ([]byte, error) {
 	var a archive
 	for _, dir := range []string{"bin", "dev", "modules", "root"} {
 		a.add(dir, 0o40755, nil)
 	}
-	a.device("dev/console", 0o20600, 5, 1) // else nobody hears what init says
+	a.device("dev/console", 0o20600, 5, 1) // needed for the output of init
 	busybox, err := os.ReadFile(filepath.Join(root, "bin/busybox"))
 	if err != nil {
 		return nil, fmt.Errorf("create initrd: %w", err)
@@ -178,8 +175,8 @@ func makeInitrd(ctx context.Context, root, version string) ([]byte, error) {
 	return a.Bytes(), nil
 }
 
-// uncompressed reads a module: newer releases compress them, and busybox does
-// not load those.
+// uncompressed reads and decompresses a module. Newer releases compress modules, and BusyBox cannot load compressed
+// ones.
 func uncompressed(ctx context.Context, file string) ([]byte, error) {
 	if !strings.HasSuffix(file, ".xz") {
 		return os.ReadFile(file)
@@ -191,8 +188,7 @@ func uncompressed(ctx context.Context, file string) ([]byte, error) {
 	return content, nil
 }
 
-// archive is a cpio archive as the kernel wants it, described in its
-// Documentation/driver-api/early-userspace/buffer-format.rst.
+// archive is a cpio archive in the format of the kernel's Documentation/driver-api/early-userspace/buffer-format.rst.
 type archive struct {
 	bytes.Buffer
 	files int

@@ -1,18 +1,18 @@
-// Package machine runs tests on another kernel: a Debian release's own, as users
-// have it, with that release's engine, in a machine that qemu emulates. The
-// kernel that tests are started on may lack ipvlan, 802.1q, dummy and more.
+// Package machine runs tests in a qemu virtual machine, with the stock kernel and the engine of a Debian release. The
+// kernel of the test machine itself may lack ipvlan, 802.1Q, dummy and other features.
 //
-// A machine has no network. It starts from a disk of the cache, on which its
-// writes are not kept, and gets what it is to do on a second disk: programs that
-// need nothing else, and the list of them. It works that off and powers off.
+// The virtual machine has no network. It boots from a cached disk, and its writes are discarded. A second disk, the
+// payload, contains self-contained programs and the list of jobs. The machine runs the jobs and powers off.
 //
 //	cache: vmlinuz, initrd, disk ──┐
-//	                               qemu ── port ── what the jobs print, how they end
-//	payload: tests, plugin, tool ──┘  └─ console ── what the kernel says
+//	                           qemu ── port ── output and exit status of the jobs
+//	payload: tests, plugin, tool ──┘  └─ console ── kernel output
 //
-// Labs are made inside it as everywhere else: hosts are namespaces of the
-// machine. So a test is the same on either kernel; see [Test].
+// Labs work inside the virtual machine as they do anywhere else, with namespaces as hosts. A test is therefore the same
+// on either kernel; see [Test].
 //
-// Traps: emulated processors are some ten times slower than real ones, and time
-// passes in the machine as outside. It ends with the process that started it.
+// # Traps
+//
+//   - Emulated CPUs are about ten times slower than real ones, but the clock runs at normal speed.
+//   - The virtual machine stops when the process that started it exits.
 package machine

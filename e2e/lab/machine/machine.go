@@ -24,23 +24,22 @@ const (
 	program   = "qemu-system-x86_64"
 	memoryMiB = 3072
 	cores     = 2
-	// bootLimit is generous: it takes ten seconds on a machine with nothing else
-	// to do.
+	// bootLimit is generous. Booting takes ten seconds on an idle machine.
 	bootLimit = 3 * time.Minute
 )
 
-// A Reader gets what the jobs of a machine print.
+// A Reader receives the output of a machine's jobs.
 type Reader interface {
-	// Begin is told of the job whose lines follow.
+	// Begin is called before the output of a job.
 	Begin(job int) error
-	// Line gets one line, with its end, as the machine prints it.
+	// Line is called for each line of output, including its newline.
 	Line(line []byte) error
-	// End is told the job's exit status.
+	// End is called with the job's exit status.
 	End(status int) error
 }
 
-// Printer prints what one job prints.
-type Printer struct{ Status int } // of the job, once it ended
+// Printer is a Reader that copies the output of a job to standard output.
+type Printer struct{ Status int } // exit status of the job
 
 func (*Printer) Begin(int) error { return nil }
 
@@ -54,10 +53,9 @@ func (p *Printer) End(status int) error {
 	return nil
 }
 
-// Run starts a machine with what is in payload, works off the jobs one by one,
-// and powers it off. The error is the machine's, the reader's, or that of ctx; a
-// job that fails is not one. Nothing is left but the console, the file that gets
-// what the kernel and init say.
+// Run starts a virtual machine with the files in payload, runs the jobs in order, and powers the machine off. It
+// returns errors from the machine, the reader or ctx; a failed job is not an error. The only file that it leaves behind
+// is console, which receives the output of the kernel and init.
 func Run(ctx context.Context, d Disk, payload, console string, jobs []Job, r Reader, progress func(string)) error {
 	work, err := os.MkdirTemp(filepath.Dir(console), "machine-")
 	if err != nil {
@@ -76,7 +74,7 @@ func Run(ctx context.Context, d Disk, payload, console string, jobs []Job, r Rea
 	if err := makeFileSystem(ctx, payload, image, size+size/8+16<<20); err != nil {
 		return fmt.Errorf("start machine: %w", err)
 	}
-	// An abstract socket: the path of a file may be too long for one.
+	// Use an abstract socket, because a file path may exceed the length limit of a socket address.
 	name := "isthmus-machine-" + mark[1:]
 	port, err := net.Listen("unix", "@"+name)
 	if err != nil {
@@ -104,7 +102,7 @@ func Run(ctx context.Context, d Disk, payload, console string, jobs []Job, r Rea
 	return nil
 }
 
-// sizeOf adds up the files of a directory, each in whole blocks.
+// sizeOf returns the total size of the files in a directory, with room for block overhead.
 func sizeOf(dir string) (int64, error) {
 	var size int64
 	err := filepath.Walk(dir, func(_ string, info os.FileInfo, err error) error {
@@ -116,12 +114,12 @@ func sizeOf(dir string) (int64, error) {
 	return size, err
 }
 
-// qemu is a running machine.
+// qemu is a running virtual machine.
 type qemu struct {
 	cmd    *exec.Cmd
 	stderr bytes.Buffer
 	ended  chan struct{}
-	err    error // of the process, once it ended
+	err    error // result of the process after it has exited
 }
 
 func power(ctx context.Context, d Disk, payload, port, console string) (*qemu, error) {
@@ -136,7 +134,7 @@ func power(ctx context.Context, d Disk, payload, port, console string) (*qemu, e
 	q.cmd = exec.CommandContext(ctx, program, "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot",
 		"-machine", "q35", "-accel", accel, "-cpu", "max", "-m", strconv.Itoa(memoryMiB), "-smp", strconv.Itoa(cores),
 		"-kernel", d.Kernel, "-initrd", d.Initrd,
-		// A kernel in trouble ends at once; what protects real processors only costs.
+		// Exit immediately on a kernel panic, and disable hardening features, which only cost time here.
 		"-append", "console=ttyS0 loglevel=4 panic=-1 mitigations=off nokaslr nowatchdog",
 		"-serial", "file:"+console,
 		"-device", "virtio-serial-pci", "-chardev", "socket,id=port,abstract=on,path="+port, "-device", "virtserialport,chardev=port,nr=1")
@@ -146,7 +144,7 @@ func power(ctx context.Context, d Disk, payload, port, console string) (*qemu, e
 	q.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	started := make(chan error)
 	go func() {
-		runtime.LockOSThread() // its end would be the machine's
+		runtime.LockOSThread() // Pdeathsig kills qemu when this thread exits
 		defer runtime.UnlockOSThread()
 		err := q.cmd.Start()
 		started <- err
@@ -161,8 +159,8 @@ func power(ctx context.Context, d Disk, payload, port, console string) (*qemu, e
 	return q, nil
 }
 
-// virtualizes reports whether a machine need not be emulated. Some clouds have a
-// /dev/kvm without processors for it, on which only kernels made for that come up.
+// hasKVM reports whether hardware virtualization is available. Some clouds provide /dev/kvm without CPU support for
+// virtualization, and only specially built kernels boot there.
 func virtualizes() bool {
 	processors, err := os.ReadFile("/proc/cpuinfo")
 	if err != nil || !regexp.MustCompile(`(?m)^flags\b.*\b(vmx|svm)\b`).Match(processors) {
@@ -175,7 +173,8 @@ func virtualizes() bool {
 	return err == nil
 }
 
-// off waits for the machine to power itself off, or ends it at once.
+// powerOff waits for the machine to power itself off if orderly is set. Otherwise, or after a timeout, it kills the
+// machine.
 func (q *qemu) off(orderly bool) error {
 	if orderly {
 		select {
@@ -195,9 +194,9 @@ func (q *qemu) off(orderly bool) error {
 	return nil
 }
 
-// follow reads the port until the last job has ended.
+// follow reads the virtio serial port until the last job has finished.
 func (q *qemu) follow(port net.Listener, mark string, jobs int, r Reader, up func(version string)) error {
-	go func() { // what follow waits for on the port will not come then
+	go func() { // unblock Accept if qemu exits
 		<-q.ended
 		port.Close()
 	}()
@@ -248,17 +247,16 @@ func tail(text []byte, n int) string {
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
 
-// Job is a program that a machine runs.
+// Job is a program to run in the machine.
 type Job struct {
-	Dir  string   // where, below the payload
-	Args []string // the program, from there or from the machine's PATH, and its arguments
+	Dir  string   // working directory, relative to the payload
+	Args []string // the program, relative to Dir or in the machine's PATH, and its arguments
 }
 
-const initFile = "init" // of the payload; the machine's first process
+const initFile = "init" // the machine's init script, in the payload
 
-// The machine's first process does what an init system and the packages of the
-// engine would. Of modules it loads only what nothing asks for by itself. File 3
-// is the port.
+// The init script does the setup that an init system and the engine's packages would normally do. It loads only the
+// modules that are not loaded on demand. File descriptor 3 is the virtio serial port.
 const (
 	initHead = `export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 TERM=dumb
 export ISTHMUS_LAB_TOOL=` + payloadDir + `/` + toolFile + `
@@ -283,8 +281,8 @@ printf '\n%%s end %%d\n' %[1]s $? >&3
 	initTail = "poweroff -f 2>/dev/null || busybox poweroff -f\n"
 )
 
-// initOf writes the program of the machine's first process. mark begins the lines
-// that tell how it goes, among those that the jobs print.
+// initScript returns the machine's init script. Status lines start with mark, which distinguishes them from the output
+// of jobs.
 func initOf(mark string, jobs []Job) string {
 	var b strings.Builder
 	b.WriteString(initHead)
@@ -300,13 +298,13 @@ func initOf(mark string, jobs []Job) string {
 	return b.String()
 }
 
-// quoted is a word of the shell.
+// quoted quotes s as one shell word.
 func quoted(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
 
-// mark draws what no job prints.
+// newMark returns a random marker that no job prints.
 func newMark() string { return "@" + rand.Text() }
 
-// told understands a line that begins with the mark.
+// parseStatusLine parses a line that starts with the marker.
 func told(mark, line string) (up string, status int, ok bool) {
 	rest, ours := strings.CutPrefix(line, mark+" ")
 	if !ours {

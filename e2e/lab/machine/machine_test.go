@@ -13,7 +13,7 @@ import (
 	"testing"
 )
 
-// recorder is a Reader that writes down what it is told.
+// recorder is a Reader that records its calls.
 type recorder struct {
 	told []string
 	fail error
@@ -32,7 +32,7 @@ func (r *recorder) Line(line []byte) error {
 	return r.fail
 }
 
-// follow lets a machine say something on its port, and hang up.
+// follow simulates a machine that writes to its port and then disconnects.
 func follow(t *testing.T, says string, jobs int, r *recorder) (version string, err error) {
 	t.Helper()
 	port, err := net.Listen("unix", filepath.Join(t.TempDir(), "port"))
@@ -83,7 +83,7 @@ func TestFollow(t *testing.T) {
 				t.Errorf("error %v, want %q", err, c.err)
 			}
 			if !slices.Equal(r.told, c.told) {
-				t.Errorf("reader was told %q, want %q", r.told, c.told)
+				t.Errorf("reader got %q, want %q", r.told, c.told)
 			}
 			if strings.Contains(c.says, "up") && version != "6.1.0-50" {
 				t.Errorf("kernel %q is up", version)
@@ -101,7 +101,7 @@ func TestQuoted(t *testing.T) {
 	}
 }
 
-// TestInit: what init tells of the jobs is what follow understands.
+// TestInit checks that follow understands the status lines of the init script.
 func TestInit(t *testing.T) {
 	program := initOf("@X", []Job{{Dir: "a", Args: []string{"./tests", "-run=a|b"}}, {Args: []string{"false"}}})
 	for _, line := range []string{"cd '/isthmus/a' && './tests' '-run=a|b' </dev/null >&3 2>&3", "cd '/isthmus/' && 'false' "} {
@@ -124,11 +124,11 @@ func TestInit(t *testing.T) {
 	r := &recorder{}
 	version, err := follow(t, string(out), 2, r)
 	if want := []string{"begin 0", "", "end 0", "begin 1", "", "end 0"}; err != nil || version == "" || !slices.Equal(r.told, want) {
-		t.Errorf("kernel %q, reader was told %q, %v, want %q", version, r.told, err, want)
+		t.Errorf("kernel %q, reader got %q, %v, want %q", version, r.told, err, want)
 	}
 }
 
-// TestArchive reads the archive as the kernel does.
+// TestArchive parses the archive as the kernel does.
 func TestArchive(t *testing.T) {
 	var a archive
 	a.add("dir", 0o40755, nil)

@@ -16,23 +16,22 @@ import (
 )
 
 const (
-	toolFile    = "box" // of the payload; the tool of labs that are made in the machine
+	toolFile    = "box" // the box tool in the payload, for labs inside the machine
 	toolPackage = "github.com/isthmus-net/isthmus/e2e/lab/box"
 )
 
-// Suite is which tests to run in a machine, and for how long.
+// Suite selects the tests to run in a machine and their timeout.
 type Suite struct {
 	Packages []string      // as for go test
-	Tags     string        // build tags, joined by commas
+	Tags     string        // comma-separated build tags
 	Run      string        // pattern, as for go test
-	Limit    time.Duration // for each package
-	Plugin   string        // directory of the managed plugin; tests find it as build/plugin of the repository
-	Console  string        // file that gets what the machine's kernel says
+	Limit    time.Duration // timeout for each package
+	Plugin   string        // directory of the managed plugin, which tests see as build/plugin
+	Console  string        // file for the kernel's console output
 }
 
-// Test builds the tests, runs them on a machine, and writes to w what go test
-// -json would. The error says that the machine, or a test's program outside of
-// its tests, failed; a test that fails is in the output alone.
+// Test builds the tests, runs them in a machine, and writes the results to w in the format of go test -json. It returns
+// an error if the machine fails or a test binary fails outside its tests. Failed tests are reported only in the output.
 func Test(ctx context.Context, d Disk, s Suite, w io.Writer, progress func(string)) error {
 	console, err := filepath.Abs(s.Console)
 	if err != nil {
@@ -59,7 +58,7 @@ func Test(ctx context.Context, d Disk, s Suite, w io.Writer, progress func(strin
 	return errors.Join(err, c.close(), errors.Join(c.failures...))
 }
 
-// fill puts into dir what the machine needs, laid out as the repository is.
+// fill writes the machine's payload to dir, with the layout of the repository.
 func (s Suite) fill(ctx context.Context, dir string) (names []string, jobs []Job, err error) {
 	list, err := s.packages(ctx)
 	if err != nil {
@@ -89,7 +88,7 @@ func (s Suite) fill(ctx context.Context, dir string) (names []string, jobs []Job
 
 func build(ctx context.Context, args ...string) error {
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0") // the machine's C library is another
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0") // the machine has a different C library
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w\n%s", strings.Join(args, " "), err, out)
 	}
@@ -106,13 +105,13 @@ func copyIfThere(from, to string) error {
 	return os.CopyFS(to, os.DirFS(from))
 }
 
-// goPackage is what go list says of a package.
+// goPackage is the output of go list for one package.
 type goPackage struct {
 	ImportPath, Dir string
 	Module          struct{ Path string }
 }
 
-// dir is where the package is in the repository.
+// dir returns the package's directory relative to the repository root.
 func (p goPackage) dir() string {
 	return path.Clean("." + strings.TrimPrefix(p.ImportPath, p.Module.Path))
 }
@@ -136,8 +135,7 @@ func (s Suite) packages(ctx context.Context) ([]goPackage, error) {
 	return list, nil
 }
 
-// converter turns what test programs print into the events of go test -json, by
-// the go command's own tool for that.
+// converter converts the output of test binaries to go test -json events with go tool test2json.
 type converter struct {
 	names    []string
 	w        io.Writer
@@ -167,7 +165,7 @@ func (c *converter) Line(line []byte) error {
 	return err
 }
 
-// End: 1 is the status of tests that failed, which the output tells.
+// End records an exit status above 1 as an error. Status 1 means failed tests, which the output already reports.
 func (c *converter) End(status int) error {
 	if status > 1 {
 		c.failures = append(c.failures, fmt.Errorf("tests of %s: exit status %d", c.name, status))
@@ -175,7 +173,7 @@ func (c *converter) End(status int) error {
 	return c.close()
 }
 
-// close ends a package; one that did not say that it passed has failed.
+// close finishes the current package. A package that did not report success counts as failed.
 func (c *converter) close() error {
 	if c.in == nil {
 		return nil

@@ -1,4 +1,4 @@
-// Package program runs the command lines of the lab's own programs.
+// Package program provides command-line handling for the lab's programs.
 package program
 
 import (
@@ -14,8 +14,8 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// Run runs the command line that the process was started with. It ends the process with 80 if that is wrong, as isthmus
-// does, and with 1 if what it asks for fails.
+// Run executes the command line of the process. Like isthmus, it exits with status 80 for a usage error and 1 if the
+// command fails.
 func Run(root *cobra.Command) {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -28,7 +28,8 @@ func Run(root *cobra.Command) {
 	}
 }
 
-// Command takes the arguments that use names: one for NAME, one or none for [NAME], and any number more for a last one with "...".
+// Command returns a command whose number of arguments follows from use: NAME is required, [NAME] is optional, and a
+// final "..." allows any number of additional arguments.
 func Command(use, short string, run func(context.Context, []string) error) *cobra.Command {
 	names := strings.Fields(use)[1:]
 	least, most := 0, len(names)
@@ -46,7 +47,7 @@ func Command(use, short string, run func(context.Context, []string) error) *cobr
 	}
 }
 
-// Group does nothing without one of the commands below it.
+// Group returns a command that requires one of the given subcommands.
 func Group(name, short string, commands ...*cobra.Command) *cobra.Command {
 	group := &cobra.Command{Use: name, Short: short, Run: func(*cobra.Command, []string) {}, Args: func(_ *cobra.Command, args []string) error {
 		if len(args) > 0 {

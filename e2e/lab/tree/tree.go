@@ -1,6 +1,5 @@
-// Package tree makes the directories of files that hosts and machines of a lab
-// start from, out of Debian's packages, and keeps them in a cache: they take
-// minutes to make, and are only read afterwards.
+// Package tree builds the root file systems of lab hosts and virtual machines from Debian packages. It caches them,
+// because they take minutes to build and are read-only afterwards.
 package tree
 
 import (
@@ -16,7 +15,7 @@ import (
 	"time"
 )
 
-// cacheDir holds what is costly to make again.
+// cacheDir returns the cache directory.
 func cacheDir() string {
 	if dir := os.Getenv("ISTHMUS_LAB_CACHE"); dir != "" {
 		return dir
@@ -24,13 +23,12 @@ func cacheDir() string {
 	return "/var/cache/isthmus-lab"
 }
 
-// Cached returns a directory of the cache, filled by fill if it is not there.
-// Only one process fills at a time; what fill leaves behind when it fails is
-// removed.
+// Cached returns a directory in the cache, and calls fill to create it if it is missing. Only one process runs fill at
+// a time. If fill fails, its partial result is removed.
 func Cached(name string, fill func(dir string) error) (string, error) {
 	dir := filepath.Join(cacheDir(), name)
 	if _, err := os.Stat(dir); err == nil {
-		return dir, nil // whatever else is being filled
+		return dir, nil // no need to wait for the lock
 	}
 	if err := os.MkdirAll(cacheDir(), 0o755); err != nil {
 		return "", fmt.Errorf("create tree %s: %w", name, err)
@@ -56,8 +54,8 @@ func Cached(name string, fill func(dir string) error) (string, error) {
 	return dir, os.Rename(half, dir)
 }
 
-// fillScript installs a release with packages. No service of theirs is started. A mirror may
-// be older than the week for which lists of packages are valid.
+// fillScript installs a Debian release and additional packages without starting their services. It accepts expired
+// package lists, because a mirror may be older than their validity of one week.
 const fillScript = `
 	dir=$1 release=$2 mirror=$3
 	shift 3
@@ -69,16 +67,17 @@ const fillScript = `
 	chroot "$dir" apt-get -qy --no-install-recommends -o Dpkg::Options::=--force-unsafe-io install "$@"
 	rm "$dir/usr/sbin/policy-rc.d"`
 
-// Debian fills dir with the base system of a release and the packages named.
+// Debian installs the base system of a release and the named packages in dir.
 func Debian(ctx context.Context, release string, packages []string, dir string) error {
 	mirror, err := aptMirror(ctx)
 	if err != nil {
 		return err
 	}
-	// debootstrap resolves no pre-dependencies of what it is told to include.
+	// The script installs the packages with apt, because debootstrap does not resolve the pre-dependencies of included
+	// packages.
 	cmd := exec.CommandContext(ctx, "sh", append([]string{"-ec", fillScript, "sh", dir, release, mirror}, packages...)...)
-	cmd.Env = append(os.Environ(), "INITRD=No", "DEBIAN_FRONTEND=noninteractive") // a kernel's package makes no initrd, which would take longer than all else
-	// What is mounted there ends with it, whatever ends it, and is not in the tree.
+	cmd.Env = append(os.Environ(), "INITRD=No", "DEBIAN_FRONTEND=noninteractive") // skip the kernel package's initrd, which would take longer than everything else
+	// A private mount namespace makes the script's mounts disappear however it exits.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = 5 * time.Second
@@ -93,14 +92,14 @@ func Debian(ctx context.Context, release string, packages []string, dir string) 
 	return nil
 }
 
-// aptMirror is where this machine gets its own Debian packages from.
+// aptMirror returns the Debian mirror that this machine uses.
 func aptMirror(ctx context.Context) (string, error) {
 	out, err := exec.CommandContext(ctx, "apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages").Output()
 	if err != nil {
 		return "", fmt.Errorf("find Debian mirror: %w", err)
 	}
 	for line := range strings.Lines(string(out)) {
-		// Not bookworm-updates, nor another archive's suites.
+		// Skip suites such as bookworm-updates, and the suites of other archives.
 		if uri, release, ok := strings.Cut(strings.TrimSpace(line), " "); ok && !strings.ContainsAny(release, "-/") {
 			return uri, nil
 		}
@@ -114,28 +113,26 @@ func tail(text string, n int) string {
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
 
-// The engine that Debian does not have yet: built from the Go module, it runs
-// with the rest of Debian's newest.
+// The newest engine is not in Debian yet. It is built from the Go module and runs on top of Debian sid.
 const (
 	mobyEngine  = "moby"
 	mobyBelow   = "sid"
 	mobyModule  = "github.com/moby/moby/v2"
-	mobyVersion = "v2.0.0-beta.24" // 29
+	mobyVersion = "v2.0.0-beta.24" // Docker Engine 29
 )
 
-// HostPackages is what a host needs of a Debian release, beyond the base system.
+// HostPackages returns the packages that a host needs in addition to the base system of a Debian release.
 func HostPackages(release string) []string {
 	list := []string{"docker.io", "docker-compose", "iptables", "nftables", "iproute2", "procps", "kmod", "ca-certificates", "curl"}
-	if release != "bookworm" { // part of docker.io there
+	if release != "bookworm" { // bookworm includes the CLI in docker.io
 		list = append(list, "docker-cli")
 	}
 	return list
 }
 
-// Engine returns the directories, joined by colons as overlayfs wants them,
-// whose files a host with that engine starts from: a Debian release, moby for
-// the newest version, or "" for what is installed on this machine. It makes
-// those that are not in the cache, which takes minutes, and tells progress of it.
+// Engine returns the overlayfs lower directories, separated by colons, for a host with the given engine. The engine is
+// a Debian release, moby for the newest version, or "" for the engine installed on this machine. Directories that are
+// not cached take minutes to build, which is reported through progress.
 func Engine(ctx context.Context, engine string, progress func(string)) (string, error) {
 	if engine == "" {
 		return "/", nil
@@ -167,7 +164,7 @@ func mobyTree(ctx context.Context, dir string) error {
 	return nil
 }
 
-// Systemd returns a directory with a Debian release whose first process is systemd, and the engine a service of it.
+// Systemd returns a directory with a Debian release that boots with systemd and runs the engine as a service.
 func Systemd(ctx context.Context, release string, progress func(string)) (string, error) {
 	return Cached(release+"-systemd", func(dir string) error {
 		progress("fetching Debian " + release + " with systemd")
@@ -175,18 +172,18 @@ func Systemd(ctx context.Context, release string, progress func(string)) (string
 	})
 }
 
-// The Compose that Debian does not have yet.
+// The newest Compose is not in Debian yet.
 const (
 	composeModule  = "github.com/docker/compose/v5"
 	ComposeVersion = "v5.6.0"
 )
 
-// Compose returns the path of that program, which it builds if it is not in the cache. That takes minutes.
+// Compose returns the path of the newest Compose. If it is not cached, building it takes minutes.
 func Compose(ctx context.Context, progress func(string)) (string, error) {
 	const program = "docker-compose"
 	dir, err := Cached("compose-"+ComposeVersion, func(dir string) error {
 		progress("building Compose " + ComposeVersion)
-		// go install refuses a module with exclude directives, so it is built where it was downloaded.
+		// go install rejects modules with exclude directives, so build in the download directory instead.
 		download := exec.CommandContext(ctx, "go", "mod", "download", "-json", composeModule+"@"+ComposeVersion)
 		download.Dir = os.TempDir()
 		out, err := download.Output()

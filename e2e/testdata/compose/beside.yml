@@ -1,4 +1,4 @@
-# Containers in the project's own bridge, and in a network that was there before.
+# Containers in both the project's own bridge and an existing external network.
 x-box: &box
   image: lab/box
   command: [box, serve]

@@ -1,4 +1,4 @@
-# Everything is written down: addresses, MACs, names of interfaces.
+# Static addresses, MAC addresses and interface names.
 x-box: &box
   image: lab/box
   command: [box, serve]

@@ -1,4 +1,4 @@
-# IPv6 beside IPv4 and alone, with subnets and without.
+# Dual-stack and IPv6-only networks, with and without subnets.
 x-box: &box
   image: lab/box
   command: [box, serve]
@@ -36,7 +36,7 @@ networks:
     <<: *network
     enable_ipv4: false
     ipam: {driver: "${IPAM}", config: [{subnet: "fd48:6::/64"}]}
-  own: # of each host, since nothing says which network it is
+  own: # separate on each host, because nothing identifies it across hosts
     <<: *network
     enable_ipv4: false
     ipam: {driver: "${IPAM}"}

@@ -1,4 +1,4 @@
-# The same file on each host, whose number is in HOST.
+# The same file runs on each host. HOST is the host's number.
 services:
   web:
     image: lab/box

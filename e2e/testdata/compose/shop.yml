@@ -1,4 +1,4 @@
-# A proxy, two workers on each host, and a database that only they reach.
+# A proxy, two workers on each host, and a database that only the workers reach.
 x-box: &box
   image: lab/box
   command: [box, serve]

@@ -1,4 +1,4 @@
-// Ledgerhost runs the ledger of one host on a loopback address. It compiles in the current tree and in the tree of release ab21344.
+// Ledgerhost runs the ledger of one host on a loopback address. It compiles in the current tree and in the tree of release 0.4.0.
 //
 // Usage: ledgerhost DIRECTORY NAME ADDRESS [JOIN...]
 //

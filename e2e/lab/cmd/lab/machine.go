@@ -46,7 +46,7 @@ func machineCommand() *cobra.Command {
 
 func progress(step string) { fmt.Fprintln(os.Stderr, "machine:", step) }
 
-// runIn runs a command in a machine of its own.
+// runIn runs a command in a new virtual machine.
 func runIn(ctx context.Context, d machine.Disk, console string, args []string) error {
 	console, err := filepath.Abs(console)
 	if err != nil {

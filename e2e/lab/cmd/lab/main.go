@@ -1,4 +1,4 @@
-// Command lab makes Docker hosts on this machine and works with them.
+// Command lab creates and controls Docker hosts on this machine.
 package main
 
 import (
@@ -33,7 +33,7 @@ func main() {
 	program.Run(root)
 }
 
-// id names the lab.
+// id is the ID of the lab to operate on.
 var id string
 
 func upCommand() *cobra.Command {
@@ -96,7 +96,7 @@ func list(context.Context, []string) error {
 	return w.Flush()
 }
 
-// host finds host1, or 1.
+// host returns a host by its name or number, for example host1 or 1.
 func host(name string) (*lab.Lab, *lab.Host, error) {
 	l, err := lab.Attach(id)
 	if err != nil {
@@ -112,7 +112,8 @@ func host(name string) (*lab.Lab, *lab.Host, error) {
 	return nil, nil, fmt.Errorf("find host %q: lab %s has %s", name, id, strings.Join(names, ", "))
 }
 
-// runCommand runs what follows the host's name there, in place of this process, so that a terminal is the command's own.
+// runCommand returns a command that runs its remaining arguments on a host. It replaces this process, so that the
+// command controls the terminal.
 func runCommand(use, short string, before ...string) *cobra.Command {
 	cmd := program.Command(use, short, func(ctx context.Context, args []string) error {
 		_, h, err := host(args[0])
