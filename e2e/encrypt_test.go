@@ -222,8 +222,8 @@ func TestPortForwarding(t *testing.T) {
 	boxes := s.oneOnEach(t, "app")
 	boxes[0].must(t, "box", "tcp", boxes[1].ip4)
 	boxes[1].must(t, "box", "tcp", boxes[0].ip4)
-	if said := lab.Must(t)(far.Exec(t.Context(), "isthmus", "status")); !strings.Contains(said, public+":7950 forwarded by a NAT router to eth0") {
-		t.Errorf("its status does not say how it is reached:\n%s", said)
+	if printed := lab.Must(t)(far.Exec(t.Context(), "isthmus", "status")); !strings.Contains(printed, public+":7950 forwarded by a NAT router to eth0") {
+		t.Errorf("its status does not say how it is reached:\n%s", printed)
 	}
 	if _, err := createNetwork(t.Context(), far, "clear", "--subnet", "10.49.0.0/24"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
 		t.Errorf("a network that cannot work: %v", err)

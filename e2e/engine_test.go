@@ -291,16 +291,16 @@ func commandOnHost(t *testing.T, s *site, h *lab.Host) {
 	if help := must(h.Exec(t.Context(), "docker", "help", "isthmus")); !strings.Contains(help, "Usage: docker isthmus") {
 		t.Errorf("docker help isthmus: %s", help)
 	}
-	if said, err := h.Exec(t.Context(), "docker", "isthmus", "members", "--wrong"); err == nil || !strings.Contains(err.Error()+said, "exit status 80") {
-		t.Errorf("docker isthmus with a wrong flag: %v, %s", err, said)
+	if printed, err := h.Exec(t.Context(), "docker", "isthmus", "members", "--wrong"); err == nil || !strings.Contains(err.Error()+printed, "exit status 80") {
+		t.Errorf("docker isthmus with a wrong flag: %v, %s", err, printed)
 	}
 	if help := must(h.Exec(t.Context(), "setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", "docker", "--help")); strings.Contains(help, "isthmus") {
 		t.Errorf("docker shows others what only root can run: %s", help)
 	}
 
 	docker(t, h, "plugin", "disable", "-f", driverName)
-	if said, err := h.Exec(t.Context(), "isthmus", "status"); err == nil {
-		t.Errorf("without a plugin, the status is %s", said)
+	if printed, err := h.Exec(t.Context(), "isthmus", "status"); err == nil {
+		t.Errorf("without a plugin, the status is %s", printed)
 	} else if err := runRemedy(t.Context(), err.Error(), "docker plugin enable", h); err != nil {
 		t.Fatal(err)
 	}

@@ -108,10 +108,10 @@ func withNftables(t *testing.T, s *site) {
 func TestDockerfile(t *testing.T) {
 	l := lab.New(t, lab.Config{Hosts: 1})
 	h, want := l.Host(1), filepath.Join(pluginDir(t), "rootfs")
-	said := lab.Must(t)(output(t.Context(), nil, filepath.Join(want, "isthmus"), "version"))
-	version, ok := strings.CutPrefix(said, "isthmus ")
+	printed := lab.Must(t)(output(t.Context(), nil, filepath.Join(want, "isthmus"), "version"))
+	version, ok := strings.CutPrefix(printed, "isthmus ")
 	if !ok {
-		t.Fatalf("isthmus version printed %q", said)
+		t.Fatalf("isthmus version printed %q", printed)
 	}
 	importGo(t, h, toolchainOf(t, "../Dockerfile"))
 

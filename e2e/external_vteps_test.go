@@ -145,7 +145,7 @@ func (l *lan) externalMulticast(t *testing.T) {
 // externalMismatch checks that a host that omits an option or uses another group gets an error with the options of the
 // existing network.
 func (l *lan) externalMismatch(t *testing.T) {
-	const told = "use -o discovery=multicast -o vni=100 -o group=239.1.2.3"
+	const remedy = "use -o discovery=multicast -o vni=100 -o group=239.1.2.3"
 	h := l.Host(1)
 	for _, args := range [][]string{
 		externalArgs[:7],
@@ -153,7 +153,7 @@ func (l *lan) externalMismatch(t *testing.T) {
 		slices.Concat(externalArgs[:7], []string{"-o", "discovery=multicast"}),
 		slices.Concat(externalArgs[:7], []string{"-o", "vni=100", "-o", "group=239.1.2.4"}),
 	} {
-		if _, err := createNetwork(t.Context(), h, "shared", args...); err == nil || !strings.Contains(err.Error(), told) {
+		if _, err := createNetwork(t.Context(), h, "shared", args...); err == nil || !strings.Contains(err.Error(), remedy) {
 			t.Errorf("%v: %v", args, err)
 		}
 	}
@@ -359,7 +359,7 @@ func (c lanGroup) countCopies(t *testing.T, must []reception) map[reception]int 
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
-	var mu sync.Mutex // guards heard
+	var mu sync.Mutex // guards received
 	received := map[reception]int{}
 	talks, meeting := make([]*exchangeProcess, len(c.participants)), rand.Text()
 	for i, g := range c.participants {
@@ -403,7 +403,7 @@ func (c lanGroup) countCopies(t *testing.T, must []reception) map[reception]int 
 }
 
 // begin starts the process of a participant, which runs until its input is closed.
-func (c lanGroup) begin(ctx context.Context, g participant, meeting string, tell func(h reception, copies int)) (*exchangeProcess, error) {
+func (c lanGroup) begin(ctx context.Context, g participant, meeting string, onReceive func(h reception, copies int)) (*exchangeProcess, error) {
 	args := []string{"box", "meet", g.name, "--meeting", meeting, "--iface", g.dev, "--interval", c.pace.String()}
 	for _, other := range c.participants {
 		if other.name == g.name {
@@ -431,19 +431,19 @@ func (c lanGroup) begin(ctx context.Context, g participant, meeting string, tell
 	go func() {
 		defer close(k.ended)
 		for scan := bufio.NewScanner(out); scan.Scan(); {
-			var said struct {
+			var printed struct {
 				Ready      bool
 				From, Kind string
 				Copies     int
 			}
-			if err := json.Unmarshal(scan.Bytes(), &said); err != nil {
+			if err := json.Unmarshal(scan.Bytes(), &printed); err != nil {
 				continue // the exit status reports the failure
 			}
-			if said.Ready {
+			if printed.Ready {
 				close(k.ready)
 				continue
 			}
-			tell(reception{by: g.name, from: said.From, kind: said.Kind}, said.Copies)
+			onReceive(reception{by: g.name, from: printed.From, kind: printed.Kind}, printed.Copies)
 		}
 	}()
 	return k, nil

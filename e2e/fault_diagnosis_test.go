@@ -321,7 +321,7 @@ func (n *diagnosisLab) pathFaults(*testing.T) []diagnosedFault {
 	unused := two.As4()
 	unused[3] = 99
 	elsewhere := netip.AddrFrom4(unused)
-	var stranger *lab.Station
+	var outsider *lab.Station
 	heal := steps(n.Heal)
 	cut := func() error { return n.Cut(1, 2) }
 	cableOut, cableIn := func() error { return n.HostDown(3) }, func() error { return n.HostUp(3) }
@@ -337,9 +337,9 @@ func (n *diagnosisLab) pathFaults(*testing.T) []diagnosedFault {
 		{name: "translated", do: steps(n.mangle(1, "ip saddr %s ip saddr set %s", two, elsewhere)), codes: [3]string{"address-translated", "host-silent"}, manual: steps(n.unmangle(1))},
 		{name: "nic-damages", do: steps(n.mangle(2, "ip saddr %s udp dport 8475 meta length > 1600 drop", one)), codes: [3]string{"nic-offload"}, remedyOn: 1, undo: steps(n.unmangle(2))},
 		{name: "address-twice", do: steps(func() (err error) {
-			stranger, err = n.Station(context.Background(), "stranger", netip.PrefixFrom(two, 24))
+			outsider, err = n.Station(context.Background(), "stranger", netip.PrefixFrom(two, 24))
 			return err
-		}), codes: [3]string{`|host-\w+|plugin-off`, "address-twice", `|host-\w+|plugin-off`}, manual: steps(func() error { return stranger.Remove(context.Background()) })},
+		}), codes: [3]string{`|host-\w+|plugin-off`, "address-twice", `|host-\w+|plugin-off`}, manual: steps(func() error { return outsider.Remove(context.Background()) })},
 		{name: "cable-out-and-forwarding-off", do: steps(cableOut, n.on(3, forwardOff)), codes: [3]string{"host-off", "host-off", "link-down forward-off"}, manual: steps(cableIn, n.on(3, forwardOn))},
 		{name: "cable-out-and-tunnel-dropped", do: steps(cableOut, n.mangle(1, "ip saddr %s udp dport 8475 drop", two)),
 			codes: [3]string{"tunnel-cut host-off", "tunnel-cut host-off", "link-down"}, manual: steps(cableIn, n.unmangle(1))},
@@ -362,15 +362,15 @@ func (n *diagnosisLab) misappliedRemedies(t *testing.T) {
 	}
 	before := kept()
 	lab.Must(t)(h.Exec(t.Context(), "nft", "table inet own { chain forward { type filter hook forward priority 5; }; }"))
-	typed := map[string]bool{}
+	commands := map[string]bool{}
 	for _, k := range problem.Kinds() {
 		command := problem.New(k.Code, n.sampleFacts(k.Code)).Run
 		program, _, _ := strings.Cut(command, " ")
 		refuses := program == "isthmus" && (strings.Contains(command, "reset") || strings.Contains(command, "recover") || strings.Contains(command, "node rm"))
-		if command == "" || typed[command] || k.Harm != "" && !refuses {
+		if command == "" || commands[command] || k.Harm != "" && !refuses {
 			continue
 		}
-		typed[command] = true
+		commands[command] = true
 		shell := "-ec"
 		if unavailablePrograms[program] {
 			shell = "-nc"
@@ -380,7 +380,7 @@ func (n *diagnosisLab) misappliedRemedies(t *testing.T) {
 			t.Errorf("%s: %s: %v, %s; want it to fail: %t", k.Code, command, err, out, fails)
 		}
 	}
-	t.Logf("%d commands", len(typed))
+	t.Logf("%d commands", len(commands))
 	lab.Must(t)(h.Exec(t.Context(), "nft", "delete table inet own"))
 	if err := n.boxes[0].inspect(t.Context()); err != nil {
 		t.Fatal(err)

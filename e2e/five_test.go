@@ -517,13 +517,13 @@ func leaveCluster(t *testing.T, s *site) {
 		t.Errorf("leave with a running container succeeds: %s", out)
 	}
 	removeBoxes(t, b)
-	for _, try := range []struct{ typed, told string }{
+	for _, try := range []struct{ commands, told string }{
 		{"isthmus leave", "docker network rm"},
 		{"isthmus node rm " + h.Name, "isthmus leave"},
 	} {
-		_, err := h.Exec(t.Context(), "sh", "-c", try.typed)
+		_, err := h.Exec(t.Context(), "sh", "-c", try.commands)
 		if err == nil {
-			t.Fatalf("%s: not refused", try.typed)
+			t.Fatalf("%s: not refused", try.commands)
 		}
 		if err := runRemedy(t.Context(), err.Error(), try.told, h); err != nil {
 			t.Fatal(err)

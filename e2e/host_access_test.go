@@ -26,12 +26,12 @@ type accessLab struct {
 	*lan
 	host       *lab.Host
 	containers []*box
-	link, mac  string   // of the interface that host_access=on creates
+	link, mac  string   // name and MAC of the interface that host_access=on creates
 	linkAddrs  []string // its IPv4 and IPv6 address
 }
 
-// TestHostAccess checks that host_access=on connects a host to its containers, and changes nothing for the
-// other machines of the LAN.
+// TestHostAccess checks that host_access=on connects a host to its containers without affecting the other devices in
+// the LAN.
 func TestHostAccess(t *testing.T) {
 	t.Parallel()
 	l := &accessLab{lan: &lan{site: newSite(t, lab.Config{Hosts: 1}, "FORWARD=on")}}
@@ -222,8 +222,8 @@ func (l *accessLab) closedPort(t *testing.T) {
 	runOnStation(t, l.machine, "ip neigh flush dev eth0 nud all")
 }
 
-// routedContainers checks that the containers which the host routes for reach its macvlan containers, unless
-// either network is internal, and that the interface forwards no connection in the other direction.
+// routedContainers checks that routed containers reach the host's macvlan containers unless either network is internal,
+// and that the host_access interface forwards no connections in the other direction.
 func (l *accessLab) routedContainers(t *testing.T) {
 	l.sh(t, "iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
 	create := func(n int, name string, options ...string) *box {
@@ -317,7 +317,7 @@ func (l *accessLab) advertisedRoutes(t *testing.T) func(*testing.T) {
 	}
 }
 
-// subnetOnTwoParents follows the advice in the refusal of a subnet that another parent already has.
+// subnetOnTwoParents creates a subnet that already exists on another parent, and follows the remedy in the error.
 func (l *accessLab) subnetOnTwoParents(t *testing.T) {
 	if err := l.AddLink(t.Context(), 1, "lan1"); err != nil {
 		t.Fatal(err)

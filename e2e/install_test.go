@@ -29,15 +29,15 @@ func TestReadme(t *testing.T) {
 	_, section, _ := strings.Cut(string(page), "\n## Your first network\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	section, _, _ = strings.Cut(section, "`isthmus status`")
-	var typed [][2]string // host number and command; the preceding text names the host
+	var commands [][2]string // host number and command; the preceding text names the host
 	on := ""
 	for _, m := range regexp.MustCompile(`(?m)^    (.*)$|\b[Oo]n host([123])\b`).FindAllStringSubmatch(section, -1) {
 		if on = cmp.Or(m[2], on); m[1] != "" && on != "" {
-			typed = append(typed, [2]string{on, m[1]})
+			commands = append(commands, [2]string{on, m[1]})
 		}
 	}
-	if len(typed) < 6 {
-		t.Fatalf("the README has %d commands", len(typed))
+	if len(commands) < 6 {
+		t.Fatalf("the README has %d commands", len(commands))
 	}
 
 	l := lab.New(t, lab.Config{Hosts: 4})
@@ -46,7 +46,7 @@ func TestReadme(t *testing.T) {
 	for _, h := range l.Hosts() {
 		installStandIns(t, h)
 	}
-	for _, line := range typed {
+	for _, line := range commands {
 		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "REGISTRY/isthmus", registry)
 		out := ""
 		do := func() error {
@@ -75,11 +75,11 @@ func TestReadme(t *testing.T) {
 // joinManually adds a host with the commands that isthmus invite prints in a terminal.
 func joinManually(t *testing.T, member, h *lab.Host) {
 	must := lab.Must(t)
-	said := must(member.Exec(t.Context(), "script", "-qc", "isthmus invite", "/dev/null"))
-	_, lines, found := strings.Cut(strings.ReplaceAll(said, "\r", ""), "Or run these commands on that host, as root:\n\n")
+	printed := must(member.Exec(t.Context(), "script", "-qc", "isthmus invite", "/dev/null"))
+	_, lines, found := strings.Cut(strings.ReplaceAll(printed, "\r", ""), "Or run these commands on that host, as root:\n\n")
 	key := must(member.Exec(t.Context(), "isthmus", "invite", "--key"))
-	if !found || strings.Contains(said, strings.TrimSpace(key)) {
-		t.Fatalf("isthmus invite says\n%s", said)
+	if !found || strings.Contains(printed, strings.TrimSpace(key)) {
+		t.Fatalf("isthmus invite says\n%s", printed)
 	}
 	for command := range strings.Lines(lines) {
 		cmd := h.Command(t.Context(), "sh", "-c", command)

@@ -105,8 +105,8 @@ func TestIsolation(t *testing.T) {
 	runAllParts(t, []part{
 		{"fast", func(t *testing.T) { checkIsolation(t, s, all, true) }},
 		{"not-blamed", func(t *testing.T) {
-			if said := lab.Must(t)(isthmus(t.Context(), s.Host(1), "status")); strings.Contains(said, "inet isthmus") {
-				t.Errorf("the rules that keep networks apart count as a fault:\n%s", said)
+			if printed := lab.Must(t)(isthmus(t.Context(), s.Host(1), "status")); strings.Contains(printed, "inet isthmus") {
+				t.Errorf("the rules that keep networks apart count as a fault:\n%s", printed)
 			}
 		}},
 		{"kernel-path", func(t *testing.T) {
@@ -284,7 +284,7 @@ func checkIsolation(t *testing.T, s *site, all []probeBox, fast bool) {
 		}
 		return out
 	}
-	play := func() error {
+	scenario := func() error {
 		each(t, s.Hosts(), func(h *lab.Host) error {
 			_, err := h.Exec(t.Context(), "sh", "-ec", scripts[h])
 			return err
@@ -299,17 +299,17 @@ func checkIsolation(t *testing.T, s *site, all []probeBox, fast bool) {
 		}
 		return nil
 	}
-	if err := retry(20*time.Second, 0, play); err != nil {
+	if err := retry(20*time.Second, 0, scenario); err != nil {
 		t.Error(err)
 	}
 	had := fastPathSent(t, s.Host(1))
-	_ = play() // all paths are ready by now
+	_ = scenario() // all paths are ready by now
 	if n := fastPathSent(t, s.Host(1)) - had; !fast && n > 0 {
 		t.Errorf("%d packets took the fast path", n)
 	}
 	eventually(t, time.Minute, func() error {
 		if fast && fastPathSent(t, s.Host(1)) == had {
-			return errors.Join(errors.New("no packet took the fast path"), play())
+			return errors.Join(errors.New("no packet took the fast path"), scenario())
 		}
 		return nil
 	})

@@ -344,14 +344,14 @@ func withoutSocket(t *testing.T, s *site) {
 	if _, err := fmt.Sscanf(docker(t, h, "version", "-f", "{{.Server.APIVersion}}"), "1.%d", &api); err != nil {
 		t.Fatal(err)
 	}
-	telling := api >= 52 // the API version of engine 29
-	if telling {
+	revealsNames := api >= 52 // the API version of engine 29
+	if revealsNames {
 		far.awaitLookup(t, "silent", silent.ip4, silent.ip6)
 	}
 	const remedy = "docker plugin set isthmus docker.source=/var/run;"
 	eventually(t, time.Minute, func() error {
 		out, err := isthmus(t.Context(), h, "status")
-		if err == nil && strings.Contains(out, remedy) == telling {
+		if err == nil && strings.Contains(out, remedy) == revealsNames {
 			err = fmt.Errorf("with an engine of API 1.%d, status says of names:\n%s", api, out)
 		}
 		return err

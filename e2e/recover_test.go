@@ -91,7 +91,7 @@ func TestRecover(t *testing.T) {
 // awaitCauses waits until the root causes in a host's status have exactly the given codes, and returns their remedies.
 func awaitCauses(t *testing.T, h *lab.Host, want ...string) (remedies []string) {
 	t.Helper()
-	var said []string
+	var printed []string
 	took := eventually(t, time.Minute, func() error {
 		var st struct {
 			Problems []struct{ Code, Because, Cause, Remedy string }
@@ -101,10 +101,10 @@ func awaitCauses(t *testing.T, h *lab.Host, want ...string) (remedies []string) 
 			err = decode(out, &st)
 		}
 		var codes []string
-		remedies, said = nil, nil
+		remedies, printed = nil, nil
 		for _, p := range st.Problems {
 			if p.Because == "" {
-				codes, remedies, said = append(codes, p.Code), append(remedies, p.Remedy), append(said, p.Cause+": "+p.Remedy)
+				codes, remedies, printed = append(codes, p.Code), append(remedies, p.Remedy), append(printed, p.Cause+": "+p.Remedy)
 			}
 		}
 		if err == nil && !slices.Equal(codes, want) {
@@ -112,7 +112,7 @@ func awaitCauses(t *testing.T, h *lab.Host, want ...string) (remedies []string) 
 		}
 		return err
 	})
-	t.Logf("%s after %.0f s: %q", h.Name, took.Seconds(), said)
+	t.Logf("%s after %.0f s: %q", h.Name, took.Seconds(), printed)
 	return remedies
 }
 
@@ -149,22 +149,22 @@ type restored struct {
 // restoreBackup makes all hosts but one lose their state, including all voters. An empty host then rebuilds the cluster
 // state from a backup and from the local copy of the remaining host, which was partitioned when the backup was taken.
 func restoreBackup(t *testing.T, s *site) {
-	knows := nonVoters(t, s)[0]
-	lost := slices.DeleteFunc(s.Hosts(), func(h *lab.Host) bool { return h == knows })
-	empty, ghosts := lost[0], lost[len(lost)-1]
+	survivor := nonVoters(t, s)[0]
+	lost := slices.DeleteFunc(s.Hosts(), func(h *lab.Host) bool { return h == survivor })
+	empty, keepsContainers := lost[0], lost[len(lost)-1]
 	s.createNetwork(t, "kept", []string{"--subnet", keptSubnet})
-	vni := vxlanOf(t, knows, keptSubnet)
+	vni := vxlanOf(t, survivor, keptSubnet)
 	before := s.oneOnEach(t, "kept")
-	boxes := []*box{before[knows.Index-1]}
-	if err := s.Isolate(knows.Index); err != nil {
+	boxes := []*box{before[survivor.Index-1]}
+	if err := s.Isolate(survivor.Index); err != nil {
 		t.Fatal(err)
 	}
 	// The backup is newer than the partitioned host's copy, but lacks the addresses that this host allocates from its
 	// own block.
-	before = append(before, runIdle(t, ghosts, "more", "kept", 14)...)
-	boxes = append(boxes, runIdle(t, knows, "alone", "kept", 2)...)
+	before = append(before, runIdle(t, keepsContainers, "more", "kept", 14)...)
+	boxes = append(boxes, runIdle(t, survivor, "alone", "kept", 2)...)
 	backup := lab.Must(t)(lost[1].Exec(t.Context(), "isthmus", "backup"))
-	was, err := clusterOf(t.Context(), knows)
+	was, err := clusterOf(t.Context(), survivor)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -172,7 +172,7 @@ func restoreBackup(t *testing.T, s *site) {
 	// One host keeps its containers, whose addresses are recorded only in the backup. Stop all plugins before
 	// restarting any, or the first one would rejoin the remaining hosts.
 	each(t, lost, func(h *lab.Host) error {
-		if h != ghosts {
+		if h != keepsContainers {
 			if err := removeAll(t.Context(), h, "kept"); err != nil {
 				return err
 			}
@@ -212,8 +212,8 @@ func restoreBackup(t *testing.T, s *site) {
 	received := func(name string) bool {
 		return slices.ContainsFunc(done.Heard, func(h struct{ Name string }) bool { return h.Name == name })
 	}
-	if done.Cluster != was || !received(knows.Name) || len(done.Fenced) != len(lost) || len(done.Refused) > 0 {
-		t.Errorf("restored %s; want cluster %s, %s heard, the former selves of the %d others fenced, and no claim refused", out, was, knows.Name, len(lost))
+	if done.Cluster != was || !received(survivor.Name) || len(done.Fenced) != len(lost) || len(done.Refused) > 0 {
+		t.Errorf("restored %s; want cluster %s, %s heard, the former selves of the %d others fenced, and no claim refused", out, was, survivor.Name, len(lost))
 	}
 	for _, h := range s.Hosts() {
 		eventually(t, 60*time.Second, func() error {
@@ -226,8 +226,8 @@ func restoreBackup(t *testing.T, s *site) {
 	}
 
 	// The networks are restored unchanged, and the host that kept its state keeps its blocks.
-	anew := slices.DeleteFunc(slices.Clone(lost), func(h *lab.Host) bool { return h == ghosts })
-	for _, h := range anew {
+	reinstalled := slices.DeleteFunc(slices.Clone(lost), func(h *lab.Host) bool { return h == keepsContainers })
+	for _, h := range reinstalled {
 		for name, subnet := range map[string]string{"kept": keptSubnet, "soak": soakSubnet} {
 			if err := recreate(t.Context(), h, name, subnet); err != nil {
 				t.Fatal(err)
@@ -238,19 +238,19 @@ func restoreBackup(t *testing.T, s *site) {
 		}
 		boxes = append(boxes, runIdle(t, h, "anew", "kept", 12)...)
 	}
-	boxes = append(boxes, runIdle(t, knows, "after", "kept", 12)...)
-	wantDistinctAddrs(t, slices.Concat(boxes, before[len(s.Hosts()):], []*box{before[ghosts.Index-1]}))
+	boxes = append(boxes, runIdle(t, survivor, "after", "kept", 12)...)
+	wantDistinctAddrs(t, slices.Concat(boxes, before[len(s.Hosts()):], []*box{before[keepsContainers.Index-1]}))
 	if bad := duplicateAddrs(t.Context(), s.Hosts(), "kept"); len(bad) > 0 {
 		t.Error(bad)
 	}
-	if st, err := statusOf(t.Context(), knows); err != nil || strings.Contains(fmt.Sprint(st.Problems), "the cluster revoked this host's lease") {
-		t.Errorf("%s: %v, %+v; want none of its addresses revoked", knows.Name, err, st.Problems)
+	if st, err := statusOf(t.Context(), survivor); err != nil || strings.Contains(fmt.Sprint(st.Problems), "the cluster revoked this host's lease") {
+		t.Errorf("%s: %v, %+v; want none of its addresses revoked", survivor.Name, err, st.Problems)
 	}
 	eventually(t, 30*time.Second, func() error {
-		for _, h := range anew {
+		for _, h := range reinstalled {
 			from := boxes[slices.IndexFunc(boxes, func(b *box) bool { return b.host == h })]
 			for _, b := range boxes {
-				if b.host != knows {
+				if b.host != survivor {
 					continue
 				}
 				if _, err := from.exec(t.Context(), "ping", "-c", "1", "-W", "1", b.ip4); err != nil {
@@ -268,9 +268,9 @@ func restoreBackup(t *testing.T, s *site) {
 	if err == nil || !strings.Contains(err.Error(), "isthmus node rm") {
 		t.Errorf("--ip of a container that %s had: %v, want it refused with the remedy", lost[1].Name, err)
 	}
-	each(t, []*lab.Host{ghosts}, func(h *lab.Host) error { return removeAll(t.Context(), h, "kept") })
+	each(t, []*lab.Host{keepsContainers}, func(h *lab.Host) error { return removeAll(t.Context(), h, "kept") })
 	for name, subnet := range map[string]string{"kept": keptSubnet, "soak": soakSubnet} {
-		if err := recreate(t.Context(), ghosts, name, subnet); err != nil {
+		if err := recreate(t.Context(), keepsContainers, name, subnet); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -159,11 +159,11 @@ func emulated(t *testing.T, h *lab.Host, dir, qemu, archived string) {
 	}
 	must(h.Exec(t.Context(), "mkdir", dir))
 	must(h.Exec(t.Context(), "tar", "-C", dir, "-xf", filepath.Join(filepath.Dir(dir), filepath.Base(archived))))
-	if said := must(h.Exec(t.Context(), isthmus("version")...)); !strings.HasPrefix(said, "isthmus ") {
-		t.Errorf("isthmus version says %q", said)
+	if printed := must(h.Exec(t.Context(), isthmus("version")...)); !strings.HasPrefix(printed, "isthmus ") {
+		t.Errorf("isthmus version says %q", printed)
 	}
-	if said := must(h.Exec(t.Context(), isthmus("licenses")...)); !strings.Contains(said, "Mozilla Public License") {
-		t.Errorf("isthmus licenses has no MPL: %.200q", said)
+	if printed := must(h.Exec(t.Context(), isthmus("licenses")...)); !strings.Contains(printed, "Mozilla Public License") {
+		t.Errorf("isthmus licenses has no MPL: %.200q", printed)
 	}
 
 	ctx, stop := context.WithCancel(t.Context())
@@ -196,9 +196,9 @@ func emulated(t *testing.T, h *lab.Host, dir, qemu, archived string) {
 		return err
 	})
 	eventually(t, 30*time.Second, func() error { // a newer qemu may allow more checks
-		said, _ := h.Exec(t.Context(), isthmus("status")...)
-		if !strings.Contains(said, "open netlink: protocol not supported") {
-			return fmt.Errorf("isthmus status says:\n%s", said)
+		printed, _ := h.Exec(t.Context(), isthmus("status")...)
+		if !strings.Contains(printed, "open netlink: protocol not supported") {
+			return fmt.Errorf("isthmus status says:\n%s", printed)
 		}
 		return nil
 	})

@@ -12,7 +12,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestRotateDuringPartition checks that encrypted traffic resumes within seconds when a host returns that missed a key rotation.
+// TestRotateDuringPartition checks that encrypted traffic resumes within seconds after the return of a host that missed
+// a key rotation.
 func TestRotateDuringPartition(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})

@@ -339,24 +339,24 @@ func (r *routes) dockerBridges(t *testing.T) {
 // neighbor. In routed mode, broadcasts must not reach other containers. In no mode may the host accept router
 // advertisements from a container.
 func (r *routes) spoof(t *testing.T) {
-	liar := run(t, r.Host(1), "liar", "rt", "--cap-add", "NET_ADMIN")
-	defer removeBoxes(t, liar)
-	neighbour, to := r.boxes["rt"][0], r.boxes["rt"][1]
-	eventually(t, 5*time.Second, func() error { return execFunc(liar.exec).reaches(t, to.ip4, to.ip6, neighbour.ip4) })
-	received := neighbour.begin(t, "box", "recv", "--count", "1", "--iface", "eth0")
-	liar.must(t, "sh", "-ec", "for to in 255.255.255.255 ff02::1; do box send --iface eth0 $to cast; done; box send "+neighbour.ip4+" last")
+	spoofer := run(t, r.Host(1), "liar", "rt", "--cap-add", "NET_ADMIN")
+	defer removeBoxes(t, spoofer)
+	neighbor, to := r.boxes["rt"][0], r.boxes["rt"][1]
+	eventually(t, 5*time.Second, func() error { return execFunc(spoofer.exec).reaches(t, to.ip4, to.ip6, neighbor.ip4) })
+	received := neighbor.begin(t, "box", "recv", "--count", "1", "--iface", "eth0")
+	spoofer.must(t, "sh", "-ec", "for to in 255.255.255.255 ff02::1; do box send --iface eth0 $to cast; done; box send "+neighbor.ip4+" last")
 	if out, err := received.wait(20 * time.Second); err != nil || !strings.Contains(out, `"last"`) {
 		t.Errorf("a neighbour in mode routed heard what was for all: %v %s", err, out)
 	}
 
-	c, err := to.host.Capture(t.Context(), "eth0", "src host 10.62.99.99 or src host "+neighbour.ip4+" or src host "+neighbour.ip6)
+	c, err := to.host.Capture(t.Context(), "eth0", "src host 10.62.99.99 or src host "+neighbor.ip4+" or src host "+neighbor.ip6)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for from, to := range map[string]string{"10.62.99.99/32": to.ip4, neighbour.ip4 + "/32": to.ip4, neighbour.ip6 + "/128": to.ip6} {
+	for from, to := range map[string]string{"10.62.99.99/32": to.ip4, neighbor.ip4 + "/32": to.ip4, neighbor.ip6 + "/128": to.ip6} {
 		address, _, _ := strings.Cut(from, "/")
-		liar.must(t, "ip", "address", "add", from, "dev", "eth0")
-		if out, err := liar.exec(t.Context(), "ping", "-c", "2", "-i", "0.2", "-W", "1", "-I", address, to); err == nil {
+		spoofer.must(t, "ip", "address", "add", from, "dev", "eth0")
+		if out, err := spoofer.exec(t.Context(), "ping", "-c", "2", "-i", "0.2", "-W", "1", "-I", address, to); err == nil {
 			t.Errorf("answered: %s", out)
 		}
 	}
@@ -364,7 +364,7 @@ func (r *routes) spoof(t *testing.T) {
 		t.Errorf("it left the host: %v %v", seen, err)
 	}
 
-	for _, b := range []*box{r.boxes["gw"][0], neighbour} {
+	for _, b := range []*box{r.boxes["gw"][0], neighbor} {
 		b.must(t, "sh", "-ec", "box ra eth0 2001:db8:bad::/64; ping -c 1 -W 3 "+to.host.IP6().String()) // the ping arrives after the advertisement
 	}
 	if out, err := r.Host(1).Exec(t.Context(), "sh", "-ec", "ip -6 route show table all; ip -6 address"); err != nil || strings.Contains(out, "2001:db8:bad:") || strings.Contains(out, "proto ra") {
@@ -513,7 +513,7 @@ func (r *routes) sourceCheck(t *testing.T) {
 	for i, ends := range [][2]*box{{from, to}, {to, from}} {
 		streams[i] = ends[0].begin(t, "box", "stream", "--over", "udp", "--interval", "5ms", ends[1].ip4)
 	}
-	tells := func(h *lab.Host, text string, want bool) {
+	awaitNetworksText := func(h *lab.Host, text string, want bool) {
 		t.Helper()
 		eventually(t, 10*time.Second, func() error {
 			out, err := isthmus(t.Context(), h, "networks")
@@ -525,12 +525,12 @@ func (r *routes) sourceCheck(t *testing.T) {
 	}
 	lab.Must(t)(from.host.Exec(t.Context(), "nft", "add table inet deaf; add chain inet deaf check { type filter hook prerouting priority -400; }; add rule inet deaf check iifname eth0 icmp type echo-request drop"))
 	check("delete table inet cloud")
-	tells(from.host, " on "+to.host.Name+": via vxlan", false)
-	tells(to.host, " on "+from.host.Name+": via vxlan", true)
+	awaitNetworksText(from.host, " on "+to.host.Name+": via vxlan", false)
+	awaitNetworksText(to.host, " on "+from.host.Name+": via vxlan", true)
 	from.must(t, "ping", "-c", "10", "-i", "0.1", "-W", "1", to.ip4)
 	lab.Must(t)(from.host.Exec(t.Context(), "nft", "delete table inet deaf"))
 	for _, h := range r.Hosts() {
-		tells(h, ": via vxlan", false)
+		awaitNetworksText(h, ": via vxlan", false)
 	}
 	for i, end := range []*box{from, to} {
 		end.must(t, "sh", "-c", `for p in $(pidof box); do [ "$p" = 1 ] || kill "$p"; done`)

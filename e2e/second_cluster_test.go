@@ -23,8 +23,8 @@ const (
 // others. It then rolls back the only voter of that cluster, heals the partition, and checks that the two hosts rejoin
 // the first cluster automatically once they have no networks.
 func secondCluster(t *testing.T, s *site) {
-	rest, founder, client := s.Hosts()[:3], s.Host(4), s.Host(5)
-	pair := []*lab.Host{founder, client}
+	rest, first, client := s.Hosts()[:3], s.Host(4), s.Host(5)
+	pair := []*lab.Host{first, client}
 	for _, h := range pair {
 		s.removeNetwork(t, "soak", h)
 		if out, err := h.Exec(t.Context(), "isthmus", "leave"); err != nil {
@@ -36,11 +36,11 @@ func secondCluster(t *testing.T, s *site) {
 			}
 		}
 	}
-	join := docker(t, founder, "plugin", "inspect", "-f", `{{range .Settings.Env}}{{println .}}{{end}}`, driverName)
+	join := docker(t, first, "plugin", "inspect", "-f", `{{range .Settings.Env}}{{println .}}{{end}}`, driverName)
 	_, join, _ = strings.Cut(join, "JOIN=")
 	join, _, _ = strings.Cut(join, "\n")
-	setJoin(t, founder, "")
-	setJoin(t, client, founder.Name)
+	setJoin(t, first, "")
+	setJoin(t, client, first.Name)
 	for _, h := range pair {
 		s.createNetwork(t, "apart", []string{"--subnet", secondSubnet}, h)
 	}
@@ -49,7 +49,7 @@ func secondCluster(t *testing.T, s *site) {
 		name string
 		do   func(*testing.T)
 	}{
-		{"rollback", func(t *testing.T) { onlyVoterRolledBack(t, s, founder, client) }},
+		{"rollback", func(t *testing.T) { onlyVoterRolledBack(t, s, first, client) }},
 		{"meet", func(t *testing.T) { clustersMeet(t, s, rest, pair) }},
 		{"join", func(t *testing.T) { emptyClusterJoins(t, s, rest, pair) }},
 	} {

@@ -36,8 +36,8 @@ func (k *soaker) engineOff(ctx context.Context, h *lab.Host) error {
 // to the original cluster.
 func (k *soaker) move(r *rand.Rand) error {
 	drawn := r.Perm(len(k.site.Hosts()))
-	founder, follower := k.site.Host(1+drawn[0]), k.site.Host(1+drawn[1])
-	for _, h := range []*lab.Host{founder, follower} {
+	first, follower := k.site.Host(1+drawn[0]), k.site.Host(1+drawn[1])
+	for _, h := range []*lab.Host{first, follower} {
 		k.setRemoved(h, true)
 		k.busy[h.Index-1].Lock()
 		defer k.busy[h.Index-1].Unlock()
@@ -46,29 +46,29 @@ func (k *soaker) move(r *rand.Rand) error {
 		}
 	}
 	// Isolate the host after the reset, or it would rejoin its previous cluster.
-	if _, err := founder.Exec(uncanceled, "isthmus", "reset"); err != nil {
+	if _, err := first.Exec(uncanceled, "isthmus", "reset"); err != nil {
 		return err
 	}
-	if err := k.site.Isolate(founder.Index); err != nil {
+	if err := k.site.Isolate(first.Index); err != nil {
 		return err
 	}
-	if err := swapState(uncanceled, founder, func() error {
-		_, err := founder.Docker(uncanceled, "plugin", "set", driverName, "JOIN="+founder.Name)
-		return errors.Join(err, loseState(uncanceled, founder))
+	if err := swapState(uncanceled, first, func() error {
+		_, err := first.Docker(uncanceled, "plugin", "set", driverName, "JOIN="+first.Name)
+		return errors.Join(err, loseState(uncanceled, first))
 	}); err != nil {
 		return err
 	}
-	if err := recreate(uncanceled, founder, "soak", soakSubnet); err != nil {
-		return fmt.Errorf("%s founds a cluster: %w", founder.Name, err)
+	if err := recreate(uncanceled, first, "soak", soakSubnet); err != nil {
+		return fmt.Errorf("%s founds a cluster: %w", first.Name, err)
 	}
 	if err := k.site.Heal(); err != nil {
 		return err
 	}
-	if err := k.change(follower, "JOIN="+founder.Name, founder, follower); err != nil {
+	if err := k.change(follower, "JOIN="+first.Name, first, follower); err != nil {
 		return err
 	}
 	var boxes []*box
-	for _, h := range []*lab.Host{founder, follower} {
+	for _, h := range []*lab.Host{first, follower} {
 		b, err := start(uncanceled, h, "moved-"+h.Name, "soak")
 		if err != nil {
 			return err
@@ -83,11 +83,11 @@ func (k *soaker) move(r *rand.Rand) error {
 	}
 	var former []string
 	for _, h := range k.site.Hosts() {
-		if h != founder && h != follower {
+		if h != first && h != follower {
 			former = append(former, h.Name)
 		}
 	}
-	for _, h := range []*lab.Host{follower, founder} { // the only voter leaves last
+	for _, h := range []*lab.Host{follower, first} { // the only voter leaves last
 		if err := k.clear(h); err != nil {
 			return err
 		}
@@ -95,12 +95,12 @@ func (k *soaker) move(r *rand.Rand) error {
 			return err
 		}
 	}
-	for _, h := range []*lab.Host{follower, founder} {
+	for _, h := range []*lab.Host{follower, first} {
 		if err := k.join(h, k.site.join()); err != nil {
 			return err
 		}
 	}
-	for _, h := range []*lab.Host{founder, follower} {
+	for _, h := range []*lab.Host{first, follower} {
 		k.setRemoved(h, false)
 	}
 	return nil

@@ -272,11 +272,11 @@ func (k *soaker) remove(ctx context.Context, r *rand.Rand) error {
 			return err
 		}
 	}
-	said := make(chan error)
+	printed := make(chan error)
 	for _, i := range drawn[1:3] {
-		go func() { said <- removeNode(uncanceled, k.site.Host(1+i), h.Name) }()
+		go func() { printed <- removeNode(uncanceled, k.site.Host(1+i), h.Name) }()
 	}
-	if err := errors.Join(<-said, <-said); err != nil {
+	if err := errors.Join(<-printed, <-printed); err != nil {
 		return err
 	}
 	if off {

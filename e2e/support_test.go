@@ -118,9 +118,9 @@ func runRemedy(ctx context.Context, message, command string, on *lab.Host) error
 	if i > 0 && message[i-1] == '`' {
 		end = "`"
 	}
-	typed, _, _ := strings.Cut(message[i:], end)
-	if out, err := on.Exec(ctx, "sh", "-c", typed); err != nil {
-		return fmt.Errorf("run remedy on %s: %s: %w: %s", on.Name, typed, err, out)
+	commands, _, _ := strings.Cut(message[i:], end)
+	if out, err := on.Exec(ctx, "sh", "-c", commands); err != nil {
+		return fmt.Errorf("run remedy on %s: %s: %w: %s", on.Name, commands, err, out)
 	}
 	return nil
 }

@@ -93,8 +93,8 @@ func (v *service) tasks(t *testing.T, n int) []*box {
 			}
 		}
 		if len(boxes) != n {
-			said, _ := v.Host(1).Docker(t.Context(), "service", "ps", "--no-trunc", v.name)
-			return fmt.Errorf("%s has %d containers, want %d:\n%s", v.name, len(boxes), n, said)
+			printed, _ := v.Host(1).Docker(t.Context(), "service", "ps", "--no-trunc", v.name)
+			return fmt.Errorf("%s has %d containers, want %d:\n%s", v.name, len(boxes), n, printed)
 		}
 		return nil
 	})

@@ -79,7 +79,7 @@ func (w *twins) pair(network string, six bool) twin.Pair {
 	end := func(b *box) twin.End {
 		return twin.End{Sandbox: b.host.Path(w.sandboxes[b]), IP: netip.MustParseAddr(map[bool]string{false: b.ip4, true: b.ip6}[six])}
 	}
-	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Patience: scaled(15 * time.Second)}
+	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Timeout: scaled(15 * time.Second)}
 }
 
 // runOn runs commands on a host, or on both hosts if host is 0.
@@ -103,9 +103,9 @@ func (w *twins) runOn(t *testing.T, host int, commands string) {
 // the given number of other changes.
 func (w *twins) shuffledParts(r *rand.Rand, others int) (parts []part) {
 	own := func() *rand.Rand { return rand.New(rand.NewPCG(r.Uint64(), 0)) } // a generator per part, so that skipping parts does not affect the others
-	for _, play := range twin.Plays {
+	for _, scenario := range twin.Scenarios {
 		r := own()
-		parts = append(parts, part{play.Name, func(t *testing.T) { w.play(t, play, r) }})
+		parts = append(parts, part{scenario.Name, func(t *testing.T) { w.runScenario(t, scenario, r) }})
 	}
 	all := twinChanges()
 	for _, first := range all {
@@ -136,7 +136,7 @@ func (w *twins) areTwins(t *testing.T) {
 		s := w.stream(t, network, false)
 		eventually(t, 90*time.Second, func() error {
 			before := carried()
-			s.Look()
+			s.Sample()
 			if n := carried() - before; n > 100 != (i%2 == 0) {
 				return fmt.Errorf("%s: %d packets took the fast path", network, n)
 			}
@@ -172,9 +172,9 @@ func (w *twins) stream(t *testing.T, network string, six bool) *twin.Stream {
 	return s
 }
 
-// play runs a traffic scenario with the strict firewall in two pairs of twins: a pair whose connections the hosts
+// runScenario runs a traffic scenario with the strict firewall in two pairs of twins: a pair whose connections the hosts
 // track, and one other pair.
-func (w *twins) play(t *testing.T, play twin.Play, r *rand.Rand) {
+func (w *twins) runScenario(t *testing.T, scenario twin.Scenario, r *rand.Rand) {
 	w.runOn(t, 0, twinFirewall.do)
 	defer w.runOn(t, 0, twinFirewall.undo)
 	w.awaitFast(t)
@@ -183,7 +183,7 @@ func (w *twins) play(t *testing.T, play twin.Play, r *rand.Rand) {
 		six, seed := r.IntN(2) == 0, r.Uint64()
 		for _, network := range w.networks[2*mode:][:2] {
 			all.Go(func() {
-				if err := play.Do(w.pair(network, six), rand.New(rand.NewPCG(seed, 0))); err != nil {
+				if err := scenario.Do(w.pair(network, six), rand.New(rand.NewPCG(seed, 0))); err != nil {
 					t.Errorf("%s: %v", network, err)
 				}
 			})
@@ -220,40 +220,40 @@ func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 	for _, c := range changes {
 		traits |= c.traits
 	}
-	before := round.agree(t, "before", 1, time.Minute, twinsFlow)
+	before := round.agree(t, "before", 1, time.Minute, compareFlowing)
 
 	started := time.Now()
 	for _, c := range changes {
 		round.change(t, c, c.do)
 	}
-	within, same := 3*time.Second, twin.Seen.Differences
+	within, same := 3*time.Second, twin.Sample.Differences
 	if traits&unannounced != 0 {
 		within = 30 * time.Second
 	}
 	if traits&randomDrops != 0 {
-		same = twinsShare
+		same = compareDeliveryRate
 	}
 	during := round.agree(t, "meanwhile", 2, within, same)
-	if traits&harmless == 0 && slices.EqualFunc(before, during, func(a, b twin.Seen) bool { return a.Differences(b) == nil }) {
+	if traits&harmless == 0 && slices.EqualFunc(before, during, func(a, b twin.Sample) bool { return a.Differences(b) == nil }) {
 		t.Error("the change made no difference in any network")
 	}
 
 	for _, c := range slices.Backward(changes) {
 		round.change(t, c, c.undo)
 	}
-	round.agree(t, "afterwards", 1, within+2*time.Since(started), twin.Seen.Differences) // TCP's backoff lasts as long as the outage
+	round.agree(t, "afterwards", 1, within+2*time.Since(started), twin.Sample.Differences) // TCP's backoff lasts as long as the outage
 }
 
-// twinsFlow compares the twins and also requires that all packets with a sufficient TTL arrive.
-func twinsFlow(fast, plain twin.Seen) []string {
-	if !plain.TCP || plain.Share() < 88 {
+// compareFlowing compares the twins and also requires that all packets with a sufficient TTL arrive.
+func compareFlowing(fast, plain twin.Sample) []string {
+	if !plain.TCP || plain.DeliveryRate() < 88 {
 		return []string{fmt.Sprintf("on the kernel path: %v", plain)}
 	}
 	return fast.Differences(plain)
 }
 
-func twinsShare(fast, plain twin.Seen) []string {
-	if a, b := fast.Share(), plain.Share(); max(a, b)-min(a, b) > 15 {
+func compareDeliveryRate(fast, plain twin.Sample) []string {
+	if a, b := fast.DeliveryRate(), plain.DeliveryRate(); max(a, b)-min(a, b) > 15 {
 		return []string{fmt.Sprintf("%d and %d %% arrive", a, b)}
 	}
 	return nil
@@ -274,21 +274,21 @@ func (r twinRound) change(t *testing.T, c twinChange, commands string) {
 			*b = *run(t, r.Host(3-b.host.Index), b.name, b.network, strings.Fields(addresses)...)
 		}
 		if r.locate(t, b); r.sandboxes[b] != sandbox {
-			eventually(t, 10*time.Second, func() error { return r.streams[i].Answer(r.pair(b.network, r.six[r.mode]).B) })
+			eventually(t, 10*time.Second, func() error { return r.streams[i].SetResponder(r.pair(b.network, r.six[r.mode]).B) })
 		}
 	}
 }
 
 // agree waits until each network has matched its twin the given number of times in a row, and returns the last samples.
-func (r twinRound) agree(t *testing.T, when string, times int, within time.Duration, differences func(fast, plain twin.Seen) []string) []twin.Seen {
+func (r twinRound) agree(t *testing.T, when string, times int, within time.Duration, differences func(fast, plain twin.Sample) []string) []twin.Sample {
 	t.Helper()
-	seen, agreed := make([]twin.Seen, len(r.streams)), make([]int, len(twinModes))
+	seen, agreed := make([]twin.Sample, len(r.streams)), make([]int, len(twinModes))
 	for started, looks := time.Now(), 0; slices.Min(agreed) < times; looks++ {
 		// Allow more samples on a busy machine, but not so many that twins match by chance.
 		late := time.Since(started) > within && looks >= int(min(scaled(within), 4*within)/time.Second)
 		var all sync.WaitGroup
 		for i, s := range r.streams {
-			all.Go(func() { seen[i] = s.Look() })
+			all.Go(func() { seen[i] = s.Sample() })
 		}
 		all.Wait()
 		var failed error
@@ -353,7 +353,7 @@ var twinFirewall = twinChange{name: "firewall", undo: "nft delete table inet str
 			ct state new tcp flags & (syn | ack) != syn drop
 			ct state new tcp dport 20000-20999 drop
 		}
-	}'`, twin.Forgotten.Seconds())}
+	}'`, twin.ConntrackTimeout.Seconds())}
 
 // iptablesChange returns a change that inserts a rule for both IPv4 and IPv6.
 func iptablesChange(name, rule string, traits twinTraits) twinChange {

@@ -29,7 +29,7 @@ const (
 // underlay addresses are on the loopback interfaces, and the routers offer routes to them and to the hosts' IPv6
 // addresses, so traffic between the hosts also crosses the routers.
 //
-// Each router answers for all of the external prefixes, and sends to the other router what it has no route for.
+// Each router answers for all of the external prefixes, and forwards packets without a route to the other router.
 type uplinkLab struct {
 	*site
 	routers [2]*uplinkRouter

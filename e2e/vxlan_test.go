@@ -115,11 +115,11 @@ func isolation(t *testing.T, s *site) {
 		for _, to := range blue {
 			reached += "ping -c 1 -W 1 " + to.ip4 + " >/dev/null && echo " + to.name + "; "
 		}
-		neighbour := red[h.Index%len(red)]
+		neighbor := red[h.Index%len(red)]
 		out, err := from.exec(t.Context(), "sh", "-c", "ip route add 10.35.0.0/24 dev eth0; "+reached+
-			"ping -c 1 -W 3 "+neighbour.ip4+" >/dev/null && echo "+neighbour.name)
-		if err == nil && strings.TrimSpace(out) != neighbour.name {
-			err = fmt.Errorf("%s on red reaches %q, want only %s", from.name, out, neighbour.name)
+			"ping -c 1 -W 3 "+neighbor.ip4+" >/dev/null && echo "+neighbor.name)
+		if err == nil && strings.TrimSpace(out) != neighbor.name {
+			err = fmt.Errorf("%s on red reaches %q, want only %s", from.name, out, neighbor.name)
 		}
 		return err
 	})

@@ -20,7 +20,7 @@ import (
 
 // An end is one end of a path: a network namespace and an address in it.
 type end struct {
-	space string // path of the namespace file
+	netns string // path of the namespace file
 	addr  netip.Addr
 }
 
@@ -95,7 +95,7 @@ func connected(ends [2]end) (pair [2]int, err error) {
 // batch runs one batch and returns the CPU time per round trip in microseconds.
 func batch(pair [2]int) (float64, error) {
 	buffer := make([]byte, 8)
-	start, err := processorTime()
+	start, err := cpuTime()
 	if err != nil {
 		return 0, err
 	}
@@ -117,12 +117,12 @@ func batch(pair [2]int) (float64, error) {
 			}
 		}
 	}
-	stop, err := processorTime()
+	stop, err := cpuTime()
 	return float64((stop - start).Nanoseconds()) / 1000 / packets, err
 }
 
 // cpuTime returns the CPU time of the calling thread.
-func processorTime() (time.Duration, error) {
+func cpuTime() (time.Duration, error) {
 	var t unix.Timespec
 	err := unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &t)
 	return time.Duration(t.Nano()), err
@@ -143,7 +143,7 @@ func busyTime() (time.Duration, error) {
 }
 
 // warmup is the time that a TCP flow gets to reach full speed before bulk starts measuring.
-const settling = 200 * time.Millisecond
+const warmup = 200 * time.Millisecond
 
 // A flow is a TCP connection with one thread at each end. Each thread has its own CPU, as it would on two machines.
 type flow struct {
@@ -188,13 +188,13 @@ func onThread(e end, processor int, fn func() error) error {
 }
 
 func enter(e end) error {
-	f, err := os.Open(e.space)
+	f, err := os.Open(e.netns)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
 	if err := unix.Setns(int(f.Fd()), unix.CLONE_NEWNET); err != nil {
-		return fmt.Errorf("enter %s: %w", e.space, err)
+		return fmt.Errorf("enter %s: %w", e.netns, err)
 	}
 	return nil
 }
@@ -202,13 +202,13 @@ func enter(e end) error {
 // flowPort is the port on which bulk listens.
 const flowPort = 7778
 
-var flowPatience = unix.NsecToTimeval(int64(5 * time.Second))
+var flowTimeout = unix.NsecToTimeval(int64(5 * time.Second))
 
 func (f *flow) receive(at end, listens chan<- error, length time.Duration, bytes *int64) error {
 	l, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err == nil {
 		defer unix.Close(l)
-		err = errors.Join(unix.SetsockoptInt(l, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1), unix.SetsockoptTimeval(l, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &flowPatience),
+		err = errors.Join(unix.SetsockoptInt(l, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1), unix.SetsockoptTimeval(l, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &flowTimeout),
 			unix.Bind(l, &unix.SockaddrInet4{Port: flowPort, Addr: at.addr.As4()}), unix.Listen(l, 1))
 	}
 	listens <- err
@@ -221,7 +221,7 @@ func (f *flow) receive(at end, listens chan<- error, length time.Duration, bytes
 	}
 	defer unix.Close(c)
 	defer f.phase.Store(2)
-	if err := unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &flowPatience); err != nil {
+	if err := unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &flowTimeout); err != nil {
 		return err
 	}
 	b := make([]byte, 256<<10)
@@ -239,16 +239,16 @@ func (f *flow) receive(at end, listens chan<- error, length time.Duration, bytes
 		}
 		return sum, nil
 	}
-	if _, err := count(settling); err != nil {
+	if _, err := count(warmup); err != nil {
 		return err
 	}
 	f.phase.Store(1)
-	before, err := processorTime()
+	before, err := cpuTime()
 	busy, unknown := busyTime()
 	if err == nil {
 		*bytes, err = count(length)
 	}
-	after, failed := processorTime()
+	after, failed := cpuTime()
 	f.spent[1] = after - before
 	later, gone := busyTime()
 	f.busy = later - busy
@@ -264,14 +264,14 @@ func (f *flow) send(to end) error {
 	if err := unix.SetsockoptString(c, unix.IPPROTO_TCP, unix.TCP_CONGESTION, f.congestion); err != nil {
 		return fmt.Errorf("use the congestion control algorithm %q (see sysctl net.ipv4.tcp_available_congestion_control): %w", f.congestion, err)
 	}
-	if err := errors.Join(unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &flowPatience), unix.Connect(c, &unix.SockaddrInet4{Port: flowPort, Addr: to.addr.As4()})); err != nil {
+	if err := errors.Join(unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &flowTimeout), unix.Connect(c, &unix.SockaddrInet4{Port: flowPort, Addr: to.addr.As4()})); err != nil {
 		return fmt.Errorf("connect to %s: %w", to.addr, err)
 	}
 	b := make([]byte, 1<<20) // much larger than a GSO packet, because the remainder of each write goes out as a small packet
 	var before time.Duration
 	for phase := int32(0); phase < 2; {
 		if now := f.phase.Load(); now != phase {
-			at, err := processorTime()
+			at, err := cpuTime()
 			if err != nil {
 				return err
 			}
@@ -289,7 +289,7 @@ func (f *flow) send(to end) error {
 const idleRelease = "4f32766"
 
 // startupTime is how long a host stays busy after it starts.
-const calm = 30 * time.Second
+const startupTime = 30 * time.Second
 
 // idle measures the CPU time of idle plugins. It compares a cluster with one network against a cluster of the same size
 // that runs an earlier commit.
@@ -328,7 +328,7 @@ func idle(ctx context.Context, o options) (err error) {
 			}
 		}
 		for _, h := range clusters[i] {
-			c, err := newCaller(ctx, h)
+			c, err := newPluginClient(ctx, h)
 			if err != nil {
 				return err
 			}
@@ -339,18 +339,18 @@ func idle(ctx context.Context, o options) (err error) {
 			}
 		}
 	}
-	progress(fmt.Sprintf("measuring idle hosts for %s", calm+o.idle))
-	if err := sleep(ctx, calm); err != nil {
+	progress(fmt.Sprintf("measuring idle hosts for %s", startupTime+o.idle))
+	if err := sleep(ctx, startupTime); err != nil {
 		return err
 	}
-	before, err := spent(ctx, clusters)
+	before, err := clusterCPUTime(ctx, clusters)
 	if err != nil {
 		return err
 	}
 	if err := sleep(ctx, o.idle); err != nil {
 		return err
 	}
-	after, err := spent(ctx, clusters)
+	after, err := clusterCPUTime(ctx, clusters)
 	if err != nil {
 		return err
 	}
@@ -371,7 +371,7 @@ func sleep(ctx context.Context, d time.Duration) error {
 }
 
 // clusterCPUTime returns the total CPU time of the plugins in each cluster.
-func spent(ctx context.Context, clusters [2][]*lab.Host) (out [2]time.Duration, err error) {
+func clusterCPUTime(ctx context.Context, clusters [2][]*lab.Host) (out [2]time.Duration, err error) {
 	for i, hosts := range clusters {
 		for _, h := range hosts {
 			t, err := pluginTime(ctx, h)

@@ -91,7 +91,7 @@ func (o options) run(ctx context.Context, release string) error {
 	}
 	switch {
 	case o.paths == "names":
-		return names(ctx, o)
+		return measureDNS(ctx, o)
 	case o.paths == "encrypted" && release == "":
 		return encrypted(ctx, o)
 	case o.paths == "encrypted":
@@ -111,7 +111,7 @@ func (o options) run(ctx context.Context, release string) error {
 		if release != "" {
 			return errors.New("an emulated machine has no Git history from which to build an earlier commit; omit -machine or -against")
 		}
-		return against(ctx, o)
+		return compareCommit(ctx, o)
 	}
 	if release != "" {
 		return inMachine(ctx, release, o.plugin, []string{"-rounds", fmt.Sprint(o.rounds), "-refills", fmt.Sprint(o.blocks),
@@ -160,7 +160,7 @@ func (o options) kinds() (kinds []lanKind, tunnels bool, err error) {
 }
 
 // report measures the paths, and prints the table and the conditions of the measurement.
-func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []ratio) error {
+func report(ctx context.Context, o options, l *lab.Lab, baseline *path, rows []ratio) error {
 	machine, err := describe(ctx, l)
 	if err != nil {
 		return err
@@ -174,7 +174,7 @@ func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []rati
 	}
 	paths := []*path{}
 	for _, r := range rows {
-		for _, p := range []*path{plain, r.of, r.to} {
+		for _, p := range []*path{baseline, r.of, r.to} {
 			if p != nil && !slices.Contains(paths, p) {
 				paths = append(paths, p)
 			}
@@ -188,9 +188,9 @@ func report(ctx context.Context, o options, l *lab.Lab, plain *path, rows []rati
 		return err
 	}
 	text := fmt.Sprintf("%s\nMedians of %d interleaved rounds of %s each, with the interquartile range in parentheses. Each ratio compares results from the same round.\n%s%s, load average %s before the run. Bulk TCP uses %s.\n",
-		table(plain, rows, o.streams), o.rounds, o.length, machine, wire, before, strings.ToUpper(o.congestion))
+		table(baseline, rows, o.streams), o.rounds, o.length, machine, wire, before, strings.ToUpper(o.congestion))
 	fmt.Print("\n", text)
-	if o.write == "" || plain == nil {
+	if o.write == "" || baseline == nil {
 		return nil
 	}
 	return write(o.write, text, chart(rows))
@@ -312,7 +312,7 @@ type ratio struct {
 
 // table formats the results as Markdown: absolute numbers for the baseline, if there is one, and ratios for the other
 // paths. It omits columns that were not measured.
-func table(plain *path, rows []ratio, streams int) string {
+func table(baseline *path, rows []ratio, streams int) string {
 	var b strings.Builder
 	var taken []int
 	for m := range measures {
@@ -329,9 +329,9 @@ func table(plain *path, rows []ratio, streams int) string {
 	}
 	line("path", func(m int) string { return strings.Replace(measures[m].name, "%d", fmt.Sprint(streams), 1) })
 	b.WriteString("|" + strings.Repeat("---|", len(taken)+1) + "\n")
-	if plain != nil {
-		line(plain.name, func(m int) string {
-			return fmt.Sprintf("%.3g %s", median(plain.figures[m])*measures[m].by, measures[m].unit)
+	if baseline != nil {
+		line(baseline.name, func(m int) string {
+			return fmt.Sprintf("%.3g %s", median(baseline.figures[m])*measures[m].by, measures[m].unit)
 		})
 	}
 	for _, r := range rows {
@@ -373,7 +373,7 @@ var charted = []struct {
 	measure       int
 	name, reading string
 	most          float64 // value at the right edge
-}{{one, "TCP, 1 flow", "longer is better", 1.4}, {p50, "latency", "shorter is better", 1.8}, {processor, "CPU time per round trip", "shorter is better", 2.3}}
+}{{tcpOneFlow, "TCP, 1 flow", "longer is better", 1.4}, {p50, "latency", "shorter is better", 1.8}, {cpuPerRoundTrip, "CPU time per round trip", "shorter is better", 2.3}}
 
 // chart draws a bar for each path in each column, and a line at the host-to-host baseline.
 func chart(rows []ratio) string {
@@ -383,12 +383,12 @@ func chart(rows []ratio) string {
 	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="12">`+"\n", left+len(charted)*(width+gap), full+10)
 	fmt.Fprintf(&b, `<rect width="100%%" height="100%%" fill="#fff"/>`+"\n")
 	for i, r := range rows {
-		colour := "#9aa5b1"
+		color := "#9aa5b1"
 		if strings.HasPrefix(r.name, "isthmus") {
-			colour = "#2f6f9f"
+			color = "#2f6f9f"
 		}
 		if strings.HasSuffix(r.name, "kernel path") {
-			colour = "#a9c6da"
+			color = "#a9c6da"
 		}
 		y := 46 + height*i
 		fmt.Fprintf(&b, `<text x="%d" y="%d" text-anchor="end">%s</text>`+"\n", left-8, y+12, r.name)
@@ -396,7 +396,7 @@ func chart(rows []ratio) string {
 			x, ratio := left+n*(width+gap), median(r.figures(c.measure))
 			long := min(ratio/c.most, 1) * width
 			fmt.Fprintf(&b, `<rect x="%d" y="%d" width="%.0f" height="%d" fill="%s"/><text x="%.0f" y="%d" font-size="10">%.2f</text>`+"\n",
-				x, y, long, height-6, colour, float64(x)+min(long+4, width-20), y+12, ratio)
+				x, y, long, height-6, color, float64(x)+min(long+4, width-20), y+12, ratio)
 		}
 	}
 	for n, c := range charted {

@@ -31,7 +31,7 @@ func compare(ctx context.Context, o options, kinds []lanKind, tunnels bool) (err
 	if err := install(ctx, l.Hosts(), ref); err != nil {
 		return err
 	}
-	plain, err := hostPath(ctx, l.Hosts())
+	baseline, err := hostPath(ctx, l.Hosts())
 	if err != nil {
 		return err
 	}
@@ -39,11 +39,11 @@ func compare(ctx context.Context, o options, kinds []lanKind, tunnels bool) (err
 	if err != nil {
 		return err
 	}
-	rows, err := o.rowsOf(ctx, l, networks, plain)
+	rows, err := o.rowsOf(ctx, l, networks, baseline)
 	if err != nil {
 		return err
 	}
-	if err := report(ctx, o, l, plain, rows); err != nil || !tunnels {
+	if err := report(ctx, o, l, baseline, rows); err != nil || !tunnels {
 		return err
 	}
 	return startsOf(ctx, l.Hosts(), o.rounds)
@@ -99,7 +99,7 @@ func networksOf(ctx context.Context, l *lab.Lab, kinds []lanKind, tunnels bool) 
 		return nil, err
 	}
 	others = append(others, named{"flannel, vxlan", "flannel-vxlan"}, named{"flannel, host-gw", "flannel-host-gw"})
-	made, err := routed(ctx, l.Hosts(), "", ", kernel path")
+	made, err := createModeNetworks(ctx, l.Hosts(), "", ", kernel path")
 	return append(append(others, made...), ours...), err
 }
 
@@ -113,7 +113,7 @@ var modes = []struct{ name, option string }{
 
 // createModeNetworks creates one network of each mode on a cluster for each label suffix. The networks for the second
 // suffix have fast=off.
-func routed(ctx context.Context, hosts []*lab.Host, suffixes ...string) (all []named, err error) {
+func createModeNetworks(ctx context.Context, hosts []*lab.Host, suffixes ...string) (all []named, err error) {
 	for i, m := range modes {
 		for n, suffix := range suffixes {
 			network := fmt.Sprintf("%s%d", strings.Replace(m.option, "=", "-", 1), n)
@@ -151,7 +151,7 @@ func install(ctx context.Context, hosts []*lab.Host, ref string) error {
 type path struct {
 	name    string
 	ends    [2]end // client and server
-	asks    *lab.Host
+	client  *lab.Host
 	sandbox string // network namespace of the client; empty for the host's
 	figures [len(measures)][]float64
 }
@@ -162,25 +162,25 @@ var measures = [...]struct {
 	name, unit string
 	by         float64
 }{
-	one:         {"TCP, 1 flow", "Gbit/s", 1e-3},
-	several:     {"TCP, %d flows", "Gbit/s", 1e-3},
-	packetRate:  {"small packets", "k/s", 1e-3},
-	p50:         {"latency p50", "µs", 1},
-	p99:         {"latency p99", "µs", 1},
-	connectRate: {"new connections", "k/s", 1e-3},
-	processor:   {"CPU time per round trip", "µs", 1},
-	gigabyte:    {"CPU time per GB", "ms", 1},
+	tcpOneFlow:      {"TCP, 1 flow", "Gbit/s", 1e-3},
+	tcpManyFlows:    {"TCP, %d flows", "Gbit/s", 1e-3},
+	packetRate:      {"small packets", "k/s", 1e-3},
+	p50:             {"latency p50", "µs", 1},
+	p99:             {"latency p99", "µs", 1},
+	connectRate:     {"new connections", "k/s", 1e-3},
+	cpuPerRoundTrip: {"CPU time per round trip", "µs", 1},
+	cpuPerGB:        {"CPU time per GB", "ms", 1},
 }
 
 const (
-	one = iota
-	several
+	tcpOneFlow = iota
+	tcpManyFlows
 	packetRate
 	p50
 	p99
 	connectRate
-	processor
-	gigabyte
+	cpuPerRoundTrip
+	cpuPerGB
 )
 
 // batchesPerRound is the number of batches that costs runs per round. Each takes about 20 ms.
@@ -191,20 +191,20 @@ func hostPath(ctx context.Context, hosts []*lab.Host) (*path, error) {
 	if err := hosts[0].Command(ctx, "box", "serve").Start(); err != nil {
 		return nil, err
 	}
-	p := &path{name: plainName, asks: hosts[1]}
+	p := &path{name: baselineName, client: hosts[1]}
 	for i, h := range []*lab.Host{hosts[1], hosts[0]} {
 		p.ends[i] = end{h.Path("/proc/1/ns/net"), h.IP()}
 	}
 	return p, nil
 }
 
-const plainName = "host-to-host"
+const baselineName = "host-to-host"
 
 // containerPath starts a container on each host in the given network, and returns the path from the second host to the
 // first.
 func containerPath(ctx context.Context, hosts []*lab.Host, name, network string) (*path, error) {
 	progress("starting containers of " + name)
-	p := &path{name: name, asks: hosts[1]}
+	p := &path{name: name, client: hosts[1]}
 	for i, h := range []*lab.Host{hosts[1], hosts[0]} {
 		id, err := h.Docker(ctx, "run", "-d", "--network", network, lab.Image, "box", "serve")
 		if err != nil {
@@ -216,7 +216,7 @@ func containerPath(ctx context.Context, hosts []*lab.Host, name, network string)
 		}
 		sandbox, addr, _ := strings.Cut(out, " ")
 		// From outside the host, its symbolic link /var/run would resolve to this machine's /run.
-		p.ends[i].space = h.Path(strings.TrimPrefix(sandbox, "/var"))
+		p.ends[i].netns = h.Path(strings.TrimPrefix(sandbox, "/var"))
 		if p.ends[i].addr, err = netip.ParseAddr(addr); err != nil {
 			return nil, fmt.Errorf("find %s of %s on %s: %w", id, network, h.Name, err)
 		}
@@ -229,12 +229,12 @@ func containerPath(ctx context.Context, hosts []*lab.Host, name, network string)
 
 // runBox runs a box measurement at the client end of the path. It enters containers with nsenter, because docker exec
 // would take longer than the measurement.
-func (p *path) ask(ctx context.Context, into any, args ...string) error {
+func (p *path) runBox(ctx context.Context, into any, args ...string) error {
 	args = append(append([]string{"box"}, args...), p.ends[1].addr.String())
 	if p.sandbox != "" {
 		args = append([]string{"nsenter", "--net=" + p.sandbox}, args...)
 	}
-	out, err := p.asks.Exec(ctx, args...)
+	out, err := p.client.Exec(ctx, args...)
 	if err == nil {
 		err = json.Unmarshal([]byte(out), into)
 	}
@@ -244,14 +244,14 @@ func (p *path) ask(ctx context.Context, into any, args ...string) error {
 	return nil
 }
 
-func (p *path) note(measure int, figure float64) {
+func (p *path) record(measure int, figure float64) {
 	p.figures[measure] = append(p.figures[measure], figure)
 }
 
 func (p *path) throughput(ctx context.Context, o options) error {
 	var got struct{ MbitPerSecond float64 }
-	err := p.ask(ctx, &got, "throughput", "--streams", fmt.Sprint(o.streams), "--congestion", o.congestion, "--for", o.length.String())
-	p.note(several, got.MbitPerSecond)
+	err := p.runBox(ctx, &got, "throughput", "--streams", fmt.Sprint(o.streams), "--congestion", o.congestion, "--for", o.length.String())
+	p.record(tcpManyFlows, got.MbitPerSecond)
 	return err
 }
 
@@ -260,23 +260,23 @@ func (p *path) oneFlow(o options, others bool) error {
 	if err != nil {
 		return fmt.Errorf("measure one flow over %s: %w", p.name, err)
 	}
-	p.note(one, float64(bytes)*8/1e6/o.length.Seconds())
-	p.note(gigabyte, spent.Seconds()*1000/(float64(bytes)/1e9))
+	p.record(tcpOneFlow, float64(bytes)*8/1e6/o.length.Seconds())
+	p.record(cpuPerGB, spent.Seconds()*1000/(float64(bytes)/1e9))
 	return nil
 }
 
 func (p *path) rate(ctx context.Context, measure int, what string, length time.Duration) error {
 	var got struct{ PerSecond float64 }
-	err := p.ask(ctx, &got, what, "--for", length.String())
-	p.note(measure, got.PerSecond)
+	err := p.runBox(ctx, &got, what, "--for", length.String())
+	p.record(measure, got.PerSecond)
 	return err
 }
 
 func (p *path) roundTrips(ctx context.Context, length time.Duration) error {
 	var got struct{ P50Micros, P99Micros float64 }
-	err := p.ask(ctx, &got, "rr", "--for", length.String())
-	p.note(p50, got.P50Micros)
-	p.note(p99, got.P99Micros)
+	err := p.runBox(ctx, &got, "rr", "--for", length.String())
+	p.record(p50, got.P50Micros)
+	p.record(p99, got.P99Micros)
 	return err
 }
 
@@ -312,7 +312,7 @@ func measure(ctx context.Context, o options, paths []*path) error {
 			return err
 		}
 		for i, p := range paths {
-			p.note(processor, spent[i])
+			p.record(cpuPerRoundTrip, spent[i])
 		}
 	}
 	return nil

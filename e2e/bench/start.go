@@ -21,12 +21,12 @@ import (
 // starts measures container starts on one host while it watches the FDB of another host.
 type starts struct {
 	host       *lab.Host
-	seen       chan sighting
+	seen       chan fdbEvent
 	run, entry []float64 // ms until docker run returned, and until the other host had the FDB entry
 }
 
 // An fdbEvent is a change to the forwarding database.
-type sighting struct {
+type fdbEvent struct {
 	line string
 	at   time.Time
 }
@@ -41,10 +41,10 @@ func watchStarts(ctx context.Context, hosts []*lab.Host) (*starts, error) {
 	if err := monitor.Start(); err != nil {
 		return nil, err
 	}
-	s := &starts{host: hosts[0], seen: make(chan sighting, 1024)}
+	s := &starts{host: hosts[0], seen: make(chan fdbEvent, 1024)}
 	go func() {
 		for scan := bufio.NewScanner(out); scan.Scan(); {
-			s.seen <- sighting{scan.Text(), time.Now()}
+			s.seen <- fdbEvent{scan.Text(), time.Now()}
 		}
 	}()
 	return s, nil
@@ -94,15 +94,15 @@ func startsOf(ctx context.Context, hosts []*lab.Host, rounds int) error {
 }
 
 // A pluginClient calls the plugin of a host as its engine would.
-type caller struct {
-	host   *lab.Host
-	dir    *os.File // the socket's directory, kept open
-	leads  bool
-	held   []map[string]any // allocated addresses
-	client http.Client
+type pluginClient struct {
+	host     *lab.Host
+	dir      *os.File // the socket's directory, kept open
+	isLeader bool
+	held     []map[string]any // allocated addresses
+	client   http.Client
 }
 
-func newCaller(ctx context.Context, h *lab.Host) (*caller, error) {
+func newPluginClient(ctx context.Context, h *lab.Host) (*pluginClient, error) {
 	id, err := h.Docker(ctx, "plugin", "inspect", "-f", "{{.Id}}", driver)
 	if err != nil {
 		return nil, err
@@ -113,14 +113,14 @@ func newCaller(ctx context.Context, h *lab.Host) (*caller, error) {
 		return nil, err
 	}
 	socket := fmt.Sprintf("/proc/self/fd/%d/isthmus.sock", dir.Fd())
-	c := &caller{host: h, dir: dir}
+	c := &pluginClient{host: h, dir: dir}
 	c.client.Transport = &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}}
 	return c, nil
 }
 
-func (c *caller) call(ctx context.Context, method string, request map[string]any) (map[string]any, error) {
+func (c *pluginClient) call(ctx context.Context, method string, request map[string]any) (map[string]any, error) {
 	body, err := json.Marshal(request)
 	if err != nil {
 		return nil, err
@@ -146,7 +146,7 @@ func (c *caller) call(ctx context.Context, method string, request map[string]any
 }
 
 // address requests any address from a pool and returns the duration of the request in milliseconds.
-func (c *caller) address(ctx context.Context, pool any) (float64, error) {
+func (c *pluginClient) address(ctx context.Context, pool any) (float64, error) {
 	begin := time.Now()
 	answer, err := c.call(ctx, "IpamDriver.RequestAddress", map[string]any{"PoolID": pool})
 	took := float64(time.Since(begin).Microseconds()) / 1000
@@ -171,12 +171,12 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 	if err != nil {
 		return err
 	}
-	var callers []*caller
+	var callers []*pluginClient
 	for _, h := range l.Hosts() {
 		if err := h.InstallPlugin(ctx, ref, "JOIN=host1,host2,host3", "CLUSTER_KEY=only for the benchmark"); err != nil {
 			return err
 		}
-		c, err := newCaller(ctx, h)
+		c, err := newPluginClient(ctx, h)
 		if err != nil {
 			return err
 		}
@@ -192,7 +192,7 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 			return err
 		}
 	}
-	var hand, leader, follower []float64
+	var leased, leader, follower []float64
 	for i := range samples {
 		subnet := fmt.Sprintf("10.%d.%d.0/24", i/256, i%256)
 		for _, c := range callers {
@@ -204,7 +204,7 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 			if err != nil {
 				return err
 			}
-			if c.leads {
+			if c.isLeader {
 				leader = append(leader, took)
 			} else {
 				follower = append(follower, took)
@@ -212,7 +212,7 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 			if took, err = c.address(ctx, pool["PoolID"]); err != nil {
 				return err
 			}
-			hand = append(hand, took)
+			leased = append(leased, took)
 		}
 		for _, c := range callers {
 			if err := c.forget(ctx, subnet); err != nil {
@@ -225,7 +225,7 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 	for _, row := range []struct {
 		name string
 		took []float64
-	}{{"from a leased block", hand}, {"with a new block, on the leader", leader}, {"with a new block, on a follower", follower}} {
+	}{{"from a leased block", leased}, {"with a new block, on the leader", leader}, {"with a new block, on a follower", follower}} {
 		fmt.Fprintf(w, "%s\t%.1f\t%.1f\t%.1f\t%d\n", row.name, quantile(row.took, 0.5), quantile(row.took, 0.99), quantile(row.took, 1), len(row.took))
 	}
 	return w.Flush()
@@ -233,7 +233,7 @@ func refills(ctx context.Context, samples int, plugin string) (err error) {
 
 // forget permanently releases a pool and its addresses, and waits until the cluster has committed that, so that the
 // next measurement is not delayed.
-func (c *caller) forget(ctx context.Context, subnet string) error {
+func (c *pluginClient) forget(ctx context.Context, subnet string) error {
 	pool := c.held[0]["PoolID"]
 	for _, a := range c.held {
 		if _, err := c.call(ctx, "IpamDriver.ReleaseAddress", a); err != nil {
@@ -273,7 +273,7 @@ func (c *caller) forget(ctx context.Context, subnet string) error {
 }
 
 // get queries the plugin's own API.
-func (c *caller) get(name string, into any) error {
+func (c *pluginClient) get(name string, into any) error {
 	res, err := c.client.Get("http://plugin/isthmus/v1/" + name)
 	if err != nil {
 		return err
@@ -283,7 +283,7 @@ func (c *caller) get(name string, into any) error {
 }
 
 // awaitVoters waits until the host's cluster has n healthy voters, and records whether the host is the leader.
-func (c *caller) awaitVoters(ctx context.Context, n int) error {
+func (c *pluginClient) awaitVoters(ctx context.Context, n int) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
 	for {
@@ -306,7 +306,7 @@ func (c *caller) awaitVoters(ctx context.Context, n int) error {
 			}
 			led = led || v.Leader
 			if v.Leader {
-				c.leads = v.Name == status.Name
+				c.isLeader = v.Name == status.Name
 			}
 		}
 		if voters == n && led {
@@ -324,7 +324,7 @@ func progress(step string) { fmt.Fprintln(os.Stderr, step) }
 
 // measureDNS compares DNS lookups in containers with and without isthmus, for a container name and for a name that an
 // external server answers.
-func names(ctx context.Context, o options) (err error) {
+func measureDNS(ctx context.Context, o options) (err error) {
 	l, down, err := up(ctx, 1)
 	if err != nil {
 		return err
@@ -366,11 +366,11 @@ func names(ctx context.Context, o options) (err error) {
 			for n := range 2 {
 				n = (n + round) % 2
 				who, name := [2]string{"isthmus", "docker"}[n], [2]string{r.ours, r.docker}[n]
-				alone, err := ask(ctx, h, who, name, 1, o.length)
+				alone, err := measureLookups(ctx, h, who, name, 1, o.length)
 				if err != nil {
 					return err
 				}
-				many, err := ask(ctx, h, who, name, 4*o.streams, o.length)
+				many, err := measureLookups(ctx, h, who, name, 4*o.streams, o.length)
 				if err != nil {
 					return err
 				}
@@ -386,10 +386,10 @@ func names(ctx context.Context, o options) (err error) {
 	return nil
 }
 
-type asked struct{ PerSecond, P50Micros float64 }
+type lookupStats struct{ PerSecond, P50Micros float64 }
 
 // measureLookups measures lookups of a name in a container.
-func ask(ctx context.Context, h *lab.Host, container, name string, clients int, length time.Duration) (got asked, err error) {
+func measureLookups(ctx context.Context, h *lab.Host, container, name string, clients int, length time.Duration) (got lookupStats, err error) {
 	out, err := h.Docker(ctx, "exec", container, "box", "ask", "--for", length.String(), "--clients", fmt.Sprint(clients), name)
 	if err == nil {
 		err = json.Unmarshal([]byte(out), &got)

@@ -39,12 +39,12 @@ func TestRatiosAreOfRounds(t *testing.T) {
 }
 
 func TestTable(t *testing.T) {
-	plain, ours := &path{name: "host-to-host"}, &path{name: "isthmus routed"}
+	baseline, ours := &path{name: "host-to-host"}, &path{name: "isthmus routed"}
 	for m := range measures {
-		plain.figures[m] = []float64{100, 200, 300}
+		baseline.figures[m] = []float64{100, 200, 300}
 		ours.figures[m] = []float64{110, 190, 300}
 	}
-	got := table(plain, []ratio{{ours.name, ours, plain}}, 8)
+	got := table(baseline, []ratio{{ours.name, ours, baseline}}, 8)
 	want, err := os.ReadFile("testdata/table.md")
 	if err != nil {
 		t.Fatal(err)

@@ -145,7 +145,7 @@ func (h *Host) powerOn(ctx context.Context) error {
 	if err := h.boot(h.lab.toolPath(), h.lab.config.Detached); err != nil {
 		return err
 	}
-	if err := h.lab.remember(h.node); err != nil {
+	if err := h.lab.saveNode(h.node); err != nil {
 		return err
 	}
 	return h.lab.plugIn(ctx, h)
@@ -176,15 +176,15 @@ func (h *Host) Reboot(ctx context.Context) error {
 }
 
 const (
-	engineLog  = "/var/log/dockerd.log"
-	enginePID  = "/run/docker.pid"
-	startLimit = 3 * time.Minute // crash recovery on a busy machine can be slow
-	stopLimit  = 60 * time.Second
-	lastWords  = 60 // log lines to search for transientErrors
+	engineLog    = "/var/log/dockerd.log"
+	enginePID    = "/run/docker.pid"
+	startLimit   = 3 * time.Minute // crash recovery on a busy machine can be slow
+	stopLimit    = 60 * time.Second
+	logTailLines = 60 // log lines to search for transientErrors
 )
 
 // transientErrors are log messages of engine failures after which systemd would restart the engine.
-var again = []string{
+var transientErrors = []string{
 	// The engine waits 15 s for containerd, which is too short on an emulated or busy machine.
 	"timeout waiting for containerd to start",
 	// The engine waits less than 2 s for a network plugin, and crashes if the plugin is late (moby pull request 51488).
@@ -206,8 +206,8 @@ func (h *Host) StartEngine(ctx context.Context) error {
 			}
 		}
 		err = h.awaitEngine(ctx, pid)
-		said := tail(h.Logs(), lastWords)
-		if err == nil || ctx.Err() != nil || !slices.ContainsFunc(again, func(words string) bool { return strings.Contains(said, words) }) {
+		output := tail(h.Logs(), logTailLines)
+		if err == nil || ctx.Err() != nil || !slices.ContainsFunc(transientErrors, func(words string) bool { return strings.Contains(output, words) }) {
 			return err
 		}
 	}
@@ -226,11 +226,11 @@ func (h *Host) awaitEngine(ctx context.Context, pid int) error {
 		if !h.running(pid) {
 			return false, fmt.Errorf("the process exited:\n%s", tail(h.Logs(), 20))
 		}
-		return h.answers(ctx), nil
+		return h.responds(ctx), nil
 	})
 }
 
-func (h *Host) answers(ctx context.Context) bool {
+func (h *Host) responds(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://docker/_ping", nil)
@@ -264,12 +264,12 @@ func (h *Host) enginePID() (int, error) {
 }
 
 // StopEngine stops the engine gracefully, which first stops containers and plugins.
-func (h *Host) StopEngine(ctx context.Context) error { return h.endEngine(ctx, "TERM") }
+func (h *Host) StopEngine(ctx context.Context) error { return h.signalEngine(ctx, "TERM") }
 
 // KillEngine kills the engine. Containers and plugins keep running.
-func (h *Host) KillEngine(ctx context.Context) error { return h.endEngine(ctx, "KILL") }
+func (h *Host) KillEngine(ctx context.Context) error { return h.signalEngine(ctx, "KILL") }
 
-func (h *Host) endEngine(ctx context.Context, signal string) error {
+func (h *Host) signalEngine(ctx context.Context, signal string) error {
 	ctx, cancel := context.WithTimeout(ctx, stopLimit)
 	defer cancel()
 	pid, err := h.enginePID()
@@ -333,7 +333,7 @@ func (h *Host) startEngineService(ctx context.Context) error {
 	if _, err := h.Exec(ctx, "systemctl", "start", "docker"); err != nil {
 		return fmt.Errorf("%w:\n%s", err, tail(h.Logs(), 20))
 	}
-	return await(ctx, "start engine of "+h.Name, func() (bool, error) { return h.answers(ctx), nil })
+	return await(ctx, "start engine of "+h.Name, func() (bool, error) { return h.responds(ctx), nil })
 }
 
 // journal returns the systemd journal of the current boot.

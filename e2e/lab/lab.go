@@ -195,7 +195,7 @@ func (l *Lab) Hosts() []*Host { return append([]*Host(nil), l.hosts...) }
 func (l *Lab) Host(i int) *Host { return l.hosts[i-1] }
 
 // saveNode records a node's new init process for other processes and for Sweep.
-func (l *Lab) remember(n *node) error {
+func (l *Lab) saveNode(n *node) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.state.Nodes[n.name] = n.pid()
@@ -203,7 +203,7 @@ func (l *Lab) remember(n *node) error {
 }
 
 // deleteNode removes a node permanently from the lab's state.
-func (l *Lab) forget(n *node) error {
+func (l *Lab) deleteNode(n *node) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.state.Nodes, n.name)
@@ -375,12 +375,12 @@ func (h *Host) watchedLogs() string {
 }
 
 // stackTrace matches the start of the stack trace that a Go program prints after a panic, a fatal error or a signal.
-var trace = regexp.MustCompile(`(?m)^.*\bgoroutine \d+ .*\[`)
+var stackTrace = regexp.MustCompile(`(?m)^.*\bgoroutine \d+ .*\[`)
 
 // crashIn returns the lines around the first crash in an engine log, which includes the output of plugins. It returns
 // "" if there is no crash.
 func crashIn(log string) string {
-	at := trace.FindStringIndex(log)
+	at := stackTrace.FindStringIndex(log)
 	if at == nil {
 		return ""
 	}

@@ -29,7 +29,7 @@ func within(t *testing.T, limit time.Duration, what string, cond func() bool) {
 
 // TestHosts checks the lab features that other tests rely on. It uses a single lab because starting one is slow.
 func TestHosts(t *testing.T) {
-	var made trace
+	var made stackTrace
 	t.Run("lab", func(t *testing.T) {
 		l := lab.New(t, lab.Config{Hosts: 3})
 		made.note(t, l)
@@ -149,7 +149,7 @@ func TestOwner(t *testing.T) {
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
-			made := trace{ids: []string{c.id}}
+			made := stackTrace{ids: []string{c.id}}
 			owned := false
 			lines := bufio.NewScanner(stdout)
 			for lines.Scan() && !(owned && lines.Text() == "") {
@@ -199,10 +199,10 @@ func TestTwoLabs(t *testing.T) {
 	lab.Must(t)(a.Host(1).Docker(ctx, "ps"))
 }
 
-// trace records the IDs and namespaces of labs while they run.
-type trace struct{ ids, namespaces []string }
+// stackTrace records the IDs and namespaces of labs while they run.
+type stackTrace struct{ ids, namespaces []string }
 
-func (r *trace) note(t *testing.T, l *lab.Lab) {
+func (r *stackTrace) note(t *testing.T, l *lab.Lab) {
 	t.Helper()
 	r.ids = append(r.ids, l.ID())
 	r.namespaces = append(r.namespaces, namespaces(t, l)...)
@@ -235,7 +235,7 @@ func machineNamespaces(t *testing.T) []string {
 }
 
 // left returns the recorded namespaces that still exist.
-func (r *trace) left(t *testing.T) []string {
+func (r *stackTrace) left(t *testing.T) []string {
 	t.Helper()
 	out, err := exec.Command("lsns", "-n", "-o", "NS").Output()
 	if err != nil {
@@ -246,7 +246,7 @@ func (r *trace) left(t *testing.T) []string {
 }
 
 // gone fails the test if anything is left of the recorded labs.
-func (r *trace) gone(t *testing.T) {
+func (r *stackTrace) gone(t *testing.T) {
 	t.Helper()
 	if len(r.namespaces) < 5 {
 		t.Fatalf("saw only the namespaces %q of a lab", r.namespaces)

@@ -227,7 +227,7 @@ func (l *Lab) startSwitch(ctx context.Context) error {
 	if err := l.sw.boot(l.toolPath(), l.config.Detached); err != nil {
 		return err
 	}
-	if err := l.remember(l.sw); err != nil {
+	if err := l.saveNode(l.sw); err != nil {
 		return err
 	}
 	lines := append([]string{

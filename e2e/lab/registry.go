@@ -47,8 +47,8 @@ func (l *Lab) startRegistry(ctx context.Context) error {
 	}
 	return await(ctx, "start registry", func() (bool, error) {
 		if !l.sw.running(pid) {
-			said, _ := os.ReadFile(l.sw.disk(log))
-			return false, fmt.Errorf("the process exited:\n%s", tail(string(said), 10))
+			output, _ := os.ReadFile(l.sw.disk(log))
+			return false, fmt.Errorf("the process exited:\n%s", tail(string(output), 10))
 		}
 		return l.sw.listens(registryPort), nil
 	})

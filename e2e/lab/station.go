@@ -67,7 +67,7 @@ func (s *Station) start(ctx context.Context, addrs []netip.Prefix) error {
 	if err := s.node.boot(s.lab.toolPath(), s.lab.config.Detached); err != nil {
 		return err
 	}
-	if err := s.lab.remember(s.node); err != nil {
+	if err := s.lab.saveNode(s.node); err != nil {
 		return err
 	}
 	if err := s.lab.connect(ctx, s.node, s.Name, "eth0", ""); err != nil {
@@ -110,7 +110,7 @@ func (s *Station) Remove(ctx context.Context) error {
 	if err := s.lab.unplug(ctx, s.Name); err != nil {
 		return err
 	}
-	if err := s.lab.forget(s.node); err != nil {
+	if err := s.lab.deleteNode(s.node); err != nil {
 		return err
 	}
 	return os.RemoveAll(s.node.dir)
@@ -157,10 +157,10 @@ func (h *Host) Capture(ctx context.Context, iface, filter string) (*Capture, err
 	if err := cmd.Start(); err != nil {
 		return fail(err)
 	}
-	var said strings.Builder
+	var output strings.Builder
 	errLines := bufio.NewScanner(stderr)
 	for errLines.Scan() {
-		said.WriteString(errLines.Text() + "\n")
+		output.WriteString(errLines.Text() + "\n")
 		if strings.Contains(errLines.Text(), "listening on") {
 			go io.Copy(io.Discard, stderr)
 			go c.read(stdout)
@@ -168,7 +168,7 @@ func (h *Host) Capture(ctx context.Context, iface, filter string) (*Capture, err
 		}
 	}
 	end()
-	return fail(errors.Join(cmd.Wait(), errors.New(said.String())))
+	return fail(errors.Join(cmd.Wait(), errors.New(output.String())))
 }
 
 // read collects the packets from tcpdump's output, in which continuation lines are indented.

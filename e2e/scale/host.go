@@ -33,17 +33,17 @@ import (
 var secret = []byte("of hosts on loopback")
 
 // A request is a command for a host process, which responds with a reply.
-type order struct {
-	Restore *[2]int // restores a cluster state with this many hosts and networks
-	Crowd   int     // sets the addresses of this many simulated hosts, as gossip would
-	Propose []cluster.Command
-	Create  int    // starts both drivers and creates this many networks through them
-	Records bool   // with Create: the simulated hosts publish gossip records
-	Profile string // starts a CPU profile in this file; the next request stops it
-	Collect bool   // collects garbage, as Go does every two minutes anyway
+type request struct {
+	Restore        *[2]int // restores a cluster state with this many hosts and networks
+	SimulatedAddrs int     // sets the addresses of this many simulated hosts, as gossip would
+	Propose        []cluster.Command
+	Create         int    // starts both drivers and creates this many networks through them
+	Records        bool   // with Create: the simulated hosts publish gossip records
+	Profile        string // starts a CPU profile in this file; the next request stops it
+	Collect        bool   // collects garbage, as Go does every two minutes anyway
 }
 
-type answer struct {
+type reply struct {
 	Error  string
 	Status ledger.Status
 	Size   int // size of the restored cluster state as JSON
@@ -101,7 +101,7 @@ func (p *process) kill() {
 	}
 }
 
-func (p *process) ask(o order) (a answer, err error) {
+func (p *process) call(o request) (a reply, err error) {
 	if err = p.in.Encode(o); err == nil {
 		err = p.out.Decode(&a)
 	}
@@ -137,7 +137,7 @@ func serve(args []string) error {
 		go func() { check(run(context.Background())) }()
 	}
 	for in, out := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout); ; {
-		var o order
+		var o request
 		if in.Decode(&o) != nil {
 			return nil
 		}
@@ -147,7 +147,7 @@ func serve(args []string) error {
 	}
 }
 
-func quiet() logrus.FieldLogger {
+func discardLogger() logrus.FieldLogger {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	return log
@@ -161,8 +161,8 @@ func open(dir string, index int) (*host, error) {
 	if err != nil {
 		return nil, err
 	}
-	h, key, at, name, log := &host{db: db}, keyOf(index), addressOf(os.Getppid(), index), fmt.Sprint("host", index), quiet()
-	if h.transport, err = transport.Listen(transport.Config{Address: at, Secret: secret, Identity: key, Log: log, Cluster: ledgersCluster{host: h}}); err != nil {
+	h, key, at, name, log := &host{db: db}, keyOf(index), addressOf(os.Getppid(), index), fmt.Sprint("host", index), discardLogger()
+	if h.transport, err = transport.Listen(transport.Config{Address: at, Secret: secret, Identity: key, Log: log, Cluster: ledgerCluster{host: h}}); err != nil {
 		return nil, err
 	}
 	var join []string
@@ -183,12 +183,12 @@ func open(dir string, index int) (*host, error) {
 }
 
 // ledgerCluster gives the transport the cluster ID of a host's ledger.
-type ledgersCluster struct {
+type ledgerCluster struct {
 	transport.OpenCluster
 	host *host
 }
 
-func (c ledgersCluster) ID() cluster.ID { return c.host.ledger.ID() }
+func (c ledgerCluster) ID() cluster.ID { return c.host.ledger.ID() }
 
 // unlisted hides the hosts in the cluster state from gossip, because most of them are simulated and only follow the
 // Raft log.
@@ -196,7 +196,7 @@ type unlisted struct{ *ledger.Ledger }
 
 func (unlisted) Registry() *cluster.Registry { return &cluster.Registry{} }
 
-func (h *host) do(o order) (a answer) {
+func (h *host) do(o request) (a reply) {
 	var err error
 	pprof.StopCPUProfile()
 	if o.Create > 0 {
@@ -208,10 +208,10 @@ func (h *host) do(o order) (a answer) {
 	if o.Restore != nil {
 		a.Size, err = h.restore(o.Restore[0], o.Restore[1])
 	}
-	if o.Crowd > 0 {
+	if o.SimulatedAddrs > 0 {
 		at := map[cluster.HostID]netip.AddrPort{}
-		for i := range o.Crowd {
-			at[cluster.HostIDOf(ledgertest.KeyOf(i).Public().(ed25519.PublicKey))] = addressOf(os.Getppid(), wholeHosts+i)
+		for i := range o.SimulatedAddrs {
+			at[cluster.HostIDOf(ledgertest.KeyOf(i).Public().(ed25519.PublicKey))] = addressOf(os.Getppid(), realHosts+i)
 		}
 		h.ledger.UpdateAddresses(at)
 	}

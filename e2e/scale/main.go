@@ -33,7 +33,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-const wholeHosts = 8
+const realHosts = 8
 
 // options are the flags that apply to every cluster size.
 type options struct {
@@ -57,8 +57,8 @@ func main() {
 	}
 	for text := range strings.SplitSeq(*sizes, ",") {
 		hosts, err := strconv.Atoi(text)
-		if err != nil || hosts <= wholeHosts {
-			check(fmt.Errorf("-hosts: %q is not a number greater than %d", text, wholeHosts))
+		if err != nil || hosts <= realHosts {
+			check(fmt.Errorf("-hosts: %q is not a number greater than %d", text, realHosts))
 		}
 		check(measure(hosts, o))
 	}
@@ -94,24 +94,24 @@ func measure(hosts int, o options) error {
 		}
 	}()
 	fmt.Printf("\n%d hosts, each with %d networks\n", hosts, networks)
-	r.assemble(dir, hosts-wholeHosts, networks, joinOnly)
+	r.assemble(dir, hosts-realHosts, networks, joinOnly)
 	if joinOnly || r.err != nil {
 		return r.err
 	}
 	for _, p := range r.voters {
-		r.ask(p, order{Crowd: hosts - wholeHosts})
+		r.call(p, request{SimulatedAddrs: hosts - realHosts})
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	crowd, err := gather(ctx, hosts-wholeHosts, r.ask(r.hosts[0], order{}).Status)
-	defer crowd.Wait()
+	simulated, err := startSimulated(ctx, hosts-realHosts, r.call(r.hosts[0], request{}).Status)
+	defer simulated.Wait()
 	defer cancel()
-	if r.err = errors.Join(r.err, err); r.await(func() bool { return crowd.following() == hosts-wholeHosts }) {
+	if r.err = errors.Join(r.err, err); r.await(func() bool { return simulated.following() == hosts-realHosts }) {
 		r.follower = r.add(dir)
-		r.await(func() bool { return r.ask(r.follower, order{}).Status.Fresh })
+		r.await(func() bool { return r.call(r.follower, request{}).Status.Fresh })
 		if o.drivers {
-			r.ask(r.follower, order{Create: networks, Records: o.records})
+			r.call(r.follower, request{Create: networks, Records: o.records})
 		}
-		r.costs(crowd, networks)
+		r.costs(simulated, networks)
 	}
 	return r.err
 }
@@ -125,33 +125,33 @@ func (r *run) add(dir string) *process {
 // assemble makes the first host restore a cluster state, and makes the other hosts join.
 func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
 	first := r.add(dir)
-	size := r.ask(first, order{Restore: &[2]int{others, networks}}).Size
+	size := r.call(first, request{Restore: &[2]int{others, networks}}).Size
 	begun := time.Now()
 	p := r.add(dir)
-	r.await(func() bool { return r.ask(p, order{}).Status.Fresh })
+	r.await(func() bool { return r.call(p, request{}).Status.Fresh })
 	follows := time.Since(begun)
 	r.network(p, networks)
 	made := time.Since(begun)
 	r.add(dir) // a cluster of two hosts has only one voter
-	r.await(func() bool { return r.ask(p, order{}).Status.Role == ledger.Voter })
+	r.await(func() bool { return r.call(p, request{}).Status.Role == ledger.Voter })
 	fmt.Printf("  the cluster state is %.1f MB; a new host has a copy after %.1f s, creates a network after %.1f s, and becomes a voter after %.0f s\n",
 		float64(size)/1e6, follows.Seconds(), made.Seconds(), time.Since(begun).Seconds())
 	if joinOnly {
 		return
 	}
-	for len(r.hosts) < wholeHosts-1 {
+	for len(r.hosts) < realHosts-1 {
 		r.add(dir)
 	}
-	r.await(func() bool { return r.ask(first, order{}).Status.Quorum.Reachable == 5 })
+	r.await(func() bool { return r.call(first, request{}).Status.Quorum.Reachable == 5 })
 	for _, p := range r.hosts {
-		if r.ask(p, order{}).Status.Role == ledger.Voter {
+		if r.call(p, request{}).Status.Role == ledger.Voter {
 			r.voters = append(r.voters, p)
 		}
 	}
 }
 
 // costs measures and prints the table. A voter other than the leader proposes the changes.
-func (r *run) costs(crowd *crowd, networks int) {
+func (r *run) costs(simulated *simulatedHosts, networks int) {
 	const changes, apart = 40, 300 * time.Millisecond // spaced so that each change is written separately
 	leader := r.leader()
 	voters := slices.DeleteFunc(r.voters, func(p *process) bool { return p == leader })
@@ -160,7 +160,7 @@ func (r *run) costs(crowd *crowd, networks int) {
 	r.row("idle, per minute", 0.5, leader, func() { time.Sleep(30 * time.Second) })
 	r.row("new lease", changes, leader, func() {
 		for i := range changes {
-			r.ask(voters[0], order{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(i % networks)}}}})
+			r.call(voters[0], request{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(i % networks)}}}})
 			time.Sleep(apart)
 		}
 	})
@@ -175,7 +175,7 @@ func (r *run) costs(crowd *crowd, networks int) {
 	}
 	r.row("leader change", 1, nil, func() {
 		leader.kill()
-		r.await(func() bool { return r.leader() != leader && crowd.following() == crowd.size })
+		r.await(func() bool { return r.leader() != leader && simulated.following() == simulated.size })
 	})
 	leader = r.leader()
 	voters = slices.DeleteFunc(voters, func(p *process) bool { return p == leader })
@@ -188,10 +188,10 @@ func (r *run) costs(crowd *crowd, networks int) {
 	r.row("no leader, second minute", 1, nil, func() { time.Sleep(time.Minute) })
 	r.err = errors.Join(r.err, voters[0].start())
 	r.await(func() bool {
-		return slices.ContainsFunc(voters, func(p *process) bool { s := r.ask(p, order{}).Status; return s.Leader == p.id() })
+		return slices.ContainsFunc(voters, func(p *process) bool { s := r.call(p, request{}).Status; return s.Leader == p.id() })
 	})
 	begun := time.Now()
-	r.ask(r.follower, order{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(0)}}}})
+	r.call(r.follower, request{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(0)}}}})
 	fmt.Printf("  after a leader is elected again, the follower gets a lease in %.2f s\n", time.Since(begun).Seconds())
 }
 
@@ -204,11 +204,11 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 	}
 	var before []cost
 	for _, p := range who {
-		o := order{Collect: true}
+		o := request{Collect: true}
 		if p == r.follower && r.profiles != "" {
 			o.Profile = filepath.Join(r.profiles, strings.NewReplacer(" ", "-", ",", "").Replace(what)+".pprof")
 		}
-		before = append(before, r.ask(p, o).Cost)
+		before = append(before, r.call(p, o).Cost)
 	}
 	begun := time.Now()
 	do()
@@ -217,7 +217,7 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 		r.idle = map[*process]cost{}
 	}
 	for i, p := range who {
-		after := r.ask(p, order{})
+		after := r.call(p, request{})
 		c := after.Cost.plus(before[i], -1).plus(r.idle[p], -seconds)
 		if first {
 			r.idle[p] = cost{}.plus(c, 1/seconds)
@@ -231,7 +231,7 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 // network makes a host create a new network and lease its first block.
 func (r *run) network(p *process, number int) {
 	pool := ledgertest.PoolOf(number)
-	r.ask(p, order{Propose: []cluster.Command{
+	r.call(p, request{Propose: []cluster.Command{
 		{AttachPool: &cluster.AttachPool{Prefix: pool.Prefix}}, {SetGateway: &cluster.SetGateway{Pool: pool}},
 		{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{pool}}}, {Grant: &cluster.Grant{Pool: pool}},
 	}})
@@ -240,7 +240,7 @@ func (r *run) network(p *process, number int) {
 // leader returns the leader according to the measured host.
 func (r *run) leader() (leader *process) {
 	r.await(func() bool {
-		id := r.ask(r.follower, order{}).Status.Leader
+		id := r.call(r.follower, request{}).Status.Leader
 		i := slices.IndexFunc(r.hosts, func(p *process) bool { return p.id() == id })
 		if i >= 0 {
 			leader = r.hosts[i]
@@ -250,9 +250,9 @@ func (r *run) leader() (leader *process) {
 	return leader
 }
 
-func (r *run) ask(p *process, o order) (a answer) {
+func (r *run) call(p *process, o request) (a reply) {
 	if r.err == nil {
-		a, r.err = p.ask(o)
+		a, r.err = p.call(o)
 	}
 	return a
 }
@@ -260,27 +260,27 @@ func (r *run) ask(p *process, o order) (a answer) {
 func (r *run) await(ok func() bool) bool {
 	for begun := time.Now(); r.err == nil && !ok(); time.Sleep(100 * time.Millisecond) {
 		if time.Since(begun) > 2*time.Minute {
-			r.err = fmt.Errorf("timed out waiting for the cluster: %+v", r.ask(r.hosts[len(r.hosts)-1], order{}).Status)
+			r.err = fmt.Errorf("timed out waiting for the cluster: %+v", r.call(r.hosts[len(r.hosts)-1], request{}).Status)
 		}
 	}
 	return r.err == nil
 }
 
 // simulatedHosts are the hosts that exist only to put load on the voters.
-type crowd struct {
+type simulatedHosts struct {
 	sync.WaitGroup
 	size   int
 	served atomic.Int64
 }
 
-func (c *crowd) following() int { return int(c.served.Load()) }
+func (c *simulatedHosts) following() int { return int(c.served.Load()) }
 
 // startSimulated starts simulated hosts that follow the cluster's leader until ctx is canceled.
-func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
-	c := &crowd{size: size}
+func startSimulated(ctx context.Context, size int, of ledger.Status) (*simulatedHosts, error) {
+	c := &simulatedHosts{size: size}
 	for i := range size {
 		t, err := transport.Listen(transport.Config{
-			Address: addressOf(os.Getpid(), wholeHosts+i), Secret: secret, Identity: ledgertest.KeyOf(i), Log: quiet(),
+			Address: addressOf(os.Getpid(), realHosts+i), Secret: secret, Identity: ledgertest.KeyOf(i), Log: discardLogger(),
 			Cluster: transport.OpenCluster(of.Cluster),
 		})
 		if err != nil {
@@ -293,7 +293,7 @@ func gather(ctx context.Context, size int, of ledger.Status) (*crowd, error) {
 }
 
 // follow waits until a voter knows the leader, and then follows that leader, claiming to be up to date.
-func (c *crowd) follow(ctx context.Context, client *rpc.Client, of ledger.Status) {
+func (c *simulatedHosts) follow(ctx context.Context, client *rpc.Client, of ledger.Status) {
 	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true}
 	for ; ctx.Err() == nil; time.Sleep(rand.N(time.Second)) {
 		var leader netip.AddrPort

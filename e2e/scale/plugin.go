@@ -36,14 +36,14 @@ func startPlugin(h *host) (*plugin, error) {
 	later := &struct{ *driver.Driver }{}
 	var err error
 	if p.ipam, err = ipam.Open(ipam.Config{
-		DB: h.db, Host: self, Ledger: h.ledger, Others: otherHosts{p.view}, Driver: later, LAN: noLAN{}, Log: quiet(),
+		DB: h.db, Host: self, Ledger: h.ledger, Others: otherHosts{p.view}, Driver: later, LAN: noLAN{}, Log: discardLogger(),
 	}); err != nil {
 		return nil, err
 	}
 	if p.driver, err = driver.Open(driver.Config{
 		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.New(), entries: map[string]kernel.State{}},
 		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip,
-		Addresses: p.ipam, Hosts: p.ipam, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Port: 4789, Log: quiet(),
+		Addresses: p.ipam, Hosts: p.ipam, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Port: 4789, Log: discardLogger(),
 	}); err != nil {
 		return nil, err
 	}

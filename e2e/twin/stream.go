@@ -42,27 +42,27 @@ var kinds = []kind{
 type Stream struct {
 	pair    Pair
 	full    int
-	asking  [2]*net.UDPConn
-	answers [2]*net.UDPConn
+	clients [2]*net.UDPConn
+	servers [2]*net.UDPConn
 	tcp     connection
 	running sync.WaitGroup
 
-	mu      sync.Mutex
-	look    uint32
-	sent    int                   // datagrams of each kind in the current sample
-	arrived map[string]int        // by kind, direction and headers
-	behind  map[*net.UDPConn]bool // sockets whose latest datagram belongs to the current sample
-	trips   int                   // completed TCP exchanges
+	mu       sync.Mutex
+	sample   uint32
+	sent     int                   // datagrams of each kind in the current sample
+	arrived  map[string]int        // by kind, direction and headers
+	draining map[*net.UDPConn]bool // sockets whose latest datagram belongs to the current sample
+	trips    int                   // completed TCP exchanges
 }
 
 const (
-	pace    = 30 * time.Millisecond
-	perLook = 25 // enough datagrams to outlast the fast path's cached decisions
+	pace      = 30 * time.Millisecond
+	perSample = 25 // enough datagrams to outlast the fast path's cached decisions
 )
 
 // Start starts a stream between a pair of containers.
 func Start(p Pair) (s *Stream, err error) {
-	s = &Stream{pair: p, arrived: map[string]int{}, behind: map[*net.UDPConn]bool{}}
+	s = &Stream{pair: p, arrived: map[string]int{}, draining: map[*net.UDPConn]bool{}}
 	if err := p.A.in(func() error {
 		link, err := net.InterfaceByName("eth0")
 		if err == nil {
@@ -75,20 +75,20 @@ func Start(p Pair) (s *Stream, err error) {
 	if s.tcp, err = p.connect(0, Port); err != nil {
 		return nil, err
 	}
-	for i := range s.asking {
-		if s.asking[i], err = p.A.udp(0); err != nil {
+	for i := range s.clients {
+		if s.clients[i], err = p.A.udp(0); err != nil {
 			return nil, err
 		}
-		s.running.Go(func() { s.receive(s.asking[i], p.B.IP) })
+		s.running.Go(func() { s.receive(s.clients[i], p.B.IP) })
 	}
 	s.running.Go(s.send)
-	s.running.Go(s.talk)
-	return s, s.Answer(p.B)
+	s.running.Go(s.exchangeTCP)
+	return s, s.SetResponder(p.B)
 }
 
 // SetResponder makes b reply to the datagrams. It must have the same address as the previous responder.
-func (s *Stream) Answer(b End) error {
-	for i, former := range s.answers {
+func (s *Stream) SetResponder(b End) error {
+	for i, former := range s.servers {
 		if former != nil {
 			former.Close()
 		}
@@ -96,7 +96,7 @@ func (s *Stream) Answer(b End) error {
 		if err != nil {
 			return err
 		}
-		s.answers[i] = c
+		s.servers[i] = c
 		s.running.Go(func() { s.receive(c, s.pair.A.IP) })
 	}
 	return nil
@@ -105,19 +105,19 @@ func (s *Stream) Answer(b End) error {
 // Stop stops the stream.
 func (s *Stream) Stop() {
 	s.tcp.abort()
-	for _, c := range slices.Concat(s.asking[:], s.answers[:]) {
+	for _, c := range slices.Concat(s.clients[:], s.servers[:]) {
 		c.Close()
 	}
 	s.running.Wait()
 }
 
-func (s *Stream) datagram(i int, look uint32) []byte {
+func (s *Stream) datagram(i int, sample uint32) []byte {
 	size := kinds[i].size
 	if size == 0 {
 		size = s.full
 	}
 	b := bytes.Repeat([]byte{'A' + byte(i)}, size)
-	binary.BigEndian.PutUint32(b[1:], look)
+	binary.BigEndian.PutUint32(b[1:], sample)
 	return b
 }
 
@@ -127,9 +127,9 @@ func (s *Stream) send() {
 	for {
 		time.Sleep(pace/2 + rand.N(pace))
 		s.mu.Lock()
-		look := s.look
-		if s.sent++; s.sent > perLook {
-			look = 0
+		sample := s.sample
+		if s.sent++; s.sent > perSample {
+			sample = 0
 		}
 		s.mu.Unlock()
 		for i, k := range kinds {
@@ -137,7 +137,7 @@ func (s *Stream) send() {
 			if k.segments > 1 {
 				control = append(control, message(unix.SOL_UDP, unix.UDP_SEGMENT, uint16(k.size))...)
 			}
-			_, _, err := s.asking[k.flow].WriteMsgUDPAddrPort(bytes.Repeat(s.datagram(i, look), k.segments), control, s.pair.B.at(Port+k.flow))
+			_, _, err := s.clients[k.flow].WriteMsgUDPAddrPort(bytes.Repeat(s.datagram(i, sample), k.segments), control, s.pair.B.at(Port+k.flow))
 			if errors.Is(err, net.ErrClosed) {
 				return
 			}
@@ -165,39 +165,39 @@ func message(level, name int32, value any) []byte {
 func (s *Stream) receive(c *net.UDPConn, peer netip.Addr) {
 	b, control := make([]byte, 1<<16), make([]byte, 128)
 	for {
-		n, told, _, from, err := c.ReadMsgUDPAddrPort(b, control)
+		n, controlLen, _, from, err := c.ReadMsgUDPAddrPort(b, control)
 		if err != nil {
 			return
 		}
-		i, look := int(b[0]-'A')%len(kinds), binary.BigEndian.Uint32(b[1:])
+		i, sample := int(b[0]-'A')%len(kinds), binary.BigEndian.Uint32(b[1:])
 		what := kinds[i].name + " reply"
 		if peer == s.pair.A.IP {
 			what = kinds[i].name + " request"
 			_, _, _ = c.WriteMsgUDPAddrPort(b[:n], s.headers(kinds[i]), from)
 		}
-		headers, _ := unix.ParseSocketControlMessage(control[:told])
+		headers, _ := unix.ParseSocketControlMessage(control[:controlLen])
 		for _, h := range headers {
 			what += fmt.Sprint(" ", h.Data[0])
 		}
 		if from.Addr() != peer {
 			what += " translated"
 		}
-		if !bytes.Equal(b[:n], s.datagram(i, look)) {
+		if !bytes.Equal(b[:n], s.datagram(i, sample)) {
 			what += " corrupted"
 		}
 		s.mu.Lock()
-		if look == s.look {
+		if sample == s.sample {
 			s.arrived[what] += 3 / kinds[i].segments
-			s.behind[c] = true
+			s.draining[c] = true
 		} else {
-			delete(s.behind, c)
+			delete(s.draining, c)
 		}
 		s.mu.Unlock()
 	}
 }
 
 // exchangeTCP sends one message at a time, so that segment sizes do not depend on the load.
-func (s *Stream) talk() {
+func (s *Stream) exchangeTCP() {
 	b := make([]byte, 4000)
 	for range time.Tick(pace) {
 		for _, size := range []int{100, 500, len(b)} {
@@ -218,32 +218,32 @@ func (s *Stream) talk() {
 }
 
 // Sample describes the traffic that arrived during one short interval.
-type Seen struct {
+type Sample struct {
 	UDP map[string]int // percentage delivered, by kind, direction, TTL and TOS
 	TCP bool           // whether the TCP connection made progress
 }
 
 // Sample observes the stream for a short interval.
-func (s *Stream) Look() Seen {
+func (s *Stream) Sample() Sample {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.look++
+	s.sample++
 	s.sent, s.trips, s.arrived = 0, 0, map[string]int{}
-	clear(s.behind)
-	for s.sent < perLook+4 || len(s.behind) > 0 && s.sent < 2*perLook { // wait for the datagrams in transit
+	clear(s.draining)
+	for s.sent < perSample+4 || len(s.draining) > 0 && s.sent < 2*perSample { // wait for the datagrams in transit
 		s.mu.Unlock()
 		time.Sleep(2 * pace)
 		s.mu.Lock()
 	}
-	seen := Seen{UDP: map[string]int{}, TCP: s.trips > 0}
+	seen := Sample{UDP: map[string]int{}, TCP: s.trips > 0}
 	for what, thirds := range s.arrived {
-		seen.UDP[what] = 100 * thirds / (3 * perLook)
+		seen.UDP[what] = 100 * thirds / (3 * perSample)
 	}
 	return seen
 }
 
 // DeliveryRate returns the percentage of all datagrams that arrived.
-func (s Seen) Share() (sum int) {
+func (s Sample) DeliveryRate() (sum int) {
 	for _, percent := range s.UDP {
 		sum += percent
 	}
@@ -252,7 +252,7 @@ func (s Seen) Share() (sum int) {
 
 // Differences returns the differences between two samples. A kind of datagram that arrived in only one sample is always
 // a difference. Otherwise, the counts may differ by a few datagrams.
-func (s Seen) Differences(other Seen) (out []string) {
+func (s Sample) Differences(other Sample) (out []string) {
 	if s.TCP != other.TCP {
 		out = append(out, fmt.Sprintf("TCP makes progress: %v and %v", s.TCP, other.TCP))
 	}

@@ -33,7 +33,7 @@ func Main(args []string) bool {
 	case stageEnter:
 		err = enter(args[1:])
 	case stageKeep:
-		err = keep()
+		err = watchOwner()
 	default:
 		return false
 	}
@@ -148,14 +148,14 @@ func Start(tool, cgroup string, console *os.File, c Config) (*Process, error) {
 	if err != nil {
 		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
 	}
-	said, say, err := os.Pipe()
+	readyR, readyW, err := os.Pipe()
 	if err != nil {
 		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
 	}
-	defer said.Close()
-	cmd.Stdout = say
+	defer readyR.Close()
+	cmd.Stdout = readyW
 	err = cmd.Start()
-	say.Close()
+	readyW.Close()
 	if err != nil {
 		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
 	}
@@ -164,7 +164,7 @@ func Start(tool, cgroup string, console *os.File, c Config) (*Process, error) {
 		p.stop()
 		return nil, fmt.Errorf("boot %s: %w", c.Name, err)
 	}
-	answer, err := io.ReadAll(said)
+	answer, err := io.ReadAll(readyR)
 	if err == nil && string(answer) == ready {
 		return p, nil
 	}
@@ -258,7 +258,7 @@ func runSystemd(c Config) error {
 
 // watchOwner stops the host when its owner exits. In a PID namespace, the power-off system call stops only that
 // namespace.
-func keep() error {
+func watchOwner() error {
 	io.Copy(io.Discard, os.Stdin)
 	return unix.Reboot(unix.LINUX_REBOOT_CMD_POWER_OFF)
 }

@@ -56,24 +56,24 @@ func (s *nameServer) run(ctx context.Context, _ []string) error {
 	return group.Wait()
 }
 
-type asker struct {
+type dnsBenchmark struct {
 	length  time.Duration
 	clients int
 }
 
-func (a *asker) options(flags *pflag.FlagSet) {
+func (a *dnsBenchmark) options(flags *pflag.FlagSet) {
 	flags.DurationVar(&a.length, "for", time.Second, "Duration of the measurement.")
 	flags.IntVar(&a.clients, "clients", 1, "Number of parallel queries.")
 }
 
 // queryStats is the throughput and latency of a resolver.
-type asked struct {
+type queryStats struct {
 	PerSecond float64 `json:"perSecond"`
 	P50       float64 `json:"p50Micros"`
 }
 
 // run repeatedly queries the resolver in /etc/resolv.conf for the address of a name.
-func (a *asker) run(ctx context.Context, names []string) error {
+func (a *dnsBenchmark) run(ctx context.Context, names []string) error {
 	config, err := dns.ClientConfigFromFile("/etc/resolv.conf")
 	if err != nil {
 		return err
@@ -110,7 +110,7 @@ func (a *asker) run(ctx context.Context, names []string) error {
 		return errors.New("no answer")
 	}
 	slices.Sort(all)
-	report(asked{PerSecond: float64(len(all)) / time.Since(begun).Seconds(), P50: float64(all[len(all)/2].Nanoseconds()) / 1000})
+	report(queryStats{PerSecond: float64(len(all)) / time.Since(begun).Seconds(), P50: float64(all[len(all)/2].Nanoseconds()) / 1000})
 	return nil
 }
 

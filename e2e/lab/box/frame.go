@@ -134,14 +134,14 @@ func (s *sniffer) run(ctx context.Context, _ []string) error {
 		unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &unix.Timeval{Sec: 1})); err != nil {
 		return fmt.Errorf("prepare socket: %w", err)
 	}
-	said := map[string]time.Time{}
-	say := func(text string) {
-		if time.Since(said[text]) > s.again {
-			said[text] = time.Now()
+	printed := map[string]time.Time{}
+	printOnce := func(text string) {
+		if time.Since(printed[text]) > s.again {
+			printed[text] = time.Now()
 			fmt.Println(text)
 		}
 	}
-	say("listening")
+	printOnce("listening")
 	for b := make([]byte, 2048); ctx.Err() == nil; {
 		n, from, err := unix.Recvfrom(fd, b, 0)
 		if errors.Is(err, unix.EINTR) || errors.Is(err, unix.EAGAIN) {
@@ -159,11 +159,11 @@ func (s *sniffer) run(ctx context.Context, _ []string) error {
 		}
 		for _, subnet := range s.subnets {
 			if subnet.Contains(src) || subnet.Contains(dst) {
-				say(fmt.Sprintf("%s > %s", src, dst))
+				printOnce(fmt.Sprintf("%s > %s", src, dst))
 			}
 		}
 		if label := sprayed.FindSubmatch(b[:n]); label != nil {
-			say(string(label[1]))
+			printOnce(string(label[1]))
 		}
 	}
 	return nil
@@ -174,7 +174,7 @@ func (s *sniffer) run(ctx context.Context, _ []string) error {
 const sprayPort = 7002
 
 // A sprayTarget is a destination and the kinds of packets to send to it. Each packet contains <<LABEL KIND>> for sniff.
-type aim struct {
+type sprayTarget struct {
 	Label  string
 	To     netip.AddrPort
 	Kinds  []string
@@ -188,8 +188,8 @@ type spray struct {
 
 	udp, raw4, raw6, frames int // sockets
 
-	neighbours []netlink.Neigh
-	addrs      []netlink.Addr
+	neighbors []netlink.Neigh
+	addrs     []netlink.Addr
 }
 
 func (s *spray) options(flags *pflag.FlagSet) {
@@ -203,15 +203,15 @@ func (s *spray) run(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
-	var aims []aim
-	if err := json.Unmarshal(text, &aims); err != nil {
+	var targets []sprayTarget
+	if err := json.Unmarshal(text, &targets); err != nil {
 		return err
 	}
 	if err := s.open(); err != nil {
 		return fmt.Errorf("open sockets: %w", err)
 	}
 	var senders []func()
-	for _, a := range aims {
+	for _, a := range targets {
 		for _, kind := range a.Kinds {
 			send := s.sender(a, kind)
 			if send == nil {
@@ -221,7 +221,7 @@ func (s *spray) run(ctx context.Context, args []string) error {
 		}
 	}
 	for i := 0; ctx.Err() == nil && (s.rounds == 0 || i < s.rounds); i++ {
-		s.neighbours, _ = netlink.NeighList(0, netlink.FAMILY_ALL)
+		s.neighbors, _ = netlink.NeighList(0, netlink.FAMILY_ALL)
 		s.addrs, _ = netlink.AddrList(nil, netlink.FAMILY_ALL)
 		for _, send := range senders {
 			send()
@@ -248,7 +248,7 @@ func (s *spray) open() (err error) {
 }
 
 // sender returns a function that sends one packet of a kind, or nil if the kind is unknown.
-func (s *spray) sender(a aim, kind string) func() {
+func (s *spray) sender(a sprayTarget, kind string) func() {
 	to, data := a.To.Addr(), fmt.Appendf(slices.Clone(a.Head), "<<%s %s>>", a.Label, kind)
 	ports := binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(nil, sprayPort), a.To.Port())
 	datagram := slices.Concat(ports, binary.BigEndian.AppendUint16(nil, uint16(8+len(data))), []byte{0, 0}, data)
@@ -288,7 +288,7 @@ func connected(network string, to netip.AddrPort, data []byte) func() {
 			if err != nil {
 				continue
 			}
-			go closeWhenSilent(c)
+			go closeWhenIdle(c)
 			for ; err == nil; <-due {
 				_, err = c.Write(data)
 			}
@@ -305,7 +305,7 @@ func connected(network string, to netip.AddrPort, data []byte) func() {
 
 // closeWhenIdle reads the replies and closes the connection if none arrives for 3 s. After a fault, a connection may
 // otherwise stall for minutes or keep the source address of another interface.
-func closeWhenSilent(c net.Conn) {
+func closeWhenIdle(c net.Conn) {
 	defer c.Close()
 	for b := make([]byte, 2048); ; {
 		c.SetReadDeadline(time.Now().Add(3 * time.Second))
@@ -342,7 +342,7 @@ func (s *spray) sendFrames(to netip.Addr, datagram []byte) {
 		if from = from.Unmap(); from.Is4() != to.Is4() || !from.IsGlobalUnicast() {
 			continue
 		}
-		for _, n := range s.neighbours {
+		for _, n := range s.neighbors {
 			if n.LinkIndex == a.LinkIndex && len(n.HardwareAddr) == 6 && !n.IP.IsMulticast() && (n.Family == unix.AF_INET) == to.Is4() {
 				at := &unix.SockaddrLinklayer{Protocol: networkOrder(kind), Ifindex: n.LinkIndex, Halen: 6}
 				copy(at.Addr[:], n.HardwareAddr)

@@ -44,7 +44,7 @@ func main() {
 		command("get URL", "Fetch from an HTTP server", new(getter)),
 		command("lookup NAME...", "Resolve names or addresses with the resolver in /etc/resolv.conf", new(resolver)),
 		command("query NAME...", "Query the resolver for records of any type, over UDP or TCP", new(query)),
-		command("ask NAME", "Measure the latency and throughput of the resolver", new(asker)),
+		command("ask NAME", "Measure the latency and throughput of the resolver", new(dnsBenchmark)),
 		command("dns", "Run a DNS server that answers for every name", new(nameServer)),
 		command("recv [GROUP]", "Print each datagram that arrives on a port, optionally after joining a multicast group", new(receiver)),
 		command("send ADDR PAYLOAD", "Send datagrams to an address, a broadcast address or a multicast group", new(sender)),

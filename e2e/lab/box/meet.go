@@ -36,35 +36,35 @@ func (m *meeting) options(flags *pflag.FlagSet) {
 const meetPort = 7200
 
 var (
-	meetGroup4 = netip.MustParseAddr("239.7.2.1")
-	meetGroup6 = netip.MustParseAddr("ff15::7:201")
-	everyone   = netip.MustParseAddr("255.255.255.255")
+	meetGroup4    = netip.MustParseAddr("239.7.2.1")
+	meetGroup6    = netip.MustParseAddr("ff15::7:201")
+	broadcastAddr = netip.MustParseAddr("255.255.255.255")
 )
 
 // A reception is a packet from another participant: a question, an answer to a local question, or a multicast or
 // broadcast. Each kind is reported when it first arrives, and again whenever one datagram arrives in more copies than
 // any earlier one.
-type heard struct {
+type reception struct {
 	From   string `json:"from"`
 	Kind   string `json:"kind"`
 	Copies int    `json:"copies"`
 }
 
 // A meetMessage is one datagram, with its sender, kind and sequence number.
-type word struct {
+type meetMessage struct {
 	meeting, from, kind, number string
 }
 
-func (w word) bytes() []byte {
+func (w meetMessage) bytes() []byte {
 	return []byte(strings.Join([]string{w.meeting, w.from, w.kind, w.number}, " "))
 }
 
-func parseWord(b []byte) (word, bool) {
+func parseMeetMessage(b []byte) (meetMessage, bool) {
 	f := strings.Fields(string(b))
 	if len(f) != 4 {
-		return word{}, false
+		return meetMessage{}, false
 	}
-	return word{meeting: f[0], from: f[1], kind: f[2], number: f[3]}, true
+	return meetMessage{meeting: f[0], from: f[1], kind: f[2], number: f[3]}, true
 }
 
 // run repeatedly sends a question to each address and a message to the multicast groups and the broadcast address,
@@ -93,13 +93,13 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 		io.Copy(io.Discard, bufio.NewReader(os.Stdin))
 		cancel()
 	}()
-	words := make(chan word)
+	messages := make(chan meetMessage)
 	var listening sync.WaitGroup
 	for _, c := range []struct {
 		net.PacketConn
 		family string
 	}{{v4, "4"}, {v6, "6"}} {
-		listening.Go(func() { m.hear(ctx, c, c.family, words) })
+		listening.Go(func() { m.receive(ctx, c, c.family, messages) })
 	}
 	report(map[string]any{"ready": true})
 
@@ -111,10 +111,10 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 		}
 		addrs = append(addrs, a)
 	}
-	addrs = append(addrs, everyone, meetGroup4, meetGroup6)
+	addrs = append(addrs, broadcastAddr, meetGroup4, meetGroup6)
 	tick := time.NewTicker(m.interval)
 	defer tick.Stop()
-	copies, told := map[word]int{}, map[heard]bool{}
+	copies, reported := map[meetMessage]int{}, map[reception]bool{}
 	for round := 0; ; {
 		select {
 		case <-ctx.Done():
@@ -124,7 +124,7 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 			return nil
 		case <-tick.C:
 			for _, a := range addrs {
-				w, c := word{meeting: m.id, from: m.name, kind: kindTo(a), number: fmt.Sprint(round)}, v6
+				w, c := meetMessage{meeting: m.id, from: m.name, kind: kindTo(a), number: fmt.Sprint(round)}, v6
 				if a.Is4() {
 					c = v4
 				}
@@ -132,10 +132,10 @@ func (m *meeting) run(ctx context.Context, args []string) error {
 				c.WriteTo(w.bytes(), net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, meetPort)))
 			}
 			round++
-		case w := <-words:
+		case w := <-messages:
 			copies[w]++
-			if h := (heard{From: w.from, Kind: w.kind, Copies: copies[w]}); !told[h] {
-				told[h] = true
+			if h := (reception{From: w.from, Kind: w.kind, Copies: copies[w]}); !reported[h] {
+				reported[h] = true
 				report(h)
 			}
 		}
@@ -168,7 +168,7 @@ func interfaceOf(what string) (*net.Interface, error) {
 
 func kindTo(a netip.Addr) string {
 	switch {
-	case a == everyone:
+	case a == broadcastAddr:
 		return "broadcast"
 	case a.IsMulticast():
 		return "multicast"
@@ -205,14 +205,14 @@ func (m *meeting) listen(ctx context.Context, network string, iface *net.Interfa
 
 // receive answers questions and passes all messages from other participants to the channel, until c is closed. It
 // ignores read errors, which refer to earlier datagrams that the test counts as not received.
-func (m *meeting) hear(ctx context.Context, c net.PacketConn, family string, words chan<- word) {
+func (m *meeting) receive(ctx context.Context, c net.PacketConn, family string, messages chan<- meetMessage) {
 	b := make([]byte, 1500)
 	for {
 		n, from, err := c.ReadFrom(b)
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		w, ok := parseWord(b[:n])
+		w, ok := parseMeetMessage(b[:n])
 		if err != nil || !ok || w.meeting != m.id {
 			continue
 		}
@@ -220,13 +220,13 @@ func (m *meeting) hear(ctx context.Context, c net.PacketConn, family string, wor
 			continue
 		}
 		if w.kind == "question" {
-			c.WriteTo(word{meeting: m.id, from: m.name, kind: "answer", number: w.number}.bytes(), from)
+			c.WriteTo(meetMessage{meeting: m.id, from: m.name, kind: "answer", number: w.number}.bytes(), from)
 		}
 		if w.kind != "broadcast" {
 			w.kind += family
 		}
 		select {
-		case words <- w:
+		case messages <- w:
 		case <-ctx.Done():
 		}
 	}

@@ -63,7 +63,7 @@ func Run(ctx context.Context, d Disk, payload, console string, jobs []Job, r Rea
 	}
 	defer os.RemoveAll(work)
 	mark := newMark()
-	if err := os.WriteFile(filepath.Join(payload, initFile), []byte(initOf(mark, jobs)), 0o755); err != nil {
+	if err := os.WriteFile(filepath.Join(payload, initFile), []byte(initScript(mark, jobs)), 0o755); err != nil {
 		return fmt.Errorf("start machine: %w", err)
 	}
 	image := filepath.Join(work, "payload")
@@ -82,14 +82,14 @@ func Run(ctx context.Context, d Disk, payload, console string, jobs []Job, r Rea
 	}
 	defer port.Close()
 	begun := time.Now()
-	q, err := power(ctx, d, image, name, console)
+	q, err := startQEMU(ctx, d, image, name, console)
 	if err != nil {
 		return err
 	}
 	err = q.follow(port, mark, len(jobs), r, func(version string) {
 		progress(fmt.Sprintf("Linux %s is up after %.1f s", version, time.Since(begun).Seconds()))
 	})
-	if off := q.off(err == nil); err == nil {
+	if off := q.powerOff(err == nil); err == nil {
 		err = off
 	}
 	if err != nil {
@@ -122,9 +122,9 @@ type qemu struct {
 	err    error // result of the process after it has exited
 }
 
-func power(ctx context.Context, d Disk, payload, port, console string) (*qemu, error) {
+func startQEMU(ctx context.Context, d Disk, payload, port, console string) (*qemu, error) {
 	accel := "tcg,thread=multi"
-	if virtualizes() {
+	if hasKVM() {
 		accel = "kvm"
 	}
 	drive := func(id, file string, more string) []string {
@@ -161,7 +161,7 @@ func power(ctx context.Context, d Disk, payload, port, console string) (*qemu, e
 
 // hasKVM reports whether hardware virtualization is available. Some clouds provide /dev/kvm without CPU support for
 // virtualization, and only specially built kernels boot there.
-func virtualizes() bool {
+func hasKVM() bool {
 	processors, err := os.ReadFile("/proc/cpuinfo")
 	if err != nil || !regexp.MustCompile(`(?m)^flags\b.*\b(vmx|svm)\b`).Match(processors) {
 		return false
@@ -175,7 +175,7 @@ func virtualizes() bool {
 
 // powerOff waits for the machine to power itself off if orderly is set. Otherwise, or after a timeout, it kills the
 // machine.
-func (q *qemu) off(orderly bool) error {
+func (q *qemu) powerOff(orderly bool) error {
 	if orderly {
 		select {
 		case <-q.ended:
@@ -212,7 +212,7 @@ func (q *qemu) follow(port net.Listener, mark string, jobs int, r Reader, up fun
 	in := bufio.NewReader(conn)
 	for begun, done := false, 0; ; {
 		line, err := in.ReadBytes('\n')
-		version, status, ours := told(mark, strings.TrimSuffix(string(line), "\n"))
+		version, status, ours := parseStatusLine(mark, strings.TrimSuffix(string(line), "\n"))
 		switch {
 		case errors.Is(err, io.EOF):
 			return fmt.Errorf("the machine stopped after %d of %d jobs", done, jobs)
@@ -283,7 +283,7 @@ printf '\n%%s end %%d\n' %[1]s $? >&3
 
 // initScript returns the machine's init script. Status lines start with mark, which distinguishes them from the output
 // of jobs.
-func initOf(mark string, jobs []Job) string {
+func initScript(mark string, jobs []Job) string {
 	var b strings.Builder
 	b.WriteString(initHead)
 	fmt.Fprintf(&b, initUp, mark)
@@ -305,7 +305,7 @@ func quoted(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) +
 func newMark() string { return "@" + rand.Text() }
 
 // parseStatusLine parses a line that starts with the marker.
-func told(mark, line string) (up string, status int, ok bool) {
+func parseStatusLine(mark, line string) (up string, status int, ok bool) {
 	rest, ours := strings.CutPrefix(line, mark+" ")
 	if !ours {
 		return "", 0, false

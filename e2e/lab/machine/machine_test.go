@@ -15,20 +15,20 @@ import (
 
 // recorder is a Reader that records its calls.
 type recorder struct {
-	told []string
-	fail error
+	calls []string
+	fail  error
 }
 
 func (r *recorder) Begin(job int) error {
-	r.told = append(r.told, fmt.Sprint("begin ", job))
+	r.calls = append(r.calls, fmt.Sprint("begin ", job))
 	return nil
 }
 func (r *recorder) End(status int) error {
-	r.told = append(r.told, fmt.Sprint("end ", status))
+	r.calls = append(r.calls, fmt.Sprint("end ", status))
 	return nil
 }
 func (r *recorder) Line(line []byte) error {
-	r.told = append(r.told, strings.TrimRight(string(line), "\n"))
+	r.calls = append(r.calls, strings.TrimRight(string(line), "\n"))
 	return r.fail
 }
 
@@ -82,8 +82,8 @@ func TestFollow(t *testing.T) {
 			if (c.err == "") != (err == nil) || err != nil && !strings.Contains(err.Error(), c.err) {
 				t.Errorf("error %v, want %q", err, c.err)
 			}
-			if !slices.Equal(r.told, c.told) {
-				t.Errorf("reader got %q, want %q", r.told, c.told)
+			if !slices.Equal(r.calls, c.told) {
+				t.Errorf("reader got %q, want %q", r.calls, c.told)
 			}
 			if strings.Contains(c.says, "up") && version != "6.1.0-50" {
 				t.Errorf("kernel %q is up", version)
@@ -103,7 +103,7 @@ func TestQuoted(t *testing.T) {
 
 // TestInit checks that follow understands the status lines of the init script.
 func TestInit(t *testing.T) {
-	program := initOf("@X", []Job{{Dir: "a", Args: []string{"./tests", "-run=a|b"}}, {Args: []string{"false"}}})
+	program := initScript("@X", []Job{{Dir: "a", Args: []string{"./tests", "-run=a|b"}}, {Args: []string{"false"}}})
 	for _, line := range []string{"cd '/isthmus/a' && './tests' '-run=a|b' </dev/null >&3 2>&3", "cd '/isthmus/' && 'false' "} {
 		if !strings.Contains(program, "\n"+line) {
 			t.Errorf("no line %q in:\n%s", line, program)
@@ -123,8 +123,8 @@ func TestInit(t *testing.T) {
 	}
 	r := &recorder{}
 	version, err := follow(t, string(out), 2, r)
-	if want := []string{"begin 0", "", "end 0", "begin 1", "", "end 0"}; err != nil || version == "" || !slices.Equal(r.told, want) {
-		t.Errorf("kernel %q, reader got %q, %v, want %q", version, r.told, err, want)
+	if want := []string{"begin 0", "", "end 0", "begin 1", "", "end 0"}; err != nil || version == "" || !slices.Equal(r.calls, want) {
+		t.Errorf("kernel %q, reader got %q, %v, want %q", version, r.calls, err, want)
 	}
 }
 

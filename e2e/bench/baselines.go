@@ -12,7 +12,7 @@ import (
 
 // compareCommit compares the plugin with an earlier commit in alternating rounds. Each version runs on its own two
 // hosts in one lab, with the same networks.
-func against(ctx context.Context, o options) (err error) {
+func compareCommit(ctx context.Context, o options) (err error) {
 	dir, err := os.MkdirTemp("", "isthmus-release-")
 	if err != nil {
 		return err
@@ -39,7 +39,7 @@ func against(ctx context.Context, o options) (err error) {
 		if err := install(ctx, hosts, ref); err != nil {
 			return err
 		}
-		networks, err := routed(ctx, hosts, "")
+		networks, err := createModeNetworks(ctx, hosts, "")
 		if err != nil {
 			return err
 		}
@@ -187,7 +187,7 @@ func (k lanKind) prepare(ctx context.Context, l *lab.Lab) (bool, error) {
 		if err := l.AddLink(ctx, h.Index, k.parent); err != nil {
 			return false, err
 		}
-		if has, err := k.known(ctx, h); !has {
+		if has, err := k.supported(ctx, h); !has {
 			return false, err
 		}
 		// Each host needs its own range, or Docker would give the first container of both hosts the same address.
@@ -207,7 +207,7 @@ func (k lanKind) prepare(ctx context.Context, l *lab.Lab) (bool, error) {
 
 // supported reports whether the kernel supports the kind. It creates and deletes a test interface, which loads the
 // module.
-func (k lanKind) known(ctx context.Context, h *lab.Host) (bool, error) {
+func (k lanKind) supported(ctx context.Context, h *lab.Host) (bool, error) {
 	_, err := h.Exec(ctx, "ip", "link", "add", "link", k.parent, "name", "probe", "type", k.name)
 	if err != nil {
 		lacks := strings.Contains(err.Error(), "Unknown device type") || strings.Contains(err.Error(), "not supported")

@@ -26,17 +26,17 @@ import (
 
 // ConntrackTimeout is the conntrack timeout that hosts should use for connections with unacknowledged data. The Linux
 // default is five minutes.
-const Forgotten = 15 * time.Second
+const ConntrackTimeout = 15 * time.Second
 
 // A Scenario is a TCP usage pattern that must work through any stateful firewall.
-type Play struct {
+type Scenario struct {
 	Name string
 	Do   func(Pair, *rand.Rand) error
 }
 
 // Scenarios lists all scenarios.
-var Plays = []Play{
-	{"segments", Pair.segments}, {"port-reuse", Pair.portAgain}, {"half-closed", Pair.halfClosed}, {"idle", Pair.idle},
+var Scenarios = []Scenario{
+	{"segments", Pair.segments}, {"port-reuse", Pair.portReuse}, {"half-closed", Pair.halfClosed}, {"idle", Pair.idle},
 	{"closed-window", Pair.closedWindow}, {"short-and-long", Pair.shortAndLong}, {"ftp", Pair.ftp},
 }
 
@@ -55,7 +55,7 @@ func (p Pair) pump(from, to *net.TCPConn, size int, r *rand.Rand) error {
 	}()
 	data, got, want := rand.NewChaCha8(seed), make([]byte, 1<<16), make([]byte, 1<<16)
 	for have := 0; have < size; {
-		_ = to.SetReadDeadline(time.Now().Add(p.Patience))
+		_ = to.SetReadDeadline(time.Now().Add(p.Timeout))
 		n, err := to.Read(got)
 		if _, _ = data.Read(want[:n]); err != nil || !bytes.Equal(got[:n], want[:n]) {
 			return fmt.Errorf("after %d of %d bytes: %w", have, size, cmp.Or(err, errors.New("the received data differs")))
@@ -73,7 +73,7 @@ func (p Pair) bothWays(c connection, size int, r *rand.Rand) error {
 }
 
 // withBusyConn opens a connection, sends enough data to engage the fast path, calls fn and closes the connection.
-func (p Pair) busy(port int, r *rand.Rand, fn func(connection) error, options ...option) error {
+func (p Pair) withBusyConn(port int, r *rand.Rand, fn func(connection) error, options ...option) error {
 	c, err := p.connect(port, port, options...)
 	if err != nil {
 		return err
@@ -86,8 +86,8 @@ func (p Pair) busy(port int, r *rand.Rand, fn func(connection) error, options ..
 }
 
 // expectReadError checks that the next read from a socket fails with the given error.
-func (p Pair) ends(c *net.TCPConn, by error) error {
-	_ = c.SetReadDeadline(time.Now().Add(p.Patience))
+func (p Pair) expectReadError(c *net.TCPConn, by error) error {
+	_ = c.SetReadDeadline(time.Now().Add(p.Timeout))
 	if _, err := c.Read(make([]byte, 1)); !errors.Is(err, by) {
 		return fmt.Errorf("want %v, got %v", by, err)
 	}
@@ -96,7 +96,7 @@ func (p Pair) ends(c *net.TCPConn, by error) error {
 
 func (p Pair) segments(r *rand.Rand) error {
 	for _, mss := range []int{536, 900, 0} {
-		if err := p.busy(0, r, nil, option{unix.SOL_TCP, unix.TCP_MAXSEG, mss}); err != nil {
+		if err := p.withBusyConn(0, r, nil, option{unix.SOL_TCP, unix.TCP_MAXSEG, mss}); err != nil {
 			return fmt.Errorf("MSS %d: %w", mss, err)
 		}
 	}
@@ -104,14 +104,14 @@ func (p Pair) segments(r *rand.Rand) error {
 }
 
 // portReuse reuses the same ports immediately after either side has reset the connection.
-func (p Pair) portAgain(r *rand.Rand) error {
+func (p Pair) portReuse(r *rand.Rand) error {
 	port := 21000 + r.IntN(1000)
 	for n := range 4 {
-		if err := p.busy(port, r, func(c connection) error {
+		if err := p.withBusyConn(port, r, func(c connection) error {
 			if n%2 == 1 {
 				c.client, c.server = c.server, c.client
 			}
-			return errors.Join(c.client.SetLinger(0), c.client.Close(), p.ends(c.server, syscall.ECONNRESET))
+			return errors.Join(c.client.SetLinger(0), c.client.Close(), p.expectReadError(c.server, syscall.ECONNRESET))
 		}); err != nil {
 			return fmt.Errorf("connection %d: %w", n+1, err)
 		}
@@ -120,8 +120,8 @@ func (p Pair) portAgain(r *rand.Rand) error {
 }
 
 func (p Pair) halfClosed(r *rand.Rand) error {
-	return p.busy(0, r, func(c connection) error {
-		return errors.Join(c.client.CloseWrite(), p.ends(c.server, io.EOF), p.pump(c.server, c.client, 5<<20, r), c.server.CloseWrite(), p.ends(c.client, io.EOF))
+	return p.withBusyConn(0, r, func(c connection) error {
+		return errors.Join(c.client.CloseWrite(), p.expectReadError(c.server, io.EOF), p.pump(c.server, c.client, 5<<20, r), c.server.CloseWrite(), p.expectReadError(c.client, io.EOF))
 	})
 }
 
@@ -130,8 +130,8 @@ func (p Pair) idle(r *rand.Rand) error {
 	for range 6 {
 		r := rand.New(rand.NewPCG(r.Uint64(), 0))
 		all.Go(func() error {
-			return p.busy(0, r, func(c connection) error {
-				time.Sleep(Forgotten + time.Second) // the idle period is what is tested
+			return p.withBusyConn(0, r, func(c connection) error {
+				time.Sleep(ConntrackTimeout + time.Second) // the idle period is what is tested
 				return p.bothWays(c, 1000, r)
 			})
 		})
@@ -141,10 +141,10 @@ func (p Pair) idle(r *rand.Rand) error {
 
 // closedWindow closes the receive window by not reading for a while.
 func (p Pair) closedWindow(r *rand.Rand) error {
-	return p.busy(0, r, func(c connection) error {
+	return p.withBusyConn(0, r, func(c connection) error {
 		_ = c.client.SetWriteDeadline(time.Now().Add(2 * time.Second))
 		n, _ := c.client.Write(make([]byte, 64<<20))
-		_ = c.server.SetReadDeadline(time.Now().Add(3 * p.Patience))
+		_ = c.server.SetReadDeadline(time.Now().Add(3 * p.Timeout))
 		_, err := io.CopyN(io.Discard, c.server, int64(n))
 		return errors.Join(err, c.client.SetWriteDeadline(time.Time{}), p.bothWays(c, 4<<20, r))
 	})
@@ -153,14 +153,14 @@ func (p Pair) closedWindow(r *rand.Rand) error {
 func (p Pair) shortAndLong(r *rand.Rand) error {
 	var all errgroup.Group
 	other := rand.New(rand.NewPCG(r.Uint64(), 0))
-	all.Go(func() error { return p.busy(0, other, nil) })
+	all.Go(func() error { return p.withBusyConn(0, other, nil) })
 	all.Go(func() error {
 		for range 100 {
 			c, err := p.connect(0, 0)
 			if err != nil {
 				return err
 			}
-			if err := errors.Join(p.bothWays(c, 3000, r), c.client.Close(), p.ends(c.server, io.EOF), c.server.Close()); err != nil {
+			if err := errors.Join(p.bothWays(c, 3000, r), c.client.Close(), p.expectReadError(c.server, io.EOF), c.server.Close()); err != nil {
 				return err
 			}
 		}
@@ -178,7 +178,7 @@ func (p Pair) ftp(r *rand.Rand) error {
 	}
 	defer c.abort()
 	say := func(from, to *net.TCPConn, line string) error {
-		_ = to.SetReadDeadline(time.Now().Add(p.Patience))
+		_ = to.SetReadDeadline(time.Now().Add(p.Timeout))
 		_, err := io.WriteString(from, line+"\r\n")
 		_, failed := io.ReadFull(to, make([]byte, len(line)+2))
 		return errors.Join(err, failed)
@@ -209,8 +209,8 @@ type End struct {
 
 // Pair is two containers. A initiates all traffic.
 type Pair struct {
-	A, B     End
-	Patience time.Duration // for data that must arrive
+	A, B    End
+	Timeout time.Duration // for data that must arrive
 }
 
 func (e End) in(fn func() error) error {
@@ -266,7 +266,7 @@ func (p Pair) connect(from, to int, options ...option) (c connection, err error)
 	}
 	defer l.Close()
 	options = append(options, option{unix.SOL_SOCKET, unix.SO_REUSEADDR, 1})
-	dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(p.A.at(from)), Timeout: p.Patience, KeepAlive: -1, Control: with(options...)}
+	dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(p.A.at(from)), Timeout: p.Timeout, KeepAlive: -1, Control: with(options...)}
 	if err := p.A.in(func() error {
 		client, err := dialer.Dial("tcp", l.Addr().String())
 		c.client, _ = client.(*net.TCPConn)
@@ -274,7 +274,7 @@ func (p Pair) connect(from, to int, options ...option) (c connection, err error)
 	}); err != nil {
 		return c, err
 	}
-	_ = l.(*net.TCPListener).SetDeadline(time.Now().Add(p.Patience))
+	_ = l.(*net.TCPListener).SetDeadline(time.Now().Add(p.Timeout))
 	if c.server, err = l.(*net.TCPListener).AcceptTCP(); err != nil {
 		c.client.Close()
 	}
