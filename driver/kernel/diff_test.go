@@ -16,7 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Words that are short, since there are many of them.
+// Short aliases for frequently used helpers.
 var stateOf, text, mac, addr = kerneltest.StateOf, kerneltest.Text, kerneltest.MAC, netip.MustParseAddr
 
 var (
@@ -54,7 +54,7 @@ func TestDiff(t *testing.T) {
 		options    kernel.Options
 		ops        string
 	}{
-		{"creation: guards, links from below, entries", stateOf(), stateOf(herald, tunnel, dropIn, remote4, remote, flood9, child, bridge, port), kernel.Options{}, `
+		{"creation: guards, lower links first, entries", stateOf(), stateOf(herald, tunnel, dropIn, remote4, remote, flood9, child, bridge, port), kernel.Options{}, `
 add guard drop-input dev is-v1
 add link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 add link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
@@ -71,14 +71,14 @@ del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:
 del link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 del guard drop-input dev is-v1
 `},
-		{"entries: neighbours go before forwarding entries", stateOf(tunnel, remote, flood9, remote4), stateOf(tunnel), kernel.Options{}, `
+		{"entries: neighbors are removed before FDB entries", stateOf(tunnel, remote, flood9, remote4), stateOf(tunnel), kernel.Options{}, `
 del neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 del fdb 02:00:00:00:00:09 dev is-v1 dst 192.0.2.9
 del fdb 00:00:00:00:00:00 dev is-v1 dst 192.0.2.9
 `},
 		{"handed over: presence is no difference", stateOf(tunnel, child), stateOf(tunnel, child), kernel.Options{}, ``},
-		{"handed over: nor is a different one, which is Docker's", stateOf(tunnel, with(child, func(l *kernel.Link) { l.MTU, l.Down = 1000, true })), stateOf(tunnel, child), kernel.Options{}, ``},
-		{"unclaimed endpoint goes", stateOf(tunnel, child), stateOf(tunnel), kernel.Options{}, `
+		{"handed over: changes by Docker are ignored", stateOf(tunnel, with(child, func(l *kernel.Link) { l.MTU, l.Down = 1000, true })), stateOf(tunnel, child), kernel.Options{}, ``},
+		{"unclaimed endpoint is removed", stateOf(tunnel, child), stateOf(tunnel), kernel.Options{}, `
 del link is-c1 type macvlan link is-v1 address 02:00:00:00:00:03 mtu 1450 (handed over)
 `},
 		{"adopted: repaired", stateOf(bridge, with(port, func(l *kernel.Link) { l.Master = "" })), stateOf(bridge, port), kernel.Options{}, `
@@ -90,30 +90,30 @@ set link is-v1 type vxlan id 7 local 192.0.2.7 dstport 8475 proxy address 02:00:
 		{"down goes up", stateOf(down), stateOf(tunnel), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 `},
-		{"down: what stands on it stays, neighbours go by themselves", stateOf(tunnel, herald, remote, remote4, dropIn), stateOf(down, herald, remote, dropIn), kernel.Options{}, `
+		{"down: children remain, the kernel flushes neighbors", stateOf(tunnel, herald, remote, remote4, dropIn), stateOf(down, herald, remote, dropIn), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450 down
 `},
-		{"down: it stays so", stateOf(down, herald), stateOf(down, herald), kernel.Options{}, ``},
-		{"down: up again, with neighbours", stateOf(down, herald, remote), stateOf(tunnel, herald, remote, remote4), kernel.Options{}, `
+		{"down: stays down", stateOf(down, herald), stateOf(down, herald), kernel.Options{}, ``},
+		{"down: up again, with neighbors", stateOf(down, herald, remote), stateOf(tunnel, herald, remote, remote4), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
-		{"down: unsettled, without neighbours even so", stateOf(tunnel, remote, remote4), stateOf(down), kernel.Options{KeepRemote: true}, `
+		{"down: KeepRemote does not restore neighbors", stateOf(tunnel, remote, remote4), stateOf(down), kernel.Options{KeepRemote: true}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450 down
 `},
-		{"unsettled: peers stay admitted", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{KeepRemote: true}, ``},
-		{"unsettled: but not those known to be refused", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(admit3) }}, `
+		{"KeepRemote: allowed VTEPs remain", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{KeepRemote: true}, ``},
+		{"KeepRemote: stale VTEPs are removed", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(admit3) }}, `
 del guard admit peer 192.0.2.3
 `},
-		{"unsettled: nor without a tunnel", stateOf(fence, admit2, admit3), stateOf(), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: VTEPs are removed if there is no tunnel", stateOf(fence, admit2, admit3), stateOf(), kernel.Options{KeepRemote: true}, `
 del guard drop-strangers tunnel 192.0.2.1:8475
 del guard admit peer 192.0.2.3
 del guard admit peer 192.0.2.2
 `},
-		{"settled: peers go", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{}, `
+		{"without KeepRemote: VTEPs are removed", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{}, `
 del guard admit peer 192.0.2.3
 `},
-		{"left alone: what nobody wants, as it shall be then", stateOf(tunnel, herald, remote, dropIn, bridge), stateOf(), kernel.Options{Leave: func(o kernel.Object) kernel.Object {
+		{"Keep: decides about unwanted objects", stateOf(tunnel, herald, remote, dropIn, bridge), stateOf(), kernel.Options{Leave: func(o kernel.Object) kernel.Object {
 			if l, ok := o.(kernel.Link); ok && l == tunnel {
 				return down
 			}
@@ -125,56 +125,56 @@ del guard admit peer 192.0.2.3
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450 down
 del link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 `},
-		{"left alone: not what somebody wants", stateOf(tunnel), stateOf(newMAC), kernel.Options{Leave: func(o kernel.Object) kernel.Object { return o }}, `
+		{"Keep: does not apply to desired objects", stateOf(tunnel), stateOf(newMAC), kernel.Options{Leave: func(o kernel.Object) kernel.Object { return o }}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:4d mtu 1450
 `},
-		{"a new MAC flushes neighbours only", stateOf(tunnel, remote, remote4), stateOf(newMAC, remote, remote4), kernel.Options{}, `
+		{"a new MAC flushes only neighbors", stateOf(tunnel, remote, remote4), stateOf(newMAC, remote, remote4), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:4d mtu 1450
 add neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
-		{"another VNI needs another device, with all on it", stateOf(tunnel, herald, child, remote, remote4, dropIn), stateOf(vni8, herald, child, remote, remote4, dropIn), kernel.Options{}, `
+		{"a new VNI recreates the device and its dependents", stateOf(tunnel, herald, child, remote, remote4, dropIn), stateOf(vni8, herald, child, remote, remote4, dropIn), kernel.Options{}, `
 del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-v1 type vxlan id 8 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-a1 type macvlan link is-v1 address 02:00:00:00:00:02 mtu 1450
 add fdb 02:00:00:00:00:09 dev is-v1 dst 192.0.2.9
 add neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
-		{"a bridge made anew gets its ports back", stateOf(with(bridge, func(l *kernel.Link) { l.Kind = kernel.Veth }), enslaved), stateOf(bridge, enslaved), kernel.Options{}, `
+		{"a recreated bridge gets its ports back", stateOf(with(bridge, func(l *kernel.Link) { l.Kind = kernel.Veth }), enslaved), stateOf(bridge, enslaved), kernel.Options{}, `
 del link is-b1 type veth address 02:00:00:00:00:04 mtu 1450
 add link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy master is-b1 address 02:00:00:00:00:01 mtu 1450
 `},
-		{"what nobody wants does not hold a VNI that somebody wants", stateOf(tunnel), stateOf(renamed), kernel.Options{}, `
+		{"an unwanted device with a desired VNI is removed first", stateOf(tunnel), stateOf(renamed), kernel.Options{}, `
 del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-v2 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 `},
-		{"nor does an announcer keep its device from becoming a port", stateOf(tunnel, herald), stateOf(bridge, enslaved), kernel.Options{}, `
+		{"an announcer is removed before its parent becomes a bridge port", stateOf(tunnel, herald), stateOf(bridge, enslaved), kernel.Options{}, `
 del link is-a1 type macvlan link is-v1 address 02:00:00:00:00:02 mtu 1450
 add link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy master is-b1 address 02:00:00:00:00:01 mtu 1450
 `},
-		{"broken guard is set right", stateOf(with(dropIn, func(g *kernel.Guard) { g.Broken = true })), stateOf(dropIn), kernel.Options{}, `
+		{"broken guard is repaired", stateOf(with(dropIn, func(g *kernel.Guard) { g.Broken = true })), stateOf(dropIn), kernel.Options{}, `
 set guard drop-input dev is-v1
 `},
-		{"unsettled: remote entries stay", stateOf(tunnel, remote, remote4), stateOf(tunnel), kernel.Options{KeepRemote: true}, ``},
-		{"unsettled: but what is wanted changes", stateOf(tunnel, remote), stateOf(tunnel, with(remote, func(f *kernel.FDB) { f.Dst = addr("192.0.2.8") })), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: remote entries remain", stateOf(tunnel, remote, remote4), stateOf(tunnel), kernel.Options{KeepRemote: true}, ``},
+		{"KeepRemote: desired entries are updated", stateOf(tunnel, remote), stateOf(tunnel, with(remote, func(f *kernel.FDB) { f.Dst = addr("192.0.2.8") })), kernel.Options{KeepRemote: true}, `
 set fdb 02:00:00:00:00:09 dev is-v1 dst 192.0.2.8
 `},
-		{"unsettled: a device made anew gets them back", stateOf(tunnel, remote, remote4), stateOf(vni8), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: a recreated device gets its entries back", stateOf(tunnel, remote, remote4), stateOf(vni8), kernel.Options{KeepRemote: true}, `
 del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-v1 type vxlan id 8 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add fdb 02:00:00:00:00:09 dev is-v1 dst 192.0.2.9
 add neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
-		{"unsettled: but not those of another family", stateOf(tunnel, remote), stateOf(six), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: entries of another address family are dropped", stateOf(tunnel, remote), stateOf(six), kernel.Options{KeepRemote: true}, `
 del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-v1 type vxlan id 7 local fd00::1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 `},
-		{"unsettled: the user's own word holds", stateOf(tunnel, remote, dropIn), stateOf(), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: a network that the user removed is removed", stateOf(tunnel, remote, dropIn), stateOf(), kernel.Options{KeepRemote: true}, `
 del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 del guard drop-input dev is-v1
 `},
-		{"unsettled: what is known to be stale goes", stateOf(tunnel, remote, remote4), stateOf(tunnel), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(remote4) }}, `
+		{"KeepRemote: stale entries are removed", stateOf(tunnel, remote, remote4), stateOf(tunnel), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(remote4) }}, `
 del neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
 	} {
@@ -193,8 +193,8 @@ func TestRecreated(t *testing.T) {
 	}
 }
 
-// world draws a kernel that once held a plan, was used by Docker and was then
-// meddled with.
+// randomKernel generates a fake kernel to which a plan was applied, and which Docker and an administrator then
+// modified.
 func world(t *rapid.T) *kerneltest.Fake {
 	f := kerneltest.New()
 	before := kerneltest.DrawState(t, "before", kerneltest.Kinds)
@@ -217,7 +217,7 @@ func world(t *rapid.T) *kerneltest.Fake {
 			}
 		}
 	}
-	for range rapid.IntRange(0, 5).Draw(t, "meddlings") {
+	for range rapid.IntRange(0, 5).Draw(t, "manual changes") {
 		if len(keys) == 0 {
 			break
 		}
@@ -242,7 +242,7 @@ func dump(t *rapid.T, f *kerneltest.Fake) kernel.State {
 	return s
 }
 
-// holds checks that have is what want asks for.
+// checkState fails the test unless have satisfies the desired state want.
 func holds(t *rapid.T, have, want kernel.State) {
 	for k, w := range want {
 		h, ok := have[k]
@@ -267,7 +267,7 @@ func holds(t *rapid.T, have, want kernel.State) {
 	}
 	for k, h := range have {
 		if _, ok := want[k]; !ok {
-			t.Fatalf("nobody wants %s", h)
+			t.Fatalf("unwanted object %s", h)
 		}
 	}
 }
@@ -292,7 +292,7 @@ func TestDiffMakesWant(t *testing.T) {
 	})
 }
 
-// order checks the order that Diff promises.
+// checkOrder fails the test unless ops are in the order that Diff documents.
 func order(t *rapid.T, ops []kernel.Op) {
 	phase := func(op kernel.Op) int {
 		n := map[string]int{"guard": 0, "link": 2, "addr": 3, "fdb": 4, "neigh": 5, "fib": 6}[op.Object.Key().Type]
@@ -373,8 +373,8 @@ func TestKeepRemoteLosesNothing(t *testing.T) {
 	})
 }
 
-// One network of 10,000 remote endpoints, each with an IPv4 and an IPv6
-// address, of which one in a hundred changed.
+// BenchmarkDiff measures one network with 10,000 remote endpoints, each with an IPv4 and an IPv6 address. One percent
+// of the endpoints are new.
 func BenchmarkDiff(b *testing.B) {
 	have, want := stateOf(tunnel), stateOf(tunnel)
 	for i := range 10_000 {
@@ -396,8 +396,8 @@ func BenchmarkDiff(b *testing.B) {
 	}
 }
 
-// What goes, goes before what it stands on; what comes, comes after it; the fake
-// and a second difference agree.
+// TestDiffRouting checks that routing objects are added after their dependencies and removed before them, and that a
+// second Diff finds nothing to do.
 func TestDiffRouting(t *testing.T) {
 	want := kerneltest.TypicalHost()
 	for _, dev := range []string{"is-b1", "is-b2", "is-p0123456789a"} {
@@ -420,8 +420,8 @@ func TestDiffRouting(t *testing.T) {
 	if again := kernel.Diff(mustState(t, f), want, kernel.Options{}); len(again) > 0 {
 		t.Errorf("second difference:\n%s", text(again))
 	}
-	// Before the cluster is heard, the pools of others are not forgotten; those of a
-	// network that is wanted are as they are wanted.
+	// Until gossip has converged, the pools of other networks are kept. The pools of a desired network follow the
+	// desired state.
 	settling := maps.Clone(want)
 	for _, p := range []string{"10.3.0.0/16", "255.255.0.0/16", "fd01::/64"} {
 		delete(settling, kernel.Pool{Prefix: netip.MustParsePrefix(p)}.Key())

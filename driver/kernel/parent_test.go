@@ -51,7 +51,7 @@ del link eth0.50 type vlan link eth0 protocol 802.1Q id 50 mtu 1500
 del fib 10.9.0.7/32 dev is-h9 src 10.9.0.1
 del addr 10.9.0.1/32 dev is-h9
 `},
-		{"another VLAN protocol needs another device, with all on it", plus(lan, kerneltest.ContainerLink), plus(lan, with(kerneltest.OuterVLAN, func(l *kernel.Link) { l.Proto = "802.1ad" }), kerneltest.ContainerLink), kernel.Options{}, `
+		{"a new VLAN protocol recreates the device and its dependents", plus(lan, kerneltest.ContainerLink), plus(lan, with(kerneltest.OuterVLAN, func(l *kernel.Link) { l.Proto = "802.1ad" }), kerneltest.ContainerLink), kernel.Options{}, `
 del link eth0.50 type vlan link eth0 protocol 802.1Q id 50 mtu 1500
 add link eth0.50 type vlan link eth0 protocol 802.1ad id 50 mtu 1500
 add link eth0.50.7 type vlan link eth0.50 protocol 802.1Q id 7 mtu 1500
@@ -59,7 +59,7 @@ add link is-h9 type macvlan link eth0.50.7 address 02:00:00:00:00:59 mtu 1500
 add addr 10.9.0.1/32 dev is-h9
 add fib 10.9.0.7/32 dev is-h9 src 10.9.0.1
 `},
-		{"the words of a default are no difference", lan, plus(lan, with(kerneltest.HostLink, func(l *kernel.Link) { l.Mode, l.BCQueue = "bridge", 1000 }), with(kerneltest.OuterVLAN, func(l *kernel.Link) { l.Proto = "802.1q" })), kernel.Options{}, ``},
+		{"explicit default values cause no change", lan, plus(lan, with(kerneltest.HostLink, func(l *kernel.Link) { l.Mode, l.BCQueue = "bridge", 1000 }), with(kerneltest.OuterVLAN, func(l *kernel.Link) { l.Proto = "802.1q" })), kernel.Options{}, ``},
 		{"MTU and mode of a macvlan change in place", lan, plus(lan, with(kerneltest.HostLink, func(l *kernel.Link) { l.Mode, l.MTU, l.BCQueue = "private", 1400, 50 }), with(kerneltest.InnerVLAN, func(l *kernel.Link) { l.MTU = 1400 })), kernel.Options{}, `
 set link eth0.50.7 type vlan link eth0.50 protocol 802.1Q id 7 mtu 1400
 set link is-h9 type macvlan link eth0.50.7 mode private bcqueuelen 50 address 02:00:00:00:00:59 mtu 1400
@@ -69,14 +69,14 @@ set link is-h9 type macvlan link eth0.50.7 mode private bcqueuelen 50 address 02
 		})), kernel.Options{}, `
 set link is-h9 type macvlan link eth0 mode source sources 02:00:00:00:00:01,02:00:00:00:00:02 address 02:00:00:00:00:59 mtu 1500
 `},
-		{"passthru does not", lan, plus(without(lan, kerneltest.HostAddr, kerneltest.HostRoute), with(kerneltest.HostLink, func(l *kernel.Link) { l.Mode, l.MAC = "passthru", kernel.Link{}.MAC })), kernel.Options{}, `
+		{"passthru does not change in place", lan, plus(without(lan, kerneltest.HostAddr, kerneltest.HostRoute), with(kerneltest.HostLink, func(l *kernel.Link) { l.Mode, l.MAC = "passthru", kernel.Link{}.MAC })), kernel.Options{}, `
 del link is-h9 type macvlan link eth0.50.7 address 02:00:00:00:00:59 mtu 1500
 add link is-h9 type macvlan link eth0.50.7 mode passthru mtu 1500
 `},
-		{"the mode of an ipvlan does", stateOf(ipShim), stateOf(with(ipShim, func(l *kernel.Link) { l.Mode, l.Flag = "l3s", "private" })), kernel.Options{}, `
+		{"the ipvlan mode changes in place", stateOf(ipShim), stateOf(with(ipShim, func(l *kernel.Link) { l.Mode, l.Flag = "l3s", "private" })), kernel.Options{}, `
 set link is-h8 type ipvlan link eth0.50.7 mode l3s private mtu 1500
 `},
-		{"an ipvlan in place of a macvlan: what nobody wants goes first", lan, plus(without(lan, kerneltest.HostLink, kerneltest.HostAddr, kerneltest.HostRoute), ipShim), kernel.Options{}, `
+		{"an ipvlan replaces a macvlan, which is removed first", lan, plus(without(lan, kerneltest.HostLink, kerneltest.HostAddr, kerneltest.HostRoute), ipShim), kernel.Options{}, `
 del link is-h9 type macvlan link eth0.50.7 address 02:00:00:00:00:59 mtu 1500
 add link is-h8 type ipvlan link eth0.50.7 mode l3 bridge mtu 1500
 `},
@@ -88,16 +88,16 @@ add link eth0.50 type vlan link eth0 protocol 802.1Q id 50 mtu 1500
 set link is-h9 type macvlan link eth0.50.7 address 02:00:00:00:00:59 mtu 1500 down
 add fib 10.9.0.7/32 dev is-h9 src 10.9.0.1
 `},
-		{"a route by another way", lan, plus(lan, with(kerneltest.Block, func(f *kernel.Route) { f.Via = addr("192.0.2.8") })), kernel.Options{}, `
+		{"a route with a new gateway", lan, plus(lan, with(kerneltest.Block, func(f *kernel.Route) { f.Via = addr("192.0.2.8") })), kernel.Options{}, `
 set fib 10.8.0.0/28 via 192.0.2.8 dev eth0
 `},
-		{"unsettled: routes through others stay, those to the host's own containers go", lan, stateOf(kerneltest.OuterVLAN, kerneltest.InnerVLAN, kerneltest.HostLink, kerneltest.HostAddr), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: routes via other hosts remain, routes to local containers do not", lan, stateOf(kerneltest.OuterVLAN, kerneltest.InnerVLAN, kerneltest.HostLink, kerneltest.HostAddr), kernel.Options{KeepRemote: true}, `
 del fib 10.9.0.7/32 dev is-h9 src 10.9.0.1
 `},
-		{"unsettled: but not stale ones", stateOf(kerneltest.Block), stateOf(), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(kerneltest.Block) }}, `
+		{"KeepRemote: stale routes are removed", stateOf(kerneltest.Block), stateOf(), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(kerneltest.Block) }}, `
 del fib 10.8.0.0/28 via 192.0.2.9 dev eth0
 `},
-		{"unsettled: nor those on a link of ours that goes", stateOf(ipShim, with(kerneltest.Block, func(f *kernel.Route) { f.Dev = "is-h8" })), stateOf(), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: routes are removed with their link", stateOf(ipShim, with(kerneltest.Block, func(f *kernel.Route) { f.Dev = "is-h8" })), stateOf(), kernel.Options{KeepRemote: true}, `
 del link is-h8 type ipvlan link eth0.50.7 mode l3 bridge mtu 1500
 `},
 		{"a pair without a bridge: both ends", stateOf(), stateOf(kernel.Link{Name: "is-d1", Kind: kernel.Veth, Peer: "is-e1", MTU: 1500}, kernel.Link{Name: "is-e1", Kind: kernel.Veth, Peer: "is-d1", MTU: 1500, Ownership: kernel.Adopted}), kernel.Options{}, `
@@ -113,10 +113,10 @@ add link is-d1 type veth mtu 1500
 }
 
 func TestWords(t *testing.T) {
-	if err := kernel.Unsupported(kernel.VLAN); !strings.Contains(err.Error(), "kernel lacks vlan: load the module 8021q (modprobe 8021q)") {
+	if err := kernel.Unsupported(kernel.VLAN); !strings.Contains(err.Error(), "kernel does not support vlan; load the module 8021q (modprobe 8021q)") {
 		t.Error(err)
 	}
-	if err := kernel.Unsupported(kernel.IPvlan); !strings.Contains(err.Error(), "kernel lacks ipvlan: load the module ipvlan ") {
+	if err := kernel.Unsupported(kernel.IPvlan); !strings.Contains(err.Error(), "kernel does not support ipvlan; load the module ipvlan ") {
 		t.Error(err)
 	}
 	if got := kernel.JoinMACs([]cluster.MAC{mac(2), mac(1), mac(2)}); got != "02:00:00:00:00:01,02:00:00:00:00:02" {

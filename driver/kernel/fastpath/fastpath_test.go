@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// host is a router with a container. Its rules are as strict as people make them.
+// host is a router with one container. Its firewall is as strict as real-world firewalls get.
 type host struct {
 	*lantest.Space
 	box      *lantest.Space
@@ -36,13 +36,14 @@ const strict = `table inet strict {
 	}
 }`
 
-// pair makes two hosts with the programs, whose containers 10.0.1.2 (fd00:1::2) and 10.0.2.2 (fd00:2::2) reach each other.
+// pair creates two connected hosts with the programs attached. Their containers have the addresses 10.0.1.2 (fd00:1::2)
+// and 10.0.2.2 (fd00:2::2).
 func pair(t testing.TB) (a, b *host) {
 	t.Helper()
 	return pairBy(t, func(a, b *host) { a.Sh("ip link add u0 type veth peer name u0 netns %s", b.Path()) })
 }
 
-// pairBy is pair with a function that gives both their link u0.
+// pairWith is like pair, but calls wire to create the interface u0 on both hosts.
 func pairBy(t testing.TB, wire func(a, b *host)) (a, b *host) {
 	t.Helper()
 	hosts := make([]*host, 2)
@@ -65,7 +66,7 @@ END`, own, other, strict)
 	return a, b
 }
 
-// plug gives the host a container.
+// addContainer connects the host's container and assigns it addresses in subnet n.
 func (h *host) plug(n int) {
 	h.Sh(`ip link add c0 type veth peer name eth0 netns %[1]s; ip link set c0 up
 		ip addr add 10.0.%[2]d.1/24 dev c0; ip addr add fd00:%[2]d::1/64 dev c0 nodad`, h.box.Path(), n)
@@ -73,13 +74,13 @@ func (h *host) plug(n int) {
 		ip route add default via 10.0.%[1]d.1; ip route add default via fd00:%[1]d::1`, n)
 }
 
-// load attaches programs of a new process.
+// load loads and attaches a new instance of the programs, as a new process would.
 func (h *host) load(t testing.TB) {
 	t.Helper()
 	h.loadWith(t, probeDecapGSO() == nil)
 }
 
-// loadWith is load with a given result of the probe.
+// loadWith is like load, but overrides the result of probeDecapGSO.
 func (h *host) loadWith(t testing.TB, decapGSO bool) {
 	t.Helper()
 	log := logrus.New()
@@ -127,7 +128,7 @@ func (h *host) detach(t testing.TB, links ...string) {
 	}
 }
 
-// carried reports whether both directions are.
+// checkFastPath returns an error unless the fast path has forwarded packets in both directions.
 func (h *host) carried() error {
 	if out, in := h.programs.PacketCounts(); out == 0 || in == 0 {
 		return fmt.Errorf("%d packets to the wire and %d from it took the fast path", out, in)
@@ -144,7 +145,7 @@ func listen(t testing.TB, s *lantest.Space, at string) (l net.Listener) {
 	return l
 }
 
-// echo answers what it receives by UDP.
+// echo starts a UDP echo server.
 func echo(t testing.TB, s *lantest.Space, at string) {
 	t.Helper()
 	var c net.PacketConn
@@ -173,7 +174,7 @@ func dial(t *testing.T, s *lantest.Space, network, to string) (c net.Conn) {
 	return c
 }
 
-// ask sends a packet and waits for the answer.
+// roundTrip sends a packet of the given size and waits for its echo.
 func ask(c net.Conn, size int) error { return askWithin(c, size, 300*time.Millisecond) }
 
 func askWithin(c net.Conn, size int, wait time.Duration) error {
@@ -185,7 +186,7 @@ func askWithin(c net.Conn, size int, wait time.Duration) error {
 	if _, err := c.Write(sent); err != nil {
 		return err
 	}
-	for { // until the answer is there: others may be late
+	for { // skip late replies to earlier packets
 		n, err := c.Read(got)
 		if err != nil || bytes.Equal(sent, got[:n]) {
 			return err
@@ -193,7 +194,7 @@ func askWithin(c net.Conn, size int, wait time.Duration) error {
 	}
 }
 
-// transfer sends 16 MB, and compares what comes back.
+// transfer sends 16 MB through a TCP echo server and verifies the data that comes back.
 func transfer(t *testing.T, l net.Listener, c net.Conn) {
 	t.Helper()
 	data := make([]byte, 16<<20)
@@ -202,7 +203,7 @@ func transfer(t *testing.T, l net.Listener, c net.Conn) {
 	go func() {
 		back, err := l.Accept()
 		if err == nil {
-			_, err = io.Copy(back, back) // until the other end closes
+			_, err = io.Copy(back, back) // until the client closes the connection
 			back.Close()
 		}
 		echoed <- err
@@ -234,14 +235,14 @@ func TestTCP(t *testing.T) {
 			})
 			for _, h := range []*host{a, b} {
 				if rules := h.Sh("nft list chain inet strict forward"); !strings.Contains(rules, "invalid counter packets 0") {
-					t.Errorf("connection tracking takes packets for invalid:\n%s", rules)
+					t.Errorf("connection tracking considers packets invalid:\n%s", rules)
 				}
 			}
 		})
 	}
 }
 
-// until asks by UDP until the fast path carries both ways.
+// awaitFastPath exchanges UDP packets until all given hosts use the fast path in both directions.
 func until(t *testing.T, c net.Conn, hosts ...*host) {
 	t.Helper()
 	lantest.Await(t, "the fast path", func() error {
@@ -267,7 +268,7 @@ func TestUDP(t *testing.T) {
 			echo(t, b.box, to)
 			c := dial(t, a.box, "udp", to)
 			until(t, c, a, b)
-			for _, size := range []int{1, 1400, 8000, 100} { // the third in fragments
+			for _, size := range []int{1, 1400, 8000, 100} { // 8000 bytes require fragmentation
 				if err := ask(c, size); err != nil {
 					t.Errorf("%d bytes: %v", size, err)
 				}
@@ -276,7 +277,8 @@ func TestUDP(t *testing.T) {
 	}
 }
 
-// tunnel gives a host a VXLAN device, and another container on it: 10.1.0.1 (fd01::1) or 10.1.0.2 (fd01::2).
+// tunnel adds a VXLAN device to the host, with a new container that has the address 10.1.0.1 (fd01::1) or 10.1.0.2
+// (fd01::2).
 func (h *host) tunnel(t *testing.T, own int) {
 	t.Helper()
 	h.box = lantest.NewSpace(t)
@@ -307,7 +309,7 @@ func TestTunnel(t *testing.T) {
 	}
 }
 
-// Where the path is narrower than the links, long packets of a tunnel are cut into fragments, and short ones are not.
+// If the path MTU is lower than the interface MTU, long tunnel packets are fragmented and short ones are not.
 func TestTunnelNarrowPath(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
@@ -325,7 +327,8 @@ func TestTunnelNarrowPath(t *testing.T) {
 	}
 }
 
-// A tunnel has the ECN of each packet in it, and gives that the mark of a router (RFC 6040).
+// The outer header copies the ECN field of each inner packet, and a router's congestion mark is copied back to the
+// inner packet (RFC 6040).
 func TestTunnelECN(t *testing.T) {
 	t.Parallel()
 	between := lantest.NewSpace(t)
@@ -344,7 +347,7 @@ func TestTunnelECN(t *testing.T) {
 	between.Sh("nft 'table netdev router { chain c { type filter hook ingress device p0 priority 0; ip ecn ect0 ip ecn set ce; }; }'")
 	b.box.Sh("nft 'table ip t { chain c { type filter hook input priority 0; }; }'")
 	arrives := map[int]int{notECT: notECT, ect1: ect1, ect0: ce, ce: ce}
-	for sent, want := range arrives { // the length tells what was sent
+	for sent, want := range arrives { // the packet length encodes the ECN value that was sent
 		b.box.Sh("nft add rule ip t c udp length %d ip ecn != %d drop", 8+50+sent, want)
 	}
 	for n := range 400 {
@@ -355,7 +358,7 @@ func TestTunnelECN(t *testing.T) {
 	}
 }
 
-// A rule that comes later holds within 2 s for flows that are carried already.
+// A new firewall rule takes effect within 2 s for flows that are already on the fast path.
 func TestLaterRule(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
@@ -378,7 +381,8 @@ func TestLaterRule(t *testing.T) {
 	until(t, c, a, b)
 }
 
-// A container that has the address of the one before it is reached, by flows of that one, too.
+// A container that reuses the address of a removed container is reachable, even for flows that were opened to its
+// predecessor.
 func TestSameAddress(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
@@ -392,7 +396,7 @@ func TestSameAddress(t *testing.T) {
 	lantest.Await(t, "the new container", func() error { return ask(c, 100) })
 }
 
-// The programs of the next process take the place of those that are there.
+// A new process replaces the programs that the previous process attached.
 func TestNextProcess(t *testing.T) {
 	for _, old := range []bool{false, true} {
 		t.Run(map[bool]string{false: "tcx", true: "clsact"}[old], func(t *testing.T) {

@@ -35,7 +35,7 @@ func TestProbeDecapGSO(t *testing.T) {
 	}
 }
 
-// counter returns the packets of the first counter in a table of nftables.
+// counter returns the packet count of the first counter in an nftables table.
 func counter(t *testing.T, s *lantest.Space, table string) int {
 	t.Helper()
 	rules := s.Sh("nft list table %s", table)
@@ -57,9 +57,9 @@ func (h *host) bridge() {
 	h.box.Sh("ip link set m0 mtu 1450 up; ip addr add 10.1.0.2/24 dev m0; ip addr add fd01::2/64 dev m0 nodad")
 }
 
-// routeOnward makes the container of b a router between the container of a and a new namespace, which has the addresses 10.2.0.2
-// and fd02::2. The features are those of the router's link to that namespace, for ethtool. If nested is true, the link carries a
-// VXLAN tunnel of the router's own.
+// routeOnward makes the container of b a router between the container of a and a new namespace, which has the addresses
+// 10.2.0.2 and fd02::2. features are the ethtool settings for the router's interface to that namespace. If nested is
+// true, the router uses its own VXLAN tunnel on that interface.
 func routeOnward(t *testing.T, a, b *host, features string, nested bool) *lantest.Space {
 	t.Helper()
 	server, link := lantest.NewSpace(t), "r0"
@@ -79,14 +79,15 @@ func routeOnward(t *testing.T, a, b *host, features string, nested bool) *lantes
 	return server
 }
 
-// Bulk TCP arrives intact in a container, and behind a container that forwards it. It bypasses the VXLAN device if and only if the
-// kernel can decapsulate GSO packets. A packet that kept its tunnel flags would be segmented by every link without tunnel offload.
+// Bulk TCP arrives intact in a container, and behind a container that forwards it. It bypasses the VXLAN device if and
+// only if the kernel can decapsulate GSO packets. A packet that kept its tunnel flags would be segmented by every
+// interface without tunnel offload.
 func TestTunnelGSO(t *testing.T) {
 	const countGSO = "nft 'table inet gso { counter n { }; chain c { type filter hook prerouting priority 0; %s meta length > 1500 counter name n; }; }'"
 	for _, uplink := range []struct {
 		name             string
 		sender, receiver string // features for ethtool
-		kernelPathSender bool   // the sender's VXLAN device leaves other offsets and flags in a packet than its program does
+		kernelPathSender bool   // the VXLAN device sets different offsets and flags in a packet than the BPF program does
 		olderKernel      bool
 	}{
 		{name: "unsegmented", sender: "tx on", receiver: "gro off"},

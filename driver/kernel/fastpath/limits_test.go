@@ -27,8 +27,8 @@ func awaitFast(t *testing.T, c net.Conn, h *host) {
 	})
 }
 
-// TestFlowTableOverflows overfills the table of flows, as a port scan would. A running connection and a new one must lose no
-// packet, and both must take the fast path.
+// TestFlowTableOverflows overfills the flow table, as a port scan would. An existing connection and a new one must both
+// take the fast path without losing a packet.
 func TestFlowTableOverflows(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// The programs are those of the source.
+// The checked-in object file was compiled from the current sources.
 func TestObject(t *testing.T) {
 	sums, err := os.ReadFile("bpf/sums")
 	if err != nil {
@@ -21,7 +21,7 @@ func TestObject(t *testing.T) {
 			t.Fatal(err)
 		}
 		if line := fmt.Sprintf("%x  %s\n", sha256.Sum256(b), file); !strings.Contains(string(sums), line) {
-			t.Errorf("%s is not the one that scripts/bpf saw: run that", file)
+			t.Errorf("%s has changed since it was compiled; run scripts/bpf", file)
 		}
 	}
 }
@@ -34,7 +34,8 @@ func TestFlowsOf(t *testing.T) {
 	}
 }
 
-// Releases that know no programs for WireGuard take them off by these names.
+// All programs use names that releases without the WireGuard programs recognize, so that those releases can detach
+// them.
 func TestNames(t *testing.T) {
 	known := []string{"is_veth_in", "is_veth_out", "is_wire_in", "is_wire_out", "is_vxlan_in", "is_vxlan_out"}
 	for _, kind := range []Kind{Veth, Wire, VXLAN, Inner, WireGuard} {

@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// connect returns both ends of a connection from one port, which end with RST.
+// connect returns both ends of a TCP connection from a fixed source port. Closing either end sends an RST.
 func connect(t *testing.T, from *host, l net.Listener) (client, server net.Conn) {
 	t.Helper()
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{Port: 40000}, Timeout: 10 * time.Second, KeepAlive: -1}
@@ -39,13 +39,13 @@ func connect(t *testing.T, from *host, l net.Listener) (client, server net.Conn)
 	return client, server
 }
 
-// pour sends so many MB.
+// sendBulk sends the given number of megabytes and waits until they have arrived.
 func pour(t *testing.T, from, to net.Conn, megabytes int) {
 	t.Helper()
 	go func() {
 		b := make([]byte, 1<<20)
 		for range megabytes {
-			_, _ = from.Write(b) // or it does not arrive
+			_, _ = from.Write(b) // a failed write makes the read below fail
 		}
 	}()
 	b := make([]byte, 1<<20)
@@ -57,21 +57,21 @@ func pour(t *testing.T, from, to net.Conn, megabytes int) {
 	}
 }
 
-// pourFast sends until more was carried than a window holds.
+// sendBulkFast sends data until the fast path has forwarded more than one TCP window.
 func pourFast(t *testing.T, from, to net.Conn, h *host) {
 	t.Helper()
 	out, in := h.programs.PacketCounts()
 	lantest.Await(t, "the fast path", func() error {
 		pour(t, from, to, 32)
 		if nowOut, nowIn := h.programs.PacketCounts(); nowOut == out || nowIn == in {
-			return errors.New("one direction is not carried")
+			return errors.New("one direction is not on the fast path")
 		}
 		return nil
 	})
 	pour(t, from, to, 64)
 }
 
-// What was allowed for one connection does not count for the next one of its port.
+// The approval of a connection does not apply to the next connection that uses the same port.
 func TestPortUsedAgain(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
@@ -92,7 +92,8 @@ func awaitReset(t *testing.T, c net.Conn) {
 	}
 }
 
-// After more than half of all sequence numbers, an RST seems to come before what connection tracking saw last.
+// After more than half of the sequence number space has been used, an RST appears older than the last segment that
+// conntrack saw. It must still be delivered.
 func TestResetAfterGigabytes(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
@@ -103,7 +104,8 @@ func TestResetAfterGigabytes(t *testing.T) {
 	awaitReset(t, client)
 }
 
-// A connection that falls silent is kept for days, also if its process ends, or is killed and has a successor.
+// The conntrack entry of an idle connection keeps a timeout of several days, even if the process exits, or is killed
+// and replaced.
 func TestIdle(t *testing.T) {
 	for name, then := range map[string]func(*testing.T, *host){
 		"running": func(*testing.T, *host) {},
@@ -120,7 +122,7 @@ func TestIdle(t *testing.T) {
 			a, b := pair(t)
 			client, server := connect(t, a, listen(t, b.box, "10.0.2.2:80"))
 			pourFast(t, server, client, a)
-			var k flowKey // gets the five minutes that some of such connections are left with
+			var k flowKey // gets the five-minute timeout that such connections sometimes end up with
 			if err := a.programs.Maps["eased"].NextKey(nil, &k); err != nil {
 				t.Fatal(err)
 			}
@@ -128,13 +130,13 @@ func TestIdle(t *testing.T) {
 				t.Fatal(err)
 			}
 			then(t, a)
-			lantest.Await(t, "days", a.keeps)
+			lantest.Await(t, "a timeout of several days", a.keeps)
 			pour(t, client, server, 1)
 		})
 	}
 }
 
-// keeps reports whether connection tracking has its only connection of TCP for days.
+// checkLongTimeout returns an error unless the only TCP conntrack entry has a timeout of several days.
 func (h *host) keeps() error {
 	var protocol, seconds int
 	entry := strings.TrimSpace(h.Sh("conntrack -L -p tcp"))
@@ -144,7 +146,7 @@ func (h *host) keeps() error {
 	return nil
 }
 
-// What connection tracking has to read, or has where it is not found, is not carried.
+// Connections that have a conntrack helper or are in another conntrack zone stay on the kernel path.
 func TestNotAllowed(t *testing.T) {
 	for _, target := range []string{"--zone 5", "--helper ftp"} {
 		t.Run(target, func(t *testing.T) {
@@ -154,13 +156,13 @@ func TestNotAllowed(t *testing.T) {
 			client, server := connect(t, a, listen(t, b.box, "10.0.2.2:21"))
 			pourFast(t, server, client, b)
 			if out, in := a.programs.PacketCounts(); out+in > 0 {
-				t.Errorf("%d and %d packets were carried", out, in)
+				t.Errorf("%d and %d packets took the fast path", out, in)
 			}
 		})
 	}
 }
 
-// Without their process nobody looks at new rules, so the programs carry nothing.
+// The programs stop forwarding when their process stops, because nothing checks new firewall rules any more.
 func TestUntended(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
@@ -168,7 +170,7 @@ func TestUntended(t *testing.T) {
 	c := dial(t, a.box, "udp", "10.0.2.2:53")
 	until(t, c, a, b)
 	a.programs.manager.stop()
-	lantest.Await(t, "the plain path", func() error {
+	lantest.Await(t, "the kernel path", func() error {
 		before, _ := a.programs.PacketCounts()
 		for range 1000 {
 			if err := ask(c, 100); err != nil {
@@ -176,18 +178,18 @@ func TestUntended(t *testing.T) {
 			}
 		}
 		if after, _ := a.programs.PacketCounts(); after != before {
-			return fmt.Errorf("%d packets were carried", after-before)
+			return fmt.Errorf("%d packets took the fast path", after-before)
 		}
 		return nil
 	})
 }
 
-// BenchmarkFlows is a round trip by UDP while there are so many flows, of which each packet belongs to the next one. max-ms is the
-// longest.
+// BenchmarkFlows measures the UDP RTT with different numbers of flows, which take turns sending one packet each. max-ms
+// is the longest RTT.
 //
 //	go test -tags kernel -run '^$' -bench Flows -benchtime 1000000x ./driver/kernel/fastpath
 func BenchmarkFlows(b *testing.B) {
-	for _, side := range []int{1, 32, 320} { // sockets at each end
+	for _, side := range []int{1, 32, 320} { // number of sockets at each end
 		for _, fast := range []bool{true, false} {
 			b.Run(fmt.Sprintf("%d/fast=%v", side*side, fast), func(b *testing.B) {
 				left, right := pair(b)
@@ -224,7 +226,7 @@ func BenchmarkFlows(b *testing.B) {
 					}
 					longest = max(longest, time.Since(begun))
 				}
-				trip(0) // finds neighbours
+				trip(0) // resolves the neighbors
 				longest = 0
 				n := 0
 				for b.Loop() {
@@ -239,8 +241,9 @@ func BenchmarkFlows(b *testing.B) {
 	}
 }
 
-// BenchmarkConnections begins TCP connections, sends a byte each way, and ends them: a thousand with the fast path, and a thousand
-// without it, in turns. It reports the ratio of their processor times, the median and the middle half.
+// BenchmarkConnections opens TCP connections, sends one byte in each direction, and closes them. It alternates between
+// a thousand connections with the fast path and a thousand without it, and reports the median and the quartiles of the
+// ratio of their CPU times.
 //
 //	go test -tags kernel -run '^$' -bench Connections -benchtime 50x ./driver/kernel/fastpath
 func BenchmarkConnections(b *testing.B) {
@@ -263,7 +266,7 @@ func BenchmarkConnections(b *testing.B) {
 			}
 		}()
 		connect[i] = func() {
-			if err := left.box.In(func() error { // stays on this thread
+			if err := left.box.In(func() error { // runs on one locked thread
 				buffer := make([]byte, 1)
 				for range 1000 {
 					c, err := net.Dial("tcp", "10.0.2.2:80")
@@ -301,7 +304,7 @@ func BenchmarkConnections(b *testing.B) {
 	}
 }
 
-// spent is the processor time of this process, which has both ends.
+// cpuTime returns the CPU time of this process, which runs both the client and the server.
 func spent() time.Duration {
 	var u unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &u)

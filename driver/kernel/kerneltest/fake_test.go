@@ -76,13 +76,13 @@ link is-v type vxlan id 7 local 192.0.2.1 dstport 8475 mtu 1450
 		t.Errorf("observed %q, %v", name, err)
 	}
 
-	// What is below dies, and takes them along; restoring brings them back.
+	// Deleting the lower interfaces deletes the container interfaces, and RestoreInterface recreates them.
 	f.Delete(tunnel.Key(), pair.Host.Key())
 	expect(t, f, `
 link is-b type bridge mtu 1450
 `)
 	if _, err := f.RestoreInterface(ctx, child); err == nil {
-		t.Error("restored on nothing")
+		t.Error("restored without a lower interface")
 	}
 	must(t, f.Do(ctx, add(tunnel)))
 	for _, h := range []kernel.Interface{child, pair} {
@@ -140,7 +140,7 @@ func TestWatch(t *testing.T) {
 	ctx, cancel := context.WithCancel(ctx)
 	changed, ended := make(chan struct{}, 1), make(chan error)
 	go func() { ended <- f.Watch(ctx, changed) }()
-	<-changed // at the start
+	<-changed // the initial signal
 	f.Put(tunnel)
 	<-changed
 	f.SetDown("is-v")
@@ -149,7 +149,7 @@ func TestWatch(t *testing.T) {
 	must(t, <-ended)
 }
 
-// What stands on a parent of somebody else shares its fate, as with Linux.
+// As in Linux, changes to a third-party parent propagate to the interfaces stacked on it.
 func TestParents(t *testing.T) {
 	f := kerneltest.New()
 	vlan := kernel.Link{Name: "eth0.5", Kind: kernel.VLAN, Parent: "eth0", VID: 5, Proto: "802.1q"}
@@ -159,11 +159,11 @@ func TestParents(t *testing.T) {
 	guest := kernel.Interface{Link: kernel.Link{Name: "is-c", Kind: kernel.IPvlan, Parent: "eth0.5"}, Sandbox: "/box"}
 	all := add(vlan, own, address, route)
 	f.Lack(kernel.IPvlan)
-	if err := f.Do(ctx, all); err == nil || !strings.Contains(err.Error(), "add link is-h: kernel lacks ipvlan: load the module ipvlan") {
+	if err := f.Do(ctx, all); err == nil || !strings.Contains(err.Error(), "add link is-h: kernel does not support ipvlan; load the module ipvlan") {
 		t.Error(err)
 	}
 	if supported, _ := f.Supports(ctx, kernel.IPvlan); supported {
-		t.Error("makes what it lacks")
+		t.Error("an unsupported kind is reported as supported")
 	}
 	f.Lack()
 	must(t, f.Do(ctx, all))
@@ -183,15 +183,15 @@ link is-h type ipvlan link eth0.5 mode l2 bridge mtu 1500
 sandbox /box eth0: link is-c type ipvlan link eth0.5 mode l2 bridge mtu 1500
 `)
 
-	// Refusals.
+	// Operations that the kernel rejects.
 	for text, l := range map[string]kernel.Link{
-		"parent eth0.5 is busy":                    {Name: "is-m", Kind: kernel.Macvlan, Parent: "eth0.5"},
-		"VLAN 5 exists as eth0.5":                  {Name: "is-5", Kind: kernel.VLAN, Parent: "eth0", VID: 5},
-		"mtu 9000 is above that of eth0":           {Name: "eth0.6", Kind: kernel.VLAN, Parent: "eth0", VID: 6, MTU: 9000},
-		"stands in the way that isthmus did not":   {Name: "eth0", Kind: kernel.Dummy},
-		"no such parent eth7":                      {Name: "is-m", Kind: kernel.Macvlan, Parent: "eth7"},
-		"a passthru link is alone on its parent":   {Name: "is-m", Kind: kernel.Macvlan, Parent: "eth1", Mode: "passthru"},
-		"have link eth0.5 type vlan link eth0 pro": {Name: "eth0.5", Kind: kernel.VLAN, Parent: "eth0", VID: 5, Proto: "802.1ad"},
+		"parent eth0.5 is busy":                        {Name: "is-m", Kind: kernel.Macvlan, Parent: "eth0.5"},
+		"VLAN 5 exists as eth0.5":                      {Name: "is-5", Kind: kernel.VLAN, Parent: "eth0", VID: 5},
+		"mtu 9000 exceeds the mtu of eth0":             {Name: "eth0.6", Kind: kernel.VLAN, Parent: "eth0", VID: 6, MTU: 9000},
+		"exists and was not created by isthmus":        {Name: "eth0", Kind: kernel.Dummy},
+		"no such parent eth7":                          {Name: "is-m", Kind: kernel.Macvlan, Parent: "eth7"},
+		"a passthru link must be the only link":        {Name: "is-m", Kind: kernel.Macvlan, Parent: "eth1", Mode: "passthru"},
+		"existing link eth0.5 type vlan link eth0 pro": {Name: "eth0.5", Kind: kernel.VLAN, Parent: "eth0", VID: 5, Proto: "802.1ad"},
 	} {
 		f.SetDevice(kernel.Device{Name: "eth1", Kind: "device", MTU: 1500, Up: true, Children: []kernel.Child{{Name: "theirs", Kind: kernel.Macvlan, Mode: "bridge", Sandbox: "/theirs"}}})
 		if err := f.Do(ctx, add(l)); err == nil || !strings.Contains(err.Error(), text) {
@@ -214,7 +214,7 @@ sandbox /box eth0: link is-c type ipvlan link eth0.5 mode l2 bridge mtu 1500
 		t.Errorf("links\n%s\nwant\n%s", got, want)
 	}
 
-	// Mode and MTU reach all ipvlan links of the parent.
+	// The mode and the MTU apply to all ipvlan interfaces on the parent.
 	own.Mode, own.MTU = "l3", 1500
 	must(t, f.Do(ctx, []kernel.Op{{Action: kernel.Set, Object: own}}))
 	f.SetDevice(kernel.Device{Name: "eth0", Kind: "device", MTU: 1400, Up: true})
@@ -227,7 +227,7 @@ sandbox /box eth0: link is-c type ipvlan link eth0.5 mode l2 bridge mtu 1500
 	}
 	f.SetDevice(kernel.Device{Name: "eth0", Kind: "device", MTU: 1400, Up: true})
 
-	// Renamed, all stays; removed, all goes.
+	// Renaming the parent keeps everything, and removing it deletes everything.
 	f.RenameDevice("eth0", "lan0")
 	expect(t, f, `
 addr 10.5.0.1/32 dev is-h

@@ -17,8 +17,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// theirs is a table with rules of many kinds: matches, targets with data of their own,
-// jumps forwards and backwards, a rule that only counts, and counters.
+// thirdPartyTable is a table with many kinds of rules: matches, targets with their own data, forward and backward
+// jumps, a rule that only counts, and nonzero counters.
 const theirs = `*filter
 :INPUT DROP [7:700]
 :FORWARD DROP [8:800]
@@ -41,14 +41,14 @@ const theirs = `*filter
 COMMIT
 `
 
-// saved is the tables of both families with their counters.
+// saved returns the iptables-legacy tables of both address families, with their counters.
 func (s *space) saved() string {
 	s.t.Helper()
 	return regexp.MustCompile(`(?m)^#.*\n`).ReplaceAllString(s.sh("iptables-legacy-save -c; ip6tables-legacy-save -c"), "")
 }
 
-// What others have in iptables-legacy stays as it is, counters included, and a table
-// that nobody has is not made.
+// Third-party rules in iptables-legacy are preserved, including their counters, and a table that does not exist is not
+// created.
 func TestLinuxLegacyLeavesTheirs(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -79,7 +79,7 @@ func TestLinuxLegacyLeavesTheirs(t *testing.T) {
 	}
 }
 
-// A host may have rules in both places, and a packet must pass both.
+// A host can have rules in both nftables and iptables-legacy, and a packet must pass both.
 func TestLinuxForwardInBoth(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -94,12 +94,11 @@ func TestLinuxForwardInBoth(t *testing.T) {
 	}
 }
 
-// Whoever waits for the lock of iptables-legacy, as Docker does, loses nothing to us, nor
-// we to them.
+// No changes are lost on either side if other writers use the iptables-legacy lock, as Docker does.
 func TestLinuxLegacyWriters(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
-	s.lock = "/run/xtables.lock" // which we wait for, too
+	s.lock = "/run/xtables.lock" // the lock file that isthmus uses
 	k := s.open()
 	s.sh("iptables-legacy -w -P FORWARD DROP")
 	const writers, each = 3, 20
@@ -139,8 +138,8 @@ func TestLinuxLegacyWriters(t *testing.T) {
 	t.Logf("%d changes of ours", changes)
 }
 
-// The rules of users decide about containers' packets, wherever in FORWARD they are and whenever they came. A policy does
-// not, nor what stands for one.
+// User rules in FORWARD apply to container traffic regardless of their position and of when they were added. A policy,
+// or a rule that acts as one, does not.
 func TestLinuxForwardUsersFirst(t *testing.T) {
 	t.Parallel()
 	const (
@@ -195,7 +194,7 @@ func TestLinuxForwardUsersFirst(t *testing.T) {
 	}
 }
 
-// A rule of the user's that drops containers of other hosts is named, and a policy is not.
+// A user rule that drops traffic from containers on other hosts is reported, but a policy is not.
 func TestLinuxForwardUsersNamed(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -221,7 +220,7 @@ func TestLinuxForwardUsersNamed(t *testing.T) {
 	}
 }
 
-// TestLinuxForwardChains: both programs of iptables tell their policy, and rules of ours do not count.
+// ForwardChains reports the policy of both iptables variants and does not count our rules.
 func TestLinuxForwardChains(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -244,7 +243,8 @@ func TestLinuxForwardChains(t *testing.T) {
 	)
 }
 
-// perPacketCache lists the flows of which a rule has to see each packet: those that are routed, and of tunnels that go out and come in.
+// perPacketFlows returns which of three sample flows match a per-packet rule: routed traffic, outgoing tunnel traffic,
+// and incoming tunnel traffic.
 func perPacketCache(t *testing.T, k kernel.Kernel, six bool) (which, chain string) {
 	t.Helper()
 	p := netip.MustParsePrefix
@@ -299,7 +299,7 @@ func TestLinuxCountedByIptables(t *testing.T) {
 		{"-A INPUT -m conntrack --ctstate UNTRACKED -j ACCEPT; -A INPUT -j LOG", ""},
 		{"-A INPUT -p udp -m multiport --dports 7950,8470:8480 -j ACCEPT; -A INPUT -j LOG", ""},
 		{"-A INPUT -p udp -m multiport --dports 7950,8470,8480 -j ACCEPT; -A INPUT -j LOG", "in"},
-		// As ufw has it.
+		// The rules that ufw generates.
 		{"-A INPUT -j LATER; -A LATER -m addrtype --dst-type LOCAL -j RETURN; -A LATER -j LOG; -A INPUT -s $other -p udp --dport 8475 -j ACCEPT; -A INPUT -j LOG", ""},
 	}
 	for command, table := range map[string]string{"iptables-nft": "ip", "ip6tables-nft": "ip6", "iptables-legacy": "iptables-legacy", "ip6tables-legacy": "ip6tables-legacy"} {
@@ -374,12 +374,12 @@ func TestLinuxCountedByNftables(t *testing.T) {
 	}
 }
 
-// heed types the command that an error tells people to, as it stands there: in quotes or brackets.
-// remedies_test.go lists who calls it with what.
+// runRemedy runs the command that an error message recommends, exactly as it appears there between backquotes or
+// parentheses. remedies_test.go lists the callers and their commands.
 func heed(t *testing.T, s *space, err error, command string) {
 	t.Helper()
 	if err == nil {
-		t.Fatalf("nothing tells to type %q", command)
+		t.Fatalf("no error recommends %q", command)
 	}
 	before, rest, found := strings.Cut(err.Error(), command)
 	if !found {

@@ -20,7 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
 )
 
-// Every mode is made, read back, and changed into others.
+// Every mode can be created, read back, and changed to other modes.
 func TestLinuxModes(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []kernel.Kind{kernel.Macvlan, kernel.IPvlan} {
@@ -54,7 +54,7 @@ func TestLinuxModes(t *testing.T) {
 	}
 }
 
-// A VLAN on a VLAN, with links of the host's own and of a container on it.
+// TestLinuxVLAN tests a nested VLAN that carries an interface of the host and one of a container.
 func TestLinuxVLAN(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
@@ -77,7 +77,7 @@ func TestLinuxVLAN(t *testing.T) {
 	s.sh("ping -c1 -W5 10.9.0.7")
 	contains(t, s.sh("ip route get 10.9.0.7"), "dev is-h9", "src 10.9.0.1")
 
-	// Deleted by hand: all is made again, that in the sandbox by RestoreInterface.
+	// After a manual deletion, everything is recreated. RestoreInterface recreates the container interface.
 	s.sh("ip link del eth0.50")
 	apply(t, k, want)
 	if made, err := k.RestoreInterface(ctx, h); !made || err != nil {
@@ -85,17 +85,17 @@ func TestLinuxVLAN(t *testing.T) {
 	}
 	await(t, "the container", func() error { _, err := s.try("ping -c1 -W1 10.9.0.7"); return err })
 
-	// Down and up with its parent, not of itself.
+	// A VLAN cannot come up while its parent is down.
 	s.sh("ip link set eth0 down")
 	err := k.Do(ctx, kernel.Diff(mustDump(t, k), want, kernel.Options{}))
 	if err == nil {
 		t.Fatal("a VLAN is up whose parent is down")
 	}
-	contains(t, err.Error(), "set link eth0.50: set up: its parent eth0 is down: set that up (ip link set eth0 up)")
+	contains(t, err.Error(), "set link eth0.50: bring interface up: parent interface eth0 is down; bring it up (ip link set eth0 up)")
 	s.sh("ip link set eth0 up; ip addr replace 192.0.2.1/24 dev eth0")
 	apply(t, k, want)
 
-	// Its parent renamed: it is ours all the same, and so is the next of its name.
+	// The VLAN is still recognized as ours after its parent is renamed, and by its name after it loses its alias.
 	s.sh("ip link set eth0 down; ip link set eth0 name lan0; ip link set lan0 up")
 	if l, ok := mustDump(t, k)[kernel.Link{Name: "eth0.50"}.Key()].(kernel.Link); !ok || l.Parent != "lan0" {
 		t.Errorf("have %s", l)
@@ -104,11 +104,11 @@ func TestLinuxVLAN(t *testing.T) {
 	s.sh("ip link set lan0 down; ip link set lan0 name eth0; ip link set eth0 up; ip addr replace 192.0.2.1/24 dev eth0; ip link set eth0.50 alias ''")
 	apply(t, k, want)
 
-	// One VLAN has one device, and one of somebody else stays his.
+	// Each VLAN can have only one device, and a third-party device is left alone.
 	s.sh("ip link add link eth0 name eth0.60 type vlan id 60; ip link add link eth0 name eth0.61 group %d type vlan id 62", kernel.Group)
 	for name, text := range map[string]string{
-		"eth0.60": "add link eth0.60: a link of this name stands in the way that isthmus did not make",
-		"is-60":   "add link is-60: VLAN 60 of eth0 is in use by another device of this host: name that one as the parent",
+		"eth0.60": "add link eth0.60: an interface with this name already exists and was not created by isthmus",
+		"is-60":   "add link is-60: VLAN 60 of eth0 is in use by another interface on this host; use that interface as the parent",
 	} {
 		err := k.Do(ctx, []kernel.Op{{Action: kernel.Add, Object: kernel.Link{Name: name, Kind: kernel.VLAN, Parent: "eth0", VID: 60}}})
 		if err == nil {
@@ -126,7 +126,7 @@ func TestLinuxVLAN(t *testing.T) {
 	}
 }
 
-// A network of this host alone has a dummy below it, or a pair of veths.
+// A host-local network uses a dummy interface or a veth pair as its parent.
 func TestLinuxIsolated(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -140,7 +140,7 @@ func TestLinuxIsolated(t *testing.T) {
 		want := maps.Clone(parent)
 		want.Put(kernel.Link{Name: "is-h1", Kind: kernel.Macvlan, Parent: "is-d1", MAC: mac(0x41), MTU: 1500}, kernel.Addr{Dev: "is-h1", Prefix: prefix("10.4.0.1/32")})
 		if i == 0 {
-			s.sh("ip link add is-d1 group %d type veth peer name is-e1", kernel.Group+1) // a plugin was killed half-way
+			s.sh("ip link add is-d1 group %d type veth peer name is-e1", kernel.Group+1) // simulates a plugin that was killed partway
 			_ = k.Do(context.Background(), kernel.Diff(mustDump(t, k), want, kernel.Options{}))
 			contains(t, s.sh("ip -d link show is-e1"), "group 26995")
 		}
@@ -153,7 +153,7 @@ func TestLinuxIsolated(t *testing.T) {
 	}
 }
 
-// openAt opens the door with one sandbox in its usual directory.
+// openAt opens a Kernel whose default sandbox directory contains only box.
 func (s *space) openAt(box *space) *linux.Kernel {
 	s.t.Helper()
 	dir := s.t.TempDir()
@@ -170,7 +170,7 @@ func (s *space) openAt(box *space) *linux.Kernel {
 	return k
 }
 
-// device is one link, with what stands on it there and in sandboxes.
+// device returns the named interface, with its children in the host's namespace and in sandboxes.
 func device(t *testing.T, k *linux.Kernel, name string) kernel.Device {
 	t.Helper()
 	all, err := k.Links(context.Background())
@@ -237,7 +237,7 @@ func TestLinuxLinks(t *testing.T) {
 	}
 }
 
-// What the kernel refuses is said in words.
+// Errors from the kernel are explained in the message.
 func TestLinuxParentRefuses(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
@@ -258,24 +258,23 @@ func TestLinuxParentRefuses(t *testing.T) {
 		}
 	}
 	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "p0"}, "p0 is busy: it is a port of a bridge or bond")
-	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "lo"}, "lo takes no such link: it is no Ethernet")
-	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "sw", Mode: "passthru"}, "sw takes no such link", "passthru")
+	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "lo"}, "cannot create a macvlan interface on lo: the parent is not an Ethernet interface")
+	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "sw", Mode: "passthru"}, "cannot create a macvlan interface on sw", "passthru")
 	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "gone"}, "find parent gone")
-	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "sw", Mode: "odd"}, `no such macvlan mode: "odd"`)
+	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "sw", Mode: "odd"}, `unknown macvlan mode "odd"`)
 	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "eth0", Mode: "source", Sources: "02:00:00:00:00:01,odd"}, `parse source "odd"`)
-	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "eth0", Mode: "passthru", MAC: mac(1)}, "has the MAC of its parent")
+	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "eth0", Mode: "passthru", MAC: mac(1)}, "shares the MAC address of its parent")
 	if makes(t, k, kernel.IPvlan) {
 		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "sw"}, "sw is busy")
-		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "eth0", MAC: mac(1)}, "has the MAC of its parent and none of its own")
-		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "eth0", Mode: "bridge"}, `no such ipvlan mode: "bridge"`)
+		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "eth0", MAC: mac(1)}, "always uses the MAC address of its parent")
+		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "eth0", Mode: "bridge"}, `unknown ipvlan mode "bridge"`)
 	}
 	if out := s.sh("ip -br link"); strings.Contains(out, "is-1") {
 		t.Errorf("left: %s", out)
 	}
 }
 
-// Addresses and routes of the host come back whatever somebody does to them, and
-// those of others stay.
+// The host's addresses and routes are restored after any manual change, and third-party ones are preserved.
 func TestLinuxHostAccess(t *testing.T) {
 	t.Parallel()
 	kinds := []kernel.Kind{kernel.Macvlan, kernel.IPvlan}
@@ -326,7 +325,7 @@ func TestLinuxHostAccess(t *testing.T) {
 				}
 			}
 			apply(t, k, stateOf())
-			s.sh("ip route replace 10.50.0.0/24 dev eth0; ip route replace 10.51.0.0/24 dev eth0 proto %d", kernel.Protocol) // lost with the link that went down
+			s.sh("ip route replace 10.50.0.0/24 dev eth0; ip route replace 10.51.0.0/24 dev eth0 proto %d", kernel.Protocol) // these were lost when the interface went down
 			if after := s.sh("{ ip -4 route; ip -6 route; ip -br addr show dev eth0; } | sort"); after != before {
 				t.Errorf("was\n%s\nis\n%s", before, after)
 			}
@@ -334,7 +333,7 @@ func TestLinuxHostAccess(t *testing.T) {
 	}
 }
 
-// Watch signals what happens to parents that it was told of, and to no others.
+// Watch signals changes to the interfaces passed to WatchLinks, but not to other third-party interfaces.
 func TestLinuxWatchLinks(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -345,7 +344,7 @@ func TestLinuxWatchLinks(t *testing.T) {
 	k.WatchLinks("eth0", "lan0", "eth0.50")
 	w.wakes("ip link set eth0 down")
 	w.wakes("ip link set eth0 up")
-	w.wakes("ip link set sw down") // the carrier
+	w.wakes("ip link set sw down") // eth0 loses its carrier
 	w.wakes("ip link set sw up")
 	w.wakes("ip link set eth0 mtu 1400")
 	w.wakes("ip link set eth0 address 02:00:00:00:00:99")
@@ -366,8 +365,8 @@ func TestLinuxWatchLinks(t *testing.T) {
 	w.ignores("ip link add lan0 type bridge; ip link del lan0")
 }
 
-// TestLinuxLearningVXLAN: a VXLAN device of isthmus and one that somebody made by hand find each other by a group, or by address, and
-// the host itself answers nothing there.
+// An isthmus VXLAN device and an external VTEP find each other through a multicast group or a unicast address. The host
+// itself does not answer on that network.
 func TestLinuxLearningVXLAN(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ own, other, group, by string }{
@@ -396,7 +395,8 @@ func TestLinuxLearningVXLAN(t *testing.T) {
 			if got := render(mustDump(t, k)); got != render(want) {
 				t.Errorf("dump\n%swant\n%s", got, render(want))
 			}
-			// The link of the container, which stays here. The host's own address on the device reaches nobody.
+			// is-c represents a container interface but stays in this namespace. The host's own address on the VXLAN
+			// device must be unreachable.
 			s.sh("ip addr add 10.77.0.2/24 dev is-c; ip addr add 10.78.0.1/24 dev is-m100")
 			s.sh("ping -c1 -W5 -M do -s %d 10.77.0.9", 1400-28)
 			machine.sh("ping -c1 -W5 10.77.0.2; ip addr add 10.78.0.9/24 dev vx0")
@@ -414,7 +414,7 @@ func TestLinuxLearningVXLAN(t *testing.T) {
 	}
 }
 
-// TestLinuxPortFlags: flags of a bridge's port that keep frames away are seen, and set back.
+// Bridge port flags that block frames are detected and reset.
 func TestLinuxPortFlags(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

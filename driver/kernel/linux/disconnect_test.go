@@ -17,8 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestLinuxDisconnect: an interface is off the network while it is disconnected, and after
-// that as it was, addresses of both families included.
+// A fenced interface is disconnected from the network. Reconnect restores it, including its IPv4 and IPv6 addresses.
 func TestLinuxDisconnect(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
@@ -31,7 +30,7 @@ func TestLinuxDisconnect(t *testing.T) {
 	}
 	s.sh("ip link set is-c1 netns %s", box.path())
 	if changed, err := k.CutOff(ctx, h); changed || err != nil {
-		t.Errorf("muted what Docker is configuring: %v, %v", changed, err)
+		t.Errorf("fenced an interface that Docker is configuring: %v, %v", changed, err)
 	}
 	box.sh("ip link set is-c1 name eth0; ip addr add 10.0.0.31/24 dev eth0; ip addr add fd02::31/64 nodad dev eth0; ip link set eth0 up")
 	neighbour := kernel.Interface{Link: kernel.Link{Name: "is-c2", Kind: kernel.Macvlan, MAC: mac(0x32), MTU: 1420, Parent: "is-v1"}}
@@ -42,32 +41,32 @@ func TestLinuxDisconnect(t *testing.T) {
 	other.sh("ip addr add 10.0.0.32/24 dev is-c2; ip addr add fd02::32/64 nodad dev is-c2; ip link set is-c2 up")
 	reach := func() {
 		t.Helper()
-		// With -w it asks until it is answered: the kernel gives a link that came up
-		// the routes to its IPv6 addresses a moment later (addrconf_dad_work).
+		// With -w, ping retries until it gets a reply. The kernel adds the routes for an interface's IPv6 addresses
+		// shortly after the interface comes up (addrconf_dad_work).
 		other.sh("ping -c 1 -w 5 -i 0.2 10.0.0.31; ping -c 1 -w 5 -i 0.2 fd02::31")
 	}
 	reach()
 	for _, keeps := range []bool{true, false} {
 		if changed, err := k.CutOff(ctx, h); !changed || err != nil {
-			t.Fatalf("muted: %v, %v", changed, err)
+			t.Fatalf("fence: %v, %v", changed, err)
 		}
 		if changed, err := k.CutOff(ctx, h); changed || err != nil {
-			t.Errorf("muted again: %v, %v", changed, err)
+			t.Errorf("second fence: %v, %v", changed, err)
 		}
 		contains(t, box.sh("ip link show eth0"), "state DOWN")
 		interfaces, err := k.SandboxInterfaces(ctx, sandboxes(t, box))
 		if err != nil || len(interfaces) != 1 || !interfaces[0].CutOff || len(interfaces[0].Addrs) != 2 {
 			t.Errorf("interfaces %+v, %v", interfaces, err)
 		}
-		box.sh("ip link set eth0 up") // by somebody in the container
+		box.sh("ip link set eth0 up") // as a process in the container might
 		if changed, err := k.CutOff(ctx, h); !changed || err != nil {
-			t.Errorf("muted what came up: %v, %v", changed, err)
+			t.Errorf("fence after the interface came up: %v, %v", changed, err)
 		}
-		if !keeps { // where the setting cannot be made
+		if !keeps { // simulates a sandbox in which keep_addr_on_down cannot be set
 			box.sh("ip addr flush dev eth0 scope global")
 		}
 		if changed, err := k.Reconnect(ctx, h); !changed || err != nil {
-			t.Fatalf("unmuted: %v, %v", changed, err)
+			t.Fatalf("reconnect: %v, %v", changed, err)
 		}
 		reach()
 		if out := box.sh("ip link show eth0"); strings.Contains(out, "alias") {
@@ -76,24 +75,23 @@ func TestLinuxDisconnect(t *testing.T) {
 	}
 	box.sh("ip link set eth0 down")
 	if changed, err := k.Reconnect(ctx, h); changed || err != nil {
-		t.Errorf("set up what somebody else took down: %v, %v", changed, err)
+		t.Errorf("brought up an interface that was not fenced: %v, %v", changed, err)
 	}
 	h.Link.MAC = mac(0x77)
 	if changed, err := k.CutOff(ctx, h); changed || err != nil {
-		t.Errorf("muted nothing: %v, %v", changed, err)
+		t.Errorf("fence of a missing interface: %v, %v", changed, err)
 	}
 	if _, err := k.CutOff(ctx, kernel.Interface{Link: h.Link, Sandbox: "/nowhere"}); !errors.Is(err, kernel.ErrNoSandbox) {
 		t.Errorf("in no sandbox: %v", err)
 	}
 	h.Link.Down = true
 	if made, err := k.RestoreInterface(ctx, h); made || err != nil {
-		t.Errorf("made what shall be down: %v, %v", made, err)
+		t.Errorf("created an interface that must be down: %v, %v", made, err)
 	}
 }
 
-// TestLinuxDisconnectInALAN: a disconnected interface on a parent answers nothing, ARP and ND
-// included, and is as it was after that, with its routes. It is known by its MAC,
-// or where it has its parent's by its alias.
+// A fenced interface on a parent answers nothing, not even ARP and ND. Reconnect restores it, including its routes. The
+// interface is identified by its MAC address, or by its alias if it shares the parent's address.
 func TestLinuxDisconnectInALAN(t *testing.T) {
 	t.Parallel()
 	for _, link := range []kernel.Link{
@@ -124,17 +122,17 @@ func TestLinuxDisconnectInALAN(t *testing.T) {
 			routes := func() string { return box.sh("ip route; ip -6 route show default") }
 			before := routes()
 			for range spared(2, 1) {
-				await(t, "heard", func() error {
+				await(t, "a ping reply", func() error {
 					_, err := lan.try("ping -c1 -W1 10.0.0.31; ping -c1 -W1 fd02::31")
 					return err
 				})
 				if changed, err := k.CutOff(ctx, h); !changed || err != nil {
-					t.Fatalf("muted: %v, %v", changed, err)
+					t.Fatalf("fence: %v, %v", changed, err)
 				}
 				lan.sh("ip neigh flush dev port; ip -6 neigh flush dev port")
 				for _, ip := range []string{"10.0.0.31", "fd02::31"} {
 					if out, err := lan.try("ping -c1 -W1 " + ip); err == nil {
-						t.Errorf("heard: %s", out)
+						t.Errorf("a fenced interface replied: %s", out)
 					}
 					if out := lan.sh("ip neigh show %s dev port", ip); strings.Contains(out, "lladdr") || out == "" {
 						t.Errorf("asked for %s: %q", ip, out)
@@ -148,7 +146,7 @@ func TestLinuxDisconnectInALAN(t *testing.T) {
 					t.Errorf("observed %q, %v", name, err)
 				}
 				if changed, err := k.Reconnect(ctx, h); !changed || err != nil {
-					t.Fatalf("unmuted: %v, %v", changed, err)
+					t.Fatalf("reconnect: %v, %v", changed, err)
 				}
 				if after := routes(); after != before {
 					t.Errorf("routes\n%s\nwere\n%s", after, before)
@@ -157,17 +155,17 @@ func TestLinuxDisconnectInALAN(t *testing.T) {
 					t.Errorf("marked: %s", out)
 				}
 			}
-			// One that was disconnected while it was made is not finished.
+			// An interface that was fenced while it was being restored is not completed.
 			box.sh("ip link set eth0 down; ip link set eth0 group %d", kernel.Group+1)
 			h.Link.Down = true
 			if made, err := k.RestoreInterface(ctx, h); made || err != nil || strings.Contains(box.sh("ip link show eth0"), ",UP") {
-				t.Errorf("finished what shall be down: %v, %v", made, err)
+				t.Errorf("completed an interface that must be down: %v, %v", made, err)
 			}
 		})
 	}
 }
 
-// sandboxes is a directory with one sandbox in it.
+// sandboxes returns a directory that contains only the given sandbox.
 func sandboxes(t *testing.T, box *space) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -177,13 +175,13 @@ func sandboxes(t *testing.T, box *space) string {
 	return dir
 }
 
-// linkMode is a link on a parent, and what ip -d link shows of it.
+// linkMode is an interface on a parent, with the text that "ip -d link" is expected to show for it.
 type linkMode struct {
 	link  kernel.Link
 	shows []string
 }
 
-// modes lists one link of each mode and flag of a kind.
+// modes returns one interface for each mode and flag of a kind.
 func modes(kind kernel.Kind) (out []linkMode) {
 	if kind == kernel.IPvlan {
 		for _, mode := range []string{"", "l2 bridge", "l3", "l3s", "private", "vepa", "l3 private", "l3 vepa", "l3s private", "l3s vepa"} {
@@ -226,8 +224,8 @@ func orWord(word, otherwise string) string {
 	return word
 }
 
-// A container's interface on a parent of somebody else, in each mode: through
-// Docker's hands, and again after its parent died.
+// Container interfaces on a third-party parent work in every mode, both when Docker moves them and when they are
+// restored after the parent was deleted.
 func TestLinuxMacvlansInSandboxes(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []kernel.Kind{kernel.Macvlan, kernel.IPvlan} {
@@ -240,7 +238,7 @@ func TestLinuxMacvlansInSandboxes(t *testing.T) {
 			all := modes(kind)
 			t.Run("each mode", func(t *testing.T) { inEachMode(t, all) })
 			for _, c := range all {
-				switch c.link.Mode + c.link.Flag { // what differs by more than a word
+				switch c.link.Mode + c.link.Flag { // only these modes behave differently enough to need the full test
 				case "", "source", "passthru", "l3sprivate":
 					t.Run("life "+c.link.Mode+c.link.Flag, func(t *testing.T) { lifeOf(t, c) })
 				}
@@ -249,7 +247,7 @@ func TestLinuxMacvlansInSandboxes(t *testing.T) {
 	}
 }
 
-// child is what its parent shall see of it, in a sandbox.
+// child returns the expected kernel.Child for c in the given sandbox.
 func (c linkMode) child(sandbox string) kernel.Child {
 	return kernel.Child{
 		Name: "eth0", Kind: c.link.Kind, Mode: orWord(c.link.Mode, defaultMode[c.link.Kind]), Flag: orWord(c.link.Flag, defaultFlag[c.link.Kind]),
@@ -257,7 +255,7 @@ func (c linkMode) child(sandbox string) kernel.Child {
 	}
 }
 
-// inEachMode hands over an interface of each mode, and restores it.
+// inEachMode creates an interface in each mode, moves it into a sandbox, and restores it there.
 func inEachMode(t *testing.T, all []linkMode) {
 	ctx := context.Background()
 	s, box := newSpace(t), newSpace(t)
@@ -285,7 +283,7 @@ func inEachMode(t *testing.T, all []linkMode) {
 	}
 }
 
-// lifeOf does to an interface all that Docker, users and accidents do.
+// testLifecycle subjects an interface to everything that Docker, users and failures can do to it.
 func lifeOf(t *testing.T, c linkMode) {
 	ctx := context.Background()
 	s, box := newSpace(t), newSpace(t)
@@ -314,7 +312,7 @@ func lifeOf(t *testing.T, c linkMode) {
 			t.Errorf("interface %+v", x)
 		}
 	}
-	for range 2 { // what stands there is replaced
+	for range 2 { // the second call replaces the existing interface
 		if err := k.MakeInterface(ctx, h); err != nil {
 			t.Fatal(err)
 		}
@@ -324,7 +322,7 @@ func lifeOf(t *testing.T, c linkMode) {
 	s.sh("ip link set %s netns %s", h.Link.Name, box.path())
 	observed("")
 	box.sh("ip link set %s name eth0", h.Link.Name)
-	observed("eth0") // without addresses yet
+	observed("eth0") // it has no addresses yet
 	if made, err := k.RestoreInterface(ctx, h); made || err != nil {
 		t.Errorf("restored what Docker is configuring: %t, %v", made, err)
 	}
@@ -334,7 +332,7 @@ func lifeOf(t *testing.T, c linkMode) {
 		t.Errorf("children %+v", got)
 	}
 
-	// Another list of sources, and another MTU, reach it there.
+	// A new source list and a new MTU are applied inside the sandbox.
 	h.Link.MTU = 1300
 	if c.link.Mode == "source" {
 		h.Link.Sources = mac(9).String()
@@ -358,7 +356,7 @@ func lifeOf(t *testing.T, c linkMode) {
 		}
 	}
 
-	// The parent is unplugged, and another one comes.
+	// The parent is unplugged and replaced.
 	s.sh("ip link del eth0")
 	userspace(0)
 	if made, err := k.RestoreInterface(ctx, h); made || err == nil || !strings.Contains(err.Error(), "find parent eth0") {
@@ -373,12 +371,12 @@ func lifeOf(t *testing.T, c linkMode) {
 	observed("eth0")
 	userspace(1)
 
-	// Renamed by the user of the container, it is the same.
+	// The interface is still recognized after it is renamed inside the container.
 	box.sh("ip link set eth0 down; ip link set eth0 name net7; ip link set eth0 up 2>/dev/null || ip link set net7 up")
 	observed("net7")
 	restore(false)
 
-	// Killed half-way, with and without its alias.
+	// Simulate a plugin that was killed partway, before and after it set the alias.
 	for _, undo := range []string{"ip link set net7 alias ''; ip link set net7 name " + h.Link.Name, "true"} {
 		box.sh("ip link set net7 down; %s; ip link set $(ip -br link | sed -n 's/^\\(is-q[0-9]*\\|net7\\).*/\\1/p' | cut -d@ -f1) group %d", undo, kernel.Group+1)
 		h.Name = "net7"

@@ -20,8 +20,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
 )
 
-// alike drops what the two kernels may differ in: MACs that nobody chose,
-// and the other ends of veth pairs.
+// withoutVolatile clears the fields in which Linux and the fake may differ: generated MAC addresses and veth peer
+// names.
 func alike(s kernel.State) kernel.State {
 	out := maps.Clone(s)
 	for k, o := range out {
@@ -36,7 +36,7 @@ func alike(s kernel.State) kernel.State {
 	return out
 }
 
-// fewer sets the number of cases that rapid tries in this test.
+// setRapidChecks sets the number of cases that rapid generates in this test.
 func fewer(t *testing.T, checks string) {
 	t.Helper()
 	f := flag.Lookup("rapid.checks")
@@ -47,14 +47,13 @@ func fewer(t *testing.T, checks string) {
 	t.Cleanup(func() { _ = flag.Set(f.Name, before) })
 }
 
-// The fake behaves as Linux does: the same operations and accidents leave the
-// same state in both.
+// The fake behaves like Linux: the same operations and manual changes produce the same state in both.
 func TestLinuxAgreesWithFake(t *testing.T) {
 	t.Parallel()
 	agree(t, kerneltest.DrawState)
 }
 
-// The same without tunnels and guards, which not every kernel can that can the rest.
+// Like TestLinuxAgreesWithFake, but without tunnels and guards, which some kernels do not support.
 func TestLinuxAgreesWithFakeOnParents(t *testing.T) {
 	t.Parallel()
 	agree(t, kerneltest.DrawLANs)
@@ -66,7 +65,7 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 	k := s.open()
 	ctx := context.Background()
 	supported := slices.DeleteFunc(slices.Clone(kerneltest.Kinds), func(kind kernel.Kind) bool { return !makes(t, k, kind) })
-	fewer(t, "30") // removing links for real takes its time
+	fewer(t, "30") // deleting real interfaces is slow
 	rapid.Check(t, func(t *rapid.T) {
 		f := kerneltest.New()
 		agree := func(after string) kernel.State {
@@ -132,7 +131,7 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 	})
 }
 
-// silence checks that none of the addresses is reached.
+// mustNotReach fails the test if any of the addresses is reachable.
 func silence(t *testing.T, from *space, addresses ...string) {
 	t.Helper()
 	for _, a := range addresses {
@@ -142,8 +141,8 @@ func silence(t *testing.T, from *space, addresses ...string) {
 	}
 }
 
-// A device that goes down cuts its containers off; when it comes up again, they
-// are where they were. The kernel forgot the neighbours meanwhile.
+// Taking a VXLAN device down disconnects its containers. When it comes up again, their configuration is unchanged, and
+// the neighbor entries that the kernel flushed are restored.
 func TestLinuxDownAndUp(t *testing.T) {
 	t.Parallel()
 	kinds := []kernel.Kind{kernel.Macvlan, kernel.Veth}
@@ -154,7 +153,7 @@ func TestLinuxDownAndUp(t *testing.T) {
 			a.box.echo(":81")
 			fromB := []string{"10.32.0.11:81", "[fd32::11]:81"}
 			mustReach(t, b.box, fromB...)
-			// That the kernel made the link-local address, newer ones say.
+			// Strip "proto kernel_ll", which newer kernels show for the link-local address.
 			shown := func() string {
 				return a.box.sh("ip -o link show eth0 | cut -d: -f1; ip -o addr show eth0 | sed 's/ proto kernel_ll//; s/ *\\(tentative\\|[\\\\]\\).*//'; ip route show; ip -6 route show")
 			}
@@ -177,10 +176,10 @@ func TestLinuxDownAndUp(t *testing.T) {
 
 				ops := apply(t, a.k, a.want)
 				if n := strings.Count(text(ops), "neigh"); n != 3 {
-					t.Errorf("%d neighbours put back:\n%s", n, text(ops))
+					t.Errorf("%d neighbors restored:\n%s", n, text(ops))
 				}
 				if again := kerneltest.Recreated(ops); len(again) > 0 {
-					t.Errorf("made anew: %q", again)
+					t.Errorf("recreated: %q", again)
 				}
 				mustReach(t, a.box, containerB...)
 				mustReach(t, b.box, fromB...)
@@ -190,7 +189,7 @@ func TestLinuxDownAndUp(t *testing.T) {
 				t.Errorf("was\n%s\nis\n%s", before, after)
 			}
 
-			// A container that starts while the device is down, as Docker does it.
+			// Simulate Docker starting a container while the device is down.
 			a.box.sh("ip link set eth0 down; ip link set eth0 name is-c1; ip link set is-c1 netns %s", a.path())
 			apply(t, a.k, down)
 			a.start(t)
@@ -201,8 +200,7 @@ func TestLinuxDownAndUp(t *testing.T) {
 	}
 }
 
-// Frames of a host that is not admitted do not come in, at no address of this
-// host; all others do.
+// Tunnel packets from a VTEP that is not allowed are dropped on all local addresses. Other packets still arrive.
 func TestLinuxDropUnknownVTEPs(t *testing.T) {
 	t.Parallel()
 	for i, underlay := range []string{"192.0.2.", "fd99::"} {
@@ -234,13 +232,14 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 					apply(t, b.k, stranger)
 					silence(t, a.box, containerB...)
 					if dropped() == 0 {
-						t.Error("nothing was dropped: the test shows nothing")
+						t.Error("nothing was dropped: the test proves nothing")
 					}
 					apply(t, b.k, b.want)
 					mustReach(t, a.box, containerB...)
 				}
 
-				// The kernel takes tunnels at all addresses, the guard at the VTEP alone: other hosts keep their containers from no other.
+				// The kernel accepts tunnel packets on all addresses, but the guard accepts them only on the VTEP,
+				// because other hosts block their containers only from sending to that address.
 				b.sh("ip addr add %s77/%d dev u0 nodad", underlay, bits)
 				for _, o := range a.want {
 					if f, ok := o.(kernel.FDB); ok {
@@ -254,7 +253,7 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 				b.sh("nft flush chain inet isthmus input")
 				mustReach(t, a.box, containerB...)
 
-				// It is about the port of tunnels, and about nothing else.
+				// The guard affects only the tunnel port.
 				apply(t, b.k, stranger)
 				at := netip.AddrPortFrom(addr(underlay+"2"), 9998)
 				var socket net.PacketConn
@@ -283,7 +282,7 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 	}
 }
 
-// What others send through this host is not its business.
+// The guards do not affect third-party tunnels that this host forwards.
 func TestLinuxOthersPassThrough(t *testing.T) {
 	t.Parallel()
 	left, router, right := newSpace(t), newSpace(t), newSpace(t)
@@ -322,14 +321,14 @@ func TestLinuxOthersPassThrough(t *testing.T) {
 	defer end2()
 	for range 3 {
 		if here() == nil {
-			t.Fatal("a stranger's packet came in")
+			t.Fatal("a packet from an unknown VTEP arrived")
 		}
 	}
 	apply(t, k, stateOf(kernel.Guard{Rule: kernel.NoTrack, Tunnel: end}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: end}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.1")}))
-	await(t, "an admitted one's does", here)
+	await(t, "a packet from an allowed VTEP arrives", here)
 }
 
-// A change of the MTU reaches into running containers.
+// An MTU change is applied to running containers.
 func TestLinuxChangesMTU(t *testing.T) {
 	t.Parallel()
 	kinds := []kernel.Kind{kernel.Macvlan, kernel.Veth}
@@ -358,7 +357,7 @@ func TestLinuxChangesMTU(t *testing.T) {
 			change(1400)
 			contains(t, a.box.sh("ip link show eth0"), "mtu 1400")
 			if now := a.box.sh("cat /sys/class/net/eth0/ifindex 2>/dev/null || ip -o link show eth0 | cut -d: -f1"); now != index {
-				t.Errorf("made anew: index was %s, is %s", index, now)
+				t.Errorf("recreated: index was %s, is %s", index, now)
 			}
 		})
 	}

@@ -24,7 +24,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// programs counts those at the ingress of a link.
+// programs returns the number of BPF programs at the ingress of an interface.
 func (s *space) programs(name string) (n int) {
 	s.t.Helper()
 	if err := s.in(func() error {
@@ -36,8 +36,8 @@ func (s *space) programs(name string) (n int) {
 		switch {
 		case err == nil:
 			n = len(found.Programs)
-		case !errors.Is(err, unix.ENOENT): // there is no tcx before Linux 6.6
-			filters, _ := netlink.FilterList(l, netlink.HANDLE_MIN_INGRESS) // an error: there is no place for them
+		case !errors.Is(err, unix.ENOENT): // kernels before 6.6 lack tcx
+			filters, _ := netlink.FilterList(l, netlink.HANDLE_MIN_INGRESS) // an error means that there is no clsact qdisc
 			n = len(slices.DeleteFunc(filters, func(f netlink.Filter) bool { return f.Type() != "bpf" }))
 		}
 		return nil
@@ -47,7 +47,7 @@ func (s *space) programs(name string) (n int) {
 	return n
 }
 
-// attach puts somebody else's program at the ingress of a link, before ours.
+// attach attaches a third-party program to the ingress of an interface, ahead of ours.
 func attach(l netlink.Link, program *ebpf.Program, name string) error {
 	err := link.RawAttachProgram(link.RawAttachProgramOptions{Target: l.Attrs().Index, Program: program, Attach: ebpf.AttachTCXIngress})
 	if err == nil {
@@ -86,13 +86,13 @@ func TestLinuxFastLinks(t *testing.T) {
 	has(1, 1)
 	set(k, uplink)
 	has(1, 0)
-	next := s.open() // knows nothing of what the former one did
+	next := s.open() // has no state from the previous instance
 	set(next, uplink, container)
 	has(1, 1)
 	set(s.open())
 	has(0, 0)
 
-	// What others have at a link keeps the programs away, if packets would pass it by.
+	// Third-party qdiscs and filters disable the fast path on an interface if its packets would bypass them.
 	box := newSpace(t)
 	s.sh("ip link add is-g1 type bridge; ip link set is-p1 master is-g1; ip link set is-e1 netns %s", box.path())
 	const limit, filter = " root tbf rate 8mbit burst 64k latency 50ms", " u32 match u32 0 0"
@@ -102,10 +102,10 @@ func TestLinuxFastLinks(t *testing.T) {
 		{"tc qdisc add dev is-g1" + limit, "tc qdisc del dev is-g1 root", "", "the qdisc tbf on the bridge of is-p1"},
 		{"tc qdisc add dev eth0" + limit, "tc qdisc del dev eth0 root", "", ""},
 		{"tc qdisc add dev is-g1 ingress", "tc qdisc del dev is-g1 ingress", "", "the qdisc ingress on the bridge of is-p1"},
-		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 ingress" + filter, "tc qdisc del dev eth0 clsact", "a filter of tc on eth0", ""},
+		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 ingress" + filter, "tc qdisc del dev eth0 clsact", "a tc filter on eth0", ""},
 		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 egress" + filter, "tc qdisc del dev eth0 clsact", "", ""},
-		{"tc qdisc replace dev is-p1 clsact; tc filter add dev is-p1 egress" + filter, "tc qdisc del dev is-p1 clsact", "", "a filter of tc on is-p1"},
-		{userspace + "1300", userspace + "1500", "", "the container at is-p1 has a lower MTU"},
+		{"tc qdisc replace dev is-p1 clsact; tc filter add dev is-p1 egress" + filter, "tc qdisc del dev is-p1 clsact", "", "a tc filter on is-p1"},
+		{userspace + "1300", userspace + "1500", "", "the container attached to is-p1 has a lower MTU"},
 	} {
 		s.sh("%s", c.do)
 		got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink, container})
@@ -137,7 +137,7 @@ func TestLinuxFastLinks(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink}); err != nil || got[0].Plain != `the program "theirs" on eth0 has to see each packet` {
+	if got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink}); err != nil || got[0].Plain != `the BPF program "theirs" on eth0 must see every packet` {
 		t.Errorf("%v: %v", got, err)
 	}
 	has(1, 0)
@@ -145,13 +145,14 @@ func TestLinuxFastLinks(t *testing.T) {
 	has(1, 0)
 }
 
-// boxed is a host with a container in an encrypted network.
+// containerHost is a host with a container in an encrypted network.
 type boxed struct {
 	*encryptedHost
 	box *space
 }
 
-// encryptedOverlay are two such hosts, whose containers have 10.33.N.2 and fd33:0:0:N::2 in an overlay.
+// encryptedOverlay returns two hosts whose containers have the addresses 10.33.N.2 and fd33:0:0:N::2 in an encrypted
+// overlay.
 func encryptedOverlay(t *testing.T) (a, b *boxed) {
 	t.Helper()
 	first, second := encryptedPair(t)
@@ -173,7 +174,7 @@ func encryptedOverlay(t *testing.T) (a, b *boxed) {
 	return a, b
 }
 
-// encryptedRouted are two such hosts, which route for their containers 10.32.N.2.
+// encryptedRouted returns two hosts that route encrypted traffic for their containers 10.32.N.2.
 func encryptedRouted(t *testing.T) (a, b *boxed) {
 	t.Helper()
 	first, second := encryptedPair(t)
@@ -183,14 +184,14 @@ func encryptedRouted(t *testing.T) (a, b *boxed) {
 		x.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; ip link add is-p1 type veth peer name eth0 netns %s; ip link set is-p1 up", x.box.path())
 		x.sh("ip addr add 169.254.1.1/32 dev is-p1; ip route add 10.32.%d.2/32 dev is-p1", n)
 		x.box.sh("ip link set eth0 up; ip addr add 10.32.%d.2/32 dev eth0; ip route add 169.254.1.1 dev eth0; ip route add default via 169.254.1.1", n)
-		x.sh("iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP") // only what is tracked is carried
+		x.sh("iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP") // enables conntrack; the fast path handles only tracked connections
 		x.want.Put(kernel.Gateway{Dev: "is-p1"})
 		apply(t, x.k, x.want)
 	}
 	return a, b
 }
 
-// allow changes what the host takes from the other one.
+// allow sets the allowed IPs of the host's WireGuard peer.
 func (x *boxed) allow(t *testing.T, prefixes string) {
 	t.Helper()
 	for _, o := range x.want {
@@ -202,7 +203,7 @@ func (x *boxed) allow(t *testing.T, prefixes string) {
 	apply(t, x.k, x.want)
 }
 
-// fast attaches the programs, to the links that there are.
+// enableFastPath attaches the programs to the interfaces that exist.
 func (x *boxed) fast(t *testing.T, more ...kernel.FastLink) {
 	t.Helper()
 	subnets := []netip.Prefix{netip.MustParsePrefix("10.33.0.0/16"), netip.MustParsePrefix("fd33::/32")}
@@ -212,7 +213,7 @@ func (x *boxed) fast(t *testing.T, more ...kernel.FastLink) {
 	}
 }
 
-// carries reports whether packets go both ways by the programs of a host from now on.
+// checkFastPath exchanges packets on c and returns an error unless the host used the fast path in both directions.
 func (x *boxed) carries(t *testing.T, c net.Conn) error {
 	t.Helper()
 	out, in := x.k.FastPackets()
@@ -227,7 +228,7 @@ func (x *boxed) carries(t *testing.T, c net.Conn) error {
 	return nil
 }
 
-// say sends something that is sent back.
+// roundTrip sends a message and verifies its echo.
 func say(c net.Conn) error {
 	text, got := []byte("hello"), make([]byte, 5)
 	if err := c.SetDeadline(time.Now().Add(3 * time.Second)); err != nil {
@@ -243,7 +244,7 @@ func say(c net.Conn) error {
 	return err
 }
 
-// repeats sends back what comes by TCP or UDP, and returns the address.
+// serveEcho starts a TCP and UDP echo server in the container and returns its address.
 func (x *boxed) repeats(t *testing.T, at string) string {
 	t.Helper()
 	var u net.PacketConn
@@ -287,7 +288,7 @@ func (x *boxed) dial(t *testing.T, network, to string) (c net.Conn) {
 	return c
 }
 
-// lasts talks for some time, during which no answer may take long.
+// keepTalking exchanges messages for the given duration and fails the test if any reply times out.
 func lasts(t *testing.T, c net.Conn, during time.Duration) {
 	t.Helper()
 	for begun := time.Now(); time.Since(begun) < during; {
@@ -297,7 +298,7 @@ func lasts(t *testing.T, c net.Conn, during time.Duration) {
 	}
 }
 
-// A host sends bare packets only to one that takes them, and goes back to tunnels when they do not arrive.
+// A host sends bare packets only to a host that accepts them, and falls back to VXLAN if they do not arrive.
 func TestLinuxFastEncryptedLost(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedOverlay(t)
@@ -310,7 +311,7 @@ func TestLinuxFastEncryptedLost(t *testing.T) {
 
 	b.fast(t)
 	await(t, "the fast path", func() error { return a.carries(t, c) })
-	b.reopen(t) // a new process, which begins anew
+	b.reopen(t) // simulates a restart of the process
 	b.fast(t)
 	lasts(t, c, time.Second)
 	await(t, "the fast path", func() error { return a.carries(t, c) })
@@ -332,7 +333,8 @@ func TestLinuxFastEncryptedLost(t *testing.T) {
 	}
 }
 
-// Containers of encrypted networks send each other packets past the hosts' stacks, and past the VXLAN devices of overlays.
+// Traffic between containers in encrypted networks bypasses the hosts' network stacks and, in overlays, the VXLAN
+// devices.
 func TestLinuxFastEncrypted(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -357,7 +359,8 @@ func TestLinuxFastEncrypted(t *testing.T) {
 	}
 }
 
-// What a host sends bare from an address that is not its own does not arrive, whatever came from there in a tunnel.
+// A bare packet whose source address does not belong to the sending host is dropped, even if VXLAN packets from that
+// address have arrived.
 func TestLinuxFastEncryptedForged(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedOverlay(t)
@@ -415,7 +418,7 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 	})
 }
 
-// A bare packet that no program takes is not sent on in the clear.
+// A bare packet that no program handles is not forwarded unencrypted.
 func TestLinuxFastEncryptedStays(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedOverlay(t)
@@ -438,8 +441,8 @@ func TestLinuxFastEncryptedStays(t *testing.T) {
 	}
 }
 
-// Containers that give themselves the addresses of two others get none of their packets, and keep none from them: neither from
-// another network, nor from the same one.
+// Containers that spoof the addresses of two other containers can neither receive nor block their packets, whether they
+// are in the same network or in another one.
 func TestLinuxFastEncryptedImpostors(t *testing.T) {
 	for _, device := range []string{"is-v2", "is-v1"} {
 		t.Run(device, func(t *testing.T) {

@@ -21,24 +21,24 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// site is a host that routes two networks with bridges is-b1 and is-b2, beside a
-// bridge of somebody else, whose FORWARD policy is DROP.
+// site is a host that routes two networks on the bridges is-b1 and is-b2. It also has a third-party bridge, and its
+// FORWARD policy is DROP.
 type site struct {
 	*space
 	k         *linux.Kernel
 	want      kernel.State
-	world     *space // beyond eth0
+	world     *space // external network behind eth0
 	one, mate *space // in network 1, 10.1.0.0/16 and fd01::/64
 	two       *space // in network 2, 10.2.0.0/16 and fd02::/64
-	theirs    *space // behind the bridge of somebody else, 172.17.0.0/16
+	theirs    *space // on the third-party bridge, 172.17.0.0/16
 }
 
 const (
 	worldPort = 7000
-	fast      = 250 * time.Millisecond // after which what does not come is dropped
+	fast      = 250 * time.Millisecond // a reply that takes longer counts as dropped
 )
 
-// eachSite runs a test with br_netfilter looking at bridged frames, and without.
+// eachSite runs a test twice: with br_netfilter passing bridged frames to the firewall, and without.
 func eachSite(t *testing.T, test func(t *testing.T, s *site)) {
 	for name, value := range map[string]int{"br_netfilter": 1, "plain": 0} {
 		t.Run(name, func(t *testing.T) {
@@ -51,8 +51,8 @@ func eachSite(t *testing.T, test func(t *testing.T, s *site)) {
 	}
 }
 
-// forward is what the user, or Docker, sets. Before Linux 6.17 no link forwards IPv6
-// alone.
+// forward enables forwarding on an interface, as the user or Docker would. Before Linux 6.17, IPv6 forwarding can only
+// be enabled globally.
 func (s *space) forward(dev string) {
 	s.t.Helper()
 	s.sh("echo 1 > /proc/sys/net/ipv4/conf/%s/forwarding", dev)
@@ -71,7 +71,7 @@ func forcesForwarding() bool {
 func newSite(t *testing.T) *site {
 	s := &site{space: newSpace(t), world: newSpace(t), one: newSpace(t), mate: newSpace(t), two: newSpace(t), theirs: newSpace(t)}
 	s.sh("iptables-nft -P FORWARD DROP; ip6tables-nft -P FORWARD DROP; for t in iptables-nft ip6tables-nft; do $t -N DOCKER-USER; $t -A FORWARD -j DOCKER-USER; done")
-	// As Docker does for a network of its own.
+	// The rules that Docker adds for one of its own networks.
 	s.sh("iptables-nft -A FORWARD -o br0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT; iptables-nft -A FORWARD -i br0 ! -o br0 -j ACCEPT")
 	s.sh("ip link add eth0 type veth peer name eth0 netns %s; ip addr add 192.0.2.1/24 dev eth0; ip -6 addr add 2001:db8::1/64 dev eth0 nodad; ip link set eth0 up", s.world.path())
 	s.world.sh("ip addr add 192.0.2.2/24 dev eth0; ip -6 addr add 2001:db8::2/64 dev eth0 nodad; ip link set eth0 up; ip route add 10.0.0.0/8 via 192.0.2.1; ip -6 route add fd00::/8 via 2001:db8::1")
@@ -111,8 +111,7 @@ func publish(proto, host, to string) kernel.PublishedPort {
 	return kernel.PublishedPort{Proto: proto, Host: netip.MustParseAddrPort(host), To: netip.MustParseAddrPort(to)}
 }
 
-// whoami serves at a TCP and UDP port of all addresses: it answers with its name
-// and the address that it was asked from.
+// whoami starts a TCP and UDP server on all addresses. It replies with name and the client's address.
 func (s *space) whoami(name string, port int) {
 	s.t.Helper()
 	var l net.Listener
@@ -152,7 +151,7 @@ func (s *space) whoami(name string, port int) {
 	}()
 }
 
-// ask returns the answer of a whoami; dialer may bind it.
+// query returns the reply of a whoami server. dialer can set the local address.
 func (s *space) ask(network, address string, dialer net.Dialer) (answer string, err error) {
 	err = s.in(func() error {
 		dialer.Timeout = fast
@@ -175,8 +174,8 @@ func (s *space) ask(network, address string, dialer net.Dialer) (answer string, 
 	return answer, err
 }
 
-// gets fails the test unless the answer comes, in time; the first packet may wait
-// for a neighbour.
+// expectReply fails the test unless the expected reply arrives. It retries, because the first packet may be delayed by
+// neighbor resolution.
 func (s *space) gets(network, address, want string) {
 	s.t.Helper()
 	await(s.t, network+" "+address, func() error {
@@ -188,7 +187,7 @@ func (s *space) gets(network, address, want string) {
 	})
 }
 
-// lacks fails the test if an answer comes.
+// expectNoReply fails the test if a reply arrives.
 func (s *space) lacks(network, address string) {
 	s.t.Helper()
 	if got, err := s.ask(network, address, net.Dialer{}); err == nil {
@@ -196,15 +195,15 @@ func (s *space) lacks(network, address string) {
 	}
 }
 
-// Containers reach the world under the host's address, and each other under their
-// own, although Docker's policy is to drop; networks do not reach each other.
+// Although the FORWARD policy is DROP, containers reach external networks with the host's address and each other with
+// their own. Different networks cannot reach each other.
 func TestLinuxEgress(t *testing.T) {
 	t.Parallel()
 	eachSite(t, testEgress)
 }
 
-// Networks that are joined and not tracked reach each other, published ports at the host's
-// addresses in them too, and nobody else gets in by their addresses.
+// Networks that are joined by an untracked Passage reach each other, including ports published on the host's addresses
+// in those networks. Other containers cannot get in by spoofing their addresses.
 func TestLinuxJoined(t *testing.T) {
 	t.Parallel()
 	eachSite(t, func(t *testing.T, s *site) {
@@ -232,20 +231,20 @@ func TestLinuxJoined(t *testing.T) {
 			}
 		}
 		if seen[forged] || !seen[forged+1] {
-			t.Errorf("a container of Docker's came in by the address of another one, or that did not: %v", seen)
+			t.Errorf("a spoofed packet arrived, or the genuine one did not: %v", seen)
 		}
 	})
 }
 
-// TestLinuxJoinedInVain: networks that have no family in common are joined for nothing.
+// A Passage between networks that have no address family in common can be applied without error.
 func TestLinuxJoinedInVain(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	apply(t, s.open(), stateOf(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1}, kernel.Pool{Prefix: prefix("fd02::/64"), Network: 2}, kernel.Passage{A: 1, B: 2, Untracked: true}))
 }
 
-// Whether addresses are translated changes for flows that go on, too. Broadcasts are those
-// of containers, though br_netfilter shows them.
+// A change of the NAT setting also applies to existing flows. Broadcasts keep the container's source address, although
+// br_netfilter passes them to the firewall.
 func TestLinuxTranslationTurns(t *testing.T) {
 	t.Parallel()
 	eachSite(t, func(t *testing.T, s *site) {
@@ -283,8 +282,8 @@ func TestLinuxTranslationTurns(t *testing.T) {
 	})
 }
 
-// TestLinuxRouterInContainer: what a container sends to one that is the router to elsewhere keeps
-// its address, though br_netfilter shows it on its way. The answer would else go to the host.
+// Packets to a container that acts as a router keep their source address, although br_netfilter passes them to the
+// firewall. The reply would otherwise go to the host.
 func TestLinuxRouterInContainer(t *testing.T) {
 	t.Parallel()
 	eachSite(t, func(t *testing.T, s *site) {
@@ -313,17 +312,17 @@ func testEgress(t *testing.T, s *site) {
 		s.one.gets(network, "10.1.0.3:80", "mate 10.1.0.2")
 		s.one.lacks(network, "10.2.0.2:80")
 		s.one.lacks(network, "[fd02::2]:80")
-		s.one.lacks(network, "172.17.0.2:80") // Docker's networks are Docker's to open
+		s.one.lacks(network, "172.17.0.2:80") // Docker's own rules control access to its networks
 		s.theirs.lacks(network, "10.1.0.3:80")
 	}
-	// Sockets of tunnels get no answers that are for others.
+	// Replies to a masqueraded flow must not reach the tunnel socket.
 	s.world.whoami("world", 8475)
 	answer, err := s.one.ask("udp", "192.0.2.2:8475", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2), Port: 8475}})
 	if err != nil || answer != "world 192.0.2.1" {
 		t.Errorf("from the tunnels' port: %q, %v", answer, err)
 	}
 
-	// A passage lets two networks reach each other, and they see who it is.
+	// A Passage lets two networks reach each other with their real addresses.
 	s.want.Put(kernel.Passage{A: 1, B: 2})
 	apply(t, s.k, s.want)
 	s.one.gets("tcp", "10.2.0.2:80", "two 10.1.0.2")
@@ -331,13 +330,13 @@ func testEgress(t *testing.T, s *site) {
 	s.two.gets("tcp", "10.1.0.3:80", "mate 10.2.0.2")
 	delete(s.want, kernel.Passage{A: 1, B: 2}.Key())
 
-	// Without translation the world sees the container.
+	// Without NAT, external networks see the container's address.
 	s.want.Put(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1})
 	apply(t, s.k, s.want)
 	s.one.gets("tcp", "192.0.2.2:7000", "world 10.1.0.2")
-	s.world.gets("tcp", "10.1.0.3:80", "mate 192.0.2.2") // routed, since the world has a route
+	s.world.gets("tcp", "10.1.0.3:80", "mate 192.0.2.2") // routed directly, because the external device has a route
 
-	// An internal network reaches itself alone, and nobody reaches it.
+	// An internal network can reach only itself, and cannot be reached from outside.
 	s.want.Put(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1, Internal: true}, publish("tcp", "0.0.0.0:8080", "10.1.0.3:80"))
 	apply(t, s.k, s.want)
 	s.one.gets("tcp", "10.1.0.3:80", "mate 10.1.0.2")
@@ -345,7 +344,7 @@ func testEgress(t *testing.T, s *site) {
 	s.world.lacks("tcp", "10.1.0.3:80")
 	s.world.lacks("tcp", "192.0.2.1:8080")
 
-	// What somebody does to the rules is undone.
+	// Manual changes to the rules are repaired.
 	s.want.Put(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1, NAT: true})
 	apply(t, s.k, s.want)
 	harm := []string{
@@ -367,33 +366,33 @@ func testEgress(t *testing.T, s *site) {
 		s.one.gets("tcp", "192.0.2.2:7000", "world 192.0.2.1")
 	}
 
-	// What saves and restores rules turns our mark into another form.
+	// iptables-save and iptables-restore convert our comment to a different representation.
 	s.sh("for t in iptables-nft ip6tables-nft; do $t-save | $t-restore; done")
 	contains(t, s.sh("iptables-nft -S FORWARD"), "-A FORWARD -i is-b+ -o eth0 -m comment --comment \"isthmus is-b+ eth0\" -j ACCEPT")
 	if ops := apply(t, s.k, s.want); len(ops) != 0 {
-		t.Errorf("not recognised after restoring:\n%s", text(ops))
+		t.Errorf("not recognized after restoring:\n%s", text(ops))
 	}
 	s.one.gets("tcp", "192.0.2.2:7000", "world 192.0.2.1")
 
-	// Nothing is left of it.
+	// Removing all objects leaves nothing behind.
 	apply(t, s.k, stateOf())
 	if out := s.sh("nft list ruleset"); strings.Contains(out, "isthmus") {
 		t.Errorf("left:\n%s", out)
 	}
 }
 
-// Published ports answer whoever asks, under the addresses that they are for.
+// Published ports are reachable from every kind of client, but only on the addresses on which they are published.
 func TestLinuxPublish(t *testing.T) {
 	t.Parallel()
 	eachSite(t, testPublish)
 }
 
 func testPublish(t *testing.T, s *site) {
-	// A tunnel returns nothing to where it came from: two hosts would do so for ever.
+	// A tunnel port must not use hairpin mode, or two hosts would reflect frames forever.
 	s.want.Put(kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, VNI: 1, Local: addr("192.0.2.1"), Port: 8475, MAC: mac(0x71), MTU: 1500, Master: "is-b1"}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: netip.MustParseAddrPort("192.0.2.1:8475")})
 	s.one.whoami("one", 80)
 	s.mate.whoami("mate", 80)
-	// It is in the other network as well, and would answer those there directly.
+	// The container is also attached to network 2, and would reply to clients there directly.
 	s.sh("ip link add one2 type veth peer name eth1 netns %s; ip link set one2 master is-b2 up", s.one.path())
 	s.one.sh("ip addr add 10.2.0.9/16 dev eth1; ip -6 addr add fd02::9/64 dev eth1 nodad; ip link set eth1 up")
 	s.want.Put(publish("tcp", "0.0.0.0:8080", "10.1.0.2:80"), publish("udp", "0.0.0.0:8080", "10.1.0.2:80"),
@@ -402,40 +401,40 @@ func testPublish(t *testing.T, s *site) {
 	apply(t, s.k, s.want)
 	contains(t, s.sh("bridge -d link show dev is-v1"), "hairpin off")
 	for _, network := range []string{"tcp", "udp"} {
-		s.world.gets(network, "192.0.2.1:8080", "one 192.0.2.2")       // another machine
-		s.world.gets(network, "[2001:db8::1]:8080", "one 2001:db8::2") // by IPv6
+		s.world.gets(network, "192.0.2.1:8080", "one 192.0.2.2")       // an external device
+		s.world.gets(network, "[2001:db8::1]:8080", "one 2001:db8::2") // over IPv6
 		s.gets(network, "192.0.2.1:8080", "one 192.0.2.1")             // the host itself
-		s.gets(network, "127.0.0.1:8080", "one 10.1.0.1")              // by its loopback
-		s.gets(network, "[2001:db8::1]:8080", "one 2001:db8::1")       // by IPv6
+		s.gets(network, "127.0.0.1:8080", "one 10.1.0.1")              // via loopback
+		s.gets(network, "[2001:db8::1]:8080", "one 2001:db8::1")       // over IPv6
 		s.two.gets(network, "192.0.2.1:8080", "one 10.1.0.1")          // another network
-		s.two.gets(network, "[2001:db8::1]:8080", "one fd01::1")       //
-		s.mate.gets(network, "192.0.2.1:8080", "one 10.1.0.1")         // a neighbour
-		s.one.gets(network, "192.0.2.1:8080", "one 10.1.0.1")          // itself
-		s.two.gets(network, "10.2.0.1:8080", "one 10.1.0.1")           // by its gateway
-		s.theirs.gets(network, "192.0.2.1:8080", "one 172.17.0.2")     // a network of Docker's
+		s.two.gets(network, "[2001:db8::1]:8080", "one fd01::1")       // over IPv6
+		s.mate.gets(network, "192.0.2.1:8080", "one 10.1.0.1")         // a container in the same network
+		s.one.gets(network, "192.0.2.1:8080", "one 10.1.0.1")          // the container itself
+		s.two.gets(network, "10.2.0.1:8080", "one 10.1.0.1")           // via the client's gateway address
+		s.theirs.gets(network, "192.0.2.1:8080", "one 172.17.0.2")     // a Docker network
 	}
 	s.world.gets("tcp", "192.0.2.1:8081", "mate 192.0.2.2")
 	s.world.gets("tcp", "[2001:db8::1]:8081", "mate 2001:db8::2")
-	s.two.lacks("tcp", "10.2.0.1:8081") // not at that address
+	s.two.lacks("tcp", "10.2.0.1:8081") // not published on that address
 	s.gets("tcp", "127.0.0.1:8082", "one 10.1.0.1")
 	s.world.lacks("tcp", "192.0.2.1:8082")
 	if _, err := s.ask("tcp", "[::1]:8080", net.Dialer{}); !errors.Is(err, syscall.ECONNREFUSED) {
 		t.Errorf("[::1]: %v", err)
 	}
-	s.two.lacks("tcp", "10.1.0.2:80") // not past the port
+	s.two.lacks("tcp", "10.1.0.2:80") // no direct access that bypasses the published port
 
-	// Nobody reaches the host's loopback addresses, although route_localnet is on.
+	// Containers cannot reach the host's loopback addresses, although route_localnet is enabled.
 	s.whoami("host", 9000)
 	s.one.sh("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet; ip addr del 127.0.0.1/8 dev lo; ip route del local 127.0.0.0/8 table local 2>/dev/null || true; ip route add 127.0.0.0/8 via 10.1.0.1")
 	if got, err := s.one.ask("udp", "127.0.0.1:9000", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2)}}); err == nil {
 		t.Errorf("a container reaches the host's loopback: %q", got)
 	}
 	if !strings.Contains(s.sh("nft list chain inet isthmus sent"), "counter packets") || strings.Contains(s.sh("nft list chain inet isthmus sent"), "counter packets 0 ") {
-		t.Errorf("nothing came, the test shows nothing:\n%s", s.sh("nft list chain inet isthmus sent"))
+		t.Errorf("no packet reached the rule, so the test proves nothing:\n%s", s.sh("nft list chain inet isthmus sent"))
 	}
 
-	// A client of UDP that goes on sending from one port is led to the new target at
-	// once, to none when there is none, and to the first one that comes.
+	// A UDP client that keeps sending from the same port immediately follows changes of the target, including its
+	// removal and its return.
 	client := net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(192, 0, 2, 2), Port: 5000}}
 	var c net.Conn
 	if err := s.world.in(func() (err error) { c, err = client.Dial("udp", "192.0.2.1:8080"); return err }); err != nil {
@@ -477,7 +476,7 @@ func testPublish(t *testing.T, s *site) {
 	answers("one 192.0.2.2")
 }
 
-// A container has its own addresses only, and learns in time what its routes carry.
+// A container can send only from its own addresses, and its TCP MSS is clamped to the route's MTU.
 func TestLinuxSources(t *testing.T) {
 	t.Parallel()
 	eachSite(t, testSources)
@@ -501,7 +500,7 @@ func testSources(t *testing.T, s *site) {
 	}
 	s.mate.lacks("tcp", "192.0.2.2:7000")
 
-	// A narrower way out: both ends agree on smaller segments.
+	// With a lower uplink MTU, both ends negotiate smaller segments.
 	s.sh("ip link set eth0 mtu 1400")
 	stop := s.world.capture("eth0")
 	s.one.gets("tcp", "192.0.2.2:7000", "world 192.0.2.1")
@@ -510,7 +509,7 @@ func testSources(t *testing.T, s *site) {
 	}
 	sizes := map[int]bool{}
 	for _, f := range stop() {
-		header, tcp := 20, byte(0) // the length of the IP header, and its protocol
+		header, tcp := 20, byte(0) // IP header length and protocol
 		if len(f) > 78 && f[12] == 8 && f[13] == 0 {
 			tcp = f[23]
 		} else if len(f) > 78 && f[12] == 0x86 {
@@ -525,7 +524,7 @@ func testSources(t *testing.T, s *site) {
 	}
 }
 
-// What is not forwarded is said with the sysctl, and set only if the user said so.
+// If forwarding is disabled, the error names the sysctl. The sysctl is changed only if the user allows it.
 func TestLinuxForwarding(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -552,7 +551,7 @@ func TestLinuxForwarding(t *testing.T) {
 		contains(t, err.Error(), "sysctl -w net.ipv6.conf.eth0.force_forwarding=1")
 		file += " /proc/sys/net/ipv6/conf/eth0/force_forwarding"
 		apply(t, k, want)
-	} else { // IPv4 is set, and for IPv6 the user has to decide
+	} else { // IPv4 forwarding is enabled, but IPv6 is left to the user
 		for _, err := range []error{err, do(k, t, want)} {
 			contains(t, err.Error(), "sysctl -w net.ipv6.conf.all.forwarding=1")
 		}
@@ -567,14 +566,14 @@ func TestLinuxForwarding(t *testing.T) {
 	if after := s.sh("%s", all); after != before {
 		t.Errorf("all links: %q, were %q", after, before)
 	}
-	contains(t, do(k, t, stateOf(kernel.Uplink{Dev: "eth9"})).Error(), "there is no link eth9")
-	contains(t, do(k, t, stateOf(kernel.Passage{A: 1, B: 2})).Error(), "networks 1 and 2 are not two that have pools")
+	contains(t, do(k, t, stateOf(kernel.Uplink{Dev: "eth9"})).Error(), "interface eth9 does not exist")
+	contains(t, do(k, t, stateOf(kernel.Passage{A: 1, B: 2})).Error(), "networks 1 and 2 must be in ascending order and must both have a pool")
 }
 
-// The remedies work as they are typed, also for the VLAN devices that have a dot in their name.
+// The remedies work exactly as printed, even for VLAN devices with a dot in their name.
 func TestLinuxRemedies(t *testing.T) {
 	t.Parallel()
-	for _, address := range []string{"", "192.0.2.7/24"} { // by which the loose rp_filter differs
+	for _, address := range []string{"", "192.0.2.7/24"} { // the loose rp_filter value depends on whether there is an address
 		s := newSpace(t)
 		s.sh("ip link add eth0.100 type veth peer name sw0; ip link set eth0.100 up")
 		if address != "" {
@@ -595,7 +594,7 @@ func TestLinuxRemedies(t *testing.T) {
 	}
 }
 
-// So do those for links that are in the way, or down.
+// The remedies for conflicting interfaces and for parents that are down work exactly as printed.
 func TestLinuxLinkRemedies(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -610,8 +609,8 @@ func TestLinuxLinkRemedies(t *testing.T) {
 	}
 }
 
-// Strict source checks where the way back may be another one: as with forwarding, but that
-// a distribution may set them again later, on a fresh link of ours, too.
+// A strict reverse-path filter on an uplink with asymmetric routing is handled like disabled forwarding. It is also
+// corrected if the distribution sets it again later, including on one of our new interfaces.
 func TestLinuxSourceChecks(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -621,17 +620,17 @@ func TestLinuxSourceChecks(t *testing.T) {
 	s.sh("echo 0 > %[1]sall/rp_filter; echo 1 > %[1]sdefault/rp_filter; echo 1 > %[1]seth0/rp_filter", conf)
 	k := s.open()
 	contains(t, do(k, t, stateOf(kernel.Uplink{Dev: "eth0", Loose: true})).Error(), "sysctl -w net.ipv4.conf.eth0.rp_filter=2")
-	apply(t, k, stateOf(kernel.Uplink{Dev: "eth0"})) // where it does not matter
+	apply(t, k, stateOf(kernel.Uplink{Dev: "eth0"})) // without Loose, the filter does not matter
 
-	s.sh("ip link add eth1 type veth peer name sw1; ip link set eth1 up") // which has no address
+	s.sh("ip link add eth1 type veth peer name sw1; ip link set eth1 up") // eth1 has no address
 	want := stateOf(kernel.Uplink{Dev: "eth0", Forward: true, Loose: true}, kernel.Uplink{Dev: "eth1", Forward: true, Loose: true},
 		kernel.Uplink{Dev: "is-v1", Forward: true, Loose: true}, kernel.Addr{Dev: "is-v1", Prefix: prefix("10.1.0.2/32")},
 		kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MTU: 1450, VNI: 7, Local: addr("192.0.2.1"), Port: vxlanPort})
-	for _, by := range []string{"1", "2", "1"} { // RHEL's value, and systemd's
+	for _, by := range []string{"1", "2", "1"} { // the defaults of RHEL (1) and systemd (2)
 		s.sh("for dev in default eth0 eth1; do echo %s > %s$dev/rp_filter; done", by, conf)
 		apply(t, k, want)
 		if got := s.sh("cat %[1]seth0/rp_filter %[1]sis-v1/rp_filter %[1]seth1/rp_filter", conf); got != "2\n2\n0\n" {
-			t.Errorf("source checks where they were %s: %q", by, got)
+			t.Errorf("rp_filter values where they were %s: %q", by, got)
 		}
 	}
 	s.sh("echo 2 > %sall/rp_filter", conf)
@@ -640,7 +639,7 @@ func TestLinuxSourceChecks(t *testing.T) {
 	apply(t, k, want)
 	apply(t, k, stateOf())
 	if got := s.sh("cat %[1]seth0/rp_filter %[1]seth1/rp_filter", conf); got != "1\n1\n" {
-		t.Errorf("source checks afterwards: %q", got)
+		t.Errorf("rp_filter values afterwards: %q", got)
 	}
 }
 
@@ -648,8 +647,7 @@ func do(k *linux.Kernel, t *testing.T, want kernel.State) error {
 	return k.Do(t.Context(), kernel.Diff(mustDump(t, k), want, kernel.Options{}))
 }
 
-// All that a typical host has goes into the kernel and comes back, nft can read it,
-// and other tools' rules are as before.
+// The state of a typical host can be written and read back, nft can list it, and third-party rules are unchanged.
 func TestLinuxRoutingReadsBack(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -662,11 +660,11 @@ func TestLinuxRoutingReadsBack(t *testing.T) {
 	for _, dev := range []string{"is-b1", "is-b2", "is-p0123456789a"} {
 		want.Put(kernel.Link{Name: dev, Kind: kernel.Bridge, MTU: 1500})
 	}
-	for port := range uint16(1500) { // more than one message holds
+	for port := range uint16(1500) { // more than fit in one netlink message
 		want.Put(kernel.PublishedPort{Proto: "tcp", Host: netip.AddrPortFrom(netip.IPv4Unspecified(), 20000+port), To: netip.AddrPortFrom(addr("10.1.0.2"), 20000+port)})
 	}
 	apply(t, k, want)
-	// In nft's own words and order: what testdata says, but for counters and comments.
+	// The output of nft matches testdata, except for ordering, counters and comments.
 	table := s.sh("nft list table inet isthmus")
 	for _, part := range []string{"10.2.0.0/16 : jump into_2", "iifname . ip saddr @sources4 goto sent", "\"is-v9\" : goto refused", "\"is-p0123456789a\" : goto checked", "iifname vmap @links", "dnat ip to ip daddr . meta l4proto . th dport map @ports4",
 		"fib daddr type local dnat ip6 to meta l4proto . th dport map @every6", "tcp . 21499 : 10.1.0.2 . 21499", "127.0.0.1 . sctp . 3868 : 10.1.0.4 . 3868",
@@ -683,8 +681,7 @@ func TestLinuxRoutingReadsBack(t *testing.T) {
 	}
 }
 
-// A container is not told that another one is its neighbour, which may be on another
-// host soon.
+// The host sends no ICMP redirects to containers, because the destination container may move to another host.
 func TestLinuxNoRedirects(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -702,15 +699,15 @@ func TestLinuxNoRedirects(t *testing.T) {
 	one := boxes["10.1.0.2"]
 	await(t, "an answer", func() error { _, err := one.try("ping -c 1 -W 1 10.1.0.3"); return err })
 	if out := s.sh("nft list chain inet isthmus output"); !strings.Contains(out, "icmp type redirect oifname @gateways counter packets") || strings.Contains(out, "icmp type redirect oifname @gateways counter packets 0 ") {
-		t.Errorf("the kernel told it nothing, which shows nothing:\n%s", out)
+		t.Errorf("the kernel sent no redirect, so the test proves nothing:\n%s", out)
 	}
 	if out := one.sh("ip route get 10.1.0.3"); !strings.Contains(out, "via 10.1.0.1") {
-		t.Errorf("led directly: %s", out)
+		t.Errorf("the container followed a redirect: %s", out)
 	}
 }
 
-// The tables hold what a large cluster has: many networks of other hosts, and a container
-// with a large range of ports.
+// The tables can hold the state of a large cluster: many networks on other hosts, and a container with a large range of
+// published ports.
 func TestLinuxManyNetworksAndPorts(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

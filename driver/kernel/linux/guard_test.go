@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// udpTo is a UDP packet for a host's own address, to the MAC of its device.
+// udpTo returns a frame with a UDP packet for one of the host's own addresses, sent to the MAC address dst.
 func udpTo(dst cluster.MAC, ip string, port uint16) []byte {
 	from, to := addr("10.32.0.12").As4(), addr(ip).As4()
 	src := containerMAC(2)
@@ -35,7 +35,7 @@ func udpTo(dst cluster.MAC, ip string, port uint16) []byte {
 	return append(append(append(b, h...), u...), 0, 13, 0, 0, 'h', 'e', 'l', 'l', 'o')
 }
 
-// arpFor is a broadcast ARP request from a stranger for a host's own address.
+// arpFor returns a broadcast ARP request from an unknown sender for one of the host's own addresses.
 func arpFor(ip string) []byte {
 	from, to := addr("10.32.0.99").As4(), addr(ip).As4()
 	m := containerMAC(2)
@@ -45,7 +45,7 @@ func arpFor(ip string) []byte {
 	return append(append(b, 0, 0, 0, 0, 0, 0), to[:]...)
 }
 
-// routerAdvertisement offers a default route to all nodes.
+// routerAdvertisement returns a frame that advertises a default route to all nodes.
 func routerAdvertisement() []byte {
 	m := containerMAC(2)
 	src, dst := addr("fe80::ff:fe00:12").As16(), addr("ff02::1").As16()
@@ -61,15 +61,14 @@ func routerAdvertisement() []byte {
 	return append(append(append(b, src[:]...), dst[:]...), icmp...)
 }
 
-// What arrives on a VXLAN device or bridge does not enter the host's own stack,
-// while the container beside it gets it. Without the guards it would: each
-// frame is tried without them first.
+// Frames that arrive on a VXLAN device or bridge reach the container but not the host's own network stack. Each frame
+// is first sent without the guards, to prove that it would otherwise get through.
 func TestLinuxGuards(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []kernel.Kind{kernel.Macvlan, kernel.Veth} {
 		t.Run(string(kind), func(t *testing.T) {
 			a, b := newNodes(t, kind, "192.0.2.")
-			for _, x := range []*node{a, b} { // proxy would swallow the ARP request
+			for _, x := range []*node{a, b} { // with proxy enabled, the device would drop the ARP request
 				v := x.want[kernel.Link{Name: "is-v1"}.Key()].(kernel.Link)
 				v.Proxy = false
 				x.want.Put(v)
@@ -153,8 +152,7 @@ func TestLinuxGuards(t *testing.T) {
 	}
 }
 
-// Tunnels have no entries where connections are tracked, and what only looks
-// like one of ours has.
+// Our tunnels create no conntrack entries, but similar packets to another address do.
 func TestLinuxNoTrack(t *testing.T) {
 	t.Parallel()
 	underlays := []string{"192.0.2.", "fd00::"}
@@ -163,7 +161,7 @@ func TestLinuxNoTrack(t *testing.T) {
 			a, b := newNodes(t, kernel.Macvlan, underlay,
 				"nft 'add table inet theirs; add chain inet theirs in { type filter hook input priority 0; }; add rule inet theirs in ct state new'")
 			mustReach(t, a.box, containerB...)
-			// Multicast of a's container may have reached b before it had guards.
+			// Multicast from a's container may have reached b before b's guards were installed.
 			for _, x := range []*node{a, b} {
 				if err := x.in(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }); err != nil {
 					t.Fatal(err)
@@ -177,7 +175,7 @@ func TestLinuxNoTrack(t *testing.T) {
 
 			bits := map[bool]int{true: 64, false: 24}[strings.Contains(underlay, ":")]
 			b.sh("ip addr add %s77/%d dev u0 nodad", underlay, bits)
-			b.sh("nft flush chain inet isthmus input") // what that drops gets no entry
+			b.sh("nft flush chain inet isthmus input") // a dropped packet would not create an entry
 			err := a.in(func() error {
 				c, err := net.Dial("udp", net.JoinHostPort(underlay+"77", fmt.Sprint(vxlanPort)))
 				if err == nil {
@@ -200,13 +198,13 @@ func TestLinuxNoTrack(t *testing.T) {
 			apply(t, a.k, a.unguarded())
 			mustReach(t, a.box, containerB...)
 			if !tracked(a) {
-				t.Error("not tracked without the guard: the test shows nothing")
+				t.Error("not tracked without the guard: the test proves nothing")
 			}
 		})
 	}
 }
 
-// A table of an older layout is replaced.
+// A table with an older layout version is replaced.
 func TestLinuxReplacesLayout(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -221,8 +219,8 @@ func TestLinuxReplacesLayout(t *testing.T) {
 	}
 }
 
-// Docker's FORWARD policy DROP meets bridged frames where br_netfilter is on, wherever
-// its iptables keeps the rules. What the operator says in DOCKER-USER goes before.
+// With br_netfilter enabled, Docker's FORWARD policy DROP applies to bridged frames. Our accept rule overrides it in
+// both iptables backends, but the operator's rules in DOCKER-USER take precedence.
 func TestLinuxForwardDrop(t *testing.T) {
 	t.Parallel()
 	type place struct {
@@ -244,7 +242,7 @@ func TestLinuxForwardDrop(t *testing.T) {
 				}
 			}
 			a.sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables; echo 1 > /proc/sys/net/bridge/bridge-nf-call-ip6tables")
-			first := 1 // line of the first rule of ours
+			first := 1 // line number of our first rule
 			docker := func(tool string) {
 				if p.docker {
 					first = 3
@@ -256,7 +254,7 @@ func TestLinuxForwardDrop(t *testing.T) {
 				docker(tool)
 			}
 			before := a.sh("%s -S; %s -S", iptables, ip6tables)
-			mustNotReach("FORWARD drops: the test shows nothing")
+			mustNotReach("FORWARD drops: the test proves nothing")
 			if ops := apply(t, a.k, a.want); len(ops) != 1 {
 				t.Errorf("operations:\n%s", text(ops))
 			}
@@ -265,11 +263,11 @@ func TestLinuxForwardDrop(t *testing.T) {
 				contains(t, a.sh("%s -L FORWARD -v -n", tool), "/* isthmus is-b1 */")
 				rules := strings.Split(a.sh("%s -S FORWARD", tool), "\n")
 				contains(t, rules[first], "-i is-b1 -o is-b1", "-j ACCEPT")
-				// What saves and restores rules turns our mark in nftables into another form.
+				// In nftables, iptables-save and iptables-restore convert our comment to a different representation.
 				a.sh("%s-save > /tmp/$$.rules; %s-restore < /tmp/$$.rules; rm /tmp/$$.rules", tool, tool)
 			}
 			if ops := apply(t, a.k, a.want); len(ops) != 0 {
-				t.Errorf("not recognised after restoring:\n%s", text(ops))
+				t.Errorf("not recognized after restoring:\n%s", text(ops))
 			}
 			mustReach(t, a.box, containerB...)
 			if p.docker {
@@ -304,7 +302,7 @@ func TestLinuxForwardDrop(t *testing.T) {
 	}
 }
 
-// The rule follows Docker: behind the way to DOCKER-USER, whenever that appears.
+// Our rule moves behind the jump to DOCKER-USER whenever that jump appears.
 func TestLinuxForwardFollows(t *testing.T) {
 	t.Parallel()
 	for _, iptables := range []string{"iptables-nft", "iptables-legacy"} {
@@ -312,11 +310,11 @@ func TestLinuxForwardFollows(t *testing.T) {
 			s := newSpace(t)
 			k := s.open()
 			want := networks("192.0.2.1", "192.0.2.9")
-			apply(t, k, want) // no chain: nothing to do, and no difference
+			apply(t, k, want) // without a FORWARD chain, there is nothing to do and no difference remains
 			for _, c := range []struct {
 				command string
 				ops     int
-				rules   string // the first ones of FORWARD
+				rules   string // expected first rules of FORWARD
 			}{
 				{"-P FORWARD DROP", 1, "-i is-b2 -o is-b2"},
 				{"-N DOCKER-USER; " + iptables + " -I FORWARD -j DOCKER-USER", 0, "-j DOCKER-USER\n-A FORWARD -i is-b2 -o is-b2"},
@@ -336,7 +334,8 @@ func TestLinuxForwardFollows(t *testing.T) {
 	}
 }
 
-// What others say of us in a rule of theirs makes it neither ours nor a way to Docker's chain.
+// A third-party rule whose text mentions isthmus or DOCKER-USER is not mistaken for our rule or for the jump to that
+// chain.
 func TestLinuxForwardTheirs(t *testing.T) {
 	t.Parallel()
 	for _, iptables := range []string{"iptables-nft", "iptables-legacy"} {
@@ -359,8 +358,8 @@ func TestLinuxForwardTheirs(t *testing.T) {
 	}
 }
 
-// What a container sends by the protocol of a tunnel does not reach a host, whatever address it bears. It reaches the world,
-// and a host on the same bridge, as a virtual machine is, reaches the others.
+// Tunnel packets from a container do not reach any cluster host, regardless of their source address. They do reach
+// external networks, and a cluster host on the same bridge, such as a virtual machine, can still reach the other hosts.
 func TestLinuxContainersStayOutOfTunnels(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {

@@ -17,7 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
 )
 
-// sharedLAN is a host (10.9.0.1) with a macvlan container (10.9.0.7), and another machine (10.9.0.2).
+// sharedLAN is a LAN with a host (10.9.0.1), its macvlan container (10.9.0.7), and an external device (10.9.0.2).
 type sharedLAN struct {
 	host, machine, container *space
 	kernel                   kernel.Kernel
@@ -44,7 +44,7 @@ func newSharedLAN(t *testing.T) *sharedLAN {
 	return l
 }
 
-// arpSenders lists the senders of the ARP packets among some frames, as "IP at MAC".
+// arpSenders returns the senders of the ARP packets in frames, formatted as "IP at MAC".
 func arpSenders(frames [][]byte) (out []string) {
 	for _, f := range frames {
 		if len(f) >= 42 && bytes.Equal(f[12:14], []byte{8, 6}) {
@@ -55,7 +55,8 @@ func arpSenders(frames [][]byte) (out []string) {
 	return slices.Compact(out)
 }
 
-// TestHostLinkHidesHostAddress creates the interface repeatedly while a machine keeps asking for the host's address.
+// TestHostLinkHidesHostAddress creates the interface repeatedly while an external device keeps sending ARP requests for
+// the host's address.
 func TestHostLinkHidesHostAddress(t *testing.T) {
 	t.Parallel()
 	for rpFilter := range 3 {
@@ -72,7 +73,7 @@ func TestHostLinkHidesHostAddress(t *testing.T) {
 			defer asking.Wait()
 			defer cancel()
 			asking.Go(func() {
-				for n := 0; ctx.Err() == nil && n < 1000; n++ { // the capture has room for no more
+				for n := 0; ctx.Err() == nil && n < 1000; n++ { // the capture buffer cannot hold more
 					l.machine.send("u0", probe)
 					l.machine.send("u0", request)
 				}
@@ -110,7 +111,7 @@ func TestHostLinkUpgrade(t *testing.T) {
 	l := newSharedLAN(t)
 	apply(t, l.kernel, l.unguarded)
 	l.host.sh("echo 0 >/proc/sys/net/ipv4/conf/is-h1/arp_announce; for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$f; done; iptables -I INPUT -i u0 -p tcp -j DROP")
-	// An ARP request of the host would correct the machine's entry.
+	// An ARP request from the host would correct the external device's entry.
 	l.machine.sh("ip link set u0 address %s", mac(0x02))
 	l.host.sh("ip neigh replace 10.9.0.2 lladdr %s dev u0", mac(0x02))
 	l.machine.sh("for a in 1 9; do ip neigh replace 10.9.0.$a lladdr %s dev u0 nud reachable; done", hostLinkMAC)

@@ -42,7 +42,7 @@ func TestLinuxWireGuardManyPeers(t *testing.T) {
 	}
 }
 
-// TestLinuxBridgeFull adds a container to a bridge that has all the 1,023 ports that Linux allows.
+// TestLinuxBridgeFull adds a container to a bridge that has reached the Linux limit of 1,023 ports.
 func TestLinuxBridgeFull(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

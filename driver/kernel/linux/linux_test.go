@@ -18,7 +18,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// networks is a macvlan network and a bridge network over one family.
+// networks returns the state for one macvlan-attached and one bridge-attached VXLAN network with the given local and
+// remote VTEPs.
 func networks(local, far string) kernel.State {
 	v1 := kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MAC: mac(1), MTU: 1430, VNI: 7, Local: addr(local), Port: 8475, Proxy: true}
 	v2 := kernel.Link{Name: "is-v2", Kind: kernel.VXLAN, MAC: mac(2), MTU: 1420, VNI: 8, Local: addr(local), Port: 8475, Master: "is-b2"}
@@ -68,7 +69,7 @@ func TestLinuxRoundTrip(t *testing.T) {
 			for _, dev := range []string{"is-v1", "is-v2"} {
 				out := s.sh("ip -d link show %s", dev)
 				contains(t, out, "nolearning", "local "+c.local, "dstport 8475", "addrgenmode none", "UP")
-				// Newer versions of ip do not print what is usual, which outer checksums are.
+				// Newer versions of ip omit default settings, such as outer checksums, so check for their negations.
 				for _, bad := range []string{"l2miss", "l3miss", " dev u0", "noudpcsum", " udp6zerocsumtx"} {
 					if strings.Contains(out, bad) {
 						t.Errorf("%s has %q: %s", dev, bad, out)
@@ -83,7 +84,7 @@ func TestLinuxRoundTrip(t *testing.T) {
 			if out, err := s.try("nft list ruleset > /dev/stdout | nft -c -f -"); err != nil {
 				t.Errorf("nft does not read back what it lists: %v\n%s", err, out)
 			}
-			// The same again does nothing, and a repeated creation succeeds.
+			// Applying the same state again changes nothing, and adding existing objects succeeds.
 			if err := k.Do(context.Background(), kernel.Diff(nil, want, kernel.Options{})); err != nil {
 				t.Error(err)
 			}
@@ -111,7 +112,7 @@ func TestLinuxSupports(t *testing.T) {
 			t.Errorf("make %s: %t, %v", kind, supported, err)
 		}
 	}
-	// Of the rest ip has the same to say.
+	// For the optional kinds, the result must agree with the ip command.
 	s.sh("ip link add eth0 type veth peer name eth1")
 	for kind, command := range map[kernel.Kind]string{
 		kernel.IPvlan: "ip link add link eth0 name x0 type ipvlan", kernel.VLAN: "ip link add link eth0 name x1 type vlan id 5", kernel.Dummy: "ip link add x2 type dummy",
@@ -121,7 +122,7 @@ func TestLinuxSupports(t *testing.T) {
 			t.Errorf("make %s: %t, %v; ip: %v", kind, supported, asked, err)
 		}
 	}
-	// A tunnel from anywhere to anywhere may be there already, made by the kernel's module.
+	// The kernel module may already have created a wildcard fallback tunnel.
 	for kind, command := range map[kernel.Kind]string{
 		kernel.IPIP: "ip link add x3 type ipip local 192.0.2.1 remote 192.0.2.2", kernel.GRE: "ip link add x4 type gre local 192.0.2.1 remote 192.0.2.2",
 		kernel.IPIP.Over(addr("fd00::1")): "ip link add x5 type ip6tnl mode any local fd00::1 remote fd00::2", kernel.GRE.Over(addr("fd00::1")): "ip link add x6 type ip6gre local fd00::1 remote fd00::2",
@@ -185,7 +186,7 @@ func TestLinuxReplaces(t *testing.T) {
 		}
 		apply(t, k, want)
 	}
-	// The other underlay family, and the other attach kind under another name.
+	// Switch the underlay's address family, and then switch from macvlan to a bridge.
 	apply(t, k, networks("fd00::1", "fd00::9"))
 	want := networks("fd00::1", "fd00::9")
 	for _, key := range []kernel.Key{{Type: "link", Dev: "is-a1"}, {Type: "guard", Dev: "is-a1", Sub: "drop-input"}, {Type: "guard", Dev: "is-v1", Sub: "drop-input"}} {
@@ -277,7 +278,7 @@ func TestLinuxLeavesOthersAlone(t *testing.T) {
 	if err == nil {
 		t.Fatal("took a link that is not ours")
 	}
-	contains(t, err.Error(), "add link is-v1: a link of this name stands in the way that isthmus did not make: delete it (ip link delete is-v1)", "is-v1: skipped 7 operations")
+	contains(t, err.Error(), "add link is-v1: an interface with this name already exists and was not created by isthmus; delete it (ip link delete is-v1)", "is-v1: skipped 7 operations")
 	apply(t, k, stateOf())
 	if after := s.sh("ip -d link; bridge fdb; ip neigh"); after != before {
 		t.Errorf("was\n%s\nis\n%s", before, after)
@@ -287,14 +288,15 @@ func TestLinuxLeavesOthersAlone(t *testing.T) {
 	if err == nil {
 		t.Fatal("made a VNI twice")
 	}
-	contains(t, err.Error(), "VNI 7 on UDP port 8475 is in use by another VXLAN device of this host")
+	contains(t, err.Error(), "VNI 7 on UDP port 8475 is in use by another VXLAN device on this host")
 	if err := k.Do(context.Background(), []kernel.Op{{Action: kernel.Remove, Object: kernel.Link{Name: "is-mine"}}}); err != nil {
 		t.Fatal(err)
 	}
 	s.sh("ip link show is-mine")
 }
 
-// Another program may own a table of our name, and nobody else can write it.
+// Interfaces are not created if their guards cannot be installed, here because another program owns a table with our
+// name.
 func TestLinuxStaysDownUnguarded(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -334,7 +336,7 @@ func TestLinuxStaysDownUnguarded(t *testing.T) {
 	apply(t, k, want)
 }
 
-// Many servers have IPv6 off by sysctl; containers have it even so.
+// Containers can use IPv6 even if the host disables it by sysctl, as many servers do.
 func TestLinuxWithIPv6Off(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -342,15 +344,15 @@ func TestLinuxWithIPv6Off(t *testing.T) {
 	k := s.open()
 	want := networks("192.0.2.1", "192.0.2.9")
 	apply(t, k, want)
-	s.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6") // somebody runs sysctl --system
+	s.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6") // simulates sysctl --system
 	if ops := apply(t, k, want); len(ops) == 0 {
-		t.Error("IPv6 neighbours survived: the test shows nothing")
+		t.Error("IPv6 neighbors survived, so the test proves nothing")
 	}
 	if got := s.sh("cat /proc/sys/net/ipv6/conf/lo/disable_ipv6"); got != "1\n" {
 		t.Errorf("changed the host's own setting to %s", got)
 	}
 
-	// No IPv6 below its smallest MTU: one error for all, and IPv4 works.
+	// Below the minimum MTU for IPv6, there is one error for all IPv6 entries, and IPv4 still works.
 	v := want[kernel.Link{Name: "is-v1"}.Key()].(kernel.Link)
 	v.MTU = 1200
 	want.Put(v)
@@ -358,9 +360,9 @@ func TestLinuxWithIPv6Off(t *testing.T) {
 	_ = k.Do(context.Background(), kernel.Diff(mustDump(t, k), want, kernel.Options{}))
 	err := k.Do(context.Background(), kernel.Diff(mustDump(t, k), want, kernel.Options{}))
 	if err == nil {
-		t.Fatal("IPv6 neighbours below 1280")
+		t.Fatal("IPv6 neighbors were added with an MTU below 1280")
 	}
-	contains(t, err.Error(), "the MTU of is-v1 is 1200, and IPv6 needs 1280", "is-v1 (IPv6): skipped 1 operations")
+	contains(t, err.Error(), "the MTU of is-v1 is 1200, but IPv6 needs at least 1280", "is-v1 (IPv6): skipped 1 operations")
 	if left := kernel.Diff(mustDump(t, k), want, kernel.Options{}); len(left) != 2 {
 		t.Errorf("left:\n%s", text(left))
 	}
@@ -397,7 +399,7 @@ func TestLinuxScale(t *testing.T) {
 	apply(t, k, stateOf())
 }
 
-// docker is what Docker has in table filter.
+// docker is the content of Docker's filter table.
 const docker = `*filter
 :FORWARD DROP [0:0]
 :DOCKER - [0:0]
@@ -410,10 +412,10 @@ const docker = `*filter
 COMMIT
 `
 
-// BenchmarkLinuxDump is a look at a kernel in which nothing changed. cpu-µs/op is what
-// it costs of a processor, threads included.
+// BenchmarkLinuxDump measures a dump of a kernel in which nothing has changed. cpu-µs/op is the CPU time of all
+// threads.
 //
-//	go test -tags kernel -run '^$' -bench Dump ./driver/kernel
+//	go test -tags kernel -run '^$' -bench Dump ./driver/kernel/linux
 func BenchmarkLinuxDump(b *testing.B) {
 	for _, c := range []struct{ name, tools string }{{"plain", ""}, {"nft", "iptables-nft ip6tables-nft"}, {"legacy", "iptables-legacy ip6tables-legacy"}} {
 		b.Run(c.name, func(b *testing.B) {
@@ -434,7 +436,7 @@ func BenchmarkLinuxDump(b *testing.B) {
 	}
 }
 
-// used is the processor time of this process, in nanoseconds.
+// cpuTime returns the CPU time of this process in nanoseconds.
 func used(b *testing.B) int64 {
 	var u unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
@@ -443,7 +445,7 @@ func used(b *testing.B) int64 {
 	return u.Utime.Nano() + u.Stime.Nano()
 }
 
-// Whatever others change in nftables meanwhile, the rules are read to the end.
+// A dump is complete even while another program changes nftables.
 func TestLinuxDumpAmongChanges(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

@@ -10,8 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// TestMachineSupports: a stock kernel has every kind of tunnel, so that TestLinuxTunnels tests
-// them there.
+// A stock kernel supports every kind of tunnel, which ensures that TestLinuxTunnels covers all of them there.
 func TestMachineSupports(t *testing.T) {
 	k := newSpace(t).open()
 	for _, kind := range []kernel.Kind{kernel.IPIP, kernel.GRE} {
@@ -23,7 +22,7 @@ func TestMachineSupports(t *testing.T) {
 	}
 }
 
-// TestMachineModule types the remedy for a kernel that does not load modules by itself.
+// TestMachineModule runs the remedy for a kernel that does not load modules automatically.
 func TestMachineModule(t *testing.T) {
 	s := newSpace(t)
 	k := s.open()

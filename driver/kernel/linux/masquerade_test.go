@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// TestLinuxLacksMasquerade evaluates real rules of each firewall program. lacks is the expected answer.
+// TestLinuxLacksMasquerade evaluates real rules from each firewall backend. missing is the expected result.
 func TestLinuxLacksMasquerade(t *testing.T) {
 	const setup = `ip addr add 203.0.113.1/24 dev eth0; ip route add default via 203.0.113.254
 		ip link add gwbridge type bridge; ip link add port master gwbridge type veth peer name inside`

@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
 )
 
-// peer is a host that routes, with an address of its own inside of its block.
+// peer is a routing host that has its own address inside its address block.
 type peer struct {
 	*space
 	k    *linux.Kernel
@@ -28,7 +28,7 @@ type peer struct {
 	want kernel.State
 }
 
-// newPeers makes two hosts on one wire, each with a bridge that has its addresses.
+// newPeers creates two directly connected hosts, each with a bridge that holds its addresses.
 func newPeers(t *testing.T, vteps [2]string) (a, b *peer) {
 	t.Helper()
 	hosts := make([]*peer, 2)
@@ -53,7 +53,7 @@ func newPeers(t *testing.T, vteps [2]string) (a, b *peer) {
 	return a, b
 }
 
-// block is what a peer leases of a family.
+// block returns the peer's IPv4 or IPv6 address block.
 func (p *peer) block(v4 bool) netip.Prefix {
 	if v4 {
 		return netip.PrefixFrom(p.own[0], 24).Masked()
@@ -61,7 +61,7 @@ func (p *peer) block(v4 bool) netip.Prefix {
 	return netip.PrefixFrom(p.own[1], 64).Masked()
 }
 
-// leads wants b's blocks by a way, but for the families that it does not carry.
+// routeTo adds desired routes to b's blocks, using route as a template. families selects IPv4 (true) and IPv6 (false).
 func (p *peer) leads(b *peer, way kernel.Route, families ...bool) {
 	for i, v4 := range []bool{true, false} {
 		if slices.Contains(families, v4) {
@@ -71,7 +71,7 @@ func (p *peer) leads(b *peer, way kernel.Route, families ...bool) {
 	}
 }
 
-// echoes reports which of b's addresses answer a's own ones.
+// echoes reports which of b's addresses answer pings from a's addresses.
 func echoes(t *testing.T, a, b *peer, within time.Duration) []bool {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), within)
@@ -93,7 +93,7 @@ func mustEcho(t *testing.T, a, b *peer, want ...bool) {
 	})
 }
 
-// Hosts on one wire: a route to a block is a way there, and an unreachable route is none.
+// Directly connected hosts reach each other's blocks once routes exist. Unreachable routes are installed as well.
 func TestLinuxHop(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
@@ -108,18 +108,18 @@ func TestLinuxHop(t *testing.T) {
 		apply(t, p.from.k, p.from.want)
 	}
 	mustEcho(t, a, b, true, false)
-	// Who has an address on a link of ours is said, and need not be asked.
+	// Permanent neighbor entries on our interfaces are installed and updated.
 	for _, who := range []byte{7, 8} {
 		a.want.Put(kernel.Neighbour{Dev: "is-g1", IP: addr("10.40.1.9"), MAC: mac(who)}, kernel.Neighbour{Dev: "is-g1", IP: addr("fd40:1::9"), MAC: mac(who)})
 		apply(t, a.k, a.want)
 		contains(t, a.sh("ip neigh show dev is-g1"), fmt.Sprintf("10.40.1.9 lladdr %s PERMANENT", mac(who)), fmt.Sprintf("fd40:1::9 lladdr %s PERMANENT", mac(who)))
 	}
 	contains(t, a.sh("ip route; ip -6 route"), "unreachable 10.40.99.0/24 proto 105", "unreachable fd40:99::/64", "10.40.2.0/24 via 192.0.2.2 dev u0 proto 105 src 10.40.1.1")
-	if _, err := a.k.NextHop(context.Background(), a.vtep); err == nil || !strings.Contains(err.Error(), "it is no other host") {
-		t.Errorf("the way to itself: %v", err)
+	if _, err := a.k.NextHop(context.Background(), a.vtep); err == nil || !strings.Contains(err.Error(), "not the address of another host") {
+		t.Errorf("next hop to a local address: %v", err)
 	}
 	if _, err := a.k.NextHop(context.Background(), addr("198.51.100.9")); err == nil {
-		t.Error("there is a way to where none leads")
+		t.Error("found a next hop although there is no route")
 	}
 	a.sh("ip route add 198.51.100.9/32 via 192.0.2.2")
 	if hop, err := a.k.NextHop(context.Background(), addr("198.51.100.9")); err != nil || hop.Via != b.vtep {
@@ -129,7 +129,7 @@ func TestLinuxHop(t *testing.T) {
 	if err != nil || len(foreign) != 2 || foreign[0].String() != "192.0.2.0/24 dev u0 proto kernel" || foreign[1].String() != "198.51.100.9/32 via 192.0.2.2 dev u0 proto boot" {
 		t.Errorf("routes of others %v, %v", foreign, err)
 	}
-	// Somebody else's route to the same destination stays, whatever becomes of ours.
+	// A third-party route to the same destination is unaffected by changes to ours.
 	a.sh("ip route add 10.40.2.0/24 via 192.0.2.9; ip -6 route add fd40:2::/64 via fe80::9 dev u0")
 	a.want.Put(kernel.Route{Dst: b.block(false), Via: addr("fe80::2"), Dev: "u0"})
 	apply(t, a.k, a.want)
@@ -140,7 +140,7 @@ func TestLinuxHop(t *testing.T) {
 	contains(t, a.sh("ip route show 10.40.2.0/24; ip -6 route show fd40:2::/64"), "10.40.2.0/24 via 192.0.2.9", "fd40:2::/64 via fe80::9")
 }
 
-// TestLinuxEchoOfMany: no answer is lost because many come at once.
+// No reply is lost when many arrive at once.
 func TestLinuxEchoOfMany(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
@@ -153,7 +153,7 @@ func TestLinuxEchoOfMany(t *testing.T) {
 			echoes = append(echoes, kernel.Echo{Src: a.vtep, Dst: netip.AddrFrom4([4]byte{10, 9, byte(i), byte(j + 1)})})
 		}
 	}
-	mustEcho(t, a, b, false, false) // the neighbour is known
+	mustEcho(t, a, b, false, false) // resolves the neighbor
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	answers, err := a.k.Ping(ctx, echoes)
@@ -162,8 +162,8 @@ func TestLinuxEchoOfMany(t *testing.T) {
 	}
 }
 
-// Neighbours take the packets of either family, whatever the addresses of the wire: IPv4
-// at an IPv6 address, and IPv6 at the link-local one that a host says once it forwards.
+// Hosts route both address families regardless of the underlay's family. IPv4 uses an IPv6 next hop, and IPv6 uses the
+// link-local address that a host reports once it forwards IPv6.
 func TestLinuxOtherFamily(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
@@ -203,18 +203,18 @@ func TestLinuxOtherFamily(t *testing.T) {
 	})
 }
 
-// losesRoutes returns what lists the destinations of routes that the kernel removed since.
+// watchRemovedRoutes returns a function that lists the destinations of the routes removed since this call.
 func (p *peer) losesRoutes() func() []string {
 	p.t.Helper()
 	updates, done := make(chan netlink.RouteUpdate, 64), make(chan struct{})
 	if err := p.in(func() error {
-		return netlink.RouteSubscribeWithOptions(updates, done, netlink.RouteSubscribeOptions{ErrorCallback: func(error) {}}) // closed by done
+		return netlink.RouteSubscribeWithOptions(updates, done, netlink.RouteSubscribeOptions{ErrorCallback: func(error) {}}) // closing done causes an error
 	}); err != nil {
 		p.t.Fatal(err)
 	}
 	return func() (gone []string) {
 		defer close(done)
-		p.sh("ip route add blackhole 203.0.113.1; ip route del blackhole 203.0.113.1") // seen last
+		p.sh("ip route add blackhole 203.0.113.1; ip route del blackhole 203.0.113.1") // marks the end of the notifications
 		for u := range updates {
 			if u.Type != unix.RTM_DELROUTE || u.Dst == nil {
 				continue
@@ -228,7 +228,7 @@ func (p *peer) losesRoutes() func() []string {
 	}
 }
 
-// What a host itself sends may go another way than what it forwards, by both families.
+// In both address families, locally generated packets can use different routes than forwarded packets.
 func TestLinuxHostRule(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
@@ -237,7 +237,7 @@ func TestLinuxHostRule(t *testing.T) {
 	before := a.sh("ip rule; ip -6 rule")
 	to := netip.PrefixFrom(b.own[0], 32)
 	a.want.Put(
-		kernel.Route{Dst: b.block(true)}, // what is forwarded is dropped
+		kernel.Route{Dst: b.block(true)}, // forwarded packets are dropped
 		kernel.Route{Dst: to, Via: b.vtep, Dev: "u0", Src: a.own[0], HostOnly: true}, kernel.HostRule{IPv4: true},
 		kernel.Route{Dst: netip.PrefixFrom(b.own[1], 128), Via: addr("fe80::2"), Dev: "u0", HostOnly: true}, kernel.HostRule{},
 	)
@@ -261,16 +261,15 @@ func TestLinuxHostRule(t *testing.T) {
 	}
 }
 
-// TestLinuxHostRuleOfSilentHops: what a host itself sends asks for its next hop again and
-// again, though the kernel passes over one that is silent where it forwards by IPv6 for some
-// links only (force_forwarding): else a tunnel's route would be taken, which is less exact,
-// and the next hop not be found when it is back.
+// HostOnly routes keep probing an unresponsive next hop. With per-interface IPv6 forwarding (force_forwarding), the
+// kernel skips a route whose next hop does not respond. It would use the less specific tunnel route instead, and never
+// notice that the next hop is back.
 func TestLinuxHostRuleOfSilentHops(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
 	a.sh("echo 0 >/proc/sys/net/ipv6/conf/all/forwarding; ip address add fe80::1/64 dev u0 nodad")
 	a.want.Put(
-		kernel.Route{Dst: b.block(false), Dev: "is-g1"}, // in place of a tunnel
+		kernel.Route{Dst: b.block(false), Dev: "is-g1"}, // represents a tunnel
 		kernel.Route{Dst: netip.PrefixFrom(b.own[1], 128), Via: addr("fe80::9"), Dev: "u0", Src: a.own[1]},
 	)
 	apply(t, a.k, a.want)
@@ -278,11 +277,11 @@ func TestLinuxHostRuleOfSilentHops(t *testing.T) {
 	await(t, "the next hop to be given up", func() error {
 		echoes(t, a, b, 100*time.Millisecond)
 		if neighbours := a.sh("ip -6 neigh show dev u0"); !strings.Contains(neighbours, "fe80::9 FAILED") {
-			return fmt.Errorf("neighbours %s", neighbours)
+			return fmt.Errorf("neighbors %s", neighbours)
 		}
 		return nil
 	})
-	contains(t, a.sh(asked), "dev is-g1") // what own routes are for
+	contains(t, a.sh(asked), "dev is-g1") // this is the fallback that HostOnly routes prevent
 	a.want.Put(kernel.Route{Dst: netip.PrefixFrom(b.own[1], 128), Via: addr("fe80::9"), Dev: "u0", Src: a.own[1], HostOnly: true}, kernel.HostRule{})
 	delete(a.want, kernel.Route{Dst: netip.PrefixFrom(b.own[1], 128)}.Key())
 	apply(t, a.k, a.want)
@@ -293,8 +292,8 @@ func TestLinuxHostRuleOfSilentHops(t *testing.T) {
 	mustEcho(t, a, b, false, true)
 }
 
-// A tunnel in place of the wire, one replaced route each: VXLAN, and IPIP and GRE where
-// the kernel has them. What is larger than the route's MTU is refused, and arrives when cut.
+// Routes can be switched between the underlay and a tunnel by replacing them. The test covers VXLAN, and IPIP and GRE
+// if the kernel supports them. Packets up to the route's MTU pass, and larger ones are rejected.
 func TestLinuxTunnels(t *testing.T) {
 	t.Parallel()
 	for _, vteps := range [][2]string{{"192.0.2.1", "192.0.2.2"}, {"2001:db8::1", "2001:db8::2"}} {
@@ -306,13 +305,13 @@ func TestLinuxTunnels(t *testing.T) {
 				if v6 {
 					mtu = 1500 - overhead[1]
 				} else if kind == kernel.IPIP {
-					families = []bool{true} // it carries no IPv6
+					families = []bool{true} // IPIP over IPv4 does not carry IPv6
 				}
 				if supported, err := a.k.Supports(context.Background(), kind.Over(a.vtep)); err != nil {
 					t.Fatal(err)
 				} else if !supported {
 					err := a.k.Do(context.Background(), []kernel.Op{{Action: kernel.Add, Object: kernel.Link{Name: "is-t1", Kind: kind, MTU: mtu, Local: a.vtep, Remote: b.vtep}}})
-					if err == nil || !strings.Contains(err.Error(), "kernel lacks "+string(kind.Over(a.vtep))) {
+					if err == nil || !strings.Contains(err.Error(), "kernel does not support "+string(kind.Over(a.vtep))) {
 						t.Errorf("made one on a kernel that lacks it, or said %v", err)
 					}
 					return
@@ -352,7 +351,7 @@ func TestLinuxTunnels(t *testing.T) {
 				if ping(mtu+1, "") == nil {
 					t.Errorf("a packet of %d bytes passes", mtu+1)
 				}
-				tracked := func() bool { // by the addresses of the tunnel's ends
+				tracked := func() bool { // looks for the addresses of the tunnel endpoints
 					for line := range strings.Lines(a.sh("cat /proc/net/nf_conntrack")) {
 						if strings.Contains(line, " src="+a.vtep.StringExpanded()+" dst="+b.vtep.StringExpanded()+" ") && !strings.Contains(line, "icmp") {
 							return true
@@ -369,12 +368,12 @@ func TestLinuxTunnels(t *testing.T) {
 					t.Error(err)
 				}
 				if !tracked() {
-					t.Error("not tracked without the guard: the test shows nothing")
+					t.Error("not tracked without the guard: the test proves nothing")
 				}
 				a.sh("ip link del is-t1")
 				apply(t, a.k, a.want)
 				mustEcho(t, a, b, true, len(families) == 2)
-				// Back to the wire without a moment between the two ways, and nothing is left.
+				// Switching back to the underlay never leaves a gap without a route, and cleanup leaves nothing behind.
 				a.leads(b, kernel.Route{Via: b.vtep, Dev: "u0"}, true, !v6)
 				lost := a.losesRoutes()
 				apply(t, a.k, a.want)
@@ -391,7 +390,7 @@ func TestLinuxTunnels(t *testing.T) {
 	}
 }
 
-// TestLinkState: a link that carries nothing says why.
+// LinkState reports why an interface cannot carry packets.
 func TestLinkState(t *testing.T) {
 	s := newSpace(t)
 	k := s.open()
@@ -415,7 +414,7 @@ func TestLinkState(t *testing.T) {
 	}
 }
 
-// TestSolicit: a neighbour that is gone is silent at once, though the kernel has just heard it.
+// Solicit immediately reports a neighbor that has disappeared, although the kernel's entry is still fresh.
 func TestSolicit(t *testing.T) {
 	for _, family := range []struct{ net, bits string }{{"192.0.2.", "/24"}, {"fd00::", "/64"}} {
 		a, b := newSpace(t), newSpace(t)
@@ -434,7 +433,7 @@ func TestSolicit(t *testing.T) {
 			return err
 		}
 		for _, entry := range []string{"new", "known"} {
-			await(t, "the neighbour answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{exists: true, nobody: false}) })
+			await(t, "the neighbor answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{exists: true, nobody: false}) })
 		}
 		b.sh("ip address flush dev u0")
 		if err := solicit(map[kernel.Nearby]bool{exists: false, nobody: false}); err != nil {

@@ -39,7 +39,8 @@ var dropAcks = dropReplies(
 	bpf.RetConstant{Val: 1 << 20},
 )
 
-// TestLinuxBatchWithOneReply gives a batch of 1,001 messages a single error as its reply, as the kernel does without memory.
+// TestLinuxBatchWithOneReply simulates a single error as the only reply to a batch of 1,001 messages, which is what the
+// kernel sends when it runs out of memory.
 func TestLinuxBatchWithOneReply(t *testing.T) {
 	t.Parallel()
 	dialer := nftDialer{timeout: 2 * time.Second, options: []nftables.SockOption{dropAcks}}

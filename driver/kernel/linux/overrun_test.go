@@ -53,13 +53,13 @@ func TestLinuxWatchOverrun(t *testing.T) {
 		t.Fatal(err)
 	}
 	lantest.Await(t, "Watch notices the overrun", func() error {
-		if !slices.ContainsFunc(logged.AllEntries(), func(e *logrus.Entry) bool { return strings.Contains(e.Message, "overran") }) {
+		if !slices.ContainsFunc(logged.AllEntries(), func(e *logrus.Entry) bool { return strings.Contains(e.Message, "overflowed") }) {
 			return errors.New("nothing is logged")
 		}
 		return nil
 	})
 	if watching() == nil {
-		t.Error("Stirred claims to know all changes after an overrun")
+		t.Error("ChangedLinks claims to know all changes after an overrun")
 	}
 	lantest.Await(t, "Watch has subscribed again", watching)
 }

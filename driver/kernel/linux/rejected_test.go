@@ -13,8 +13,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// firewalld's filter chains as it writes them, where dispatch is the way to zones. Its
-// default zone is public, and knows SSH and the host's own wishes.
+// firewalldRules is a template for the filter chains that firewalld generates. The first argument is the rule that
+// dispatches to zones. The default zone is public, and its allowed ports and rules are set by the other arguments.
 const firewalldRules = `table inet firewalld {
 	chain filter_PREROUTING {
 		type filter hook prerouting priority filter + 10; policy accept;
@@ -104,7 +104,8 @@ func TestLinuxRejected(t *testing.T) {
 	}
 }
 
-// TestLinuxDockerUser: what operators keep out by Docker's chain for them are at times the containers of other hosts.
+// Rules that operators add to DOCKER-USER sometimes also drop traffic from containers on other hosts. Such rules are
+// reported.
 func TestLinuxDockerUser(t *testing.T) {
 	t.Parallel()
 	arrives := kernel.Packet{In: "eth0", Out: "is-g1", Src: addr("10.40.0.1"), Dst: addr("10.40.0.1")}
@@ -120,7 +121,7 @@ func TestLinuxDockerUser(t *testing.T) {
 		{"-i eth0 -m state --state INVALID -j DROP", false},
 		{"-i eth0 -m comment --comment closed -j DROP", true},
 		{"-i eth0 -s 10.40.0.0/16,198.51.100.0/24 -d 10.40.0.0/16 -j RETURN; iptables -A DOCKER-USER -i eth0 -j DROP", false},
-		{"-o eth0 -j DROP", false}, // on purpose: all know that it is for the way out
+		{"-o eth0 -j DROP", false}, // not reported, because a rule for outgoing traffic is clearly intentional
 		{"-i eth0 -m mark --mark 7 -j DROP", false},
 		{"-p tcp --dport 22 -j DROP", false},
 	} {
@@ -141,14 +142,14 @@ func TestLinuxDockerUser(t *testing.T) {
 			}
 			s.sh("iptables-nft -I DOCKER-USER -s 10.40.0.0/16 -d 10.40.0.0/16 -j RETURN")
 			if ask() {
-				t.Error("dropped after the command that status has for that")
+				t.Error("still dropped after the recommended command")
 			}
 		})
 	}
 }
 
-// TestLinuxOwnTable: where an engine has no DOCKER-USER, the commands of docs/routing.md keep out whom they should, and no
-// containers of other hosts.
+// The commands in docs/routing.md for engines without DOCKER-USER block the intended clients, but not containers on
+// other hosts.
 func TestLinuxOwnTable(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../../docs/routing.md")
@@ -170,8 +171,8 @@ func TestLinuxOwnTable(t *testing.T) {
 	}
 }
 
-// TestLinuxForwardChain: what a firewall of the host's own drops is named with its chain, until the commands that status has
-// for that were run.
+// Packets that the host's own firewall drops are reported with their chain, until the commands that isthmus status
+// recommends have been run.
 func TestLinuxForwardChain(t *testing.T) {
 	t.Parallel()
 	const drop = "; policy drop; "
@@ -179,9 +180,9 @@ func TestLinuxForwardChain(t *testing.T) {
 		{"inet filter forward", drop, "four six"},
 		{"ip filter drops", drop, "four"},
 		{"ip6 filter drops", drop, "six"},
-		{"ip filter FORWARD", drop, ""}, // isthmus adds rules there
+		{"ip filter FORWARD", drop, ""}, // isthmus adds its own rules to this chain
 		{"bridge filter forward", drop, ""},
-		{"inet firewalld_policy_drop filter_forward", drop, ""}, // while firewalld starts
+		{"inet firewalld_policy_drop filter_forward", drop, ""}, // exists while firewalld starts
 
 		{"inet router forward", drop + "ct state vmap { established : accept, related : accept, invalid : drop }; iifname lan accept", "four six"},
 		{"inet router forward", drop + "ct state vmap { established : accept, new : accept }", ""},
@@ -199,7 +200,7 @@ func TestLinuxForwardChain(t *testing.T) {
 		{"inet router forward", "; meta mark set ip saddr map { 10.40.16.1 : 7, 10.40.16.2 : 0 }", ""},
 		{"inet router forward", drop + "meta mark set ip saddr map { 10.40.0.0/16 : 7 }", "four six"},
 
-		// Perhaps it lets them pass.
+		// These rules might accept the packets, so nothing is reported.
 		{"inet router forward", drop + "meta mark 7 accept", ""},
 		{"inet router forward", drop + "tcp dport { 80, 443 } accept", ""},
 		{"inet router forward", drop + "ip saddr @friends accept; meta nfproto ipv6 accept", ""},
@@ -248,7 +249,7 @@ func TestLinuxForwardChain(t *testing.T) {
 	}
 }
 
-// TestLinuxForwardDrops: the packet of two known containers is followed through chain FORWARD as well, to our rules in it and no further.
+// A packet between two known containers is also evaluated against the FORWARD chain, up to our accept rules.
 func TestLinuxForwardDrops(t *testing.T) {
 	t.Parallel()
 	packet := kernel.Packet{In: "eth0", Out: "is-g1", Src: addr("10.40.0.9"), Dst: addr("10.40.0.1")}
@@ -279,8 +280,8 @@ func TestLinuxForwardDrops(t *testing.T) {
 	}
 }
 
-// TestLinuxRejectedWhereCut: plain rules that drop a port are found in each chain that its packets meet, and those that keep
-// everybody from published ports. Rules for some senders, or for other ports, are not.
+// For a broken path, simple rules that drop the tunnel port are found in every chain that its packets traverse. So are
+// rules that block all access to published ports. Rules for particular senders or for other ports are not reported.
 func TestLinuxRejectedWhereCut(t *testing.T) {
 	t.Parallel()
 	in := kernel.Packet{In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475, Cut: true}

@@ -23,7 +23,7 @@ import (
 
 func prefix(s string) netip.Prefix { return netip.MustParsePrefix(s) }
 
-// interfaceOf is a container's interface in one of the two attach kinds.
+// interfaceOf returns a container interface that is attached by macvlan or by veth.
 func interfaceOf(kind kernel.Kind, box *space) kernel.Interface {
 	h := kernel.Interface{
 		Link: kernel.Link{Name: "is-c1", Kind: kind, MAC: mac(0x31), MTU: 1420}, Sandbox: box.path(), Name: "eth0",
@@ -42,7 +42,7 @@ func interfaceOf(kind kernel.Kind, box *space) kernel.Interface {
 	return h
 }
 
-// TestSandboxElsewhere: the engine names a sandbox by a path that only the engine has.
+// A sandbox is found even if the engine reports a path that exists only in the engine's mount namespace.
 func TestSandboxElsewhere(t *testing.T) {
 	t.Parallel()
 	s, box := newSpace(t), newSpace(t)
@@ -78,7 +78,7 @@ func TestLinuxMakeAndRestore(t *testing.T) {
 				}
 				return all
 			}
-			for range 2 { // what stands there is replaced
+			for range 2 { // the second call replaces the existing interface
 				if err := k.MakeInterface(ctx, h); err != nil {
 					t.Fatal(err)
 				}
@@ -109,14 +109,14 @@ func TestLinuxMakeAndRestore(t *testing.T) {
 			}
 			apply(t, k, claimed())
 
-			// It dies with what is below. Docker's sandboxes have IPv6 off.
+			// The interface is deleted with its lower interface. Docker disables IPv6 in its sandboxes.
 			box.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
 			s.sh("ip link del %s", h.Below())
 			if out := box.sh("ip -br link"); strings.Contains(out, "eth1") {
 				t.Fatalf("still there: %s", out)
 			}
 			apply(t, k, want)
-			box.sh("ip link add eth1 type bridge") // its old name is taken
+			box.sh("ip link add eth1 type bridge") // occupies the old name
 			h.Name = "eth1"
 			made, err := k.RestoreInterface(ctx, h)
 			if !made || err != nil {
@@ -131,7 +131,7 @@ func TestLinuxMakeAndRestore(t *testing.T) {
 				t.Errorf("restored twice: %v, %v", made, err)
 			}
 
-			// A plugin that was killed half-way: at every step it is taken up again.
+			// If the plugin was killed at any step, the next call resumes the work.
 			for _, undo := range []string{
 				"ip link set eth0 down; ip link set eth0 name is-c1; ip addr flush dev is-c1",
 				"ip addr flush dev eth0",
@@ -145,7 +145,7 @@ func TestLinuxMakeAndRestore(t *testing.T) {
 				}
 				checkRestored(t, box, "eth0")
 			}
-			if kind == kernel.Veth { // killed before the host end was marked
+			if kind == kernel.Veth { // killed before the host end got our link group
 				s.sh("ip link set is-h1 group 0 nomaster down")
 				box.sh("ip link set eth0 group %d", kernel.Group+1)
 				if made, err := k.RestoreInterface(ctx, h); !made || err != nil {
@@ -154,7 +154,7 @@ func TestLinuxMakeAndRestore(t *testing.T) {
 				apply(t, k, claimed())
 			}
 
-			// Docker gives it back; nobody claims it; it goes.
+			// Docker moves the interface back to the host. It is deleted once no endpoint claims it.
 			box.sh("ip link set eth0 down; ip link set eth0 name is-c1; ip link set is-c1 netns %s", s.path())
 			apply(t, k, claimed())
 			apply(t, k, want)
@@ -175,8 +175,8 @@ func checkRestored(t *testing.T, box *space, name string) {
 	}
 }
 
-// As in a managed plugin, /proc/sys is read-only for the whole process: the
-// test runs in a child with mounts of its own.
+// RestoreInterface works if /proc/sys is read-only for the whole process, as in a managed plugin. The test runs in a
+// child process with its own mount namespace.
 func TestLinuxRestoreWithReadOnlyProc(t *testing.T) {
 	t.Parallel()
 	const marker = "ISTHMUS_TEST_CHILD"
@@ -212,11 +212,11 @@ func TestLinuxRestoreWithReadOnlyProc(t *testing.T) {
 	}
 	checkRestored(t, box, "eth0")
 	if err := os.WriteFile(sys+"/net/ipv6/conf/all/disable_ipv6", []byte("0"), 0); !errors.Is(err, unix.EROFS) {
-		t.Errorf("Mend changed the mounts of the process: %v", err)
+		t.Errorf("RestoreInterface changed the mounts of the process: %v", err)
 	}
 }
 
-// Each family has its way out of a sandbox, which may be another interface.
+// The IPv4 and IPv6 default routes of a sandbox can use different interfaces.
 func TestLinuxBypassed(t *testing.T) {
 	t.Parallel()
 	s, box := newSpace(t), newSpace(t)
@@ -232,7 +232,7 @@ func TestLinuxBypassed(t *testing.T) {
 		{"ip -6 route add default dev eth0", true, false},
 		{"ip route add default dev eth0 metric 9", false, false},
 		{"ip -6 route replace default dev eth1", false, true},
-		{"ip link set eth0 address 02:00:00:00:00:99", false, false}, // not there
+		{"ip link set eth0 address 02:00:00:00:00:99", false, false}, // the interface is no longer found
 	} {
 		box.sh("%s", c.change)
 		if four, six, err := k.Bypassed(context.Background(), h); four != c.four || six != c.six || err != nil {
@@ -264,7 +264,7 @@ func TestLinuxNoSandbox(t *testing.T) {
 			t.Errorf("default routes in %s: %v", path, err)
 		}
 	}
-	// A sandbox, but nothing to stand on.
+	// The sandbox exists, but the parent interface does not.
 	h := interfaceOf(kernel.Macvlan, newSpace(t))
 	if made, err := k.RestoreInterface(context.Background(), h); made || err == nil || !strings.Contains(err.Error(), "find parent is-v1") {
 		t.Errorf("without its parent: %v, %v", made, err)
@@ -274,7 +274,7 @@ func TestLinuxNoSandbox(t *testing.T) {
 	}
 }
 
-// TestLinuxScopeLinkLocal: a container with a link-local gateway sends from its own address, and keeps its link-local ones.
+// A container with a link-local gateway sends from its own address, and keeps its link-local addresses.
 func TestLinuxScopeLinkLocal(t *testing.T) {
 	t.Parallel()
 	s, box := newSpace(t), newSpace(t)
@@ -294,8 +294,7 @@ func TestLinuxScopeLinkLocal(t *testing.T) {
 	}
 }
 
-// SandboxInterfaces finds what stands on our devices, in whatever sandbox it is, and
-// nothing else.
+// SandboxInterfaces finds our container interfaces in all sandboxes, and no other interfaces.
 func TestLinuxSandboxInterfaces(t *testing.T) {
 	t.Parallel()
 	a, b := newNodes(t, kernel.Macvlan, "192.0.2.")
@@ -318,8 +317,7 @@ func TestLinuxSandboxInterfaces(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// A bridge network beside it, with a container that is in both, and one that
-	// has interfaces of others.
+	// Add a bridge network, a container that is in both networks, and a container with third-party interfaces.
 	a.want.Put(kernel.Link{Name: "is-b2", Kind: kernel.Bridge, MAC: mac(0x52), MTU: 1450}, kernel.Guard{Dev: "is-b2", Rule: kernel.DropBridgeInput})
 	apply(t, a.k, a.want)
 	h := kernel.Interface{
@@ -329,7 +327,7 @@ func TestLinuxSandboxInterfaces(t *testing.T) {
 	if err := a.k.MakeInterface(context.Background(), h); err != nil {
 		t.Fatal(err)
 	}
-	take(a.space, second, "is-e0123456789", "eth1", "10.33.0.5/24", "10.34.0.5/32") // the latter as where hosts route
+	take(a.space, second, "is-e0123456789", "eth1", "10.33.0.5/24", "10.34.0.5/32") // routed networks use /32 addresses
 	second.sh("ip link set eth1 up; ip route add 169.254.9.9 dev eth1; ip route add 10.34.0.0/16 via 169.254.9.9; ip route add default via 169.254.9.9")
 	child := kernel.Interface{Link: kernel.Link{Name: "is-c2", Kind: kernel.Macvlan, MAC: mac(0x62), MTU: 1450, Parent: "is-v1"}}
 	if err := a.k.MakeInterface(context.Background(), child); err != nil {
@@ -363,11 +361,11 @@ func TestLinuxSandboxInterfaces(t *testing.T) {
 	if got := list(a.k); !slices.Equal(got, want) {
 		t.Errorf("got\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
 	}
-	// The same directory, seen from the other host.
+	// The other host finds only its own interfaces in the same directory.
 	if got := list(b.k); !slices.Equal(got, []string{"elsewhere eth0 02:00:00:00:00:12 macvlan is-v1  [10.32.0.12/24 fd32::12/64] []"}) {
 		t.Errorf("got\n%s", strings.Join(got, "\n"))
 	}
-	// Its usual directory need not be named.
+	// The default directory is searched without being passed.
 	var k *linux.Kernel
 	if err := a.in(func() (err error) { k, err = linux.Open(linux.Config{Sandboxes: dir}); return err }); err != nil {
 		t.Fatal(err)

@@ -21,7 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// Words that are short, since there are many of them.
+// Short aliases for frequently used helpers.
 var stateOf, text, mac, addr = kerneltest.StateOf, kerneltest.Text, kerneltest.MAC, netip.MustParseAddr
 
 func with[T any](v T, change func(*T)) T {
@@ -29,8 +29,8 @@ func with[T any](v T, change func(*T)) T {
 	return v
 }
 
-// spared is the smaller of two sizes where time is short (go test -short), as on
-// a machine that is emulated: the host's own kernel is shown the full one.
+// fullOrShort returns small under go test -short, which emulated machines use, and full otherwise. The full size still
+// runs on the host's own kernel.
 func spared[T any](full, small T) T {
 	if testing.Short() {
 		return small
@@ -38,11 +38,11 @@ func spared[T any](full, small T) T {
 	return full
 }
 
-// space is a network namespace that ends with the test.
+// space is a network namespace that is deleted when the test ends.
 type space struct {
 	*lantest.Space
 	t    testing.TB
-	lock string // the file by which iptables-legacy there waits for its like
+	lock string // lock file for iptables-legacy in this namespace
 }
 
 func newSpace(t testing.TB) *space {
@@ -50,13 +50,13 @@ func newSpace(t testing.TB) *space {
 	return &space{Space: lantest.NewSpace(t), t: t, lock: filepath.Join(t.TempDir(), "xtables.lock")}
 }
 
-// path names the namespace for ip, and for linux.Kernel as a sandbox.
+// path returns the path of the namespace, for use with ip and as a sandbox path.
 func (s *space) path() string { return s.Path() }
 
 // in runs fn on a thread inside the namespace.
 func (s *space) in(fn func() error) error { return s.In(fn) }
 
-// try runs a shell command inside; sh fails the test if it fails.
+// try runs a shell command in the namespace. sh does the same, but fails the test on error.
 func (s *space) try(command string) (string, error) {
 	return s.Try("export XTABLES_LOCKFILE=" + s.lock + "\n" + command)
 }
@@ -71,7 +71,7 @@ func (s *space) sh(format string, args ...any) string {
 	return out
 }
 
-// open opens the kernel door inside.
+// open opens a Kernel for the namespace.
 func (s *space) open() *linux.Kernel {
 	s.t.Helper()
 	return s.openWith(linux.Config{})
@@ -94,16 +94,15 @@ func (s *space) openWith(c linux.Config) *linux.Kernel {
 	return k
 }
 
-// parent makes the LAN of kerneltest.New: eth0, whose other end sw is up in the
-// same namespace.
+// parent creates the same underlay as kerneltest.New: eth0, whose veth peer sw is up in the same namespace.
 func (s *space) parent() {
 	s.t.Helper()
 	s.sh(`ip link add eth0 address 02:00:00:00:00:01 type veth peer name sw
 		ip addr add 192.0.2.1/24 dev eth0; ip link set sw up; ip link set eth0 up`)
 }
 
-// makes asks whether the kernel can make a kind of link. Where it cannot, the
-// error of trying it must name the module.
+// supportsKind reports whether the kernel supports a kind of interface. If not, it also checks that the error from
+// creating one names the kernel module.
 func makes(t *testing.T, k *linux.Kernel, kind kernel.Kind) bool {
 	t.Helper()
 	supported, err := k.Supports(context.Background(), kind)
@@ -120,7 +119,7 @@ func makes(t *testing.T, k *linux.Kernel, kind kernel.Kind) bool {
 	case kernel.Dummy:
 		l.Parent = ""
 	}
-	want := fmt.Sprintf("kernel lacks %s: load the module %s (modprobe ", kind, kind.Module())
+	want := fmt.Sprintf("kernel does not support %s; load the module %s (modprobe ", kind, kind.Module())
 	if err := k.Do(context.Background(), []kernel.Op{{Action: kernel.Add, Object: l}}); err == nil {
 		t.Errorf("made a %s on a kernel that lacks it", kind)
 	} else {
@@ -137,7 +136,7 @@ func makes(t *testing.T, k *linux.Kernel, kind kernel.Kind) bool {
 	return false
 }
 
-// join connects two namespaces by a veth pair called u0 on both sides.
+// join connects two namespaces with a veth pair whose ends are both named u0.
 func join(a, b *space, addrA, addrB string) {
 	a.t.Helper()
 	a.sh("ip link add u0 type veth peer name u0 netns %s", b.path())
@@ -145,7 +144,7 @@ func join(a, b *space, addrA, addrB string) {
 	b.sh("ip addr add %s dev u0 nodad; ip link set u0 up", addrB)
 }
 
-// take does what Docker does with an interface that was handed over.
+// moveToSandbox moves an interface into a container and configures it, as Docker does.
 func take(host, box *space, link, name string, addrs ...string) {
 	host.t.Helper()
 	host.sh("ip link set %s netns %s", link, box.path())
@@ -156,7 +155,7 @@ func take(host, box *space, link, name string, addrs ...string) {
 	box.sh("ip link set %s up", name)
 }
 
-// echo runs a TCP server inside that answers with what it got.
+// echo starts a TCP echo server in the namespace.
 func (s *space) echo(address string) {
 	s.t.Helper()
 	var l net.Listener
@@ -183,7 +182,7 @@ func (s *space) echo(address string) {
 	}()
 }
 
-// reach sends to an echo server and waits for the answer.
+// reach sends a message to an echo server and waits for the reply.
 func (s *space) reach(address string, within time.Duration) error {
 	return s.in(func() error {
 		c, err := net.DialTimeout("tcp", address, within)
@@ -201,7 +200,7 @@ func (s *space) reach(address string, within time.Duration) error {
 	})
 }
 
-// capture collects the frames that pass an interface until stop is called.
+// capture records the frames on an interface until stop is called.
 func (s *space) capture(dev string) (stop func() [][]byte) {
 	s.t.Helper()
 	var fd int
@@ -233,7 +232,7 @@ func (s *space) capture(dev string) (stop func() [][]byte) {
 	}
 }
 
-// send puts a raw frame on an interface.
+// send transmits a raw frame on an interface.
 func (s *space) send(dev string, frame []byte) {
 	s.t.Helper()
 	err := s.in(func() error {
@@ -278,7 +277,7 @@ func mustDump(t testing.TB, k kernel.Kernel) kernel.State {
 	return s
 }
 
-// apply makes want, and checks that nothing is left to do.
+// apply reconciles the kernel to want and checks that a second Diff is empty.
 func apply(t testing.TB, k kernel.Kernel, want kernel.State) []kernel.Op {
 	t.Helper()
 	ops := kernel.Diff(mustDump(t, k), want, kernel.Options{})

@@ -22,7 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// node is a host with one container, n = 1 or 2.
+// node is a host with one container.
 type node struct {
 	*space
 	k    *linux.Kernel
@@ -35,8 +35,9 @@ const vxlanPort = 8475
 
 func containerMAC(n int) cluster.MAC { return mac(0x10 + byte(n)) }
 
-// The same device name, VNI and addresses in all tests: host n has VTEP MAC n,
-// its container 10.32.0.1n and fd32::1n. Each host runs the setup commands first.
+// newNodes creates two hosts that share a VXLAN network. All tests use the same device name, VNI and addresses: host n
+// (1 or 2) has the VTEP MAC address mac(n), and its container has 10.32.0.1n and fd32::1n. Each host first runs the
+// setup commands.
 func newNodes(t *testing.T, kind kernel.Kind, underlay string, setup ...string) (a, b *node) {
 	t.Helper()
 	a = &node{space: newSpace(t), box: newSpace(t)}
@@ -89,7 +90,7 @@ func newNodes(t *testing.T, kind kernel.Kind, underlay string, setup ...string) 
 	return a, b
 }
 
-// start does what Docker does at a container's start.
+// start simulates Docker starting the container.
 func (x *node) start(t *testing.T) {
 	t.Helper()
 	if err := x.k.MakeInterface(context.Background(), x.h); err != nil {
@@ -98,7 +99,7 @@ func (x *node) start(t *testing.T) {
 	take(x.space, x.box, x.h.Link.Name, "eth0", x.h.Addrs[0].String(), x.h.Addrs[1].String())
 }
 
-// unguarded returns the wanted state without guards.
+// unguarded returns the desired state without guards.
 func (x *node) unguarded() kernel.State {
 	s := kernel.State{}
 	for k, o := range x.want {
@@ -118,7 +119,7 @@ func mustReach(t *testing.T, from *space, addresses ...string) {
 	}
 }
 
-// inner returns the frames inside the VXLAN packets among frames.
+// inner returns the inner frames of the VXLAN packets in frames.
 func inner(frames [][]byte) (out [][]byte) {
 	for _, f := range frames {
 		at := 0
@@ -137,7 +138,7 @@ func inner(frames [][]byte) (out [][]byte) {
 	return out
 }
 
-// resolution tells an ARP packet, neighbour solicitation or advertisement.
+// isResolution reports whether f is an ARP packet, a neighbor solicitation or a neighbor advertisement.
 func resolution(f []byte) bool {
 	switch binary.BigEndian.Uint16(f[12:]) {
 	case unix.ETH_P_ARP:
@@ -165,7 +166,7 @@ func TestLinuxTraffic(t *testing.T) {
 					t.Errorf("address resolution on the wire: %x", frames[i])
 				}
 
-				// The device dies, is made again, and the interface with it.
+				// Delete the VXLAN device, then recreate it and the container interface.
 				a.sh("ip link del is-v1")
 				if kind == kernel.Veth {
 					a.sh("ip link del is-h1")
@@ -184,7 +185,7 @@ func TestLinuxTraffic(t *testing.T) {
 	}
 }
 
-// Containers have IPv6 on a host that has none, with neighbours answered locally.
+// Containers can use IPv6 on a host that has it disabled, and neighbor solicitations are answered locally.
 func TestLinuxTrafficWithIPv6Off(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []kernel.Kind{kernel.Macvlan, kernel.Veth} {
@@ -259,14 +260,13 @@ func TestLinuxAnnounce(t *testing.T) {
 	}
 }
 
-// Chunks of RFC 9260, section 3.2.
+// Chunk types from RFC 9260, section 3.2.
 const (
 	sctpInit    = 1
 	sctpInitAck = 2
 )
 
-// sctpPacket is a packet of one chunk with its checksum (RFC 9260, section 6.8,
-// appendix A).
+// sctpPacket returns an SCTP packet with one chunk and a valid checksum (RFC 9260, section 6.8 and appendix A).
 func sctpPacket(from, to uint16, tag uint32, chunk byte, cookie string) []byte {
 	b := binary.BigEndian.AppendUint16(nil, from)
 	b = binary.BigEndian.AppendUint16(b, to)
@@ -279,7 +279,7 @@ func sctpPacket(from, to uint16, tag uint32, chunk byte, cookie string) []byte {
 	}
 	b = append(b, chunk, 0)
 	b = binary.BigEndian.AppendUint16(b, uint16(20+len(parameter)))
-	b = append(b, 0, 0, 0, chunk, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1) // its tag, window, streams, first number
+	b = append(b, 0, 0, 0, chunk, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1) // initiate tag, receive window, stream counts and initial TSN
 	b = append(b, parameter...)
 	for len(b)%4 != 0 {
 		b = append(b, 0)
@@ -288,7 +288,7 @@ func sctpPacket(from, to uint16, tag uint32, chunk byte, cookie string) []byte {
 	return b
 }
 
-// readSCTP takes sctpPacket apart.
+// readSCTP parses a packet that sctpPacket built.
 func readSCTP(b []byte) (from, to uint16, chunk byte, cookie string, err error) {
 	if len(b) < 32 {
 		return 0, 0, 0, "", fmt.Errorf("%d bytes", len(b))
@@ -304,8 +304,8 @@ func readSCTP(b []byte) (from, to uint16, chunk byte, cookie string, err error) 
 	return binary.BigEndian.Uint16(b), binary.BigEndian.Uint16(b[2:]), b[12], cookie, nil
 }
 
-// sctp answers those who open an association at a port as whoami does. The machine's
-// own kernel may lack SCTP, so both ends are raw sockets.
+// sctp is the SCTP equivalent of whoami: it answers INIT chunks on a port. Both ends use raw sockets, because the
+// kernel may not support SCTP.
 func (s *space) sctp(name string, port uint16) {
 	s.t.Helper()
 	for _, network := range []string{"ip4:132", "ip6:132"} {
@@ -329,7 +329,7 @@ func (s *space) sctp(name string, port uint16) {
 	}
 }
 
-// opens demands the answer of sctp.
+// expectSCTPReply fails the test unless an sctp server sends the expected reply.
 func (s *space) opens(address, want string) {
 	s.t.Helper()
 	to := netip.MustParseAddrPort(address)
@@ -351,7 +351,7 @@ func (s *space) opens(address, want string) {
 			}
 			b := make([]byte, 1500)
 			for {
-				n, _, err := c.(*net.IPConn).ReadFrom(b) // without the header of IPv4
+				n, _, err := c.(*net.IPConn).ReadFrom(b) // unlike Read, this strips the IPv4 header
 				if err != nil {
 					return err
 				}
@@ -360,7 +360,7 @@ func (s *space) opens(address, want string) {
 				case err != nil:
 					return err
 				case chunk != sctpInitAck:
-					continue // its own, where both are on one machine
+					continue // our own INIT, if both ends are in the same namespace
 				case from != to.Port() || back != port || cookie != want:
 					return fmt.Errorf("%q from port %d to %d, want %q", cookie, from, back, want)
 				}
@@ -370,18 +370,18 @@ func (s *space) opens(address, want string) {
 	})
 }
 
-// SCTP is published as TCP and UDP are.
+// SCTP ports can be published like TCP and UDP ports.
 func TestLinuxPublishSCTP(t *testing.T) {
 	t.Parallel()
 	eachSite(t, func(t *testing.T, s *site) {
 		s.one.sctp("one", 80)
 		s.want.Put(publish("sctp", "0.0.0.0:8080", "10.1.0.2:80"), publish("sctp", "[::]:8080", "[fd01::2]:80"))
 		apply(t, s.k, s.want)
-		s.world.opens("192.0.2.1:8080", "one 192.0.2.2")       // another machine
-		s.world.opens("[2001:db8::1]:8080", "one 2001:db8::2") // by IPv6
+		s.world.opens("192.0.2.1:8080", "one 192.0.2.2")       // an external device
+		s.world.opens("[2001:db8::1]:8080", "one 2001:db8::2") // over IPv6
 		s.opens("192.0.2.1:8080", "one 192.0.2.1")             // the host itself
 		s.two.opens("192.0.2.1:8080", "one 10.1.0.1")          // another network
-		s.mate.opens("192.0.2.1:8080", "one 10.1.0.1")         // a neighbour
+		s.mate.opens("192.0.2.1:8080", "one 10.1.0.1")         // a container in the same network
 		delete(s.want, publish("sctp", "0.0.0.0:8080", "10.1.0.2:80").Key())
 		apply(t, s.k, s.want)
 		await(t, "no answer", func() error {
@@ -404,7 +404,8 @@ func TestLinuxPublishSCTP(t *testing.T) {
 	})
 }
 
-// TestLinuxSent: the device of an overlay says when containers last sent something to a host. Entries of probes there concern nobody.
+// LastSent reports when containers last sent traffic to a host through an overlay's VXLAN device. FDB entries for
+// probes do not trigger Watch.
 func TestLinuxSent(t *testing.T) {
 	t.Parallel()
 	s, other := newSpace(t), newSpace(t)
@@ -434,14 +435,14 @@ func TestLinuxSent(t *testing.T) {
 	s.sh("ip addr del 10.77.0.1/24 dev is-v300")
 
 	w := watch(t, s, k)
-	for w.woken(time.Second) { // what came of all this
+	for w.woken(time.Second) { // drain the signals caused by the steps above
 	}
 	s.sh("bridge fdb append 01:80:c2:00:00:0e dev is-v300 dst 192.0.2.9 dynamic; bridge fdb del 01:80:c2:00:00:0e dev is-v300 dst 192.0.2.9")
 	if w.woken(time.Second) {
-		t.Error("the entry of a probe has everything looked at")
+		t.Error("the FDB entry of a probe triggered a signal")
 	}
 	s.sh("bridge fdb del %s dev is-v300 dst 192.0.2.9", mac(9))
 	if !w.woken(patience) {
-		t.Error("nobody noticed that an entry went")
+		t.Error("the removal of an entry triggered no signal")
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// TestOmittedResets: a kernel that cannot reject packets in prerouting gets all other rules, and causes one warning.
+// On a kernel that cannot reject packets in prerouting, all other rules are installed and one warning is logged.
 func TestOmittedResets(t *testing.T) {
 	reset := kernel.Guard{Rule: kernel.ResetUnused, Subnet: netip.MustParsePrefix("10.1.0.0/16")}
 	pool := kernel.Pool{Prefix: reset.Subnet}

@@ -13,7 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// TestLinuxResetUnused: every connection to an address without a route is refused, although the kernel limits ICMP errors.
+// Every connection to an address without a route is refused, although the kernel rate-limits ICMP errors.
 func TestLinuxResetUnused(t *testing.T) {
 	t.Parallel()
 	eachSite(t, func(t *testing.T, s *site) {
@@ -44,7 +44,7 @@ func TestLinuxResetUnused(t *testing.T) {
 		s.sh("iptables-nft -t nat -A PREROUTING -d 10.3.0.9 -j DNAT --to 10.1.0.3")
 		s.world.gets("tcp", "10.3.0.9:80", "mate 192.0.2.2")
 
-		// So does the same subnet on another bridge.
+		// The same subnet on another bridge also still works.
 		neighbour := newSpace(t)
 		s.sh("ip link add neighbour type veth peer name eth0 netns %s; ip link set neighbour master br0 up; iptables-nft -A FORWARD -i br0 -o br0 -j ACCEPT", neighbour.path())
 		neighbour.sh("ip addr add 10.3.0.21/24 dev eth0; ip link set eth0 up")
@@ -54,7 +54,7 @@ func TestLinuxResetUnused(t *testing.T) {
 	})
 }
 
-// TestLinuxBlackholesOfEarlierReleases: a blackhole route becomes an unreachable route, or is removed if it is not wanted.
+// A blackhole route from an earlier release becomes an unreachable route, or is removed if it is no longer desired.
 func TestLinuxBlackholesOfEarlierReleases(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

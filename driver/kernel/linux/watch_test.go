@@ -59,7 +59,7 @@ func TestLinuxUnderlay(t *testing.T) {
 		}
 	}
 	a.sh(`ip route del default; ip route del default; ip -6 route add default via fd00::2
-		ip route add default via 198.51.100.2 proto 105 metric 26995`) // as isthmus imports it
+		ip route add default via 198.51.100.2 proto 105 metric 26995`) // like a default route that isthmus imported by BGP
 	if u, err := k.LinkTowards(ctx, netip.Addr{}); err != nil || u.Addr != addr("fd00::1") {
 		t.Errorf("IPv6 default route beside an imported one: %+v, %v", u, err)
 	}
@@ -79,7 +79,8 @@ func TestLinuxUnderlay(t *testing.T) {
 	}
 }
 
-// All that takes entries from a link stirs it, and those of other links need not be read.
+// ChangedLinks reports every change that removes entries from an interface, so the entries of other interfaces do not
+// have to be dumped.
 func TestLinuxStirred(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
@@ -114,7 +115,7 @@ func TestLinuxStirred(t *testing.T) {
 		w.wakes(command)
 		w.quiet()
 		if links, known := k.Stirred(); !known || !links["is-v1"] || links["is-v2"] {
-			t.Errorf("%s: stirred %v, %v", command, links, known)
+			t.Errorf("%s: changed links %v, %v", command, links, known)
 		}
 	}
 }
@@ -161,7 +162,7 @@ func TestLinuxWatch(t *testing.T) {
 	}
 }
 
-// watcher is somebody who is told by Watch, until the test ends.
+// watcher receives the signals of Watch until the test ends.
 type watcher struct {
 	t       *testing.T
 	s       *space
@@ -181,12 +182,12 @@ func watch(t *testing.T, s *space, k *linux.Kernel) *watcher {
 		}
 	})
 	if !w.woken(patience) {
-		t.Fatal("not signalled at the start")
+		t.Fatal("not signaled at the start")
 	}
 	return w
 }
 
-// patience is how long what must happen may take on a machine that is emulated.
+// patience is the timeout for expected events. It is long enough for an emulated machine.
 const patience = 20 * time.Second
 
 func (w *watcher) woken(within time.Duration) bool {
@@ -198,7 +199,7 @@ func (w *watcher) woken(within time.Duration) bool {
 	}
 }
 
-// unread reports whether the kernel holds notifications that Watch did not read.
+// unread reports whether the kernel has queued notifications that Watch has not read yet.
 func (w *watcher) unread() bool {
 	w.t.Helper()
 	var table []byte
@@ -215,39 +216,39 @@ func (w *watcher) unread() bool {
 	return false
 }
 
-// quiet waits until Watch has read all there is, and reports whether it signalled.
+// quiet waits until Watch has read all notifications, and reports whether it signaled.
 func (w *watcher) quiet() (signalled bool) {
 	w.t.Helper()
-	for end := time.Now().Add(patience); w.unread(); time.Sleep(time.Millisecond) { // polling a condition
+	for end := time.Now().Add(patience); w.unread(); time.Sleep(time.Millisecond) { // poll
 		if time.Now().After(end) {
 			w.t.Fatal("notifications are never read")
 		}
 	}
-	return w.woken(30 * time.Millisecond) // between reading and signalling
+	return w.woken(30 * time.Millisecond) // allow for the delay between reading and signaling
 }
 
-// settle waits until there is nothing to signal.
+// settle waits until Watch stops signaling.
 func (w *watcher) settle() {
 	w.t.Helper()
 	for end := time.Now().Add(patience); w.quiet(); {
 		if time.Now().After(end) {
-			w.t.Fatal("signalled without end")
+			w.t.Fatal("the signals never stop")
 		}
 	}
 }
 
-// wakes runs a command, and fails unless it is signalled.
+// expectSignal runs a command and fails the test unless Watch signals.
 func (w *watcher) wakes(command string) {
 	w.t.Helper()
 	w.settle()
 	w.s.sh("%s", command)
 	if !w.woken(patience) {
-		w.t.Errorf("not signalled by %s", command)
+		w.t.Errorf("not signaled by %s", command)
 	}
 }
 
-// ignores runs a command, which must do the same every time, and fails if it is
-// signalled. What the kernel tells late of what was done before happens once.
+// expectNoSignal runs a command and fails the test if Watch signals. A late notification for an earlier command can
+// cause one spurious signal, so the command is retried and must be repeatable.
 func (w *watcher) ignores(command string) {
 	w.t.Helper()
 	for range 4 {
@@ -257,10 +258,10 @@ func (w *watcher) ignores(command string) {
 			return
 		}
 	}
-	w.t.Errorf("signalled by %s", command)
+	w.t.Errorf("signaled by %s", command)
 }
 
-// TestLinuxPortHeld: the error of a tunnel says who has its port, and how to choose another one.
+// If a tunnel's port is in use, the error names the owner and explains how to choose another port.
 func TestLinuxPortHeld(t *testing.T) {
 	t.Parallel()
 	shared := kernel.Link{Name: "is-m1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 4789, Learns: true}
@@ -268,7 +269,7 @@ func TestLinuxPortHeld(t *testing.T) {
 	encrypted := kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: 1420, Port: 8476}
 	for _, c := range []struct {
 		link        kernel.Link
-		device      string // that has the port; empty: this process
+		device      string // device that uses the port; if empty, this process does
 		who, remedy string
 	}{
 		{shared, "vxlan_sys_4789", "by Open vSwitch", "-o port="},
@@ -284,7 +285,7 @@ func TestLinuxPortHeld(t *testing.T) {
 			t.Fatal(err)
 		}
 		k := s.open()
-		contains(t, fmt.Sprint(do(k, t, stateOf(c.link))), fmt.Sprintf("UDP port %d is held", c.link.Port), c.who, c.remedy)
+		contains(t, fmt.Sprint(do(k, t, stateOf(c.link))), fmt.Sprintf("UDP port %d is in use", c.link.Port), c.who, c.remedy)
 		if left := s.sh("ip -br link"); strings.Contains(left, "is-") {
 			t.Errorf("left: %s", left)
 		}
@@ -295,7 +296,7 @@ func TestLinuxPortHeld(t *testing.T) {
 	}
 }
 
-// TestLinuxManyGroups: the remedy for the 21st multicast group helps.
+// The remedy for exceeding the default limit of 20 multicast groups works.
 func TestLinuxManyGroups(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)

@@ -25,18 +25,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// encryptedHost is a host with an encrypted network, of which it has the container address 10.32.N.1.
+// encryptedHost is a host in an encrypted network, with the container address 10.32.N.1.
 type encryptedHost struct {
 	*space
-	keys string // file
+	keys string // path of the key file
 	k    *linux.Kernel
 	want kernel.State
-	keep bool // the way to others is kept open
+	keep bool // enable keepalives to peers
 }
 
 func tunnelAddr(n int) netip.Addr { return cluster.WireGuardAddr(cluster.HostID(fmt.Sprint(n))) }
 
-// encryptedPair are two hosts that have each other as peers.
+// encryptedPair returns two hosts that are each other's WireGuard peers.
 func encryptedPair(t *testing.T) (a, b *encryptedHost) {
 	t.Helper()
 	a, b = encryptedHosts(t)
@@ -47,7 +47,7 @@ func encryptedPair(t *testing.T) (a, b *encryptedHost) {
 	return a, b
 }
 
-// encryptedHosts returns the hosts of encryptedPair before they are each other's peers.
+// encryptedHosts is like encryptedPair, but does not configure the peers.
 func encryptedHosts(t *testing.T) (a, b *encryptedHost) {
 	t.Helper()
 	a, b = &encryptedHost{space: newSpace(t), keys: t.TempDir() + "/keys"}, &encryptedHost{space: newSpace(t), keys: t.TempDir() + "/keys"}
@@ -70,13 +70,14 @@ func encryptedHosts(t *testing.T) (a, b *encryptedHost) {
 	return a, b
 }
 
-// reopen is what a new process does.
+// reopen simulates a restart of the process.
 func (x *encryptedHost) reopen(t *testing.T) {
 	t.Helper()
 	if x.k != nil {
 		_, userspace := x.k.WireGuardKey()
 		x.k.Close()
-		// A child that another test has just forked holds our socket until it begins its program. The plugin forks none.
+		// A child process that another test has just forked holds our socket until it calls exec. The plugin itself
+		// never forks.
 		await(t, "the port is free", func() error {
 			if held := x.sh("ss -Huan sport = :8476"); userspace && held != "" {
 				return errors.New(held)
@@ -87,7 +88,7 @@ func (x *encryptedHost) reopen(t *testing.T) {
 	x.k = x.openWith(linux.Config{Keys: x.keys})
 }
 
-// knows has x take y, which is host n, as a peer.
+// setPeer makes y, which is host n, the only peer of x.
 func (x *encryptedHost) knows(t *testing.T, y *encryptedHost, n int, secret kernel.Secret) {
 	t.Helper()
 	for k, o := range x.want {
@@ -115,10 +116,11 @@ func (x *encryptedHost) mustNotReach(t *testing.T, address, why string) {
 	}
 }
 
-// What is encrypted is never seen on the wire, whatever becomes of the device, and returns with it.
+// Encrypted traffic never appears in plaintext on the underlay, whatever happens to the device, and it resumes when the
+// device is restored.
 //
-// Tests that renew the key are not parallel. The renewal binds the port again at once, which fails while a child process of
-// another test holds a copy of the old socket.
+// Tests that renew the key do not run in parallel. Renewing binds the port again immediately, which fails while a child
+// process of another test holds a copy of the old socket.
 func TestLinuxWireGuard(t *testing.T) {
 	a, b := encryptedPair(t)
 	stop := b.capture("u0")
@@ -128,7 +130,7 @@ func TestLinuxWireGuard(t *testing.T) {
 	}
 
 	if _, err := a.openWith(linux.Config{Onlooker: true}).Dump(t.Context()); err != nil {
-		t.Errorf("another process cannot look: %v", err)
+		t.Errorf("dump by a second process: %v", err)
 	}
 	a.mustReach(t, "10.32.2.1:80")
 
@@ -137,7 +139,7 @@ func TestLinuxWireGuard(t *testing.T) {
 	a.reopen(t) // as after an upgrade
 	a.mustReach(t, "10.32.2.1:80")
 	if ops := apply(t, a.k, a.want); len(ops) != 0 {
-		t.Errorf("a new process begins anew:\n%s", text(ops))
+		t.Errorf("operations after a restart:\n%s", text(ops))
 	}
 
 	old, _ := a.k.WireGuardKey()
@@ -155,7 +157,7 @@ func TestLinuxWireGuard(t *testing.T) {
 	a.sh("nft flush ruleset")
 	a.mustNotReach(t, "10.32.2.1:80", "the device is gone, and all rules")
 	apply(t, a.k, a.want)
-	b.knows(t, a, 1, kernel.Secret{7}) // it has new keys
+	b.knows(t, a, 1, kernel.Secret{7}) // the recreated device has new keys
 	a.knows(t, b, 2, kernel.Secret{7})
 	a.mustReach(t, "10.32.2.1:80")
 
@@ -173,24 +175,25 @@ func TestLinuxWireGuard(t *testing.T) {
 	}
 }
 
-// A host with a new key sends before the other one knows that key. The other one begins the handshake once it does, with nothing
-// to send itself, so that nobody waits for the second try.
+// A host with a new key may send before its peer knows that key. The peer starts a handshake as soon as it learns the
+// key, even if it has nothing to send, so that neither host waits for a retry.
 func TestLinuxWireGuardGreetsNewKey(t *testing.T) {
 	a, b := encryptedPair(t)
 	a.mustReach(t, "10.32.2.1:80")
 	if err := a.k.RenewWireGuardKey(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	// Nothing but the greeting may begin a handshake: neither one of a (message type 1), nor what b has left of the connection.
+	// Ensure that only StartHandshake can start a handshake: drop a's initiations (message type 1), and block b's
+	// leftover packets of the earlier connection.
 	a.sh("nft 'add table ip mute; add chain ip mute out { type filter hook output priority 0; }; add rule ip mute out udp dport 8476 @th,64,8 1 drop'")
 	b.sh("ip route add blackhole 10.32.1.1/32")
 	b.knows(t, a, 1, kernel.Secret{7})
 	if ops := apply(t, b.k, b.want); len(ops) != 0 {
-		t.Errorf("the greeting changed the peer:\n%s", text(ops))
+		t.Errorf("StartHandshake changed the peer:\n%s", text(ops))
 	}
 	b.sh("nft 'add table ip heard; add chain ip heard in { type filter hook prerouting priority -300; }; add rule ip heard in ip saddr 10.32.1.1 counter'")
 	await(t, "a packet arrives", func() error {
-		_ = a.reach("10.32.2.1:80", 100*time.Millisecond) // no answer finds its way
+		_ = a.reach("10.32.2.1:80", 100*time.Millisecond) // the reply is blackholed
 		if strings.Contains(b.sh("nft list table ip heard"), "packets 0 ") {
 			return errors.New("none did")
 		}
@@ -198,19 +201,20 @@ func TestLinuxWireGuardGreetsNewKey(t *testing.T) {
 	})
 }
 
-// A host says only what is its own, and without the cluster's secret, or with keys that it gave up, nothing.
+// A host can send only from its own addresses. It cannot send at all with the wrong preshared key, or after its public
+// key was removed.
 func TestLinuxWireGuardRefuses(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
 	a.mustReach(t, "10.32.2.1:80")
 
-	a.sh("ip addr add 10.32.9.1/32 dev lo") // of a block that somebody else leases
+	a.sh("ip addr add 10.32.9.1/32 dev lo") // an address in another host's block
 	b.sh("ip route add 10.32.9.0/24 dev %s", kernel.WireGuardLink)
 	if out, err := a.try("ping -c 1 -W 1 -I 10.32.9.1 10.32.2.1"); err == nil {
 		t.Errorf("it may use another host's address:\n%s", out)
 	}
 
-	a.sh("ip link del %s", kernel.WireGuardLink) // a session that exists would go on for minutes
+	a.sh("ip link del %s", kernel.WireGuardLink) // an existing session would remain valid for minutes
 	apply(t, a.k, a.want)
 	b.knows(t, a, 1, kernel.Secret{8})
 	a.mustNotReach(t, "10.32.2.1:80", "the secrets differ")
@@ -223,10 +227,10 @@ func TestLinuxWireGuardRefuses(t *testing.T) {
 		}
 	}
 	apply(t, b.k, b.want)
-	a.mustNotReach(t, "10.32.2.1:80", "its key is nobody's any more")
+	a.mustNotReach(t, "10.32.2.1:80", "its key was removed")
 }
 
-// What claims to come from an encrypted network by another way is dropped.
+// Packets for the tunnel port of an encrypted network are dropped unless they arrive through WireGuard.
 func TestLinuxOnlyEncrypted(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
@@ -252,7 +256,7 @@ func TestLinuxOnlyEncrypted(t *testing.T) {
 	})
 }
 
-// What was recorded on the wire and is sent again brings nothing in, and disturbs nobody.
+// Replayed packets are not delivered and do not disrupt the session.
 func TestLinuxWireGuardReplayed(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedHosts(t)
@@ -309,12 +313,12 @@ func TestLinuxWireGuardReplayed(t *testing.T) {
 	if seen[handshake] == 0 || seen[data] == 0 {
 		t.Fatalf("recorded were, by type, %v: no handshake, or no data", seen)
 	}
-	say("second") // after all that was sent again, on the same way
+	say("second") // follows the replayed packets on the same path
 	hears("second")
 }
 
-// pour sends 3 MB to the second host of a pair, in portions that overflow no queue, and returns what TCP counted at both ends.
-// An mss of 0 leaves that to the route.
+// sendBulk sends 3 MB to the second host of a pair, in chunks small enough not to overflow a queue, and returns the TCP
+// statistics of both ends. If mss is 0, the route determines the MSS.
 func (x *encryptedHost) pour(t *testing.T, y *encryptedHost, mss int) (sent, got *unix.TCPInfo) {
 	t.Helper()
 	must := func(err error) {
@@ -356,7 +360,7 @@ func (x *encryptedHost) pour(t *testing.T, y *encryptedHost, mss int) (sent, got
 	return counted(out), counted(in)
 }
 
-// Packets are padded no further than the link carries, also after its MTU changed, and by a new process.
+// Padding never makes a packet exceed the MTU, even after an MTU change or a restart.
 func TestLinuxWireGuardPadding(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
@@ -374,7 +378,7 @@ func TestLinuxWireGuardPadding(t *testing.T) {
 	a.pour(t, b, 0)
 }
 
-// What is too large for the route to the other host gets there in fragments.
+// Packets that exceed the MTU of the route to the other host arrive as fragments.
 func TestLinuxWireGuardNarrowRoute(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
@@ -382,20 +386,21 @@ func TestLinuxWireGuardNarrowRoute(t *testing.T) {
 	a.pour(t, b, 0)
 }
 
-// None is lost of the many small segments that the kernel hands over at once.
+// No segment is lost when the kernel passes many small segments to the device at once.
 func TestLinuxWireGuardSmallSegments(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
-	a.sh("echo reno >/proc/sys/net/ipv4/tcp_congestion_control; echo 255 >/proc/sys/net/ipv4/tcp_min_tso_segs") // at any speed
+	a.sh("echo reno >/proc/sys/net/ipv4/tcp_congestion_control; echo 255 >/proc/sys/net/ipv4/tcp_min_tso_segs") // force large GSO batches at any rate
 	for _, mss := range []int{700, 536, 300} {
-		// A busy machine may repeat segments in vain, or change their order: a loss shows as both.
+		// A busy machine can cause spurious retransmissions or reordering. Only real loss causes both necessary
+		// retransmissions and out-of-order packets.
 		if sent, got := a.pour(t, b, mss); sent.Total_retrans > sent.Dsack_dups && got.Rcv_ooopack > 0 {
 			t.Errorf("MSS %d: %d segments were sent again, %d of them in vain", mss, sent.Total_retrans, sent.Dsack_dups)
 		}
 	}
 }
 
-// A look at the device writes nothing to the disk, in whichever order it lists its peers.
+// Reading the device does not rewrite the key file, regardless of the order in which the device lists its peers.
 func TestLinuxWireGuardLeavesItsFile(t *testing.T) {
 	t.Parallel()
 	a, _ := encryptedPair(t)
@@ -414,7 +419,7 @@ func TestLinuxWireGuardLeavesItsFile(t *testing.T) {
 	}
 }
 
-// A host sends from its new address at once, though the other one reached it at the old one last.
+// A host immediately sends from its new address, although its peer last reached it at the old one.
 func TestLinuxWireGuardNewAddress(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
@@ -424,7 +429,8 @@ func TestLinuxWireGuardNewAddress(t *testing.T) {
 	b.mustReach(t, "10.32.1.1:80")
 }
 
-// Packets pass whole where the device has more than the path or the link carries, with the MTUs that plans give to routes.
+// With the route MTUs that the plan uses, packets are not fragmented even if the device's MTU exceeds what the path or
+// the underlay interface allows.
 func TestLinuxWireGuardNarrowPath(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ link, path, device, route int }{{1500, 1400, 1440, 1328}, {1280, 1280, 1280, 1216}} {
@@ -438,11 +444,11 @@ func TestLinuxWireGuardNarrowPath(t *testing.T) {
 		)
 		apply(t, a.k, a.want)
 		a.pour(t, b, 0)
-		a.sh("ping -c 1 -W 60 -s %d %s", c.route-48, tunnelAddr(2)) // as large as the packets of an overlay
+		a.sh("ping -c 1 -W 60 -s %d %s", c.route-48, tunnelAddr(2)) // the size of an overlay's packets
 	}
 }
 
-// blocks are the routes to a thousand blocks of others, by one next hop.
+// blocks returns routes to a thousand remote address blocks via one next hop.
 func blocks(via string) kernel.State {
 	want := kernel.State{}
 	first := netip.MustParseAddr("10.40.0.0").As4()
@@ -453,11 +459,10 @@ func blocks(via string) kernel.State {
 	return want
 }
 
-// BenchmarkLinuxBlocks is what a host with a thousand blocks of others does: when
-// they are all new, when one or all of them are reached by another way, and when
-// nothing changed.
+// BenchmarkLinuxBlocks measures a reconcile on a host with routes to a thousand remote blocks. The cases are: all
+// routes are new, all or one of them get a new next hop, and nothing has changed.
 //
-//	go test -tags kernel -run '^$' -bench Blocks ./driver/kernel
+//	go test -tags kernel -run '^$' -bench Blocks ./driver/kernel/linux
 func BenchmarkLinuxBlocks(b *testing.B) {
 	s := newSpace(b)
 	s.sh("ip link add eth0 type veth peer name sw; ip addr add 192.0.2.1/24 dev eth0; ip link set eth0 up; ip link set sw up")

@@ -12,14 +12,14 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// oldChain is what a test says of a chain. A rule is "-j CHAIN", "comment TEXT", "count",
-// which leads to the next rule, or "ACCEPT".
+// oldChain specifies a chain for a test. Each rule is "-j CHAIN", "comment TEXT", "ACCEPT", or "count", which continues
+// with the next rule.
 type oldChain struct {
 	name  string
 	rules []string
 }
 
-// build writes a table as iptables-legacy does.
+// build encodes a table as iptables-legacy does.
 func build(f *xfamily, chains []oldChain) *xtable {
 	t := &xtable{family: f}
 	target := func(rule []byte, name string, value []byte) []byte {
@@ -47,7 +47,7 @@ func build(f *xfamily, chains []oldChain) *xtable {
 		begin[c.name] = len(t.data)
 		for i, text := range c.rules {
 			rule := make([]byte, f.matches)
-			rule[0] = byte(i + 1) // something to know it by
+			rule[0] = byte(i + 1) // makes each rule distinguishable
 			if comment, ok := strings.CutPrefix(text, "comment "); ok {
 				match := make([]byte, xtComment)
 				order.PutUint16(match, xtComment)
@@ -75,7 +75,7 @@ func build(f *xfamily, chains []oldChain) *xtable {
 	return t
 }
 
-// info is what the kernel says of t beside its rules.
+// info returns the table header that IPT_SO_GET_INFO would report for t.
 func (t *xtable) info() []byte {
 	b := make([]byte, xtName)
 	for _, v := range slices.Concat([]uint32{t.hooks}, t.entry[:], t.policy[:], []uint32{0, uint32(len(t.data))}) {
@@ -84,7 +84,7 @@ func (t *xtable) info() []byte {
 	return b
 }
 
-// listed is each rule of t with its chain, where it leads, and its own bytes.
+// listed describes each rule of t by its chain, comment, jump target and bytes.
 func (t *xtable) listed() (out []string) {
 	for _, r := range t.rules {
 		data, leads := slices.Clone(t.data[r.at:r.end]), ""
@@ -107,8 +107,8 @@ func (t *xtable) listed() (out []string) {
 
 var someGuards = []kernel.Guard{{Rule: kernel.AcceptForward, Dev: "is-b1"}, {Rule: kernel.AcceptForward, Dev: "is-+", Out: "eth0"}}
 
-// Rules of ours come into FORWARD, behind those of others, and go without a trace; what others have
-// stays in its place, leads where it led, and is known by its old number.
+// Our rules are inserted into FORWARD after the third-party rules, and can be removed without a trace. Third-party
+// rules keep their order and jump targets, and edit reports their old indexes.
 func TestXtablesEdit(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		family := rapid.SampledFrom([]*xfamily{xtables4, xtables6}).Draw(t, "family")
@@ -144,7 +144,7 @@ func TestXtablesEdit(t *testing.T) {
 		}
 		for i, n := range slices.DeleteFunc(slices.Clone(was), func(n int) bool { return n < 0 }) {
 			if i != n {
-				t.Errorf("rule %d is told to have been %d", i, n)
+				t.Errorf("rule %d has the old index %d", i, n)
 			}
 		}
 		without, was, err := with.edit(ours, nil)
@@ -160,15 +160,15 @@ func TestXtablesEdit(t *testing.T) {
 func TestXtablesForward(t *testing.T) {
 	for name, c := range map[string]struct {
 		chains []oldChain
-		want   string // the rules, and the index of the one that is where ours belong
+		want   string // the rules, and the index at which ours belong
 	}{
 		"empty":     {[]oldChain{{name: "INPUT"}, {name: "FORWARD"}}, "[] 0"},
 		"no filter": {[]oldChain{{name: "INPUT"}}, ""},
-		"led to": {
+		"jump to DOCKER-USER": {
 			[]oldChain{{name: "FORWARD", rules: []string{"ACCEPT", "-j DOCKER-USER", "comment isthmus is-b1"}}, {name: "DOCKER-USER"}},
 			`["" "DOCKER-USER" "isthmus is-b1"] 2`,
 		},
-		"not led to": {
+		"no jump to DOCKER-USER": {
 			[]oldChain{{name: "FORWARD", rules: []string{"-j DOCKER"}}, {name: "DOCKER"}, {name: "DOCKER-USER"}},
 			`["DOCKER"] 1`,
 		},
@@ -194,7 +194,7 @@ func TestXtablesForward(t *testing.T) {
 	}
 }
 
-// Whatever somebody makes of a table, there is an error or a table that is whole.
+// For any input, parsing and editing either fail or produce a consistent table.
 func FuzzXtables(f *testing.F) {
 	for i, family := range []*xfamily{xtables4, xtables6} {
 		made := build(family, []oldChain{{"FORWARD", []string{"-j DOCKER-USER", "comment theirs", "count"}}, {"DOCKER-USER", []string{"comment isthmus is-b1"}}})
@@ -211,17 +211,17 @@ func FuzzXtables(f *testing.F) {
 		}
 		next, was, err := table.edit([]string{"isthmus is-b1"}, someGuards)
 		if err == nil && len(was) != len(next.rules) {
-			t.Errorf("%d rules, and %d are told of", len(next.rules), len(was))
+			t.Errorf("%d rules, but %d old indexes", len(next.rules), len(was))
 		}
 	})
 }
 
-// TestSteady: what was read while others changed nftables is read again.
+// readConsistent repeats a read during which nftables changed.
 func TestSteady(t *testing.T) {
 	for _, c := range []struct {
 		name    string
-		changes int // looks during which something changes
-		want    int // which look counts
+		changes int // number of reads during which nftables changes
+		want    int // number of the read whose result is returned
 	}{{"quiet", 0, 1}, {"a change", 1, 2}, {"three changes", 3, 4}, {"without end", 1000, 21}} {
 		number, looks := uint32(7), 0
 		got, err := readConsistent(func() (uint32, error) { return number, nil }, func() (int, error) {
@@ -239,7 +239,7 @@ func TestSteady(t *testing.T) {
 	}
 }
 
-// TestParseNeighbours reads what a kernel with two processors says.
+// TestParseNeighborStats parses the statistics of a kernel with two CPUs.
 func TestParseNeighbours(t *testing.T) {
 	got := parseNeighborStats(`entries  allocs   destroys hash_grows lookups  hits     res_failed rcv_probes_mcast rcv_probes_ucast periodic_gc_runs forced_gc_runs unresolved_discards table_fulls
 000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000abc 00000000 00000000 00000002

@@ -10,9 +10,9 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// Real rules are in the tests of package linux.
+// Tests with real rules are in package linux.
 
-// What is said of a condition is true of each byte that the value stands for.
+// The match computed for a condition is correct for every concrete byte that the symbolic value represents.
 func TestMatchIsSound(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	random := func() byte { return byte(r.Uint32()) }
@@ -43,7 +43,7 @@ func TestMatchIsSound(t *testing.T) {
 	}
 }
 
-// Whatever a rule holds, it is judged, and leads to no other chain than its own.
+// Evaluating arbitrary rule bytes does not panic, and reports no chain other than the rule's own.
 func FuzzLegacy(f *testing.F) {
 	for _, name := range []string{"", "tcp", "udp", "multiport", "conntrack", "addrtype", "CT"} {
 		part := slices.Concat(binary.NativeEndian.AppendUint16(nil, 40), []byte(name), make([]byte, 29-len(name)), slices.Repeat([]byte{0xff}, 9))

@@ -14,7 +14,7 @@ import (
 
 var update = flag.Bool("update", false, "write testdata again")
 
-// The whole of what a typical host has is in testdata, to be read.
+// TestRender compares the tables of a typical host with the golden file, which also serves as documentation.
 func TestRender(t *testing.T) {
 	const file = "testdata/tables.nft"
 	got := nft.Render(kerneltest.TypicalHost())
@@ -35,8 +35,8 @@ func TestRender(t *testing.T) {
 	}
 }
 
-// Each network's chain lets through what a Passage allows, in both directions, and
-// drops what is routed from an internal one last.
+// Each network's chain allows what a Passage permits, in both directions. The chains of an internal network end by
+// dropping all other routed traffic.
 func TestRenderIsolates(t *testing.T) {
 	text := nft.Render(kerneltest.TypicalHost())
 	chain := func(name string) string {

@@ -9,7 +9,7 @@ import (
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 )
 
-// fakeClient answers at once, or like a socket that gets no reply only when it is closed.
+// fakeClient replies immediately or, if silent is set, blocks until it is closed, like a socket that gets no reply.
 type fakeClient struct {
 	silent bool
 	closed chan struct{}

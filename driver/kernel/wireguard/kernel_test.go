@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// A device that the process before lets go a moment late is taken up.
+// openTUN waits for a device that the previous process releases slightly late.
 func TestDeviceIsReleasedLate(t *testing.T) {
 	if err := lantest.NewSpace(t).In(func() error {
 		before, err := openTUN("late")

@@ -8,7 +8,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestHandshakesToRetry: of two hosts without a handshake, only the one with the lower key retries.
+// Of two hosts without a handshake, only the one with the lower key retries.
 func TestHandshakesToRetry(t *testing.T) {
 	own, lower, higher, connected := cluster.WireGuardKey{5}, cluster.WireGuardKey{4}, cluster.WireGuardKey{6}, cluster.WireGuardKey{7}
 	text := deviceConfig(cluster.WireGuardKey{1}, 8476)

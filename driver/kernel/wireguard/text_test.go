@@ -10,7 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestText: a device says again what it was told, and a file has no more than that.
+// The configuration text can be parsed back, and the stored form contains no statistics.
 func TestText(t *testing.T) {
 	private, err := newKey()
 	if err != nil {
@@ -36,7 +36,7 @@ func TestText(t *testing.T) {
 	}
 	for _, wrong := range []string{"listen_port=70000", "public_key=0102", "public_key=" + strings.Repeat("00", 32) + "\nendpoint=here", "private_key=x"} {
 		if _, err := parse(wrong); err == nil {
-			t.Errorf("%q is taken", wrong)
+			t.Errorf("%q is accepted", wrong)
 		}
 	}
 }
