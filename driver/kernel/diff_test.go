@@ -20,18 +20,18 @@ import (
 var stateOf, text, mac, addr = kerneltest.StateOf, kerneltest.Text, kerneltest.MAC, netip.MustParseAddr
 
 var (
-	tunnel  = kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MAC: mac(1), MTU: 1450, VNI: 7, Local: addr("192.0.2.1"), Port: 8475, Proxy: true}
-	herald  = kernel.Link{Name: "is-a1", Kind: kernel.Macvlan, MAC: mac(2), MTU: 1450, Parent: "is-v1"}
-	child   = kernel.Link{Name: "is-c1", Kind: kernel.Macvlan, MAC: mac(3), MTU: 1450, Parent: "is-v1", Ownership: kernel.HandedOver}
-	bridge  = kernel.Link{Name: "is-b1", Kind: kernel.Bridge, MAC: mac(4), MTU: 1450}
-	port    = kernel.Link{Name: "is-h1", Kind: kernel.Veth, MTU: 1450, Master: "is-b1", Ownership: kernel.Adopted}
-	dropIn  = kernel.Guard{Dev: "is-v1", Rule: kernel.DropInput}
-	remote  = kernel.FDB{Dev: "is-v1", MAC: mac(9), Dst: addr("192.0.2.9")}
-	flood9  = kernel.FDB{Dev: "is-v1", Dst: addr("192.0.2.9")}
-	fence   = kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: netip.MustParseAddrPort("192.0.2.1:8475")}
-	admit2  = kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}
-	admit3  = kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.3")}
-	remote4 = kernel.Neighbour{Dev: "is-v1", IP: addr("10.0.0.9"), MAC: mac(9)}
+	tunnel      = kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MAC: mac(1), MTU: 1450, VNI: 7, Local: addr("192.0.2.1"), Port: 8475, Proxy: true}
+	announcer   = kernel.Link{Name: "is-a1", Kind: kernel.Macvlan, MAC: mac(2), MTU: 1450, Parent: "is-v1"}
+	child       = kernel.Link{Name: "is-c1", Kind: kernel.Macvlan, MAC: mac(3), MTU: 1450, Parent: "is-v1", Ownership: kernel.HandedOver}
+	bridge      = kernel.Link{Name: "is-b1", Kind: kernel.Bridge, MAC: mac(4), MTU: 1450}
+	port        = kernel.Link{Name: "is-h1", Kind: kernel.Veth, MTU: 1450, Master: "is-b1", Ownership: kernel.Adopted}
+	dropIn      = kernel.Guard{Dev: "is-v1", Rule: kernel.DropInput}
+	remote      = kernel.FDB{Dev: "is-v1", MAC: mac(9), Dst: addr("192.0.2.9")}
+	flood9      = kernel.FDB{Dev: "is-v1", Dst: addr("192.0.2.9")}
+	dropUnknown = kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: netip.MustParseAddrPort("192.0.2.1:8475")}
+	admit2      = kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}
+	admit3      = kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.3")}
+	remote4     = kernel.Neighbour{Dev: "is-v1", IP: addr("10.0.0.9"), MAC: mac(9)}
 )
 
 func with[T any](v T, change func(*T)) T {
@@ -54,7 +54,7 @@ func TestDiff(t *testing.T) {
 		options    kernel.Options
 		ops        string
 	}{
-		{"creation: guards, lower links first, entries", stateOf(), stateOf(herald, tunnel, dropIn, remote4, remote, flood9, child, bridge, port), kernel.Options{}, `
+		{"creation: guards, lower links first, entries", stateOf(), stateOf(announcer, tunnel, dropIn, remote4, remote, flood9, child, bridge, port), kernel.Options{}, `
 add guard drop-input dev is-v1
 add link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 add link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
@@ -63,7 +63,7 @@ add fdb 00:00:00:00:00:00 dev is-v1 dst 192.0.2.9
 add fdb 02:00:00:00:00:09 dev is-v1 dst 192.0.2.9
 add neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
-		{"removal: children first, entries with their link, guards last", stateOf(herald, tunnel, dropIn, remote4, remote, child, bridge, port), stateOf(), kernel.Options{}, `
+		{"removal: children first, entries with their link, guards last", stateOf(announcer, tunnel, dropIn, remote4, remote, child, bridge, port), stateOf(), kernel.Options{}, `
 del link is-c1 type macvlan link is-v1 address 02:00:00:00:00:03 mtu 1450 (handed over)
 del link is-a1 type macvlan link is-v1 address 02:00:00:00:00:02 mtu 1450
 del link is-h1 type veth master is-b1 mtu 1450 (adopted)
@@ -84,36 +84,36 @@ del link is-c1 type macvlan link is-v1 address 02:00:00:00:00:03 mtu 1450 (hande
 		{"adopted: repaired", stateOf(bridge, with(port, func(l *kernel.Link) { l.Master = "" })), stateOf(bridge, port), kernel.Options{}, `
 set link is-h1 type veth master is-b1 mtu 1450 (adopted)
 `},
-		{"VTEP moves in place", stateOf(tunnel, herald, remote4), stateOf(moved, herald, remote4), kernel.Options{}, `
+		{"VTEP moves in place", stateOf(tunnel, announcer, remote4), stateOf(moved, announcer, remote4), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.7 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 `},
 		{"down goes up", stateOf(down), stateOf(tunnel), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 `},
-		{"down: children remain, the kernel flushes neighbors", stateOf(tunnel, herald, remote, remote4, dropIn), stateOf(down, herald, remote, dropIn), kernel.Options{}, `
+		{"down: children remain, the kernel flushes neighbors", stateOf(tunnel, announcer, remote, remote4, dropIn), stateOf(down, announcer, remote, dropIn), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450 down
 `},
-		{"down: stays down", stateOf(down, herald), stateOf(down, herald), kernel.Options{}, ``},
-		{"down: up again, with neighbors", stateOf(down, herald, remote), stateOf(tunnel, herald, remote, remote4), kernel.Options{}, `
+		{"down: stays down", stateOf(down, announcer), stateOf(down, announcer), kernel.Options{}, ``},
+		{"down: up again, with neighbors", stateOf(down, announcer, remote), stateOf(tunnel, announcer, remote, remote4), kernel.Options{}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
 		{"down: KeepRemote does not restore neighbors", stateOf(tunnel, remote, remote4), stateOf(down), kernel.Options{KeepRemote: true}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450 down
 `},
-		{"KeepRemote: allowed VTEPs remain", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{KeepRemote: true}, ``},
-		{"KeepRemote: stale VTEPs are removed", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(admit3) }}, `
+		{"KeepRemote: allowed VTEPs remain", stateOf(dropUnknown, admit2, admit3), stateOf(dropUnknown, admit2), kernel.Options{KeepRemote: true}, ``},
+		{"KeepRemote: stale VTEPs are removed", stateOf(dropUnknown, admit2, admit3), stateOf(dropUnknown, admit2), kernel.Options{KeepRemote: true, Stale: func(o kernel.Object) bool { return o == kernel.Object(admit3) }}, `
 del guard admit peer 192.0.2.3
 `},
-		{"KeepRemote: VTEPs are removed if there is no tunnel", stateOf(fence, admit2, admit3), stateOf(), kernel.Options{KeepRemote: true}, `
+		{"KeepRemote: VTEPs are removed if there is no tunnel", stateOf(dropUnknown, admit2, admit3), stateOf(), kernel.Options{KeepRemote: true}, `
 del guard drop-strangers tunnel 192.0.2.1:8475
 del guard admit peer 192.0.2.3
 del guard admit peer 192.0.2.2
 `},
-		{"without KeepRemote: VTEPs are removed", stateOf(fence, admit2, admit3), stateOf(fence, admit2), kernel.Options{}, `
+		{"without KeepRemote: VTEPs are removed", stateOf(dropUnknown, admit2, admit3), stateOf(dropUnknown, admit2), kernel.Options{}, `
 del guard admit peer 192.0.2.3
 `},
-		{"Keep: decides about unwanted objects", stateOf(tunnel, herald, remote, dropIn, bridge), stateOf(), kernel.Options{Leave: func(o kernel.Object) kernel.Object {
+		{"Keep: decides about unwanted objects", stateOf(tunnel, announcer, remote, dropIn, bridge), stateOf(), kernel.Options{Leave: func(o kernel.Object) kernel.Object {
 			if l, ok := o.(kernel.Link); ok && l == tunnel {
 				return down
 			}
@@ -132,7 +132,7 @@ set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:4d mtu 1450
 add neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 `},
-		{"a new VNI recreates the device and its dependents", stateOf(tunnel, herald, child, remote, remote4, dropIn), stateOf(vni8, herald, child, remote, remote4, dropIn), kernel.Options{}, `
+		{"a new VNI recreates the device and its dependents", stateOf(tunnel, announcer, child, remote, remote4, dropIn), stateOf(vni8, announcer, child, remote, remote4, dropIn), kernel.Options{}, `
 del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-v1 type vxlan id 8 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-a1 type macvlan link is-v1 address 02:00:00:00:00:02 mtu 1450
@@ -148,7 +148,7 @@ set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy master is-b1 a
 del link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 add link is-v2 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450
 `},
-		{"an announcer is removed before its parent becomes a bridge port", stateOf(tunnel, herald), stateOf(bridge, enslaved), kernel.Options{}, `
+		{"an announcer is removed before its parent becomes a bridge port", stateOf(tunnel, announcer), stateOf(bridge, enslaved), kernel.Options{}, `
 del link is-a1 type macvlan link is-v1 address 02:00:00:00:00:02 mtu 1450
 add link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy master is-b1 address 02:00:00:00:00:01 mtu 1450
@@ -187,7 +187,7 @@ del neigh 10.0.0.9 dev is-v1 lladdr 02:00:00:00:00:09
 }
 
 func TestRecreated(t *testing.T) {
-	ops := kernel.Diff(stateOf(tunnel, herald), stateOf(with(tunnel, func(l *kernel.Link) { l.Port = 9 }), with(herald, func(l *kernel.Link) { l.MTU = 1400 })), kernel.Options{})
+	ops := kernel.Diff(stateOf(tunnel, announcer), stateOf(with(tunnel, func(l *kernel.Link) { l.Port = 9 }), with(announcer, func(l *kernel.Link) { l.MTU = 1400 })), kernel.Options{})
 	if got := kerneltest.Recreated(ops); !slices.Equal(got, []string{"is-v1", "is-a1"}) {
 		t.Errorf("recreated %q", got)
 	}
@@ -195,7 +195,7 @@ func TestRecreated(t *testing.T) {
 
 // randomKernel generates a fake kernel to which a plan was applied, and which Docker and an administrator then
 // modified.
-func world(t *rapid.T) *kerneltest.Fake {
+func randomKernel(t *rapid.T) *kerneltest.Fake {
 	f := kerneltest.New()
 	before := kerneltest.DrawState(t, "before", kerneltest.Kinds)
 	if err := f.Do(context.Background(), kernel.Diff(nil, before, kernel.Options{})); err != nil {
@@ -243,7 +243,7 @@ func dump(t *rapid.T, f *kerneltest.Fake) kernel.State {
 }
 
 // checkState fails the test unless have satisfies the desired state want.
-func holds(t *rapid.T, have, want kernel.State) {
+func checkState(t *rapid.T, have, want kernel.State) {
 	for k, w := range want {
 		h, ok := have[k]
 		l, isLink := w.(kernel.Link)
@@ -272,28 +272,28 @@ func holds(t *rapid.T, have, want kernel.State) {
 	}
 }
 
-func TestDiffMakesWant(t *testing.T) {
+func TestDiffReachesDesiredState(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		f, want := world(t), kerneltest.DrawState(t, "want", kerneltest.Kinds)
+		f, want := randomKernel(t), kerneltest.DrawState(t, "want", kerneltest.Kinds)
 		have := dump(t, f)
 		ops := kernel.Diff(have, want, kernel.Options{})
 		if err := f.Do(context.Background(), ops); err != nil {
 			t.Fatalf("%v\nin\n%s", err, text(ops))
 		}
 		after := dump(t, f)
-		holds(t, after, want)
+		checkState(t, after, want)
 		if again := kernel.Diff(after, want, kernel.Options{}); len(again) > 0 {
 			t.Fatalf("second difference:\n%s", text(again))
 		}
 		if twice := kernel.Diff(have, want, kernel.Options{}); text(twice) != text(ops) {
 			t.Fatalf("not deterministic:\n%s\n%s", text(ops), text(twice))
 		}
-		order(t, ops)
+		checkOrder(t, ops)
 	})
 }
 
 // checkOrder fails the test unless ops are in the order that Diff documents.
-func order(t *rapid.T, ops []kernel.Op) {
+func checkOrder(t *rapid.T, ops []kernel.Op) {
 	phase := func(op kernel.Op) int {
 		n := map[string]int{"guard": 0, "link": 2, "addr": 3, "fdb": 4, "neigh": 5, "fib": 6}[op.Object.Key().Type]
 		if op.Action == kernel.Remove {
@@ -320,7 +320,7 @@ func order(t *rapid.T, ops []kernel.Op) {
 
 func TestDiffConvergesAfterFaults(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		f, want := world(t), kerneltest.DrawState(t, "want", kerneltest.Kinds)
+		f, want := randomKernel(t), kerneltest.DrawState(t, "want", kerneltest.Kinds)
 		ops := kernel.Diff(dump(t, f), want, kernel.Options{})
 		for range rapid.IntRange(1, 3).Draw(t, "faults") {
 			if len(ops) > 0 {
@@ -334,13 +334,13 @@ func TestDiffConvergesAfterFaults(t *testing.T) {
 			_ = f.Do(context.Background(), ops)
 			ops = kernel.Diff(dump(t, f), want, kernel.Options{})
 		}
-		holds(t, dump(t, f), want)
+		checkState(t, dump(t, f), want)
 	})
 }
 
 func TestKeepRemoteLosesNothing(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		f, want := world(t), kerneltest.DrawState(t, "want", kerneltest.Kinds)
+		f, want := randomKernel(t), kerneltest.DrawState(t, "want", kerneltest.Kinds)
 		have := dump(t, f)
 		ops := kernel.Diff(have, want, kernel.Options{KeepRemote: true})
 		for _, op := range ops {

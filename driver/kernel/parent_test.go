@@ -112,7 +112,7 @@ add link is-d1 type veth mtu 1500
 	}
 }
 
-func TestWords(t *testing.T) {
+func TestUnsupportedAndJoinMACs(t *testing.T) {
 	if err := kernel.Unsupported(kernel.VLAN); !strings.Contains(err.Error(), "kernel does not support vlan; load the module 8021q (modprobe 8021q)") {
 		t.Error(err)
 	}

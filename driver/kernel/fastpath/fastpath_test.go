@@ -22,8 +22,8 @@ import (
 // host is a router with one container. Its firewall is as strict as real-world firewalls get.
 type host struct {
 	*lantest.Space
-	box      *lantest.Space
-	programs *Programs
+	container *lantest.Space
+	programs  *Programs
 }
 
 const strict = `table inet strict {
@@ -40,15 +40,15 @@ const strict = `table inet strict {
 // and 10.0.2.2 (fd00:2::2).
 func pair(t testing.TB) (a, b *host) {
 	t.Helper()
-	return pairBy(t, func(a, b *host) { a.Sh("ip link add u0 type veth peer name u0 netns %s", b.Path()) })
+	return pairWith(t, func(a, b *host) { a.Sh("ip link add u0 type veth peer name u0 netns %s", b.Path()) })
 }
 
 // pairWith is like pair, but calls wire to create the interface u0 on both hosts.
-func pairBy(t testing.TB, wire func(a, b *host)) (a, b *host) {
+func pairWith(t testing.TB, wire func(a, b *host)) (a, b *host) {
 	t.Helper()
 	hosts := make([]*host, 2)
 	for i := range hosts {
-		hosts[i] = &host{Space: lantest.NewSpace(t), box: lantest.NewSpace(t)}
+		hosts[i] = &host{Space: lantest.NewSpace(t), container: lantest.NewSpace(t)}
 	}
 	a, b = hosts[0], hosts[1]
 	wire(a, b)
@@ -60,17 +60,17 @@ func pairBy(t testing.TB, wire func(a, b *host)) (a, b *host) {
 			nft -f - <<'END'
 %[3]s
 END`, own, other, strict)
-		h.plug(own)
+		h.addContainer(own)
 		h.load(t)
 	}
 	return a, b
 }
 
 // addContainer connects the host's container and assigns it addresses in subnet n.
-func (h *host) plug(n int) {
+func (h *host) addContainer(n int) {
 	h.Sh(`ip link add c0 type veth peer name eth0 netns %[1]s; ip link set c0 up
-		ip addr add 10.0.%[2]d.1/24 dev c0; ip addr add fd00:%[2]d::1/64 dev c0 nodad`, h.box.Path(), n)
-	h.box.Sh(`ip addr add 10.0.%[1]d.2/24 dev eth0; ip addr add fd00:%[1]d::2/64 dev eth0 nodad; ip link set eth0 up
+		ip addr add 10.0.%[2]d.1/24 dev c0; ip addr add fd00:%[2]d::1/64 dev c0 nodad`, h.container.Path(), n)
+	h.container.Sh(`ip addr add 10.0.%[1]d.2/24 dev eth0; ip addr add fd00:%[1]d::2/64 dev eth0 nodad; ip link set eth0 up
 		ip route add default via 10.0.%[1]d.1; ip route add default via fd00:%[1]d::1`, n)
 }
 
@@ -129,7 +129,7 @@ func (h *host) detach(t testing.TB, links ...string) {
 }
 
 // checkFastPath returns an error unless the fast path has forwarded packets in both directions.
-func (h *host) carried() error {
+func (h *host) checkFastPath() error {
 	if out, in := h.programs.PacketCounts(); out == 0 || in == 0 {
 		return fmt.Errorf("%d packets to the wire and %d from it took the fast path", out, in)
 	}
@@ -175,9 +175,9 @@ func dial(t *testing.T, s *lantest.Space, network, to string) (c net.Conn) {
 }
 
 // roundTrip sends a packet of the given size and waits for its echo.
-func ask(c net.Conn, size int) error { return askWithin(c, size, 300*time.Millisecond) }
+func roundTrip(c net.Conn, size int) error { return roundTripWithin(c, size, 300*time.Millisecond) }
 
-func askWithin(c net.Conn, size int, wait time.Duration) error {
+func roundTripWithin(c net.Conn, size int, wait time.Duration) error {
 	sent, got := make([]byte, size), make([]byte, 1<<16)
 	_, _ = rand.Read(sent)
 	if err := c.SetDeadline(time.Now().Add(wait)); err != nil {
@@ -228,10 +228,10 @@ func TestTCP(t *testing.T) {
 		t.Run(to, func(t *testing.T) {
 			t.Parallel()
 			a, b := pair(t)
-			l := listen(t, b.box, to)
+			l := listen(t, b.container, to)
 			lantest.Await(t, "the fast path", func() error {
-				transfer(t, l, dial(t, a.box, "tcp", to))
-				return errors.Join(a.carried(), b.carried())
+				transfer(t, l, dial(t, a.container, "tcp", to))
+				return errors.Join(a.checkFastPath(), b.checkFastPath())
 			})
 			for _, h := range []*host{a, b} {
 				if rules := h.Sh("nft list chain inet strict forward"); !strings.Contains(rules, "invalid counter packets 0") {
@@ -243,16 +243,16 @@ func TestTCP(t *testing.T) {
 }
 
 // awaitFastPath exchanges UDP packets until all given hosts use the fast path in both directions.
-func until(t *testing.T, c net.Conn, hosts ...*host) {
+func awaitFastPath(t *testing.T, c net.Conn, hosts ...*host) {
 	t.Helper()
 	lantest.Await(t, "the fast path", func() error {
 		for range 100 {
-			if err := ask(c, 100); err != nil {
+			if err := roundTrip(c, 100); err != nil {
 				return err
 			}
 		}
 		for _, h := range hosts {
-			if err := h.carried(); err != nil {
+			if err := h.checkFastPath(); err != nil {
 				return err
 			}
 		}
@@ -265,11 +265,11 @@ func TestUDP(t *testing.T) {
 		t.Run(to, func(t *testing.T) {
 			t.Parallel()
 			a, b := pair(t)
-			echo(t, b.box, to)
-			c := dial(t, a.box, "udp", to)
-			until(t, c, a, b)
+			echo(t, b.container, to)
+			c := dial(t, a.container, "udp", to)
+			awaitFastPath(t, c, a, b)
 			for _, size := range []int{1, 1400, 8000, 100} { // 8000 bytes require fragmentation
-				if err := ask(c, size); err != nil {
+				if err := roundTrip(c, size); err != nil {
 					t.Errorf("%d bytes: %v", size, err)
 				}
 			}
@@ -281,10 +281,10 @@ func TestUDP(t *testing.T) {
 // (fd01::2).
 func (h *host) tunnel(t *testing.T, own int) {
 	t.Helper()
-	h.box = lantest.NewSpace(t)
+	h.container = lantest.NewSpace(t)
 	h.Sh(`ip link add v0 type vxlan id 7 local 192.0.2.%[1]d remote 192.0.2.%[2]d dstport 8475 udpcsum; ip link set v0 up
-		ip link add m0 link v0 type macvlan mode bridge; ip link set m0 netns %[3]s`, own, 3-own, h.box.Path())
-	h.box.Sh("ip link set m0 up; ip addr add 10.1.0.%[1]d/24 dev m0; ip addr add fd01::%[1]d/64 dev m0 nodad", own)
+		ip link add m0 link v0 type macvlan mode bridge; ip link set m0 netns %[3]s`, own, 3-own, h.container.Path())
+	h.container.Sh("ip link set m0 up; ip addr add 10.1.0.%[1]d/24 dev m0; ip addr add fd01::%[1]d/64 dev m0 nodad", own)
 	h.attach(t)
 }
 
@@ -295,12 +295,12 @@ func TestTunnel(t *testing.T) {
 			a, b := pair(t)
 			a.tunnel(t, 1)
 			b.tunnel(t, 2)
-			echo(t, b.box, to)
-			until(t, dial(t, a.box, "udp", to), a, b)
-			transfer(t, listen(t, b.box, to), dial(t, a.box, "tcp", to))
+			echo(t, b.container, to)
+			awaitFastPath(t, dial(t, a.container, "udp", to), a, b)
+			transfer(t, listen(t, b.container, to), dial(t, a.container, "tcp", to))
 			b.Sh("ip link del v0")
 			lantest.Await(t, "the end of the tunnel", func() error {
-				if ask(dial(t, a.box, "udp", to), 100) == nil {
+				if roundTrip(dial(t, a.container, "udp", to), 100) == nil {
 					return errors.New("it still answers")
 				}
 				return nil
@@ -310,18 +310,18 @@ func TestTunnel(t *testing.T) {
 }
 
 // If the path MTU is lower than the interface MTU, long tunnel packets are fragmented and short ones are not.
-func TestTunnelNarrowPath(t *testing.T) {
+func TestTunnelLowPathMTU(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
 	for i, h := range []*host{a, b} {
 		h.tunnel(t, i+1)
 		h.Sh("ip route add 192.0.2.%d dev u0 mtu 1400", 2-i)
 	}
-	echo(t, b.box, "10.1.0.2:80")
-	c := dial(t, a.box, "udp", "10.1.0.2:80")
-	until(t, c, a, b)
+	echo(t, b.container, "10.1.0.2:80")
+	c := dial(t, a.container, "udp", "10.1.0.2:80")
+	awaitFastPath(t, c, a, b)
 	for n := range 200 {
-		if size := []int{1400, 60}[n%2]; askWithin(c, size, 10*time.Second) != nil {
+		if size := []int{1400, 60}[n%2]; roundTripWithin(c, size, 10*time.Second) != nil {
 			t.Fatalf("packet %d, of %d bytes, is lost", n, size)
 		}
 	}
@@ -332,7 +332,7 @@ func TestTunnelNarrowPath(t *testing.T) {
 func TestTunnelECN(t *testing.T) {
 	t.Parallel()
 	between := lantest.NewSpace(t)
-	a, b := pairBy(t, func(a, b *host) {
+	a, b := pairWith(t, func(a, b *host) {
 		between.Switch(a.Space, b.Space)
 		for _, h := range []*host{a, b} {
 			h.Sh("ip link set eth0 down; ip link set eth0 name u0")
@@ -341,35 +341,35 @@ func TestTunnelECN(t *testing.T) {
 	a.tunnel(t, 1)
 	b.tunnel(t, 2)
 	const to, notECT, ect1, ect0, ce = "10.1.0.2:80", 0, 1, 2, 3
-	echo(t, b.box, to)
-	c := dial(t, a.box, "udp", to)
-	until(t, c, a, b)
+	echo(t, b.container, to)
+	c := dial(t, a.container, "udp", to)
+	awaitFastPath(t, c, a, b)
 	between.Sh("nft 'table netdev router { chain c { type filter hook ingress device p0 priority 0; ip ecn ect0 ip ecn set ce; }; }'")
-	b.box.Sh("nft 'table ip t { chain c { type filter hook input priority 0; }; }'")
+	b.container.Sh("nft 'table ip t { chain c { type filter hook input priority 0; }; }'")
 	arrives := map[int]int{notECT: notECT, ect1: ect1, ect0: ce, ce: ce}
 	for sent, want := range arrives { // the packet length encodes the ECN value that was sent
-		b.box.Sh("nft add rule ip t c udp length %d ip ecn != %d drop", 8+50+sent, want)
+		b.container.Sh("nft add rule ip t c udp length %d ip ecn != %d drop", 8+50+sent, want)
 	}
 	for n := range 400 {
 		sent := n % 4
-		if err := errors.Join(ipv4.NewConn(c).SetTOS(sent), askWithin(c, 50+sent, 10*time.Second)); err != nil {
+		if err := errors.Join(ipv4.NewConn(c).SetTOS(sent), roundTripWithin(c, 50+sent, 10*time.Second)); err != nil {
 			t.Fatalf("packet %d with ECN %d did not arrive with %d: %v", n, sent, arrives[sent], err)
 		}
 	}
 }
 
 // A new firewall rule takes effect within 2 s for flows that are already on the fast path.
-func TestLaterRule(t *testing.T) {
+func TestNewRuleAppliesToFastFlows(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
-	echo(t, b.box, "10.0.2.2:53")
-	c := dial(t, a.box, "udp", "10.0.2.2:53")
+	echo(t, b.container, "10.0.2.2:53")
+	c := dial(t, a.container, "udp", "10.0.2.2:53")
 	for _, h := range []*host{a, b} {
-		until(t, c, a, b)
+		awaitFastPath(t, c, a, b)
 		h.Sh("nft insert rule inet strict forward udp dport 53 drop")
 		begun, last := time.Now(), time.Now()
 		for time.Since(last) < time.Second {
-			if ask(c, 100) == nil {
+			if roundTrip(c, 100) == nil {
 				last = time.Now()
 			}
 			if time.Since(begun) > 2*time.Second {
@@ -378,46 +378,46 @@ func TestLaterRule(t *testing.T) {
 		}
 		h.Sh("nft flush chain inet strict forward; nft add rule inet strict forward accept")
 	}
-	until(t, c, a, b)
+	awaitFastPath(t, c, a, b)
 }
 
 // A container that reuses the address of a removed container is reachable, even for flows that were opened to its
 // predecessor.
-func TestSameAddress(t *testing.T) {
+func TestAddressReuse(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
-	echo(t, b.box, "10.0.2.2:53")
-	c := dial(t, a.box, "udp", "10.0.2.2:53")
-	until(t, c, a, b)
+	echo(t, b.container, "10.0.2.2:53")
+	c := dial(t, a.container, "udp", "10.0.2.2:53")
+	awaitFastPath(t, c, a, b)
 	b.Sh("ip link del c0")
-	b.box = lantest.NewSpace(t)
-	b.plug(2)
-	echo(t, b.box, "10.0.2.2:53")
-	lantest.Await(t, "the new container", func() error { return ask(c, 100) })
+	b.container = lantest.NewSpace(t)
+	b.addContainer(2)
+	echo(t, b.container, "10.0.2.2:53")
+	lantest.Await(t, "the new container", func() error { return roundTrip(c, 100) })
 }
 
 // A new process replaces the programs that the previous process attached.
-func TestNextProcess(t *testing.T) {
+func TestNewProcessReplacesPrograms(t *testing.T) {
 	for _, old := range []bool{false, true} {
 		t.Run(map[bool]string{false: "tcx", true: "clsact"}[old], func(t *testing.T) {
 			oldKernel = old
 			defer func() { oldKernel = false }()
 			a, b := pair(t)
-			echo(t, b.box, "10.0.2.2:53")
-			c := dial(t, a.box, "udp", "10.0.2.2:53")
-			until(t, c, a, b)
+			echo(t, b.container, "10.0.2.2:53")
+			c := dial(t, a.container, "udp", "10.0.2.2:53")
+			awaitFastPath(t, c, a, b)
 			previous := a.programs
 			a.load(t)
-			until(t, c, a, b)
+			awaitFastPath(t, c, a, b)
 			before, _ := previous.PacketCounts()
-			until(t, c, a, b)
+			awaitFastPath(t, c, a, b)
 			if after, _ := previous.PacketCounts(); after != before {
 				t.Errorf("%d packets more by the former programs", after-before)
 			}
 			a.detach(t, "u0", "c0")
 			before, _ = a.programs.PacketCounts()
 			for range 100 {
-				lantest.Await(t, "an answer", func() error { return ask(c, 100) })
+				lantest.Await(t, "an answer", func() error { return roundTrip(c, 100) })
 			}
 			if after, _ := a.programs.PacketCounts(); after != before {
 				t.Errorf("%d packets more after the programs were detached", after-before)

@@ -50,11 +50,11 @@ func counter(t *testing.T, s *lantest.Space, table string) int {
 // bridge connects the container of the second host to its VXLAN device through a bridge instead of macvlan. Without br_netfilter,
 // the bridge transmits a packet with the header offsets that the decapsulation left in it.
 func (h *host) bridge() {
-	h.box.Sh("ip link del m0")
+	h.container.Sh("ip link del m0")
 	h.Sh(`ip link add b0 up type bridge; ip link add p0 type veth peer name m0 netns %s
 		ip link set p0 master b0 up; ip link set v0 master b0
-		[ ! -d /proc/sys/net/bridge ] || sysctl -qw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0`, h.box.Path())
-	h.box.Sh("ip link set m0 mtu 1450 up; ip addr add 10.1.0.2/24 dev m0; ip addr add fd01::2/64 dev m0 nodad")
+		[ ! -d /proc/sys/net/bridge ] || sysctl -qw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0`, h.container.Path())
+	h.container.Sh("ip link set m0 mtu 1450 up; ip addr add 10.1.0.2/24 dev m0; ip addr add fd01::2/64 dev m0 nodad")
 }
 
 // routeOnward makes the container of b a router between the container of a and a new namespace, which has the addresses
@@ -63,8 +63,8 @@ func (h *host) bridge() {
 func routeOnward(t *testing.T, a, b *host, features string, nested bool) *lantest.Space {
 	t.Helper()
 	server, link := lantest.NewSpace(t), "r0"
-	b.box.Sh("ip link add r0 type veth peer name r0 netns %s; ethtool -K r0 %s", server.Path(), features)
-	for i, s := range []*lantest.Space{b.box, server} {
+	b.container.Sh("ip link add r0 type veth peer name r0 netns %s; ethtool -K r0 %s", server.Path(), features)
+	for i, s := range []*lantest.Space{b.container, server} {
 		s.Sh("ip link set r0 up")
 		if nested {
 			link = "n0"
@@ -73,9 +73,9 @@ func routeOnward(t *testing.T, a, b *host, features string, nested bool) *lantes
 		}
 		s.Sh("ip addr add 10.2.0.%[1]d/24 dev %[2]s; ip addr add fd02::%[1]d/64 dev %[2]s nodad", i+1, link)
 	}
-	b.box.Sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
+	b.container.Sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
 	server.Sh("ip route add default via 10.2.0.1; ip route add default via fd02::1")
-	a.box.Sh("ip route add 10.2.0.0/24 via 10.1.0.2; ip route add fd02::/64 via fd01::2")
+	a.container.Sh("ip route add 10.2.0.0/24 via 10.1.0.2; ip route add fd02::/64 via fd01::2")
 	return server
 }
 
@@ -114,7 +114,7 @@ func TestTunnelGSO(t *testing.T) {
 				b.loadWith(t, decap)
 				for i, h := range []*host{a, b} {
 					h.tunnel(t, i+1)
-					h.box.Sh("ip link set m0 mtu 1450")
+					h.container.Sh("ip link set m0 mtu 1450")
 				}
 				if onward.bridged {
 					b.bridge()
@@ -124,21 +124,21 @@ func TestTunnelGSO(t *testing.T) {
 				}
 				a.Sh("ethtool -K u0 %s", uplink.sender)
 				b.Sh("ethtool -K u0 %s", uplink.receiver)
-				server, addresses := b.box, []string{"10.1.0.2:80", "[fd01::2]:80"}
+				server, addresses := b.container, []string{"10.1.0.2:80", "[fd01::2]:80"}
 				if onward.features != "" {
 					server, addresses = routeOnward(t, a, b, onward.features, onward.nested), []string{"10.2.0.2:80", "[fd02::2]:80"}
 					server.Sh(countGSO, "tcp dport 80")
 				}
 				b.Sh(countGSO, "udp dport 8475")
-				b.box.Sh(countGSO, "tcp dport 80")
+				b.container.Sh(countGSO, "tcp dport 80")
 				for _, to := range addresses {
 					l := listen(t, server, to)
 					lantest.Await(t, "the expected path of GSO packets", func() error {
-						for _, s := range []*lantest.Space{b.Space, b.box, server} {
+						for _, s := range []*lantest.Space{b.Space, b.container, server} {
 							s.Sh("nft reset counters table inet gso")
 						}
-						transfer(t, l, dial(t, a.box, "tcp", to))
-						device, container, served := counter(t, b.Space, "inet gso"), counter(t, b.box, "inet gso"), counter(t, server, "inet gso")
+						transfer(t, l, dial(t, a.container, "tcp", to))
+						device, container, served := counter(t, b.Space, "inet gso"), counter(t, b.container, "inet gso"), counter(t, server, "inet gso")
 						bypassed, whole := device < container/4, served > container*3/4
 						if container < 100 || bypassed != decap || (decap && whole == onward.segmented) {
 							return fmt.Errorf("GSO packets: %d at the VXLAN device, %d in the container, %d at the server", device, container, served)
@@ -147,7 +147,7 @@ func TestTunnelGSO(t *testing.T) {
 					})
 				}
 				// Retransmissions would hide damaged packets.
-				for _, s := range []*lantest.Space{b.box, server} {
+				for _, s := range []*lantest.Space{b.container, server} {
 					for line := range strings.Lines(s.Sh("nstat -asz TcpInCsumErrors IpInHdrErrors IpFragFails Ip6InTooBigErrors")) {
 						if f := strings.Fields(line); len(f) > 1 && f[1] != "0" {
 							t.Errorf("the kernel counted errors: %s", line)
@@ -165,10 +165,10 @@ func TestTunnelSegmentedDatagram(t *testing.T) {
 	a, b := pair(t)
 	a.tunnel(t, 1)
 	b.tunnel(t, 2)
-	b.box.Sh("nft 'table netdev box { chain c { type filter hook ingress device m0 priority 0; ip protocol tcp counter; }; }'")
+	b.container.Sh("nft 'table netdev box { chain c { type filter hook ingress device m0 priority 0; ip protocol tcp counter; }; }'")
 	// A write to the payload moves the inner headers to where programs can read them, as many drivers do.
 	a.Sh("nft 'table ip pull { chain c { type filter hook output priority 0; udp length > 400 @th,1024,8 set 0; }; }'")
-	mac, err := net.ParseMAC(strings.TrimSpace(b.box.Sh("ip -br link show m0 | awk '{ print $3 }'")))
+	mac, err := net.ParseMAC(strings.TrimSpace(b.container.Sh("ip -br link show m0 | awk '{ print $3 }'")))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -188,13 +188,13 @@ func TestTunnelSegmentedDatagram(t *testing.T) {
 	if failed := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_UDP, unix.UDP_SEGMENT, len(datagram)) }); failed != nil || err != nil {
 		t.Fatal(failed, err)
 	}
-	echo(t, b.box, "10.1.0.2:80")
-	until(t, dial(t, a.box, "udp", "10.1.0.2:80"), a, b)
+	echo(t, b.container, "10.1.0.2:80")
+	awaitFastPath(t, dial(t, a.container, "udp", "10.1.0.2:80"), a, b)
 	if _, err := c.Write(bytes.Repeat(datagram, frames)); err != nil {
 		t.Fatal(err)
 	}
 	lantest.Await(t, "all frames", func() error {
-		if got := counter(t, b.box, "netdev box"); got != frames {
+		if got := counter(t, b.container, "netdev box"); got != frames {
 			return fmt.Errorf("%d of %d frames arrived", got, frames)
 		}
 		return nil

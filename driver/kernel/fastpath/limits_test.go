@@ -12,12 +12,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// awaitFast waits until the packets of a connection take the fast path on a host.
-func awaitFast(t *testing.T, c net.Conn, h *host) {
+// awaitFastSend waits until the packets of a connection take the fast path on a host.
+func awaitFastSend(t *testing.T, c net.Conn, h *host) {
 	t.Helper()
 	before, _ := h.programs.PacketCounts()
 	lantest.Await(t, "the connection takes the fast path", func() error {
-		if err := askWithin(c, 100, 5*time.Second); err != nil {
+		if err := roundTripWithin(c, 100, 5*time.Second); err != nil {
 			t.Fatal(err)
 		}
 		if now, _ := h.programs.PacketCounts(); now == before {
@@ -32,9 +32,9 @@ func awaitFast(t *testing.T, c net.Conn, h *host) {
 func TestFlowTableOverflows(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
-	echo(t, b.box, "10.0.2.2:53")
-	running := dial(t, a.box, "udp", "10.0.2.2:53")
-	until(t, running, a, b)
+	echo(t, b.container, "10.0.2.2:53")
+	running := dial(t, a.container, "udp", "10.0.2.2:53")
+	awaitFastPath(t, running, a, b)
 	table := a.programs.Maps["flows"]
 	key, value := make([]byte, table.KeySize()), make([]byte, table.ValueSize())
 	for n := range table.MaxEntries() * 5 / 4 {
@@ -43,6 +43,6 @@ func TestFlowTableOverflows(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	awaitFast(t, running, a)
-	awaitFast(t, dial(t, a.box, "udp", "10.0.2.2:53"), a)
+	awaitFastSend(t, running, a)
+	awaitFastSend(t, dial(t, a.container, "udp", "10.0.2.2:53"), a)
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // The checked-in object file was compiled from the current sources.
-func TestObject(t *testing.T) {
+func TestObjectMatchesSource(t *testing.T) {
 	sums, err := os.ReadFile("bpf/sums")
 	if err != nil {
 		t.Fatal(err)
@@ -26,7 +26,7 @@ func TestObject(t *testing.T) {
 	}
 }
 
-func TestFlowsOf(t *testing.T) {
+func TestMaxFlows(t *testing.T) {
 	for memory, want := range map[uint64]uint32{0: 1 << 12, 512 << 20: 1 << 12, 4 << 30: 1 << 15, 24 << 30: 1 << 17, 1 << 40: 1 << 18} {
 		if got := maxFlows(memory); got != want {
 			t.Errorf("%d flows in %d MB, not %d", got, memory>>20, want)
@@ -36,7 +36,7 @@ func TestFlowsOf(t *testing.T) {
 
 // All programs use names that releases without the WireGuard programs recognize, so that those releases can detach
 // them.
-func TestNames(t *testing.T) {
+func TestProgramNames(t *testing.T) {
 	known := []string{"is_veth_in", "is_veth_out", "is_wire_in", "is_wire_out", "is_vxlan_in", "is_vxlan_out"}
 	for _, kind := range []Kind{Veth, Wire, VXLAN, Inner, WireGuard} {
 		for _, h := range hooks {

@@ -53,7 +53,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-func TestLifeOfEndpoints(t *testing.T) {
+func TestEndpointLifecycle(t *testing.T) {
 	f := kerneltest.New()
 	must(t, f.Do(ctx, add(tunnel, bridge, entry)))
 	for _, h := range []kernel.Interface{child, pair} {

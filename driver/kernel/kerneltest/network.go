@@ -210,7 +210,7 @@ func (f *Fake) FastLinks() []kernel.FastLink {
 func (f *Fake) Sent() map[netip.Addr]time.Time { return nil }
 
 // WireGuardKey implements kernel.Kernel. Each WireGuard device that is created gets a unique key.
-func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, inside bool) {
+func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, userspace bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if _, there := f.state[kernel.Link{Name: kernel.WireGuardLink}.Key()]; there {

@@ -19,7 +19,7 @@ import (
 
 // thirdPartyTable is a table with many kinds of rules: matches, targets with their own data, forward and backward
 // jumps, a rule that only counts, and nonzero counters.
-const theirs = `*filter
+const thirdPartyTable = `*filter
 :INPUT DROP [7:700]
 :FORWARD DROP [8:800]
 :OUTPUT ACCEPT [9:900]
@@ -49,7 +49,7 @@ func (s *space) saved() string {
 
 // Third-party rules in iptables-legacy are preserved, including their counters, and a table that does not exist is not
 // created.
-func TestLinuxLegacyLeavesTheirs(t *testing.T) {
+func TestLinuxLegacyPreservesThirdPartyRules(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	k := s.open()
@@ -60,7 +60,7 @@ func TestLinuxLegacyLeavesTheirs(t *testing.T) {
 		t.Errorf("made\n%s", out)
 	}
 	for _, tool := range []string{"iptables-legacy", "ip6tables-legacy"} {
-		s.sh("%s-restore -c <<'END'\n%sEND", tool, theirs)
+		s.sh("%s-restore -c <<'END'\n%sEND", tool, thirdPartyTable)
 		before := s.saved()
 		contains(t, before, "[12:720]", ":FORWARD DROP [8:800]")
 		apply(t, k, want)
@@ -80,7 +80,7 @@ func TestLinuxLegacyLeavesTheirs(t *testing.T) {
 }
 
 // A host can have rules in both nftables and iptables-legacy, and a packet must pass both.
-func TestLinuxForwardInBoth(t *testing.T) {
+func TestLinuxForwardInBothBackends(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	k := s.open()
@@ -140,7 +140,7 @@ func TestLinuxLegacyWriters(t *testing.T) {
 
 // User rules in FORWARD apply to container traffic regardless of their position and of when they were added. A policy,
 // or a rule that acts as one, does not.
-func TestLinuxForwardUsersFirst(t *testing.T) {
+func TestLinuxForwardUserRulesTakePrecedence(t *testing.T) {
 	t.Parallel()
 	const (
 		docker = "-P FORWARD DROP; -N DOCKER-USER; -I FORWARD -j DOCKER-USER"
@@ -195,7 +195,7 @@ func TestLinuxForwardUsersFirst(t *testing.T) {
 }
 
 // A user rule that drops traffic from containers on other hosts is reported, but a policy is not.
-func TestLinuxForwardUsersNamed(t *testing.T) {
+func TestLinuxForwardUserRulesAreReported(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	k := s.open()
@@ -245,7 +245,7 @@ func TestLinuxForwardChains(t *testing.T) {
 
 // perPacketFlows returns which of three sample flows match a per-packet rule: routed traffic, outgoing tunnel traffic,
 // and incoming tunnel traffic.
-func perPacketCache(t *testing.T, k kernel.Kernel, six bool) (which, chain string) {
+func perPacketFlows(t *testing.T, k kernel.Kernel, six bool) (which, chain string) {
 	t.Helper()
 	p := netip.MustParsePrefix
 	routed := kernel.Flows{In: "is-p+", Out: "eth0", Src: p("10.60.0.0/16"), Dst: p("0.0.0.0/0")}
@@ -266,7 +266,7 @@ func perPacketCache(t *testing.T, k kernel.Kernel, six bool) (which, chain strin
 	return strings.TrimSpace(which), chain
 }
 
-func TestLinuxCountedByIptables(t *testing.T) {
+func TestLinuxPerPacketRulesInIptables(t *testing.T) {
 	cases := []struct{ rules, want string }{
 		{"-A FORWARD -i is-+ -j ACCEPT", ""},
 		{"-A FORWARD -m limit --limit 1/min -j ACCEPT", "routed"},
@@ -312,15 +312,15 @@ func TestLinuxCountedByIptables(t *testing.T) {
 			}
 			do := func(rules string) { s.sh("%s%s", names, strings.ReplaceAll(";"+rules, ";", "; "+command+" -w ")) }
 			do("-N LATER; -A FORWARD -p udp --dport 53 -j ACCEPT; -A FORWARD -j LATER; -A LATER -j LOG")
-			if _, chain := perPacketCache(t, k, six); chain != table+" filter LATER" {
+			if _, chain := perPacketFlows(t, k, six); chain != table+" filter LATER" {
 				t.Errorf("the chain is %q", chain)
 			}
-			if got, _ := perPacketCache(t, k, !six); got != "" {
+			if got, _ := perPacketFlows(t, k, !six); got != "" {
 				t.Errorf("rules of the other family count for %s", got)
 			}
 			for _, c := range cases {
 				do("-F; -t mangle -F; -t raw -F;" + c.rules)
-				if got, _ := perPacketCache(t, k, six); got != c.want {
+				if got, _ := perPacketFlows(t, k, six); got != c.want {
 					t.Errorf("%s: %q, not %q", c.rules, got, c.want)
 				}
 			}
@@ -328,7 +328,7 @@ func TestLinuxCountedByIptables(t *testing.T) {
 	}
 }
 
-func TestLinuxCountedByNftables(t *testing.T) {
+func TestLinuxPerPacketRulesInNftables(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	s.parent()
@@ -368,7 +368,7 @@ func TestLinuxCountedByNftables(t *testing.T) {
 	} {
 		s.sh(`nft flush ruleset; nft 'table %s t { set ports { type inet_service; }; set limits { type inet_service; limit rate over 9/second; };
 			chain logs { log; }; chain c { type filter hook %s priority 0; %s; }; }'`, c.family, c.hook, c.rules)
-		if got, _ := perPacketCache(t, k, false); got != c.want {
+		if got, _ := perPacketFlows(t, k, false); got != c.want {
 			t.Errorf("%s %s: %s: %q, not %q", c.family, c.hook, c.rules, got, c.want)
 		}
 	}
@@ -376,7 +376,7 @@ func TestLinuxCountedByNftables(t *testing.T) {
 
 // runRemedy runs the command that an error message recommends, exactly as it appears there between backquotes or
 // parentheses. remedies_test.go lists the callers and their commands.
-func heed(t *testing.T, s *space, err error, command string) {
+func runRemedy(t *testing.T, s *space, err error, command string) {
 	t.Helper()
 	if err == nil {
 		t.Fatalf("no error recommends %q", command)

@@ -28,13 +28,13 @@ func TestLinuxModes(t *testing.T) {
 			s := newSpace(t)
 			s.parent()
 			k := s.open()
-			if !makes(t, k, kind) {
+			if !supportsKind(t, k, kind) {
 				return
 			}
 			all := modes(kind)
 			for i, from := range all {
 				next := []linkMode{all[(i+1)%len(all)], all[(i+len(all)-2)%len(all)]}
-				for _, to := range spared(next, next[:1]) {
+				for _, to := range fullOrShort(next, next[:1]) {
 					apply(t, k, stateOf(from.link))
 					contains(t, s.sh("ip -d link show is-p1"), append(from.shows, "addrgenmode none", ",UP")...)
 					index := device(t, k, "is-p1").Index
@@ -61,7 +61,7 @@ func TestLinuxVLAN(t *testing.T) {
 	s, box := newSpace(t), newSpace(t)
 	s.parent()
 	k := s.open()
-	if !makes(t, k, kernel.VLAN) {
+	if !supportsKind(t, k, kernel.VLAN) {
 		return
 	}
 	want := stateOf(with(kerneltest.OuterVLAN, func(l *kernel.Link) { l.Proto = "802.1ad" }), kerneltest.InnerVLAN, kerneltest.HostLink, kerneltest.HostAddr, kerneltest.HostRoute, kerneltest.Block)
@@ -72,7 +72,7 @@ func TestLinuxVLAN(t *testing.T) {
 	if err := k.MakeInterface(ctx, h); err != nil {
 		t.Fatal(err)
 	}
-	take(s, box, kerneltest.ContainerLink.Name, "eth0", "10.9.0.7/24")
+	moveToSandbox(s, box, kerneltest.ContainerLink.Name, "eth0", "10.9.0.7/24")
 	apply(t, k, want)
 	s.sh("ping -c1 -W5 10.9.0.7")
 	contains(t, s.sh("ip route get 10.9.0.7"), "dev is-h9", "src 10.9.0.1")
@@ -133,7 +133,7 @@ func TestLinuxIsolated(t *testing.T) {
 	s.parent()
 	k := s.open()
 	parents := []kernel.State{stateOf(kernel.Link{Name: "is-d1", Kind: kernel.Veth, Peer: "is-e1", MTU: 1500}, kernel.Link{Name: "is-e1", Kind: kernel.Veth, Peer: "is-d1", MTU: 1500, Ownership: kernel.Adopted})}
-	if makes(t, k, kernel.Dummy) {
+	if supportsKind(t, k, kernel.Dummy) {
 		parents = append(parents, stateOf(kernel.Link{Name: "is-d1", Kind: kernel.Dummy, MTU: 1500}))
 	}
 	for i, parent := range parents {
@@ -177,7 +177,7 @@ func device(t *testing.T, k *linux.Kernel, name string) kernel.Device {
 	if err != nil {
 		t.Fatal(err)
 	}
-	userspace, err := k.SandboxChildren(context.Background())
+	sandboxed, err := k.SandboxChildren(context.Background())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -186,7 +186,7 @@ func device(t *testing.T, k *linux.Kernel, name string) kernel.Device {
 		t.Fatalf("no link %s in %+v", name, all)
 	}
 	d := all[i]
-	d.Children = append(d.Children, userspace[d.Index]...)
+	d.Children = append(d.Children, sandboxed[d.Index]...)
 	return d
 }
 
@@ -223,13 +223,13 @@ func TestLinuxLinks(t *testing.T) {
 	if d := device(t, k, "is-h1"); !d.Ours || d.Parent != "sw" || d.Kind != kernel.Macvlan {
 		t.Errorf("%+v", d)
 	}
-	if makes(t, k, kernel.VLAN) {
+	if supportsKind(t, k, kernel.VLAN) {
 		apply(t, k, stateOf(kerneltest.OuterVLAN, with(kerneltest.InnerVLAN, func(l *kernel.Link) { l.Proto = "802.1ad" })))
 		if d := device(t, k, "eth0.50.7"); d.VID != 7 || d.Proto != "802.1ad" || !d.Ours || d.Parent != "eth0.50" {
 			t.Errorf("%+v", d)
 		}
 	}
-	if makes(t, k, kernel.IPvlan) {
+	if supportsKind(t, k, kernel.IPvlan) {
 		s.sh("ip link add link eth0 name iv0 netns %s type ipvlan mode l3s private", box.path())
 		if d := device(t, k, "eth0"); len(d.Children) != 1 || d.Children[0].Mode != "l3s" || d.Children[0].Flag != "private" || d.Children[0].Ours {
 			t.Errorf("%+v", d)
@@ -238,7 +238,7 @@ func TestLinuxLinks(t *testing.T) {
 }
 
 // Errors from the kernel are explained in the message.
-func TestLinuxParentRefuses(t *testing.T) {
+func TestLinuxParentErrors(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
 	s := newSpace(t)
@@ -264,7 +264,7 @@ func TestLinuxParentRefuses(t *testing.T) {
 	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "sw", Mode: "odd"}, `unknown macvlan mode "odd"`)
 	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "eth0", Mode: "source", Sources: "02:00:00:00:00:01,odd"}, `parse source "odd"`)
 	refused(kernel.Link{Name: "is-1", Kind: kernel.Macvlan, Parent: "eth0", Mode: "passthru", MAC: mac(1)}, "shares the MAC address of its parent")
-	if makes(t, k, kernel.IPvlan) {
+	if supportsKind(t, k, kernel.IPvlan) {
 		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "sw"}, "sw is busy")
 		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "eth0", MAC: mac(1)}, "always uses the MAC address of its parent")
 		refused(kernel.Link{Name: "is-1", Kind: kernel.IPvlan, Parent: "eth0", Mode: "bridge"}, `unknown ipvlan mode "bridge"`)
@@ -285,7 +285,7 @@ func TestLinuxHostAccess(t *testing.T) {
 			s.sh("ip addr add 192.0.2.50/24 dev sw; ip route add 10.50.0.0/24 dev eth0; ip route add 10.51.0.0/24 dev eth0 proto %d", kernel.Protocol)
 			before := s.sh("{ ip -4 route; ip -6 route; ip -br addr show dev eth0; } | sort")
 			k := s.open()
-			if !makes(t, k, kind) {
+			if !supportsKind(t, k, kind) {
 				return
 			}
 			own := kernel.Link{Name: "is-h1", Kind: kind, Parent: "eth0", MTU: 1500}
@@ -342,27 +342,27 @@ func TestLinuxWatchLinks(t *testing.T) {
 	k := s.open()
 	w := watch(t, s, k)
 	k.WatchLinks("eth0", "lan0", "eth0.50")
-	w.wakes("ip link set eth0 down")
-	w.wakes("ip link set eth0 up")
-	w.wakes("ip link set sw down") // eth0 loses its carrier
-	w.wakes("ip link set sw up")
-	w.wakes("ip link set eth0 mtu 1400")
-	w.wakes("ip link set eth0 address 02:00:00:00:00:99")
-	w.wakes("ip link set eth0 master br9")
-	w.wakes("ip link set eth0 nomaster")
-	w.wakes("ip link set eth0 down; ip link set eth0 name away0")
-	w.ignores("ip link set away0 alias x")
-	w.wakes("ip link set away0 name lan0")
-	w.wakes("ip link add eth0 type bridge")
-	w.wakes("ip link del eth0")
-	w.ignores("ip link set other up; ip link set other1 up; ip link set other down")
-	w.ignores("ip link set other master br9; ip link set other nomaster; ip link set other name other2; ip link set other2 name other")
-	w.ignores("ip link add x0 type veth peer name x1; ip link del x0")
-	w.wakes("ip link del lan0")
-	w.wakes("ip link set eth8 up; ip addr add 192.0.2.3/24 dev eth8; ip link set eth9 up; ip route add 10.8.0.0/28 dev eth8 proto 105 metric 26995")
-	w.wakes("ip route del 10.8.0.0/28 proto 105")
+	w.expectSignal("ip link set eth0 down")
+	w.expectSignal("ip link set eth0 up")
+	w.expectSignal("ip link set sw down") // eth0 loses its carrier
+	w.expectSignal("ip link set sw up")
+	w.expectSignal("ip link set eth0 mtu 1400")
+	w.expectSignal("ip link set eth0 address 02:00:00:00:00:99")
+	w.expectSignal("ip link set eth0 master br9")
+	w.expectSignal("ip link set eth0 nomaster")
+	w.expectSignal("ip link set eth0 down; ip link set eth0 name away0")
+	w.expectNoSignal("ip link set away0 alias x")
+	w.expectSignal("ip link set away0 name lan0")
+	w.expectSignal("ip link add eth0 type bridge")
+	w.expectSignal("ip link del eth0")
+	w.expectNoSignal("ip link set other up; ip link set other1 up; ip link set other down")
+	w.expectNoSignal("ip link set other master br9; ip link set other nomaster; ip link set other name other2; ip link set other2 name other")
+	w.expectNoSignal("ip link add x0 type veth peer name x1; ip link del x0")
+	w.expectSignal("ip link del lan0")
+	w.expectSignal("ip link set eth8 up; ip addr add 192.0.2.3/24 dev eth8; ip link set eth9 up; ip route add 10.8.0.0/28 dev eth8 proto 105 metric 26995")
+	w.expectSignal("ip route del 10.8.0.0/28 proto 105")
 	k.WatchLinks()
-	w.ignores("ip link add lan0 type bridge; ip link del lan0")
+	w.expectNoSignal("ip link add lan0 type bridge; ip link del lan0")
 }
 
 // An isthmus VXLAN device and an external VTEP find each other through a multicast group or a unicast address. The host

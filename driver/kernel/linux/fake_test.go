@@ -22,7 +22,7 @@ import (
 
 // withoutVolatile clears the fields in which Linux and the fake may differ: generated MAC addresses and veth peer
 // names.
-func alike(s kernel.State) kernel.State {
+func withoutVolatile(s kernel.State) kernel.State {
 	out := maps.Clone(s)
 	for k, o := range out {
 		if l, ok := o.(kernel.Link); ok {
@@ -37,7 +37,7 @@ func alike(s kernel.State) kernel.State {
 }
 
 // setRapidChecks sets the number of cases that rapid generates in this test.
-func fewer(t *testing.T, checks string) {
+func setRapidChecks(t *testing.T, checks string) {
 	t.Helper()
 	f := flag.Lookup("rapid.checks")
 	before := f.Value.String()
@@ -64,8 +64,8 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 	s.parent()
 	k := s.open()
 	ctx := context.Background()
-	supported := slices.DeleteFunc(slices.Clone(kerneltest.Kinds), func(kind kernel.Kind) bool { return !makes(t, k, kind) })
-	fewer(t, "30") // deleting real interfaces is slow
+	supported := slices.DeleteFunc(slices.Clone(kerneltest.Kinds), func(kind kernel.Kind) bool { return !supportsKind(t, k, kind) })
+	setRapidChecks(t, "30") // deleting real interfaces is slow
 	rapid.Check(t, func(t *rapid.T) {
 		f := kerneltest.New()
 		agree := func(after string) kernel.State {
@@ -74,7 +74,7 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 				t.Fatal(err)
 			}
 			fake, _ := f.Dump(ctx)
-			if got, want := render(alike(real)), render(alike(fake)); got != want {
+			if got, want := render(withoutVolatile(real)), render(withoutVolatile(fake)); got != want {
 				t.Fatalf("after %s: Linux has\n%sthe fake has\n%s", after, got, want)
 			}
 			return fake
@@ -132,7 +132,7 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 }
 
 // mustNotReach fails the test if any of the addresses is reachable.
-func silence(t *testing.T, from *space, addresses ...string) {
+func mustNotReach(t *testing.T, from *space, addresses ...string) {
 	t.Helper()
 	for _, a := range addresses {
 		if err := from.reach(a, 300*time.Millisecond); err == nil {
@@ -146,7 +146,7 @@ func silence(t *testing.T, from *space, addresses ...string) {
 func TestLinuxDownAndUp(t *testing.T) {
 	t.Parallel()
 	kinds := []kernel.Kind{kernel.Macvlan, kernel.Veth}
-	for _, kind := range spared(kinds, kinds[:1]) {
+	for _, kind := range fullOrShort(kinds, kinds[:1]) {
 		t.Run(string(kind), func(t *testing.T) {
 			a, b := newNodes(t, kind, "192.0.2.")
 			mustReach(t, a.box, containerB...)
@@ -168,11 +168,11 @@ func TestLinuxDownAndUp(t *testing.T) {
 			v := a.want[kernel.Link{Name: "is-v1"}.Key()].(kernel.Link)
 			v.Down = true
 			down.Put(v)
-			for range spared(2, 1) {
+			for range fullOrShort(2, 1) {
 				apply(t, a.k, down)
 				contains(t, a.sh("ip link show is-v1"), "state DOWN")
-				silence(t, a.box, containerB...)
-				silence(t, b.box, fromB...)
+				mustNotReach(t, a.box, containerB...)
+				mustNotReach(t, b.box, fromB...)
 
 				ops := apply(t, a.k, a.want)
 				if n := strings.Count(text(ops), "neigh"); n != 3 {
@@ -193,7 +193,7 @@ func TestLinuxDownAndUp(t *testing.T) {
 			a.box.sh("ip link set eth0 down; ip link set eth0 name is-c1; ip link set is-c1 netns %s", a.path())
 			apply(t, a.k, down)
 			a.start(t)
-			silence(t, a.box, containerB...)
+			mustNotReach(t, a.box, containerB...)
 			apply(t, a.k, a.want)
 			mustReach(t, a.box, containerB...)
 		})
@@ -205,7 +205,7 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 	t.Parallel()
 	for i, underlay := range []string{"192.0.2.", "fd99::"} {
 		kinds := []kernel.Kind{kernel.Macvlan, kernel.Veth}
-		for _, kind := range spared(kinds, kinds[i:i+1]) {
+		for _, kind := range fullOrShort(kinds, kinds[i:i+1]) {
 			t.Run(string(kind)+" "+underlay, func(t *testing.T) {
 				a, b := newNodes(t, kind, underlay)
 				mustReach(t, a.box, containerB...)
@@ -228,9 +228,9 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 					}
 				}
 				stranger.Put(other)
-				for range spared(2, 1) {
+				for range fullOrShort(2, 1) {
 					apply(t, b.k, stranger)
-					silence(t, a.box, containerB...)
+					mustNotReach(t, a.box, containerB...)
 					if dropped() == 0 {
 						t.Error("nothing was dropped: the test proves nothing")
 					}
@@ -249,7 +249,7 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 					}
 				}
 				apply(t, a.k, a.want)
-				silence(t, a.box, containerB...)
+				mustNotReach(t, a.box, containerB...)
 				b.sh("nft flush chain inet isthmus input")
 				mustReach(t, a.box, containerB...)
 
@@ -283,7 +283,7 @@ func TestLinuxDropUnknownVTEPs(t *testing.T) {
 }
 
 // The guards do not affect third-party tunnels that this host forwards.
-func TestLinuxOthersPassThrough(t *testing.T) {
+func TestLinuxThirdPartyTunnelsPassThrough(t *testing.T) {
 	t.Parallel()
 	left, router, right := newSpace(t), newSpace(t), newSpace(t)
 	left.sh("ip link add u0 type veth peer name l0 netns %s; ip addr add 192.0.2.1/24 dev u0; ip link set u0 up; ip route add default via 192.0.2.254", router.path())
@@ -332,7 +332,7 @@ func TestLinuxOthersPassThrough(t *testing.T) {
 func TestLinuxChangesMTU(t *testing.T) {
 	t.Parallel()
 	kinds := []kernel.Kind{kernel.Macvlan, kernel.Veth}
-	for _, kind := range spared(kinds, kinds[:1]) {
+	for _, kind := range fullOrShort(kinds, kinds[:1]) {
 		t.Run(string(kind), func(t *testing.T) {
 			a, _ := newNodes(t, kind, "192.0.2.")
 			mustReach(t, a.box, containerB...)

@@ -96,7 +96,7 @@ func TestLinuxFastLinks(t *testing.T) {
 	box := newSpace(t)
 	s.sh("ip link add is-g1 type bridge; ip link set is-p1 master is-g1; ip link set is-e1 netns %s", box.path())
 	const limit, filter = " root tbf rate 8mbit burst 64k latency 50ms", " u32 match u32 0 0"
-	userspace := "nsenter --net=" + box.path() + " ip link set is-e1 mtu "
+	setContainerMTU := "nsenter --net=" + box.path() + " ip link set is-e1 mtu "
 	for _, c := range []struct{ do, undo, uplink, container string }{
 		{"tc qdisc add dev is-p1" + limit, "tc qdisc del dev is-p1 root", "", "the qdisc tbf on is-p1"},
 		{"tc qdisc add dev is-g1" + limit, "tc qdisc del dev is-g1 root", "", "the qdisc tbf on the bridge of is-p1"},
@@ -105,7 +105,7 @@ func TestLinuxFastLinks(t *testing.T) {
 		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 ingress" + filter, "tc qdisc del dev eth0 clsact", "a tc filter on eth0", ""},
 		{"tc qdisc replace dev eth0 clsact; tc filter add dev eth0 egress" + filter, "tc qdisc del dev eth0 clsact", "", ""},
 		{"tc qdisc replace dev is-p1 clsact; tc filter add dev is-p1 egress" + filter, "tc qdisc del dev is-p1 clsact", "", "a tc filter on is-p1"},
-		{userspace + "1300", userspace + "1500", "", "the container attached to is-p1 has a lower MTU"},
+		{setContainerMTU + "1300", setContainerMTU + "1500", "", "the container attached to is-p1 has a lower MTU"},
 	} {
 		s.sh("%s", c.do)
 		got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink, container})
@@ -146,18 +146,18 @@ func TestLinuxFastLinks(t *testing.T) {
 }
 
 // containerHost is a host with a container in an encrypted network.
-type boxed struct {
+type containerHost struct {
 	*encryptedHost
 	box *space
 }
 
 // encryptedOverlay returns two hosts whose containers have the addresses 10.33.N.2 and fd33:0:0:N::2 in an encrypted
 // overlay.
-func encryptedOverlay(t *testing.T) (a, b *boxed) {
+func encryptedOverlay(t *testing.T) (a, b *containerHost) {
 	t.Helper()
 	first, second := encryptedPair(t)
-	a, b = &boxed{first, newSpace(t)}, &boxed{second, newSpace(t)}
-	for i, x := range []*boxed{a, b} {
+	a, b = &containerHost{first, newSpace(t)}, &containerHost{second, newSpace(t)}
+	for i, x := range []*containerHost{a, b} {
 		n, other := i+1, 2-i
 		x.want.Put(
 			kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MAC: mac(byte(n)), MTU: 1370, VNI: 7, Local: tunnelAddr(n), Port: 8477, Proxy: true},
@@ -175,11 +175,11 @@ func encryptedOverlay(t *testing.T) (a, b *boxed) {
 }
 
 // encryptedRouted returns two hosts that route encrypted traffic for their containers 10.32.N.2.
-func encryptedRouted(t *testing.T) (a, b *boxed) {
+func encryptedRouted(t *testing.T) (a, b *containerHost) {
 	t.Helper()
 	first, second := encryptedPair(t)
-	a, b = &boxed{first, newSpace(t)}, &boxed{second, newSpace(t)}
-	for i, x := range []*boxed{a, b} {
+	a, b = &containerHost{first, newSpace(t)}, &containerHost{second, newSpace(t)}
+	for i, x := range []*containerHost{a, b} {
 		n := i + 1
 		x.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; ip link add is-p1 type veth peer name eth0 netns %s; ip link set is-p1 up", x.box.path())
 		x.sh("ip addr add 169.254.1.1/32 dev is-p1; ip route add 10.32.%d.2/32 dev is-p1", n)
@@ -192,7 +192,7 @@ func encryptedRouted(t *testing.T) (a, b *boxed) {
 }
 
 // allow sets the allowed IPs of the host's WireGuard peer.
-func (x *boxed) allow(t *testing.T, prefixes string) {
+func (x *containerHost) allow(t *testing.T, prefixes string) {
 	t.Helper()
 	for _, o := range x.want {
 		if p, is := o.(kernel.Peer); is {
@@ -204,7 +204,7 @@ func (x *boxed) allow(t *testing.T, prefixes string) {
 }
 
 // enableFastPath attaches the programs to the interfaces that exist.
-func (x *boxed) fast(t *testing.T, more ...kernel.FastLink) {
+func (x *containerHost) enableFastPath(t *testing.T, more ...kernel.FastLink) {
 	t.Helper()
 	subnets := []netip.Prefix{netip.MustParsePrefix("10.33.0.0/16"), netip.MustParsePrefix("fd33::/32")}
 	links := []kernel.FastLink{{Dev: "is-v1", Kind: kernel.VXLAN, Encrypted: subnets}, {Dev: "is-p1", Kind: kernel.Veth}, {Dev: kernel.WireGuardLink, Kind: kernel.WireGuard}}
@@ -214,11 +214,11 @@ func (x *boxed) fast(t *testing.T, more ...kernel.FastLink) {
 }
 
 // checkFastPath exchanges packets on c and returns an error unless the host used the fast path in both directions.
-func (x *boxed) carries(t *testing.T, c net.Conn) error {
+func (x *containerHost) checkFastPath(t *testing.T, c net.Conn) error {
 	t.Helper()
 	out, in := x.k.FastPackets()
 	for range 50 {
-		if err := say(c); err != nil {
+		if err := roundTrip(c); err != nil {
 			return err
 		}
 	}
@@ -229,7 +229,7 @@ func (x *boxed) carries(t *testing.T, c net.Conn) error {
 }
 
 // roundTrip sends a message and verifies its echo.
-func say(c net.Conn) error {
+func roundTrip(c net.Conn) error {
 	text, got := []byte("hello"), make([]byte, 5)
 	if err := c.SetDeadline(time.Now().Add(3 * time.Second)); err != nil {
 		return err
@@ -245,7 +245,7 @@ func say(c net.Conn) error {
 }
 
 // serveEcho starts a TCP and UDP echo server in the container and returns its address.
-func (x *boxed) repeats(t *testing.T, at string) string {
+func (x *containerHost) serveEcho(t *testing.T, at string) string {
 	t.Helper()
 	var u net.PacketConn
 	if err := x.box.in(func() (err error) { u, err = net.ListenPacket("udp", at); return err }); err != nil {
@@ -279,7 +279,7 @@ func (x *boxed) repeats(t *testing.T, at string) string {
 	return at
 }
 
-func (x *boxed) dial(t *testing.T, network, to string) (c net.Conn) {
+func (x *containerHost) dial(t *testing.T, network, to string) (c net.Conn) {
 	t.Helper()
 	await(t, "connect to "+to, func() error {
 		return x.box.in(func() (err error) { c, err = net.DialTimeout(network, to, 5*time.Second); return err })
@@ -289,46 +289,46 @@ func (x *boxed) dial(t *testing.T, network, to string) (c net.Conn) {
 }
 
 // keepTalking exchanges messages for the given duration and fails the test if any reply times out.
-func lasts(t *testing.T, c net.Conn, during time.Duration) {
+func keepTalking(t *testing.T, c net.Conn, during time.Duration) {
 	t.Helper()
 	for begun := time.Now(); time.Since(begun) < during; {
-		if err := say(c); err != nil {
+		if err := roundTrip(c); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
 // A host sends bare packets only to a host that accepts them, and falls back to VXLAN if they do not arrive.
-func TestLinuxFastEncryptedLost(t *testing.T) {
+func TestLinuxFastEncryptedFallback(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedOverlay(t)
-	a.fast(t)
-	c := a.dial(t, "tcp", b.repeats(t, "10.33.2.2:81"))
-	lasts(t, c, time.Second)
+	a.enableFastPath(t)
+	c := a.dial(t, "tcp", b.serveEcho(t, "10.33.2.2:81"))
+	keepTalking(t, c, time.Second)
 	if out, _ := a.k.FastPackets(); out > 0 {
 		t.Errorf("%d bare packets to a host that lacks the programs", out)
 	}
 
-	b.fast(t)
-	await(t, "the fast path", func() error { return a.carries(t, c) })
+	b.enableFastPath(t)
+	await(t, "the fast path", func() error { return a.checkFastPath(t, c) })
 	b.reopen(t) // simulates a restart of the process
-	b.fast(t)
-	lasts(t, c, time.Second)
-	await(t, "the fast path", func() error { return a.carries(t, c) })
+	b.enableFastPath(t)
+	keepTalking(t, c, time.Second)
+	await(t, "the fast path", func() error { return a.checkFastPath(t, c) })
 
 	if _, err := b.k.SetFastLinks(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
-	lasts(t, c, time.Second)
-	if a.carries(t, c) == nil {
+	keepTalking(t, c, time.Second)
+	if a.checkFastPath(t, c) == nil {
 		t.Error("bare packets are still sent")
 	}
 
-	b.fast(t)
-	await(t, "the fast path", func() error { return a.carries(t, c) })
+	b.enableFastPath(t)
+	await(t, "the fast path", func() error { return a.checkFastPath(t, c) })
 	b.allow(t, fmt.Sprintf("10.32.1.0/24,%s/128", tunnelAddr(1)))
-	lasts(t, c, 5*time.Second)
-	if a.carries(t, c) == nil {
+	keepTalking(t, c, 5*time.Second)
+	if a.checkFastPath(t, c) == nil {
 		t.Error("bare packets are still sent")
 	}
 }
@@ -338,20 +338,20 @@ func TestLinuxFastEncryptedLost(t *testing.T) {
 func TestLinuxFastEncrypted(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		make func(t *testing.T) (a, b *boxed)
+		make func(t *testing.T) (a, b *containerHost)
 		to   []string
 	}{{"overlay", encryptedOverlay, []string{"10.33.2.2:81", "[fd33:0:0:2::2]:8477"}}, {"routed", encryptedRouted, []string{"10.32.2.2:81"}}} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			a, b := c.make(t)
-			a.fast(t)
-			b.fast(t)
+			a.enableFastPath(t)
+			b.enableFastPath(t)
 			for _, to := range c.to {
-				b.repeats(t, to)
+				b.serveEcho(t, to)
 				for _, network := range []string{"tcp", "udp"} {
 					talk := a.dial(t, network, to)
-					for _, x := range []*boxed{a, b} {
-						await(t, "the fast path to "+to, func() error { return x.carries(t, talk) })
+					for _, x := range []*containerHost{a, b} {
+						await(t, "the fast path to "+to, func() error { return x.checkFastPath(t, talk) })
 					}
 				}
 			}
@@ -364,12 +364,12 @@ func TestLinuxFastEncrypted(t *testing.T) {
 func TestLinuxFastEncryptedForged(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedOverlay(t)
-	a.fast(t)
-	b.fast(t)
+	a.enableFastPath(t)
+	b.enableFastPath(t)
 	a.sh("ip addr add 10.33.1.2/32 dev lo; ip addr add 10.33.9.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.WireGuardLink)
 	a.box.sh("ip addr add 10.33.9.2/16 dev eth0")
 	b.sh("ip neigh add 10.33.9.2 lladdr %s dev is-v1 nud permanent", containerMAC(1))
-	to := b.repeats(t, "10.33.2.2:81")
+	to := b.serveEcho(t, "10.33.2.2:81")
 	own := a.dial(t, "tcp", to)
 	var other net.Conn
 	if err := a.box.in(func() (err error) {
@@ -379,7 +379,7 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer other.Close()
-	lasts(t, other, time.Second)
+	keepTalking(t, other, time.Second)
 	if out, in := a.k.FastPackets(); out+in > 0 {
 		t.Errorf("%d and %d bare packets of an address that is not the host's", out, in)
 	}
@@ -391,7 +391,7 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 	defer heard.Close()
 	await(t, "a bare packet from the host's own address", func() error {
 		for _, c := range []net.Conn{own, other} {
-			if err := say(c); err != nil {
+			if err := roundTrip(c); err != nil {
 				return err
 			}
 		}
@@ -419,7 +419,7 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 }
 
 // A bare packet that no program handles is not forwarded unencrypted.
-func TestLinuxFastEncryptedStays(t *testing.T) {
+func TestLinuxFastEncryptedNoPlaintextLeak(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedOverlay(t)
 	a.sh("ip addr add 10.33.1.2/32 dev lo; ip route add 10.33.2.2/32 dev %s", kernel.WireGuardLink)
@@ -448,8 +448,8 @@ func TestLinuxFastEncryptedImpostors(t *testing.T) {
 		t.Run(device, func(t *testing.T) {
 			t.Parallel()
 			a, b := encryptedOverlay(t)
-			var impostors []*boxed
-			for i, x := range []*boxed{a, b} {
+			var impostors []*containerHost
+			for i, x := range []*containerHost{a, b} {
 				n, other, box := i+1, 2-i, newSpace(t)
 				x.want.Put(
 					kernel.Link{Name: "is-v2", Kind: kernel.VXLAN, MAC: mac(byte(10 + n)), MTU: 1370, VNI: 8, Local: tunnelAddr(n), Port: 8477, Proxy: true},
@@ -458,21 +458,21 @@ func TestLinuxFastEncryptedImpostors(t *testing.T) {
 				apply(t, x.k, x.want)
 				x.sh("ip link add m1 link %s address %s type macvlan mode bridge; ip link set m1 netns %s", device, containerMAC(10+n), box.path())
 				box.sh("ip link set m1 up; ip addr add 10.33.%d.2/16 dev m1; ip neigh add 10.33.%d.2 lladdr %s dev m1", n, other, containerMAC(10+other))
-				x.fast(t, kernel.FastLink{Dev: "is-v2", Kind: kernel.VXLAN, Encrypted: []netip.Prefix{netip.MustParsePrefix("10.34.0.0/16")}})
-				impostors = append(impostors, &boxed{x.encryptedHost, box})
+				x.enableFastPath(t, kernel.FastLink{Dev: "is-v2", Kind: kernel.VXLAN, Encrypted: []netip.Prefix{netip.MustParsePrefix("10.34.0.0/16")}})
+				impostors = append(impostors, &containerHost{x.encryptedHost, box})
 			}
-			own, theirs := a.dial(t, "udp", b.repeats(t, "10.33.2.2:81")), impostors[0].dial(t, "udp", impostors[1].repeats(t, "10.33.2.2:82"))
-			await(t, "the impostors", func() error { return say(theirs) })
-			if device == "is-v2" && a.carries(t, theirs) == nil {
+			own, theirs := a.dial(t, "udp", b.serveEcho(t, "10.33.2.2:81")), impostors[0].dial(t, "udp", impostors[1].serveEcho(t, "10.33.2.2:82"))
+			await(t, "the impostors", func() error { return roundTrip(theirs) })
+			if device == "is-v2" && a.checkFastPath(t, theirs) == nil {
 				t.Error("packets with the addresses of another network are sent bare")
 			}
-			await(t, "the fast path", func() error { return a.carries(t, own) })
+			await(t, "the fast path", func() error { return a.checkFastPath(t, own) })
 			done := make(chan error)
 			for _, c := range []net.Conn{own, theirs} {
 				go func() {
 					var err error
 					for n := 0; n < 3000 && err == nil; n++ {
-						err = say(c)
+						err = roundTrip(c)
 					}
 					done <- err
 				}()

@@ -25,17 +25,17 @@ import (
 // FORWARD policy is DROP.
 type site struct {
 	*space
-	k         *linux.Kernel
-	want      kernel.State
-	world     *space // external network behind eth0
-	one, mate *space // in network 1, 10.1.0.0/16 and fd01::/64
-	two       *space // in network 2, 10.2.0.0/16 and fd02::/64
-	theirs    *space // on the third-party bridge, 172.17.0.0/16
+	k            *linux.Kernel
+	want         kernel.State
+	external     *space // external network behind eth0
+	one, sibling *space // in network 1, 10.1.0.0/16 and fd01::/64
+	two          *space // in network 2, 10.2.0.0/16 and fd02::/64
+	thirdParty   *space // on the third-party bridge, 172.17.0.0/16
 }
 
 const (
-	worldPort = 7000
-	fast      = 250 * time.Millisecond // a reply that takes longer counts as dropped
+	externalPort = 7000
+	replyTimeout = 250 * time.Millisecond // a reply that takes longer counts as dropped
 )
 
 // eachSite runs a test twice: with br_netfilter passing bridged frames to the firewall, and without.
@@ -69,12 +69,12 @@ func forcesForwarding() bool {
 }
 
 func newSite(t *testing.T) *site {
-	s := &site{space: newSpace(t), world: newSpace(t), one: newSpace(t), mate: newSpace(t), two: newSpace(t), theirs: newSpace(t)}
+	s := &site{space: newSpace(t), external: newSpace(t), one: newSpace(t), sibling: newSpace(t), two: newSpace(t), thirdParty: newSpace(t)}
 	s.sh("iptables-nft -P FORWARD DROP; ip6tables-nft -P FORWARD DROP; for t in iptables-nft ip6tables-nft; do $t -N DOCKER-USER; $t -A FORWARD -j DOCKER-USER; done")
 	// The rules that Docker adds for one of its own networks.
 	s.sh("iptables-nft -A FORWARD -o br0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT; iptables-nft -A FORWARD -i br0 ! -o br0 -j ACCEPT")
-	s.sh("ip link add eth0 type veth peer name eth0 netns %s; ip addr add 192.0.2.1/24 dev eth0; ip -6 addr add 2001:db8::1/64 dev eth0 nodad; ip link set eth0 up", s.world.path())
-	s.world.sh("ip addr add 192.0.2.2/24 dev eth0; ip -6 addr add 2001:db8::2/64 dev eth0 nodad; ip link set eth0 up; ip route add 10.0.0.0/8 via 192.0.2.1; ip -6 route add fd00::/8 via 2001:db8::1")
+	s.sh("ip link add eth0 type veth peer name eth0 netns %s; ip addr add 192.0.2.1/24 dev eth0; ip -6 addr add 2001:db8::1/64 dev eth0 nodad; ip link set eth0 up", s.external.path())
+	s.external.sh("ip addr add 192.0.2.2/24 dev eth0; ip -6 addr add 2001:db8::2/64 dev eth0 nodad; ip link set eth0 up; ip route add 10.0.0.0/8 via 192.0.2.1; ip -6 route add fd00::/8 via 2001:db8::1")
 	s.sh("ip route add default via 192.0.2.2; ip -6 route add default via 2001:db8::2")
 	s.forward("eth0")
 	s.k = s.open()
@@ -96,7 +96,7 @@ func newSite(t *testing.T) *site {
 		*space
 		name, master, net4, net6 string
 		n                        int
-	}{{s.one, "one", "is-b1", "10.1.0", "fd01:", 2}, {s.mate, "mate", "is-b1", "10.1.0", "fd01:", 3}, {s.two, "two", "is-b2", "10.2.0", "fd02:", 2}, {s.theirs, "theirs", "br0", "172.17.0", "fd17:", 2}} {
+	}{{s.one, "one", "is-b1", "10.1.0", "fd01:", 2}, {s.sibling, "mate", "is-b1", "10.1.0", "fd01:", 3}, {s.two, "two", "is-b2", "10.2.0", "fd02:", 2}, {s.thirdParty, "theirs", "br0", "172.17.0", "fd17:", 2}} {
 		s.sh("ip link add %s type veth peer name eth0 netns %s; ip link set %s master %s up", c.name, c.path(), c.name, c.master)
 		c.sh("ip addr add %s.%d/16 dev eth0; ip -6 addr add %s:%d/64 dev eth0 nodad; ip link set eth0 up; ip route add default via %s.1; ip -6 route add default via %s:1", c.net4, c.n, c.net6, c.n, c.net4, c.net6)
 	}
@@ -152,15 +152,15 @@ func (s *space) whoami(name string, port int) {
 }
 
 // query returns the reply of a whoami server. dialer can set the local address.
-func (s *space) ask(network, address string, dialer net.Dialer) (answer string, err error) {
+func (s *space) query(network, address string, dialer net.Dialer) (answer string, err error) {
 	err = s.in(func() error {
-		dialer.Timeout = fast
+		dialer.Timeout = replyTimeout
 		c, err := dialer.Dial(network, address)
 		if err != nil {
 			return err
 		}
 		defer c.Close()
-		_ = c.SetDeadline(time.Now().Add(fast))
+		_ = c.SetDeadline(time.Now().Add(replyTimeout))
 		if strings.HasPrefix(network, "udp") {
 			if _, err := c.Write([]byte("who")); err != nil {
 				return err
@@ -176,10 +176,10 @@ func (s *space) ask(network, address string, dialer net.Dialer) (answer string, 
 
 // expectReply fails the test unless the expected reply arrives. It retries, because the first packet may be delayed by
 // neighbor resolution.
-func (s *space) gets(network, address, want string) {
+func (s *space) expectReply(network, address, want string) {
 	s.t.Helper()
 	await(s.t, network+" "+address, func() error {
-		got, err := s.ask(network, address, net.Dialer{})
+		got, err := s.query(network, address, net.Dialer{})
 		if err == nil && got != want {
 			err = fmt.Errorf("answer %q, want %q", got, want)
 		}
@@ -188,9 +188,9 @@ func (s *space) gets(network, address, want string) {
 }
 
 // expectNoReply fails the test if a reply arrives.
-func (s *space) lacks(network, address string) {
+func (s *space) expectNoReply(network, address string) {
 	s.t.Helper()
-	if got, err := s.ask(network, address, net.Dialer{}); err == nil {
+	if got, err := s.query(network, address, net.Dialer{}); err == nil {
 		s.t.Errorf("%s %s answers %q", network, address, got)
 	}
 }
@@ -210,19 +210,19 @@ func TestLinuxJoined(t *testing.T) {
 		s.two.whoami("two", 80)
 		s.want.Put(kernel.Passage{A: 1, B: 2, Untracked: true}, publish("tcp", "0.0.0.0:8080", "10.2.0.2:80"))
 		apply(t, s.k, s.want)
-		s.one.gets("tcp", "10.2.0.2:80", "two 10.1.0.2")
-		s.one.gets("tcp", "[fd02::2]:80", "two fd01::2")
+		s.one.expectReply("tcp", "10.2.0.2:80", "two 10.1.0.2")
+		s.one.expectReply("tcp", "[fd02::2]:80", "two fd01::2")
 		if flows := s.sh("cat /proc/net/nf_conntrack"); strings.Contains(flows, "src=10.1.0.2 dst=10.2.0.2 ") {
 			t.Errorf("tracked:\n%s", flows)
 		}
-		s.one.gets("tcp", "10.2.0.1:8080", "two 10.2.0.1")
+		s.one.expectReply("tcp", "10.2.0.1:8080", "two 10.2.0.1")
 
-		s.theirs.sh("ip addr add 10.1.0.2/32 dev eth0")
+		s.thirdParty.sh("ip addr add 10.1.0.2/32 dev eth0")
 		s.sh("for f in all br0; do echo 0 > /proc/sys/net/ipv4/conf/$f/rp_filter; done")
 		stop := s.two.capture("eth0")
 		const forged = 4444
-		for port, from := range map[int]*space{forged: s.theirs, forged + 1: s.one} {
-			_, _ = from.ask("udp", "10.2.0.2:80", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2), Port: port}})
+		for port, from := range map[int]*space{forged: s.thirdParty, forged + 1: s.one} {
+			_, _ = from.query("udp", "10.2.0.2:80", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2), Port: port}})
 		}
 		seen := map[uint16]bool{}
 		for _, f := range stop() {
@@ -237,7 +237,7 @@ func TestLinuxJoined(t *testing.T) {
 }
 
 // A Passage between networks that have no address family in common can be applied without error.
-func TestLinuxJoinedInVain(t *testing.T) {
+func TestLinuxJoinedWithoutCommonFamily(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	apply(t, s.open(), stateOf(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1}, kernel.Pool{Prefix: prefix("fd02::/64"), Network: 2}, kernel.Passage{A: 1, B: 2, Untracked: true}))
@@ -245,10 +245,10 @@ func TestLinuxJoinedInVain(t *testing.T) {
 
 // A change of the NAT setting also applies to existing flows. Broadcasts keep the container's source address, although
 // br_netfilter passes them to the firewall.
-func TestLinuxTranslationTurns(t *testing.T) {
+func TestLinuxNATChangeAppliesToExistingFlows(t *testing.T) {
 	t.Parallel()
 	eachSite(t, func(t *testing.T, s *site) {
-		s.world.whoami("world", worldPort)
+		s.external.whoami("world", externalPort)
 		flow := net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2), Port: 4000}}
 		s.want.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")})
 		for _, c := range []struct {
@@ -259,7 +259,7 @@ func TestLinuxTranslationTurns(t *testing.T) {
 			s.want.Put(c.pool)
 			apply(t, s.k, s.want)
 			await(t, c.pool.String(), func() error {
-				got, err := s.one.ask("udp", "192.0.2.2:7000", flow)
+				got, err := s.one.query("udp", "192.0.2.2:7000", flow)
 				if err == nil && got != "world "+c.as {
 					err = fmt.Errorf("answer %q, want the address %s", got, c.as)
 				}
@@ -268,8 +268,8 @@ func TestLinuxTranslationTurns(t *testing.T) {
 		}
 		s.want.Put(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1, NAT: true})
 		apply(t, s.k, s.want)
-		stop := s.mate.capture("eth0")
-		_, _ = s.one.ask("udp", "255.255.255.255:9", flow)
+		stop := s.sibling.capture("eth0")
+		_, _ = s.one.query("udp", "255.255.255.255:9", flow)
 		var sources []string
 		for _, f := range stop() {
 			if len(f) > 42 && f[12] == 8 && f[13] == 0 && f[30] == 255 {
@@ -291,33 +291,33 @@ func TestLinuxRouterInContainer(t *testing.T) {
 			s.want.Put(kernel.Pool{Prefix: prefix(p), Network: 1, NAT: true, Bridge: "is-b1"})
 		}
 		apply(t, s.k, s.want)
-		s.world.whoami("world", worldPort)
-		s.mate.whoami("mate", 80)
-		s.mate.sh("ip addr add 10.99.0.1/32 dev lo; ip -6 addr add fd99::1/128 dev lo")
+		s.external.whoami("world", externalPort)
+		s.sibling.whoami("mate", 80)
+		s.sibling.sh("ip addr add 10.99.0.1/32 dev lo; ip -6 addr add fd99::1/128 dev lo")
 		s.one.sh("ip route add 10.99.0.0/24 via 10.1.0.3; ip -6 route add fd99::/64 via fd01::3")
-		s.one.gets("tcp", "10.99.0.1:80", "mate 10.1.0.2")
-		s.one.gets("tcp", "[fd99::1]:80", "mate fd01::2")
-		s.one.gets("tcp", "192.0.2.2:7000", "world 192.0.2.1")
+		s.one.expectReply("tcp", "10.99.0.1:80", "mate 10.1.0.2")
+		s.one.expectReply("tcp", "[fd99::1]:80", "mate fd01::2")
+		s.one.expectReply("tcp", "192.0.2.2:7000", "world 192.0.2.1")
 	})
 }
 
 func testEgress(t *testing.T, s *site) {
-	s.world.whoami("world", worldPort)
+	s.external.whoami("world", externalPort)
 	s.two.whoami("two", 80)
-	s.mate.whoami("mate", 80)
-	s.theirs.whoami("theirs", 80)
+	s.sibling.whoami("mate", 80)
+	s.thirdParty.whoami("theirs", 80)
 	for _, network := range []string{"tcp", "udp"} {
-		s.one.gets(network, "192.0.2.2:7000", "world 192.0.2.1")
-		s.one.gets(network, "[2001:db8::2]:7000", "world 2001:db8::1")
-		s.one.gets(network, "10.1.0.3:80", "mate 10.1.0.2")
-		s.one.lacks(network, "10.2.0.2:80")
-		s.one.lacks(network, "[fd02::2]:80")
-		s.one.lacks(network, "172.17.0.2:80") // Docker's own rules control access to its networks
-		s.theirs.lacks(network, "10.1.0.3:80")
+		s.one.expectReply(network, "192.0.2.2:7000", "world 192.0.2.1")
+		s.one.expectReply(network, "[2001:db8::2]:7000", "world 2001:db8::1")
+		s.one.expectReply(network, "10.1.0.3:80", "mate 10.1.0.2")
+		s.one.expectNoReply(network, "10.2.0.2:80")
+		s.one.expectNoReply(network, "[fd02::2]:80")
+		s.one.expectNoReply(network, "172.17.0.2:80") // Docker's own rules control access to its networks
+		s.thirdParty.expectNoReply(network, "10.1.0.3:80")
 	}
 	// Replies to a masqueraded flow must not reach the tunnel socket.
-	s.world.whoami("world", 8475)
-	answer, err := s.one.ask("udp", "192.0.2.2:8475", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2), Port: 8475}})
+	s.external.whoami("world", 8475)
+	answer, err := s.one.query("udp", "192.0.2.2:8475", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2), Port: 8475}})
 	if err != nil || answer != "world 192.0.2.1" {
 		t.Errorf("from the tunnels' port: %q, %v", answer, err)
 	}
@@ -325,24 +325,24 @@ func testEgress(t *testing.T, s *site) {
 	// A Passage lets two networks reach each other with their real addresses.
 	s.want.Put(kernel.Passage{A: 1, B: 2})
 	apply(t, s.k, s.want)
-	s.one.gets("tcp", "10.2.0.2:80", "two 10.1.0.2")
-	s.one.gets("tcp", "[fd02::2]:80", "two fd01::2")
-	s.two.gets("tcp", "10.1.0.3:80", "mate 10.2.0.2")
+	s.one.expectReply("tcp", "10.2.0.2:80", "two 10.1.0.2")
+	s.one.expectReply("tcp", "[fd02::2]:80", "two fd01::2")
+	s.two.expectReply("tcp", "10.1.0.3:80", "mate 10.2.0.2")
 	delete(s.want, kernel.Passage{A: 1, B: 2}.Key())
 
 	// Without NAT, external networks see the container's address.
 	s.want.Put(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1})
 	apply(t, s.k, s.want)
-	s.one.gets("tcp", "192.0.2.2:7000", "world 10.1.0.2")
-	s.world.gets("tcp", "10.1.0.3:80", "mate 192.0.2.2") // routed directly, because the external device has a route
+	s.one.expectReply("tcp", "192.0.2.2:7000", "world 10.1.0.2")
+	s.external.expectReply("tcp", "10.1.0.3:80", "mate 192.0.2.2") // routed directly, because the external device has a route
 
 	// An internal network can reach only itself, and cannot be reached from outside.
 	s.want.Put(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1, Internal: true}, publish("tcp", "0.0.0.0:8080", "10.1.0.3:80"))
 	apply(t, s.k, s.want)
-	s.one.gets("tcp", "10.1.0.3:80", "mate 10.1.0.2")
-	s.one.lacks("tcp", "192.0.2.2:7000")
-	s.world.lacks("tcp", "10.1.0.3:80")
-	s.world.lacks("tcp", "192.0.2.1:8080")
+	s.one.expectReply("tcp", "10.1.0.3:80", "mate 10.1.0.2")
+	s.one.expectNoReply("tcp", "192.0.2.2:7000")
+	s.external.expectNoReply("tcp", "10.1.0.3:80")
+	s.external.expectNoReply("tcp", "192.0.2.1:8080")
 
 	// Manual changes to the rules are repaired.
 	s.want.Put(kernel.Pool{Prefix: prefix("10.1.0.0/16"), Network: 1, NAT: true})
@@ -363,7 +363,7 @@ func testEgress(t *testing.T, s *site) {
 		if ops := apply(t, s.k, s.want); len(ops) == 0 {
 			t.Errorf("nothing to do after %s", command)
 		}
-		s.one.gets("tcp", "192.0.2.2:7000", "world 192.0.2.1")
+		s.one.expectReply("tcp", "192.0.2.2:7000", "world 192.0.2.1")
 	}
 
 	// iptables-save and iptables-restore convert our comment to a different representation.
@@ -372,7 +372,7 @@ func testEgress(t *testing.T, s *site) {
 	if ops := apply(t, s.k, s.want); len(ops) != 0 {
 		t.Errorf("not recognized after restoring:\n%s", text(ops))
 	}
-	s.one.gets("tcp", "192.0.2.2:7000", "world 192.0.2.1")
+	s.one.expectReply("tcp", "192.0.2.2:7000", "world 192.0.2.1")
 
 	// Removing all objects leaves nothing behind.
 	apply(t, s.k, stateOf())
@@ -391,7 +391,7 @@ func testPublish(t *testing.T, s *site) {
 	// A tunnel port must not use hairpin mode, or two hosts would reflect frames forever.
 	s.want.Put(kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, VNI: 1, Local: addr("192.0.2.1"), Port: 8475, MAC: mac(0x71), MTU: 1500, Master: "is-b1"}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: netip.MustParseAddrPort("192.0.2.1:8475")})
 	s.one.whoami("one", 80)
-	s.mate.whoami("mate", 80)
+	s.sibling.whoami("mate", 80)
 	// The container is also attached to network 2, and would reply to clients there directly.
 	s.sh("ip link add one2 type veth peer name eth1 netns %s; ip link set one2 master is-b2 up", s.one.path())
 	s.one.sh("ip addr add 10.2.0.9/16 dev eth1; ip -6 addr add fd02::9/64 dev eth1 nodad; ip link set eth1 up")
@@ -401,32 +401,32 @@ func testPublish(t *testing.T, s *site) {
 	apply(t, s.k, s.want)
 	contains(t, s.sh("bridge -d link show dev is-v1"), "hairpin off")
 	for _, network := range []string{"tcp", "udp"} {
-		s.world.gets(network, "192.0.2.1:8080", "one 192.0.2.2")       // an external device
-		s.world.gets(network, "[2001:db8::1]:8080", "one 2001:db8::2") // over IPv6
-		s.gets(network, "192.0.2.1:8080", "one 192.0.2.1")             // the host itself
-		s.gets(network, "127.0.0.1:8080", "one 10.1.0.1")              // via loopback
-		s.gets(network, "[2001:db8::1]:8080", "one 2001:db8::1")       // over IPv6
-		s.two.gets(network, "192.0.2.1:8080", "one 10.1.0.1")          // another network
-		s.two.gets(network, "[2001:db8::1]:8080", "one fd01::1")       // over IPv6
-		s.mate.gets(network, "192.0.2.1:8080", "one 10.1.0.1")         // a container in the same network
-		s.one.gets(network, "192.0.2.1:8080", "one 10.1.0.1")          // the container itself
-		s.two.gets(network, "10.2.0.1:8080", "one 10.1.0.1")           // via the client's gateway address
-		s.theirs.gets(network, "192.0.2.1:8080", "one 172.17.0.2")     // a Docker network
+		s.external.expectReply(network, "192.0.2.1:8080", "one 192.0.2.2")       // an external device
+		s.external.expectReply(network, "[2001:db8::1]:8080", "one 2001:db8::2") // over IPv6
+		s.expectReply(network, "192.0.2.1:8080", "one 192.0.2.1")                // the host itself
+		s.expectReply(network, "127.0.0.1:8080", "one 10.1.0.1")                 // via loopback
+		s.expectReply(network, "[2001:db8::1]:8080", "one 2001:db8::1")          // over IPv6
+		s.two.expectReply(network, "192.0.2.1:8080", "one 10.1.0.1")             // another network
+		s.two.expectReply(network, "[2001:db8::1]:8080", "one fd01::1")          // over IPv6
+		s.sibling.expectReply(network, "192.0.2.1:8080", "one 10.1.0.1")         // a container in the same network
+		s.one.expectReply(network, "192.0.2.1:8080", "one 10.1.0.1")             // the container itself
+		s.two.expectReply(network, "10.2.0.1:8080", "one 10.1.0.1")              // via the client's gateway address
+		s.thirdParty.expectReply(network, "192.0.2.1:8080", "one 172.17.0.2")    // a Docker network
 	}
-	s.world.gets("tcp", "192.0.2.1:8081", "mate 192.0.2.2")
-	s.world.gets("tcp", "[2001:db8::1]:8081", "mate 2001:db8::2")
-	s.two.lacks("tcp", "10.2.0.1:8081") // not published on that address
-	s.gets("tcp", "127.0.0.1:8082", "one 10.1.0.1")
-	s.world.lacks("tcp", "192.0.2.1:8082")
-	if _, err := s.ask("tcp", "[::1]:8080", net.Dialer{}); !errors.Is(err, syscall.ECONNREFUSED) {
+	s.external.expectReply("tcp", "192.0.2.1:8081", "mate 192.0.2.2")
+	s.external.expectReply("tcp", "[2001:db8::1]:8081", "mate 2001:db8::2")
+	s.two.expectNoReply("tcp", "10.2.0.1:8081") // not published on that address
+	s.expectReply("tcp", "127.0.0.1:8082", "one 10.1.0.1")
+	s.external.expectNoReply("tcp", "192.0.2.1:8082")
+	if _, err := s.query("tcp", "[::1]:8080", net.Dialer{}); !errors.Is(err, syscall.ECONNREFUSED) {
 		t.Errorf("[::1]: %v", err)
 	}
-	s.two.lacks("tcp", "10.1.0.2:80") // no direct access that bypasses the published port
+	s.two.expectNoReply("tcp", "10.1.0.2:80") // no direct access that bypasses the published port
 
 	// Containers cannot reach the host's loopback addresses, although route_localnet is enabled.
 	s.whoami("host", 9000)
 	s.one.sh("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet; ip addr del 127.0.0.1/8 dev lo; ip route del local 127.0.0.0/8 table local 2>/dev/null || true; ip route add 127.0.0.0/8 via 10.1.0.1")
-	if got, err := s.one.ask("udp", "127.0.0.1:9000", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2)}}); err == nil {
+	if got, err := s.one.query("udp", "127.0.0.1:9000", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2)}}); err == nil {
 		t.Errorf("a container reaches the host's loopback: %q", got)
 	}
 	if !strings.Contains(s.sh("nft list chain inet isthmus sent"), "counter packets") || strings.Contains(s.sh("nft list chain inet isthmus sent"), "counter packets 0 ") {
@@ -437,7 +437,7 @@ func testPublish(t *testing.T, s *site) {
 	// removal and its return.
 	client := net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(192, 0, 2, 2), Port: 5000}}
 	var c net.Conn
-	if err := s.world.in(func() (err error) { c, err = client.Dial("udp", "192.0.2.1:8080"); return err }); err != nil {
+	if err := s.external.in(func() (err error) { c, err = client.Dial("udp", "192.0.2.1:8080"); return err }); err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
@@ -445,7 +445,7 @@ func testPublish(t *testing.T, s *site) {
 		t.Helper()
 		await(t, "answer "+want, func() error {
 			b := make([]byte, 100)
-			_ = c.SetDeadline(time.Now().Add(fast))
+			_ = c.SetDeadline(time.Now().Add(replyTimeout))
 			if _, err := c.Write([]byte("who")); err != nil && !errors.Is(err, syscall.ECONNREFUSED) {
 				return err
 			}
@@ -460,8 +460,8 @@ func testPublish(t *testing.T, s *site) {
 		})
 	}
 	answers("one 192.0.2.2")
-	s.world.whoami("world", 8080)
-	s.two.gets("udp", "192.0.2.2:8080", "world 192.0.2.1")
+	s.external.whoami("world", 8080)
+	s.two.expectReply("udp", "192.0.2.2:8080", "world 192.0.2.1")
 	s.want.Put(publish("udp", "0.0.0.0:8080", "10.1.0.3:80"))
 	apply(t, s.k, s.want)
 	if flows := s.sh("cat /proc/net/nf_conntrack"); !strings.Contains(flows, "dst=192.0.2.2 ") || strings.Contains(flows, "src=192.0.2.2 dst=192.0.2.1 sport=5000 dport=8080 src=10.1.0.2") {
@@ -485,7 +485,7 @@ func TestLinuxSources(t *testing.T) {
 func testSources(t *testing.T, s *site) {
 	s.want.Put(kernel.Source{Dev: "is-b1", IP: addr("10.1.0.2")}, kernel.Source{Dev: "is-b1", IP: addr("fd01::2")})
 	apply(t, s.k, s.want)
-	s.world.whoami("world", worldPort)
+	s.external.whoami("world", externalPort)
 	s.whoami("host", 9000)
 	s.one.sh("ip addr add 10.1.0.77/16 dev eth0; ip addr add fd01::77/64 dev eth0 nodad")
 	from := func(ip string) net.Dialer { return net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(ip)}} }
@@ -493,18 +493,18 @@ func testSources(t *testing.T, s *site) {
 		{"192.0.2.2:7000", "10.1.0.2", "10.1.0.77"}, {"[2001:db8::2]:7000", "fd01::2", "fd01::77"},
 		{"10.1.0.1:9000", "10.1.0.2", "10.1.0.77"}, {"[fd01::1]:9000", "fd01::2", "fd01::77"},
 	} {
-		await(t, c.good+" to "+c.address, func() error { _, err := s.one.ask("tcp", c.address, from(c.good)); return err })
-		if got, err := s.one.ask("tcp", c.address, from(c.bad)); err == nil {
+		await(t, c.good+" to "+c.address, func() error { _, err := s.one.query("tcp", c.address, from(c.good)); return err })
+		if got, err := s.one.query("tcp", c.address, from(c.bad)); err == nil {
 			t.Errorf("%s to %s: %q", c.bad, c.address, got)
 		}
 	}
-	s.mate.lacks("tcp", "192.0.2.2:7000")
+	s.sibling.expectNoReply("tcp", "192.0.2.2:7000")
 
 	// With a lower uplink MTU, both ends negotiate smaller segments.
 	s.sh("ip link set eth0 mtu 1400")
-	stop := s.world.capture("eth0")
-	s.one.gets("tcp", "192.0.2.2:7000", "world 192.0.2.1")
-	if _, err := s.one.ask("tcp", "[2001:db8::2]:7000", from("fd01::2")); err != nil {
+	stop := s.external.capture("eth0")
+	s.one.expectReply("tcp", "192.0.2.2:7000", "world 192.0.2.1")
+	if _, err := s.one.query("tcp", "[2001:db8::2]:7000", from("fd01::2")); err != nil {
 		t.Error(err)
 	}
 	sizes := map[int]bool{}
@@ -580,16 +580,16 @@ func TestLinuxRemedies(t *testing.T) {
 			s.sh("ip addr add %s dev eth0.100", address)
 		}
 		s.sh("cd /proc/sys/net/ipv4/conf; echo 0 >eth0.100/forwarding; echo 1 >all/rp_filter; echo 1 >eth0.100/rp_filter")
-		k, typed := s.open(), 0
-		for ; typed < 5; typed++ {
+		k, commands := s.open(), 0
+		for ; commands < 5; commands++ {
 			err := do(k, t, stateOf(kernel.Uplink{Dev: "eth0.100", IPv6: forcesForwarding(), Loose: true}))
 			if err == nil {
 				break
 			}
-			heed(t, s, err, "sysctl -w")
+			runRemedy(t, s, err, "sysctl -w")
 		}
-		if typed < 2 || typed == 5 {
-			t.Errorf("%d commands", typed)
+		if commands < 2 || commands == 5 {
+			t.Errorf("%d commands", commands)
 		}
 	}
 }
@@ -600,18 +600,18 @@ func TestLinuxLinkRemedies(t *testing.T) {
 	s := newSpace(t)
 	s.sh("ip link add is-b1 type bridge; ip link add eth0 type veth peer name sw0")
 	k, want := s.open(), stateOf(kernel.Link{Name: "is-b1", Kind: kernel.Bridge, MTU: 1500})
-	heed(t, s, do(k, t, want), "ip link delete")
+	runRemedy(t, s, do(k, t, want), "ip link delete")
 	apply(t, k, want)
-	if makes(t, k, kernel.VLAN) {
+	if supportsKind(t, k, kernel.VLAN) {
 		want.Put(kernel.Link{Name: "eth0.7", Kind: kernel.VLAN, Parent: "eth0", VID: 7})
-		heed(t, s, do(k, t, want), "ip link set")
+		runRemedy(t, s, do(k, t, want), "ip link set")
 		apply(t, k, want)
 	}
 }
 
 // A strict reverse-path filter on an uplink with asymmetric routing is handled like disabled forwarding. It is also
 // corrected if the distribution sets it again later, including on one of our new interfaces.
-func TestLinuxSourceChecks(t *testing.T) {
+func TestLinuxReversePathFilter(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	s.parent()

@@ -11,7 +11,7 @@ import (
 )
 
 // A host that applies the remedy keeps the routes that it learned from router advertisements.
-func TestForwardAll(t *testing.T) {
+func TestGlobalForwardingSettings(t *testing.T) {
 	runtime.LockOSThread() // never unlocked, so that the thread exits with the test
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 		t.Fatal(err)

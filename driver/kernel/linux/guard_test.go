@@ -156,7 +156,7 @@ func TestLinuxGuards(t *testing.T) {
 func TestLinuxNoTrack(t *testing.T) {
 	t.Parallel()
 	underlays := []string{"192.0.2.", "fd00::"}
-	for _, underlay := range spared(underlays, underlays[1:]) {
+	for _, underlay := range fullOrShort(underlays, underlays[1:]) {
 		t.Run(underlay, func(t *testing.T) {
 			a, b := newNodes(t, kernel.Macvlan, underlay,
 				"nft 'add table inet theirs; add chain inet theirs in { type filter hook input priority 0; }; add rule inet theirs in ct state new'")
@@ -228,7 +228,7 @@ func TestLinuxForwardDrop(t *testing.T) {
 		docker  bool
 	}
 	places := []place{{"nft", true}, {"legacy", true}, {"nft", false}, {"legacy", false}}
-	for _, p := range spared(places, places[:2]) {
+	for _, p := range fullOrShort(places, places[:2]) {
 		t.Run(fmt.Sprintf("%s-%t", p.backend, p.docker), func(t *testing.T) {
 			iptables, ip6tables := "iptables-"+p.backend, "ip6tables-"+p.backend
 			a, _ := newNodes(t, kernel.Veth, "192.0.2.")
@@ -303,7 +303,7 @@ func TestLinuxForwardDrop(t *testing.T) {
 }
 
 // Our rule moves behind the jump to DOCKER-USER whenever that jump appears.
-func TestLinuxForwardFollows(t *testing.T) {
+func TestLinuxForwardRuleFollowsDockerUser(t *testing.T) {
 	t.Parallel()
 	for _, iptables := range []string{"iptables-nft", "iptables-legacy"} {
 		t.Run(iptables, func(t *testing.T) {
@@ -336,7 +336,7 @@ func TestLinuxForwardFollows(t *testing.T) {
 
 // A third-party rule whose text mentions isthmus or DOCKER-USER is not mistaken for our rule or for the jump to that
 // chain.
-func TestLinuxForwardTheirs(t *testing.T) {
+func TestLinuxForwardIgnoresSimilarComments(t *testing.T) {
 	t.Parallel()
 	for _, iptables := range []string{"iptables-nft", "iptables-legacy"} {
 		t.Run(iptables, func(t *testing.T) {

@@ -30,7 +30,7 @@ func newSharedLAN(t *testing.T) *sharedLAN {
 	l := &sharedLAN{host: newSpace(t), machine: newSpace(t), container: newSpace(t)}
 	join(l.host, l.machine, "10.9.0.1/24", "10.9.0.2/24")
 	l.host.sh("ip link set lo up; ip link set u0 address %s; ip link add c0 link u0 type macvlan mode bridge", parentMAC)
-	take(l.host, l.container, "c0", "eth0", "10.9.0.7/24")
+	moveToSandbox(l.host, l.container, "c0", "eth0", "10.9.0.7/24")
 	l.host.echo("0.0.0.0:7000")
 	l.kernel = l.host.open()
 	objects := []kernel.Object{

@@ -16,7 +16,7 @@ import (
 // TestLinuxWireGuardManyPeers configures the peers of a cluster of 1,000 hosts. Do holds the lock that Join and the status
 // need, so it must finish well within the 10 s that a call from Docker may take.
 func TestLinuxWireGuardManyPeers(t *testing.T) {
-	hosts, blocks := spared(1000, 50), 10
+	hosts, blocks := fullOrShort(1000, 50), 10
 	x := &encryptedHost{space: newSpace(t), keys: t.TempDir() + "/keys"}
 	x.reopen(t)
 	want := stateOf(kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: 1440, Port: 8476})

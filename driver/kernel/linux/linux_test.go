@@ -373,11 +373,11 @@ func TestLinuxScale(t *testing.T) {
 	s := newSpace(t)
 	k := s.open()
 	want := stateOf()
-	wildcard := spared(100, 30)
-	for d := range wildcard {
+	count := fullOrShort(100, 30)
+	for d := range count {
 		v := kernel.Link{Name: fmt.Sprint("is-v", d), Kind: kernel.VXLAN, MAC: cluster.MAC{2, 1, 0, 0, 0, byte(d)}, MTU: 1450, VNI: uint32(d + 1), Local: addr("192.0.2.1"), Port: 8475, Proxy: true}
 		want.Put(v, kernel.Guard{Dev: v.Name, Rule: kernel.DropInput})
-		for i := range wildcard {
+		for i := range count {
 			m := cluster.MAC{2, 2, 0, 0, byte(d), byte(i)}
 			want.Put(kernel.FDB{Dev: v.Name, MAC: m, Dst: netip.AddrFrom4([4]byte{192, 0, 2, byte(2 + i%200)})},
 				kernel.Neighbour{Dev: v.Name, IP: netip.AddrFrom4([4]byte{10, 0, byte(d), byte(i)}), MAC: m},
@@ -386,7 +386,7 @@ func TestLinuxScale(t *testing.T) {
 	}
 	start := time.Now()
 	apply(t, k, want)
-	t.Logf("%d devices with %d entries made and dumped twice in %v", wildcard, 3*wildcard*wildcard, time.Since(start))
+	t.Logf("%d devices with %d entries made and dumped twice in %v", count, 3*count*count, time.Since(start))
 	start = time.Now()
 	have := mustDump(t, k)
 	took := time.Since(start)
@@ -427,17 +427,17 @@ func BenchmarkLinuxDump(b *testing.B) {
 			want := networks("192.0.2.1", "192.0.2.9")
 			want.Put(kernel.Link{Name: "is-b1", Kind: kernel.Bridge, MTU: 1500}, kernel.Gateway{Dev: "is-b1"}, kernel.Uplink{Dev: "eth0"})
 			apply(b, k, want)
-			before := used(b)
+			before := cpuTime(b)
 			for b.Loop() {
 				mustDump(b, k)
 			}
-			b.ReportMetric(float64(used(b)-before)/1e3/float64(b.N), "cpu-µs/op")
+			b.ReportMetric(float64(cpuTime(b)-before)/1e3/float64(b.N), "cpu-µs/op")
 		})
 	}
 }
 
 // cpuTime returns the CPU time of this process in nanoseconds.
-func used(b *testing.B) int64 {
+func cpuTime(b *testing.B) int64 {
 	var u unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
 		b.Fatal(err)
@@ -446,7 +446,7 @@ func used(b *testing.B) int64 {
 }
 
 // A dump is complete even while another program changes nftables.
-func TestLinuxDumpAmongChanges(t *testing.T) {
+func TestLinuxDumpDuringConcurrentChanges(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	k := s.open()
@@ -463,8 +463,8 @@ func TestLinuxDumpAmongChanges(t *testing.T) {
 	}()
 	for dumps := 0; ; dumps++ {
 		select {
-		case configured := <-others:
-			t.Logf("%d dumps meanwhile; %s", dumps, configured)
+		case output := <-others:
+			t.Logf("%d dumps meanwhile; %s", dumps, output)
 			return
 		default:
 			if lost := kernel.Diff(mustDump(t, k), want, kernel.Options{}); len(lost) > 0 {

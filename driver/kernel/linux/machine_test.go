@@ -39,7 +39,7 @@ func TestMachineModule(t *testing.T) {
 	if supported, err := k.Supports(t.Context(), kernel.IPvlan); supported || err != nil {
 		t.Fatalf("without its module: %t, %v", supported, err)
 	}
-	heed(t, s, kernel.Unsupported(kernel.IPvlan), "modprobe")
+	runRemedy(t, s, kernel.Unsupported(kernel.IPvlan), "modprobe")
 	if supported, err := k.Supports(t.Context(), kernel.IPvlan); !supported || err != nil {
 		t.Errorf("after that: %t, %v", supported, err)
 	}

@@ -249,9 +249,9 @@ func neighborFamily(of netip.Addr) int {
 const solicitFirst = 20 * time.Millisecond
 
 // Solicit implements Kernel.
-func (k *Kernel) Solicit(ctx context.Context, who []kernel.Nearby) (map[kernel.Nearby]bool, error) {
+func (k *Kernel) Solicit(ctx context.Context, neighbors []kernel.Nearby) (map[kernel.Nearby]bool, error) {
 	indexes := map[kernel.Nearby]int{}
-	for _, n := range who {
+	for _, n := range neighbors {
 		if l, err := k.handle.LinkByName(n.Dev); err == nil && l.Attrs().RawFlags&(unix.IFF_NOARP|unix.IFF_LOOPBACK) == 0 {
 			indexes[n] = l.Attrs().Index
 		}

@@ -62,7 +62,7 @@ func (p *peer) block(v4 bool) netip.Prefix {
 }
 
 // routeTo adds desired routes to b's blocks, using route as a template. families selects IPv4 (true) and IPv6 (false).
-func (p *peer) leads(b *peer, way kernel.Route, families ...bool) {
+func (p *peer) routeTo(b *peer, way kernel.Route, families ...bool) {
 	for i, v4 := range []bool{true, false} {
 		if slices.Contains(families, v4) {
 			way.Dst, way.Src = b.block(v4), p.own[i]
@@ -103,7 +103,7 @@ func TestLinuxHop(t *testing.T) {
 		if err != nil || hop != (kernel.NextHop{Dev: "u0"}) {
 			t.Fatalf("hop %+v, %v", hop, err)
 		}
-		p.from.leads(p.to, kernel.Route{Via: p.to.vtep, Dev: "u0"}, true)
+		p.from.routeTo(p.to, kernel.Route{Via: p.to.vtep, Dev: "u0"}, true)
 		p.from.want.Put(kernel.Route{Dst: prefix("10.40.99.0/24")}, kernel.Route{Dst: prefix("fd40:99::/64")})
 		apply(t, p.from.k, p.from.want)
 	}
@@ -141,7 +141,7 @@ func TestLinuxHop(t *testing.T) {
 }
 
 // No reply is lost when many arrive at once.
-func TestLinuxEchoOfMany(t *testing.T) {
+func TestLinuxPingMany(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
 	b.sh("ip address add 10.9.0.1/16 dev u0")
@@ -184,7 +184,7 @@ func TestLinuxOtherFamily(t *testing.T) {
 				if err == nil && (!linkLocal.IsLinkLocalUnicast() || far != addr("fd99::1")) {
 					err = fmt.Errorf("next hops %s and %s", linkLocal, far)
 				}
-				p.from.leads(p.to, kernel.Route{Via: linkLocal, Dev: "u0"}, false)
+				p.from.routeTo(p.to, kernel.Route{Via: linkLocal, Dev: "u0"}, false)
 				return err
 			})
 			apply(t, p.from.k, p.from.want)
@@ -195,7 +195,7 @@ func TestLinuxOtherFamily(t *testing.T) {
 		t.Parallel()
 		a, b := newPeers(t, [2]string{"fd99::1", "fd99::2"})
 		for _, p := range []struct{ from, to *peer }{{a, b}, {b, a}} {
-			p.from.leads(p.to, kernel.Route{Via: p.to.vtep, Dev: "u0"}, true, false)
+			p.from.routeTo(p.to, kernel.Route{Via: p.to.vtep, Dev: "u0"}, true, false)
 			apply(t, p.from.k, p.from.want)
 		}
 		mustEcho(t, a, b, true, true)
@@ -204,7 +204,7 @@ func TestLinuxOtherFamily(t *testing.T) {
 }
 
 // watchRemovedRoutes returns a function that lists the destinations of the routes removed since this call.
-func (p *peer) losesRoutes() func() []string {
+func (p *peer) watchRemovedRoutes() func() []string {
 	p.t.Helper()
 	updates, done := make(chan netlink.RouteUpdate, 64), make(chan struct{})
 	if err := p.in(func() error {
@@ -232,7 +232,7 @@ func (p *peer) losesRoutes() func() []string {
 func TestLinuxHostRule(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
-	b.leads(a, kernel.Route{Via: a.vtep, Dev: "u0"}, true)
+	b.routeTo(a, kernel.Route{Via: a.vtep, Dev: "u0"}, true)
 	apply(t, b.k, b.want)
 	before := a.sh("ip rule; ip -6 rule")
 	to := netip.PrefixFrom(b.own[0], 32)
@@ -245,7 +245,7 @@ func TestLinuxHostRule(t *testing.T) {
 	mustEcho(t, a, b, true, false)
 	w := watch(t, a.space, a.k)
 	for _, command := range []string{"ip rule flush pref 26995", "ip route flush table 26995", "ip -6 rule del pref 26995"} {
-		w.wakes(command)
+		w.expectSignal(command)
 		if ops := apply(t, a.k, a.want); len(ops) != 1 {
 			t.Errorf("after %s:\n%s", command, text(ops))
 		}
@@ -264,7 +264,7 @@ func TestLinuxHostRule(t *testing.T) {
 // HostOnly routes keep probing an unresponsive next hop. With per-interface IPv6 forwarding (force_forwarding), the
 // kernel skips a route whose next hop does not respond. It would use the less specific tunnel route instead, and never
 // notice that the next hop is back.
-func TestLinuxHostRuleOfSilentHops(t *testing.T) {
+func TestLinuxHostRuleWithUnresponsiveHop(t *testing.T) {
 	t.Parallel()
 	a, b := newPeers(t, [2]string{"192.0.2.1", "192.0.2.2"})
 	a.sh("echo 0 >/proc/sys/net/ipv6/conf/all/forwarding; ip address add fe80::1/64 dev u0 nodad")
@@ -276,8 +276,8 @@ func TestLinuxHostRuleOfSilentHops(t *testing.T) {
 	const asked = "ip -6 route get fd40:2::1 from fd40:1::1"
 	await(t, "the next hop to be given up", func() error {
 		echoes(t, a, b, 100*time.Millisecond)
-		if neighbours := a.sh("ip -6 neigh show dev u0"); !strings.Contains(neighbours, "fe80::9 FAILED") {
-			return fmt.Errorf("neighbors %s", neighbours)
+		if neighbors := a.sh("ip -6 neigh show dev u0"); !strings.Contains(neighbors, "fe80::9 FAILED") {
+			return fmt.Errorf("neighbors %s", neighbors)
 		}
 		return nil
 	})
@@ -286,7 +286,7 @@ func TestLinuxHostRuleOfSilentHops(t *testing.T) {
 	delete(a.want, kernel.Route{Dst: netip.PrefixFrom(b.own[1], 128)}.Key())
 	apply(t, a.k, a.want)
 	contains(t, a.sh(asked), "via fe80::9 dev u0 table 26995")
-	b.leads(a, kernel.Route{Via: addr("fe80::1"), Dev: "u0"}, false)
+	b.routeTo(a, kernel.Route{Via: addr("fe80::1"), Dev: "u0"}, false)
 	apply(t, b.k, b.want)
 	b.sh("ip address add fe80::9/64 dev u0 nodad")
 	mustEcho(t, a, b, false, true)
@@ -332,11 +332,11 @@ func TestLinuxTunnels(t *testing.T) {
 						for i, via := range []netip.Addr{p.to.own[0], addr("fe80::9")} {
 							p.from.want.Put(kernel.Neighbour{Dev: "is-t1", IP: via, MAC: mac(byte(1 - n))})
 							way.Via, way.Onlink = via, i == 0
-							p.from.leads(p.to, way, i == 0)
+							p.from.routeTo(p.to, way, i == 0)
 						}
 					} else {
 						p.from.want.Put(kernel.Link{Name: "is-t1", Kind: kind, MTU: mtu, Local: p.from.vtep, Remote: p.to.vtep})
-						p.from.leads(p.to, way, families...)
+						p.from.routeTo(p.to, way, families...)
 					}
 					apply(t, p.from.k, p.from.want)
 				}
@@ -374,8 +374,8 @@ func TestLinuxTunnels(t *testing.T) {
 				apply(t, a.k, a.want)
 				mustEcho(t, a, b, true, len(families) == 2)
 				// Switching back to the underlay never leaves a gap without a route, and cleanup leaves nothing behind.
-				a.leads(b, kernel.Route{Via: b.vtep, Dev: "u0"}, true, !v6)
-				lost := a.losesRoutes()
+				a.routeTo(b, kernel.Route{Via: b.vtep, Dev: "u0"}, true, !v6)
+				lost := a.watchRemovedRoutes()
 				apply(t, a.k, a.want)
 				if gone := lost(); len(gone) > 0 {
 					t.Errorf("for a moment there were no routes to %v", gone)
@@ -395,16 +395,16 @@ func TestLinkState(t *testing.T) {
 	s := newSpace(t)
 	k := s.open()
 	for _, step := range []struct {
-		typed string
-		want  kernel.LinkState
+		commands string
+		want     kernel.LinkState
 	}{
 		{"ip link add near type veth peer name far", kernel.SetDown},
 		{"ip link set near up", kernel.NoCarrier},
 		{"ip link set far up", kernel.Running},
 		{"ip link delete near", kernel.Gone},
 	} {
-		s.sh("%s", step.typed)
-		await(t, step.typed, func() error {
+		s.sh("%s", step.commands)
+		await(t, step.commands, func() error {
 			got, err := k.LinkState("near")
 			if err == nil && got != step.want {
 				err = fmt.Errorf("state %d, want %d", got, step.want)
@@ -421,31 +421,31 @@ func TestSolicit(t *testing.T) {
 		join(a, b, family.net+"1"+family.bits, family.net+"2"+family.bits)
 		k := a.open()
 		nearby := func(last string) kernel.Nearby { return kernel.Nearby{Dev: "u0", IP: addr(family.net + last)} }
-		exists, nobody, fixed := nearby("2"), nearby("3"), nearby("4")
+		present, nobody, fixed := nearby("2"), nearby("3"), nearby("4")
 		a.sh("ip neigh add %s dev u0 lladdr 02:00:00:00:00:04", fixed.IP)
 		solicit := func(want map[kernel.Nearby]bool) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 			defer cancel()
-			got, err := k.Solicit(ctx, []kernel.Nearby{exists, nobody, fixed})
+			got, err := k.Solicit(ctx, []kernel.Nearby{present, nobody, fixed})
 			if err == nil && !maps.Equal(got, want) {
 				err = fmt.Errorf("answers %v, want %v", got, want)
 			}
 			return err
 		}
 		for _, entry := range []string{"new", "known"} {
-			await(t, "the neighbor answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{exists: true, nobody: false}) })
+			await(t, "the neighbor answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{present: true, nobody: false}) })
 		}
 		b.sh("ip address flush dev u0")
-		if err := solicit(map[kernel.Nearby]bool{exists: false, nobody: false}); err != nil {
+		if err := solicit(map[kernel.Nearby]bool{present: false, nobody: false}); err != nil {
 			t.Error(err)
 		}
 		contains(t, a.sh("ip neigh show %s", fixed.IP), "PERMANENT")
 
-		if router, err := k.DefaultRouter(t.Context(), "u0", exists.IP); err != nil || router.IsValid() {
+		if router, err := k.DefaultRouter(t.Context(), "u0", present.IP); err != nil || router.IsValid() {
 			t.Errorf("without a default route: %v, %v", router, err)
 		}
-		a.sh("ip route add default via %s", exists.IP)
-		if router, err := k.DefaultRouter(t.Context(), "u0", exists.IP); err != nil || router != exists.IP {
+		a.sh("ip route add default via %s", present.IP)
+		if router, err := k.DefaultRouter(t.Context(), "u0", present.IP); err != nil || router != present.IP {
 			t.Errorf("the router is %v, %v", router, err)
 		}
 	}

@@ -52,7 +52,7 @@ const firewalldRules = `table inet firewalld {
 	chain stage2 { oifname "is-*" jump allowed; }
 }`
 
-func TestLinuxRejected(t *testing.T) {
+func TestLinuxDroppedByFirewalld(t *testing.T) {
 	t.Parallel()
 	out := kernel.Packet{In: "is-g1", Out: "eth0", Src: addr("10.40.16.1"), Dst: addr("10.40.16.1")}
 	in := kernel.Packet{In: "eth0", Out: "is-g1", Src: addr("10.40.16.1"), Dst: addr("10.40.16.1")}
@@ -282,7 +282,7 @@ func TestLinuxForwardDrops(t *testing.T) {
 
 // For a broken path, simple rules that drop the tunnel port are found in every chain that its packets traverse. So are
 // rules that block all access to published ports. Rules for particular senders or for other ports are not reported.
-func TestLinuxRejectedWhereCut(t *testing.T) {
+func TestLinuxDroppedOnBrokenPath(t *testing.T) {
 	t.Parallel()
 	in := kernel.Packet{In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475, Cut: true}
 	out := kernel.Packet{Out: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.2"), Port: 8475, Cut: true}

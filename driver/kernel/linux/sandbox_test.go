@@ -217,7 +217,7 @@ func TestLinuxRestoreWithReadOnlyProc(t *testing.T) {
 }
 
 // The IPv4 and IPv6 default routes of a sandbox can use different interfaces.
-func TestLinuxBypassed(t *testing.T) {
+func TestLinuxDefaultRouteElsewhere(t *testing.T) {
 	t.Parallel()
 	s, box := newSpace(t), newSpace(t)
 	k := s.open()
@@ -327,13 +327,13 @@ func TestLinuxSandboxInterfaces(t *testing.T) {
 	if err := a.k.MakeInterface(context.Background(), h); err != nil {
 		t.Fatal(err)
 	}
-	take(a.space, second, "is-e0123456789", "eth1", "10.33.0.5/24", "10.34.0.5/32") // routed networks use /32 addresses
+	moveToSandbox(a.space, second, "is-e0123456789", "eth1", "10.33.0.5/24", "10.34.0.5/32") // routed networks use /32 addresses
 	second.sh("ip link set eth1 up; ip route add 169.254.9.9 dev eth1; ip route add 10.34.0.0/16 via 169.254.9.9; ip route add default via 169.254.9.9")
 	child := kernel.Interface{Link: kernel.Link{Name: "is-c2", Kind: kernel.Macvlan, MAC: mac(0x62), MTU: 1450, Parent: "is-v1"}}
 	if err := a.k.MakeInterface(context.Background(), child); err != nil {
 		t.Fatal(err)
 	}
-	take(a.space, second, "is-c2", "net0", "10.32.0.77/24", "10.32.0.78/24", "fd32::77/64")
+	moveToSandbox(a.space, second, "is-c2", "net0", "10.32.0.77/24", "10.32.0.78/24", "fd32::77/64")
 	second.sh("ip addr add fd32::7777/64 dev net0 valid_lft 600 preferred_lft 600; ip addr add 10.32.0.79/24 dev net0 valid_lft 600 preferred_lft 600") // as SLAAC and DHCP do
 	second.sh("ip link add link net0 name vrrp.51 type macvlan mode bridge; ip addr add 10.32.0.250/32 dev vrrp.51")                                    // as keepalived does
 	a.sh(`ip link add theirs type bridge; ip link add theirs0 type veth peer name eth0 netns %[1]s; ip link set theirs0 master theirs

@@ -31,7 +31,7 @@ func with[T any](v T, change func(*T)) T {
 
 // fullOrShort returns small under go test -short, which emulated machines use, and full otherwise. The full size still
 // runs on the host's own kernel.
-func spared[T any](full, small T) T {
+func fullOrShort[T any](full, small T) T {
 	if testing.Short() {
 		return small
 	}
@@ -103,7 +103,7 @@ func (s *space) parent() {
 
 // supportsKind reports whether the kernel supports a kind of interface. If not, it also checks that the error from
 // creating one names the kernel module.
-func makes(t *testing.T, k *linux.Kernel, kind kernel.Kind) bool {
+func supportsKind(t *testing.T, k *linux.Kernel, kind kernel.Kind) bool {
 	t.Helper()
 	supported, err := k.Supports(context.Background(), kind)
 	if err != nil {
@@ -145,7 +145,7 @@ func join(a, b *space, addrA, addrB string) {
 }
 
 // moveToSandbox moves an interface into a container and configures it, as Docker does.
-func take(host, box *space, link, name string, addrs ...string) {
+func moveToSandbox(host, box *space, link, name string, addrs ...string) {
 	host.t.Helper()
 	host.sh("ip link set %s netns %s", link, box.path())
 	box.sh("ip link set %s name %s", link, name)

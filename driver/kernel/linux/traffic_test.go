@@ -96,7 +96,7 @@ func (x *node) start(t *testing.T) {
 	if err := x.k.MakeInterface(context.Background(), x.h); err != nil {
 		t.Fatal(err)
 	}
-	take(x.space, x.box, x.h.Link.Name, "eth0", x.h.Addrs[0].String(), x.h.Addrs[1].String())
+	moveToSandbox(x.space, x.box, x.h.Link.Name, "eth0", x.h.Addrs[0].String(), x.h.Addrs[1].String())
 }
 
 // unguarded returns the desired state without guards.
@@ -139,7 +139,7 @@ func inner(frames [][]byte) (out [][]byte) {
 }
 
 // isResolution reports whether f is an ARP packet, a neighbor solicitation or a neighbor advertisement.
-func resolution(f []byte) bool {
+func isResolution(f []byte) bool {
 	switch binary.BigEndian.Uint16(f[12:]) {
 	case unix.ETH_P_ARP:
 		return true
@@ -153,7 +153,7 @@ func TestLinuxTraffic(t *testing.T) {
 	t.Parallel()
 	for i, underlay := range []string{"192.0.2.", "fd99::"} {
 		kinds := []kernel.Kind{kernel.Macvlan, kernel.Veth}
-		for _, kind := range spared(kinds, kinds[i:i+1]) {
+		for _, kind := range fullOrShort(kinds, kinds[i:i+1]) {
 			t.Run(string(kind)+" "+underlay, func(t *testing.T) {
 				a, b := newNodes(t, kind, underlay)
 				stop := b.capture("u0")
@@ -162,7 +162,7 @@ func TestLinuxTraffic(t *testing.T) {
 				if len(frames) < 10 {
 					t.Errorf("only %d frames passed the wire", len(frames))
 				}
-				if i := slices.IndexFunc(frames, resolution); i >= 0 {
+				if i := slices.IndexFunc(frames, isResolution); i >= 0 {
 					t.Errorf("address resolution on the wire: %x", frames[i])
 				}
 
@@ -193,7 +193,7 @@ func TestLinuxTrafficWithIPv6Off(t *testing.T) {
 			a, b := newNodes(t, kind, "192.0.2.", "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6; echo 1 > /proc/sys/net/ipv6/conf/default/disable_ipv6")
 			stop := b.capture("u0")
 			mustReach(t, a.box, containerB...)
-			if i := slices.IndexFunc(inner(stop()), resolution); i >= 0 {
+			if i := slices.IndexFunc(inner(stop()), isResolution); i >= 0 {
 				t.Error("address resolution on the wire")
 			}
 		})
@@ -249,7 +249,7 @@ func TestLinuxAnnounce(t *testing.T) {
 					return nil
 				})
 			}
-			if i := slices.IndexFunc(inner(stop()), resolution); i >= 0 {
+			if i := slices.IndexFunc(inner(stop()), isResolution); i >= 0 {
 				t.Errorf("an announcement reached the wire")
 			}
 			err = a.k.Announce(context.Background(), []kernel.Announcement{{Dev: "is-none", To: moved, IP: addr("10.32.0.12"), MAC: moved}})
@@ -330,7 +330,7 @@ func (s *space) sctp(name string, port uint16) {
 }
 
 // expectSCTPReply fails the test unless an sctp server sends the expected reply.
-func (s *space) opens(address, want string) {
+func (s *space) expectSCTPReply(address, want string) {
 	s.t.Helper()
 	to := netip.MustParseAddrPort(address)
 	network := "ip4:132"
@@ -345,7 +345,7 @@ func (s *space) opens(address, want string) {
 				return err
 			}
 			defer c.Close()
-			_ = c.SetDeadline(time.Now().Add(fast))
+			_ = c.SetDeadline(time.Now().Add(replyTimeout))
 			if _, err := c.Write(sctpPacket(port, to.Port(), 0, sctpInit, "")); err != nil {
 				return err
 			}
@@ -377,21 +377,21 @@ func TestLinuxPublishSCTP(t *testing.T) {
 		s.one.sctp("one", 80)
 		s.want.Put(publish("sctp", "0.0.0.0:8080", "10.1.0.2:80"), publish("sctp", "[::]:8080", "[fd01::2]:80"))
 		apply(t, s.k, s.want)
-		s.world.opens("192.0.2.1:8080", "one 192.0.2.2")       // an external device
-		s.world.opens("[2001:db8::1]:8080", "one 2001:db8::2") // over IPv6
-		s.opens("192.0.2.1:8080", "one 192.0.2.1")             // the host itself
-		s.two.opens("192.0.2.1:8080", "one 10.1.0.1")          // another network
-		s.mate.opens("192.0.2.1:8080", "one 10.1.0.1")         // a container in the same network
+		s.external.expectSCTPReply("192.0.2.1:8080", "one 192.0.2.2")       // an external device
+		s.external.expectSCTPReply("[2001:db8::1]:8080", "one 2001:db8::2") // over IPv6
+		s.expectSCTPReply("192.0.2.1:8080", "one 192.0.2.1")                // the host itself
+		s.two.expectSCTPReply("192.0.2.1:8080", "one 10.1.0.1")             // another network
+		s.sibling.expectSCTPReply("192.0.2.1:8080", "one 10.1.0.1")         // a container in the same network
 		delete(s.want, publish("sctp", "0.0.0.0:8080", "10.1.0.2:80").Key())
 		apply(t, s.k, s.want)
 		await(t, "no answer", func() error {
-			return s.world.in(func() error {
+			return s.external.in(func() error {
 				c, err := net.Dial("ip4:132", "192.0.2.1")
 				if err != nil {
 					return err
 				}
 				defer c.Close()
-				_ = c.SetDeadline(time.Now().Add(fast))
+				_ = c.SetDeadline(time.Now().Add(replyTimeout))
 				if _, err := c.Write(sctpPacket(5000, 8080, 0, sctpInit, "")); err != nil {
 					return err
 				}
@@ -406,7 +406,7 @@ func TestLinuxPublishSCTP(t *testing.T) {
 
 // LastSent reports when containers last sent traffic to a host through an overlay's VXLAN device. FDB entries for
 // probes do not trigger Watch.
-func TestLinuxSent(t *testing.T) {
+func TestLinuxLastSent(t *testing.T) {
 	t.Parallel()
 	s, other := newSpace(t), newSpace(t)
 	join(s, other, "192.0.2.1/24", "192.0.2.9/24")
@@ -435,14 +435,14 @@ func TestLinuxSent(t *testing.T) {
 	s.sh("ip addr del 10.77.0.1/24 dev is-v300")
 
 	w := watch(t, s, k)
-	for w.woken(time.Second) { // drain the signals caused by the steps above
+	for w.signaled(time.Second) { // drain the signals caused by the steps above
 	}
 	s.sh("bridge fdb append 01:80:c2:00:00:0e dev is-v300 dst 192.0.2.9 dynamic; bridge fdb del 01:80:c2:00:00:0e dev is-v300 dst 192.0.2.9")
-	if w.woken(time.Second) {
+	if w.signaled(time.Second) {
 		t.Error("the FDB entry of a probe triggered a signal")
 	}
 	s.sh("bridge fdb del %s dev is-v300 dst 192.0.2.9", mac(9))
-	if !w.woken(patience) {
+	if !w.signaled(patience) {
 		t.Error("the removal of an entry triggered no signal")
 	}
 }

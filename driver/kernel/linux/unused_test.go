@@ -17,7 +17,7 @@ import (
 func TestLinuxResetUnused(t *testing.T) {
 	t.Parallel()
 	eachSite(t, func(t *testing.T, s *site) {
-		s.mate.whoami("mate", 80)
+		s.sibling.whoami("mate", 80)
 		for _, subnet := range []string{"10.3.0.0/16", "fd03::/64"} {
 			s.want.Put(kernel.Pool{Prefix: prefix(subnet), Network: 3}, kernel.Route{Dst: prefix(subnet)}, kernel.Guard{Rule: kernel.ResetUnused, Subnet: prefix(subnet)})
 		}
@@ -26,7 +26,7 @@ func TestLinuxResetUnused(t *testing.T) {
 			kernel.Guard{Rule: kernel.ResetUnused, Subnet: prefix("10.1.0.0/16")}, kernel.Guard{Rule: kernel.ResetUnused, Subnet: prefix("fd01::/64")},
 		)
 		apply(t, s.k, s.want)
-		for name, client := range map[string]*space{"container": s.one, "container in a joined overlay": s.two, "other machine": s.world} {
+		for name, client := range map[string]*space{"container": s.one, "container in a joined overlay": s.two, "other machine": s.external} {
 			for _, address := range []string{"10.3.0.9:80", "[fd03::9]:80"} {
 				for range 100 {
 					if err := client.in(func() error { _, err := net.DialTimeout("tcp", address, 10*time.Second); return err }); !errors.Is(err, unix.ECONNREFUSED) {
@@ -37,20 +37,20 @@ func TestLinuxResetUnused(t *testing.T) {
 		}
 
 		// Addresses with a route, addresses of the host and translated addresses still work.
-		s.world.gets("tcp", "10.1.0.3:80", "mate 192.0.2.2")
-		s.world.gets("tcp", "[fd01::3]:80", "mate 2001:db8::2")
+		s.external.expectReply("tcp", "10.1.0.3:80", "mate 192.0.2.2")
+		s.external.expectReply("tcp", "[fd01::3]:80", "mate 2001:db8::2")
 		s.whoami("host", 81)
-		s.one.gets("tcp", "10.3.0.1:81", "host 10.1.0.2")
+		s.one.expectReply("tcp", "10.3.0.1:81", "host 10.1.0.2")
 		s.sh("iptables-nft -t nat -A PREROUTING -d 10.3.0.9 -j DNAT --to 10.1.0.3")
-		s.world.gets("tcp", "10.3.0.9:80", "mate 192.0.2.2")
+		s.external.expectReply("tcp", "10.3.0.9:80", "mate 192.0.2.2")
 
 		// The same subnet on another bridge also still works.
-		neighbour := newSpace(t)
-		s.sh("ip link add neighbour type veth peer name eth0 netns %s; ip link set neighbour master br0 up; iptables-nft -A FORWARD -i br0 -o br0 -j ACCEPT", neighbour.path())
-		neighbour.sh("ip addr add 10.3.0.21/24 dev eth0; ip link set eth0 up")
-		s.theirs.sh("ip addr add 10.3.0.20/24 dev eth0")
-		neighbour.whoami("neighbour", 80)
-		s.theirs.gets("tcp", "10.3.0.21:80", "neighbour 10.3.0.20")
+		neighbor := newSpace(t)
+		s.sh("ip link add neighbour type veth peer name eth0 netns %s; ip link set neighbour master br0 up; iptables-nft -A FORWARD -i br0 -o br0 -j ACCEPT", neighbor.path())
+		neighbor.sh("ip addr add 10.3.0.21/24 dev eth0; ip link set eth0 up")
+		s.thirdParty.sh("ip addr add 10.3.0.20/24 dev eth0")
+		neighbor.whoami("neighbour", 80)
+		s.thirdParty.expectReply("tcp", "10.3.0.21:80", "neighbour 10.3.0.20")
 	})
 }
 

@@ -81,7 +81,7 @@ func TestLinuxUnderlay(t *testing.T) {
 
 // ChangedLinks reports every change that removes entries from an interface, so the entries of other interfaces do not
 // have to be dumped.
-func TestLinuxStirred(t *testing.T) {
+func TestLinuxChangedLinks(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	k, want := s.open(), networks("192.0.2.1", "192.0.2.9")
@@ -101,7 +101,7 @@ func TestLinuxStirred(t *testing.T) {
 		t.Error("known while nothing is watched")
 	}
 	w := watch(t, s, k)
-	w.wakes("ip link set is-v1 mtu 1300")
+	w.expectSignal("ip link set is-v1 mtu 1300")
 	if _, known := k.Stirred(); known {
 		t.Error("known of the time before the watch")
 	}
@@ -112,7 +112,7 @@ func TestLinuxStirred(t *testing.T) {
 		apply(t, k, want)
 		w.quiet()
 		k.Stirred()
-		w.wakes(command)
+		w.expectSignal(command)
 		w.quiet()
 		if links, known := k.Stirred(); !known || !links["is-v1"] || links["is-v2"] {
 			t.Errorf("%s: changed links %v, %v", command, links, known)
@@ -148,7 +148,7 @@ func TestLinuxWatch(t *testing.T) {
 		"ip route add default via 198.51.100.2",
 	} {
 		apply(t, k, want)
-		w.wakes(command)
+		w.expectSignal(command)
 	}
 	apply(t, k, want)
 	s.sh("nft add table inet other")
@@ -158,7 +158,7 @@ func TestLinuxWatch(t *testing.T) {
 		"ip neigh add 10.9.9.9 lladdr 02:00:00:00:00:01 dev u1; ip neigh del 10.9.9.9 dev u1",
 		"ip route add 10.99.0.0/16 dev u1; ip route del 10.99.0.0/16 dev u1",
 	} {
-		w.ignores(command)
+		w.expectNoSignal(command)
 	}
 }
 
@@ -181,7 +181,7 @@ func watch(t *testing.T, s *space, k *linux.Kernel) *watcher {
 			t.Error(err)
 		}
 	})
-	if !w.woken(patience) {
+	if !w.signaled(patience) {
 		t.Fatal("not signaled at the start")
 	}
 	return w
@@ -190,7 +190,7 @@ func watch(t *testing.T, s *space, k *linux.Kernel) *watcher {
 // patience is the timeout for expected events. It is long enough for an emulated machine.
 const patience = 20 * time.Second
 
-func (w *watcher) woken(within time.Duration) bool {
+func (w *watcher) signaled(within time.Duration) bool {
 	select {
 	case <-w.changed:
 		return true
@@ -217,14 +217,14 @@ func (w *watcher) unread() bool {
 }
 
 // quiet waits until Watch has read all notifications, and reports whether it signaled.
-func (w *watcher) quiet() (signalled bool) {
+func (w *watcher) quiet() (signaled bool) {
 	w.t.Helper()
 	for end := time.Now().Add(patience); w.unread(); time.Sleep(time.Millisecond) { // poll
 		if time.Now().After(end) {
 			w.t.Fatal("notifications are never read")
 		}
 	}
-	return w.woken(30 * time.Millisecond) // allow for the delay between reading and signaling
+	return w.signaled(30 * time.Millisecond) // allow for the delay between reading and signaling
 }
 
 // settle waits until Watch stops signaling.
@@ -238,18 +238,18 @@ func (w *watcher) settle() {
 }
 
 // expectSignal runs a command and fails the test unless Watch signals.
-func (w *watcher) wakes(command string) {
+func (w *watcher) expectSignal(command string) {
 	w.t.Helper()
 	w.settle()
 	w.s.sh("%s", command)
-	if !w.woken(patience) {
+	if !w.signaled(patience) {
 		w.t.Errorf("not signaled by %s", command)
 	}
 }
 
 // expectNoSignal runs a command and fails the test if Watch signals. A late notification for an earlier command can
 // cause one spurious signal, so the command is retried and must be repeatable.
-func (w *watcher) ignores(command string) {
+func (w *watcher) expectNoSignal(command string) {
 	w.t.Helper()
 	for range 4 {
 		w.settle()
@@ -262,7 +262,7 @@ func (w *watcher) ignores(command string) {
 }
 
 // If a tunnel's port is in use, the error names the owner and explains how to choose another port.
-func TestLinuxPortHeld(t *testing.T) {
+func TestLinuxPortInUse(t *testing.T) {
 	t.Parallel()
 	shared := kernel.Link{Name: "is-m1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 4789, Learns: true}
 	own := kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 8475}
@@ -308,6 +308,6 @@ func TestLinuxManyGroups(t *testing.T) {
 			Parent: "eth0", Group: addr(fmt.Sprint("239.1.2.", i+1)),
 		})
 	}
-	heed(t, s, do(k, t, want), "sysctl -w")
+	runRemedy(t, s, do(k, t, want), "sysctl -w")
 	apply(t, k, want)
 }

@@ -28,10 +28,10 @@ import (
 // encryptedHost is a host in an encrypted network, with the container address 10.32.N.1.
 type encryptedHost struct {
 	*space
-	keys string // path of the key file
-	k    *linux.Kernel
-	want kernel.State
-	keep bool // enable keepalives to peers
+	keys      string // path of the key file
+	k         *linux.Kernel
+	want      kernel.State
+	keepAlive bool // enable keepalives to peers
 }
 
 func tunnelAddr(n int) netip.Addr { return cluster.WireGuardAddr(cluster.HostID(fmt.Sprint(n))) }
@@ -40,8 +40,8 @@ func tunnelAddr(n int) netip.Addr { return cluster.WireGuardAddr(cluster.HostID(
 func encryptedPair(t *testing.T) (a, b *encryptedHost) {
 	t.Helper()
 	a, b = encryptedHosts(t)
-	a.knows(t, b, 2, kernel.Secret{7})
-	b.knows(t, a, 1, kernel.Secret{7})
+	a.setPeer(t, b, 2, kernel.Secret{7})
+	b.setPeer(t, a, 1, kernel.Secret{7})
 	b.echo("10.32.2.1:80")
 	a.echo("10.32.1.1:80")
 	return a, b
@@ -89,7 +89,7 @@ func (x *encryptedHost) reopen(t *testing.T) {
 }
 
 // setPeer makes y, which is host n, the only peer of x.
-func (x *encryptedHost) knows(t *testing.T, y *encryptedHost, n int, secret kernel.Secret) {
+func (x *encryptedHost) setPeer(t *testing.T, y *encryptedHost, n int, secret kernel.Secret) {
 	t.Helper()
 	for k, o := range x.want {
 		if _, is := o.(kernel.Peer); is {
@@ -100,7 +100,7 @@ func (x *encryptedHost) knows(t *testing.T, y *encryptedHost, n int, secret kern
 		t.Fatal(err)
 	}
 	key, _ := y.k.WireGuardKey()
-	x.want.Put(kernel.Peer{Public: key, Secret: secret, KeepAlive: x.keep, Endpoint: netip.MustParseAddrPort(fmt.Sprintf("192.0.2.%d:8476", n)), Allowed: fmt.Sprintf("10.32.%d.0/24,%s/128", n, tunnelAddr(n))})
+	x.want.Put(kernel.Peer{Public: key, Secret: secret, KeepAlive: x.keepAlive, Endpoint: netip.MustParseAddrPort(fmt.Sprintf("192.0.2.%d:8476", n)), Allowed: fmt.Sprintf("10.32.%d.0/24,%s/128", n, tunnelAddr(n))})
 	apply(t, x.k, x.want)
 }
 
@@ -134,8 +134,8 @@ func TestLinuxWireGuard(t *testing.T) {
 	}
 	a.mustReach(t, "10.32.2.1:80")
 
-	a.keep = true
-	a.knows(t, b, 2, kernel.Secret{7})
+	a.keepAlive = true
+	a.setPeer(t, b, 2, kernel.Secret{7})
 	a.reopen(t) // as after an upgrade
 	a.mustReach(t, "10.32.2.1:80")
 	if ops := apply(t, a.k, a.want); len(ops) != 0 {
@@ -149,7 +149,7 @@ func TestLinuxWireGuard(t *testing.T) {
 	if now, _ := a.k.WireGuardKey(); now == old || now.IsZero() {
 		t.Errorf("the key was %s, and is %s", old, now)
 	}
-	b.knows(t, a, 1, kernel.Secret{7})
+	b.setPeer(t, a, 1, kernel.Secret{7})
 	a.mustReach(t, "10.32.2.1:80")
 
 	a.sh("ip link del %s", kernel.WireGuardLink)
@@ -157,8 +157,8 @@ func TestLinuxWireGuard(t *testing.T) {
 	a.sh("nft flush ruleset")
 	a.mustNotReach(t, "10.32.2.1:80", "the device is gone, and all rules")
 	apply(t, a.k, a.want)
-	b.knows(t, a, 1, kernel.Secret{7}) // the recreated device has new keys
-	a.knows(t, b, 2, kernel.Secret{7})
+	b.setPeer(t, a, 1, kernel.Secret{7}) // the recreated device has new keys
+	a.setPeer(t, b, 2, kernel.Secret{7})
 	a.mustReach(t, "10.32.2.1:80")
 
 	for _, frame := range stop() {
@@ -177,7 +177,7 @@ func TestLinuxWireGuard(t *testing.T) {
 
 // A host with a new key may send before its peer knows that key. The peer starts a handshake as soon as it learns the
 // key, even if it has nothing to send, so that neither host waits for a retry.
-func TestLinuxWireGuardGreetsNewKey(t *testing.T) {
+func TestLinuxWireGuardHandshakesWithNewKey(t *testing.T) {
 	a, b := encryptedPair(t)
 	a.mustReach(t, "10.32.2.1:80")
 	if err := a.k.RenewWireGuardKey(t.Context()); err != nil {
@@ -187,7 +187,7 @@ func TestLinuxWireGuardGreetsNewKey(t *testing.T) {
 	// leftover packets of the earlier connection.
 	a.sh("nft 'add table ip mute; add chain ip mute out { type filter hook output priority 0; }; add rule ip mute out udp dport 8476 @th,64,8 1 drop'")
 	b.sh("ip route add blackhole 10.32.1.1/32")
-	b.knows(t, a, 1, kernel.Secret{7})
+	b.setPeer(t, a, 1, kernel.Secret{7})
 	if ops := apply(t, b.k, b.want); len(ops) != 0 {
 		t.Errorf("StartHandshake changed the peer:\n%s", text(ops))
 	}
@@ -216,9 +216,9 @@ func TestLinuxWireGuardRefuses(t *testing.T) {
 
 	a.sh("ip link del %s", kernel.WireGuardLink) // an existing session would remain valid for minutes
 	apply(t, a.k, a.want)
-	b.knows(t, a, 1, kernel.Secret{8})
+	b.setPeer(t, a, 1, kernel.Secret{8})
 	a.mustNotReach(t, "10.32.2.1:80", "the secrets differ")
-	b.knows(t, a, 1, kernel.Secret{7})
+	b.setPeer(t, a, 1, kernel.Secret{7})
 	a.mustReach(t, "10.32.2.1:80")
 
 	for k, o := range b.want {
@@ -261,8 +261,8 @@ func TestLinuxWireGuardReplayed(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedHosts(t)
 	stop := b.capture("u0") // before any handshake is possible
-	b.knows(t, a, 1, kernel.Secret{7})
-	a.knows(t, b, 2, kernel.Secret{7})
+	b.setPeer(t, a, 1, kernel.Secret{7})
+	a.setPeer(t, b, 2, kernel.Secret{7})
 	var in net.PacketConn
 	err := b.in(func() (err error) {
 		in, err = net.ListenPacket("udp4", "10.32.2.1:9")
@@ -319,7 +319,7 @@ func TestLinuxWireGuardReplayed(t *testing.T) {
 
 // sendBulk sends 3 MB to the second host of a pair, in chunks small enough not to overflow a queue, and returns the TCP
 // statistics of both ends. If mss is 0, the route determines the MSS.
-func (x *encryptedHost) pour(t *testing.T, y *encryptedHost, mss int) (sent, got *unix.TCPInfo) {
+func (x *encryptedHost) sendBulk(t *testing.T, y *encryptedHost, mss int) (sent, got *unix.TCPInfo) {
 	t.Helper()
 	must := func(err error) {
 		t.Helper()
@@ -372,18 +372,18 @@ func TestLinuxWireGuardPadding(t *testing.T) {
 			x.want.Put(kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: link - 60, Port: 8476})
 			apply(t, x.k, x.want)
 		}
-		a.pour(t, b, 0)
+		a.sendBulk(t, b, 0)
 	}
 	a.reopen(t)
-	a.pour(t, b, 0)
+	a.sendBulk(t, b, 0)
 }
 
 // Packets that exceed the MTU of the route to the other host arrive as fragments.
-func TestLinuxWireGuardNarrowRoute(t *testing.T) {
+func TestLinuxWireGuardLowRouteMTU(t *testing.T) {
 	t.Parallel()
 	a, b := encryptedPair(t)
 	a.sh("ip route add 192.0.2.2 dev u0 mtu 1400")
-	a.pour(t, b, 0)
+	a.sendBulk(t, b, 0)
 }
 
 // No segment is lost when the kernel passes many small segments to the device at once.
@@ -394,14 +394,14 @@ func TestLinuxWireGuardSmallSegments(t *testing.T) {
 	for _, mss := range []int{700, 536, 300} {
 		// A busy machine can cause spurious retransmissions or reordering. Only real loss causes both necessary
 		// retransmissions and out-of-order packets.
-		if sent, got := a.pour(t, b, mss); sent.Total_retrans > sent.Dsack_dups && got.Rcv_ooopack > 0 {
+		if sent, got := a.sendBulk(t, b, mss); sent.Total_retrans > sent.Dsack_dups && got.Rcv_ooopack > 0 {
 			t.Errorf("MSS %d: %d segments were sent again, %d of them in vain", mss, sent.Total_retrans, sent.Dsack_dups)
 		}
 	}
 }
 
 // Reading the device does not rewrite the key file, regardless of the order in which the device lists its peers.
-func TestLinuxWireGuardLeavesItsFile(t *testing.T) {
+func TestLinuxWireGuardReadKeepsKeyFile(t *testing.T) {
 	t.Parallel()
 	a, _ := encryptedPair(t)
 	for n := range byte(8) {
@@ -431,7 +431,7 @@ func TestLinuxWireGuardNewAddress(t *testing.T) {
 
 // With the route MTUs that the plan uses, packets are not fragmented even if the device's MTU exceeds what the path or
 // the underlay interface allows.
-func TestLinuxWireGuardNarrowPath(t *testing.T) {
+func TestLinuxWireGuardLowPathMTU(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ link, path, device, route int }{{1500, 1400, 1440, 1328}, {1280, 1280, 1280, 1216}} {
 		a, b := encryptedPair(t)
@@ -443,7 +443,7 @@ func TestLinuxWireGuardNarrowPath(t *testing.T) {
 			kernel.Route{Dst: prefix("10.32.2.0/24"), Dev: kernel.WireGuardLink, Src: addr("10.32.1.1"), MTU: c.route},
 		)
 		apply(t, a.k, a.want)
-		a.pour(t, b, 0)
+		a.sendBulk(t, b, 0)
 		a.sh("ping -c 1 -W 60 -s %d %s", c.route-48, tunnelAddr(2)) // the size of an overlay's packets
 	}
 }

@@ -12,15 +12,15 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// oldChain specifies a chain for a test. Each rule is "-j CHAIN", "comment TEXT", "ACCEPT", or "count", which continues
+// testChain specifies a chain for a test. Each rule is "-j CHAIN", "comment TEXT", "ACCEPT", or "count", which continues
 // with the next rule.
-type oldChain struct {
+type testChain struct {
 	name  string
 	rules []string
 }
 
 // build encodes a table as iptables-legacy does.
-func build(f *xfamily, chains []oldChain) *xtable {
+func build(f *xfamily, chains []testChain) *xtable {
 	t := &xtable{family: f}
 	target := func(rule []byte, name string, value []byte) []byte {
 		at := len(rule)
@@ -117,9 +117,9 @@ func TestXtablesEdit(t *testing.T) {
 		for _, name := range names[3:] {
 			kinds = append(kinds, "-j "+name)
 		}
-		var chains []oldChain
+		var chains []testChain
 		for _, name := range names {
-			chains = append(chains, oldChain{name, rapid.SliceOfN(rapid.SampledFrom(kinds), 0, 4).Draw(t, name)})
+			chains = append(chains, testChain{name, rapid.SliceOfN(rapid.SampledFrom(kinds), 0, 4).Draw(t, name)})
 		}
 		made := build(family, chains)
 		before, err := parseTable(family, made.info(), made.data)
@@ -159,17 +159,17 @@ func TestXtablesEdit(t *testing.T) {
 
 func TestXtablesForward(t *testing.T) {
 	for name, c := range map[string]struct {
-		chains []oldChain
+		chains []testChain
 		want   string // the rules, and the index at which ours belong
 	}{
-		"empty":     {[]oldChain{{name: "INPUT"}, {name: "FORWARD"}}, "[] 0"},
-		"no filter": {[]oldChain{{name: "INPUT"}}, ""},
+		"empty":     {[]testChain{{name: "INPUT"}, {name: "FORWARD"}}, "[] 0"},
+		"no filter": {[]testChain{{name: "INPUT"}}, ""},
 		"jump to DOCKER-USER": {
-			[]oldChain{{name: "FORWARD", rules: []string{"ACCEPT", "-j DOCKER-USER", "comment isthmus is-b1"}}, {name: "DOCKER-USER"}},
+			[]testChain{{name: "FORWARD", rules: []string{"ACCEPT", "-j DOCKER-USER", "comment isthmus is-b1"}}, {name: "DOCKER-USER"}},
 			`["" "DOCKER-USER" "isthmus is-b1"] 2`,
 		},
 		"no jump to DOCKER-USER": {
-			[]oldChain{{name: "FORWARD", rules: []string{"-j DOCKER"}}, {name: "DOCKER"}, {name: "DOCKER-USER"}},
+			[]testChain{{name: "FORWARD", rules: []string{"-j DOCKER"}}, {name: "DOCKER"}, {name: "DOCKER-USER"}},
 			`["DOCKER"] 1`,
 		},
 	} {
@@ -197,7 +197,7 @@ func TestXtablesForward(t *testing.T) {
 // For any input, parsing and editing either fail or produce a consistent table.
 func FuzzXtables(f *testing.F) {
 	for i, family := range []*xfamily{xtables4, xtables6} {
-		made := build(family, []oldChain{{"FORWARD", []string{"-j DOCKER-USER", "comment theirs", "count"}}, {"DOCKER-USER", []string{"comment isthmus is-b1"}}})
+		made := build(family, []testChain{{"FORWARD", []string{"-j DOCKER-USER", "comment theirs", "count"}}, {"DOCKER-USER", []string{"comment isthmus is-b1"}}})
 		f.Add(i == 1, made.info(), made.data)
 	}
 	f.Fuzz(func(t *testing.T, six bool, info, data []byte) {
@@ -217,7 +217,7 @@ func FuzzXtables(f *testing.F) {
 }
 
 // readConsistent repeats a read during which nftables changed.
-func TestSteady(t *testing.T) {
+func TestReadConsistent(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		changes int // number of reads during which nftables changes
@@ -240,7 +240,7 @@ func TestSteady(t *testing.T) {
 }
 
 // TestParseNeighborStats parses the statistics of a kernel with two CPUs.
-func TestParseNeighbours(t *testing.T) {
+func TestParseNeighborStats(t *testing.T) {
 	got := parseNeighborStats(`entries  allocs   destroys hash_grows lookups  hits     res_failed rcv_probes_mcast rcv_probes_ucast periodic_gc_runs forced_gc_runs unresolved_discards table_fulls
 000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000abc 00000000 00000000 00000002
 000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000000 00000000 00000000 0000000a

@@ -11,7 +11,7 @@ import (
 )
 
 // The configuration text can be parsed back, and the stored form contains no statistics.
-func TestText(t *testing.T) {
+func TestConfigText(t *testing.T) {
 	private, err := newKey()
 	if err != nil {
 		t.Fatal(err)

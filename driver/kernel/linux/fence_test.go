@@ -18,7 +18,7 @@ import (
 )
 
 // A fenced interface is disconnected from the network. Reconnect restores it, including its IPv4 and IPv6 addresses.
-func TestLinuxDisconnect(t *testing.T) {
+func TestLinuxFence(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
 	s, box, other := newSpace(t), newSpace(t), newSpace(t)
@@ -33,8 +33,8 @@ func TestLinuxDisconnect(t *testing.T) {
 		t.Errorf("fenced an interface that Docker is configuring: %v, %v", changed, err)
 	}
 	box.sh("ip link set is-c1 name eth0; ip addr add 10.0.0.31/24 dev eth0; ip addr add fd02::31/64 nodad dev eth0; ip link set eth0 up")
-	neighbour := kernel.Interface{Link: kernel.Link{Name: "is-c2", Kind: kernel.Macvlan, MAC: mac(0x32), MTU: 1420, Parent: "is-v1"}}
-	if err := k.MakeInterface(ctx, neighbour); err != nil {
+	neighbor := kernel.Interface{Link: kernel.Link{Name: "is-c2", Kind: kernel.Macvlan, MAC: mac(0x32), MTU: 1420, Parent: "is-v1"}}
+	if err := k.MakeInterface(ctx, neighbor); err != nil {
 		t.Fatal(err)
 	}
 	s.sh("ip link set is-c2 netns %s", other.path())
@@ -92,7 +92,7 @@ func TestLinuxDisconnect(t *testing.T) {
 
 // A fenced interface on a parent answers nothing, not even ARP and ND. Reconnect restores it, including its routes. The
 // interface is identified by its MAC address, or by its alias if it shares the parent's address.
-func TestLinuxDisconnectInALAN(t *testing.T) {
+func TestLinuxFenceOnLAN(t *testing.T) {
 	t.Parallel()
 	for _, link := range []kernel.Link{
 		{Kind: kernel.Macvlan, MAC: mac(0x31)},
@@ -106,7 +106,7 @@ func TestLinuxDisconnectInALAN(t *testing.T) {
 			s.sh("ip link add eth0 type veth peer name port netns %s; ip link set eth0 up", lan.path())
 			lan.sh("ip addr add 10.0.0.1/24 dev port; ip addr add fd02::1/64 dev port nodad; ip link set port up")
 			k := s.open()
-			if !makes(t, k, link.Kind) {
+			if !supportsKind(t, k, link.Kind) {
 				return
 			}
 			link.Name, link.Parent, link.MTU = "is-e0123456789", "eth0", 1500
@@ -117,11 +117,11 @@ func TestLinuxDisconnectInALAN(t *testing.T) {
 			if err := k.MakeInterface(ctx, h); err != nil {
 				t.Fatal(err)
 			}
-			take(s, box, link.Name, "eth0", "10.0.0.31/24", "fd02::31/64")
+			moveToSandbox(s, box, link.Name, "eth0", "10.0.0.31/24", "fd02::31/64")
 			box.sh("ip route add default via 10.0.0.1; ip -6 route add default via fd02::1")
 			routes := func() string { return box.sh("ip route; ip -6 route show default") }
 			before := routes()
-			for range spared(2, 1) {
+			for range fullOrShort(2, 1) {
 				await(t, "a ping reply", func() error {
 					_, err := lan.try("ping -c1 -W1 10.0.0.31; ping -c1 -W1 fd02::31")
 					return err
@@ -193,7 +193,7 @@ func modes(kind kernel.Kind) (out []linkMode) {
 					l.Flag = word
 				}
 			}
-			out = append(out, linkMode{l, []string{fmt.Sprintf("ipvlan  mode %s %s", orWord(l.Mode, "l2"), orWord(l.Flag, "bridge"))}})
+			out = append(out, linkMode{l, []string{fmt.Sprintf("ipvlan  mode %s %s", orDefault(l.Mode, "l2"), orDefault(l.Flag, "bridge"))}})
 		}
 		return out
 	}
@@ -201,7 +201,7 @@ func modes(kind kernel.Kind) (out []linkMode) {
 	for _, mode := range []string{"", "bridge", "private", "vepa", "source", "passthru"} {
 		l := l
 		l.Mode = mode
-		shows := []string{"macvlan mode " + orWord(mode, "bridge")}
+		shows := []string{"macvlan mode " + orDefault(mode, "bridge")}
 		switch mode {
 		case "passthru":
 			l.MAC = cluster.MAC{}
@@ -217,7 +217,7 @@ func modes(kind kernel.Kind) (out []linkMode) {
 	return out
 }
 
-func orWord(word, otherwise string) string {
+func orDefault(word, otherwise string) string {
 	if word == "" {
 		return otherwise
 	}
@@ -232,7 +232,7 @@ func TestLinuxMacvlansInSandboxes(t *testing.T) {
 		t.Run(string(kind), func(t *testing.T) {
 			s := newSpace(t)
 			s.parent()
-			if !makes(t, s.open(), kind) {
+			if !supportsKind(t, s.open(), kind) {
 				return
 			}
 			all := modes(kind)
@@ -240,7 +240,7 @@ func TestLinuxMacvlansInSandboxes(t *testing.T) {
 			for _, c := range all {
 				switch c.link.Mode + c.link.Flag { // only these modes behave differently enough to need the full test
 				case "", "source", "passthru", "l3sprivate":
-					t.Run("life "+c.link.Mode+c.link.Flag, func(t *testing.T) { lifeOf(t, c) })
+					t.Run("life "+c.link.Mode+c.link.Flag, func(t *testing.T) { testLifecycle(t, c) })
 				}
 			}
 		})
@@ -250,7 +250,7 @@ func TestLinuxMacvlansInSandboxes(t *testing.T) {
 // child returns the expected kernel.Child for c in the given sandbox.
 func (c linkMode) child(sandbox string) kernel.Child {
 	return kernel.Child{
-		Name: "eth0", Kind: c.link.Kind, Mode: orWord(c.link.Mode, defaultMode[c.link.Kind]), Flag: orWord(c.link.Flag, defaultFlag[c.link.Kind]),
+		Name: "eth0", Kind: c.link.Kind, Mode: orDefault(c.link.Mode, defaultMode[c.link.Kind]), Flag: orDefault(c.link.Flag, defaultFlag[c.link.Kind]),
 		Ours: true, Sandbox: sandbox,
 	}
 }
@@ -284,7 +284,7 @@ func inEachMode(t *testing.T, all []linkMode) {
 }
 
 // testLifecycle subjects an interface to everything that Docker, users and failures can do to it.
-func lifeOf(t *testing.T, c linkMode) {
+func testLifecycle(t *testing.T, c linkMode) {
 	ctx := context.Background()
 	s, box := newSpace(t), newSpace(t)
 	s.parent()
@@ -297,7 +297,7 @@ func lifeOf(t *testing.T, c linkMode) {
 			t.Errorf("observed %q, %v, want %q", name, err, want)
 		}
 	}
-	userspace := func(want int) {
+	expectInterfaces := func(want int) {
 		t.Helper()
 		interfaces, err := k.SandboxInterfaces(ctx)
 		if err != nil || len(interfaces) != want {
@@ -327,7 +327,7 @@ func lifeOf(t *testing.T, c linkMode) {
 		t.Errorf("restored what Docker is configuring: %t, %v", made, err)
 	}
 	box.sh("ip addr add 192.0.2.77/24 dev eth0; ip link set eth0 up")
-	userspace(1)
+	expectInterfaces(1)
 	if got := device(t, k, "eth0").Children; len(got) != 1 || got[0] != c.child(got[0].Sandbox) {
 		t.Errorf("children %+v", got)
 	}
@@ -358,7 +358,7 @@ func lifeOf(t *testing.T, c linkMode) {
 
 	// The parent is unplugged and replaced.
 	s.sh("ip link del eth0")
-	userspace(0)
+	expectInterfaces(0)
 	if made, err := k.RestoreInterface(ctx, h); made || err == nil || !strings.Contains(err.Error(), "find parent eth0") {
 		t.Errorf("restored without a parent: %t, %v", made, err)
 	}
@@ -369,7 +369,7 @@ func lifeOf(t *testing.T, c linkMode) {
 	out = box.sh("ip -d link show eth0; ip addr show eth0; ip route show default")
 	contains(t, out, append(c.shows[:1:1], "mtu 1350", "inet 192.0.2.77/24", "inet6 fd02::77/64", ",UP", "default dev eth0 scope link")...)
 	observed("eth0")
-	userspace(1)
+	expectInterfaces(1)
 
 	// The interface is still recognized after it is renamed inside the container.
 	box.sh("ip link set eth0 down; ip link set eth0 name net7; ip link set eth0 up 2>/dev/null || ip link set net7 up")

@@ -23,7 +23,7 @@ import (
 func connect(t *testing.T, from *host, l net.Listener) (client, server net.Conn) {
 	t.Helper()
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{Port: 40000}, Timeout: 10 * time.Second, KeepAlive: -1}
-	err := from.box.In(func() (err error) { client, err = dialer.Dial("tcp", l.Addr().String()); return err })
+	err := from.container.In(func() (err error) { client, err = dialer.Dial("tcp", l.Addr().String()); return err })
 	if err == nil {
 		server, err = l.Accept()
 	}
@@ -40,7 +40,7 @@ func connect(t *testing.T, from *host, l net.Listener) (client, server net.Conn)
 }
 
 // sendBulk sends the given number of megabytes and waits until they have arrived.
-func pour(t *testing.T, from, to net.Conn, megabytes int) {
+func sendBulk(t *testing.T, from, to net.Conn, megabytes int) {
 	t.Helper()
 	go func() {
 		b := make([]byte, 1<<20)
@@ -58,27 +58,27 @@ func pour(t *testing.T, from, to net.Conn, megabytes int) {
 }
 
 // sendBulkFast sends data until the fast path has forwarded more than one TCP window.
-func pourFast(t *testing.T, from, to net.Conn, h *host) {
+func sendBulkFast(t *testing.T, from, to net.Conn, h *host) {
 	t.Helper()
 	out, in := h.programs.PacketCounts()
 	lantest.Await(t, "the fast path", func() error {
-		pour(t, from, to, 32)
+		sendBulk(t, from, to, 32)
 		if nowOut, nowIn := h.programs.PacketCounts(); nowOut == out || nowIn == in {
 			return errors.New("one direction is not on the fast path")
 		}
 		return nil
 	})
-	pour(t, from, to, 64)
+	sendBulk(t, from, to, 64)
 }
 
 // The approval of a connection does not apply to the next connection that uses the same port.
-func TestPortUsedAgain(t *testing.T) {
+func TestPortReuse(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
-	l := listen(t, b.box, "10.0.2.2:80")
+	l := listen(t, b.container, "10.0.2.2:80")
 	for range 4 {
 		client, server := connect(t, a, l)
-		pourFast(t, server, client, a)
+		sendBulkFast(t, server, client, a)
 		client.Close()
 		awaitReset(t, server)
 	}
@@ -97,16 +97,16 @@ func awaitReset(t *testing.T, c net.Conn) {
 func TestResetAfterGigabytes(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
-	client, server := connect(t, a, listen(t, b.box, "10.0.2.2:80"))
-	pourFast(t, server, client, a)
-	pour(t, server, client, 2200)
+	client, server := connect(t, a, listen(t, b.container, "10.0.2.2:80"))
+	sendBulkFast(t, server, client, a)
+	sendBulk(t, server, client, 2200)
 	server.Close()
 	awaitReset(t, client)
 }
 
 // The conntrack entry of an idle connection keeps a timeout of several days, even if the process exits, or is killed
 // and replaced.
-func TestIdle(t *testing.T) {
+func TestIdleConnectionKeepsTimeout(t *testing.T) {
 	for name, then := range map[string]func(*testing.T, *host){
 		"running": func(*testing.T, *host) {},
 		"stopped": func(_ *testing.T, h *host) { h.programs.Close() },
@@ -120,8 +120,8 @@ func TestIdle(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			a, b := pair(t)
-			client, server := connect(t, a, listen(t, b.box, "10.0.2.2:80"))
-			pourFast(t, server, client, a)
+			client, server := connect(t, a, listen(t, b.container, "10.0.2.2:80"))
+			sendBulkFast(t, server, client, a)
 			var k flowKey // gets the five-minute timeout that such connections sometimes end up with
 			if err := a.programs.Maps["eased"].NextKey(nil, &k); err != nil {
 				t.Fatal(err)
@@ -130,14 +130,14 @@ func TestIdle(t *testing.T) {
 				t.Fatal(err)
 			}
 			then(t, a)
-			lantest.Await(t, "a timeout of several days", a.keeps)
-			pour(t, client, server, 1)
+			lantest.Await(t, "a timeout of several days", a.checkLongTimeout)
+			sendBulk(t, client, server, 1)
 		})
 	}
 }
 
 // checkLongTimeout returns an error unless the only TCP conntrack entry has a timeout of several days.
-func (h *host) keeps() error {
+func (h *host) checkLongTimeout() error {
 	var protocol, seconds int
 	entry := strings.TrimSpace(h.Sh("conntrack -L -p tcp"))
 	if _, err := fmt.Sscanf(entry[max(0, strings.Index(entry, "tcp ")):], "tcp %d %d", &protocol, &seconds); err != nil || seconds < 400000 {
@@ -147,14 +147,14 @@ func (h *host) keeps() error {
 }
 
 // Connections that have a conntrack helper or are in another conntrack zone stay on the kernel path.
-func TestNotAllowed(t *testing.T) {
+func TestHelpersAndZonesUseKernelPath(t *testing.T) {
 	for _, target := range []string{"--zone 5", "--helper ftp"} {
 		t.Run(target, func(t *testing.T) {
 			t.Parallel()
 			a, b := pair(t)
 			a.Sh("iptables-nft -t raw -A PREROUTING -p tcp -j CT %s", target)
-			client, server := connect(t, a, listen(t, b.box, "10.0.2.2:21"))
-			pourFast(t, server, client, b)
+			client, server := connect(t, a, listen(t, b.container, "10.0.2.2:21"))
+			sendBulkFast(t, server, client, b)
 			if out, in := a.programs.PacketCounts(); out+in > 0 {
 				t.Errorf("%d and %d packets took the fast path", out, in)
 			}
@@ -163,17 +163,17 @@ func TestNotAllowed(t *testing.T) {
 }
 
 // The programs stop forwarding when their process stops, because nothing checks new firewall rules any more.
-func TestUntended(t *testing.T) {
+func TestWatchdogStopsFastPath(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t)
-	echo(t, b.box, "10.0.2.2:53")
-	c := dial(t, a.box, "udp", "10.0.2.2:53")
-	until(t, c, a, b)
+	echo(t, b.container, "10.0.2.2:53")
+	c := dial(t, a.container, "udp", "10.0.2.2:53")
+	awaitFastPath(t, c, a, b)
 	a.programs.manager.stop()
 	lantest.Await(t, "the kernel path", func() error {
 		before, _ := a.programs.PacketCounts()
 		for range 1000 {
-			if err := ask(c, 100); err != nil {
+			if err := roundTrip(c, 100); err != nil {
 				return err
 			}
 		}
@@ -200,8 +200,8 @@ func BenchmarkFlows(b *testing.B) {
 				}
 				var clients []*net.UDPConn
 				for n := range side {
-					echo(b, right.box, fmt.Sprintf("10.0.2.2:%d", 20000+n))
-					if err := left.box.In(func() error {
+					echo(b, right.container, fmt.Sprintf("10.0.2.2:%d", 20000+n))
+					if err := left.container.In(func() error {
 						c, err := net.ListenUDP("udp4", nil)
 						clients = append(clients, c)
 						return err
@@ -255,7 +255,7 @@ func BenchmarkConnections(b *testing.B) {
 				h.detach(b, "u0", "c0")
 			}
 		}
-		l := listen(b, right.box, "10.0.2.2:80")
+		l := listen(b, right.container, "10.0.2.2:80")
 		go func() {
 			for {
 				c, err := l.Accept()
@@ -266,7 +266,7 @@ func BenchmarkConnections(b *testing.B) {
 			}
 		}()
 		connect[i] = func() {
-			if err := left.box.In(func() error { // runs on one locked thread
+			if err := left.container.In(func() error { // runs on one locked thread
 				buffer := make([]byte, 1)
 				for range 1000 {
 					c, err := net.Dial("tcp", "10.0.2.2:80")
@@ -292,9 +292,9 @@ func BenchmarkConnections(b *testing.B) {
 	for b.Loop() {
 		var took [2]time.Duration
 		for i := range took {
-			before := spent()
+			before := cpuTime()
 			connect[i]()
-			took[i] = spent() - before
+			took[i] = cpuTime() - before
 		}
 		ratios = append(ratios, took[0].Seconds()/took[1].Seconds())
 	}
@@ -305,7 +305,7 @@ func BenchmarkConnections(b *testing.B) {
 }
 
 // cpuTime returns the CPU time of this process, which runs both the client and the server.
-func spent() time.Duration {
+func cpuTime() time.Duration {
 	var u unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &u)
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
