@@ -25,8 +25,8 @@
 #define LABEL_RECEIVED bpf_htons(0xba7f)
 
 #define RECENT (2 * VALID)
-#define OFFER_TIME (4 * VALID)    /* how long an offer is honored; the other host may learn late that it has ended */
-#define RETRY_TIME (100 * VALID)  /* delay before trying again after bare packets did not arrive */
+#define OFFER_TIME (4 * VALID)   /* how long an offer is honored; the other host may learn late that it has ended */
+#define RETRY_TIME (100 * VALID) /* delay before trying again after bare packets did not arrive */
 
 /* The addresses of a local and a remote container. IPv4 addresses are stored as ::ffff:a.b.c.d. */
 struct pair {
@@ -35,16 +35,16 @@ struct pair {
 
 /* The state of a container pair. Each timestamp except tried is that of the latest packet that fits the description. */
 struct pair_state {
-	__u64 out;                            /* sent on the kernel path with an offer to accept bare packets */
-	__u64 in;                             /* received on the kernel path */
-	__u64 invited;                        /* received on the kernel path with an offer from the other host */
-	__u64 got;                            /* received bare */
-	__u64 tried;                          /* first packet sent bare since the other host last confirmed receipt; 0 if none */
-	__u64 refused;                        /* received with a label showing that no bare packets had arrived */
-	__u32 vxlan, wireguard;               /* interface indexes */
-	__u8 own[ETH_ALEN], other[ETH_ALEN];  /* MAC addresses */
-	__u16 probing;                        /* a probe is in flight */
-	__u16 length;                         /* like length in struct flow */
+	__u64 out;                           /* sent on the kernel path with an offer to accept bare packets */
+	__u64 in;                            /* received on the kernel path */
+	__u64 invited;                       /* received on the kernel path with an offer from the other host */
+	__u64 got;                           /* received bare */
+	__u64 tried;                         /* first packet sent bare since the other host last confirmed receipt; 0 if none */
+	__u64 refused;                       /* received with a label showing that no bare packets had arrived */
+	__u32 vxlan, wireguard;              /* interface indexes */
+	__u8 own[ETH_ALEN], other[ETH_ALEN]; /* MAC addresses */
+	__u16 probing;                       /* a probe is in flight */
+	__u16 length;                        /* like length in struct flow */
 };
 
 /* The headers of a VXLAN packet inside WireGuard, up to and including the inner Ethernet header. */

@@ -27,18 +27,18 @@
 #include <bpf/bpf_endian.h>
 #include <bpf/bpf_helpers.h>
 
-#define NEXT (-1)  /* TCX_NEXT (same as TC_ACT_UNSPEC): continue with other programs, then the stack */
-#define DROP 2     /* TC_ACT_SHOT */
+#define NEXT (-1) /* TCX_NEXT (same as TC_ACT_UNSPEC): continue with other programs, then the stack */
+#define DROP 2    /* TC_ACT_SHOT */
 
 #define DECAP_L4_UDP (1ULL << 10) /* BPF_F_ADJ_ROOM_DECAP_L4_UDP, which older headers lack */
 
-#define VALID 600000000ULL       /* ns for which a packet on the kernel path validates its flow; the maximum delay of a new rule */
-#define PROBE (VALID / 2)        /* after this time, the next packet is sent through the stack as a probe */
-#define SAMPLE_RATE 16           /* mark one in this many non-GSO packets of a new flow; short flows are not worth the overhead */
-#define MIN_SAMPLES 4            /* marked packets after which a flow is worth the cost of updating conntrack */
+#define VALID 600000000ULL /* ns for which a packet on the kernel path validates its flow; the maximum delay of a new rule */
+#define PROBE (VALID / 2)  /* after this time, the next packet is sent through the stack as a probe */
+#define SAMPLE_RATE 16     /* mark one in this many non-GSO packets of a new flow; short flows are not worth the overhead */
+#define MIN_SAMPLES 4      /* marked packets after which a flow is worth the cost of updating conntrack */
 
-#define FRAGMENT bpf_htons(0x3fff)  /* frag_off bits: more fragments, and the fragment offset */
-#define ECN 3                       /* ECN mask in tos, followed by its values (RFC 3168) */
+#define FRAGMENT bpf_htons(0x3fff) /* frag_off bits: more fragments, and the fragment offset */
+#define ECN 3                      /* ECN mask in tos, followed by its values (RFC 3168) */
 #define ECT0 2
 #define ECT1 1
 #define CE 3
@@ -66,8 +66,8 @@ struct packet {
 	struct key key;
 	__u32 length; /* IP length, per segment for GSO; 0 if the packet must take the kernel path */
 	__u8 ttl, tos;
-	__u8 seq_top;   /* TCP only: the top three bits of the sequence number */
-	__u8 control;   /* the packet may open or close a connection */
+	__u8 seq_top; /* TCP only: the top three bits of the sequence number */
+	__u8 control; /* the packet may open or close a connection */
 };
 
 /* Identifies the remote VTEP, local VTEP and VNI of incoming VXLAN packets over IPv4. */
@@ -77,24 +77,24 @@ struct sender {
 
 /* Describes a marked packet while it passes through the stack. */
 struct marked {
-	__u32 hash;            /* hash of the fields that must match when the packet leaves the stack */
-	__u32 link;            /* incoming interface */
-	struct sender sender;  /* set for VXLAN packets */
-	__u32 label;           /* flow label of a VXLAN packet inside WireGuard */
+	__u32 hash;           /* hash of the fields that must match when the packet leaves the stack */
+	__u32 link;           /* incoming interface */
+	struct sender sender; /* set for VXLAN packets */
+	__u32 label;          /* flow label of a VXLAN packet inside WireGuard */
 };
 
 struct flow {
-	__u64 valid_from;   /* when a packet last completed the kernel path */
-	__u64 since;        /* when the first packet did; distinguishes the flow from earlier ones with the same key */
-	__u64 requested;    /* when approval was last requested from the plugin */
-	__u32 to;           /* outgoing interface: the uplink, or the host end of a container's veth */
-	__u32 length;       /* length of the last packet on the kernel path; longer ones must take that path first */
+	__u64 valid_from; /* when a packet last completed the kernel path */
+	__u64 since;      /* when the first packet did; distinguishes the flow from earlier ones with the same key */
+	__u64 requested;  /* when approval was last requested from the plugin */
+	__u32 to;         /* outgoing interface: the uplink, or the host end of a container's veth */
+	__u32 length;     /* length of the last packet on the kernel path; longer ones must take that path first */
 	__u32 priority;
 	__u8 macs[12]; /* destination and source MAC addresses of outgoing packets */
 	__u8 tos, seq_top;
-	__u8 open;     /* the flow is on the fast path */
-	__u8 probing;  /* a probe is in flight */
-	__u8 seen;     /* number of marked packets seen before open was set */
+	__u8 open;    /* the flow is on the fast path */
+	__u8 probing; /* a probe is in flight */
+	__u8 seen;    /* number of marked packets seen before open was set */
 };
 
 /* A request to the plugin to approve a flow. */
