@@ -414,8 +414,8 @@ func (r recorder) lags(boxes []*box, joined map[string]time.Time) (made, done []
 	}
 	for _, b := range boxes {
 		begin, seen := links[b.host][b.mac]
-		end, told := joined[b.id]
-		if !seen || !told {
+		end, isJoined := joined[b.id]
+		if !seen || !isJoined {
 			return nil, nil, fmt.Errorf("%s never had an interface with the address %s of %s, or its Join event is missing", b.host.Name, b.mac, b.name)
 		}
 		for h := range r.changes {

@@ -517,15 +517,15 @@ func leaveCluster(t *testing.T, s *site) {
 		t.Errorf("leave with a running container succeeds: %s", out)
 	}
 	removeBoxes(t, b)
-	for _, try := range []struct{ commands, told string }{
+	for _, try := range []struct{ command, remedy string }{
 		{"isthmus leave", "docker network rm"},
 		{"isthmus node rm " + h.Name, "isthmus leave"},
 	} {
-		_, err := h.Exec(t.Context(), "sh", "-c", try.commands)
+		_, err := h.Exec(t.Context(), "sh", "-c", try.command)
 		if err == nil {
-			t.Fatalf("%s: not refused", try.commands)
+			t.Fatalf("%s: not refused", try.command)
 		}
-		if err := runRemedy(t.Context(), err.Error(), try.told, h); err != nil {
+		if err := runRemedy(t.Context(), err.Error(), try.remedy, h); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -230,7 +230,7 @@ func (x *transfers) checkTransfers(t *testing.T, w mtuSetup) {
 			eventually(t, time.Minute, func() error {
 				out, err := isthmus(t.Context(), from.host, "status")
 				if err == nil && !regexp.MustCompile(strings.TrimRight(to.ip4, "0123456789")+`0/24.*IPv6 (needs|requires)`).MatchString(out) {
-					err = fmt.Errorf("nothing is said of IPv6 in %s: %s", n.name, out)
+					err = fmt.Errorf("status reports no IPv6 problem for %s: %s", n.name, out)
 				}
 				return err
 			})

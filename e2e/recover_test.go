@@ -213,7 +213,7 @@ func restoreBackup(t *testing.T, s *site) {
 		return slices.ContainsFunc(done.Heard, func(h struct{ Name string }) bool { return h.Name == name })
 	}
 	if done.Cluster != was || !received(survivor.Name) || len(done.Fenced) != len(lost) || len(done.Refused) > 0 {
-		t.Errorf("restored %s; want cluster %s, %s heard, the former selves of the %d others fenced, and no claim refused", out, was, survivor.Name, len(lost))
+		t.Errorf("restored %s; want cluster %s, a response from %s, the previous identities of the %d other hosts fenced, and no claim refused", out, was, survivor.Name, len(lost))
 	}
 	for _, h := range s.Hosts() {
 		eventually(t, 60*time.Second, func() error {

@@ -271,7 +271,7 @@ func (r *routes) publish(t *testing.T, h *lab.Host, network, apart string) {
 				err := retry(10*time.Second, 200*time.Millisecond, func() error {
 					out, err := from(t.Context(), "sh", "-exc", strings.Join(script, "\n"))
 					if err == nil && strings.Count(out, "web ") != len(addresses) {
-						err = errors.New("somebody else answered")
+						err = errors.New("the wrong container answered")
 					}
 					if err != nil {
 						return fmt.Errorf("%s asks %s: %w: %s", who, addresses, err, out)
@@ -346,7 +346,7 @@ func (r *routes) spoof(t *testing.T) {
 	received := neighbor.begin(t, "box", "recv", "--count", "1", "--iface", "eth0")
 	spoofer.must(t, "sh", "-ec", "for to in 255.255.255.255 ff02::1; do box send --iface eth0 $to cast; done; box send "+neighbor.ip4+" last")
 	if out, err := received.wait(20 * time.Second); err != nil || !strings.Contains(out, `"last"`) {
-		t.Errorf("a neighbour in mode routed heard what was for all: %v %s", err, out)
+		t.Errorf("a neighbor in mode routed received a broadcast: %v %s", err, out)
 	}
 
 	c, err := to.host.Capture(t.Context(), "eth0", "src host 10.62.99.99 or src host "+neighbor.ip4+" or src host "+neighbor.ip6)
@@ -361,7 +361,7 @@ func (r *routes) spoof(t *testing.T) {
 		}
 	}
 	if seen, err := c.Stop(t.Context()); err != nil || len(seen) != 0 {
-		t.Errorf("it left the host: %v %v", seen, err)
+		t.Errorf("a spoofed packet left the host: %v %v", seen, err)
 	}
 
 	for _, b := range []*box{r.boxes["gw"][0], neighbor} {

@@ -176,7 +176,7 @@ func (r *routes) published(t *testing.T, network string) {
 	eventually(t, time.Minute, func() error {
 		out, err := r.Host(2).Exec(t.Context(), "box", "get", "http://"+r.Host(1).IP().String()+":8081/")
 		if err == nil && !strings.HasPrefix(out, "web ") {
-			err = fmt.Errorf("port of a container in %s: somebody else answers: %q", network, out)
+			err = fmt.Errorf("port of a container in %s: the wrong container answers: %q", network, out)
 		}
 		return err
 	})

@@ -96,8 +96,8 @@ func Run(ctx context.Context, d Disk, payload, console string, jobs []Job, r Rea
 		if ctx.Err() != nil {
 			err = context.Cause(ctx)
 		}
-		said, _ := os.ReadFile(console)
-		return fmt.Errorf("machine with Debian %s: %w; last console output:\n%s", d.Release, err, tail(said, 40))
+		output, _ := os.ReadFile(console)
+		return fmt.Errorf("machine with Debian %s: %w; last console output:\n%s", d.Release, err, tail(output, 40))
 	}
 	return nil
 }

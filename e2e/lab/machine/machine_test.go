@@ -63,18 +63,18 @@ func TestFollow(t *testing.T) {
 	for _, c := range []struct {
 		name, says string
 		jobs       int
-		told       []string
+		calls      []string
 		fail       error
 		err        string
 	}{
 		{name: "two jobs", jobs: 2,
-			says: "noise\n@X up 6.1.0-50\na\n@X end 0\n@Xb\n@X 12\n@X end 2\nlate\n",
-			told: []string{"begin 0", "a", "end 0", "begin 1", "@Xb", "@X 12", "end 2"}},
+			says:  "noise\n@X up 6.1.0-50\na\n@X end 0\n@Xb\n@X 12\n@X end 2\nlate\n",
+			calls: []string{"begin 0", "a", "end 0", "begin 1", "@Xb", "@X 12", "end 2"}},
 		{name: "down before it is up", jobs: 1, says: "noise\n", err: "0 of 1 jobs"},
 		{name: "down between jobs", jobs: 2, says: "@X up 6.1.0-50\n@X end 0\nhalf",
-			told: []string{"begin 0", "end 0", "begin 1"}, err: "1 of 2 jobs"},
+			calls: []string{"begin 0", "end 0", "begin 1"}, err: "1 of 2 jobs"},
 		{name: "reader fails", jobs: 1, says: "@X up 6.1.0-50\na\nb\n@X end 0\n",
-			told: []string{"begin 0", "a"}, fail: broken, err: "broken"},
+			calls: []string{"begin 0", "a"}, fail: broken, err: "broken"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r := &recorder{fail: c.fail}
@@ -82,8 +82,8 @@ func TestFollow(t *testing.T) {
 			if (c.err == "") != (err == nil) || err != nil && !strings.Contains(err.Error(), c.err) {
 				t.Errorf("error %v, want %q", err, c.err)
 			}
-			if !slices.Equal(r.calls, c.told) {
-				t.Errorf("reader got %q, want %q", r.calls, c.told)
+			if !slices.Equal(r.calls, c.calls) {
+				t.Errorf("reader got %q, want %q", r.calls, c.calls)
 			}
 			if strings.Contains(c.says, "up") && version != "6.1.0-50" {
 				t.Errorf("kernel %q is up", version)
