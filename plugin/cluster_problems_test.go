@@ -346,11 +346,11 @@ func TestWatch(t *testing.T) {
 	var networks []struct{ Device string }
 	h.get("networks", &networks)
 	h.kernel.Delete(kernel.Link{Name: networks[0].Device}.Key())
-	h.await("the repair is reported", screen.has("network 10.32.0.0/16: "+networks[0].Device+" (vxlan) was deleted and has been recreated\n"))
+	h.await("the repair is reported", screen.has("network 10.32.0.0/16: "+networks[0].Device+" (vxlan) was deleted; recreated by isthmus\n"))
 
 	h.stop()
 	h.start()
-	h.await("the stream resumes after the restart", screen.has("has been recreated", stopText, "isthmus  started\n"))
+	h.await("the stream resumes after the restart", screen.has("recreated by isthmus", stopText, "isthmus  started\n"))
 	interrupt()
 	if err := <-done; err != nil {
 		t.Errorf("Ctrl-C: %v", err)

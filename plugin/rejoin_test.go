@@ -232,7 +232,7 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	t.Parallel()
 	log := logrus.New()
 	log.SetOutput(io.Discard)
-	const want = "the registry of the cluster was rebuilt (generation 2)"
+	const want = "the cluster state was rebuilt (generation 2)"
 	h := newHosts(t, 1, "")[0]
 	if err := os.MkdirAll(h.cfg.State, 0o700); err != nil {
 		t.Fatal(err)
@@ -255,7 +255,7 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	go func() { done <- n.driver.Run(ctx) }()
 	// A host that holds no addresses is not fenced.
 	if err := n.fencer.prepare(ctx, 1); err != nil || n.driver.Status().CutOff != "" {
-		t.Errorf("%v, cut off for %q", err, n.driver.Status().CutOff)
+		t.Errorf("%v, fence reason is %q", err, n.driver.Status().CutOff)
 	}
 	if err := n.ipam.Adopt(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.9.0.0/24")}, netip.MustParseAddr("10.9.0.2"), "web"); err != nil {
 		t.Fatal(err)
@@ -264,14 +264,14 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	shortCtx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	if err := n.fencer.prepare(shortCtx, 2); err == nil {
-		t.Error("ready although its containers may not be cut off")
+		t.Error("ready although its containers may not be fenced")
 	}
 	h.kernel.Heal()
 	if err := n.fencer.prepare(ctx, 2); err != nil {
 		t.Fatal(err)
 	}
 	if why := n.driver.Status().CutOff; !strings.HasPrefix(why, want) {
-		t.Errorf("cut off for %q", why)
+		t.Errorf("fence reason is %q", why)
 	}
 	stop()
 	if err := errors.Join(<-done, n.discard()); err != nil {
@@ -279,7 +279,7 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	}
 	n = open()
 	if why := n.driver.Status().CutOff; !strings.HasPrefix(why, want) {
-		t.Errorf("started again: cut off for %q", why)
+		t.Errorf("started again: fence reason is %q", why)
 	}
 	if err := n.discard(); err != nil {
 		t.Fatal(err)
