@@ -23,25 +23,25 @@ func registered(n byte, session uint64, tombstone bool) cluster.Host {
 	return cluster.Host{ID: cluster.HostID(name), Name: name, VTEP: netip.AddrFrom4([4]byte{192, 0, 2, n}), Session: session, Tombstone: tombstone}
 }
 
-// TestForgottenHost: what leads to it and what admits it goes at once, also
-// before the news have settled, and comes back with it.
-func TestForgottenHost(t *testing.T) {
+// TestRemovedHostLosesAccess checks that the entries and firewall rules for a host that was removed from the cluster
+// are deleted immediately, even before gossip has converged, and are restored when the host rejoins.
+func TestRemovedHostLosesAccess(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.ledger.register(registered(2, 5, false))
-	h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
-	h.heard.say("host3", cluster.Record{Network: 1}, remote(1, "new", "10.1.0.4", "02:00:00:00:03:04"))
+	h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host3", cluster.Record{Network: 1}, remote(1, "new", "10.1.0.4", "02:00:00:00:03:04"))
 	h.awaitHas("neigh 10.1.0.3")
 	h.awaitHas("neigh 10.1.0.4")
 	h.contains("guard admit peer 192.0.2.2")
 	h.contains("guard admit peer 192.0.2.3")
 	h.contains("guard drop-strangers tunnel 192.0.2.1:8475")
 
-	// Nothing is heard any more, and the plugin begins anew.
+	// Restart the plugin with no gossip data.
 	h.stop()
-	h.heard.change(func() { h.heard.settled, h.heard.streams = false, map[cluster.HostID]cluster.Stream{} })
+	h.gossip.change(func() { h.gossip.converged, h.gossip.streams = false, map[cluster.HostID]cluster.Stream{} })
 	h.kernel.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: netip.MustParseAddr("192.0.2.77")})
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.ok(h.loop.Sync(context.Background(), 0))
 	h.contains("neigh 10.1.0.3")
 	h.contains("guard admit peer 192.0.2.77")
@@ -53,14 +53,14 @@ func TestForgottenHost(t *testing.T) {
 		h.contains("neigh 10.1.0.4")
 		h.contains("guard admit peer 192.0.2.3")
 		h.contains("guard admit peer 192.0.2.77")
-		h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+		h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 		h.ok(h.loop.Sync(context.Background(), 0))
 		h.lacks("192.0.2.2\n")
 		h.ledger.register(registered(2, 9, false))
 		h.awaitHas("neigh 10.1.0.3")
 		h.contains("guard admit peer 192.0.2.2")
 	}
-	h.heard.change(func() { h.heard.settled = true })
+	h.gossip.change(func() { h.gossip.converged = true })
 	h.awaitNot("192.0.2.77")
 	h.ok(h.delete("app"))
 	if left := h.kernel.String(); left != "" {
@@ -68,13 +68,13 @@ func TestForgottenHost(t *testing.T) {
 	}
 }
 
-// TestDuplicateIsLoud: two hosts with another IPAM driver chose one address.
-// Each says so once, with the same words, and it is a problem while it lasts.
-func TestDuplicateIsLoud(t *testing.T) {
+// TestDuplicateAddressIsReported checks the case in which two hosts with a third-party IPAM driver assign the same
+// address. Both hosts must report the same problem once, for as long as the conflict lasts.
+func TestDuplicateAddressIsReported(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("app", []string{"other|10.1.0.0/16"}, "ipam=foreign"))
 	h.run("0123456789abcdef0123456789abcdef", "app", "10.1.0.2/16")
-	h.heard.say("host2", remote(1, "fedcba9876543210fedcba9876543210", "10.1.0.2", "02:00:00:00:02:02"))
+	h.gossip.announce("host2", remote(1, "fedcba9876543210fedcba9876543210", "10.1.0.2", "02:00:00:00:02:02"))
 	const want = "network 10.1.0.0/16: others reach only one of 0123456789ab on host1 and fedcba987654 on host2: both have the address 10.1.0.2: " +
 		"run `docker restart fedcba987654` on host2: it gets another one"
 	is := h.problem(problem.ContainerTwice, want)
@@ -86,7 +86,7 @@ func TestDuplicateIsLoud(t *testing.T) {
 		t.Errorf("%d problems of the network", n)
 	}
 	h.lacks("neigh 10.1.0.2")
-	// The other host's plan, of the same two records.
+	// Compute the other host's plan from the same two records.
 	in, v := h.store.Intent(), h.planInput()
 	local := plan.Make(in, v).Records
 	v.Host, v.VTEP = "host2", netip.MustParseAddr("192.0.2.2")
@@ -100,10 +100,10 @@ func TestDuplicateIsLoud(t *testing.T) {
 	if p := plan.Make(theirs, v).Problems; len(p) != 1 || p[0].String() != want || p[0].On != problem.Here || !p[0].About("host1") {
 		t.Errorf("the other host says %v", p)
 	}
-	h.heard.say("host2")
+	h.gossip.announce("host2")
 	h.await("it is none any more", func() bool { return !is() })
 	h.ok(h.loop.Sync(context.Background(), 0))
-	h.heard.say("host2", remote(1, "fedcba9876543210fedcba9876543210", "10.1.0.2", "02:00:00:00:02:02"))
+	h.gossip.announce("host2", remote(1, "fedcba9876543210fedcba9876543210", "10.1.0.2", "02:00:00:00:02:02"))
 	h.await("it is one again", is)
 }
 
@@ -114,16 +114,16 @@ func (h *host) networkProblems() (n int) {
 	return n
 }
 
-// TestUnleasedRecord: an address goes to who leases it, as soon as the registry
-// says so.
+// TestUnleasedRecord checks that a remote record is ignored as soon as the cluster state shows that another host leases
+// its address.
 func TestUnleasedRecord(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	pool := pools("10.1.0.0/16")[0]
 	r := remote(1, "db", "10.1.0.3", "02:00:00:00:02:03")
 	r.Lease4 = 50
-	h.heard.say("host2", cluster.Record{Network: 1}, r)
-	h.awaitHas("neigh 10.1.0.3") // newer than what is known
+	h.gossip.announce("host2", cluster.Record{Network: 1}, r)
+	h.awaitHas("neigh 10.1.0.3") // the lease is newer than the local cluster state
 	lease := cluster.Lease{ID: 50, Pool: pool, Block: netip.MustParsePrefix("10.1.0.0/29"), Holder: "host2"}
 	h.ledger.lease(60, lease)
 	h.ok(h.loop.Sync(context.Background(), 0))
@@ -134,16 +134,17 @@ func TestUnleasedRecord(t *testing.T) {
 	h.await("it is a problem", h.problem(problem.ContainerIgnored, "646200000000 on host2: its address 10.1.0.3 belongs to host3"))
 }
 
-// TestCutOff: the endpoint on it is cut off and nothing is told of it, who
-// has the address now is reached, and a person is told what to do; all reverts.
-func TestCutOff(t *testing.T) {
+// TestFenceEndpoint checks what happens when the lease for an endpoint's address is lost: the endpoint is fenced and
+// withdrawn from gossip, the new owner of the address becomes reachable, and the user is shown a remedy. Everything is
+// reverted when the lease returns.
+func TestFenceEndpoint(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
 			h := startHost(t)
 			h.app("attach=" + attach)
 			h.run("web", "app", "10.1.0.2/16 fd01::2/64")
 			h.run("bystander", "app", "10.1.0.9/16")
-			h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.2", "02:00:00:00:02:02"))
+			h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.2", "02:00:00:00:02:02"))
 			h.ok(h.loop.Sync(context.Background(), 0))
 			h.lacks("neigh 10.1.0.2")
 			cut := func() bool {
@@ -155,9 +156,9 @@ func TestCutOff(t *testing.T) {
 					down = down || ok && l.Kind == kernel.Veth && l.Down
 				}
 				web, ok := h.kernel.Interface("/s/web", "eth0")
-				bystander, remote := h.kernel.Interface("/s/bystander", "eth0")
-				if !ok || !remote || bystander.Link.Down {
-					t.Fatalf("interfaces: %v %v, the bystander %+v", ok, remote, bystander)
+				bystander, exists := h.kernel.Interface("/s/bystander", "eth0")
+				if !ok || !exists || bystander.Link.Down {
+					t.Fatalf("interfaces: %v %v, the bystander %+v", ok, exists, bystander)
 				}
 				return web.Link.Down || down
 			}
@@ -167,7 +168,7 @@ func TestCutOff(t *testing.T) {
 				h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
 				h.await("it is cut off", cut)
 				h.awaitHas("neigh 10.1.0.2 dev is-v4097 lladdr 02:00:00:00:02:02")
-				h.await("nothing is told of it", func() bool { return h.heard.told() == "net 1, 10.1.0.9" })
+				h.await("nothing is told of it", func() bool { return h.gossip.summary() == "net 1, 10.1.0.9" })
 				const want = "network 10.1.0.0/16 + fd01::/64: container web.1 reaches nobody: its address 10.1.0.2 belongs to no host by now: run `docker restart web.1`: it gets another one"
 				problems := h.Status().Problems
 				if len(problems) != 1 || problems[0].String() != want {
@@ -177,11 +178,11 @@ func TestCutOff(t *testing.T) {
 					t.Errorf("endpoints %+v", h.Endpoints())
 				}
 				h.refused(h.endpoint("late", "app", "10.1.0.2/16"), "create endpoint: address 10.1.0.2 is not leased to this host any more: start the container again, so that it gets another one")
-				_, err := h.joins("web")
+				_, err := h.callJoin("web")
 				h.refused(err, "join: address 10.1.0.2 is not leased to this host any more: start the container again, so that it gets another one")
-				if restart { // what was cut off stays so, and is known
+				if restart { // the fence must survive a restart
 					h.stop()
-					h.start(hasty)
+					h.start(fastIntervals)
 					h.ok(h.loop.Sync(context.Background(), 0))
 					if !cut() {
 						t.Error("let in by a restart")
@@ -190,7 +191,7 @@ func TestCutOff(t *testing.T) {
 				h.addresses.lose("", "", "")
 				h.await("it is let in again", func() bool { return !cut() })
 				h.await("it is told again", func() bool {
-					return h.heard.told() == "net 1, 10.1.0.2, 10.1.0.9" || h.heard.told() == "net 1, 10.1.0.9, 10.1.0.2"
+					return h.gossip.summary() == "net 1, 10.1.0.2, 10.1.0.9" || h.gossip.summary() == "net 1, 10.1.0.9, 10.1.0.2"
 				})
 				h.await("all is as before", func() bool { return h.kernel.String() == before })
 				for _, line := range h.kernel.Log() {
@@ -203,15 +204,14 @@ func TestCutOff(t *testing.T) {
 	}
 }
 
-// TestCutOffOrphan: a container of which the plugin's state, set back,
-// knows nothing is cut off too. Its mark outlives a restart after which the
-// address is leased again.
-func TestCutOffOrphan(t *testing.T) {
+// TestFenceOrphan checks that a container that is missing from the rolled-back state is also fenced. Its marker must
+// survive a restart, so that it is unfenced once the address is leased again.
+func TestFenceOrphan(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
 	h.stop()
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.ok(h.store.Edit(func(in *intent.Intent) error { delete(in.Endpoints, "web"); return nil }))
 	h.await("it is found", func() bool { return len(h.planInput().Orphans) == 1 })
 	down := func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down }
@@ -222,12 +222,12 @@ func TestCutOffOrphan(t *testing.T) {
 	}
 	h.stop()
 	h.addresses.lose("", "", "")
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.await("it is let in again", func() bool { return !down() })
 }
 
-// TestCutOffFails: that is loud, and tried again.
-func TestCutOffFails(t *testing.T) {
+// TestFenceFailureIsRetried checks that a failure to fence a container is reported and retried.
+func TestFenceFailureIsRetried(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
@@ -243,19 +243,18 @@ func TestCutOffFails(t *testing.T) {
 	h.lacks("is-e")
 }
 
-// TestHostCutOff: the endpoints are cut off and come back without any of them being
-// made anew.
-func TestHostCutOff(t *testing.T) {
+// TestHostFence checks that fencing and unfencing the host does not recreate any interfaces.
+func TestHostFence(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
 			h := startHost(t)
 			h.app("attach=" + attach)
-			h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+			h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 			h.run("web", "app", "10.1.0.2/16")
 			h.awaitHas("neigh 10.1.0.3")
 			block := cluster.Claim{Lease: 7, Pool: pools("10.1.0.0/16")[0], Block: pools("10.1.0.0/29")[0].Prefix}
 			h.addresses.claim(block)
-			h.await("the claim is published", func() bool { return h.heard.claims() == "10.1.0.0/29" })
+			h.await("the claim is published", func() bool { return h.gossip.claims() == "10.1.0.0/29" })
 			before := h.kernel.String()
 			h.kernel.ResetLog()
 
@@ -264,7 +263,7 @@ func TestHostCutOff(t *testing.T) {
 			h.lacks("fdb ")
 			h.lacks("neigh ")
 			h.contains("is-v4097 type vxlan id 4097")
-			h.await("nothing but the network is published", func() bool { return h.heard.told() == "net 1" && h.heard.claims() == "" })
+			h.await("nothing but the network is published", func() bool { return h.gossip.summary() == "net 1" && h.gossip.claims() == "" })
 			s := h.Status()
 			if s.CutOff != "its blocks wait for the cluster: see isthmus status" || !strings.Contains(s.Problems[0].String(), "containers of this host are cut off from other hosts: its blocks wait") {
 				t.Errorf("status %+v", s)
@@ -274,18 +273,18 @@ func TestHostCutOff(t *testing.T) {
 			if l := state[link("is-v4097")].(kernel.Link); !l.Down {
 				t.Errorf("still up: %s", l)
 			}
-			// No container starts, and no call waits for long.
+			// No container can start, and calls fail quickly.
 			const no = "this host's containers are cut off from other hosts: its blocks wait for the cluster: see isthmus status"
 			h.refused(h.endpoint("late", "app", "10.1.0.9/16"), "create endpoint: "+no)
-			_, err = h.joins("web")
+			_, err = h.callJoin("web")
 			h.refused(err, "join: "+no)
-			// What goes, goes.
+			// Networks can still be created and removed.
 			h.ok(h.create("other", []string{"10.2.0.0/16"}))
 			h.ok(h.delete("other"))
 
 			h.SetCutOff("")
 			h.await("all is as before", func() bool { return h.kernel.String() == before })
-			h.await("all is published again", func() bool { return h.heard.told() == "net 1, 10.1.0.2" && h.heard.claims() == "10.1.0.0/29" })
+			h.await("all is published again", func() bool { return h.gossip.summary() == "net 1, 10.1.0.2" && h.gossip.claims() == "10.1.0.0/29" })
 			for _, line := range h.kernel.Log() {
 				if strings.Contains(line, "link is-v4097") && !strings.HasPrefix(line, "set ") || strings.HasPrefix(line, "restore") {
 					t.Errorf("made anew: %s", line)
@@ -298,33 +297,34 @@ func TestHostCutOff(t *testing.T) {
 	}
 }
 
-// TestHostCutOffForAMoment: what is asked for during a start waits for its end.
-func TestHostCutOffForAMoment(t *testing.T) {
+// TestCallsWaitForBriefFence checks that a call made while the host is briefly fenced at startup waits for the fence to
+// be lifted.
+func TestCallsWaitForBriefFence(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	patient := hasty
+	patient := fastIntervals
 	patient.unfenceWait = time.Minute
 	h.restart(patient)
 	h.SetCutOff("its blocks wait for the cluster")
 	done := make(chan error, 1)
 	go func() { done <- h.endpoint("web", "app", "10.1.0.2/16") }()
-	h.ok(h.loop.Sync(context.Background(), 0)) // time enough to begin
+	h.ok(h.loop.Sync(context.Background(), 0)) // gives the call time to start
 	h.SetCutOff("")
 	h.ok(<-done)
-	_, err := h.joins("web")
+	_, err := h.callJoin("web")
 	h.ok(err)
 }
 
-// TestHostCutOffFromTheStart: a plugin that starts cut off takes the devices down
-// and removes nothing that its containers stand on.
-func TestHostCutOffFromTheStart(t *testing.T) {
+// TestHostFencedAtStartup checks that a plugin that starts fenced brings its devices down but removes nothing that its
+// containers depend on.
+func TestHostFencedAtStartup(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.run("web", "app", "10.1.0.2/16")
 	h.awaitHas("neigh 10.1.0.3")
-	h.heard.change(func() { h.heard.settled = false })
-	h.restart(hasty)
+	h.gossip.change(func() { h.gossip.converged = false })
+	h.restart(fastIntervals)
 	h.SetCutOff("not confirmed yet")
 	h.ok(h.loop.Sync(context.Background(), 0))
 	h.lacks("neigh ")
@@ -335,32 +335,30 @@ func TestHostCutOffFromTheStart(t *testing.T) {
 	h.awaitHas("neigh 10.1.0.3")
 }
 
-// TestHostCutOffInALAN: while this host must not take part, its containers are off
-// the LAN too, since others may have been given their addresses; and so is the
-// host. They recover without a restart. What reaches no further than this host
-// stays as it is.
-func TestHostCutOffInALAN(t *testing.T) {
+// TestHostFenceInLAN checks that a fenced host and its containers are also taken off the LAN, because their addresses
+// may have been reassigned. They must recover without a restart. Networks that are local to the host are unaffected.
+func TestHostFenceInLAN(t *testing.T) {
 	for _, options := range append(lanModes, []string{"mode=macvlan", "macvlan_mode=source", "source=02:00:00:00:00:fe"}, []string{"mode=ipvlan", "ipvlan_mode=l3"}) {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := startHost(t)
 			h.lan(options...)
 			h.ok(h.create("alone", []string{"10.9.0.0/16"}, "mode=macvlan", "--internal"))
 			h.run("web", "lan", "10.1.0.2/16")
 			h.run("hermit", "alone", "10.9.0.2/16")
-			h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+			h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 			h.await("all is heard", func() bool { return h.Networks()[0].Remote == 1 })
 			h.ok(h.loop.Sync(anyContext, 0))
 			before := h.kernel.String()
 			h.SetCutOff("this host was removed: run isthmus reset")
-			h.ok(h.loop.Sync(anyContext, 0)) // after which others may be given its addresses
+			h.ok(h.loop.Sync(anyContext, 0)) // from now on, its addresses may be reassigned
 			h.check(h.down("web"), "it is in the LAN")
 			h.check(!h.down("hermit"), "it is cut off from itself")
 			h.lacks("addr ")
 			h.lacks("fib ")
-			h.check(h.heard.told() == "net 1, net 2", "told: "+h.heard.told())
+			h.check(h.gossip.summary() == "net 1, net 2", "told: "+h.gossip.summary())
 			h.await("it is a problem", h.problem(problem.HostCut, "this host was removed: run isthmus reset"))
 			h.stop()
-			h.start(hasty)
+			h.start(fastIntervals)
 			h.SetCutOff("this host was removed: run isthmus reset")
 			h.ok(h.loop.Sync(anyContext, 0))
 			h.check(h.down("web"), "let in by a restart")
@@ -370,29 +368,30 @@ func TestHostCutOffInALAN(t *testing.T) {
 	}
 }
 
-// confirming is a ledger that lets the host in again right after its registry was read.
-type confirming struct {
+// unfencingLedger is a Ledger that unfences the host right after the cluster state has been read.
+type unfencingLedger struct {
 	Ledger
 	host *host
 }
 
-func (c confirming) Registry() *cluster.Registry {
+func (c unfencingLedger) Registry() *cluster.Registry {
 	defer c.host.SetCutOff("")
 	return c.Ledger.Registry()
 }
 
-// TestAttachedByNewerRegistry: a host that is let in again does not plan from the registry of before.
-func TestAttachedByNewerRegistry(t *testing.T) {
+// TestUnfencedInputHasNewClusterState checks that a host never plans as unfenced with the cluster state from before it
+// was unfenced.
+func TestUnfencedInputHasNewClusterState(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.stop()
 	h.SetCutOff("not confirmed yet")
-	h.cfg.Ledger = confirming{h.ledger, h}
+	h.cfg.Ledger = unfencingLedger{h.ledger, h}
 	h.check(h.planInput().HostCutOff != "", "it is let in with an old registry")
 }
 
-// TestAttached: a container that Docker removed counts no more, although nobody said so.
-func TestAttached(t *testing.T) {
+// TestAttachedContainers checks that a container that Docker removed without notifying the driver is no longer counted.
+func TestAttachedContainers(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")

@@ -17,7 +17,7 @@ import (
 
 var anyContext = context.Background()
 
-func TestLifeOfAContainer(t *testing.T) {
+func TestContainerLifecycle(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
 			h := startHost(t)
@@ -28,12 +28,12 @@ func TestLifeOfAContainer(t *testing.T) {
 			if !ok || in.Link.MAC.String() != h.mac("web") || in.Link.MTU != 1450 || fmt.Sprint(in.Addrs) != "[10.1.0.2/16 fd01::2/64]" {
 				t.Fatalf("inside: %+v", in)
 			}
-			if told := h.heard.told(); told != "net 1, 10.1.0.2" {
-				t.Fatalf("published %s", told)
+			if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
+				t.Fatalf("published %s", published)
 			}
-			h.ends("web")
-			if told := h.heard.told(); told != "net 1" {
-				t.Fatalf("published %s", told)
+			h.stopContainer("web")
+			if published := h.gossip.summary(); published != "net 1" {
+				t.Fatalf("published %s", published)
 			}
 			h.lacks("is-e")
 			h.lacks("is-p")
@@ -42,14 +42,14 @@ func TestLifeOfAContainer(t *testing.T) {
 				t.Fatalf("left in the kernel:\n%s", left)
 			}
 			h.await("the cluster knows", func() bool { return !h.ledger.holds() })
-			if told := h.heard.told(); told != "" {
-				t.Fatalf("published %s", told)
+			if published := h.gossip.summary(); published != "" {
+				t.Fatalf("published %s", published)
 			}
 		})
 	}
 }
 
-func TestJoinAnswer(t *testing.T) {
+func TestJoinResponse(t *testing.T) {
 	for _, c := range []struct {
 		options []string
 		disable bool
@@ -83,13 +83,13 @@ func TestCallsAreIdempotent(t *testing.T) {
 	if r.Interface.MacAddress != mac {
 		t.Fatalf("a repeated CreateEndpoint answers %s, the first one %s", r.Interface.MacAddress, mac)
 	}
-	_, err = h.joins("web")
+	_, err = h.callJoin("web")
 	h.ok(err)
 	if after := h.kernel.String(); after != before {
 		t.Fatalf("a repeated Join changed the kernel:\n%s\nbefore:\n%s", after, before)
 	}
 	for range 2 {
-		h.ends("web")
+		h.stopContainer("web")
 		h.ok(h.delete("app"))
 	}
 	if left := h.kernel.String(); left != "" {
@@ -97,14 +97,14 @@ func TestCallsAreIdempotent(t *testing.T) {
 	}
 }
 
-// TestUnknown: Docker tells of things that this plugin never heard of, after
-// its state was lost.
-func TestUnknown(t *testing.T) {
+// TestUnknownIDs checks calls for networks and endpoints that the plugin does not know, as happens after its state was
+// lost.
+func TestUnknownIDs(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.Leave(anyContext, &network.LeaveRequest{EndpointID: "x"}))
 	h.ok(h.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "x"}))
 	h.ok(h.delete("x"))
-	_, err := h.joins("0123456789abcdef")
+	_, err := h.callJoin("0123456789abcdef")
 	h.refused(err, "join: endpoint 0123456789ab is not known to this plugin: start the container again")
 	h.refused(h.endpoint("e", "0123456789abcdef", "10.1.0.2/16"), "create endpoint: network 0123456789ab is not known to this plugin, whose state was lost: remove the network and create it again")
 	info, err := h.EndpointOperInfo(anyContext, &network.InfoRequest{EndpointID: "x"})
@@ -113,8 +113,8 @@ func TestUnknown(t *testing.T) {
 	}
 }
 
-// A link with an MTU below 1280 has no IPv6 at all, and the fallback's is smaller than the
-// network's.
+// An interface with an MTU below 1280 has no IPv6, and the MTU of the fallback tunnel is lower than that of the
+// network.
 func TestFallbackCarriesIPv6(t *testing.T) {
 	for _, c := range []struct {
 		options []string
@@ -154,10 +154,10 @@ func TestCreateNetworkRefusals(t *testing.T) {
 		{"Docker's mtu too large", nil, []string{"10.1.0.0/16"}, []string{"com.docker.network.driver.mtu=9000"}, "create network: mtu=8950 needs packets of 9000 bytes, but the underlay carries 1500: use -o mtu=1450 or less, or leave it out"},
 		{"mtu too small for IPv6", nil, []string{"fd01::/64"}, []string{"mtu=1200"}, "create network: mtu=1200 is too small for IPv6, which needs 1280: use -o mtu=1280 or more, or no IPv6 subnet"},
 		{"underlay too small for IPv6", func(h *host) { h.ok(h.SetUnderlay(netip.Addr{}, 1280)) }, []string{"fd01::/64"}, nil, "create network: the underlay carries 1280 bytes, and IPv6 in this network needs 1330: raise its MTU, or use no IPv6 subnet"},
-		{"mtu of another host", func(h *host) { h.elsewhere(cluster.Definition{Mode: "vxlan", MTU: 8000}) }, []string{"10.1.0.0/16"}, nil, "create network: host2 created the network with mtu=8000 needs packets of 8050 bytes, but the underlay carries 1500: remove it on all hosts and create it with -o mtu=1450 or less"},
-		{"contradiction", func(h *host) { h.elsewhere(cluster.Definition{Mode: "vxlan", ARP: "flood"}) }, []string{"10.1.0.0/16"}, []string{"arp=suppress"}, "create network: attach network 10.1.0.0/16: network 10.1.0.0/16 is {Mode:vxlan VNI:4097 MTU:0 ARP:flood BUM:replicate Encrypt:off Underlay: Submode: Flag: VLAN: Fallback: Gateway:docker RouteTo:}"},
+		{"mtu of another host", func(h *host) { h.createOnHost2(cluster.Definition{Mode: "vxlan", MTU: 8000}) }, []string{"10.1.0.0/16"}, nil, "create network: host2 created the network with mtu=8000 needs packets of 8050 bytes, but the underlay carries 1500: remove it on all hosts and create it with -o mtu=1450 or less"},
+		{"contradiction", func(h *host) { h.createOnHost2(cluster.Definition{Mode: "vxlan", ARP: "flood"}) }, []string{"10.1.0.0/16"}, []string{"arp=suppress"}, "create network: attach network 10.1.0.0/16: network 10.1.0.0/16 is {Mode:vxlan VNI:4097 MTU:0 ARP:flood BUM:replicate Encrypt:off Underlay: Submode: Flag: VLAN: Fallback: Gateway:docker RouteTo:}"},
 		{"encrypted without a key", nil, []string{"10.1.0.0/16"}, []string{"encrypted="}, "create network: encrypt=wireguard: the cluster has no key, so anybody could join and read: give all hosts one (KEY_FILE=/etc/isthmus.key)"},
-		{"no answer", func(h *host) { h.ledger.cut(true) }, []string{"10.1.0.0/16"}, nil, "create network: attach network 10.1.0.0/16: ask the cluster: host9 does not answer"},
+		{"no answer", func(h *host) { h.ledger.setUnreachable(true) }, []string{"10.1.0.0/16"}, nil, "create network: attach network 10.1.0.0/16: ask the cluster: host9 does not answer"},
 		{"no addresses", func(h *host) { h.addresses.fail(errors.New("pool is full")) }, []string{"10.1.0.0/16"}, nil, "create network: pool is full"},
 		{"device in the way", func(h *host) { h.kernel.Fail(-1, "add link is-v4097", errors.New("VNI is in use")) }, []string{"10.1.0.0/16"}, nil, "create network: add link is-v4097: VNI is in use\nadd link is-a4097: no such parent is-v4097"},
 		{"kernel unreadable", func(h *host) { h.kernel.Fail(-1, "dump", errors.New("no netlink")) }, []string{"10.1.0.0/16"}, nil, "create network: read the kernel's state: no netlink"},
@@ -169,9 +169,9 @@ func TestCreateNetworkRefusals(t *testing.T) {
 				c.setup(h)
 			}
 			h.refused(h.create("n", c.pools, c.opts...), c.err)
-			// Nothing half-made is left, as soon as the obstacle is.
+			// Once the fault is cleared, no partially created objects remain.
 			h.kernel.Heal()
-			h.ledger.cut(false)
+			h.ledger.setUnreachable(false)
 			h.await("nothing is left", func() bool { return h.kernel.String() == "" && !h.ledger.holds() })
 			if n := len(h.store.Intent().Networks); n != 0 {
 				t.Fatalf("%d networks are stored", n)
@@ -180,8 +180,8 @@ func TestCreateNetworkRefusals(t *testing.T) {
 	}
 }
 
-// elsewhere has host2 create 10.1.0.0/16, or a network with other subnets.
-func (h *host) elsewhere(def cluster.Definition, subnets ...string) {
+// createOnHost2 makes host2 create a network with the given subnets, or with 10.1.0.0/16 by default.
+func (h *host) createOnHost2(def cluster.Definition, subnets ...string) {
 	h.t.Helper()
 	if len(subnets) == 0 {
 		subnets = []string{"10.1.0.0/16"}
@@ -199,40 +199,40 @@ func TestTwoDockerNetworksAreOne(t *testing.T) {
 	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "attach=bridge", "--internal"), "create network: networks again and third of this host have the same subnets (10.1.0.0/16 + fd01::/64) and so are one network, but the first has internal=false, the second internal=true: use the same, or other subnets")
 	h.run("web", "app", "10.1.0.2/16")
 	h.run("db", "again", "10.1.0.3/16")
-	h.ends("web")
+	h.stopContainer("web")
 	h.ok(h.delete("app"))
 	h.contains("is-b4097")
 	if _, ok := h.kernel.Interface("/s/db", "eth0"); !ok {
 		t.Fatal("removing one of two Docker networks took a container off the other")
 	}
-	h.ends("db")
+	h.stopContainer("db")
 	h.ok(h.delete("again"))
 	if left := h.kernel.String(); left != "" {
 		t.Fatalf("left in the kernel:\n%s", left)
 	}
 }
 
-// TestWithoutTheCluster: a network that the local copy of the registry has is
-// removed and made again while nobody answers.
+// TestWithoutTheCluster checks that a network in the local copy of the cluster state can be removed and recreated while
+// the cluster is unreachable.
 func TestWithoutTheCluster(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.ledger.cut(true)
+	h.ledger.setUnreachable(true)
 	h.run("web", "app", "10.1.0.2/16")
-	h.ends("web")
+	h.stopContainer("web")
 	h.ok(h.delete("app"))
 	h.app()
 	h.run("web2", "app", "10.1.0.2/16")
-	h.ends("web2")
+	h.stopContainer("web2")
 	h.ok(h.delete("app"))
-	h.restart(hasty)
+	h.restart(fastIntervals)
 	h.await("it keeps asking", func() bool { return h.ledger.count() > 3 })
-	h.ledger.cut(false)
+	h.ledger.setUnreachable(false)
 	h.await("the cluster knows in the end", func() bool { return !h.ledger.holds() })
 }
 
-// TestRedefine: a network that nobody holds any more may be created with other
-// options, at once after its removal; while nobody answers, with the same only.
+// TestRedefine checks that a network that no host uses can be recreated with different options immediately after its
+// removal. While the cluster is unreachable, it can be recreated only with the same options.
 func TestRedefine(t *testing.T) {
 	h := startHost(t)
 	for _, c := range []struct {
@@ -249,30 +249,32 @@ func TestRedefine(t *testing.T) {
 		h.ok(h.delete("n"))
 	}
 	h.ok(h.create("n", []string{"10.1.0.0/16"}))
-	h.ledger.cut(true)
+	h.ledger.setUnreachable(true)
 	h.ok(h.delete("n"))
 	h.refused(h.create("n", []string{"10.1.0.0/16"}, "arp=flood"), "create network: redefine network 10.1.0.0/16: ask the cluster: host9 does not answer")
 	h.ok(h.create("n", []string{"10.1.0.0/16"}, "arp=suppress"))
 }
 
-// TestAttachInBackground: a network that others hold is used at once.
+// TestAttachInBackground checks that a network that exists on other hosts is usable before this host is registered as a
+// holder.
 func TestAttachInBackground(t *testing.T) {
 	h := startHost(t)
-	h.elsewhere(cluster.Definition{Mode: "vxlan", Underlay: "ipv4"})
-	h.ledger.cut(true)
+	h.createOnHost2(cluster.Definition{Mode: "vxlan", Underlay: "ipv4"})
+	h.ledger.setUnreachable(true)
 	h.ok(h.create("n", []string{"10.1.0.0/16"}))
 	h.contains("is-v4097")
 	if h.ledger.holds() {
 		t.Fatal("the cluster was asked")
 	}
 	h.await("it is a problem meanwhile", func() bool { return len(h.Networks()[0].Problems) == 1 })
-	h.ledger.cut(false)
+	h.ledger.setUnreachable(false)
 	h.await("the cluster knows", h.ledger.holds)
 	h.await("it is no problem any more", func() bool { return len(h.Networks()[0].Problems) == 0 })
 }
 
-// TestRegistryRebuilt: the cluster forgot the network and numbers it anew.
-func TestRegistryRebuilt(t *testing.T) {
+// TestClusterStateRebuilt checks that the driver follows when the cluster state loses a network and assigns it a new
+// ID.
+func TestClusterStateRebuilt(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
@@ -283,8 +285,8 @@ func TestRegistryRebuilt(t *testing.T) {
 	h.ledger.reg = &reg
 	h.ledger.mu.Unlock()
 	h.registrar.wake()
-	h.await("records carry the new number", func() bool { return h.heard.told() == "net 9, 10.1.0.2" })
-	h.contains("is-v4097") // the VNI is kept, so no device was made anew
+	h.await("records carry the new number", func() bool { return h.gossip.summary() == "net 9, 10.1.0.2" })
+	h.contains("is-v4097") // the VNI is unchanged, so the device is not recreated
 	if log := strings.Join(h.kernel.Log(), "\n"); strings.Contains(log, "del link is-v4097") {
 		t.Fatalf("the device was made anew:\n%s", log)
 	}
@@ -296,16 +298,16 @@ func TestForeignIPAM(t *testing.T) {
 	if !h.ledger.holds() || len(h.ledger.Registry().Pools) != 1 {
 		t.Fatal("the pool was not attached")
 	}
-	h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.refused(h.endpoint("web", "n", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container on host2: give each host an --ip-range of its own, or use --ipam-driver isthmus:latest")
 	h.ok(h.endpoint("web", "n", "10.1.0.4/16"))
 	if lease := h.store.Intent().Endpoints["web"].Lease4; lease != 0 {
 		t.Fatalf("lease %d for an address of another IPAM", lease)
 	}
-	h.ledger.cut(true)
+	h.ledger.setUnreachable(true)
 	h.ok(h.delete("n"))
-	h.restart(hasty)
-	h.ledger.cut(false)
+	h.restart(fastIntervals)
+	h.ledger.setUnreachable(false)
 	h.await("pool and network are given back", func() bool { return !h.ledger.holds() })
 	h.await("and that is remembered", func() bool { return len(h.store.Intent().Detaching) == 0 })
 }
@@ -341,28 +343,28 @@ func TestCreateEndpointRefusals(t *testing.T) {
 	if *r.Interface != (network.EndpointInterface{}) {
 		t.Fatalf("answered %+v though Docker gave all", r.Interface)
 	}
-	j, err := h.joins("e")
+	j, err := h.callJoin("e")
 	h.ok(err)
 	if j.InterfaceName.DstPrefix != "vpn" {
 		t.Fatalf("named %q", j.InterfaceName.DstPrefix)
 	}
 }
 
-// TestJoinFails: the kernel refuses; Docker deletes the endpoint then.
+// TestJoinFails checks the cleanup when Join fails with a kernel error and Docker then deletes the endpoint.
 func TestJoinFails(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
 	h.kernel.Fail(-1, "make", errors.New("no memory"))
-	_, err := h.joins("web")
+	_, err := h.callJoin("web")
 	h.refused(err, "join: no memory")
 	h.kernel.Heal()
 	h.kernel.Fail(-1, "link is-v4097", errors.New("no memory"))
 	h.kernel.Delete(kernel.Link{Name: "is-v4097"}.Key())
-	_, err = h.joins("web")
+	_, err = h.callJoin("web")
 	h.refused(err, "join: add link is-v4097: no memory\nadd link is-a4097: no memory")
-	if told := h.heard.told(); strings.Contains(told, "10.1.0.2") {
-		t.Fatalf("published %s", told)
+	if published := h.gossip.summary(); strings.Contains(published, "10.1.0.2") {
+		t.Fatalf("published %s", published)
 	}
 	h.ok(h.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "web"}))
 	h.kernel.Heal()
@@ -370,25 +372,25 @@ func TestJoinFails(t *testing.T) {
 	h.await("nothing is left", func() bool { return h.kernel.String() == "" })
 }
 
-// TestJoinMakesWhatIsMissing: somebody deletes the device just before a Join.
-func TestJoinMakesWhatIsMissing(t *testing.T) {
+// TestJoinRecreatesMissingDevice checks that Join succeeds if the VXLAN device was deleted just before the call.
+func TestJoinRecreatesMissingDevice(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
 	h.kernel.Delete(kernel.Link{Name: "is-v4097"}.Key())
-	_, err := h.joins("web")
+	_, err := h.callJoin("web")
 	h.ok(err)
 	h.contains("link is-v4097")
 	h.contains("link is-e7765620000 type macvlan")
 }
 
-// TestJoinIgnoresRemoteEntries: an entry for another host's endpoint that the
-// kernel refuses is no reason to refuse a container here.
+// TestJoinIgnoresRemoteEntries checks that a local container can start even if the kernel rejects an entry for a remote
+// endpoint.
 func TestJoinIgnoresRemoteEntries(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.kernel.Fail(-1, "add neigh 10.1.0.3", errors.New("table overflow"))
-	h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.run("web", "app", "10.1.0.2/16")
 	h.await("status says so", func() bool { return strings.Contains(h.Status().Error, "table overflow") })
 	h.kernel.Heal()
@@ -396,8 +398,8 @@ func TestJoinIgnoresRemoteEntries(t *testing.T) {
 	h.await("status is well", func() bool { return h.Status().Error == "" })
 }
 
-// TestManyAtOnce starts and stops containers concurrently on two networks.
-func TestManyAtOnce(t *testing.T) {
+// TestConcurrentStarts starts and stops containers concurrently on two networks.
+func TestConcurrentStarts(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.ok(h.create("second", []string{"10.2.0.0/16"}, "attach=bridge"))
@@ -410,13 +412,13 @@ func TestManyAtOnce(t *testing.T) {
 			}
 			h.run(id, net, fmt.Sprintf("10.%d.0.%d/16", 1+i%2, 2+i))
 			if i%4 < 2 {
-				h.ends(id)
+				h.stopContainer(id)
 			}
 		})
 	}
 	wait.Wait()
-	if n := strings.Count(h.heard.told(), "10."); n != 20 {
-		t.Fatalf("%d endpoints published, want 20: %s", n, h.heard.told())
+	if n := strings.Count(h.gossip.summary(), "10."); n != 20 {
+		t.Fatalf("%d endpoints published, want 20: %s", n, h.gossip.summary())
 	}
 	if n := strings.Count(h.kernel.String(), "sandbox "); n != 20 {
 		t.Fatalf("%d containers have an interface, want 20:\n%s", n, h.kernel)

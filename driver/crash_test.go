@@ -16,42 +16,42 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 )
 
-// fuse is a door to the kernel that burns after some calls: the plugin is dead
-// from then on. Nothing reaches the kernel or the disk any more.
-type fuse struct {
+// crashingKernel simulates a crash of the plugin after a given number of kernel calls. After the crash, no changes
+// reach the kernel or the disk.
+type crashingKernel struct {
 	kernel.Kernel
-	mu   sync.Mutex
-	left int
-	burn func()
+	mu    sync.Mutex
+	left  int
+	crash func()
 }
 
 var errDead = errors.New("plugin is dead")
 
-func (f *fuse) dead() bool {
+func (f *crashingKernel) dead() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.left--
 	if f.left == 0 {
-		f.burn()
+		f.crash()
 	}
 	return f.left <= 0
 }
 
-func (f *fuse) burnt() bool {
+func (f *crashingKernel) crashed() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.left <= 0
 }
 
-func (f *fuse) Dump(ctx context.Context) (kernel.State, error) {
+func (f *crashingKernel) Dump(ctx context.Context) (kernel.State, error) {
 	if f.dead() {
 		return nil, errDead
 	}
 	return f.Kernel.Dump(ctx)
 }
 
-// Do dies between any two operations.
-func (f *fuse) Do(ctx context.Context, ops []kernel.Op) error {
+// Do applies the operations one at a time, so that the crash can happen between any two of them.
+func (f *crashingKernel) Do(ctx context.Context, ops []kernel.Op) error {
 	var errs []error
 	for _, op := range ops {
 		if f.dead() {
@@ -62,46 +62,47 @@ func (f *fuse) Do(ctx context.Context, ops []kernel.Op) error {
 	return errors.Join(errs...)
 }
 
-func (f *fuse) MakeInterface(ctx context.Context, h kernel.Interface) error {
+func (f *crashingKernel) MakeInterface(ctx context.Context, h kernel.Interface) error {
 	if f.dead() {
 		return errDead
 	}
 	return f.Kernel.MakeInterface(ctx, h)
 }
 
-func (f *fuse) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, error) {
+func (f *crashingKernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, error) {
 	if f.dead() {
 		return false, errDead
 	}
 	return f.Kernel.RestoreInterface(ctx, h)
 }
 
-func (f *fuse) InterfaceName(ctx context.Context, h kernel.Interface) (string, error) {
+func (f *crashingKernel) InterfaceName(ctx context.Context, h kernel.Interface) (string, error) {
 	if f.dead() {
 		return "", errDead
 	}
 	return f.Kernel.InterfaceName(ctx, h)
 }
 
-func (f *fuse) Links(ctx context.Context) ([]kernel.Device, error) {
+func (f *crashingKernel) Links(ctx context.Context) ([]kernel.Device, error) {
 	if f.dead() {
 		return nil, errDead
 	}
 	return f.Kernel.Links(ctx)
 }
 
-func (f *fuse) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
+func (f *crashingKernel) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
 	if f.dead() {
 		return nil, errDead
 	}
 	return f.Kernel.SandboxChildren(ctx)
 }
 
-// docker is what Docker believes, and does whatever the plugin answers.
+// docker simulates Docker: it tracks Docker's view of networks and containers, and proceeds as Docker would regardless
+// of the plugin's responses.
 type docker struct {
 	*host
-	networks map[string]string // subnet by id
-	running  map[string]string // address by container
+	networks map[string]string // subnets by network ID
+	running  map[string]string // addresses by container ID
 }
 
 func (d *docker) create(id, subnet, options string) {
@@ -114,7 +115,7 @@ func (d *docker) start(id, networkID, ip string) {
 	if d.host.endpoint(id, networkID, ip) != nil {
 		return
 	}
-	r, err := d.joins(id)
+	r, err := d.callJoin(id)
 	if err == nil {
 		err = d.host.kernel.Take(r.InterfaceName.SrcName, "/s/"+id, "eth0")
 	}
@@ -138,8 +139,8 @@ func (d *docker) remove(id string) {
 	delete(d.networks, id)
 }
 
-// healthy reports whether the kernel is as planned, each running container has
-// its interface, and exactly the running ones are published.
+// healthy returns an error unless the kernel matches the plan, every running container has its interface, and exactly
+// the running containers are published.
 func (d *docker) healthy() error {
 	if err := d.loop.Sync(context.Background(), 0); err != nil {
 		return err
@@ -151,19 +152,19 @@ func (d *docker) healthy() error {
 	if ops := kernel.Diff(have, plan.Make(d.store.Intent(), d.planInput()).State, kernel.Options{}); len(ops) > 0 {
 		return fmt.Errorf("not as planned: %v", ops)
 	}
-	told := ", " + d.heard.told() + ", "
+	published := ", " + d.gossip.summary() + ", "
 	for id, ip := range d.running {
 		in, ok := d.host.kernel.Interface("/s/"+id, "eth0")
 		if !ok || fmt.Sprint(in.Addrs) != "["+ip+"]" {
 			return fmt.Errorf("%s has interface %+v, want %s", id, in, ip)
 		}
 		addr, _, _ := strings.Cut(ip, "/")
-		if !strings.Contains(told, ", "+addr+", ") {
-			return fmt.Errorf("%s is not published: %s", addr, told)
+		if !strings.Contains(published, ", "+addr+", ") {
+			return fmt.Errorf("%s is not published: %s", addr, published)
 		}
 	}
-	if n := strings.Count(told, "10."); n != len(d.running) {
-		return fmt.Errorf("%d endpoints are published, %d run: %s", n, len(d.running), told)
+	if n := strings.Count(published, "10."); n != len(d.running) {
+		return fmt.Errorf("%d endpoints are published, %d run: %s", n, len(d.running), published)
 	}
 	if n := strings.Count(d.host.kernel.String(), "(handed over)") + strings.Count(d.host.kernel.String(), "link is-e"); n > len(d.running) {
 		return fmt.Errorf("%d interfaces for %d containers:\n%s", n, len(d.running), d.host.kernel)
@@ -182,8 +183,8 @@ func (d *docker) heal() {
 	d.await("it heals", func() bool { last = d.healthy(); return last == nil })
 }
 
-// clear removes everything, by hand what Docker does not know of, and checks
-// that nothing is left anywhere.
+// clear removes all containers and networks, using Forget for networks that Docker does not know, and checks that
+// nothing remains.
 func (d *docker) clear() {
 	d.t.Helper()
 	for id := range d.running {
@@ -200,18 +201,18 @@ func (d *docker) clear() {
 	}
 	d.await("nothing is left", func() bool {
 		in := d.store.Intent()
-		return d.host.kernel.String() == "" && !d.ledger.holds() && len(in.Networks)+len(in.Endpoints) == 0 && d.heard.told() == ""
+		return d.host.kernel.String() == "" && !d.ledger.holds() && len(in.Networks)+len(in.Endpoints) == 0 && d.gossip.summary() == ""
 	})
 }
 
-// kinds are networks that have little in common, as the options of each.
+// kinds contains the options of several very different networks.
 var kinds = []string{
 	"attach=macvlan", "attach=bridge",
 	"mode=macvlan parent=eth1.50 host_access=on", "mode=ipvlan ipvlan_mode=l3 parent=eth2.60.7 host_access=on",
 }
 
-// TestCrashAnywhere kills the plugin at every single step of two containers'
-// lives, starts it again, and expects the running ones unharmed, the rest gone.
+// TestCrashAnywhere crashes the plugin at every step in the lifecycle of two containers and restarts it. Running
+// containers must be unaffected, and everything else must be cleaned up.
 func TestCrashAnywhere(t *testing.T) {
 	for _, options := range kinds {
 		for step := 1; ; step++ {
@@ -226,20 +227,20 @@ func TestCrashAnywhere(t *testing.T) {
 	}
 }
 
-func crashAt(t *testing.T, options string, step int) (burnt bool) {
+func crashAt(t *testing.T, options string, step int) (crashed bool) {
 	h := newHost(t, t.TempDir())
-	f := &fuse{Kernel: h.kernel, left: step}
-	h.door = f
-	f.burn = func() { h.db.Close() }
-	h.heard.say("host2", remote(1, "remote", "172.16.0.9", "02:00:00:00:02:09"))
+	f := &crashingKernel{Kernel: h.kernel, left: step}
+	h.driverKernel = f
+	f.crash = func() { h.db.Close() }
+	h.gossip.announce("host2", remote(1, "remote", "172.16.0.9", "02:00:00:00:02:09"))
 	h.kernel.SetDevice(nic("eth1"))
 	h.kernel.SetDevice(nic("eth2"))
-	h.start(hasty)
+	h.start(fastIntervals)
 	d := &docker{host: h, networks: map[string]string{}, running: map[string]string{}}
 	d.create("network", "10.1.0.0/16", options)
 	d.start("web", "network", "10.1.0.2/16")
 	d.start("db", "network", "10.1.0.3/16")
-	if !f.burnt() {
+	if !f.crashed() {
 		h.kernel.Delete(link("is-v4097"), link("eth1.50"), link("eth2.60"))
 	}
 	_ = h.loop.Sync(context.Background(), 0)
@@ -247,27 +248,26 @@ func crashAt(t *testing.T, options string, step int) (burnt bool) {
 	if len(d.running) == 0 {
 		d.remove("network")
 	}
-	burnt = f.burnt()
+	crashed = f.crashed()
 	h.stop()
-	h.door = h.kernel
-	h.start(impatient)
+	h.driverKernel = h.kernel
+	h.start(fastExpiry)
 	d.heal()
 	d.clear()
 	h.stop()
-	return burnt
+	return crashed
 }
 
-// TestAnything: whatever users, Docker, other hosts and bad luck do, in the end
-// the kernel is as planned, running containers have their interfaces, and when
-// all is removed nothing is left.
-func TestAnything(t *testing.T) {
+// TestRandomOperations runs random sequences of Docker calls, remote updates and faults. Afterwards the kernel must
+// match the plan, running containers must have their interfaces, and removing everything must leave nothing behind.
+func TestRandomOperations(t *testing.T) {
 	dir := t.TempDir()
 	rapid.Check(t, func(t *rapid.T) {
 		h := newHost(t, dir)
 		h.path += fmt.Sprint(rapid.Uint64().Draw(t, "file"))
 		h.kernel.SetDevice(nic("eth1"))
 		h.kernel.SetDevice(nic("eth2"))
-		h.start(hasty)
+		h.start(fastIntervals)
 		d := &docker{host: h, networks: map[string]string{}, running: map[string]string{}}
 		defer func() { h.stop() }()
 		number := 0
@@ -298,7 +298,7 @@ func TestAnything(t *testing.T) {
 				}
 			case 7:
 				ip := fmt.Sprintf("172.%d.0.%d", n, rapid.IntRange(1, 3).Draw(t, "remote"))
-				h.heard.say("host2", remote(uint32(n), "r", ip, fmt.Sprintf("02:00:00:00:02:%02x", rapid.IntRange(0, 3).Draw(t, "mac"))))
+				h.gossip.announce("host2", remote(uint32(n), "r", ip, fmt.Sprintf("02:00:00:00:02:%02x", rapid.IntRange(0, 3).Draw(t, "mac"))))
 			case 8:
 				state, _ := h.kernel.Dump(context.Background())
 				for key := range state {
@@ -322,7 +322,7 @@ func TestAnything(t *testing.T) {
 				}
 			case 9:
 				if rapid.Bool().Draw(t, "restart") {
-					h.restart(hasty)
+					h.restart(fastIntervals)
 				} else {
 					h.kernel.Fail(rapid.IntRange(1, 4).Draw(t, "faults"), rapid.SampledFrom([]string{"add", "del", "make", "restore", "dump", "observe", "links"}).Draw(t, "what"), errors.New("bad luck"))
 				}
@@ -331,7 +331,7 @@ func TestAnything(t *testing.T) {
 		h.kernel.Heal()
 		h.kernel.SetDevice(nic("eth1"))
 		h.kernel.SetDevice(nic("eth2"))
-		h.restart(impatient)
+		h.restart(fastExpiry)
 		d.heal()
 		d.clear()
 	})

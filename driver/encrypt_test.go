@@ -14,7 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// unwatched is a kernel that tells nothing by itself.
+// unwatched is a kernel that sends no change notifications.
 type unwatched struct{ kernel.Kernel }
 
 func (unwatched) Watch(ctx context.Context, _ chan<- struct{}) error {
@@ -22,35 +22,37 @@ func (unwatched) Watch(ctx context.Context, _ chan<- struct{}) error {
 	return nil
 }
 
-// TestNewTunnelKeyIsTold: the others hear of the key of a new device at once, and not when the kernel is looked at again.
-func TestNewTunnelKeyIsTold(t *testing.T) {
+// TestNewTunnelKeyIsPublished checks that the key of a new WireGuard device is published immediately rather than at the
+// next periodic reconcile.
+func TestNewTunnelKeyIsPublished(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.door = unwatched{h.kernel}
+	h.driverKernel = unwatched{h.kernel}
 	h.secret = cluster.WireGuardKey{1}
-	rare := hasty
+	rare := fastIntervals
 	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
 	t.Cleanup(func() { h.stop() })
 	h.ok(h.CreateNetwork(t.Context(), request("app", []string{"10.1.0.0/16"}, "encrypt=wireguard")))
-	told := func() bool {
+	published := func() bool {
 		key, _ := h.kernel.WireGuardKey()
-		h.heard.mu.Lock()
-		defer h.heard.mu.Unlock()
-		return key != cluster.WireGuardKey{} && slices.ContainsFunc(h.heard.published, func(r cluster.Record) bool { return r.Tunnel.Key == key })
+		h.gossip.mu.Lock()
+		defer h.gossip.mu.Unlock()
+		return key != cluster.WireGuardKey{} && slices.ContainsFunc(h.gossip.published, func(r cluster.Record) bool { return r.Tunnel.Key == key })
 	}
-	h.await("the key is published", told)
+	h.await("the key is published", published)
 	h.kernel.Delete(kernel.Link{Name: kernel.WireGuardLink}.Key())
 	h.loop.Wake()
-	h.await("the key of the next device is published", told)
+	h.await("the key of the next device is published", published)
 }
 
-// TestEncryptAll: with ENCRYPT=on, no new network that leaves the host is in the clear unless somebody says so.
+// TestEncryptAll checks that with ENCRYPT=on, every new network that carries traffic between hosts is encrypted unless
+// the user opts out.
 func TestEncryptAll(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.secret, h.encrypt = cluster.WireGuardKey{1}, true
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
-	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.9.0.0/16")
+	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.9.0.0/16")
 	for i, c := range []struct {
 		options []string
 		want    string
@@ -63,7 +65,7 @@ func TestEncryptAll(t *testing.T) {
 		{[]string{"mode=host-gw", "fallback=ipip", "encrypt=off"}, "off"},
 		{[]string{"encrypt=off"}, "off"},
 		{[]string{"mode=macvlan", "parent=eth0"}, "off"},
-		{nil, "off"}, // 10.9.0.0/16, of host2
+		{nil, "off"}, // 10.9.0.0/16, which host2 created
 	} {
 		name := fmt.Sprint("n", i+1)
 		r := request(name, []string{fmt.Sprintf("10.%d.0.0/16", i+1)}, c.options...)
@@ -79,11 +81,11 @@ func TestEncryptAll(t *testing.T) {
 	}
 }
 
-// TestNoTunnelDevice: without the WireGuard device, encrypted networks are refused, and others are not.
+// TestNoTunnelDevice checks that only encrypted networks are rejected if the WireGuard device cannot be created.
 func TestNoTunnelDevice(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.secret = cluster.WireGuardKey{1}
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	h.kernel.Fail(-1, "add link "+kernel.WireGuardLink, errors.New("UDP port 8476 is held"))
 	for i, mode := range []string{"mode=vxlan", "mode=host-gw"} {
@@ -96,11 +98,11 @@ func TestNoTunnelDevice(t *testing.T) {
 	}
 }
 
-// Encrypted networks have the fast path by WireGuard's device, and need no other link to the hosts.
+// Encrypted networks use the fast path through the WireGuard device and need no other uplink.
 func TestFastPathEncrypted(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.secret = cluster.WireGuardKey{1}
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	h.ok(h.create("overlay", []string{"10.1.0.0/16"}, "encrypt=wireguard"))
 	h.ok(h.create("gw", []string{"10.2.0.0/16"}, "mode=routed", "encrypt=wireguard"))
@@ -112,7 +114,8 @@ func TestFastPathEncrypted(t *testing.T) {
 	h.await("the fast path by "+want, func() bool { return fmt.Sprint(h.kernel.FastLinks()) == want })
 }
 
-// The kernel is told of the links whose packets may take the fast path, and status says why those of others do not.
+// The driver passes the fast path interfaces to the kernel, and the status explains why other networks use the kernel
+// path.
 func TestFastPath(t *testing.T) {
 	h := startHost(t)
 	h.app()

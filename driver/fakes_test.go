@@ -15,22 +15,22 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// fakeHeard is a cluster that says what a test wants.
-type fakeHeard struct {
+// fakeGossip implements Gossip and Publisher with data that the test controls.
+type fakeGossip struct {
 	mu        sync.Mutex
 	streams   map[cluster.HostID]cluster.Stream
-	settled   bool
+	converged bool
 	published []cluster.Record
 	ever      bool
 	notify.List
 }
 
-func newFakeHeard() *fakeHeard {
-	return &fakeHeard{streams: map[cluster.HostID]cluster.Stream{}, settled: true}
+func newFakeGossip() *fakeGossip {
+	return &fakeGossip{streams: map[cluster.HostID]cluster.Stream{}, converged: true}
 }
 
-// say has a host publish records; vtep 192.0.2.N for hostN.
-func (f *fakeHeard) say(host string, records ...cluster.Record) {
+// announce makes a host publish the given records. The underlay address of hostN is 192.0.2.N.
+func (f *fakeGossip) announce(host string, records ...cluster.Record) {
 	s := cluster.Stream{Owner: cluster.HostID(host), Info: cluster.HostInfo{Name: host, MTU: 1500, VTEP: netip.MustParseAddr("192.0.2." + strings.TrimPrefix(host, "host"))}, Records: map[cluster.RecordKey]cluster.Record{}}
 	for _, r := range records {
 		s.Records[r.Key()] = r
@@ -38,20 +38,20 @@ func (f *fakeHeard) say(host string, records ...cluster.Record) {
 	f.change(func() { f.streams[s.Owner] = s })
 }
 
-func (f *fakeHeard) change(edit func()) {
+func (f *fakeGossip) change(edit func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	edit()
 	f.Notify()
 }
 
-func (f *fakeHeard) Streams() []cluster.Stream {
+func (f *fakeGossip) Streams() []cluster.Stream {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return slices.Collect(maps.Values(f.streams))
 }
 
-func (f *fakeHeard) Members() []cluster.Member {
+func (f *fakeGossip) Members() []cluster.Member {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	out := []cluster.Member{{ID: "host1", State: cluster.Alive, Info: cluster.HostInfo{Name: "host1", MTU: 1500, VTEP: netip.MustParseAddr("192.0.2.1")}}}
@@ -61,21 +61,20 @@ func (f *fakeHeard) Members() []cluster.Member {
 	return out
 }
 
-func (f *fakeHeard) Settled() bool {
+func (f *fakeGossip) Settled() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.settled
+	return f.converged
 }
 
-func (f *fakeHeard) Publish(r []cluster.Record) {
+func (f *fakeGossip) Publish(r []cluster.Record) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.published, f.ever = slices.Clone(r), true
 }
 
-// told lists the addresses of the published endpoints; a network that is held
-// is "net N".
-func (f *fakeHeard) told() string {
+// summary returns the published records as text: the address for an endpoint, and "net N" for a network.
+func (f *fakeGossip) summary() string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	var out []string
@@ -92,8 +91,8 @@ func (f *fakeHeard) told() string {
 	return strings.Join(out, ", ")
 }
 
-// claims lists the blocks that are published.
-func (f *fakeHeard) claims() string {
+// claims returns the published address blocks as text.
+func (f *fakeGossip) claims() string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	var out []string
@@ -113,13 +112,13 @@ func remote(n uint32, id, ip, mac string) cluster.Record {
 	return cluster.Record{Network: n, Endpoint: cluster.EndpointIDOf(id), IPv4: netip.MustParseAddr(ip), MAC: m}
 }
 
-// fakeLedger applies commands as the real one does, as far as networks go.
+// fakeLedger applies network and pool commands in the same way as the real ledger.
 type fakeLedger struct {
 	mu          sync.Mutex
 	self        cluster.HostID
 	reg         *cluster.Registry
 	unreachable bool
-	asked       int
+	proposals   int
 	notify.List
 }
 
@@ -135,7 +134,7 @@ func (f *fakeLedger) Registry() *cluster.Registry {
 	return f.reg
 }
 
-func (f *fakeLedger) cut(unreachable bool) {
+func (f *fakeLedger) setUnreachable(unreachable bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.unreachable = unreachable
@@ -146,11 +145,11 @@ func (f *fakeLedger) Propose(ctx context.Context, cmd cluster.Command) (cluster.
 	return f.propose(ctx, cmd)
 }
 
-// propose is a command of any host.
+// propose applies a command on behalf of any host.
 func (f *fakeLedger) propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.asked++
+	f.proposals++
 	if f.unreachable || ctx.Err() != nil {
 		return cluster.Result{}, errUnreachable
 	}
@@ -218,9 +217,9 @@ func (f *fakeLedger) propose(ctx context.Context, cmd cluster.Command) (cluster.
 	return res, nil
 }
 
-// register puts a host into the registry.
+// register adds a host to the cluster state.
 func (f *fakeLedger) register(h cluster.Host) {
-	f.agree(func(reg *cluster.Registry) {
+	f.update(func(reg *cluster.Registry) {
 		reg.Hosts = maps.Clone(reg.Hosts)
 		if reg.Hosts == nil {
 			reg.Hosts = map[cluster.HostID]cluster.Host{}
@@ -229,9 +228,9 @@ func (f *fakeLedger) register(h cluster.Host) {
 	})
 }
 
-// lease makes leases all there are, as of an index.
+// lease replaces all leases in the cluster state and sets its Raft index.
 func (f *fakeLedger) lease(index uint64, leases ...cluster.Lease) {
-	f.agree(func(reg *cluster.Registry) {
+	f.update(func(reg *cluster.Registry) {
 		reg.Index, reg.Leases = index, cluster.Leases{}
 		for _, l := range leases {
 			reg.Leases = reg.Leases.With(l)
@@ -239,8 +238,8 @@ func (f *fakeLedger) lease(index uint64, leases ...cluster.Lease) {
 	})
 }
 
-// agree changes the registry.
-func (f *fakeLedger) agree(edit func(*cluster.Registry)) {
+// update applies edit to the cluster state.
+func (f *fakeLedger) update(edit func(*cluster.Registry)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	reg := *f.reg
@@ -249,7 +248,7 @@ func (f *fakeLedger) agree(edit func(*cluster.Registry)) {
 	f.Notify()
 }
 
-// holds reports whether the registry says that host1 holds any network or pool.
+// holds reports whether the cluster state lists host1 as a holder of any network or pool.
 func (f *fakeLedger) holds() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -269,20 +268,20 @@ func (f *fakeLedger) holds() bool {
 func (f *fakeLedger) count() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.asked
+	return f.proposals
 }
 
-// fakeAddresses leases every address, but those of pools that are not ours.
+// fakeAddresses implements Addresses. It has a lease for every address, except in pools of other IPAM drivers.
 type fakeAddresses struct {
 	mu      sync.Mutex
 	foreign map[cluster.PoolKey]bool
-	spaces  []string // that are ours, beside the usual one
+	spaces  []string // additional address spaces that belong to isthmus
 	err     error
 	claims  []cluster.Claim
 	lost    map[cluster.PoolKey]map[netip.Addr]string
 	notify.List
-	adopted []string // addresses, by their pools
-	asked   func()   // happens when a pass asks for claims, which is after it took its view
+	adopted  []string // adopted addresses, each preceded by its pool
+	onClaims func()   // called from Claims, which a reconcile calls after it has read the other input
 }
 
 func (f *fakeAddresses) Unleased() map[cluster.PoolKey]map[netip.Addr]string {
@@ -291,7 +290,7 @@ func (f *fakeAddresses) Unleased() map[cluster.PoolKey]map[netip.Addr]string {
 	return f.lost
 }
 
-// lose says which address of a pool this host has no right to; "" for none.
+// lose marks an address in a pool as no longer leased to this host. An empty ip restores all leases.
 func (f *fakeAddresses) lose(pool, ip, name string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -305,13 +304,13 @@ func (f *fakeAddresses) lose(pool, ip, name string) {
 func (f *fakeAddresses) Claims() []cluster.Claim {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.asked != nil {
-		f.asked()
+	if f.onClaims != nil {
+		f.onClaims()
 	}
 	return f.claims
 }
 
-// claim says which blocks this host keeps.
+// claim sets the address blocks that this host claims.
 func (f *fakeAddresses) claim(claims ...cluster.Claim) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -351,8 +350,8 @@ func (f *fakeAddresses) Adopt(p cluster.PoolKey, a netip.Addr, _ string) error {
 	return nil
 }
 
-// counted lists what was taken as used, and forgets it.
-func (f *fakeAddresses) counted() string {
+// takeAdopted returns the addresses that were adopted since the last call.
+func (f *fakeAddresses) takeAdopted() string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	slices.Sort(f.adopted)
@@ -365,27 +364,27 @@ func (f *fakeAddresses) Holds(p cluster.PoolKey) bool {
 	return (p.Space == "" || slices.Contains(f.spaces, p.Space)) && !f.foreign[p]
 }
 
-// fakeHosts gives the host the ninth address of a pool.
+// fakeHosts implements HostAddresses by allocating the ninth address of a pool.
 type fakeHosts struct {
-	mu    sync.Mutex
-	err   error
-	ask   func(cluster.PoolKey) // called before an answer
-	given map[netip.Addr]bool
-	asked int
+	mu         sync.Mutex
+	err        error
+	onAllocate func(cluster.PoolKey) // called before each allocation
+	allocated  map[netip.Addr]bool
+	requests   int
 }
 
 func (f *fakeHosts) HostAddress(_ context.Context, p cluster.PoolKey) (netip.Addr, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.asked++
-	if f.ask != nil {
-		f.ask(p)
+	f.requests++
+	if f.onAllocate != nil {
+		f.onAllocate(p)
 	}
 	if f.err != nil {
 		return netip.Addr{}, f.err
 	}
 	a := p.Prefix.Addr().Next().Next().Next().Next().Next().Next().Next().Next().Next()
-	f.given[a] = true
+	f.allocated[a] = true
 	return a, nil
 }
 
@@ -395,15 +394,15 @@ func (f *fakeHosts) ReleaseHostAddress(_ context.Context, _ cluster.PoolKey, a n
 	if f.err != nil {
 		return f.err
 	}
-	delete(f.given, a)
+	delete(f.allocated, a)
 	return nil
 }
 
-// held counts the addresses that the host has.
+// held returns the number of addresses that are allocated to the host.
 func (f *fakeHosts) held() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return len(f.given)
+	return len(f.allocated)
 }
 
 func (f *fakeHosts) fail(err error) {

@@ -22,12 +22,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Status says what firewalld rejects as long as it does, with the commands that
-// docs/routing.md has.
+// The status reports traffic that firewalld rejects for as long as it is rejected. The remedy must use the commands
+// that are documented in docs/routing.md.
 func TestFirewalldIsAProblem(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ok(h.create("rt", []string{"10.2.0.0/16"}, "mode=routed"))
 	forwards, arrives := h.problem(problem.FirewalldForward), h.problem(problem.FirewalldDrops, "--add-port=8475/udp")
 	h.kernel.SetRejecting(func(c kernel.Packet) bool { return c.Out != "" })
@@ -46,20 +46,21 @@ func TestFirewalldIsAProblem(t *testing.T) {
 	}
 }
 
-// closing is a machine where a chain drops all packets of containers.
-type closing struct {
+// droppingKernel is a kernel in which one chain drops all container traffic.
+type droppingKernel struct {
 	kernel.Kernel
 	chain string
 }
 
-func (c closing) Rejected(_ context.Context, packets []kernel.Packet) ([]kernel.Packet, error) {
+func (c droppingKernel) Rejected(_ context.Context, packets []kernel.Packet) ([]kernel.Packet, error) {
 	for i := range packets {
 		packets[i].Chain = c.chain
 	}
 	return packets, nil
 }
 
-// TestChainIsAProblem: each is said once, with what lets containers pass and nobody else whom the operator keeps out.
+// TestChainIsAProblem checks that each dropping chain is reported once, with a remedy that accepts container traffic
+// without admitting anything else that the operator blocks.
 func TestChainIsAProblem(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("rt", []string{"10.2.0.0/16"}, "mode=routed"))
@@ -78,7 +79,7 @@ func TestChainIsAProblem(t *testing.T) {
 			"run `iptables -I DOCKER-USER -s 10.3.0.0/16 -d 10.3.0.0/16 -j RETURN`, and put that rule before your others",
 		}},
 	} {
-		got := firewallProblems(t.Context(), closing{h.kernel, c.chain}, h.log, w, plan.Make(h.store.Intent(), w).Segments)
+		got := firewallProblems(t.Context(), droppingKernel{h.kernel, c.chain}, h.log, w, plan.Make(h.store.Intent(), w).Segments)
 		slices.SortFunc(got, func(a, b problem.Problem) int { return strings.Compare(a.Remedy, b.Remedy) })
 		if len(got) != len(c.remedy) {
 			t.Fatalf("%s: %v", c.chain, got)
@@ -91,7 +92,8 @@ func TestChainIsAProblem(t *testing.T) {
 	}
 }
 
-// TestSysctlIsAdvice: what only the user can set is a line of status, and fails no pass.
+// TestSysctlIsAdvice checks that a sysctl that only the user can set is reported as a problem but does not fail the
+// reconcile.
 func TestSysctlIsAdvice(t *testing.T) {
 	h := startHost(t)
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
@@ -111,12 +113,13 @@ func TestSysctlIsAdvice(t *testing.T) {
 	h.check(h.Status().Error == "" && advised(), "the pass failed for it: "+h.Status().Error)
 }
 
-// TestDroppedPorts: the firewall is asked only while a path is cut, and what it drops explains that.
+// TestDroppedPorts checks that the firewall is examined only while a path is broken, and that a dropped port is
+// reported as the cause.
 func TestDroppedPorts(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.kernel.SetRejecting(func(p kernel.Packet) bool { return p.Cut && p.In != "" && p.Port == 8475 })
 	if got := h.DroppedPorts(t.Context(), nil); len(got) > 0 {
 		t.Errorf("without a cut: %v", got)
@@ -130,8 +133,9 @@ func TestDroppedPorts(t *testing.T) {
 	}
 }
 
-// TestLetPass: the remedy is for the program that made the chain, and opens the port for the hosts that are cut off alone.
-func TestLetPass(t *testing.T) {
+// TestAcceptCommand checks that the remedy uses the tool that created the chain and opens the port only for the
+// affected hosts.
+func TestAcceptCommand(t *testing.T) {
 	a := netip.MustParseAddr
 	hosts := map[netip.Addr]problem.Host{a("192.0.2.2"): {Name: "host2"}, a("192.0.2.3"): {Name: "host3"}, a("fd00::2"): {Name: "host2"}}
 	from := func(chain, host string) kernel.Packet {
@@ -153,11 +157,13 @@ func TestLetPass(t *testing.T) {
 	}
 }
 
-// asks publishes ports of an endpoint as Docker does for -p 127.0.0.1:HOST:80.
-func (h *host) asks(id string, ports ...uint16) error { return h.asksAt("127.0.0.1", id, ports...) }
+// publishPorts publishes ports of an endpoint as Docker does for -p 127.0.0.1:PORT:80.
+func (h *host) publishPorts(id string, ports ...uint16) error {
+	return h.publishPortsAt("127.0.0.1", id, ports...)
+}
 
-// asksAt does the same for a host address, or none.
-func (h *host) asksAt(host, id string, ports ...uint16) error {
+// publishPortsAt is like publishPorts for the given host address, which may be empty.
+func (h *host) publishPortsAt(host, id string, ports ...uint16) error {
 	var list []any
 	for _, port := range ports {
 		list = append(list, map[string]any{"Proto": 6, "Port": 80, "HostIP": host, "HostPort": port, "HostPortEnd": port})
@@ -165,26 +171,26 @@ func (h *host) asksAt(host, id string, ports ...uint16) error {
 	return h.ProgramExternalConnectivity(anyContext, &network.ProgramExternalConnectivityRequest{EndpointID: id, Options: map[string]any{portmap.PortMapKey: list}})
 }
 
-// got is the one port that an endpoint has.
-func (h *host) got(id string) kernel.PublishedPort {
+// publishedPort returns the only published port of an endpoint.
+func (h *host) publishedPort(id string) kernel.PublishedPort {
 	h.t.Helper()
 	list := h.store.Intent().Ports[id].Got
 	h.check(len(list) == 1, fmt.Sprintf("published of %s: %v", id, list))
 	return list[0]
 }
 
-// publishing is a host with endpoint e1, which has a port of the kernel's choice.
+// publishing returns a host whose endpoint e1 publishes a port that the kernel chose.
 func publishing(t *testing.T) (*host, kernel.PublishedPort) {
 	t.Helper()
 	h := startHost(t)
 	h.ok(h.create("gw", []string{"10.1.0.0/16"}, "mode=routed"))
 	h.run("e1", "gw", "10.1.0.2/16")
-	h.ok(h.asks("e1", 0))
-	return h, h.got("e1")
+	h.ok(h.publishPorts("e1", 0))
+	return h, h.publishedPort("e1")
 }
 
-// spare is a port that nobody has.
-func spare(t *testing.T) uint16 {
+// unusedPort returns a TCP port that is not in use.
+func unusedPort(t *testing.T) uint16 {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -194,18 +200,18 @@ func spare(t *testing.T) uint16 {
 	return netip.MustParseAddrPort(l.Addr().String()).Port()
 }
 
-// A port that the kernel chose is the same after a restart; where another program
-// took it meanwhile, that one keeps it, and status says so until it is free again.
+// A port that the kernel chose stays the same after a restart. If another program binds it in the meantime, that
+// program keeps it, and the status reports a problem until the port is free again.
 func TestPublishedPortsOutliveTheProcess(t *testing.T) {
 	h, p := publishing(t)
 	h.awaitHas(p.String())
 	h.stop()
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.await("the next process holds the port", func() bool { return !free("tcp", p.Host.Port()) })
 	h.contains(p.String())
 	h.stop()
 	taker, err := net.Listen("tcp", p.Host.String())
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.ok(err)
 	h.awaitNot(p.String())
 	said := h.problem(problem.PortLost, fmt.Sprintf("lost its port %d/tcp: ", p.Host.Port()), " is taken: by ")
@@ -213,27 +219,26 @@ func TestPublishedPortsOutliveTheProcess(t *testing.T) {
 	h.ok(taker.Close())
 	h.awaitHas(p.String())
 	h.await("status is quiet", func() bool { return !said() })
-	if h.got("e1") != p {
-		t.Errorf("got %v, had %v", h.got("e1"), p)
+	if h.publishedPort("e1") != p {
+		t.Errorf("got %v, had %v", h.publishedPort("e1"), p)
 	}
 }
 
-// Engines give the ports of a container back while it stays in the network: they did so
-// from 28 on when another one became its way out.
+// The engine can revoke the ports of a container that stays connected. Docker Engine 28 and later do so when another
+// network becomes the container's gateway.
 func TestRevoke(t *testing.T) {
 	h, p := publishing(t)
 	h.awaitHas(p.String())
 	h.ok(h.RevokeExternalConnectivity(anyContext, &network.RevokeExternalConnectivityRequest{EndpointID: "e1"}))
 	h.awaitNot(p.String())
 	h.check(free("tcp", p.Host.Port()), "the port is held still")
-	h.ok(h.asks("e1", p.Host.Port()))
+	h.ok(h.publishPorts("e1", p.Host.Port()))
 	h.awaitHas(p.String())
 }
 
-// What the firewall lacks of a network fails the call that needs it, and none for another
-// network.
+// A firewall rule that cannot be installed fails only the calls for the network that needs it.
 func TestFirewallFaults(t *testing.T) {
-	port, link := spare(t), intent.Endpoint{ID: "e1"}.PeerName()
+	port, link := unusedPort(t), intent.Endpoint{ID: "e1"}.PeerName()
 	for _, c := range []struct{ lacks, err string }{
 		{"pool 10.1.0.0/16", "create network: add pool 10.1.0.0/16"},
 		{"gateway dev " + link, "join: add gateway " + link},
@@ -249,10 +254,10 @@ func TestFirewallFaults(t *testing.T) {
 					err = h.endpoint(id, net, ip)
 				}
 				if err == nil {
-					_, err = h.joins(id)
+					_, err = h.callJoin(id)
 				}
 				if err == nil && id == "e1" {
-					err = h.asks(id, port)
+					err = h.publishPorts(id, port)
 				}
 				return err
 			}
@@ -262,17 +267,17 @@ func TestFirewallFaults(t *testing.T) {
 	}
 }
 
-// A port that is lost takes none of its container's others along.
+// Losing one port does not affect the container's other ports.
 func TestOneLostPort(t *testing.T) {
 	h, p := publishing(t)
-	h.ok(h.asks("e1", p.Host.Port(), spare(t)))
+	h.ok(h.publishPorts("e1", p.Host.Port(), unusedPort(t)))
 	both := h.store.Intent().Ports["e1"].Got
 	h.check(len(both) == 2, fmt.Sprintf("published: %v", both))
 	for i, lost := range both {
 		h.awaitHas(lost.String())
 		h.stop()
 		taker, err := net.Listen("tcp", lost.Host.String())
-		h.start(hasty)
+		h.start(fastIntervals)
 		h.ok(err)
 		h.awaitNot(lost.String())
 		h.awaitHas(both[1-i].String())
@@ -282,32 +287,32 @@ func TestOneLostPort(t *testing.T) {
 	}
 }
 
-// A container that ended while no plugin was there to be told has no port any more, so
-// that it can start again with the same one.
-func TestPortsOfTheDeadAreFree(t *testing.T) {
+// If a container exits while the plugin is not running, its ports are released, so that it can start again with the
+// same ports.
+func TestPortsOfExitedContainerAreReleased(t *testing.T) {
 	h, p := publishing(t)
 	h.awaitHas(p.String())
 	h.kernel.RemoveSandbox("/s/e1")
 	h.await("the port is free", func() bool { return free("tcp", p.Host.Port()) })
 	h.run("e2", "gw", "10.1.0.3/16")
-	h.ok(h.asks("e2", p.Host.Port()))
+	h.ok(h.publishPorts("e2", p.Host.Port()))
 }
 
-// What cannot be stored is not held, and what was before is.
+// If new ports cannot be stored, they are released and the previous ports stay reserved.
 func TestPublishWithoutADisk(t *testing.T) {
 	h, before := publishing(t)
-	spare := spare(t)
+	spare := unusedPort(t)
 	h.ok(h.db.Close())
-	if err := h.asks("e1", spare); !errors.Is(err, bbolterrors.ErrDatabaseNotOpen) {
+	if err := h.publishPorts("e1", spare); !errors.Is(err, bbolterrors.ErrDatabaseNotOpen) {
 		t.Fatalf("error %v, want %v", err, bbolterrors.ErrDatabaseNotOpen)
 	}
-	if h.got("e1") != before || !free("tcp", spare) || free("tcp", before.Host.Port()) {
-		t.Errorf("got %v, free: %d %t, %d %t", h.got("e1"), spare, free("tcp", spare), before.Host.Port(), free("tcp", before.Host.Port()))
+	if h.publishedPort("e1") != before || !free("tcp", spare) || free("tcp", before.Host.Port()) {
+		t.Errorf("got %v, free: %d %t, %d %t", h.publishedPort("e1"), spare, free("tcp", spare), before.Host.Port(), free("tcp", before.Host.Port()))
 	}
 }
 
-// Where Docker's bridge is the way out for one family, isthmus leaves the port of that
-// one to it, whoever of them joined first, and takes it when the other is gone.
+// If a Docker bridge is the gateway for one address family, isthmus leaves that family's port to the bridge, regardless
+// of which network was connected first. It takes over the port when the bridge is disconnected.
 func TestPublishByFamily(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("gw", []string{"10.1.0.0/16", "fd01::/64"}, "mode=routed"))
@@ -315,7 +320,7 @@ func TestPublishByFamily(t *testing.T) {
 	var port uint16
 	for _, c := range []struct {
 		name      string
-		four, six bool // are by another network
+		four, six bool // the family is routed through another network
 		want      []string
 	}{
 		{"alone", false, false, []string{"0.0.0.0", "::"}},
@@ -325,7 +330,7 @@ func TestPublishByFamily(t *testing.T) {
 		{"by routes of the container's own", true, true, []string{"0.0.0.0", "::"}},
 	} {
 		h.kernel.Bypass("/s/e1", c.four, c.six)
-		h.ok(h.asksAt("", "e1", port))
+		h.ok(h.publishPortsAt("", "e1", port))
 		var got []string
 		for _, p := range h.store.Intent().Ports["e1"].Got {
 			got = append(got, p.Host.Addr().String())
@@ -339,24 +344,24 @@ func TestPublishByFamily(t *testing.T) {
 			t.Errorf("%s: port %d is held for IPv4: %t, want %t", c.name, port, !held, held)
 		}
 	}
-	h.kernel.Fail(1, "bypassed /s/e1", errors.New("no answer")) // is no reason to refuse a start
-	h.ok(h.asksAt("", "e1", port))
+	h.kernel.Fail(1, "bypassed /s/e1", errors.New("no answer")) // must not prevent the container from starting
+	h.ok(h.publishPortsAt("", "e1", port))
 }
 
-// A host address of a family that the container has in another network, or will have,
-// is that one's. Where there is one way out for all, nobody else would publish it.
+// A port on a host address is left to another network if the endpoint has no address of that family. With engines that
+// use one gateway endpoint for both families, no other network would publish the port, so the call must fail.
 func TestPublishAnotherFamily(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("gw", []string{"fd01::/64"}, "mode=routed"))
 	h.run("e1", "gw", " fd01::2/64")
-	h.ok(h.asks("e1", 0))
+	h.ok(h.publishPorts("e1", 0))
 	if p, ok := h.store.Intent().Ports["e1"]; ok {
 		t.Errorf("published %v", p)
 	}
 	h.ok(h.endpoint("e2", "gw", " fd01::3/64"))
-	_, err := h.joins("e2")
+	_, err := h.callJoin("e2")
 	h.ok(err)
-	if err := h.asks("e2", 0); err == nil || !strings.Contains(err.Error(), "the container has no ipv4 address in this network") {
+	if err := h.publishPorts("e2", 0); err == nil || !strings.Contains(err.Error(), "the container has no ipv4 address in this network") {
 		t.Errorf("before there is a sandbox: %v", err)
 	}
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// A container may be in two networks that are joined, unless one is internal: Docker lets
-// it into no network that one of its routes leads to.
+// A container may be in two networks that are connected with route_to, unless one of them is internal. Docker refuses
+// to connect a container to a network that one of its routes covers.
 func TestContainerInJoinedNetworks(t *testing.T) {
 	const refused = "join: the container is in network 10.1.0.0/16, which is joined with 10.2.0.0/16 by route_to, and one of them is internal: let it be in one of the two"
 	for _, c := range []struct {
@@ -57,8 +57,8 @@ func TestContainerInJoinedNetworks(t *testing.T) {
 	}
 }
 
-// A container in two internal networks that reach the same third one is told once of it.
-func TestRoutesAreToldOnce(t *testing.T) {
+// A container in two internal networks that both route to a third network gets only one route to it.
+func TestRoutesAreNotDuplicated(t *testing.T) {
 	h := startHost(t)
 	for i, options := range [][]string{{"mode=host-gw", "--internal", "route_to=10.9.0.0/16"}, {"mode=routed", "--internal", "route_to=10.9.0.0/16"}} {
 		id, pool := fmt.Sprint("net", i), fmt.Sprintf("10.%d.0", i+1)
@@ -68,34 +68,34 @@ func TestRoutesAreToldOnce(t *testing.T) {
 		h.ok(h.endpoint(fmt.Sprint("web", i), id, pool+".2/16"))
 		answer, err := h.Join(anyContext, &network.JoinRequest{EndpointID: fmt.Sprint("web", i), SandboxKey: "/s/web"})
 		h.ok(err)
-		told := slices.ContainsFunc(answer.StaticRoutes, func(r *network.StaticRoute) bool { return r.Destination == "10.9.0.0/16" })
-		if told != (i == 0) {
-			t.Errorf("interface %d: told of 10.9.0.0/16: %t", i, told)
+		published := slices.ContainsFunc(answer.StaticRoutes, func(r *network.StaticRoute) bool { return r.Destination == "10.9.0.0/16" })
+		if published != (i == 0) {
+			t.Errorf("interface %d: told of 10.9.0.0/16: %t", i, published)
 		}
 	}
 }
 
-// The subnets of an overlay are one segment: each container reaches all of them directly.
+// The subnets of an overlay form one layer 2 segment, so every container reaches all of them directly.
 func TestOverlayWithTwoSubnets(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("big", []string{"10.1.0.0/24", "10.2.0.0/24", "fd01::/64"}))
 	h.ok(h.endpoint("web", "big", "10.2.0.2/24 fd01::2/64"))
-	answer, err := h.joins("web")
+	answer, err := h.callJoin("web")
 	h.ok(err)
 	if len(answer.StaticRoutes) != 1 || *answer.StaticRoutes[0] != (network.StaticRoute{Destination: "10.1.0.0/24", RouteType: connected}) {
 		t.Errorf("routes %v", answer.StaticRoutes)
 	}
 }
 
-// counted is a kernel that counts how often it was asked, and the echoes that were answered.
-type counted struct {
+// pingCounter is a kernel that counts Ping calls and replies.
+type pingCounter struct {
 	kernel.Kernel
-	asked, answers atomic.Int32
+	calls, answers atomic.Int32
 }
 
-func (c *counted) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
+func (c *pingCounter) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	answers, err := c.Kernel.Ping(ctx, echoes)
-	c.asked.Add(1)
+	c.calls.Add(1)
 	for _, yes := range answers {
 		if yes {
 			c.answers.Add(1)
@@ -104,23 +104,23 @@ func (c *counted) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error
 	return answers, err
 }
 
-// TestGatewayHostIsDeaf: who is the gateway for all, and answers no more, is stood in
-// for until it answers again, although the cluster still takes it for alive.
-func TestGatewayHostIsDeaf(t *testing.T) {
+// TestGatewayHostFailover checks that when the gateway host stops answering pings, another host takes over until it
+// answers again, even though gossip still considers it alive.
+func TestGatewayHostFailover(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	door := &counted{Kernel: h.kernel}
-	h.door = door
-	h.start(hasty)
+	wrapper := &pingCounter{Kernel: h.kernel}
+	h.driverKernel = wrapper
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	r := request("app", []string{"10.1.0.0/16"}, "gateway=host:host2")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))
 	elsewhere, here := "neigh 10.1.0.1 dev is-v4097", "addr 10.1.0.1/32 dev is-b4097"
 	h.awaitHas(elsewhere)
 	h.lacks(here)
-	h.await("host2 answers", func() bool { return door.answers.Load() > 1 }) // who never did may be forbidden to
+	h.await("host2 answers", func() bool { return wrapper.answers.Load() > 1 }) // a host that never replied may just be blocking pings
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
 	h.awaitHas(here)
 	h.lacks(elsewhere)
@@ -129,30 +129,31 @@ func TestGatewayHostIsDeaf(t *testing.T) {
 	h.lacks(here)
 }
 
-// TestStandInIsDeaf: who stands in, and answers no more either, is given up for good.
-func TestStandInIsDeaf(t *testing.T) {
+// TestBackupGatewayFailover checks that if the backup gateway also stops answering, the next host takes over without
+// flapping.
+func TestBackupGatewayFailover(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	door := &counted{Kernel: h.kernel}
-	h.door = door
-	h.start(hasty)
+	wrapper := &pingCounter{Kernel: h.kernel}
+	h.driverKernel = wrapper
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	for _, host := range []string{"host0", "host2"} {
-		h.heard.say(host, cluster.Record{Network: 1})
+		h.gossip.announce(host, cluster.Record{Network: 1})
 	}
 	r := request("app", []string{"10.1.0.0/16"}, "gateway=host:host2")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))
-	h.await("host2 answers", func() bool { return door.answers.Load() > 1 })
+	h.await("host2 answers", func() bool { return wrapper.answers.Load() > 1 })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
 	h.await("host0 stands in", h.problem(problem.GatewayOff, "leave by host0"))
-	before := door.answers.Load()
-	h.await("host0 answers", func() bool { return door.answers.Load() > before+1 })
+	before := wrapper.answers.Load()
+	h.await("host0 answers", func() bool { return wrapper.answers.Load() > before+1 })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.0"), true)
 	h.awaitHas("addr 10.1.0.1/32 dev is-b4097")
 	h.kernel.ResetLog()
-	requested := door.asked.Load()
-	h.await("it was asked again", func() bool { return door.asked.Load() > requested+10 })
+	requested := wrapper.calls.Load()
+	h.await("it was asked again", func() bool { return wrapper.calls.Load() > requested+10 })
 	h.ok(h.loop.Sync(anyContext, 0))
 	if log := strings.Join(h.kernel.Log(), "\n"); strings.Contains(log, "addr 10.1.0.1/32") {
 		t.Errorf("this host was the gateway, and was not:\n%s", log)
@@ -160,20 +161,20 @@ func TestStandInIsDeaf(t *testing.T) {
 	h.contains("addr 10.1.0.1/32 dev is-b4097")
 }
 
-// TestGatewayHostIsUnheard: after a start, when nobody answers, the one that is the
-// gateway for all is waited for a while, and then stood in for.
-func TestGatewayHostIsUnheard(t *testing.T) {
+// TestGatewayHostUnreachableAtStartup checks that if no other host responds after a restart, this host waits a while
+// for the gateway host and then takes over.
+func TestGatewayHostUnreachableAtStartup(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
-	h.heard.change(func() { h.heard.settled = false })
+	h.gossip.change(func() { h.gossip.converged = false })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
 	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", VTEP: netip.MustParseAddr("192.0.2.2")})
 	r := request("app", []string{"10.1.0.0/16"}, "gateway=host:host2")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))
-	h.ledger.agree(func(reg *cluster.Registry) {
+	h.ledger.update(func(reg *cluster.Registry) {
 		reg.Networks = maps.Clone(reg.Networks)
 		for id, n := range reg.Networks {
 			n.Holders = append(slices.Clone(n.Holders), "host2")
@@ -202,18 +203,18 @@ func TestHostAccess(t *testing.T) {
 			if n := h.Networks()[0]; fmt.Sprint(n.Host) != "[10.1.0.9 fd01::9]" {
 				t.Fatalf("status %+v", n)
 			}
-			// A restart asks nobody, and what is deleted by hand comes back.
-			requested := h.hosts.asked
+			// A restart allocates no new address, and a manually deleted interface is recreated.
+			requested := h.hosts.requests
 			h.hosts.fail(errors.New("no answer"))
-			h.restart(hasty)
+			h.restart(fastIntervals)
 			h.kernel.Delete(kernel.Link{Name: shim}.Key())
 			h.awaitHas("fib 10.1.0.2/32 dev " + shim + " src 10.1.0.9")
-			h.check(h.hosts.asked == requested, "it asked again")
+			h.check(h.hosts.requests == requested, "it asked again")
 			h.hosts.fail(nil)
-			// Another Docker network that is the same has the same address.
+			// Another Docker network with the same pools shares the address.
 			h.ok(h.create("same", []string{"10.1.0.0/16", "fd01::/64"}, append([]string{"parent=eth1"}, options...)...))
-			h.check(h.hosts.asked == requested, "it asked for a second address")
-			h.ends("web")
+			h.check(h.hosts.requests == requested, "it asked for a second address")
+			h.stopContainer("web")
 			h.lacks("fib ")
 			h.ok(h.delete("lan"))
 			h.contains("addr 10.1.0.9/32")
@@ -226,7 +227,9 @@ func TestHostAccess(t *testing.T) {
 	}
 }
 
-func TestHostAccessIsGivenBackAnyhow(t *testing.T) {
+// TestHostAddressIsAlwaysReleased checks that the host's address is released if the network is removed while the
+// cluster is unreachable, if the network is forgotten, and if the host is reset.
+func TestHostAddressIsAlwaysReleased(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "host_access=on")
 	h.hosts.fail(errors.New("no answer"))
@@ -243,12 +246,12 @@ func TestHostAccessIsGivenBackAnyhow(t *testing.T) {
 	h.clean()
 }
 
-// TestHostAccessIsProbed: the LAN can be asked before the host gets an address,
-// in a VLAN that was made for the network too; and the host gets it after a crash.
+// TestHostAccessIsProbed checks that the LAN can be probed before the host's address is allocated, even on a VLAN that
+// was created for the network. It also checks that the host gets its address after a crash.
 func TestHostAccessIsProbed(t *testing.T) {
 	h := startHost(t)
 	var lan LAN
-	h.hosts.ask = func(p cluster.PoolKey) { lan, _ = h.LAN(p) }
+	h.hosts.onAllocate = func(p cluster.PoolKey) { lan, _ = h.LAN(p) }
 	h.lan("mode=macvlan", "parent=eth1.50", "host_access=on")
 	h.check(lan.Link == "eth1.50", "asked in the LAN of "+lan.Link)
 	h.stop()
@@ -257,15 +260,14 @@ func TestHostAccessIsProbed(t *testing.T) {
 		n.HostAddrs = nil
 		in.Networks["lan"] = n
 	})
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.await("it is a problem", h.problem(problem.OwnAddressMissing))
-	h.lan("mode=macvlan", "parent=eth1.50", "host_access=on") // Docker tries again
+	h.lan("mode=macvlan", "parent=eth1.50", "host_access=on") // Docker retries the call
 	h.contains("addr 10.1.0.9/32")
 	h.check(len(h.Status().Problems) == 0, "it still is a problem")
 }
 
-// TestHostLosesItsAddress: the host is not heard at an address that another one
-// may have.
+// TestHostLosesItsAddress checks that the host stops using an address that may have been reassigned.
 func TestHostLosesItsAddress(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "host_access=on")
@@ -282,8 +284,8 @@ func TestHostLosesItsAddress(t *testing.T) {
 	h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
 }
 
-// TestHostReachesOneOfTwo: the host has one table of routes, and says so where two
-// networks need more.
+// TestHostReachesOneOfTwo checks that a problem is reported if two networks need conflicting routes in the host's
+// single routing table.
 func TestHostReachesOneOfTwo(t *testing.T) {
 	h := startHost(t)
 	h.kernel.SetDevice(nic("eth1"))
@@ -303,25 +305,26 @@ func TestHostReachesOneOfTwo(t *testing.T) {
 	h.contains("fib 10.1.0.2/32 dev " + plan.HostLink(pools("10.1.0.0/16")))
 }
 
-// starting is an engine with one container.
-type starting struct {
+// fakeContainers is an engine that is starting one container.
+type fakeContainers struct {
 	name     string
 	bridge   bool
 	networks []string
 	err      error
 }
 
-func (s *starting) Name(cluster.PoolKey, netip.Addr) string { return s.name }
+func (s *fakeContainers) Name(cluster.PoolKey, netip.Addr) string { return s.name }
 
-func (s *starting) PendingNetworks(context.Context, string) (bool, []string, error) {
+func (s *fakeContainers) PendingNetworks(context.Context, string) (bool, []string, error) {
 	return s.bridge, s.networks, s.err
 }
 
-// TestNamedInterface: its name is in the answer, and docker_gwbridge stays away only where another gateway is to come.
+// TestNamedInterface checks that Join returns the requested interface name, and disables docker_gwbridge only if
+// another network will provide a gateway.
 func TestNamedInterface(t *testing.T) {
-	h, engine := newHost(t, t.TempDir()), &starting{}
+	h, engine := newHost(t, t.TempDir()), &fakeContainers{}
 	h.containers = engine
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	h.app()
 	routed := request("routed", []string{"10.2.0.0/16"}, "mode=host-gw")
@@ -330,29 +333,29 @@ func TestNamedInterface(t *testing.T) {
 	silent := errors.New("no answer")
 	for _, c := range []struct {
 		what, ifname string
-		engine       starting
+		engine       fakeContainers
 		without      bool
 	}{
-		{"alone", "eth1", starting{name: "web", networks: []string{"app"}}, false},
-		{"the engine starts, and nothing is known", "eth1", starting{name: "web", err: silent}, false},
-		{"no name was asked for", "", starting{name: "web", bridge: true}, false},
-		{"an engine before 29", "eth1", starting{bridge: true}, false},
-		{"beside a bridge", "eth1", starting{name: "web", bridge: true}, true},
-		{"the engine starts", "eth1", starting{name: "web", err: silent}, true},
-		{"the engine starts another container", "eth1", starting{name: "db", err: silent}, false},
-		{"beside host-gw", "lan5", starting{name: "web", networks: []string{"app", "routed"}}, true},
-		{"alone again", "eth1", starting{name: "web"}, false},
-		{"the engine starts after that", "eth1", starting{name: "web", err: silent}, false},
+		{"alone", "eth1", fakeContainers{name: "web", networks: []string{"app"}}, false},
+		{"the engine starts, and nothing is known", "eth1", fakeContainers{name: "web", err: silent}, false},
+		{"no name was asked for", "", fakeContainers{name: "web", bridge: true}, false},
+		{"an engine before 29", "eth1", fakeContainers{bridge: true}, false},
+		{"beside a bridge", "eth1", fakeContainers{name: "web", bridge: true}, true},
+		{"the engine starts", "eth1", fakeContainers{name: "web", err: silent}, true},
+		{"the engine starts another container", "eth1", fakeContainers{name: "db", err: silent}, false},
+		{"beside host-gw", "lan5", fakeContainers{name: "web", networks: []string{"app", "routed"}}, true},
+		{"alone again", "eth1", fakeContainers{name: "web"}, false},
+		{"the engine starts after that", "eth1", fakeContainers{name: "web", err: silent}, false},
 	} {
 		*engine = c.engine
-		h.restart(hasty)
+		h.restart(fastIntervals)
 		r := &network.CreateEndpointRequest{NetworkID: "app", EndpointID: "web", Interface: &network.EndpointInterface{Address: "10.1.0.2/16"}}
 		if c.ifname != "" {
 			r.Options = map[string]any{ifnameKey: c.ifname}
 		}
 		_, err := h.CreateEndpoint(t.Context(), r)
 		h.ok(err)
-		got, err := h.joins("web")
+		got, err := h.callJoin("web")
 		if h.ok(err); got.InterfaceName.DstName != c.ifname || got.DisableGatewayService != c.without {
 			t.Errorf("%s: answered %+v", c.what, got)
 		}

@@ -26,39 +26,39 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// testT is what the tests and the property checks have in common.
+// testT is the subset of testing.T that rapid.T also implements.
 type testT interface {
 	Helper()
 	Fatalf(format string, args ...any)
 }
 
-// host is one host with everything about the driver faked. It can be stopped
-// and started like a plugin: the fakes and the disk stay.
+// host is a driver with fakes for all of its dependencies. It can be stopped and restarted like a plugin, and the fakes
+// and the database persist across restarts.
 type host struct {
-	t          testT
-	path       string
-	kernel     *kerneltest.Fake
-	door       kernel.Kernel // what the driver gets; kernel unless a test puts something before it
-	ledger     *fakeLedger
-	heard      *fakeHeard
-	addresses  *fakeAddresses
-	hosts      *fakeHosts
-	dhcp       DHCP       // nil: none
-	routers    bool       // there are some that speak BGP
-	everywhere Everywhere // nil: none
-	containers Containers // nil: none
-	secret     cluster.WireGuardKey
-	encrypt    bool // new networks
-	boot       string
+	t            testT
+	path         string
+	kernel       *kerneltest.Fake
+	driverKernel kernel.Kernel // kernel passed to the driver; tests may replace it with a wrapper
+	ledger       *fakeLedger
+	gossip       *fakeGossip
+	addresses    *fakeAddresses
+	hosts        *fakeHosts
+	dhcp         DHCP       // optional
+	routers      bool       // BGP peers are configured
+	everywhere   Everywhere // optional
+	containers   Containers // optional
+	secret       cluster.WireGuardKey
+	encrypt      bool // encrypt new networks by default
+	boot         string
 
 	*Driver
 	db   *bbolt.DB
 	stop func()
 }
 
-// hasty makes the loop fast enough for tests, but forgets nothing: a slow
-// machine is no reason. announce has two times, so that a repetition is seen.
-var hasty = intervals{
+// fastIntervals makes the loop fast enough for tests. Endpoints effectively never expire, so that a slow machine does
+// not cause failures. Announce has two entries so that tests can observe a repetition.
+var fastIntervals = intervals{
 	ping: 50 * time.Millisecond, unfenceWait: 20 * time.Millisecond,
 	Intervals: reconcile.Intervals{
 		Resync: 50 * time.Millisecond, SandboxScan: 20 * time.Millisecond, InterfacePoll: 2 * time.Millisecond,
@@ -66,24 +66,25 @@ var hasty = intervals{
 	},
 }
 
-// impatient also forgets what Docker forgot; for when Docker is done.
-var impatient = func() intervals {
-	p := hasty
+// fastExpiry is like fastIntervals but also expires stale endpoints quickly. Use it only after the simulated Docker
+// calls have finished.
+var fastExpiry = func() intervals {
+	p := fastIntervals
 	p.EndpointExpiry = 40 * time.Millisecond
 	return p
 }()
 
 func newHost(t testT, dir string) *host {
-	h := &host{t: t, path: filepath.Join(dir, "driver.db"), kernel: kerneltest.New(), ledger: newFakeLedger("host1"), heard: newFakeHeard(), addresses: &fakeAddresses{foreign: map[cluster.PoolKey]bool{}}, hosts: &fakeHosts{given: map[netip.Addr]bool{}}}
-	h.door = h.kernel
+	h := &host{t: t, path: filepath.Join(dir, "driver.db"), kernel: kerneltest.New(), ledger: newFakeLedger("host1"), gossip: newFakeGossip(), addresses: &fakeAddresses{foreign: map[cluster.PoolKey]bool{}}, hosts: &fakeHosts{allocated: map[netip.Addr]bool{}}}
+	h.driverKernel = h.kernel
 	return h
 }
 
-// startHost returns a running host that is stopped with the test.
+// startHost returns a running host that is stopped when the test ends.
 func startHost(t *testing.T) *host {
 	t.Helper()
 	h := newHost(t, t.TempDir())
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	return h
 }
@@ -94,7 +95,7 @@ func (h *host) start(p intervals) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	d, err := open(Config{
-		DB: db, Host: "host1", Boot: h.boot, Kernel: h.door, Ledger: h.ledger, Gossip: h.heard, Publisher: h.heard, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
+		DB: db, Host: "host1", Boot: h.boot, Kernel: h.driverKernel, Ledger: h.ledger, Gossip: h.gossip, Publisher: h.gossip, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
 		VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, BGP: h.routers, Everywhere: h.everywhere, Containers: h.containers, Port: 8475, Secret: h.secret, Encrypt: h.encrypt, Log: log,
 	}, p)
 	if err != nil {
@@ -129,14 +130,14 @@ func (h *host) restart(p intervals) {
 	h.start(p)
 }
 
-// await waits until the condition holds.
+// await waits until condition returns true, and fails the test after 10 s.
 func (h *host) await(what string, condition func() bool) {
 	h.t.Helper()
 	for end := time.Now().Add(10 * time.Second); !condition(); {
 		if time.Now().After(end) {
-			h.t.Fatalf("waited in vain: %s\nkernel:\n%s\nlog:\n%s", what, h.kernel, strings.Join(h.kernel.Log(), "\n"))
+			h.t.Fatalf("timed out waiting for condition: %s\nkernel:\n%s\nlog:\n%s", what, h.kernel, strings.Join(h.kernel.Log(), "\n"))
 		}
-		time.Sleep(time.Millisecond) // polling a condition
+		time.Sleep(time.Millisecond) // polling interval
 	}
 }
 
@@ -183,7 +184,7 @@ func (h *host) refused(err error, text string) {
 	}
 }
 
-// request is a CreateNetwork as Docker sends it.
+// request returns a CreateNetwork request as Docker would send it.
 func request(id string, pools []string, options ...string) *network.CreateNetworkRequest {
 	r := &network.CreateNetworkRequest{NetworkID: id, Options: map[string]any{}}
 	generic := map[string]any{}
@@ -215,7 +216,7 @@ func (h *host) create(id string, pools []string, options ...string) error {
 	return h.CreateNetwork(context.Background(), request(id, pools, options...))
 }
 
-// app creates the network that most tests use: VNI 4097, cluster network 1.
+// app creates the network that most tests use, with VNI 4097 and cluster network ID 1.
 func (h *host) app(options ...string) {
 	h.t.Helper()
 	h.ok(h.create("app", []string{"10.1.0.0/16", "fd01::/64"}, options...))
@@ -233,23 +234,23 @@ func (h *host) endpoint(id, networkID, ip string) error {
 	return err
 }
 
-func (h *host) joins(id string) (*JoinResponse, error) {
+func (h *host) callJoin(id string) (*JoinResponse, error) {
 	return h.Join(context.Background(), &network.JoinRequest{EndpointID: id, SandboxKey: "/s/" + id})
 }
 
-// run does all that Docker does for a container's start.
+// run performs all steps that Docker takes to start a container.
 func (h *host) run(id, networkID, ip string) {
 	h.t.Helper()
 	h.ok(h.endpoint(id, networkID, ip))
-	r, err := h.joins(id)
+	r, err := h.callJoin(id)
 	h.ok(err)
 	h.ok(h.kernel.Take(r.InterfaceName.SrcName, "/s/"+id, r.InterfaceName.DstPrefix+"0"))
 	h.await(id+" is seen in its sandbox", func() bool { return h.store.Intent().Endpoints[id].Inside != "" })
 }
 
-// ends does all that Docker does for a container's stop. What is not there any
-// more, Docker passes over.
-func (h *host) ends(id string) {
+// stopContainer performs all steps that Docker takes to stop a container. Like Docker, it ignores an interface that no
+// longer exists.
+func (h *host) stopContainer(id string) {
 	h.t.Helper()
 	h.ok(h.Leave(context.Background(), &network.LeaveRequest{EndpointID: id}))
 	for _, name := range []string{"eth0"} {
@@ -289,45 +290,45 @@ func errorText(err error) string {
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// visits counts the calls that look into sandboxes.
-type visits struct {
+// sandboxCounter counts the kernel calls that enter sandboxes.
+type sandboxCounter struct {
 	kernel.Kernel
 	n atomic.Int64
 }
 
-func (v *visits) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
+func (v *sandboxCounter) SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error) {
 	v.n.Add(1)
 	return v.Kernel.SandboxChildren(ctx)
 }
 
-func (v *visits) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, error) {
+func (v *sandboxCounter) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, error) {
 	v.n.Add(1)
 	return v.Kernel.RestoreInterface(ctx, h)
 }
 
-func (v *visits) InterfaceName(ctx context.Context, h kernel.Interface) (string, error) {
+func (v *sandboxCounter) InterfaceName(ctx context.Context, h kernel.Interface) (string, error) {
 	v.n.Add(1)
 	return v.Kernel.InterfaceName(ctx, h)
 }
 
-func (v *visits) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
+func (v *sandboxCounter) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
 	v.n.Add(1)
 	return v.Kernel.CutOff(ctx, h)
 }
 
-func (v *visits) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error) {
+func (v *sandboxCounter) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error) {
 	v.n.Add(1)
 	return v.Kernel.SandboxInterfaces(ctx, dirs...)
 }
 
-// TestPassesVisitNobody: what a pass costs does not grow with the containers, as
-// long as nothing happens to them, whether they are on the network or cut off.
-func TestPassesVisitNobody(t *testing.T) {
+// TestIdleReconcileEntersNoSandboxes checks that the cost of a reconcile does not grow with the number of unchanged
+// containers, whether or not they are fenced.
+func TestIdleReconcileEntersNoSandboxes(t *testing.T) {
 	for _, options := range lanModes[:3] {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := newHost(t, t.TempDir())
-			door := &visits{Kernel: h.kernel}
-			h.door = door
+			wrapper := &sandboxCounter{Kernel: h.kernel}
+			h.driverKernel = wrapper
 			h.start(defaultIntervals)
 			defer func() { h.stop() }()
 			h.lan(options...)
@@ -337,15 +338,15 @@ func TestPassesVisitNobody(t *testing.T) {
 			}
 			quiet := func(what string) {
 				t.Helper()
-				for range 3 { // what is new is looked at once
+				for range 3 { // new interfaces are checked once
 					h.ok(h.loop.Sync(anyContext, 0))
 				}
-				before := door.n.Load()
+				before := wrapper.n.Load()
 				for range 10 {
 					h.ok(h.loop.Sync(anyContext, 0))
 				}
-				if n := door.n.Load() - before; n > 0 {
-					t.Fatalf("%s: %d visits in ten passes", what, n)
+				if n := wrapper.n.Load() - before; n > 0 {
+					t.Fatalf("%s: entered %d sandboxes in ten reconciles", what, n)
 				}
 			}
 			quiet("all is well")
@@ -355,11 +356,11 @@ func TestPassesVisitNobody(t *testing.T) {
 			h.SetCutOff("")
 			quiet("let in again")
 			h.check(!h.down("box0"), "they are cut off")
-			before := door.n.Load()
+			before := wrapper.n.Load()
 			h.run("late", "lan", "10.1.2.1/16")
 			h.ok(h.loop.Sync(anyContext, 0))
-			if n := door.n.Load() - before; n > many/2 {
-				t.Fatalf("a start took %d visits", n)
+			if n := wrapper.n.Load() - before; n > many/2 {
+				t.Fatalf("starting a container entered %d sandboxes", n)
 			}
 			quiet("one more is there")
 			h.kernel.RemoveDevice("eth1")
@@ -372,11 +373,11 @@ func TestPassesVisitNobody(t *testing.T) {
 	}
 }
 
-// TestModeIsLookedAtAnew: a container of somebody else came to the parent since
-// the last look into the sandboxes. The kernel would change its mode.
-func TestModeIsLookedAtAnew(t *testing.T) {
+// TestIPvlanModeIsRechecked checks that Join notices a third-party container that attached to the parent after the last
+// sandbox scan. Otherwise the kernel would change the ipvlan mode of that container.
+func TestIPvlanModeIsRechecked(t *testing.T) {
 	h := startHost(t)
-	slow := hasty
+	slow := fastIntervals
 	slow.SandboxScan = defaultIntervals.SandboxScan
 	h.restart(slow)
 	h.lan("mode=ipvlan")
@@ -384,16 +385,16 @@ func TestModeIsLookedAtAnew(t *testing.T) {
 		d.Children = []kernel.Child{{Name: "eth0", Kind: kernel.IPvlan, Mode: "l3", Flag: "bridge", Sandbox: "/s/theirs"}}
 	}))
 	h.ok(h.endpoint("web", "lan", "10.1.0.2/16"))
-	h.await("a start is refused", func() bool { // a second after the last look
-		_, err := h.joins("web")
+	h.await("a start is refused", func() bool { // the cached scan expires after one second
+		_, err := h.callJoin("web")
 		return errorText(err) == "join: parent eth1 serves ipvlan in mode l3 for a container (interface eth0 in /s/theirs), and a parent has one mode: ipvlan in mode l2 would change it there: use -o ipvlan_mode=l3, or another parent"
 	})
 }
 
-// TestSilentHost: a firewall that keeps echoes from another host itself says nothing of the
-// containers there, whose packets that host forwards. They are out of reach only if they do not
-// answer either.
-func TestSilentHost(t *testing.T) {
+// TestHostThatDropsPings checks that a host whose firewall drops pings to the host itself is still considered
+// reachable, because it may forward packets to its containers. It is unreachable only if its containers do not reply
+// either.
+func TestHostThatDropsPings(t *testing.T) {
 	h := startHost(t)
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	h.ledger.register(registered(2, 5, false))
@@ -402,7 +403,7 @@ func TestSilentHost(t *testing.T) {
 	h.kernel.SetUnanswered(host, true)
 	h.kernel.SetUnanswered(container, true)
 	holds := cluster.Record{Network: 1, IPv4: host}
-	h.heard.say("host2", holds, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
+	h.gossip.announce("host2", holds, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
 	lost := h.problem(problem.Unreached, "on host2: an ICMP echo to its own address in the network is not answered by way of 192.0.2.2")
 	h.await("nobody there answers", lost)
@@ -410,17 +411,18 @@ func TestSilentHost(t *testing.T) {
 	h.await("the container answers", func() bool { return !h.problem(problem.Unreached)() })
 	h.kernel.SetUnanswered(container, true)
 	h.await("it does not any more", lost)
-	h.heard.say("host2", holds)
+	h.gossip.announce("host2", holds)
 	h.await("nobody is there", func() bool { return !h.problem(problem.Unreached)() })
 }
 
-// BenchmarkReport is what isthmus status and the page ask for, on one of 300 hosts with 10,000 containers in one network.
+// BenchmarkReport measures the call behind isthmus status and the status page, on one of 300 hosts with 10,000
+// containers in one network.
 //
 //	go test -run '^$' -bench Report ./driver
 func BenchmarkReport(b *testing.B) {
 	const hosts, each = 299, 34
 	h := newHost(b, b.TempDir())
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	h.app()
 	for i := range hosts {
@@ -432,7 +434,7 @@ func BenchmarkReport(b *testing.B) {
 			r := remote(1, fmt.Sprintf("c%d-%d", i, k), at.String(), fmt.Sprintf("02:00:00:%02x:%02x:%02x", i>>8, i&255, k))
 			s.Records[r.Key()] = r
 		}
-		h.heard.change(func() { h.heard.streams[s.Owner] = s })
+		h.gossip.change(func() { h.gossip.streams[s.Owner] = s })
 	}
 	for b.Loop() {
 		if _, networks := h.Report(); len(networks) != 1 || networks[0].Remote != hosts*each || len(networks[0].Hosts) != hosts+1 {
@@ -441,7 +443,8 @@ func BenchmarkReport(b *testing.B) {
 	}
 }
 
-// TestPeers: a tunnel between two hosts is in use if a network has no other way, or one of its families or blocks has none.
+// TestPeers checks that a tunnel between two hosts counts as in use if a network has no direct path, or lacks one for
+// any of its address families or blocks.
 func TestPeers(t *testing.T) {
 	const near, far, routed = cluster.HostID("near"), cluster.HostID("far"), cluster.HostID("routed")
 	direct, behind := plan.Path{Native: true}, plan.Path{Routed: true}
@@ -455,7 +458,7 @@ func TestPeers(t *testing.T) {
 		name  string
 		def   cluster.Definition
 		pools []cluster.PoolKey
-		want  map[cluster.HostID]map[string]bool // nil: no peers
+		want  map[cluster.HostID]map[string]bool // nil means no peers
 	}{
 		{"overlay", cluster.Definition{Mode: "vxlan", VNI: 300}, []cluster.PoolKey{four}, map[cluster.HostID]map[string]bool{near: {"vxlan": true}, far: {"vxlan": true}, routed: {"vxlan": true}}},
 		{"IPv4", cluster.Definition{Mode: "host-gw", Fallback: "ipip"}, []cluster.PoolKey{four}, map[cluster.HostID]map[string]bool{near: {"ipip": false}, far: {"ipip": false}, routed: {"ipip": false}}},
@@ -470,7 +473,7 @@ func TestPeers(t *testing.T) {
 			holders := []cluster.HostID{far, near, routed, "self"}
 			got := peersOf("self", map[uint32]cluster.Network{
 				1: {ID: 1, Pools: c.pools, Def: c.def, Holders: holders},
-				2: {ID: 2, Pools: c.pools, Def: cluster.Definition{Mode: "vxlan", VNI: 400}, Holders: holders[:3]}, // not here
+				2: {ID: 2, Pools: c.pools, Def: cluster.Definition{Mode: "vxlan", VNI: 400}, Holders: holders[:3]}, // this host is not a holder
 			}, paths, 8476)
 			if len(got) != len(c.want) {
 				t.Errorf("%d peers: %v", len(got), got)
@@ -484,8 +487,8 @@ func TestPeers(t *testing.T) {
 	}
 }
 
-// TestPeersAfterAChange: the networks are gone through when the registry or a path changed, and not otherwise.
-func TestPeersAfterAChange(t *testing.T) {
+// TestPeersCache checks that the peers are recomputed only when this host's networks or the paths have changed.
+func TestPeersCache(t *testing.T) {
 	network := func(holders ...cluster.HostID) *cluster.Registry {
 		return &cluster.Registry{Networks: map[uint32]cluster.Network{1: {ID: 1, Def: cluster.Definition{Mode: "host-gw", Fallback: "gre"}, Holders: holders, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}}}}
 	}
@@ -494,12 +497,12 @@ func TestPeersAfterAChange(t *testing.T) {
 	made := p.of("self", first, direct, 8476)
 	made["mark"] = Ways{}
 	if again := p.of("self", first, maps.Clone(direct), 8476); len(again) != 2 {
-		t.Errorf("it looked again: %v", again)
+		t.Errorf("peers were recomputed: %v", again)
 	}
 	other := network("near", "self")
 	other.Networks[2] = cluster.Network{ID: 2, Holders: []cluster.HostID{"far"}}
 	if again := p.of("self", other, direct, 8476); len(again) != 2 {
-		t.Errorf("it looked again for a network of other hosts: %v", again)
+		t.Errorf("peers were recomputed for a network of other hosts: %v", again)
 	}
 	if now := p.of("self", first, nil, 8476); len(now) != 1 || !now["near"].Tunnels["gre"] {
 		t.Errorf("after a path changed: %v", now)

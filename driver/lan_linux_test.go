@@ -24,22 +24,22 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// stage is a host, a machine of its LAN and a container, as network namespaces
-// of the real kernel. Everything but that is faked.
-type stage struct {
+// netnsLab consists of three real network namespaces: a host, a device in its LAN, and a container. All other
+// dependencies of the driver are faked.
+type netnsLab struct {
 	*host
 	t                   *testing.T
 	self, lan, web, dir string
 }
 
-// sh runs a shell command; %H, %L and %W are the namespaces.
-func (s *stage) try(command string) (string, error) {
+// try runs a shell command in which %H, %L and %W stand for the host, LAN and container namespaces.
+func (s *netnsLab) try(command string) (string, error) {
 	text := strings.NewReplacer("%H", s.self, "%L", s.lan, "%W", s.web).Replace(command)
 	out, err := exec.Command("sh", "-ec", text).CombinedOutput()
 	return string(out), err
 }
 
-func (s *stage) sh(command string) string {
+func (s *netnsLab) sh(command string) string {
 	s.t.Helper()
 	out, err := s.try(command)
 	if err != nil {
@@ -48,10 +48,10 @@ func (s *stage) sh(command string) string {
 	return out
 }
 
-// cable connects eth1 of the host with the LAN, where 10.1.0.1 answers, in VLAN 50
-// if that is asked for. Containers that send packets have a subnet of their own: the LAN, where
-// 10.9.0.1 answers, knows the way to them by the host's address.
-func (s *stage) cable(vlan, routed bool) {
+// cable connects the host's eth1 to the LAN, in which 10.1.0.1 answers. If vlan is true, that address is in VLAN 50. If
+// routed is true, the containers have their own subnet, and the LAN device answers at 10.9.0.1 and routes to them via
+// the host.
+func (s *netnsLab) cable(vlan, routed bool) {
 	s.t.Helper()
 	s.sh(`ip -n %H link add eth1 type veth peer name port netns %L
 		ip -n %L addr add 10.1.0.1/16 dev port; ip -n %L link set port up; ip -n %H link set eth1 up`)
@@ -64,24 +64,24 @@ func (s *stage) cable(vlan, routed bool) {
 	}
 }
 
-// until waits until a command succeeds.
-func (s *stage) until(what, command string) {
+// until repeats a command until it succeeds.
+func (s *netnsLab) until(what, command string) {
 	s.t.Helper()
-	for end := time.Now().Add(15 * time.Second); ; time.Sleep(20 * time.Millisecond) { // polling a condition
+	for end := time.Now().Add(15 * time.Second); ; time.Sleep(20 * time.Millisecond) { // polling interval
 		out, err := s.try(command)
 		if err == nil {
 			return
 		}
 		if time.Now().After(end) {
 			all, _ := s.try("ip -n %H -d addr; ip -n %H route; ip -n %W -d addr; ip -n %W route")
-			s.t.Fatalf("waited in vain: %s: %v\n%s\nproblems %v\n%s", what, err, out, s.Status(), all)
+			s.t.Fatalf("timed out waiting for condition: %s: %v\n%s\nproblems %v\n%s", what, err, out, s.Status(), all)
 		}
 	}
 }
 
-func newStage(t *testing.T) *stage {
+func newNetnsLab(t *testing.T) *netnsLab {
 	t.Helper()
-	s := &stage{t: t, dir: t.TempDir()}
+	s := &netnsLab{t: t, dir: t.TempDir()}
 	s.self, s.lan, s.web = fmt.Sprintf("isthmus-host-%d", os.Getpid()), fmt.Sprintf("isthmus-lan-%d", os.Getpid()), fmt.Sprintf("isthmus-web-%d", os.Getpid())
 	for _, ns := range []string{s.self, s.lan, s.web} {
 		t.Cleanup(func() { _, _ = s.try("ip netns del " + ns) })
@@ -96,7 +96,7 @@ func newStage(t *testing.T) *stage {
 	opened := make(chan error)
 	var k *linux.Kernel
 	go func() {
-		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine
+		runtime.LockOSThread() // never unlocked, so that the thread exits with the goroutine
 		opened <- func() (err error) {
 			ns, err := os.Open("/run/netns/" + s.self)
 			if err != nil {
@@ -112,8 +112,8 @@ func newStage(t *testing.T) *stage {
 	}()
 	h.ok(<-opened)
 	t.Cleanup(k.Close)
-	h.door = k
-	p := hasty
+	h.driverKernel = k
+	p := fastIntervals
 	p.Resync, p.SandboxScan = 500*time.Millisecond, 500*time.Millisecond
 	h.start(p)
 	t.Cleanup(func() { h.stop() })
@@ -121,8 +121,8 @@ func newStage(t *testing.T) *stage {
 	return s
 }
 
-// TestLANOnThisKernel runs a container in each kind of network: it reaches the
-// LAN and its host, survives its parent, follows its MTU, and leaves nothing.
+// TestLANOnThisKernel runs a container in each kind of LAN network. The container must reach the LAN and its host,
+// recover when the parent is recreated, follow the parent's MTU, and leave nothing behind.
 func TestLANOnThisKernel(t *testing.T) {
 	networks := []string{
 		"mode=macvlan parent=eth1 host_access=on",
@@ -132,12 +132,12 @@ func TestLANOnThisKernel(t *testing.T) {
 		"mode=ipvlan parent=eth1 ipvlan_mode=l3 host_access=on",
 		"mode=ipvlan parent=eth1 ipvlan_mode=l3s ipvlan_flag=private",
 	}
-	if !testing.Short() { // they differ from one above by a word
+	if !testing.Short() { // minor variations of the cases above
 		networks = append(networks, "mode=macvlan parent=eth1 macvlan_mode=private bcqueue=2000", "mode=ipvlan parent=eth1.50")
 	}
 	for _, options := range networks {
 		t.Run(options, func(t *testing.T) {
-			s := newStage(t)
+			s := newNetnsLab(t)
 			vlan, routed := strings.Contains(options, ".50"), strings.Contains(options, "l3")
 			kinds := []kernel.Kind{kernel.Macvlan}
 			if strings.Contains(options, "ipvlan") {
@@ -146,8 +146,8 @@ func TestLANOnThisKernel(t *testing.T) {
 			if vlan {
 				kinds = append(kinds, kernel.VLAN)
 			}
-			for i := len(kinds) - 1; i >= 0; i-- { // the VLAN is asked for first
-				able, err := s.door.Supports(anyContext, kinds[i])
+			for i := len(kinds) - 1; i >= 0; i-- { // the driver checks VLAN support first
+				able, err := s.driverKernel.Supports(anyContext, kinds[i])
 				s.ok(err)
 				if !able {
 					s.sh("ip -n %H link add eth1 type veth peer name port netns %L; ip -n %H link set eth1 up")
@@ -161,7 +161,7 @@ func TestLANOnThisKernel(t *testing.T) {
 			s.ok(s.endpoint("web", "n", "10.1.0.2/16"))
 			j, err := s.Join(anyContext, &network.JoinRequest{EndpointID: "web", SandboxKey: filepath.Join(s.dir, "web")})
 			s.ok(err)
-			// Docker's part.
+			// Perform the steps that Docker would take.
 			s.sh("ip -n %H link set " + j.InterfaceName.SrcName + " netns %W name eth0; ip -n %W addr add 10.1.0.2/16 dev eth0; ip -n %W link set eth0 up")
 			if routed {
 				s.sh("ip -n %W route add default dev eth0")
@@ -178,7 +178,7 @@ func TestLANOnThisKernel(t *testing.T) {
 			}
 			reach()
 			s.ok(s.loop.Sync(anyContext, 0))
-			have, err := s.door.Dump(anyContext)
+			have, err := s.driverKernel.Dump(anyContext)
 			s.ok(err)
 			if ops := kernel.Diff(have, plan.Make(s.store.Intent(), s.planInput()).State, kernel.Options{}); len(ops) > 0 {
 				t.Fatalf("never as planned: %v", ops)
@@ -201,7 +201,7 @@ func TestLANOnThisKernel(t *testing.T) {
 			if names := strings.Fields(left); len(names) != 2 || names[0] != "lo" || !strings.HasPrefix(names[1], "eth1@") {
 				t.Fatalf("left on the host:\n%s", left)
 			}
-			have, err = s.door.Dump(anyContext)
+			have, err = s.driverKernel.Dump(anyContext)
 			s.ok(err)
 			if len(have) > 0 {
 				t.Fatalf("left: %v", have)
@@ -210,15 +210,15 @@ func TestLANOnThisKernel(t *testing.T) {
 	}
 }
 
-// TestHostKeepsLAN: a host that gets an address in the subnet of a network that it routes keeps
-// its neighbours, although it leases their addresses.
+// TestHostKeepsLAN checks that a host that gets an address in the subnet of a routed network can still reach its LAN
+// neighbors, even though it leases their addresses.
 func TestHostKeepsLAN(t *testing.T) {
 	for _, options := range []string{"mode=host-gw", "mode=routed", "gateway=distributed"} {
 		t.Run(options, func(t *testing.T) {
-			s := newStage(t)
+			s := newNetnsLab(t)
 			s.addresses.claim(cluster.Claim{Lease: 7, Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.0.0/29")})
 			r := request("n", []string{"10.1.0.0/16"}, options)
-			r.IPv4Data[0].Gateway = "10.1.0.1/16" // the LAN's router
+			r.IPv4Data[0].Gateway = "10.1.0.1/16" // the router of the LAN
 			s.ok(s.CreateNetwork(anyContext, r))
 			s.until("the network is served", "ip -n %H route get 10.1.0.2 2>&1 | grep -E 'dev is-|No route to host'")
 			s.cable(false, false)
@@ -231,33 +231,32 @@ func TestHostKeepsLAN(t *testing.T) {
 	}
 }
 
-// TestNarrowHostOnThisKernel: containers here go on to reach each other with the largest packets
-// that their interfaces take while a host whose link carries 1400 bytes has the network. Where
-// hosts route, only packets to that host become smaller.
-func TestNarrowHostOnThisKernel(t *testing.T) {
+// TestLowMTUHostOnThisKernel checks that local containers can still exchange MTU-sized packets while a host with an
+// underlay MTU of 1400 is in the network. In routed networks, only the path to that host gets a lower MTU.
+func TestLowMTUHostOnThisKernel(t *testing.T) {
 	for _, c := range []struct {
 		options            string
-		wide, narrow, host int // MTU of the containers, and of the path to those of the host
+		wide, narrow, host int // container MTU before and after, and path MTU to the remote containers
 	}{
 		{"attach=bridge", 1450, 1350, 1350},
 		{"attach=macvlan", 1450, 1350, 1350},
 		{"mode=routed", 1500, 1500, 1400},
 	} {
 		t.Run(c.options, func(t *testing.T) {
-			s := newStage(t)
+			s := newNetnsLab(t)
 			s.stop()
-			p := hasty
-			p.Resync, p.SandboxScan = 10*time.Second, time.Hour // only what changed is looked at
+			p := fastIntervals
+			p.Resync, p.SandboxScan = 10*time.Second, time.Hour // prevent periodic resyncs from hiding missed changes
 			s.start(p)
 			s.sh("ip -n %H link add eth1 type bridge; ip -n %H addr add 192.0.2.1/24 dev eth1; ip -n %H link set eth1 up")
-			s.heard.say("host2", cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.1.1")})
+			s.gossip.announce("host2", cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.1.1")})
 			s.ledger.lease(1, cluster.Lease{ID: 8, Holder: "host2", Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.1.0/24")})
 			s.ok(s.create("n", []string{"10.1.0.0/16"}, c.options))
-			s.elsewhere(s.store.Intent().Networks["n"].Def)
+			s.createOnHost2(s.store.Intent().Networks["n"].Def)
 			s.container("web", "%W", "10.1.0.2")
 			s.container("other", "%L", "10.1.0.3")
 			for _, link := range []struct{ host, containers, path int }{{1500, c.wide, c.wide}, {1400, c.narrow, c.host}, {1500, c.wide, c.wide}} {
-				s.heard.link("host2", link.host)
+				s.gossip.setMTU("host2", link.host)
 				s.until("the MTU follows", fmt.Sprintf("ip -n %%W link show eth0 | grep 'mtu %d ' && ip -n %%L link show eth0 | grep 'mtu %[1]d '", link.containers))
 				s.sh(fmt.Sprintf("ip netns exec %%W ping -c1 -W3 -M do -s %d 10.1.0.3", link.containers-28))
 				if link.path < link.containers {
@@ -268,8 +267,8 @@ func TestNarrowHostOnThisKernel(t *testing.T) {
 	}
 }
 
-// container does all that Docker does for a container's start in a namespace.
-func (s *stage) container(id, ns, ip string) {
+// container performs all steps that Docker takes to start a container in a namespace.
+func (s *netnsLab) container(id, ns, ip string) {
 	s.t.Helper()
 	sandbox := filepath.Join(s.dir, id)
 	if id != "web" {
@@ -291,8 +290,8 @@ func (s *stage) container(id, ns, ip string) {
 	s.await(id+" is seen", func() bool { return s.store.Intent().Endpoints[id].Inside == "eth0" })
 }
 
-// link gives a host an underlay link of an MTU.
-func (f *fakeHeard) link(host cluster.HostID, mtu int) {
+// setMTU sets the underlay MTU that a host announces.
+func (f *fakeGossip) setMTU(host cluster.HostID, mtu int) {
 	f.change(func() {
 		s := f.streams[host]
 		s.Info.MTU = mtu
@@ -300,11 +299,11 @@ func (f *fakeHeard) link(host cluster.HostID, mtu int) {
 	})
 }
 
-// TestSmallLinksOnThisKernel: the kernel has no IPv6 on an overlay whose MTU is below 1280, and
-// nothing is amiss for that. Where IPv6 is inside, it stays although the underlay shrinks.
+// TestSmallLinksOnThisKernel checks that an overlay with an MTU below 1280, on which the kernel disables IPv6, causes
+// no errors. An overlay with an IPv6 subnet keeps IPv6 even if the underlay MTU shrinks.
 func TestSmallLinksOnThisKernel(t *testing.T) {
-	s := newStage(t)
-	s.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"), remote(2, "db6", "10.2.0.9", "02:00:00:00:02:19"))
+	s := newNetnsLab(t)
+	s.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"), remote(2, "db6", "10.2.0.9", "02:00:00:00:02:19"))
 	s.ok(s.create("n", []string{"10.1.0.0/16"}, "mtu=1230"))
 	s.ok(s.create("six", []string{"10.2.0.0/16", "fd02::/64"}))
 	s.until("the containers elsewhere are known", "ip -n %H neigh show nud permanent | grep 10.1.0.9 && ip -n %H -6 neigh show nud permanent | grep fe80::ff:fe00:219")

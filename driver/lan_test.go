@@ -15,7 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// nic is an interface of the host.
+// nic returns a host interface with default settings, modified by the given functions.
 func nic(name string, change ...func(*kernel.Device)) kernel.Device {
 	d := kernel.Device{Name: name, Kind: "device", MTU: 1500, MAC: cluster.MAC{2, 0, 0, 0, 9, name[len(name)-1]}, Up: true, Carrier: true}
 	for _, c := range change {
@@ -24,7 +24,7 @@ func nic(name string, change ...func(*kernel.Device)) kernel.Device {
 	return d
 }
 
-// lan creates a network in the LAN of eth1: cluster network 1.
+// lan creates a LAN network on eth1 with cluster network ID 1.
 func (h *host) lan(options ...string) {
 	h.t.Helper()
 	h.kernel.SetDevice(nic("eth1"))
@@ -33,7 +33,7 @@ func (h *host) lan(options ...string) {
 	h.ok(h.CreateNetwork(anyContext, r))
 }
 
-// clean fails unless nothing is left of the plugin in the kernel.
+// clean fails the test if any of the plugin's objects remain in the kernel.
 func (h *host) clean() {
 	h.t.Helper()
 	if left := h.kernel.String(); left != "" {
@@ -41,16 +41,16 @@ func (h *host) clean() {
 	}
 }
 
-// at names a test's line of a table.
-func at(options []string) string { return strings.Join(options, " ") }
+// caseName returns the subtest name for a list of options.
+func caseName(options []string) string { return strings.Join(options, " ") }
 
-func TestLifeInALAN(t *testing.T) {
+func TestLANContainerLifecycle(t *testing.T) {
 	for _, c := range []struct {
 		options         []string
-		inside          string // the container's interface
+		inside          string // expected interface in the container
 		gateway         string
 		static, disable bool
-		named           bool // it has a MAC of its own
+		named           bool // the container has its own MAC address
 	}{
 		{[]string{"mode=macvlan"}, "type macvlan link eth1 address MAC mtu 1500", "10.1.0.1 fd01::1", false, false, true},
 		{[]string{"mode=macvlan", "macvlan_mode=private", "bcqueue=3000", "mtu=1400"}, "type macvlan link eth1 mode private bcqueuelen 3000 address MAC mtu 1400", "10.1.0.1 fd01::1", false, false, true},
@@ -63,7 +63,7 @@ func TestLifeInALAN(t *testing.T) {
 		{[]string{"mode=ipvlan", "ipvlan_mode=l3s", "ipvlan_flag=vepa"}, "type ipvlan link eth1 mode l3s vepa mtu 1500", " ", true, true, false},
 		{[]string{"mode=ipvlan", "ipvlan_mode=l3", "--internal"}, "type ipvlan link eth1 mode l3 bridge mtu 1500", " ", false, true, false},
 	} {
-		t.Run(at(c.options), func(t *testing.T) {
+		t.Run(caseName(c.options), func(t *testing.T) {
 			h := startHost(t)
 			h.lan(c.options...)
 			r, err := h.CreateEndpoint(anyContext, &network.CreateEndpointRequest{NetworkID: "lan", EndpointID: "web", Interface: &network.EndpointInterface{Address: "10.1.0.2/16", AddressIPv6: "fd01::2/64"}})
@@ -71,7 +71,7 @@ func TestLifeInALAN(t *testing.T) {
 			if named := r.Interface.MacAddress != ""; named != c.named {
 				t.Fatalf("answered the MAC %q", r.Interface.MacAddress)
 			}
-			j, err := h.joins("web")
+			j, err := h.callJoin("web")
 			h.ok(err)
 			if j.Gateway+" "+j.GatewayIPv6 != c.gateway || j.DisableGatewayService != c.disable {
 				t.Fatalf("answer %+v", j)
@@ -87,19 +87,19 @@ func TestLifeInALAN(t *testing.T) {
 			h.await("it is seen", func() bool { return h.store.Intent().Endpoints["web"].Inside != "" })
 			h.contains(strings.ReplaceAll(c.inside, "MAC", h.mac("web")) + " inet 10.1.0.2/16 inet fd01::2/64")
 			h.lacks("guard")
-			if told := h.heard.told(); told != "net 1, 10.1.0.2" {
-				t.Fatalf("published %s", told)
+			if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
+				t.Fatalf("published %s", published)
 			}
 			if p := h.Status().Problems; len(p) > 0 {
 				t.Fatalf("problems %v", p)
 			}
 			if got := fmt.Sprint(h.kernel.WatchedLinks()); got != "[eth1]" {
-				t.Fatalf("heeded %s", got)
+				t.Fatalf("watched interfaces: %s", got)
 			}
-			if _, err := h.joins("web"); err != nil || h.has(" down") {
+			if _, err := h.callJoin("web"); err != nil || h.has(" down") {
 				t.Fatalf("a repeated Join: %v\n%s", err, h.kernel)
 			}
-			h.ends("web")
+			h.stopContainer("web")
 			h.ok(h.delete("lan"))
 			h.clean()
 			h.await("the cluster knows", func() bool { return !h.ledger.holds() })
@@ -107,8 +107,8 @@ func TestLifeInALAN(t *testing.T) {
 	}
 }
 
-// TestLANRefusals: what cannot work is refused when the network is created, with
-// what is wrong, who is in the way, and what to do.
+// TestLANRefusals checks that invalid configurations are rejected when the network is created, with an error that
+// states the fault, the conflicting user of the parent, and the remedy.
 func TestLANRefusals(t *testing.T) {
 	child := func(c kernel.Child) func(h *host) {
 		return func(h *host) {
@@ -131,7 +131,7 @@ func TestLANRefusals(t *testing.T) {
 			h.kernel.Lack(kinds...)
 		}
 	}
-	elsewhere := func(def cluster.Definition) func(h *host) { return func(h *host) { h.elsewhere(def) } }
+	elsewhere := func(def cluster.Definition) func(h *host) { return func(h *host) { h.createOnHost2(def) } }
 	const p4 = "10.1.0.0/16"
 	for _, c := range []struct {
 		name  string
@@ -210,7 +210,7 @@ func TestLANRefusals(t *testing.T) {
 				}
 			}
 			err := h.CreateNetwork(anyContext, r)
-			if strings.HasSuffix(c.err, "REFUSED") { // in the ledger's words
+			if strings.HasSuffix(c.err, "REFUSED") { // the message comes from the ledger
 				c.err = errorText(err)
 				h.check(strings.HasPrefix(c.err, "create network: attach network 10.1.0.0/16: network 10.1.0.0/16 is {Mode:macvlan "), "error: "+c.err)
 				c.err = strings.TrimPrefix(c.err, "create network: ")
@@ -226,10 +226,10 @@ func TestLANRefusals(t *testing.T) {
 	}
 }
 
-// TestLANAgrees: what one host says goes for those that say nothing.
-func TestLANAgrees(t *testing.T) {
+// TestLANInheritsOptions checks that options that one host specifies also apply to hosts that omit them.
+func TestLANInheritsOptions(t *testing.T) {
 	h := startHost(t)
-	h.elsewhere(cluster.Definition{Mode: "macvlan", Submode: "private", Underlay: "ipv6", Encrypt: "off", MTU: 1400})
+	h.createOnHost2(cluster.Definition{Mode: "macvlan", Submode: "private", Underlay: "ipv6", Encrypt: "off", MTU: 1400})
 	h.kernel.SetDevice(nic("eth1"))
 	h.ok(h.create("n", []string{"10.1.0.0/16"}, "mode=macvlan", "parent.host1=eth1", "parent=eth7"))
 	h.run("web", "n", "10.1.0.2/16")
@@ -262,7 +262,7 @@ func TestLANContradictionOnOneHost(t *testing.T) {
 	}
 	h.ok(h.create("same", []string{"10.1.0.0/16", "fd01::/64"}, "mode=macvlan", "parent=eth1"))
 	h.run("web", "same", "10.1.0.2/16")
-	h.lan("mode=macvlan") // repeated
+	h.lan("mode=macvlan") // repeating the call succeeds
 }
 
 func TestLANMACs(t *testing.T) {
@@ -284,8 +284,8 @@ func TestLANMACs(t *testing.T) {
 	}
 }
 
-// TestLANMACStays: who has an address of a LAN after a restart has the MAC of before.
-func TestLANMACStays(t *testing.T) {
+// TestLANMACIsStable checks that a container that reuses an IP address in a LAN also gets the previous MAC address.
+func TestLANMACIsStable(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan")
 	seen := map[string]bool{}
@@ -300,14 +300,13 @@ func TestLANMACStays(t *testing.T) {
 	}
 }
 
-// TestAnonymousNeighbours: containers without a MAC of their own are not taken
-// for one another.
-func TestAnonymousNeighbours(t *testing.T) {
+// TestEndpointsWithoutMAC checks that containers without their own MAC addresses are not mistaken for duplicates.
+func TestEndpointsWithoutMAC(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=ipvlan")
 	h.run("web", "lan", "10.1.0.2/16")
 	h.run("db", "lan", "10.1.0.3/16")
-	h.heard.say("host2", cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf("x"), IPv4: netip.MustParseAddr("10.1.0.4")}, cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf("y"), IPv4: netip.MustParseAddr("10.1.0.5")})
+	h.gossip.announce("host2", cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf("x"), IPv4: netip.MustParseAddr("10.1.0.4")}, cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf("y"), IPv4: netip.MustParseAddr("10.1.0.5")})
 	h.await("both are seen", func() bool { return h.Networks()[0].Remote == 2 })
 	if p := h.Status().Problems; len(p) > 0 {
 		t.Fatalf("problems %v", p)
@@ -320,22 +319,14 @@ func TestPassthruAdmitsOne(t *testing.T) {
 	h.lan("mode=macvlan", "macvlan_mode=passthru")
 	h.run("0123456789abcdef", "lan", "10.1.0.2/16")
 	h.refused(h.endpoint("db", "lan", "10.1.0.3/16"), "create endpoint: macvlan_mode=passthru admits one container on parent eth1, and endpoint 0123456789ab is there: stop that one first, or use another mode")
-	h.ends("0123456789abcdef")
+	h.stopContainer("0123456789abcdef")
 	h.ok(h.endpoint("db", "lan", "10.1.0.3/16"))
 }
 
-// TestParentGoesAndReturns: nothing is forgotten, and running containers recover.
-// TestParentIsMadeAnew: as by a network manager, faster than anybody looks.
-// TestParentGoesDown: and is not brought up, since that is the user's affair.
-// TestLowMTU: a parent that came to carry less than was agreed is a problem, and
-// the containers get what it carries.
-// TestParentRenamed: what runs goes on; new containers wait for the name.
-// TestConflictLater: somebody takes the parent for something else after a network
-// was created: it is a problem, and no harm is done to either.
-// TestBlocksAreRouted: in l3 mode a host leads packets to the others' blocks.
+// TestBlocksAreRouted checks that in ipvlan l3 mode, a host has routes to the address blocks of other hosts.
 func TestBlocksAreRouted(t *testing.T) {
 	h := startHost(t)
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ok(h.create("n", []string{"10.9.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3", "parent=eth0"))
 	block := func(id uint64, holder string, prefix string) cluster.Lease {
 		return cluster.Lease{ID: id, Pool: pools("10.9.0.0/16")[0], Block: netip.MustParsePrefix(prefix), Holder: cluster.HostID(holder)}
@@ -343,22 +334,20 @@ func TestBlocksAreRouted(t *testing.T) {
 	h.ledger.lease(50, block(8, "host1", "10.9.0.0/26"), block(9, "host2", "10.9.0.64/26"))
 	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.2 dev eth0")
 	h.lacks("fib 10.9.0.0/26")
-	h.heard.say("host3", cluster.Record{Network: 1})
+	h.gossip.announce("host3", cluster.Record{Network: 1})
 	h.ledger.lease(51, block(9, "host2", "10.9.0.64/26"), block(10, "host3", "10.9.0.128/26"))
 	h.awaitHas("fib 10.9.0.128/26 via 192.0.2.3 dev eth0")
 	h.ledger.lease(52, block(10, "host3", "10.9.0.128/26"))
 	h.awaitNot("fib 10.9.0.64/26")
-	// Somebody deletes one; it comes back.
+	// A manually deleted route is restored.
 	h.kernel.Delete(kernel.Route{Dst: netip.MustParsePrefix("10.9.0.128/26")}.Key())
 	h.awaitHas("fib 10.9.0.128/26")
 	h.ok(h.delete("n"))
 	h.clean()
 }
 
-// TestHostAccessIsGivenBackAnyhow: nobody answers when the network is removed, or
-// it is forgotten, or the host is reset.
-// TestSources: the cluster's endpoints are let in as they come and go, and none
-// is shut out while not all are heard.
+// TestSources checks that the source MAC filter follows the cluster's endpoints, and that no MAC address is removed
+// from it before gossip has converged.
 func TestSources(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "macvlan_mode=source", "source=02:00:00:00:00:fe")
@@ -366,29 +355,24 @@ func TestSources(t *testing.T) {
 	takes := func(list string) func() bool {
 		return func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Sources == list }
 	}
-	h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.await("it is let in", takes("02:00:00:00:00:fe,02:00:00:00:02:03"))
 	h.stop()
-	h.heard.change(func() { h.heard.settled = false; clear(h.heard.streams) })
-	h.start(hasty)
+	h.gossip.change(func() { h.gossip.converged = false; clear(h.gossip.streams) })
+	h.start(fastIntervals)
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.check(takes("02:00:00:00:00:fe,02:00:00:00:02:03")(), "it is shut out before all is heard")
-	h.heard.change(func() { h.heard.settled = true })
+	h.gossip.change(func() { h.gossip.converged = true })
 	h.await("it is shut out", takes("02:00:00:00:00:fe"))
 }
 
-// TestOrphanInALAN: state was set back, and containers run on.
-// TestOrphanNobodyKnows: the VLAN device below a container stays, although
-// neither intent nor the cluster knows its network.
-// TestLANOf: where addresses of a pool can be probed for.
-
-// TestBlocksOfTheForgotten: what leads to a host that the cluster forgot goes,
-// although not all is heard yet; what leads to others stays.
-func TestBlocksOfTheForgotten(t *testing.T) {
+// TestBlocksOfRemovedHost checks that routes to a host that was removed from the cluster are deleted before gossip has
+// converged, while routes to other hosts remain.
+func TestBlocksOfRemovedHost(t *testing.T) {
 	h := startHost(t)
-	h.heard.say("host2", cluster.Record{Network: 1})
-	h.heard.say("host3", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host3", cluster.Record{Network: 1})
 	h.ok(h.create("n", []string{"10.9.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3", "parent=eth0"))
 	block := func(id uint64, holder string, prefix string) cluster.Lease {
 		return cluster.Lease{ID: id, Pool: pools("10.9.0.0/16")[0], Block: netip.MustParsePrefix(prefix), Holder: cluster.HostID(holder)}
@@ -397,16 +381,16 @@ func TestBlocksOfTheForgotten(t *testing.T) {
 	h.awaitHas("fib 10.9.0.64/26")
 	h.awaitHas("fib 10.9.0.128/26")
 	h.stop()
-	h.heard.change(func() { h.heard.settled = false; clear(h.heard.streams) })
+	h.gossip.change(func() { h.gossip.converged = false; clear(h.gossip.streams) })
 	h.ledger.lease(51)
 	h.ledger.register(registered(2, 1, true))
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.awaitNot("fib 10.9.0.64/26")
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.contains("fib 10.9.0.128/26")
 }
 
-// TestAttachWithoutMacvlan: attach=auto takes what the kernel has.
+// TestAttachWithoutMacvlan checks that attach=auto falls back to a bridge if the kernel lacks macvlan.
 func TestAttachWithoutMacvlan(t *testing.T) {
 	h := startHost(t)
 	h.kernel.Lack(kernel.Macvlan)
@@ -419,24 +403,24 @@ func TestAttachWithoutMacvlan(t *testing.T) {
 	h.contains("type veth master is-b4097")
 }
 
-// A LAN is told of this host's own containers, and of nobody else's: others may
-// remember who had the address before.
+// The host announces its own containers to the LAN, but not remote containers. Devices in the LAN may have cached the
+// previous owner of an address.
 func TestAnnouncementsToALAN(t *testing.T) {
 	for _, c := range []struct {
 		options   []string
 		announced bool
-		named     bool // it has a MAC of its own
+		named     bool // the container has its own MAC address
 	}{
 		{[]string{"mode=macvlan"}, true, true},
 		{[]string{"mode=ipvlan"}, true, false},
-		{[]string{"mode=ipvlan", "ipvlan_mode=l3"}, false, false}, // sends no frames of its own
+		{[]string{"mode=ipvlan", "ipvlan_mode=l3"}, false, false}, // l3 containers send no Ethernet frames
 	} {
-		t.Run(at(c.options), func(t *testing.T) {
+		t.Run(caseName(c.options), func(t *testing.T) {
 			h := startHost(t)
 			h.lan(c.options...)
-			h.heard.say("host2", remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
+			h.gossip.announce("host2", remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
 			h.run("web", "lan", "10.1.0.2/16 fd01::2/64")
-			h.heard.say("host2", remote(1, "db", "10.1.0.9", "02:00:00:00:02:10"))
+			h.gossip.announce("host2", remote(1, "db", "10.1.0.9", "02:00:00:00:02:10"))
 			var mac cluster.MAC
 			if c.named {
 				mac = h.store.Intent().Endpoints["web"].MAC
@@ -444,7 +428,7 @@ func TestAnnouncementsToALAN(t *testing.T) {
 			want := map[kernel.Announcement]int{}
 			if c.announced {
 				for _, a := range h.store.Intent().Endpoints["web"].Addrs() {
-					want[kernel.Announcement{Dev: "eth1", IP: a.Addr(), MAC: mac}] = len(hasty.Announce)
+					want[kernel.Announcement{Dev: "eth1", IP: a.Addr(), MAC: mac}] = len(fastIntervals.Announce)
 				}
 			}
 			said := func() bool {

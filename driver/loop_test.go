@@ -22,82 +22,82 @@ func link(name string) kernel.Key { return kernel.Link{Name: name}.Key() }
 func TestRemoteEndpointsComeAndGo(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.awaitHas("fdb 02:00:00:00:02:03 dev is-v4097 dst 192.0.2.2")
 	h.awaitHas("neigh 10.1.0.3 dev is-v4097 lladdr 02:00:00:00:02:03")
 	h.contains("neigh fe80::ff:fe00:203 dev is-v4097 lladdr 02:00:00:00:02:03")
 	h.contains("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.awaitNot("02:00:00:00:02:03")
 	h.contains("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
 }
 
-// TestSettleGate: a plugin that just started knows nobody; the kernel does.
-// What is wrong whatever others say goes even so.
-func TestSettleGate(t *testing.T) {
+// TestRemoteEntriesSurviveUntilConvergence checks that a restarted plugin keeps the kernel's entries for remote
+// endpoints until gossip has converged. Entries that are wrong regardless of gossip are removed immediately.
+func TestRemoteEntriesSurviveUntilConvergence(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"), remote(1, "db4", "10.1.0.4", "02:00:00:00:02:04"))
+	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"), remote(1, "db4", "10.1.0.4", "02:00:00:00:02:04"))
 	h.awaitHas("neigh 10.1.0.4")
 	h.stop()
-	h.heard.change(func() { h.heard.settled, h.heard.streams = false, map[cluster.HostID]cluster.Stream{} })
-	h.kernel.Put(kernel.Guard{Dev: "is-v9", Rule: kernel.DropInput}) // nobody's, and not remote
-	h.start(hasty)
+	h.gossip.change(func() { h.gossip.converged, h.gossip.streams = false, map[cluster.HostID]cluster.Stream{} })
+	h.kernel.Put(kernel.Guard{Dev: "is-v9", Rule: kernel.DropInput}) // stale, and unrelated to remote hosts
+	h.start(fastIntervals)
 	h.ok(h.endpoint("web", "app", "10.1.0.4/16"))
-	_, err := h.joins("web")
+	_, err := h.callJoin("web")
 	h.ok(err)
 	h.lacks("neigh 10.1.0.4")
 	h.lacks("is-v9")
 	h.contains("neigh 10.1.0.3")
 	h.contains("fdb 02:00:00:00:02:03")
-	// New news are taken in meanwhile.
-	h.heard.say("host3", remote(1, "new", "10.1.0.5", "02:00:00:00:03:05"))
+	// New updates are applied in the meantime.
+	h.gossip.announce("host3", remote(1, "new", "10.1.0.5", "02:00:00:00:03:05"))
 	h.awaitHas("neigh 10.1.0.5")
 	h.contains("neigh 10.1.0.3")
-	h.heard.change(func() { h.heard.settled = true })
+	h.gossip.change(func() { h.gossip.converged = true })
 	h.awaitNot("02:00:00:00:02:03")
 	h.contains("neigh 10.1.0.5")
 }
 
-// TestSettlesDuringPass: a view that was taken before the news had settled
-// removes nothing, also when they settle before it is held against the kernel.
-func TestSettlesDuringPass(t *testing.T) {
+// TestConvergenceDuringReconcile checks that input that was gathered before gossip converged removes nothing, even if
+// gossip converges before the plan is applied.
+func TestConvergenceDuringReconcile(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.awaitHas("neigh 10.1.0.3")
 	h.stop()
-	streams := h.heard.streams
-	h.heard.change(func() { h.heard.settled, h.heard.streams = false, map[cluster.HostID]cluster.Stream{} })
-	h.addresses.asked = func() { h.heard.change(func() { h.heard.settled, h.heard.streams = true, streams }) }
+	streams := h.gossip.streams
+	h.gossip.change(func() { h.gossip.converged, h.gossip.streams = false, map[cluster.HostID]cluster.Stream{} })
+	h.addresses.onClaims = func() { h.gossip.change(func() { h.gossip.converged, h.gossip.streams = true, streams }) }
 	h.kernel.ResetLog()
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.run("web", "app", "10.1.0.2/16")
-	h.await("it settled", h.heard.Settled)
+	h.await("it settled", h.gossip.Settled)
 	if log := h.kernel.Log(); slices.ContainsFunc(log, func(s string) bool { return strings.HasPrefix(s, "del ") }) {
 		t.Errorf("removed something:\n%s", strings.Join(log, "\n"))
 	}
 }
 
-// TestDeleteWhileUnsettled: a network that Docker removed goes at once.
-func TestDeleteWhileUnsettled(t *testing.T) {
+// TestDeleteBeforeConvergence checks that a network that Docker removes is cleaned up without waiting for gossip.
+func TestDeleteBeforeConvergence(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.awaitHas("neigh 10.1.0.3")
-	h.heard.change(func() { h.heard.settled = false })
+	h.gossip.change(func() { h.gossip.converged = false })
 	h.ok(h.delete("app"))
 	if left := h.kernel.String(); left != "" {
 		t.Fatalf("left in the kernel:\n%s", left)
 	}
 }
 
-func TestHealsByHand(t *testing.T) {
+func TestManualDeletionsAreRepaired(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
 			h := startHost(t)
 			h.app("attach=" + attach)
-			h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+			h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 			h.run("web", "app", "10.1.0.2/16 fd01::2/64")
 			h.run("api", "app", "10.1.0.5/16")
 			h.awaitHas("neigh 10.1.0.3")
@@ -114,8 +114,8 @@ func TestHealsByHand(t *testing.T) {
 	}
 }
 
-// TestMendTriesAgain: the first attempts fail.
-func TestMendTriesAgain(t *testing.T) {
+// TestRestoreIsRetried checks that recreating a container's interface is retried after failures.
+func TestRestoreIsRetried(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
@@ -130,44 +130,44 @@ func TestMendTriesAgain(t *testing.T) {
 	h.await("no problem is left", func() bool { return len(h.Status().Problems) == 0 })
 }
 
-// TestDeviceDiedWhileStopped: the plugin finds out at its start.
-func TestDeviceDiedWhileStopped(t *testing.T) {
+// TestDeviceDeletedWhileStopped checks that the plugin repairs at startup a device that was deleted while it was
+// stopped.
+func TestDeviceDeletedWhileStopped(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
 	h.stop()
 	h.kernel.Delete(link("is-v4097"))
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.await("the interface is back", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 }
 
-// TestRestartChangesNothing: a restarted plugin takes over what is there.
+// TestRestartChangesNothing checks that a restarted plugin adopts the existing kernel objects.
 func TestRestartChangesNothing(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
 			h := startHost(t)
 			h.app("attach=" + attach)
-			h.heard.say("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+			h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 			h.run("web", "app", "10.1.0.2/16")
 			h.awaitHas("neigh 10.1.0.3")
 			h.stop()
 			h.kernel.ResetLog()
-			h.heard.published, h.heard.ever = nil, false
-			h.start(hasty)
+			h.gossip.published, h.gossip.ever = nil, false
+			h.start(fastIntervals)
 			h.ok(h.loop.Sync(context.Background(), 0))
 			if log := h.kernel.Log(); len(log) > 0 {
 				t.Fatalf("changed:\n%s", strings.Join(log, "\n"))
 			}
-			if told := h.heard.told(); told != "net 1, 10.1.0.2" {
-				t.Fatalf("published %s", told)
+			if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
+				t.Fatalf("published %s", published)
 			}
 		})
 	}
 }
 
-// TestReboot: the kernel is empty and the sandboxes are gone. The endpoints
-// that were there are not announced, and dropped when Docker does not speak of
-// them; the addresses stay known as long.
+// TestReboot simulates a reboot, after which the kernel is empty and the sandboxes are gone. The old endpoints must not
+// be published, and they must expire unless Docker mentions them again. Their addresses stay in use until then.
 func TestReboot(t *testing.T) {
 	h := startHost(t)
 	h.app()
@@ -180,50 +180,50 @@ func TestReboot(t *testing.T) {
 	}
 	h.kernel.RemoveSandbox("/s/web")
 	h.kernel.RemoveSandbox("/s/db")
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.ok(h.loop.Sync(context.Background(), 0))
-	if told := h.heard.told(); told != "net 1" {
-		t.Fatalf("published %s", told)
+	if published := h.gossip.summary(); published != "net 1" {
+		t.Fatalf("published %s", published)
 	}
 	h.contains("link is-v4097")
 	if !h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.2")) {
 		t.Fatal("an address was given up at once")
 	}
-	// Docker cleans up one of them, and starts it anew.
-	h.ends("web")
+	// Docker cleans up one of the containers and starts it again.
+	h.stopContainer("web")
 	h.run("web2", "app", "10.1.0.2/16")
-	h.restart(impatient)
+	h.restart(fastExpiry)
 	h.await("the other one is forgotten", func() bool { return !h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")) })
-	if told := h.heard.told(); told != "net 1, 10.1.0.2" {
-		t.Fatalf("published %s", told)
+	if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
+		t.Fatalf("published %s", published)
 	}
 }
 
-// TestSandboxNotYet: engines up to 27 call Join before the sandbox exists.
-func TestSandboxNotYet(t *testing.T) {
+// TestJoinBeforeSandboxExists covers Docker Engine 27 and earlier, which call Join before the sandbox exists.
+func TestJoinBeforeSandboxExists(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
-	r, err := h.joins("web")
+	r, err := h.callJoin("web")
 	h.ok(err)
 	for range 5 {
 		h.ok(h.loop.Sync(context.Background(), 0))
 	}
-	if told := h.heard.told(); told != "net 1, 10.1.0.2" {
-		t.Fatalf("published %s", told)
+	if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
+		t.Fatalf("published %s", published)
 	}
 	h.ok(h.kernel.Take(r.InterfaceName.SrcName, "/s/web", "eth3"))
 	h.await("its name is seen", func() bool { return h.Endpoints()[0].SandboxIfname == "eth3" })
 }
 
-// TestUnseenSandbox: the engine mounts sandboxes where the plugin does not see them. Status says what to do, and the
-// container is not taken for one that is gone.
-func TestUnseenSandbox(t *testing.T) {
+// TestInvisibleSandbox checks the case in which the engine mounts sandboxes where the plugin cannot see them. The
+// status must show a remedy, and the container must not be treated as gone.
+func TestInvisibleSandbox(t *testing.T) {
 	for _, c := range []struct {
 		sandbox string
-		first   bool // no other sandbox was seen before
+		first   bool // no other sandbox has been visible before
 		why     error
-		remedy  string // "" if the container may be gone
+		remedy  string // empty if the container may be gone
 	}{
 		{"/var/run/docker/netns/web", false, kernel.ErrUnmounted, "mount --make-rshared /"},
 		{"/var/run/docker/netns/web", true, kernel.ErrNoSandbox, "mount --make-rshared /"},
@@ -254,56 +254,56 @@ func TestUnseenSandbox(t *testing.T) {
 			if c.remedy != "" {
 				h.await("it is a problem", says)
 			}
-			h.restart(impatient)
-			remote := func(id string) bool { _, ok := h.store.Intent().Endpoints[id]; return ok }
+			h.restart(fastExpiry)
+			stored := func(id string) bool { _, ok := h.store.Intent().Endpoints[id]; return ok }
 			if !c.first {
-				h.await("what is gone is forgotten", func() bool { return !remote("gone") && (c.remedy != "" || !remote("web")) })
+				h.await("what is gone is forgotten", func() bool { return !stored("gone") && (c.remedy != "" || !stored("web")) })
 			}
-			h.check(remote("web") == (c.remedy != ""), "the container is taken for one that is gone")
+			h.check(stored("web") == (c.remedy != ""), "the container is taken for one that is gone")
 			h.kernel.Heal()
 			h.await("it is no problem any more", func() bool { return !says() })
 		})
 	}
 }
 
-// TestGivenBack: Docker took the interface out of the container while the
-// plugin was down, and did not say so again.
-func TestGivenBack(t *testing.T) {
+// TestInterfaceReturnedWhileStopped checks the case in which Docker moves an interface out of its container while the
+// plugin is stopped and never repeats the Leave call.
+func TestInterfaceReturnedWhileStopped(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
 	h.stop()
 	h.ok(h.kernel.GiveBack("/s/web", "eth0"))
-	h.start(impatient)
-	h.await("it is not published", func() bool { return h.heard.told() == "net 1" })
+	h.start(fastExpiry)
+	h.await("it is not published", func() bool { return h.gossip.summary() == "net 1" })
 	h.awaitNot("is-e")
 	h.await("it is forgotten", func() bool { return len(h.Endpoints()) == 0 })
 }
 
-// TestForgottenEndpoint: a CreateEndpoint that nothing followed.
+// TestForgottenEndpoint checks that an endpoint expires if no call follows CreateEndpoint.
 func TestForgottenEndpoint(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
-	h.restart(impatient)
+	h.restart(fastExpiry)
 	h.await("it is forgotten", func() bool { return len(h.Endpoints()) == 0 })
-	h.refused(func() error { _, err := h.joins("web"); return err }(), "join: endpoint web is not known to this plugin: start the container again")
+	h.refused(func() error { _, err := h.callJoin("web"); return err }(), "join: endpoint web is not known to this plugin: start the container again")
 }
 
-// TestContainersGoneMeanwhile: all containers ended while the plugin was down. It had not seen yet
-// that one of them took its interface.
-func TestContainersGoneMeanwhile(t *testing.T) {
+// TestContainersExitWhileStopped checks the case in which all containers exit while the plugin is stopped, including
+// one whose interface the plugin had not yet observed in its sandbox.
+func TestContainersExitWhileStopped(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
 	h.ok(h.endpoint("late", "app", "10.1.0.3/16"))
-	r, err := h.joins("late")
+	r, err := h.callJoin("late")
 	h.ok(err)
 	h.stop()
 	h.ok(h.kernel.Take(r.InterfaceName.SrcName, "/s/late", "eth0"))
 	h.kernel.RemoveSandbox("/s/late")
 	h.kernel.RemoveSandbox("/s/web")
-	h.start(impatient)
+	h.start(fastExpiry)
 	h.await("the late one is forgotten", func() bool { _, ok := h.store.Intent().Endpoints["late"]; return !ok })
 }
 
@@ -312,11 +312,11 @@ func TestAnnouncements(t *testing.T) {
 		t.Run(attach, func(t *testing.T) {
 			h := startHost(t)
 			h.app("attach=" + attach)
-			h.heard.say("host2", remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
+			h.gossip.announce("host2", remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
 			h.awaitHas("fdb 02:00:00:00:02:09")
-			// said reports whether all lines were said of ip as often as they
-			// should be, and nothing else of it.
-			said := func(ip string, lines ...string) func() bool {
+			// announced returns a condition that is true if exactly the given announcements were sent for ip, each the
+			// expected number of times.
+			announced := func(ip string, lines ...string) func() bool {
 				return func() bool {
 					n := map[string]int{}
 					for _, a := range h.kernel.Announced() {
@@ -325,7 +325,7 @@ func TestAnnouncements(t *testing.T) {
 						}
 					}
 					for _, line := range lines {
-						if n[speaker+" to "+line] != len(hasty.Announce) {
+						if n[speaker+" to "+line] != len(fastIntervals.Announce) {
 							return false
 						}
 					}
@@ -340,44 +340,44 @@ func TestAnnouncements(t *testing.T) {
 			web := h.mac("web")
 			h.run("api", "app", "10.1.0.3/16")
 			api := h.mac("api")
-			h.await("web is told of api", said("10.1.0.3", web+": "+api))
+			h.await("web is told of api", announced("10.1.0.3", web+": "+api))
 
 			h.kernel.ResetLog()
-			h.heard.say("host2", remote(1, "db2", "10.1.0.9", "02:00:00:00:02:10"))
-			h.await("both are told of a new MAC", said("10.1.0.9", web+": 02:00:00:00:02:10", api+": 02:00:00:00:02:10"))
+			h.gossip.announce("host2", remote(1, "db2", "10.1.0.9", "02:00:00:00:02:10"))
+			h.await("both are told of a new MAC", announced("10.1.0.9", web+": 02:00:00:00:02:10", api+": 02:00:00:00:02:10"))
 
-			// It goes, and comes back elsewhere with another MAC.
+			// The address disappears and reappears on another host with a different MAC address.
 			h.kernel.ResetLog()
-			h.heard.say("host2")
+			h.gossip.announce("host2")
 			h.awaitNot("10.1.0.9")
-			h.heard.say("host3", remote(1, "db3", "10.1.0.9", "02:00:00:00:03:09"))
-			h.await("both are told where it is now", said("10.1.0.9", web+": 02:00:00:00:03:09", api+": 02:00:00:00:03:09"))
+			h.gossip.announce("host3", remote(1, "db3", "10.1.0.9", "02:00:00:00:03:09"))
+			h.await("both are told where it is now", announced("10.1.0.9", web+": 02:00:00:00:03:09", api+": 02:00:00:00:03:09"))
 
-			// An own address moves away while the plugin is down.
-			h.ends("api")
+			// A local address moves to another host.
+			h.stopContainer("api")
 			h.kernel.ResetLog()
-			h.heard.say("host3", remote(1, "db3", "10.1.0.9", "02:00:00:00:03:09"), remote(1, "api", "10.1.0.3", "02:00:00:00:03:03"))
-			h.await("web is told that api moved", said("10.1.0.3", web+": 02:00:00:00:03:03"))
+			h.gossip.announce("host3", remote(1, "db3", "10.1.0.9", "02:00:00:00:03:09"), remote(1, "api", "10.1.0.3", "02:00:00:00:03:03"))
+			h.await("web is told that api moved", announced("10.1.0.3", web+": 02:00:00:00:03:03"))
 
-			// A change during a restart is seen in the kernel's neighbours.
+			// A change during a restart is detected from the kernel's neighbor entries.
 			h.stop()
 			h.kernel.ResetLog()
-			h.heard.say("host3", remote(1, "db3", "10.1.0.9", "02:00:00:00:03:77"))
-			h.start(hasty)
-			h.await("web is told after the restart", said("10.1.0.9", web+": 02:00:00:00:03:77"))
+			h.gossip.announce("host3", remote(1, "db3", "10.1.0.9", "02:00:00:00:03:77"))
+			h.start(fastIntervals)
+			h.await("web is told after the restart", announced("10.1.0.9", web+": 02:00:00:00:03:77"))
 		})
 	}
 }
 
-// TestStaleRecordBeforeJoin: another host still says that it has an address
-// that is now an endpoint's here: the neighbour goes before Join answers.
+// TestStaleRecordBeforeJoin checks the case in which another host still announces an address that now belongs to a
+// local endpoint. The neighbor entry must be removed before Join returns.
 func TestStaleRecordBeforeJoin(t *testing.T) {
 	h := startHost(t)
 	h.app()
-	h.heard.say("host2", remote(1, "old", "10.1.0.2", "02:00:00:00:02:02"))
+	h.gossip.announce("host2", remote(1, "old", "10.1.0.2", "02:00:00:00:02:02"))
 	h.awaitHas("neigh 10.1.0.2")
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
-	_, err := h.joins("web")
+	_, err := h.callJoin("web")
 	h.ok(err)
 	h.lacks("neigh 10.1.0.2 ")
 	if !h.problem(problem.ContainerTwice, "10.1.0.2", "web on host1", "6f6c64000000 on host2")() {
@@ -406,8 +406,8 @@ func TestPathMTU(t *testing.T) {
 	h := startHost(t)
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	h.app()
-	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.PathMTU("host2", 1400)
 	want := "[big packets to host2 get lost: the path there carries 1400 bytes, and links say 1500: run `ip link set eth0 mtu 1400` here, and at each boot; networks follow within seconds]"
 	if got := fmt.Sprint(h.Status().Problems); got != want {
@@ -429,14 +429,18 @@ func TestStatus(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.2/16 fd01::2/64")
-	h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
+	h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.awaitHas("neigh 10.1.0.3")
 	s := h.Status()
 	if s.VTEP.String() != "192.0.2.1" || s.Port != 8475 || s.MTU != 1500 || !s.Settled || s.Networks != 1 || s.Endpoints != 1 || s.Error != "" || len(s.Problems) != 0 {
 		t.Fatalf("status %+v", s)
 	}
 	n := h.Networks()
-	if len(n) != 1 || fmt.Sprintf("%+v", n[0]) != "{ID:1 Docker:[app] Names:map[] Pools:[10.1.0.0/16 fd01::/64] Mode:vxlan VNI:4097 Device:is-v4097 Attach:macvlan MTU:1450 Encrypt:off ARP:suppress BUM:replicate Gateway:docker Internal:false Foreign:false Parent: VLAN: Others: Host:[] Hosts:[host1 host2] Local:1 Remote:1 NAT: Fallback: Ways:[] Fast:on Problems:[]}" {
+	want := NetworkStatus{
+		ID: 1, Docker: []string{"app"}, Pools: pools("10.1.0.0/16", "fd01::/64"), Mode: "vxlan", VNI: 4097, Device: "is-v4097", Attach: "macvlan", MTU: 1450,
+		Encrypt: "off", ARP: "suppress", BUM: "replicate", Gateway: "docker", Hosts: []string{"host1", "host2"}, Local: 1, Remote: 1, Fast: "on",
+	}
+	if len(n) != 1 || fmt.Sprintf("%+v", n[0]) != fmt.Sprintf("%+v", want) {
 		t.Fatalf("networks %+v", n)
 	}
 	e := h.Endpoints()
@@ -479,7 +483,7 @@ func TestForget(t *testing.T) {
 		t.Fatalf("forgot %s, %v", got, err)
 	}
 	h.lacks("4098")
-	h.ends("web")
+	h.stopContainer("web")
 	if got, err := forget("fd01::/64"); err != nil || got != "[10.1.0.0/16 fd01::/64]" {
 		t.Fatalf("forgot %s, %v", got, err)
 	}
@@ -489,7 +493,7 @@ func TestForget(t *testing.T) {
 	h.await("the cluster knows", func() bool { return !h.ledger.holds() })
 }
 
-// TestReset clears all, also what no intent explains.
+// TestReset checks that Reset removes everything, including objects that are not in the intent.
 func TestReset(t *testing.T) {
 	h := startHost(t)
 	h.app()
@@ -497,7 +501,7 @@ func TestReset(t *testing.T) {
 	h.run("web", "app", "10.1.0.2/16")
 	h.run("db", "second", "10.2.0.2/16")
 	h.ok(h.endpoint("new", "second", "10.2.0.3/16"))
-	_, err := h.joins("new")
+	_, err := h.callJoin("new")
 	h.ok(err)
 	h.kernel.Put(kernel.Link{Name: "is-v999", Kind: kernel.VXLAN, VNI: 999, Port: 8475, Local: netip.MustParseAddr("192.0.2.1")},
 		kernel.FDB{Dev: "is-v999", MAC: cluster.MAC{2}, Dst: netip.MustParseAddr("192.0.2.2")}, kernel.Guard{Dev: "is-v999", Rule: kernel.DropInput})
@@ -506,18 +510,18 @@ func TestReset(t *testing.T) {
 		t.Fatalf("left in the kernel:\n%s", left)
 	}
 	h.await("the cluster knows", func() bool { return !h.ledger.holds() })
-	if told := h.heard.told(); told != "" {
-		t.Fatalf("published %s", told)
+	if published := h.gossip.summary(); published != "" {
+		t.Fatalf("published %s", published)
 	}
 	h.kernel.Put(kernel.Link{Name: "is-v999", Kind: kernel.VXLAN, VNI: 999})
 	h.kernel.Fail(-1, "del link", errors.New("busy"))
 	h.refused(h.Reset(context.Background()), "reset: del link is-v999: busy")
 }
 
-// TestCallsAreBounded: a kernel that does not answer fails the call, in time.
-func TestCallsAreBounded(t *testing.T) {
+// TestCallsTimeOut checks that a call fails in time if the kernel does not respond.
+func TestCallsTimeOut(t *testing.T) {
 	h := startHost(t)
-	h.ok(h.loop.Lock(context.Background())) // as if a pass never ended
+	h.ok(h.loop.Lock(context.Background())) // simulates a reconcile that never finishes
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Millisecond)
 	defer cancel()
 	err := h.CreateNetwork(ctx, request("app", []string{"10.1.0.0/16"}))
@@ -526,14 +530,14 @@ func TestCallsAreBounded(t *testing.T) {
 	h.await("nothing is left", func() bool { return h.kernel.String() == "" && !h.ledger.holds() })
 }
 
-// TestRoutesOfRemovedNetworks: routes to other hosts stay as long as nothing is known
-// of these, but not those of a network that was removed here.
+// TestRoutesOfRemovedNetworks checks that routes to other hosts are kept until gossip has converged, except for the
+// routes of a network that was removed locally.
 func TestRoutesOfRemovedNetworks(t *testing.T) {
 	h := startHost(t)
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
 	h.ok(h.create("rt2", []string{"10.2.0.0/16"}, "mode=routed"))
-	h.heard.change(func() { h.heard.settled = false })
+	h.gossip.change(func() { h.gossip.converged = false })
 	for _, block := range prefixes("10.1.0.8/29", "10.2.0.8/29") {
 		h.kernel.Put(kernel.Route{Dst: block, Via: netip.MustParseAddr("192.0.2.2"), Dev: "eth0"})
 	}
@@ -544,22 +548,23 @@ func TestRoutesOfRemovedNetworks(t *testing.T) {
 	h.contains("fib 10.2.0.8/29 via 192.0.2.2")
 }
 
-// TestPathTooSmall: nobody is told to lower a link to where it loses IPv6.
+// TestPathTooSmall checks that the remedy never suggests an MTU that is too low for IPv6.
 func TestPathTooSmall(t *testing.T) {
 	h := startHost(t)
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	for _, subnet := range []string{"10.1.0.0/16", "10.2.0.0/16"} {
 		h.ok(h.create(subnet, []string{subnet}))
-		h.elsewhere(cluster.Definition{Mode: "vxlan"}, subnet)
+		h.createOnHost2(cluster.Definition{Mode: "vxlan"}, subnet)
 	}
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.PathMTU("host2", 1200)
 	if got := h.Status().Problems; len(got) != 1 || got[0].Code != problem.PathSmall || got[0].Run != "" || !got[0].About("host2") {
 		t.Errorf("problems %+v", got)
 	}
 }
 
-// TestKernelRefuses: that is one problem, however much fails, and names only the network that lacks something.
+// TestKernelRefuses checks that multiple kernel errors are reported as one problem, and that only the affected network
+// fails.
 func TestKernelRefuses(t *testing.T) {
 	h := startHost(t)
 	h.app()

@@ -25,10 +25,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestSubnetOfHost: where the host would have routes for a network, the network's subnets are not
-// those that the host lives in, nor those that somebody else routes. An overlay may hide neither
-// from its containers. Elsewhere they may be.
-func TestSubnetOfHost(t *testing.T) {
+// TestSubnetOverlapsHost checks which subnets are rejected. A network for which the host has routes must not overlap
+// the host's own subnets or third-party routes. An overlay must not hide these from its containers. Other networks may
+// overlap them.
+func TestSubnetOverlapsHost(t *testing.T) {
 	route := func(dst, via, dev string) kernel.OtherRoute {
 		r := kernel.OtherRoute{Dst: netip.MustParsePrefix(dst), Dev: dev, Protocol: "static"}
 		r.Via, _ = netip.ParseAddr(via)
@@ -89,7 +89,7 @@ func TestSubnetOfHost(t *testing.T) {
 			h.kernel.SetOtherRoutes(route("192.0.2.0/24", "", "eth0"), route("10.9.3.0/24", "192.0.2.254", "eth0"), route("10.64.0.0/12", "", "tun0"),
 				route("0.0.0.0/1", "10.64.0.1", "tun0"), route("128.0.0.0/1", "10.64.0.1", "tun0"))
 			h.ledger.register(cluster.Host{ID: "host9", Name: "host9", VTEP: netip.MustParseAddr("198.51.100.9"), Session: 1})
-			h.start(hasty)
+			h.start(fastIntervals)
 			t.Cleanup(func() { h.stop() })
 			want := ""
 			if c.refusal != "" {
@@ -105,15 +105,14 @@ func TestSubnetOfHost(t *testing.T) {
 	}
 }
 
-// TestHiddenLAN: an overlay that the cluster has already is not refused for the subnet of a host's
-// LAN, neither on another host nor when it is created again. The status says what its containers
-// miss.
+// TestHiddenLAN checks that an overlay that already exists in the cluster is accepted even if it overlaps a host's LAN,
+// both when a host joins it and when it is recreated. The status reports which subnet the containers cannot reach.
 func TestHiddenLAN(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
-	h.elsewhere(cluster.Definition{Mode: "vxlan"}, "192.0.2.0/24")
+	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "192.0.2.0/24")
 	said := h.problem(problem.SubnetHidden, "network 192.0.2.0/24: its containers do not reach 192.0.2.0/24 of eth0")
 	for _, name := range []string{"joined", "again"} {
 		h.ok(h.create(name, []string{"192.0.2.0/24"}))
@@ -124,13 +123,13 @@ func TestHiddenLAN(t *testing.T) {
 	h.await("it is none", func() bool { return !said() })
 }
 
-// TestHostGetsAddress: a host that gets an address in the subnet of a network, as by DHCP, keeps
-// its LAN. The network returns when the address goes.
+// TestHostGetsAddress checks that a host that gets an address in a network's subnet, for example through DHCP, stays
+// connected to its LAN. The network recovers when the address is removed.
 func TestHostGetsAddress(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	h.kernel.SetDevice(nic("eth1"))
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	h.addresses.claim(cluster.Claim{Lease: 7, Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.0.0/29")})
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
@@ -147,9 +146,9 @@ func TestHostGetsAddress(t *testing.T) {
 	h.ok(h.endpoint("late", "rt", "10.1.0.3/16"))
 }
 
-// TestGatewayOfNobody: a gateway is a host of the cluster, unless other hosts have the network
-// already, or are not known yet.
-func TestGatewayOfNobody(t *testing.T) {
+// TestUnknownGatewayHost checks that the gateway host must be a cluster member, unless the network already exists on
+// other hosts or gossip has not converged.
+func TestUnknownGatewayHost(t *testing.T) {
 	h := startHost(t)
 	create := func(name string) error {
 		r := request(name, []string{"10.1.0.0/16"}, "gateway=host:"+name)
@@ -157,60 +156,62 @@ func TestGatewayOfNobody(t *testing.T) {
 		return h.CreateNetwork(anyContext, r)
 	}
 	h.refused(create("host2"), "create network: option gateway=host:host2 names no member of the cluster: the members are host1")
-	h.heard.say("host3")
+	h.gossip.announce("host3")
 	h.refused(create("host2"), "create network: option gateway=host:host2 names no member of the cluster: the members are host1, host3")
-	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", Session: 1}) // it is away
+	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", Session: 1}) // host2 is offline
 	h.ok(create("host2"))
 	h.ok(h.delete("host2"))
 	h.await("the cluster knows", func() bool { return !h.ledger.holds() })
-	h.heard.change(func() { h.heard.settled = false })
+	h.gossip.change(func() { h.gossip.converged = false })
 	h.ok(create("host4"))
 }
 
-// meanwhile is asked after a network was checked, and before the cluster agrees on it.
-type meanwhile struct {
+// dhcpHook runs a function after a network has been validated and before it is registered in the cluster state.
+type dhcpHook struct {
 	DHCP
 	do func()
 }
 
-func (m *meanwhile) Serves(cluster.PoolKey) bool {
+func (m *dhcpHook) Serves(cluster.PoolKey) bool {
 	do := m.do
 	m.do = func() {}
 	do()
 	return false
 }
 
-// TestOverlapMeanwhile: Docker creates networks side by side, and this host has one table of routes for them.
-func TestOverlapMeanwhile(t *testing.T) {
+// TestConcurrentOverlappingNetworks checks that overlapping routed networks are rejected even if Docker creates them
+// concurrently, because they would share one routing table.
+func TestConcurrentOverlappingNetworks(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.dhcp = &meanwhile{do: func() { h.ok(h.create("one", []string{"10.1.0.0/16"}, "mode=routed")) }}
+	h.dhcp = &dhcpHook{do: func() { h.ok(h.create("one", []string{"10.1.0.0/16"}, "mode=routed")) }}
 	h.addresses.spaces = []string{"other"}
-	h.start(hasty)
+	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	err := h.create("two", []string{"10.1.0.0/16"}, "mode=routed", "space=other")
 	h.check(strings.Contains(errorText(err), "overlaps 10.1.0.0/16 of another network of this host"), "created: "+errorText(err))
 }
 
-// refusingLedger refuses everything by an entry in its log, as leaders of earlier releases do.
+// refusingLedger rejects every command but still advances the Raft index, as leaders of older releases do.
 type refusingLedger struct{ *fakeLedger }
 
 func (l refusingLedger) Propose(context.Context, cluster.Command) (cluster.Result, error) {
-	l.agree(func(reg *cluster.Registry) { reg.Index++ })
+	l.update(func(reg *cluster.Registry) { reg.Index++ })
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.asked++
+	l.proposals++
 	return cluster.Result{}, cluster.Refuse(cluster.Forgotten, "host1 was removed from the cluster")
 }
 
-// noOrphans is an inventory that has looked into all sandboxes, and found nothing.
+// noOrphans returns an inventory that has scanned all sandboxes and found no orphans.
 func noOrphans(s *store, l Ledger) *inventory { return &inventory{store: s, ledger: l, scanned: true} }
 
-// TestRefusedHostIsQuiet: a host that was removed while it was off has a network that the cluster does not list for it.
-func TestRefusedHostIsQuiet(t *testing.T) {
+// TestRemovedHostBacksOff checks that a host that was removed from the cluster while it was offline does not flood the
+// cluster with proposals about its networks.
+func TestRemovedHostBacksOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := refusingLedger{newFakeLedger("host1")}
 		key := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/16")}
-		l.agree(func(reg *cluster.Registry) {
+		l.update(func(reg *cluster.Registry) {
 			reg.Networks[1] = cluster.Network{ID: 1, Pools: []cluster.PoolKey{key}, Holders: []cluster.HostID{"host1"}}
 		})
 		s := &store{}
@@ -225,9 +226,9 @@ func TestRefusedHostIsQuiet(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error)
 		go func() { done <- r.run(ctx) }()
-		for range 600 { // others use their cluster
+		for range 600 { // other hosts keep changing the cluster state
 			time.Sleep(time.Second)
-			l.agree(func(reg *cluster.Registry) { reg.Index++ })
+			l.update(func(reg *cluster.Registry) { reg.Index++ })
 		}
 		if n := l.count(); n == 0 || n > 30 {
 			t.Errorf("%d proposals in ten minutes", n)
@@ -239,19 +240,19 @@ func TestRefusedHostIsQuiet(t *testing.T) {
 	})
 }
 
-// TestAgreedNetworksCostNoMore: what a change of the registry costs for each network that the cluster and this host agree about
-// does not depend on how many there are.
-func TestAgreedNetworksCostNoMore(t *testing.T) {
-	few, many := testing.AllocsPerRun(5, steps(t, 50)), testing.AllocsPerRun(5, steps(t, 1000))
+// TestRegistrarSyncIsLinear checks that the cost per in-sync network of a cluster state change does not depend on the
+// number of networks.
+func TestRegistrarSyncIsLinear(t *testing.T) {
+	few, many := testing.AllocsPerRun(5, syncFunc(t, 50)), testing.AllocsPerRun(5, syncFunc(t, 1000))
 	if many > 2*few*1000/50 {
 		t.Errorf("%.0f allocations with 50 networks, %.0f with 1000", few, many)
 	}
 }
 
-func BenchmarkAgreedNetworks(b *testing.B) {
+func BenchmarkRegistrarSync(b *testing.B) {
 	for _, n := range []int{50, 200, 1000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
-			step := steps(b, n)
+			step := syncFunc(b, n)
 			for b.Loop() {
 				step()
 			}
@@ -260,8 +261,9 @@ func BenchmarkAgreedNetworks(b *testing.B) {
 	}
 }
 
-// steps returns a step of a registrar on a host with networks that the cluster knows.
-func steps(t testing.TB, networks int) func() {
+// syncFunc returns a function that runs one registrar sync on a host with the given number of networks, all of which
+// are in sync.
+func syncFunc(t testing.TB, networks int) func() {
 	db, err := bbolt.Open(filepath.Join(t.TempDir(), "db"), 0o600, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -273,7 +275,7 @@ func steps(t testing.TB, networks int) func() {
 	}
 	l := newFakeLedger("host1")
 	in := *s.Intent()
-	l.agree(func(reg *cluster.Registry) {
+	l.update(func(reg *cluster.Registry) {
 		for i := range networks {
 			id, pools := uint32(i+1), []cluster.PoolKey{{Prefix: netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 24)}}
 			def := cluster.Definition{VNI: 4097 + id}
@@ -298,7 +300,7 @@ type fakeSharing struct {
 	why     error
 	removed []string
 	has     func(network string) bool
-	missed  bool // a network was gone before Removed was called
+	missed  bool // a network was deleted before NetworkRemoved was called
 }
 
 func (f *fakeSharing) Check(context.Context) error { return f.why }
@@ -309,12 +311,13 @@ func (f *fakeSharing) NetworkRemoved(network string) error {
 	return nil
 }
 
-// TestEverywhere: what all hosts shall have is refused where that cannot be, and its removal is told first.
+// TestEverywhere checks that everywhere=on is rejected if it cannot be used, and that the removal of such a network is
+// reported before the network is deleted.
 func TestEverywhere(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	f := &fakeSharing{why: errors.New("host3 runs an earlier release: upgrade it first"), has: func(id string) bool { return h.Has(id) }}
 	h.everywhere = f
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	create := func(id, pool string, options ...string) error {
 		return h.CreateNetwork(anyContext, request(id, []string{pool}, options...))
@@ -330,8 +333,7 @@ func TestEverywhere(t *testing.T) {
 	}
 }
 
-// TestDocsNameOptions compares the tables of docs/settings.md with the code: the same
-// keys, and for each of them the same values.
+// TestDocsNameOptions checks that the tables in docs/settings.md list the same options and values as the code.
 func TestDocsNameOptions(t *testing.T) {
 	text, err := os.ReadFile("../docs/settings.md")
 	if err != nil {
@@ -350,7 +352,7 @@ func TestDocsNameOptions(t *testing.T) {
 	}
 	for _, o := range intent.OptionKeys {
 		if o.Set == nil {
-			continue // has nothing to say in this version
+			continue // the option has no effect in this release
 		}
 		text, ok := documented[o.Key]
 		if !ok {
@@ -368,13 +370,14 @@ func TestDocsNameOptions(t *testing.T) {
 	}
 }
 
-// TestVTEPsFollowTheirNames: new addresses count, and the last ones stay while nobody answers for a name.
+// TestVTEPsFollowTheirNames checks that changed DNS records are picked up, and that the previous addresses are kept
+// while DNS fails.
 func TestVTEPsFollowTheirNames(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	var found []netip.Addr
 	var err error
-	idle := reconcile.New(reconcile.Config{}) // never runs
+	idle := reconcile.New(reconcile.Config{}) // never started
 	v := &vtepResolver{store: h.store, loop: idle, log: h.log, resolve: func(context.Context, []string) ([]netip.Addr, error) { return found, err }}
 	if e := v.store.Edit(func(in *intent.Intent) error {
 		n := in.Networks["app"]

@@ -21,9 +21,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// strange runs a container in the network "app" that the plugin's state, set
-// back to what it was before, does not know. forget says what it forgot.
-func strange(t *testing.T, attach string, forget func(h *host)) *host {
+// hostWithOrphan returns a host that runs a container in network "app" that is missing from its stored state. forget
+// simulates the rollback of the state.
+func hostWithOrphan(t *testing.T, attach string, forget func(h *host)) *host {
 	t.Helper()
 	h := startHost(t)
 	if attach == "" {
@@ -32,24 +32,24 @@ func strange(t *testing.T, attach string, forget func(h *host)) *host {
 	h.app("attach=" + attach)
 	h.run("known", "app", "10.1.0.2/16")
 	h.run("web", "app", "10.1.0.3/16 fd01::3/64")
-	h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
+	h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
 	h.awaitHas("neigh 10.1.0.9")
 	h.stop()
 	forget(h)
 	h.kernel.ResetLog()
-	h.start(hasty)
+	h.start(fastIntervals)
 	return h
 }
 
-// forgetEndpoint sets the state back to before the container.
+// forgetEndpoint rolls the state back to before the container was created.
 func forgetEndpoint(h *host) {
 	h.edit(func(in *intent.Intent) { delete(in.Endpoints, "web") })
 }
 
-// forgetAll deletes the state.
+// forgetAll deletes the stored state.
 func forgetAll(h *host) { h.ok(os.Remove(h.path)) }
 
-// edit changes the stored intent while the plugin is down.
+// edit modifies the stored intent while the plugin is stopped.
 func (h *host) edit(change func(in *intent.Intent)) {
 	h.t.Helper()
 	db := h.open()
@@ -67,13 +67,12 @@ func (h *host) problem(code problem.Code, texts ...string) func() bool {
 	}
 }
 
-// TestOrphanInKnownNetwork: it is served like any other, and goes with its
-// sandbox.
+// TestOrphanInKnownNetwork checks that an orphan is served like any other endpoint and is removed with its sandbox.
 func TestOrphanInKnownNetwork(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
-			h := strange(t, attach, forgetEndpoint)
-			h.await("it is published", func() bool { return strings.Contains(h.heard.told(), "10.1.0.3") })
+			h := hostWithOrphan(t, attach, forgetEndpoint)
+			h.await("it is published", func() bool { return strings.Contains(h.gossip.summary(), "10.1.0.3") })
 			h.await("it is a problem", h.problem(problem.ContainerUnknown, "eth0 (10.1.0.3, fd01::3)", "`docker restart web`"))
 			if log := h.kernel.Log(); len(log) > 0 {
 				t.Errorf("changed:\n%s", strings.Join(log, "\n"))
@@ -85,16 +84,16 @@ func TestOrphanInKnownNetwork(t *testing.T) {
 			if got := fmt.Sprint(states); got != "map[10.1.0.2:joined 10.1.0.3:found 10.1.0.9:alive]" {
 				t.Errorf("endpoints %s", got)
 			}
-			if got := h.addresses.counted(); got != "10.1.0.0/16 10.1.0.2; 10.1.0.0/16 10.1.0.3; fd01::/64 fd01::3" {
+			if got := h.addresses.takeAdopted(); got != "10.1.0.0/16 10.1.0.2; 10.1.0.0/16 10.1.0.3; fd01::/64 fd01::3" {
 				t.Errorf("taken as used: %s", got)
 			}
 			h.check(h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "its address is free")
 			h.check(!h.Live(pools("10.2.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "it is in another pool")
-			// Docker stops it: the plugin does not know the endpoint, and says yes.
-			h.ends("web")
-			h.await("it is gone", func() bool { return h.heard.told() == "net 1, 10.1.0.2" && len(h.Status().Problems) == 0 })
+			// Docker stops the container. The calls succeed although the plugin does not know the endpoint.
+			h.stopContainer("web")
+			h.await("it is gone", func() bool { return h.gossip.summary() == "net 1, 10.1.0.2" && len(h.Status().Problems) == 0 })
 			h.awaitNot("is-p776562")
-			h.ends("known")
+			h.stopContainer("known")
 			h.ok(h.delete("app"))
 			if left := h.kernel.String(); left != "" {
 				t.Fatalf("left in the kernel:\n%s", left)
@@ -103,24 +102,24 @@ func TestOrphanInKnownNetwork(t *testing.T) {
 	}
 }
 
-// TestOrphanInAgreedNetwork: all state is lost, but for the cluster's
-// registry. The network lives on, and the cluster does not drop it.
-func TestOrphanInAgreedNetwork(t *testing.T) {
+// TestOrphanInClusterNetwork checks the case in which all local state is lost but the cluster state still contains the
+// network. The network must keep working and stay in the cluster state.
+func TestOrphanInClusterNetwork(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
-			h := strange(t, attach, forgetAll)
+			h := hostWithOrphan(t, attach, forgetAll)
 			h.await("both are published", func() bool {
-				return h.heard.told() == "net 1, 10.1.0.2, 10.1.0.3" || h.heard.told() == "net 1, 10.1.0.3, 10.1.0.2"
+				return h.gossip.summary() == "net 1, 10.1.0.2, 10.1.0.3" || h.gossip.summary() == "net 1, 10.1.0.3, 10.1.0.2"
 			})
 			h.ok(h.loop.Sync(context.Background(), 0))
 			if log := h.kernel.Log(); len(log) > 0 {
 				t.Errorf("changed:\n%s", strings.Join(log, "\n"))
 			}
-			h.heard.say("host2", cluster.Record{Network: 1}, remote(1, "new", "10.1.0.10", "02:00:00:00:02:10"))
+			h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "new", "10.1.0.10", "02:00:00:00:02:10"))
 			h.awaitHas("neigh 10.1.0.10")
 			h.check(h.ledger.holds(), "the network was given back below a container")
 			h.SetCutOff("its blocks wait")
-			h.await("it is cut off", func() bool { return h.heard.told() == "net 1" })
+			h.await("it is cut off", func() bool { return h.gossip.summary() == "net 1" })
 			h.contains("down")
 			h.SetCutOff("")
 			h.awaitHas("neigh 10.1.0.10")
@@ -128,20 +127,20 @@ func TestOrphanInAgreedNetwork(t *testing.T) {
 				if _, ok := h.kernel.Interface("/s/"+id, "eth0"); !ok {
 					t.Errorf("%s lost its interface", id)
 				}
-				h.ends(id)
+				h.stopContainer(id)
 			}
-			h.await("all is gone", func() bool { return h.kernel.String() == "" && h.heard.told() == "" })
+			h.await("all is gone", func() bool { return h.kernel.String() == "" && h.gossip.summary() == "" })
 			h.await("the cluster was told", func() bool { return !h.ledger.holds() })
 		})
 	}
 }
 
-// TestOrphanInUnknownNetwork: nobody knows the network. Its links stay as
-// they are, down while this host is cut off, until the container is gone.
+// TestOrphanInUnknownNetwork checks the case in which neither the intent nor the cluster state contains the network.
+// Its interfaces must be kept until the container is gone, and must be down while the host is fenced.
 func TestOrphanInUnknownNetwork(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
-			h := strange(t, attach, func(h *host) {
+			h := hostWithOrphan(t, attach, func(h *host) {
 				forgetAll(h)
 				h.ledger = newFakeLedger("host1")
 			})
@@ -152,7 +151,7 @@ func TestOrphanInUnknownNetwork(t *testing.T) {
 			if log := h.kernel.Log(); len(log) > 0 {
 				t.Errorf("changed:\n%s", strings.Join(log, "\n"))
 			}
-			if got := h.addresses.counted(); got != "10.1.0.0/16 10.1.0.2; 10.1.0.0/16 10.1.0.3; fd01::/64 fd01::3" {
+			if got := h.addresses.takeAdopted(); got != "10.1.0.0/16 10.1.0.2; 10.1.0.0/16 10.1.0.3; fd01::/64 fd01::3" {
 				t.Errorf("taken as used: %s", got)
 			}
 			h.SetCutOff("its blocks wait")
@@ -165,18 +164,18 @@ func TestOrphanInUnknownNetwork(t *testing.T) {
 			if s := h.kernel.String(); strings.Contains(s, " down\n") {
 				t.Errorf("still down:\n%s", s)
 			}
-			h.ends("known")
+			h.stopContainer("known")
 			h.await("one is gone", func() bool { return len(h.Status().Problems) == 1 })
 			h.contains("link is-v4097")
-			h.ends("web")
+			h.stopContainer("web")
 			h.await("all is gone", func() bool { return h.kernel.String() == "" })
 		})
 	}
 }
 
-// TestBlindStart: until the sandboxes were seen, nothing is taken from below
-// whoever may be in them.
-func TestBlindStart(t *testing.T) {
+// TestNoCleanupBeforeSandboxScan checks that no device that a container might use is removed until the sandboxes have
+// been scanned.
+func TestNoCleanupBeforeSandboxScan(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.3/16")
@@ -184,39 +183,39 @@ func TestBlindStart(t *testing.T) {
 	forgetAll(h)
 	h.ledger = newFakeLedger("host1")
 	h.kernel.Fail(-1, "sandboxes", errors.New("out of memory"))
-	h.start(hasty)
+	h.start(fastIntervals)
 	for range 5 {
 		h.ok(h.loop.Sync(context.Background(), 0))
 	}
 	h.contains("link is-v4097")
-	h.ends("web")
+	h.stopContainer("web")
 	h.kernel.Heal()
 	h.await("all is gone", func() bool { return h.kernel.String() == "" })
 }
 
-// TestOrphanThatComesLate: the state was set back while Docker was starting a container,
-// whose interface came into its sandbox after the first look. Its address is no other's.
-func TestOrphanThatComesLate(t *testing.T) {
+// TestLateOrphan checks the case in which the state is rolled back while Docker is starting a container, whose
+// interface arrives in its sandbox after the first scan. Its address must not be assigned to another container.
+func TestLateOrphan(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.3/16")
 	h.stop()
 	forgetEndpoint(h)
-	h.addresses.counted()
+	h.addresses.takeAdopted()
 	h.kernel.Fail(1, "sandboxes", errors.New("it is not there yet"))
-	rare := hasty
+	rare := fastIntervals
 	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
 	h.refused(h.endpoint("other", "app", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container of this host that the plugin does not know, whose state was lost or set back: start the container again, so that it gets another one")
-	if got := h.addresses.counted(); got != "10.1.0.0/16 10.1.0.3" {
+	if got := h.addresses.takeAdopted(); got != "10.1.0.0/16 10.1.0.3" {
 		t.Errorf("taken as used: %q", got)
 	}
-	h.ends("web")
+	h.stopContainer("web")
 	h.ok(h.endpoint("other", "app", "10.1.0.3/16"))
 }
 
-// unaddressed is a kernel where Docker has put interfaces into their sandboxes, and gives
-// them addresses some looks later.
+// unaddressed is a kernel in which interfaces are already in their sandboxes but get their addresses only after several
+// scans.
 type unaddressed struct {
 	kernel.Kernel
 	looks atomic.Int32
@@ -232,15 +231,15 @@ func (u *unaddressed) SandboxInterfaces(ctx context.Context, dirs ...string) ([]
 	return all, err
 }
 
-// TestOrphanWithoutAddress: nobody gets an address that a container is about to have.
+// TestOrphanWithoutAddress checks that an address that an orphan is about to get is not assigned to another container.
 func TestOrphanWithoutAddress(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.run("web", "app", "10.1.0.3/16")
 	h.stop()
 	forgetEndpoint(h)
-	h.door = &unaddressed{Kernel: h.kernel}
-	rare := hasty
+	h.driverKernel = &unaddressed{Kernel: h.kernel}
+	rare := fastIntervals
 	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
 	if err := h.endpoint("other", "app", "10.1.0.3/16"); err == nil || !strings.Contains(err.Error(), "is in use by a container of this host") {
@@ -248,9 +247,9 @@ func TestOrphanWithoutAddress(t *testing.T) {
 	}
 }
 
-// TestResetTakesOrphans: who resets a host wants it empty.
-func TestResetTakesOrphans(t *testing.T) {
-	h := strange(t, "bridge", forgetEndpoint)
+// TestResetRemovesOrphans checks that Reset also removes the kernel objects of orphans.
+func TestResetRemovesOrphans(t *testing.T) {
+	h := hostWithOrphan(t, "bridge", forgetEndpoint)
 	h.await("it is a problem", h.problem(problem.ContainerUnknown))
 	h.ok(h.Reset(context.Background()))
 	if left := h.kernel.String(); strings.Contains(left, "link is-") && !strings.HasPrefix(left, "sandbox ") {
@@ -258,7 +257,7 @@ func TestResetTakesOrphans(t *testing.T) {
 	}
 }
 
-// TestMTUChanges: running containers follow, in both ways to attach.
+// TestMTUChanges checks that running containers follow MTU changes with both attach modes.
 func TestMTUChanges(t *testing.T) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
@@ -277,13 +276,13 @@ func TestMTUChanges(t *testing.T) {
 	}
 }
 
-// TestOrphanThatIsRoutedFor: all state is lost, but for the cluster's registry. What
-// leads its container to others, and out, stays.
-func TestOrphanThatIsRoutedFor(t *testing.T) {
+// TestOrphanInRoutedNetwork checks that if all local state is lost, the routes that connect an orphan to other hosts
+// and external networks are kept.
+func TestOrphanInRoutedNetwork(t *testing.T) {
 	h := startHost(t)
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ledger.lease(50, cluster.Lease{ID: 9, Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.0.8/29"), Holder: "host2"})
 	h.run("web", "rt", "10.1.0.3/32")
 	stays := []string{"fib 10.1.0.3/32", "fib 10.1.0.8/29 via 192.0.2.2 dev eth0", "uplink dev eth0"}
@@ -293,7 +292,7 @@ func TestOrphanThatIsRoutedFor(t *testing.T) {
 	h.stop()
 	forgetAll(h)
 	h.kernel.ResetLog()
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.await("it is a problem", h.problem(problem.NetworkUnknown, "container web is left alone with eth0 (10.1.0.3)"))
 	h.ok(h.loop.Sync(context.Background(), 0))
 	for _, what := range stays {
@@ -302,22 +301,22 @@ func TestOrphanThatIsRoutedFor(t *testing.T) {
 			t.Errorf("%s was removed for a while:\n%s", what, log)
 		}
 	}
-	h.check(!h.problem(problem.Unreached)(), "hosts are missed that nobody could ask")
+	h.check(!h.problem(problem.Unreached)(), "hosts that cannot be pinged are reported as unreachable")
 
 	h.stop()
-	h.addresses.counted()
-	h.ledger = newFakeLedger("host1") // neither does the cluster know it, as at every start
-	h.start(hasty)
-	h.await("its address is taken as used, in the network's subnet", func() bool { return h.addresses.counted() == "10.1.0.0/16 10.1.0.3" })
-	h.ends("web")
+	h.addresses.takeAdopted()
+	h.ledger = newFakeLedger("host1") // the cluster state is also unavailable, as at every startup
+	h.start(fastIntervals)
+	h.await("its address is taken as used, in the network's subnet", func() bool { return h.addresses.takeAdopted() == "10.1.0.0/16 10.1.0.3" })
+	h.stopContainer("web")
 	h.await("all is gone", func() bool { return h.kernel.String() == "" })
 }
 
-// lanModes are the ways to be known in a sandbox: by a MAC, and by the alias of
-// an interface that has its parent's.
+// lanModes covers both ways of identifying an interface in a sandbox: by its MAC address, and by its alias if it shares
+// the parent's MAC address.
 var lanModes = [][]string{{"mode=macvlan", "host_access=on"}, {"mode=macvlan", "parent=eth1.50"}, {"mode=ipvlan", "host_access=on"}, {"mode=macvlan", "macvlan_mode=passthru"}}
 
-// inside returns a container's interface, which must be there.
+// inside returns the state of a container's interface, which must exist.
 func (h *host) inside(id string) (down bool, routes int) {
 	h.t.Helper()
 	in, ok := h.kernel.Interface("/s/"+id, "eth0")
@@ -327,16 +326,16 @@ func (h *host) inside(id string) (down bool, routes int) {
 
 func (h *host) down(id string) bool { down, _ := h.inside(id); return down }
 
-// TestCutOffInALAN: the endpoint is muted in its sandbox, over a restart
-// too, and the host has no route to it; all reverts, with the routes that an
-// interface loses as it goes down.
-func TestCutOffInALAN(t *testing.T) {
+// TestFenceEndpointInLAN checks that a LAN endpoint is fenced inside its sandbox, that the fence survives a restart,
+// and that the host has no route to the endpoint. Unfencing must restore everything, including the routes that the
+// interface lost when it went down.
+func TestFenceEndpointInLAN(t *testing.T) {
 	for _, options := range lanModes {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := startHost(t)
 			h.lan(options...)
 			h.run("web", "lan", "10.1.0.2/16 fd01::2/64")
-			alone := strings.Contains(at(options), "passthru")
+			alone := strings.Contains(caseName(options), "passthru")
 			if !alone {
 				h.run("bystander", "lan", "10.1.0.5/16")
 			}
@@ -350,25 +349,25 @@ func TestCutOffInALAN(t *testing.T) {
 				h.lacks("fib 10.1.0.2/32")
 				h.lacks("fib fd01::2/128")
 				h.check(alone || !h.down("bystander"), "the bystander is cut off")
-				h.check(!strings.Contains(h.heard.told(), "10.1.0.2"), "it is told of: "+h.heard.told())
+				h.check(!strings.Contains(h.gossip.summary(), "10.1.0.2"), "it is told of: "+h.gossip.summary())
 				h.await("it is a problem", h.problem(problem.ContainerCut, "container web.1 ", "10.1.0.2"))
 				h.check(slices.ContainsFunc(h.Endpoints(), func(e EndpointStatus) bool { return e.IPv4.String() == "10.1.0.2" && e.State == "cut off" }), "status does not say so")
 				if restart {
-					h.restart(hasty)
+					h.restart(fastIntervals)
 					h.ok(h.loop.Sync(anyContext, 0))
 					h.check(h.down("web"), "let in by a restart")
 				}
 				h.addresses.lose("", "", "")
 				h.await("all is as before", func() bool { return h.kernel.String() == before })
-				h.await("it is told again", func() bool { return strings.Contains(h.heard.told(), "10.1.0.2") })
+				h.await("it is told again", func() bool { return strings.Contains(h.gossip.summary(), "10.1.0.2") })
 				h.await("all is well", func() bool { return len(h.Status().Problems) == 0 })
 			}
 			for _, line := range h.kernel.Log() {
 				h.check(!strings.HasPrefix(line, "restore") && !strings.HasPrefix(line, "make"), "made anew: "+line)
 			}
-			h.ends("web")
+			h.stopContainer("web")
 			if !alone {
-				h.ends("bystander")
+				h.stopContainer("bystander")
 			}
 			h.ok(h.delete("lan"))
 			h.clean()
@@ -376,37 +375,37 @@ func TestCutOffInALAN(t *testing.T) {
 	}
 }
 
-// TestCutOffOrphanInALAN: the same of a container that the plugin's state, set
-// back, does not know; its mark outlives a restart.
-func TestCutOffOrphanInALAN(t *testing.T) {
+// TestFenceOrphanInLAN is like TestFenceEndpointInLAN for a container that is missing from the rolled-back state. Its
+// marker must survive a restart.
+func TestFenceOrphanInLAN(t *testing.T) {
 	for _, options := range lanModes {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := startHost(t)
 			h.lan(options...)
 			h.run("web", "lan", "10.1.0.2/16")
 			h.stop()
 			forgetEndpoint(h)
-			h.start(hasty)
+			h.start(fastIntervals)
 			h.await("it is found", func() bool { return len(h.planInput().Orphans) == 1 })
 			h.addresses.lose("10.1.0.0/16", "10.1.0.2", "")
 			h.await("it is cut off", func() bool { return h.down("web") })
 			h.await("it is a problem", h.problem(problem.ContainerCut, "container web ", "10.1.0.2"))
 			h.stop()
 			h.addresses.lose("", "", "")
-			h.start(hasty)
+			h.start(fastIntervals)
 			h.await("it is let in again", func() bool { down, routes := h.inside("web"); return !down && routes == 1 })
 		})
 	}
 }
 
-// TestCutOffAndMadeAnew: what died while it was cut off is made again only when it
-// may be on the network, and then at once.
-func TestCutOffAndMadeAnew(t *testing.T) {
+// TestFencedInterfaceIsNotRecreated checks that an interface that is deleted while fenced is recreated only when it is
+// unfenced, and then immediately.
+func TestFencedInterfaceIsNotRecreated(t *testing.T) {
 	for _, options := range append([][]string{{"mode=vxlan"}, {"mode=vxlan", "attach=bridge"}}, lanModes...) {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := startHost(t)
-			slow := hasty
-			slow.SandboxScan = 1 << 40 // no periodic look will help
+			slow := fastIntervals
+			slow.SandboxScan = 1 << 40 // disable periodic scans
 			device := func() {
 				h.kernel.RemoveDevice("eth1")
 				h.kernel.SetDevice(nic("eth1"))
@@ -427,7 +426,7 @@ func TestCutOffAndMadeAnew(t *testing.T) {
 			for range 3 {
 				h.ok(h.loop.Sync(anyContext, 0))
 			}
-			if in, ok := h.kernel.Interface("/s/web", "eth0"); ok && at(options) != "mode=vxlan attach=bridge" {
+			if in, ok := h.kernel.Interface("/s/web", "eth0"); ok && caseName(options) != "mode=vxlan attach=bridge" {
 				t.Fatalf("made while it has no address: %v", in)
 			}
 			h.addresses.lose("", "", "")
@@ -437,24 +436,25 @@ func TestCutOffAndMadeAnew(t *testing.T) {
 	}
 }
 
-// TestForgottenAfterAReboot: the machine went down in the midst of a start, and no container runs here now, such as on a host
-// that was removed from its cluster. So no sandbox was ever seen from here, and still the start is over.
-func TestForgottenAfterAReboot(t *testing.T) {
+// TestEndpointExpiresAfterReboot checks the case in which the machine reboots during a container start and runs no
+// containers afterwards, for example because the host was removed from the cluster. The endpoint must expire even
+// though no sandbox was ever visible.
+func TestEndpointExpiresAfterReboot(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.boot = "one"
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	h.app()
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
-	_, err := h.joins("web")
+	_, err := h.callJoin("web")
 	h.ok(err)
-	h.restart(hasty)
+	h.restart(fastIntervals)
 	h.check(h.Endpoints()[0].State == "joined", "its container may run, and be out of sight")
 	h.stop()
 	h.kernel = kerneltest.New()
-	h.door = h.kernel
+	h.driverKernel = h.kernel
 	h.boot = "two"
-	h.start(impatient)
+	h.start(fastExpiry)
 	h.SetCutOff("this host was removed")
 	h.await("it is forgotten", func() bool { return len(h.Endpoints()) == 0 })
 }

@@ -18,9 +18,11 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
+// TestParentGoesAndReturns checks that no state is lost while the parent interface is missing, and that running
+// containers recover when it returns.
 func TestParentGoesAndReturns(t *testing.T) {
 	for _, options := range [][]string{{"mode=macvlan"}, {"mode=ipvlan"}, {"mode=macvlan", "parent=eth1.50.7"}, {"mode=macvlan", "macvlan_mode=passthru"}, {"mode=macvlan", "host_access=on"}} {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := startHost(t)
 			h.lan(options...)
 			h.run("web", "lan", "10.1.0.2/16")
@@ -31,12 +33,12 @@ func TestParentGoesAndReturns(t *testing.T) {
 			if _, ok := h.kernel.Interface("/s/web", "eth0"); ok {
 				t.Fatal("the interface outlived its parent")
 			}
-			if !strings.Contains(at(options), "passthru") {
+			if !strings.Contains(caseName(options), "passthru") {
 				err := h.endpoint("late", "lan", "10.1.0.3/16")
 				h.check(problem.IsTemporary(err) && strings.HasPrefix(err.Error(), "create endpoint: parent eth1") && strings.Contains(err.Error(), "does not exist on this host"), fmt.Sprint(err))
 			}
 			h.check(h.Status().Error == "", "the pass fails: "+h.Status().Error)
-			h.restart(hasty)
+			h.restart(fastIntervals)
 			h.await("it still is a problem", h.problem(problem.ParentMissing))
 			h.kernel.SetDevice(nic("eth1"))
 			h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
@@ -44,14 +46,16 @@ func TestParentGoesAndReturns(t *testing.T) {
 			if !strings.Contains(fmt.Sprint(in.Routes), "10.1.0.1") {
 				t.Fatalf("routes %v", in.Routes)
 			}
-			h.ends("web")
+			h.stopContainer("web")
 			h.ok(h.delete("lan"))
 			h.clean()
 		})
 	}
 }
 
-func TestParentIsMadeAnew(t *testing.T) {
+// TestParentIsRecreated checks that containers recover if the parent is deleted and recreated between two reconciles,
+// as a network manager might do.
+func TestParentIsRecreated(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan")
 	h.run("web", "lan", "10.1.0.2/16")
@@ -62,6 +66,7 @@ func TestParentIsMadeAnew(t *testing.T) {
 	h.await("it is there again", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 }
 
+// TestParentGoesDown checks that a parent that is down is reported but not brought up, because that is up to the user.
 func TestParentGoesDown(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "parent=eth1.50", "host_access=on")
@@ -95,9 +100,9 @@ func TestVLANs(t *testing.T) {
 	h.run("mail", "c", "10.3.0.2/16")
 	h.run("db", "b", "10.2.0.2/16")
 	before := h.kernel.String()
-	h.kernel.Delete(kernel.Link{Name: "eth1.50"}.Key()) // and the inner one with it
+	h.kernel.Delete(kernel.Link{Name: "eth1.50"}.Key()) // this also deletes the inner VLAN
 	h.await("all is as before", func() bool { return h.kernel.String() == before })
-	// Somebody lowers and raises the MTU; containers follow.
+	// The containers follow when the parent's MTU is lowered and raised.
 	for _, mtu := range []int{1400, 9000, 1500} {
 		h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.MTU = mtu }))
 		h.await("the MTU follows", func() bool {
@@ -106,14 +111,14 @@ func TestVLANs(t *testing.T) {
 			return web.Link.MTU == mtu && db.Link.MTU == mtu && h.has(fmt.Sprint("id 7 mtu ", mtu)) && h.has(fmt.Sprint("id 50 mtu ", mtu))
 		})
 	}
-	h.ends("db")
+	h.stopContainer("db")
 	h.ok(h.delete("b"))
 	h.lacks("eth1.50.7")
-	h.ends("web")
+	h.stopContainer("web")
 	h.ok(h.delete("a"))
-	h.contains("link eth1.50 ") // d has it still
+	h.contains("link eth1.50 ") // network d still uses it
 	h.ok(h.delete("d"))
-	h.ends("mail")
+	h.stopContainer("mail")
 	h.ok(h.delete("c"))
 	h.clean()
 	links, err := h.kernel.Links(anyContext)
@@ -121,6 +126,8 @@ func TestVLANs(t *testing.T) {
 	h.check(slices.ContainsFunc(links, func(d kernel.Device) bool { return d.Name == "eth1.60" }), "the user's VLAN device is gone")
 }
 
+// TestLowMTU checks that a parent whose MTU drops below the network's MTU is reported, and that the containers get the
+// lower MTU.
 func TestLowMTU(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "mtu=1400")
@@ -135,11 +142,11 @@ func TestLowMTU(t *testing.T) {
 	h.await("as agreed again", mtu(1400))
 }
 
-// TestParentRenamed: what runs goes on, with the VLAN devices below it and the
-// host's way to it; new containers wait for the name.
+// TestParentRenamed checks that running containers, their VLAN devices and the host's routes to them survive a rename
+// of the parent. New containers cannot start until the original name is restored.
 func TestParentRenamed(t *testing.T) {
 	for _, options := range [][]string{{"mode=macvlan"}, {"mode=macvlan", "host_access=on"}, {"mode=macvlan", "parent=eth1.50", "host_access=on"}, {"mode=ipvlan", "parent=eth1.50.7"}} {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := startHost(t)
 			h.lan(options...)
 			h.run("web", "lan", "10.1.0.2/16")
@@ -148,10 +155,10 @@ func TestParentRenamed(t *testing.T) {
 			h.ok(h.endpoint("db", "lan", "10.1.0.3/16"))
 			h.kernel.RenameDevice("eth1", "lan0")
 			h.await("it is a problem", h.problem(problem.ParentMissing))
-			_, err := h.joins("db")
+			_, err := h.callJoin("db")
 			h.check(err != nil && strings.HasPrefix(err.Error(), "join: parent eth1") && strings.Contains(err.Error(), "lan0"), fmt.Sprint(err))
 			for range 2 {
-				h.restart(hasty)
+				h.restart(fastIntervals)
 				h.ok(h.loop.Sync(anyContext, 0))
 			}
 			if now, want := h.kernel.String(), strings.ReplaceAll(before, " eth1 ", " lan0 "); now != want {
@@ -159,19 +166,19 @@ func TestParentRenamed(t *testing.T) {
 			}
 			h.kernel.RenameDevice("lan0", "eth1")
 			h.await("all is well", func() bool { return len(h.Status().Problems) == 0 && h.kernel.String() == before })
-			_, err = h.joins("db")
+			_, err = h.callJoin("db")
 			h.ok(err)
 			h.kernel.RenameDevice("eth1", "lan0")
 			h.await("it is a problem again", h.problem(problem.ParentMissing))
 			h.ok(h.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "db"}))
-			h.ends("web")
+			h.stopContainer("web")
 			h.ok(h.delete("lan"))
 			h.clean()
 		})
 	}
 }
 
-// renamingKernel renames eth1 once, after a reconcile has made its plan and before it reads the kernel's state.
+// renamingKernel renames eth1 once, after a reconcile has computed its plan and before it reads the kernel state.
 type renamingKernel struct {
 	*kerneltest.Fake
 	armed atomic.Bool
@@ -184,14 +191,15 @@ func (k *renamingKernel) DumpBut(ctx context.Context, links map[string]bool) (ke
 	return k.Fake.DumpBut(ctx, links)
 }
 
-// TestParentRenamedDuringReconcile: a plan that has the old name must not replace the interfaces on the parent.
+// TestParentRenamedDuringReconcile checks that a plan with the parent's old name does not replace the interfaces on
+// that parent.
 func TestParentRenamedDuringReconcile(t *testing.T) {
 	for _, options := range [][]string{{"mode=macvlan", "host_access=on"}, {"mode=macvlan", "parent=eth1.50", "host_access=on"}, {"mode=ipvlan", "parent=eth1.50.7"}} {
-		t.Run(at(options), func(t *testing.T) {
+		t.Run(caseName(options), func(t *testing.T) {
 			h := newHost(t, t.TempDir())
 			k := &renamingKernel{Fake: h.kernel}
-			h.door = k
-			h.start(hasty)
+			h.driverKernel = k
+			h.start(fastIntervals)
 			defer func() { h.stop() }()
 			h.lan(options...)
 			h.run("web", "lan", "10.1.0.2/16")
@@ -207,6 +215,8 @@ func TestParentRenamedDuringReconcile(t *testing.T) {
 	}
 }
 
+// TestConflictLater checks that a conflicting use of the parent after the network was created is reported and harms
+// neither user of the parent.
 func TestConflictLater(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=ipvlan")
@@ -216,12 +226,12 @@ func TestConflictLater(t *testing.T) {
 	}))
 	h.await("it is a problem", h.problem(problem.ParentUnfit, "parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time"))
 	h.check(problem.IsTemporary(h.endpoint("db", "lan", "10.1.0.3/16")), "a new endpoint is not refused")
-	_, err := h.joins("web")
+	_, err := h.callJoin("web")
 	h.refused(err, "join: parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50")
 	h.check(h.Status().Error == "", h.Status().Error)
 	h.kernel.SetDevice(nic("eth1"))
 	h.await("all is well", func() bool { return len(h.Status().Problems) == 0 })
-	_, err = h.joins("web")
+	_, err = h.callJoin("web")
 	h.ok(err)
 }
 
@@ -243,7 +253,7 @@ func TestNoParent(t *testing.T) {
 				}
 				h.kernel.Delete(kernel.Link{Name: name}.Key())
 				h.await("it is made again", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
-				h.ends("web")
+				h.stopContainer("web")
 				h.ok(h.delete("n"))
 				h.clean()
 			})
@@ -251,18 +261,19 @@ func TestNoParent(t *testing.T) {
 	}
 }
 
-func TestOrphanInALAN(t *testing.T) {
+// TestOrphanInLAN checks that containers in a LAN keep running after the state was rolled back.
+func TestOrphanInLAN(t *testing.T) {
 	for _, options := range [][]string{{"mode=macvlan", "parent=eth1.50"}, {"mode=ipvlan", "parent=eth1.50"}} {
 		for name, forget := range map[string]func(h *host){"endpoint": forgetEndpoint, "all": forgetAll} {
-			t.Run(at(options)+" "+name, func(t *testing.T) {
+			t.Run(caseName(options)+" "+name, func(t *testing.T) {
 				h := startHost(t)
 				h.lan(options...)
 				h.run("web", "lan", "10.1.0.3/16")
 				h.stop()
 				forget(h)
 				before := h.kernel.String()
-				h.start(hasty)
-				h.await("it is published", func() bool { return h.heard.told() == "net 1, 10.1.0.3" })
+				h.start(fastIntervals)
+				h.await("it is published", func() bool { return h.gossip.summary() == "net 1, 10.1.0.3" })
 				code := map[string]problem.Code{"endpoint": problem.ContainerUnknown, "all": problem.NetworkUnknown}[name]
 				h.await("it is a problem", h.problem(code, "container web "))
 				h.ok(h.loop.Sync(anyContext, 0))
@@ -272,7 +283,7 @@ func TestOrphanInALAN(t *testing.T) {
 				h.check(h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "its address is free")
 				h.check(h.ledger.holds(), "the network was given back")
 				h.kernel.RemoveSandbox("/s/web")
-				h.await("it is gone", func() bool { return !strings.Contains(h.heard.told(), "10.1.0.3") })
+				h.await("it is gone", func() bool { return !strings.Contains(h.gossip.summary(), "10.1.0.3") })
 				if name == "endpoint" {
 					h.ok(h.delete("lan"))
 				}
@@ -282,15 +293,17 @@ func TestOrphanInALAN(t *testing.T) {
 	}
 }
 
-func TestOrphanNobodyKnows(t *testing.T) {
+// TestOrphanInUnknownLAN checks that the VLAN device under a container is kept even if neither the intent nor the
+// cluster state contains the container's network.
+func TestOrphanInUnknownLAN(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "parent=eth1.50")
 	h.run("web", "lan", "10.1.0.3/16")
 	h.stop()
 	forgetAll(h)
-	h.ledger.agree(func(reg *cluster.Registry) { reg.Networks = map[uint32]cluster.Network{} })
+	h.ledger.update(func(reg *cluster.Registry) { reg.Networks = map[uint32]cluster.Network{} })
 	before := h.kernel.String()
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.await("it is a problem", h.problem(problem.NetworkUnknown))
 	for range 2 {
 		h.ok(h.loop.Sync(anyContext, 0))
@@ -302,6 +315,7 @@ func TestOrphanNobodyKnows(t *testing.T) {
 	h.await("all is gone", func() bool { return h.kernel.String() == "" })
 }
 
+// TestLANOf checks which interface is used to probe the addresses of a pool.
 func TestLANOf(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "parent=eth1.50")
@@ -318,10 +332,10 @@ func TestLANOf(t *testing.T) {
 	h.await("it is away", func() bool { at, _ := h.LAN(pools("10.1.0.0/16")[0]); return at.Missing })
 }
 
-// TestBlocksOfARenamedParent: the routes to other hosts' containers go on, too.
+// TestBlocksOfARenamedParent checks that the routes to remote containers also survive a rename of the parent.
 func TestBlocksOfARenamedParent(t *testing.T) {
 	h := startHost(t)
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ok(h.create("n", []string{"10.9.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3", "parent=eth0"))
 	h.ledger.lease(50, cluster.Lease{ID: 9, Pool: pools("10.9.0.0/16")[0], Block: netip.MustParsePrefix("10.9.0.64/26"), Holder: "host2"})
 	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.2 dev eth0")
@@ -330,7 +344,7 @@ func TestBlocksOfARenamedParent(t *testing.T) {
 	h.await("it is a problem", h.problem(problem.ParentMissing, "eth0"))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.contains("fib 10.9.0.64/26 via 192.0.2.2 dev lan0")
-	// A pass that had planned just before may try the old name.
+	// A reconcile that planned just before the rename may still try the old name.
 	changed := slices.DeleteFunc(h.kernel.Log(), func(op string) bool { return strings.HasSuffix(op, " # no such link eth0") })
 	h.check(len(changed) == 0, strings.Join(changed, "\n"))
 	h.kernel.SetDevice(nic("lan0", func(d *kernel.Device) { d.Up = false }))
@@ -338,28 +352,28 @@ func TestBlocksOfARenamedParent(t *testing.T) {
 	h.check(h.Status().Error == "", h.Status().Error)
 }
 
-// fakeDHCP serves the pools that are in it, with one set of terms for all.
+// fakeDHCP serves the listed pools and returns the same options for every lease.
 type fakeDHCP struct {
-	pools map[string]bool
-	terms Terms
-	borne cluster.MAC
+	pools   map[string]bool
+	terms   Terms
+	userMAC cluster.MAC
 }
 
 func (f *fakeDHCP) Serves(p cluster.PoolKey) bool { return f.pools[p.Prefix.String()] }
 
 func (f *fakeDHCP) Attach(_ context.Context, _ cluster.PoolKey, _ netip.Addr, mac cluster.MAC, chosen bool) (Terms, error) {
 	if chosen {
-		f.borne = mac
+		f.userMAC = mac
 	}
 	return f.terms, nil
 }
 
-// TestDHCPAndMACAddress: the server is told of a MAC that the user chose.
+// TestDHCPAndMACAddress checks that a MAC address that the user specified is passed to the DHCP server.
 func TestDHCPAndMACAddress(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	f := &fakeDHCP{pools: map[string]bool{"10.1.0.0/16": true}, terms: Terms{MAC: cluster.MAC{2, 1}}}
 	h.dhcp = f
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	h.kernel.SetDevice(nic("eth1"))
 	h.ok(h.create("lan", []string{"10.1.0.0/16"}, "mode=macvlan", "parent=eth1"))
@@ -368,15 +382,15 @@ func TestDHCPAndMACAddress(t *testing.T) {
 		Options: map[string]any{macKey: "AgAAAAB3"},
 	})
 	h.ok(err)
-	h.check(f.borne == cluster.MAC{2, 0, 0, 0, 0, 0x77} && h.mac("web") == "02:00:00:00:00:77", "the server was told of "+f.borne.String())
+	h.check(f.userMAC == cluster.MAC{2, 0, 0, 0, 0, 0x77} && h.mac("web") == "02:00:00:00:00:77", "the server was told of "+f.userMAC.String())
 }
 
-// TestDHCPIsRefused: networks that reach no server are refused when they are
-// made, with what to use instead.
+// TestDHCPIsRefused checks that networks that cannot reach a DHCP server are rejected at creation, with a suggested
+// alternative.
 func TestDHCPIsRefused(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.dhcp = &fakeDHCP{pools: map[string]bool{"10.1.0.0/16": true, "fd01::/64": true}}
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	h.kernel.SetDevice(nic("eth1"))
 	for _, c := range []struct {
@@ -396,9 +410,9 @@ func TestDHCPIsRefused(t *testing.T) {
 	h.check(h.Networks()[0].Gateway == "dhcp", "the gateway is "+h.Networks()[0].Gateway)
 }
 
-// TestDHCPTerms: what the server says of an address is its endpoint's: the
-// router where the user named none, an MTU that is lower, the MAC.
-func TestDHCPTerms(t *testing.T) {
+// TestDHCPOptions checks that the options of a lease are applied to the endpoint: the router unless the user specified
+// a gateway, the MTU if it is lower, and the MAC address.
+func TestDHCPOptions(t *testing.T) {
 	for _, c := range []struct {
 		name             string
 		options          []string
@@ -416,7 +430,7 @@ func TestDHCPTerms(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			h := newHost(t, t.TempDir())
 			h.dhcp = &fakeDHCP{pools: map[string]bool{"10.1.0.0/16": true}, terms: c.terms}
-			h.start(hasty)
+			h.start(fastIntervals)
 			defer func() { h.stop() }()
 			h.kernel.SetDevice(nic("eth1"))
 			r := request("lan", []string{"10.1.0.0/16"}, append([]string{"mode=macvlan", "parent=eth1"}, c.options...)...)
@@ -424,16 +438,16 @@ func TestDHCPTerms(t *testing.T) {
 			h.ok(h.CreateNetwork(anyContext, r))
 			h.ok(h.endpoint("web", "lan", "10.1.0.5/16"))
 			var joined *JoinResponse
-			joined, err := h.joins("web")
+			joined, err := h.callJoin("web")
 			h.ok(err)
 			h.check(joined.Gateway == c.gateway, "the gateway is "+joined.Gateway)
 			h.check(joined.DisableGatewayService, "the container may get docker_gwbridge")
 			h.contains(c.is)
 			h.check(c.mac == "" || h.mac("web") == c.mac, "the MAC is "+h.mac("web"))
-			// A restart asks nobody.
+			// A restart does not contact the server.
 			h.dhcp = nil
-			h.restart(hasty)
-			joined, err = h.joins("web")
+			h.restart(fastIntervals)
+			joined, err = h.callJoin("web")
 			h.ok(err)
 			h.check(joined.Gateway == c.gateway, "the gateway is "+joined.Gateway+" after a restart")
 			h.contains(c.is)

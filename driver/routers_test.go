@@ -12,14 +12,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestBlocksAreToldToRouters: what this host holds of a bgp=on network is announced,
-// with any address of it as next hop, and no more when the network goes.
-func TestBlocksAreToldToRouters(t *testing.T) {
+// TestBlocksAreAnnounced checks that this host's blocks in a network with bgp=on are announced with an unspecified next
+// hop, and withdrawn when the network is removed.
+func TestBlocksAreAnnounced(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.start(hasty)
+	h.start(fastIntervals)
 	h.refused(h.create("gw", []string{"10.1.0.0/16"}, "mode=routed", "bgp=on"), "create network: option bgp=on: no router is named: set BGP_PEERS and BGP_AS of the plugin on this host")
 	h.routers = true
-	h.restart(hasty)
+	h.restart(fastIntervals)
 	defer func() { h.stop() }()
 	h.ok(h.create("gw", []string{"10.1.0.0/16"}, "mode=routed", "bgp=on"))
 	h.addresses.claim(cluster.Claim{Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.0.0/29"), Lease: 5})
@@ -40,12 +40,11 @@ func TestBlocksAreToldToRouters(t *testing.T) {
 	<-h.Told()
 }
 
-// TestRoutesOfRouters: where routers lead is led there, as long as this host reaches
-// their next hops.
-func TestRoutesOfRouters(t *testing.T) {
+// TestImportedRoutes checks that routes received via BGP are installed as long as their next hops are reachable.
+func TestImportedRoutes(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.routers = true
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	up := nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") })
 	h.kernel.SetDevice(up)
@@ -55,7 +54,7 @@ func TestRoutesOfRouters(t *testing.T) {
 		netip.MustParsePrefix("2001:db8:5::/48"): {nextHops("fe80::1%eth0")},
 		netip.MustParsePrefix("2001:db8:6::/48"): {nextHops("fe80::1")},
 		netip.MustParsePrefix("198.51.100.0/24"): {nextHops("10.9.9.9")},
-		netip.MustParsePrefix("10.1.5.0/24"):     {nextHops("192.0.2.254")}, // the cluster's own
+		netip.MustParsePrefix("10.1.5.0/24"):     {nextHops("192.0.2.254")}, // inside a cluster subnet
 	})
 	const four, six = "fib 203.0.113.0/24 via 192.0.2.254 dev eth0", "fib 2001:db8:5::/48 via fe80::1 dev eth0"
 	h.awaitHas(four)
@@ -69,7 +68,7 @@ func TestRoutesOfRouters(t *testing.T) {
 		})
 	})
 
-	// The link goes and returns, and no router says a word.
+	// The interface disappears and returns without any BGP update.
 	h.kernel.RemoveDevice("eth0")
 	h.awaitNot(four)
 	h.awaitNot(six)
@@ -77,8 +76,8 @@ func TestRoutesOfRouters(t *testing.T) {
 	h.awaitHas(four)
 	h.awaitHas(six)
 
-	// The next process does without a word from the routers for as long as they take.
-	h.restart(hasty)
+	// After a restart, the routes stay until the routers have sent theirs.
+	h.restart(fastIntervals)
 	h.ok(h.create("other", []string{"10.2.0.0/16"}))
 	if !h.has(four) || !h.has(six) {
 		t.Errorf("routes are gone before any router was heard:\n%s", h.kernel)
@@ -95,12 +94,12 @@ func nextHops(addrs ...string) (out []netip.Addr) {
 	return out
 }
 
-// TestImportedRoutesFollowCarrier checks that routes use the best next hops whose interfaces have carrier, without a
-// message from the routers.
+// TestImportedRoutesFollowCarrier checks that routes switch to the best next hops whose interfaces have carrier,
+// without any BGP update.
 func TestImportedRoutesFollowCarrier(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.routers = true
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	plug := func(name, addr string, carrier bool) {
 		h.kernel.SetDevice(nic(name, func(d *kernel.Device) { d.Addrs, d.Carrier = prefixes(addr), carrier }))
@@ -115,7 +114,7 @@ func TestImportedRoutesFollowCarrier(t *testing.T) {
 	const both = "fib 203.0.113.0/25 via 198.51.100.0 dev eth1 via fe80::1 dev eth2"
 	h.awaitHas(both)
 	h.awaitHas("fib 203.0.113.128/25 via 198.51.100.0 dev eth1")
-	h.awaitHas("uplink dev eth2") // an interface without a global address is an uplink as well
+	h.awaitHas("uplink dev eth2") // an interface without a global address is also an uplink
 	if got := h.kernel.WatchedLinks(); !slices.Equal(got, []string{"eth1", "eth2"}) {
 		t.Errorf("watched interfaces: %v", got)
 	}
@@ -133,14 +132,14 @@ func TestImportedRoutesFollowCarrier(t *testing.T) {
 	h.awaitHas(both)
 }
 
-// TestBlocksBehindARouter: routers that are told of the blocks lead to those of an
-// ipvlan network, too, also where a host in the parent's subnet moves behind one.
+// TestBlocksBehindARouter checks that with bgp=on, the blocks of an ipvlan network are routed via a router when their
+// host moves from the parent's subnet to behind that router.
 func TestBlocksBehindARouter(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.routers = true
-	h.start(hasty)
+	h.start(fastIntervals)
 	defer func() { h.stop() }()
-	h.heard.say("host2", cluster.Record{Network: 1})
+	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ok(h.create("n", []string{"10.9.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3", "parent=eth0", "bgp=on"))
 	h.ledger.lease(50, cluster.Lease{ID: 9, Pool: pools("10.9.0.0/16")[0], Block: netip.MustParsePrefix("10.9.0.64/26"), Holder: "host2"})
 	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.2 dev eth0")

@@ -10,7 +10,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestStoredNetwork: an earlier release does not take an encrypted network for one whose packets it may send as they are.
+// TestStoredNetwork checks that an encrypted network is stored in a form that an older release cannot mistake for an
+// unencrypted one.
 func TestStoredNetwork(t *testing.T) {
 	for _, encrypt := range []string{"off", intent.EncryptWireGuard} {
 		n := intent.Network{ID: "n", Cluster: 1, Def: cluster.Definition{Mode: "vxlan", VNI: 7, Encrypt: encrypt}}

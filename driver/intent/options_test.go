@@ -22,7 +22,7 @@ func TestParseOptions(t *testing.T) {
 		{"nothing", nil, intent.Options{Mode: "vxlan"}, ""},
 		{"all of vxlan", map[string]string{"mode": "vxlan", "mtu": "1400", "vni": "7", "attach": "bridge", "discovery": "gossip", "arp": "flood", "bum": "none", "encrypt": "off", "gateway": "none", "host_access": "off", "ipam": "foreign", "space": "blue"},
 			intent.Options{Mode: "vxlan", MTU: 1400, VNI: 7, Attach: "bridge", ARP: "flood", BUM: "none", Gateway: "none", Foreign: true, Space: "blue", Encrypt: "off"}, ""},
-		{"defaults said", map[string]string{"attach": "auto", "arp": "suppress", "bum": "replicate", "gateway": "docker", "ipam": "isthmus", "encrypted": "false"},
+		{"explicit defaults", map[string]string{"attach": "auto", "arp": "suppress", "bum": "replicate", "gateway": "docker", "ipam": "isthmus", "encrypted": "false"},
 			intent.Options{Mode: "vxlan", Attach: "auto", ARP: "suppress", BUM: "replicate", Gateway: "docker", Encrypt: "off"}, ""},
 		{"Docker's own keys", map[string]string{"com.docker.network.driver.mtu": "1450", "com.docker.network.driver.overlay.vxlanid_list": "4100", "com.docker.network.bridge.name": "br7"},
 			intent.Options{Mode: "vxlan", UnderlayMTU: 1450, VNI: 4100}, ""},
@@ -52,23 +52,23 @@ func TestParseOptions(t *testing.T) {
 		{"dotted key", map[string]string{"mtu.host1": "1400"}, intent.Options{}, "option mtu.host1 is unknown: mode vxlan takes " + keys},
 		{"fallback", map[string]string{"fallback": "ipip"}, intent.Options{}, "option fallback belongs to mode host-gw, not to vxlan, which takes " + keys},
 		{"bgp", map[string]string{"bgp": "on"}, intent.Options{}, "option bgp belongs to mode routed or host-gw or ipvlan, not to vxlan, which takes " + keys},
-		{"others by multicast", map[string]string{"discovery": "Multicast", "group": " 239.1.1.1", "vni": "100", "parent": "eth1", "mtu": "1400", "host_access": "on"},
+		{"external VTEPs by multicast", map[string]string{"discovery": "Multicast", "group": " 239.1.1.1", "vni": "100", "parent": "eth1", "mtu": "1400", "host_access": "on"},
 			intent.Options{Mode: "macvlan", Parent: "is-m100", Below: "eth1", VNI: 100, Group: netip.MustParseAddr("239.1.1.1"), Port: 4789, MTU: 1400, HostAccess: true}, ""},
-		{"a group says that", map[string]string{"group": "ff05::1", "vni": "7", "port": "8472"}, intent.Options{Mode: "macvlan", Parent: "is-m7", VNI: 7, Group: netip.MustParseAddr("ff05::1"), Port: 8472}, ""},
-		{"others by address", map[string]string{"vteps": "Switch1.example, 192.0.2.9,192.0.2.9", "vni": "7"},
+		{"group implies multicast", map[string]string{"group": "ff05::1", "vni": "7", "port": "8472"}, intent.Options{Mode: "macvlan", Parent: "is-m7", VNI: 7, Group: netip.MustParseAddr("ff05::1"), Port: 8472}, ""},
+		{"external VTEPs by address", map[string]string{"vteps": "Switch1.example, 192.0.2.9,192.0.2.9", "vni": "7"},
 			intent.Options{Mode: "macvlan", Parent: "is-m7", VNI: 7, VTEPs: "192.0.2.9,switch1.example", Port: 4789}, ""},
-		{"group of one", map[string]string{"group": "192.0.2.1"}, intent.Options{}, "option group=192.0.2.1: need the address of a multicast group, such as 239.1.2.3"},
+		{"unicast group", map[string]string{"group": "192.0.2.1"}, intent.Options{}, "option group=192.0.2.1: need the address of a multicast group, such as 239.1.2.3"},
 		{"multicast without a group", map[string]string{"discovery": "multicast", "vteps": "192.0.2.9"}, intent.Options{}, "option discovery=multicast needs the group that all VTEPs are in: add -o group=, such as 239.1.2.3"},
 		{"VTEP with a port", map[string]string{"vteps": "192.0.2.9:4789"}, intent.Options{}, `option vteps=192.0.2.9:4789: need addresses or names of VTEPs, joined by commas, and not "192.0.2.9:4789"`},
-		{"VTEP that is none", map[string]string{"vteps": "192.0.2"}, intent.Options{}, `option vteps=192.0.2: need addresses or names of VTEPs, joined by commas, and not "192.0.2"`},
+		{"malformed VTEP address", map[string]string{"vteps": "192.0.2"}, intent.Options{}, `option vteps=192.0.2: need addresses or names of VTEPs, joined by commas, and not "192.0.2"`},
 		{"VTEP that is a group", map[string]string{"vteps": "239.1.1.1"}, intent.Options{}, "option vteps=239.1.1.1: 239.1.1.1 is not the address of a machine"},
 		{"port alone", map[string]string{"port": "4789"}, intent.Options{}, "option port is for a vxlan that others are in: add -o discovery=multicast, or -o vteps="},
-		{"others and a gateway", map[string]string{"group": "239.1.1.1", "vni": "7", "gateway": "distributed"}, intent.Options{}, "option gateway does not work in a vxlan that others are in, which is like a LAN: leave it out"},
+		{"external VTEPs and a gateway", map[string]string{"group": "239.1.1.1", "vni": "7", "gateway": "distributed"}, intent.Options{}, "option gateway does not work in a vxlan that others are in, which is like a LAN: leave it out"},
 		{"gateway=distributed", map[string]string{"gateway": "distributed", "nat": "off", "route_to": "10.2.0.0/16, fd02::/64,10.1.0.1/16"},
 			intent.Options{Mode: "vxlan", Gateway: "distributed", NoNAT: true, RouteTo: "10.1.0.0/16,10.2.0.0/16,fd02::/64"}, ""},
 		{"gateway=host", map[string]string{"gateway": "host:web"}, intent.Options{Mode: "vxlan", Gateway: "host:web"}, ""},
 		{"gateway=Host", map[string]string{"gateway": "Host: Web\r"}, intent.Options{Mode: "vxlan", Gateway: "host:Web"}, ""},
-		{"gateway of nobody", map[string]string{"gateway": "host:"}, intent.Options{}, "option gateway=host:: the values are docker, distributed, host:NAME, none"},
+		{"gateway without a host name", map[string]string{"gateway": "host:"}, intent.Options{}, "option gateway=host:: the values are docker, distributed, host:NAME, none"},
 		{"gateway and flood", map[string]string{"gateway": "distributed", "arp": "flood"}, intent.Options{}, "option gateway=distributed does not work with arp=flood, by which all hosts would answer for the gateway: leave arp out"},
 		{"gateway and macvlan", map[string]string{"gateway": "host:web", "attach": "macvlan"}, intent.Options{}, "option gateway=host:web does not work with attach=macvlan, since the gateway meets containers at a bridge: leave attach out"},
 		{"gateway and foreign", map[string]string{"gateway": "distributed", "ipam": "foreign"}, intent.Options{}, "option ipam=foreign does not work with gateway=distributed, whose address all hosts must agree on: use isthmus as --ipam-driver"},
@@ -102,7 +102,7 @@ func TestParseOptions(t *testing.T) {
 		{"bad ipvlan_mode", map[string]string{"mode": "ipvlan", "ipvlan_mode": "bridge"}, intent.Options{}, "option ipvlan_mode=bridge is unknown: the values are l2, l3, l3s"},
 		{"bad ipvlan_flag", map[string]string{"mode": "ipvlan", "ipvlan_flag": "l2"}, intent.Options{}, "option ipvlan_flag=l2 is unknown: the values are bridge, private, vepa"},
 		{"bad source", map[string]string{"mode": "macvlan", "macvlan_mode": "source", "source": "x"}, intent.Options{}, `option source=x: parse MAC address "x": need six hexadecimal pairs`},
-		{"source of many", map[string]string{"mode": "macvlan", "macvlan_mode": "source", "source": "01:00:5e:00:00:01"}, intent.Options{}, "option source=01:00:5e:00:00:01: 01:00:5e:00:00:01 is not the MAC address of a single host"},
+		{"multicast source", map[string]string{"mode": "macvlan", "macvlan_mode": "source", "source": "01:00:5e:00:00:01"}, intent.Options{}, "option source=01:00:5e:00:00:01: 01:00:5e:00:00:01 is not the MAC address of a single host"},
 		{"source of another mode", map[string]string{"mode": "macvlan", "source": "02:00:00:00:00:0a"}, intent.Options{}, "option source belongs to -o macvlan_mode=source"},
 		{"bad bcqueue", map[string]string{"mode": "macvlan", "bcqueue": "0"}, intent.Options{}, "option bcqueue=0: need a number from 1 to 1000000"},
 		{"vxlan's in macvlan", map[string]string{"mode": "macvlan", "vni": "7"}, intent.Options{}, "option vni belongs to mode vxlan, not to macvlan, which takes mode, mtu, parent, vlan_protocol, macvlan_mode, source, bcqueue, host_access, ipam, space, everywhere, fast, com.docker.network.driver.mtu"},
@@ -133,8 +133,9 @@ func errorText(err error) string {
 	return err.Error()
 }
 
-// TestCheckOthers: a host that leaves out an option, or says another group, is told what the network has.
-func TestCheckOthers(t *testing.T) {
+// TestCheckExternalVXLAN checks that if a host omits an option or specifies another group, the error lists the options
+// of the existing network.
+func TestCheckExternalVXLAN(t *testing.T) {
 	parse := func(words string) (o intent.Options) {
 		in := map[string]string{}
 		for _, word := range strings.Fields(words) {

@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// A split route covers exactly the addresses of the original route that are outside of the subnets.
+// A split route covers exactly those addresses of the original route that are outside the subnets.
 func TestRoutesAvoiding(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	at := func(n int) netip.Addr { return netip.AddrFrom4([4]byte{10, 0, byte(n >> 8), byte(n)}) }
@@ -32,7 +32,7 @@ func TestRoutesAvoiding(t *testing.T) {
 	}
 }
 
-// On-link routes come first, and routes that the kernel would refuse are left out.
+// On-link routes come first, and routes that the kernel would reject are omitted.
 func TestLANRoutes(t *testing.T) {
 	e := Endpoint{
 		IPv4: netip.MustParsePrefix("192.0.2.5/24"), Router: netip.MustParseAddr("198.51.100.1"),

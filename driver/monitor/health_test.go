@@ -11,12 +11,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestHealth: a path is used after two answers in a row and given up after three
-// misses in a row; another next hop begins anew.
+// TestHealth checks that a path is used after two consecutive replies and abandoned after three consecutive losses, and
+// that a new next hop resets the counts.
 func TestHealth(t *testing.T) {
 	a, b := netip.MustParseAddr("192.0.2.2"), netip.MustParseAddr("192.0.2.254")
 	for _, tc := range []struct {
-		name, answers string // + answered, - missed, > the next hop changes
+		name, answers string // + reply, - loss, > the next hop changes
 		native, known bool
 	}{
 		{"none", "", false, false},
@@ -49,8 +49,8 @@ func TestHealth(t *testing.T) {
 	}
 }
 
-// TestAvoided: a path that failed for long is avoided until two answers in a row, as one that came
-// through would else open for long what the wire drops.
+// TestAvoided checks that a path that has been failing for a long time is avoided until two consecutive pings succeed.
+// Otherwise a single stray reply would reopen a lossy path for a long time.
 func TestAvoided(t *testing.T) {
 	via := netip.MustParseAddr("192.0.2.2")
 	for answers, want := range map[string]bool{
@@ -67,7 +67,7 @@ func TestAvoided(t *testing.T) {
 	}
 }
 
-// TestOwnTable: by IPv6, echoes have a table of their own as soon as a path is known to fail.
+// TestOwnTable checks that IPv6 pings use a separate routing table as soon as a path is known to fail.
 func TestOwnTable(t *testing.T) {
 	via := netip.MustParseAddr("fe80::2")
 	for answers, want := range map[string]bool{
@@ -83,7 +83,8 @@ func TestOwnTable(t *testing.T) {
 	}
 }
 
-// TestNextHop: IPv4 goes by whoever leads to the host's VTEP, IPv6 by who is known to take it.
+// TestNextHop checks that IPv4 uses the next hop to the host's underlay address, and IPv6 uses a next hop that is known
+// to forward IPv6.
 func TestNextHop(t *testing.T) {
 	k := kerneltest.New()
 	k.SetDevice(eth0("192.0.2.1/24", "fd99::1/64"))
@@ -95,7 +96,7 @@ func TestNextHop(t *testing.T) {
 	k.SetNextHop(netip.MustParseAddr("fd98::2"), by("fe80::ff"))
 	for _, tc := range []struct {
 		name, vtep, near, far string
-		ipv4, ipv6            string // the next hop, with * where it is a router; or a part of why there is none
+		ipv4, ipv6            string // the next hop, followed by * for a router, or part of the reason why there is none
 	}{
 		{"an IPv4 neighbour", "192.0.2.2", "fe80::2", "", "192.0.2.2", "fe80::2"},
 		{"with a global address", "192.0.2.2", "fe80::2", "fd99::2", "192.0.2.2", "fe80::2"},
@@ -108,7 +109,7 @@ func TestNextHop(t *testing.T) {
 		{"an IPv6 neighbour without a link-local address", "fd99::2", "", "fd99::2", "fd99::2", "fd99::2"},
 		{"an IPv6 neighbour that forwards no IPv6", "fd99::2", "", "", "fd99::2", "FORWARD=on"},
 		{"out of reach", "203.0.113.1", "fe80::2", "", "unreachable", "unreachable"},
-		{"out of reach, that forwards no IPv6 either", "203.0.113.1", "", "", "unreachable", "FORWARD=on"}, // the kernel need not be asked
+		{"out of reach, that forwards no IPv6 either", "203.0.113.1", "", "", "unreachable", "FORWARD=on"}, // no route lookup is needed
 		{"silent", "", "", "", "does not say", "does not say"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -131,7 +132,7 @@ func TestNextHop(t *testing.T) {
 	}
 }
 
-// TestInitialHealth: a restarted process takes over what the routes say.
+// TestInitialHealth checks that a restarted process derives the health of a path from the existing routes.
 func TestInitialHealth(t *testing.T) {
 	via := netip.MustParseAddr("192.0.2.2")
 	echo := kernel.Route{Dst: netip.MustParsePrefix("10.1.0.8/32"), Via: via, Dev: "eth0"}

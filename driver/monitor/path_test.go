@@ -22,8 +22,8 @@ func eth0(addrs ...string) kernel.Device {
 	return d
 }
 
-// world is what the monitor of a test sees: host2 and host3 lease a block of each family.
-type world struct {
+// fixture is the environment of a monitor under test. host2 and host3 each lease one block per address family.
+type fixture struct {
 	*Paths
 	kernel   *kerneltest.Fake
 	intent   *intent.Intent
@@ -33,21 +33,21 @@ type world struct {
 	settled  bool
 }
 
-func (w *world) Members() []cluster.Member { return w.members }
-func (w *world) Settled() bool             { return w.settled }
-func (w *world) Intent() *intent.Intent    { return w.intent }
-func (w *world) MayHaveOrphans() bool      { return w.orphans }
-func (w *world) Changed()                  {}
+func (w *fixture) Members() []cluster.Member { return w.members }
+func (w *fixture) Settled() bool             { return w.settled }
+func (w *fixture) Intent() *intent.Intent    { return w.intent }
+func (w *fixture) MayHaveOrphans() bool      { return w.orphans }
+func (w *fixture) Changed()                  {}
 
-func (w *world) PlanInput() plan.World {
+func (w *fixture) PlanInput() plan.World {
 	return plan.World{Cluster: plan.Cluster{Host: "host1", Members: w.members, Registry: w.registry}, VTEP: netip.MustParseAddr("192.0.2.1")}
 }
 
-// restarted returns the monitor of a process that starts beside routes of the previous
-// one. It knows the registry, and has heard no host.
-func restarted(t *testing.T, previous ...kernel.Object) *world {
+// restarted returns a monitor in a newly started process that finds the given routes of the previous process. It has
+// the cluster state but no gossip data yet.
+func restarted(t *testing.T, previous ...kernel.Object) *fixture {
 	t.Helper()
-	w := &world{kernel: kerneltest.New(), intent: &intent.Intent{}, orphans: true}
+	w := &fixture{kernel: kerneltest.New(), intent: &intent.Intent{}, orphans: true}
 	w.kernel.SetDevice(eth0("192.0.2.1/24"))
 	w.kernel.Put(previous...)
 	reg := &cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
@@ -70,9 +70,9 @@ func route(dst, via string) kernel.Route {
 	return kernel.Route{Dst: netip.MustParsePrefix(dst), Via: netip.MustParseAddr(via), Dev: "eth0"}
 }
 
-// TestIPv6PathOutlivesTheProcess: by which address a host with an IPv4 VTEP takes IPv6 is
-// heard from the host itself, a second after a start. The route stays until then.
-func TestIPv6PathOutlivesTheProcess(t *testing.T) {
+// TestIPv6PathSurvivesRestart checks that the IPv6 route to a host with an IPv4 underlay address is kept after a
+// restart until that host has announced its IPv6 next hop, which takes about a second.
+func TestIPv6PathSurvivesRestart(t *testing.T) {
 	w := restarted(t, route("fd01::8/125", "fe80::2"))
 	check := func(when string) {
 		t.Helper()
@@ -92,9 +92,9 @@ func TestIPv6PathOutlivesTheProcess(t *testing.T) {
 	check("heard")
 }
 
-// TestRouterSpeaksForNobodyElse: that a router leads to one host says nothing of others
-// behind it, nor of that host's blocks of another network.
-func TestRouterSpeaksForNobodyElse(t *testing.T) {
+// TestRoutedHealthIsPerHostAndNetwork checks that a working route via a router to one host implies nothing about other
+// hosts behind the router, or about the same host's blocks in another network.
+func TestRoutedHealthIsPerHostAndNetwork(t *testing.T) {
 	w := restarted(t, route("10.1.0.8/29", "192.0.2.254"), route("10.99.0.0/16", "192.0.2.254"))
 	for _, vtep := range []string{"192.0.2.2", "192.0.2.3"} {
 		w.kernel.SetNextHop(netip.MustParseAddr(vtep), kernel.NextHop{Dev: "eth0", Via: netip.MustParseAddr("192.0.2.254")})
@@ -109,7 +109,7 @@ func TestRouterSpeaksForNobodyElse(t *testing.T) {
 	}
 	w.Refresh(t.Context())
 	for to, native := range map[plan.Target]bool{
-		{Host: "host2", V4: true}:             false, // nobody is asked there
+		{Host: "host2", V4: true}:             false, // this target is never pinged
 		{Host: "host2", V4: true, Network: 1}: true,
 		{Host: "host2", V4: true, Network: 2}: false,
 		{Host: "host3", V4: true, Network: 1}: false,
@@ -120,9 +120,9 @@ func TestRouterSpeaksForNobodyElse(t *testing.T) {
 	}
 }
 
-// TestAvoidedOutlivesTheProcess: else containers' answers to that host would be lost until
-// the echoes have failed again.
-func TestAvoidedOutlivesTheProcess(t *testing.T) {
+// TestAvoidedSurvivesRestart checks that an avoided path stays avoided after a restart. Otherwise replies from
+// containers to that host would be lost until the pings failed again.
+func TestAvoidedSurvivesRestart(t *testing.T) {
 	own := route("10.1.0.8/32", "192.0.2.2")
 	own.HostOnly = true
 	w := restarted(t, own)
@@ -135,9 +135,9 @@ func TestAvoidedOutlivesTheProcess(t *testing.T) {
 	}
 }
 
-// TestPathsThatNobodyNeeds: what was found before the last network went is out of date
-// when there is one again.
-func TestPathsThatNobodyNeeds(t *testing.T) {
+// TestUnusedPathsAreDiscarded checks that results from before the last network was removed are not reused for a later
+// network.
+func TestUnusedPathsAreDiscarded(t *testing.T) {
 	w := restarted(t, route("10.1.0.8/29", "192.0.2.2"))
 	to := plan.Target{Host: "host2", V4: true}
 	w.Refresh(t.Context())
@@ -147,7 +147,7 @@ func TestPathsThatNobodyNeeds(t *testing.T) {
 	w.kernel.Delete(route("10.1.0.8/29", "192.0.2.2").Key())
 	w.settled, w.orphans = true, false
 	w.Refresh(t.Context())
-	w.orphans = true // somebody needs them again
+	w.orphans = true // the paths are needed again
 	w.Refresh(t.Context())
 	if w.paths[to].Native {
 		t.Errorf("%+v", w.paths[to])

@@ -21,7 +21,7 @@ func cpuTime(t *testing.T) time.Duration {
 }
 
 // TestLargePortRange publishes 10,000 ports, as a media server does, and repeats the request, as Docker 29 may. Every
-// reconcile waits for the table's lock, so the work must not grow with the square of the number of ports.
+// reconcile waits for the table's lock, so the cost must not be quadratic in the number of ports.
 func TestLargePortRange(t *testing.T) {
 	host, limit := netip.MustParseAddr("127.9.9.9"), time.Second
 	if race.Enabled {
@@ -33,9 +33,9 @@ func TestLargePortRange(t *testing.T) {
 	}
 	var table portmap.Table
 	start := cpuTime(t)
-	first, _ := mustHold(t, &table, "media", nil, wants...)
-	second, _ := mustHold(t, &table, "media", first, wants...)
-	_, next := mustHold(t, &table, "other", nil, asking("udp", host, 29990, 65535))
+	first, _ := mustReserve(t, &table, "media", nil, wants...)
+	second, _ := mustReserve(t, &table, "media", first, wants...)
+	_, next := mustReserve(t, &table, "other", nil, request("udp", host, 29990, 65535))
 	took := cpuTime(t) - start
 	if t.Logf("CPU time: %v", took); took > limit {
 		t.Errorf("publishing took %v of CPU time, want at most %v", took, limit)
@@ -47,5 +47,5 @@ func TestLargePortRange(t *testing.T) {
 		t.Errorf("another container got port %d", next)
 	}
 	table.Release("media")
-	mustHold(t, &table, "third", nil, wants...)
+	mustReserve(t, &table, "third", nil, wants...)
 }

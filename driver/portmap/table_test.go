@@ -13,7 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/portmap"
 )
 
-// portOptions are options as the SDK decodes them from JSON.
+// portOptions decodes JSON options in the same way as the plugin SDK.
 func portOptions(t *testing.T, text string) map[string]any {
 	t.Helper()
 	var out map[string]any
@@ -40,11 +40,11 @@ func TestParsePorts(t *testing.T) {
 		{"IPv6", `[{"Proto":6,"Port":80,"HostIP":"::","HostPort":80}]`, []portmap.Request{{Proto: "tcp", Port: 80, Host: netip.IPv6Unspecified(), First: 80, Last: 80}}, ""},
 		{"IPv4 as IPv6", `[{"Proto":6,"Port":80,"HostIP":"::ffff:127.0.0.1","HostPort":80}]`, []portmap.Request{{Proto: "tcp", Port: 80, Host: local, First: 80, Last: 80}}, ""},
 		{"twice", `[{"Proto":6,"Port":80,"HostPort":80},{"Proto":6,"Port":80,"HostPort":80}]`, []portmap.Request{{Proto: "tcp", Port: 80, First: 80, Last: 80}}, ""},
-		{"a field of tomorrow", `[{"Proto":6,"Port":80,"HostPort":80,"Colour":"red"}]`, []portmap.Request{{Proto: "tcp", Port: 80, First: 80, Last: 80}}, ""},
+		{"unknown field", `[{"Proto":6,"Port":80,"HostPort":80,"Colour":"red"}]`, []portmap.Request{{Proto: "tcp", Port: 80, First: 80, Last: 80}}, ""},
 		{"protocol", `[{"Proto":1,"Port":80,"HostPort":80}]`, nil, "protocol 1 is none of tcp"},
 		{"no port", `[{"Proto":6,"HostPort":80}]`, nil, "tcp/80 has no port of the container"},
 		{"backwards", `[{"Proto":6,"Port":80,"HostPort":80,"HostPortEnd":79}]`, nil, "80-79 is no range"},
-		{"from nowhere", `[{"Proto":6,"Port":80,"HostPortEnd":79}]`, nil, "0-79 is no range"},
+		{"range without a start", `[{"Proto":6,"Port":80,"HostPortEnd":79}]`, nil, "0-79 is no range"},
 		{"no address", `[{"Proto":6,"Port":80,"HostIP":"localhost","HostPort":80}]`, nil, `host address "localhost" is none`},
 		{"zone", `[{"Proto":6,"Port":80,"HostIP":"fe80::1%eth0","HostPort":80}]`, nil, "is none"},
 		{"too large", `[{"Proto":6,"Port":70000,"HostPort":80}]`, nil, "read option com.docker.network.portmap"},
@@ -72,12 +72,12 @@ var (
 	container = []netip.Addr{netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("fd01::2")}
 )
 
-func asking(proto string, host netip.Addr, first, last uint16) portmap.Request {
+func request(proto string, host netip.Addr, first, last uint16) portmap.Request {
 	return portmap.Request{Proto: proto, Port: 80, Host: host, First: first, Last: last}
 }
 
-// mustHold binds ports, and returns the host's port of the first one.
-func mustHold(t *testing.T, p *portmap.Table, owner string, before []kernel.PublishedPort, wants ...portmap.Request) ([]kernel.PublishedPort, uint16) {
+// mustReserve reserves ports and returns them together with the first host port.
+func mustReserve(t *testing.T, p *portmap.Table, owner string, before []kernel.PublishedPort, wants ...portmap.Request) ([]kernel.PublishedPort, uint16) {
 	t.Helper()
 	got, err := p.Reserve(owner, wants, container, before)
 	if err != nil {
@@ -87,7 +87,7 @@ func mustHold(t *testing.T, p *portmap.Table, owner string, before []kernel.Publ
 	return got, got[0].Host.Port()
 }
 
-// free reports whether somebody else can listen there.
+// free reports whether another program can listen on the port.
 func free(network string, port uint16) bool {
 	if network == "udp" {
 		c, err := net.ListenPacket(network, fmt.Sprintf("127.0.0.1:%d", port))
@@ -103,12 +103,12 @@ func free(network string, port uint16) bool {
 	return err == nil
 }
 
-// No other program gets a published port until it is released.
-func TestPortsHold(t *testing.T) {
+// No other program can bind a published port until it is released.
+func TestPortsReserve(t *testing.T) {
 	for _, proto := range []string{"tcp", "udp"} {
 		t.Run(proto, func(t *testing.T) {
 			var p portmap.Table
-			got, port := mustHold(t, &p, "one", nil, asking(proto, loopback, 0, 0))
+			got, port := mustReserve(t, &p, "one", nil, request(proto, loopback, 0, 0))
 			want := kernel.PublishedPort{Proto: proto, Host: netip.AddrPortFrom(loopback, port), To: netip.MustParseAddrPort("10.1.0.2:80")}
 			if len(got) != 1 || got[0] != want || port == 0 {
 				t.Fatalf("got %v, want %v", got, want)
@@ -116,14 +116,14 @@ func TestPortsHold(t *testing.T) {
 			if free(proto, port) {
 				t.Error("another program gets the port")
 			}
-			// The same again, and by a caller that remembers, is the same.
-			again, _ := mustHold(t, &p, "one", got, asking(proto, loopback, 0, 0))
+			// Repeating the request with the previous result returns the same ports.
+			again, _ := mustReserve(t, &p, "one", got, request(proto, loopback, 0, 0))
 			if !slices.Equal(got, again) {
 				t.Errorf("got %v, then %v", got, again)
 			}
-			// Of somebody else it is refused, by any address that overlaps.
+			// Another owner cannot reserve the port on any overlapping address.
 			for _, host := range []netip.Addr{loopback, {}, netip.IPv4Unspecified()} {
-				_, err := p.Reserve("two", []portmap.Request{asking(proto, host, port, port)}, container, nil)
+				_, err := p.Reserve("two", []portmap.Request{request(proto, host, port, port)}, container, nil)
 				if err == nil || !strings.Contains(err.Error(), "it is published for container endpoint one on 10.1.0.2") {
 					t.Errorf("by %v: %v", host, err)
 				}
@@ -140,7 +140,7 @@ func TestPortsHold(t *testing.T) {
 	}
 }
 
-// A port that another program has is refused with the name of that program. Then no port is bound.
+// If another program has bound a port, the error names that program, and none of the requested ports is reserved.
 func TestPortsConflict(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -149,8 +149,8 @@ func TestPortsConflict(t *testing.T) {
 	defer l.Close()
 	taken := netip.MustParseAddrPort(l.Addr().String()).Port()
 	var p portmap.Table
-	kept, port := mustHold(t, &p, "one", nil, asking("tcp", loopback, 0, 0))
-	_, err = p.Reserve("one", []portmap.Request{asking("udp", loopback, port, port), asking("tcp", loopback, taken, taken)}, container, nil)
+	kept, port := mustReserve(t, &p, "one", nil, request("tcp", loopback, 0, 0))
+	_, err = p.Reserve("one", []portmap.Request{request("udp", loopback, port, port), request("tcp", loopback, taken, taken)}, container, nil)
 	want := fmt.Sprintf("publish 127.0.0.1 port %d/tcp for 80: 127.0.0.1:%d is taken: by portmap.test (process ", taken, taken)
 	if err == nil || !strings.HasPrefix(err.Error(), want) || !strings.HasSuffix(err.Error(), "choose another host port, or stop that program") {
 		t.Errorf("error %v, want %s...", err, want)
@@ -161,16 +161,16 @@ func TestPortsConflict(t *testing.T) {
 	if free("tcp", port) {
 		t.Error("what was held before is not any more")
 	}
-	if again, _ := mustHold(t, &p, "one", nil, asking("tcp", loopback, port, port)); !slices.Equal(again, kept) {
+	if again, _ := mustReserve(t, &p, "one", nil, request("tcp", loopback, port, port)); !slices.Equal(again, kept) {
 		t.Errorf("got %v, want %v", again, kept)
 	}
-	// The next one of a range is taken instead, and if there is none, it says so.
+	// For a range, the next free port is used. If there is none, the error says so.
 	if taken < 65535 && free("tcp", taken+1) {
-		got, err := p.Reserve("two", []portmap.Request{asking("tcp", loopback, taken, taken+1)}, container, nil)
+		got, err := p.Reserve("two", []portmap.Request{request("tcp", loopback, taken, taken+1)}, container, nil)
 		if err != nil || got[0].Host.Port() != taken+1 {
 			t.Errorf("of a range: %v, %v", got, err)
 		}
-		if _, err := p.Reserve("three", []portmap.Request{asking("tcp", loopback, taken, taken+1)}, container, nil); err == nil || !strings.Contains(err.Error(), "no port of the range is free") {
+		if _, err := p.Reserve("three", []portmap.Request{request("tcp", loopback, taken, taken+1)}, container, nil); err == nil || !strings.Contains(err.Error(), "no port of the range is free") {
 			t.Errorf("of a full range: %v", err)
 		}
 		p.Release("two")
@@ -180,8 +180,8 @@ func TestPortsConflict(t *testing.T) {
 // A second request replaces the ports of the first one.
 func TestPortsReplace(t *testing.T) {
 	var p portmap.Table
-	_, first := mustHold(t, &p, "one", nil, asking("tcp", loopback, 0, 0))
-	_, second := mustHold(t, &p, "one", nil, asking("udp", loopback, 0, 0))
+	_, first := mustReserve(t, &p, "one", nil, request("tcp", loopback, 0, 0))
+	_, second := mustReserve(t, &p, "one", nil, request("udp", loopback, 0, 0))
 	if !free("tcp", first) || free("udp", second) {
 		t.Error("the old port is held, or the new one is not")
 	}
@@ -190,8 +190,8 @@ func TestPortsReplace(t *testing.T) {
 	}
 }
 
-// Every pass keeps all ports, so that must be cheap.
-func BenchmarkPortsKeep(b *testing.B) {
+// Every reconcile rebinds all ports, so Rebind must be cheap.
+func BenchmarkRebind(b *testing.B) {
 	var p portmap.Table
 	var wants []portmap.Request
 	for port := range uint16(10000) {
@@ -209,11 +209,10 @@ func BenchmarkPortsKeep(b *testing.B) {
 	}
 }
 
-// A request without an address binds the same port on all addresses, in each family that the
-// container has.
+// A request without an address binds the same port on all addresses, in each address family of the container.
 func TestPortsFamilies(t *testing.T) {
 	var p portmap.Table
-	got, port := mustHold(t, &p, "one", nil, asking("tcp", netip.Addr{}, 0, 0))
+	got, port := mustReserve(t, &p, "one", nil, request("tcp", netip.Addr{}, 0, 0))
 	if got[0].Host.Port() != port || got[len(got)-1].Host.Port() != port {
 		t.Errorf("different ports: %v", got)
 	}
@@ -221,7 +220,7 @@ func TestPortsFamilies(t *testing.T) {
 		t.Errorf("IPv4: %v", got)
 	}
 	l, err := net.Listen("tcp6", "[::1]:0")
-	if err == nil { // the machine has IPv6
+	if err == nil { // the test machine supports IPv6
 		l.Close()
 		if len(got) != 2 || got[1].Host.Addr() != netip.IPv6Unspecified() || got[1].To != netip.MustParseAddrPort("[fd01::2]:80") {
 			t.Errorf("IPv6: %v", got)
@@ -232,29 +231,29 @@ func TestPortsFamilies(t *testing.T) {
 		addrs   []netip.Addr
 		want    string
 	}{
-		{asking("tcp", loopback, 0, 0), container[1:], "the container has no ipv4 address in this network"},
-		{asking("tcp", netip.IPv6Unspecified(), 0, 0), container[:1], "the container has no ipv6 address in this network"},
-		{asking("tcp", netip.MustParseAddr("198.51.100.7"), 0, 0), container, "198.51.100.7 is no address of this host"},
+		{request("tcp", loopback, 0, 0), container[1:], "the container has no ipv4 address in this network"},
+		{request("tcp", netip.IPv6Unspecified(), 0, 0), container[:1], "the container has no ipv6 address in this network"},
+		{request("tcp", netip.MustParseAddr("198.51.100.7"), 0, 0), container, "198.51.100.7 is no address of this host"},
 	} {
 		if _, err := p.Reserve("two", []portmap.Request{c.request}, c.addrs, nil); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%v: %v, want %s", c.request, err, c.want)
 		}
 	}
-	other := asking("tcp", loopback, port, port)
+	other := request("tcp", loopback, port, port)
 	other.Port = 81
-	if _, err := p.Reserve("one", []portmap.Request{asking("tcp", netip.Addr{}, port, port), other}, container, nil); err == nil || !strings.Contains(err.Error(), "is published twice, for ports 80 and 81") {
+	if _, err := p.Reserve("one", []portmap.Request{request("tcp", netip.Addr{}, port, port), other}, container, nil); err == nil || !strings.Contains(err.Error(), "is published twice, for ports 80 and 81") {
 		t.Errorf("one port for two: %v", err)
 	}
 }
 
-// SCTP is published whether the host's kernel has it or not.
+// SCTP ports are published regardless of whether the kernel supports SCTP sockets.
 func TestPortsSCTP(t *testing.T) {
 	var p portmap.Table
-	got, _ := mustHold(t, &p, "one", nil, asking("sctp", loopback, 45678, 45678))
+	got, _ := mustReserve(t, &p, "one", nil, request("sctp", loopback, 45678, 45678))
 	if len(got) != 1 || got[0].Host.Port() != 45678 {
 		t.Errorf("got %v", got)
 	}
-	if _, err := p.Reserve("two", []portmap.Request{asking("sctp", loopback, 45678, 45678)}, container, nil); err == nil {
+	if _, err := p.Reserve("two", []portmap.Request{request("sctp", loopback, 45678, 45678)}, container, nil); err == nil {
 		t.Error("held twice")
 	}
 }

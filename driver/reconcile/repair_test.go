@@ -13,7 +13,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestRepairs: what others did to the kernel is told apart from what the plan changed, and a link stands for all that it took along.
+// TestRepairs checks that external changes to the kernel are distinguished from changes to the plan, and that the
+// repair of an interface subsumes the objects that were lost with it.
 func TestRepairs(t *testing.T) {
 	peer := netip.MustParseAddr("192.0.2.2")
 	vxlan := kernel.Link{Name: "is-v5", Kind: kernel.VXLAN, VNI: 5, Local: netip.MustParseAddr("192.0.2.1"), Port: 8475, MTU: 1450}
@@ -35,7 +36,7 @@ func TestRepairs(t *testing.T) {
 	}
 	for _, tt := range []struct {
 		name string
-		have func(kernel.State) // changes what was left
+		have func(kernel.State) // modifies the state that the previous reconcile left
 		plan func(kernel.State)
 		want []string
 	}{
@@ -75,13 +76,14 @@ func TestRepairs(t *testing.T) {
 			t.Errorf("%s: %q, want %q", tt.name, got, tt.want)
 		}
 		if first := (&driftDetector{}).find(have, plan.Plan{State: want}, ops); len(first) > 0 {
-			t.Errorf("%s: the first pass repairs %v", tt.name, first)
+			t.Errorf("%s: the first reconcile repairs %v", tt.name, first)
 		}
 	}
 }
 
-// TestWaitingIsNoDamage: what is planned for a link that Docker's call makes is new when that comes.
-func TestWaitingIsNoDamage(t *testing.T) {
+// TestWaitingObjectIsNotARepair checks that an object that waits for an interface created by a Docker call does not
+// count as a repair when the interface appears.
+func TestWaitingObjectIsNotARepair(t *testing.T) {
 	port := kernel.Link{Name: "is-p1", Kind: kernel.Veth, Ownership: kernel.Adopted}
 	want, have := kernel.State{}, kernel.State{}
 	want.Put(port, kernel.Addr{Dev: "is-p1", Prefix: netip.MustParsePrefix("169.254.47.15/32")})
@@ -94,8 +96,8 @@ func TestWaitingIsNoDamage(t *testing.T) {
 	}
 }
 
-// An entry that somebody deletes while its network rests is a repair, too.
-func TestRepairAfterRest(t *testing.T) {
+// An entry that is deleted while its network is skipped as unchanged also counts as a repair.
+func TestRepairInSkippedNetwork(t *testing.T) {
 	link := kernel.Link{Name: "is-v1", Kind: kernel.VXLAN}
 	without, with := kernel.State{}, kernel.State{}
 	without.Put(link)
@@ -110,7 +112,7 @@ func TestRepairAfterRest(t *testing.T) {
 	}
 }
 
-func TestAuditsTakeTheirShare(t *testing.T) {
+func TestResyncInterval(t *testing.T) {
 	l := New(Config{Intervals: Intervals{Resync: 10 * time.Second}})
 	for _, tt := range []struct {
 		took    time.Duration

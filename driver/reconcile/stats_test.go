@@ -9,8 +9,9 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 )
 
-// TestDamage: only what others deleted or changed is a repair, and what the kernel takes with a link is none of its own.
-func TestDamage(t *testing.T) {
+// TestRepairKinds checks that only external deletions and modifications count as repairs, and that objects that the
+// kernel removed with an interface are not counted separately.
+func TestRepairKinds(t *testing.T) {
 	link := kernel.Link{Name: "is-v1", Kind: "vxlan", MTU: 1450}
 	lower := link
 	lower.MTU = 1400
@@ -29,7 +30,7 @@ func TestDamage(t *testing.T) {
 		found              []RepairKind
 	}{
 		{"nothing happened", all, all, all, nil},
-		{"the first pass", nil, nil, all, nil},
+		{"first reconcile", nil, nil, all, nil},
 		{"new in the plan", []kernel.Object{link}, []kernel.Object{link}, all, nil},
 		{"another plan", all, all, []kernel.Object{lower, on, other, pool}, nil},
 		{"gone from the plan", all, all, []kernel.Object{link}, nil},

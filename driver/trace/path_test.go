@@ -18,7 +18,8 @@ import (
 
 var addr, prefix, mac = netip.MustParseAddr, netip.MustParsePrefix, kerneltest.MAC
 
-// The networks of the cluster, by id. Each has web on host1 at .2 and db on host2 at .10.
+// definitions contains the cluster's networks by ID. Each has the container web on host1 at .2 and the container db on
+// host2 at .10.
 var definitions = map[uint32]cluster.Definition{
 	1: {Mode: "vxlan", VNI: 4097},
 	2: {Mode: "vxlan", VNI: 4098, Encrypt: "wireguard"},
@@ -32,7 +33,8 @@ var definitions = map[uint32]cluster.Definition{
 
 func at(network uint32, last int) netip.Addr { return addr(fmt.Sprintf("10.%d.0.%d", network, last)) }
 
-// host1 is that host, with a kernel as planned. It reaches the other one without a tunnel, or does not.
+// host1 returns a snapshot of host1 whose kernel matches the plan. direct is true if host2 is reachable without a
+// tunnel.
 func host1(direct bool) trace.Snapshot {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}
 	w := plan.World{
@@ -89,14 +91,14 @@ func peer(network uint32) trace.End {
 	return trace.End{Name: "db", Host: "host2", Network: network, Addr: at(network, 10)}
 }
 
-var world = trace.End{Addr: addr("198.51.100.7")}
+var external = trace.End{Addr: addr("198.51.100.7")}
 
 func inside() trace.Namespace {
 	return trace.Namespace{Name: "eth0", Up: true, MTU: 1450, Dev: "eth0"}
 }
 
-// TestWays: the hops of a way on which all is well.
-func TestWays(t *testing.T) {
+// TestHealthyPaths checks the hops of paths that have no faults.
+func TestHealthyPaths(t *testing.T) {
 	for _, c := range []struct {
 		name      string
 		own, peer trace.End
@@ -155,10 +157,10 @@ route 10.7.0.8/29 via 192.0.2.2 dev eth1`},
 		{"macvlan", own(5), peer(5), `
 container web, 10.5.0.2 on eth0, MTU 1450
 parent macvlan on eth0, MTU 1500`},
-		{"the world, by Docker's bridge", own(1), world, `
+		{"external address via Docker's bridge", own(1), external, `
 container web, 10.1.0.2 on eth0, MTU 1450
 underlay eth0 to 198.51.100.7, MTU 1500`},
-		{"the world, by this host", own(4), world, `
+		{"external address via this host", own(4), external, `
 container web, 10.4.0.2 on eth0, MTU 1450
 veth VETH, MTU 1500
 bridge BRIDGE, MTU 1500
@@ -197,7 +199,7 @@ underlay eth0 to 192.0.2.2, MTU 1500`},
 				}
 			}
 			text := got.String()
-			for _, s := range h.Plan.Segments { // names and addresses that are sums
+			for _, s := range h.Plan.Segments { // replace names and addresses that are derived from hashes
 				if s.Cluster == c.own.Network && s.Kind() == intent.Routed {
 					text = strings.ReplaceAll(text, s.Device, "BRIDGE")
 				}
@@ -211,8 +213,8 @@ underlay eth0 to 192.0.2.2, MTU 1500`},
 	}
 }
 
-// TestFirstWrong: each fault is found, and named where it is.
-func TestFirstWrong(t *testing.T) {
+// TestFirstFault checks that each fault is detected and attributed to the correct hop.
+func TestFirstFault(t *testing.T) {
 	gone := func(o kernel.Object) func(*trace.Snapshot) {
 		return func(h *trace.Snapshot) { delete(h.Kernel, o.Key()) }
 	}
@@ -220,35 +222,35 @@ func TestFirstWrong(t *testing.T) {
 		name      string
 		own, peer trace.End
 		fault     func(*trace.Snapshot)
-		want      string // kind, what, and remedy
+		want      string // kind of hop, cause and remedy
 	}{
 		{"no FDB entry", own(1), peer(1), gone(kernel.FDB{Dev: "is-v4097", MAC: mac(101)}), "fdb: it is missing: isthmus mends it by itself within 15 s"},
 		{"no neighbour", own(1), peer(1), gone(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10)}), "neighbour: it is missing"},
 		{"another neighbour", own(1), peer(1), func(h *trace.Snapshot) { h.Kernel.Put(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10), MAC: mac(66)}) }, "neighbour: the kernel has neigh 10.1.0.10 dev is-v4097 lladdr 02:00:00:00:00:42"},
 		{"no route", own(3), peer(3), gone(kernel.Route{Dst: prefix("10.3.0.8/29")}), "route: it is missing"},
 		{"no device", own(1), peer(1), gone(kernel.Link{Name: "is-v4097"}), "vxlan: it is missing"},
-		{"it cannot be mended", own(1), peer(1), func(h *trace.Snapshot) {
+		{"repair fails", own(1), peer(1), func(h *trace.Snapshot) {
 			delete(h.Kernel, kernel.Link{Name: "is-v4097"}.Key())
 			h.Problems = trace.Problems{problem.New(problem.KernelRefuses, problem.Facts{Seen: "no memory"})}
 		}, "vxlan: containers here may lack links, routes or rules: the kernel refuses: no memory"},
-		{"this host lets nobody in", own(1), peer(1), gone(kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}), "firewall: it is missing"},
+		{"missing rule for the peer's tunnel", own(1), peer(1), gone(kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}), "firewall: it is missing"},
 		{"no WireGuard peer", own(2), peer(2), func(h *trace.Snapshot) {
 			maps.DeleteFunc(h.Kernel, func(k kernel.Key, _ kernel.Object) bool { return k.Type == "peer" })
 		}, "peer: it is missing"},
-		{"a rule of somebody", own(4), peer(4), func(h *trace.Snapshot) {
+		{"third-party rule", own(4), peer(4), func(h *trace.Snapshot) {
 			h.Drops = []problem.Problem{problem.New(problem.RuleDrops, problem.Facts{Address: "10.4.0.0/24", Words: problem.Words{"program": "iptables"}})}
 		}, "firewall: containers here get nothing from other hosts in 10.4.0.0/24: a rule in DOCKER-USER"},
-		{"a cut link", own(1), peer(1), func(h *trace.Snapshot) { h.Ping = trace.Ping{Attempted: true} }, "underlay: host2 does not answer this host: see that it is up, and let UDP ports 8475 and 8476 pass"},
-		{"no way out", own(1), world, func(h *trace.Snapshot) { h.NextHopErr = "network is unreachable" }, "underlay: this host has no way there: network is unreachable"},
+		{"unreachable host", own(1), peer(1), func(h *trace.Snapshot) { h.Ping = trace.Ping{Attempted: true} }, "underlay: host2 does not answer this host: see that it is up, and let UDP ports 8475 and 8476 pass"},
+		{"no route on the host", own(1), external, func(h *trace.Snapshot) { h.NextHopErr = "network is unreachable" }, "underlay: this host has no way there: network is unreachable"},
 		{"an interface that is down", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Up = false }, "container: eth0 is down"},
 		{"no interface", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{} }, "container: no interface in it has that address"},
-		{"no route in the container", own(1), world, func(h *trace.Snapshot) { h.Namespace.Dev = "" }, "container: it has no route to 198.51.100.7"},
-		{"another way in the container", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Dev = "eth1" }, "container: it sends to 10.1.0.10 by eth1"},
-		{"a namespace that nobody sees", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{Err: "nothing is mounted"} }, "container: the namespace of web cannot be seen: nothing is mounted"},
+		{"no route in the container", own(1), external, func(h *trace.Snapshot) { h.Namespace.Dev = "" }, "container: it has no route to 198.51.100.7"},
+		{"route via another interface", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Dev = "eth1" }, "container: it sends to 10.1.0.10 by eth1"},
+		{"invisible namespace", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{Err: "nothing is mounted"} }, "container: the namespace of web cannot be seen: nothing is mounted"},
 		{"a container that is not here", trace.End{Name: "old", Host: "host1", Network: 1, Addr: at(1, 5)}, peer(1), func(*trace.Snapshot) {}, "container: no container here has 10.1.0.5"},
-		{"one that nobody told of", own(1), trace.End{Name: "new", Host: "host2", Network: 1, Addr: at(1, 12)}, func(*trace.Snapshot) {}, "neighbour: this host has not heard of new"},
+		{"peer without a record", own(1), trace.End{Name: "new", Host: "host2", Network: 1, Addr: at(1, 12)}, func(*trace.Snapshot) {}, "neighbour: this host has not heard of new"},
 		{"two networks", own(1), peer(3), func(*trace.Snapshot) {}, "network: they share no network"},
-		{"an address of nobody", own(1), trace.End{Network: 1, Addr: at(1, 99)}, func(*trace.Snapshot) {}, "neighbour: no container of the cluster has that address"},
+		{"unassigned address", own(1), trace.End{Network: 1, Addr: at(1, 99)}, func(*trace.Snapshot) {}, "neighbour: no container of the cluster has that address"},
 		{"a LAN and an overlay", own(5), peer(1), func(*trace.Snapshot) {}, "network: they share no network"},
 		{"a parent that is down", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Up = false }, "parent: its containers here are cut off: parent eth0 is down"},
 		{"a parent without a cable", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Carrier = false }, "parent: its containers reach nobody outside of this host: parent eth0 has no carrier"},
@@ -273,7 +275,7 @@ func TestFirstWrong(t *testing.T) {
 	}
 }
 
-// TestJoin: what two containers of one host have in common is there once, with a fault that either side found.
+// TestJoin checks that hops shared by two containers on the same host appear once, with the fault from either side.
 func TestJoin(t *testing.T) {
 	hop := func(host, kind, fault string) trace.Hop { return trace.Hop{Host: host, Kind: kind, Fault: fault} }
 	got := trace.Join(
@@ -296,9 +298,9 @@ func TestProbeSize(t *testing.T) {
 		want      int
 	}{
 		{"host to a container in an overlay", host, peer(6), trace.Namespace{MTU: 1500, Dev: "overlay", DevMTU: 1450}, 1450},
-		{"host with its address on the loopback", host, world, trace.Namespace{MTU: 65536, Dev: "eth0", DevMTU: 1500}, 1500},
-		{"container through docker_gwbridge", own(1), world, trace.Namespace{MTU: 8950, Dev: "eth1", DevMTU: 1400}, 1400},
-		{"container through a smaller uplink", own(6), world, trace.Namespace{MTU: 8950, Dev: "eth0", DevMTU: 8950}, 1500},
+		{"host with its address on the loopback", host, external, trace.Namespace{MTU: 65536, Dev: "eth0", DevMTU: 1500}, 1500},
+		{"container through docker_gwbridge", own(1), external, trace.Namespace{MTU: 8950, Dev: "eth1", DevMTU: 1400}, 1400},
+		{"container through a smaller uplink", own(6), external, trace.Namespace{MTU: 8950, Dev: "eth0", DevMTU: 8950}, 1500},
 		{"container to container", own(1), peer(1), trace.Namespace{MTU: 1450, Dev: "eth0", DevMTU: 1450}, 1450},
 	} {
 		h := host1(true)

@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// about is a problem with a host, or of this one as a whole, without its words.
+// about returns a problem without a message that concerns the given host, or the local host if host is empty.
 func about(code problem.Code, host cluster.HostID) problem.Problem {
 	p := problem.Problem{Code: code}
 	p.Cause = string(code)
@@ -21,8 +21,9 @@ func about(code problem.Code, host cluster.HostID) problem.Problem {
 	return p
 }
 
-// TestConclusions: a trace names the cause that the diagnosis of the host has, if that is of this way and the echoes agree.
-func TestConclusions(t *testing.T) {
+// TestKnownProblems checks that a trace reports a problem from the host's diagnosis if it concerns this path and is
+// consistent with the ping results.
+func TestKnownProblems(t *testing.T) {
 	answered, silent, dead := trace.Ping{Attempted: true, PeerReplied: true, HostReplied: true}, trace.Ping{Attempted: true, HostReplied: true}, trace.Ping{Attempted: true}
 	unmasqueraded := func(subnet string) []problem.Problem {
 		return []problem.Problem{problem.New(problem.MasqueradeMissing, problem.Facts{Link: "docker_gwbridge", Address: subnet})}
@@ -39,26 +40,26 @@ func TestConclusions(t *testing.T) {
 	}{
 		{"a cut tunnel", peer(1), silent, []problem.Problem{about(problem.TunnelCut, "host2")}, problem.TunnelCut},
 		{"one to another host", peer(1), silent, []problem.Problem{about(problem.TunnelCut, "host22")}, ""},
-		{"one that is mended", peer(1), answered, []problem.Problem{about(problem.TunnelCut, "host2")}, ""},
+		{"a tunnel that has recovered", peer(1), answered, []problem.Problem{about(problem.TunnelCut, "host2")}, ""},
 		{"a rule here", peer(1), silent, []problem.Problem{about(problem.TunnelCut, "host2"), about(problem.PortDropped, "host2")}, problem.PortDropped},
 		{"a dead host", peer(1), dead, []problem.Problem{about(problem.HostOff, "host2")}, problem.HostOff},
 		{"a wrong route", peer(1), dead, []problem.Problem{about(problem.HostOff, "host2"), about(problem.RouteDead, "host2")}, problem.RouteDead},
-		{"one that nobody has missed yet", peer(1), dead, nil, problem.TraceSilent},
+		{"a dead host that is not diagnosed yet", peer(1), dead, nil, problem.TraceSilent},
 		{"the cable of this host", peer(1), dead, []problem.Problem{about(problem.HostOff, "host2"), about(problem.LinkDown, "")}, problem.LinkDown},
-		{"a narrow path", peer(1), answered, []problem.Problem{about(problem.PathNarrow, "host2")}, problem.PathNarrow},
+		{"low path MTU", peer(1), answered, []problem.Problem{about(problem.PathNarrow, "host2")}, problem.PathNarrow},
 		{"loss that is known", peer(1), lossy(19), []problem.Problem{about(problem.PacketsLost, "host2")}, problem.PacketsLost},
 		{"loss that is new", peer(1), lossy(19), nil, problem.TraceLoss},
 		{"one lost echo", peer(1), lossy(1), nil, ""},
-		{"no forwarding, to the world", world, silent, []problem.Problem{about(problem.ForwardOff, "")}, problem.ForwardOff},
-		{"no masquerade rule", world, silent, unmasqueraded("172.18.0.0/16"), problem.MasqueradeMissing},
-		{"no masquerade rule, but the router has a return route", world, answered, unmasqueraded("172.18.0.0/16"), ""},
-		{"no masquerade rule for another bridge", world, silent, unmasqueraded("172.19.0.0/16"), ""},
+		{"no forwarding, external address", external, silent, []problem.Problem{about(problem.ForwardOff, "")}, problem.ForwardOff},
+		{"no masquerade rule", external, silent, unmasqueraded("172.18.0.0/16"), problem.MasqueradeMissing},
+		{"no masquerade rule, but the router has a return route", external, answered, unmasqueraded("172.18.0.0/16"), ""},
+		{"no masquerade rule for another bridge", external, silent, unmasqueraded("172.19.0.0/16"), ""},
 		{"no masquerade rule, inside of an overlay", peer(1), silent, unmasqueraded("172.18.0.0/16"), ""},
 		{"no forwarding, inside of an overlay", peer(1), answered, []problem.Problem{about(problem.ForwardOff, "")}, ""},
 	} {
 		h := host1(true)
 		h.Namespace, h.Ping, h.Problems = inside(), c.echo, problem.Explain(c.known)
-		if c.peer == world {
+		if c.peer == external {
 			h.Namespace.Dev, h.Namespace.Via = "eth1", addr("172.18.0.1")
 		}
 		if got := firstCode(trace.Make(h, own(1), c.peer)); got != c.want {
@@ -74,8 +75,8 @@ func firstCode(w trace.Path) problem.Code {
 	return ""
 }
 
-// TestRerouted: a default route that somebody replaced is named, unless it works.
-func TestRerouted(t *testing.T) {
+// TestGatewayOverridden checks that a replaced default route is reported unless it works.
+func TestGatewayOverridden(t *testing.T) {
 	for _, c := range []struct {
 		network  uint32
 		dev, via string
@@ -84,12 +85,12 @@ func TestRerouted(t *testing.T) {
 	}{
 		{1, "eth1", "172.18.0.1", false, ""},
 		{1, "eth1", "172.18.0.99", false, problem.TraceOtherGateway},
-		{1, "eth2", "192.0.2.254", false, ""}, // a network of another driver
+		{1, "eth2", "192.0.2.254", false, ""}, // a network with another driver
 		{1, "eth0", "10.1.0.99", false, problem.TraceOtherGateway},
 		{1, "eth0", "10.1.0.99", true, ""},
 		{4, "eth0", "10.4.0.1", false, ""},
 		{4, "eth0", "10.4.0.5", false, problem.TraceOtherGateway},
-		{5, "eth0", "10.5.0.254", false, ""}, // it was given no router
+		{5, "eth0", "10.5.0.254", false, ""}, // the container was not assigned a gateway
 		{6, "eth0", "10.6.0.1", false, ""},
 		{6, "eth0", "10.6.0.99", false, problem.TraceOtherGateway},
 	} {
@@ -97,11 +98,11 @@ func TestRerouted(t *testing.T) {
 		h.Input.Links = append(h.Input.Links, kernel.Device{Name: "gwbridge", Kind: kernel.Bridge, Up: true, Addrs: []netip.Prefix{prefix("172.18.0.1/16")}})
 		h.Namespace, h.Ping = inside(), trace.Ping{Attempted: true, HostReplied: true, PeerReplied: c.answered}
 		h.Namespace.Dev, h.Namespace.Via = c.dev, addr(c.via)
-		if got := firstCode(trace.Make(h, own(c.network), world)); got != c.want {
+		if got := firstCode(trace.Make(h, own(c.network), external)); got != c.want {
 			t.Errorf("%+v: %q", c, got)
 		}
 	}
-	// Routes as they were given are never blamed, in any mode.
+	// The assigned routes are never reported as a fault in any mode.
 	for id := range definitions {
 		h := host1(true)
 		h.Namespace, h.Ping = inside(), trace.Ping{Attempted: true, HostReplied: true}
@@ -116,8 +117,8 @@ func TestRerouted(t *testing.T) {
 	}
 }
 
-// TestOutside: a published port is not well where the host forwards nothing to it.
-func TestOutside(t *testing.T) {
+// TestInboundFault checks that a published port has a fault if the host does not forward packets to it.
+func TestInboundFault(t *testing.T) {
 	rule := []problem.Problem{about(problem.TraceUnforwarded, "")}
 	for _, c := range []struct {
 		known   problem.Code

@@ -16,7 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
 )
 
-// serve is an engine behind a socket.
+// serve returns a client for a fake engine that serves handler on a Unix socket.
 func serve(t *testing.T, handler http.HandlerFunc) *engine.Client {
 	t.Helper()
 	enginetest.Run(t)
@@ -57,7 +57,7 @@ func TestNetworks(t *testing.T) {
 	}
 }
 
-func TestFailureSaysWhatTheEngineSaid(t *testing.T) {
+func TestErrorContainsEngineMessage(t *testing.T) {
 	client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusConflict)
 		fmt.Fprint(w, `{"message":"network has active endpoints"}`)
@@ -78,8 +78,8 @@ func TestNoSocket(t *testing.T) {
 	}
 }
 
-// TestSocketThatIsLeft: an engine that was started again leaves the old socket behind, which a mount still has.
-func TestSocketThatIsLeft(t *testing.T) {
+// TestSocketStale covers a restarted engine whose old socket is still visible through a bind mount.
+func TestSocketStale(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "docker.sock")
 	client := engine.New(socket)
 	if client.Left(t.Context()) || engine.New("/dev/null").Left(t.Context()) {
@@ -109,8 +109,8 @@ func TestInfo(t *testing.T) {
 	}
 }
 
-// TestLook: what the engine knows of a container, and of a port of the host.
-func TestLook(t *testing.T) {
+// TestIsRunningAndPublished checks the lookup of a container's state and of a published host port.
+func TestIsRunningAndPublished(t *testing.T) {
 	client := serve(t, func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case "/containers/json":
@@ -144,7 +144,7 @@ func TestLook(t *testing.T) {
 	}
 }
 
-// TestCreateNetwork: what an engine lists, another one can be given.
+// TestCreateNetwork checks that a network as listed by one engine can be used to create it on another.
 func TestCreateNetwork(t *testing.T) {
 	const listed = `{"Name":"app","Id":"77aa","Created":"2026-12-01T10:00:00Z","Scope":"local","Driver":"isthmus:latest","EnableIPv4":true,"EnableIPv6":true,
 		"IPAM":{"Driver":"isthmus:latest","Options":null,"Config":[{"Subnet":"10.1.0.0/16","IPRange":"10.1.1.0/24","Gateway":"10.1.0.1",
@@ -186,8 +186,8 @@ func TestCreateNetwork(t *testing.T) {
 	}
 }
 
-// TestUsed: a container has its network until it is removed itself.
-func TestUsed(t *testing.T) {
+// TestNetworkUsed checks that a stopped container still counts as using its network.
+func TestNetworkUsed(t *testing.T) {
 	client := serve(t, func(w http.ResponseWriter, r *http.Request) {
 		if r.FormValue("all") != "1" || !strings.HasPrefix(r.FormValue("filters"), `{"network":{"`) {
 			t.Errorf("asked for %s", r.URL)
@@ -197,14 +197,14 @@ func TestUsed(t *testing.T) {
 	for _, c := range []struct {
 		id, name     string
 		byID, byName bool
-	}{{"77aa", "app", true, false}, {"88bb", "app", false, false}, {"99cc", "new", false, true}} { // 88bb took the place of the container's
+	}{{"77aa", "app", true, false}, {"88bb", "app", false, false}, {"99cc", "new", false, true}} { // 88bb has replaced the container's network
 		if byID, byName, err := client.NetworkUsed(t.Context(), c.id, c.name); byID != c.byID || byName != c.byName || err != nil {
 			t.Errorf("%s %s: %t, %t, %v", c.id, c.name, byID, byName, err)
 		}
 	}
 }
 
-func TestAwaits(t *testing.T) {
+func TestPendingNetworks(t *testing.T) {
 	var container string
 	client := serve(t, func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/networks" {
@@ -272,7 +272,7 @@ func TestDriverName(t *testing.T) {
 	}
 }
 
-// TestPulled: nobody else installs what has the name of a plugin that was made on this host.
+// TestPulled checks that a locally created plugin is not mistaken for one with the same name in an image registry.
 func TestPulled(t *testing.T) {
 	for reference, want := range map[string]bool{
 		"": false, "isthmus:latest": false, "lab/isthmus:latest": false,

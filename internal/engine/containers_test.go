@@ -20,26 +20,26 @@ import (
 func TestContainersFollowEvents(t *testing.T) {
 	bubble(t, func(f *fake) {
 		f.set("c1", "web", "", "app", "host")
-	}, func(b *bench) {
+	}, func(b *fixture) {
 		b.names("web on app")
 		b.engine.start("c2", "db", "app", "back")
 		b.names("db on app", "db on back", "web on app")
 
 		b.engine.set("c1", "www", "", "app")
-		b.engine.tell([4]string{"container", "rename", "c1"})
+		b.engine.emit([4]string{"container", "rename", "c1"})
 		b.names("db on app", "db on back", "www on app")
 
 		b.engine.set("c1", "www", "", "app", "back")
-		b.engine.tell([4]string{"network", "connect", "id of back", "c1"})
+		b.engine.emit([4]string{"network", "connect", "id of back", "c1"})
 		b.names("db on app", "db on back", "www on app", "www on back")
 
 		b.engine.set("c1", "www", "", "back")
-		b.engine.tell([4]string{"network", "disconnect", "id of app", "c1"})
+		b.engine.emit([4]string{"network", "disconnect", "id of app", "c1"})
 		b.names("db on app", "db on back", "www on back")
 
 		for _, health := range []string{"unhealthy", "healthy"} {
 			b.engine.set("c1", "www", health, "back")
-			b.engine.tell([4]string{"container", "health_status: " + health, "c1"})
+			b.engine.emit([4]string{"container", "health_status: " + health, "c1"})
 			b.await(health, func() bool { return b.list.Endpoints()["c1 on back"].Waiting == (health == "unhealthy") })
 		}
 		b.engine.stop("c2")
@@ -56,21 +56,21 @@ func TestContainersFollowEvents(t *testing.T) {
 }
 
 func TestBurstIsInspectedOnce(t *testing.T) {
-	bubble(t, func(*fake) {}, func(b *bench) {
+	bubble(t, func(*fake) {}, func(b *fixture) {
 		b.names()
 		var want []string
 		for n := range 100 {
 			id := fmt.Sprintf("c%02d", n)
 			b.engine.start(id, id, "app")
-			b.engine.tell([4]string{"container", "health_status: healthy", id}, [4]string{"network", "connect", "id of app", id})
+			b.engine.emit([4]string{"container", "health_status: healthy", id}, [4]string{"network", "connect", "id of app", id})
 			want = append(want, id+" on app")
 		}
 		b.names(want...)
 		if race.Enabled {
-			return // which takes its time between two events
+			return // the race detector is too slow for events to be batched
 		}
 		time.Sleep(time.Minute)
-		for id, times := range b.engine.asked {
+		for id, times := range b.engine.inspected {
 			if times != 1 {
 				b.Errorf("%s is inspected %d times", id, times)
 			}
@@ -85,8 +85,8 @@ func TestBurstIsInspectedOnce(t *testing.T) {
 	})
 }
 
-// An engine answers to no question about a container while it starts it.
-func TestLockedContainersHoldUpNoOther(t *testing.T) {
+// The engine does not answer requests about a container while it is starting that container.
+func TestLockedContainersDoNotBlockOthers(t *testing.T) {
 	bubble(t, func(f *fake) {
 		free := make(chan struct{})
 		for n := range 2 * maxInspections {
@@ -95,7 +95,7 @@ func TestLockedContainersHoldUpNoOther(t *testing.T) {
 			f.locked[id] = free
 		}
 		f.set("c1", "web", "", "app")
-	}, func(b *bench) {
+	}, func(b *fixture) {
 		b.await("the other one is there", func() bool { return len(b.list.Endpoints()) == 1 })
 		if b.list.Err() == nil {
 			b.Error("the list counts as current without the locked ones")
@@ -118,7 +118,7 @@ func TestFailedInspectionIsRepeated(t *testing.T) {
 		f.set("c1", "web", "", "app")
 		f.set("c2", "db", "", "app")
 		f.broken["c1"] = true
-	}, func(b *bench) {
+	}, func(b *fixture) {
 		b.await("the other one is there", func() bool { return len(b.list.Endpoints()) == 1 && b.list.Err() != nil })
 		b.await("it is tried again", func() bool { return b.engine.inspections("c1") > 2 })
 		b.engine.do(func() { delete(b.engine.broken, "c1") })
@@ -126,12 +126,12 @@ func TestFailedInspectionIsRepeated(t *testing.T) {
 	})
 }
 
-// With live-restore, containers run on while their engine restarts.
+// With live-restore, containers keep running while the engine restarts.
 func TestEngineRestarts(t *testing.T) {
 	bubble(t, func(f *fake) {
 		f.set("c1", "web", "", "app")
 		f.set("c2", "db", "", "app")
-	}, func(b *bench) {
+	}, func(b *fixture) {
 		b.names("db on app", "web on app")
 		b.engine.start("c4", "last", "app")
 		b.names("db on app", "last on app", "web on app")
@@ -161,10 +161,10 @@ func TestStreamIsRenewed(t *testing.T) {
 	bubble(t, func(f *fake) {
 		f.set("c1", "web", "", "app")
 		f.set("c2", "db", "", "app")
-	}, func(b *bench) {
+	}, func(b *fixture) {
 		b.names("db on app", "web on app")
 		time.Sleep(streamLifetime / 2)
-		b.engine.do(func() { delete(b.engine.running, "c1") }) // its event is lost
+		b.engine.do(func() { delete(b.engine.running, "c1") }) // simulate a lost event
 		b.engine.set("c3", "new", "", "app")
 		time.Sleep(streamLifetime)
 		b.names("db on app", "new on app")
@@ -255,28 +255,28 @@ func TestOrder(t *testing.T) {
 	}
 }
 
-// TestStoppedEngineStaysStopped: where systemd holds the engine's socket, whoever connects to it starts the engine again.
-// Nobody does, from the moment in which an engine takes no connections any more, until it was started.
+// TestStoppedEngineStaysStopped checks that the client does not connect between the moment at which the engine stops
+// accepting connections and its next start. If systemd owns the socket, any connection would start the engine again.
 func TestStoppedEngineStaysStopped(t *testing.T) {
 	if race.Enabled {
 		t.Skip("takes minutes of simulated time")
 	}
-	for name, begin := range map[string]func(*bench){
-		"before 24": func(b *bench) { b.socket.Close() }, // it answers on connections that it has
-		"since 24":  func(b *bench) { go b.server.Shutdown(context.WithoutCancel(b.Context())) },
-		"killed":    func(b *bench) { b.off() },
+	for name, begin := range map[string]func(*fixture){
+		"before 24": func(b *fixture) { b.socket.Close() }, // keeps answering on existing connections
+		"since 24":  func(b *fixture) { go b.server.Shutdown(context.WithoutCancel(b.Context())) },
+		"killed":    func(b *fixture) { b.off() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(f *fake) {
 				f.set("c1", "web", "", "app")
 				f.set("c2", "db", "", "app")
-			}, func(b *bench) {
+			}, func(b *fixture) {
 				b.names("db on app", "web on app")
 				begin(b)
 				time.Sleep(time.Second)
 				b.engine.do(func() { b.engine.held = true })
-				for range 10 { // its containers take their time
-					b.engine.tell([4]string{"container", "health_status: unhealthy", "c1"})
+				for range 10 { // the containers are slow to stop
+					b.engine.emit([4]string{"container", "health_status: unhealthy", "c1"})
 					time.Sleep(time.Second)
 				}
 				b.off()
@@ -296,16 +296,17 @@ func TestStoppedEngineStaysStopped(t *testing.T) {
 	}
 }
 
-// TestIdleConnectionsAreNoStop: a running engine closes connections on which no request arrives for five minutes.
-func TestIdleConnectionsAreNoStop(t *testing.T) {
+// TestIdleTimeoutIsNotAShutdown checks that the engine is not considered stopped when it closes connections that have
+// been idle for five minutes.
+func TestIdleTimeoutIsNotAShutdown(t *testing.T) {
 	if race.Enabled {
 		t.Skip("takes minutes of simulated time")
 	}
 	for name, idleTimeout := range map[string]time.Duration{"unused connections": 0, "all connections": 5 * time.Minute} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(f *fake) { f.idleTimeout = idleTimeout }, func(b *bench) {
+			bubble(t, func(f *fake) { f.idleTimeout = idleTimeout }, func(b *fixture) {
 				b.names()
-				// The transport keeps such a connection if another one became free while it dialled.
+				// The transport keeps an unused connection if another one became available while it was dialing.
 				unused, err := b.list.client.http.Transport.(*http.Transport).DialContext(b.Context(), "", "")
 				if err != nil {
 					b.Fatal(err)
@@ -323,8 +324,9 @@ func TestIdleConnectionsAreNoStop(t *testing.T) {
 	}
 }
 
-// TestConnectionsClosedBetween: a proxy before the engine may close idle connections, which is no reason to give it up.
-func TestConnectionsClosedBetween(t *testing.T) {
+// TestConnectionsClosedByProxy checks that the client keeps using an engine if a proxy in front of it closes idle
+// connections.
+func TestConnectionsClosedByProxy(t *testing.T) {
 	p := &detector{find: func() (string, error) { return "1", nil }}
 	p.noteClosed("1")
 	if _, err := p.check(); err != ErrStopped {
@@ -339,7 +341,7 @@ func TestConnectionsClosedBetween(t *testing.T) {
 	}
 }
 
-func TestEngineIn(t *testing.T) {
+func TestParseEngineID(t *testing.T) {
 	const list = `Num       RefCount Protocol Flags    Type St Inode Path
 000000007bced326: 00000003 00000000 00000000 0001 03   245
 00000000563535a9: 00000002 00000000 00010000 0001 01 28905 /run/docker.sock
@@ -357,14 +359,15 @@ func TestEngineIn(t *testing.T) {
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestManyContainersAreInspected lists ten times as many containers as are inspected at a time, and starts as many again.
+// TestManyContainersAreInspected lists ten times as many containers as can be inspected concurrently, and then starts
+// the same number again.
 func TestManyContainersAreInspected(t *testing.T) {
 	const count = 10 * maxInspections
 	bubble(t, func(f *fake) {
 		for n := range count {
 			f.set(fmt.Sprint("old", n), fmt.Sprint("old", n), "", "app")
 		}
-	}, func(b *bench) {
+	}, func(b *fixture) {
 		b.await("the listed containers are known", func() bool { return len(b.list.Endpoints()) == count })
 		for n := range count {
 			b.engine.start(fmt.Sprint("new", n), fmt.Sprint("new", n), "app")

@@ -21,31 +21,31 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// fake is an engine with containers that a test starts and stops.
+// fake is an engine whose containers the test starts and stops.
 type fake struct {
 	changed notify.List
 
-	mu      sync.Mutex
-	running map[string]string        // answers to inspections, by id
-	asked   map[string]int           // inspections
-	locked  map[string]chan struct{} // containers whose inspections wait
-	broken  map[string]bool          // containers whose inspections fail
-	lists   int                      // listings
-	streams map[chan string]bool     // of events
-	frozen  bool                     // its streams say nothing and do not end
+	mu        sync.Mutex
+	running   map[string]string        // inspect responses by container ID
+	inspected map[string]int           // number of inspections by container ID
+	locked    map[string]chan struct{} // containers whose inspections block
+	broken    map[string]bool          // containers whose inspections fail
+	lists     int                      // number of list requests
+	streams   map[chan string]bool     // open event streams
+	frozen    bool                     // event streams neither deliver events nor end
 
-	idleTimeout time.Duration // after which it closes a used connection; 0: never
+	idleTimeout time.Duration // idle timeout for used connections; 0 means none
 
 	runs   string // see findEngine
 	starts int
-	held   bool // by systemd alone: who connects now starts the engine
+	held   bool // only systemd holds the socket, so a connection would start the engine
 }
 
 func newFake() *fake {
-	return &fake{running: map[string]string{}, asked: map[string]int{}, locked: map[string]chan struct{}{}, broken: map[string]bool{}, streams: map[chan string]bool{}}
+	return &fake{running: map[string]string{}, inspected: map[string]int{}, locked: map[string]chan struct{}{}, broken: map[string]bool{}, streams: map[chan string]bool{}}
 }
 
-// serve answers on a listener until the returned function is called, which breaks all connections.
+// serve serves the API on l until stop is called, which closes all connections.
 func (f *fake) serve(l net.Listener) (srv *http.Server, stop func()) {
 	f.do(func() {
 		f.starts++
@@ -87,7 +87,7 @@ func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		id := path[2]
 		var locked chan struct{}
 		f.do(func() {
-			f.asked[id]++
+			f.inspected[id]++
 			locked = f.locked[id]
 		})
 		if locked != nil {
@@ -140,7 +140,7 @@ func (f *fake) stream(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// do changes the engine.
+// do runs change with the lock held and notifies subscribers.
 func (f *fake) do(change func()) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -154,8 +154,9 @@ func (f *fake) is(what func() bool) bool {
 	return what()
 }
 
-// tell sends events, each as type, action, id and, of networks, the container.
-func (f *fake) tell(events ...[4]string) {
+// emit sends events. Each event consists of the type, the action, the actor ID and, for network events, the container
+// ID.
+func (f *fake) emit(events ...[4]string) {
 	f.do(func() {
 		for _, e := range events {
 			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"name":"x"}},"timeNano":%d}`+"\n",
@@ -169,16 +170,16 @@ func (f *fake) tell(events ...[4]string) {
 	})
 }
 
-// start has a container run on networks, and says so as engines do.
+// start starts a container on the given networks and emits the same events as a real engine.
 func (f *fake) start(id, name string, networks ...string) {
 	f.set(id, name, "", networks...)
 	for _, n := range networks {
-		f.tell([4]string{"network", "connect", "id of " + n, id})
+		f.emit([4]string{"network", "connect", "id of " + n, id})
 	}
-	f.tell([4]string{"container", "start", id})
+	f.emit([4]string{"container", "start", id})
 }
 
-// set has a container run without a word.
+// set adds or updates a running container without emitting events.
 func (f *fake) set(id, name, health string, networks ...string) {
 	at := map[string]any{}
 	for _, n := range networks {
@@ -194,35 +195,35 @@ func (f *fake) set(id, name, health string, networks ...string) {
 	f.do(func() { f.running[id] = string(text) })
 }
 
-// stop ends a container, and says so.
+// stop stops a container and emits its die event.
 func (f *fake) stop(id string) {
 	f.do(func() { delete(f.running, id) })
-	f.tell([4]string{"container", "die", id})
+	f.emit([4]string{"container", "die", id})
 }
 
-// inspections returns how often a container was inspected.
+// inspections returns the number of times that a container was inspected.
 func (f *fake) inspections(id string) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.asked[id]
+	return f.inspected[id]
 }
 
-// bench has a list that follows a fake engine.
-type bench struct {
+// fixture is a Containers that follows a fake engine.
+type fixture struct {
 	*testing.T
-	engine *fake
-	list   *Containers
-	listen func() net.Listener
-	server *http.Server
-	socket net.Listener
-	off    func() // ends the engine, which answers again after on
-	news   <-chan struct{}
-	heard  <-chan struct{} // that the engine was asked, or changed
+	engine        *fake
+	list          *Containers
+	listen        func() net.Listener
+	server        *http.Server
+	socket        net.Listener
+	off           func() // stops the engine; on starts it again
+	listChanged   <-chan struct{}
+	engineChanged <-chan struct{} // signaled when the engine receives a request or changes
 }
 
-// bubble runs a test against an engine whose containers are started by prepare. Time is simulated, and connections with
-// it, but under the race detector both are real.
-func bubble(t *testing.T, prepare func(*fake), f func(*bench)) {
+// bubble runs a test against a fake engine whose initial containers are set up by prepare. It uses simulated time and
+// in-memory connections, except under the race detector.
+func bubble(t *testing.T, prepare func(*fake), f func(*fixture)) {
 	run := func(t *testing.T, connect func(context.Context) (net.Conn, error), listen func() net.Listener) {
 		log := logrus.New()
 		log.SetOutput(t.Output())
@@ -234,8 +235,8 @@ func bubble(t *testing.T, prepare func(*fake), f func(*bench)) {
 			return connect(ctx)
 		})
 		defer client.Close()
-		b := &bench{T: t, engine: engine, list: NewContainers(client, log), listen: listen}
-		b.news, b.heard = b.list.Subscribe(), b.engine.changed.Subscribe()
+		b := &fixture{T: t, engine: engine, list: NewContainers(client, log), listen: listen}
+		b.listChanged, b.engineChanged = b.list.Subscribe(), b.engine.changed.Subscribe()
 		prepare(b.engine)
 		b.on()
 		ctx, cancel := context.WithCancel(t.Context())
@@ -279,27 +280,27 @@ func bubble(t *testing.T, prepare func(*fake), f func(*bench)) {
 	})
 }
 
-func (b *bench) on() {
+func (b *fixture) on() {
 	b.socket = b.listen()
 	b.server, b.off = b.engine.serve(b.socket)
 }
 
-// await waits until something is so.
-func (b *bench) await(what string, ok func() bool) {
+// await waits until ok returns true.
+func (b *fixture) await(what string, ok func() bool) {
 	b.Helper()
 	late := time.After(time.Minute)
 	for !ok() {
 		select {
-		case <-b.news:
-		case <-b.heard:
+		case <-b.listChanged:
+		case <-b.engineChanged:
 		case <-late:
 			b.Fatalf("not in a minute: %s; there are %v, error %v", what, b.list.Endpoints(), b.list.Err())
 		}
 	}
 }
 
-// names waits until the list is current and has these names of containers and no others, sorted.
-func (b *bench) names(want ...string) {
+// names waits until the list is current and contains exactly the given endpoints, which must be sorted.
+func (b *fixture) names(want ...string) {
 	b.Helper()
 	b.await(fmt.Sprintf("names are %q", want), func() bool {
 		var got []string
@@ -311,7 +312,7 @@ func (b *bench) names(want ...string) {
 	})
 }
 
-// pipes is a listener for connections that stay in the bubble of a test.
+// pipes is a listener for in-memory connections, which can be used inside a synctest bubble.
 type pipes struct {
 	conns  chan net.Conn
 	closed chan struct{}

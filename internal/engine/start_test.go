@@ -10,7 +10,8 @@ import (
 	"testing"
 )
 
-// clientOfBootingEngine returns a client of a socket that accepts connections, and a function that begins to answer them by path.
+// clientOfBootingEngine returns a client for a socket that accepts connections but does not answer, and a function that
+// starts serving the given responses by path.
 func clientOfBootingEngine(t *testing.T, answers map[string]string) (*Client, func()) {
 	socket := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", socket)
@@ -37,7 +38,7 @@ func TestBooting(t *testing.T) {
 	}
 }
 
-func TestFailed(t *testing.T) {
+func TestFailedContainers(t *testing.T) {
 	answers := map[string]string{"/containers/json": `[
 		{"Id": "late", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
 		{"Id": "new", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},

@@ -18,8 +18,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 )
 
-func calmWorld(t *testing.T) *world {
-	w := &world{t: t, Rand: rand.New(rand.NewPCG(0, 0)), r: rules.New(), calm: true}
+func newFaultFreeSim(t *testing.T) *sim {
+	w := &sim{t: t, Rand: rand.New(rand.NewPCG(0, 0)), r: rules.New(), faultFree: true}
 	w.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}})
 	for _, name := range []string{"host1", "host2"} {
 		w.hosts = append(w.hosts, w.newHost(name, openDB(t)))
@@ -38,10 +38,10 @@ func app(options ...string) cluster.Template {
 	return t
 }
 
-// TestRun: news of the engine and of the registry are followed at once.
+// TestRun checks that the loop reacts immediately to changes in the engine and in the cluster state.
 func TestRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := calmWorld(t)
+		w := newFaultFreeSim(t)
 		runs, other := w.hosts[0], w.hosts[1]
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error)
@@ -68,9 +68,9 @@ func TestRun(t *testing.T) {
 		if _, err := other.loop.converge(ctx); err != nil || len(other.networks) != 1 {
 			t.Fatalf("a network in use is not back: %v, %v", other.networks, err)
 		}
-		said := other.loop.Problems()
-		if len(said) != 1 || !strings.Contains(said[0].Cause, "it is used by web on host1") {
-			t.Errorf("the other host says %v", said)
+		problems := other.loop.Problems()
+		if len(problems) != 1 || !strings.Contains(problems[0].Cause, "it is used by web on host1") {
+			t.Errorf("the other host says %v", problems)
 		}
 		runs.networks[id].containers = 0
 		for made := range other.networks {
@@ -92,22 +92,22 @@ func TestRun(t *testing.T) {
 	})
 }
 
-// TestStoppedContainers: a network stays where a container is to start in it again, and all hosts keep it.
+// TestStoppedContainers checks that all hosts keep a network that a stopped container on any host still uses.
 func TestStoppedContainers(t *testing.T) {
-	w := calmWorld(t)
+	w := newFaultFreeSim(t)
 	holds, prunes := w.hosts[0], w.hosts[1]
 	id, err := holds.Create(t.Context(), app("everywhere"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.settle(t.Context())
+	w.converge(t.Context())
 	holds.networks[id].stopped = true
 	for range 2 {
 		for made := range prunes.networks {
 			prunes.drop(made)
 		}
 		prunes.loop.converge(t.Context())
-		w.settle(t.Context())
+		w.converge(t.Context())
 		if holds.networks[id] == nil || len(prunes.networks) != 1 {
 			t.Fatalf("there are %v, and on the other host %v", holds.networks, prunes.networks)
 		}
@@ -116,14 +116,15 @@ func TestStoppedContainers(t *testing.T) {
 	for made := range prunes.networks {
 		prunes.drop(made)
 	}
-	w.settle(t.Context())
+	w.converge(t.Context())
 	if len(holds.networks)+len(prunes.networks) > 0 {
 		t.Errorf("without containers there are %v, and on the other host %v", holds.networks, prunes.networks)
 	}
 }
 
-// TestWantedAgain: who removed a network that others use, and uses it again, is not told to remove it.
-func TestWantedAgain(t *testing.T) {
+// TestNetworkUsedAgain checks that no problem is reported if the user removes a network that other hosts use and then
+// uses it again.
+func TestNetworkUsedAgain(t *testing.T) {
 	for name, again := range map[string]func(h *host){
 		"finds it": func(h *host) { h.loop.converge(t.Context()) },
 		"makes it": func(h *host) {
@@ -134,12 +135,12 @@ func TestWantedAgain(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := calmWorld(t)
+			w := newFaultFreeSim(t)
 			h, other := w.hosts[0], w.hosts[1]
 			if _, err := h.Create(t.Context(), app("everywhere")); err != nil {
 				t.Fatal(err)
 			}
-			w.settle(t.Context())
+			w.converge(t.Context())
 			for _, n := range other.networks {
 				n.containers = 1
 			}
@@ -152,20 +153,20 @@ func TestWantedAgain(t *testing.T) {
 				n.containers = 1
 			}
 			h.sync()
-			if said := h.loop.Problems(); len(h.networks) != 1 || len(said) > 0 {
-				t.Errorf("it has %v, and says %v", h.networks, said)
+			if problems := h.loop.Problems(); len(h.networks) != 1 || len(problems) > 0 {
+				t.Errorf("it has %v, and says %v", h.networks, problems)
 			}
 		})
 	}
 }
 
-// TestWithdraw: a host that leaves takes its own networks away, and those of nobody else.
+// TestWithdraw checks that a leaving host removes its local networks without affecting other hosts.
 func TestWithdraw(t *testing.T) {
-	w := calmWorld(t)
+	w := newFaultFreeSim(t)
 	if _, err := w.hosts[0].Create(t.Context(), app("everywhere")); err != nil {
 		t.Fatal(err)
 	}
-	w.settle(t.Context())
+	w.converge(t.Context())
 	leaving := w.hosts[1]
 	stay, err := leaving.loop.Withdraw(t.Context())
 	leaving.loop.converge(t.Context())
@@ -173,18 +174,19 @@ func TestWithdraw(t *testing.T) {
 		t.Errorf("it has %v, all hosts %v; %v", leaving.networks, w.r.Shared(), err)
 	}
 	stay()
-	w.settle(t.Context())
+	w.converge(t.Context())
 	if len(leaving.networks) != 1 {
 		t.Errorf("it stays, and has %v", leaving.networks)
 	}
 }
 
-// TestSocketMissing: without the engine's socket a host refuses new networks, and says what it does not have.
+// TestSocketMissing checks that a host without access to the engine's socket rejects new networks and reports the
+// networks that it lacks.
 func TestSocketMissing(t *testing.T) {
-	w := calmWorld(t)
-	blind := w.hosts[1]
-	blind.noSocket = true
-	if err := blind.loop.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "docker.source=") {
+	w := newFaultFreeSim(t)
+	noAccessHost := w.hosts[1]
+	noAccessHost.noSocket = true
+	if err := noAccessHost.loop.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "docker.source=") {
 		t.Errorf("it takes a network: %v", err)
 	}
 	if _, err := w.hosts[0].Create(t.Context(), app("everywhere")); err != nil {
@@ -192,14 +194,14 @@ func TestSocketMissing(t *testing.T) {
 	}
 	w.hosts[0].sync()
 	w.hosts[0].loop.converge(t.Context())
-	blind.sync()
-	blind.loop.converge(t.Context())
-	if said := blind.loop.Problems(); len(said) != 1 || !strings.Contains(said[0].Cause, "app") || !strings.Contains(said[0].Remedy, "docker.source=") {
-		t.Errorf("it says %v", said)
+	noAccessHost.sync()
+	noAccessHost.loop.converge(t.Context())
+	if problems := noAccessHost.loop.Problems(); len(problems) != 1 || !strings.Contains(problems[0].Cause, "app") || !strings.Contains(problems[0].Remedy, "docker.source=") {
+		t.Errorf("it says %v", problems)
 	}
 }
 
-func TestText(t *testing.T) {
+func TestQuoteName(t *testing.T) {
 	for name, want := range map[string]string{"app": "app", "a b": `'a b'`, "a\x1b[2Jb": `'"a\x1b[2Jb"'`, "ä": "ä", "$(x)": `'$(x)'`, "it's": `'it'\''s'`} {
 		if got := quoteName(name); got != want {
 			t.Errorf("%q: %s", name, got)
@@ -207,15 +209,16 @@ func TestText(t *testing.T) {
 	}
 }
 
-// TestOldCopy: a host that starts without any other one does not take what its copy of the registry lacks for removed.
-func TestOldCopy(t *testing.T) {
-	w := calmWorld(t)
+// TestStaleClusterState checks that a host that starts while partitioned does not remove networks that are missing from
+// its stale copy of the cluster state.
+func TestStaleClusterState(t *testing.T) {
+	w := newFaultFreeSim(t)
 	old, h := w.r, w.hosts[0]
 	if _, err := h.Create(t.Context(), app("everywhere")); err != nil {
 		t.Fatal(err)
 	}
-	w.settle(t.Context())
-	h.cut = true
+	w.converge(t.Context())
+	h.partitioned = true
 	h.start()
 	h.copy = old
 	h.loop.converge(t.Context())
@@ -224,15 +227,16 @@ func TestOldCopy(t *testing.T) {
 	}
 }
 
-// oldEngine is one before 25: it looks whether a name is free, and takes it later, whoever has it by then.
+// oldEngine simulates Docker Engine before 25, which checks that a name is free and claims it later, even if it is in
+// use by then.
 type oldEngine struct {
 	*host
 	mu     sync.Mutex
 	holds  int
-	double bool // there were two networks at some time
+	double bool // two networks existed at some point
 }
 
-// create takes some time before it requests the pool, and some after.
+// create creates a network, with delays before and after the pool request.
 func (e *oldEngine) create(ctx context.Context, t cluster.Template, before time.Duration) (string, error) {
 	if listed, _ := e.Networks(ctx); len(listed) > 0 {
 		return "", errors.New("the name is taken")
@@ -270,9 +274,10 @@ func (e *oldEngine) Remove(ctx context.Context, id string) error {
 	return e.host.Remove(ctx, id)
 }
 
-// shared has the first host of a new world share a network, which the second does not have yet.
-func shared(t *testing.T) (*world, *host) {
-	w := calmWorld(t)
+// shared returns a new cluster in which the first host has shared a network, and the second host, which has not created
+// the network yet.
+func shared(t *testing.T) (*sim, *host) {
+	w := newFaultFreeSim(t)
 	if _, err := w.hosts[0].Create(t.Context(), app("everywhere")); err != nil {
 		t.Fatal(err)
 	}
@@ -282,8 +287,8 @@ func shared(t *testing.T) (*world, *host) {
 	return w, w.hosts[1]
 }
 
-// TestUserAndLoop: whenever the user begins, there is one network at most at any time, and it is the user's, unless the engine
-// itself refuses the name.
+// TestUserAndLoop checks that regardless of when the user starts creating a network, at most one network exists at any
+// time. It must be the user's network, unless the engine itself rejects the name.
 func TestUserAndLoop(t *testing.T) {
 	const loopBegins = 500 * time.Millisecond
 	for begins := 3 * time.Millisecond; begins < 2*loopBegins; begins += 20 * time.Millisecond {
@@ -303,23 +308,23 @@ func TestUserAndLoop(t *testing.T) {
 				time.Sleep(begins)
 				id, err := e.create(t.Context(), app("everywhere"), before)
 				loop.Wait()
-				said := h.loop.Problems()
+				problems := h.loop.Problems()
 				if e.double || len(h.networks) != 1 || err == nil && h.networks[id] == nil || err != nil && !strings.Contains(err.Error(), "name is taken") ||
-					len(said) > 0 && !strings.Contains(said[0].Cause, "name is taken") || len(h.loop.state.Removed) > 0 {
+					len(problems) > 0 && !strings.Contains(problems[0].Cause, "name is taken") || len(h.loop.state.Removed) > 0 {
 					t.Errorf("the user begins after %s and requests %s later: got %q, %v; the host has %v, two at some time: %t; it says %v",
-						begins, before, id, err, h.networks, e.double, said)
+						begins, before, id, err, h.networks, e.double, problems)
 				}
 			})
 		}
 	}
 }
 
-// TestDoubles: of two networks with one name, one stays, and all hosts keep it.
-func TestDoubles(t *testing.T) {
+// TestDuplicates checks that one of two networks with the same name is kept and stays shared.
+func TestDuplicates(t *testing.T) {
 	for _, c := range []struct {
 		name            string
 		other           cluster.Template
-		made, users     int // containers in them
+		made, users     int // number of containers in the loop's and the user's network
 		awaited         bool
 		stays, problems string
 	}{
@@ -331,7 +336,7 @@ func TestDoubles(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			w, h := shared(t)
-			w.settle(t.Context())
+			w.converge(t.Context())
 			made := slices.Collect(maps.Keys(h.networks))[0]
 			users := h.add(c.other)
 			h.networks[made].containers, h.networks[users].containers, h.awaited = c.made, c.users, c.awaited
@@ -342,21 +347,21 @@ func TestDoubles(t *testing.T) {
 			for _, id := range slices.Sorted(maps.Keys(h.networks)) {
 				stays = append(stays, map[string]string{made: "loop's", users: "user's"}[id])
 			}
-			said := h.loop.Problems()
-			if strings.Join(stays, " ") != c.stays || len(w.r.Shared()) != 1 || (len(said) == 0) != (c.problems == "") || !strings.Contains(fmt.Sprint(said), c.problems) {
-				t.Errorf("there are %v, on all hosts %v; it says %v", stays, w.r.Shared(), said)
+			problems := h.loop.Problems()
+			if strings.Join(stays, " ") != c.stays || len(w.r.Shared()) != 1 || (len(problems) == 0) != (c.problems == "") || !strings.Contains(fmt.Sprint(problems), c.problems) {
+				t.Errorf("there are %v, on all hosts %v; it says %v", stays, w.r.Shared(), problems)
 			}
 		})
 	}
 }
 
-// TestRemovedOnBoth: a network goes if its last containers elsewhere go a moment after the user removed it here, and is back
-// after graceTime if they stay.
+// TestRemovedOnBoth checks that a network that the user removed locally is unshared if its last remote containers stop
+// shortly afterwards, and is recreated after graceTime if they keep running.
 func TestRemovedOnBoth(t *testing.T) {
 	for _, stay := range []int{0, 1} {
 		synctest.Test(t, func(t *testing.T) {
 			w, h := shared(t)
-			w.settle(t.Context())
+			w.converge(t.Context())
 			h.loop.grace = graceTime
 			used := slices.Collect(maps.Values(w.hosts[0].networks))[0]
 			used.containers = 1
@@ -369,15 +374,15 @@ func TestRemovedOnBoth(t *testing.T) {
 			h.sync()
 			h.loop.converge(t.Context())
 			time.Sleep(graceTime)
-			if w.settle(t.Context()); len(h.networks) != stay || len(w.r.Shared()) != stay {
+			if w.converge(t.Context()); len(h.networks) != stay || len(w.r.Shared()) != stay {
 				t.Errorf("with %d containers elsewhere it has %v, and all hosts %v", stay, h.networks, w.r.Shared())
 			}
 		})
 	}
 }
 
-// TestOtherCompose: the network of another release of Compose is the same one.
-func TestOtherCompose(t *testing.T) {
+// TestOtherComposeVersion checks that a network created by another Compose version is treated as the same network.
+func TestOtherComposeVersion(t *testing.T) {
 	_, h := shared(t)
 	own := app("everywhere")
 	own.Labels = map[string]string{"com.docker.compose.version": "2.26.1"}

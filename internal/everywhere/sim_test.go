@@ -26,23 +26,23 @@ import (
 
 var seeds = flag.Int("seeds", 150, "how many histories TestSimulation runs")
 
-// world is a cluster in which users do what they like, and everything fails at times.
-type world struct {
+// sim is a simulated cluster with random user actions and random faults.
+type sim struct {
 	*rand.Rand
-	t     *testing.T
-	r     *cluster.Registry
-	hosts []*host
-	calm  bool // nothing fails any more
-	story []string
+	t         *testing.T
+	r         *cluster.Registry
+	hosts     []*host
+	faultFree bool // no more faults are injected
+	history   []string
 }
 
-func (w *world) tell(format string, args ...any) {
-	w.story = append(w.story, fmt.Sprintf(format, args...))
+func (w *sim) logf(format string, args ...any) {
+	w.history = append(w.history, fmt.Sprintf(format, args...))
 }
 
-func (w *world) chance(percent int) bool { return !w.calm && w.IntN(100) < percent }
+func (w *sim) chance(percent int) bool { return !w.faultFree && w.IntN(100) < percent }
 
-func (w *world) apply(c cluster.Command) cluster.Result {
+func (w *sim) apply(c cluster.Command) cluster.Result {
 	next, res := rules.Apply(w.r, c, w.r.Index-w.r.Offset+1)
 	if err := rules.Check(next); err != nil {
 		w.t.Fatal(err)
@@ -51,46 +51,46 @@ func (w *world) apply(c cluster.Command) cluster.Result {
 	return res
 }
 
-// host is one with its engine, driver and loop. It is the loop's Engine, Ledger and Gossip.
+// host simulates a host with its engine, driver and loop. It implements the loop's Engine, Ledger and Gossip.
 type host struct {
-	w    *world
+	w    *sim
 	name string
 	key  ed25519.PublicKey
 	db   *bbolt.DB
 	loop *Loop
 
-	off, cut bool // off: nothing runs; cut: no other host is reached
-	copy     *cluster.Registry
-	fresh    bool
-	nonce    uint64
-	session  uint64
-	request  uint64
-	late     []cluster.Command // sent, and neither answered nor lost
+	off, partitioned bool // powered off; partitioned from all other hosts
+	copy             *cluster.Registry
+	fresh            bool
+	nonce            uint64
+	session          uint64
+	request          uint64
+	late             []cluster.Command // commands that are still in flight
 
 	networks map[string]*docker
-	driver   map[string]bool // Docker networks that the driver has
+	driver   map[string]bool // Docker networks known to the driver
 	created  int
-	subnets  int // that the host chose itself
-	heard    []cluster.Stream
-	byHand   map[string]bool // networks without everywhere=on, which only users may remove
+	subnets  int // number of subnets that the host chose automatically
+	streams  []cluster.Stream
+	byHand   map[string]bool // networks without everywhere=on, which the loop must not remove
 
-	awaited  bool // a container that never started names one of its networks
+	awaited  bool // a container that has never started refers to one of the networks by name
 	noSocket bool
-	news     notify.List // of registry and gossip
-	changed  func()      // tells the loop of the engine's networks
+	updates  notify.List // signals changes in the cluster state and gossip
+	changed  func()      // notifies the loop that the engine's networks changed
 }
 
 type docker struct {
 	Network
 	containers int
-	stopped    bool // a container
+	stopped    bool // a stopped container uses the network
 }
 
 func (h *host) id() cluster.HostID { return cluster.HostIDOf(h.key) }
 
 var errOff = errors.New("the host is off")
 
-// openDB opens an empty database without a disk that must keep it.
+// openDB opens an empty database that does not sync to disk.
 func openDB(t *testing.T) *bbolt.DB {
 	db, err := bbolt.Open(filepath.Join(t.TempDir(), "db"), 0o600, &bbolt.Options{NoSync: true, NoGrowSync: true})
 	if err != nil {
@@ -100,7 +100,7 @@ func openDB(t *testing.T) *bbolt.DB {
 	return db
 }
 
-func (w *world) newHost(name string, db *bbolt.DB) *host {
+func (w *sim) newHost(name string, db *bbolt.DB) *host {
 	seed := sha256.Sum256([]byte(name))
 	h := &host{
 		w: w, name: name, key: ed25519.NewKeyFromSeed(seed[:]).Public().(ed25519.PublicKey), copy: w.r, db: db,
@@ -126,9 +126,9 @@ func (h *host) start() {
 	h.sync()
 }
 
-// sync has the host hear all news, if it can.
+// sync brings the host's cluster state and gossip data up to date, unless the host is off or partitioned.
 func (h *host) sync() {
-	if h.off || h.cut {
+	if h.off || h.partitioned {
 		return
 	}
 	for _, c := range h.late {
@@ -146,7 +146,7 @@ func (h *host) sync() {
 		}
 		h.session, h.request = res.Index, 0
 	}
-	h.copy, h.fresh, h.heard = h.w.r, true, nil
+	h.copy, h.fresh, h.streams = h.w.r, true, nil
 	for _, other := range h.w.hosts {
 		s := cluster.Stream{Owner: other.id(), Records: map[cluster.RecordKey]cluster.Record{}}
 		for id, n := range other.networks {
@@ -155,19 +155,19 @@ func (h *host) sync() {
 				s.Records[r.Key()] = r
 			}
 		}
-		h.heard = append(h.heard, s)
+		h.streams = append(h.streams, s)
 	}
-	h.news.Notify()
+	h.updates.Notify()
 }
 
-// Propose may fail whatever becomes of the command.
+// Propose may return an error whether or not the command is applied.
 func (h *host) Propose(_ context.Context, c cluster.Command) (cluster.Result, error) {
 	h.request++
 	c.Host, c.Session, c.Request = h.id(), h.session, h.request
 	switch {
 	case h.off:
 		return cluster.Result{}, errOff
-	case h.cut || h.session == 0:
+	case h.partitioned || h.session == 0:
 		return cluster.Result{}, errors.New("no leader answers")
 	case h.w.chance(5):
 		h.late = append(h.late, c)
@@ -193,8 +193,8 @@ func (h *host) Propose(_ context.Context, c cluster.Command) (cluster.Result, er
 func (h *host) Registry() *cluster.Registry              { return h.copy }
 func (h *host) Fresh() bool                              { return h.fresh }
 func (h *host) Understood(context.Context, uint64) error { return nil }
-func (h *host) Subscribe() <-chan struct{}               { return h.news.Subscribe() }
-func (h *host) Streams() []cluster.Stream                { return h.heard }
+func (h *host) Subscribe() <-chan struct{}               { return h.updates.Subscribe() }
+func (h *host) Streams() []cluster.Stream                { return h.streams }
 func (h *host) Settled() bool                            { return h.fresh }
 func (h *host) Given() bool                              { return !h.noSocket }
 
@@ -205,10 +205,10 @@ func (h *host) WatchNetworks(ctx context.Context, changed func()) error {
 	return nil
 }
 
-// crash may turn the host off in the middle of something.
+// crash randomly turns the host off in the middle of an operation.
 func (h *host) crash(where string) error {
 	if h.w.chance(3) {
-		h.w.tell("%s crashes %s", h.name, where)
+		h.w.logf("%s crashes %s", h.name, where)
 		h.off = true
 	}
 	if h.off {
@@ -228,7 +228,7 @@ func (h *host) Networks(context.Context) ([]Network, error) {
 	return out, nil
 }
 
-// Create is the engine's, and the driver's part in it.
+// Create simulates the creation of a network by the engine, including the driver's part.
 func (h *host) Create(ctx context.Context, t cluster.Template) (string, error) {
 	if err := h.crash("before it creates"); err != nil {
 		return "", err
@@ -246,13 +246,13 @@ func (h *host) Create(ctx context.Context, t cluster.Template) (string, error) {
 	return h.add(t), h.crash("after it created")
 }
 
-// add is the last step of that.
+// add is the final step of Create, which adds the network to the engine and the driver.
 func (h *host) add(t cluster.Template) string {
 	h.created++
 	id := fmt.Sprintf("%s-%d", h.name, h.created)
 	h.networks[id] = &docker{Network: Network{ID: id, Template: t, Ours: true}}
 	h.driver[id] = true
-	h.w.tell("%s creates %s: %s", h.name, id, describe(t))
+	h.w.logf("%s creates %s: %s", h.name, id, describe(t))
 	return id
 }
 
@@ -289,9 +289,10 @@ func (h *host) Remove(_ context.Context, id string) error {
 	return h.drop(id)
 }
 
-// drop is how an engine removes a network. What the driver could not be told, it hears of at the next start.
+// drop removes a network as the engine does. If the driver cannot be notified, it learns of the removal at its next
+// start.
 func (h *host) drop(id string) error {
-	h.w.tell("%s removes %s", h.name, id)
+	h.w.logf("%s removes %s", h.name, id)
 	delete(h.networks, id)
 	delete(h.byHand, id)
 	if err := h.loop.NetworkRemoved(id); err != nil {
@@ -301,9 +302,9 @@ func (h *host) drop(id string) error {
 	return h.crash("after it removed")
 }
 
-// register keeps the registry's list of holders, as the driver does.
+// register keeps the network holders in the cluster state up to date, as the driver does.
 func (h *host) register(ctx context.Context) {
-	if h.off || h.cut {
+	if h.off || h.partitioned {
 		return
 	}
 	r := h.copy
@@ -328,11 +329,11 @@ func describe(t cluster.Template) string {
 	return fmt.Sprint(t.Name, " ", t.Subnets[0].Prefix, " ", t.Options, t.Labels)
 }
 
-// user does one thing on one host.
-func (w *world) user(ctx context.Context) {
+// user performs one random user action on a random host.
+func (w *sim) user(ctx context.Context) {
 	h := w.hosts[w.IntN(len(w.hosts))]
 	if h.off {
-		w.tell("%s starts", h.name)
+		w.logf("%s starts", h.name)
 		h.start()
 		return
 	}
@@ -343,10 +344,10 @@ func (w *world) user(ctx context.Context) {
 	slices.Sort(ids)
 	switch what := w.IntN(12); {
 	case what == 0:
-		h.cut = !h.cut
-		w.tell("%s cut: %v", h.name, h.cut)
+		h.partitioned = !h.partitioned
+		w.logf("%s cut: %v", h.name, h.partitioned)
 	case what == 1:
-		w.tell("%s stops", h.name)
+		w.logf("%s stops", h.name)
 		h.off = true
 	case what < 5:
 		t := cluster.Template{Name: []string{"app", "db", "web"}[w.IntN(3)], Options: map[string]string{"everywhere": "on"}}
@@ -357,35 +358,36 @@ func (w *world) user(ctx context.Context) {
 			t.Options = nil
 		}
 		subnet := fmt.Sprintf("10.%d.0.0/24", w.IntN(4))
-		if w.IntN(2) == 0 { // any subnet
+		if w.IntN(2) == 0 { // the user specified no subnet
 			h.subnets++
 			subnet = fmt.Sprintf("10.%d.%d.0/24", 10+slices.Index(w.hosts, h), h.subnets)
 		}
 		t.Subnets = []cluster.Subnet{{Prefix: netip.MustParsePrefix(subnet)}}
 		if id, _ := h.Create(ctx, t); id != "" {
-			w.tell("that was its user")
+			w.logf("that was its user")
 			h.byHand[id] = t.Options == nil
 		}
 	case len(ids) == 0:
 	case what < 8:
 		n := h.networks[ids[w.IntN(len(ids))]]
 		if n.containers == 0 {
-			w.tell("the user of %s", h.name)
+			w.logf("the user of %s", h.name)
 			h.drop(n.ID)
 		}
 	default:
 		n := h.networks[ids[w.IntN(len(ids))]]
 		n.containers, n.stopped = 1-n.containers, w.IntN(3) == 0
-		w.tell("%s has %d containers in %s, and one that is stopped: %v", h.name, n.containers, n.ID, n.stopped)
+		w.logf("%s has %d containers in %s, and one that is stopped: %v", h.name, n.containers, n.ID, n.stopped)
 	}
 }
 
-// settled checks that all hosts have the same networks, but for what a host says itself.
-func (w *world) settled() error {
+// checkConverged returns an error unless all hosts have the same networks, apart from differences that a host reports
+// as a problem.
+func (w *sim) checkConverged() error {
 	for _, h := range w.hosts {
-		said := ""
+		problems := ""
 		for _, p := range h.loop.Problems() {
-			said += p.Cause + "; "
+			problems += p.Cause + "; "
 		}
 		if len(h.loop.state.Removed) > 0 {
 			return fmt.Errorf("%s still has to tell of %v", h.name, h.loop.state.Removed)
@@ -400,30 +402,30 @@ func (w *world) settled() error {
 				return fmt.Errorf("%s does not have %s", h.name, s.Shared.Name)
 			}
 			byHand := h.byHand[n.ID] && slices.Equal(n.Template.Pools(), s.Pools)
-			if !n.Template.Equal(s.Shared.Template) && !byHand && !strings.Contains(said, "network "+s.Shared.Name+" ") {
-				return fmt.Errorf("%s has %s, and all hosts %s; it says %q", h.name, describe(n.Template), describe(s.Shared.Template), said)
+			if !n.Template.Equal(s.Shared.Template) && !byHand && !strings.Contains(problems, "network "+s.Shared.Name+" ") {
+				return fmt.Errorf("%s has %s, and all hosts %s; it says %q", h.name, describe(n.Template), describe(s.Shared.Template), problems)
 			}
 			delete(names, s.Shared.Name)
 		}
 		for name, n := range names {
-			if n.shareable() && !strings.Contains(said, "network "+name+" ") {
-				return fmt.Errorf("%s alone has %s; it says %q", h.name, describe(n.Template), said)
+			if n.shareable() && !strings.Contains(problems, "network "+name+" ") {
+				return fmt.Errorf("%s alone has %s; it says %q", h.name, describe(n.Template), problems)
 			}
 		}
 	}
 	return nil
 }
 
-// TestSimulation: whatever users do, and whatever fails meanwhile, hosts end with the same networks.
+// TestSimulation checks that all hosts end up with the same networks after any sequence of user actions and faults.
 func TestSimulation(t *testing.T) {
-	disks := []*bbolt.DB{openDB(t), openDB(t), openDB(t), openDB(t)} // for all seeds: opening one takes long
+	disks := []*bbolt.DB{openDB(t), openDB(t), openDB(t), openDB(t)} // shared by all seeds, because opening a database is slow
 	for seed := range *seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			ctx := t.Context()
-			w := &world{t: t, Rand: rand.New(rand.NewPCG(uint64(seed), 0)), r: rules.New()}
+			w := &sim{t: t, Rand: rand.New(rand.NewPCG(uint64(seed), 0)), r: rules.New()}
 			defer func() {
 				if t.Failed() {
-					t.Log("\n" + strings.Join(w.story, "\n"))
+					t.Log("\n" + strings.Join(w.history, "\n"))
 				}
 			}()
 			w.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}})
@@ -433,7 +435,7 @@ func TestSimulation(t *testing.T) {
 			for range 20 + w.IntN(80) {
 				h := w.hosts[w.IntN(len(w.hosts))]
 				if w.IntN(100) == 0 {
-					w.lose()
+					w.loseClusterState()
 				}
 				switch w.IntN(4) {
 				case 0:
@@ -448,51 +450,51 @@ func TestSimulation(t *testing.T) {
 					}
 				}
 			}
-			w.calm = true
-			w.tell("all is well again")
-			w.settle(ctx)
-			w.accidents(ctx)
+			w.faultFree = true
+			w.logf("all is well again")
+			w.converge(ctx)
+			w.checkDataLoss(ctx)
 			w.removeOne(ctx)
 		})
 	}
 }
 
-// settle has all hosts be there and act, until they have the same networks.
-func (w *world) settle(ctx context.Context) {
+// converge brings all hosts online and runs their loops until they have the same networks.
+func (w *sim) converge(ctx context.Context) {
 	w.t.Helper()
 	var err error
 	for range 10 {
 		for _, h := range w.hosts {
-			if h.cut = false; h.off {
+			if h.partitioned = false; h.off {
 				h.start()
 			}
 			h.sync()
 			h.register(ctx)
 			h.sync()
 			if _, failed := h.loop.converge(ctx); failed != nil {
-				w.tell("%s: %v", h.name, failed)
+				w.logf("%s: %v", h.name, failed)
 			}
 		}
-		if err = w.settled(); err == nil {
+		if err = w.checkConverged(); err == nil {
 			return
 		}
 	}
 	w.t.Fatal(err)
 }
 
-// accidents tests that what nobody removed stays: when the registry is rebuilt without it, and when an engine lost its
-// files.
-func (w *world) accidents(ctx context.Context) {
+// checkDataLoss checks that a network that was never removed survives both a rebuild of the cluster state that omits it
+// and the loss of an engine's data.
+func (w *sim) checkDataLoss(ctx context.Context) {
 	w.t.Helper()
 	if slices.ContainsFunc(w.hosts, func(h *host) bool { return len(h.loop.Problems()) > 0 }) {
-		return // a host has another network of the name, and may have it shared later
+		return // a host has a conflicting network, which it may share later
 	}
 	h, before := w.hosts[w.IntN(len(w.hosts))], w.r
 	t := cluster.Template{Name: "last", Options: map[string]string{"everywhere": "on"}, Subnets: []cluster.Subnet{{Prefix: netip.MustParsePrefix("10.99.0.0/24")}}}
 	if _, err := h.Create(ctx, t); err != nil {
 		w.t.Fatal(err)
 	}
-	w.settle(ctx)
+	w.converge(ctx)
 	has := func() (names []string) {
 		for _, n := range w.r.Shared() {
 			names = append(names, n.Shared.Name)
@@ -501,24 +503,24 @@ func (w *world) accidents(ctx context.Context) {
 	}
 	want := has()
 	w.rebuild(before)
-	w.settle(ctx)
+	w.converge(ctx)
 	if got := has(); !slices.Equal(got, want) {
 		w.t.Errorf("after the registry was rebuilt, all hosts have %v; before, %v", got, want)
 	}
-	w.tell("%s loses its engine's files", h.name)
+	w.logf("%s loses its engine's files", h.name)
 	clear(h.networks)
 	clear(h.byHand)
 	h.loop.converge(ctx)
-	clear(h.driver) // which it finds out later
-	w.settle(ctx)
+	clear(h.driver) // the driver notices the loss later
+	w.converge(ctx)
 	if got := has(); !slices.Equal(got, want) {
 		w.t.Errorf("after an engine lost its files, all hosts have %v; before, %v", got, want)
 	}
 }
 
-// removeOne removes a network on a host that is alone and restarts, and tests that it goes everywhere, or nowhere if
-// containers run in it.
-func (w *world) removeOne(ctx context.Context) {
+// removeOne removes a network on a host that is partitioned and then restarts. The network must be removed on all
+// hosts, or on none if containers use it.
+func (w *sim) removeOne(ctx context.Context) {
 	shared := w.r.Shared()
 	if len(shared) == 0 {
 		return
@@ -530,12 +532,13 @@ func (w *world) removeOne(ctx context.Context) {
 		for _, n := range h.networks {
 			switch {
 			case (n.containers > 0 || n.stopped) && slices.Equal(n.Template.Pools(), gone.Pools()):
-				used = true // also by another Docker network, which may go
-				// Another one of its pool may be shared instead, if the host with a stopped container is late.
+				used = true // possibly through another Docker network, which may be removed
+				// If the host with a stopped container reacts late, another network with the same pool may be shared
+				// instead.
 				stays = stays || n.containers > 0 && n.Template.Equal(gone.Template)
 			case n.Template.Name != gone.Name || !n.shareable():
 			case !n.Template.Equal(gone.Template):
-				return // another one waits for its place
+				return // a conflicting network would replace it
 			default:
 				on = h
 			}
@@ -544,10 +547,10 @@ func (w *world) removeOne(ctx context.Context) {
 	if on == nil {
 		return
 	}
-	on.cut = true
+	on.partitioned = true
 	for id, n := range on.networks {
 		if n.Template.Name == gone.Name {
-			w.tell("the user of %s, in the end", on.name)
+			w.logf("the user of %s, in the end", on.name)
 			on.drop(id)
 		}
 	}
@@ -559,7 +562,7 @@ func (w *world) removeOne(ctx context.Context) {
 			w.t.Errorf("%s has %s again before it could tell anybody", on.name, gone.Name)
 		}
 	}
-	w.settle(ctx)
+	w.converge(ctx)
 	for _, n := range w.r.Shared() {
 		if n.Shared.Name == gone.Name && !used {
 			w.t.Errorf("%s came back: %s", gone.Name, describe(n.Shared.Template))
@@ -572,8 +575,8 @@ func (w *world) removeOne(ctx context.Context) {
 	}
 }
 
-// lose rebuilds the registry from what one host has of it.
-func (w *world) lose() {
+// loseClusterState rebuilds the cluster state from the local copy of a random host.
+func (w *sim) loseClusterState() {
 	base := w.hosts[w.IntN(len(w.hosts))].copy
 	if base.Gen < w.r.Gen {
 		return
@@ -581,9 +584,9 @@ func (w *world) lose() {
 	w.rebuild(base)
 }
 
-func (w *world) rebuild(base *cluster.Registry) {
+func (w *sim) rebuild(base *cluster.Registry) {
 	next, _ := rules.Renew(base, w.r.Gen+1, nil)
-	w.tell("the registry is rebuilt; it was at %d, and is as at %d", w.r.Index, base.Index)
+	w.logf("the registry is rebuilt; it was at %d, and is as at %d", w.r.Index, base.Index)
 	w.r = rules.New()
 	if res := w.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
 		w.t.Fatal(res.Refused)

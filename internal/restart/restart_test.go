@@ -14,7 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 )
 
-// fakeEngine fails each start with the error in next, and records the error as an engine does.
+// fakeEngine fails each start with the error in next, if it is set, and records the error as a real engine does.
 type fakeEngine struct {
 	*Restarter
 	failed  []engine.FailedContainer

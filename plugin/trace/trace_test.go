@@ -14,7 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// TestTraceEnds: what users call a container, and which one they mean.
+// TestTraceEnds checks which container each kind of user input selects.
 func TestTraceEnds(t *testing.T) {
 	of := func(host cluster.HostID, network uint32, ip, name string, names ...string) candidate {
 		return candidate{driver.TraceEnd{Name: name, Host: host, Network: network, Addr: netip.MustParseAddr(ip)}, cluster.EndpointIDOf(strings.Repeat(ip[len(ip)-1:], 32)), names}
@@ -31,11 +31,11 @@ func TestTraceEnds(t *testing.T) {
 		{"10.1.0.4", "10.1.0.4"},
 		{"fd01::2", "fd01::2"},
 		{"10.1.0.99", ""},
-		{"web", "10.1.0.2 10.2.0.3 fd01::2"}, // that of this host
+		{"web", "10.1.0.2 10.2.0.3 fd01::2"}, // the local container takes precedence
 		{"FRONT", "10.1.0.2 fd01::2"},
 		{"ba98", "10.1.0.4"},
 		{"ba9876543210" + strings.Repeat("0", 52), "10.1.0.4"},
-		{"6666", "10.1.0.6"}, // an endpoint
+		{"6666", "10.1.0.6"}, // an endpoint ID
 		{"ba9", ""},
 		{"nobody", ""},
 		{"", ""},
@@ -63,22 +63,22 @@ func TestTraceEnds(t *testing.T) {
 	}
 }
 
-// TestTraceJudged: a way is well only if no hop is wrong and all echoes are answered.
-func TestTraceJudged(t *testing.T) {
+// TestVerdict checks that a path is healthy only if no hop has a fault and all pings are answered.
+func TestVerdict(t *testing.T) {
 	well, wrong := driver.TraceHop{}, driver.TraceHop{}.With(problem.New(problem.TraceMissing, problem.Facts{}))
 	old := unansweredHop(problem.Host{Name: "host2"}, fmt.Errorf("ask host host2: %w", transport.ErrNoMethod), nil)
 	answered, lost := report.TraceEcho{Millis: 1}, report.TraceEcho{}
 	for _, c := range []struct {
 		hops   []driver.TraceHop
 		echoes []report.TraceEcho
-		want   string // whether it is well, the first wrong hop, and the code
+		want   string // healthy flag, index of the first fault, and problem code
 	}{
 		{[]driver.TraceHop{well}, nil, "true -1 "},
 		{[]driver.TraceHop{well}, []report.TraceEcho{answered, answered}, "true -1 "},
 		{[]driver.TraceHop{well}, []report.TraceEcho{answered, lost}, "false -1 trace-big-lost"},
 		{[]driver.TraceHop{well}, []report.TraceEcho{lost, lost}, "false -1 trace-no-echo"},
 		{[]driver.TraceHop{well, wrong, wrong}, []report.TraceEcho{answered}, "false 1 trace-missing"},
-		{[]driver.TraceHop{old, well, wrong}, nil, "false 2 trace-missing"}, // what is known to be wrong comes first
+		{[]driver.TraceHop{old, well, wrong}, nil, "false 2 trace-missing"}, // a definite fault takes precedence
 		{[]driver.TraceHop{well, old}, []report.TraceEcho{answered}, "false 1 trace-earlier"},
 	} {
 		r := report.Trace{Hops: c.hops, Echoes: c.echoes}
@@ -92,7 +92,8 @@ func TestTraceJudged(t *testing.T) {
 	}
 }
 
-// TestTraceOfDeadHost: the name of a container there is right, and the host is what is wrong.
+// TestTraceOfDeadHost checks that a trace to a container on a dead host blames the host rather than the container's
+// name.
 func TestTraceOfDeadHost(t *testing.T) {
 	host2, web := problem.Host{ID: "2", Name: "host2"}, driver.TraceEnd{Name: "web"}
 	off := driver.TraceProblems{problem.New(problem.HostOff, problem.Facts{Hosts: []problem.Host{host2}})}

@@ -16,14 +16,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-var here, there = netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
+var localAddr, peerAddr = netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 
-// pair is two namespaces on one switch, and the first one's file.
+// pair returns two namespaces on the same switch and the namespace file of the first.
 func pair(t *testing.T) (a, b *lantest.Space, ns *os.File) {
 	a, b = lantest.NewSpace(t), lantest.NewSpace(t)
 	lantest.NewSpace(t).Switch(a, b)
-	a.Sh("ip addr add %s/24 dev eth0; ip -6 addr add 2001:db8::1/64 dev eth0 nodad", here)
-	b.Sh("ip addr add %s/24 dev eth0; ip -6 addr add 2001:db8::2/64 dev eth0 nodad", there)
+	a.Sh("ip addr add %s/24 dev eth0; ip -6 addr add 2001:db8::1/64 dev eth0 nodad", localAddr)
+	b.Sh("ip addr add %s/24 dev eth0; ip -6 addr add 2001:db8::2/64 dev eth0 nodad", peerAddr)
 	ns, err := os.Open(a.Path())
 	if err != nil {
 		t.Fatal(err)
@@ -32,7 +32,7 @@ func pair(t *testing.T) (a, b *lantest.Space, ns *os.File) {
 	return a, b, ns
 }
 
-func TestLook(t *testing.T) {
+func TestInspect(t *testing.T) {
 	a, _, ns := pair(t)
 	far := netip.MustParseAddr("198.51.100.1")
 	for _, c := range []struct {
@@ -40,13 +40,13 @@ func TestLook(t *testing.T) {
 		from, to netip.Addr
 		want     View
 	}{
-		{"true", here, there, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0", DevMTU: 1500}},
-		{"true", here, far, View{Name: "eth0", Up: true, MTU: 1500}},
-		{"ip route add default via 192.0.2.9", here, far, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0", DevMTU: 1500, Via: netip.MustParseAddr("192.0.2.9")}},
-		{"true", netip.MustParseAddr("192.0.2.7"), there, View{Dev: "eth0", DevMTU: 1500}},
-		{"ip link add overlay mtu 1450 type veth; ip link set overlay up; ip route add 198.51.100.0/24 dev overlay", here, far,
+		{"true", localAddr, peerAddr, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0", DevMTU: 1500}},
+		{"true", localAddr, far, View{Name: "eth0", Up: true, MTU: 1500}},
+		{"ip route add default via 192.0.2.9", localAddr, far, View{Name: "eth0", Up: true, MTU: 1500, Dev: "eth0", DevMTU: 1500, Via: netip.MustParseAddr("192.0.2.9")}},
+		{"true", netip.MustParseAddr("192.0.2.7"), peerAddr, View{Dev: "eth0", DevMTU: 1500}},
+		{"ip link add overlay mtu 1450 type veth; ip link set overlay up; ip route add 198.51.100.0/24 dev overlay", localAddr, far,
 			View{Name: "eth0", Up: true, MTU: 1500, Dev: "overlay", DevMTU: 1450}},
-		{"ip link set eth0 mtu 1400 down", here, there, View{Name: "eth0", MTU: 1400}},
+		{"ip link set eth0 mtu 1400 down", localAddr, peerAddr, View{Name: "eth0", MTU: 1400}},
 	} {
 		a.Sh("%s", c.change)
 		if got, err := Inspect(ns, c.from, c.to); err != nil || got != c.want {
@@ -55,8 +55,8 @@ func TestLook(t *testing.T) {
 	}
 }
 
-// TestEcho: a packet that does not fit is not split, and does not keep the others.
-func TestEcho(t *testing.T) {
+// TestPing checks that a packet that exceeds the MTU is not fragmented and does not affect the other packets.
+func TestPing(t *testing.T) {
 	a, b, ns := pair(t)
 	ask := func(to netip.Addr, sizes ...int) (answered []bool) {
 		t.Helper()
@@ -71,18 +71,18 @@ func TestEcho(t *testing.T) {
 		}
 		return answered
 	}
-	for _, to := range []netip.Addr{there, netip.MustParseAddr("2001:db8::2")} {
+	for _, to := range []netip.Addr{peerAddr, netip.MustParseAddr("2001:db8::2")} {
 		if got := ask(to, 64, 1500, 1501); !slices.Equal(got, []bool{true, true, false}) {
 			t.Errorf("%s answers %v", to, got)
 		}
 	}
 	b.Sh("ip link set eth0 mtu 1300")
-	if got := ask(there, 64, 1500); !slices.Equal(got, []bool{true, false}) {
+	if got := ask(peerAddr, 64, 1500); !slices.Equal(got, []bool{true, false}) {
 		t.Errorf("a narrow end answers %v", got)
 	}
 	a.Sh("ip link set eth0 down")
-	if got := ask(there, 64); got[0] {
-		t.Error("an echo was answered by nobody")
+	if got := ask(peerAddr, 64); got[0] {
+		t.Error("got a reply although the interface is down")
 	}
 }
 
@@ -119,7 +119,7 @@ func TestListens(t *testing.T) {
 		}
 	}
 	if _, err := Listens(ns, "sctp", 80); err == nil {
-		t.Error("nobody can tell of sctp, and yet it did")
+		t.Error("got no error for sctp")
 	}
 }
 
@@ -134,7 +134,7 @@ func TestResolve(t *testing.T) {
 		if q.Question[0].Name != "db." {
 			reply.Rcode = dns.RcodeNameError
 		} else if q.Question[0].Qtype == dns.TypeA {
-			reply.Answer = []dns.RR{&dns.A{Hdr: dns.RR_Header{Name: "db.", Rrtype: dns.TypeA, Class: dns.ClassINET}, A: there.AsSlice()}}
+			reply.Answer = []dns.RR{&dns.A{Hdr: dns.RR_Header{Name: "db.", Rrtype: dns.TypeA, Class: dns.ClassINET}, A: peerAddr.AsSlice()}}
 		}
 		_ = w.WriteMsg(reply)
 	})}
@@ -142,21 +142,21 @@ func TestResolve(t *testing.T) {
 	defer func() { _ = server.Shutdown() }()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	if got, err := Resolve(ctx, ns, "db", false); err != nil || !slices.Equal(got, []netip.Addr{there}) {
+	if got, err := Resolve(ctx, ns, "db", false); err != nil || !slices.Equal(got, []netip.Addr{peerAddr}) {
 		t.Errorf("db is %v, %v", got, err)
 	}
 	if got, err := Resolve(ctx, ns, "db", true); err != nil || len(got) > 0 {
 		t.Errorf("db has IPv6: %v, %v", got, err)
 	}
 	if _, err := Resolve(ctx, ns, "nobody", false); err == nil {
-		t.Error("nobody has an address")
+		t.Error("got no error for an unknown name")
 	}
 }
 
-// TestLost: each echo is sent once, so that those which get lost are counted.
-func TestLost(t *testing.T) {
+// TestCountLost checks that each ping is sent only once, so that lost pings are counted.
+func TestCountLost(t *testing.T) {
 	_, b, ns := pair(t)
-	if _, err := Ping(t.Context(), ns, there, 64); err != nil { // they know each other's MAC then
+	if _, err := Ping(t.Context(), ns, peerAddr, 64); err != nil { // resolves the MAC addresses in advance
 		t.Fatal(err)
 	}
 	for _, c := range []struct {
@@ -167,7 +167,7 @@ func TestLost(t *testing.T) {
 		{"nft 'add table ip lossy; add chain ip lossy in { type filter hook input priority 0; }; add rule ip lossy in icmp type echo-request numgen inc mod 10 0 drop'", 10},
 	} {
 		b.Sh("%s", c.change)
-		if lost, err := CountLost(t.Context(), ns, there, 100, time.Second); err != nil || lost != c.want {
+		if lost, err := CountLost(t.Context(), ns, peerAddr, 100, time.Second); err != nil || lost != c.want {
 			t.Errorf("%s: %d lost, %v, want %d", c.change, lost, err, c.want)
 		}
 	}
