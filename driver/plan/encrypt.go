@@ -60,7 +60,9 @@ func overhead(def cluster.Definition, vtep netip.Addr) int {
 // wireGuardMTU returns the MTU of the WireGuard device for an underlay interface with the MTU link. The tunnel
 // addresses are IPv6, so the result is never below the IPv6 minimum. On a smaller underlay, the MTUs of networks and
 // routes keep packets small enough.
-func (w World) wireGuardMTU(link int) int { return max(link-WireGuardOverhead(w.VTEP), leastIPv6) }
+func (input World) wireGuardMTU(link int) int {
+	return max(link-WireGuardOverhead(input.VTEP), minIPv6MTU)
+}
 
 // padding is the multiple to which WireGuard pads packets, up to the MTU of its device (device/send.go in
 // wireguard-go).
@@ -68,17 +70,17 @@ const padding = 16
 
 // maxPacket returns the largest container packet that fits through a path with the MTU path, when it is sent by a host
 // whose underlay interface has the MTU link.
-func (w World) room(def cluster.Definition, path, link int) int {
-	if inside := path - WireGuardOverhead(w.VTEP); intent.Encrypted(def) && inside < w.wireGuardMTU(link) {
+func (input World) maxPacket(def cluster.Definition, path, link int) int {
+	if inside := path - WireGuardOverhead(input.VTEP); intent.Encrypted(def) && inside < input.wireGuardMTU(link) {
 		path -= inside % padding
 	}
-	return path - overhead(def, w.VTEP)
+	return path - overhead(def, input.VTEP)
 }
 
 // wireSize returns the path MTU that is needed for a container packet of the given size that this host sends.
-func (w World) onWire(def cluster.Definition, packet int) int {
-	size := packet + overhead(def, w.VTEP)
-	for size < w.UnderlayMTU() && w.room(def, size, w.UnderlayMTU()) < packet {
+func (input World) wireSize(def cluster.Definition, packet int) int {
+	size := packet + overhead(def, input.VTEP)
+	for size < input.UnderlayMTU() && input.maxPacket(def, size, input.UnderlayMTU()) < packet {
 		size++
 	}
 	return size
@@ -101,15 +103,15 @@ func (s Site) checkEncrypted(n intent.Network) error {
 
 // needsEncryption returns an error if this host supports only encrypted networks. This is the case behind NAT, because
 // other hosts would send unencrypted tunnel packets to the NAT router, which does not know what to do with them.
-func (w World) needsEncryption() error {
-	if !w.Forwarded {
+func (input World) needsEncryption() error {
+	if !input.Forwarded {
 		return nil
 	}
 	const remedy = "create the network with -o encrypt=wireguard on all hosts"
-	if cluster.Relayed(w.VTEP) {
+	if cluster.Relayed(input.VTEP) {
 		return errors.New("this host is behind NAT and cannot accept incoming connections; " + remedy)
 	}
-	return fmt.Errorf("this host is behind NAT with the public address %s; %s", w.VTEP, remedy)
+	return fmt.Errorf("this host is behind NAT with the public address %s; %s", input.VTEP, remedy)
 }
 
 // vtep returns a host's VTEP address in an overlay. This is its underlay address or, if the overlay is encrypted, its
@@ -123,25 +125,25 @@ func (s *Segment) vtep(host cluster.HostID, underlay netip.Addr) netip.Addr {
 
 // addWireGuard adds the WireGuard device if any local network is encrypted, and adds a peer for every other host that
 // has such a device.
-func (plan *Plan) addWireGuard(w World) {
+func (plan *Plan) addWireGuard(input World) {
 	if !slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return intent.Encrypted(s.Def) }) {
 		return
 	}
-	own := cluster.WireGuardAddr(w.Host)
-	end := netip.AddrPortFrom(own, encryptedPort(w.Port))
+	own := cluster.WireGuardAddr(input.Host)
+	end := netip.AddrPortFrom(own, encryptedPort(input.Port))
 	plan.State.Put(
-		kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: w.wireGuardMTU(w.UnderlayMTU()), Port: WireGuardPort(w.Port)},
+		kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: input.wireGuardMTU(input.UnderlayMTU()), Port: WireGuardPort(input.Port)},
 		kernel.Addr{Dev: kernel.WireGuardLink, Prefix: netip.PrefixFrom(own, own.BitLen())},
 		kernel.Route{Dst: cluster.WireGuardNet},
 		kernel.Guard{Rule: kernel.OnlyEncrypted, Tunnel: end}, kernel.Guard{Rule: kernel.NoTrack, Tunnel: end},
 	)
-	if !w.WireGuard.Key.IsZero() && w.HostCutOff == "" {
-		plan.Records = append(plan.Records, cluster.Record{Tunnel: cluster.TunnelEnd{Key: w.WireGuard.Key, Port: WireGuardPort(w.Port)}})
+	if !input.WireGuard.Key.IsZero() && input.HostCutOff == "" {
+		plan.Records = append(plan.Records, cluster.Record{Tunnel: cluster.TunnelEnd{Key: input.WireGuard.Key, Port: WireGuardPort(input.Port)}})
 	}
-	blocks, ready := w.encryptedBlocks(plan.Segments), map[cluster.HostID]bool{}
-	for _, s := range w.Streams {
+	blocks, ready := input.encryptedBlocks(plan.Segments), map[cluster.HostID]bool{}
+	for _, s := range input.Streams {
 		tunnel, vtep := s.Tunnel(), s.Info.VTEP.Unmap()
-		if s.Owner == w.Host || tunnel.Key.IsZero() || !vtep.IsValid() || !w.Admits(s.Owner) || w.HostCutOff != "" {
+		if s.Owner == input.Host || tunnel.Key.IsZero() || !vtep.IsValid() || !input.Admits(s.Owner) || input.HostCutOff != "" {
 			continue
 		}
 		ready[s.Owner] = true
@@ -152,22 +154,22 @@ func (plan *Plan) addWireGuard(w World) {
 		for _, p := range allowed {
 			texts = append(texts, p.String())
 		}
-		met := w.meet(s.Owner, s.Info, tunnel.Port)
-		if met.Nowhere {
-			plan.report(nil, problem.New(problem.NoRelay, problem.Facts{Hosts: w.About(s.Owner)}))
+		endpoint := input.peerEndpointOf(s.Owner, s.Info, tunnel.Port)
+		if endpoint.NoRelay {
+			plan.report(nil, problem.New(problem.NoRelay, problem.Facts{Hosts: input.About(s.Owner)}))
 		}
-		if met.Relay != "" {
-			plan.Relayed[s.Owner] = met.Relay
+		if endpoint.Relay != "" {
+			plan.Relayed[s.Owner] = endpoint.Relay
 		}
 		plan.State.Put(
 			kernel.Peer{
-				Public: tunnel.Key, Secret: pairSecret(w.WireGuard.Secret, w.Host, s.Owner),
-				Endpoint: met.At, KeepAlive: met.Keep, Allowed: strings.Join(texts, ","),
+				Public: tunnel.Key, Secret: pairSecret(input.WireGuard.Secret, input.Host, s.Owner),
+				Endpoint: endpoint.Addr, KeepAlive: endpoint.KeepAlive, Allowed: strings.Join(texts, ","),
 			},
 			kernel.Route{Dst: netip.PrefixFrom(at, at.BitLen()), Dev: kernel.WireGuardLink, Src: own},
 		)
 	}
-	plan.reportUnready(w, ready)
+	plan.reportMissingWireGuard(input, ready)
 }
 
 // pairSecret returns the WireGuard preshared key for two hosts. It cannot be derived without the cluster's secret.
@@ -180,14 +182,14 @@ func pairSecret(secret cluster.WireGuardKey, a, b cluster.HostID) (out kernel.Se
 
 // encryptedBlocks returns, by lease holder, the blocks of the encrypted networks whose packets enter WireGuard without
 // VXLAN encapsulation. These are routed networks and overlays that can use the fast path.
-func (w World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.Prefix {
+func (input World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.Prefix {
 	out := map[cluster.HostID][]netip.Prefix{}
 	for _, s := range segments {
-		if !intent.Encrypted(s.Def) || s.Kind() != intent.Routed && shared(s, segments) || w.Registry == nil {
+		if !intent.Encrypted(s.Def) || s.Kind() != intent.Routed && overlapsOther(s, segments) || input.Registry == nil {
 			continue
 		}
 		for _, pool := range s.Pools {
-			for _, l := range w.Registry.LeasesOf(pool, "") {
+			for _, l := range input.Registry.LeasesOf(pool, "") {
 				out[l.Holder] = append(out[l.Holder], l.Block)
 			}
 		}
@@ -197,28 +199,28 @@ func (w World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.P
 
 // reportMissingWireGuard reports hosts that have an encrypted network but have not published a WireGuard key, although
 // gossip has converged.
-func (plan *Plan) reportUnready(w World, ready map[cluster.HostID]bool) {
+func (plan *Plan) reportMissingWireGuard(input World, ready map[cluster.HostID]bool) {
 	for _, s := range plan.Segments {
-		if !intent.Encrypted(s.Def) || w.Partial {
+		if !intent.Encrypted(s.Def) || input.Partial {
 			continue
 		}
 		for host := range s.holders() {
-			if !ready[host] && w.StateOf(host) == cluster.Alive {
-				plan.report(s.Pools, problem.New(problem.HostKeyless, problem.Facts{Hosts: w.About(host)}))
+			if !ready[host] && input.StateOf(host) == cluster.Alive {
+				plan.report(s.Pools, problem.New(problem.HostKeyless, problem.Facts{Hosts: input.About(host)}))
 			}
 		}
 	}
 }
 
 // addEncryptedPaths routes the blocks of other hosts through the WireGuard device.
-func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
-	for _, l := range s.remoteBlocks(w) {
+func (plan *Plan) addEncryptedPaths(s *Segment, input World) {
+	for _, l := range s.remoteBlocks(input) {
 		to := kernel.Route{Dst: l.Block, Dev: kernel.WireGuardLink, Src: s.hostAddr(l.Block.Addr())}
-		if room := w.room(s.Def, w.pathMTU(l.Holder), w.UnderlayMTU()); room < s.MTU {
+		if room := input.maxPacket(s.Def, input.pathMTU(l.Holder), input.UnderlayMTU()); room < s.MTU {
 			to.MTU = room // makes this host notify containers whose packets are too large
 		}
 		plan.replaceUnreachable(s, to)
-		s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: intent.EncryptWireGuard})
+		s.Paths = append(s.Paths, PathStatus{Host: input.HostName(l.Holder), Block: l.Block, By: intent.EncryptWireGuard})
 	}
 	s.Tunnels = []string{kernel.WireGuardLink}
 }
@@ -228,40 +230,40 @@ func (plan *Plan) addEncryptedPaths(s *Segment, w World) {
 // directly if they are behind the same NAT router.
 
 // peerEndpoint describes where WireGuard sends packets for another host.
-type meeting struct {
-	At      netip.AddrPort // invalid if the other host must initiate
-	Keep    bool           // send keepalives, because a NAT router on the path drops idle mappings
-	Relay   cluster.HostID // the host that forwards the packets, or ""
-	Nowhere bool           // a relay is needed, but none is available
+type peerEndpoint struct {
+	Addr      netip.AddrPort // invalid if the other host must initiate
+	KeepAlive bool           // send keepalives, because a NAT router on the path drops idle mappings
+	Relay     cluster.HostID // the host that forwards the packets, or ""
+	NoRelay   bool           // a relay is needed, but none is available
 }
 
-func (w World) meet(other cluster.HostID, info cluster.HostInfo, port uint16) meeting {
-	own := w.Member(w.Host).Info
+func (input World) peerEndpointOf(other cluster.HostID, info cluster.HostInfo, port uint16) peerEndpoint {
+	own := input.Member(input.Host).Info
 	switch {
 	case !info.Inside.IsValid():
-		return meeting{At: netip.AddrPortFrom(info.VTEP.Unmap(), port), Keep: own.Inside.IsValid()}
+		return peerEndpoint{Addr: netip.AddrPortFrom(info.VTEP.Unmap(), port), KeepAlive: own.Inside.IsValid()}
 	case !own.Inside.IsValid():
-		return meeting{}
+		return peerEndpoint{}
 	case own.Router == info.Router:
-		return meeting{At: netip.AddrPortFrom(info.Inside, port), Keep: true}
+		return peerEndpoint{Addr: netip.AddrPortFrom(info.Inside, port), KeepAlive: true}
 	}
-	relay, ok := cluster.RelayBetween(w.Host, other, w.Members)
+	relay, ok := cluster.RelayBetween(input.Host, other, input.Members)
 	if !ok {
-		return meeting{Nowhere: true}
+		return peerEndpoint{NoRelay: true}
 	}
-	return meeting{At: relay.Address, Keep: true, Relay: relay.ID}
+	return peerEndpoint{Addr: relay.Address, KeepAlive: true, Relay: relay.ID}
 }
 
 // preventLeaks keeps packets for the subnets of encrypted networks from following the host's default route. This could
 // happen if a container loses its interface in such a network and sends through another one, or if the host loses an
 // interface along with its routes. Both an unreachable route and a firewall rule prevent the leak, and either is
 // sufficient. For routed networks, the firewall rule comes from kernel.Pool.Sealed.
-func (plan *Plan) seal(w World) {
+func (plan *Plan) preventLeaks(input World) {
 	for _, s := range plan.Segments {
-		for _, p := range w.sealed(s, plan.Segments) {
+		for _, p := range input.protectedSubnets(s, plan.Segments) {
 			if s.Kind() == intent.Overlay {
 				plan.State.Put(kernel.Guard{Rule: kernel.OnlyInOverlay, Subnet: p})
-				w.isolateBridges(plan.State)
+				input.isolateBridges(plan.State)
 			}
 			plan.addUnreachable(p)
 		}
@@ -270,18 +272,18 @@ func (plan *Plan) seal(w World) {
 
 // protectedSubnets returns the subnets of an encrypted network, minus the addresses that this host must also reach
 // outside the network.
-func (w World) sealed(s *Segment, segments []*Segment) (out []netip.Prefix) {
+func (input World) protectedSubnets(s *Segment, segments []*Segment) (out []netip.Prefix) {
 	routed := intent.HostGateway(s.Def)
 	if !intent.Encrypted(s.Def) || !routed && s.Options.Overlap {
 		return nil
 	}
 	var elsewhere []netip.Prefix
-	for _, h := range w.needed.overlapping(s.Prefixes()) {
+	for _, h := range input.reserved.overlapping(s.Prefixes()) {
 		elsewhere = append(elsewhere, h.Prefix)
 	}
 	if !routed { // the overlay may overlap bridges and other networks, since no check rejects that
-		_, bridges := Uplinks(w.Links, w.VTEP)
-		for _, h := range w.hostSubnets(bridges) {
+		_, bridges := Uplinks(input.Links, input.VTEP)
+		for _, h := range input.hostSubnets(bridges) {
 			elsewhere = append(elsewhere, h.Prefix)
 		}
 		for _, other := range segments {

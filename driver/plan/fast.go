@@ -12,17 +12,17 @@ import (
 // FastLinks returns the interfaces, other than uplinks, on which a network's packets to and from other hosts may bypass
 // the host's network stack. If the network cannot use the fast path, why gives the reason. Both results are empty for a
 // LAN network, whose packets never enter the host's stack.
-func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLink, why string) {
+func (input World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLink, why string) {
 	switch {
 	case s.Kind() == intent.LAN:
 		return nil, ""
 	case s.Options.NoFast:
 		return nil, "fast=off"
-	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay && shared(s, segments):
+	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay && overlapsOther(s, segments):
 		return nil, "its subnet overlaps another network on this host"
 	case intent.Encrypted(s.Def) && s.Kind() == intent.Overlay:
 		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN, Encrypted: s.Prefixes()}, {Dev: kernel.WireGuardLink, Kind: kernel.WireGuard}}, ""
-	case s.Kind() == intent.Overlay && w.VTEP.Is6():
+	case s.Kind() == intent.Overlay && input.VTEP.Is6():
 		return nil, "its tunnels run over IPv6"
 	case s.Kind() == intent.Overlay:
 		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN}}, ""
@@ -40,7 +40,7 @@ func (w World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLi
 
 // overlapsOther reports whether the subnets of s overlap those of another local network. If they do, a packet's
 // addresses do not identify its network.
-func shared(s *Segment, segments []*Segment) bool {
+func overlapsOther(s *Segment, segments []*Segment) bool {
 	return slices.ContainsFunc(segments, func(other *Segment) bool {
 		return other != s && slices.ContainsFunc(other.Prefixes(), func(p netip.Prefix) bool { return slices.ContainsFunc(s.Prefixes(), p.Overlaps) })
 	})
@@ -48,8 +48,8 @@ func shared(s *Segment, segments []*Segment) bool {
 
 // FastUplinks returns the uplinks on which the fast path may send and receive packets. Only Ethernet interfaces have
 // the headers that it needs.
-func (w World) FastUplinks() (links []kernel.FastLink) {
-	uplinks, _ := Uplinks(w.Links, w.VTEP, w.RouterLinks...)
+func (input World) FastUplinks() (links []kernel.FastLink) {
+	uplinks, _ := Uplinks(input.Links, input.VTEP, input.RouterLinks...)
 	for _, l := range uplinks {
 		if l.MAC != (cluster.MAC{}) {
 			links = append(links, kernel.FastLink{Dev: l.Name})
@@ -61,7 +61,7 @@ func (w World) FastUplinks() (links []kernel.FastLink) {
 // FastFlows returns the flows that bypass the host's firewall rules when the given networks use the fast path. For an
 // overlay, these are its tunnels. For other networks, they are all traffic between containers and any address beyond
 // the uplinks. Overlays share their tunnels, so each tunnel is listed once.
-func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows []kernel.Flows) {
+func (input World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows []kernel.Flows) {
 	var tunnels [2]addrSet // VTEPs that are already listed: unencrypted, encrypted
 	for _, s := range segments {
 		var wires []string
@@ -74,7 +74,7 @@ func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows
 				wires = append(wires, l.Dev)
 			}
 		}
-		for _, f := range w.leaving(s, listed) {
+		for _, f := range input.outboundFlows(s, listed) {
 			for _, f.Out = range wires {
 				flows = append(flows, f, f.Back())
 			}
@@ -85,7 +85,7 @@ func (w World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows
 
 // outboundFlows returns the flows from a network to other hosts, without an output interface. It skips the tunnels in
 // listed, and adds the new ones to it.
-func (w World) leaving(s *Segment, listed *addrSet) (flows []kernel.Flows) {
+func (input World) outboundFlows(s *Segment, listed *addrSet) (flows []kernel.Flows) {
 	if s.Kind() == intent.Routed {
 		in := s.Device
 		if s.Def.Mode == intent.ModeRouted {
@@ -96,9 +96,9 @@ func (w World) leaving(s *Segment, listed *addrSet) (flows []kernel.Flows) {
 		}
 		return flows
 	}
-	port, own := w.Port, s.vtep(w.Host, w.VTEP)
+	port, own := input.Port, s.vtep(input.Host, input.VTEP)
 	if intent.Encrypted(s.Def) {
-		port = encryptedPort(w.Port)
+		port = encryptedPort(input.Port)
 	}
 	for _, other := range listed.add(s.remoteVTEPs) {
 		if own.IsValid() && own.BitLen() == other.BitLen() {

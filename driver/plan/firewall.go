@@ -15,16 +15,16 @@ import (
 
 // RoutedNetwork contains what the firewall needs to know about a network that this host routes for.
 type RoutedNetwork struct {
-	Cluster   uint32 // ID of the cluster network
-	Pools     []netip.Prefix
-	Internal  bool
-	NAT       bool // masquerade traffic that leaves the cluster
-	Hosts     bool // masquerade traffic to cluster hosts, even if NAT is false
-	Direct    bool // other hosts send the network's packets without a tunnel
-	Sealed    bool // other hosts send them through WireGuard, and nothing else is accepted
-	Uneven    bool // one host of a pair may tunnel IPv4 while the other sends it directly
-	Announced bool // routers may send IPv4 to the containers through any uplink
-	Elsewhere bool // another host may be the gateway, but replies from ports published here must return through this host
+	Cluster       uint32 // ID of the cluster network
+	Pools         []netip.Prefix
+	Internal      bool
+	NAT           bool // masquerade traffic that leaves the cluster
+	NATToHosts    bool // masquerade traffic to cluster hosts, even if NAT is false
+	Direct        bool // other hosts send the network's packets without a tunnel
+	Encrypted     bool // other hosts send them through WireGuard, and nothing else is accepted
+	Asymmetric    bool // one host of a pair may tunnel IPv4 while the other sends it directly
+	Announced     bool // routers may send IPv4 to the containers through any uplink
+	RemoteGateway bool // another host may be the gateway, but replies from ports published here must return through this host
 	// Gateways are the interfaces that lead to the network's containers: its bridge, or the host ends of the veth
 	// pairs.
 	Gateways []string
@@ -32,41 +32,41 @@ type RoutedNetwork struct {
 	// not checked. A bridge with a tunnel port has no entry, because br_netfilter also shows packets from remote
 	// containers as arriving on that bridge.
 	Sources map[string][]netip.Addr
-	Detours []string               // tunnel devices to other hosts
+	Tunnels []string               // tunnel devices to other hosts
 	Bridge  string                 // set only for overlays
 	Ports   []kernel.PublishedPort // ports that the network's containers publish
 }
 
 // addFirewall adds the firewall rules for the networks that this host routes for.
-func (plan *Plan) addFirewall(w World, in *intent.Intent) {
+func (plan *Plan) addFirewall(input World, in *intent.Intent) {
 	var here []RoutedNetwork
 	for _, s := range plan.Segments {
-		sealed := intent.Encrypted(s.Def) && s.Kind() == intent.Routed
+		encrypted := intent.Encrypted(s.Def) && s.Kind() == intent.Routed
 		if intent.HostGateway(s.Def) {
 			// Packets to a gateway on another host are bridged. br_netfilter passes them through the firewall, which
 			// must not modify them.
-			isGateway := intent.GatewayHost(s.Def) == "" || s.GatewayHost == w.Host
+			isGateway := intent.GatewayHost(s.Def) == "" || s.GatewayHost == input.Host
 			bridge := ""
 			if s.Kind() == intent.Overlay {
 				bridge = s.Announcer
 			}
 			here = append(here, RoutedNetwork{
 				Bridge:  bridge,
-				Cluster: s.Cluster, Pools: s.Prefixes(), NAT: isGateway && !s.Options.NoNAT, Hosts: isGateway && s.Options.NoNAT && s.Kind() != intent.Routed, Internal: s.Options.Internal,
-				Gateways: s.GatewayLinks, Detours: s.Tunnels, Sources: s.Sources, Ports: s.published(in), Elsewhere: intent.GatewayHost(s.Def) != "", Direct: s.Kind() == intent.Routed && !sealed, Sealed: sealed,
-				Uneven: !sealed && len(s.Tunnels) > 0 && slices.ContainsFunc(s.hostAddrs, netip.Addr.Is4), Announced: s.ByBGP() && s.HasFamily(true),
+				Cluster: s.Cluster, Pools: s.Prefixes(), NAT: isGateway && !s.Options.NoNAT, NATToHosts: isGateway && s.Options.NoNAT && s.Kind() != intent.Routed, Internal: s.Options.Internal,
+				Gateways: s.GatewayLinks, Tunnels: s.Tunnels, Sources: s.Sources, Ports: s.published(in), RemoteGateway: intent.GatewayHost(s.Def) != "", Direct: s.Kind() == intent.Routed && !encrypted, Encrypted: encrypted,
+				Asymmetric: !encrypted && len(s.Tunnels) > 0 && slices.ContainsFunc(s.hostAddrs, netip.Addr.Is4), Announced: s.ByBGP() && s.HasFamily(true),
 			})
 		}
 	}
 	plan.forwardToHostLinks(here)
-	w.PlanEgress(here, plan.passages(w), plan.State)
+	input.PlanEgress(here, plan.joinedNetworks(input), plan.State)
 }
 
 // PlanEgress adds the firewall rules for traffic that enters and leaves the local networks. Packets between cluster
 // networks keep their addresses, even if this host has only one of the two networks. Networks are isolated from each
 // other unless joined lists their IDs as a pair. The subnets of LAN networks, and of overlays that use Docker's
 // gateway, count as external because other machines may have addresses in them.
-func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kernel.State) {
+func (input World) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state kernel.State) {
 	if len(here) == 0 {
 		return
 	}
@@ -77,11 +77,11 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 	ipv6, loose, anywhere := false, false, false
 	for _, n := range here {
 		known[n.Cluster], native[n.Cluster] = true, n.Direct
-		loose, anywhere = loose || n.Uneven, anywhere || n.Announced
+		loose, anywhere = loose || n.Asymmetric, anywhere || n.Announced
 		six := slices.ContainsFunc(n.Pools, func(p netip.Prefix) bool { return p.Addr().Is6() })
 		ipv6 = ipv6 || six
 		for _, p := range n.Pools {
-			state.Put(kernel.Pool{Prefix: p, Network: n.Cluster, NAT: n.NAT && !n.Internal, Hosts: n.Hosts && !n.Internal, Internal: n.Internal, Return: n.Elsewhere, Bridge: n.Bridge, Sealed: n.Sealed})
+			state.Put(kernel.Pool{Prefix: p, Network: n.Cluster, NAT: n.NAT && !n.Internal, Hosts: n.NATToHosts && !n.Internal, Internal: n.Internal, Return: n.RemoteGateway, Bridge: n.Bridge, Sealed: n.Encrypted})
 		}
 		for _, dev := range n.Gateways {
 			state.Put(kernel.Gateway{Dev: dev, IPv6: six})
@@ -89,8 +89,8 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 				state.Put(kernel.Source{Dev: dev, IP: ip})
 			}
 		}
-		for _, dev := range n.Detours {
-			up := kernel.Uplink{Dev: dev, IPv6: six, Forward: true, Loose: n.Uneven}
+		for _, dev := range n.Tunnels {
+			up := kernel.Uplink{Dev: dev, IPv6: six, Forward: true, Loose: n.Asymmetric}
 			if other, ok := state[up.Key()].(kernel.Uplink); ok { // all networks share the tunnels to a host
 				up.IPv6, up.Loose = up.IPv6 || other.IPv6, up.Loose || other.Loose
 			}
@@ -103,9 +103,9 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 			state.Put(p)
 		}
 	}
-	if w.Registry != nil {
-		for _, id := range slices.Sorted(maps.Keys(w.Registry.Networks)) {
-			n := w.Registry.Networks[id]
+	if input.Registry != nil {
+		for _, id := range slices.Sorted(maps.Keys(input.Registry.Networks)) {
+			n := input.Registry.Networks[id]
 			if known[n.ID] || !intent.HostGateway(n.Def) && !(intent.Network{Def: n.Def}).L3() {
 				continue
 			}
@@ -117,24 +117,24 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 			}
 		}
 	}
-	for _, p := range passages {
+	for _, p := range joined {
 		a, b := min(p[0], p[1]), max(p[0], p[1])
 		if a != b && known[a] && known[b] {
 			state.Put(kernel.Passage{A: a, B: b, Untracked: !native[a] || !native[b]})
 			loose = loose || native[a] != native[b]
 		}
 	}
-	onLoopback := underlayOnLoopback(w.Links, w.VTEP)
-	w.isolateBridges(state)
-	uplinks, _ := Uplinks(w.Links, w.VTEP, w.RouterLinks...)
+	onLoopback := underlayOnLoopback(input.Links, input.VTEP)
+	input.isolateBridges(state)
+	uplinks, _ := Uplinks(input.Links, input.VTEP, input.RouterLinks...)
 	for _, l := range uplinks {
 		// Neighbors may use a link-local address as their IPv6 next hop.
 		six := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool {
-			return p.Addr().Is6() && (w.Forward || onLoopback || !p.Addr().IsLinkLocalUnicast())
+			return p.Addr().Is6() && (input.Forward || onLoopback || !p.Addr().IsLinkLocalUnicast())
 		})
 		state.Put(kernel.Uplink{
-			Dev: l.Name, IPv6: ipv6 && six, Forward: w.Forward,
-			Loose: loose && (onLoopback || hasAddr(l, w.VTEP)) || anywhere && len(uplinks) > 1,
+			Dev: l.Name, IPv6: ipv6 && six, Forward: input.Forward,
+			Loose: loose && (onLoopback || hasAddr(l, input.VTEP)) || anywhere && len(uplinks) > 1,
 		})
 	}
 	state.Put(forwardRules(state)...)
@@ -142,8 +142,8 @@ func (w World) PlanEgress(here []RoutedNetwork, passages [][2]uint32, state kern
 
 // isolateBridges adds a firewall rule for each third-party container bridge, so that the firewall can recognize traffic
 // from those containers.
-func (w World) isolateBridges(state kernel.State) {
-	_, others := Uplinks(w.Links, w.VTEP)
+func (input World) isolateBridges(state kernel.State) {
+	_, others := Uplinks(input.Links, input.VTEP)
 	for _, l := range others {
 		state.Put(kernel.Guard{Rule: kernel.IsolateBridge, Dev: l.Name})
 	}
@@ -157,15 +157,15 @@ func (w World) isolateBridges(state kernel.State) {
 // for each kind of interface instead. A host_access interface is matched by its full name, because others of its kind
 // may belong to internal networks.
 func forwardRules(state kernel.State) (out []kernel.Object) {
-	begin := len(kernel.Prefix)
+	prefix := len(kernel.Prefix)
 	for k := range state {
 		if strings.HasPrefix(k.Dev, kernel.HostLinkPrefix) {
-			begin = len(kernel.HostLinkPrefix)
+			prefix = len(kernel.HostLinkPrefix)
 		}
 	}
 	alike := func(dev string) string {
-		if strings.HasPrefix(dev, kernel.Prefix) && !strings.HasPrefix(dev, kernel.HostLinkPrefix) && len(dev) > begin {
-			return dev[:begin] + "+"
+		if strings.HasPrefix(dev, kernel.Prefix) && !strings.HasPrefix(dev, kernel.HostLinkPrefix) && len(dev) > prefix {
+			return dev[:prefix] + "+"
 		}
 		return dev
 	}
@@ -228,8 +228,8 @@ func hasAddr(l kernel.Device, underlay netip.Addr) bool {
 
 // joinedNetworks returns the pairs of cluster network IDs that route_to joins. It reports a problem for each local
 // network whose route_to cannot take effect.
-func (plan *Plan) passages(w World) (out [][2]uint32) {
-	if w.Registry == nil {
+func (plan *Plan) joinedNetworks(input World) (out [][2]uint32) {
+	if input.Registry == nil {
 		return nil
 	}
 	here := map[uint32]*Segment{}
@@ -237,14 +237,14 @@ func (plan *Plan) passages(w World) (out [][2]uint32) {
 		here[s.Cluster] = s
 	}
 	lacks := func(s *Segment, other cluster.Network) {
-		if s.GatewayHost == w.Host || len(s.Local) > 0 {
+		if s.GatewayHost == input.Host || len(s.Local) > 0 {
 			plan.report(s.Pools, problem.New(problem.RouteToAbsent, problem.Facts{Address: intent.PoolText(other.Pools)}))
 		}
 	}
-	for _, id := range slices.Sorted(maps.Keys(w.Registry.Networks)) {
-		from := w.Registry.Networks[id]
+	for _, id := range slices.Sorted(maps.Keys(input.Registry.Networks)) {
+		from := input.Registry.Networks[id]
 		for _, p := range intent.SplitPrefixes(from.Def.RouteTo) {
-			to, known := w.subnet(cluster.PoolKey{Space: from.Pools[0].Space, Prefix: p})
+			to, known := input.subnet(cluster.PoolKey{Space: from.Pools[0].Space, Prefix: p})
 			a, b := here[from.ID], here[to.ID]
 			switch {
 			case !known && a != nil:
@@ -294,13 +294,13 @@ func (c Cluster) subnet(p cluster.PoolKey) (cluster.Network, bool) {
 
 // CheckJoinedNetworks returns an error if a container would be connected to both an internal network and a network that
 // route_to joins with it. Docker also rejects this, but without an explanation.
-func (w World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string) error {
+func (input World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string) error {
 	for _, e := range in.Endpoints {
 		other := in.Networks[e.Network]
 		if e.Sandbox != sandbox || !(n.Options.Internal || other.Options.Internal) {
 			continue
 		}
-		for _, p := range w.joinedSubnets(n) {
+		for _, p := range input.joinedSubnets(n) {
 			if intent.HostGateway(n.Def) && intent.HostGateway(other.Def) && slices.Contains(other.Prefixes(), p) {
 				return fmt.Errorf("the container is already in network %s, which route_to joins with %s, and one of the two is internal; connect the container to only one of them", intent.PoolText(other.Pools), intent.PoolText(n.Pools))
 			}
@@ -311,22 +311,22 @@ func (w World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string
 
 // usesPlaintextTunnels reports whether a network uses unencrypted tunnels, in which hosts are identified only by their
 // addresses.
-func clearTunnels(def cluster.Definition) bool {
+func usesPlaintextTunnels(def cluster.Definition) bool {
 	return !intent.Encrypted(def) && (intent.UsesVXLAN(def) || def.Fallback == "ipip" || def.Fallback == "gre")
 }
 
 // guardTunnels accepts unencrypted tunnel packets only from cluster hosts that use such tunnels themselves. The other
 // hosts lack the rules that stop their containers from sending packets into the tunnels.
-func (plan *Plan) guardTunnels(w World) {
-	end := netip.AddrPortFrom(w.VTEP, w.Port)
+func (plan *Plan) guardTunnels(input World) {
+	end := netip.AddrPortFrom(input.VTEP, input.Port)
 	plan.State.Put(kernel.Guard{Rule: kernel.NoTrack, Tunnel: end}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: end})
-	w.isolateBridges(plan.State)
+	input.isolateBridges(plan.State)
 	var idle map[cluster.HostID]bool
 	if !plan.keepsVXLAN() { // if an unknown network is kept, any host may have it
-		idle = w.withoutTunnels(plan.Segments)
+		idle = input.withoutTunnels(plan.Segments)
 	}
-	vteps, _ := w.vtepsBut(idle)
-	all, _ := w.vteps()
+	vteps, _ := input.vtepsExcept(idle)
+	all, _ := input.vteps()
 	noNAT := slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.Options.NoNAT && s.Kind() == intent.Overlay })
 	for vtep := range all {
 		if vteps[vtep] {
@@ -339,17 +339,17 @@ func (plan *Plan) guardTunnels(w World) {
 
 // withoutTunnels returns the hosts that, according to both the cluster state and gossip, have no network with
 // unencrypted tunnels.
-func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
-	if w.Registry == nil {
+func (input World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
+	if input.Registry == nil {
 		return nil
 	}
-	idle := slices.Collect(maps.Keys(w.Registry.Hosts))
+	idle := slices.Collect(maps.Keys(input.Registry.Hosts))
 	tunnels := map[uint32]bool{0: false} // by network ID; records that belong to no network have ID 0
 	for _, s := range here {
-		tunnels[s.Cluster] = clearTunnels(s.Def)
+		tunnels[s.Cluster] = usesPlaintextTunnels(s.Def)
 	}
-	for _, n := range w.Registry.Networks {
-		if tunnels[n.ID] = tunnels[n.ID] || clearTunnels(n.Def); tunnels[n.ID] {
+	for _, n := range input.Registry.Networks {
+		if tunnels[n.ID] = tunnels[n.ID] || usesPlaintextTunnels(n.Def); tunnels[n.ID] {
 			idle = slices.DeleteFunc(idle, n.HeldBy)
 		}
 	}
@@ -357,7 +357,7 @@ func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 	for _, id := range idle {
 		out[id] = true
 	}
-	for _, s := range w.Streams {
+	for _, s := range input.Streams {
 		if !out[s.Owner] {
 			continue
 		}
@@ -373,7 +373,7 @@ func (w World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 // guardExternalVTEPs blocks local containers from sending directly to the known VTEPs of a network with external VTEPs.
 // It adds no rules if one of the VTEPs is on a local bridge, as a virtual machine would be, because the firewall would
 // mistake that VTEP for a container.
-func (plan *Plan) guardOpenVTEPs(s *Segment, w World, parent Parent) {
+func (plan *Plan) guardExternalVTEPs(s *Segment, input World, parent Parent) {
 	device, ok := parent.vxlan()
 	if !ok {
 		return
@@ -382,13 +382,13 @@ func (plan *Plan) guardOpenVTEPs(s *Segment, w World, parent Parent) {
 	for _, p := range s.Remotes {
 		all = append(all, p.Vtep)
 	}
-	_, bridges := Uplinks(w.Links, w.VTEP)
+	_, bridges := Uplinks(input.Links, input.VTEP)
 	for _, l := range bridges {
 		if slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return slices.ContainsFunc(all, p.Contains) }) {
 			return
 		}
 	}
-	w.isolateBridges(plan.State)
+	input.isolateBridges(plan.State)
 	for _, a := range all {
 		if a.IsValid() {
 			plan.State.Put(kernel.Guard{Rule: kernel.NoContainers, Tunnel: netip.AddrPortFrom(a, device.Port)})

@@ -32,7 +32,7 @@ type hostSubnet struct {
 
 // hostSubnets returns the subnets of the given interfaces, followed by the addresses of neighbors and other hosts that
 // are outside those subnets.
-func (w World) hostSubnets(links []kernel.Device) []hostSubnet {
+func (input World) hostSubnets(links []kernel.Device) []hostSubnet {
 	near := []hostSubnet{}
 	for _, l := range links {
 		for _, p := range l.Addrs {
@@ -48,14 +48,14 @@ func (w World) hostSubnets(links []kernel.Device) []hostSubnet {
 			out = append(out, h)
 		}
 	}
-	for _, r := range w.OtherRoutes { // in some clouds, the router is outside the host's subnets
+	for _, r := range input.OtherRoutes { // in some clouds, the router is outside the host's subnets
 		if r.Dst.IsSingleIP() && !r.Via.IsValid() && slices.ContainsFunc(links, func(l kernel.Device) bool { return l.Name == r.Dev }) {
 			add(r.Dst.Addr(), hostSubnet{link: r.Dev})
 		}
 	}
-	for _, host := range w.OtherHosts() {
-		add(w.VtepOf(host), hostSubnet{host: host})
-		add(w.Member(host).Info.Far6, hostSubnet{host: host})
+	for _, host := range input.OtherHosts() {
+		add(input.VtepOf(host), hostSubnet{host: host})
+		add(input.Member(host).Info.Far6, hostSubnet{host: host})
 	}
 	return out
 }
@@ -63,20 +63,20 @@ func (w World) hostSubnets(links []kernel.Device) []hostSubnet {
 // reservedIn returns the reserved host subnets that overlap a network, if this host routes the network's entire
 // subnets. With ipvlan in l3 mode, the host routes only the blocks of other hosts, and the user must keep LAN addresses
 // out of those blocks with --ip-range.
-func (w World) neededOf(n intent.Network) (out []hostSubnet) {
+func (input World) reservedIn(n intent.Network) (out []hostSubnet) {
 	if !intent.HostGateway(n.Def) {
 		return nil
 	}
-	return w.overlapped(n)
+	return input.overlappingReserved(n)
 }
 
 // overlappingReserved returns the reserved host subnets that overlap the subnets of n.
-func (w World) overlapped(n intent.Network) []hostSubnet {
-	if w.needed.all == nil {
-		uplinks, _ := Uplinks(w.Links, w.VTEP)
-		w.needed = indexSubnets(w.hostSubnets(uplinks))
+func (input World) overlappingReserved(n intent.Network) []hostSubnet {
+	if input.reserved.all == nil {
+		uplinks, _ := Uplinks(input.Links, input.VTEP)
+		input.reserved = indexSubnets(input.hostSubnets(uplinks))
 	}
-	return w.needed.overlapping(n.Prefixes())
+	return input.reserved.overlapping(n.Prefixes())
 }
 
 func (c Cluster) hostSubnetText(h hostSubnet) string {
@@ -87,7 +87,7 @@ func (c Cluster) hostSubnetText(h hostSubnet) string {
 }
 
 // reservedText is a shorter form of hostSubnetText for use in problems.
-func (c Cluster) neededText(h hostSubnet) string {
+func (c Cluster) reservedText(h hostSubnet) string {
 	if h.link != "" {
 		return c.hostSubnetText(h)
 	}
@@ -96,25 +96,25 @@ func (c Cluster) neededText(h hostSubnet) string {
 
 // reportOverlap reports a problem if the host reserves part of a network's subnets, or if the network hides a host
 // subnet from its containers.
-func (plan *Plan) reportOverlap(w World, n intent.Merged) {
+func (plan *Plan) reportOverlap(input World, n intent.Merged) {
 	if n.ByDocker() && !n.Options.Overlap && len(n.DockerIDs) > 0 {
-		for _, h := range w.overlapped(n.Network) {
-			plan.report(n.Pools, problem.New(problem.SubnetHidden, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": w.neededText(h)}}))
+		for _, h := range input.overlappingReserved(n.Network) {
+			plan.report(n.Pools, problem.New(problem.SubnetHidden, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": input.reservedText(h)}}))
 		}
 	}
-	for _, h := range w.neededOf(n.Network) {
-		plan.report(n.Pools, problem.New(problem.SubnetNeeded, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": w.neededText(h)}}))
+	for _, h := range input.reservedIn(n.Network) {
+		plan.report(n.Pools, problem.New(problem.SubnetNeeded, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": input.reservedText(h)}}))
 	}
 }
 
 // reservedConflict returns the reserved host subnet that contains an address of the endpoint, in which case the
 // endpoint must be fenced. It applies only to routed networks. Containers in an overlay reach each other despite the
 // overlap, and containers in a LAN need no route on the host.
-func (w World) takenBy(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
+func (input World) reservedConflict(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
 	if n.Kind() != intent.Routed {
 		return hostSubnet{}, false
 	}
-	needed := w.neededOf(n)
+	needed := input.reservedIn(n)
 	i := slices.IndexFunc(needed, func(h hostSubnet) bool { return slices.ContainsFunc(e.IPs(), h.Contains) })
 	if i < 0 {
 		return hostSubnet{}, false
@@ -123,16 +123,16 @@ func (w World) takenBy(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
 }
 
 // CheckReserved returns an error if the endpoint has an address that the host itself must be able to reach.
-func (w World) CheckServed(n intent.Network, e intent.Endpoint) error {
-	if h, taken := w.takenBy(n, e); taken {
-		return fmt.Errorf("the endpoint's address is in %s, which this host needs to reach; remove the network on all hosts and create it with another --subnet", w.hostSubnetText(h))
+func (input World) CheckServed(n intent.Network, e intent.Endpoint) error {
+	if h, taken := input.reservedConflict(n, e); taken {
+		return fmt.Errorf("the endpoint's address is in %s, which this host needs to reach; remove the network on all hosts and create it with another --subnet", input.hostSubnetText(h))
 	}
 	return nil
 }
 
 // checkSubnets returns an error if the network's subnets overlap a host subnet or a third-party route.
 func (s Site) checkSubnets(n intent.Network) error {
-	if s.has(n) || !n.HostRoutes() {
+	if s.hasNetwork(n) || !n.HostRoutes() {
 		return nil
 	}
 	others := slices.DeleteFunc(slices.Clone(s.Links), func(l kernel.Device) bool { return l.Ours })
@@ -160,8 +160,8 @@ func (s Site) checkSubnets(n intent.Network) error {
 // checkShadowed returns an error if a new overlay would hide from its containers something that this host can reach:
 // its neighbors, or the entire destination of a route, such as a VPN route. A network that already exists in the
 // cluster is accepted, and reportOverlap reports the overlap instead.
-func (s Site) checkHidden(n intent.Network) error {
-	if !n.ByDocker() || n.Options.Overlap || s.has(n) {
+func (s Site) checkShadowed(n intent.Network) error {
+	if !n.ByDocker() || n.Options.Overlap || s.hasNetwork(n) {
 		return nil
 	}
 	if s.Registry != nil {
@@ -172,7 +172,7 @@ func (s Site) checkHidden(n intent.Network) error {
 	refuse := func(p netip.Prefix, what string) error {
 		return fmt.Errorf("subnet %s overlaps %s, which the network's containers could not reach; choose another --subnet, or add -o overlap=on if they do not need to reach it", p, what)
 	}
-	if hidden := s.overlapped(n); len(hidden) > 0 {
+	if hidden := s.overlappingReserved(n); len(hidden) > 0 {
 		return refuse(overlapping(n, hidden[0].Prefix), s.hostSubnetText(hidden[0]))
 	}
 	_, engines := Uplinks(s.Links, s.VTEP)
@@ -196,7 +196,7 @@ func overlapping(n intent.Network, with netip.Prefix) netip.Prefix {
 
 // excludeReserved removes the reserved host subnets from the planned routes, addresses and firewall rules. This
 // includes the rules for networks that only other hosts have.
-func (plan *Plan) spareHost(w World) {
+func (plan *Plan) excludeReserved(input World) {
 	var subnets, routed []netip.Prefix // routed contains the subnets that this host routes entirely
 	for _, s := range plan.Segments {
 		subnets = append(subnets, s.Prefixes()...)
@@ -204,13 +204,13 @@ func (plan *Plan) spareHost(w World) {
 			routed = append(routed, s.Prefixes()...)
 		}
 	}
-	if w.Registry != nil {
-		for _, n := range w.Registry.Networks {
+	if input.Registry != nil {
+		for _, n := range input.Registry.Networks {
 			subnets = append(subnets, intent.Network{Pools: n.Pools}.Prefixes()...)
 		}
 	}
 	var needed []netip.Prefix
-	for _, h := range w.needed.overlapping(subnets) {
+	for _, h := range input.reserved.overlapping(subnets) {
 		needed = append(needed, h.Prefix)
 	}
 	if len(needed) == 0 {
@@ -276,7 +276,7 @@ func without(p netip.Prefix, others []netip.Prefix) []netip.Prefix {
 // FirewallPackets returns sample packets that the host's firewall must accept. There is one container packet for each
 // path and pool, and there are tunnel packets that arrive from other hosts on the interface named underlay. A host
 // replies directly to packets from an overlay, and has a route to an overlay only if hosts are its gateways.
-func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kernel.Packet) {
+func (input World) FirewallPackets(segments []*Segment, underlay string) (out []kernel.Packet) {
 	overlay := map[netip.Prefix]bool{} // for each subnet that this host has a route to, whether it is an overlay
 	for _, s := range segments {
 		if intent.HostGateway(s.Def) {
@@ -301,7 +301,7 @@ func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kern
 		}
 		var joined []netip.Prefix
 		if intent.HostGateway(s.Def) {
-			joined = w.joinedSubnets(s.Network)
+			joined = input.joinedSubnets(s.Network)
 		}
 		for _, p := range s.Prefixes() {
 			for _, link := range links {
@@ -324,18 +324,18 @@ func (w World) FirewallPackets(segments []*Segment, underlay string) (out []kern
 	ports := map[uint16]bool{}
 	for _, s := range segments {
 		if intent.Encrypted(s.Def) {
-			ports[WireGuardPort(w.Port)] = true
+			ports[WireGuardPort(input.Port)] = true
 		} else if intent.UsesVXLAN(s.Def) {
-			ports[w.Port] = true
+			ports[input.Port] = true
 		}
 	}
-	vteps, _ := w.vteps()
+	vteps, _ := input.vteps()
 	for _, port := range slices.Sorted(maps.Keys(ports)) {
 		for _, vtep := range slices.SortedFunc(maps.Keys(vteps), netip.Addr.Compare) {
-			if cluster.Relayed(vtep) || cluster.Relayed(w.VTEP) {
+			if cluster.Relayed(vtep) || cluster.Relayed(input.VTEP) {
 				continue // the source address of relayed packets is unknown
 			}
-			out = append(out, kernel.Packet{In: underlay, Src: vtep, Dst: w.VTEP, Port: port})
+			out = append(out, kernel.Packet{In: underlay, Src: vtep, Dst: input.VTEP, Port: port})
 		}
 	}
 	return out

@@ -20,14 +20,14 @@ import (
 // until it confirms that its containers are fenced.
 
 // defineLAN implements Mode.Define for the LAN modes.
-func defineLAN(n intent.Network, w World) cluster.Definition {
+func defineLAN(n intent.Network, input World) cluster.Definition {
 	o := n.Options
 	if o.HasOthers() && o.UnderlayMTU != 0 {
-		o.UnderlayMTU -= vxlanOverhead(w.VTEP)
+		o.UnderlayMTU -= vxlanOverhead(input.VTEP)
 	}
 	return cluster.Definition{
 		Mode: o.Mode, MTU: cmp.Or(o.MTU, o.UnderlayMTU), Encrypt: "off",
-		Submode: cmp.Or(o.MacvlanMode, o.IPvlanMode), Flag: o.IPvlanFlag, VLAN: cmp.Or(o.OthersVXLAN(), w.VLANOf(w.ParentOf(n))),
+		Submode: cmp.Or(o.MacvlanMode, o.IPvlanMode), Flag: o.IPvlanFlag, VLAN: cmp.Or(o.OthersVXLAN(), input.VLANOf(input.ParentOf(n))),
 	}
 }
 
@@ -37,7 +37,7 @@ func checkLAN(n intent.Network, s Site) error {
 	if n.Options.Parent == "" && !n.Options.Internal {
 		return fmt.Errorf("mode %s needs a parent interface; set -o parent= to %s, or use --internal for a network that is local to this host", n.Def.Mode, s.SuggestParent())
 	}
-	if f := s.ParentConflict(n, parent, s.Networks, !s.has(n)); f != nil {
+	if f := s.ParentConflict(n, parent, s.Networks, !s.hasNetwork(n)); f != nil {
 		return f
 	}
 	if f := checkVTEPs(n, parent); f != nil {
@@ -54,22 +54,22 @@ func checkLAN(n intent.Network, s Site) error {
 		return fmt.Errorf("%smtu=%d exceeds the MTU of parent %s, which is %d; use -o mtu=%d or less, or %s", who, n.Def.MTU, parent.Link, parent.Device.MTU, parent.Device.MTU, drop)
 	}
 	if parent.withoutIPv6(n) {
-		return fmt.Errorf("parent %s has an MTU of %d, but IPv6 needs %d; raise the MTU of %s, or omit the IPv6 subnet", parent.Link, parent.Device.MTU, leastIPv6, parent.Base)
+		return fmt.Errorf("parent %s has an MTU of %d, but IPv6 needs %d; raise the MTU of %s, or omit the IPv6 subnet", parent.Link, parent.Device.MTU, minIPv6MTU, parent.Base)
 	}
-	if mtu := n.Def.MTU; n.HasFamily(false) && mtu > 0 && mtu < leastIPv6 {
+	if mtu := n.Def.MTU; n.HasFamily(false) && mtu > 0 && mtu < minIPv6MTU {
 		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280; use -o mtu=1280 or more, or omit the IPv6 subnet", who, mtu)
 	}
 	// Check kernel support last, because loading a module does not help if the host's network configuration is wrong.
-	for _, o := range parent.Made {
-		if l, is := o.(kernel.Link); is && !parent.Alone {
+	for _, o := range parent.Created {
+		if l, is := o.(kernel.Link); is && !parent.Isolated {
 			if _, made := s.Link(l.Name); !made {
-				if err := s.checkMakes(l.Kind); err != nil {
+				if err := s.checkSupported(l.Kind); err != nil {
 					return err
 				}
 			}
 		}
 	}
-	return s.checkMakes(intent.ParentUseOf(n.Def).Kind)
+	return s.checkSupported(intent.ParentUseOf(n.Def).Kind)
 }
 
 // CheckAgreed returns an error if the definition that this host requests for a LAN network differs from the definition
@@ -94,50 +94,50 @@ func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) err
 // addLAN does the planning that is common to the LAN modes. link returns the mode-specific part of an endpoint's
 // interface. Conditions that would reject the network at creation are reported as problems here. The network is then
 // left unchanged, and new interfaces are not created until the problem is resolved.
-func (plan *Plan) addLAN(s *Segment, w World, link func(intent.Endpoint) kernel.Link) {
-	parent := w.ParentOf(s.Network)
+func (plan *Plan) addLAN(s *Segment, input World, link func(intent.Endpoint) kernel.Link) {
+	parent := input.ParentOf(s.Network)
 	s.Device = parent.Link
 	plan.WatchLinks = append(plan.WatchLinks, parent.Watch...)
 	s.MTU = cmp.Or(parent.Device.MTU, s.Def.MTU, 1500)
 	if s.Def.MTU > 0 {
 		s.MTU = min(s.MTU, s.Def.MTU)
 	}
-	unfit := w.ParentConflict(s.Network, parent, s.earlier, false)
-	if unfit != nil {
-		plan.report(s.Pools, unfit.Problem(s.Network))
+	parentFault := input.ParentConflict(s.Network, parent, s.earlier, false)
+	if parentFault != nil {
+		plan.report(s.Pools, parentFault.Problem(s.Network))
 	}
 	for _, p := range parent.warnings(s.Network) {
 		plan.report(s.Pools, p)
 	}
-	for _, o := range parent.Made {
+	for _, o := range parent.Created {
 		dev := o.Key().Dev
-		_, made := w.Link(dev)
+		_, made := input.Link(dev)
 		if _, taken := plan.State[o.Key()]; !taken && (made || parent.Fault == nil) {
 			plan.State.Put(o)
 			plan.Devices[dev] = s
 		}
 	}
 	plan.addVTEPs(s, parent)
-	plan.guardOpenVTEPs(s, w, parent)
+	plan.guardExternalVTEPs(s, input, parent)
 	for _, e := range s.Endpoints {
 		l := link(e)
 		l.Name, l.Ownership, l.Parent, l.MTU = e.LinkName(), kernel.HandedOver, parent.Link, s.mtuOf(e)
-		l.Down = s.CutOff[e.ID] || w.HostCutOff != "" && !parent.Alone
+		l.Down = s.CutOff[e.ID] || input.HostCutOff != "" && !parent.Isolated
 		h := kernel.Interface{Link: l, Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: s.LANRoutes(e)}
 		plan.State.Put(h.Link)
 		plan.Devices[h.Link.Name] = s
-		plan.addInterface(e, Interface{Interface: h, Fault: unfit, InLAN: true, InPlace: parent.hasInterface(e), ParentIndex: parent.Device.Index})
+		plan.addInterface(e, Interface{Interface: h, Fault: parentFault, InLAN: true, InPlace: parent.hasInterface(e), ParentIndex: parent.Device.Index})
 	}
-	if unfit == nil {
-		if parent.Device.Up && !parent.Alone && w.HostCutOff == "" && !s.L3() {
+	if parentFault == nil {
+		if parent.Device.Up && !parent.Isolated && input.HostCutOff == "" && !s.L3() {
 			s.Announcer = parent.Link
 		}
-		plan.addHostAccess(s, w, parent, link)
+		plan.addHostAccess(s, input, parent, link)
 	} else {
 		// Keep the existing interfaces, because the parent may only have been renamed.
 		host := HostLink(s.Pools)
 		for _, name := range append(slices.Clone(parent.Watch), host) {
-			dev, ok := w.Link(name)
+			dev, ok := input.Link(name)
 			if _, planned := plan.State[kernel.Link{Name: name}.Key()]; ok && !planned && dev.Ours && (dev.Kind == kernel.VLAN || dev.Kind == kernel.VXLAN || name == host) {
 				plan.KeepLinks[name] = true
 			}
@@ -158,9 +158,9 @@ func (parent Parent) hasInterface(e intent.Endpoint) bool {
 // macvlan is the mode that gives each container its own MAC in the parent's LAN.
 var macvlan = Mode{Name: intent.ModeMacvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addMacvlan}
 
-func (plan *Plan) addMacvlan(s *Segment, w World) {
+func (plan *Plan) addMacvlan(s *Segment, input World) {
 	use := intent.ParentUseOf(s.Def)
-	plan.addLAN(s, w, func(e intent.Endpoint) kernel.Link {
+	plan.addLAN(s, input, func(e intent.Endpoint) kernel.Link {
 		link := kernel.Link{Kind: kernel.Macvlan, Mode: use.Mode, MAC: e.MAC, BCQueue: s.Options.BCQueue}
 		if use.Mode == "source" {
 			link.Sources = s.sources(e)
@@ -205,13 +205,13 @@ func CheckExclusive(in *intent.Intent, n intent.Network, e intent.Endpoint) erro
 
 // CheckMAC returns an error if the user requested a MAC address that cannot be used because containers have the MAC of
 // their parent.
-func (w World) CheckMAC(n intent.Network, asked cluster.MAC) error {
-	kin := intent.ParentUseOf(n.Def)
+func (input World) CheckMAC(n intent.Network, asked cluster.MAC) error {
+	use := intent.ParentUseOf(n.Def)
 	switch {
-	case kin.Kind == kernel.IPvlan:
+	case use.Kind == kernel.IPvlan:
 		return fmt.Errorf("cannot set MAC address %s: all containers of an ipvlan network share the MAC address of parent %s; omit --mac-address, or use mode macvlan", asked, n.Options.Parent)
-	case w.ParentOf(n).Device.MAC != asked:
-		return fmt.Errorf("cannot set MAC address %s: macvlan_mode=passthru gives the container the MAC address of parent %s (%s); omit --mac-address", asked, n.Options.Parent, w.ParentOf(n).Device.MAC)
+	case input.ParentOf(n).Device.MAC != asked:
+		return fmt.Errorf("cannot set MAC address %s: macvlan_mode=passthru gives the container the MAC address of parent %s (%s); omit --mac-address", asked, n.Options.Parent, input.ParentOf(n).Device.MAC)
 	}
 	return nil
 }
@@ -220,62 +220,62 @@ func (w World) CheckMAC(n intent.Network, asked cluster.MAC) error {
 // frames; in l3 and l3s mode this host routes their packets.
 var ipvlan = Mode{Name: intent.ModeIPvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addIPvlan}
 
-func (plan *Plan) addIPvlan(s *Segment, w World) {
+func (plan *Plan) addIPvlan(s *Segment, input World) {
 	use := intent.ParentUseOf(s.Def)
-	plan.addLAN(s, w, func(intent.Endpoint) kernel.Link {
+	plan.addLAN(s, input, func(intent.Endpoint) kernel.Link {
 		return kernel.Link{Kind: kernel.IPvlan, Mode: use.Mode, Flag: use.Flag}
 	})
-	if parent := w.ParentOf(s.Network); s.L3() && !s.Options.Internal && (parent.Device.Up || parent.Fault != nil) && !parent.Alone && w.HostCutOff == "" {
-		plan.addBlockRoutes(s, w, parent)
+	if parent := input.ParentOf(s.Network); s.L3() && !s.Options.Internal && (parent.Device.Up || parent.Fault != nil) && !parent.Isolated && input.HostCutOff == "" {
+		plan.addBlockRoutes(s, input, parent)
 	}
 }
 
 // addBlockRoutes adds routes to the blocks of other hosts. The kernel sends container packets only through the parent,
 // so each host must be in the parent's LAN or behind a router in that LAN. A missing parent may only have been renamed,
 // so routes through any interface are accepted while it is missing.
-func (plan *Plan) addBlockRoutes(s *Segment, w World, parent Parent) {
-	if w.Registry == nil {
+func (plan *Plan) addBlockRoutes(s *Segment, input World, parent Parent) {
+	if input.Registry == nil {
 		return
 	}
 	link := parent.Link
 	if parent.Fault != nil {
 		link = ""
 	}
-	away := map[cluster.HostID]string{} // why each host is unreachable
+	unreachable := map[cluster.HostID]string{} // why each host is unreachable
 	for _, pool := range s.Pools {
-		for _, l := range w.Registry.LeasesOf(pool, "") {
-			if l.Holder == w.Host || !w.Admits(l.Holder) {
+		for _, l := range input.Registry.LeasesOf(pool, "") {
+			if l.Holder == input.Host || !input.Admits(l.Holder) {
 				continue
 			}
-			via := w.VtepOf(l.Holder)
-			dev := w.onLink(via, link)
-			path := w.Paths[Target{Host: l.Holder, V4: l.Block.Addr().Is4()}]
+			via := input.VtepOf(l.Holder)
+			dev := input.onLink(via, link)
+			path := input.Paths[Target{Host: l.Holder, V4: l.Block.Addr().Is4()}]
 			switch {
 			case s.ByBGP() && path.Via.IsValid() && (path.Dev == link || link == ""):
 				via, dev = path.Via, path.Dev
 			case via.IsValid() && via.Is4() != l.Block.Addr().Is4():
-				away[l.Holder] = fmt.Sprintf("%s is not in the same address family as %s", via, pool)
+				unreachable[l.Holder] = fmt.Sprintf("%s is not in the same address family as %s", via, pool)
 				continue
 			case dev == "" && parent.Fault != nil:
 				continue
 			case dev == "":
-				away[l.Holder] = fmt.Sprintf("%s is not in a subnet of parent %s", addrText(via), link)
+				unreachable[l.Holder] = fmt.Sprintf("%s is not in a subnet of parent %s", addrText(via), link)
 				continue
 			}
-			plan.route(s, kernel.Route{Dst: l.Block, Via: via, Dev: dev})
+			plan.addRoute(s, kernel.Route{Dst: l.Block, Via: via, Dev: dev})
 		}
 	}
 	holders := s.holders()
-	maps.DeleteFunc(away, func(host cluster.HostID, _ string) bool { return !holders[host] })
-	for _, host := range slices.SortedFunc(maps.Keys(away), func(a, b cluster.HostID) int { return cmp.Compare(w.HostName(a), w.HostName(b)) }) {
-		plan.report(s.Pools, problem.New(problem.Unrouted, problem.Facts{Hosts: w.About(host), Seen: away[host]}))
+	maps.DeleteFunc(unreachable, func(host cluster.HostID, _ string) bool { return !holders[host] })
+	for _, host := range slices.SortedFunc(maps.Keys(unreachable), func(a, b cluster.HostID) int { return cmp.Compare(input.HostName(a), input.HostName(b)) }) {
+		plan.report(s.Pools, problem.New(problem.Unrouted, problem.Facts{Hosts: input.About(host), Seen: unreachable[host]}))
 	}
 }
 
 // addHostAccess implements host_access=on. It gives the host its own interface in the LAN network, with a route to each
 // local container. The interface is needed because the kernel does not pass frames between a parent and its macvlan or
 // ipvlan children.
-func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(intent.Endpoint) kernel.Link) {
+func (plan *Plan) addHostAccess(s *Segment, input World, parent Parent, link func(intent.Endpoint) kernel.Link) {
 	if !s.Options.HostAccess {
 		return
 	}
@@ -284,7 +284,7 @@ func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(in
 		return
 	}
 	name := HostLink(s.Pools)
-	host := link(intent.Endpoint{MAC: intent.DeriveMAC(w.Host, name)})
+	host := link(intent.Endpoint{MAC: intent.DeriveMAC(input.Host, name)})
 	host.Name, host.Parent, host.MTU, host.Down = name, parent.Link, s.MTU, !parent.Device.Up
 	plan.State.Put(host)
 	plan.Devices[host.Name] = s
@@ -292,12 +292,12 @@ func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(in
 	if host.Down { // the kernel rejects routes through a down interface, and removes its IPv6 addresses
 		return
 	}
-	own := plan.leasedHostAddrs(s, w)
+	own := plan.leasedHostAddrs(s, input)
 	for _, a := range own {
-		plan.address(host.Name, a)
+		plan.addAddress(host.Name, a)
 		for _, p := range s.Prefixes() {
 			if s.Options.HasOthers() && p.Contains(a) { // the host has no other route into a VXLAN, unlike a physical LAN
-				plan.route(s, kernel.Route{Dst: p, Dev: host.Name, Src: a})
+				plan.addRoute(s, kernel.Route{Dst: p, Dev: host.Name, Src: a})
 			}
 		}
 	}
@@ -307,11 +307,11 @@ func (plan *Plan) addHostAccess(s *Segment, w World, parent Parent, link func(in
 			if i < 0 || !e.Joined() || s.CutOff[e.ID] {
 				continue
 			}
-			plan.route(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: host.Name, Src: own[i]})
+			plan.addRoute(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: host.Name, Src: own[i]})
 			// The interface has no link-local address, so the kernel solicits no neighbour for a
 			// packet with another source address than own[i], such as a forwarded packet.
 			if p.Addr().Is6() {
-				plan.neighbour(host.Name, p.Addr(), e.MAC)
+				plan.addNeighbor(host.Name, p.Addr(), e.MAC)
 			}
 		}
 	}
@@ -361,7 +361,7 @@ func (plan *Plan) forwardToHostLinks(here []RoutedNetwork) {
 // checkHostAccess returns an error if host_access=on cannot work, for example in a mode in which the kernel isolates
 // the host from its containers.
 func checkHostAccess(n intent.Network, have bool) error {
-	kin := intent.ParentUseOf(n.Def)
+	use := intent.ParentUseOf(n.Def)
 	refuse := func(word, why string) error {
 		return fmt.Errorf("option host_access=on does not work with %s: %s", word, why)
 	}
@@ -372,17 +372,17 @@ func checkHostAccess(n intent.Network, have bool) error {
 		return refuse("ipam=foreign", "the host needs a unique address in the network; use isthmus as --ipam-driver")
 	case !have:
 		return errors.New("option host_access=on: this host cannot allocate an address for itself")
-	case kin.Mode == "private":
+	case use.Mode == "private":
 		return refuse("macvlan_mode=private", "this mode isolates containers from all other interfaces on the parent, including the host's; use macvlan_mode=bridge")
-	case kin.Mode == "vepa":
+	case use.Mode == "vepa":
 		return refuse("macvlan_mode=vepa", "this mode sends all frames to the switch instead of the host; use macvlan_mode=bridge")
-	case kin.Mode == "source":
+	case use.Mode == "source":
 		return refuse("macvlan_mode=source", "this mode sends all frames to the switch instead of the host; use macvlan_mode=bridge")
-	case kin.Mode == "passthru":
+	case use.Mode == "passthru":
 		return refuse("macvlan_mode=passthru", "this mode leaves no room for a host interface on the parent; use macvlan_mode=bridge")
-	case kin.Flag == "private":
+	case use.Flag == "private":
 		return refuse("ipvlan_flag=private", "this flag isolates containers from all other interfaces on the parent, including the host's; use ipvlan_flag=bridge")
-	case kin.Flag == "vepa":
+	case use.Flag == "vepa":
 		return refuse("ipvlan_flag=vepa", "this flag sends all packets to the switch instead of the host; use ipvlan_flag=bridge")
 	}
 	return nil

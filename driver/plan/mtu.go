@@ -16,17 +16,17 @@ import (
 )
 
 // minIPv6MTU is the minimum MTU of a link that carries IPv6 (RFC 8200, section 5).
-const leastIPv6 = 1280
+const minIPv6MTU = 1280
 
 // minIPv4MTU is the packet size that every IPv4 host must accept (RFC 791).
-const leastIPv4 = 576
+const minIPv4MTU = 576
 
 // UnderlayMTU returns the lowest underlay interface MTU among this host and the given hosts. Hosts whose underlay is in
 // another address family are ignored.
-func (w World) UnderlayMTU(others ...cluster.HostID) int {
-	least := cmp.Or(w.MTU, w.Member(w.Host).Info.MTU, 1500)
+func (input World) UnderlayMTU(others ...cluster.HostID) int {
+	least := cmp.Or(input.MTU, input.Member(input.Host).Info.MTU, 1500)
 	for _, host := range others {
-		if m := w.Member(host); m.State != cluster.Left && m.Info.MTU > 0 && intent.Family(w.VtepOf(host)) == intent.Family(w.VTEP) {
+		if m := input.Member(host); m.State != cluster.Left && m.Info.MTU > 0 && intent.Family(input.VtepOf(host)) == intent.Family(input.VTEP) {
 			least = min(least, m.Info.MTU)
 		}
 	}
@@ -34,8 +34,8 @@ func (w World) UnderlayMTU(others ...cluster.HostID) int {
 }
 
 // pathMTU returns the size of the largest packet that reaches another host without a tunnel.
-func (w World) pathMTU(host cluster.HostID) int {
-	return min(w.UnderlayMTU(host), cmp.Or(w.PathMTU[host], math.MaxInt))
+func (input World) pathMTU(host cluster.HostID) int {
+	return min(input.UnderlayMTU(host), cmp.Or(input.PathMTU[host], math.MaxInt))
 }
 
 // chooseMTU sets the MTU of a network's interfaces.
@@ -43,82 +43,82 @@ func (w World) pathMTU(host cluster.HostID) int {
 // In an overlay, a container is not notified when a frame is too large. The lowest underlay MTU and the lowest path MTU
 // therefore determine the MTU for all hosts that have the network. In a routed network, each host has its own MTU, and
 // each route to another host has the MTU of that path.
-func (plan *Plan) chooseMTU(s *Segment, w World) {
+func (plan *Plan) chooseMTU(s *Segment, input World) {
 	var hosts []cluster.HostID // from the cluster state, because new interfaces are planned without Streams
-	if w.Registry != nil {
-		hosts = w.Registry.Networks[s.Cluster].Holders
+	if input.Registry != nil {
+		hosts = input.Registry.Networks[s.Cluster].Holders
 	}
-	link, over := w.UnderlayMTU(), overhead(s.Def, w.VTEP)
-	widest, least := link, 0 // required is the path MTU that the network needs
+	link, over := input.UnderlayMTU(), overhead(s.Def, input.VTEP)
+	widest, required := link, 0 // required is the path MTU that the network needs
 	s.MTU = cmp.Or(s.Def.MTU, link-over)
 	if s.HasFamily(false) {
-		least = min(link, w.onWire(s.Def, leastIPv6))
+		required = min(link, input.wireSize(s.Def, minIPv6MTU))
 	}
 	if s.Kind() == intent.Overlay {
-		link = w.UnderlayMTU(hosts...)
+		link = input.UnderlayMTU(hosts...)
 		for _, host := range hosts {
-			if m := w.Member(host); host != w.Host && m.State != cluster.Left {
+			if m := input.Member(host); host != input.Host && m.State != cluster.Left {
 				widest = max(widest, m.Info.MTU)
 			}
 		}
-		s.MTU, least = cmp.Or(s.Def.MTU, w.room(s.Def, w.narrowest(s, hosts, link), widest)), link
+		s.MTU, required = cmp.Or(s.Def.MTU, input.maxPacket(s.Def, input.minPathMTU(s, hosts, link), widest)), link
 		if s.Def.MTU > 0 && s.Def.MTU <= link-over {
-			least = w.onWire(s.Def, s.Def.MTU)
+			required = input.wireSize(s.Def, s.Def.MTU)
 		}
 	}
 	if s.HasFamily(false) { // a lower MTU would permanently remove IPv6 from running containers
-		s.MTU = max(s.MTU, leastIPv6)
+		s.MTU = max(s.MTU, minIPv6MTU)
 	}
 	// report reports that the underlay interfaces, or the paths to the given hosts, have a lower MTU than required.
-	report := func(carries int, narrow []cluster.HostID) {
-		fits, way, about := w.room(s.Def, carries, widest), "the smallest link", w.aboutAll(narrow)
+	report := func(mtuLimit int, narrow []cluster.HostID) {
+		fits, way, about := input.maxPacket(s.Def, mtuLimit, widest), "the smallest link", input.problemHosts(narrow)
 		if len(narrow) > 0 {
 			way = "the path to " + hostNames(about)
 		}
 		switch {
-		case s.HasFamily(false) && fits < leastIPv6:
+		case s.HasFamily(false) && fits < minIPv6MTU:
 			plan.report(s.Pools, problem.New(problem.MTUIPv6, problem.Facts{
-				Hosts: about, Words: problem.Words{"needs": w.onWire(s.Def, leastIPv6), "way": way, "carries": carries},
+				Hosts: about, Words: problem.Words{"needs": input.wireSize(s.Def, minIPv6MTU), "way": way, "carries": mtuLimit},
 			}))
 		case s.MTU > fits:
 			plan.report(s.Pools, problem.New(problem.MTUFixed, problem.Facts{
-				Hosts: about, Words: problem.Words{"mtu": s.MTU, "needs": w.onWire(s.Def, s.MTU), "way": way, "carries": carries, "fits": fits},
+				Hosts: about, Words: problem.Words{"mtu": s.MTU, "needs": input.wireSize(s.Def, s.MTU), "way": way, "carries": mtuLimit, "fits": fits},
 			}))
 		default:
 			for _, host := range narrow {
-				plan.narrow[host] = true
+				plan.lowPathMTU[host] = true
 			}
 		}
 	}
 	if s.MTU > link-over {
 		report(link, nil)
 	} else if s.Kind() == intent.Overlay {
-		least = max(least, w.onWire(s.Def, s.MTU))
+		required = max(required, input.wireSize(s.Def, s.MTU))
 	}
 	narrow := map[int][]cluster.HostID{} // hosts by path MTU
 	for _, host := range hosts {
-		if carries := w.pathMTU(host); host != w.Host && carries < least && w.StateOf(host) == cluster.Alive {
-			narrow[carries] = append(narrow[carries], host)
+		if mtuLimit := input.pathMTU(host); host != input.Host && mtuLimit < required && input.StateOf(host) == cluster.Alive {
+			narrow[mtuLimit] = append(narrow[mtuLimit], host)
 		}
 	}
-	for carries, hosts := range narrow {
-		report(carries, hosts)
+	for mtuLimit, hosts := range narrow {
+		report(mtuLimit, hosts)
 	}
 }
 
 // reportLowPathMTU reports the paths whose MTU is below the MTU of the underlay interfaces, once for all networks.
 // Lowering the MTU of this host's interface resolves the problem regardless of where the bottleneck is, because a path
 // is probed with the lower MTU of its two ends.
-func (plan *Plan) reportNarrow(w World) {
+func (plan *Plan) reportLowPathMTU(input World) {
 	byWidth := map[int][]cluster.HostID{}
-	for host := range plan.narrow {
-		byWidth[w.pathMTU(host)] = append(byWidth[w.pathMTU(host)], host)
+	for host := range plan.lowPathMTU {
+		byWidth[input.pathMTU(host)] = append(byWidth[input.pathMTU(host)], host)
 	}
-	own := slices.IndexFunc(w.Links, func(l kernel.Device) bool { return !l.Loopback && l.Kind != kernel.Dummy && hasAddr(l, w.VTEP) })
-	for carries, hosts := range byWidth {
-		about, size, links := w.aboutAll(hosts), strconv.Itoa(carries), w.UnderlayMTU(hosts...)
-		if own >= 0 && carries >= leastIPv6 {
-			plan.report(nil, problem.New(problem.PathNarrow, problem.Facts{Hosts: about, Link: w.Links[own].Name, Subject: size, Words: problem.Words{"links": links}}))
+	own := slices.IndexFunc(input.Links, func(l kernel.Device) bool { return !l.Loopback && l.Kind != kernel.Dummy && hasAddr(l, input.VTEP) })
+	for mtuLimit, hosts := range byWidth {
+		about, size, links := input.problemHosts(hosts), strconv.Itoa(mtuLimit), input.UnderlayMTU(hosts...)
+		if own >= 0 && mtuLimit >= minIPv6MTU {
+			plan.report(nil, problem.New(problem.PathNarrow, problem.Facts{Hosts: about, Link: input.Links[own].Name, Subject: size, Words: problem.Words{"links": links}}))
 		} else {
 			plan.report(nil, problem.New(problem.PathSmall, problem.Facts{Hosts: about, Subject: size, Words: problem.Words{"links": links}}))
 		}
@@ -127,13 +127,13 @@ func (plan *Plan) reportNarrow(w World) {
 
 // RequiredPathMTU returns the path MTU that a network needs if it cannot adapt its MTU to the paths, along with an
 // explanation and a remedy. It returns 0 if the network can adapt.
-func (w World) PathNeeded(n intent.Network) (size int, why string) {
+func (input World) PathNeeded(n intent.Network) (size int, why string) {
 	const remedy = "; raise the path MTU, or create the network on all hosts "
 	switch overlay := n.Kind() == intent.Overlay; {
 	case overlay && n.Def.MTU > 0:
-		return w.onWire(n.Def, n.Def.MTU), fmt.Sprintf("which mtu=%d needs%swith a lower MTU", n.Def.MTU, remedy)
+		return input.wireSize(n.Def, n.Def.MTU), fmt.Sprintf("which mtu=%d needs%swith a lower MTU", n.Def.MTU, remedy)
 	case n.HasFamily(false) && (overlay || intent.Encrypted(n.Def)):
-		return w.onWire(n.Def, leastIPv6), "which IPv6 needs" + remedy + "without an IPv6 subnet"
+		return input.wireSize(n.Def, minIPv6MTU), "which IPv6 needs" + remedy + "without an IPv6 subnet"
 	}
 	return 0, ""
 }
@@ -141,15 +141,15 @@ func (w World) PathNeeded(n intent.Network) (size int, why string) {
 // minPathMTU returns the lowest path MTU between any two hosts of an overlay, given their lowest interface MTU in link.
 // It also stores in s the local measurement that this host must publish. All hosts must arrive at the same value,
 // because a bridge drops the frames from a host with a larger MTU.
-func (w World) narrowest(s *Segment, hosts []cluster.HostID, link int) int {
+func (input World) minPathMTU(s *Segment, hosts []cluster.HostID, link int) int {
 	least := link
 	for _, host := range hosts {
-		if carries := w.PathMTU[host]; carries > 0 && carries < least && w.StateOf(host) == cluster.Alive {
-			least, s.pathMTU = carries, uint16(carries)
+		if mtuLimit := input.PathMTU[host]; mtuLimit > 0 && mtuLimit < least && input.StateOf(host) == cluster.Alive {
+			least, s.pathMTU = mtuLimit, uint16(mtuLimit)
 		}
 	}
 	for _, r := range s.Remotes {
-		if r.alive && r.PathMTU >= leastIPv4 {
+		if r.alive && r.PathMTU >= minIPv4MTU {
 			least = min(least, int(r.PathMTU))
 		}
 	}
@@ -157,9 +157,9 @@ func (w World) narrowest(s *Segment, hosts []cluster.HostID, link int) int {
 }
 
 // PathMTUStreams returns the streams reduced to the records that affect the MTU of a network.
-func (w World) NarrowPaths(network uint32) (out []cluster.Stream) {
+func (input World) NarrowPaths(network uint32) (out []cluster.Stream) {
 	key := cluster.RecordKey{Network: network}
-	for _, s := range w.Streams {
+	for _, s := range input.Streams {
 		if r := s.Records[key]; r.PathMTU > 0 {
 			s.Records = map[cluster.RecordKey]cluster.Record{key: r}
 			out = append(out, s)
@@ -173,7 +173,7 @@ func (w World) NarrowPaths(network uint32) (out []cluster.Stream) {
 func (plan *Plan) omitIPv6() {
 	small := func(dev string) bool {
 		l, ok := plan.State[kernel.Link{Name: dev}.Key()].(kernel.Link)
-		return ok && l.MTU > 0 && l.MTU < leastIPv6
+		return ok && l.MTU > 0 && l.MTU < minIPv6MTU
 	}
 	maps.DeleteFunc(plan.State, func(_ kernel.Key, o kernel.Object) bool {
 		switch o := o.(type) {
@@ -195,12 +195,12 @@ func (plan *Plan) omitIPv6() {
 }
 
 // FallbackOverhead returns the encapsulation overhead of a fallback tunnel in bytes.
-func (w World) FallbackOverhead(fallback string) int {
+func (input World) FallbackOverhead(fallback string) int {
 	switch fallback {
 	case "vxlan":
-		return vxlanOverhead(w.VTEP)
+		return vxlanOverhead(input.VTEP)
 	case "ipip", "gre":
-		return tunnelOverhead(fallback, w.VTEP)
+		return tunnelOverhead(fallback, input.VTEP)
 	}
 	return 0
 }

@@ -19,22 +19,22 @@ import (
 // AddOrphans returns networks with the orphaned interfaces added as endpoints. An orphan is an interface that exists in
 // a sandbox but is not in the intent. Orphans keep their connectivity as long as they exist, but are never recreated.
 // If an orphan's network is unknown, the interfaces that it depends on are left unchanged.
-func (plan *Plan) AddOrphans(w World, networks []intent.Merged) []intent.Merged {
+func (plan *Plan) AddOrphans(input World, networks []intent.Merged) []intent.Merged {
 	known := func(t Found) bool { // the endpoint was stored after the sandboxes were scanned
 		return slices.ContainsFunc(networks, func(n intent.Merged) bool { return slices.ContainsFunc(n.Endpoints, t.Is) })
 	}
 	networks = slices.Clone(networks)
-	for _, t := range w.Orphans {
+	for _, t := range input.Orphans {
 		vni := t.vni()
 		if vni == 0 && !t.InLAN() && !t.routed() || known(t) {
 			continue
 		}
-		n, ours := w.NetworkOf(t, networks)
+		n, ours := input.NetworkOf(t, networks)
 		var addrs []string
 		for _, a := range t.Addrs {
 			addrs = append(addrs, a.Addr().String())
 		}
-		container, addresses := w.ContainerName(t.endpoint(n.ID)), strings.Join(addrs, ", ")
+		container, addresses := input.ContainerName(t.endpoint(n.ID)), strings.Join(addrs, ", ")
 		if slices.ContainsFunc(networks, func(h intent.Merged) bool { return h.Cluster == n.Cluster && len(h.DockerIDs) > 0 }) {
 			plan.report(n.Pools, problem.New(problem.ContainerUnknown, problem.Facts{Container: container, Link: t.Name, Address: addresses}))
 		} else {
@@ -45,7 +45,7 @@ func (plan *Plan) AddOrphans(w World, networks []intent.Merged) []intent.Merged 
 			for link, ok := t.Below, true; ok && !plan.KeepLinks[link]; {
 				var dev kernel.Device
 				plan.KeepLinks[link] = true
-				dev, ok = w.Link(link)
+				dev, ok = input.Link(link)
 				link = dev.Parent
 			}
 			continue
@@ -67,13 +67,13 @@ func (plan *Plan) AddOrphans(w World, networks []intent.Merged) []intent.Merged 
 
 // NetworkOf returns the network that an interface belongs to. It searches the local networks first, in which case held
 // is true, and then the cluster state.
-func (w World) NetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
+func (input World) NetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
 	vni := t.vni()
 	switch {
 	case t.InLAN():
-		return w.lanNetworkOf(t, networks)
+		return input.lanNetworkOf(t, networks)
 	case t.routed():
-		return w.routedNetworkOf(t, networks)
+		return input.routedNetworkOf(t, networks)
 	case vni == 0:
 		return intent.Network{}, false
 	}
@@ -82,12 +82,12 @@ func (w World) NetworkOf(t Found, networks []intent.Merged) (n intent.Network, h
 			return h.Network, true
 		}
 	}
-	if w.Registry != nil {
-		for _, agreed := range w.Registry.Networks {
+	if input.Registry != nil {
+		for _, agreed := range input.Registry.Networks {
 			if agreed.Def.VNI == vni {
 				attach := map[kernel.Kind]string{kernel.Veth: "bridge"}[t.Kind]
 				n := intent.Network{Pools: agreed.Pools, Cluster: agreed.ID, Def: agreed.Def, Options: intent.Options{Mode: agreed.Def.Mode, Attach: cmp.Or(attach, "macvlan")}}
-				n.Gateways = w.gateways(n)
+				n.Gateways = input.gateways(n)
 				return n, false
 			}
 		}
@@ -122,7 +122,7 @@ func (c Cluster) routedNetworkOf(t Found, networks []intent.Merged) (n intent.Ne
 }
 
 // lanNetworkOf finds the LAN network of an interface by the interface's addresses and parent.
-func (w World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
+func (input World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
 	fits := func(n intent.Network) bool {
 		return n.Kind() == intent.LAN && intent.ParentUseOf(n.Def).Kind == t.Kind && slices.ContainsFunc(t.Addrs, func(p netip.Prefix) bool {
 			_, ok := n.PoolOf(p.Addr())
@@ -142,17 +142,17 @@ func (w World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Network
 	if found >= 0 {
 		return networks[found].Network, true
 	}
-	if w.Registry == nil {
+	if input.Registry == nil {
 		return intent.Network{}, false
 	}
-	for _, id := range slices.Sorted(maps.Keys(w.Registry.Networks)) {
-		agreed := w.Registry.Networks[id]
+	for _, id := range slices.Sorted(maps.Keys(input.Registry.Networks)) {
+		agreed := input.Registry.Networks[id]
 		n := intent.Network{Pools: agreed.Pools, Cluster: id, Def: agreed.Def, Options: intent.Options{Mode: agreed.Def.Mode, Parent: t.Below}}
 		if !fits(n) {
 			continue
 		}
 		if lone(n.Pools) {
-			dev, _ := w.Link(t.Below)
+			dev, _ := input.Link(t.Below)
 			n.Options.Parent, n.Options.Internal, n.Options.Attach = "", true, string(dev.Kind)
 		}
 		return n, false
@@ -204,11 +204,11 @@ func (t Found) routed() bool {
 
 // vni returns the VNI from the name of the device that the interface is attached to, or 0 if the name has none.
 func (t Found) vni() uint32 {
-	name, begin := t.Below, "is-v"
+	name, prefix := t.Below, "is-v"
 	if t.Kind == kernel.Veth {
-		name, begin = t.Master, "is-b"
+		name, prefix = t.Master, "is-b"
 	}
-	digits, ok := strings.CutPrefix(name, begin)
+	digits, ok := strings.CutPrefix(name, prefix)
 	if n, err := strconv.ParseUint(digits, 10, 32); ok && err == nil {
 		return uint32(n)
 	}
@@ -254,7 +254,7 @@ func (t Found) endpoint(network string) intent.Endpoint {
 // skipUnknownModes returns networks without those whose mode is unknown because a later release stored them. Their
 // containers are still published to other hosts. Their kernel objects cannot be distinguished from leftovers of other
 // networks, so nothing is removed from the kernel while this host has such a network.
-func (plan *Plan) leaveUnknown(w World, networks []intent.Merged) []intent.Merged {
+func (plan *Plan) skipUnknownModes(input World, networks []intent.Merged) []intent.Merged {
 	return slices.DeleteFunc(networks, func(n intent.Merged) bool {
 		if intent.Knows(n.Def.Mode) {
 			return false
@@ -262,7 +262,7 @@ func (plan *Plan) leaveUnknown(w World, networks []intent.Merged) []intent.Merge
 		s := newSegment(n, nil)
 		s.hostAddrs = n.HostAddrs
 		plan.KeepAll = true
-		plan.Records = append(plan.Records, w.ownRecords(s)...)
+		plan.Records = append(plan.Records, input.ownRecords(s)...)
 		plan.report(n.Pools, problem.New(problem.ModeUnknown, problem.Facts{Subject: n.Def.Mode}))
 		return true
 	})
@@ -276,23 +276,23 @@ func (plan *Plan) leaveUnknown(w World, networks []intent.Merged) []intent.Merge
 //   - all interfaces, until the sandboxes have been scanned once
 //   - everything, while this host has a network with an unknown mode
 //   - routes that the previous process imported through BGP, until the routers resend them
-func (plan *Plan) Keep(w World) func(kernel.Object) kernel.Object {
-	routersSilent := w.RoutersSilent && slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.ByBGP() })
-	if !w.Blind && !routersSilent && len(plan.KeepLinks) == 0 && !plan.KeepAll {
+func (plan *Plan) Keep(input World) func(kernel.Object) kernel.Object {
+	routersSilent := input.RoutersSilent && slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.ByBGP() })
+	if !input.Blind && !routersSilent && len(plan.KeepLinks) == 0 && !plan.KeepAll {
 		return nil
 	}
-	cutOff := w.HostCutOff != ""
+	fenced := input.HostCutOff != ""
 	return func(o kernel.Object) kernel.Object {
 		if r, ok := o.(kernel.Route); ok && (plan.KeepLinks[r.Dev] || routersSilent && r.Via.IsValid() && !plan.Covers(r.Dst)) {
 			return o
 		}
-		if dev := o.Key().Dev; !plan.KeepAll && (dev == "" || !w.Blind && !plan.KeepLinks[dev]) {
+		if dev := o.Key().Dev; !plan.KeepAll && (dev == "" || !input.Blind && !plan.KeepLinks[dev]) {
 			return nil
 		}
 		switch o := o.(type) {
 		case kernel.Link:
 			if o.Kind == kernel.VXLAN {
-				o.Down = cutOff
+				o.Down = fenced
 			}
 			return o
 		case kernel.Guard:
@@ -303,7 +303,7 @@ func (plan *Plan) Keep(w World) func(kernel.Object) kernel.Object {
 				return nil
 			}
 		case kernel.Neighbour:
-			if cutOff { // the kernel flushes neighbors when the device goes down
+			if fenced { // the kernel flushes neighbors when the device goes down
 				return nil
 			}
 		}
@@ -333,7 +333,7 @@ func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
 		case kernel.Peer:
 			return plan.RefusedVTEPs[o.Endpoint.Addr()]
 		case kernel.Route:
-			return plan.RefusedVTEPs[o.Via] || !plan.blind && !plan.KeepAll && !plan.routes(o.Dst)
+			return plan.RefusedVTEPs[o.Via] || !plan.sandboxScanPending && !plan.KeepAll && !plan.routes(o.Dst)
 		}
 		return false
 	}

@@ -14,18 +14,18 @@ import (
 
 // Parent describes the parent interface of a LAN network on this host.
 type Parent struct {
-	Link   string          // name of the interface that the containers' interfaces are attached to
-	Device kernel.Device   // the state of Link, or its expected state if it must still be created
-	Base   string          // the interface underneath those that isthmus creates, or Link itself
-	Made   []kernel.Object // interfaces that isthmus creates, lowest first, and their firewall rules
-	Alone  bool            // the parent is not connected to any other host
-	Watch  []string        // third-party interfaces whose changes affect the parent
-	Fault  *fault          // why the parent cannot be used now, or nil
+	Link     string          // name of the interface that the containers' interfaces are attached to
+	Device   kernel.Device   // the state of Link, or its expected state if it must still be created
+	Base     string          // the interface underneath those that isthmus creates, or Link itself
+	Created  []kernel.Object // interfaces that isthmus creates, lowest first, and their firewall rules
+	Isolated bool            // the parent is not connected to any other host
+	Watch    []string        // third-party interfaces whose changes affect the parent
+	Fault    *fault          // why the parent cannot be used now, or nil
 }
 
 // vlans returns the VLAN interfaces that isthmus creates, outer tag first.
 func (parent Parent) vlans() (out []kernel.Link) {
-	for _, o := range parent.Made {
+	for _, o := range parent.Created {
 		if l, is := o.(kernel.Link); is && l.Kind == kernel.VLAN {
 			out = append(out, l)
 		}
@@ -35,12 +35,12 @@ func (parent Parent) vlans() (out []kernel.Link) {
 
 // ParentOf resolves the parent of a network, including the interfaces that must be created for it. It does not check
 // for conflicts with other users of the parent; see ParentConflict.
-func (w World) ParentOf(n intent.Network) Parent {
+func (input World) ParentOf(n intent.Network) Parent {
 	switch {
 	case n.Options.Parent == "":
-		return w.loneParent(n)
+		return input.isolatedParent(n)
 	case n.Options.HasOthers():
-		return w.parentWithOthers(n)
+		return input.externalVXLANParent(n)
 	}
 	parent := Parent{Link: n.Options.Parent}
 	// Walk down from the innermost VLAN to an existing interface that isthmus did not create.
@@ -48,7 +48,7 @@ func (w World) ParentOf(n intent.Network) Parent {
 	base := n.Options.Parent
 	for {
 		parent.Watch = append(parent.Watch, base)
-		dev, ok := w.Link(base)
+		dev, ok := input.Link(base)
 		if ok && !dev.Ours {
 			parent.Device = dev
 			break
@@ -56,16 +56,16 @@ func (w World) ParentOf(n intent.Network) Parent {
 		below, vid, tagged := splitVLAN(base)
 		switch {
 		case ok && dev.Kind != kernel.VLAN:
-			parent.Fault = faulty("use "+w.SuggestParent(), "parent %s is an internal interface of isthmus", base)
+			parent.Fault = newFault("use "+input.SuggestParent(), "parent %s is an internal interface of isthmus", base)
 			return parent
 		case !tagged && len(tags) == 0:
-			parent.Fault = faulty("use "+w.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", base).lacking(base)
+			parent.Fault = newFault("use "+input.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", base).withMissing(base)
 			return parent
 		case !tagged:
-			parent.Fault = faulty("use a VLAN of "+w.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host, and neither does %s", parent.Link, base).lacking(base)
+			parent.Fault = newFault("use a VLAN of "+input.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host, and neither does %s", parent.Link, base).withMissing(base)
 			return parent
 		case vid < 1 || vid > 4094:
-			parent.Fault = faulty("use a VLAN ID from 1 to 4094", "parent %s does not exist on this host, and %d is not a valid VLAN ID to create on %s", base, vid, below)
+			parent.Fault = newFault("use a VLAN ID from 1 to 4094", "parent %s does not exist on this host, and %d is not a valid VLAN ID to create on %s", base, vid, below)
 			return parent
 		}
 		tags = append(tags, kernel.Link{Name: base, Kind: kernel.VLAN, Parent: below, VID: uint16(vid)})
@@ -77,7 +77,7 @@ func (w World) ParentOf(n intent.Network) Parent {
 		if i == 0 {
 			tags[i].Proto = n.Options.VLANProtocol
 		}
-		parent.Made = append(parent.Made, tags[i])
+		parent.Created = append(parent.Created, tags[i])
 	}
 	parent.Base = base
 	if len(tags) == 0 {
@@ -92,7 +92,7 @@ func (w World) ParentOf(n intent.Network) Parent {
 	}
 	// If the VLAN interface already exists, keep its children and its index. The other properties come from the
 	// underlying interface.
-	dev, _ := w.Link(parent.Link)
+	dev, _ := input.Link(parent.Link)
 	dev.Name, dev.Kind, dev.Parent = parent.Link, kernel.VLAN, tags[len(tags)-1].Parent
 	dev.VID = tags[len(tags)-1].VID
 	dev.MTU, dev.MAC, dev.Up, dev.Carrier = base0.MTU, base0.MAC, base0.Up, base0.Carrier
@@ -103,22 +103,22 @@ func (w World) ParentOf(n intent.Network) Parent {
 
 // isolatedParent returns the parent for a network that is local to this host. It is a dummy or veth interface that is
 // not connected to anything.
-func (w World) loneParent(n intent.Network) Parent {
+func (input World) isolatedParent(n intent.Network) Parent {
 	name, end := LoneDevice(n.Pools)
-	dummy := kernel.Link{Name: name, Kind: kernel.Dummy, MAC: intent.DeriveMAC(w.Host, name), MTU: cmp.Or(n.Def.MTU, 1500)}
-	parent := Parent{Link: name, Alone: true, Device: kernel.Device{Name: name, Kind: kernel.Dummy, MTU: dummy.MTU, MAC: dummy.MAC, Up: true, Carrier: true, Ours: true}}
-	if dev, ok := w.Link(name); ok {
+	dummy := kernel.Link{Name: name, Kind: kernel.Dummy, MAC: intent.DeriveMAC(input.Host, name), MTU: cmp.Or(n.Def.MTU, 1500)}
+	parent := Parent{Link: name, Isolated: true, Device: kernel.Device{Name: name, Kind: kernel.Dummy, MTU: dummy.MTU, MAC: dummy.MAC, Up: true, Carrier: true, Ours: true}}
+	if dev, ok := input.Link(name); ok {
 		parent.Device.Children, parent.Device.Index = dev.Children, dev.Index
 	}
 	if n.Options.Attach != "veth" {
-		parent.Made = []kernel.Object{dummy}
+		parent.Created = []kernel.Object{dummy}
 		return parent
 	}
 	dummy.Kind, dummy.Peer = kernel.Veth, end
 	other := dummy
-	other.Name, other.Peer, other.MAC = end, name, intent.DeriveMAC(w.Host, end)
+	other.Name, other.Peer, other.MAC = end, name, intent.DeriveMAC(input.Host, end)
 	// Frames from containers arrive at the other end of the veth pair, where they must not enter the host's stack.
-	parent.Made = []kernel.Object{dummy, other, kernel.Guard{Dev: end, Rule: kernel.DropInput}}
+	parent.Created = []kernel.Object{dummy, other, kernel.Guard{Dev: end, Rule: kernel.DropInput}}
 	return parent
 }
 
@@ -136,7 +136,7 @@ func splitVLAN(name string) (below string, vid int, ok bool) {
 }
 
 // VLANOf returns the VLAN tags that this host adds to frames on the parent, separated by dots, outer tag first.
-func (w World) VLANOf(parent Parent) string {
+func (input World) VLANOf(parent Parent) string {
 	var ids []string
 	name, made := parent.Link, parent.vlans()
 	for _, l := range made {
@@ -146,7 +146,7 @@ func (w World) VLANOf(parent Parent) string {
 		name = made[0].Parent
 	}
 	for range 8 { // the kernel nests at most 8 interfaces
-		dev, ok := w.Link(name)
+		dev, ok := input.Link(name)
 		if !ok || dev.Kind != kernel.VLAN {
 			break
 		}
@@ -157,9 +157,9 @@ func (w World) VLANOf(parent Parent) string {
 }
 
 // SuggestParent returns a phrase for error messages that lists the local interfaces that could be a parent.
-func (w World) SuggestParent() string {
+func (input World) SuggestParent() string {
 	var names []string
-	for _, d := range w.Links {
+	for _, d := range input.Links {
 		if !d.Ours && unusable(d) == nil && d.Master == "" && !strings.HasPrefix(d.Name, "veth") && d.Kind != kernel.Bridge && d.Kind != kernel.Dummy {
 			names = append(names, d.Name)
 		}
@@ -176,11 +176,11 @@ func (w World) SuggestParent() string {
 // ParentConflict returns a fault if a network cannot use its parent now. before lists the networks that take
 // precedence. fresh indicates that the network has no interfaces yet, so all existing children of the parent belong to
 // other users.
-func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.Merged, fresh bool) *fault {
+func (input World) ParentConflict(n intent.Network, parent Parent, before []intent.Merged, fresh bool) *fault {
 	if parent.Fault != nil {
 		return parent.Fault
 	}
-	if parent.Alone {
+	if parent.Isolated {
 		return nil
 	}
 	want, dev := intent.ParentUseOf(n.Def), parent.Device
@@ -195,17 +195,17 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 	conflict := func(have intent.ParentUse, who string) *fault {
 		switch {
 		case have.Kind != want.Kind:
-			return faulty(elsewhere, "parent %s is in use for %s by %s, and cannot also be used for %s", dev.Name, have.Kind, who, want.Kind)
+			return newFault(elsewhere, "parent %s is in use for %s by %s, and cannot also be used for %s", dev.Name, have.Kind, who, want.Kind)
 		case have.Exclusive():
-			return faulty(elsewhere, "parent %s is used exclusively by %s, with macvlan_mode=passthru", dev.Name, who)
+			return newFault(elsewhere, "parent %s is used exclusively by %s, with macvlan_mode=passthru", dev.Name, who)
 		case want.Exclusive():
-			return faulty(elsewhere, "macvlan_mode=passthru needs exclusive use of its parent, but %s is already used by %s", dev.Name, who)
+			return newFault(elsewhere, "macvlan_mode=passthru needs exclusive use of its parent, but %s is already used by %s", dev.Name, who)
 		case want.Kind == kernel.IPvlan && have != want:
 			words := "-o ipvlan_mode=" + have.Mode
 			if have.Flag != "bridge" || want.Flag != "bridge" {
 				words += " -o ipvlan_flag=" + have.Flag
 			}
-			return faulty("use "+words+", or another parent", "parent %s is in use with %s by %s; all interfaces on a parent share one mode, so %s would change it for them", dev.Name, have, who, want)
+			return newFault("use "+words+", or another parent", "parent %s is in use with %s by %s; all interfaces on a parent share one mode, so %s would change it for them", dev.Name, have, who, want)
 		}
 		return nil
 	}
@@ -213,21 +213,21 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 		if other.Cluster == n.Cluster && slices.Equal(other.Pools, n.Pools) || other.Kind() != intent.LAN {
 			continue
 		}
-		theirs := w.ParentOf(other.Network)
-		if theirs.Link != parent.Link {
-			if l := vlanConflict(parent, theirs); l != "" {
-				return faulty("use the same -o vlan_protocol", "VLAN interface %s uses the other VLAN protocol in network %s", l, intent.PoolText(other.Pools))
+		otherParent := input.ParentOf(other.Network)
+		if otherParent.Link != parent.Link {
+			if l := vlanConflict(parent, otherParent); l != "" {
+				return newFault("use the same -o vlan_protocol", "VLAN interface %s uses the other VLAN protocol in network %s", l, intent.PoolText(other.Pools))
 			}
 			continue
 		}
-		if f := othersConflict(n, other.Network); f != nil {
+		if f := externalVXLANConflict(n, other.Network); f != nil {
 			return f
 		}
 		if f := conflict(intent.ParentUseOf(other.Def), "network "+intent.PoolText(other.Pools)); f != nil {
 			return f
 		}
-		if l := vlanConflict(parent, theirs); l != "" {
-			return faulty("use the same -o vlan_protocol", "VLAN interface %s uses the other VLAN protocol in network %s", l, intent.PoolText(other.Pools))
+		if l := vlanConflict(parent, otherParent); l != "" {
+			return newFault("use the same -o vlan_protocol", "VLAN interface %s uses the other VLAN protocol in network %s", l, intent.PoolText(other.Pools))
 		}
 	}
 	for _, c := range dev.Children {
@@ -240,12 +240,12 @@ func (w World) ParentConflict(n intent.Network, parent Parent, before []intent.M
 		}
 	}
 	if want.Kind == kernel.Macvlan && !want.Exclusive() {
-		return filtered(dev)
+		return macFilterFault(dev)
 	}
 	if want.Exclusive() {
 		for _, p := range dev.Addrs {
-			if p.Addr() == w.VTEP {
-				return faulty("use an interface that can be dedicated to the container", "macvlan_mode=passthru takes over all frames of parent %s, which this host uses to reach the other hosts (%s)", dev.Name, w.VTEP)
+			if p.Addr() == input.VTEP {
+				return newFault("use an interface that can be dedicated to the container", "macvlan_mode=passthru takes over all frames of parent %s, which this host uses to reach the other hosts (%s)", dev.Name, input.VTEP)
 			}
 		}
 	}
@@ -276,11 +276,11 @@ func childText(c kernel.Child) string {
 func unusable(dev kernel.Device) *fault {
 	switch {
 	case dev.Loopback:
-		return faulty("use an Ethernet interface", "parent %s is the loopback interface, which is not connected to a LAN", dev.Name)
+		return newFault("use an Ethernet interface", "parent %s is the loopback interface, which is not connected to a LAN", dev.Name)
 	case dev.MAC.IsZero():
-		return faulty("use an Ethernet interface", "parent %s is not an Ethernet interface", dev.Name)
+		return newFault("use an Ethernet interface", "parent %s is not an Ethernet interface", dev.Name)
 	case (dev.Kind == kernel.Macvlan || dev.Kind == kernel.IPvlan) && dev.Parent != "":
-		return faulty("use -o parent="+dev.Parent, "parent %s is itself a %s interface on another parent", dev.Name, dev.Kind)
+		return newFault("use -o parent="+dev.Parent, "parent %s is itself a %s interface on another parent", dev.Name, dev.Kind)
 	}
 	return nil
 }
@@ -291,12 +291,12 @@ func portOf(dev kernel.Device, tail string) *fault {
 	if dev.Master == "" || dev.MasterKind == "vrf" {
 		return nil
 	}
-	return faulty(fmt.Sprintf("use -o parent=%s%s", dev.Master, tail), "parent %s is a port of %s %s, which receives all of its frames", dev.Name, cmp.Or(string(dev.MasterKind), "interface"), dev.Master)
+	return newFault(fmt.Sprintf("use -o parent=%s%s", dev.Master, tail), "parent %s is a port of %s %s, which receives all of its frames", dev.Name, cmp.Or(string(dev.MasterKind), "interface"), dev.Master)
 }
 
 // macFilters lists the drivers of virtual NICs whose virtual switch drops frames from MACs that it did not assign. Some
 // switches always do this, and others can be configured to allow such frames.
-var filters = []struct {
+var macFilters = []struct {
 	driver, where string
 	always        bool
 }{
@@ -307,14 +307,14 @@ var filters = []struct {
 }
 
 // macFilterFault returns a fault if frames with the containers' own MACs can never pass through the interface.
-func filtered(dev kernel.Device) *fault {
+func macFilterFault(dev kernel.Device) *fault {
 	const remedy = "use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan"
 	if dev.Wireless {
-		return faulty(remedy, "parent %s is wireless, and an access point accepts only one source MAC address per station", dev.Name)
+		return newFault(remedy, "parent %s is wireless, and an access point accepts only one source MAC address per station", dev.Name)
 	}
-	for _, f := range filters {
+	for _, f := range macFilters {
 		if f.driver == dev.Driver && f.always {
-			return faulty(remedy+", which needs no addresses from the cloud network", "parent %s is a virtual NIC of %s (driver %s), which drops frames from MAC addresses that it did not assign", dev.Name, f.where, f.driver)
+			return newFault(remedy+", which needs no addresses from the cloud network", "parent %s is a virtual NIC of %s (driver %s), which drops frames from MAC addresses that it did not assign", dev.Name, f.where, f.driver)
 		}
 	}
 	return nil
@@ -323,7 +323,7 @@ func filtered(dev kernel.Device) *fault {
 // warnings returns the problems that impair a LAN network but do not prevent its creation.
 func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 	dev, want := parent.Device, intent.ParentUseOf(n.Def)
-	if parent.Alone || dev.Name == "" {
+	if parent.Isolated || dev.Name == "" {
 		return nil
 	}
 	switch {
@@ -344,10 +344,10 @@ func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 	}
 	if parent.withoutIPv6(n) {
 		out = append(out, problem.New(problem.ParentWithoutIPv6, problem.Facts{
-			Link: parent.Link, Words: problem.Words{"carries": dev.MTU, "base": parent.Base, "needs": leastIPv6 + headers},
+			Link: parent.Link, Words: problem.Words{"carries": dev.MTU, "base": parent.Base, "needs": minIPv6MTU + headers},
 		}))
 	}
-	for _, f := range filters {
+	for _, f := range macFilters {
 		if f.driver == dev.Driver && !f.always && want.Kind == kernel.Macvlan && !want.Exclusive() {
 			out = append(out, problem.New(problem.ParentFilters, problem.Facts{Link: dev.Name, Words: problem.Words{"where": f.where}}))
 		}
@@ -358,5 +358,5 @@ func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 // withoutIPv6 reports whether the network has an IPv6 subnet that its containers cannot use because the parent's MTU is
 // too small.
 func (parent Parent) withoutIPv6(n intent.Network) bool {
-	return n.HasFamily(false) && parent.Device.MTU > 0 && parent.Device.MTU < leastIPv6
+	return n.HasFamily(false) && parent.Device.MTU > 0 && parent.Device.MTU < minIPv6MTU
 }

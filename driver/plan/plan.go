@@ -18,64 +18,64 @@ import (
 
 // Make computes the complete plan for this host. It never fails; anything that cannot be planned is reported in
 // Plan.Problems.
-func Make(in *intent.Intent, w World) Plan { return (*Planner)(nil).Make(in, w) }
+func Make(in *intent.Intent, input World) Plan { return (*Planner)(nil).Make(in, input) }
 
-func newPlan(w World, objects int) *Plan {
+func newPlan(input World, objects int) *Plan {
 	return &Plan{
 		State: make(kernel.State, objects), ByEndpoint: map[string]Interface{}, Devices: map[string]*Segment{}, Owners: map[Address]cluster.MAC{}, BGP: map[netip.Prefix]netip.Addr{},
-		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, blind: w.Blind,
-		Resting: map[string]bool{}, narrow: map[cluster.HostID]bool{},
+		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, sandboxScanPending: input.Blind,
+		Resting: map[string]bool{}, lowPathMTU: map[cluster.HostID]bool{},
 	}
 }
 
 // Make computes a plan, reusing the cached results for networks that have not changed (see planner.go). A nil Planner
 // has no cache and plans every network.
-func (p *Planner) Make(in *intent.Intent, w World) Plan {
-	w.Index = IndexOf(w.Members)
-	uplinks, _ := Uplinks(w.Links, w.VTEP)
-	w.needed = indexSubnets(w.hostSubnets(uplinks))
-	plan, leases := newPlan(w, 0), w.Leases()
-	networks := plan.AddOrphans(w, plan.leaveUnknown(w, in.Merged()))
-	_, plan.RefusedVTEPs = w.vteps()
-	cutOff := make([]map[string]bool, len(networks))
+func (p *Planner) Make(in *intent.Intent, input World) Plan {
+	input.Index = IndexOf(input.Members)
+	uplinks, _ := Uplinks(input.Links, input.VTEP)
+	input.reserved = indexSubnets(input.hostSubnets(uplinks))
+	plan, leases := newPlan(input, 0), input.Leases()
+	networks := plan.AddOrphans(input, plan.skipUnknownModes(input, in.Merged()))
+	_, plan.RefusedVTEPs = input.vteps()
+	fenced := make([]map[string]bool, len(networks))
 	for i, n := range networks {
-		plan.reportOverlap(w, n)
-		cutOff[i] = plan.FindCutOff(w, n, leases)
+		plan.reportOverlap(input, n)
+		fenced[i] = plan.FindCutOff(input, n, leases)
 	}
 	records := allRecords
-	var mayRest map[uint32]bool
+	var cacheable map[uint32]bool
 	if p != nil {
-		mayRest = p.review(w, networks, cutOff)
-		records = p.recordsOfOthers(networks)
+		cacheable = p.invalidateChanged(input, networks, fenced)
+		records = p.recordsToPlan(networks)
 	}
 	var remotes map[uint32][]remote
-	if w.HostCutOff == "" {
-		remotes = plan.remotes(w, networks, records)
+	if input.HostCutOff == "" {
+		remotes = plan.remotes(input, networks, records)
 	} else {
-		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: w.HostCutOff}))
+		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: input.HostCutOff}))
 	}
 	for i, n := range networks {
-		s := newSegment(n, cutOff[i])
-		if s.earlier = networks[:i]; mayRest[n.Cluster] {
-			s = p.planPart(s, remotes[n.Cluster], w, plan)
+		s := newSegment(n, fenced[i])
+		if s.earlier = networks[:i]; cacheable[n.Cluster] {
+			s = p.planNetwork(s, remotes[n.Cluster], input, plan)
 		} else {
-			plan.addSegment(s, w, remotes[n.Cluster], leases)
+			plan.addSegment(s, input, remotes[n.Cluster], leases)
 		}
 		plan.Segments = append(plan.Segments, s)
 	}
-	plan.reportNarrow(w)
-	plan.addWireGuard(w)
-	plan.addFirewall(w, in)
-	plan.spareHost(w)
-	plan.seal(w)
-	plan.addBGP(w)
-	if w.HostCutOff == "" {
-		for _, c := range w.Claims {
+	plan.reportLowPathMTU(input)
+	plan.addWireGuard(input)
+	plan.addFirewall(input, in)
+	plan.excludeReserved(input)
+	plan.preventLeaks(input)
+	plan.addBGP(input)
+	if input.HostCutOff == "" {
+		for _, c := range input.Claims {
 			plan.Records = append(plan.Records, cluster.Record{Claim: c})
 		}
 	}
-	if slices.ContainsFunc(networks, func(n intent.Merged) bool { return clearTunnels(n.Def) }) || plan.keepsVXLAN() {
-		plan.guardTunnels(w)
+	if slices.ContainsFunc(networks, func(n intent.Merged) bool { return usesPlaintextTunnels(n.Def) }) || plan.keepsVXLAN() {
+		plan.guardTunnels(input)
 	}
 	plan.omitIPv6()
 	plan.sort()
@@ -84,26 +84,26 @@ func (p *Planner) Make(in *intent.Intent, w World) Plan {
 
 // addSegment plans one network. It checks the addresses that local and remote endpoints claim, and then calls the Plan
 // function of the network's mode.
-func (plan *Plan) addSegment(s *Segment, w World, remotes []remote, leases Leases) {
-	plan.checkLocal(s, w, leases)
-	s.Remotes = plan.resolveDuplicates(s, w, plan.dropUnleased(s, w.Cluster, leases, remotes))
+func (plan *Plan) addSegment(s *Segment, input World, remotes []remote, leases Leases) {
+	plan.checkLocal(s, input, leases)
+	s.Remotes = plan.resolveDuplicates(s, input, plan.dropUnleased(s, input.Cluster, leases, remotes))
 	s.remoteVTEPs = s.findRemoteVTEPs()
 	if s.Kind() != intent.LAN {
-		plan.chooseMTU(s, w)
-		if w.Forwarded && !intent.Encrypted(s.Def) {
+		plan.chooseMTU(s, input)
+		if input.Forwarded && !intent.Encrypted(s.Def) {
 			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{}))
 		}
 	}
-	ModeOf(s.Def.Mode).Plan(plan, s, w)
-	plan.Records = append(plan.Records, w.ownRecords(s)...)
+	ModeOf(s.Def.Mode).Plan(plan, s, input)
+	plan.Records = append(plan.Records, input.ownRecords(s)...)
 	if intent.HostGateway(s.Def) {
-		plan.reportOtherRoutes(s, w)
+		plan.reportOtherRoutes(s, input)
 	}
 }
 
 // ownRecords returns the records that this host publishes for a network. The first record says that this host has the
 // network and contains the host's own addresses in it. The others describe the endpoints that other hosts may send to.
-func (w World) ownRecords(s *Segment) []cluster.Record {
+func (input World) ownRecords(s *Segment) []cluster.Record {
 	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU}
 	for _, a := range s.hostAddrs {
 		if a.Is4() {
@@ -114,7 +114,7 @@ func (w World) ownRecords(s *Segment) []cluster.Record {
 	}
 	out := []cluster.Record{holds}
 	for _, e := range s.Endpoints {
-		if e.Joined() && !s.CutOff[e.ID] && w.HostCutOff == "" {
+		if e.Joined() && !s.CutOff[e.ID] && input.HostCutOff == "" {
 			out = append(out, e.Record(s.Cluster))
 		}
 	}
@@ -154,12 +154,12 @@ type Plan struct {
 	WatchLinks   []string                      // third-party interfaces that the plan depends on
 
 	// Objects to keep although they are not planned, or to remove without waiting for gossip.
-	KeepLinks    map[string]bool     // interfaces that containers of unknown networks depend on
-	KeepAll      bool                // keep all unplanned objects; see skipUnknownModes
-	RefusedVTEPs map[netip.Addr]bool // VTEPs of hosts that are not admitted
-	blind        bool                // see Input.SandboxScanPending
+	KeepLinks          map[string]bool     // interfaces that containers of unknown networks depend on
+	KeepAll            bool                // keep all unplanned objects; see skipUnknownModes
+	RefusedVTEPs       map[netip.Addr]bool // VTEPs of hosts that are not admitted
+	sandboxScanPending bool                // see Input.SandboxScanPending
 
-	narrow map[cluster.HostID]bool // hosts with a low path MTU to which the networks have adapted
+	lowPathMTU map[cluster.HostID]bool // hosts with a low path MTU to which the networks have adapted
 }
 
 // Echo describes a ping from this host's own address in a network to another host's own address in that network.
@@ -172,13 +172,13 @@ type Echo struct {
 }
 
 // addAddress assigns an address to an interface of this host as a /32 or /128.
-func (plan *Plan) address(dev string, a netip.Addr) {
+func (plan *Plan) addAddress(dev string, a netip.Addr) {
 	plan.State.Put(kernel.Addr{Dev: dev, Prefix: netip.PrefixFrom(a, a.BitLen())})
 }
 
 // addNeighbor adds a permanent neighbor entry to an interface on which this host is the gateway. Without it, the kernel
 // would keep using the old MAC for half a minute after a container restarts with a new one.
-func (plan *Plan) neighbour(dev string, a netip.Addr, mac cluster.MAC) {
+func (plan *Plan) addNeighbor(dev string, a netip.Addr, mac cluster.MAC) {
 	if !mac.IsZero() {
 		plan.State.Put(kernel.Neighbour{Dev: dev, IP: a, MAC: mac})
 	}
@@ -190,12 +190,12 @@ func (plan *Plan) replaceUnreachable(s *Segment, r kernel.Route) {
 	if have, ok := plan.State[r.Key()].(kernel.Route); ok && have.Dev == "" {
 		delete(plan.State, r.Key())
 	}
-	plan.route(s, r)
+	plan.addRoute(s, r)
 }
 
 // addRoute adds a route to the host. All networks share one routing table, so a different route to the same destination
 // is reported as a problem.
-func (plan *Plan) route(s *Segment, r kernel.Route) {
+func (plan *Plan) addRoute(s *Segment, r kernel.Route) {
 	if have, ok := plan.State[r.Key()]; ok && have != kernel.Object(r) {
 		plan.report(s.Pools, problem.New(problem.RouteTwice, problem.Facts{Address: r.Dst.String()}))
 		return
@@ -261,9 +261,9 @@ func HostLink(pools []cluster.PoolKey) string { return lanDevice(kernel.HostLink
 
 // lanDevice derives an interface name from the network's pools, so that the name survives restarts and a renumbering of
 // the cluster's networks.
-func lanDevice(begin string, pools []cluster.PoolKey) string {
+func lanDevice(prefix string, pools []cluster.PoolKey) string {
 	sum := sha256.Sum256([]byte("isthmus network\x00" + intent.PoolText(pools)))
-	return begin + hex.EncodeToString(sum[:4])
+	return prefix + hex.EncodeToString(sum[:4])
 }
 
 // TunnelDevice returns the name of the IPIP or GRE device that leads to vtep. The name is derived from the remote
@@ -291,7 +291,7 @@ func (c Cluster) About(host cluster.HostID) []problem.Host {
 }
 
 // problemHosts is like ProblemHost for several hosts. The result is sorted by name.
-func (c Cluster) aboutAll(hosts []cluster.HostID) (out []problem.Host) {
+func (c Cluster) problemHosts(hosts []cluster.HostID) (out []problem.Host) {
 	for _, host := range hosts {
 		out = append(out, c.About(host)...)
 	}
@@ -309,9 +309,9 @@ func hostNames(hosts []problem.Host) string {
 
 // ContainerName returns Docker's name for the container of a local endpoint. If the engine has not reported the name,
 // it returns the ID of the endpoint or, for an orphaned interface, the ID of the sandbox.
-func (w World) ContainerName(e intent.Endpoint) string {
-	if w.Named != nil && e.Sandbox != "" {
-		if name := w.Named(e.Sandbox); name != "" {
+func (input World) ContainerName(e intent.Endpoint) string {
+	if input.Named != nil && e.Sandbox != "" {
+		if name := input.Named(e.Sandbox); name != "" {
 			return name
 		}
 	}
@@ -328,12 +328,12 @@ type fault struct {
 	missing       string // name of the missing interface, if that is the only fault
 }
 
-func faulty(remedy, cause string, args ...any) *fault {
+func newFault(remedy, cause string, args ...any) *fault {
 	return &fault{cause: fmt.Sprintf(cause, args...), remedy: remedy}
 }
 
 // withMissing records that the fault is a missing interface, and returns f.
-func (f *fault) lacking(link string) *fault {
+func (f *fault) withMissing(link string) *fault {
 	f.missing = link
 	return f
 }

@@ -22,10 +22,10 @@ import (
 //
 // The zero Planner is ready to use. Its first plan is complete.
 type Planner struct {
-	world   World // the shared input of the last plan; see Input.common
+	common  World // the shared input of the last plan; see Input.common
 	paths   map[Target]Path
 	streams map[cluster.HostID]indexedStream
-	resting map[uint32]*part
+	cache   map[uint32]*networkPlan
 }
 
 // indexedStream is a host's stream with its records indexed by network ID.
@@ -35,16 +35,16 @@ type indexedStream struct {
 }
 
 // networkPlan is the cached plan of one network, with the network-specific input that it was computed from.
-type part struct {
+type networkPlan struct {
 	*Plan
 	segment *Segment
-	from    input
+	from    networkInput
 	newest  uint64 // the newest lease that the network's endpoints refer to
 }
 
-type input struct {
+type networkInput struct {
 	network intent.Merged
-	cutOff  map[string]bool
+	fenced  map[string]bool
 	holders []cluster.HostID
 	leases  []uint64 // checksum of the leases in each pool
 	joined  []netip.Prefix
@@ -54,7 +54,7 @@ type input struct {
 
 // Invalidate removes from the cache the networks that own any of the given interfaces.
 func (p *Planner) Invalidate(links map[string]bool) {
-	maps.DeleteFunc(p.resting, func(_ uint32, o *part) bool {
+	maps.DeleteFunc(p.cache, func(_ uint32, o *networkPlan) bool {
 		for dev := range o.Devices {
 			if links[dev] {
 				return true
@@ -65,13 +65,13 @@ func (p *Planner) Invalidate(links map[string]bool) {
 }
 
 // InvalidateAll clears the cache, so that the next plan is complete.
-func (p *Planner) InvalidateAll() { p.resting = nil }
+func (p *Planner) InvalidateAll() { p.cache = nil }
 
 // common returns the part of the input that all cached networks share. It clears the other fields, so that a cached
 // network cannot depend on one of them by accident.
-func (w World) common() World {
-	w.Streams, w.Claims, w.Links, w.Orphans, w.Paths, w.Imported = nil, nil, nil, nil, nil, nil
-	return w
+func (input World) common() World {
+	input.Streams, input.Claims, input.Links, input.Orphans, input.Paths, input.Imported = nil, nil, nil, nil, nil, nil
+	return input
 }
 
 // sameCommon reports whether two results of Input.common are equal. It ignores the parts of the cluster state that
@@ -83,25 +83,25 @@ func sameCommon(a, b World) bool {
 	if a.Registry != b.Registry && !reflect.DeepEqual(a.Registry.Hosts, b.Registry.Hosts) {
 		return false
 	}
-	for _, w := range []*World{&a, &b} {
-		w.Registry, w.Members, w.Index, w.Named = nil, nil, nil, nil // container names appear only in problems, which prevent caching
+	for _, input := range []*World{&a, &b} {
+		input.Registry, input.Members, input.Index, input.Named = nil, nil, nil, nil // container names appear only in problems, which prevent caching
 	}
 	return reflect.DeepEqual(a, b)
 }
 
-func (w World) inputOf(n intent.Merged, cutOff map[string]bool) input {
-	in := input{network: n, cutOff: cutOff}
+func (input World) inputOf(n intent.Merged, fenced map[string]bool) networkInput {
+	in := networkInput{network: n, fenced: fenced}
 	if n.Options.Internal {
-		in.joined = w.joinedSubnets(n.Network)
+		in.joined = input.joinedSubnets(n.Network)
 	}
 	if n.Kind() == intent.Routed {
-		for _, c := range w.Claims {
+		for _, c := range input.Claims {
 			if slices.Contains(n.Pools, c.Pool) {
 				in.claims = append(in.claims, c)
 			}
 		}
 	}
-	if r := w.Registry; r != nil {
+	if r := input.Registry; r != nil {
 		in.holders, in.agreed = r.Networks[n.Cluster].Holders, r.Index > 0
 		for _, pool := range n.Pools {
 			in.leases = append(in.leases, r.Leases.Sum(pool))
@@ -112,29 +112,29 @@ func (w World) inputOf(n intent.Merged, cutOff map[string]bool) input {
 
 // invalidateChanged removes from the cache the networks whose input has changed. It returns the networks that may be
 // cached.
-func (p *Planner) review(w World, networks []intent.Merged, cutOff []map[string]bool) (mayRest map[uint32]bool) {
-	now, samePaths := w.common(), maps.Equal(p.paths, w.Paths)
-	if !sameCommon(p.world, now) {
+func (p *Planner) invalidateChanged(input World, networks []intent.Merged, fenced []map[string]bool) (cacheable map[uint32]bool) {
+	now, samePaths := input.common(), maps.Equal(p.paths, input.Paths)
+	if !sameCommon(p.common, now) {
 		p.InvalidateAll()
 	}
-	if p.world = now; !samePaths {
-		p.paths = maps.Clone(w.Paths)
+	if p.common = now; !samePaths {
+		p.paths = maps.Clone(input.Paths)
 	}
-	p.reviewStreams(w.Streams)
-	mayRest, overlap := map[uint32]bool{}, overlappingEachOther(networks)
-	resting := map[uint32]*part{}
+	p.indexStreams(input.Streams)
+	cacheable, overlap := map[uint32]bool{}, overlappingEachOther(networks)
+	cache := map[uint32]*networkPlan{}
 	for i, n := range networks {
 		routed := n.Kind() == intent.Routed
 		if n.Kind() == intent.LAN || routed && overlap[n.Cluster] {
 			continue
 		}
-		mayRest[n.Cluster] = true
-		if o := p.resting[n.Cluster]; o != nil && (samePaths || !routed) && reflect.DeepEqual(o.from, w.inputOf(n, cutOff[i])) && w.Leases().knows(o.newest) {
-			resting[n.Cluster] = o
+		cacheable[n.Cluster] = true
+		if o := p.cache[n.Cluster]; o != nil && (samePaths || !routed) && reflect.DeepEqual(o.from, input.inputOf(n, fenced[i])) && input.Leases().includes(o.newest) {
+			cache[n.Cluster] = o
 		}
 	}
-	p.resting = resting
-	return mayRest
+	p.cache = cache
+	return cacheable
 }
 
 // overlappingEachOther returns the networks whose subnets overlap those of another network, so that their routes may
@@ -165,9 +165,9 @@ func overlappingEachOther(networks []intent.Merged) map[uint32]bool {
 
 // includes reports whether the local copy of the cluster state is at least as new as the lease. Until it is, mayUse
 // accepts the lease unchecked, and any update of the cluster state may change that result.
-func (h Leases) knows(lease uint64) bool { return h.index == 0 || lease <= h.index }
+func (h Leases) includes(lease uint64) bool { return h.index == 0 || lease <= h.index }
 
-func (p *Planner) reviewStreams(streams []cluster.Stream) {
+func (p *Planner) indexStreams(streams []cluster.Stream) {
 	was := p.streams
 	p.streams = make(map[cluster.HostID]indexedStream, len(streams))
 	for _, s := range streams {
@@ -183,36 +183,36 @@ func (p *Planner) reviewStreams(streams []cluster.Stream) {
 				now.of[r.Network] = append(now.of[r.Network], r)
 			}
 			if old.Info != s.Info || old.Records[key] != r {
-				delete(p.resting, r.Network)
+				delete(p.cache, r.Network)
 			}
 		}
 		for network, records := range old.of {
 			if len(records) != len(now.of[network]) {
-				delete(p.resting, network)
+				delete(p.cache, network)
 			}
 		}
 		p.streams[s.Owner] = now
 	}
 	for _, gone := range was {
 		for network := range gone.of {
-			delete(p.resting, network)
+			delete(p.cache, network)
 		}
 	}
 }
 
 // recordsToPlan returns a function that selects a host's records for the networks that are not cached.
-func (p *Planner) recordsOfOthers(networks []intent.Merged) func(cluster.Stream) []cluster.Record {
-	var awake []uint32
+func (p *Planner) recordsToPlan(networks []intent.Merged) func(cluster.Stream) []cluster.Record {
+	var uncached []uint32
 	for _, n := range networks {
-		if p.resting[n.Cluster] == nil {
-			awake = append(awake, n.Cluster)
+		if p.cache[n.Cluster] == nil {
+			uncached = append(uncached, n.Cluster)
 		}
 	}
 	var out []cluster.Record
 	return func(s cluster.Stream) []cluster.Record {
 		of := p.streams[s.Owner].of
 		out = out[:0]
-		for _, network := range awake {
+		for _, network := range uncached {
 			out = append(out, of[network]...)
 		}
 		return out
@@ -221,44 +221,44 @@ func (p *Planner) recordsOfOthers(networks []intent.Merged) func(cluster.Stream)
 
 // planNetwork adds a network to plan and returns its segment. If the network is cached, the segment comes from an
 // earlier plan.
-func (p *Planner) planPart(s *Segment, remotes []remote, whole World, plan *Plan) *Segment {
-	if o := p.resting[s.Cluster]; o != nil {
-		plan.add(o.segment, o.Plan)
+func (p *Planner) planNetwork(s *Segment, remotes []remote, whole World, plan *Plan) *Segment {
+	if o := p.cache[s.Cluster]; o != nil {
+		plan.merge(o.segment, o.Plan)
 		for dev := range o.Devices {
 			plan.Resting[dev] = true
 		}
 		return o.segment
 	}
-	w, from, objects := p.world, whole.inputOf(s.Merged, s.CutOff), 3*len(remotes)
+	input, from, objects := p.common, whole.inputOf(s.Merged, s.CutOff), 3*len(remotes)
 	if s.Kind() == intent.Routed {
-		w.Claims, w.Paths, objects = from.claims, p.paths, 0
+		input.Claims, input.Paths, objects = from.claims, p.paths, 0
 	}
-	o := &part{Plan: newPlan(w, objects), segment: s, from: from}
-	o.addSegment(s, w, remotes, w.Leases())
-	plan.add(s, o.Plan)
+	o := &networkPlan{Plan: newPlan(input, objects), segment: s, from: from}
+	o.addSegment(s, input, remotes, input.Leases())
+	plan.merge(s, o.Plan)
 	for _, r := range remotes {
 		o.newest = max(o.newest, r.Lease4, r.Lease6)
 	}
 	for _, e := range s.Endpoints {
 		o.newest = max(o.newest, e.Lease4, e.Lease6)
 	}
-	if len(o.Problems) == 0 && w.Leases().knows(o.newest) {
+	if len(o.Problems) == 0 && input.Leases().includes(o.newest) {
 		rest := kernel.State{}
 		for key, object := range o.State {
 			if !key.IsEntry() {
 				rest[key] = object
 			}
 		}
-		o.State, o.Owners, s.earlier, p.resting[s.Cluster] = rest, nil, nil, o
+		o.State, o.Owners, s.earlier, p.cache[s.Cluster] = rest, nil, nil, o
 	}
 	return s
 }
 
 // merge adds the separately computed plan of one network to plan.
-func (plan *Plan) add(s *Segment, part *Plan) {
+func (plan *Plan) merge(s *Segment, part *Plan) {
 	for key, o := range part.State {
 		if r, ok := o.(kernel.Route); ok {
-			plan.route(s, r)
+			plan.addRoute(s, r)
 		} else {
 			plan.State[key] = o
 		}
@@ -269,7 +269,7 @@ func (plan *Plan) add(s *Segment, part *Plan) {
 	maps.Copy(plan.Devices, part.Devices)
 	maps.Copy(plan.Owners, part.Owners)
 	maps.Copy(plan.GatewayHosts, part.GatewayHosts)
-	maps.Copy(plan.narrow, part.narrow)
+	maps.Copy(plan.lowPathMTU, part.lowPathMTU)
 	for to, echo := range part.Echoes {
 		echo.Container = cmp.Or(echo.Container, plan.Echoes[to].Container)
 		plan.Echoes[to] = echo

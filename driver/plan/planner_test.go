@@ -104,14 +104,14 @@ func toggle[K comparable, V any](m map[K]V, key K, val V) map[K]V {
 
 // changes are all kinds of news, of a network and a host. Most are undone when they come again.
 func (c *changing) changes(network uint32, h, number int) map[string]func() {
-	w, host, id := &c.w, otherHosts[h], fmt.Sprint(network)
-	r := *w.Registry
-	w.Registry, w.Members, w.Streams = &r, slices.Clone(w.Members), slices.Clone(w.Streams)
+	input, host, id := &c.w, otherHosts[h], fmt.Sprint(network)
+	r := *input.Registry
+	input.Registry, input.Members, input.Streams = &r, slices.Clone(input.Members), slices.Clone(input.Streams)
 	c.in = &intent.Intent{Networks: maps.Clone(c.in.Networks), Endpoints: c.in.Endpoints}
 	r.Hosts, r.Networks = maps.Clone(r.Hosts), maps.Clone(r.Networks)
-	s, m, registered, agreed, own := &cluster.Stream{}, &w.Members[h], r.Hosts[host], r.Networks[network], endpointOf(network, 3, 2+number)
-	if h < len(w.Streams) {
-		s = &w.Streams[h]
+	s, m, registered, agreed, own := &cluster.Stream{}, &input.Members[h], r.Hosts[host], r.Networks[network], endpointOf(network, 3, 2+number)
+	if h < len(input.Streams) {
+		s = &input.Streams[h]
 	}
 	record := func(change func(*cluster.Record)) func() {
 		return func() {
@@ -131,7 +131,7 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 		}),
 		"endpoint moves": func() { record(func(*cluster.Record) {})(); record(func(e *cluster.Record) { e.MAC[5]++ })() },
 		"host moves":     func() { s.Info.VTEP = s.Info.VTEP.Next().Next().Next() },
-		"stream ends":    func() { w.Streams = w.Streams[:max(2, len(w.Streams)-1)] },
+		"stream ends":    func() { input.Streams = input.Streams[:max(2, len(input.Streams)-1)] },
 		"host fails": func() {
 			m.State = map[bool]cluster.MemberState{true: cluster.Failed, false: cluster.Alive}[m.State == cluster.Alive]
 		},
@@ -144,25 +144,25 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 			agreed.Def.RouteTo = []string{"", poolOf(3).Prefix.String()}[number%2]
 			r.Networks[network] = agreed
 		},
-		"path": func() { w.PathMTU = toggle(w.PathMTU, host, 1300) },
+		"path": func() { input.PathMTU = toggle(input.PathMTU, host, 1300) },
 		"direct path": func() {
-			w.Paths = toggle(w.Paths, Target{Host: host, V4: true}, Path{Via: m.Info.VTEP, Dev: "eth0", Native: number > 1, OwnTable: number%2 > 0})
+			input.Paths = toggle(input.Paths, Target{Host: host, V4: true}, Path{Via: m.Info.VTEP, Dev: "eth0", Native: number > 1, OwnTable: number%2 > 0})
 		},
 		"claim": func() {
 			claim := cluster.Claim{Pool: poolOf(network), Block: netip.PrefixFrom(addressIn(network, 32+8*number), 29)}
-			w.Claims = append(slices.Clone(w.Claims[min(len(w.Claims), number%2):]), claim)
+			input.Claims = append(slices.Clone(input.Claims[min(len(input.Claims), number%2):]), claim)
 		},
 		"subnet of another": func() {
 			n := newChanging().in.Networks[id]
 			n.Pools = []cluster.PoolKey{poolOf(uint32(number + 4))}
 			c.in.Networks[id] = n
 		},
-		"dead gateway": func() { w.DeadGateways = toggle(w.DeadGateways, host, true) },
-		"partial":      func() { w.Partial = !w.Partial },
-		"cut off":      func() { w.HostCutOff = strings.Repeat("why", number%2) },
-		"revoked":      func() { w.Unleased = toggle(w.Unleased, poolOf(network), map[netip.Addr]string{own.IPv4: ""}) },
+		"dead gateway": func() { input.DeadGateways = toggle(input.DeadGateways, host, true) },
+		"partial":      func() { input.Partial = !input.Partial },
+		"cut off":      func() { input.HostCutOff = strings.Repeat("why", number%2) },
+		"revoked":      func() { input.Unleased = toggle(input.Unleased, poolOf(network), map[netip.Addr]string{own.IPv4: ""}) },
 		"links": func() {
-			w.Links = []kernel.Device{{Name: "eth0", Up: true, Addrs: []netip.Prefix{netip.PrefixFrom(w.VTEP, 24), netip.PrefixFrom(own.IPv4, 28)}[:1+number%2]}}
+			input.Links = []kernel.Device{{Name: "eth0", Up: true, Addrs: []netip.Prefix{netip.PrefixFrom(input.VTEP, 24), netip.PrefixFrom(own.IPv4, 28)}[:1+number%2]}}
 		},
 		"container": func() {
 			e := intent.Endpoint{ID: fmt.Sprint("own", id, number), Network: id, MAC: own.MAC, IPv4: netip.PrefixFrom(own.IPv4, 24), Sandbox: "/s", Lease4: own.Lease4}

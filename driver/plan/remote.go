@@ -47,30 +47,30 @@ func (p *remote) container() string { return cmp.Or(p.Name, intent.ShortID(p.End
 
 // Remotes returns the records of other hosts by cluster network ID. It omits hosts that are not admitted and, for
 // networks that need a tunnel, hosts that no tunnel can reach.
-func (plan *Plan) Remotes(w World, networks []intent.Merged) map[uint32][]remote {
-	return plan.remotes(w, networks, allRecords)
+func (plan *Plan) Remotes(input World, networks []intent.Merged) map[uint32][]remote {
+	return plan.remotes(input, networks, allRecords)
 }
 
 func allRecords(s cluster.Stream) []cluster.Record { return slices.Collect(maps.Values(s.Records)) }
 
 // remotes is like Remotes, but considers only the records that selectRecords returns. For a host that may have a
 // problem to report, it considers all records.
-func (plan *Plan) remotes(w World, networks []intent.Merged, some func(cluster.Stream) []cluster.Record) map[uint32][]remote {
+func (plan *Plan) remotes(input World, networks []intent.Merged, selectRecords func(cluster.Stream) []cluster.Record) map[uint32][]remote {
 	out, tunnel := make(map[uint32][]remote, len(networks)), make(map[uint32]bool, len(networks))
 	for _, n := range networks {
 		out[n.Cluster], tunnel[n.Cluster] = nil, intent.UsesVXLAN(n.Def)
 	}
-	current, _ := w.vteps()
-	for _, s := range w.Streams {
-		if s.Owner == w.Host {
+	current, _ := input.vteps()
+	for _, s := range input.Streams {
+		if s.Owner == input.Host {
 			continue
 		}
 		vtep := s.Info.VTEP.Unmap()
-		reachable := vtep.IsValid() && intent.Family(vtep) == intent.Family(w.VTEP) && vtep != w.VTEP
-		alive := w.StateOf(s.Owner) == cluster.Alive
-		admitted := w.Admits(s.Owner)
+		reachable := vtep.IsValid() && intent.Family(vtep) == intent.Family(input.VTEP) && vtep != input.VTEP
+		alive := input.StateOf(s.Owner) == cluster.Alive
+		admitted := input.Admits(s.Owner)
 		useful, wanted := false, false // whether the host shares a network with this one, and whether that needs a tunnel
-		records := some
+		records := selectRecords
 		if !reachable || !admitted {
 			records = allRecords
 		}
@@ -85,25 +85,25 @@ func (plan *Plan) remotes(w World, networks []intent.Merged, some func(cluster.S
 			}
 		}
 		switch {
-		case useful && !admitted && (vtep == w.VTEP || current[vtep]): // the machine has rejoined under a new host ID
+		case useful && !admitted && (vtep == input.VTEP || current[vtep]): // the machine has rejoined under a new host ID
 		case useful && !admitted:
-			plan.report(nil, w.notAdmitted(s.Owner, wanted))
+			plan.report(nil, input.notAdmitted(s.Owner, wanted))
 		case wanted && !reachable:
-			plan.report(nil, w.unreachable(s))
+			plan.report(nil, input.unreachable(s))
 		}
 	}
 	return out
 }
 
-func (w World) unreachable(s cluster.Stream) problem.Problem {
-	hosts, vtep := w.About(s.Owner), s.Info.VTEP.Unmap()
+func (input World) unreachable(s cluster.Stream) problem.Problem {
+	hosts, vtep := input.About(s.Owner), s.Info.VTEP.Unmap()
 	switch {
 	case !vtep.IsValid():
 		return problem.New(problem.HostAddressless, problem.Facts{Hosts: hosts})
-	case vtep == w.VTEP:
+	case vtep == input.VTEP:
 		return problem.New(problem.HostSameAddress, problem.Facts{Hosts: hosts, Address: vtep.String()})
 	}
-	return problem.New(problem.HostOtherFamily, problem.Facts{Hosts: hosts, Address: vtep.String(), Words: problem.Words{"own": w.VTEP}})
+	return problem.New(problem.HostOtherFamily, problem.Facts{Hosts: hosts, Address: vtep.String(), Words: problem.Words{"own": input.VTEP}})
 }
 
 // Leases determines from the cluster state which host may use an address.
@@ -154,7 +154,7 @@ func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []r
 
 // checkLocal reports local endpoints whose addresses are leased to other hosts, unless the endpoints are already
 // fenced.
-func (plan *Plan) checkLocal(s *Segment, w World, leases Leases) {
+func (plan *Plan) checkLocal(s *Segment, input World, leases Leases) {
 	if s.Options.Foreign {
 		return
 	}
@@ -163,8 +163,8 @@ func (plan *Plan) checkLocal(s *Segment, w World, leases Leases) {
 			continue
 		}
 		for a, pool := range s.PoolsOf(e) {
-			if holder, ok := leases.mayUse(w.Host, pool, a, e.Lease(a)); !ok && holder != "" && e.Joined() {
-				plan.report(s.Pools, w.cut(w.ContainerName(e), a, holder))
+			if holder, ok := leases.mayUse(input.Host, pool, a, e.Lease(a)); !ok && holder != "" && e.Joined() {
+				plan.report(s.Pools, input.fencedProblem(input.ContainerName(e), a, holder))
 			}
 		}
 	}
@@ -187,7 +187,7 @@ func (h Leases) Holder(pool cluster.PoolKey, ip netip.Addr) cluster.HostID {
 // resolveDuplicates decides which endpoint gets an address or MAC that several endpoints claim. A local endpoint always
 // wins on its own host. Among remote endpoints, the newer lease wins, then the host that is alive, then the lower ID.
 // In the result, the losing claims are zero.
-func (plan *Plan) resolveDuplicates(s *Segment, w World, remotes []remote) []remote {
+func (plan *Plan) resolveDuplicates(s *Segment, input World, remotes []remote) []remote {
 	byIP, byMAC := make(map[netip.Addr]*remote, len(remotes)), make(map[cluster.MAC]*remote, len(remotes))
 	for i := range remotes {
 		p := &remotes[i]
@@ -207,14 +207,14 @@ func (plan *Plan) resolveDuplicates(s *Segment, w World, remotes []remote) []rem
 	loses := func(p *remote, own *intent.Endpoint, winner *remote, what fmt.Stringer) bool {
 		switch {
 		case own != nil:
-			here := &remote{Host: w.Host, alive: true, Record: cluster.Record{
-				Endpoint: cluster.EndpointIDOf(own.ID), Name: w.ContainerName(*own), IPv4: own.IPv4.Addr(), Lease4: own.Lease4, Lease6: own.Lease6,
+			here := &remote{Host: input.Host, alive: true, Record: cluster.Record{
+				Endpoint: cluster.EndpointIDOf(own.ID), Name: input.ContainerName(*own), IPv4: own.IPv4.Addr(), Lease4: own.Lease4, Lease6: own.Lease6,
 			}}
-			plan.report(s.Pools, w.duplicate(what, here, p))
+			plan.report(s.Pools, input.duplicate(what, here, p))
 		case winner == p:
 			return false
 		case winner.Host != p.Host:
-			plan.report(s.Pools, w.duplicate(what, winner, p))
+			plan.report(s.Pools, input.duplicate(what, winner, p))
 		}
 		return true
 	}
@@ -260,22 +260,22 @@ func (p *remote) beats(q *remote, mine, theirs uint64) bool {
 
 // duplicate returns the problem for an address or MAC that two containers claim. All hosts in the network report it
 // identically, and recommend restarting the container with the weaker claim.
-func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Problem {
+func (c Cluster) duplicate(what fmt.Stringer, winner, loser *remote) problem.Problem {
 	claim := func(p *remote) uint64 {
 		if ip, ok := what.(netip.Addr); ok {
 			return p.lease(ip)
 		}
 		return max(p.Lease4, p.Lease6)
 	}
-	if yields.beats(keeps, claim(yields), claim(keeps)) {
-		keeps, yields = yields, keeps
+	if loser.beats(winner, claim(loser), claim(winner)) {
+		winner, loser = loser, winner
 	}
 	p := problem.New(problem.ContainerTwice, problem.Facts{
-		Hosts: c.About(yields.Host), Container: yields.container(), Address: what.String(),
-		Words: problem.Words{"host": c.HostName(yields.Host), "other": keeps.container() + " on " + c.HostName(keeps.Host)},
+		Hosts: c.About(loser.Host), Container: loser.container(), Address: what.String(),
+		Words: problem.Words{"host": c.HostName(loser.Host), "other": winner.container() + " on " + c.HostName(winner.Host)},
 	})
-	if yields.Host == c.Host {
-		p.Hosts, p.On = c.About(keeps.Host), problem.Here
+	if loser.Host == c.Host {
+		p.Hosts, p.On = c.About(winner.Host), problem.Here
 	}
 	return p
 }
@@ -289,19 +289,19 @@ func (c Cluster) duplicate(what fmt.Stringer, keeps, yields *remote) problem.Pro
 // reconcile fences it inside its sandbox, and marks it there because the mark survives a plugin restart. While the
 // whole host is fenced (Input.FenceReason), all endpoints in LAN networks are fenced in this way, because these
 // networks have no tunnel that could be taken down instead.
-func (plan *Plan) FindCutOff(w World, n intent.Merged, leases Leases) map[string]bool {
+func (plan *Plan) FindCutOff(input World, n intent.Merged, leases Leases) map[string]bool {
 	out := map[string]bool{}
 	for _, e := range n.Endpoints {
-		if _, taken := w.takenBy(n.Network, e); taken { // reported by reportOverlap
+		if _, taken := input.reservedConflict(n.Network, e); taken { // reported by reportOverlap
 			out[e.ID] = true
 		}
 	}
-	if n.Options.Foreign || len(w.Unleased) == 0 {
+	if n.Options.Foreign || len(input.Unleased) == 0 {
 		return out
 	}
 	for _, e := range n.Endpoints {
 		for a, pool := range n.PoolsOf(e) {
-			name, unleased := w.Unleased[pool][a]
+			name, unleased := input.Unleased[pool][a]
 			if !unleased {
 				continue
 			}
@@ -309,14 +309,14 @@ func (plan *Plan) FindCutOff(w World, n intent.Merged, leases Leases) map[string
 			if !e.Joined() {
 				continue
 			}
-			plan.report(n.Pools, w.cut(cmp.Or(name, w.ContainerName(e)), a, leases.Holder(pool, a)))
+			plan.report(n.Pools, input.fencedProblem(cmp.Or(name, input.ContainerName(e)), a, leases.Holder(pool, a)))
 		}
 	}
 	return out
 }
 
 // fencedProblem returns the problem for a local container whose address this host does not lease.
-func (c Cluster) cut(container string, a netip.Addr, holder cluster.HostID) problem.Problem {
+func (c Cluster) fencedProblem(container string, a netip.Addr, holder cluster.HostID) problem.Problem {
 	if holder == c.Host {
 		holder = "" // the local copy of the cluster state is out of date
 	}

@@ -41,57 +41,57 @@ func checkRouted(n intent.Network, s Site) error {
 	return s.checkHostGateway(n)
 }
 
-func (plan *Plan) addRouted(s *Segment, w World) {
+func (plan *Plan) addRouted(s *Segment, input World) {
 	bridge := kernel.Link{Name: routedBridge(s.Pools), Kind: kernel.Bridge, MTU: s.MTU}
-	bridge.MAC = intent.DeriveMAC(w.Host, bridge.Name)
+	bridge.MAC = intent.DeriveMAC(input.Host, bridge.Name)
 	plan.State.Put(bridge)
 	plan.Devices[bridge.Name] = s
 	s.Device = bridge.Name
 
 	gateways := func(dev string, list ...netip.Addr) {
 		for _, a := range list {
-			plan.address(dev, a)
+			plan.addAddress(dev, a)
 		}
 		if six := s.LinkGateway(false); s.HasFamily(false) && !slices.Contains(list, six) {
-			plan.address(dev, six) // the kernel sends neighbor solicitations from a link-local address
+			plan.addAddress(dev, six) // the kernel sends neighbor solicitations from a link-local address
 		}
 		s.GatewayLinks = append(s.GatewayLinks, dev)
 	}
-	if w.HostCutOff == "" {
-		s.hostAddrs = plan.leasedHostAddrs(s, w)
+	if input.HostCutOff == "" {
+		s.hostAddrs = plan.leasedHostAddrs(s, input)
 	}
 	for _, a := range s.hostAddrs {
-		plan.address(bridge.Name, a)
+		plan.addAddress(bridge.Name, a)
 	}
 	if s.Def.Mode == intent.ModeHostGW {
 		gateways(bridge.Name, s.Gateways...)
 	} else if s.HasFamily(false) && len(s.hostAddrs) > 0 {
-		plan.address(bridge.Name, s.LinkGateway(false))
+		plan.addAddress(bridge.Name, s.LinkGateway(false))
 	}
-	if w.HostCutOff == "" {
+	if input.HostCutOff == "" {
 		for _, pool := range s.Pools { // unreachable routes keep packets to unallocated addresses off the default route
-			plan.route(s, kernel.Route{Dst: pool.Prefix})
+			plan.addRoute(s, kernel.Route{Dst: pool.Prefix})
 			plan.State.Put(kernel.Guard{Rule: kernel.ResetUnused, Subnet: pool.Prefix})
 		}
-		for _, c := range w.Claims {
+		for _, c := range input.Claims {
 			if slices.Contains(s.Pools, c.Pool) {
-				plan.route(s, kernel.Route{Dst: c.Block})
+				plan.addRoute(s, kernel.Route{Dst: c.Block})
 			}
 		}
 	}
 	s.Sources = map[string][]netip.Addr{}
 	for _, e := range s.Endpoints {
-		down := s.CutOff[e.ID] || w.HostCutOff != ""
+		down := s.CutOff[e.ID] || input.HostCutOff != ""
 		h := kernel.Interface{
 			Link:    kernel.Link{Name: e.LinkName(), Kind: kernel.Veth, Ownership: kernel.HandedOver, Peer: e.PeerName(), MAC: e.MAC, MTU: s.MTU, Down: down && e.Sandbox == ""},
 			Host:    kernel.Link{Name: e.PeerName(), Kind: kernel.Veth, Ownership: kernel.Adopted, Peer: e.LinkName(), MTU: s.hostEndMTU(e), Down: down},
-			Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: w.ContainerRoutes(s.Network, e),
+			Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
 		}
 		at := e.PeerName()
 		if s.Def.Mode == intent.ModeHostGW {
 			h.Host.Master, at = bridge.Name, bridge.Name
 		} else {
-			h.Host.MAC = intent.DeriveMAC(w.Host, at)
+			h.Host.MAC = intent.DeriveMAC(input.Host, at)
 			gateways(at, s.LinkGateways()...)
 		}
 		plan.addInterface(e, Interface{Interface: h})
@@ -101,12 +101,12 @@ func (plan *Plan) addRouted(s *Segment, w World) {
 			s.Sources[at] = append(s.Sources[at], p.Addr())
 			if !down && e.Joined() {
 				plan.replaceUnreachable(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: at, Src: s.hostAddr(p.Addr())})
-				plan.neighbour(at, p.Addr(), e.MAC)
+				plan.addNeighbor(at, p.Addr(), e.MAC)
 			}
 		}
 	}
-	if w.HostCutOff == "" {
-		plan.addPaths(s, w)
+	if input.HostCutOff == "" {
+		plan.addPaths(s, input)
 	}
 }
 
@@ -121,14 +121,14 @@ type PathStatus struct {
 }
 
 // addPaths adds routes to the blocks of other hosts, and the local ends of the network's fallback tunnels.
-func (plan *Plan) addPaths(s *Segment, w World) {
-	if w.Registry == nil {
+func (plan *Plan) addPaths(s *Segment, input World) {
+	if input.Registry == nil {
 		return
 	}
 	if intent.Encrypted(s.Def) {
-		plan.addEncryptedPaths(s, w)
+		plan.addEncryptedPaths(s, input)
 	} else {
-		plan.addOpenPaths(s, w)
+		plan.addUnencryptedPaths(s, input)
 	}
 	slices.Sort(s.Tunnels)
 	s.Tunnels = slices.Compact(s.Tunnels)
@@ -137,7 +137,7 @@ func (plan *Plan) addPaths(s *Segment, w World) {
 	for _, own := range s.hostAddrs {
 		for _, dev := range s.Tunnels {
 			if own.Is4() {
-				plan.address(dev, own)
+				plan.addAddress(dev, own)
 			}
 		}
 	}
@@ -146,15 +146,15 @@ func (plan *Plan) addPaths(s *Segment, w World) {
 // remoteBlocks lists the blocks that need a route to another host. A host keeps its blocks for a day after it removes the
 // network, and drops packets to them silently. Such blocks get no route, so that connections to them are refused here. Either
 // the cluster state or gossip may be out of date, so both must agree that the host has removed the network.
-func (s *Segment) remoteBlocks(w World) (out []cluster.Lease) {
+func (s *Segment) remoteBlocks(input World) (out []cluster.Lease) {
 	present := s.holders()
-	agreed, known := w.Registry.Networks[s.Cluster]
+	agreed, known := input.Registry.Networks[s.Cluster]
 	for _, host := range agreed.Holders {
 		present[host] = true
 	}
 	for _, pool := range s.Pools {
-		for _, l := range w.Registry.LeasesOf(pool, "") {
-			if l.Holder != w.Host && w.Admits(l.Holder) && (present[l.Holder] || !known) {
+		for _, l := range input.Registry.LeasesOf(pool, "") {
+			if l.Holder != input.Host && input.Admits(l.Holder) && (present[l.Holder] || !known) {
 				out = append(out, l)
 			}
 		}
@@ -163,24 +163,24 @@ func (s *Segment) remoteBlocks(w World) (out []cluster.Lease) {
 }
 
 // addUnencryptedPaths routes the blocks of other hosts either directly or through the fallback tunnel.
-func (plan *Plan) addOpenPaths(s *Segment, w World) {
+func (plan *Plan) addUnencryptedPaths(s *Segment, input World) {
 	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
 	reasons := map[cluster.HostID][]string{} // why each host is unreachable; IPv4 and IPv6 may have different reasons
-	for _, l := range s.remoteBlocks(w) {
-		plan.addTunnel(s, w, l.Holder)
+	for _, l := range s.remoteBlocks(input) {
+		plan.addTunnel(s, input, l.Holder)
 		to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
-		why := plan.routeBlock(s, w, l, hosts[to], containers[to])
+		why := plan.routeBlock(s, input, l, hosts[to], containers[to])
 		if why != "" && holders[l.Holder] && !slices.Contains(reasons[l.Holder], why) {
 			reasons[l.Holder] = append(reasons[l.Holder], why)
 		}
 	}
 	for host, why := range reasons {
-		plan.reportUnreachable(s, w.Cluster, host, strings.Join(why, "; "))
+		plan.reportUnreachable(s, input.Cluster, host, strings.Join(why, "; "))
 	}
 	if s.fallback() == "vxlan" {
 		plan.State.Put(kernel.Link{
-			Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU - vxlanOverhead(w.VTEP), MAC: fallbackMAC(w.Host, s.Def.VNI),
-			VNI: s.Def.VNI, Local: w.VTEP, Port: w.Port,
+			Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU - vxlanOverhead(input.VTEP), MAC: fallbackMAC(input.Host, s.Def.VNI),
+			VNI: s.Def.VNI, Local: input.VTEP, Port: input.Port,
 		})
 		plan.Devices[VXLANDevice(s.Def.VNI)] = s
 		s.Tunnels = append(s.Tunnels, VXLANDevice(s.Def.VNI))
@@ -193,19 +193,19 @@ func (plan *Plan) addOpenPaths(s *Segment, w World) {
 // remoteAddr is that host's own address in the network, and is the ping target. It is invalid until gossip delivers it.
 // container is the address of a container on that host, and is invalid if there is none. The result explains why
 // containers on that host are unreachable. It is empty if they are reachable or if their reachability is unknown.
-func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, container netip.Addr) (why string) {
+func (plan *Plan) routeBlock(s *Segment, input World, l cluster.Lease, remoteAddr, container netip.Addr) (why string) {
 	at := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
-	path := w.Paths[at]
+	path := input.Paths[at]
 	if path.Routed {
 		at.Network = s.Cluster
-		if asked, ok := w.Paths[at]; ok {
+		if asked, ok := input.Paths[at]; ok {
 			path = asked
 		}
 	}
 	fits := path.Via.IsValid() && (!path.Routed || s.ByBGP())
 	native := fits && (path.Native || s.fallback() == "none")
-	if own := s.hostAddr(theirs); fits && theirs.IsValid() && own.IsValid() {
-		echo := Echo{Echo: kernel.Echo{Src: own, Dst: theirs}, Via: path.Via, Container: plan.Echoes[at].Container}
+	if own := s.hostAddr(remoteAddr); fits && remoteAddr.IsValid() && own.IsValid() {
+		echo := Echo{Echo: kernel.Echo{Src: own, Dst: remoteAddr}, Via: path.Via, Container: plan.Echoes[at].Container}
 		if container.IsValid() && s.fallback() == "none" {
 			echo.Container = kernel.Echo{Src: own, Dst: container}
 		}
@@ -214,7 +214,7 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 			// Pings always take the direct path, because they test it. The containers' replies to that host must not
 			// take an untested path, so the route may need a separate table (Path.OwnTable). Without a fallback, only
 			// IPv6 needs the separate table.
-			direct := kernel.Route{Dst: netip.PrefixFrom(theirs, theirs.BitLen()), Via: path.Via, Dev: path.Dev, Src: own, HostOnly: path.OwnTable}
+			direct := kernel.Route{Dst: netip.PrefixFrom(remoteAddr, remoteAddr.BitLen()), Via: path.Via, Dev: path.Dev, Src: own, HostOnly: path.OwnTable}
 			plan.State.Put(direct)
 			if path.OwnTable {
 				plan.State.Put(kernel.HostRule{IPv4: at.V4})
@@ -224,12 +224,12 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 		}
 	}
 	direct := kernel.Route{Dst: l.Block, Via: path.Via, Dev: path.Dev, Src: s.hostAddr(l.Block.Addr())}
-	if carries := w.pathMTU(l.Holder); carries < s.MTU {
-		direct.MTU = carries // makes this host notify containers whose packets are too large
+	if mtuLimit := input.pathMTU(l.Holder); mtuLimit < s.MTU {
+		direct.MTU = mtuLimit // makes this host notify containers whose packets are too large
 	}
 	if native {
 		plan.replaceUnreachable(s, direct)
-		s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: "native", Via: path.Via, Dev: path.Dev})
+		s.Paths = append(s.Paths, PathStatus{Host: input.HostName(l.Holder), Block: l.Block, By: "native", Via: path.Via, Dev: path.Dev})
 		if path.Native || !container.IsValid() {
 			return ""
 		}
@@ -243,16 +243,16 @@ func (plan *Plan) routeBlock(s *Segment, w World, l cluster.Lease, theirs, conta
 		if path.Via.IsValid() { // routers may have a route to the block even without BGP
 			plan.replaceUnreachable(s, direct)
 		}
-		return cmp.Or(why, notAsked)
+		return cmp.Or(why, notProbed)
 	}
-	if err := plan.routeByTunnel(s, w, l, theirs); err != nil {
-		return fmt.Sprintf("%s, and the %s fallback cannot be used: %v", cmp.Or(why, notAsked), s.fallback(), err)
+	if err := plan.routeByTunnel(s, input, l, remoteAddr); err != nil {
+		return fmt.Sprintf("%s, and the %s fallback cannot be used: %v", cmp.Or(why, notProbed), s.fallback(), err)
 	}
-	s.Paths = append(s.Paths, PathStatus{Host: w.HostName(l.Holder), Block: l.Block, By: s.fallback(), Why: why})
+	s.Paths = append(s.Paths, PathStatus{Host: input.HostName(l.Holder), Block: l.Block, By: s.fallback(), Why: why})
 	return ""
 }
 
-const notAsked = "it has not been probed yet"
+const notProbed = "it has not been probed yet"
 
 // reportUnreachable reports a host whose containers are unreachable. It skips networks that contain only orphaned
 // interfaces, because this host has no address to ping from in such a network, and AddOrphans already reports it.
@@ -273,10 +273,10 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 
 // reportOtherRoutes reports third-party routes into the network's subnets. isthmus never modifies these routes, and
 // they usually take precedence over its own.
-func (plan *Plan) reportOtherRoutes(s *Segment, w World) {
-	for _, f := range w.OtherRoutes {
+func (plan *Plan) reportOtherRoutes(s *Segment, input World) {
+	for _, f := range input.OtherRoutes {
 		for _, p := range s.Pools {
-			needed := slices.ContainsFunc(w.needed.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // already reported by reportOverlap
+			needed := slices.ContainsFunc(input.reserved.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // already reported by reportOverlap
 			if f.Dst.Overlaps(p.Prefix) && f.Dst.Bits() >= p.Prefix.Bits() && !needed {
 				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: f.Dst.String(), Subject: f.String()}))
 			}
@@ -286,39 +286,39 @@ func (plan *Plan) reportOtherRoutes(s *Segment, w World) {
 
 // addTunnel adds the local end of an IPIP or GRE tunnel. The tunnel exists even if this host does not send through it,
 // because the other host might.
-func (plan *Plan) addTunnel(s *Segment, w World, host cluster.HostID) {
-	kind, vtep := s.fallback(), w.VtepOf(host)
-	if kind != "ipip" && kind != "gre" || !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
+func (plan *Plan) addTunnel(s *Segment, input World, host cluster.HostID) {
+	kind, vtep := s.fallback(), input.VtepOf(host)
+	if kind != "ipip" && kind != "gre" || !vtep.IsValid() || intent.Family(vtep) != intent.Family(input.VTEP) || vtep == input.VTEP {
 		return
 	}
-	l := kernel.Link{Name: TunnelDevice(kind, vtep), Kind: kernel.Kind(kind), MTU: w.UnderlayMTU(host) - tunnelOverhead(kind, w.VTEP), Local: w.VTEP, Remote: vtep}
+	l := kernel.Link{Name: TunnelDevice(kind, vtep), Kind: kernel.Kind(kind), MTU: input.UnderlayMTU(host) - tunnelOverhead(kind, input.VTEP), Local: input.VTEP, Remote: vtep}
 	// The kernel delivers only packets from that host to the tunnel device.
-	plan.State.Put(l, kernel.Guard{Rule: kernel.NoTrack, Kind: l.Kind, Tunnel: netip.AddrPortFrom(w.VTEP, 0)}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+	plan.State.Put(l, kernel.Guard{Rule: kernel.NoTrack, Kind: l.Kind, Tunnel: netip.AddrPortFrom(input.VTEP, 0)}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
 	plan.Devices[l.Name] = s
 	s.Tunnels = append(s.Tunnels, l.Name)
 }
 
 // routeByTunnel routes a block through the network's fallback tunnel, or returns an error that explains why it cannot.
 // remoteAddr is the lease holder's own address in the network.
-func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs netip.Addr) error {
-	vtep := w.VtepOf(l.Holder)
-	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(w.VTEP) || vtep == w.VTEP {
-		return fmt.Errorf("its underlay address is %s, while this host's is %s", addrText(vtep), w.VTEP)
+func (plan *Plan) routeByTunnel(s *Segment, input World, l cluster.Lease, remoteAddr netip.Addr) error {
+	vtep := input.VtepOf(l.Holder)
+	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(input.VTEP) || vtep == input.VTEP {
+		return fmt.Errorf("its underlay address is %s, while this host's is %s", addrText(vtep), input.VTEP)
 	}
 	kind := s.fallback()
-	carries := map[bool]int{true: s.MTU, false: w.UnderlayMTU(l.Holder)}[kind == "vxlan"] - w.FallbackOverhead(kind)
-	if l.Block.Addr().Is6() && carries < leastIPv6 {
-		return fmt.Errorf("the tunnel MTU is %d, but IPv6 needs %d", carries, leastIPv6)
+	mtuLimit := map[bool]int{true: s.MTU, false: input.UnderlayMTU(l.Holder)}[kind == "vxlan"] - input.FallbackOverhead(kind)
+	if l.Block.Addr().Is6() && mtuLimit < minIPv6MTU {
+		return fmt.Errorf("the tunnel MTU is %d, but IPv6 needs %d", mtuLimit, minIPv6MTU)
 	}
-	to := kernel.Route{Dst: l.Block, Src: s.hostAddr(l.Block.Addr()), MTU: min(s.MTU, w.pathMTU(l.Holder)) - w.FallbackOverhead(kind)}
+	to := kernel.Route{Dst: l.Block, Src: s.hostAddr(l.Block.Addr()), MTU: min(s.MTU, input.pathMTU(l.Holder)) - input.FallbackOverhead(kind)}
 	if kind == "vxlan" {
 		mac := fallbackMAC(l.Holder, s.Def.VNI)
 		to.Dev, to.Via = VXLANDevice(s.Def.VNI), intent.LinkLocal(mac)
 		if l.Block.Addr().Is4() { // kernels before 5.2 need an IPv4 next hop for an IPv4 route
-			if !theirs.IsValid() {
+			if !remoteAddr.IsValid() {
 				return errors.New("the remote host has not published its address in the network")
 			}
-			to.Via, to.Onlink = theirs, true
+			to.Via, to.Onlink = remoteAddr, true
 		}
 		plan.State.Put(kernel.FDB{Dev: to.Dev, MAC: mac, Dst: vtep}, kernel.Neighbour{Dev: to.Dev, IP: to.Via, MAC: mac})
 	} else {
@@ -330,18 +330,18 @@ func (plan *Plan) routeByTunnel(s *Segment, w World, l cluster.Lease, theirs net
 
 // addBGP selects the blocks to announce to routers, and adds the routes that were imported from routers. Imported
 // routes never replace routes to cluster networks.
-func (plan *Plan) addBGP(w World) {
+func (plan *Plan) addBGP(input World) {
 	any := false
 	for _, s := range plan.Segments {
 		if !s.ByBGP() {
 			continue
 		}
 		any = true
-		for _, c := range w.Claims {
-			if w.HostCutOff != "" || !slices.Contains(s.Pools, c.Pool) {
+		for _, c := range input.Claims {
+			if input.HostCutOff != "" || !slices.Contains(s.Pools, c.Pool) {
 				continue
 			}
-			if via, lacks := w.nextHop(s.Network, c.Block.Addr()); via.IsValid() {
+			if via, lacks := input.nextHop(s.Network, c.Block.Addr()); via.IsValid() {
 				plan.BGP[c.Block] = via
 			} else {
 				plan.report(s.Pools, lacks)
@@ -351,8 +351,8 @@ func (plan *Plan) addBGP(w World) {
 	if !any {
 		return
 	}
-	plan.WatchLinks = append(plan.WatchLinks, w.RouterLinks...)
-	for _, r := range w.Imported {
+	plan.WatchLinks = append(plan.WatchLinks, input.RouterLinks...)
+	for _, r := range input.Imported {
 		if _, taken := plan.State[r.Key()]; !taken && !plan.Covers(r.Dst) {
 			plan.State.Put(r)
 		}
@@ -361,10 +361,10 @@ func (plan *Plan) addBGP(w World) {
 
 // nextHop returns the address at which this host receives packets for containers of the same address family as like.
 // 0.0.0.0 and :: stand for any address of the host. If there is no suitable address, the returned problem explains why.
-func (w World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
-	switch parent := w.ParentOf(n); {
+func (input World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
+	switch parent := input.ParentOf(n); {
 	case n.L3() && parent.Fault == nil: // a faulty parent may only have been renamed
-		return w.parentAddr(parent.Device, like)
+		return input.parentAddr(parent.Device, like)
 	case like.Is4():
 		return netip.IPv4Unspecified(), lacks
 	}
@@ -373,14 +373,14 @@ func (w World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks
 
 // parentAddr returns the next hop for ipvlan containers, which receive only packets that arrive on their parent. If the
 // parent has several addresses, it prefers the address that other hosts know.
-func (w World) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
+func (input World) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
 	var own []netip.Addr
 	for _, p := range dev.Addrs {
 		if a := p.Addr(); a.Is4() == like.Is4() && !a.IsLinkLocalUnicast() {
 			own = append(own, a)
 		}
 	}
-	for _, known := range []netip.Addr{w.VTEP, w.Member(w.Host).Info.Far6} {
+	for _, known := range []netip.Addr{input.VTEP, input.Member(input.Host).Info.Far6} {
 		if slices.Contains(own, known) {
 			return known, lacks
 		}
@@ -388,8 +388,8 @@ func (w World) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, l
 	if len(own) > 0 {
 		return own[0], lacks
 	}
-	if slices.ContainsFunc(dev.Addrs, func(p netip.Prefix) bool { return like.Is4() && p.Addr() == w.VTEP }) {
-		return w.VTEP, lacks // IPv4 route with an IPv6 next hop (RFC 8950)
+	if slices.ContainsFunc(dev.Addrs, func(p netip.Prefix) bool { return like.Is4() && p.Addr() == input.VTEP }) {
+		return input.VTEP, lacks // IPv4 route with an IPv6 next hop (RFC 8950)
 	}
 	family := "IPv4"
 	if like.Is6() {

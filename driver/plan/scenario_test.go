@@ -194,15 +194,15 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 			}
 			streams[name] = &cluster.Stream{Owner: cluster.HostID(name), Info: info, Records: map[cluster.RecordKey]cluster.Record{}}
 		case "path":
-			w := plan.Path{Dev: get("dev"), Native: get("native") != "", Routed: get("routed") != "", OwnTable: get("owntable") != "", Why: get("why")}
+			input := plan.Path{Dev: get("dev"), Native: get("native") != "", Routed: get("routed") != "", OwnTable: get("owntable") != "", Why: get("why")}
 			if get("via") != "" {
-				w.Via = netip.MustParseAddr(get("via"))
+				input.Via = netip.MustParseAddr(get("via"))
 			}
-			v4 := w.Via.Is4()
+			v4 := input.Via.Is4()
 			if family := get("for"); family != "" {
 				v4 = family == "ipv4"
 			}
-			v.Paths[plan.Target{Host: cluster.HostID(name), V4: v4, Network: uint32(num("of"))}] = w
+			v.Paths[plan.Target{Host: cluster.HostID(name), V4: v4, Network: uint32(num("of"))}] = input
 		case "deadgateway":
 			v.DeadGateways[cluster.HostID(name)] = true
 		case "otherroute":
@@ -288,10 +288,10 @@ func render(d plan.Plan) string {
 		fmt.Fprintln(&b)
 	}
 	for _, s := range d.Segments {
-		for _, w := range s.Paths {
-			fmt.Fprintf(&b, "path %s to %s by %s", w.Block, w.Host, w.By)
-			if w.Why != "" {
-				fmt.Fprintf(&b, ": %s", w.Why)
+		for _, input := range s.Paths {
+			fmt.Fprintf(&b, "path %s to %s by %s", input.Block, input.Host, input.By)
+			if input.Why != "" {
+				fmt.Fprintf(&b, ": %s", input.Why)
 			}
 			fmt.Fprintln(&b)
 		}

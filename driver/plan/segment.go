@@ -41,11 +41,11 @@ type Segment struct {
 }
 
 // newSegment returns the initial Segment for a network. It indexes the local endpoints that are not fenced.
-func newSegment(n intent.Merged, cutOff map[string]bool) *Segment {
-	s := &Segment{Merged: n, CutOff: cutOff, LocalIP: map[netip.Addr]*intent.Endpoint{}, localMAC: map[cluster.MAC]*intent.Endpoint{}}
+func newSegment(n intent.Merged, fenced map[string]bool) *Segment {
+	s := &Segment{Merged: n, CutOff: fenced, LocalIP: map[netip.Addr]*intent.Endpoint{}, localMAC: map[cluster.MAC]*intent.Endpoint{}}
 	for i := range n.Endpoints {
 		e := &n.Endpoints[i]
-		if cutOff[e.ID] {
+		if fenced[e.ID] {
 			continue
 		}
 		if !e.MAC.IsZero() {
@@ -73,13 +73,13 @@ func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 
 // leasedHostAddrs returns the host's own addresses in the network. It omits addresses whose lease the host has lost,
 // and reports them as problems.
-func (plan *Plan) leasedHostAddrs(s *Segment, w World) (out []netip.Addr) {
-	if w.HostCutOff != "" && s.Options.Parent != "" {
+func (plan *Plan) leasedHostAddrs(s *Segment, input World) (out []netip.Addr) {
+	if input.HostCutOff != "" && s.Options.Parent != "" {
 		return nil
 	}
 	for _, a := range s.HostAddrs {
 		pool, _ := s.PoolOf(a)
-		if _, unleased := w.Unleased[pool][a]; !unleased {
+		if _, unleased := input.Unleased[pool][a]; !unleased {
 			out = append(out, a)
 			continue
 		}
@@ -110,7 +110,7 @@ func (s *Segment) IsLocal(ip netip.Addr) bool {
 func (s *Segment) mtuOf(e intent.Endpoint) int {
 	least := 68
 	if e.IPv6.IsValid() {
-		least = leastIPv6
+		least = minIPv6MTU
 	}
 	if e.MTU >= least && e.MTU < s.MTU {
 		return e.MTU
@@ -254,7 +254,7 @@ func (plan *Plan) Entitled(who string, leaseOf func(cluster.PoolKey, netip.Addr)
 //
 // There must be no other routes, because Docker refuses to connect a container to a network to which the container
 // already has a route.
-func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kernel.SandboxRoute) {
+func (input World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kernel.SandboxRoute) {
 	if n.Kind() == intent.LAN {
 		return n.LANRoutes(e)
 	}
@@ -280,7 +280,7 @@ func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kerne
 			out = append(out, kernel.SandboxRoute{Dst: netip.PrefixFrom(via, via.BitLen())})
 		}
 		if n.Options.Internal {
-			beyond = append(beyond, w.joinedSubnets(n)...)
+			beyond = append(beyond, input.joinedSubnets(n)...)
 		} else {
 			beyond = append(beyond, netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0))
 		}
@@ -295,11 +295,11 @@ func (w World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kerne
 
 // RoutesOfOtherInterfaces returns the route destinations that the other interfaces of a sandbox already use. Docker
 // cannot start a container if two of its interfaces have a route to the same destination.
-func (w World) RoutesElsewhere(in *intent.Intent, sandbox, but string) map[netip.Prefix]bool {
+func (input World) RoutesElsewhere(in *intent.Intent, sandbox, except string) map[netip.Prefix]bool {
 	out := map[netip.Prefix]bool{}
 	for id, e := range in.Endpoints {
-		if id != but && e.Sandbox == sandbox {
-			for _, r := range w.ContainerRoutes(in.Networks[e.Network], e) {
+		if id != except && e.Sandbox == sandbox {
+			for _, r := range input.ContainerRoutes(in.Networks[e.Network], e) {
 				out[r.Dst] = r.Dst.Bits() > 0 // default routes do not conflict, because Docker picks one
 			}
 		}

@@ -22,17 +22,17 @@ import (
 // (kernel.Guard) drops these frames.
 var vxlan = Mode{Name: intent.ModeVXLAN, Define: defineVXLAN, Check: checkVXLAN, Plan: (*Plan).addVXLAN}
 
-func defineVXLAN(n intent.Network, w World) cluster.Definition {
+func defineVXLAN(n intent.Network, input World) cluster.Definition {
 	o := n.Options
 	def := cluster.Definition{
-		Mode: o.Mode, VNI: o.VNI, MTU: o.MTU, ARP: o.ARP, BUM: o.BUM, Encrypt: o.Encrypt, Underlay: intent.Family(w.VTEP),
+		Mode: o.Mode, VNI: o.VNI, MTU: o.MTU, ARP: o.ARP, BUM: o.BUM, Encrypt: o.Encrypt, Underlay: intent.Family(input.VTEP),
 		Gateway: intent.GatewayDocker, RouteTo: o.RouteTo,
 	}
 	if intent.IsHostGateway(o.Gateway) {
 		def.Gateway = o.Gateway
 	}
 	if o.UnderlayMTU != 0 && o.MTU == 0 {
-		def.MTU = o.UnderlayMTU - overhead(def, w.VTEP)
+		def.MTU = o.UnderlayMTU - overhead(def, input.VTEP)
 	}
 	return def
 }
@@ -45,16 +45,16 @@ func checkVXLAN(n intent.Network, s Site) error {
 	case intent.HostGateway(n.Def):
 		return s.checkHostGateway(n)
 	}
-	return s.checkHidden(n)
+	return s.checkShadowed(n)
 }
 
-func (plan *Plan) addVXLAN(s *Segment, w World) {
+func (plan *Plan) addVXLAN(s *Segment, input World) {
 	device := kernel.Link{
 		Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU,
-		VNI: s.Def.VNI, Local: s.vtep(w.Host, w.VTEP), Port: w.Port, Proxy: s.Def.ARP != "flood", Down: w.HostCutOff != "",
+		VNI: s.Def.VNI, Local: s.vtep(input.Host, input.VTEP), Port: input.Port, Proxy: s.Def.ARP != "flood", Down: input.HostCutOff != "",
 	}
 	if intent.Encrypted(s.Def) {
-		device.Port = encryptedPort(w.Port)
+		device.Port = encryptedPort(input.Port)
 	}
 	// The announcer is the interface on which the host itself sends into the overlay. It is either a macvlan interface
 	// next to the containers' interfaces, or their bridge.
@@ -71,9 +71,9 @@ func (plan *Plan) addVXLAN(s *Segment, w World) {
 			guards = append(guards, kernel.Guard{Dev: announcer.Name, Rule: kernel.DropBridgeInput})
 		}
 	}
-	device.MAC, announcer.MAC = intent.DeriveMAC(w.Host, device.Name), intent.DeriveMAC(w.Host, announcer.Name)
+	device.MAC, announcer.MAC = intent.DeriveMAC(input.Host, device.Name), intent.DeriveMAC(input.Host, announcer.Name)
 	if intent.HostGateway(s.Def) {
-		plan.addGateway(s, w, device, &announcer)
+		plan.addGateway(s, input, device, &announcer)
 	}
 	plan.State.Put(device, announcer)
 	plan.State.Put(guards...)
@@ -82,7 +82,7 @@ func (plan *Plan) addVXLAN(s *Segment, w World) {
 	s.Device, s.Announcer = device.Name, announcer.Name
 
 	for _, e := range s.Endpoints {
-		h := s.vxlanInterface(e, w)
+		h := s.vxlanInterface(e, input)
 		plan.addInterface(e, Interface{Interface: h})
 		plan.State.Put(h.Link)
 		plan.Devices[h.Link.Name] = s
@@ -104,20 +104,20 @@ func (plan *Plan) addVXLAN(s *Segment, w World) {
 			continue
 		}
 		for _, a := range append(p.addrs(), intent.LinkLocal(p.MAC)) {
-			plan.neighbour(device.Name, a, p.MAC)
+			plan.addNeighbor(device.Name, a, p.MAC)
 		}
 	}
 }
 
 // vxlanInterface returns an endpoint's interface, which is either a macvlan interface on the VXLAN device or a veth
 // attached to the bridge.
-func (s *Segment) vxlanInterface(e intent.Endpoint, w World) kernel.Interface {
+func (s *Segment) vxlanInterface(e intent.Endpoint, input World) kernel.Interface {
 	h := kernel.Interface{
 		Link: kernel.Link{
 			Name: e.LinkName(), Kind: kernel.Macvlan, Ownership: kernel.HandedOver,
 			Parent: VXLANDevice(s.Def.VNI), MAC: e.MAC, MTU: s.MTU, Down: s.CutOff[e.ID],
 		},
-		Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: w.ContainerRoutes(s.Network, e),
+		Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
 	}
 	if s.Options.Attach == "bridge" {
 		h.Link.Kind, h.Link.Parent, h.Link.Peer, h.Link.Down = kernel.Veth, "", e.PeerName(), false
@@ -131,18 +131,18 @@ func (s *Segment) vxlanInterface(e intent.Endpoint, w World) kernel.Interface {
 
 // addGateway makes this host the gateway for an overlay's containers, or directs them to the host that is the gateway.
 // Containers reach the gateway on bridge; device is the VXLAN device that leads to the other hosts.
-func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *kernel.Link) {
-	s.hostAddrs = plan.leasedHostAddrs(s, w)
+func (plan *Plan) addGateway(s *Segment, input World, device kernel.Link, bridge *kernel.Link) {
+	s.hostAddrs = plan.leasedHostAddrs(s, input)
 	for _, a := range s.hostAddrs {
-		plan.address(bridge.Name, a)
+		plan.addAddress(bridge.Name, a)
 	}
 	here := true
 	mac := intent.DeriveMAC("", "gateway "+intent.PoolText(s.Pools))
 	if intent.GatewayHost(s.Def) != "" {
-		s.GatewayHost = plan.chooseGateway(s, w)
-		here = s.GatewayHost == w.Host
+		s.GatewayHost = plan.chooseGateway(s, input)
+		here = s.GatewayHost == input.Host
 		// All hosts use the same MAC for the gateway, so that containers keep working when another host takes over.
-		if vtep := s.vtep(s.GatewayHost, w.VtepOf(s.GatewayHost)); here {
+		if vtep := s.vtep(s.GatewayHost, input.VtepOf(s.GatewayHost)); here {
 			bridge.MAC = mac
 		} else if s.GatewayHost != "" && vtep.IsValid() {
 			plan.addRemoteHost(device, bridge.Name, mac, vtep, s.Gateways...)
@@ -152,17 +152,17 @@ func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *ke
 	if here {
 		src = append(slices.Clone(src), s.Gateways...)
 		for _, g := range s.Gateways {
-			plan.address(bridge.Name, g)
+			plan.addAddress(bridge.Name, g)
 		}
 	}
 	if six := s.LinkGateway(false); s.HasFamily(false) { // the kernel sends neighbor solicitations from a link-local address
-		plan.address(bridge.Name, six)
+		plan.addAddress(bridge.Name, six)
 	}
 	s.GatewayLinks = []string{bridge.Name}
 	for _, e := range s.Endpoints {
 		for _, a := range e.Addrs() {
 			if e.Joined() && !s.CutOff[e.ID] {
-				plan.neighbour(bridge.Name, a.Addr(), e.MAC)
+				plan.addNeighbor(bridge.Name, a.Addr(), e.MAC)
 			}
 		}
 	}
@@ -171,7 +171,7 @@ func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *ke
 		switch {
 		case !p.IsHost():
 			for _, a := range p.addrs() {
-				plan.neighbour(bridge.Name, a, p.MAC)
+				plan.addNeighbor(bridge.Name, a, p.MAC)
 			}
 		case p.Host == s.GatewayHost:
 			plan.addRemoteHost(device, bridge.Name, mac, vtep, p.addrs()...)
@@ -187,62 +187,62 @@ func (plan *Plan) addGateway(s *Segment, w World, device kernel.Link, bridge *ke
 				break
 			}
 		}
-		plan.route(s, r)
+		plan.addRoute(s, r)
 	}
 }
 
 // chooseGateway returns the host that acts as the single gateway of the network. This is the host that the user named
 // or, while that host is offline, the host with the lowest ID among the others that have the network. All hosts make
 // the same choice as long as they agree on which hosts are alive.
-func (plan *Plan) chooseGateway(s *Segment, w World) cluster.HostID {
+func (plan *Plan) chooseGateway(s *Segment, input World) cluster.HostID {
 	name := intent.GatewayHost(s.Def)
-	hosts := map[cluster.HostID]bool{w.Host: w.HostCutOff == ""}
+	hosts := map[cluster.HostID]bool{input.Host: input.HostCutOff == ""}
 	for _, p := range s.Remotes {
-		hosts[p.Host] = p.alive && !w.DeadGateways[p.Host]
+		hosts[p.Host] = p.alive && !input.DeadGateways[p.Host]
 	}
-	if w.Partial && w.Registry != nil { // do not take over from a host just because gossip has not reported it yet
-		for _, h := range w.Registry.Networks[s.Cluster].Holders {
+	if input.Partial && input.Registry != nil { // do not take over from a host just because gossip has not reported it yet
+		for _, h := range input.Registry.Networks[s.Cluster].Holders {
 			if _, heard := hosts[h]; !heard {
-				hosts[h] = !w.DeadGateways[h]
+				hosts[h] = !input.DeadGateways[h]
 			}
 		}
 	}
 	watch := func(host cluster.HostID) {
-		if vtep := w.VtepOf(host); host != w.Host && vtep.IsValid() {
+		if vtep := input.VtepOf(host); host != input.Host && vtep.IsValid() {
 			plan.GatewayHosts[host] = vtep
 		}
 	}
-	var silent, standIn cluster.HostID
-	isNamed := w.isNamed(name)
+	var offline, substitute cluster.HostID
+	isNamed := input.isNamed(name)
 	for _, h := range slices.Sorted(maps.Keys(hosts)) {
 		named := isNamed(h)
-		if named || w.DeadGateways[h] { // keep pinging a dead gateway, or it would count as alive again
+		if named || input.DeadGateways[h] { // keep pinging a dead gateway, or it would count as alive again
 			watch(h)
 		}
 		switch {
 		case named && hosts[h]:
 			return h
 		case named:
-			silent = h
-		case hosts[h] && standIn == "":
-			standIn = h
+			offline = h
+		case hosts[h] && substitute == "":
+			substitute = h
 		}
 	}
 	other := "no host"
-	if standIn != "" {
-		watch(standIn)
-		other = w.HostName(standIn)
+	if substitute != "" {
+		watch(substitute)
+		other = input.HostName(substitute)
 	}
-	if silent != "" && silent != w.Host {
-		plan.report(s.Pools, problem.New(problem.GatewayOff, problem.Facts{Hosts: w.About(silent), Words: problem.Words{"standin": other}}))
-	} else if silent == "" { // otherwise the named host is this one, which already reports that it is fenced
+	if offline != "" && offline != input.Host {
+		plan.report(s.Pools, problem.New(problem.GatewayOff, problem.Facts{Hosts: input.About(offline), Words: problem.Words{"standin": other}}))
+	} else if offline == "" { // otherwise the named host is this one, which already reports that it is fenced
 		usual := problem.Host{Name: name}
-		if i := slices.IndexFunc(w.Members, func(m cluster.Member) bool { return isNamed(m.ID) }); i >= 0 {
-			usual.ID = w.Members[i].ID
+		if i := slices.IndexFunc(input.Members, func(m cluster.Member) bool { return isNamed(m.ID) }); i >= 0 {
+			usual.ID = input.Members[i].ID
 		}
 		plan.report(s.Pools, problem.New(problem.GatewayAbsent, problem.Facts{Hosts: []problem.Host{usual}, Words: problem.Words{"standin": other}}))
 	}
-	return standIn
+	return substitute
 }
 
 // addRemoteHost adds the forwarding and neighbor entries that this host and its containers need to reach addresses that
@@ -250,7 +250,7 @@ func (plan *Plan) chooseGateway(s *Segment, w World) cluster.HostID {
 func (plan *Plan) addRemoteHost(device kernel.Link, bridge string, mac cluster.MAC, vtep netip.Addr, list ...netip.Addr) {
 	for _, a := range list {
 		plan.State.Put(kernel.FDB{Dev: device.Name, MAC: mac, Dst: vtep})
-		plan.neighbour(bridge, a, mac)
+		plan.addNeighbor(bridge, a, mac)
 		if device.Proxy {
 			plan.State.Put(kernel.Neighbour{Dev: device.Name, IP: a, MAC: mac})
 		}

@@ -13,18 +13,18 @@ import (
 // explanation and a remedy for the user. TestCauses verifies that the library still uses these messages.
 var causes = map[string]func(p Peer, as uint32, field func(string) slog.Value) string{
 	"failed to connect": func(p Peer, _ uint32, field func(string) slog.Value) string {
-		return unreachable(p, fmt.Sprint(field("Error").Any()))
+		return explainConnectError(p, fmt.Sprint(field("Error").Any()))
 	},
 	"outgoing connection IO error": func(p Peer, as uint32, _ func(string) slog.Value) string {
 		return notNeighbor(p, as)
 	},
 	sentNotification: func(p Peer, as uint32, field func(string) slog.Value) string {
-		return refusal(p, as, uint8(field("Code").Int64()), uint8(field("Subcode").Int64()), true)
+		return explainNotification(p, as, uint8(field("Code").Int64()), uint8(field("Subcode").Int64()), true)
 	},
 	"received notification": func(p Peer, as uint32, field func(string) slog.Value) string {
-		return refusal(p, as, uint8(field("Code").Int64()), uint8(field("Subcode").Int64()), false)
+		return explainNotification(p, as, uint8(field("Code").Int64()), uint8(field("Subcode").Int64()), false)
 	},
-	unsigned: func(p Peer, _ uint32, field func(string) slog.Value) string {
+	md5Failed: func(p Peer, _ uint32, field func(string) slog.Value) string {
 		return fmt.Sprintf("set the password for %s: %v; connections with this router are refused", p.Name(), field("Err").Any())
 	},
 	"cannot set TTL": func(p Peer, _ uint32, field func(string) slog.Value) string {
@@ -40,10 +40,10 @@ const bfdDown = 10
 
 // md5Failed is the message that the library logs when it cannot set a session's password. The session would then run
 // without authentication.
-const unsigned = "failed to set md5"
+const md5Failed = "failed to set md5"
 
 // explainConnectError explains why the TCP connection to a router failed.
-func unreachable(p Peer, err string) string {
+func explainConnectError(p Peer, err string) string {
 	at := fmt.Sprintf("connect to %s port %d: ", p.Name(), p.Port)
 	switch {
 	case strings.Contains(err, "connection refused"):
@@ -63,7 +63,7 @@ func unreachable(p Peer, err string) string {
 }
 
 // explainNotification explains a NOTIFICATION message that this host sent or received.
-func refusal(p Peer, as uint32, code, subcode uint8, sent bool) string {
+func explainNotification(p Peer, as uint32, code, subcode uint8, sent bool) string {
 	said := bgp.NewNotificationErrorCode(code, subcode).String()
 	who := p.Name() + " closed the session"
 	if sent {
@@ -98,12 +98,12 @@ func notNeighbor(p Peer, as uint32) string {
 
 // explainDisconnect explains why an established session ended, given the reason that the library reports. It returns ""
 // if a log message of the library provides a better explanation.
-func disconnected(p Peer, reason api.PeerState_DisconnectReason) string {
+func explainDisconnect(p Peer, reason api.PeerState_DisconnectReason) string {
 	switch reason {
 	case api.PeerState_DISCONNECT_REASON_READ_FAILED, api.PeerState_DISCONNECT_REASON_WRITE_FAILED, api.PeerState_DISCONNECT_REASON_GRACEFUL_RESTART:
 		return p.Name() + " closed the connection without a notification: the router is restarting, or the link is down"
 	case api.PeerState_DISCONNECT_REASON_HOLD_TIMER_EXPIRED:
-		return refusal(p, 0, bgp.BGP_ERROR_HOLD_TIMER_EXPIRED, 0, true)
+		return explainNotification(p, 0, bgp.BGP_ERROR_HOLD_TIMER_EXPIRED, 0, true)
 	}
 	return ""
 }

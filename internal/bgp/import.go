@@ -138,7 +138,7 @@ func (s *Speaker) importAll(lib *server.BgpServer) error {
 		}
 	}
 	s.sessions.each(func(x *session) { x.accepted = accepted[x.addr] })
-	s.deliver(choose(imports, s.config.ImportMax))
+	s.deliver(limitImports(imports, s.config.ImportMax))
 	return nil
 }
 
@@ -159,7 +159,7 @@ func (s *Speaker) deliver(kept []Import, left int) {
 
 // limitImports keeps at most max prefixes, preferring shorter ones, and returns them sorted along with the number of
 // prefixes dropped. The returned slice is never nil.
-func choose(imports []Import, max int) (kept []Import, left int) {
+func limitImports(imports []Import, max int) (kept []Import, left int) {
 	slices.SortFunc(imports, func(a, b Import) int {
 		return cmp.Or(cmp.Compare(a.Prefix.Bits(), b.Prefix.Bits()), a.Prefix.Compare(b.Prefix))
 	})

@@ -592,9 +592,9 @@ func TestFullTableByMistake(t *testing.T) {
 	n.Withdraw()
 	n.stop()
 	c.ReceiveMax = limit
-	n = start(t, c, func(s *Speaker) { s.cutPause = 2 * time.Second })
+	n = start(t, c, func(s *Speaker) { s.overLimitDelay = 2 * time.Second })
 	announce(t, n, Route{prefix("10.32.0.0/24"), addr(host)})
-	n.wantState(t, Cut)
+	n.wantState(t, OverLimit)
 	n.wantProblem(t, fmt.Sprintf("offers more than %d routes", limit))
 	r.fill(t, 0)
 	n.wantState(t, Established)

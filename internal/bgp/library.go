@@ -55,7 +55,7 @@ func (c Config) neighbor(p Peer) *api.Peer {
 		TtlSecurity:     &api.TtlSecurity{Enabled: p.TTLSecurity, TtlMin: 255},
 		GracefulRestart: &api.GracefulRestart{Enabled: c.Restart > 0, RestartTime: uint32(c.Restart / time.Second), DeferralTime: deferral, LocalRestarting: c.Restart > 0 && c.Restarting},
 	}
-	if c.watches(p) {
+	if c.usesBFD(p) {
 		n.Bfd = &api.BfdPeerConfig{Enabled: true, DesiredMinimumTxInterval: bfdInterval, RequiredMinimumReceive: bfdInterval, DetectionMultiplier: bfdMissed}
 	}
 	if p.Addr.IsValid() {
@@ -88,7 +88,7 @@ func (c Config) restartAnchor() *api.Peer {
 }
 
 // usesBFD reports whether BFD monitors the path to a router. BFD is used only for direct neighbors (RFC 5881).
-func (c Config) watches(p Peer) bool { return c.BFD && p.Multihop == 0 }
+func (c Config) usesBFD(p Peer) bool { return c.BFD && p.Multihop == 0 }
 
 // policies builds the import and export policies. The import policy accepts this host's own routes and the received
 // routes that match Config.Import. Received routes are never exported.
@@ -212,16 +212,16 @@ func (c Config) path(r Route) (*apiutil.Path, error) {
 // logBridge is a slog.Handler that forwards the library's log to the plugin's log. It lowers each message by one level,
 // because the speaker logs the important session events itself. Some failures are visible only in the library's log, so
 // messages that name a router are also passed to onRouter.
-type bridge struct {
+type logBridge struct {
 	log      logrus.FieldLogger
 	debug    bool         // debug logging is enabled
-	ended    *atomic.Bool // set when the library's messages are no longer relevant
+	stopped  *atomic.Bool // set when the library's messages are no longer relevant
 	onRouter func(router netip.Addr, message string, field func(string) slog.Value)
 	attrs    []slog.Attr
 }
 
-func newBridge(log logrus.FieldLogger, ended *atomic.Bool, onRouter func(netip.Addr, string, func(string) slog.Value)) *bridge {
-	b := &bridge{log: log, ended: ended, onRouter: onRouter}
+func newLogBridge(log logrus.FieldLogger, ended *atomic.Bool, onRouter func(netip.Addr, string, func(string) slog.Value)) *logBridge {
+	b := &logBridge{log: log, stopped: ended, onRouter: onRouter}
 	switch l := log.(type) {
 	case *logrus.Logger:
 		b.debug = l.IsLevelEnabled(logrus.DebugLevel)
@@ -232,14 +232,14 @@ func newBridge(log logrus.FieldLogger, ended *atomic.Bool, onRouter func(netip.A
 }
 
 // Enabled always returns true, because the library logs connection failures at debug level.
-func (b *bridge) Enabled(context.Context, slog.Level) bool { return true }
+func (b *logBridge) Enabled(context.Context, slog.Level) bool { return true }
 
-func (b *bridge) Handle(_ context.Context, r slog.Record) error {
-	if b.ended.Load() {
+func (b *logBridge) Handle(_ context.Context, r slog.Record) error {
+	if b.stopped.Load() {
 		return nil
 	}
 	if _, ok := causes[r.Message]; ok {
-		b.passOn(r)
+		b.notifyRouter(r)
 	}
 	if r.Level < slog.LevelInfo || r.Level < slog.LevelWarn && !b.debug {
 		return nil
@@ -266,7 +266,7 @@ func (b *bridge) Handle(_ context.Context, r slog.Record) error {
 }
 
 // notifyRouter calls onRouter if the record names a router.
-func (b *bridge) passOn(r slog.Record) {
+func (b *logBridge) notifyRouter(r slog.Record) {
 	fields := map[string]slog.Value{}
 	for _, a := range b.attrs {
 		fields[a.Key] = a.Value
@@ -280,11 +280,11 @@ func (b *bridge) passOn(r slog.Record) {
 	}
 }
 
-func (b *bridge) WithAttrs(attrs []slog.Attr) slog.Handler {
+func (b *logBridge) WithAttrs(attrs []slog.Attr) slog.Handler {
 	c := *b
 	c.attrs = append(slices.Clip(b.attrs), attrs...)
 	return &c
 }
 
 // WithGroup ignores the group name. The library does not use groups.
-func (b *bridge) WithGroup(string) slog.Handler { return b }
+func (b *logBridge) WithGroup(string) slog.Handler { return b }

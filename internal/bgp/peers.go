@@ -27,12 +27,12 @@ func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) (lo
 		x.noCarrier = lost
 		overLimit, dead, due := x.overLimit, x.added && (lost || x.expired), !x.added && !lost && !now.Before(x.until)
 		// A router that restarts gracefully is left alone, since a reset would delete its routes.
-		stuck := x.added && x.state == Connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > startOver
+		stuck := x.added && x.state == Connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > stuckTimeout
 		lookUp = lookUp || due || x.state == Established && x.families&ipv6 != 0 && !x.export.ipv6.IsValid()
 		s.sessions.mu.Unlock()
 		switch {
 		case overLimit:
-			s.cut(ctx, lib, x)
+			s.closeOverLimit(ctx, lib, x)
 		case dead, stuck:
 			s.reset(ctx, lib, x)
 		case due:
@@ -115,7 +115,7 @@ func (s *Speaker) readSessions(ctx context.Context, lib *server.BgpServer) error
 }
 
 // closeOverLimit removes a router that exceeded Config.ReceiveMax, along with its routes.
-func (s *Speaker) cut(ctx context.Context, lib *server.BgpServer, x *session) {
+func (s *Speaker) closeOverLimit(ctx context.Context, lib *server.BgpServer, x *session) {
 	err := s.remove(ctx, lib, x)
 	s.sessions.mu.Lock()
 	if err != nil {
@@ -124,8 +124,8 @@ func (s *Speaker) cut(ctx context.Context, lib *server.BgpServer, x *session) {
 		return // retried at the next tick
 	}
 	cause := fmt.Sprintf("%s sends more than %d routes in one address family, so the session was closed to limit memory use; filter the routes that the router sends to this host", x.peer.Name(), s.config.ReceiveMax)
-	x.overLimit, x.until, x.lastError = false, time.Now().Add(s.cutPause), cause
-	s.sessions.setState(x, Cut)
+	x.overLimit, x.until, x.lastError = false, time.Now().Add(s.overLimitDelay), cause
+	s.sessions.setState(x, OverLimit)
 	s.sessions.mu.Unlock()
 	s.log.WithField("router", x.peer.Name()).Error(cause)
 }
@@ -142,21 +142,21 @@ func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
 		addr, err = neighborOn(ctx, lib, x.peer.Interface)
 	}
 	s.sessions.mu.Lock()
-	unsigned := x.unsigned
-	x.unsigned = false
+	passwordFailed := x.passwordFailed
+	x.passwordFailed = false
 	switch {
 	case err != nil && x.peer.Interface != "":
-		x.added, x.until = false, time.Now().Add(findPause)
+		x.added, x.until = false, time.Now().Add(discoverInterval)
 		x.lastError = fmt.Sprintf("find the router on %s: %v; the router must be the only neighbor on the interface and must send router advertisements", x.peer.Interface, err)
 	case err != nil:
-		x.added, x.until = false, time.Now().Add(findPause)
+		x.added, x.until = false, time.Now().Add(discoverInterval)
 		x.lastError = fmt.Sprintf("add %s: %v", x.peer.Name(), err)
 	default:
 		x.addr, x.addedAt = addr, time.Now()
 		s.sessions.setState(x, Connecting)
 	}
 	s.sessions.mu.Unlock()
-	if err != nil || !unsigned {
+	if err != nil || !passwordFailed {
 		return
 	}
 	if err := s.remove(ctx, lib, x); err != nil {
@@ -165,7 +165,7 @@ func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
 	}
 	s.sessions.mu.Lock()
 	defer s.sessions.mu.Unlock()
-	x.until = time.Now().Add(signPause)
+	x.until = time.Now().Add(passwordRetry)
 	s.sessions.setState(x, Waiting)
 }
 

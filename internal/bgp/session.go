@@ -21,7 +21,7 @@ const (
 	Waiting     State = "waiting"     // waiting for the first Announce, for carrier, or for neighbor discovery
 	Connecting  State = "connecting"  // the session is not established yet
 	Established State = "established" // routes are being exchanged
-	Cut         State = "cut"         // the router exceeded Config.ReceiveMax; the session is retried later
+	OverLimit   State = "cut"         // the router exceeded Config.ReceiveMax; the session is retried later
 )
 
 // sessions holds the state of the sessions with all routers. It is safe for concurrent use.
@@ -32,19 +32,19 @@ type sessions struct {
 }
 
 type session struct {
-	peer      Peer
-	addr      netip.Addr // for an interface peer, zero until the neighbor is discovered
-	state     State
-	since     time.Time
-	lastError string
-	added     bool      // the router is in the library; if not, its events are ignored
-	unsigned  bool      // the password could not be set
-	overLimit bool      // the router exceeded Config.ReceiveMax
-	until     time.Time // earliest time to add the router again
-	families  families  // negotiated address families
-	pending   families  // families whose End-of-RIB marker has not arrived yet
-	graceful  bool
-	accepted  int
+	peer           Peer
+	addr           netip.Addr // for an interface peer, zero until the neighbor is discovered
+	state          State
+	since          time.Time
+	lastError      string
+	added          bool      // the router is in the library; if not, its events are ignored
+	passwordFailed bool      // the password could not be set
+	overLimit      bool      // the router exceeded Config.ReceiveMax
+	until          time.Time // earliest time to add the router again
+	families       families  // negotiated address families
+	pending        families  // families whose End-of-RIB marker has not arrived yet
+	graceful       bool
+	accepted       int
 
 	extended bool // the router accepts IPv6 next hops for IPv4 routes (RFC 8950)
 
@@ -140,7 +140,7 @@ func (s *sessions) synced() (some, all bool) {
 func (s *Speaker) onLogLine(router netip.Addr, message string, field func(string) slog.Value) {
 	s.sessions.update(router, func(x *session) {
 		x.lastError = causes[message](x.peer, s.config.AS, field)
-		x.unsigned = x.unsigned || message == unsigned
+		x.passwordFailed = x.passwordFailed || message == md5Failed
 		if message == sentNotification && x.state == Established && field("Code").Int64() == bgp.BGP_ERROR_HOLD_TIMER_EXPIRED {
 			x.expired = true
 		}
@@ -149,7 +149,7 @@ func (s *Speaker) onLogLine(router netip.Addr, message string, field func(string
 
 // onPeerState handles a change of a session's state.
 func (s *Speaker) onPeerState(e *apiutil.WatchEventMessage_PeerEvent, _ time.Time) {
-	if e.Type != apiutil.PEER_EVENT_STATE || s.ended.Load() {
+	if e.Type != apiutil.PEER_EVENT_STATE || s.stopped.Load() {
 		return
 	}
 	state := e.Peer.State
@@ -171,7 +171,7 @@ func (s *Speaker) onPeerState(e *apiutil.WatchEventMessage_PeerEvent, _ time.Tim
 		}
 		switch {
 		case x.state == Established:
-			if text := disconnected(x.peer, state.DisconnectReason); text != "" && !x.expired {
+			if text := explainDisconnect(x.peer, state.DisconnectReason); text != "" && !x.expired {
 				x.lastError = text
 			}
 			down, cause = s.sessions.setState(x, Connecting), x.lastError

@@ -207,7 +207,7 @@ func TestChoose(t *testing.T) {
 		for _, r := range all {
 			imports = append(imports, Import{r.Prefix, [][]netip.Addr{{r.NextHop}}})
 		}
-		kept, left := choose(imports, tt.max)
+		kept, left := limitImports(imports, tt.max)
 		var got []string
 		for _, r := range kept {
 			got = append(got, r.Prefix.String())
@@ -216,7 +216,7 @@ func TestChoose(t *testing.T) {
 			t.Errorf("at most %d: %d left out, %s", tt.max, left, diff)
 		}
 	}
-	if kept, left := choose(nil, 3); kept == nil || left != 0 {
+	if kept, left := limitImports(nil, 3); kept == nil || left != 0 {
 		t.Errorf("of nothing: %v, %d", kept, left)
 	}
 }
@@ -276,11 +276,11 @@ func TestCauses(t *testing.T) {
 		api.PeerState_DISCONNECT_REASON_GRACEFUL_RESTART:   "without a word",
 		api.PeerState_DISCONNECT_REASON_HOLD_TIMER_EXPIRED: "for the hold time",
 	} {
-		if got := disconnected(plain, reason); !strings.Contains(got, want) {
+		if got := explainDisconnect(plain, reason); !strings.Contains(got, want) {
 			t.Errorf("%v: %q, want %q", reason, got, want)
 		}
 	}
-	if got := disconnected(plain, api.PeerState_DISCONNECT_REASON_NOTIFICATION_RECEIVED); got != "" {
+	if got := explainDisconnect(plain, api.PeerState_DISCONNECT_REASON_NOTIFICATION_RECEIVED); got != "" {
 		t.Errorf("a notification is explained twice: %q", got)
 	}
 }

@@ -23,34 +23,34 @@ import (
 
 // InitialSyncTimeout is how long a speaker waits for all routers to send their routes before it delivers the imports
 // that it has.
-const Settle = 30 * time.Second
+const InitialSyncTimeout = 30 * time.Second
 
 const (
-	interval     = 500 * time.Millisecond
-	cutPause     = time.Minute      // delay before retrying a router that exceeded Config.ReceiveMax
-	findPause    = 2 * time.Second  // delay between attempts to discover the neighbor on an interface
-	startOver    = 30 * time.Second // time without a session after which the library's backoff is reset and the neighbor is rediscovered
-	linkPause    = 5 * time.Second  // interval between lookups of interface addresses
-	signPause    = time.Minute      // delay before retrying to set a password
-	openPause    = 3 * time.Second  // delay before retrying to listen on BGP_LISTEN
-	closeTimeout = 5 * time.Second  // time limit for closing the sessions
+	interval         = 500 * time.Millisecond
+	overLimitDelay   = time.Minute      // delay before retrying a router that exceeded Config.ReceiveMax
+	discoverInterval = 2 * time.Second  // delay between attempts to discover the neighbor on an interface
+	stuckTimeout     = 30 * time.Second // time without a session after which the library's backoff is reset and the neighbor is rediscovered
+	linkInterval     = 5 * time.Second  // interval between lookups of interface addresses
+	passwordRetry    = time.Minute      // delay before retrying to set a password
+	listenRetry      = 3 * time.Second  // delay before retrying to listen on BGP_LISTEN
+	closeTimeout     = 5 * time.Second  // time limit for closing the sessions
 )
 
 // Speaker announces prefixes to routers. Its methods are safe for concurrent use.
 type Speaker struct {
-	config   Config
-	log      logrus.FieldLogger
-	sessions *sessions
-	cutPause time.Duration
-	ended    atomic.Bool // the speaker is shutting down, so the library's log is ignored
-	dirty    atomic.Bool // the set of imported routes may have changed
-	wanted   chan struct{}
-	changed  chan struct{} // a session went up or down
+	config         Config
+	log            logrus.FieldLogger
+	sessions       *sessions
+	overLimitDelay time.Duration
+	stopped        atomic.Bool // the speaker is shutting down, so the library's log is ignored
+	dirty          atomic.Bool // the set of imported routes may have changed
+	wanted         chan struct{}
+	changed        chan struct{} // a session went up or down
 
 	exports map[netip.Addr]export // next hops in the library's export policy, by router; used only by controlLoop
 
 	mu        sync.Mutex
-	stated    bool // Announce has been called
+	announced bool // Announce has been called
 	want      map[netip.Prefix]Route
 	imported  []Import
 	leftOut   int
@@ -63,7 +63,7 @@ func New(c Config, log logrus.FieldLogger) (*Speaker, error) {
 		return nil, err
 	}
 	return &Speaker{
-		config: c, log: log, sessions: newSessions(c, time.Now), cutPause: cutPause,
+		config: c, log: log, sessions: newSessions(c, time.Now), overLimitDelay: overLimitDelay,
 		wanted: make(chan struct{}, 1), changed: make(chan struct{}, 1), want: map[netip.Prefix]Route{},
 	}, nil
 }
@@ -87,7 +87,7 @@ func (s *Speaker) Announce(routes []Route) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.withdrawn {
-		s.want, s.stated = want, true
+		s.want, s.announced = want, true
 		notify.Send(s.wanted)
 	}
 	return nil
@@ -106,18 +106,18 @@ func (s *Speaker) Withdraw() {
 // Run maintains the sessions until ctx is canceled. It may be called only once. While the speaker cannot listen, there
 // are no sessions, and Status reports the reason.
 func (s *Speaker) Run(ctx context.Context) error {
-	lib := server.NewBgpServer(server.LoggerOption(slog.New(newBridge(s.log, &s.ended, s.onLogLine)), &slog.LevelVar{}))
+	lib := server.NewBgpServer(server.LoggerOption(slog.New(newLogBridge(s.log, &s.stopped, s.onLogLine)), &slog.LevelVar{}))
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
 		lib.Serve()
 		return nil
 	})
 	g.Go(func() error {
-		err := s.drive(ctx, lib)
+		err := s.controlLoop(ctx, lib)
 		s.mu.Lock()
 		withdrawn := s.withdrawn
 		s.mu.Unlock()
-		s.ended.Store(true)
+		s.stopped.Store(true)
 		end, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeTimeout)
 		defer cancel()
 		// StopBgp closes the BGP sessions, with or without a NOTIFICATION message. Stop is still needed to shut down
@@ -130,7 +130,7 @@ func (s *Speaker) Run(ctx context.Context) error {
 }
 
 // controlLoop keeps the library in sync with the desired routes and sessions until ctx is canceled.
-func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
+func (s *Speaker) controlLoop(ctx context.Context, lib *server.BgpServer) error {
 	if !s.open(ctx, lib) {
 		return nil
 	}
@@ -169,7 +169,7 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 		case <-ticker.C:
 		}
 		s.mu.Lock()
-		want, stated := s.want, s.stated
+		want, announced := s.want, s.announced
 		s.mu.Unlock()
 		if behind {
 			err := s.announce(lib, held, want)
@@ -177,10 +177,10 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 				s.log.WithError(err).Error("announcing to routers failed")
 			}
 		}
-		if stated {
+		if announced {
 			if s.updateSessions(ctx, lib) || time.Now().After(linksDue) {
 				s.updateLinks(ctx)
-				linksDue = time.Now().Add(linkPause)
+				linksDue = time.Now().Add(linkInterval)
 			}
 		}
 		err := s.updateExports(ctx, lib)
@@ -192,7 +192,7 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 			// A router that does not respond within the hold time is considered down, and must not delay the routes
 			// from other routers.
 			some, all := s.sessions.synced()
-			settled = all || some && time.Since(started) > s.config.Hold+connectRetry*time.Second || time.Since(started) > Settle
+			settled = all || some && time.Since(started) > s.config.Hold+connectRetry*time.Second || time.Since(started) > InitialSyncTimeout
 		}
 		if settled && s.dirty.Swap(false) {
 			err = errors.Join(err, s.importAll(lib))
@@ -207,7 +207,7 @@ func (s *Speaker) drive(ctx context.Context, lib *server.BgpServer) error {
 // open starts the library, retrying until the listen port is free and the listen address exists on this host. It
 // returns false if ctx is canceled first.
 func (s *Speaker) open(ctx context.Context, lib *server.BgpServer) bool {
-	settleBy, said := time.Now().Add(Settle), ""
+	settleBy, said := time.Now().Add(InitialSyncTimeout), ""
 	for {
 		err := listen(ctx, lib, s.config)
 		if err == nil {
@@ -225,7 +225,7 @@ func (s *Speaker) open(ctx context.Context, lib *server.BgpServer) bool {
 		select {
 		case <-ctx.Done():
 			return false
-		case <-time.After(openPause):
+		case <-time.After(listenRetry):
 		}
 	}
 }

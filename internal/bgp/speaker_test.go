@@ -306,10 +306,10 @@ func TestTooMuchCutsTheSession(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 6)
 	a.ReceiveMax = 20
-	router, host := start(t, a, func(s *Speaker) { s.cutPause = time.Second }), start(t, b)
+	router, host := start(t, a, func(s *Speaker) { s.overLimitDelay = time.Second }), start(t, b)
 	announce(t, router)
 	announce(t, host, numbered(50)...)
-	router.wantState(t, Cut)
+	router.wantState(t, OverLimit)
 	router.wantProblem(t, "offers more than 20 routes", "filter what it sends", "next attempt at")
 	host.wantProblem(t, "closed the session", "announces more prefixes than the router allows")
 	if got := router.session(); got.Received != 0 {
@@ -549,7 +549,7 @@ func TestUnwatched(t *testing.T) {
 		{"", Peer{Multihop: 3}, Established, time.Hour, "has multihop="},
 	} {
 		x := session{peer: c.peer, state: c.state, since: start}
-		if got := x.unwatched(c.bfd, start.Add(c.after)); (got == "") != (c.want == "") || !strings.Contains(got, c.want) {
+		if got := x.bfdProblem(c.bfd, start.Add(c.after)); (got == "") != (c.want == "") || !strings.Contains(got, c.want) {
 			t.Errorf("%+v: %q", c, got)
 		}
 	}

@@ -69,11 +69,11 @@ func (s *Speaker) Status() Status {
 				r.WithheldIPv6++
 			}
 		}
-		if s.config.watches(x.peer) {
+		if s.config.usesBFD(x.peer) {
 			r.BFD = x.library.bfd
 		}
 		if s.config.BFD {
-			r.Problem = cmp.Or(r.Problem, x.unwatched(r.BFD, s.sessions.now()))
+			r.Problem = cmp.Or(r.Problem, x.bfdProblem(r.BFD, s.sessions.now()))
 		}
 		out.Sessions = append(out.Sessions, r)
 	}
@@ -100,7 +100,7 @@ func (x *session) report(leftOut int) Session {
 	switch {
 	case x.noCarrier:
 		r.Problem = noCarrier(x.link.Name)
-	case x.state == Cut:
+	case x.state == OverLimit:
 		r.Problem = fmt.Sprintf("%s; next attempt at %s", x.lastError, x.until.Format(time.TimeOnly))
 	case x.state != Established:
 		r.Problem = x.lastError
@@ -119,7 +119,7 @@ const bfdTime = 10 * time.Second
 
 // bfdProblem explains why BFD is not monitoring a session although the user enabled it. It returns "" if there is no
 // problem.
-func (x *session) unwatched(bfd string, now time.Time) string {
+func (x *session) bfdProblem(bfd string, now time.Time) string {
 	switch {
 	case x.state != Established || bfd == "up" || now.Sub(x.since) < bfdTime:
 		return ""

@@ -24,18 +24,18 @@ type records = map[cluster.RecordKey]cluster.Record
 
 // network is the index of one network's containers.
 type network struct {
-	byName map[string][]bearer    // keyed by lowercase name
-	byAddr map[netip.Addr][]owner // several entries only while the records of two hosts conflict
+	byName map[string][]container     // keyed by lowercase name
+	byAddr map[netip.Addr][]addrOwner // several entries only while the records of two hosts conflict
 }
 
 // addrOwner is an entry in the index by address.
-type owner struct {
-	bearer
+type addrOwner struct {
+	container
 	name string // the container's first name; empty if its host has published none
 }
 
 // container is an entry in the index by name.
-type bearer struct {
+type container struct {
 	endpoint cluster.EndpointID
 	ipv4     netip.Addr
 	ipv6     netip.Addr
@@ -50,7 +50,7 @@ func (d *Directory) SetNetworks(networks []uint32) {
 	added := map[uint32]*network{}
 	for _, id := range networks {
 		if kept[id] = d.networks[id]; kept[id] == nil {
-			kept[id] = &network{byName: map[string][]bearer{}, byAddr: map[netip.Addr][]owner{}}
+			kept[id] = &network{byName: map[string][]container{}, byAddr: map[netip.Addr][]addrOwner{}}
 			added[id] = kept[id]
 		}
 	}
@@ -58,8 +58,8 @@ func (d *Directory) SetNetworks(networks []uint32) {
 	if len(added) == 0 {
 		return
 	}
-	for _, told := range d.hosts {
-		for _, r := range told {
+	for _, published := range d.hosts {
+		for _, r := range published {
 			added[r.Network].add(r)
 		}
 	}
@@ -67,16 +67,16 @@ func (d *Directory) SetNetworks(networks []uint32) {
 
 // Set replaces the records of a host, in time proportional to their number. The directory retains the map, so the
 // caller must not modify it afterward.
-func (d *Directory) Set(host cluster.HostID, told records) {
+func (d *Directory) Set(host cluster.HostID, published records) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	before := d.hosts[host]
 	for key, r := range before {
-		if now, ok := told[key]; !ok || now != r {
+		if now, ok := published[key]; !ok || now != r {
 			d.networks[r.Network].remove(r)
 		}
 	}
-	for key, r := range told {
+	for key, r := range published {
 		if old, ok := before[key]; !ok || old != r {
 			d.networks[r.Network].add(r)
 		}
@@ -84,14 +84,14 @@ func (d *Directory) Set(host cluster.HostID, told records) {
 	if d.hosts == nil {
 		d.hosts = map[cluster.HostID]records{}
 	}
-	d.hosts[host] = told
-	if len(told) == 0 {
+	d.hosts[host] = published
+	if len(published) == 0 {
 		delete(d.hosts, host)
 	}
 }
 
 // find returns the containers with the given name in a network.
-func (d *Directory) find(id uint32, name string) []bearer {
+func (d *Directory) find(id uint32, name string) []container {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if n := d.networks[id]; n != nil {
@@ -101,7 +101,7 @@ func (d *Directory) find(id uint32, name string) []bearer {
 }
 
 // ownersOf returns the containers with the given address in a network.
-func (d *Directory) ownersOf(id uint32, addr netip.Addr) []owner {
+func (d *Directory) ownersOf(id uint32, addr netip.Addr) []addrOwner {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if n := d.networks[id]; n != nil {
@@ -115,10 +115,10 @@ func (n *network) add(r cluster.Record) {
 	if n == nil || r.Endpoint == (cluster.EndpointID{}) {
 		return
 	}
-	o := owner{bearer: bearer{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, waiting: r.Waiting}}
+	o := addrOwner{container: container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, waiting: r.Waiting}}
 	for _, name := range r.Names.List() {
 		key := strings.ToLower(name)
-		n.byName[key] = append(n.byName[key], o.bearer)
+		n.byName[key] = append(n.byName[key], o.container)
 		o.name = cmp.Or(o.name, name)
 	}
 	for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
@@ -134,13 +134,13 @@ func (n *network) remove(r cluster.Record) {
 	}
 	for _, name := range r.Names.List() {
 		key := strings.ToLower(name)
-		left := slices.DeleteFunc(n.byName[key], func(b bearer) bool { return b.endpoint == r.Endpoint })
+		left := slices.DeleteFunc(n.byName[key], func(b container) bool { return b.endpoint == r.Endpoint })
 		if n.byName[key] = left; len(left) == 0 {
 			delete(n.byName, key)
 		}
 	}
 	for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
-		left := slices.DeleteFunc(n.byAddr[a], func(o owner) bool { return o.endpoint == r.Endpoint })
+		left := slices.DeleteFunc(n.byAddr[a], func(o addrOwner) bool { return o.endpoint == r.Endpoint })
 		if n.byAddr[a] = left; len(left) == 0 {
 			delete(n.byAddr, a)
 		}
@@ -173,8 +173,8 @@ type View struct {
 // even without an address of the requested family. If it is false, Docker's resolver must answer.
 func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
 	found := v.find(name)
-	if slices.ContainsFunc(found, func(b bearer) bool { return !b.waiting }) {
-		found = slices.DeleteFunc(found, func(b bearer) bool { return b.waiting })
+	if slices.ContainsFunc(found, func(b container) bool { return !b.waiting }) {
+		found = slices.DeleteFunc(found, func(b container) bool { return b.waiting })
 	}
 	for _, b := range found {
 		a := b.ipv4
@@ -192,7 +192,7 @@ func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
 // container names and network names may contain dots, so it first tries the whole name, and then each split into a
 // container name and a network name. A link alias takes precedence over container names, and hides them in its network.
 // Container names are case-insensitive, but link aliases and network names are not.
-func (v View) find(name string) []bearer {
+func (v View) find(name string) []container {
 	if found := v.findByAddress(name); found != nil {
 		return found
 	}
@@ -229,20 +229,20 @@ func (v View) Covers(addr netip.Addr) bool {
 
 // partialViewTimeout is how long the first query from a new container waits for the engine to report the container's
 // networks.
-const patience = time.Second
+const partialViewTimeout = time.Second
 
 // liveView holds the current View of a sandbox. It implements resolver.Names.
 type liveView struct {
-	view  atomic.Pointer[View]
-	whole chan struct{} // closed when the view is complete or the timeout has expired
-	hurry func()        // starts the timer that closes complete
-	close func()
+	view         atomic.Pointer[View]
+	complete     chan struct{} // closed when the view is complete or the timeout has expired
+	startTimeout func()        // starts the timer that closes complete
+	close        func()
 }
 
 func newLiveView() *liveView {
-	s := &liveView{whole: make(chan struct{})}
-	s.close = sync.OnceFunc(func() { close(s.whole) })
-	s.hurry = sync.OnceFunc(func() { time.AfterFunc(patience, s.close) })
+	s := &liveView{complete: make(chan struct{})}
+	s.close = sync.OnceFunc(func() { close(s.complete) })
+	s.startTimeout = sync.OnceFunc(func() { time.AfterFunc(partialViewTimeout, s.close) })
 	return s
 }
 
@@ -255,22 +255,22 @@ func (s *liveView) set(v View) {
 
 // current returns the view. If the view is partial and has a match, current first waits for the complete view, because
 // a match in another network may take precedence.
-func (s *liveView) now(known func(*View) bool) *View {
+func (s *liveView) current(known func(*View) bool) *View {
 	if v := s.view.Load(); !v.Partial || !known(v) {
 		return v
 	}
-	s.hurry()
-	<-s.whole
+	s.startTimeout()
+	<-s.complete
 	return s.view.Load()
 }
 
 // Lookup, Reverse and Covers use the current view.
 func (s *liveView) Lookup(name string, v6 bool) ([]netip.Addr, bool) {
-	return s.now(func(v *View) bool { return v.find(name) != nil }).Lookup(name, v6)
+	return s.current(func(v *View) bool { return v.find(name) != nil }).Lookup(name, v6)
 }
 
 func (s *liveView) Reverse(addr netip.Addr) string {
-	return s.now(func(v *View) bool { return v.Reverse(addr) != "" }).Reverse(addr)
+	return s.current(func(v *View) bool { return v.Reverse(addr) != "" }).Reverse(addr)
 }
 
 func (s *liveView) Covers(addr netip.Addr) bool { return s.view.Load().Covers(addr) }

@@ -16,7 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 )
 
-func container(network uint32, n byte, waiting bool, names ...string) cluster.Record {
+func containerRecord(network uint32, n byte, waiting bool, names ...string) cluster.Record {
 	return cluster.Record{
 		Network: network, Endpoint: cluster.EndpointID{byte(network), n}, Names: cluster.NamesOf(names), Waiting: waiting,
 		IPv4: netip.AddrFrom4([4]byte{10, byte(network), 0, n}), IPv6: netip.AddrFrom16([16]byte{0xfd, byte(network), 15: n}),
@@ -32,15 +32,15 @@ func told(list ...cluster.Record) records {
 }
 
 func TestWhatASandboxFinds(t *testing.T) {
-	only4 := container(1, 9, false, "only4")
+	only4 := containerRecord(1, 9, false, "only4")
 	only4.IPv6 = netip.Addr{}
 	var d Directory
 	d.Set("host1", told(
 		cluster.Record{Network: 1}, // that it has the network
-		container(1, 2, false, "web1", "web", "a1b2c3"), container(1, 3, false, "web2", "WEB"), container(1, 4, true, "web3", "web"),
-		container(1, 5, true, "db1", "db"), container(1, 6, true, "db2", "db"), only4, container(1, 7, false, "a.b", "a"),
+		containerRecord(1, 2, false, "web1", "web", "a1b2c3"), containerRecord(1, 3, false, "web2", "WEB"), containerRecord(1, 4, true, "web3", "web"),
+		containerRecord(1, 5, true, "db1", "db"), containerRecord(1, 6, true, "db2", "db"), only4, containerRecord(1, 7, false, "a.b", "a"),
 	))
-	d.Set("host2", told(container(2, 2, false, "web", "mail"), container(3, 2, false, "secret")))
+	d.Set("host2", told(containerRecord(2, 2, false, "web", "mail"), containerRecord(3, 2, false, "secret")))
 	d.SetNetworks([]uint32{1, 2})
 	one := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}}}
 	both := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}, {ID: 2, Name: "app.back"}}}
@@ -117,14 +117,14 @@ func TestWhatASandboxFinds(t *testing.T) {
 func TestPartialView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d Directory
-		d.Set("host1", told(container(1, 2, false, "db"), container(2, 2, false, "db")))
+		d.Set("host1", told(containerRecord(1, 2, false, "db"), containerRecord(2, 2, false, "db")))
 		d.SetNetworks([]uint32{1, 2})
-		begun := time.Now()
+		start := time.Now()
 		ask := func(s *liveView, want string, after time.Duration) {
 			t.Helper()
 			addrs, _ := s.Lookup("db", false)
-			if got := fmt.Sprint(addrs); got != want || time.Since(begun) != after {
-				t.Errorf("got %s after %s, want %s after %s", got, time.Since(begun), want, after)
+			if got := fmt.Sprint(addrs); got != want || time.Since(start) != after {
+				t.Errorf("got %s after %s, want %s after %s", got, time.Since(start), want, after)
 			}
 		}
 		partial := View{Directory: &d, Networks: []Network{{ID: 1}, {ID: 2}}, Partial: true}
@@ -139,10 +139,10 @@ func TestPartialView(t *testing.T) {
 		ask(s, "[10.2.0.2]", 50*time.Millisecond)
 
 		// The engine says nothing: all queries together wait once.
-		s, begun = newLiveView(), time.Now()
+		s, start = newLiveView(), time.Now()
 		s.set(partial)
-		ask(s, "[10.1.0.2]", patience)
-		ask(s, "[10.1.0.2]", patience)
+		ask(s, "[10.1.0.2]", partialViewTimeout)
+		ask(s, "[10.1.0.2]", partialViewTimeout)
 	})
 }
 
@@ -150,7 +150,7 @@ func TestPartialView(t *testing.T) {
 func TestDirectoryFollows(t *testing.T) {
 	names := []string{"web", "db", "Web", "a.b", "mail"}
 	record := rapid.Custom(func(t *rapid.T) cluster.Record {
-		return container(rapid.Uint32Range(1, 3).Draw(t, "network"), rapid.ByteRange(1, 6).Draw(t, "n"), rapid.Bool().Draw(t, "waiting"),
+		return containerRecord(rapid.Uint32Range(1, 3).Draw(t, "network"), rapid.ByteRange(1, 6).Draw(t, "n"), rapid.Bool().Draw(t, "waiting"),
 			rapid.SliceOfNDistinct(rapid.SampledFrom(names), 0, 3, strings.ToLower).Draw(t, "names")...)
 	})
 	rapid.Check(t, func(t *rapid.T) {
@@ -193,7 +193,7 @@ func TestDirectoryFollows(t *testing.T) {
 	})
 }
 
-func order(a, b bearer) int { return slices.Compare(a.endpoint[:], b.endpoint[:]) }
+func order(a, b container) int { return slices.Compare(a.endpoint[:], b.endpoint[:]) }
 
 // sizes says how much is kept of each name, so that nothing stays for names that nobody has.
 func sizes(n *network) map[string]int {
@@ -213,7 +213,7 @@ func BenchmarkDirectory(b *testing.B) {
 	stream := func(host, extra int) records {
 		out := records{}
 		for n := range 100 + extra {
-			r := container(1, byte(n), false, fmt.Sprintf("web-%d-%d", host, n), "web")
+			r := containerRecord(1, byte(n), false, fmt.Sprintf("web-%d-%d", host, n), "web")
 			r.Endpoint = cluster.EndpointID{byte(host), byte(host >> 8), byte(n)}
 			out[r.Key()] = r
 		}
@@ -291,7 +291,7 @@ func TestStoppedPlugin(t *testing.T) {
 		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}})
 		s.directory.SetNetworks([]uint32{1})
 		finds := func(when, want string) (until time.Time) {
-			until, got := s.learn(), ""
+			until, got := s.syncDirectory(), ""
 			for _, name := range []string{"stopped", "silent", "web"} {
 				addrs, _ := View{Directory: &s.directory, Networks: []Network{{ID: 1}}}.Lookup(name, false)
 				got += fmt.Sprint(addrs)

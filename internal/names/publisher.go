@@ -23,7 +23,7 @@ type Publisher struct {
 	published []cluster.Record
 	byKey     records                          // published, indexed by key
 	unnamed   map[cluster.EndpointID]time.Time // endpoints whose container name is unknown, and since when
-	cut       string                           // a container whose names were not all published
+	truncated string                           // a container whose names were not all published
 }
 
 // Publish replaces all records of this host.
@@ -58,7 +58,7 @@ func (p *Publisher) publish() {
 		known[cluster.EndpointIDOf(id)] = e
 	}
 	records, unnamed := slices.Clone(p.driver), map[cluster.EndpointID]time.Time{}
-	p.cut = ""
+	p.truncated = ""
 	for i, r := range records {
 		if r.Endpoint == (cluster.EndpointID{}) {
 			continue
@@ -66,7 +66,7 @@ func (p *Publisher) publish() {
 		if e, ok := known[r.Endpoint]; ok {
 			records[i].Name, records[i].Names, records[i].Waiting = e.Name, cluster.NamesOf(e.Names), e.Waiting
 			if len(records[i].Names.List()) < len(e.Names) {
-				p.cut = e.Name
+				p.truncated = e.Name
 			}
 		} else if name := p.Local.NameByCall(r); name != "" {
 			records[i].Name, records[i].Names = name, cluster.NamesOf([]string{name})
@@ -78,7 +78,7 @@ func (p *Publisher) publish() {
 	}
 	p.unnamed = unnamed
 	if cut := limitNames(records); cut != "" {
-		p.cut = cut
+		p.truncated = cut
 	}
 	p.Gossip.Publish(records)
 	if slices.Equal(records, p.published) {
@@ -128,7 +128,7 @@ func (p *Publisher) Unnamed(d time.Duration) (n int) {
 func (p *Publisher) Cut() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.cut
+	return p.truncated
 }
 
 // Records returns the most recently published records. The caller must not modify the map.

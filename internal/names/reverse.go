@@ -71,7 +71,7 @@ func parseAddressLabel(label string) (netip.Addr, bool) {
 }
 
 // findByAddress returns the container that an address label names, in the given network or, if that is empty, in any.
-func (v View) findByAddress(name string) []bearer {
+func (v View) findByAddress(name string) []container {
 	label, network, _ := strings.Cut(name, ".")
 	addr, ok := parseAddressLabel(label)
 	if !ok {
@@ -79,7 +79,7 @@ func (v View) findByAddress(name string) []bearer {
 	}
 	for _, n := range v.Networks {
 		if owners := v.Directory.ownersOf(n.ID, addr); len(owners) > 0 && (network == "" || network == n.Name) {
-			return []bearer{owners[0].bearer}
+			return []container{owners[0].container}
 		}
 	}
 	return nil

@@ -16,8 +16,8 @@ import (
 func TestReverse(t *testing.T) {
 	var d Directory
 	d.SetNetworks([]uint32{1})
-	d.Set("host1", told(container(1, 2, false, "app"), container(1, 4, true, "alone"), container(1, 5, false)))
-	d.Set("host2", told(container(1, 3, true, "app"), cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.0.254")}))
+	d.Set("host1", told(containerRecord(1, 2, false, "app"), containerRecord(1, 4, true, "alone"), containerRecord(1, 5, false)))
+	d.Set("host2", told(containerRecord(1, 3, true, "app"), cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.0.254")}))
 	v := View{Directory: &d, Networks: []Network{{ID: 1, Name: "shop"}}}
 	for addr, want := range map[string]string{
 		"10.1.0.2":   "app.shop",
@@ -46,7 +46,7 @@ func TestReverse(t *testing.T) {
 func TestReverseOfMovedAddress(t *testing.T) {
 	var d Directory
 	d.SetNetworks([]uint32{1})
-	before, after := container(1, 2, false, "db"), container(1, 2, false, "db")
+	before, after := containerRecord(1, 2, false, "db"), containerRecord(1, 2, false, "db")
 	after.Endpoint[5]++
 	d.Set("host1", told(before))
 	d.Set("host2", told(after))
@@ -78,7 +78,7 @@ func TestReverseResolvesBack(t *testing.T) {
 			network, names := rapid.Uint32Range(1, 2).Draw(t, "network"), rapid.SliceOfNDistinct(name, 0, 3, strings.ToLower).Draw(t, "names")
 			first := rapid.IntRange(1, 100).Draw(t, "first host")
 			for n := first; n < first+rapid.SampledFrom([]int{1, 2, 3, 20, 40, 150}).Draw(t, "replicas"); n++ {
-				r := container(network, byte(n), rapid.IntRange(0, 3).Draw(t, "health") == 0, names...)
+				r := containerRecord(network, byte(n), rapid.IntRange(0, 3).Draw(t, "health") == 0, names...)
 				host := cluster.HostID(fmt.Sprint(n, step%2))
 				r.Endpoint[2] = byte(step)
 				hosts[host] = told(r)

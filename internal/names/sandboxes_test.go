@@ -19,7 +19,7 @@ func TestManySandboxes(t *testing.T) {
 	log.SetOutput(io.Discard)
 	host := local{called: "web"}
 	var sandboxes []*dockerSandbox
-	for range 10 * opening {
+	for range 10 * maxConcurrentOpens {
 		d := newDockerSandbox(t)
 		d.start(t)
 		sandboxes = append(sandboxes, d)

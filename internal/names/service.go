@@ -20,13 +20,13 @@ import (
 )
 
 const (
-	opening = 4                     // maximum number of sandboxes to enter concurrently
-	settle  = 10 * time.Millisecond // delay after a change, to batch bursts of changes
-	retry   = 5 * time.Second
-	refused = time.Minute // delay before retrying a container whose firewall blocked the plugin
+	maxConcurrentOpens = 4                     // maximum number of sandboxes to enter concurrently
+	debounce           = 10 * time.Millisecond // delay after a change, to batch bursts of changes
+	retryDelay         = 5 * time.Second
+	blockedRetryDelay  = time.Minute // delay before retrying a container whose firewall blocked the plugin
 	// stoppedGrace is how long a host's names stay resolvable after its plugin has announced that it is stopping. After
 	// that, the machine has probably been shut down.
-	stoppedTime = 10 * time.Minute
+	stoppedGrace = 10 * time.Minute
 )
 
 // Local provides information about this host's containers. It is implemented in plugin/names.go.
@@ -82,14 +82,14 @@ type Service struct {
 }
 
 type version struct {
-	epoch uint32
-	seq   uint64
-	away  bool // the host's plugin is stopped
+	epoch   uint32
+	seq     uint64
+	stopped bool // the host's plugin is stopped
 }
 
 // NewService returns a Service. Call Run to start it.
 func NewService(cfg Config) *Service {
-	return &Service{cfg: cfg, seen: map[cluster.HostID]version{}, servers: map[string]*servedSandbox{}, failed: map[string]error{}, slots: make(chan struct{}, opening), engine: make(chan struct{}, 1)}
+	return &Service{cfg: cfg, seen: map[cluster.HostID]version{}, servers: map[string]*servedSandbox{}, failed: map[string]error{}, slots: make(chan struct{}, maxConcurrentOpens), engine: make(chan struct{}, 1)}
 }
 
 // EngineStarted notifies the service that the engine has restarted. With live-restore, Docker's resolvers in running
@@ -102,7 +102,7 @@ func (s *Service) Run(ctx context.Context) error {
 	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.changed.Subscribe()
 	for {
 		var expired <-chan time.Time
-		if until := s.learn(); !until.IsZero() {
+		if until := s.syncDirectory(); !until.IsZero() {
 			expired = time.After(time.Until(until))
 		}
 		s.serveSandboxes(ctx)
@@ -115,14 +115,14 @@ func (s *Service) Run(ctx context.Context) error {
 		case <-s.engine:
 			s.followResolvers(slices.Collect(maps.Values(s.servers)), time.Now())
 		}
-		notify.Wait(ctx, nil, settle)
+		notify.Wait(ctx, nil, debounce)
 	}
 }
 
 // Queries returns the number of queries that the plugin answered itself, and the number that it forwarded to Docker's
 // resolver.
 func (s *Service) Queries() (answered, passed uint64) {
-	return s.queries.Answered.Load(), s.queries.Passed.Load()
+	return s.queries.Answered.Load(), s.queries.Forwarded.Load()
 }
 
 // Err returns the error of a sandbox that cannot be served, or nil if all are served.
@@ -149,7 +149,7 @@ func (s *Service) setFailed(path string, err error) {
 // The containers of a failed host do not resolve until the host returns. If only the host's plugin was stopped, its
 // containers still resolve for stoppedGrace, but only where no other container has the same name. They are still
 // running, but their host does not know about containers that started after the plugin stopped.
-func (s *Service) learn() (until time.Time) {
+func (s *Service) syncDirectory() (until time.Time) {
 	failed := map[cluster.HostID]time.Time{}
 	for _, m := range s.cfg.Gossip.Members() {
 		if m.State == cluster.Failed {
@@ -159,7 +159,7 @@ func (s *Service) learn() (until time.Time) {
 	now := map[cluster.HostID]version{}
 	for _, stream := range s.cfg.Gossip.Streams() {
 		since, away := failed[stream.Owner]
-		if end := since.Add(stoppedTime); away && (!stream.Info.Stopped || !time.Now().Before(end)) {
+		if end := since.Add(stoppedGrace); away && (!stream.Info.Stopped || !time.Now().Before(end)) {
 			continue
 		} else if away && (until.IsZero() || end.Before(until)) {
 			until = end
@@ -168,11 +168,11 @@ func (s *Service) learn() (until time.Time) {
 		if now[stream.Owner] = v; s.seen[stream.Owner] == v {
 			continue
 		}
-		told := stream.Records
+		published := stream.Records
 		if away {
-			told = lastChoice(told)
+			published = deprioritize(published)
 		}
-		s.directory.Set(stream.Owner, told)
+		s.directory.Set(stream.Owner, published)
 	}
 	for host := range s.seen {
 		if _, there := now[host]; !there {
@@ -188,9 +188,9 @@ func (s *Service) learn() (until time.Time) {
 }
 
 // deprioritize returns a copy of the records in which every container is treated as if its health check had not passed.
-func lastChoice(told records) records {
-	out := make(records, len(told))
-	for key, r := range told {
+func deprioritize(published records) records {
+	out := make(records, len(published))
+	for key, r := range published {
 		r.Waiting = true
 		out[key] = r
 	}
@@ -211,7 +211,7 @@ func (s *Service) serveSandboxes(ctx context.Context) {
 		if _, ok := wanted[path]; !ok {
 			srv.stop()
 		}
-		if srv.over() {
+		if srv.isDone() {
 			delete(s.servers, path)
 		}
 	}
@@ -234,16 +234,16 @@ type servedSandbox struct {
 	begin func()        // starts the server; called once the view is set
 	ended chan struct{} // closed when the server has released everything in the sandbox
 	*liveView
-	front atomic.Pointer[front]
+	interception atomic.Pointer[interception]
 
 	finder *intercept.Finder // set while waiting for Docker's resolver to appear
 }
 
 // interception records the ports of the Docker resolver whose queries a server intercepts, and how to stop intercepting
 // them.
-type front struct {
+type interception struct {
 	docker intercept.Ports
-	leave  func()
+	cancel func()
 }
 
 // newServer returns a server for a sandbox. It starts only after the previous server, if any, has stopped.
@@ -257,7 +257,7 @@ func (s *Service) newServer(ctx context.Context, path string, before *servedSand
 	return srv
 }
 
-func (s *servedSandbox) over() bool {
+func (s *servedSandbox) isDone() bool {
 	select {
 	case <-s.ended:
 		return true
@@ -269,9 +269,9 @@ func (s *servedSandbox) over() bool {
 // await starts serving a sandbox as soon as Docker's resolver is listening and the previous server has stopped. The
 // container, which may send a query immediately, starts about 10 ms or more after that. await polls with a timer,
 // because a waiting goroutine would take 8 kB.
-func (s *Service) await(srv, before *servedSandbox, begun time.Time) {
-	if srv.ctx.Err() == nil && (before != nil && !before.over() || !s.canServe(srv)) {
-		time.AfterFunc(pause(begun), func() { s.await(srv, before, begun) })
+func (s *Service) await(srv, before *servedSandbox, start time.Time) {
+	if srv.ctx.Err() == nil && (before != nil && !before.isDone() || !s.canServe(srv)) {
+		time.AfterFunc(pollDelay(start), func() { s.await(srv, before, start) })
 		return
 	}
 	if srv.finder != nil {
@@ -285,9 +285,9 @@ func (s *Service) await(srv, before *servedSandbox, begun time.Time) {
 }
 
 // pollDelay returns the delay before checking again for Docker's resolver. It grows with the time since begun.
-func pause(begun time.Time) time.Duration {
+func pollDelay(start time.Time) time.Duration {
 	const first, last = 2 * time.Millisecond, time.Second
-	return min(max(first, time.Since(begun)/50), last)
+	return min(max(first, time.Since(start)/50), last)
 }
 
 // canServe reports whether to stop waiting, because Docker's resolver is listening or there is an error to report.
@@ -305,7 +305,7 @@ func (s *Service) canServe(srv *servedSandbox) bool {
 		}
 	}
 	_, err := srv.finder.Find()
-	return !errors.Is(err, intercept.ErrNone)
+	return !errors.Is(err, intercept.ErrNoResolver)
 }
 
 // keepServing serves a sandbox until ctx is canceled, retrying after errors.
@@ -313,16 +313,16 @@ func (s *Service) keepServing(ctx context.Context, srv *servedSandbox) {
 	defer s.setFailed(srv.path, nil)
 	for ctx.Err() == nil {
 		err := s.serve(ctx, srv)
-		wait := retry
+		wait := retryDelay
 		switch {
 		case ctx.Err() != nil:
 			return
 		case err == nil: // Docker's resolver moved to other ports
 			continue
-		case errors.Is(err, sandbox.ErrNone), errors.Is(err, intercept.ErrNone):
+		case errors.Is(err, sandbox.ErrNone), errors.Is(err, intercept.ErrNoResolver):
 			// The container has exited, and Docker will notify the driver.
-		case errors.Is(err, resolver.ErrRefused):
-			wait = refused
+		case errors.Is(err, resolver.ErrBlocked):
+			wait = blockedRetryDelay
 			fallthrough
 		default:
 			s.setFailed(srv.path, err)
@@ -343,8 +343,8 @@ func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 	defer s.served.Add(-1)
 	ctx, leave := context.WithCancel(ctx)
 	defer leave()
-	srv.front.Store(&front{sockets.Ports, leave})
-	defer srv.front.Store(nil)
+	srv.interception.Store(&interception{sockets.Ports, leave})
+	defer srv.interception.Store(nil)
 	// Stop intercepting before stopping the server, so that no query is lost.
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
@@ -377,7 +377,7 @@ func (s *Service) open(path string) (*intercept.Sockets, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := resolver.Reach(sockets.Docker); err != nil {
+	if err := resolver.CheckReachable(sockets.Docker); err != nil {
 		return nil, errors.Join(err, sockets.Close())
 	}
 	return sockets, nil
@@ -385,23 +385,23 @@ func (s *Service) open(path string) (*intercept.Sockets, error) {
 
 // followResolvers restarts the servers whose Docker resolver has moved to other ports. If the new resolver is not
 // listening yet, the server keeps running and is checked again later.
-func (s *Service) followResolvers(servers []*servedSandbox, begun time.Time) {
+func (s *Service) followResolvers(servers []*servedSandbox, start time.Time) {
 	var left []*servedSandbox
 	for _, srv := range servers {
-		f := srv.front.Load()
+		f := srv.interception.Load()
 		if f == nil || srv.ctx.Err() != nil {
 			continue
 		}
 		now, err := s.findResolver(srv.path)
 		switch {
-		case errors.Is(err, intercept.ErrNone):
+		case errors.Is(err, intercept.ErrNoResolver):
 			left = append(left, srv)
 		case err == nil && now != f.docker:
-			f.leave()
+			f.cancel()
 		}
 	}
 	if len(left) > 0 {
-		time.AfterFunc(pause(begun), func() { s.followResolvers(left, begun) })
+		time.AfterFunc(pollDelay(start), func() { s.followResolvers(left, start) })
 	}
 }
 

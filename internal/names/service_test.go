@@ -95,7 +95,7 @@ func (d *dockerSandbox) listen(t testing.TB) (udp net.PacketConn) {
 // finds waits until a container in the sandbox gets an answer for a name.
 func (d *dockerSandbox) finds(t *testing.T, name, want string) {
 	t.Helper()
-	for begun := time.Now(); ; {
+	for start := time.Now(); ; {
 		var conn net.Conn
 		d.enter(t, func() (err error) { conn, err = net.Dial("udp4", d.addr); return err })
 		reply, _, err := (&dns.Client{Timeout: time.Second}).ExchangeWithConn(new(dns.Msg).SetQuestion(name, dns.TypeA), &dns.Conn{Conn: conn})
@@ -110,7 +110,7 @@ func (d *dockerSandbox) finds(t *testing.T, name, want string) {
 		if got == want {
 			return
 		}
-		if time.Since(begun) > 30*time.Second {
+		if time.Since(start) > 30*time.Second {
 			t.Fatalf("%s is %s, want %s", name, got, want)
 		}
 	}
@@ -181,15 +181,15 @@ func BenchmarkSandboxes(b *testing.B) {
 			Publisher: &Publisher{},
 		})
 		go s.Run(b.Context())
-		for begun := time.Now(); s.served.Load() < count; time.Sleep(10 * time.Millisecond) {
-			if s.Err() != nil || time.Since(begun) > 5*time.Minute {
+		for start := time.Now(); s.served.Load() < count; time.Sleep(10 * time.Millisecond) {
+			if s.Err() != nil || time.Since(start) > 5*time.Minute {
 				b.Fatalf("%d of %d sandboxes are served: %v", s.served.Load(), count, s.Err())
 			}
 		}
 		b.ReportMetric(float64(resident(b)-before)/count, "kB/sandbox")
-		spent, begun := processor(b), time.Now()
+		spent, start := processor(b), time.Now()
 		time.Sleep(5 * time.Second)
-		b.ReportMetric(100*float64(processor(b)-spent)/float64(time.Since(begun)), "%processor")
+		b.ReportMetric(100*float64(processor(b)-spent)/float64(time.Since(start)), "%processor")
 	}
 }
 

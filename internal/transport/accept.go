@@ -23,7 +23,7 @@ func (t *Transport) accept(ctx context.Context, g *errgroup.Group) error {
 	for {
 		tcp, err := t.tcp.Accept()
 		if err != nil {
-			if t.pause(ctx, "cannot accept a connection", err) {
+			if t.waitToRetry(ctx, "cannot accept a connection", err) {
 				continue
 			}
 			if ctx.Err() != nil {
@@ -92,7 +92,7 @@ func (t *Transport) acceptConn(tcp net.Conn, from netip.AddrPort) *Conn {
 
 // acceptHandshake performs the server side of the handshake.
 func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
-	c := &Conn{Conn: tls.Server(meteredConn{tcp, &t.meter}, &tls.Config{GetConfigForClient: t.answer}), t: t, tcp: tcp}
+	c := &Conn{Conn: tls.Server(meteredConn{tcp, &t.meter}, &tls.Config{GetConfigForClient: t.serverConfig}), t: t, tcp: tcp}
 	if err := c.Handshake(); err != nil {
 		return nil, err
 	}
@@ -112,13 +112,13 @@ func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
 		return nil, err
 	}
 	own := t.prelude()
-	if own.Version = c.version; t.wire.compare(peer.speaks()) != nil {
+	if own.Version = c.version; t.wire.compare(peer.supported()) != nil {
 		own.Version = t.wire.max // release 0.1.0 compares only this field
 	}
-	turnedAway := t.checkAdmitted(c.protocol, c.Peer())
+	admitErr := t.checkAdmitted(c.protocol, c.Peer())
 	switch {
-	case turnedAway != nil:
-		own.Refusal, own.Cause = printable(turnedAway.Error()), causeOf(turnedAway)
+	case admitErr != nil:
+		own.Refusal, own.Cause = printable(admitErr.Error()), causeOf(admitErr)
 	case !t.serves(c.protocol):
 		own.Refusal = string(c.protocol) + " is not served on this host yet"
 	}
@@ -129,8 +129,8 @@ func (t *Transport) acceptHandshake(tcp net.Conn) (*Conn, error) {
 	if err := own.check(peer, c.protocol, c.Peer()); err != nil {
 		return nil, err
 	}
-	if turnedAway != nil {
-		return nil, turnedAway
+	if admitErr != nil {
+		return nil, admitErr
 	}
 	if own.Refusal != "" {
 		return nil, &fault{text: own.Refusal}
@@ -144,10 +144,10 @@ func (t *Transport) dispatch(ctx context.Context, c *Conn) {
 	case RPC:
 		t.serve(ctx, c)
 		return
-	case beReached:
+	case uplinkProtocol:
 		t.serveUplink(ctx, c)
 		return
-	case passOn:
+	case relayProtocol:
 		t.serveRelay(ctx, c)
 		return
 	}

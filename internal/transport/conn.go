@@ -89,7 +89,7 @@ func (t *Transport) Reaches(ctx context.Context, from netip.Addr, to netip.AddrP
 // open tries each route to a host in turn, and returns the first stream that it can establish.
 func (t *Transport) open(ctx context.Context, to netip.AddrPort, p Protocol) (*Conn, error) {
 	err := error(&fault{Unreachable, "the peer is behind NAT, and no relay for it is known", nil})
-	for _, by := range t.waysTo(to) {
+	for _, by := range t.dialersFor(to) {
 		var c *Conn
 		if c, err = t.openBy(ctx, by, p); err == nil && cluster.Relayed(to.Addr()) && cluster.RelayedAddr(c.Peer()) != to.Addr() {
 			err = &fault{Unreachable, "a different host answered at the peer's address", nil}
@@ -105,7 +105,7 @@ func (t *Transport) open(ctx context.Context, to netip.AddrPort, p Protocol) (*C
 	return nil, err
 }
 
-func (t *Transport) openBy(ctx context.Context, by way, p Protocol) (*Conn, error) {
+func (t *Transport) openBy(ctx context.Context, by dialFunc, p Protocol) (*Conn, error) {
 	tcp, err := by(ctx)
 	if err != nil {
 		return nil, err
@@ -189,7 +189,7 @@ func (t *Transport) checkAdmitted(p Protocol, peer cluster.HostID) error {
 		return nil
 	}
 	if err := t.cluster.Admit(peer); err != nil {
-		return &fault{cause: NotAdmitted, text: err.Error(), err: about{error: err, host: peer}}
+		return &fault{cause: NotAdmitted, text: err.Error(), err: peerError{error: err, host: peer}}
 	}
 	return nil
 }
@@ -271,7 +271,7 @@ func parsePrelude(b []byte) (prelude, error) {
 	return p, nil
 }
 
-func (p prelude) speaks() versions {
+func (p prelude) supported() versions {
 	if p.Max == 0 {
 		return versions{p.Version, p.Version}
 	}
@@ -280,7 +280,7 @@ func (p prelude) speaks() versions {
 
 // check verifies that the preludes of the two ends are compatible. Both ends reach the same result.
 func (own prelude) check(peer prelude, p Protocol, proven cluster.HostID) error {
-	if err := own.speaks().compare(peer.speaks()); err != nil {
+	if err := own.supported().compare(peer.supported()); err != nil {
 		return err
 	}
 	switch {
@@ -290,7 +290,7 @@ func (own prelude) check(peer prelude, p Protocol, proven cluster.HostID) error 
 		return errNotIsthmus("the peer's host ID does not match its key")
 	case peer.Cluster != "" && own.Cluster != "" && peer.Cluster != own.Cluster:
 		err := fmt.Errorf("the peer belongs to cluster %s and this host to cluster %s (run `isthmus reset` on the host that should join the other cluster)", peer.Cluster, own.Cluster)
-		return &fault{OtherCluster, err.Error(), about{error: err, cluster: peer.Cluster}}
+		return &fault{OtherCluster, err.Error(), peerError{error: err, cluster: peer.Cluster}}
 	case !p.forMembers():
 		return nil
 	case own.Cluster == "":
@@ -405,7 +405,7 @@ func parseALPN(name string) (Protocol, int) {
 
 // serverConfig returns the TLS configuration for an incoming connection. If there is no common version, it accepts one
 // of the peer's ALPN values anyway, so that both ends can exchange preludes and report the mismatch.
-func (t *Transport) answer(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+func (t *Transport) serverConfig(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 	config := t.tls.Clone()
 	config.Certificates = []tls.Certificate{t.ring.certificate(hello.ServerName)}
 	for _, p := range protocols {

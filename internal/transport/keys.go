@@ -156,7 +156,7 @@ func newRing(c Config) (r ring, err error) {
 }
 
 // valid returns the keys that have not expired.
-func (r ring) now() []ringKey {
+func (r ring) valid() []ringKey {
 	return slices.DeleteFunc(slices.Clone(r.all), func(k ringKey) bool { return !k.until.IsZero() && time.Now().After(k.until) })
 }
 
@@ -164,7 +164,7 @@ func (r ring) now() []ringKey {
 // peer's secret is newer or comes from a concurrent rotation, or the peer runs an earlier release that sends no name.
 // In all these cases, the peer knows the oldest valid secret, so that one is used.
 func (r ring) certificate(name string) tls.Certificate {
-	all := r.now()
+	all := r.valid()
 	for _, k := range all {
 		if k.name() == name {
 			return k.cert
@@ -175,7 +175,7 @@ func (r ring) certificate(name string) tls.Certificate {
 
 // verify checks a peer's certificate. It returns the peer's identity key, and the ring key that signed the certificate.
 func (r ring) verify(state tls.ConnectionState) (ed25519.PublicKey, ringKey, error) {
-	all := r.now()
+	all := r.valid()
 	key, err := all[0].verify(state)
 	if err == nil || causeOf(err) != OtherKey {
 		return key, all[0], err
@@ -225,7 +225,7 @@ func (t *Transport) noteUnknownKey(c *Conn) {
 
 // DatagramKeys returns the keys that authenticate individual datagrams, newest first.
 func (t *Transport) DatagramKeys() (out [][]byte) {
-	for _, k := range t.ring.now() {
+	for _, k := range t.ring.valid() {
 		out = append(out, k.datagram)
 	}
 	return out
@@ -234,7 +234,7 @@ func (t *Transport) DatagramKeys() (out [][]byte) {
 // GossipKeys returns the 32-byte keys for membership packets, newest first, or nil if the cluster has no secret.
 // Package gossip passes them to memberlist at startup, and removes a former key once it is no longer in the result.
 func (t *Transport) GossipKeys() (out [][]byte) {
-	for _, k := range t.ring.now() {
+	for _, k := range t.ring.valid() {
 		if k.secret {
 			out = append(out, k.gossip)
 		}

@@ -65,7 +65,7 @@ func (t *Transport) receive(ctx context.Context) error {
 	for {
 		n, oobn, _, from, err := t.udp.ReadMsgUDPAddrPort(buf, oob)
 		if err != nil {
-			if t.pause(ctx, "cannot receive a packet", err) {
+			if t.waitToRetry(ctx, "cannot receive a packet", err) {
 				continue
 			}
 			if ctx.Err() != nil {
@@ -78,10 +78,10 @@ func (t *Transport) receive(ctx context.Context) error {
 		case bytes.HasPrefix(buf[:n], []byte(ProbeMagic)):
 			t.answerProbe(buf[:n], oob[:oobn], from)
 			continue
-		case bytes.HasPrefix(buf[:n], []byte(passedMagic)):
-			t.passPacket(buf[:n])
+		case bytes.HasPrefix(buf[:n], []byte(relayMagic)):
+			t.relayPacket(buf[:n])
 			continue
-		case t.keys.secret && t.passWireGuard(buf[:n], from):
+		case t.keys.secret && t.relayWireGuard(buf[:n], from):
 			continue
 		case bytes.HasPrefix(buf[:n], []byte(ownMagic)):
 			continue // a kind of datagram from a later version

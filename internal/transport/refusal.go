@@ -45,7 +45,9 @@ func (e *DialError) Error() string { return "dial " + e.Peer.String() + ": " + e
 func (e *DialError) Unwrap() error { return e.Err }
 
 // NoConnection reports whether the dial failed before the handshake began.
-func (e *DialError) NoConnection() bool { return e.Cause == Unreachable && !errors.Is(e.Err, errMute) }
+func (e *DialError) NoConnection() bool {
+	return e.Cause == Unreachable && !errors.Is(e.Err, errNoResponse)
+}
 
 // fault is an error with a Cause. Its text is complete without the text of the wrapped error.
 type fault struct {
@@ -83,17 +85,17 @@ type Refusal struct {
 }
 
 // peerError annotates the error inside a fault with the authenticated identity of the peer.
-type about struct {
+type peerError struct {
 	error
 	host    cluster.HostID
 	cluster cluster.ID
 }
 
-func (a about) Unwrap() error { return a.error }
+func (a peerError) Unwrap() error { return a.error }
 
 // refusalOf describes a handshake that has just failed.
 func refusalOf(peer netip.AddrPort, outgoing bool, err error) Refusal {
-	a, _ := errors.AsType[about](err)
+	a, _ := errors.AsType[peerError](err)
 	return Refusal{Time: time.Now(), Peer: peer, Outgoing: outgoing, Cause: causeOf(err), Reason: err.Error(), Host: a.host, Cluster: a.cluster}
 }
 
@@ -210,7 +212,7 @@ func (t *Transport) explainHandshake(ctx context.Context, err error) error {
 		return f
 	}
 	if ctx.Err() != nil {
-		return &fault{Unreachable, "the port accepts connections but does not respond (the host hangs, or this is not an isthmus port; check the port in JOIN, and GOSSIP_PORT on both hosts)", errors.Join(errMute, context.DeadlineExceeded)}
+		return &fault{Unreachable, "the port accepts connections but does not respond (the host hangs, or this is not an isthmus port; check the port in JOIN, and GOSSIP_PORT on both hosts)", errors.Join(errNoResponse, context.DeadlineExceeded)}
 	}
 	if tls := (tls.RecordHeaderError{}); errors.As(err, &tls) {
 		return errNotIsthmus("the service on that port does not speak TLS")

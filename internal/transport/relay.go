@@ -26,7 +26,7 @@ import (
 
 // RelayRoutes lists the routes to a relayed host.
 type Ways struct {
-	Near   netip.AddrPort   // the host's private address, if this host is behind the same NAT router
+	Local  netip.AddrPort   // the host's private address, if this host is behind the same NAT router
 	Relays []netip.AddrPort // in order of preference
 }
 
@@ -35,12 +35,12 @@ const (
 	packetKind = 'p' // an uplink stream that carries membership packets
 
 	// relayMagic is the prefix of a datagram for a relayed host. The host's address follows it.
-	passedMagic = ownMagic + "f"
+	relayMagic = ownMagic + "f"
 	// packetRelays is the number of relays through which each packet is sent. One of them may have lost its uplink, and
 	// duplicates are harmless.
-	packetRelays = 2
-	uplinkQueue  = 256
-	nearTime     = time.Second
+	packetRelays     = 2
+	uplinkQueue      = 256
+	localDialTimeout = time.Second
 )
 
 // errNoUplink indicates that a relay has no uplink from the requested host.
@@ -106,7 +106,7 @@ func (u *upstream) open(kind byte) (net.Conn, error) {
 }
 
 // enqueue queues a packet for the host. If the queue is full, the packet is dropped, as with UDP.
-func (u *upstream) pass(b []byte) {
+func (u *upstream) enqueue(b []byte) {
 	select {
 	case u.packets <- slices.Clone(b):
 	default:
@@ -151,7 +151,7 @@ const maxPacket = 64 << 10
 // KeepUplink maintains an uplink to a relay until ctx is canceled or the connection is lost. It calls up once this host
 // is reachable through the relay.
 func (t *Transport) KeepUplink(ctx context.Context, by netip.AddrPort, up func()) error {
-	c, err := t.Dial(ctx, by, beReached)
+	c, err := t.Dial(ctx, by, uplinkProtocol)
 	if err != nil {
 		return err
 	}
@@ -172,12 +172,12 @@ func (t *Transport) KeepUplink(ctx context.Context, by netip.AddrPort, up func()
 		if first { // the first stream is the packet stream
 			up()
 		}
-		streams.Go(func() { t.takeStream(ctx, s, by) })
+		streams.Go(func() { t.serveUplinkStream(ctx, s, by) })
 	}
 }
 
 // serveUplinkStream serves a stream that a relay opened.
-func (t *Transport) takeStream(ctx context.Context, s net.Conn, by netip.AddrPort) {
+func (t *Transport) serveUplinkStream(ctx context.Context, s net.Conn, by netip.AddrPort) {
 	kind := make([]byte, 1)
 	s.SetReadDeadline(time.Now().Add(handshakeTime))
 	_, err := io.ReadFull(s, kind)
@@ -236,17 +236,17 @@ func (t *Transport) serveRelay(ctx context.Context, c *Conn) {
 }
 
 // relayedConn is a connection through a relay.
-type passage struct{ *Conn }
+type relayedConn struct{ *Conn }
 
 // Close closes the underlying TCP connection, so that it never blocks.
-func (p passage) Close() error { return p.tcp.Close() }
+func (p relayedConn) Close() error { return p.tcp.Close() }
 
 // dialFunc connects to a host over one route.
-type way func(ctx context.Context) (net.Conn, error)
+type dialFunc func(ctx context.Context) (net.Conn, error)
 
 // dialersFor returns a dialFunc for each route to a host, in order of preference.
-func (t *Transport) waysTo(to netip.AddrPort) (out []way) {
-	direct := func(to netip.AddrPort) way {
+func (t *Transport) dialersFor(to netip.AddrPort) (out []dialFunc) {
+	direct := func(to netip.AddrPort) dialFunc {
 		return func(ctx context.Context) (net.Conn, error) {
 			c, err := dial(ctx, "tcp", t.addr.Addr(), to, tuneTCP)
 			if err != nil {
@@ -256,30 +256,30 @@ func (t *Transport) waysTo(to netip.AddrPort) (out []way) {
 		}
 	}
 	if !cluster.Relayed(to.Addr()) {
-		return []way{direct(to)}
+		return []dialFunc{direct(to)}
 	}
 	if u := t.uplinks.of(to.Addr()); u != nil {
 		out = append(out, func(context.Context) (net.Conn, error) { return u.stream() })
 	}
-	ways := t.cluster.Ways(to.Addr())
-	if ways.Near.IsValid() {
+	routes := t.cluster.Ways(to.Addr())
+	if routes.Local.IsValid() {
 		out = append(out, func(ctx context.Context) (net.Conn, error) {
-			ctx, cancel := context.WithTimeout(ctx, nearTime)
+			ctx, cancel := context.WithTimeout(ctx, localDialTimeout)
 			defer cancel()
-			return direct(ways.Near)(ctx)
+			return direct(routes.Local)(ctx)
 		})
 	}
-	for _, r := range ways.Relays {
+	for _, r := range routes.Relays {
 		if r != t.addr {
-			out = append(out, func(ctx context.Context) (net.Conn, error) { return t.askRelay(ctx, r, to.Addr()) })
+			out = append(out, func(ctx context.Context) (net.Conn, error) { return t.dialViaRelay(ctx, r, to.Addr()) })
 		}
 	}
 	return out
 }
 
 // dialViaRelay opens a connection to a relayed host through the given relay.
-func (t *Transport) askRelay(ctx context.Context, by netip.AddrPort, to netip.Addr) (net.Conn, error) {
-	c, err := t.open(ctx, by, passOn)
+func (t *Transport) dialViaRelay(ctx context.Context, by netip.AddrPort, to netip.Addr) (net.Conn, error) {
+	c, err := t.open(ctx, by, relayProtocol)
 	if err != nil {
 		return nil, fmt.Errorf("via relay %s: %w", by, err)
 	}
@@ -297,23 +297,23 @@ func (t *Transport) askRelay(ctx context.Context, by netip.AddrPort, to netip.Ad
 		return nil, &fault{Unreachable, fmt.Sprintf("via relay %s: %v", by, err), err}
 	}
 	t.untrack(c.tcp) // the caller tracks the returned connection instead
-	return passage{c}, nil
+	return relayedConn{c}, nil
 }
 
 // writeRelayed sends a packet to a relayed host.
 func (t *Transport) writeRelayed(b []byte, to netip.Addr) error {
 	if u := t.uplinks.of(to); u != nil {
-		u.pass(b)
+		u.enqueue(b)
 		return nil
 	}
-	ways := t.cluster.Ways(to)
+	routes := t.cluster.Ways(to)
 	var errs []error
-	if ways.Near.IsValid() {
-		errs = append(errs, t.udp.send(b, netip.Addr{}, 0, ways.Near))
+	if routes.Local.IsValid() {
+		errs = append(errs, t.udp.send(b, netip.Addr{}, 0, routes.Local))
 	}
 	raw := to.Unmap().As4()
-	passed := append(append([]byte(passedMagic), raw[:]...), b...)
-	for _, r := range ways.Relays[:min(len(ways.Relays), packetRelays)] {
+	passed := append(append([]byte(relayMagic), raw[:]...), b...)
+	for _, r := range routes.Relays[:min(len(routes.Relays), packetRelays)] {
 		errs = append(errs, t.udp.send(passed, source(t.addr.Addr(), r.Addr()), 0, r))
 	}
 	if len(errs) == 0 { // return an error type that callers recognize
@@ -326,13 +326,13 @@ func (t *Transport) writeRelayed(b []byte, to netip.Addr) error {
 }
 
 // relayPacket forwards a datagram to the relayed host that it is addressed to.
-func (t *Transport) passPacket(b []byte) {
-	head := len(passedMagic) + 4
+func (t *Transport) relayPacket(b []byte) {
+	head := len(relayMagic) + 4
 	if len(b) <= head || !t.keys.secret {
 		return
 	}
-	if u := t.uplinks.of(netip.AddrFrom4([4]byte(b[len(passedMagic):head]))); u != nil {
-		u.pass(b[head:])
+	if u := t.uplinks.of(netip.AddrFrom4([4]byte(b[len(relayMagic):head]))); u != nil {
+		u.enqueue(b[head:])
 	}
 }
 
@@ -359,7 +359,7 @@ func (t *Transport) RegisterWireGuard(by netip.AddrPort, port uint16, key cluste
 
 // relayWireGuard handles a WireGuard registration, or forwards a WireGuard packet to another host. It reports whether
 // it consumed the datagram.
-func (t *Transport) passWireGuard(b []byte, from netip.AddrPort) bool {
+func (t *Transport) relayWireGuard(b []byte, from netip.AddrPort) bool {
 	if bytes.HasPrefix(b, []byte(ownMagic)) {
 		r, ok := relay.ParseRegistration(t.DatagramKeys(), b)
 		return ok && t.tunnels.Register(r, from, time.Now())

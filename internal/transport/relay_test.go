@@ -14,11 +14,11 @@ import (
 )
 
 // relayedNode is a host that nobody can connect to, and which asks relays by itself.
-func relayedNode(t *testing.T, ways func(netip.Addr) Ways) node {
+func relayedNode(t *testing.T, routes func(netip.Addr) Ways) node {
 	t.Helper()
 	n := open(t, "127.0.0.1:0", keyA, "c1")
 	n.addr = netip.AddrPortFrom(cluster.RelayedAddr(n.Host()), n.addr.Port())
-	n.of.ways = ways
+	n.of.ways = routes
 	run(t, n)
 	return n
 }
@@ -45,9 +45,9 @@ func (n node) keepUplink(t *testing.T, by node) (stop func()) {
 func TestRelayed(t *testing.T) {
 	t.Parallel()
 	one, two := start(t, keyA, "c1"), start(t, keyA, "c1")
-	ways := func(netip.Addr) Ways { return Ways{Relays: []netip.AddrPort{one.Addr(), two.Addr()}} }
-	far, other, near := relayedNode(t, ways), relayedNode(t, ways), start(t, keyA, "c1")
-	near.of.ways = ways
+	routes := func(netip.Addr) Ways { return Ways{Relays: []netip.AddrPort{one.Addr(), two.Addr()}} }
+	far, other, near := relayedNode(t, routes), relayedNode(t, routes), start(t, keyA, "c1")
+	near.of.ways = routes
 	far.keepUplink(t, one)
 	lost := far.keepUplink(t, two)
 	other.keepUplink(t, two)

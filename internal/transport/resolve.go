@@ -26,7 +26,7 @@ import (
 // Resolve returns the addresses that it could resolve, in the order of the entries and without duplicates, along with
 // an error that lists every entry that failed. Names are looked up concurrently until ctx is canceled.
 func Resolve(ctx context.Context, entries []string, port uint16) ([]netip.AddrPort, error) {
-	return hostNames.resolveAll(ctx, entries, port)
+	return defaultResolver.resolveAll(ctx, entries, port)
 }
 
 // CheckEntry returns an error if an entry for Resolve is malformed.
@@ -35,7 +35,7 @@ func CheckEntry(entry string) error {
 	return err
 }
 
-func (n names) resolveAll(ctx context.Context, entries []string, port uint16) ([]netip.AddrPort, error) {
+func (n hostResolver) resolveAll(ctx context.Context, entries []string, port uint16) ([]netip.AddrPort, error) {
 	found := make([][]netip.AddrPort, len(entries))
 	errs := make([]error, len(entries))
 	var wg sync.WaitGroup
@@ -66,7 +66,7 @@ func (n names) resolveAll(ctx context.Context, entries []string, port uint16) ([
 	return out, errors.Join(errs...)
 }
 
-func (n names) resolve(ctx context.Context, entry string, port uint16) ([]netip.AddrPort, error) {
+func (n hostResolver) resolve(ctx context.Context, entry string, port uint16) ([]netip.AddrPort, error) {
 	host, port, err := splitEntry(entry, port)
 	if err != nil {
 		return nil, err
@@ -142,14 +142,14 @@ func isName(host string) bool {
 // Docker bind-mounts /etc/hosts and /etc/resolv.conf into a managed plugin as individual files. Editors and DHCP
 // clients replace these files, but a file bind mount keeps showing the old version. The mount of the host's /etc
 // directory shows the current files. A plugin that runs directly on the host has no such mount, and does not need it.
-type names struct {
+type hostResolver struct {
 	root string                                                              // the directory that contains etc
 	dial func(ctx context.Context, network, server string) (net.Conn, error) // connects to a DNS server
 }
 
-var hostNames = names{root: hostfs.Root, dial: new(net.Dialer).DialContext}
+var defaultResolver = hostResolver{root: hostfs.Root, dial: new(net.Dialer).DialContext}
 
-func (n names) lookup(ctx context.Context, host string) ([]netip.Addr, error) {
+func (n hostResolver) lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 	if found := n.inHosts(host); len(found) > 0 {
 		return found, nil
 	}
@@ -168,7 +168,7 @@ func (n names) lookup(ctx context.Context, host string) ([]netip.Addr, error) {
 
 // resolver returns a resolver that queries the current DNS servers. Go's resolver picks a server from the old
 // resolv.conf, which is used only if it is still listed in the current file.
-func (n names) resolver() *net.Resolver {
+func (n hostResolver) resolver() *net.Resolver {
 	var servers []string
 	for f := range n.lines("resolv.conf", "#;") {
 		if f[0] == "nameserver" {
@@ -186,7 +186,7 @@ func (n names) resolver() *net.Resolver {
 	}}
 }
 
-func (n names) inHosts(host string) (found []netip.Addr) {
+func (n hostResolver) inHosts(host string) (found []netip.Addr) {
 	for f := range n.lines("hosts", "#") {
 		a, err := netip.ParseAddr(f[0])
 		if err == nil && slices.ContainsFunc(f[1:], func(name string) bool { return strings.EqualFold(name, strings.TrimSuffix(host, ".")) }) {
@@ -197,7 +197,7 @@ func (n names) inHosts(host string) (found []netip.Addr) {
 }
 
 // lines returns the fields of each line of a file in /etc. It skips comments, and lines with fewer than two fields.
-func (n names) lines(file, comment string) iter.Seq[[]string] {
+func (n hostResolver) lines(file, comment string) iter.Seq[[]string] {
 	return func(yield func([]string) bool) {
 		b, _ := os.ReadFile(hostfs.Path(n.root, "/etc/"+file)) // the file may be a symlink whose target is not mounted
 		for s := bufio.NewScanner(bytes.NewReader(b)); s.Scan(); {

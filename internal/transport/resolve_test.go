@@ -84,7 +84,7 @@ func dnsServer(t *testing.T, want string, mute bool) func(context.Context, strin
 // which a managed plugin sees as it was at its start.
 func TestNamesFollowTheHost(t *testing.T) {
 	t.Parallel()
-	n := names{dial: dnsServer(t, "192.0.2.53:53", false), root: etcWith(t, map[string]string{
+	n := hostResolver{dial: dnsServer(t, "192.0.2.53:53", false), root: etcWith(t, map[string]string{
 		"hosts":       "127.0.0.1 localhost\n10.9.0.7\thost7.lab Host7 # the newest\nfd00::7 host7\n# 10.9.0.8 host8\nnonsense host9\n",
 		"resolv.conf": "# by hand\nsearch lab\nnameserver 192.0.2.53 ; the new one\nnameserver\n",
 	})}
@@ -112,7 +112,7 @@ func TestNoDNSServer(t *testing.T) {
 		t.Fatal(err)
 	}
 	off.Close()
-	for what, n := range map[string]names{
+	for what, n := range map[string]hostResolver{
 		"mute": {root: etc, dial: dnsServer(t, "192.0.2.53:53", true)},
 		"off": {root: etc, dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "udp", off.LocalAddr().String())
@@ -153,7 +153,7 @@ func TestResolveNames(t *testing.T) {
 
 func TestResolveNamesWhatFails(t *testing.T) {
 	t.Parallel()
-	n := names{dial: dnsServer(t, "192.0.2.53:53", false), root: etcWith(t, map[string]string{"resolv.conf": "nameserver 192.0.2.53\n"})}
+	n := hostResolver{dial: dnsServer(t, "192.0.2.53:53", false), root: etcWith(t, map[string]string{"resolv.conf": "nameserver 192.0.2.53\n"})}
 	bad := []string{"host.invalid.", "10.0.0.1;10.0.0.2", "10.0.0.256", "tcp://host1", "host one", "10.0.0.1:0", "10.0.0.1:http", "10.0.0.1:70000", ":7950", "[::1", "[::1]x", "[host]:1", "1:2:3", "a b:c:d"}
 	got, err := n.resolveAll(within(t, 5*time.Second), append(bad, "10.0.0.9"), 7950)
 	if len(got) != 1 || got[0] != netip.MustParseAddrPort("10.0.0.9:7950") {

@@ -26,18 +26,18 @@ import (
 type Protocol string
 
 const (
-	Gossip    Protocol = "gossip" // memberlist's streams
-	Sync      Protocol = "sync"   // anti-entropy of endpoint records
-	Raft      Protocol = "raft"   // Raft replication
-	RPC       Protocol = "rpc"    // served by Handle and HandleStream
-	beReached Protocol = "uplink" // see relay.go
-	passOn    Protocol = "relay"
+	Gossip         Protocol = "gossip" // memberlist's streams
+	Sync           Protocol = "sync"   // anti-entropy of endpoint records
+	Raft           Protocol = "raft"   // Raft replication
+	RPC            Protocol = "rpc"    // served by Handle and HandleStream
+	uplinkProtocol Protocol = "uplink" // see relay.go
+	relayProtocol  Protocol = "relay"
 )
 
-var protocols = []Protocol{Gossip, Sync, Raft, RPC, beReached, passOn}
+var protocols = []Protocol{Gossip, Sync, Raft, RPC, uplinkProtocol, relayProtocol}
 
 // forMembers reports whether the protocol is restricted to members of the same cluster.
-func (p Protocol) forMembers() bool { return p != RPC && p != beReached && p != passOn }
+func (p Protocol) forMembers() bool { return p != RPC && p != uplinkProtocol && p != relayProtocol }
 
 // Config configures a Transport.
 type Config struct {
@@ -177,14 +177,14 @@ type Door int
 
 // The PortState values.
 const (
-	Nothing Door = iota // there is no response or no route
-	Shut                // the machine responds, but isthmus is not listening or hangs
-	Refuses             // the service on the port rejects this host; see Refusals
-	Opens               // a host with the same key responds; it may be in another cluster
+	PortUnreachable Door = iota // there is no response or no route
+	PortClosed                  // the machine responds, but isthmus is not listening or hangs
+	PortRejected                // the service on the port rejects this host; see Refusals
+	PortOpen                    // a host with the same key responds; it may be in another cluster
 )
 
 // errNoResponse is wrapped by the fault for a port that accepts a connection but never responds.
-var errMute = errors.New("no response after connecting")
+var errNoResponse = errors.New("no response after connecting")
 
 // CheckPort connects to an address and reports what responds. For PortOpen, it also returns the ID of the host.
 func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster.HostID) {
@@ -192,14 +192,14 @@ func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster
 	switch cause := causeOf(err); {
 	case err == nil:
 		defer c.Close()
-		return Opens, c.Peer()
+		return PortOpen, c.Peer()
 	case cause == OtherKey, cause == OtherVersion, cause == NotIsthmus:
-		return Refuses, ""
+		return PortRejected, ""
 	case cluster.Relayed(to.Addr()): // the error may come from a relay instead of the host
-	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, errMute), connectionLost(err):
-		return Shut, ""
+	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, errNoResponse), connectionLost(err):
+		return PortClosed, ""
 	}
-	return Nothing, ""
+	return PortUnreachable, ""
 }
 
 // Run serves until ctx is canceled. It then closes the sockets, the listeners and all streams, including outgoing ones,
@@ -254,7 +254,7 @@ func (t *Transport) untrack(c net.Conn) {
 const retryDelay = 100 * time.Millisecond
 
 // waitToRetry logs a failed socket call and waits for retryDelay. It returns false if the transport was closed.
-func (t *Transport) pause(ctx context.Context, what string, err error) bool {
+func (t *Transport) waitToRetry(ctx context.Context, what string, err error) bool {
 	if ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
 		return false
 	}

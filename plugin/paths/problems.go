@@ -25,19 +25,19 @@ func (p *Watch) Known(now time.Time) (out []report.PathStatus) {
 		missed := func(t time.Time) bool { return to.missed(t, now) }
 		for _, kind := range to.kinds() {
 			r := report.PathStatus{
-				Host: to.ID, Name: to.Info.Name, By: kind, Address: to.Address, MTUOut: to.carries, MTUIn: to.back, Asked: to.begun,
+				Host: to.ID, Name: to.Info.Name, By: kind, Address: to.Address, MTUOut: to.mtuOut, MTUIn: to.mtuIn, Asked: to.probed,
 				Silent: missed(to.answered),
 			}
-			r.Unheard = !r.Silent && missed(to.known)
-			if w := to.ways[kind]; w != nil {
-				r.Millis, r.LossOut, r.LossIn, r.Asked = float64(w.trip.Microseconds())/1000, w.out.Part(), w.in.Part(), w.at
+			r.Unheard = !r.Silent && missed(to.inSync)
+			if w := to.routes[kind]; w != nil {
+				r.Millis, r.LossOut, r.LossIn, r.Asked = float64(w.rtt.Microseconds())/1000, w.out.Rate(), w.in.Rate(), w.at
 			}
 			if r.Silent {
 				r.Millis, r.MTUOut, r.MTUIn = 0, 0, 0
 			}
 			r.Fault = to.fault(kind, missed, now)
 			if r.Fault == "detour" {
-				r.From = to.elsewhere
+				r.From = to.replyAddr
 			}
 			out = append(out, r)
 		}
@@ -54,25 +54,25 @@ func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) s
 	if i := slices.Index(probe.Tunnels[:], kind); i >= 0 {
 		t = to.tunnels[i]
 	} else {
-		t.sent, t.came = now, now
+		t.sent, t.received = now, now
 	}
-	w := to.ways[kind]
+	w := to.routes[kind]
 	switch {
-	case missed(to.answered) && to.elsewhere.IsValid():
+	case missed(to.answered) && to.replyAddr.IsValid():
 		return "detour"
-	case missed(to.answered) && to.asked.Sub(to.answered) > tryGood+2*time.Second: // the host's own probes still arrive
+	case missed(to.answered) && to.probedByPeer.Sub(to.answered) > healthyInterval+2*time.Second: // the host's own probes still arrive
 		return "cut-out"
-	case missed(to.answered), kind == "wireguard" && missed(to.encrypted), missed(t.sent) && missed(t.came):
+	case missed(to.answered), kind == "wireguard" && missed(to.encrypted), missed(t.sent) && missed(t.received):
 		return "cut"
 	case missed(t.sent):
 		return "cut-out"
-	case missed(t.came):
+	case missed(t.received):
 		return "cut-in"
-	case to.carries > 0 && to.carries < to.size, to.back > 0 && to.back < to.size:
+	case to.mtuOut > 0 && to.mtuOut < to.size, to.mtuIn > 0 && to.mtuIn < to.size:
 		return "narrow"
-	case !to.damaged.IsZero() && late(to.damaged, to.lost): // require a repeated failure, because a plugin may be upgraded during a probe
+	case !to.offloadBrokenSince.IsZero() && overdue(to.offloadBrokenSince, to.offloadFailed): // require a repeated failure, because a plugin may be upgraded during a probe
 		return "offload"
-	case w != nil && (w.out.Lasts() || w.in.Lasts()):
+	case w != nil && (w.out.Persistent() || w.in.Persistent()):
 		return "loss"
 	}
 	return ""
@@ -86,29 +86,29 @@ func (p *Watch) here() report.Here {
 // one that is partitioned. Gossip can take minutes to detect this, because a member whose suspicions are not confirmed
 // trusts the other members more than itself (Lifeguard in memberlist).
 func (p *Watch) Alone(others []cluster.Member, now time.Time) bool {
-	return alone(others, p.silent(now))
+	return isolated(others, p.unresponsive(now))
 }
 
-func alone(others []cluster.Member, silent map[cluster.HostID]bool) bool {
+func isolated(others []cluster.Member, silent map[cluster.HostID]bool) bool {
 	return len(others) > 1 && !slices.ContainsFunc(others, func(m cluster.Member) bool { return m.State == cluster.Alive && !silent[m.ID] })
 }
 
 // unresponsive returns the hosts that do not answer probes although gossip considers them alive.
-func (p *Watch) silent(now time.Time) map[cluster.HostID]bool {
+func (p *Watch) unresponsive(now time.Time) map[cluster.HostID]bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	out := map[cluster.HostID]bool{}
 	lately, answered := 0, 0
 	for id, to := range p.paths {
 		out[id] = to.missed(to.answered, now)
-		if !to.next.IsZero() && now.Sub(to.begun) < noneFor {
+		if !to.next.IsZero() && now.Sub(to.probed) < isolatedWindow {
 			lately++
-			if !to.answered.Before(to.begun) {
+			if !to.answered.Before(to.probed) {
 				answered++
 			}
 		}
 	}
-	if lately > noneOf && answered == 0 { // assume that the hosts that have not been probed yet would not answer either
+	if lately > isolatedHosts && answered == 0 { // assume that the hosts that have not been probed yet would not answer either
 		for id := range out {
 			out[id] = true
 		}

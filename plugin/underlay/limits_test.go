@@ -20,13 +20,13 @@ func hostAddress(n int) netip.AddrPort {
 func TestLookoutAsksAllOfManyHosts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		missed := map[cluster.HostID]netip.AddrPort{}
-		for n := range 10 * signsAtOnce {
+		for n := range 10 * maxConcurrentProbes {
 			missed[cluster.HostID(fmt.Sprint(n))] = hostAddress(n)
 		}
 		l := &Lookout{Hosts: sought{
 			missed: func([]cluster.HostID) map[cluster.HostID]netip.AddrPort { return missed },
 			ask: func(_ context.Context, hosts map[cluster.HostID]netip.AddrPort) Signs {
-				if len(hosts) > signsAtOnce {
+				if len(hosts) > maxConcurrentProbes {
 					t.Errorf("%d hosts are asked at once", len(hosts))
 				}
 				signs := Signs{Hosts: map[cluster.HostID]Sign{}}
@@ -52,12 +52,12 @@ func TestLookoutAsksAllOfManyHosts(t *testing.T) {
 func TestDetourDialsAllOfManyHosts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var hosts []netip.AddrPort
-		for n := range 10 * detourDials {
+		for n := range 10 * failoverDials {
 			hosts = append(hosts, hostAddress(n))
 		}
 		var dialing atomic.Int32
 		d := Detour{Instance: fakeInstance{reaches: func(_ netip.Addr, to netip.AddrPort) bool {
-			if n := dialing.Add(1); n > detourDials {
+			if n := dialing.Add(1); n > failoverDials {
 				t.Errorf("%d dials at once", n)
 			}
 			defer dialing.Add(-1)

@@ -33,7 +33,7 @@ type link struct {
 
 // Find returns the underlay address and its interface. was is the underlay that is currently in use, and is preferred
 // if several addresses qualify.
-func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
+func Find(ctx context.Context, k kernel.Kernel, advertise config.Advertise, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	current := was.Addr
 	if was.Relayed() {
 		direct := was
@@ -42,33 +42,33 @@ func Find(ctx context.Context, k kernel.Kernel, how config.Advertise, was kernel
 		if best, err := k.LinkTowards(ctx, netip.Addr{}); err == nil && best.Name != was.Name && best.Addr.Is4() {
 			direct = best
 		}
-		u, err := Find(ctx, k, how, direct)
-		if err == nil && how == (config.Advertise{}) { // otherwise ADVERTISE determines how the host is reached
+		u, err := Find(ctx, k, advertise, direct)
+		if err == nil && advertise == (config.Advertise{}) { // otherwise ADVERTISE determines how the host is reached
 			u.Addr, u.Inside, u.Router, u.Forwarded = was.Addr, u.Addr, was.Router, true
 		}
 		return u, err
 	}
-	if how == (config.Advertise{}) {
+	if advertise == (config.Advertise{}) {
 		return unadvertised(ctx, k, was)
 	}
 	links, err := hostLinks()
 	if err != nil {
 		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: %w", err)
 	}
-	u, err := pick(how, links, current)
-	if err != nil && how.Addr.IsValid() {
-		via, failed := wayOut(ctx, k, was)
-		if failed != nil || !behindRouter(via.Addr, how.Addr) {
+	u, err := pick(advertise, links, current)
+	if err != nil && advertise.Addr.IsValid() {
+		via, failed := defaultRouteLink(ctx, k, was)
+		if failed != nil || !behindNAT(via.Addr, advertise.Addr) {
 			return u, err
 		}
-		via.Addr, via.Forwarded = how.Addr, true
+		via.Addr, via.Forwarded = advertise.Addr, true
 		return via, nil
 	}
 	if err != nil || !slices.ContainsFunc(links, func(l link) bool { return l.loopback && l.name == u.Name }) {
 		return u, err
 	}
 	// The address is on the loopback interface, so packets leave through the interface of the default route.
-	via, err := wayOut(ctx, k, was)
+	via, err := defaultRouteLink(ctx, k, was)
 	switch {
 	case err == nil:
 		u.Name, u.MTU, u.MAC = via.Name, via.MTU, via.MAC
@@ -90,7 +90,7 @@ func public(a netip.Addr) bool {
 // behindNAT reports whether address, which is not on any local interface, could be the public address of a NAT router
 // that translates own. A host that has a public address itself is not behind NAT, so the mismatch is a configuration
 // error there.
-func behindRouter(own, address netip.Addr) bool {
+func behindNAT(own, address netip.Addr) bool {
 	return own.IsValid() && own.Is4() == address.Is4() && !public(own) && public(address)
 }
 
@@ -123,21 +123,21 @@ func hostLinks() ([]link, error) {
 
 // pick returns the address that the ADVERTISE setting selects. If several match, it prefers current, then the first
 // IPv4 address, then the first IPv6 address.
-func pick(how config.Advertise, links []link, current netip.Addr) (kernel.UnderlayLink, error) {
+func pick(advertise config.Advertise, links []link, current netip.Addr) (kernel.UnderlayLink, error) {
 	var found []kernel.UnderlayLink
 	for _, l := range links {
 		for _, p := range l.addrs {
 			u := kernel.UnderlayLink{Name: l.name, MTU: l.mtu, Addr: p.Addr(), MAC: l.mac}
 			switch {
-			case how.Addr.IsValid():
+			case advertise.Addr.IsValid():
 				// Every address in a loopback interface's subnet is local.
-				if how.Addr == p.Addr() || l.loopback && p.Contains(how.Addr) {
-					u.Addr = how.Addr
+				if advertise.Addr == p.Addr() || l.loopback && p.Contains(advertise.Addr) {
+					u.Addr = advertise.Addr
 					return u, nil
 				}
 			case p.Addr().IsLinkLocalUnicast():
-			case how.Interface == l.name,
-				how.Prefix.IsValid() && how.Prefix.Contains(p.Addr()):
+			case advertise.Interface == l.name,
+				advertise.Prefix.IsValid() && advertise.Prefix.Contains(p.Addr()):
 				found = append(found, u)
 			}
 		}
@@ -151,7 +151,7 @@ func pick(how config.Advertise, links []link, current netip.Addr) (kernel.Underl
 	if len(found) > 0 {
 		return found[0], nil
 	}
-	return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: no address of this host matches ADVERTISE=%s; see ip address", how)
+	return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: no address of this host matches ADVERTISE=%s; see ip address", advertise)
 }
 
 // Last returns the underlay that the previous run stored. It lets networks work at boot, before the host's own network
@@ -180,13 +180,13 @@ func Store(dir string, u kernel.UnderlayLink) error {
 // and again if that address disappears. Otherwise, changes of the default route are ignored, because a VPN or a
 // tethered phone may take over the default route without leading to the other hosts. See also Failover.
 func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
-	u, err := wayOut(ctx, k, was)
+	u, err := defaultRouteLink(ctx, k, was)
 	if was.Addr.IsValid() && !was.Addr.IsLoopback() && (err != nil || u.Addr != was.Addr) {
 		links, failed := k.Links(ctx)
 		if failed != nil {
 			return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: %w", failed)
 		}
-		switch l, held := holder(links, was.Addr); {
+		switch l, held := linkWithAddr(links, was.Addr); {
 		case !held:
 		case l.Loopback, err == nil && l.Name == u.Name:
 			u.Addr = was.Addr
@@ -213,7 +213,7 @@ func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink)
 
 // defaultRouteLink returns an interface with a default route. It prefers the interface that is in use, and otherwise
 // returns the interface of the best default route.
-func wayOut(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
+func defaultRouteLink(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	best, err := k.LinkTowards(ctx, netip.Addr{})
 	if err != nil || was.Name == "" || best.Name == was.Name {
 		return best, err
@@ -225,7 +225,7 @@ func wayOut(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kern
 }
 
 // linkWithAddr returns the interface that is up and has the address a.
-func holder(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
+func linkWithAddr(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
 	for _, l := range links {
 		if l.Up && slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr() == a }) {
 			return l, true
@@ -242,9 +242,9 @@ type Move struct {
 }
 
 // ChangeFromFind returns the Change to an underlay that Find returned.
-func Found(how config.Advertise, from, to kernel.UnderlayLink) Move {
-	if how != (config.Advertise{}) {
-		return Move{from, to, "ADVERTISE=" + how.String() + " now selects the new address"}
+func Found(advertise config.Advertise, from, to kernel.UnderlayLink) Move {
+	if advertise != (config.Advertise{}) {
+		return Move{from, to, "ADVERTISE=" + advertise.String() + " now selects the new address"}
 	}
 	if from.Relayed() {
 		return Move{from, to, "the default route changed"}
@@ -261,18 +261,18 @@ func Routed(from, to kernel.UnderlayLink) Move {
 }
 
 func (m Move) Error() string {
-	if own(m.From) == own(m.To) {
+	if addrText(m.From) == addrText(m.To) {
 		return fmt.Sprintf("the underlay interface changed from %s with MTU %d to %s with MTU %d", m.From.Name, m.From.MTU, m.To.Name, m.To.MTU)
 	}
-	return fmt.Sprintf("this host's address changed from %s on %s to %s on %s: %s", own(m.From), m.From.Name, own(m.To), m.To.Name, m.Why)
+	return fmt.Sprintf("this host's address changed from %s on %s to %s on %s: %s", addrText(m.From), m.From.Name, addrText(m.To), m.To.Name, m.Why)
 }
 
 // Visible reports whether the change affects anything that its message mentions.
 func (m Move) Shows() bool {
-	return own(m.From) != own(m.To) || m.From.Name != m.To.Name || m.From.MTU != m.To.MTU
+	return addrText(m.From) != addrText(m.To) || m.From.Name != m.To.Name || m.From.MTU != m.To.MTU
 }
 
-func own(u kernel.UnderlayLink) string {
+func addrText(u kernel.UnderlayLink) string {
 	if u.Relayed() {
 		return fmt.Sprintf("%s (behind %s)", u.Inside, u.Router)
 	}
@@ -283,7 +283,7 @@ func own(u kernel.UnderlayLink) string {
 const Every = 2 * time.Second
 
 // changeConfirmations is how many checks must find a new address, so that a flapping route does not cause a change.
-const movedTwice = 2
+const changeConfirmations = 2
 
 // Watcher tracks the address and the interface that tunnels use. If the address changes, Run returns a Change, which
 // stops the plugin instance. While the host has no address at all, the last one stays in use.
@@ -312,7 +312,7 @@ func (w *Watch) Run(ctx context.Context) error {
 		switch {
 		case err != nil:
 		case u.Addr != was.Addr:
-			if moved++; moved == movedTwice {
+			if moved++; moved == changeConfirmations {
 				return errors.Join(Found(w.How, was, u), Store(w.State, u))
 			}
 		default:

@@ -48,12 +48,12 @@ func TestPickUnderlay(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			how, err := config.ParseAdvertise(tt.advertise)
+			advertise, err := config.ParseAdvertise(tt.advertise)
 			if err != nil {
 				t.Fatal(err)
 			}
 			current, _ := netip.ParseAddr(tt.current)
-			u, err := pick(how, links, current)
+			u, err := pick(advertise, links, current)
 			got := strings.TrimSpace(strings.Join([]string{u.Name, strconv.Itoa(u.MTU), u.Addr.String()}, " "))
 			if err != nil {
 				got = err.Error()
@@ -82,14 +82,14 @@ func (routeless) LinkTowards(context.Context, netip.Addr) (kernel.UnderlayLink, 
 // An address on lo has the link that packets leave by, and keeps it while there is none.
 func TestFindUnderlayOnLoopback(t *testing.T) {
 	was := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: netip.MustParseAddr("127.0.0.7")}
-	how := config.Advertise{Addr: was.Addr}
-	if u, err := Find(context.Background(), addressed{addrs: []string{"192.0.2.1"}}, how, kernel.UnderlayLink{}); err != nil || u != was {
+	advertise := config.Advertise{Addr: was.Addr}
+	if u, err := Find(context.Background(), addressed{addrs: []string{"192.0.2.1"}}, advertise, kernel.UnderlayLink{}); err != nil || u != was {
 		t.Errorf("got %+v, %v", u, err)
 	}
-	if u, err := Find(context.Background(), routeless{}, how, was); err != nil || u != was {
+	if u, err := Find(context.Background(), routeless{}, advertise, was); err != nil || u != was {
 		t.Errorf("without a default route: %+v, %v", u, err)
 	}
-	if _, err := Find(context.Background(), routeless{}, how, kernel.UnderlayLink{}); err == nil || !strings.Contains(err.Error(), "127.0.0.7 is on lo") {
+	if _, err := Find(context.Background(), routeless{}, advertise, kernel.UnderlayLink{}); err == nil || !strings.Contains(err.Error(), "127.0.0.7 is on lo") {
 		t.Errorf("without one from the start: %v", err)
 	}
 }
@@ -171,7 +171,7 @@ func TestBehindRouter(t *testing.T) {
 		{"", "203.0.113.2", false},
 	} {
 		own, _ := netip.ParseAddr(c.own)
-		if got := behindRouter(own, netip.MustParseAddr(c.address)); got != c.want {
+		if got := behindNAT(own, netip.MustParseAddr(c.address)); got != c.want {
 			t.Errorf("%q as %s: %t", c.own, c.address, got)
 		}
 	}
@@ -214,7 +214,7 @@ func TestDetour(t *testing.T) {
 			},
 			Moved: func(m Move) { moved = m.To.Addr.String() == other },
 		}
-		if d.look(t.Context()); moved != c.moves {
+		if d.check(t.Context()); moved != c.moves {
 			t.Errorf("%s: moved: %t", name, moved)
 		}
 	}
@@ -243,7 +243,7 @@ func TestRivalWatch(t *testing.T) {
 		{none, nil, false, false},
 	} {
 		answer, failed = step.answer, step.failed
-		if again := w.look(t.Context()); again != step.again || (len(w.Problems()) > 0) != step.problem {
+		if again := w.check(t.Context()); again != step.again || (len(w.Problems()) > 0) != step.problem {
 			t.Errorf("step %d: %v, %v", i, again, w.Problems())
 		}
 		for _, p := range w.Problems() {
@@ -254,7 +254,7 @@ func TestRivalWatch(t *testing.T) {
 	}
 	host.now.Addr = netip.MustParseAddr("2001:db8::1")
 	answer = other
-	if w.look(t.Context()) {
+	if w.check(t.Context()) {
 		t.Error("asked by ARP for an address of IPv6")
 	}
 }

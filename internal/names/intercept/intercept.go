@@ -40,7 +40,7 @@ var (
 	// pluginIP is the address on which the plugin listens. It uses the same ports as Docker's resolver, because a reply
 	// must come from the port that was queried. Packets from this address are not redirected. All isthmus plugins on a
 	// host must therefore use the same address, or two of them would forward queries to each other forever.
-	own = [4]byte{127, 0, 0, 12}
+	pluginIP = [4]byte{127, 0, 0, 12}
 )
 
 // Sockets are the sockets in one sandbox that receive the containers' queries and forward queries to Docker's resolver.
@@ -51,7 +51,7 @@ type Sockets struct {
 	Ports  Ports        // ports of Docker's resolver
 
 	ns       *os.File
-	lead     io.Closer // redirects queries to the sockets until it is closed
+	redirect io.Closer // redirects queries to the sockets until it is closed
 	released sync.Once
 }
 
@@ -74,35 +74,35 @@ func Open(ns *os.File, docker Ports) (*Sockets, error) {
 
 // open runs inside the namespace.
 func (s *Sockets) open() (err error) {
-	if s.UDP, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(at(own, s.Ports.UDP))); err != nil {
+	if s.UDP, err = net.ListenUDP("udp4", net.UDPAddrFromAddrPort(at(pluginIP, s.Ports.UDP))); err != nil {
 		return err
 	}
 	var listen net.ListenConfig
 	listen.SetMultipathTCP(false) // Go enables MPTCP by default, but socket maps do not accept it
-	streams, err := listen.Listen(context.Background(), "tcp4", at(own, s.Ports.TCP).String())
+	streams, err := listen.Listen(context.Background(), "tcp4", at(pluginIP, s.Ports.TCP).String())
 	if err != nil {
 		return err
 	}
 	s.TCP = streams.(*net.TCPListener)
-	if s.Docker, err = net.DialUDP("udp4", net.UDPAddrFromAddrPort(at(own, 0)), net.UDPAddrFromAddrPort(at(dockerIP, s.Ports.UDP))); err != nil {
+	if s.Docker, err = net.DialUDP("udp4", net.UDPAddrFromAddrPort(at(pluginIP, 0)), net.UDPAddrFromAddrPort(at(dockerIP, s.Ports.UDP))); err != nil {
 		return err
 	}
 	program, err := attach(s)
 	if err == nil {
-		s.lead = program
+		s.redirect = program
 		return nil
 	}
 	rules, failed := openRules(s.Ports)
 	if failed != nil {
 		return errors.Join(err, failed)
 	}
-	s.lead = rules
+	s.redirect = rules
 	return nil
 }
 
 // DialDocker opens a TCP connection to Docker's resolver in the sandbox.
 func (s *Sockets) DialDocker(ctx context.Context) (conn net.Conn, err error) {
-	dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(at(own, 0))}
+	dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(at(pluginIP, 0))}
 	err = sandbox.Enter(int(s.ns.Fd()), func() error {
 		conn, err = dialer.DialContext(ctx, "tcp4", at(dockerIP, s.Ports.TCP).String())
 		return err
@@ -114,8 +114,8 @@ func (s *Sockets) DialDocker(ctx context.Context) (conn net.Conn, err error) {
 // received can still be read from the sockets.
 func (s *Sockets) Release() (err error) {
 	s.released.Do(func() {
-		if s.lead != nil {
-			err = s.lead.Close()
+		if s.redirect != nil {
+			err = s.redirect.Close()
 		}
 	})
 	return err
@@ -140,7 +140,7 @@ func at(a [4]byte, port uint16) netip.AddrPort { return netip.AddrPortFrom(netip
 
 // ErrNoResolver indicates that Docker's resolver is not listening in a sandbox, because it has not started yet or has
 // stopped.
-var ErrNone = errors.New("the container has no Docker DNS resolver")
+var ErrNoResolver = errors.New("the container has no Docker DNS resolver")
 
 // Ports are the ephemeral ports on which Docker's resolver listens in a sandbox.
 type Ports struct{ UDP, TCP uint16 }
@@ -218,7 +218,7 @@ func listener(table *os.File, state string) (found uint16, err error) {
 		found = uint16(n)
 	}
 	if found == 0 {
-		return 0, ErrNone
+		return 0, ErrNoResolver
 	}
 	return found, nil
 }
@@ -246,7 +246,7 @@ func attachProgram(s *Sockets) (link.Link, error) {
 	if err := errors.Join(put(sockets, udpSocket, s.UDP), put(sockets, tcpSocket, s.TCP)); err != nil {
 		return nil, fmt.Errorf("add sockets to socket map: %w", err)
 	}
-	code, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SkLookup, AttachType: ebpf.AttachSkLookup, License: "GPL", Instructions: choose(sockets.FD(), s.Ports)})
+	code, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SkLookup, AttachType: ebpf.AttachSkLookup, License: "GPL", Instructions: lookupProgram(sockets.FD(), s.Ports)})
 	if err != nil {
 		return nil, fmt.Errorf("load sk_lookup program: %w", err)
 	}
@@ -275,7 +275,7 @@ func put(sockets *ebpf.Map, key uint32, socket syscall.Conn) error {
 //			assign the socket of the protocol, if it is still open
 //	}
 //	return SK_PASS;
-func choose(sockets int, docker Ports) asm.Instructions {
+func lookupProgram(sockets int, docker Ports) asm.Instructions {
 	const protocol, remoteIP4, localIP4, localPort = 12, 16, 40, 60 // offsets in struct bpf_sk_lookup
 	const key = -4                                                  // stack offset
 	ip := func(a [4]byte) int32 { return int32(binary.NativeEndian.Uint32(a[:])) }
@@ -284,7 +284,7 @@ func choose(sockets int, docker Ports) asm.Instructions {
 		asm.LoadMem(asm.R2, asm.R6, localIP4, asm.Word),
 		asm.JNE.Imm(asm.R2, ip(dockerIP), "pass"),
 		asm.LoadMem(asm.R2, asm.R6, remoteIP4, asm.Word),
-		asm.JEq.Imm(asm.R2, ip(own), "pass"),
+		asm.JEq.Imm(asm.R2, ip(pluginIP), "pass"),
 		asm.LoadMem(asm.R2, asm.R6, localPort, asm.Word),
 		asm.LoadMem(asm.R3, asm.R6, protocol, asm.Word),
 		asm.StoreImm(asm.R10, key, udpSocket, asm.Word),

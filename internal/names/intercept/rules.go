@@ -17,9 +17,9 @@ import (
 // rules is the fallback for kernels without sk_lookup. It is an nftables table in one sandbox that rewrites the
 // destination address after Docker's NAT.
 type rules struct {
-	conn  *nftables.Conn
-	wire  *netlink.Conn // the socket of conn
-	ports Ports
+	conn   *nftables.Conn
+	socket *netlink.Conn // the socket of conn
+	ports  Ports
 	// stop stops keepAlive. It is set only on kernels that cannot delete the table when this process dies.
 	stop    chan struct{}
 	renewal sync.WaitGroup
@@ -28,21 +28,21 @@ type rules struct {
 var table = &nftables.Table{Name: "isthmus", Family: nftables.TableFamilyIPv4}
 
 // createTable is a variable so that tests can simulate older kernels.
-var takeTable = makeOwned
+var createTable = createOwned
 
 // openRules creates the table in the network namespace of the calling thread.
 func openRules(docker Ports) (*rules, error) {
-	var wire *netlink.Conn
-	conn, err := nftables.New(nftables.AsLasting(), nftables.WithSockOptions(func(c *netlink.Conn) error { wire = c; return nil }))
+	var socket *netlink.Conn
+	conn, err := nftables.New(nftables.AsLasting(), nftables.WithSockOptions(func(c *netlink.Conn) error { socket = c; return nil }))
 	if err != nil {
 		return nil, err
 	}
-	r := &rules{conn: conn, wire: wire, ports: docker}
+	r := &rules{conn: conn, socket: socket, ports: docker}
 	var alive []expr.Any
-	_ = wire.SetDeadline(time.Now().Add(replyTimeout)) // fails only on a closed socket
-	if err = takeTable(wire); errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EOPNOTSUPP) {
+	_ = socket.SetDeadline(time.Now().Add(replyTimeout)) // fails only on a closed socket
+	if err = createTable(socket); errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EOPNOTSUPP) {
 		r.stop = make(chan struct{})
-		alive, err = r.makeExpiring()
+		alive, err = r.createExpiring()
 	}
 	if err == nil {
 		r.add(alive)
@@ -63,7 +63,7 @@ const replyTimeout = 5 * time.Second
 
 // flush sends the queued changes.
 func (r *rules) flush() error {
-	return errors.Join(r.wire.SetDeadline(time.Now().Add(replyTimeout)), r.conn.Flush())
+	return errors.Join(r.socket.SetDeadline(time.Now().Add(replyTimeout)), r.conn.Flush())
 }
 
 // Close deletes the table immediately. The kernel would otherwise delete it shortly after the socket is closed.
@@ -97,12 +97,12 @@ func (r *rules) add(alive []expr.Any) {
 		port     uint16
 	}{{unix.IPPROTO_UDP, r.ports.UDP}, {unix.IPPROTO_TCP, r.ports.TCP}} {
 		r.conn.AddRule(&nftables.Rule{Table: table, Chain: queries, Exprs: slices.Concat(
-			ip(source), []expr.Any{&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: own[:]}},
-			ip(destination), equals(dockerIP[:]), port(p.protocol, to, p.port), alive, rewrite(destination, own),
+			ip(source), []expr.Any{&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: pluginIP[:]}},
+			ip(destination), equals(dockerIP[:]), port(p.protocol, to, p.port), alive, rewrite(destination, pluginIP),
 		)})
 	}
 	r.conn.AddRule(&nftables.Rule{Table: table, Chain: answers, Exprs: slices.Concat(
-		ip(source), equals(own[:]), port(unix.IPPROTO_TCP, from, r.ports.TCP), rewrite(source, dockerIP),
+		ip(source), equals(pluginIP[:]), port(unix.IPPROTO_TCP, from, r.ports.TCP), rewrite(source, dockerIP),
 	)})
 }
 
@@ -136,7 +136,7 @@ func rewrite(offset uint32, address [4]byte) []expr.Any {
 
 // createOwned creates a table that the kernel deletes when the netlink socket is closed (NFT_TABLE_F_OWNER, Linux 5.12
 // or later). It builds the message itself, because the nftables library does not send table flags.
-func makeOwned(wire *netlink.Conn) error {
+func createOwned(socket *netlink.Conn) error {
 	const owner = 2
 	attrs, err := netlink.MarshalAttributes([]netlink.Attribute{
 		{Type: unix.NFTA_TABLE_NAME, Data: []byte(table.Name + "\x00")},
@@ -146,7 +146,7 @@ func makeOwned(wire *netlink.Conn) error {
 		return err
 	}
 	border := []byte{unix.AF_UNSPEC, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES}
-	_, err = wire.SendMessages([]netlink.Message{
+	_, err = socket.SendMessages([]netlink.Message{
 		{Header: netlink.Header{Type: unix.NFNL_MSG_BATCH_BEGIN, Flags: netlink.Request}, Data: border},
 		{
 			Header: netlink.Header{Type: unix.NFNL_SUBSYS_NFTABLES<<8 | unix.NFT_MSG_NEWTABLE, Flags: netlink.Request | netlink.Acknowledge | netlink.Create | netlink.Excl},
@@ -155,7 +155,7 @@ func makeOwned(wire *netlink.Conn) error {
 		{Header: netlink.Header{Type: unix.NFNL_MSG_BATCH_END, Flags: netlink.Request}, Data: border},
 	})
 	if err == nil {
-		_, err = wire.Receive()
+		_, err = socket.Receive()
 	}
 	return err
 }
@@ -169,7 +169,7 @@ const (
 
 // createExpiring creates the table, replacing any leftover one, and returns the expressions that match a port in the
 // expiring set.
-func (r *rules) makeExpiring() ([]expr.Any, error) {
+func (r *rules) createExpiring() ([]expr.Any, error) {
 	r.conn.AddTable(table)
 	r.conn.DelTable(table)
 	r.conn.AddTable(table)

@@ -37,11 +37,11 @@ func TestIntercept(t *testing.T) {
 		{"rules of an owned table", useRules, 2 * time.Second},
 		{"rules that expire", func() {
 			useRules()
-			takeTable = func(*netlink.Conn) error { return unix.EINVAL }
+			createTable = func(*netlink.Conn) error { return unix.EINVAL }
 		}, lifetime + 2*time.Second},
 	} {
 		t.Run(way.name, func(t *testing.T) {
-			t.Cleanup(func() { attach, takeTable = attachProgram, makeOwned })
+			t.Cleanup(func() { attach, createTable = attachProgram, createOwned })
 			way.use()
 			t.Run("ends", func(t *testing.T) { ends(t, way.left) })
 			t.Run("firewall", firewall)
@@ -79,13 +79,13 @@ func ends(t *testing.T, left time.Duration) {
 	}{
 		{"closed", (*Sockets).Close, 0},
 		{"killed", func(s *Sockets) error { // what the kernel closes then
-			if r, ok := s.lead.(*rules); ok {
+			if r, ok := s.redirect.(*rules); ok {
 				if r.stop != nil {
 					close(r.stop)
 					r.renewal.Wait()
 				}
 				r.conn.CloseLasting()
-				s.lead = nil
+				s.redirect = nil
 			}
 			return s.Close()
 		}, left},
@@ -111,7 +111,7 @@ func ends(t *testing.T, left time.Duration) {
 		if err != nil {
 			t.Errorf("the container cannot use port 53: %v", err)
 		}
-		if r, ok := s.lead.(*rules); ok && r.stop != nil {
+		if r, ok := s.redirect.(*rules); ok && r.stop != nil {
 			time.Sleep(lifetime + renewEvery) // it would have expired
 			wants("isthmus", 0)
 		}
@@ -215,7 +215,7 @@ func TestFinder(t *testing.T) {
 		if err := sandbox.Enter(int(ns.Fd()), open); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := f.Find(); !errors.Is(err, ErrNone) {
+		if got, err := f.Find(); !errors.Is(err, ErrNoResolver) {
 			t.Fatalf("found %+v, %v before there was any", got, err)
 		}
 	}
@@ -236,7 +236,7 @@ func TestFinder(t *testing.T) {
 	if err := sandbox.Enter(int(ns.Fd()), func() error { _, err := listenPacket(t, "127.0.0.11:0"); return err }); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := f.Find(); err == nil || errors.Is(err, ErrNone) {
+	if got, err := f.Find(); err == nil || errors.Is(err, ErrNoResolver) {
 		t.Errorf("of two, %+v was taken", got)
 	}
 }

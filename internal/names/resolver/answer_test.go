@@ -85,9 +85,9 @@ func packed(t testing.TB, m *dns.Msg) []byte {
 }
 
 // render writes what matters of an answer in a line.
-func render(t *testing.T, reply []byte, pass bool) string {
+func render(t *testing.T, reply []byte, forward bool) string {
 	t.Helper()
-	if pass {
+	if forward {
 		return "pass"
 	}
 	if reply == nil {
@@ -175,8 +175,8 @@ func TestAnswer(t *testing.T) {
 		{"other opcode", ask("web.", dns.TypeA, func(m *dns.Msg) { m.Opcode = dns.OpcodeUpdate }), "pass"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			reply, pass := answer(known, packed(t, c.query), false)
-			if got := render(t, reply, pass); got != c.want {
+			reply, forward := answer(known, packed(t, c.query), false)
+			if got := render(t, reply, forward); got != c.want {
 				t.Errorf("got  %s\nwant %s", got, c.want)
 			}
 		})
@@ -199,8 +199,8 @@ func TestAnswerToBrokenMessages(t *testing.T) {
 		{"oversized", append(good[:len(good):len(good)], make([]byte, maxQuery)...), "FORMERR"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			reply, pass := answer(known, slices.Clone(c.message), false)
-			if got := render(t, reply, pass); got != c.want {
+			reply, forward := answer(known, slices.Clone(c.message), false)
+			if got := render(t, reply, forward); got != c.want {
 				t.Errorf("got %s, want %s", got, c.want)
 			}
 		})
@@ -208,8 +208,8 @@ func TestAnswerToBrokenMessages(t *testing.T) {
 }
 
 func TestAllByTCP(t *testing.T) {
-	reply, pass := answer(known, packed(t, ask("many.", dns.TypeA)), true)
-	if got, want := render(t, reply, pass), "NOERROR many. 300 records"; got != want {
+	reply, forward := answer(known, packed(t, ask("many.", dns.TypeA)), true)
+	if got, want := render(t, reply, forward), "NOERROR many. 300 records"; got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
@@ -236,8 +236,8 @@ func FuzzAnswer(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, message []byte, tcp bool) {
 		id := slices.Clone(message[:min(2, len(message))])
-		reply, pass := answer(known, slices.Clone(message), tcp)
-		if pass {
+		reply, forward := answer(known, slices.Clone(message), tcp)
+		if forward {
 			if reply != nil {
 				t.Fatal("answered and passed on")
 			}

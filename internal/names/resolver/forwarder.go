@@ -20,20 +20,20 @@ const (
 	// concurrently.
 	maxWaiting = 1 << 14
 	// drainTimeout is how long a server that is shutting down waits for outstanding replies.
-	lastAnswers = time.Second
+	drainTimeout = time.Second
 )
 
 // ErrBlocked indicates that the container's firewall blocks forwarded queries. The server stops in this case, because
 // clients can reach Docker's resolver only if their queries are not intercepted.
-var ErrRefused = errors.New("a firewall in the container blocks the plugin's queries to Docker's resolver, so only Docker's resolver answers")
+var ErrBlocked = errors.New("a firewall in the container blocks the plugin's queries to Docker's resolver, so only Docker's resolver answers")
 
 var errBusy = errors.New("too many queries are waiting for Docker's resolver")
 
 // CheckReachable returns ErrBlocked if the container's firewall blocks packets from the plugin to Docker's resolver.
-func Reach(docker *net.UDPConn) error {
+func CheckReachable(docker *net.UDPConn) error {
 	const header = 12 // size of a DNS message without a question, which gets no reply
 	if _, err := docker.Write(make([]byte, header)); errors.Is(err, syscall.EPERM) {
-		return ErrRefused
+		return ErrBlocked
 	}
 	return nil
 }
@@ -63,7 +63,7 @@ func (q question) id() uint16 { return binary.BigEndian.Uint16(q.query) }
 
 // forward sends a query to Docker's resolver. It keeps the query's ID, so that the resolver receives exactly what the
 // client sent. If another client's outstanding query has the same ID, it uses an unpredictable new one.
-func (r *forwarder) pass(query []byte, client netip.AddrPort) error {
+func (r *forwarder) forward(query []byte, client netip.AddrPort) error {
 	q := question{client, bytes.Clone(query), time.Now()}
 	id, err := r.expect(q)
 	if err != nil {
@@ -87,7 +87,7 @@ func (r *forwarder) expect(q question) (uint16, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if q.asked.Sub(r.swept) > dockerTimeout {
-		r.forget(q.asked)
+		r.expire(q.asked)
 	}
 	if len(r.waiting) >= maxWaiting {
 		return 0, errBusy
@@ -109,7 +109,7 @@ func (r *forwarder) expect(q question) (uint16, error) {
 }
 
 // expire removes the queries that have timed out. r.mu must be held.
-func (r *forwarder) forget(now time.Time) {
+func (r *forwarder) expire(now time.Time) {
 	r.swept = now
 	for id, q := range r.waiting {
 		if now.Sub(q.asked) > dockerTimeout {
@@ -122,18 +122,18 @@ func (r *forwarder) forget(now time.Time) {
 // would be much slower.
 func (r *forwarder) read() {
 	var err error
-	for r.more(err) {
+	for r.keepReading(err) {
 		err = r.receive()
 	}
 }
 
 // keepReading handles the error from the previous read, and reports whether to read again.
-func (r *forwarder) more(err error) bool {
+func (r *forwarder) keepReading(err error) bool {
 	now := time.Now()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		r.forget(now)
+		r.expire(now)
 	} else if err != nil { // Docker's resolver has stopped, or the socket was closed
 		for _, q := range r.waiting {
 			r.answer(serverFailure(q.query), q.client)
@@ -175,8 +175,8 @@ func (r *forwarder) receive() error {
 
 // shutdown waits up to drainTimeout for outstanding replies, and then closes the socket. No queries may be forwarded
 // after it is called.
-func (r *forwarder) end() {
-	late := time.AfterFunc(lastAnswers, func() { _ = r.docker.Close() })
+func (r *forwarder) shutdown() {
+	late := time.AfterFunc(drainTimeout, func() { _ = r.docker.Close() })
 	defer late.Stop()
 	r.mu.Lock()
 	r.ended = true

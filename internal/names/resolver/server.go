@@ -58,16 +58,16 @@ type Server struct {
 
 // Queries contains query counters, which several servers can share.
 type Queries struct {
-	Answered atomic.Uint64 // answered by the plugin
-	Passed   atomic.Uint64 // forwarded to Docker's resolver
+	Answered  atomic.Uint64 // answered by the plugin
+	Forwarded atomic.Uint64 // forwarded to Docker's resolver
 }
 
 // count counts a query, given the results of answer.
-func (q *Queries) count(reply []byte, pass bool) {
+func (q *Queries) count(reply []byte, forward bool) {
 	switch {
 	case q == nil:
-	case pass:
-		q.Passed.Add(1)
+	case forward:
+		q.Forwarded.Add(1)
 	case reply != nil:
 		q.Answered.Add(1)
 	}
@@ -85,21 +85,21 @@ func New(cfg Config) *Server {
 
 // shutdownGrace is how long a server keeps reading after it is told to stop. Queries that were already redirected to it
 // would otherwise be lost.
-const arrived = 50 * time.Millisecond
+const shutdownGrace = 50 * time.Millisecond
 
 // Run serves queries until ctx is canceled or a socket is closed; neither is an error. After ctx is canceled, it still
 // answers the queries that it has already received. Before returning, it closes all sockets and waits for all of its
 // goroutines.
 func (s *Server) Run(ctx context.Context) error {
 	defer context.AfterFunc(ctx, func() {
-		end := time.Now().Add(arrived)
+		end := time.Now().Add(shutdownGrace)
 		_, _ = s.cfg.UDP.SetReadDeadline(end), s.cfg.TCP.SetDeadline(end)
 	})()
 	var running sync.WaitGroup
 	var tcpErr error
-	running.Go(func() { tcpErr = s.until(s.serveTCP) })
-	udpErr := s.until(s.serveUDP)
-	s.forwarder.end()
+	running.Go(func() { tcpErr = s.runProtocol(s.serveTCP) })
+	udpErr := s.runProtocol(s.serveUDP)
+	s.forwarder.shutdown()
 	running.Wait()
 	s.close()
 	return errors.Join(udpErr, tcpErr)
@@ -107,7 +107,7 @@ func (s *Server) Run(ctx context.Context) error {
 
 // runProtocol runs the serve loop of one protocol. If the loop ends for any reason other than the shutdown deadline,
 // the other protocol is stopped as well.
-func (s *Server) until(serve func() error) error {
+func (s *Server) runProtocol(serve func() error) error {
 	err := serve()
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return nil
@@ -148,12 +148,12 @@ func (s *Server) receive() error {
 	if err != nil {
 		return fmt.Errorf("read DNS query: %w", err)
 	}
-	reply, pass := answer(s.cfg.Names, buffer[:n], false)
-	s.cfg.Queries.count(reply, pass)
-	if pass {
-		err := s.forwarder.pass(buffer[:n], client)
+	reply, forward := answer(s.cfg.Names, buffer[:n], false)
+	s.cfg.Queries.count(reply, forward)
+	if forward {
+		err := s.forwarder.forward(buffer[:n], client)
 		if errors.Is(err, syscall.EPERM) {
-			return ErrRefused
+			return ErrBlocked
 		}
 		if err != nil {
 			reply = serverFailure(buffer[:n])
@@ -191,7 +191,7 @@ const (
 
 // answer returns the reply to a client's message, or sets forward if Docker's resolver must answer it. If there is no
 // reply and forward is false, the message should be dropped. The reply may reuse the memory of message.
-func answer(names Names, message []byte, tcp bool) (reply []byte, pass bool) {
+func answer(names Names, message []byte, tcp bool) (reply []byte, forward bool) {
 	var query dns.Msg
 	err := query.Unpack(message)
 	switch {

@@ -27,7 +27,7 @@ const (
 func (s *Server) serveTCP() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	clients := clients{places: make(chan struct{}, maxClients)}
+	clients := clients{slots: make(chan struct{}, maxClients)}
 	failing := false
 	for {
 		conn, err := s.cfg.TCP.AcceptTCP()
@@ -36,7 +36,7 @@ func (s *Server) serveTCP() error {
 			failing = false
 			clients.serve(ctx, newClient(s.cfg, conn))
 		case errors.Is(err, net.ErrClosed), errors.Is(err, os.ErrDeadlineExceeded):
-			defer time.AfterFunc(lastAnswers, cancel).Stop()
+			defer time.AfterFunc(drainTimeout, cancel).Stop()
 			clients.running.Wait()
 			return err
 		default:
@@ -52,7 +52,7 @@ func (s *Server) serveTCP() error {
 // clients is the set of connected TCP clients.
 type clients struct {
 	running sync.WaitGroup
-	places  chan struct{}
+	slots   chan struct{}
 
 	mu   sync.Mutex
 	open map[*client]context.CancelFunc
@@ -61,10 +61,10 @@ type clients struct {
 // serve starts serving a client, and evicts another client if all slots are taken.
 func (s *clients) serve(ctx context.Context, c *client) {
 	select {
-	case s.places <- struct{}{}:
+	case s.slots <- struct{}{}:
 	default:
-		s.endOldest()
-		s.places <- struct{}{}
+		s.evictOldest()
+		s.slots <- struct{}{}
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	s.mu.Lock()
@@ -79,16 +79,16 @@ func (s *clients) serve(ctx context.Context, c *client) {
 		s.mu.Lock()
 		delete(s.open, c)
 		s.mu.Unlock()
-		<-s.places
+		<-s.slots
 	})
 }
 
-func (s *clients) endOldest() {
+func (s *clients) evictOldest() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var oldest *client
 	for c := range s.open {
-		if oldest == nil || c.asked.Load() < oldest.asked.Load() {
+		if oldest == nil || c.lastQuery.Load() < oldest.lastQuery.Load() {
 			oldest = c
 		}
 	}
@@ -115,13 +115,13 @@ type client struct {
 	docker  net.Conn // nil until a query is forwarded
 	answers sync.WaitGroup
 
-	writing sync.Mutex   // serializes replies
-	asked   atomic.Int64 // time of the last query, in Unix nanoseconds
+	writing   sync.Mutex   // serializes replies
+	lastQuery atomic.Int64 // time of the last query, in Unix nanoseconds
 }
 
 func newClient(cfg Config, conn *net.TCPConn) *client {
 	c := &client{cfg: cfg, conn: conn}
-	c.asked.Store(time.Now().UnixNano())
+	c.lastQuery.Store(time.Now().UnixNano())
 	return c
 }
 
@@ -146,10 +146,10 @@ func (c *client) serveQuery(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.asked.Store(time.Now().UnixNano())
-	reply, pass := answer(c.cfg.Names, message, true)
-	c.cfg.Queries.count(reply, pass)
-	if pass {
+	c.lastQuery.Store(time.Now().UnixNano())
+	reply, forward := answer(c.cfg.Names, message, true)
+	c.cfg.Queries.count(reply, forward)
+	if forward {
 		if err := c.connect(ctx); err == nil {
 			return writeMessage(c.docker, message)
 		}

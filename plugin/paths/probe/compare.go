@@ -17,7 +17,7 @@ const (
 	// each answer is for a large probe with a probability of one half, so this happens by chance once in a million comparisons.
 	pairsNeeded = 20
 	pairEvery   = 20 * time.Millisecond
-	pairsMost   = 100
+	maxPairs    = 100
 )
 
 // confirmSizeLimit returns nil if the path carries packets of size small and drops packets of size large.
@@ -34,10 +34,10 @@ func (pr *Prober) confirmSizeLimit(ctx context.Context, to netip.AddrPort, small
 
 	unanswered := map[[8]byte]int{} // the size of each probe, by nonce
 	answered, buffer := 0, make([]byte, probeNamed)
-	for range pairsMost {
+	for range maxPairs {
 		pair := [2]int{small, large}
 		for _, i := range random.Perm(len(pair)) {
-			p := probe{kind: probeAsk, length: uint16(pair[i] - headers(to.Addr()))} // omit the host ID to get the shortest reply
+			p := probe{kind: probeRequest, length: uint16(pair[i] - headers(to.Addr()))} // omit the host ID to get the shortest reply
 			rand.Read(p.nonce[:])
 			unanswered[p.nonce] = pair[i]
 			// EMSGSIZE reports a large probe that the kernel or a router refused. It may be the previous probe.
@@ -62,7 +62,7 @@ func (pr *Prober) confirmSizeLimit(ctx context.Context, to netip.AddrPort, small
 				return explainProbe(ctx, to, small, false, err)
 			}
 			a, _, ok := pr.parse(buffer[:n])
-			if !ok || asks(a.kind) {
+			if !ok || isRequest(a.kind) {
 				continue
 			}
 			switch unanswered[a.nonce] {
@@ -77,5 +77,5 @@ func (pr *Prober) confirmSizeLimit(ctx context.Context, to netip.AddrPort, small
 			return nil
 		}
 	}
-	return fmt.Errorf("only %d of %d packets of %d bytes were answered", answered, pairsMost, small)
+	return fmt.Errorf("only %d of %d packets of %d bytes were answered", answered, maxPairs, small)
 }

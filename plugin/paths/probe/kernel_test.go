@@ -101,7 +101,7 @@ func TestNarrowPath(t *testing.T) {
 				}
 				near, far := openIn(t, s.Near, hosts[0]), openIn(t, s.Far, hosts[1])
 				try := func(from *lantest.Space, n node, to netip.AddrPort, size int) error {
-					return from.In(func() error { _, err := n.TryMTU(context.Background(), to, size); return err })
+					return from.In(func() error { _, err := n.ProbeMTU(context.Background(), to, size); return err })
 				}
 
 				eventually(t, "the links carry packets", func() bool {
@@ -132,7 +132,7 @@ func TestNarrowPath(t *testing.T) {
 					wantText(t, "error", err.Error(), "packet of 1501 bytes exceeds the MTU of the link")
 				}
 				in(t, s.Near, func() error {
-					fit, err := near.FitMTU(context.Background(), far.Addr(), 1280, lantest.WideMTU)
+					fit, err := near.FindMTU(context.Background(), far.Addr(), 1280, lantest.WideMTU)
 					if fit != lantest.NarrowMTU {
 						t.Errorf("fit %d, %v", fit, err)
 					}
@@ -178,7 +178,7 @@ func TestTunnel(t *testing.T) {
 				vni, port, far.Addr().Addr(), tt.attach)
 			try := func() {
 				in(t, s.Near, func() error {
-					return near.TryTunnel(context.Background(), "vxlan", netip.AddrPortFrom(far.Addr().Addr(), port), vni)
+					return near.ProbeTunnel(context.Background(), "vxlan", netip.AddrPortFrom(far.Addr().Addr(), port), vni)
 				})
 			}
 			eventually(t, "a probe by VXLAN arrives", func() bool {
@@ -205,27 +205,29 @@ func TestOverlay(t *testing.T) {
 			const vni, port = 300, 8475
 			s := lantest.NewSite(t)
 			near, far := openIn(t, s.Near, tt.near), openIn(t, s.Far, tt.far)
-			to := func(h node) func(cluster.HostID) Way {
-				return func(cluster.HostID) Way { return Way{To: netip.AddrPortFrom(h.Addr().Addr(), port), VNI: vni} }
+			to := func(h node) func(cluster.HostID) Route {
+				return func(cluster.HostID) Route { return Route{To: netip.AddrPortFrom(h.Addr().Addr(), port), VNI: vni} }
 			}
 			near.hears.back, far.hears.back = to(far), to(near)
 			for space, h := range map[*lantest.Space]node{s.Near: near, s.Far: far} {
 				space.Sh("ip link add vxlan mtu 1280 type vxlan id %d dstport %d local %s nolearning; %s; ip link set vxlan up; ip link set with up",
 					vni, port, h.Addr().Addr(), tt.attach)
 			}
-			counts := func(by Way) (c Count, err error) {
+			counts := func(by Route) (c Count, err error) {
 				err = s.Near.In(func() (err error) {
-					c, err = near.CountLost(context.Background(), by, 20)
+					c, err = near.MeasureLoss(context.Background(), by, 20)
 					return err
 				})
 				return c, err
 			}
 			told := make(chan string, 100)
-			far.hears.counted = func(from cluster.HostID, by string, c Count) { told <- fmt.Sprint(from, by, c.Sent, c.Arrived, c.Back) }
-			for kind, by := range map[string]Way{"vxlan": near.hears.back(""), "direct": {To: far.Addr()}} {
+			far.hears.counted = func(from cluster.HostID, by string, c Count) {
+				told <- fmt.Sprint(from, by, c.Sent, c.Arrived, c.Returned)
+			}
+			for kind, by := range map[string]Route{"vxlan": near.hears.back(""), "direct": {To: far.Addr()}} {
 				eventually(t, "nothing is lost", func() bool {
 					c, err := counts(by)
-					return err == nil && c.Sent == 20 && c.Arrived == 20 && c.Back == 20 && c.Trip > 0 && (by.VNI != 0 || c.From == far.Addr().Addr())
+					return err == nil && c.Sent == 20 && c.Arrived == 20 && c.Returned == 20 && c.RTT > 0 && (by.VNI != 0 || c.From == far.Addr().Addr())
 				})
 				eventually(t, "the other host is told", func() bool { return <-told == fmt.Sprint(near.Host(), kind, 20, 20, 20) })
 			}
@@ -244,7 +246,7 @@ func TestOverlay(t *testing.T) {
 				if arrived, err := segments(); arrived || err != nil {
 					t.Errorf("with %q long segments arrive: %t, %v", fault, arrived, err)
 				}
-				if c, err := counts(near.hears.back("")); err != nil || c.Back != 20 {
+				if c, err := counts(near.hears.back("")); err != nil || c.Returned != 20 {
 					t.Errorf("with %q small packets do not: %+v, %v", fault, c, err)
 				}
 				s.Near.Sh("ethtool -K vxlan tx off") // the remedy for the first one, and for the second one the first time that there is a checksum
@@ -278,7 +280,7 @@ func TestTunnelsOfIP(t *testing.T) {
 			})
 			defer far.Close()
 			in(t, s.Near, func() error {
-				return near.TryTunnel(context.Background(), tt.kind, netip.AddrPortFrom(netip.MustParseAddr(tt.far), 0), 0)
+				return near.ProbeTunnel(context.Background(), tt.kind, netip.AddrPortFrom(netip.MustParseAddr(tt.far), 0), 0)
 			})
 			b := make([]byte, 100)
 			far.SetReadDeadline(time.Now().Add(10 * time.Second))
@@ -303,7 +305,7 @@ func TestSpeaksFromTheAdvertisedAddressWhileItIsThere(t *testing.T) {
 			far := openIn(t, s.Far, tt.far)
 			l := far.Listener(transport.Gossip)
 			eventually(t, "the links carry packets", func() bool {
-				return s.Near.In(func() error { _, err := near.TryMTU(context.Background(), far.Addr(), 1280); return err }) == nil
+				return s.Near.In(func() error { _, err := near.ProbeMTU(context.Background(), far.Addr(), 1280); return err }) == nil
 			})
 
 			speaks := func(from netip.Addr) {
@@ -328,11 +330,11 @@ func TestSpeaksFromTheAdvertisedAddressWhileItIsThere(t *testing.T) {
 					if got := accepted.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap(); got != from {
 						t.Errorf("a stream from %v, want %v", got, from)
 					}
-					_, err = near.TryMTU(context.Background(), far.Addr(), 1280)
+					_, err = near.ProbeMTU(context.Background(), far.Addr(), 1280)
 					return err
 				})
 				in(t, s.Far, func() error {
-					_, err := far.TryMTU(context.Background(), netip.AddrPortFrom(from, 7950), 1280)
+					_, err := far.ProbeMTU(context.Background(), netip.AddrPortFrom(from, 7950), 1280)
 					return err
 				})
 			}

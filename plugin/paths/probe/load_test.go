@@ -107,8 +107,8 @@ func TestMTUUnderLoad(t *testing.T) {
 				for seed := range uint64(100) {
 					path := &simulatedPath{peer: a.Prober, mtu: mtu, lost: func() bool { return false }, delay: func() time.Duration { return time.Millisecond }}
 					d.apply(path, rand.New(rand.NewPCG(seed, 0)))
-					pr := &Prober{wire: a.Transport, dial: path.dial}
-					if fits, err := pr.FitMTU(t.Context(), simulatedPeer, 576, 1500); err == nil && fits == mtu {
+					pr := &Prober{transport: a.Transport, dial: path.dial}
+					if fits, err := pr.FindMTU(t.Context(), simulatedPeer, 576, 1500); err == nil && fits == mtu {
 						correct++
 					} else if err == nil {
 						wrong = append(wrong, fits)

@@ -28,21 +28,21 @@ func headers(a netip.Addr) int {
 // ProbeMTU sends an unfragmented IP packet of exactly size bytes and waits for the peer's reply. It tries up to three
 // times within 0.9 s, or until ctx is canceled. A nil error means that the path to the peer carries packets of that
 // size. The reverse path is not tested, but the Answer describes it.
-func (pr *Prober) TryMTU(ctx context.Context, to netip.AddrPort, size int) (Answer, error) {
+func (pr *Prober) ProbeMTU(ctx context.Context, to netip.AddrPort, size int) (Answer, error) {
 	to = unmap(to)
-	answer, err := pr.tryMTU(ctx, to, size, neverFragment)
+	answer, err := pr.probeMTU(ctx, to, size, neverFragment)
 	if err != nil {
 		return answer, fmt.Errorf("probe %s with a packet of %d bytes: %w", to, size, err)
 	}
 	return answer, nil
 }
 
-func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how socketOptions) (none Answer, _ error) {
+func (pr *Prober) probeMTU(ctx context.Context, to netip.AddrPort, size int, how socketOptions) (none Answer, _ error) {
 	length := size - headers(to.Addr())
 	if length <= probeShort || size > 65535 {
 		return none, fmt.Errorf("size out of range (%d to 65535)", probeShort+headers(to.Addr())+1)
 	}
-	p := probe{kind: probeAsk, length: uint16(length)}
+	p := probe{kind: probeRequest, length: uint16(length)}
 	rand.Read(p.nonce[:])
 	hex.Decode(p.host[:], []byte(pr.host()))
 	datagram := p.encode(pr.key())
@@ -68,7 +68,7 @@ func (pr *Prober) tryMTU(ctx context.Context, to netip.AddrPort, size int, how s
 			if err != nil {
 				return none, explainProbe(ctx, to, size, false, err)
 			}
-			if a, _, ok := pr.parse(answer[:n]); ok && !asks(a.kind) && a.nonce == p.nonce && a.length == p.length {
+			if a, _, ok := pr.parse(answer[:n]); ok && !isRequest(a.kind) && a.nonce == p.nonce && a.length == p.length {
 				return a.answer, nil
 			}
 		}
@@ -120,19 +120,19 @@ func (pr *Prober) Loses(ctx context.Context, to netip.AddrPort, size int) bool {
 	if to = unmap(to); size <= small || size > 65535 {
 		return false
 	}
-	_, err := pr.tryMTU(ctx, to, small, likeTunnels)
+	_, err := pr.probeMTU(ctx, to, small, likeTunnels)
 	return err == nil && pr.confirmSizeLimit(ctx, to, small, size, likeTunnels) == nil
 }
 
 // FindMTU uses binary search to find the largest size between low and high for which ProbeMTU succeeds. It fails if
 // even low does not get through, if a result below high cannot be confirmed, or if ctx is canceled. Each size that is
 // lost takes 0.9 s, so a search from 576 to 1500 takes at most 12 s.
-func (pr *Prober) FitMTU(ctx context.Context, to netip.AddrPort, low, high int) (int, error) {
-	if _, err := pr.TryMTU(ctx, to, low); err != nil {
+func (pr *Prober) FindMTU(ctx context.Context, to netip.AddrPort, low, high int) (int, error) {
+	if _, err := pr.ProbeMTU(ctx, to, low); err != nil {
 		return 0, err
 	}
 	passes := func(size int) bool {
-		_, err := pr.TryMTU(ctx, to, size)
+		_, err := pr.ProbeMTU(ctx, to, size)
 		return err == nil
 	}
 	if low >= high || passes(high) {

@@ -30,17 +30,17 @@ import (
 //
 //	sent 2 | arrived 2 | returned 2 | RTT in microseconds 4
 const (
-	probeAsk    = 'p'
-	probeAck    = 'a' // reply from or to release 0.1.0
-	probeAnswer = 'A'
-	probeTunnel = 't' // arrives in an overlay frame, and gets no reply
-	probeCount  = 'c' // part of a series; the reply takes the same route as the probe
-	probeListen = 'l' // announces an offload probe on the same overlay; see SendSegments
-	probeGot    = 'g' // reply to probeCount and probeListen
-	probeTold   = 'T' // the result of a series
-	probeHead   = 4 + 1 + 2 + 8
-	probeShort  = probeHead + sha256.Size // length of a probeAck
-	probeNamed  = probeShort + 16         // length of a probe that includes the sender's host ID
+	probeRequest = 'p'
+	probeAck     = 'a' // reply from or to release 0.1.0
+	probeAnswer  = 'A'
+	probeTunnel  = 't' // arrives in an overlay frame, and gets no reply
+	probeCount   = 'c' // part of a series; the reply takes the same route as the probe
+	probeListen  = 'l' // announces an offload probe on the same overlay; see SendSegments
+	probeReceipt = 'g' // reply to probeCount and probeListen
+	probeReport  = 'T' // the result of a series
+	probeHead    = 4 + 1 + 2 + 8
+	probeShort   = probeHead + sha256.Size // length of a probeAck
+	probeNamed   = probeShort + 16         // length of a probe that includes the sender's host ID
 
 	probeTries = 3
 	probeWait  = 300 * time.Millisecond
@@ -58,15 +58,15 @@ type probe struct {
 
 // isRequest reports whether probes of this kind are requests, which are padded to their length field and contain the
 // sender's host ID.
-func asks(kind byte) bool {
-	return kind == probeAsk || kind == probeTunnel || kind == probeCount || kind == probeListen
+func isRequest(kind byte) bool {
+	return kind == probeRequest || kind == probeTunnel || kind == probeCount || kind == probeListen
 }
 
 // Answer is a host's reply to an MTU probe.
 type Answer struct {
-	Told    bool   // false if the host runs release 0.1.0, whose reply has no other fields
-	Records uint64 // version of the prober's records that the replying host has
-	Carries int    // path MTU from the replying host to the prober; 0 if unknown
+	Extended bool   // false if the host runs release 0.1.0, whose reply has no other fields
+	Records  uint64 // version of the prober's records that the replying host has
+	PathMTU  int    // path MTU from the replying host to the prober; 0 if unknown
 	// Tunnels contains, for each entry of the package variable Tunnels, the time since the replying host last received
 	// a packet from the prober through that tunnel. It is transmitted in milliseconds, and capped at about a minute.
 	Tunnels [len(Tunnels)]time.Duration
@@ -80,22 +80,22 @@ func (p probe) encode(key []byte) []byte {
 	b = append(b, p.nonce[:]...)
 	if p.kind == probeAnswer {
 		b = binary.BigEndian.AppendUint64(b, p.answer.Records)
-		b = binary.BigEndian.AppendUint16(b, uint16(p.answer.Carries))
+		b = binary.BigEndian.AppendUint16(b, uint16(p.answer.PathMTU))
 		for _, ago := range p.answer.Tunnels {
 			b = binary.BigEndian.AppendUint16(b, uint16(min(ago.Milliseconds(), 1<<16-1)))
 		}
 	}
-	if p.kind == probeGot {
+	if p.kind == probeReceipt {
 		b = binary.BigEndian.AppendUint16(b, p.got)
 	}
-	if p.kind == probeTold {
-		for _, n := range []int{p.count.Sent, p.count.Arrived, p.count.Back} {
+	if p.kind == probeReport {
+		for _, n := range []int{p.count.Sent, p.count.Arrived, p.count.Returned} {
 			b = binary.BigEndian.AppendUint16(b, uint16(n))
 		}
-		b = binary.BigEndian.AppendUint32(b, uint32(p.count.Trip.Microseconds()))
+		b = binary.BigEndian.AppendUint32(b, uint32(p.count.RTT.Microseconds()))
 	}
 	b = append(b, probeMAC(key, b)...)
-	if asks(p.kind) {
+	if isRequest(p.kind) {
 		b = b[:p.length]
 		copy(b[probeShort:], p.host[:])
 	}
@@ -115,29 +115,29 @@ func parseProbe(key, b []byte) (probe, bool) {
 	}
 	p, signed, fits := probe{kind: b[4], length: binary.BigEndian.Uint16(b[5:]), nonce: [8]byte(b[7:])}, probeHead, false
 	switch p.kind {
-	case probeAsk, probeTunnel, probeCount, probeListen:
+	case probeRequest, probeTunnel, probeCount, probeListen:
 		fits = len(b) > probeShort && len(b) == int(p.length)
 		if len(b) >= probeNamed {
 			p.host = [16]byte(b[probeShort:])
 		}
 	case probeAck:
 		fits = len(b) == probeShort
-	case probeGot:
+	case probeReceipt:
 		signed += 2
 		fits = len(b) == signed+sha256.Size
 		p.got = binary.BigEndian.Uint16(b[probeHead:])
-	case probeTold:
+	case probeReport:
 		signed += 3*2 + 4
 		if fits = len(b) == signed+sha256.Size; fits {
-			for i, n := range []*int{&p.count.Sent, &p.count.Arrived, &p.count.Back} {
+			for i, n := range []*int{&p.count.Sent, &p.count.Arrived, &p.count.Returned} {
 				*n = int(binary.BigEndian.Uint16(b[probeHead+2*i:]))
 			}
-			p.count.Trip = time.Duration(binary.BigEndian.Uint32(b[probeHead+6:])) * time.Microsecond
+			p.count.RTT = time.Duration(binary.BigEndian.Uint32(b[probeHead+6:])) * time.Microsecond
 		}
 	case probeAnswer:
 		signed += 8 + 2 + 2*len(Tunnels)
 		fits = len(b) == signed+sha256.Size
-		p.answer = Answer{Told: true, Records: binary.BigEndian.Uint64(b[probeHead:]), Carries: int(binary.BigEndian.Uint16(b[probeHead+8:]))}
+		p.answer = Answer{Extended: true, Records: binary.BigEndian.Uint64(b[probeHead:]), PathMTU: int(binary.BigEndian.Uint16(b[probeHead+8:]))}
 		for i := range p.answer.Tunnels {
 			p.answer.Tunnels[i] = time.Duration(binary.BigEndian.Uint16(b[probeHead+10+2*i:])) * time.Millisecond
 		}

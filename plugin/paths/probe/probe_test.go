@@ -34,14 +34,14 @@ type node struct {
 type fakeWatch struct {
 	tell      func(cluster.HostID) Answer
 	tunnelled func(cluster.HostID)
-	back      func(cluster.HostID) Way
+	back      func(cluster.HostID) Route
 	counted   func(cluster.HostID, string, Count)
 }
 
-func (w *fakeWatch) Tell(asker cluster.HostID) Answer                { return w.tell(asker) }
-func (w *fakeWatch) Tunnelled(from cluster.HostID)                   { w.tunnelled(from) }
-func (w *fakeWatch) AnswerBy(to cluster.HostID) Way                  { return w.back(to) }
-func (w *fakeWatch) Counted(from cluster.HostID, by string, c Count) { w.counted(from, by, c) }
+func (w *fakeWatch) AnswerTo(asker cluster.HostID) Answer                   { return w.tell(asker) }
+func (w *fakeWatch) TunnelProbeReceived(from cluster.HostID)                { w.tunnelled(from) }
+func (w *fakeWatch) ReplyRoute(to cluster.HostID) Route                     { return w.back(to) }
+func (w *fakeWatch) SeriesReported(from cluster.HostID, by string, c Count) { w.counted(from, by, c) }
 
 func open(t *testing.T, at, secret string) node {
 	t.Helper()
@@ -57,7 +57,7 @@ func open(t *testing.T, at, secret string) node {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &fakeWatch{func(cluster.HostID) Answer { return Answer{} }, func(cluster.HostID) {}, func(cluster.HostID) Way { return Way{} }, func(cluster.HostID, string, Count) {}}
+	w := &fakeWatch{func(cluster.HostID) Answer { return Answer{} }, func(cluster.HostID) {}, func(cluster.HostID) Route { return Route{} }, func(cluster.HostID, string, Count) {}}
 	pr.AnswerFor(w)
 	return node{pr, wire, w}
 }
@@ -108,15 +108,15 @@ func TestProbe(t *testing.T) {
 			run(t, a)
 			run(t, b)
 			for _, size := range []int{96, 1280, 1500, 9000, 65535} {
-				if _, err := a.TryMTU(t.Context(), b.Addr(), size); err != nil {
+				if _, err := a.ProbeMTU(t.Context(), b.Addr(), size); err != nil {
 					t.Errorf("%v", err)
 				}
 			}
-			if fit, err := a.FitMTU(t.Context(), b.Addr(), 1280, 9000); fit != 9000 || err != nil {
+			if fit, err := a.FindMTU(t.Context(), b.Addr(), 1280, 9000); fit != 9000 || err != nil {
 				t.Errorf("fit %d, %v", fit, err)
 			}
 			for _, size := range []int{0, 60, 65536} {
-				if _, err := a.TryMTU(t.Context(), b.Addr(), size); err == nil {
+				if _, err := a.ProbeMTU(t.Context(), b.Addr(), size); err == nil {
 					t.Errorf("a packet of %d bytes", size)
 				} else {
 					wantText(t, "error", err.Error(), "size out of range")
@@ -136,7 +136,7 @@ func TestWildcardSocketAnswersBothFamilies(t *testing.T) {
 	for _, at := range []string{"127.0.0.1:0", "[::1]:0"} {
 		a := open(t, at, keyA)
 		run(t, a)
-		if _, err := a.TryMTU(t.Context(), netip.AddrPortFrom(a.Addr().Addr(), w.Addr().Port()), 1400); err != nil {
+		if _, err := a.ProbeMTU(t.Context(), netip.AddrPortFrom(a.Addr().Addr(), w.Addr().Port()), 1400); err != nil {
 			t.Error(err)
 		}
 	}
@@ -147,7 +147,7 @@ func TestWildcardSocketAnswersBothFamilies(t *testing.T) {
 func TestAnswer(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA), open(t, "127.0.0.1:0", keyA)
-	want := Answer{Told: true, Records: 7<<40 + 1, Carries: 1400, Tunnels: [3]time.Duration{time.Millisecond, time.Minute, 0}}
+	want := Answer{Extended: true, Records: 7<<40 + 1, PathMTU: 1400, Tunnels: [3]time.Duration{time.Millisecond, time.Minute, 0}}
 	b.hears.tell = func(asker cluster.HostID) Answer {
 		if asker != a.Host() {
 			t.Errorf("%s asked, and the answer is for %s", a.Host(), asker)
@@ -155,7 +155,7 @@ func TestAnswer(t *testing.T) {
 		return want
 	}
 	run(t, b)
-	if got, err := a.TryMTU(t.Context(), b.Addr(), 1500); got != want || err != nil {
+	if got, err := a.ProbeMTU(t.Context(), b.Addr(), 1500); got != want || err != nil {
 		t.Errorf("%+v, %v", got, err)
 	}
 	first, err := net.ListenPacket("udp", "127.0.0.1:0")
@@ -173,7 +173,7 @@ func TestAnswer(t *testing.T) {
 		p, _ := parseProbe(a.key(), b[:n])
 		first.WriteTo(probe{kind: probeAck, length: p.length, nonce: p.nonce}.encode(a.key()), from)
 	}()
-	if got, err := a.TryMTU(t.Context(), first.LocalAddr().(*net.UDPAddr).AddrPort(), 1500); got.Told || err != nil {
+	if got, err := a.ProbeMTU(t.Context(), first.LocalAddr().(*net.UDPAddr).AddrPort(), 1500); got.Extended || err != nil {
 		t.Errorf("the first release: %+v, %v", got, err)
 	}
 }
@@ -182,7 +182,7 @@ func TestProbeOfAStranger(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA), start(t, keyB)
 	began := time.Now()
-	_, err := a.TryMTU(t.Context(), b.Addr(), 1000)
+	_, err := a.ProbeMTU(t.Context(), b.Addr(), 1000)
 	if err == nil {
 		t.Fatal("answered under another key")
 	}
@@ -190,10 +190,10 @@ func TestProbeOfAStranger(t *testing.T) {
 	if d := time.Since(began); d < 2*probeWait {
 		t.Errorf("took %v", d)
 	}
-	if _, err := a.FitMTU(t.Context(), b.Addr(), 1000, 1500); err == nil {
+	if _, err := a.FindMTU(t.Context(), b.Addr(), 1000, 1500); err == nil {
 		t.Error("found an MTU without an answer")
 	}
-	if _, err := a.TryMTU(within(t, 10*time.Millisecond), b.Addr(), 1000); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := a.ProbeMTU(within(t, 10*time.Millisecond), b.Addr(), 1000); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("probe with a short context: %v", err)
 	}
 }
@@ -202,7 +202,7 @@ func TestProbeOfAClosedPort(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA), open(t, "127.0.0.1:0", keyA)
 	run(t, b)()
-	_, err := a.TryMTU(t.Context(), b.Addr(), 1000)
+	_, err := a.ProbeMTU(t.Context(), b.Addr(), 1000)
 	if !errors.Is(err, syscall.ECONNREFUSED) {
 		t.Errorf("probe: %v", err)
 	}
@@ -218,7 +218,7 @@ func raw(t *testing.T, to node, datagram []byte) []byte {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	last := probe{kind: probeAsk, length: 100, nonce: [8]byte{0xee}}
+	last := probe{kind: probeRequest, length: 100, nonce: [8]byte{0xee}}
 	c.Write(datagram)
 	c.Write(last.encode(key))
 	c.SetReadDeadline(time.Now().Add(5 * time.Second))
@@ -237,7 +237,7 @@ func TestOnlyGoodProbesAreAnsweredAndNeverAmplified(t *testing.T) {
 	t.Parallel()
 	b := start(t, keyA)
 	key := b.key()
-	good := probe{kind: probeAsk, length: 200, nonce: [8]byte{1}}.encode(key)
+	good := probe{kind: probeRequest, length: 200, nonce: [8]byte{1}}.encode(key)
 	if got := raw(t, b, good); len(got) != probeShort || len(got) >= len(good) {
 		t.Errorf("the answer to a good probe has %d bytes", len(got))
 	}
@@ -248,7 +248,7 @@ func TestOnlyGoodProbesAreAnsweredAndNeverAmplified(t *testing.T) {
 		"extended":                  append(bytes.Clone(good), 0),
 		"flipped":                   flipped,
 		"an answer":                 probe{kind: probeAck, length: 200, nonce: [8]byte{1}}.encode(key),
-		"no longer than its answer": probe{kind: probeAsk, length: probeShort}.encode(key),
+		"no longer than its answer": probe{kind: probeRequest, length: probeShort}.encode(key),
 		"magic alone":               []byte(transport.ProbeMagic),
 	} {
 		if got := raw(t, b, bad); got != nil {
@@ -259,10 +259,10 @@ func TestOnlyGoodProbesAreAnsweredAndNeverAmplified(t *testing.T) {
 
 func FuzzParseProbe(f *testing.F) {
 	key := []byte(keyA)
-	f.Add(probe{kind: probeAsk, length: 100}.encode(key))
+	f.Add(probe{kind: probeRequest, length: 100}.encode(key))
 	f.Add(probe{kind: probeAck, length: 100}.encode(key))
-	f.Add(probe{kind: probeGot, length: 100, got: 7}.encode(key))
-	f.Add(probe{kind: probeTold, length: 100, count: Count{Sent: 20, Arrived: 19, Back: 18, Trip: time.Millisecond}}.encode(key))
+	f.Add(probe{kind: probeReceipt, length: 100, got: 7}.encode(key))
+	f.Add(probe{kind: probeReport, length: 100, count: Count{Sent: 20, Arrived: 19, Returned: 18, RTT: time.Millisecond}}.encode(key))
 	f.Add([]byte(transport.ProbeMagic))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		p, ok := parseProbe(key, b)
@@ -270,7 +270,7 @@ func FuzzParseProbe(f *testing.F) {
 			return
 		}
 		same := len(b)
-		if asks(p.kind) {
+		if isRequest(p.kind) {
 			same = probeShort // the rest only makes it longer
 		}
 		if made := p.encode(key); len(made) != len(b) || !bytes.Equal(made[:same], b[:same]) {

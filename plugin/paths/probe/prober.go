@@ -23,38 +23,38 @@ import (
 )
 
 // Monitor holds the state of this host's paths, and is notified of probes from other hosts. Its methods must not block.
-type Watch interface {
+type Monitor interface {
 	// AnswerTo returns the reply for a host that probes the path to this host.
-	Tell(asker cluster.HostID) Answer
+	AnswerTo(asker cluster.HostID) Answer
 	// TunnelProbeReceived is called when a probe from a host arrives through a tunnel.
-	Tunnelled(from cluster.HostID)
+	TunnelProbeReceived(from cluster.HostID)
 	// ReplyRoute returns the overlay route for replies to probes that a host sent through an overlay. If its VNI is 0,
 	// no reply is sent.
-	AnswerBy(cluster.HostID) Way
+	ReplyRoute(cluster.HostID) Route
 	// SeriesReported is called with the result of a series that another host sent; see MeasureLoss. by is the route
 	// that the series took: "vxlan", "wireguard" or "direct".
-	Counted(from cluster.HostID, by string, count Count)
+	SeriesReported(from cluster.HostID, by string, count Count)
 }
 
 // Prober sends this host's probes, and answers the probes of other hosts.
 type Prober struct {
-	wire  *transport.Transport
-	dial  func(context.Context, netip.AddrPort, socketOptions) (net.Conn, error) // opens the sockets of MTU probes
-	watch Watch
-	log   logrus.FieldLogger
+	transport *transport.Transport
+	dial      func(context.Context, netip.AddrPort, socketOptions) (net.Conn, error) // opens the sockets of MTU probes
+	monitor   Monitor
+	log       logrus.FieldLogger
 
 	answers   listeners
 	arrivals  arrivals
 	tunnel    *os.File   // may be nil; see listenTunnel
-	pieces    *os.File   // may be nil; see listenSegments
+	offload   *os.File   // may be nil; see listenSegments
 	listening sync.Mutex // held while offload is in use
 }
 
 // Open returns a Prober, and opens the sockets that receive probes from tunnels.
 func Open(wire *transport.Transport, log logrus.FieldLogger) (_ *Prober, err error) {
-	pr := &Prober{wire: wire, dial: wire.DialUDP, log: log}
+	pr := &Prober{transport: wire, dial: wire.DialUDP, log: log}
 	if pr.tunnel, err = listenTunnel(); err == nil {
-		pr.pieces, err = listenSegments()
+		pr.offload, err = listenSegments()
 	}
 	if err != nil {
 		pr.Close()
@@ -65,9 +65,9 @@ func Open(wire *transport.Transport, log logrus.FieldLogger) (_ *Prober, err err
 
 // SetMonitor starts answering the probes of other hosts with information from the Monitor. It must be called before
 // Run.
-func (pr *Prober) AnswerFor(w Watch) {
-	pr.watch = w
-	pr.wire.AnswerProbes(pr)
+func (pr *Prober) AnswerFor(w Monitor) {
+	pr.monitor = w
+	pr.transport.AnswerProbes(pr)
 }
 
 // Run receives probes from tunnels until ctx is canceled, and then closes the sockets.
@@ -80,17 +80,17 @@ func (pr *Prober) Run(ctx context.Context) error {
 // Close closes the sockets. It is needed only if Run is not called.
 func (pr *Prober) Close() {
 	pr.tunnel.Close() // closing a nil *os.File only returns an error
-	pr.pieces.Close()
+	pr.offload.Close()
 }
 
-func (pr *Prober) host() cluster.HostID { return pr.wire.Host() }
+func (pr *Prober) host() cluster.HostID { return pr.transport.Host() }
 
 // key returns the key with which this host signs probes.
-func (pr *Prober) key() []byte { return pr.wire.DatagramKeys()[0] }
+func (pr *Prober) key() []byte { return pr.transport.DatagramKeys()[0] }
 
 // parse decodes a probe, and returns the key that it was signed with.
 func (pr *Prober) parse(b []byte) (probe, []byte, bool) {
-	for _, key := range pr.wire.DatagramKeys() {
+	for _, key := range pr.transport.DatagramKeys() {
 		if p, ok := parseProbe(key, b); ok {
 			return p, key, true
 		}
@@ -103,24 +103,24 @@ func (pr *Prober) AnswerProbe(b []byte, from netip.AddrPort) []byte {
 	p, key, ok := pr.parse(b)
 	asker := cluster.HostID(hex.EncodeToString(p.host[:]))
 	switch {
-	case ok && p.kind == probeGot:
-		pr.answers.tell(p, from.Addr())
+	case ok && p.kind == probeReceipt:
+		pr.answers.dispatch(p, from.Addr())
 		return nil
-	case ok && p.kind == probeTold:
-		pr.told(p)
+	case ok && p.kind == probeReport:
+		pr.handleReport(p)
 		return nil
 	case ok && p.kind == probeCount:
 		by := "direct"
 		if from.Addr() == cluster.WireGuardAddr(asker) {
 			by = "wireguard"
 		}
-		p.kind, p.got = probeGot, pr.arrivals.count(p.nonce, asker, by)
-	case !ok || p.kind != probeAsk:
+		p.kind, p.got = probeReceipt, pr.arrivals.count(p.nonce, asker, by)
+	case !ok || p.kind != probeRequest:
 		return nil
 	case p.host == [16]byte{}:
 		p.kind = probeAck
 	default:
-		p.kind, p.answer = probeAnswer, pr.watch.Tell(asker)
+		p.kind, p.answer = probeAnswer, pr.monitor.AnswerTo(asker)
 	}
 	return p.encode(key)
 }

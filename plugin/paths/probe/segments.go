@@ -23,21 +23,21 @@ import (
 // forwarding entry, which expires by itself if the process exits. If the entry briefly leads to several hosts, each
 // host recognizes the probe that is meant for it.
 const (
-	idleType    = unix.ETH_P_802_EX1 + 1 // an EtherType that is never sent
-	segments    = 3                      // number of segments in an offload probe
-	segmentWait = time.Second            // time limit for receiving all segments
-	segmentHead = 14 + 20 + 20           // Ethernet, IPv4 and TCP headers
-	vnetHead    = 10                     // struct virtio_net_hdr
-	pieceMost   = 64<<10 + 1<<10         // size of the largest GSO packet, including headers
-	auxdata     = 20                     // struct tpacket_auxdata
-	needsSum    = 1                      // VIRTIO_NET_HDR_F_NEEDS_CSUM
-	isTCP       = 1                      // VIRTIO_NET_HDR_GSO_TCPV4
-	sumLater    = 1 << 3                 // TP_STATUS_CSUMNOTREADY: the packet passed no NIC that would have added the checksum
+	idleType      = unix.ETH_P_802_EX1 + 1 // an EtherType that is never sent
+	segments      = 3                      // number of segments in an offload probe
+	segmentWait   = time.Second            // time limit for receiving all segments
+	segmentHead   = 14 + 20 + 20           // Ethernet, IPv4 and TCP headers
+	vnetHead      = 10                     // struct virtio_net_hdr
+	maxGSOPacket  = 64<<10 + 1<<10         // size of the largest GSO packet, including headers
+	auxdata       = 20                     // struct tpacket_auxdata
+	needsChecksum = 1                      // VIRTIO_NET_HDR_F_NEEDS_CSUM
+	isTCP         = 1                      // VIRTIO_NET_HDR_GSO_TCPV4
+	csumNotReady  = 1 << 3                 // TP_STATUS_CSUMNOTREADY: the packet passed no NIC that would have added the checksum
 )
 
 // SendSegments sends an offload probe through the named VXLAN device, and reports whether its TCP segments arrived
 // intact. No segment is larger than mtu. An error means that the result is unknown.
-func (pr *Prober) SendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
+func (pr *Prober) SendSegments(ctx context.Context, by Route, device string, mtu int) (bool, error) {
 	arrived, err := pr.sendSegments(ctx, by, device, mtu)
 	if err != nil {
 		return false, fmt.Errorf("send TCP segments to %s via %s: %w", by.To.Addr(), device, err)
@@ -45,7 +45,7 @@ func (pr *Prober) SendSegments(ctx context.Context, by Way, device string, mtu i
 	return arrived, nil
 }
 
-func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu int) (bool, error) {
+func (pr *Prober) sendSegments(ctx context.Context, by Route, device string, mtu int) (bool, error) {
 	link, err := net.InterfaceByName(device)
 	if err != nil {
 		return false, err
@@ -75,7 +75,7 @@ func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu i
 	ready := false
 	for try := 0; try < probeTries && !ready; try++ {
 		binary.BigEndian.PutUint16(p.nonce[6:], uint16(try))
-		if err := pr.wire.WriteProbe(frame(by.VNI, pr.host(), p.encode(pr.key())), by.To); err != nil {
+		if err := pr.transport.WriteProbe(frame(by.VNI, pr.host(), p.encode(pr.key())), by.To); err != nil {
 			return false, err
 		}
 		ready = await(0)
@@ -92,7 +92,7 @@ func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu i
 	}
 	defer netlink.NeighDel(entry)
 	for range probeTries {
-		if err := sendPiece(link, piece(min(mtu, link.MTU), tunnelFrom(pr.host()), p.nonce)); err != nil {
+		if err := sendGSOPacket(link, gsoPacket(min(mtu, link.MTU), tunnelFrom(pr.host()), p.nonce)); err != nil {
 			return false, err
 		}
 		if await(1) {
@@ -104,10 +104,10 @@ func (pr *Prober) sendSegments(ctx context.Context, by Way, device string, mtu i
 
 // gsoPacket builds the frame for an offload probe. Its TCP acknowledgment number contains the payload length, and its
 // payload repeats the nonce.
-func piece(mtu int, from []byte, nonce [8]byte) []byte {
+func gsoPacket(mtu int, from []byte, nonce [8]byte) []byte {
 	each := min(mtu-40, 20<<10) &^ 7 // an IP packet is limited to 64 kB
 	b := make([]byte, vnetHead+segmentHead, vnetHead+segmentHead+segments*each)
-	b[0], b[1] = needsSum, isTCP
+	b[0], b[1] = needsChecksum, isTCP
 	for i, v := range []int{segmentHead, each, 14 + 20, 16} {
 		binary.NativeEndian.PutUint16(b[2+2*i:], uint16(v))
 	}
@@ -129,7 +129,7 @@ func piece(mtu int, from []byte, nonce [8]byte) []byte {
 	return b
 }
 
-func sendPiece(link *net.Interface, b []byte) error {
+func sendGSOPacket(link *net.Interface, b []byte) error {
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return err
@@ -147,20 +147,20 @@ func (pr *Prober) awaitSegments(link int, nonce [8]byte, answer func(got uint16)
 	if !pr.listening.TryLock() {
 		return errors.New("the offload probe of another host is in progress")
 	}
-	if err := bindPacket(pr.pieces, unix.ETH_P_IP, link); err != nil {
+	if err := bindPacket(pr.offload, unix.ETH_P_IP, link); err != nil {
 		pr.listening.Unlock()
 		return err
 	}
-	pr.pieces.SetReadDeadline(time.Now().Add(segmentWait))
+	pr.offload.SetReadDeadline(time.Now().Add(segmentWait))
 	go func() {
 		defer pr.listening.Unlock()
-		defer bindPacket(pr.pieces, idleType, link)
-		for b, left := make([]byte, pieceMost), -1; left != 0; {
-			packet, whole, err := readSegment(pr.pieces, b)
+		defer bindPacket(pr.offload, idleType, link)
+		for b, left := make([]byte, maxGSOPacket), -1; left != 0; {
+			packet, csumPending, err := readSegment(pr.offload, b)
 			if err != nil {
 				return
 			}
-			length, data := segmentOf(packet, nonce, whole)
+			length, data := segmentOf(packet, nonce, csumPending)
 			if left < 0 && data > 0 {
 				left = length
 			}
@@ -200,7 +200,7 @@ func bindPacket(f *os.File, kind uint16, link int) error {
 }
 
 // readSegment reads a packet, and reports whether its checksum has not been computed yet.
-func readSegment(f *os.File, b []byte) (packet []byte, whole bool, err error) {
+func readSegment(f *os.File, b []byte) (packet []byte, csumPending bool, err error) {
 	c, err := f.SyscallConn()
 	if err != nil {
 		return nil, false, err
@@ -216,14 +216,14 @@ func readSegment(f *os.File, b []byte) (packet []byte, whole bool, err error) {
 		return nil, false, err
 	}
 	if oobn >= unix.CmsgLen(4) { // tp_status is the first field
-		whole = binary.NativeEndian.Uint32(oob[unix.CmsgLen(0):])&sumLater != 0
+		csumPending = binary.NativeEndian.Uint32(oob[unix.CmsgLen(0):])&csumNotReady != 0
 	}
-	return b[:n], whole, nil
+	return b[:n], csumPending, nil
 }
 
 // segmentOf returns the total payload length of the offload probe, and the number of payload bytes in this packet. Both
 // are 0 if the packet is corrupt or is not part of the probe.
-func segmentOf(ip []byte, nonce [8]byte, whole bool) (length, data int) {
+func segmentOf(ip []byte, nonce [8]byte, csumPending bool) (length, data int) {
 	if len(ip) < 48 || ip[0] != 0x45 || ip[9] != unix.IPPROTO_TCP || [6]byte(ip[40:]) != [6]byte(nonce[:6]) {
 		return 0, 0
 	}
@@ -231,7 +231,7 @@ func segmentOf(ip []byte, nonce [8]byte, whole bool) (length, data int) {
 	if size > len(ip) || size < 48 {
 		return 0, 0
 	}
-	if tcp := ip[20:size]; !whole && fold(sum(ip[12:20])+unix.IPPROTO_TCP+uint32(len(tcp))+sum(tcp)) != 0xffff {
+	if tcp := ip[20:size]; !csumPending && fold(sum(ip[12:20])+unix.IPPROTO_TCP+uint32(len(tcp))+sum(tcp)) != 0xffff {
 		return 0, 0
 	}
 	return int(binary.BigEndian.Uint32(ip[28:])), size - 40

@@ -22,32 +22,32 @@ import (
 
 const (
 	seriesGap  = 100 * time.Millisecond // delay between bursts; one large burst would only measure queue lengths
-	seriesOf   = 10                     // packets per burst, like TCP's initial window (RFC 6928); a wakeup costs more than a packet
+	burstSize  = 10                     // packets per burst, like TCP's initial window (RFC 6928); a wakeup costs more than a packet
 	seriesWait = time.Second            // how long to wait for the last replies, since busy hosts are slow
-	seriesLife = 10 * time.Second       // how long the receiver remembers a series
+	seriesTTL  = 10 * time.Second       // how long the receiver remembers a series
 )
 
 // Route specifies how to send probes to another host.
-type Way struct {
+type Route struct {
 	To  netip.AddrPort // the VTEP and VXLAN port, or the host's transport address, which may be inside WireGuard
 	VNI uint32         // VNI of an overlay that both hosts have; 0 to send without VXLAN
 }
 
 // Count is the result of a series of small probes, each of which gets a reply.
 type Count struct {
-	Sent    int // probes up to the last answered one; later probes may have been lost in either direction
-	Arrived int // probes that reached the other host
-	Back    int
-	Trip    time.Duration // RTT of the probes that were not queued behind others
-	From    netip.Addr    // source address of the replies, unless they came through VXLAN
+	Sent     int // probes up to the last answered one; later probes may have been lost in either direction
+	Arrived  int // probes that reached the other host
+	Returned int
+	RTT      time.Duration // RTT of the probes that were not queued behind others
+	From     netip.Addr    // source address of the replies, unless they came through VXLAN
 }
 
 // MeasureLoss sends a series of n small probes in bursts of ten, which the other host answers over the same route. It
 // then reports the result to that host, so that only one of the two needs to measure. If no reply arrives, it returns
 // an error; either all probes were lost, or the host runs a release that does not support series.
-func (pr *Prober) CountLost(ctx context.Context, by Way, n int) (Count, error) {
-	count, err := pr.countLost(ctx, by, n)
-	if err == nil && count.Back == 0 {
+func (pr *Prober) MeasureLoss(ctx context.Context, by Route, n int) (Count, error) {
+	count, err := pr.measureLoss(ctx, by, n)
+	if err == nil && count.Returned == 0 {
 		err = errors.New("no answer")
 	}
 	if err != nil {
@@ -56,13 +56,13 @@ func (pr *Prober) CountLost(ctx context.Context, by Way, n int) (Count, error) {
 	return count, nil
 }
 
-func (pr *Prober) countLost(ctx context.Context, by Way, n int) (Count, error) {
+func (pr *Prober) measureLoss(ctx context.Context, by Route, n int) (Count, error) {
 	send := func(p probe) error {
 		b := p.encode(pr.key())
 		if by.VNI != 0 {
 			b = frame(by.VNI, pr.host(), b)
 		}
-		return pr.wire.WriteProbe(b, by.To)
+		return pr.transport.WriteProbe(b, by.To)
 	}
 	var mu sync.Mutex
 	var count Count
@@ -92,7 +92,7 @@ func (pr *Prober) countLost(ctx context.Context, by Way, n int) (Count, error) {
 		wait := seriesGap
 		if i == n-1 {
 			wait = seriesWait
-		} else if (i+1)%seriesOf > 0 {
+		} else if (i+1)%burstSize > 0 {
 			continue
 		}
 		select {
@@ -104,12 +104,12 @@ func (pr *Prober) countLost(ctx context.Context, by Way, n int) (Count, error) {
 	}
 	mu.Lock()
 	defer mu.Unlock()
-	if count.Back = len(trips); count.Back > 0 {
+	if count.Returned = len(trips); count.Returned > 0 {
 		slices.Sort(trips)
-		count.Trip = trips[len(trips)/seriesOf]
+		count.RTT = trips[len(trips)/burstSize]
 	}
-	count.Arrived = min(max(count.Arrived, count.Back), count.Sent)
-	if p.kind, p.count = probeTold, count; count.Back > 0 {
+	count.Arrived = min(max(count.Arrived, count.Returned), count.Sent)
+	if p.kind, p.count = probeReport, count; count.Returned > 0 {
 		_ = send(p) // if the report is lost, the other host measures by itself
 	}
 	return count, nil
@@ -145,7 +145,7 @@ func (l *listeners) listen(nonce [8]byte, f func(answer probe, from netip.Addr))
 	}
 }
 
-func (l *listeners) tell(p probe, from netip.Addr) {
+func (l *listeners) dispatch(p probe, from netip.Addr) {
 	l.mu.Lock()
 	f := l.all[[6]byte(p.nonce[:6])]
 	l.mu.Unlock()
@@ -172,10 +172,10 @@ func (a *arrivals) count(nonce [8]byte, from cluster.HostID, by string) uint16 {
 	id, now := [6]byte(nonce[:6]), time.Now()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if now.Sub(a.swept) > seriesLife {
+	if now.Sub(a.swept) > seriesTTL {
 		fresh := map[[6]byte]*arrived{}
 		for id, s := range a.series {
-			if now.Sub(s.last) <= seriesLife {
+			if now.Sub(s.last) <= seriesTTL {
 				fresh[id] = s
 			}
 		}
@@ -200,9 +200,9 @@ func (a *arrivals) end(nonce [8]byte) *arrived {
 	return s
 }
 
-func (pr *Prober) told(p probe) {
+func (pr *Prober) handleReport(p probe) {
 	if s := pr.arrivals.end(p.nonce); s != nil {
-		pr.watch.Counted(s.from, s.by, p.count)
+		pr.monitor.SeriesReported(s.from, s.by, p.count)
 	}
 }
 
@@ -244,11 +244,11 @@ func listenTunnel() (*os.File, error) {
 
 // ProbeTunnel sends a small probe to a VTEP, encapsulated like a container packet. kind is one of Tunnels. The port and
 // the VNI are used only for VXLAN. An error means that the probe could not be sent.
-func (pr *Prober) TryTunnel(ctx context.Context, kind string, vtep netip.AddrPort, vni uint32) error {
+func (pr *Prober) ProbeTunnel(ctx context.Context, kind string, vtep netip.AddrPort, vni uint32) error {
 	var conn net.Conn
 	var err error
 	var b []byte
-	own, to := &net.IPAddr{IP: pr.wire.Addr().Addr().AsSlice()}, &net.IPAddr{IP: vtep.Addr().AsSlice()}
+	own, to := &net.IPAddr{IP: pr.transport.Addr().Addr().AsSlice()}, &net.IPAddr{IP: vtep.Addr().AsSlice()}
 	switch kind {
 	case "ipip":
 		b = emptyPacket
@@ -259,7 +259,7 @@ func (pr *Prober) TryTunnel(ctx context.Context, kind string, vtep netip.AddrPor
 	default:
 		p := pr.newProbe(probeTunnel)
 		b = frame(vni, pr.host(), p.encode(pr.key()))
-		conn, err = pr.wire.DialUDP(ctx, vtep, nil)
+		conn, err = pr.transport.DialUDP(ctx, vtep, nil)
 	}
 	if err == nil {
 		defer conn.Close()
@@ -302,13 +302,13 @@ func (pr *Prober) receiveTunnel(ctx context.Context) {
 		p, key, ok := pr.parse(b[:n])
 		switch asker := cluster.HostID(hex.EncodeToString(p.host[:])); {
 		case !ok:
-		case p.kind == probeGot:
-			pr.answers.tell(p, netip.Addr{})
-		case p.kind == probeTold:
-			pr.told(p)
-		case p.kind != probeAsk && asks(p.kind):
-			pr.watch.Tunnelled(asker)
-			if back := pr.watch.AnswerBy(asker); back.VNI != 0 {
+		case p.kind == probeReceipt:
+			pr.answers.dispatch(p, netip.Addr{})
+		case p.kind == probeReport:
+			pr.handleReport(p)
+		case p.kind != probeRequest && isRequest(p.kind):
+			pr.monitor.TunnelProbeReceived(asker)
+			if back := pr.monitor.ReplyRoute(asker); back.VNI != 0 {
 				pr.answerTunnel(back, p, key, link)
 			}
 		}
@@ -316,10 +316,10 @@ func (pr *Prober) receiveTunnel(ctx context.Context) {
 }
 
 // answerTunnel answers a probe that arrived on the VXLAN device with the interface index link.
-func (pr *Prober) answerTunnel(by Way, p probe, key []byte, link int) {
+func (pr *Prober) answerTunnel(by Route, p probe, key []byte, link int) {
 	answer := func(got uint16) {
-		b := frame(by.VNI, pr.host(), probe{kind: probeGot, length: p.length, nonce: p.nonce, got: got}.encode(key))
-		if err := pr.wire.WriteProbe(b, by.To); err != nil {
+		b := frame(by.VNI, pr.host(), probe{kind: probeReceipt, length: p.length, nonce: p.nonce, got: got}.encode(key))
+		if err := pr.transport.WriteProbe(b, by.To); err != nil {
 			pr.log.WithField("peer", by.To).WithError(err).Debug("cannot answer a tunnel probe")
 		}
 	}

@@ -49,7 +49,7 @@ type World struct {
 	RouterLinks   []string                // interfaces of unnumbered BGP sessions and of imported next hops
 	RoutersSilent bool                    // routers have not sent their routes yet
 
-	needed subnetIndex // subnets that the host itself must keep reaching; set by Make
+	reserved subnetIndex // subnets that the host itself must keep reaching; set by Make
 }
 
 // Path describes how this host reaches the containers of another host without a tunnel.
@@ -71,23 +71,23 @@ type Target struct {
 }
 
 // Link returns the local interface with the given name.
-func (w World) Link(name string) (kernel.Device, bool) {
-	i, ok := slices.BinarySearchFunc(w.Links, name, func(d kernel.Device, name string) int { return strings.Compare(d.Name, name) })
+func (input World) Link(name string) (kernel.Device, bool) {
+	i, ok := slices.BinarySearchFunc(input.Links, name, func(d kernel.Device, name string) int { return strings.Compare(d.Name, name) })
 	if !ok {
 		return kernel.Device{}, false
 	}
-	return w.Links[i], true
+	return input.Links[i], true
 }
 
 // onLink returns the name of the interface on whose subnet a is, or "" if there is none. It considers the preferred
 // interface first and then the underlay interface. If preferred is empty, any interface qualifies.
-func (w World) onLink(a netip.Addr, preferred string) string {
+func (input World) onLink(a netip.Addr, preferred string) string {
 	found := ""
-	for _, dev := range w.Links {
+	for _, dev := range input.Links {
 		near, underlay := false, false
 		for _, p := range dev.Addrs {
 			near = near || dev.Up && p.Contains(a)
-			underlay = underlay || p.Addr() == w.VTEP
+			underlay = underlay || p.Addr() == input.VTEP
 		}
 		switch {
 		case !near:
@@ -225,32 +225,32 @@ func (c Cluster) Admits(host cluster.HostID) bool {
 
 // vteps returns the VTEPs of the other hosts in this host's address family, according to the cluster state and gossip.
 // refused contains the VTEPs of hosts that are not admitted, except for addresses that an admitted host has taken over.
-func (w World) vteps() (admitted, refused map[netip.Addr]bool) { return w.vtepsBut(nil) }
+func (input World) vteps() (admitted, refused map[netip.Addr]bool) { return input.vtepsExcept(nil) }
 
 // vtepsExcept is like vteps but skips the given hosts.
-func (w World) vtepsBut(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
+func (input World) vtepsExcept(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
 	admitted, refused = map[netip.Addr]bool{}, map[netip.Addr]bool{}
 	put := func(host cluster.HostID, vtep netip.Addr) {
 		vtep = vtep.Unmap()
 		switch {
-		case host == w.Host || hosts[host] || !vtep.IsValid() || vtep == w.VTEP || intent.Family(vtep) != intent.Family(w.VTEP):
-		case w.Admits(host):
+		case host == input.Host || hosts[host] || !vtep.IsValid() || vtep == input.VTEP || intent.Family(vtep) != intent.Family(input.VTEP):
+		case input.Admits(host):
 			admitted[vtep] = true
 		default:
 			refused[vtep], refused[cluster.WireGuardAddr(host)] = true, true
 		}
 	}
-	if w.Registry != nil {
-		for id, h := range w.Registry.Hosts {
+	if input.Registry != nil {
+		for id, h := range input.Registry.Hosts {
 			put(id, h.VTEP)
 		}
 	}
-	for _, m := range w.Members {
-		if _, known := w.registered(m.ID); known || m.State != cluster.Left {
+	for _, m := range input.Members {
+		if _, known := input.registered(m.ID); known || m.State != cluster.Left {
 			put(m.ID, m.Info.VTEP)
 		}
 	}
-	for _, s := range w.Streams {
+	for _, s := range input.Streams {
 		put(s.Owner, s.Info.VTEP)
 	}
 	for vtep := range admitted {
@@ -282,7 +282,7 @@ type Site struct {
 }
 
 // hasNetwork reports whether the same cluster network already exists on this host as another Docker network.
-func (s Site) has(n intent.Network) bool {
+func (s Site) hasNetwork(n intent.Network) bool {
 	return slices.ContainsFunc(s.Networks, func(m intent.Merged) bool { return slices.Equal(m.Pools, n.Pools) })
 }
 
@@ -301,13 +301,13 @@ func (s Site) checkMTU(n intent.Network, overhead int) error {
 	if !n.HasFamily(false) {
 		return nil
 	}
-	if fits < leastIPv6 {
-		return fmt.Errorf("the underlay MTU is %d, but IPv6 in this network needs %d; raise the underlay MTU, or omit the IPv6 subnet", s.UnderlayMTU(), leastIPv6+overhead)
+	if fits < minIPv6MTU {
+		return fmt.Errorf("the underlay MTU is %d, but IPv6 in this network needs %d; raise the underlay MTU, or omit the IPv6 subnet", s.UnderlayMTU(), minIPv6MTU+overhead)
 	}
-	if mtu < leastIPv6 {
+	if mtu < minIPv6MTU {
 		return fmt.Errorf("%smtu=%d is too small for IPv6, which needs 1280; use -o mtu=1280 or more, or omit the IPv6 subnet", who, mtu)
 	}
-	if least := leastIPv6 + s.FallbackOverhead(n.Def.Fallback); mtu < least {
+	if least := minIPv6MTU + s.FallbackOverhead(n.Def.Fallback); mtu < least {
 		return fmt.Errorf("%smtu=%d is too small for IPv6 with fallback=%s, which needs %d; use -o mtu=%d or more if the underlay allows it, or use -o fallback=none", who, mtu, n.Def.Fallback, least, least)
 	}
 	return nil
@@ -343,7 +343,7 @@ func (s Site) checkHostGateway(n intent.Network) error {
 	if n.Def.Fallback != "ipip" && n.Def.Fallback != "gre" {
 		return nil
 	}
-	if err := s.checkMakes(kernel.Kind(n.Def.Fallback).Over(s.VTEP)); err != nil {
+	if err := s.checkSupported(kernel.Kind(n.Def.Fallback).Over(s.VTEP)); err != nil {
 		return fmt.Errorf("fallback=%s: %w", n.Def.Fallback, err)
 	}
 	return nil
@@ -374,7 +374,7 @@ func (s Site) checkGatewayName(n intent.Network) error {
 }
 
 // checkSupported returns an error if the kernel cannot create interfaces of the given kind.
-func (s Site) checkMakes(kind kernel.Kind) error {
+func (s Site) checkSupported(kind kernel.Kind) error {
 	able, err := s.Makes(kind)
 	if err == nil && !able {
 		err = kernel.Unsupported(kind)

@@ -32,11 +32,11 @@ func TestTurns(t *testing.T) {
 		{999, 0, 500, 0.5, due, time.Hour, 2 * time.Hour},
 	} {
 		t.Run(fmt.Sprint(c.hosts, c.talk, c.doubt), func(t *testing.T) {
-			var turns turns
+			var turns scheduler
 			index, last := map[cluster.HostID]int{}, make([]time.Time, c.hosts)
 			hosts, longest, visits := make([]dueHost, c.hosts), map[string]time.Duration{}, 0
 			for i := range hosts {
-				hosts[i] = dueHost{ID: cluster.HostID(fmt.Sprint(i)), Talks: i < c.talk, Doubt: i >= c.hosts-c.doubt}
+				hosts[i] = dueHost{ID: cluster.HostID(fmt.Sprint(i)), Active: i < c.talk, Suspect: i >= c.hosts-c.doubt}
 				index[hosts[i].ID] = i
 			}
 			list := make([]dueHost, 0, c.hosts)
@@ -51,9 +51,9 @@ func TestTurns(t *testing.T) {
 				for _, v := range turns.Take(now, c.hosts, list) {
 					visits++
 					i, kind := index[v.ID], "everybody"
-					if hosts[i].Talks {
+					if hosts[i].Active {
 						kind = "talker"
-					} else if hosts[i].Doubt {
+					} else if hosts[i].Suspect {
 						kind = "doubted"
 					}
 					if !last[i].IsZero() {
@@ -110,7 +110,7 @@ func TestLoss(t *testing.T) {
 				shown, start := 0, int(random.Uint32()%10)
 				for s := start; s < 930; {
 					n, next := seriesFew, 10
-					if l.Doubt() {
+					if l.Recent() {
 						n, next = seriesLong, 6
 					}
 					arrived := n
@@ -120,7 +120,7 @@ func TestLoss(t *testing.T) {
 						}
 					}
 					l.Add(time.Unix(int64(s), 0), n, arrived)
-					if l.Lasts() && shown == 0 {
+					if l.Persistent() && shown == 0 {
 						shown = s
 					}
 					s += next
@@ -128,7 +128,7 @@ func TestLoss(t *testing.T) {
 				if shown > 0 && shown <= 660 || c.never && shown > 0 {
 					found++
 				}
-				if !l.Lasts() {
+				if !l.Persistent() {
 					ended++
 				}
 			}

@@ -70,7 +70,7 @@ func TestRouterWatchRests(t *testing.T) {
 	}}
 	for i, want := range []int{3, 1, 1, 1, 3} {
 		asked, reached = 0, i != 3
-		if w.look(t.Context()); asked != want {
+		if w.check(t.Context()); asked != want {
 			t.Errorf("look %d asks %d hosts, want %d", i, asked, want)
 		}
 	}
@@ -134,7 +134,7 @@ func TestRouterWatch(t *testing.T) {
 			}
 			done := false
 			for range c.looks {
-				done = w.look(t.Context())
+				done = w.check(t.Context())
 			}
 			if !reflect.DeepEqual(moved, c.want) || done != c.done {
 				t.Errorf("it goes on as %+v, want %+v; %v", moved, c.want, done)
@@ -149,7 +149,7 @@ func TestRouterWatchAtOnce(t *testing.T) {
 	w := Router{Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}}}
 	var both sync.WaitGroup
 	both.Go(func() { w.AskFirst(t.Context(), true) })
-	both.Go(func() { w.look(t.Context()) })
+	both.Go(func() { w.check(t.Context()) })
 	both.Wait()
 }
 
@@ -182,16 +182,16 @@ func TestWays(t *testing.T) {
 	members := []cluster.Member{at("self", home), at("near", home), at("far", office), public}
 	by := []netip.AddrPort{public.Address}
 	want := map[netip.Addr]transport.Ways{
-		cluster.RelayedAddr("near"): {Near: netip.AddrPortFrom(inside, 7950), Relays: by},
+		cluster.RelayedAddr("near"): {Local: netip.AddrPortFrom(inside, 7950), Relays: by},
 		cluster.RelayedAddr("far"):  {Relays: by},
 	}
-	if got := waysOf("self", members); !reflect.DeepEqual(got, want) {
+	if got := routesOf("self", members); !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v", got)
 	}
-	if got := meetingsOf("self", members); !reflect.DeepEqual(got, by) {
+	if got := wireGuardRelays("self", members); !reflect.DeepEqual(got, by) {
 		t.Errorf("it registers at %v", got)
 	}
-	if got := meetingsOf("self", members[:2]); got != nil {
+	if got := wireGuardRelays("self", members[:2]); got != nil {
 		t.Errorf("it registers at %v", got)
 	}
 }
@@ -203,24 +203,24 @@ func TestAsk(t *testing.T) {
 	for _, c := range []struct {
 		name      string
 		at        netip.Addr
-		door      transport.Door
+		state     transport.Door
 		who       cluster.HostID
 		deaf      []netip.Addr
 		want      Sign
 		noDefault bool // its router is silent
 	}{
-		{"it answers", near, transport.Opens, "it", []netip.Addr{router.IP}, Sign{Life: Answers}, false},
-		{"another one does", near, transport.Opens, "other", nil, Sign{Life: Replaced}, false},
-		{"its port is shut", near, transport.Shut, "", nil, Sign{Life: Shut}, false},
-		{"it answers ARP", near, transport.Nothing, "", nil, Sign{Life: InLAN}, false},
-		{"it is off", near, transport.Nothing, "", []netip.Addr{near}, Sign{}, false},
-		{"all are silent", near, transport.Nothing, "", []netip.Addr{near, router.IP}, Sign{}, true},
-		{"it is off behind a router", far, transport.Nothing, "", []netip.Addr{far}, Sign{}, false},
-		{"it answers ping", far, transport.Nothing, "", nil, Sign{Life: Pings}, false},
-		{"the router is off", far, transport.Nothing, "", []netip.Addr{far, router.IP}, Sign{Router: router}, true},
-		{"it is the router", router.IP, transport.Nothing, "", []netip.Addr{router.IP}, Sign{}, false},
-		{"no route", addr("203.0.113.2"), transport.Nothing, "", nil, Sign{NoRoute: true}, false},
-		{"it is reached by relays", cluster.RelayedAddr("aaaaaaaa000000000000000000000000"), transport.Nothing, "", nil, Sign{}, false},
+		{"it answers", near, transport.PortOpen, "it", []netip.Addr{router.IP}, Sign{Life: Answers}, false},
+		{"another one does", near, transport.PortOpen, "other", nil, Sign{Life: Replaced}, false},
+		{"its port is shut", near, transport.PortClosed, "", nil, Sign{Life: Shut}, false},
+		{"it answers ARP", near, transport.PortUnreachable, "", nil, Sign{Life: InLAN}, false},
+		{"it is off", near, transport.PortUnreachable, "", []netip.Addr{near}, Sign{}, false},
+		{"all are silent", near, transport.PortUnreachable, "", []netip.Addr{near, router.IP}, Sign{}, true},
+		{"it is off behind a router", far, transport.PortUnreachable, "", []netip.Addr{far}, Sign{}, false},
+		{"it answers ping", far, transport.PortUnreachable, "", nil, Sign{Life: Pings}, false},
+		{"the router is off", far, transport.PortUnreachable, "", []netip.Addr{far, router.IP}, Sign{Router: router}, true},
+		{"it is the router", router.IP, transport.PortUnreachable, "", []netip.Addr{router.IP}, Sign{}, false},
+		{"no route", addr("203.0.113.2"), transport.PortUnreachable, "", nil, Sign{NoRoute: true}, false},
+		{"it is reached by relays", cluster.RelayedAddr("aaaaaaaa000000000000000000000000"), transport.PortUnreachable, "", nil, Sign{}, false},
 	} {
 		k := kerneltest.New()
 		for _, to := range []netip.Addr{far, {}} {
@@ -231,7 +231,7 @@ func TestAsk(t *testing.T) {
 		}
 		log, _ := test.NewNullLogger()
 		signs := Asker{
-			Kernel: k, Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Name: "eth0", Addr: addr("192.0.2.1")}, door: c.door, who: c.who},
+			Kernel: k, Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Name: "eth0", Addr: addr("192.0.2.1")}, door: c.state, who: c.who},
 		}.Ask(t.Context(), map[cluster.HostID]netip.AddrPort{"it": netip.AddrPortFrom(c.at, 7950)})
 		got := signs.Hosts["it"]
 		if got.At = (time.Time{}); got != c.want || (signs.Router == router) != c.noDefault {
@@ -245,9 +245,9 @@ func TestLookout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		looks, asks := make(chan struct{}, 1000), make(chan struct{}, 1000)
 		l := &Lookout{Hosts: sought{
-			missed: func(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+			missed: func(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 				looks <- struct{}{}
-				if slices.Contains(doubted, "it") {
+				if slices.Contains(suspected, "it") {
 					return map[cluster.HostID]netip.AddrPort{"it": {}}
 				}
 				return nil
@@ -263,7 +263,7 @@ func TestLookout(t *testing.T) {
 		if len(looks) != 1 || len(asks) != 0 {
 			t.Errorf("%d looks and %d questions while all is well", len(looks), len(asks))
 		}
-		l.Doubt("it")
+		l.Suspect("it")
 		synctest.Wait()
 		if l.Signs().Hosts["it"].Life != Shut {
 			t.Errorf("a host is in doubt: %+v", l.Signs())
@@ -282,8 +282,8 @@ type sought struct {
 	found  func(Signs)
 }
 
-func (s sought) Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort {
-	return s.missed(doubted)
+func (s sought) Missed(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+	return s.missed(suspected)
 }
 func (s sought) Ask(ctx context.Context, at map[cluster.HostID]netip.AddrPort) Signs {
 	return s.ask(ctx, at)

@@ -13,48 +13,48 @@ import (
 // externalVXLANParent returns the parent of a network with external VTEPs. The parent is a VXLAN device that floods to
 // a multicast group or to the known VTEPs, and learns which VTEP has each MAC. The host itself does not take part in
 // the network.
-func (w World) parentWithOthers(n intent.Network) Parent {
+func (input World) externalVXLANParent(n intent.Network) Parent {
 	o := n.Options
 	parent := Parent{Link: o.Parent, Base: o.Below, Watch: []string{o.Parent}}
-	i := slices.IndexFunc(w.Links, func(l kernel.Device) bool {
-		return l.Name == o.Below || o.Below == "" && hasAddr(l, w.VTEP)
+	i := slices.IndexFunc(input.Links, func(l kernel.Device) bool {
+		return l.Name == o.Below || o.Below == "" && hasAddr(l, input.VTEP)
 	})
 	switch {
 	case i < 0 && o.Below != "":
-		parent.Fault = faulty("use "+w.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", o.Below).lacking(o.Below)
+		parent.Fault = newFault("use "+input.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", o.Below).withMissing(o.Below)
 	case i < 0:
-		parent.Fault = faulty("wait until the address is configured, or set ADVERTISE", "no interface has this host's underlay address %s", w.VTEP)
-	case o.Port == w.Port:
-		parent.Fault = faulty("choose another port with -o port", "UDP port %d is used by the cluster's own tunnels, which do not accept external VTEPs", o.Port)
+		parent.Fault = newFault("wait until the address is configured, or set ADVERTISE", "no interface has this host's underlay address %s", input.VTEP)
+	case o.Port == input.Port:
+		parent.Fault = newFault("choose another port with -o port", "UDP port %d is used by the cluster's own tunnels, which do not accept external VTEPs", o.Port)
 	}
 	if parent.Fault != nil {
 		return parent
 	}
-	below := w.Links[i]
+	below := input.Links[i]
 	parent.Base, parent.Watch = below.Name, append(parent.Watch, below.Name)
-	local := w.vtepOn(below, o)
+	local := input.vtepOn(below, o)
 	switch {
 	case below.Loopback && o.Group.IsValid():
-		parent.Fault = faulty("set -o parent= to "+w.SuggestParent(), "the underlay address %s is on %s, which cannot send multicast", w.VTEP, below.Name)
+		parent.Fault = newFault("set -o parent= to "+input.SuggestParent(), "the underlay address %s is on %s, which cannot send multicast", input.VTEP, below.Name)
 		return parent
 	case !local.IsValid():
-		parent.Fault = faulty("assign such an address, or use a group of the other address family", "%s has no address in the address family of multicast group %s", below.Name, o.Group)
+		parent.Fault = newFault("assign such an address, or use a group of the other address family", "%s has no address in the address family of multicast group %s", below.Name, o.Group)
 		return parent
 	}
 	mtu := below.MTU
-	if hasAddr(below, w.VTEP) { // the VTEP address may be on the loopback interface
-		mtu = w.UnderlayMTU()
+	if hasAddr(below, input.VTEP) { // the VTEP address may be on the loopback interface
+		mtu = input.UnderlayMTU()
 	}
 	device := kernel.Link{
-		Name: o.Parent, Kind: kernel.VXLAN, MAC: intent.DeriveMAC(w.Host, o.Parent), MTU: mtu - vxlanOverhead(local),
+		Name: o.Parent, Kind: kernel.VXLAN, MAC: intent.DeriveMAC(input.Host, o.Parent), MTU: mtu - vxlanOverhead(local),
 		VNI: o.VNI, Local: local, Port: o.Port, Learns: true, Group: o.Group, Down: !below.Up,
 	}
 	if o.Group.IsValid() {
 		device.Parent = below.Name
 	}
-	parent.Made = []kernel.Object{device, kernel.Guard{Dev: device.Name, Rule: kernel.DropInput}}
+	parent.Created = []kernel.Object{device, kernel.Guard{Dev: device.Name, Rule: kernel.DropInput}}
 	// If the device already exists, keep its children and its index.
-	parent.Device, _ = w.Link(device.Name)
+	parent.Device, _ = input.Link(device.Name)
 	parent.Device.Name, parent.Device.Kind, parent.Device.MTU, parent.Device.MAC = device.Name, device.Kind, device.MTU, device.MAC
 	parent.Device.Up, parent.Device.Carrier = below.Up, below.Carrier
 	return parent
@@ -62,12 +62,12 @@ func (w World) parentWithOthers(n intent.Network) Parent {
 
 // vtepOn returns this host's VTEP address on the interface l, for a network with external VTEPs. It prefers the
 // underlay address. If the network has a multicast group, the address must be of the group's family.
-func (w World) vtepOn(l kernel.Device, o intent.Options) netip.Addr {
+func (input World) vtepOn(l kernel.Device, o intent.Options) netip.Addr {
 	fits := func(a netip.Addr) bool {
 		return !o.Group.IsValid() || intent.Family(a) == intent.Family(o.Group)
 	}
-	if hasAddr(l, w.VTEP) && fits(w.VTEP) {
-		return w.VTEP
+	if hasAddr(l, input.VTEP) && fits(input.VTEP) {
+		return input.VTEP
 	}
 	var all []netip.Addr
 	for _, p := range l.Addrs {
@@ -83,7 +83,7 @@ func (w World) vtepOn(l kernel.Device, o intent.Options) netip.Addr {
 
 // vxlan returns the VXLAN device if the parent belongs to a network with external VTEPs.
 func (parent Parent) vxlan() (kernel.Link, bool) {
-	for _, o := range parent.Made {
+	for _, o := range parent.Created {
 		if l, is := o.(kernel.Link); is && l.Kind == kernel.VXLAN {
 			return l, true
 		}
@@ -102,7 +102,7 @@ func checkVTEPs(n intent.Network, parent Parent) *fault {
 	if len(n.VTEPs) == 0 {
 		return nil
 	}
-	return faulty("list the VTEPs by addresses of that family", "none of the VTEPs %s is in the same address family as this host's VTEP address %s", n.Options.VTEPs, device.Local)
+	return newFault("list the VTEPs by addresses of that family", "none of the VTEPs %s is in the same address family as this host's VTEP address %s", n.Options.VTEPs, device.Local)
 }
 
 // addVTEPs adds the flood entries for a network with external VTEPs. The device floods to the VTEPs that the user
@@ -126,9 +126,9 @@ func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 }
 
 // externalVXLANConflict returns a fault if another local network uses the same VXLAN device with different settings.
-func othersConflict(n, other intent.Network) *fault {
+func externalVXLANConflict(n, other intent.Network) *fault {
 	if a, b := n.Options.OthersVXLAN(), other.Options.OthersVXLAN(); a != b {
-		return faulty("use a different -o vni for one of the networks", "network %s uses the same VNI with different VXLAN settings (%s)", intent.PoolText(other.Pools), cmp.Or(strings.TrimPrefix(b, "vxlan "), "none"))
+		return newFault("use a different -o vni for one of the networks", "network %s uses the same VNI with different VXLAN settings (%s)", intent.PoolText(other.Pools), cmp.Or(strings.TrimPrefix(b, "vxlan "), "none"))
 	}
 	return nil
 }

@@ -20,9 +20,9 @@ import (
 )
 
 const (
-	rivalEvery = time.Minute
-	rivalBound = time.Second     // how long to wait for a reply
-	rivalAgain = 2 * time.Second // delay before confirming a changed result, because a reply may be late
+	duplicateInterval     = time.Minute
+	duplicateTimeout      = time.Second     // how long to wait for a reply
+	duplicateConfirmDelay = 2 * time.Second // delay before confirming a changed result, because a reply may be late
 )
 
 // DuplicateAddressDetector checks whether another machine uses this host's IPv4 underlay address. Packets to such an
@@ -38,9 +38,9 @@ type Rival struct {
 
 func (w *Rival) Run(ctx context.Context) error {
 	for {
-		wait := rivalEvery
-		if w.look(ctx) {
-			wait = rivalAgain
+		wait := duplicateInterval
+		if w.check(ctx) {
+			wait = duplicateConfirmDelay
 		}
 		select {
 		case <-ctx.Done():
@@ -51,12 +51,12 @@ func (w *Rival) Run(ctx context.Context) error {
 }
 
 // check probes the address once, and reports whether the result differs from the previous one.
-func (w *Rival) look(ctx context.Context) bool {
+func (w *Rival) check(ctx context.Context) bool {
 	u := w.Now()
 	if !u.Addr.Is4() || u.Addr.IsLoopback() || u.Forwarded || u.MAC == "" {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, rivalBound)
+	ctx, cancel := context.WithTimeout(ctx, duplicateTimeout)
 	defer cancel()
 	mac, err := w.WhoElseHas(ctx, u)
 	if err != nil {
@@ -82,9 +82,9 @@ func (w *Rival) Problems() []problem.Problem {
 }
 
 const (
-	detourEvery = 10 * time.Second
-	detourAsks  = 3  // maximum number of hosts to try per check
-	detourDials = 64 // maximum number of concurrent connection attempts
+	failoverInterval = 10 * time.Second
+	failoverHosts    = 3  // maximum number of hosts to try per check
+	failoverDials    = 64 // maximum number of concurrent connection attempts
 )
 
 // Failover switches the underlay to another local address if the current address still exists but no longer reaches any
@@ -104,19 +104,19 @@ func (d *Detour) Run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-notify.Tick(detourEvery):
-			d.look(ctx)
+		case <-notify.Tick(failoverInterval):
+			d.check(ctx)
 		}
 	}
 }
 
-func (d *Detour) look(ctx context.Context) {
+func (d *Detour) check(ctx context.Context) {
 	now := d.Now()
 	if d.Off || now.Relayed() || now.Addr.IsLoopback() {
 		return
 	}
 	others := d.others(ctx)
-	for _, to := range others[:min(len(others), detourAsks)] {
+	for _, to := range others[:min(len(others), failoverHosts)] {
 		u, err := d.Kernel.LinkTowards(ctx, to.Addr())
 		if err != nil || u.Addr == now.Addr || now.Addr.Is4() && u.Addr.Is6() || strings.HasPrefix(u.Name, kernel.Prefix) {
 			continue
@@ -139,7 +139,7 @@ func (d *Detour) look(ctx context.Context) {
 func (d *Detour) reachesAny(ctx context.Context, from netip.Addr, others []netip.AddrPort) bool {
 	var reached atomic.Bool
 	var group errgroup.Group
-	group.SetLimit(detourDials)
+	group.SetLimit(failoverDials)
 	for _, to := range others {
 		group.Go(func() error {
 			if !reached.Load() && d.Reaches(ctx, from, to) {

@@ -313,13 +313,13 @@ func TestKnock(t *testing.T) {
 		within time.Duration
 		want   Door
 	}{
-		{"a host of another cluster", other.Addr(), time.Minute, Opens},
-		{"another key", odd.Addr(), time.Minute, Refuses},
-		{"nobody listens", gone.Addr(), time.Minute, Shut},
-		{"it hangs", service(t, func(c net.Conn) { io.Copy(io.Discard, c) }), time.Second, Shut},
-		{"no answer in time", other.Addr(), 0, Nothing},
+		{"a host of another cluster", other.Addr(), time.Minute, PortOpen},
+		{"another key", odd.Addr(), time.Minute, PortRejected},
+		{"nobody listens", gone.Addr(), time.Minute, PortClosed},
+		{"it hangs", service(t, func(c net.Conn) { io.Copy(io.Discard, c) }), time.Second, PortClosed},
+		{"no answer in time", other.Addr(), 0, PortUnreachable},
 	} {
-		if door, who := a.Knock(within(t, c.within), c.at); door != c.want || (who == other.Host()) != (door == Opens) {
+		if door, who := a.Knock(within(t, c.within), c.at); door != c.want || (who == other.Host()) != (door == PortOpen) {
 			t.Errorf("%s: door %d, host %q; want %d", c.name, door, who, c.want)
 		}
 	}

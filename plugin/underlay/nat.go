@@ -21,9 +21,9 @@ import (
 
 // observedAddrMethod is the RPC that asks another host which source address it sees for this host, and whether it can
 // connect back.
-const seenMethod = "host.seen"
+const observedAddrMethod = "host.seen"
 
-type seenRequest struct {
+type observedAddrRequest struct {
 	Address netip.AddrPort `json:"address"` // the caller's local address
 }
 
@@ -35,24 +35,24 @@ type Seen struct {
 }
 
 const (
-	askSeen      = time.Minute
-	askSeenSoon  = 2 * time.Second // interval while there is no conclusive result
-	askSeenFirst = 4 * time.Second // time limit for the check before joining
-	connectBack  = 2 * time.Second
-	askSeenOf    = 3 // maximum number of hosts to query
-	unseenLooks  = 3 // consecutive failures before switching to relays, since packets can be lost
+	natCheckInterval   = time.Minute
+	natRetryInterval   = 2 * time.Second // interval while there is no conclusive result
+	natJoinTimeout     = 4 * time.Second // time limit for the check before joining
+	connectBackTimeout = 2 * time.Second
+	natCheckHosts      = 3 // maximum number of hosts to query
+	natConfirmations   = 3 // consecutive failures before switching to relays, since packets can be lost
 )
 
 // QueryObservedAddr asks a host how it sees this host, whose local address is own.
 func AskSeen(ctx context.Context, t *transport.Transport, to, own netip.AddrPort) (Seen, error) {
-	return transport.Call[seenRequest, Seen](ctx, t, to, seenMethod, seenRequest{own})
+	return transport.Call[observedAddrRequest, Seen](ctx, t, to, observedAddrMethod, observedAddrRequest{own})
 }
 
 // HandleObservedAddr registers the handler for QueryObservedAddr. To keep callers from using this host to scan other
 // machines, the handler reports success only if it reaches the caller itself, and never connects to a public address.
 // Without a cluster key, it does not connect at all.
 func AnswerSeen(t *transport.Transport, key bool) {
-	transport.Handle(t, seenMethod, func(ctx context.Context, from cluster.HostID, req seenRequest) (Seen, error) {
+	transport.Handle(t, observedAddrMethod, func(ctx context.Context, from cluster.HostID, req observedAddrRequest) (Seen, error) {
 		reply := Seen{From: transport.CallerAddr(ctx).Addr()}
 		if reply.From == req.Address.Addr() {
 			reply.Reached = true // there is no NAT between the hosts
@@ -61,7 +61,7 @@ func AnswerSeen(t *transport.Transport, key bool) {
 		if !key || public(req.Address.Addr()) || req.Address.Addr().IsLoopback() {
 			return reply, errors.New("the connection test requires a cluster key and a private address behind NAT")
 		}
-		ctx, cancel := context.WithTimeout(ctx, connectBack)
+		ctx, cancel := context.WithTimeout(ctx, connectBackTimeout)
 		defer cancel()
 		if c, err := t.Dial(ctx, req.Address, transport.RPC); err == nil {
 			reply.Reached = c.Peer() == from
@@ -98,10 +98,10 @@ type Router struct {
 	Moved func(kernel.UnderlayLink)
 	Log   logrus.FieldLogger
 
-	mu     sync.Mutex // serializes checks
-	direct int        // consecutive checks in which all hosts could connect to this relayed host
-	calm   bool       // the last check found this host directly reachable, so querying one host is enough
-	unseen int        // consecutive checks in which a host could not connect to this unrelayed host
+	mu       sync.Mutex // serializes checks
+	direct   int        // consecutive checks in which all hosts could connect to this relayed host
+	stable   bool       // the last check found this host directly reachable, so querying one host is enough
+	failures int        // consecutive checks in which a host could not connect to this unrelayed host
 }
 
 // DetectBeforeJoin runs a check before a new host joins the cluster, so that other hosts never learn an address that
@@ -110,30 +110,30 @@ func (w *Router) AskFirst(ctx context.Context, joins bool) {
 	if !joins {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, askSeenFirst)
+	ctx, cancel := context.WithTimeout(ctx, natJoinTimeout)
 	defer cancel()
 	w.mu.Lock()
-	w.unseen = unseenLooks // a new host can switch to relays at once, because nothing depends on its address yet
+	w.failures = natConfirmations // a new host can switch to relays at once, because nothing depends on its address yet
 	w.mu.Unlock()
-	w.look(ctx)
+	w.check(ctx)
 }
 
 // Run checks periodically until ctx is canceled.
 func (w *Router) Run(ctx context.Context) error {
-	for wait := askSeenSoon; ; {
+	for wait := natRetryInterval; ; {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-notify.Tick(wait):
 		}
-		if wait = askSeenSoon; w.look(ctx) {
-			wait = askSeen
+		if wait = natRetryInterval; w.check(ctx) {
+			wait = natCheckInterval
 		}
 	}
 }
 
 // check queries a few hosts, and reports whether the result is conclusive.
-func (w *Router) look(ctx context.Context) bool {
+func (w *Router) check(ctx context.Context) bool {
 	u := w.Now()
 	own := u.Addr
 	if u.Relayed() {
@@ -145,8 +145,8 @@ func (w *Router) look(ctx context.Context) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	answered, reached, others := 0, 0, w.others(ctx)
-	if w.calm {
-		others, w.calm = others[:min(len(others), 1)], false
+	if w.stable {
+		others, w.stable = others[:min(len(others), 1)], false
 	}
 	for _, to := range others {
 		r, err := w.AskSeen(ctx, to, netip.AddrPortFrom(own, w.Port))
@@ -155,8 +155,8 @@ func (w *Router) look(ctx context.Context) bool {
 			continue // the host is offline or runs an earlier release
 		case r.Reached:
 			reached++
-		case !u.Relayed() && w.unseen < unseenLooks:
-			w.unseen++
+		case !u.Relayed() && w.failures < natConfirmations:
+			w.failures++
 			return false
 		case !u.Relayed() && w.NeedsOwnAddress():
 			w.Log.WithField("router", r.From).WithField("host", to).Warn("another host cannot connect to this host, which cannot switch to relays because it has unencrypted networks")
@@ -169,7 +169,7 @@ func (w *Router) look(ctx context.Context) bool {
 		}
 		answered++
 	}
-	w.unseen, w.calm = 0, !u.Relayed() && reached > 0
+	w.failures, w.stable = 0, !u.Relayed() && reached > 0
 	switch {
 	case !u.Relayed() || answered == 0 || reached < answered:
 		w.direct = 0
@@ -204,15 +204,15 @@ func (w *Router) others(ctx context.Context) (out []netip.AddrPort) {
 		}
 		return 1
 	})
-	return out[:min(len(out), askSeenOf)]
+	return out[:min(len(out), natCheckHosts)]
 }
 
 const (
 	// uplinkRetry is the delay before reconnecting to a relay.
-	uplinkAgain = 2 * time.Second
+	uplinkRetry = 2 * time.Second
 	// registerInterval is how often this host registers the source address of its WireGuard packets with relays. This
 	// also keeps the NAT mapping open.
-	registerEvery = 5 * time.Second
+	registerInterval = 5 * time.Second
 )
 
 // Relays tracks the relays through which each relayed host is reached. If this host is relayed itself, Relays also
@@ -265,11 +265,11 @@ func (r *Relays) Ways(to netip.Addr) transport.Ways {
 // Refresh recomputes the routes to all relayed hosts.
 func (r *Relays) Find() {
 	members := r.Gossip.Members()
-	out := waysOf(r.Self, members)
+	out := routesOf(r.Self, members)
 	r.known.Store(&out)
 }
 
-func waysOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]transport.Ways {
+func routesOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]transport.Ways {
 	out := map[netip.Addr]transport.Ways{}
 	var own cluster.HostInfo
 	if i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == self }); i >= 0 {
@@ -280,8 +280,8 @@ func waysOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]transp
 			continue
 		}
 		var w transport.Ways
-		if behindOne(own, m.Info) {
-			w.Near = netip.AddrPortFrom(m.Info.Inside, m.Address.Port())
+		if behindSameNAT(own, m.Info) {
+			w.Local = netip.AddrPortFrom(m.Info.Inside, m.Address.Port())
 		}
 		for _, relay := range cluster.Relays(m.ID, members) {
 			w.Relays = append(w.Relays, relay.Address)
@@ -292,7 +292,7 @@ func waysOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]transp
 }
 
 // behindSameNAT reports whether two relayed hosts are behind the same NAT router.
-func behindOne(a, b cluster.HostInfo) bool {
+func behindSameNAT(a, b cluster.HostInfo) bool {
 	return a.Inside.IsValid() && b.Inside.IsValid() && a.Router == b.Router
 }
 
@@ -330,7 +330,7 @@ func (r *Relays) Run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-changed:
-		case <-notify.Tick(registerEvery): // a name in JOIN may resolve to a new address
+		case <-notify.Tick(registerInterval): // a name in JOIN may resolve to a new address
 		}
 	}
 }
@@ -342,7 +342,7 @@ func (r *Relays) register() {
 	if key.IsZero() {
 		return
 	}
-	for _, to := range meetingsOf(r.Self, r.Gossip.Members()) {
+	for _, to := range wireGuardRelays(r.Self, r.Gossip.Members()) {
 		if err := r.Transport.RegisterWireGuard(to, r.Tunnel, key); err != nil {
 			r.Log.WithError(err).Warn("cannot register with a relay; containers behind other NAT routers may be unreachable")
 		}
@@ -350,10 +350,10 @@ func (r *Relays) register() {
 }
 
 // wireGuardRelays returns the relays that connect a relayed host with hosts behind other NAT routers.
-func meetingsOf(self cluster.HostID, members []cluster.Member) (out []netip.AddrPort) {
+func wireGuardRelays(self cluster.HostID, members []cluster.Member) (out []netip.AddrPort) {
 	i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == self })
 	for _, m := range members {
-		if i < 0 || m.ID == self || m.State != cluster.Alive || !m.Info.Inside.IsValid() || behindOne(members[i].Info, m.Info) {
+		if i < 0 || m.ID == self || m.State != cluster.Alive || !m.Info.Inside.IsValid() || behindSameNAT(members[i].Info, m.Info) {
 			continue
 		}
 		if by, ok := cluster.RelayBetween(self, m.ID, members); ok && !slices.Contains(out, by.Address) {
@@ -388,7 +388,7 @@ func (r *Relays) holdUplink(ctx context.Context, to netip.AddrPort) {
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(uplinkAgain):
+		case <-time.After(uplinkRetry):
 		}
 	}
 }

@@ -12,8 +12,8 @@ import (
 // down to one every 2 s for 80 or more hosts, so that a thousand hosts cost no more than that. Faults are then detected
 // first on the paths that containers are using.
 const (
-	fewHosts = 20
-	turnMost = 2 * time.Second
+	fewHosts        = 20
+	maxSlotInterval = 2 * time.Second
 )
 
 // idleAfter is how long a path must carry no container traffic before it counts as idle. An idle path gets short
@@ -23,19 +23,19 @@ const idleAfter = 5 * time.Minute
 
 // dueHost is a host whose path is due to be probed.
 type dueHost struct {
-	ID    cluster.HostID
-	Last  time.Time // when the path was last probed
-	Doubt bool      // the path may be faulty
-	Talks bool      // local containers have recently sent to the host
-	Idle  bool      // the path has carried no container traffic for idleAfter
-	Bulk  time.Time // when the last offload probe was sent
+	ID          cluster.HostID
+	Last        time.Time // when the path was last probed
+	Suspect     bool      // the path may be faulty
+	Active      bool      // local containers have recently sent to the host
+	Idle        bool      // the path has carried no container traffic for idleAfter
+	LastOffload time.Time // when the last offload probe was sent
 }
 
 // probeSpec specifies the probes to send to a host.
-type turn struct {
+type probeSpec struct {
 	ID      cluster.HostID
 	Packets int  // length of the series that measures loss
-	Bulk    bool // also send an offload probe
+	Offload bool // also send an offload probe
 }
 
 // Series lengths, in packets. At a loss rate of 3%, a series of 20 loses at least one packet with a probability of 46%,
@@ -46,29 +46,29 @@ const (
 	seriesIdle = 2
 	seriesLong = 100
 
-	bulkEvery = 25 * time.Second // interval between offload probes to one host
-	bulkTurn  = 8                // when rate limited, one in this many probes includes an offload probe
+	offloadInterval = 25 * time.Second // interval between offload probes to one host
+	offloadEveryNth = 8                // when rate limited, one in this many probes includes an offload probe
 )
 
 // scheduler decides which hosts to probe next. The zero value is ready to use.
-type turns struct {
+type scheduler struct {
 	next time.Time
 	n    int
 }
 
 // Take selects the hosts to probe now from those that are due. all is the total number of hosts. Take reorders due.
-func (t *turns) Take(now time.Time, all int, due []dueHost) (out []turn) {
+func (t *scheduler) Take(now time.Time, all int, due []dueHost) (out []probeSpec) {
 	if all <= fewHosts {
 		for _, h := range due {
-			if h.Idle && !h.Doubt {
-				out = append(out, turn{h.ID, seriesIdle, now.Sub(h.Bulk) >= idleAfter})
+			if h.Idle && !h.Suspect {
+				out = append(out, probeSpec{h.ID, seriesIdle, now.Sub(h.LastOffload) >= idleAfter})
 			} else {
-				out = append(out, turn{h.ID, length(h, seriesFew), h.Doubt || now.Sub(h.Bulk) >= bulkEvery})
+				out = append(out, probeSpec{h.ID, length(h, seriesFew), h.Suspect || now.Sub(h.LastOffload) >= offloadInterval})
 			}
 		}
 		return out
 	}
-	gap := min(time.Duration(all)*10*time.Second/(fewHosts*fewHosts), turnMost)
+	gap := min(time.Duration(all)*10*time.Second/(fewHosts*fewHosts), maxSlotInterval)
 	if now.Sub(t.next) > time.Minute {
 		t.next = now // do not catch up on missed slots
 	}
@@ -83,25 +83,25 @@ func (t *turns) Take(now time.Time, all int, due []dueHost) (out []turn) {
 		due[best] = due[len(due)-1]
 		due = due[:len(due)-1]
 		t.n++
-		out = append(out, turn{h.ID, length(h, seriesMany), h.Doubt || t.n%bulkTurn == 0})
+		out = append(out, probeSpec{h.ID, length(h, seriesMany), h.Suspect || t.n%offloadEveryNth == 0})
 	}
 	return out
 }
 
 // rank returns the priority of a host in the current slot; lower values come first. In every third slot, all hosts have
 // the same priority.
-func (t *turns) rank(h dueHost) int {
+func (t *scheduler) rank(h dueHost) int {
 	switch {
-	case t.n%3 == 1 && h.Doubt, t.n%3 == 2 && h.Talks:
+	case t.n%3 == 1 && h.Suspect, t.n%3 == 2 && h.Active:
 		return 0
-	case t.n%3 != 0 && (h.Doubt || h.Talks):
+	case t.n%3 != 0 && (h.Suspect || h.Active):
 		return 1
 	}
 	return 2
 }
 
 func length(h dueHost, usual int) int {
-	if h.Doubt {
+	if h.Suspect {
 		return seriesLong
 	}
 	return usual
@@ -110,11 +110,11 @@ func length(h dueHost, usual int) int {
 // A full queue drops many packets at once, and even a good path drops one in several thousand. A path therefore counts
 // as lossy only if it loses packets repeatedly.
 const (
-	lossShown = 0.015
-	lossSent  = 300 // minimum number of packets sent
-	lossLasts = 18 * time.Second
-	lossKept  = 8 // number of series to keep
-	lossOver  = 2 // this many consecutive series without loss clear the fault
+	lossThreshold   = 0.015
+	lossSent        = 300 // minimum number of packets sent
+	lossMinDuration = 18 * time.Second
+	lossKept        = 8 // number of series to keep
+	lossClearAfter  = 2 // this many consecutive series without loss clear the fault
 )
 
 // loss stores the results of the most recent series in one direction.
@@ -132,7 +132,7 @@ func (l *loss) Add(at time.Time, sent, arrived int) {
 }
 
 // Rate returns the fraction of packets that were lost, from 0 to 1.
-func (l *loss) Part() float64 {
+func (l *loss) Rate() float64 {
 	sent, lost := l.count()
 	return float64(lost) / float64(max(sent, 1))
 }
@@ -145,13 +145,13 @@ func (l *loss) count() (sent, lost int) {
 }
 
 // Recent reports whether packets were lost recently, which calls for a more precise measurement.
-func (l *loss) Doubt() bool {
-	return slices.ContainsFunc(l.series[max(0, len(l.series)-lossOver):], func(s series) bool { return s.lost > 0 })
+func (l *loss) Recent() bool {
+	return slices.ContainsFunc(l.series[max(0, len(l.series)-lossClearAfter):], func(s series) bool { return s.lost > 0 })
 }
 
 // Persistent reports whether the path loses packets persistently.
-func (l *loss) Lasts() bool {
+func (l *loss) Persistent() bool {
 	lossy := slices.DeleteFunc(slices.Clone(l.series), func(s series) bool { return s.lost == 0 })
 	sent, _ := l.count()
-	return l.Doubt() && l.Part() >= lossShown && sent >= lossSent && lossy[len(lossy)-1].at.Sub(lossy[0].at) >= lossLasts
+	return l.Recent() && l.Rate() >= lossThreshold && sent >= lossSent && lossy[len(lossy)-1].at.Sub(lossy[0].at) >= lossMinDuration
 }

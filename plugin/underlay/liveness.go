@@ -17,14 +17,14 @@ import (
 )
 
 const (
-	signsEvery  = 12 * time.Second // interval between probes of one host
-	signsRest   = time.Second      // minimum delay between two rounds
-	signsAtOnce = 64
-	doubtFor    = 20 * time.Second
+	probeInterval       = 12 * time.Second // interval between probes of one host
+	roundDelay          = time.Second      // minimum delay between two rounds
+	maxConcurrentProbes = 64
+	suspectDuration     = 20 * time.Second
 )
 
 // MissingHosts selects and probes the hosts for a LivenessMonitor. It is implemented in plugin/cluster_problems.go.
-type Sought interface {
+type MissingHosts interface {
 	// Unresponsive returns the hosts to probe, with their addresses. suspected lists the hosts that were recently
 	// passed to LivenessMonitor.Suspect.
 	Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort
@@ -37,25 +37,25 @@ type Sought interface {
 // LivenessMonitor probes the hosts that gossip or Raft cannot reach, and stores the results. It is idle while all hosts
 // respond.
 type Lookout struct {
-	Hosts Sought
+	Hosts MissingHosts
 
-	doubts notify.List
+	suspicions notify.List
 
-	mu      sync.Mutex
-	signs   Signs
-	doubted map[cluster.HostID]time.Time
+	mu        sync.Mutex
+	results   Signs
+	suspected map[cluster.HostID]time.Time
 }
 
 // Run probes hosts until ctx is canceled. The members and voters channels signal that the set of unresponsive hosts may
 // have changed.
 func (l *Lookout) Run(ctx context.Context, members, voters <-chan struct{}) error {
-	doubts := l.doubts.Subscribe()
+	doubts := l.suspicions.Subscribe()
 	for {
 		var again <-chan time.Time
-		if l.look(ctx) {
-			again = notify.Tick(signsEvery / 4)
+		if l.check(ctx) {
+			again = notify.Tick(probeInterval / 4)
 		}
-		notify.Wait(ctx, nil, signsRest)
+		notify.Wait(ctx, nil, roundDelay)
 		select {
 		case <-ctx.Done():
 			return nil
@@ -68,12 +68,12 @@ func (l *Lookout) Run(ctx context.Context, members, voters <-chan struct{}) erro
 }
 
 // check probes the hosts that are due, and reports whether any host is unresponsive.
-func (l *Lookout) look(ctx context.Context) bool {
+func (l *Lookout) check(ctx context.Context) bool {
 	l.mu.Lock()
-	maps.DeleteFunc(l.doubted, func(_ cluster.HostID, at time.Time) bool { return time.Since(at) > doubtFor })
-	doubted, was := slices.Collect(maps.Keys(l.doubted)), l.signs
+	maps.DeleteFunc(l.suspected, func(_ cluster.HostID, at time.Time) bool { return time.Since(at) > suspectDuration })
+	suspected, was := slices.Collect(maps.Keys(l.suspected)), l.results
 	l.mu.Unlock()
-	missed := l.Hosts.Missed(doubted)
+	missed := l.Hosts.Missed(suspected)
 	if len(missed) == 0 && len(was.Hosts) == 0 {
 		return false
 	}
@@ -85,7 +85,7 @@ func (l *Lookout) look(ctx context.Context) bool {
 		}
 		// Once one host is due, probe all the others again, because a network fault that affects it may also affect
 		// them.
-		if len(due) < signsAtOnce && (len(due) > 0 || time.Since(s.At) > signsEvery) {
+		if len(due) < maxConcurrentProbes && (len(due) > 0 || time.Since(s.At) > probeInterval) {
 			due[id] = missed[id]
 		}
 	}
@@ -98,30 +98,30 @@ func (l *Lookout) look(ctx context.Context) bool {
 	l.Hosts.Found(now)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.signs = now
+	l.results = now
 	return len(missed) > 0
 }
 
 // Suspect causes a host to be probed for a while, even though gossip considers it alive.
-func (l *Lookout) Doubt(host cluster.HostID) {
+func (l *Lookout) Suspect(host cluster.HostID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.doubted == nil {
-		l.doubted = map[cluster.HostID]time.Time{}
+	if l.suspected == nil {
+		l.suspected = map[cluster.HostID]time.Time{}
 	}
-	l.doubted[host] = time.Now()
-	l.doubts.Notify()
+	l.suspected[host] = time.Now()
+	l.suspicions.Notify()
 }
 
 // Results returns the most recent probe results. The returned value is never modified.
 func (l *Lookout) Signs() Signs {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.signs
+	return l.results
 }
 
 // probeTimeout is how long a host has to respond. It allows for three ARP requests.
-const signsBound = 3500 * time.Millisecond
+const probeTimeout = 3500 * time.Millisecond
 
 // Liveness is the strongest sign of life that a host has shown.
 type Life int
@@ -166,7 +166,7 @@ type Asker struct {
 // Probe probes the hosts with all methods in parallel, for at most probeTimeout.
 func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) Signs {
 	began := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, signsBound)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	var addrs []netip.Addr
 	for _, at := range hosts {
@@ -177,8 +177,8 @@ func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort)
 	var router kernel.Nearby
 	var machines map[netip.Addr]Sign
 	var asking sync.WaitGroup
-	asking.Go(func() { machines, router = a.askMachines(ctx, addrs) })
-	lives := a.knockAll(ctx, hosts)
+	asking.Go(func() { machines, router = a.probeMachines(ctx, addrs) })
+	lives := a.checkPorts(ctx, hosts)
 	silent := len(lives) < len(hosts)
 	if !silent {
 		cancel()
@@ -201,7 +201,7 @@ func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort)
 }
 
 // checkPorts connects to the isthmus port of each host. The result omits hosts whose port does not respond.
-func (a Asker) knockAll(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) map[cluster.HostID]Life {
+func (a Asker) checkPorts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) map[cluster.HostID]Life {
 	out := map[cluster.HostID]Life{}
 	var mu sync.Mutex
 	var knocking sync.WaitGroup
@@ -210,17 +210,17 @@ func (a Asker) knockAll(ctx context.Context, hosts map[cluster.HostID]netip.Addr
 			continue
 		}
 		knocking.Go(func() {
-			door, who := a.Knock(ctx, at)
+			state, who := a.Knock(ctx, at)
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
-			case door == transport.Shut:
+			case state == transport.PortClosed:
 				out[id] = Shut
-			case door == transport.Refuses:
+			case state == transport.PortRejected:
 				out[id] = Refuses
-			case door == transport.Opens && who == id:
+			case state == transport.PortOpen && who == id:
 				out[id] = Answers
-			case door == transport.Opens:
+			case state == transport.PortOpen:
 				out[id] = Replaced
 			}
 		})
@@ -231,7 +231,7 @@ func (a Asker) knockAll(ctx context.Context, hosts map[cluster.HostID]netip.Addr
 
 // probeMachines probes addresses with ping, and their next hops with ARP or neighbor discovery. It also returns the
 // default router if that does not respond.
-func (a Asker) askMachines(ctx context.Context, addrs []netip.Addr) (map[netip.Addr]Sign, kernel.Nearby) {
+func (a Asker) probeMachines(ctx context.Context, addrs []netip.Addr) (map[netip.Addr]Sign, kernel.Nearby) {
 	var echoes []kernel.Echo
 	var nearby []kernel.Nearby
 	first := map[netip.Addr]kernel.Nearby{} // the next hop to each address
