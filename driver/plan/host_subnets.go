@@ -86,12 +86,12 @@ func (c Cluster) hostSubnetText(h hostSubnet) string {
 	return fmt.Sprintf("%s, the underlay address of %s", h.Addr(), c.holderName(h.host))
 }
 
-// reservedText is a shorter form of hostSubnetText for use in problems.
+// reservedText is the variant of hostSubnetText that is used in problems.
 func (c Cluster) reservedText(h hostSubnet) string {
 	if h.link != "" {
 		return c.hostSubnetText(h)
 	}
-	return fmt.Sprintf("%s of %s", h.Addr(), c.holderName(h.host))
+	return fmt.Sprintf("address %s of %s", h.Addr(), c.holderName(h.host))
 }
 
 // reportOverlap reports a problem if the host reserves part of a network's subnets, or if the network hides a host

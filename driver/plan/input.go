@@ -262,9 +262,9 @@ func (input World) vtepsExcept(hosts map[cluster.HostID]bool) (admitted, refused
 // notAdmitted returns the problem that explains why a host that still publishes records is ignored. Its containers can
 // be blocked only if the network uses a tunnel.
 func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) problem.Problem {
-	become := "are cut off"
+	become := "are fenced"
 	if !tunnel {
-		become = "stay in the LAN"
+		become = "are still attached to the LAN"
 	}
 	if h, _ := c.registered(host); h.Tombstone {
 		return problem.New(problem.HostRemoved, problem.Facts{Hosts: c.About(host), Words: problem.Words{"become": become}})

@@ -71,7 +71,7 @@ func (plan *Plan) chooseMTU(s *Segment, input World) {
 	}
 	// report reports that the underlay interfaces, or the paths to the given hosts, have a lower MTU than required.
 	report := func(mtuLimit int, narrow []cluster.HostID) {
-		fits, way, about := input.maxPacket(s.Def, mtuLimit, widest), "the smallest link", input.problemHosts(narrow)
+		fits, way, about := input.maxPacket(s.Def, mtuLimit, widest), "the interface with the lowest MTU", input.problemHosts(narrow)
 		if len(narrow) > 0 {
 			way = "the path to " + hostNames(about)
 		}

@@ -237,7 +237,7 @@ func (plan *Plan) routeBlock(s *Segment, input World, l cluster.Lease, remoteAdd
 	}
 	why = path.Why
 	if path.Routed && !s.ByBGP() {
-		why = fmt.Sprintf("it is behind router %s", path.Via)
+		why = fmt.Sprintf("the host is behind router %s", path.Via)
 	}
 	if s.fallback() == "none" {
 		if path.Via.IsValid() { // routers may have a route to the block even without BGP
@@ -252,7 +252,7 @@ func (plan *Plan) routeBlock(s *Segment, input World, l cluster.Lease, remoteAdd
 	return ""
 }
 
-const notProbed = "it has not been probed yet"
+const notProbed = "the host has not been probed yet"
 
 // reportUnreachable reports a host whose containers are unreachable. It skips networks that contain only orphaned
 // interfaces, because this host has no address to ping from in such a network, and AddOrphans already reports it.
@@ -266,7 +266,7 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 	}
 	options := "-o fallback=vxlan"
 	if s.Def.Mode == intent.ModeRouted {
-		options = "-o bgp=on, or -o mode=host-gw"
+		options = "-o bgp=on or -o mode=host-gw"
 	}
 	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{Hosts: c.About(host), Seen: why, Words: problem.Words{"options": options}}))
 }
