@@ -5,7 +5,6 @@ import (
 	"go/parser"
 	"go/token"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -13,8 +12,8 @@ import (
 	"testing"
 )
 
-// theirs are names in comments that other projects have.
-var theirs = []string{
+// externalNames are identifiers of other projects that comments may mention.
+var externalNames = []string{
 	"BuildKit", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
 	"ResolveName", "SetStopped", "allocateNetwork", "assignAddressVersion", "exprsFromBytes", "failedRemote", "ipamAllocate", "requestPoolHelper", "serveDNS",
 }
@@ -23,14 +22,14 @@ var (
 	nameLike    = regexp.MustCompile(`[.\w]*\b([a-z]+[A-Z]\w*|[A-Z][a-z0-9]+[A-Z]\w*)\b`)
 	packageLike = regexp.MustCompile(`\bpackage (\w+)`)
 	fileLike    = regexp.MustCompile(`(?:^|[^\w/.-])([a-z]\w*\.go)\b`)
-	says        = regexp.MustCompile(`^(\w+) (is|are|has|adds|checks|counts|finds|gives|lists|makes|names|puts|reads|removes|replaces|reports|returns|runs|says|stands|takes|tells|waits|writes)\b`)
+	docSubject  = regexp.MustCompile(`^(\w+) (is|are|has|adds|checks|counts|finds|gives|lists|makes|names|puts|reads|removes|replaces|reports|returns|runs|says|stands|takes|tells|waits|writes)\b`)
 )
 
-// TestCommentsNameWhatIs: a comment names no function, type or package that has another name by now.
-func TestCommentsNameWhatIs(t *testing.T) {
+// TestCommentReferences checks that comments mention only identifiers, files and packages that exist.
+func TestCommentReferences(t *testing.T) {
 	files, set := sources(t)
 	known := map[string]bool{"N": true}
-	for _, name := range theirs {
+	for _, name := range externalNames {
 		known[name] = true
 	}
 	for path, f := range files {
@@ -56,28 +55,28 @@ func TestCommentsNameWhatIs(t *testing.T) {
 			text := g.Text()
 			for _, m := range fileLike.FindAllStringSubmatch(text, -1) {
 				if !known[m[1]] {
-					t.Errorf("%s: a comment names the file %s, which is nowhere", set.Position(g.Pos()), m[1])
+					t.Errorf("%s: a comment mentions the file %s, which does not exist", set.Position(g.Pos()), m[1])
 				}
 			}
 			for _, m := range slices.Concat(nameLike.FindAllStringSubmatch(text, -1), packageLike.FindAllStringSubmatch(text, -1)) {
 				if name := strings.TrimSuffix(m[1], "N"); !known[name] && !known[m[1]] && !strings.Contains(m[0], ".") {
-					t.Errorf("%s: a comment names %s, which is nowhere else: name what it is called now", set.Position(g.Pos()), m[1])
+					t.Errorf("%s: a comment mentions %s, which does not exist; use its current name", set.Position(g.Pos()), m[1])
 				}
 			}
 		}
 		for doc, names := range documented(f) {
-			m := says.FindStringSubmatch(doc.Text())
+			m := docSubject.FindStringSubmatch(doc.Text())
 			if m == nil || slices.Contains(names, m[1]) {
 				continue
 			}
-			if !known[m[1]] && m[1] != "Whoever" || slices.ContainsFunc(names, func(n string) bool { return strings.EqualFold(n, m[1]) }) {
-				t.Errorf("%s: the comment of %s speaks of %s", set.Position(doc.Pos()), names[0], m[1])
+			if !known[m[1]] || slices.ContainsFunc(names, func(n string) bool { return strings.EqualFold(n, m[1]) }) {
+				t.Errorf("%s: the doc comment of %s starts with %s", set.Position(doc.Pos()), names[0], m[1])
 			}
 		}
 	}
 }
 
-// documented lists the comments of functions, types and values, with their names.
+// documented maps the doc comments of functions, types and values to the names that they document.
 func documented(f *ast.File) map[*ast.CommentGroup][]string {
 	out := map[*ast.CommentGroup][]string{}
 	for _, d := range f.Decls {
@@ -101,7 +100,7 @@ func documented(f *ast.File) map[*ast.CommentGroup][]string {
 	return out
 }
 
-// sources parses all files of the module, tests among them.
+// sources parses all Go files of the module, including tests.
 func sources(t *testing.T) (map[string]*ast.File, *token.FileSet) {
 	t.Helper()
 	files, set := map[string]*ast.File{}, token.NewFileSet()
@@ -121,33 +120,4 @@ func sources(t *testing.T) (map[string]*ast.File, *token.FileSet) {
 		t.Fatalf("found %d files: %v", len(files), err)
 	}
 	return files, set
-}
-
-// TestLinks: a page links to no file that is not there.
-func TestLinks(t *testing.T) {
-	seen := 0
-	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
-		switch {
-		case err != nil:
-			return err
-		case d.IsDir() && (d.Name() == "build" || d.Name() == ".git"):
-			return fs.SkipDir
-		case filepath.Ext(path) != ".md":
-			return nil
-		}
-		text, err := os.ReadFile(path)
-		if err != nil {
-			return err
-		}
-		for _, m := range regexp.MustCompile(`\]\(([^)#:]+)(#[^)]*)?\)`).FindAllStringSubmatch(string(text), -1) {
-			seen++
-			if _, err := os.Stat(filepath.Join(filepath.Dir(path), strings.TrimSpace(m[1]))); err != nil {
-				t.Errorf("%s links to %s: %v", path, m[1], err)
-			}
-		}
-		return nil
-	})
-	if err != nil || seen == 0 {
-		t.Fatalf("found %d links: %v", seen, err)
-	}
 }

@@ -1,0 +1,99 @@
+package isthmus
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+var (
+	linkPattern    = regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
+	headingPattern = regexp.MustCompile(`(?m)^#+ (.*)$`)
+	punctuation    = regexp.MustCompile(`[^\pL\pN _-]`)
+)
+
+// markdownFiles returns the contents of all Markdown files, by path.
+func markdownFiles(t *testing.T) map[string]string {
+	t.Helper()
+	files := map[string]string{}
+	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case d.IsDir() && slices.Contains([]string{"build", "testdata", ".git"}, d.Name()):
+			return fs.SkipDir
+		case filepath.Ext(path) != ".md":
+			return nil
+		}
+		text, err := os.ReadFile(path)
+		files[path] = string(text)
+		return err
+	})
+	if err != nil || len(files) < 10 {
+		t.Fatalf("found %d Markdown files: %v", len(files), err)
+	}
+	return files
+}
+
+// anchors returns the anchors that GitHub generates for the headings of a page.
+func anchors(page string) []string {
+	var out []string
+	for _, m := range headingPattern.FindAllStringSubmatch(page, -1) {
+		out = append(out, strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(m[1]), ""), " ", "-"))
+	}
+	return out
+}
+
+// TestLinks checks that every internal link points to an existing file and heading.
+func TestLinks(t *testing.T) {
+	files, links := markdownFiles(t), 0
+	for path, text := range files {
+		for _, m := range linkPattern.FindAllStringSubmatch(text, -1) {
+			links++
+			target := path
+			if m[1] != "" {
+				target = filepath.Join(filepath.Dir(path), m[1])
+			}
+			if _, err := os.Stat(target); err != nil {
+				t.Errorf("%s links to %s: %v", path, m[1], err)
+			} else if m[2] != "" && !slices.Contains(anchors(files[target]), m[2]) {
+				t.Errorf("%s links to %s#%s, but there is no such heading", path, target, m[2])
+			}
+		}
+	}
+	if links == 0 {
+		t.Fatal("found no links")
+	}
+}
+
+// TestReadmeListsPages checks that readers can reach every page of the manual from the README.
+func TestReadmeListsPages(t *testing.T) {
+	files := markdownFiles(t)
+	for path := range files {
+		if filepath.Dir(path) == "docs" && !strings.Contains(files["README.md"], "]("+path+")") {
+			t.Errorf("README.md does not link to %s", path)
+		}
+	}
+}
+
+// TestPageReferences checks that the pages that Go comments and strings refer to exist.
+func TestPageReferences(t *testing.T) {
+	pages := markdownFiles(t)
+	files, _ := sources(t)
+	reference := regexp.MustCompile(`\bdocs/[\w-]+\.md`)
+	for path := range files {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, page := range reference.FindAllString(string(text), -1) {
+			if pages[page] == "" {
+				t.Errorf("%s refers to %s, which does not exist", path, page)
+			}
+		}
+	}
+}
