@@ -1,4 +1,4 @@
-# The rootfs of the managed plugin, the same that scripts/plugin makes:
+# Builds the same root file system for the managed plugin as scripts/plugin does:
 #   docker build --output build/plugin/rootfs . && cp plugin/config.json build/plugin/
 FROM golang:1.26 AS build
 WORKDIR /src

@@ -1,11 +1,11 @@
 #!/bin/sh
-# Begins the scripts of both packages.
+# scripts/package prepends this file to the maintainer scripts of both packages.
 set -e
 
 say() { echo "isthmus: $*" >&2; }
 
-# make_key gives the host the cluster's secret: the one that it had already, or else a new one. A host that was without goes
-# on without, or it would leave its cluster.
+# make_key creates the key file from the host's existing cluster key, or generates a new key. An existing host that has no
+# key does not get one, because a new key would separate it from its cluster.
 make_key() (
 	key=/etc/isthmus/key kept=/var/lib/isthmus/key given=/etc/isthmus.key
 	umask 077
@@ -14,27 +14,27 @@ make_key() (
 	[ -e "$key" ] || [ -e /var/lib/isthmus/identity ] || head -c 32 /dev/urandom | base64 >"$key"
 )
 
-# managed is whether the engine has the managed plugin, enabled or not. The two would take each other's ports and links.
+# managed succeeds if the managed plugin is installed, even if it is disabled. It would conflict with the service.
 managed() {
 	grep -qs '"isthmus.sock"' /var/lib/docker/plugins/*/config.json || ls /run/docker/plugins/*/isthmus.sock >/dev/null 2>&1
 }
 
 say_managed() {
-	say 'this host has the managed plugin, so isthmus.service is off. To change over, remove the networks of isthmus:latest,'
+	say 'this host has the managed plugin, so isthmus.service is disabled. To switch to the service, remove the networks of isthmus:latest,'
 	say 'and run: docker plugin disable isthmus && docker plugin rm isthmus && systemctl enable --now isthmus'
 }
 
-# by_hand says what happens if somebody runs isthmus serve already.
+# by_hand prints a notice if isthmus serve was started manually and is still running.
 by_hand() {
 	if isthmus version --json 2>/dev/null | grep -q '"plugin"'; then
-		say 'isthmus serve runs already, started by hand. End it, and isthmus.service takes its place a second later.'
+		say 'isthmus serve is already running. Stop it, and isthmus.service takes over a second later.'
 	fi
 }
 
-# say_kept says what a removal leaves behind.
+# say_kept prints a notice if kernel objects remain after the package is removed.
 say_kept() {
 	if ls -d /sys/class/net/is-* >/dev/null 2>&1; then
-		say 'the networks of this host stay in the kernel until it boots, so that running containers keep their connections.'
-		say 'To clear them now, install isthmus again, and run: isthmus reset'
+		say 'the networks of this host stay in the kernel until the next reboot, so that running containers keep their connections.'
+		say 'To remove them now, install isthmus again, and run: isthmus reset'
 	fi
 }

@@ -1,8 +1,8 @@
-# What is in the packages. scripts/package puts the files together and runs nfpm on them.
+# The contents of the packages. scripts/package stages the files and runs nfpm.
 name: isthmus
 arch: ${PACKAGE_ARCH}
 version: ${PACKAGE_VERSION}
-version_schema: none # dpkg's and rpm's, which scripts/package makes
+version_schema: none # scripts/package already formats the version for dpkg and rpm
 release: "1"
 section: net
 priority: optional
@@ -13,15 +13,15 @@ description: |-
   network plugin that joins containers on many Docker hosts
   isthmus is a network and IPAM driver for Docker. Networks span many hosts,
   without Swarm, Kubernetes or an external store: hosts find each other by
-  gossip, and containers by name. Every address is unique in the whole cluster.
-  The package runs the plugin as a service of systemd.
+  gossip, and containers find each other by DNS. No address is assigned twice.
+  The package runs the plugin as a systemd service.
 
 contents:
   - {src: isthmus, dst: /usr/bin/isthmus, file_info: {mode: 0755}}
-  # Where Debian's and Docker's own packages have docker compose.
+  # Debian's and Docker's own packages install the Compose CLI plugin in this directory.
   - {src: ../../../bin/isthmus, dst: /usr/libexec/docker/cli-plugins/docker-isthmus, type: symlink}
   - {src: isthmus.service, dst: /usr/lib/systemd/system/isthmus.service, file_info: {mode: 0644}}
-  # dpkg would ask about a file that an upgrade and the user changed, or that was there first, and fail where nobody answers.
+  # This is not a conffile, because dpkg prompts if a conffile conflicts with the local file, which fails unattended installs.
   - {src: isthmus.conf, dst: /usr/share/isthmus/isthmus.conf, packager: deb, file_info: {mode: 0644}}
   - {dst: /etc/isthmus, type: dir, packager: deb, file_info: {mode: 0755}}
   - {src: isthmus.conf, dst: /etc/isthmus/isthmus.conf, type: config|noreplace, packager: rpm, file_info: {mode: 0644}}

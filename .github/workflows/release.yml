@@ -1,4 +1,4 @@
-# A tag v1.2.0 becomes a release, with all that make release makes. If the repository has a variable PLUGIN_REF, such as
+# Publishes a release with the output of make release for each version tag. If the repository has a variable PLUGIN_REF, such as
 # REGISTRY/isthmus, the plugins are pushed there, as the user in the secrets REGISTRY_USER and REGISTRY_PASSWORD.
 name: release
 on:
@@ -8,7 +8,7 @@ on:
 permissions: {}
 
 concurrency:
-  group: release # one after another, so that the newest gets the tag latest
+  group: release # run one release at a time, so that the newest release gets the tag latest
 
 jobs:
   release:
@@ -24,14 +24,14 @@ jobs:
       - uses: actions/setup-go@4dc6199c7b1a012772edbd06daecab0f50c9053c # v6.1.0
         with:
           go-version-file: go.mod
-          cache: false # which other workflows write
+          cache: false # a release must not use a cache that other workflows can write
       - run: make release
       - name: upload to the release
         env:
           GH_TOKEN: ${{ github.token }}
           TAG: ${{ github.ref_name }}
           PRERELEASE: ${{ contains(github.ref_name, '-') }}
-        run: | # the second command is for a run that is repeated
+        run: | # the second command handles a rerun of the workflow
           gh release create "$TAG" build/release/* --verify-tag --generate-notes --prerelease="$PRERELEASE" ||
           gh release upload "$TAG" build/release/* --clobber
       - name: push the plugins

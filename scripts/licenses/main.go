@@ -1,5 +1,5 @@
-// Command licenses writes the licences of all that cmd/isthmus is linked from, on each architecture of a release, to the
-// file that isthmus licenses prints: make licenses.
+// Command licenses collects the licenses of all modules that are linked into cmd/isthmus on any release architecture,
+// and writes them to the file that isthmus licenses prints. Run it with make licenses.
 package main
 
 import (
@@ -29,17 +29,17 @@ func main() {
 	}
 }
 
-const intro = `The program isthmus is made of these parts. Each licence follows the names of the parts that it is for.
-Where a name ends in @VERSION, https://pkg.go.dev/NAME@VERSION leads to the source, and go mod download NAME@VERSION fetches it.
+const intro = `isthmus includes the following modules. Each license follows the names of the modules that it applies to.
+If a name ends in @VERSION, the source is available at https://pkg.go.dev/NAME@VERSION, or with go mod download NAME@VERSION.
 `
 
 var (
 	legal = regexp.MustCompile(`(?i)^(licen[cs]e|copying|copyright|notice|patents)([.-].*)?$`)
-	// The MPL wants users to know where the source is, so the version matters.
+	// The MPL requires telling users where to get the source, so these modules are listed with their version.
 	sourceOnDemand = regexp.MustCompile(`(?i)Mozilla Public License`)
 )
 
-// collect returns the text for a program, where each licence stands once.
+// collect returns the license texts for a program. Modules that have the same text share one entry.
 func collect(program string) (string, error) {
 	packages := map[string]module{} // by directory
 	for _, arch := range []string{"amd64", "arm64", "arm"} {
@@ -47,10 +47,10 @@ func collect(program string) (string, error) {
 			return "", err
 		}
 	}
-	parts := map[string]map[string]bool{} // names, by text
+	parts := map[string]map[string]bool{} // module names, by license text
 	licensed := map[string]bool{}
 	for dir, m := range packages {
-		for ; strings.HasPrefix(dir, m.Dir); dir = filepath.Dir(dir) { // what only a package has, too
+		for ; strings.HasPrefix(dir, m.Dir); dir = filepath.Dir(dir) { // a package can have its own license
 			texts, err := read(dir)
 			if err != nil {
 				return "", err
@@ -66,7 +66,7 @@ func collect(program string) (string, error) {
 	}
 	for _, m := range packages {
 		if !licensed[m.Path] {
-			return "", fmt.Errorf("find the licence of %s: no file in %s is called like one", m.Path, m.Dir)
+			return "", fmt.Errorf("find the license of %s: no license file in %s", m.Path, m.Dir)
 		}
 	}
 	names := func(text string) []string { return slices.Sorted(maps.Keys(parts[text])) }
@@ -82,18 +82,18 @@ func collect(program string) (string, error) {
 
 type module struct{ Path, Version, Dir string }
 
-// name is what a licence is for.
+// name returns the name under which the module is listed above the given license text.
 func (m module) name(text string) string {
 	switch {
 	case m.Path == "golang.org/x/sys":
-		return m.Path + ", and Go's runtime and standard library" // the same text, and Debian's Go has no file with it
+		return m.Path + ", and Go's runtime and standard library" // Go has the same license, and Debian's Go package omits the file
 	case sourceOnDemand.MatchString(text):
 		return m.Path + "@" + m.Version
 	}
 	return m.Path
 }
 
-// list adds the packages that a program is linked from, but for Go's own.
+// list adds the program's dependencies on arch to packages, except for the standard library.
 func list(program, arch string, packages map[string]module) error {
 	cmd := exec.Command("go", "list", "-deps", "-json=Dir,Module", program)
 	cmd.Env = append(os.Environ(), "GOOS=linux", "GOARCH="+arch, "CGO_ENABLED=0")
@@ -111,7 +111,7 @@ func list(program, arch string, packages map[string]module) error {
 		if err := d.Decode(&p); errors.Is(err, io.EOF) {
 			return nil
 		} else if err != nil {
-			return fmt.Errorf("read what go list says: %w", err)
+			return fmt.Errorf("parse the output of go list: %w", err)
 		}
 		if p.Module != nil {
 			packages[p.Dir] = *p.Module
@@ -119,7 +119,7 @@ func list(program, arch string, packages map[string]module) error {
 	}
 }
 
-// read returns the licences and notices in a directory.
+// read returns the licenses and notices in a directory.
 func read(dir string) ([]string, error) {
 	files, err := os.ReadDir(dir)
 	if err != nil {
@@ -139,7 +139,7 @@ func read(dir string) ([]string, error) {
 	return texts, nil
 }
 
-// tidy makes texts equal that differ only in blanks at the ends of lines.
+// tidy removes trailing white space, so that texts that differ only in white space compare equal.
 func tidy(text string) string {
 	lines := strings.Split(text, "\n")
 	for i := range lines {

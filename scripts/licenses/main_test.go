@@ -17,14 +17,14 @@ func written(t *testing.T) string {
 	return string(text)
 }
 
-// TestUpToDate fails for a new module, another licence, and another version of what is under the MPL.
+// TestUpToDate fails if a module was added, a license changed, or a module under the MPL has a new version.
 func TestUpToDate(t *testing.T) {
 	want, err := collect("github.com/isthmus-net/isthmus/cmd/isthmus")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if d := cmp.Diff(strings.Split(written(t), "\n"), strings.Split(want, "\n")); d != "" {
-		t.Errorf("plugin/cli/licenses.txt is not what the program is linked from; make licenses writes it anew:\n%s", d)
+		t.Errorf("plugin/cli/licenses.txt is out of date; run make licenses:\n%s", d)
 	}
 }
 
@@ -38,6 +38,6 @@ func TestNames(t *testing.T) {
 		}
 	}
 	if !strings.Contains(written(t), "Go's runtime") {
-		t.Error("Go's own licence is missing")
+		t.Error("Go's own license is missing")
 	}
 }

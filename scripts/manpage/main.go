@@ -1,5 +1,8 @@
-// Command manpage prints isthmus(1), from the same tree of commands that the program reads: go run ./scripts/manpage >isthmus.1
-// Its date is that of SOURCE_DATE_EPOCH, or none, so that the same source makes the same page.
+// Command manpage prints the manual page isthmus(1), which it generates from the program's command definitions:
+//
+//	go run ./scripts/manpage >isthmus.1
+//
+// The date comes from SOURCE_DATE_EPOCH, and is omitted if that is unset, so that the output is reproducible.
 package main
 
 import (
@@ -25,24 +28,24 @@ func main() {
 	write(os.Stdout, cli.Program{}.Command(), date)
 }
 
-// about are the sections that no command line knows, as pairs of a term and its text.
+// about contains the sections that cannot be generated from the commands, as pairs of a term and its description.
 var about = []struct {
 	title string
 	terms [][2]string
 }{
 	{"FILES", [][2]string{
-		{"/etc/isthmus/isthmus.conf", "Settings of the service that the Debian and RPM packages install, lines NAME=value with the variables above."},
-		{"/etc/isthmus/key, /etc/isthmus/bgp", "Its files with the cluster's secret, and with the passwords of BGP sessions."},
-		{"/var/lib/isthmus", "State of the service. That of a managed plugin is in Docker's own directory."},
-		{"/run/docker/isthmus", "The program of the managed plugin, for isthmus install."},
-		{"/run/docker/plugins/isthmus.sock, /run/docker/plugins/*/isthmus.sock", "Sockets of the service, and of a managed plugin, on which commands ask it."},
+		{"/etc/isthmus/isthmus.conf", "Settings of the service that the Debian and RPM packages install. Each line has the form NAME=value, with the variables above."},
+		{"/etc/isthmus/key, /etc/isthmus/bgp", "The service's cluster key and BGP passwords."},
+		{"/var/lib/isthmus", "State of the service. The state of the managed plugin is in Docker's own directory."},
+		{"/run/docker/isthmus", "The executable of the managed plugin. Use it to run isthmus install."},
+		{"/run/docker/plugins/isthmus.sock, /run/docker/plugins/*/isthmus.sock", "Sockets of the service and of the managed plugin, to which the commands connect."},
 	}},
 	{"EXIT STATUS", [][2]string{
-		{"0", "All is well."},
-		{"1", "The command failed, or what it reports is not well."},
-		{"80", "There is no such command, flag or value. Nothing was done."},
+		{"0", "The command succeeded and found no problem."},
+		{"1", "The command failed, or it reported a problem."},
+		{"80", "A command, flag or value is invalid. Nothing was changed."},
 	}},
-	{"SEE ALSO", [][2]string{{"https://github.com/isthmus-net/isthmus", "All settings, options of networks, and remedies."}}},
+	{"SEE ALSO", [][2]string{{"https://github.com/isthmus-net/isthmus", "The manual, including all settings, network options and problem codes."}}},
 }
 
 func write(w io.Writer, root *cobra.Command, date string) {
@@ -64,9 +67,9 @@ func write(w io.Writer, root *cobra.Command, date string) {
 			fmt.Fprint(w, ".RE\n")
 		}
 	})
-	fmt.Fprint(w, ".SH OPTIONS\nAll commands have these.\n")
+	fmt.Fprint(w, ".SH OPTIONS\nThese options apply to all commands.\n")
 	writeFlags(w, root.PersistentFlags())
-	fmt.Fprint(w, ".SH SETTINGS\nEach is a flag of isthmus serve, and a variable of the managed plugin and of the service.\n")
+	fmt.Fprint(w, ".SH SETTINGS\nEach setting is a flag of isthmus serve, and a variable of the managed plugin and of the service.\n")
 	writeFlags(w, settings)
 	for _, section := range about {
 		fmt.Fprintf(w, ".SH %s\n", section.title)
@@ -76,7 +79,7 @@ func write(w io.Writer, root *cobra.Command, date string) {
 	}
 }
 
-// writeCommands writes all commands that do something, each followed by what own writes of it.
+// writeCommands writes an entry for each runnable subcommand of cmd, and calls own after each entry to add its flags.
 func writeCommands(w io.Writer, cmd *cobra.Command, path string, own func(*cobra.Command)) {
 	for _, sub := range cmd.Commands() {
 		if sub.Hidden {
@@ -94,7 +97,7 @@ func writeCommands(w io.Writer, cmd *cobra.Command, path string, own func(*cobra
 	}
 }
 
-// variable is what the help of a flag says last.
+// variable matches the name of the environment variable at the end of a flag's help text.
 var variable = regexp.MustCompile(` \[\$([A-Z_]+)\]$`)
 
 func writeFlags(w io.Writer, flags *pflag.FlagSet) {
@@ -118,7 +121,7 @@ func writeFlags(w io.Writer, flags *pflag.FlagSet) {
 	})
 }
 
-// escape keeps a text from being taken for requests of roff, and begins a line with each sentence, as roff likes it.
+// escape prevents roff from interpreting text as requests, and starts each sentence on a new line, as roff recommends.
 func escape(text string) string {
 	text = strings.NewReplacer(`\`, `\e`, "-", `\-`, ". ", ".\n", "\n.", "\n\\&.", "\n'", "\n\\&'").Replace(text)
 	if strings.HasPrefix(text, ".") || strings.HasPrefix(text, "'") {

@@ -1,6 +1,8 @@
-// Command pluginpush puts a plugin of a release into a registry: pluginpush REGISTRY/NAME ARCHIVE TAG... The registry then
-// has what docker plugin push sends, but that needs an engine. http://REGISTRY stands for one without TLS, as all are on
-// loopback.
+// Command pluginpush pushes a plugin archive to a registry, like docker plugin push but without a Docker Engine:
+//
+//	pluginpush REGISTRY/NAME ARCHIVE TAG...
+//
+// The prefix http:// selects a registry without TLS. Registries on loopback addresses never use TLS.
 package main
 
 import (
@@ -49,7 +51,7 @@ func push(ctx context.Context, ref, archive string, tags []string) error {
 	if err != nil {
 		return err
 	}
-	// Docker's registry and Docker Hub take plugins only from those who ask for this scope.
+	// Docker's registry and Docker Hub accept plugins only with a token for this scope.
 	ctx = auth.AppendScopes(ctx, fmt.Sprintf("repository(plugin):%s:pull,push", repo.Reference.Repository))
 	for _, b := range []blob{p.config, p.rootfs, p.manifest} {
 		if err := b.push(ctx, repo); err != nil {
@@ -65,7 +67,7 @@ func push(ctx context.Context, ref, archive string, tags []string) error {
 	return nil
 }
 
-// repository opens what REF names, with the credentials that docker login stored.
+// repository opens the repository that ref names, with the credentials that docker login stored.
 func repository(ref string) (*remote.Repository, error) {
 	name, plain := strings.CutPrefix(ref, "http://")
 	repo, err := remote.NewRepository(name)
@@ -77,7 +79,7 @@ func repository(ref string) (*remote.Repository, error) {
 	repo.PlainHTTP = plain || host == "localhost" || ip != nil && ip.IsLoopback()
 	logins, err := credentials.NewStoreFromDocker(credentials.StoreOptions{})
 	if err != nil {
-		return nil, fmt.Errorf("read what docker login stored: %w", err)
+		return nil, fmt.Errorf("read the credentials of docker login: %w", err)
 	}
 	client := *auth.DefaultClient
 	client.Cache = auth.NewCache()
@@ -86,31 +88,31 @@ func repository(ref string) (*remote.Repository, error) {
 	return repo, nil
 }
 
-// explain says what to do about an error of a registry.
+// explain adds a remedy to an error from the registry.
 func explain(err error, registry string) error {
 	var answer *errcode.ErrorResponse
 	switch {
 	case errors.Is(err, auth.ErrBasicCredentialNotFound), errors.As(err, &answer) && answer.StatusCode == http.StatusUnauthorized:
-		return fmt.Errorf("%s wants to know who you are; log in with: docker login %s (%w)", registry, registry, err)
+		return fmt.Errorf("%s requires authentication; log in with: docker login %s (%w)", registry, registry, err)
 	case answer != nil && answer.StatusCode == http.StatusForbidden:
-		return fmt.Errorf("%s does not let you push there; log in as somebody who may, or choose another name (%w)", registry, err)
+		return fmt.Errorf("%s denied the push; log in as a user with write access, or choose another name (%w)", registry, err)
 	case errors.Is(err, http.ErrSchemeMismatch):
-		return fmt.Errorf("%s speaks no TLS; to push without, begin REF with http:// (%w)", registry, err)
+		return fmt.Errorf("%s does not support TLS; to push without TLS, begin REF with http:// (%w)", registry, err)
 	}
-	return fmt.Errorf("%s did not take the plugin: %w", registry, err)
+	return fmt.Errorf("%s rejected the plugin: %w", registry, err)
 }
 
-// The types that Docker gives the parts of a plugin (plugin/backend_linux.go). Its registry takes no OCI manifest for them.
+// Docker's media types for plugins (moby, plugin/backend_linux.go). Docker's registry rejects an OCI manifest for them.
 const (
 	manifestType = "application/vnd.docker.distribution.manifest.v2+json"
 	configType   = "application/vnd.docker.plugin.v1+json"
 	layerType    = "application/vnd.docker.image.rootfs.diff.tar.gzip"
 )
 
-// plugin is one as a registry has it.
+// plugin contains the blobs that represent a plugin in a registry.
 type plugin struct{ config, rootfs, manifest blob }
 
-// newPlugin makes it of config.json and of the archive of its files.
+// newPlugin builds a plugin from its config.json and the compressed archive of its root file system.
 func newPlugin(config map[string]any, rootfs []byte) (plugin, error) {
 	p := plugin{rootfs: newBlob(layerType, rootfs)}
 	config["rootfs"] = map[string]any{"type": "layers", "diff_ids": []digest.Digest{p.rootfs.Digest}}
@@ -126,7 +128,7 @@ func newPlugin(config map[string]any, rootfs []byte) (plugin, error) {
 	return p, err
 }
 
-// open reads an archive of scripts/release: one folder, with config.json and rootfs.
+// open reads a plugin archive from scripts/release, which contains one directory with config.json and rootfs.
 func open(file string) (plugin, error) {
 	f, err := os.Open(file)
 	if err != nil {
@@ -168,13 +170,13 @@ func open(file string) (plugin, error) {
 	if err := errors.Join(out.Close(), packed.Close()); err != nil {
 		return plugin{}, err
 	}
-	if config == nil || files < 2 { // the root is one
-		return plugin{}, errors.New("this is no plugin: it needs a folder with config.json and rootfs")
+	if config == nil || files < 2 { // the root directory counts as one file
+		return plugin{}, errors.New("not a plugin archive: it must contain a directory with config.json and rootfs")
 	}
 	return newPlugin(config, rootfs.Bytes())
 }
 
-// blob is a part of a plugin, with what a registry wants to know of it.
+// blob is a part of a plugin, together with its registry descriptor.
 type blob struct {
 	ocispec.Descriptor
 	content []byte
@@ -184,7 +186,7 @@ func newBlob(mediaType string, content []byte) blob {
 	return blob{ocispec.Descriptor{MediaType: mediaType, Digest: digest.FromBytes(content), Size: int64(len(content))}, content}
 }
 
-// push sends it, if the registry has not got it.
+// push uploads the blob unless the registry already has it.
 func (b blob) push(ctx context.Context, repo *remote.Repository) error {
 	if there, err := repo.Exists(ctx, b.Descriptor); there || err != nil {
 		return err

@@ -22,7 +22,8 @@ import (
 	"github.com/opencontainers/go-digest"
 )
 
-// TestPush: a registry gets what docker plugin push sends, once, and only from those who ask for the right scope.
+// TestPush checks that the registry receives the same content as from docker plugin push, that blobs are uploaded only
+// once, and that the token has the plugin scope.
 func TestPush(t *testing.T) {
 	r := newRegistry(t)
 	login(t, r.host, "user:right")
@@ -66,12 +67,12 @@ func TestRefusals(t *testing.T) {
 	r := newRegistry(t)
 	whole := archived(t, map[string]string{"config.json": "{}", "rootfs/": "", "rootfs/isthmus": "ELF"})
 	for _, c := range []struct{ name, login, ref, archive, want string }{
-		{"nobody", "", r.host + "/isthmus", whole, "log in with: docker login " + r.host},
+		{"not logged in", "", r.host + "/isthmus", whole, "log in with: docker login " + r.host},
 		{"wrong password", "user:wrong", r.host + "/isthmus", whole, "log in with: docker login " + r.host},
-		{"another's place", "user:right", r.host + "/closed/isthmus", whole, "choose another name"},
+		{"no write access", "user:right", r.host + "/closed/isthmus", whole, "choose another name"},
 		{"no name", "", r.host, whole, "read REF"},
-		{"no files", "", r.host + "/isthmus", archived(t, map[string]string{"config.json": "{}", "rootfs/": ""}), "this is no plugin"},
-		{"no configuration", "", r.host + "/isthmus", archived(t, map[string]string{"rootfs/": "", "rootfs/isthmus": "ELF"}), "this is no plugin"},
+		{"no files", "", r.host + "/isthmus", archived(t, map[string]string{"config.json": "{}", "rootfs/": ""}), "not a plugin archive"},
+		{"no configuration", "", r.host + "/isthmus", archived(t, map[string]string{"rootfs/": "", "rootfs/isthmus": "ELF"}), "not a plugin archive"},
 		{"bad configuration", "", r.host + "/isthmus", archived(t, map[string]string{"config.json": "{", "rootfs/": ""}), "config.json"},
 		{"no archive", "", r.host + "/isthmus", filepath.Join(t.TempDir(), "none"), "no such file"},
 	} {
@@ -108,7 +109,7 @@ func login(t *testing.T, host, user string) {
 	}
 }
 
-// archived makes an archive of a folder with these files; names that end in / are folders.
+// archived returns the path of a plugin archive with the given files. Names that end in / are directories.
 func archived(t *testing.T, files map[string]string) string {
 	t.Helper()
 	var b bytes.Buffer
@@ -154,7 +155,7 @@ func unpacked(t *testing.T, packed []byte) map[string]string {
 	}
 }
 
-// registry is as strict as Docker Hub: it wants a token, and takes a plugin only with one for plugins.
+// registry is a fake registry that, like Docker Hub, accepts a plugin only with a token for the plugin scope.
 type registry struct {
 	host    string
 	blobs   map[digest.Digest][]byte
@@ -222,7 +223,7 @@ func (r *registry) ServeHTTP(w http.ResponseWriter, q *http.Request) {
 	}
 }
 
-// TestTags has scripts/push say what it would push, in a repository with some releases.
+// TestTags checks which tags scripts/push uses, in a Git repository with several release tags.
 func TestTags(t *testing.T) {
 	dir := t.TempDir()
 	progress, told := regexp.MustCompile(`(?m)^push: .*\n`), ""
@@ -242,7 +243,8 @@ func TestTags(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// The program that would push says so instead. Nothing but the plugins is built, each just before it is pushed.
+	// Replace the push command with a script that prints its arguments. The fake build scripts check that only the
+	// plugins are built, each immediately before it is pushed.
 	if out, err := sh(`
 		mkdir scripts && cp "$HERE/push" "$HERE/version" scripts
 		printf '#!/bin/sh\nshift 4; echo "$*"\n' >go
@@ -260,7 +262,7 @@ func TestTags(t *testing.T) {
 	if out, err := sh("for tag in v1.1.0 v1.1.1 v1.2.0 v1.10.0 v2.0.0-rc.1 other; do git tag $tag; done"); err != nil {
 		t.Fatalf("tag releases: %v: %s", err, out)
 	}
-	const said = "latest stays the newest release: install this as registry.example/isthmus:"
+	const said = "latest still refers to the newest release; install this build as registry.example/isthmus:"
 	for _, c := range []struct{ version, want string }{
 		{"v1.10.0", "1.10.0 1.10 latest\n1.10.0-arm64 1.10-arm64 latest-arm64\n1.10.0-armv7 1.10-armv7 latest-armv7"},
 		{"v1.2.0", "1.2.0 1.2\n1.2.0-arm64 1.2-arm64\n1.2.0-armv7 1.2-armv7"},
