@@ -23,7 +23,7 @@ import (
 )
 
 // The status reports traffic that firewalld rejects for as long as it is rejected. The remedy must use the commands
-// that are documented in docs/routing.md.
+// that are documented in docs/firewall.md.
 func TestFirewalldIsAProblem(t *testing.T) {
 	h := startHost(t)
 	h.app()
@@ -37,11 +37,11 @@ func TestFirewalldIsAProblem(t *testing.T) {
 	h.kernel.SetRejecting(nil)
 	h.await("nothing is said", func() bool { return !forwards() && !arrives() })
 
-	docs, err := os.ReadFile("../docs/routing.md")
+	docs, err := os.ReadFile("../docs/firewall.md")
 	h.ok(err)
 	for command := range strings.SplitSeq(problem.FirewalldForward.Kind().Run, "; ") {
 		if !strings.Contains(string(docs), "    "+command+"\n") {
-			t.Errorf("docs/routing.md does not say: %s", command)
+			t.Errorf("docs/firewall.md does not say: %s", command)
 		}
 	}
 }

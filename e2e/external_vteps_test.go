@@ -22,14 +22,14 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// externalArgs are the options of the example network in docs/lan.md, plus IPv6.
+// externalArgs are the options of the example network in docs/external-vteps.md, plus IPv6.
 var externalArgs = []string{
 	"--subnet", "10.77.0.0/24", "--gateway", "10.77.0.9", "--ip-range", "10.77.0.128/25", "--ipv6", "--subnet", "fd77::/64",
 	"-o", "discovery=multicast", "-o", "group=239.1.2.3", "-o", "vni=100",
 }
 
 // TestExternalVTEPs checks that containers share a VXLAN with external VTEPs that are configured with the commands from
-// docs/lan.md.
+// docs/external-vteps.md.
 func TestExternalVTEPs(t *testing.T) {
 	t.Parallel()
 	l := &lan{site: newSite(t, lab.Config{Hosts: 3})}
@@ -89,7 +89,7 @@ func (l *lan) externalMulticast(t *testing.T) {
 	const machine, same = "10.77.0.9", "02:00:00:00:77:07" // a MAC that moves
 	l.createNetwork(t, "shared", externalArgs)
 	boxes := l.oneOnEach(t, "shared")
-	page := "../docs/lan.md"
+	page := "../docs/external-vteps.md"
 	runOnStation(t, l.machine, block(t, page, "ip address add 10.77.0.9/24"))
 	runOnStation(t, l.machine, "ip address add fd77::9/64 dev vx100 nodad")
 	awaitMutualReach(t, l.machine, []string{machine, "fd77::9"}, boxes...)
@@ -166,7 +166,7 @@ func (l *lan) externalConflicts(t *testing.T) {
 	const on, rounds = 17, 4 // more than 200 starts
 	l.createNetwork(t, "crowd", externalArgs)
 	taken := map[string]bool{}
-	commands := block(t, "../docs/lan.md", "ip address add 10.77.0.9/24")
+	commands := block(t, "../docs/external-vteps.md", "ip address add 10.77.0.9/24")
 	for i := range 50 {
 		a := netip.AddrFrom4([4]byte{10, 77, 0, byte(129 + 2*i)}).String()
 		taken[a] = true
@@ -207,7 +207,7 @@ func (l *lan) externalUnicast(t *testing.T) {
 	}
 	l.createNetwork(t, "fixed", []string{"--subnet", "10.78.0.0/24", "--gateway", "10.78.0.9", "--ip-range", "10.78.0.128/25", "-o", "vteps=switch1.example", "-o", "vni=101"})
 	boxes := l.oneOnEach(t, "fixed")
-	commands := strings.ReplaceAll(block(t, "../docs/lan.md", "bridge fdb append"), "192.0.2.9", machine4)
+	commands := strings.ReplaceAll(block(t, "../docs/external-vteps.md", "bridge fdb append"), "192.0.2.9", machine4)
 	commands, last, _ := strings.Cut(commands, "    bridge")
 	for _, h := range l.Hosts() {
 		commands += strings.Replace("    bridge"+last, "192.0.2.1", h.IP().String(), 1) + "\n"

@@ -26,7 +26,7 @@ func TestReadme(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(page), "\n## Your first network\n")
+	_, section, _ := strings.Cut(string(page), "\n## Quick start\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	section, _, _ = strings.Cut(section, "`isthmus status`")
 	var commands [][2]string // host number and command; the preceding text names the host
@@ -114,7 +114,7 @@ func installStandIns(t *testing.T, h *lab.Host) {
 	})
 }
 
-// TestManualUpgrade runs the upgrade commands from docs/operating.md as a script. One host has the plugin from a
+// TestManualUpgrade runs the upgrade commands from docs/upgrade.md as a script. One host has the plugin from a
 // registry, and the other created it from the archive as described in docs/install.md. Both must then run the new
 // binary and keep their identity.
 func TestManualUpgrade(t *testing.T) {
@@ -161,7 +161,7 @@ func TestManualUpgrade(t *testing.T) {
 		if err := h.InstallPlugin(t.Context(), old, "key.source=/etc/isthmus.key"); err != nil {
 			t.Fatal(err)
 		}
-		upgrade(t, h, strings.ReplaceAll(block(t, "../docs/operating.md", "docker plugin upgrade"), "REGISTRY", l.Registry()))
+		upgrade(t, h, strings.ReplaceAll(block(t, "../docs/upgrade.md", "docker plugin upgrade"), "REGISTRY", l.Registry()))
 	})
 	t.Run("archive", func(t *testing.T) {
 		h := l.Host(2)
@@ -176,7 +176,7 @@ func TestManualUpgrade(t *testing.T) {
 		if out, err := exec.CommandContext(t.Context(), "../scripts/pluginarchive", program, archive).CombinedOutput(); err != nil {
 			t.Fatalf("make the archive: %v\n%s", err, out)
 		}
-		upgrade(t, h, "cd /root; "+block(t, "../docs/operating.md", "tar -xf"))
+		upgrade(t, h, "cd /root; "+block(t, "../docs/upgrade.md", "tar -xf"))
 	})
 }
 

@@ -154,7 +154,7 @@ func (p *packaged) install(t *testing.T) {
 		return err
 	})
 	identity := sh(t, second, "cat /var/lib/isthmus/identity")
-	if out := p.apt(t, second, "install "+p.old); !strings.Contains(out, "isthmus serve runs already, started by hand") {
+	if out := p.apt(t, second, "install "+p.old); !strings.Contains(out, "isthmus serve is already running") {
 		t.Errorf("a plugin that was started by hand is not spoken of: %s", out)
 	}
 	sh(t, second, "echo JOIN = host1 >>/etc/isthmus/isthmus.conf; kill $(cat /root/pid)")

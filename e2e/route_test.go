@@ -658,7 +658,7 @@ func (s *site) next(t *testing.T) (ref string) {
 	return ref
 }
 
-// replacePlugin replaces the plugin of a host as described in docs/operating.md.
+// replacePlugin replaces the plugin of a host as described in docs/upgrade.md.
 func replacePlugin(ctx context.Context, h *lab.Host, ref string, settings ...string) error {
 	for _, args := range [][]string{
 		{"disable", "-f", driverName},

@@ -309,11 +309,11 @@ func poolChoices(t *testing.T, s *site) {
 	})
 }
 
-// startFirewalld starts firewalld on a host and configures it with the commands from docs/routing.md.
+// startFirewalld starts firewalld on a host and configures it with the commands from docs/firewall.md.
 func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 	t.Helper()
 	started := time.Now()
-	docs, err := os.ReadFile("../docs/routing.md")
+	docs, err := os.ReadFile("../docs/firewall.md")
 	if err != nil {
 		t.Fatal(err)
 	}

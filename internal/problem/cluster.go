@@ -14,7 +14,7 @@ var (
 		Cause:  "Local containers cannot reach other hosts: this host has lost its address {address} or its outbound route.",
 		Remedy: "Check {run}. Restore that address and a default route on interface {link}, or set ADVERTISE to another address.",
 		Run:    "ip -brief address; ip route", On: Here,
-		More: "See [how a host chooses its address](operating.md#the-underlay).",
+		More: "See [how a host chooses its address](underlay.md#underlay-address).",
 	})
 	AddressTwice = declare(Kind{
 		Code: "address-twice", Level: Fault, CausedBy: []Code{LinkDown},
@@ -33,8 +33,8 @@ var (
 		Cause:  "Local containers cannot reach other hosts: no other host is responding.",
 		Remedy: "If the other hosts are running, check the firewall with {run} and allow {port}.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Here,
-		More: "Open the [required ports](routing.md#ports-and-protocols-between-hosts). " +
-			"If all other hosts are permanently lost, see [voters](operating.md#voters).",
+		More: "Open the [required ports](firewall.md#ports-and-protocols). " +
+			"If all other hosts are permanently lost, see [voters](cluster.md#voters).",
 	})
 )
 
@@ -58,7 +58,7 @@ var (
 		Remedy: "Check power and network connectivity on {hosts}. If the machine is running, run {run} on it.",
 		Run:    "isthmus doctor", On: There,
 		More: "The containers of an offline host keep their addresses until the host returns. " +
-			"If it is permanently gone, [remove it](operating.md#removing-hosts).",
+			"If it is permanently gone, [remove it](cluster.md#removing-hosts).",
 	})
 	PluginOff = declare(Kind{
 		Code: "plugin-off", Level: Warning, Event: "member", CausedBy: []Code{Alone},
@@ -73,7 +73,7 @@ var (
 		Cause:  "Containers on {hosts} have been unreachable since {since}: ping works, but port {port} does not respond.",
 		Remedy: "Check the firewall on both ends with {run}, and allow TCP and UDP port {port}.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Both,
-		More: "Open the [required ports](routing.md#ports-and-protocols-between-hosts). " +
+		More: "Open the [required ports](firewall.md#ports-and-protocols). " +
 			"Another machine that has taken the host's address causes the same symptom.",
 	})
 	// GossipSilent does not use the event kind "member", because those events are recorded immediately and every
@@ -97,8 +97,8 @@ var (
 		Run:    "isthmus invite --key", On: Both,
 		More: "On the host with the wrong key, this problem is a fault. In a cluster of two hosts, the voter's key is the valid one. " +
 			"If you supplied the key in `CLUSTER_KEY`, [change that setting](settings.md#settings) instead of the file. " +
-			"A host also has the wrong key if it was offline for too long after a [key rotation](encryption.md#new-keys). " +
-			"Hosts that run an early release may [treat quotes as part of the key](settings.md#the-key-file).",
+			"A host also has the wrong key if it was offline for too long after a [key rotation](encryption.md#rotating-keys). " +
+			"Hosts that run an early release may [treat quotes as part of the key](settings.md#key-file-format).",
 	})
 	KeyUnknown = declare(Kind{
 		Code: "key-unknown", Level: Warning,
@@ -121,7 +121,7 @@ var (
 		Cause:  "This host cannot communicate with {hosts}: the isthmus versions are incompatible.",
 		Remedy: "Run {run} on both ends, and upgrade the older version.",
 		Run:    "isthmus version", On: Both,
-		More: "Container traffic continues during an [upgrade](operating.md#upgrading).",
+		More: "Container traffic continues during an [upgrade](upgrade.md).",
 	})
 	NotIsthmus = declare(Kind{
 		Code: "not-isthmus", Level: Warning,
@@ -139,7 +139,7 @@ var (
 		Cause:  "Networks cannot be created until this host has joined a cluster: {seen}.",
 		Remedy: "Run {run} on the hosts that are listed in JOIN.",
 		Run:    "isthmus status", On: There,
-		More: "Hosts must reach each other on [TCP and UDP port 7950](routing.md#ports-and-protocols-between-hosts), and every name in `JOIN` must resolve through DNS or `/etc/hosts`.",
+		More: "Hosts must reach each other on [TCP and UDP port 7950](firewall.md#ports-and-protocols), and every name in `JOIN` must resolve through DNS or `/etc/hosts`.",
 	})
 )
 
@@ -150,7 +150,7 @@ var (
 		Cause:  "Local containers cannot reach other hosts: this host was removed from the cluster.",
 		Remedy: "Remove those containers, then run {run} to rejoin as a new host.",
 		Run:    "isthmus reset", On: Here,
-		More: "See [removing hosts](operating.md#removing-hosts).",
+		More: "See [removing hosts](cluster.md#removing-hosts).",
 	})
 	Copied = declare(Kind{
 		Code: "copied", Level: Fault,
@@ -158,7 +158,7 @@ var (
 		Remedy: "Only if this machine is a clone, run {run}. If it is the original host on new hardware, run `isthmus adopt`.",
 		Run:    "isthmus reset", On: Here,
 		Harm: "The machine becomes a new host and loses its networks and addresses.",
-		More: "See [restored and cloned machines](operating.md#restored-and-cloned-machines).",
+		More: "See [restored and cloned machines](cluster.md#restored-and-cloned-machines).",
 	})
 	Stranded = declare(Kind{
 		Code: "stranded", Level: Warning,
@@ -186,7 +186,7 @@ var (
 		Remedy: "Only if no container of {subject} is still running, run {run}.",
 		Run:    "isthmus node rm {subject} --dead", On: Here,
 		Harm: "The addresses of running containers could be assigned to other containers.",
-		More: "See [hosts that return](operating.md#hosts-that-return).",
+		More: "See [hosts that return](cluster.md#reinstalled-hosts).",
 	})
 )
 
@@ -201,14 +201,14 @@ var (
 		Remedy: "Start the missing voters, or restore connectivity to them. Only if you have permanently lost {voters}, run {run}.",
 		Run:    "isthmus recover", On: Here,
 		Harm: "If the voters are still running, the cluster splits in two, and both parts allocate the same addresses.",
-		More: "See [voters](operating.md#voters).",
+		More: "See [voters](cluster.md#voters).",
 	})
 	RegistryAway = declare(Kind{
 		Code: "registry-away", Level: Warning, CausedBy: []Code{HostSilent, HostFiltered, Translated, RecordsCut}, HostWide: true,
 		Cause:  "Networks cannot be created or changed, although containers keep running: {seen}.",
 		Remedy: "If this persists for a minute, run {run} on the voters.",
 		Run:    "isthmus status", On: There,
-		More: "`isthmus status` lists the [voters](operating.md#voters).",
+		More: "`isthmus status` lists the [voters](cluster.md#voters).",
 	})
 	RegistryBehind = declare(Kind{
 		Code: "registry-behind", Level: Warning,
@@ -216,7 +216,7 @@ var (
 		Remedy: "Check {run} for a hung disk. Otherwise, check the load on this host and its connection to the leader.",
 		Run:    "dmesg | tail", On: Here,
 		More: "The host catches up automatically once the cause is resolved. Until then, it may accept traffic from a removed host. " +
-			"If you find no cause, restart the plugin; containers keep running. See [stale copies](operating.md#stale-copies).",
+			"If you find no cause, restart the plugin; containers keep running. See [stale copies](cluster.md#stale-copies).",
 	})
 	RegistryUnsaved = declare(Kind{
 		Code: "registry-unsaved", Level: Warning, CausedBy: []Code{DiskFull},

@@ -90,7 +90,7 @@ var (
 		Cause:  "Local containers cannot reach containers on {hosts}: firewall chain {subject} on this host drops port {port}.",
 		Remedy: "Run {run} on this host, and add the same rule at the top of your firewall configuration.",
 		Run:    "{command}", On: Here,
-		More: "The rule opens [that port](routing.md#ports-and-protocols-between-hosts) for the listed hosts only. " +
+		More: "The rule opens [that port](firewall.md#ports-and-protocols) for the listed hosts only. " +
 			"isthmus does not inspect iptables-legacy rules.",
 	})
 	FirewalldDrops = declare(Kind{
@@ -98,9 +98,9 @@ var (
 		Cause:  "Local containers receive no traffic from other hosts: firewalld on this host drops port {port}.",
 		Remedy: "Run {run}. Add --zone=ZONE if {link} is not in the default zone.",
 		Run:    "firewall-cmd --permanent --add-port={port}; firewall-cmd --reload", On: Here,
-		More: "See [firewalld](routing.md#firewalld).",
+		More: "See [firewalld](firewall.md#firewalld).",
 	})
-	// isthmus never changes firewalld itself. The same commands are in docs/routing.md. The policy is called to-isthmus
+	// isthmus never changes firewalld itself. The same commands are in docs/firewall.md. The policy is called to-isthmus
 	// because firewalld does not allow a policy and a zone to share a name.
 	FirewalldForward = declare(Kind{
 		Code: "firewalld-forward", Level: Fault,
@@ -114,7 +114,7 @@ var (
 			"firewall-cmd --permanent --policy=to-isthmus --add-ingress-zone=ANY; " +
 			"firewall-cmd --permanent --policy=to-isthmus --add-egress-zone=isthmus; " +
 			"firewall-cmd --reload", On: Here,
-		More: "See [firewalld](routing.md#firewalld).",
+		More: "See [firewalld](firewall.md#firewalld).",
 	})
 	FirewalldForged = declare(Kind{
 		Code: "firewalld-forged", Level: Fault,
@@ -122,21 +122,21 @@ var (
 		Remedy: "Set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf, then run {run}.",
 		Run:    "firewall-cmd --reload", On: Here,
 		More: "The filter drops these packets because the route back to their sender uses a different interface. " +
-			"See [firewalld](routing.md#firewalld).",
+			"See [firewalld](firewall.md#firewalld).",
 	})
 	RuleDrops = declare(Kind{
 		Code: "rule-drops", Level: Fault,
 		Cause:  "Local containers in {address} receive no traffic from other hosts: a rule in the DOCKER-USER chain drops it.",
 		Remedy: "Run {run}, and add the same rule ahead of the others in your firewall configuration.",
 		Run:    "{program} -I DOCKER-USER -s {address} -d {address} -j RETURN", On: Here,
-		More: "[Your own firewall rules](routing.md#firewall) must allow traffic from containers on other hosts.",
+		More: "[Your own firewall rules](firewall.md#adding-your-own-rules) must allow traffic from containers on other hosts.",
 	})
 	ForwardRuleDrops = declare(Kind{
 		Code: "forward-rule-drops", Level: Fault,
 		Cause:  "Local containers in {address} receive no traffic from other hosts: a rule in the FORWARD chain drops it.",
 		Remedy: "Find the rule with {run}, and exempt traffic from {address} to {address}.",
 		Run:    "{program} -L FORWARD -nv --line-numbers", On: Here,
-		More: "[Your own rules](routing.md#firewall) in that chain are evaluated before the rules of isthmus.",
+		More: "[Your own rules](firewall.md#adding-your-own-rules) in that chain are evaluated before the rules of isthmus.",
 	})
 	ChainDrops = declare(Kind{
 		Code: "chain-drops", Level: Fault,
@@ -160,7 +160,7 @@ var (
 		Code: "left-cluster", Level: Fault,
 		Cause:  "Containers cannot join networks on this host: it has left its cluster with `isthmus leave`.",
 		Remedy: "No repair is needed. Disable or uninstall isthmus. To rejoin the cluster instead, {restart}.",
-		More:   "See [removing hosts](operating.md#removing-hosts).",
+		More:   "See [removing hosts](cluster.md#removing-hosts).",
 	})
 	PortTaken = declare(Kind{
 		Code: "port-taken", Level: Fault,
@@ -190,7 +190,7 @@ var (
 		Cause:  "Neither isthmus nor containers on its networks can start: the BGP password file {subject} is missing.",
 		Remedy: "Run {run}. Type the BGP password of the routers, then press Enter and Ctrl+D.",
 		Run:    "(umask 077; set -C; cat >{subject}){then}", On: Here,
-		More: "isthmus has no stored copy of the [password](routing.md#bgp), and never connects to routers without it.",
+		More: "isthmus has no stored copy of the [password](bgp.md), and never connects to routers without it.",
 	})
 	MountGone = declare(Kind{
 		Code: "mount-gone", Level: Fault,
@@ -198,7 +198,7 @@ var (
 		Remedy: "Run {run}.",
 		Run:    "{mend}{then}", On: Here,
 		More: "The command restores a secret from the copy that isthmus keeps. For any other mount, it creates an empty file or directory. " +
-			"If you [specify files in a setting](settings.md#files-with-secrets) instead of a mount, Docker starts even when they are missing.",
+			"If you [specify files in a setting](settings.md#secret-files) instead of a mount, Docker starts even when they are missing.",
 	})
 )
 
@@ -209,21 +209,21 @@ var (
 		Cause:  "Docker will fail at its next start: {subject}, which Docker mounts into the isthmus plugin, is missing.",
 		Remedy: "Run {run}.",
 		Run:    "{mend}", On: Here,
-		More: "If you [specify files in a setting](settings.md#files-with-secrets) instead of a mount, Docker starts even when they are missing.",
+		More: "If you [specify files in a setting](settings.md#secret-files) instead of a mount, Docker starts even when they are missing.",
 	})
 	FileGone = declare(Kind{
 		Code: "file-gone", Level: Warning,
 		Cause:  "The secret file {subject} is missing. The only copy on this host is in the isthmus state, which a reset deletes.",
 		Remedy: "To restore the file from that copy, run {run}.",
 		Run:    "{mend}", On: Here,
-		More: "isthmus continues with [its stored copy](settings.md#files-with-secrets).",
+		More: "isthmus continues with [its stored copy](settings.md#secret-files).",
 	})
 	KeyKept = declare(Kind{
 		Code: "key-kept", Level: Warning,
 		Cause:  "No cluster key is configured, which can happen after docker plugin upgrade. This host is using its stored copy of the key.",
 		Remedy: "To configure the key file again, run {run}.",
 		Run:    "docker plugin disable -f isthmus; docker plugin set isthmus KEY_FILE=/etc/isthmus.key; docker plugin enable isthmus", On: Here,
-		More: "Until then, isthmus does not notice a new key in the file. The `KEY_FILE` setting survives [upgrades](operating.md#upgrading). " +
+		More: "Until then, isthmus does not notice a new key in the file. The `KEY_FILE` setting survives [upgrades](upgrade.md). " +
 			"A plugin that was created from the archive of an earlier release supports only `key.source`.",
 	})
 	KeyReadable = declare(Kind{
@@ -231,7 +231,7 @@ var (
 		Cause:  "Other users on this host could read the cluster key and join the cluster: {subject} has mode {seen}.",
 		Remedy: "Run {run}.",
 		Run:    "chmod 0600 {subject}", On: Here,
-		More: "If someone may have read the key, [replace it](encryption.md#new-keys) on all hosts.",
+		More: "If someone may have read the key, [replace it](encryption.md#rotating-keys) on all hosts.",
 	})
 	ScopeGlobal = declare(Kind{
 		Code: "scope-global", Level: Warning,
@@ -258,7 +258,7 @@ var (
 		Code: "bgp-no-carrier", Level: Fault, CausedBy: []Code{LinkDown},
 		Cause:  "The BGP session with {subject} is down: interface {link} has no carrier, is disabled or does not exist.",
 		Remedy: "Check the cable and the router's port, and make sure that interface {link} is up.",
-		More:   "Traffic uses the [other uplinks](routing.md#two-uplinks), if there are any. The session restarts when the carrier returns.",
+		More:   "Traffic uses the [other uplinks](bgp.md#two-uplinks), if there are any. The session restarts when the carrier returns.",
 	})
 	BGPStrained = declare(Kind{
 		Code: "bgp-strained", Level: Fault,
@@ -311,7 +311,7 @@ var (
 		Code: "network-refused", Level: Warning,
 		Cause:  "Network {subject} cannot be created on this host: the host is behind NAT, and the network is not encrypted.",
 		Remedy: "Only if this host needs the network, recreate {subject} with -o encrypt=wireguard.",
-		More:   "See [hosts behind NAT](encryption.md#behind-a-router).",
+		More:   "See [hosts behind NAT](encryption.md#hosts-behind-nat).",
 	})
 	NetworkFails = declare(Kind{
 		Code: "network-fails", Level: Warning, CausedBy: []Code{VotersAway, RegistryAway, DiskFull, DiskReadOnly},

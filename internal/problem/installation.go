@@ -14,6 +14,6 @@ var (
 		Code: "file-outside", Level: Warning,
 		Cause:  "The managed plugin cannot read {subject}: a symbolic link points to {seen}, which is outside /etc.",
 		Remedy: "Move the file into /etc and restart the plugin, or clear the setting and use {mount}.source instead.",
-		More:   "isthmus continues with [its stored copy](settings.md#files-with-secrets) of the secret. If it has no copy, it rejects the setting.",
+		More:   "isthmus continues with [its stored copy](settings.md#secret-files) of the secret. If it has no copy, it rejects the setting.",
 	})
 )

@@ -7,7 +7,7 @@ var (
 		Cause:  "Local containers are fenced off from other hosts: {seen}.",
 		Remedy: "If this persists for a minute, run {run} to check whether this host can reach the other hosts.",
 		Run:    "isthmus members", On: Here,
-		More: "The host was [removed](operating.md#removing-hosts), or it was [cloned or restored](operating.md#restored-and-cloned-machines). " +
+		More: "The host was [removed](cluster.md#removing-hosts), or it was [cloned or restored](cluster.md#restored-and-cloned-machines). " +
 			"Running containers recover without a restart once the cluster confirms their addresses.",
 	})
 	HostRemoved = declare(Kind{
@@ -15,7 +15,7 @@ var (
 		Cause:  "Containers on {hosts} {become}: that host was removed from the cluster.",
 		Remedy: "Run {run} on {hosts} to make it rejoin as a new host.",
 		Run:    "isthmus reset", On: There,
-		More: "On a LAN network, the other hosts cannot block the containers of a removed host. See [removing hosts](operating.md#removing-hosts).",
+		More: "On a LAN network, the other hosts cannot block the containers of a removed host. See [removing hosts](cluster.md#removing-hosts).",
 	})
 	HostUnconfirmed = declare(Kind{
 		Code: "host-unconfirmed", Level: Warning, CausedBy: []Code{HostSilent},
@@ -51,27 +51,27 @@ var (
 		Code: "no-relay", Level: Fault, CausedBy: []Code{Alone},
 		Cause:  "Local containers cannot reach containers on {hosts}: both hosts are behind NAT, and no relay is available.",
 		Remedy: "Add a host to the cluster that both hosts can connect to.",
-		More:   "That host [relays the encrypted packets](encryption.md#behind-a-router), but cannot read them.",
+		More:   "That host [relays the encrypted packets](encryption.md#hosts-behind-nat), but cannot read them.",
 	})
 	NotEncrypted = declare(Kind{
 		Code: "not-encrypted", Level: Fault,
 		Cause:  "Local containers cannot reach other hosts: this host is behind NAT, and the network is not encrypted.",
 		Remedy: "Only if its containers can be stopped, recreate the network on all hosts with -o encrypt=wireguard.",
 		Harm:   "The containers on that network must be stopped.",
-		More:   "Only encrypted tunnels [work through NAT](encryption.md#behind-a-router).",
+		More:   "Only encrypted tunnels [work through NAT](encryption.md#hosts-behind-nat).",
 	})
 	NetworkUnagreed = declare(Kind{
 		Code: "network-unagreed", Level: Warning, CausedBy: []Code{VotersAway, RegistryAway},
 		Cause:  "The network works locally, but this host could not register it with the cluster: {seen}.",
 		Remedy: "If this persists although {run} shows all voters as alive, recreate the network with the same subnets and options as on the other hosts.",
 		Run:    "isthmus members", On: Here,
-		More: "Hosts [must agree](settings.md#what-hosts-must-agree-about) on the subnets and options of a network.",
+		More: "Hosts [must agree](settings.md#options-that-must-match-on-all-hosts) on the subnets and options of a network.",
 	})
 	ModeUnknown = declare(Kind{
 		Code: "mode-unknown", Level: Fault,
 		Cause:  "The network is left unchanged: its mode, {subject}, requires a later release of isthmus.",
 		Remedy: "Upgrade isthmus on this host.",
-		More:   "See [upgrading](operating.md#upgrading).",
+		More:   "See [upgrading](upgrade.md).",
 	})
 	KernelRefuses = declare(Kind{
 		Code: "kernel-refuses", Level: Fault, CausedBy: []Code{LinkDown},
@@ -89,7 +89,7 @@ var (
 		Remedy: "Run {run} on this host, and again at every boot. Networks adjust their MTU within seconds.",
 		Run:    "ip link set {link} mtu {subject}", On: Here,
 		More: "In the meantime, overlay networks use a lower MTU, but the hosts' own traffic does not. It is enough to change one end of the path. " +
-			"Alternatively, configure the switch or router to support the MTU of the interfaces. See [path MTU](operating.md#the-paths-mtu).",
+			"Alternatively, configure the switch or router to support the MTU of the interfaces. See [path MTU](underlay.md#mtu).",
 	})
 	PathSmall = declare(Kind{
 		Code: "path-small", Level: Warning, CausedBy: []Code{HostSilent},
@@ -97,7 +97,7 @@ var (
 		Remedy: "Configure the switches, routers and tunnels on the path for an MTU of {links}.",
 		More: "This problem is reported instead of `path-narrow` when lowering the MTU of an interface is not an option. " +
 			"Either the MTU would fall below 1280, which removes the interface's IPv6 addresses, or the host's address is not on the outgoing interface. " +
-			"See [path MTU](operating.md#the-paths-mtu).",
+			"See [path MTU](underlay.md#mtu).",
 	})
 	MTUFixed = declare(Kind{
 		Code: "mtu-fixed", Level: Fault, CausedBy: []Code{HostSilent},
@@ -105,14 +105,14 @@ var (
 		Remedy: "Raise that MTU to {needs}. Only if that is impossible, recreate the network on all hosts with -o mtu={fits}.",
 		Harm:   "The containers on that network must be stopped.",
 		More: "Lowering the MTU of an interface does not help in this case. " +
-			"A network without `-o mtu` [follows the path MTU](operating.md#the-paths-mtu) automatically.",
+			"A network without `-o mtu` [follows the path MTU](underlay.md#mtu) automatically.",
 	})
 	MTUIPv6 = declare(Kind{
 		Code: "mtu-ipv6", Level: Fault, CausedBy: []Code{HostSilent},
 		Cause:  "Large packets are dropped: IPv6 requires an MTU of {needs} between hosts, but {way} supports only {carries}.",
 		Remedy: "Raise that MTU to {needs}. Only if that is impossible, recreate the network on all hosts without IPv6.",
 		Harm:   "The containers on that network must be stopped.",
-		More:   "Lowering the MTU of an interface does not help in this case, because IPv6 requires [an MTU of at least 1280](operating.md#the-paths-mtu) inside containers.",
+		More:   "Lowering the MTU of an interface does not help in this case, because IPv6 requires [an MTU of at least 1280](underlay.md#mtu) inside containers.",
 	})
 )
 
@@ -200,7 +200,7 @@ var (
 		Cause:  "Container {container} is fenced and has no connectivity: {holder} currently holds the lease for its address {address}.",
 		Remedy: "Run {run} to give the container a new address.",
 		Run:    "docker restart {container}", On: Here,
-		More: "This host lost the lease, for example because the host was [removed or restored](operating.md#restored-and-cloned-machines)." + containerIDNote,
+		More: "This host lost the lease, for example because the host was [removed or restored](cluster.md#restored-and-cloned-machines)." + containerIDNote,
 	})
 	ContainerIgnored = declare(Kind{
 		Code: "container-ignored", Level: Warning,
@@ -269,7 +269,7 @@ var (
 		Remedy: "Check {run}. Recreate the interface, or restore its name if it was renamed.",
 		Run:    "ip -br link", On: Here,
 		More: "Containers get their interfaces back when the parent interface returns. " +
-			"If interface names differ between hosts, use `-o parent.HOST=` to set [the parent](lan.md#parents) for each host.",
+			"If interface names differ between hosts, use `-o parent.HOST=` to set [the parent](lan.md#parent-interfaces) for each host.",
 	})
 	ParentDown = declare(Kind{
 		Code: "parent-down", Level: Fault, CausedBy: []Code{LinkDown},
@@ -307,7 +307,7 @@ var (
 		Cause:  "Containers cannot join this network on this host: {seen}.",
 		Remedy: "Undo the change to interface {link}. Only if the change must stay, recreate the network as the error message suggests.",
 		Harm:   "The network's containers on this host must be stopped.",
-		More: "The [parent interface](lan.md#parents) has changed since the network was created, and is no longer usable. " +
+		More: "The [parent interface](lan.md#parent-interfaces) has changed since the network was created, and is no longer usable. " +
 			"For example, it was added to a bridge.",
 	})
 	VTEPsUnresolved = declare(Kind{

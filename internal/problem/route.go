@@ -8,7 +8,7 @@ var (
 		Remedy: "Put the hosts in the same subnet and allow ICMP between them. Only if that is impossible, recreate the network with {options}.",
 		Harm:   "The containers on that network must be stopped.",
 		More: "The network between the hosts must deliver packets that have container addresses. In a cloud, disable the source/destination check. " +
-			"A host that is reached through a router needs [BGP](routing.md#bgp) or a fallback tunnel.",
+			"A host that is reached through a router needs [BGP](bgp.md) or a fallback tunnel.",
 	})
 	FallbackFails = declare(Kind{
 		Code: "fallback-fails", Level: Fault, CausedBy: []Code{HostSilent, HostAddressless, HostSameAddress, HostOtherFamily, MTUIPv6},
@@ -27,13 +27,13 @@ var (
 		Code: "gateway-off", Level: Warning, CausedBy: []Code{HostSilent, HostFiltered},
 		Cause:  "Gateway host {hosts} is not responding, and {standin} has taken over the network's outbound traffic.",
 		Remedy: "Start {hosts}.",
-		More:   "The configured gateway takes over again as soon as it responds. See [overlay gateways](routing.md#gateways-of-an-overlay).",
+		More:   "The configured gateway takes over again as soon as it responds. See [overlay gateways](gateways.md#gateways-of-an-overlay).",
 	})
 	GatewayAbsent = declare(Kind{
 		Code: "gateway-absent", Level: Warning, CausedBy: []Code{HostOff, PluginOff, HostFiltered, GossipSilent, HostCut},
 		Cause:  "Gateway host {hosts} does not have this network, and {standin} has taken over the network's outbound traffic.",
 		Remedy: "Start {hosts}, and create the network on it.",
-		More:   "The gateway host is the one named in [`gateway=host:NAME`](routing.md#gateways-of-an-overlay).",
+		More:   "The gateway host is the one named in [`gateway=host:NAME`](gateways.md#gateways-of-an-overlay).",
 	})
 	SubnetHidden = declare(Kind{
 		Code: "subnet-hidden", Level: Warning,
@@ -83,7 +83,7 @@ var (
 		Code: "route-to-unrouted", Level: Warning,
 		Cause:  "The route_to option has no effect: the network with subnet {address} is not routed by the hosts.",
 		Remedy: "Recreate that network with -o gateway=distributed, or in mode host-gw or routed.",
-		More:   "`route_to` requires that both networks are [routed by the hosts](routing.md#from-one-network-to-another).",
+		More:   "`route_to` requires that both networks are [routed by the hosts](routing.md#routing-between-networks).",
 	})
 	RouteToAbsent = declare(Kind{
 		Code: "route-to-absent", Level: Fault,
@@ -95,7 +95,7 @@ var (
 		Cause:  "Local containers get no replies over IPv6: IPv6 forwarding is disabled on interface {link}.",
 		Remedy: "Run {run}, and add the same values to /etc/sysctl.d to make them permanent.",
 		Run:    "sysctl -w {settings}", On: Here,
-		More: "On Linux 6.17 and later, isthmus enables forwarding itself if you set [`FORWARD=on`](routing.md#forwarding). " +
+		More: "On Linux 6.17 and later, isthmus enables forwarding itself if you set [`FORWARD=on`](routing.md#ip-forwarding). " +
 			"Earlier kernels can enable IPv6 forwarding only for all interfaces at once. " +
 			"On those kernels, the command also preserves the routes learned from router advertisements.",
 	})
@@ -104,13 +104,13 @@ var (
 		Cause:  "Some packets do not reach local containers: the reverse-path filter on {link} drops packets whose return route uses a different interface.",
 		Remedy: "Run {run}, and add the same values to /etc/sysctl.d to make them permanent.",
 		Run:    "sysctl -w {settings}", On: Here,
-		More: "If you set [`FORWARD=on`](routing.md#forwarding), isthmus configures the interface's reverse-path filter itself.",
+		More: "If you set [`FORWARD=on`](routing.md#ip-forwarding), isthmus configures the interface's reverse-path filter itself.",
 	})
 	BlocksWithoutIPv6 = declare(Kind{
 		Code: "blocks-without-ipv6", Level: Fault, CausedBy: []Code{Forward6Off},
 		Cause:  "No IPv6 routes are announced to router {subject}: the interface {link} does not forward IPv6 or has no suitable address.",
 		Remedy: "Set FORWARD=on. For a multihop router, also give the interface a global IPv6 address.",
-		More:   "You can enable forwarding with [a sysctl](routing.md#forwarding) instead of the setting.",
+		More:   "You can enable forwarding with [a sysctl](routing.md#ip-forwarding) instead of the setting.",
 	})
 	BlocksWithoutIPv4 = declare(Kind{
 		Code: "blocks-without-ipv4", Level: Fault,
@@ -142,7 +142,7 @@ var (
 		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
 		Run:    listFirewallDrops, On: Both,
 		More: "The other host is running, because a third host can reach it. " +
-			"All [required ports](routing.md#ports-and-protocols-between-hosts) must be open.",
+			"All [required ports](firewall.md#ports-and-protocols) must be open.",
 	})
 	TunnelCut = declare(Kind{
 		Code: "tunnel-cut", Level: Fault, Event: "path", CausedBy: []Code{HostSilent, FirewalldDrops},
@@ -167,7 +167,7 @@ var (
 		Cause:  "Connections to containers on {hosts} are slow because of packet loss.",
 		Remedy: "Run {run} on both ends. Errors indicate a bad cable or port, and drops indicate a saturated link.",
 		Run:    "ip -s link show dev {link}", On: Both,
-		More: "See [how paths are measured](operating.md#paths-between-hosts).",
+		More: "See [how paths are measured](underlay.md#path-monitoring).",
 	})
 	Offload = declare(Kind{
 		Code: "nic-offload", Level: Fault, Event: "path", CausedBy: []Code{HostSilent},

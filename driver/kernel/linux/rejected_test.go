@@ -148,11 +148,11 @@ func TestLinuxDockerUser(t *testing.T) {
 	}
 }
 
-// The commands in docs/routing.md for engines without DOCKER-USER block the intended clients, but not containers on
+// The commands in docs/firewall.md for engines without DOCKER-USER block the intended clients, but not containers on
 // other hosts.
 func TestLinuxOwnTable(t *testing.T) {
 	t.Parallel()
-	page, err := os.ReadFile("../../../docs/routing.md")
+	page, err := os.ReadFile("../../../docs/firewall.md")
 	if err != nil {
 		t.Fatal(err)
 	}
