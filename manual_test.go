@@ -1,6 +1,7 @@
 package isthmus
 
 import (
+	"go/ast"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -93,6 +94,53 @@ func TestPageReferences(t *testing.T) {
 		for _, page := range reference.FindAllString(string(text), -1) {
 			if pages[page] == "" {
 				t.Errorf("%s refers to %s, which does not exist", path, page)
+			}
+		}
+	}
+}
+
+// TestQuotedMessages checks that the program contains the messages that the troubleshooting page quotes.
+func TestQuotedMessages(t *testing.T) {
+	var program strings.Builder
+	files, _ := sources(t)
+	for path, f := range files {
+		if strings.HasSuffix(path, "_test.go") {
+			continue
+		}
+		ast.Inspect(f, func(n ast.Node) bool {
+			if literal, ok := n.(*ast.BasicLit); ok {
+				program.WriteString(literal.Value)
+			}
+			return true
+		})
+	}
+	code, quotes := regexp.MustCompile("`([^`]+)`"), 0
+	for _, table := range strings.Split(markdownFiles(t)["docs/troubleshooting.md"], "\n| Message |")[1:] {
+		table, _, _ = strings.Cut(table, "\n\n")
+		for row := range strings.Lines(table) {
+			message, _, _ := strings.Cut(row, " | ")
+			for _, m := range code.FindAllStringSubmatch(message, -1) {
+				quotes++
+				for part := range strings.SplitSeq(m[1], " … ") {
+					if !strings.Contains(program.String(), part) {
+						t.Errorf("the page quotes %q, but no message contains it", part)
+					}
+				}
+			}
+		}
+	}
+	if quotes == 0 {
+		t.Fatal("found no quoted messages")
+	}
+}
+
+// TestSourceReferences checks that the Go files that the documentation mentions by path exist.
+func TestSourceReferences(t *testing.T) {
+	reference := regexp.MustCompile("`((?:cmd|driver|e2e|gossip|internal|ipam|plugin)/[\\w/]+\\.go)`")
+	for path, text := range markdownFiles(t) {
+		for _, m := range reference.FindAllStringSubmatch(text, -1) {
+			if _, err := os.Stat(m[1]); err != nil {
+				t.Errorf("%s: %v", path, err)
 			}
 		}
 	}
