@@ -13,8 +13,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// BenchmarkPlanDiff is one pass without the kernel: one network with 10,000
-// remote endpoints, in place already (still) or all new (fresh).
+// BenchmarkPlanDiff measures one reconcile without the kernel, for one network with 10,000 remote endpoints. Their
+// entries are either already installed (still) or all new (fresh).
 func BenchmarkPlanDiff(b *testing.B) {
 	in, v := large(1, 10_000)
 	want := plan.Make(in, v).State
@@ -31,9 +31,9 @@ func BenchmarkPlanDiff(b *testing.B) {
 	}
 }
 
-// BenchmarkNews is a pass without the kernel over 100 networks with 100,000 remote endpoints: whole, as an audit is, and after
-// one endpoint came or went.
-func BenchmarkNews(b *testing.B) {
+// BenchmarkIncrementalPlan measures a reconcile without the kernel, for 100 networks with 100,000 remote endpoints. It
+// compares a full resync with an update after one endpoint was added or removed.
+func BenchmarkIncrementalPlan(b *testing.B) {
 	for _, kind := range []string{"audit", "endpoint"} {
 		b.Run(kind, func(b *testing.B) {
 			in, v := large(100, 1000)
@@ -53,7 +53,7 @@ func BenchmarkNews(b *testing.B) {
 	}
 }
 
-// BenchmarkPlan100Networks is a plan of 100 networks and 10,000 records.
+// BenchmarkPlan100Networks measures planning 100 networks with 10,000 records in total.
 func BenchmarkPlan100Networks(b *testing.B) {
 	in, v := large(100, 100)
 	b.ReportAllocs()
@@ -62,8 +62,8 @@ func BenchmarkPlan100Networks(b *testing.B) {
 	}
 }
 
-// BenchmarkPlanRouted is a plan of two host-gw networks over 1,000 hosts, with a block of
-// each in both: what a host does every second to know whom to ask.
+// BenchmarkPlanRouted measures planning two host-gw networks with 1,000 hosts, each of which has a block in both. A
+// host computes this plan every second to determine which hosts to ping.
 func BenchmarkPlanRouted(b *testing.B) {
 	in, v := routedOver(1000)
 	b.ReportAllocs()
@@ -74,8 +74,8 @@ func BenchmarkPlanRouted(b *testing.B) {
 	}
 }
 
-// large makes networks with records of remote endpoints on 20 hosts in each,
-// and 10 endpoints of this host.
+// large returns the input for the given number of networks. Each has remote endpoints on 20 hosts, and 10 local
+// endpoints.
 func large(networks, records int) (*intent.Intent, plan.World) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}
 	v := plan.World{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}

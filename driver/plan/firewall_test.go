@@ -40,10 +40,11 @@ func TestPlanEgress(t *testing.T) {
 	registry := &cluster.Registry{Networks: map[uint32]cluster.Network{
 		1: {ID: 1, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}},
 		3: {ID: 3, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.3.0.0/16")}, {Space: "other", Prefix: netip.MustParsePrefix("10.1.0.0/16")}}, Def: cluster.Definition{Mode: "routed"}},
-		// In a subnet with the machines of a LAN, which are of the world; and in one of its own.
+		// Network 4 shares its subnet with the machines of a LAN, so it counts as external. Network 5 has its own
+		// subnet.
 		4: {ID: 4, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("192.0.2.0/24")}}, Def: cluster.Definition{Mode: "macvlan"}},
 		5: {ID: 5, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.5.0.0/16")}}, Def: cluster.Definition{Mode: "ipvlan", Submode: "l3"}},
-		// No host leads there: that is the site's own subnet, as far as containers know.
+		// No host routes to network 6, so containers treat its subnet as external.
 		6: {ID: 6, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.6.0.0/16")}}, Def: cluster.Definition{Mode: "vxlan", Gateway: "docker"}},
 	}}
 	links := []kernel.Device{
@@ -71,7 +72,7 @@ uplink dev eth0 ipv6
 	if got := planned(state); got != want {
 		t.Errorf("got\n%swant\n%s", got, want)
 	}
-	// A link by which the host is in a LAN is no way through it.
+	// A host_access interface is not a gateway, so the forward rules must not match it.
 	shim := kernel.Link{Name: "is-h12345678", Kind: kernel.Macvlan, Parent: "eth0"}
 	state = kernel.State{shim.Key(): shim}
 	plan.World{Cluster: plan.Cluster{Registry: registry}, Links: links}.PlanEgress(here, nil, state)
@@ -100,7 +101,7 @@ func TestUplinks(t *testing.T) {
 	links := []kernel.Device{
 		{Name: "bond0", Kind: "bond", Up: true, Addrs: some},
 		{Name: "br-1234567890ab", Kind: kernel.Bridge, Up: true, Addrs: prefixes("172.18.0.1/16")},
-		{Name: "br-fresh", Kind: kernel.Bridge, Addrs: prefixes("172.19.0.1/16")}, // an engine brings it up last
+		{Name: "br-fresh", Kind: kernel.Bridge, Addrs: prefixes("172.19.0.1/16")}, // container engines bring a bridge up last
 		{Name: "br0", Kind: kernel.Bridge, Up: true, Addrs: some},
 		{Name: "br1", Kind: kernel.Bridge, Up: true, Addrs: prefixes("198.51.100.1/24")},
 		{Name: "docker0", Kind: kernel.Bridge, Up: true, Addrs: prefixes("172.17.0.1/16")},
@@ -130,7 +131,7 @@ func TestUplinks(t *testing.T) {
 	}
 }
 
-// TestFirewallPackets: the packets that the host's firewall must let pass, by kind of network.
+// TestFirewallPackets checks, for each kind of network, the packets that the host's firewall must accept.
 func TestFirewallPackets(t *testing.T) {
 	const hosts = "self host1 vtep 192.0.2.1 mtu 1500\nhost host2 vtep 192.0.2.2 mtu 1500\n"
 	const tunnels = " eth0>:8475"

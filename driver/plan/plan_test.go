@@ -24,8 +24,8 @@ import (
 
 var update = flag.Bool("update", false, "write what Plan says into testdata")
 
-// TestPlan runs the scenario files. Each has a cluster in the language of parseScenario, and the
-// plan that it leads to.
+// TestPlan runs the scenario files in testdata. Each describes a cluster in the format of parseScenario, and contains
+// the expected plan.
 func TestPlan(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txtar")
 	if err != nil || len(files) == 0 {
@@ -56,11 +56,13 @@ func TestPlan(t *testing.T) {
 	}
 }
 
-// TestPlanProperties: whatever the records say, no own address or MAC is ever
-// programmed as remote, each address has one neighbour whose MAC leads to the
-// host that the neighbour came from, nothing leads to a host that is not admitted,
-// no address to a host while another leases it, and the order of streams does
-// not matter.
+// TestPlanProperties checks these invariants for arbitrary records:
+//
+//   - No local address or MAC is ever programmed as remote.
+//   - Each address has one neighbor entry, whose MAC leads to the host that published it.
+//   - No entry leads to a host that is not admitted.
+//   - No address leads to one host while another host leases it.
+//   - The order of the streams does not affect the plan.
 func TestPlanProperties(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		ip := rapid.Custom(func(t *rapid.T) netip.Addr {
@@ -159,7 +161,7 @@ func TestPlanProperties(t *testing.T) {
 	})
 }
 
-// soleClaim reports whether the neighbour can stem from one record only.
+// soleClaim reports whether only one record could have produced the neighbor entry.
 func soleClaim(v plan.World, vtep netip.Addr, o kernel.Neighbour) bool {
 	n := 0
 	for _, s := range v.Streams {
@@ -172,7 +174,7 @@ func soleClaim(v plan.World, vtep netip.Addr, o kernel.Neighbour) bool {
 	return n == 1
 }
 
-// What a network of a later release's mode has in the kernel stays.
+// TestUnknownModeIsLeftAlone checks that the kernel objects of a network with a mode from a later release are kept.
 func TestUnknownModeIsLeftAlone(t *testing.T) {
 	in, input := parseScenario(t, `
 self host1 vtep 192.0.2.1 mtu 1500
@@ -192,8 +194,8 @@ network app pool 10.2.0.0/16 id 2 vni 4098`)
 	}
 }
 
-// TestLANMismatch: the ledger does not know what macvlan and ipvlan have by default, so that it
-// refuses less than the driver does.
+// TestLANMismatch checks that the driver rejects more mismatches than the ledger, which does not know the defaults of
+// macvlan and ipvlan.
 func TestLANMismatch(t *testing.T) {
 	for _, c := range []struct {
 		have, asked cluster.Definition
@@ -218,7 +220,7 @@ func TestLANMismatch(t *testing.T) {
 	}
 }
 
-// TestGatewayStatus: the gateway of a network, as isthmus networks shows it.
+// TestGatewayStatus checks how isthmus networks displays a network's gateway.
 func TestGatewayStatus(t *testing.T) {
 	v := plan.Cluster{Members: []cluster.Member{{ID: "one", Info: cluster.HostInfo{Name: "host1"}}, {ID: "two", Info: cluster.HostInfo{Name: "host2"}}}}
 	for _, c := range []struct {
@@ -231,7 +233,7 @@ func TestGatewayStatus(t *testing.T) {
 		{"distributed", "distributed", "", "distributed"},
 		{"host:host2", "host:host2", "two", "host:host2"},
 		{"host:host2", "host:host2", "one", "host:host2, now host1"},
-		{"host:host2", "host:host2", "", "host:host2"}, // nobody holds the network
+		{"host:host2", "host:host2", "", "host:host2"}, // no host has the network
 	} {
 		s := &plan.Segment{Merged: intent.Merged{Network: intent.Network{Def: cluster.Definition{Gateway: c.gateway}, Options: intent.Options{Gateway: c.option}}}, GatewayHost: c.router}
 		if got := s.GatewayText(v); got != c.want {
@@ -240,8 +242,8 @@ func TestGatewayStatus(t *testing.T) {
 	}
 }
 
-// TestGatewayAndNamesake: the gateway stays where it is when another host takes its name.
-func TestGatewayAndNamesake(t *testing.T) {
+// TestGatewayWithDuplicateName checks that the gateway does not move when another host takes the same name.
+func TestGatewayWithDuplicateName(t *testing.T) {
 	archive, err := txtar.ParseFile("testdata/gateway-elsewhere.txtar")
 	if err != nil {
 		t.Fatal(err)
@@ -255,7 +257,7 @@ func TestGatewayAndNamesake(t *testing.T) {
 	}
 }
 
-// An encrypted overlay has a fast path unless another network of the host has its addresses.
+// TestFastLinksEncrypted checks that an encrypted overlay uses the fast path unless it overlaps another local network.
 func TestFastLinksEncrypted(t *testing.T) {
 	segment := func(space, subnet, encrypt string) *plan.Segment {
 		pool := cluster.PoolKey{Space: space, Prefix: netip.MustParsePrefix(subnet)}

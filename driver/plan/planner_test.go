@@ -17,7 +17,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// changing is a host among three others, with networks of several kinds. No change touches what an earlier world has.
+// changing simulates a host with three peers and networks of several kinds. Changes never modify data that an earlier
+// Input refers to.
 type changing struct {
 	in *intent.Intent
 	w  World
@@ -82,7 +83,7 @@ func endpointOf(network uint32, host, number int) cluster.Record {
 	}
 }
 
-// hostIn is the record of a host itself, which has an address where it routes.
+// hostIn returns a host's own record, which has an address if the network is routed.
 func hostIn(network uint32, host int) cluster.Record {
 	r := cluster.Record{Network: network}
 	if e := endpointOf(network, host, 7); intent.KindOf(someKinds[network-1].Def.Mode) == intent.Routed {
@@ -102,7 +103,8 @@ func toggle[K comparable, V any](m map[K]V, key K, val V) map[K]V {
 	return out
 }
 
-// changes are all kinds of news, of a network and a host. Most are undone when they come again.
+// changes returns every kind of input change for a network and a host. Most changes undo themselves when applied a
+// second time.
 func (c *changing) changes(network uint32, h, number int) map[string]func() {
 	input, host, id := &c.w, otherHosts[h], fmt.Sprint(network)
 	r := *input.Registry
@@ -172,9 +174,10 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 	}
 }
 
-// After any changes, what a Planner leaves to the kernel and what it says make the plan that Make does.
-func TestPlannerIsMake(t *testing.T) {
-	rested := 0
+// TestPlannerMatchesMake checks that, after any sequence of changes, a Planner's plan plus the entries that it omitted
+// equals the plan from Make.
+func TestPlannerMatchesMake(t *testing.T) {
+	cached := 0
 	rapid.Check(t, func(t *rapid.T) {
 		c, p := newChanging(), Planner{}
 		var last Plan
@@ -185,7 +188,7 @@ func TestPlannerIsMake(t *testing.T) {
 			for key, o := range last.State {
 				if key.IsEntry() && got.Resting[key.Dev] {
 					got.State[key] = o
-					rested++
+					cached++
 				}
 			}
 			for at, mac := range last.Owners {
@@ -193,7 +196,7 @@ func TestPlannerIsMake(t *testing.T) {
 					got.Owners[at] = mac
 				}
 			}
-			for _, p := range []*Plan{&got, &want} { // what is in no order, or of no use afterwards
+			for _, p := range []*Plan{&got, &want} { // normalize fields that are unordered or unused after planning
 				p.Resting = nil
 				for _, s := range p.Segments {
 					s.earlier = nil
@@ -208,18 +211,18 @@ func TestPlannerIsMake(t *testing.T) {
 			last = got
 		}
 	})
-	if rested == 0 {
+	if cached == 0 {
 		t.Error("nothing ever rested")
 	}
 }
 
-// News wake the networks that they are about.
-func TestNewsWakeTheirNetworks(t *testing.T) {
+// TestChangesInvalidateTheirNetworks checks that each change causes only the affected networks to be planned again.
+func TestChangesInvalidateTheirNetworks(t *testing.T) {
 	for change, want := range map[string]string{
 		"nothing": "", "index": "", "endpoint": "4 5", "holders": "4 5", "container": "4 5", "claim": "5", "direct path": "5 6 7 8", "host fails": "1 2 3 4 5 6 7 8",
 	} {
 		c, p := newChanging(), Planner{}
-		for h := range otherHosts { // a network with a problem does not rest
+		for h := range otherHosts { // a network with a problem is not cached
 			c.changes(4, h, 3)["direct path"]()
 		}
 		p.Make(c.in, c.w)
@@ -241,7 +244,7 @@ func TestNewsWakeTheirNetworks(t *testing.T) {
 	}
 }
 
-// Two hosts come to the same preshared key, also if one is of an earlier release.
+// TestPairSecret checks that two hosts derive the same preshared key, even if one runs an earlier release.
 func TestPairSecret(t *testing.T) {
 	const want = "QKqIdqFYq35w6EP+m4n+e0qOOt7bnnazkyUvcYLoBTI="
 	for _, pair := range [][2]cluster.HostID{{"a", "b"}, {"b", "a"}} {

@@ -28,7 +28,7 @@ func section(a *txtar.Archive, name string) string {
 	return ""
 }
 
-// parseScenario reads the lines of a scenario:
+// parseScenario parses a scenario, which consists of lines such as these:
 //
 //	self host1 vtep 192.0.2.1 mtu 1500
 //	host host2 vtep 192.0.2.2 mtu 1500 state failed
@@ -40,7 +40,7 @@ func section(a *txtar.Archive, name string) string {
 //	claim 5 pool 10.1.0.0/16 block 10.1.0.0/29
 //	orphan eth0 sandbox /s/x below is-p0123456789 master is-b4097 ip 10.1.0.9/16 mac 02:00:00:00:01:09 lease 5
 //
-// for networks in a LAN
+// For LAN networks:
 //
 //	network lan pool 10.1.0.0/16 id 1 mode macvlan submode private flag private vlan 50 parent eth0.50 gateway 10.1.0.1
 //	    source MAC bcqueue 2000 access on host 10.1.0.9 internal yes tag 802.1ad
@@ -49,11 +49,11 @@ func section(a *txtar.Archive, name string) string {
 //	child eth0 of eth0 kind macvlan mode bridge flag bridge sandbox /s/web ours yes
 //	orphan eth0 sandbox /s/x kind ipvlan below eth0 link is-e0123456789 ip 10.1.0.9/16
 //
-// for a VXLAN that others are in
+// For a VXLAN with external VTEPs:
 //
 //	network shared pool 10.1.0.0/16 id 1 mode macvlan parent is-m100 segment 100 port 4789 group 239.1.2.3 below eth1 other 192.0.2.9
 //
-// for networks that this host routes
+// For networks that this host routes for:
 //
 //	network gw pool 10.1.0.0/16 id 1 mode host-gw fallback vxlan vni 4097 gateway 10.1.0.1 host 10.1.0.2 nat off bgp on
 //	network app pool 10.3.0.0/16 id 2 vni 4098 attach bridge router host:host2 gateway 10.3.0.1 host 10.3.0.2 route_to 10.1.0.0/16
@@ -62,12 +62,12 @@ func section(a *txtar.Archive, name string) string {
 //	path host2 via 192.0.2.2 dev eth0 native yes routed yes why REASON for ipv6
 //	otherroute 10.1.9.0/24 via 192.0.2.9 dev eth0
 //
-// for encrypted networks, which say encrypt wireguard
+// For encrypted networks, whose network line has "encrypt wireguard":
 //
 //	wireguard host1
 //	wireguard host2 port 8476
 //
-// and what the cluster agreed, as of an index:
+// For the cluster state at a given Raft index:
 //
 //	registry 100
 //	registered host2 vtep 192.0.2.2 session 9 tombstone yes

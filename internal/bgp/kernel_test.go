@@ -25,22 +25,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// These tests speak with FRR and BIRD as Debian has them. Each router runs in
-// a namespace of its own and puts what it hears into the kernel's routes
-// there: what a test looks at is what packets would go by.
+// These tests peer with Debian's builds of FRR and BIRD. Each router runs in its own network namespace and installs the
+// routes that it receives in the kernel, so the tests check the routes that packets would actually follow.
 
 const password = "correct-horse-battery"
 
-// router is a daemon with its namespace and its directory.
+// router is a routing daemon with its namespace and its directory.
 type router struct {
-	*space
+	*namespace
 	dir     string
 	name    string
-	daemons [][]string // one command line each
+	daemons [][]string // the command line of each daemon
 	running []*exec.Cmd
 }
 
-// giveTo lets a user that daemons change to write into the directory.
+// giveTo makes the directory writable for the user that the daemons switch to.
 func (r *router) giveTo(t *testing.T, name string) {
 	t.Helper()
 	u, err := user.Lookup(name)
@@ -56,7 +55,7 @@ func (r *router) giveTo(t *testing.T, name string) {
 	}
 }
 
-// start runs the daemons until kill, or the end of the test.
+// start runs the daemons until kill is called or the test ends.
 func (r *router) start(t *testing.T) {
 	t.Helper()
 	for _, line := range r.daemons {
@@ -70,7 +69,7 @@ func (r *router) start(t *testing.T) {
 		r.in(t, cmd.Start)
 		log.Close()
 		r.running = append(r.running, cmd)
-		if filepath.Base(line[0]) == "zebra" { // others that do not reach it at once try again after ten seconds, and forget BFD
+		if filepath.Base(line[0]) == "zebra" { // daemons that cannot connect to zebra at once retry after ten seconds, and lose their BFD configuration
 			eventually(t, "zebra serves the other daemons", func() bool {
 				conn, err := net.Dial("unix", filepath.Join(r.dir, "zserv.api"))
 				return err == nil && conn.Close() == nil
@@ -79,7 +78,7 @@ func (r *router) start(t *testing.T) {
 	}
 }
 
-// kill ends the daemons as a crash does.
+// kill stops the daemons abruptly to simulate a crash.
 func (r *router) kill(t *testing.T) {
 	t.Helper()
 	for _, cmd := range r.running {
@@ -100,8 +99,8 @@ func (r *router) write(t *testing.T, name, text string) string {
 	return path
 }
 
-// say gives the router a command, and returns its answer.
-func (r *router) say(t *testing.T, line ...string) string {
+// command runs a command against the router and returns its output.
+func (r *router) command(t *testing.T, line ...string) string {
 	t.Helper()
 	out, err := exec.Command(line[0], line[1:]...).CombinedOutput()
 	if err != nil {
@@ -112,7 +111,7 @@ func (r *router) say(t *testing.T, line ...string) string {
 
 func newRouter(t *testing.T, name string) *router {
 	t.Helper()
-	r := &router{space: newSpace(t), dir: t.TempDir(), name: name}
+	r := &router{namespace: newNamespace(t), dir: t.TempDir(), name: name}
 	t.Cleanup(func() {
 		r.kill(t)
 		if t.Failed() {
@@ -126,7 +125,7 @@ func newRouter(t *testing.T, name string) *router {
 	return r
 }
 
-// routes returns what the router's kernel holds via the host, by prefix.
+// routes returns the routes via the host in the router's kernel, sorted by prefix.
 func (r *router) routes(t *testing.T) []string {
 	t.Helper()
 	h, err := netlink.NewHandleAt(r.ns)
@@ -172,8 +171,7 @@ func (r *router) wantRoutes(t *testing.T, want ...string) {
 	}
 }
 
-// watch collects the prefixes of routes that the router's kernel loses, until
-// the returned function is called.
+// watch records the prefixes that are deleted from the router's kernel until the returned function is called.
 func (r *router) watch(t *testing.T) (lost func() []string) {
 	t.Helper()
 	updates, done := make(chan netlink.RouteUpdate, 1024), make(chan struct{})
@@ -205,8 +203,7 @@ func (r *router) watch(t *testing.T) (lost func() []string) {
 	}
 }
 
-// frr makes a router of AS 65000 at the first address, with the host at the
-// second as its neighbour.
+// frr returns an FRR router in AS 65000 at the address at, with host as its neighbor.
 func frr(t *testing.T, at, host string) *router {
 	t.Helper()
 	r := newRouter(t, "FRR")
@@ -231,7 +228,7 @@ router bgp 65000
 	return r
 }
 
-// frrWith makes it a router of FRR with the given configuration of BGP.
+// frrWith configures the router to run FRR with the given BGP configuration.
 func (r *router) frrWith(t *testing.T, conf string, more ...string) {
 	t.Helper()
 	r.giveTo(t, "frr")
@@ -252,7 +249,7 @@ func (r *router) frrWith(t *testing.T, conf string, more ...string) {
 	}
 }
 
-// bird makes a router as frr does.
+// bird is like frr, but uses BIRD.
 func bird(t *testing.T, at, host string) *router {
 	t.Helper()
 	r := newRouter(t, "BIRD")
@@ -284,7 +281,7 @@ protocol bgp host {
 	return r
 }
 
-// hostConfig makes the host of AS 65001 with one router, as a user would.
+// hostConfig returns the configuration of a host in AS 65001 with one router, parsed from user settings.
 func hostConfig(t *testing.T, host, router string, change func(*Settings)) Config {
 	t.Helper()
 	s := Settings{
@@ -300,7 +297,7 @@ func hostConfig(t *testing.T, host, router string, change func(*Settings)) Confi
 	return c
 }
 
-// TestRouters goes through the life of a host beside each router.
+// TestRouters tests the full life cycle of a host with each kind of router.
 func TestRouters(t *testing.T) {
 	for i, kind := range []string{"FRR", "BIRD"} {
 		i++
@@ -314,14 +311,14 @@ func TestRouters(t *testing.T) {
 			} else {
 				r = bird(t, at, host)
 			}
-			join(t, "r"+kind, r.space, []string{host + "/24", host6 + "/64"}, []string{at + "/24", at6 + "/64"})
+			join(t, "r"+kind, r.namespace, []string{host + "/24", host6 + "/64"}, []string{at + "/24", at6 + "/64"})
 			r.start(t)
-			life(t, r, at, host, host6)
+			testLifeCycle(t, r, at, host, host6)
 		})
 	}
 }
 
-func life(t *testing.T, r *router, at, host, host6 string) {
+func testLifeCycle(t *testing.T, r *router, at, host, host6 string) {
 	c := hostConfig(t, host, at, func(*Settings) {})
 	blocks := []Route{
 		{prefix("10.32.0.0/24"), addr(host)}, {prefix("10.32.7.5/32"), addr(host)}, {prefix("fd32::/64"), addr(host6)},
@@ -329,7 +326,7 @@ func life(t *testing.T, r *router, at, host, host6 string) {
 	via := []string{"10.32.0.0/24 via " + host, "10.32.7.5/32 via " + host, "fd32::/64 via " + host6}
 	fallback := []Route{{prefix("0.0.0.0/0"), addr(at)}}
 
-	// Announced, signed, and heard.
+	// The router receives the announced routes over an authenticated session.
 	n := start(t, c)
 	announce(t, n, blocks...)
 	r.wantRoutes(t, via...)
@@ -339,13 +336,13 @@ func life(t *testing.T, r *router, at, host, host6 string) {
 	}
 	r.wantCommunities(t)
 
-	// One block less, one more.
+	// Withdraw one block and announce another.
 	announce(t, n, append(blocks[1:], Route{prefix("10.32.1.0/24"), addr(host)})...)
 	r.wantRoutes(t, append(via[1:], "10.32.1.0/24 via "+host)...)
 	announce(t, n, blocks...)
 	r.wantRoutes(t, via...)
 
-	// The plugin is upgraded: no route is lost for a moment.
+	// No route is lost, even briefly, while the plugin is upgraded.
 	lost := r.watch(t)
 	n.stop()
 	c.Restarting = true
@@ -360,7 +357,7 @@ func life(t *testing.T, r *router, at, host, host6 string) {
 	}
 	announce(t, n, blocks...)
 
-	// The router crashes, and comes back with nothing.
+	// The router crashes and restarts without any routes.
 	r.kill(t)
 	n.wantState(t, Connecting)
 	r.start(t)
@@ -368,13 +365,13 @@ func life(t *testing.T, r *router, at, host, host6 string) {
 	r.wantRoutes(t, via...)
 	n.wantImports(t, fallback)
 
-	// The host leaves.
+	// The host leaves the cluster.
 	n.Withdraw()
 	r.wantRoutes(t)
 	n.stop()
 }
 
-// wantCommunities looks at what the router knows of a prefix.
+// wantCommunities checks the communities that the router has for a prefix.
 func (r *router) wantCommunities(t *testing.T) {
 	t.Helper()
 	ask := []string{"vtysh", "--vty_socket", r.dir, "-c", "show bgp ipv4 unicast 10.32.0.0/24"}
@@ -383,7 +380,7 @@ func (r *router) wantCommunities(t *testing.T) {
 		ask = []string{"birdc", "-s", filepath.Join(r.dir, "bird.ctl"), "show route 10.32.0.0/24 all"}
 		want = []string{"(65001,77)", "(65001, 1, 2)"}
 	}
-	text := r.say(t, ask...)
+	text := r.command(t, ask...)
 	for _, w := range want {
 		if !strings.Contains(text, w) {
 			t.Errorf("%s says of a prefix:\n%s\nwhich lacks %s", r.name, text, w)
@@ -391,7 +388,7 @@ func (r *router) wantCommunities(t *testing.T) {
 	}
 }
 
-// TestBFD: a link that dies in silence is noticed long before the hold time.
+// TestBFD checks that a silent link failure is detected long before the hold time expires.
 func TestBFD(t *testing.T) {
 	t.Parallel()
 	const at, host = "10.79.0.1", "10.79.0.2"
@@ -403,16 +400,16 @@ router bgp 65000
  neighbor %[2]s remote-as 65001
  neighbor %[2]s bfd
 `, at, host), "bfdd")
-	join(t, "rbfd", r.space, []string{host + "/24"}, []string{at + "/24"})
+	join(t, "rbfd", r.namespace, []string{host + "/24"}, []string{at + "/24"})
 	r.start(t)
 	n := start(t, hostConfig(t, host, at, func(s *Settings) { *s = Settings{AS: s.AS, RouterID: s.RouterID, Peers: s.Peers, BFD: "on"} }))
 	announce(t, n, Route{prefix("10.32.0.0/24"), addr(host)})
 	r.wantRoutes(t, "10.32.0.0/24 via "+host)
 	eventually(t, "BFD is up", func() bool { return n.session().BFD == "up" })
 
-	// Three packets missing at 300 ms each are a dead path: within a second, as users are told.
+	// Three missed packets at 300 ms detect a failure within the one second that the documentation promises.
 	timers := regexp.MustCompile(`Remote timers:\s+Detect-multiplier: 3\s+Receive interval: 300ms\s+Transmission interval: 300ms`)
-	if text := r.say(t, "vtysh", "--vty_socket", r.dir, "-c", "show bfd peers"); !timers.MatchString(text) {
+	if text := r.command(t, "vtysh", "--vty_socket", r.dir, "-c", "show bfd peers"); !timers.MatchString(text) {
 		t.Errorf("the router says of BFD:\n%s", text)
 	}
 
@@ -439,7 +436,7 @@ router bgp 65000
 	if err := address("rbfd", []string{source + "/24"}); err != nil {
 		t.Fatal(err)
 	}
-	r.say(t, "vtysh", "--vty_socket", r.dir, "-c", "configure terminal", "-c", "router bgp 65000",
+	r.command(t, "vtysh", "--vty_socket", r.dir, "-c", "configure terminal", "-c", "router bgp 65000",
 		"-c", "no neighbor "+host, "-c", "neighbor "+source+" remote-as 65001", "-c", "neighbor "+source+" bfd")
 	n = start(t, hostConfig(t, host, at, func(s *Settings) {
 		*s = Settings{AS: s.AS, RouterID: s.RouterID, Peers: s.Peers + " source=" + source, BFD: "on"}
@@ -448,12 +445,12 @@ router bgp 65000
 	eventually(t, "BFD is up with source=", func() bool { return n.session().BFD == "up" })
 }
 
-// TestUnnumbered: the router is whoever is found on an interface, and IPv4
-// prefixes are behind IPv6 addresses.
+// TestUnnumbered checks a session with a router that is discovered on an interface, in which IPv4 prefixes have IPv6
+// next hops.
 func TestUnnumbered(t *testing.T) {
 	t.Parallel()
 	r := newRouter(t, "FRR")
-	join(t, "rlink", r.space, []string{"fd80::2/64"}, []string{"fd80::1/64"})
+	join(t, "rlink", r.namespace, []string{"fd80::2/64"}, []string{"fd80::1/64"})
 	r.frrWith(t, fmt.Sprintf(`
 router bgp 65000
  bgp router-id 10.80.0.1
@@ -487,12 +484,12 @@ router bgp 65000
 	}
 }
 
-// TestUplinks: routers on two links know the host by an address each, and take no
-// next hop in the subnet of the other one.
+// TestUplinks checks routers on two links. Each knows the host by a different address, and rejects next hops in the
+// other router's subnet.
 func TestUplinks(t *testing.T) {
 	t.Parallel()
 	first := newRouter(t, "FRR")
-	join(t, "rup1", first.space, []string{"10.81.1.2/24", "fd81::2/64"}, []string{"10.81.1.1/24", "fd81::1/64"})
+	join(t, "rup1", first.namespace, []string{"10.81.1.2/24", "fd81::2/64"}, []string{"10.81.1.1/24", "fd81::1/64"})
 	first.frrWith(t, `
 router bgp 65000
  bgp router-id 10.81.1.1
@@ -503,7 +500,7 @@ router bgp 65000
  exit-address-family
 `)
 	second := bird(t, "10.81.2.1", "10.81.2.2")
-	join(t, "rup2", second.space, []string{"10.81.2.2/24"}, []string{"10.81.2.1/24"})
+	join(t, "rup2", second.namespace, []string{"10.81.2.2/24"}, []string{"10.81.2.1/24"})
 	first.start(t)
 	second.start(t)
 	c := hostConfig(t, "10.81.1.2", "10.81.2.1", func(s *Settings) {
@@ -543,15 +540,15 @@ func linkLocal(t *testing.T, link string) netip.Addr {
 	return own
 }
 
-// TestFullTableByMistake: a router begins to send all that it knows.
+// TestFullTableByMistake checks the behavior when a misconfigured router sends its full table.
 func TestFullTableByMistake(t *testing.T) {
 	t.Parallel()
 	const size, limit = 50_000, 20_000
 	at, host := "10.78.0.1", "10.78.0.2"
 	r := bird(t, at, host)
-	join(t, "rfull", r.space, []string{host + "/24"}, []string{at + "/24"})
+	join(t, "rfull", r.namespace, []string{host + "/24"}, []string{at + "/24"})
 	r.start(t)
-	const hold = "90s" // BIRD is silent for as long as it reads and sends a full table
+	const hold = "90s" // BIRD sends no keepalives while it loads and sends a full table
 	c := hostConfig(t, host, at, func(s *Settings) { s.Hold = hold })
 	n := start(t, c)
 	announce(t, n, Route{prefix("10.32.0.0/24"), addr(host)})
@@ -573,7 +570,7 @@ func TestFullTableByMistake(t *testing.T) {
 		t.Errorf("the router lost %v", gone)
 	}
 
-	// All that it sends is asked for: the first ones count.
+	// BGP_IMPORT matches all routes, so only the first ones up to the limit are imported.
 	n.Withdraw()
 	n.stop()
 	c = hostConfig(t, host, at, func(s *Settings) { s.Hold, s.Import, s.ImportMax = hold, "0.0.0.0/0+", "100" })
@@ -588,7 +585,7 @@ func TestFullTableByMistake(t *testing.T) {
 	n.wantProblem(t, "left out", "narrow BGP_IMPORT")
 	r.wantRoutes(t, "10.32.0.0/24 via "+host)
 
-	// More than memory is given for.
+	// The router sends more routes than ReceiveMax allows.
 	n.Withdraw()
 	n.stop()
 	c.ReceiveMax = limit
@@ -601,7 +598,7 @@ func TestFullTableByMistake(t *testing.T) {
 	r.wantRoutes(t, "10.32.0.0/24 via "+host)
 }
 
-// fill makes BIRD send so many routes more.
+// fill makes BIRD send n additional routes.
 func (r *router) fill(t *testing.T, n int) {
 	t.Helper()
 	var b strings.Builder
@@ -610,12 +607,12 @@ func (r *router) fill(t *testing.T, n int) {
 		fmt.Fprintf(&b, "route 20.%d.%d.0/24 blackhole;\n", i>>8, i&255)
 	}
 	r.write(t, "table.conf", b.String())
-	if answer := r.say(t, "birdc", "-s", filepath.Join(r.dir, "bird.ctl"), "configure"); !strings.Contains(answer, "Reconfigured") && !strings.Contains(answer, "Reconfiguration in progress") {
+	if answer := r.command(t, "birdc", "-s", filepath.Join(r.dir, "bird.ctl"), "configure"); !strings.Contains(answer, "Reconfigured") && !strings.Contains(answer, "Reconfiguration in progress") {
 		t.Fatalf("configure: %s", answer)
 	}
 }
 
-// heap is what the process holds, in bytes.
+// heap returns the size of the live heap in bytes.
 func heap() int64 {
 	runtime.GC()
 	var m runtime.MemStats

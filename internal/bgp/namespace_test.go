@@ -16,16 +16,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ownSpace moves the whole test into a network namespace of its own: the
-// library opens its sockets on threads that no test controls.
-func ownSpace() {
+// isolate moves the whole test process into its own network namespace. This is needed because the library opens sockets
+// on threads that the tests do not control.
+func isolate() {
 	const mark = "ISTHMUS_BGP_ISOLATED"
 	if os.Getenv(mark) == "" {
 		cmd := exec.Command("/proc/self/exe", os.Args[1:]...)
 		cmd.Env = append(os.Environ(), mark+"=1")
 		cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
 		cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: unix.CLONE_NEWNET, Pdeathsig: unix.SIGKILL}
-		runtime.LockOSThread() // the thread that the child must not outlive
+		runtime.LockOSThread() // the child is killed when this thread exits
 		err := cmd.Run()
 		if exit := (*exec.ExitError)(nil); errors.As(err, &exit) {
 			os.Exit(exit.ExitCode())
@@ -50,16 +50,16 @@ func setUp(link string) error {
 	return netlink.LinkSetUp(l)
 }
 
-// space is a network namespace that one thread stays in until the test ends.
-// Processes that it starts die with it.
-type space struct {
+// namespace is a network namespace in which one thread stays until the test ends. Processes that the thread starts are
+// killed when it exits.
+type namespace struct {
 	ns   netns.NsHandle
 	work chan func()
 }
 
-func newSpace(t *testing.T) *space {
+func newNamespace(t *testing.T) *namespace {
 	t.Helper()
-	s := &space{work: make(chan func())}
+	s := &namespace{work: make(chan func())}
 	made := make(chan error)
 	go func() {
 		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine
@@ -83,7 +83,7 @@ func newSpace(t *testing.T) *space {
 }
 
 // in runs fn within the namespace.
-func (s *space) in(t *testing.T, fn func() error) {
+func (s *namespace) in(t *testing.T, fn func() error) {
 	t.Helper()
 	done := make(chan error)
 	s.work <- func() { done <- fn() }
@@ -92,9 +92,8 @@ func (s *space) in(t *testing.T, fn func() error) {
 	}
 }
 
-// join links this namespace with that of a router, and gives both ends their
-// addresses.
-func join(t *testing.T, link string, router *space, here, there []string) {
+// join connects the test's namespace to a router's namespace with a veth pair, and assigns the addresses of both ends.
+func join(t *testing.T, link string, router *namespace, here, there []string) {
 	t.Helper()
 	veth := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: link}, PeerName: "host", PeerNamespace: netlink.NsFd(router.ns)}
 	if err := netlink.LinkAdd(veth); err != nil {

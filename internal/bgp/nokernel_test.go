@@ -2,5 +2,5 @@
 
 package bgp
 
-// ownSpace has nothing to keep apart: loopback is enough.
-func ownSpace() {}
+// isolate does nothing without the kernel tag, because these tests use only loopback addresses.
+func isolate() {}

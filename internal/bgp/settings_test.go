@@ -190,7 +190,7 @@ func TestRouteCheck(t *testing.T) {
 	}
 }
 
-func TestChoose(t *testing.T) {
+func TestLimitImports(t *testing.T) {
 	all := []Route{
 		{prefix("10.2.0.0/16"), addr("192.0.2.1")}, {prefix("0.0.0.0/0"), addr("192.0.2.1")},
 		{prefix("10.1.0.0/16"), addr("192.0.2.1")}, {prefix("10.0.0.0/24"), addr("192.0.2.1")},
@@ -221,8 +221,8 @@ func TestChoose(t *testing.T) {
 	}
 }
 
-// TestCauses holds what users read of each failure. That the library's log
-// says what causes expects, the tests with two speakers hold.
+// TestCauses checks the message that users see for each failure. The tests with two speakers verify that the library
+// logs the messages that causes expects.
 func TestCauses(t *testing.T) {
 	plain := Peer{Addr: addr("10.0.0.1"), AS: 65000, Port: 179, Source: addr("10.0.0.9")}
 	signed := plain

@@ -21,16 +21,15 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	ownSpace()
-	// The library closes the queue to a router and does not always wait for it
-	// to be read empty: that goroutine stays.
+	isolate()
+	// The library closes a router's queue without always waiting for it to drain, which leaks this goroutine.
 	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/eapache/channels.(*InfiniteChannel).infiniteBuffer"))
 }
 
 // These tests run two or more speakers on loopback addresses: one listens as
 // the router does, the other connects.
 
-// lines is a log that can be read while it is written.
+// lines is a log buffer that is safe to read while it is being written.
 type lines struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -48,11 +47,11 @@ func (l *lines) String() string {
 	return l.buf.String()
 }
 
-// node is a speaker that runs, and all sets it imported.
+// node is a running speaker, with every set of routes that it has imported.
 type node struct {
 	*Speaker
 	log  *lines
-	stop func() // ends Run, and waits
+	stop func() // stops Run and waits for it to return
 
 	mu   sync.Mutex
 	sets [][]Route
@@ -101,8 +100,8 @@ func start(t *testing.T, c Config, change ...func(*Speaker)) *node {
 	return n
 }
 
-// pair makes two configurations on 127.0.n.1, which listens and has AS 65000,
-// and 127.0.n.2, which connects and has AS 65001.
+// pair returns two configurations. The router listens on 127.0.n.1 in AS 65000, and the host connects from 127.0.n.2 in
+// AS 65001.
 func pair(t *testing.T, n int) (router, host Config) {
 	t.Helper()
 	if race.Enabled {
@@ -128,7 +127,7 @@ func pair(t *testing.T, n int) (router, host Config) {
 
 func eventually(t *testing.T, what string, ok func() bool) {
 	t.Helper()
-	deadline := time.Now().Add(3 * time.Minute) // a full table takes more than one on a starved machine
+	deadline := time.Now().Add(3 * time.Minute) // a full table takes more than a minute on an overloaded machine
 	for !ok() {
 		if time.Now().After(deadline) {
 			t.Fatalf("never: %s", what)
@@ -144,7 +143,7 @@ func (n *node) wantState(t *testing.T, state State) {
 	eventually(t, fmt.Sprintf("AS %d is %s", n.config.AS, state), func() bool { return n.session().State == state })
 }
 
-// wantImports waits until what was delivered last is the given set.
+// wantImports waits until the most recently delivered imports equal want.
 func (n *node) wantImports(t *testing.T, want []Route) {
 	t.Helper()
 	eventually(t, fmt.Sprintf("imported are %v", want), func() bool {
@@ -181,7 +180,7 @@ func routes(hop string, prefixes ...string) (out []Route) {
 	return out
 }
 
-// numbered makes 10.N.0.0/16 for N below n.
+// numbered returns routes to 10.N.0.0/16 for each N below n.
 func numbered(n int) (out []Route) {
 	for i := range n {
 		out = append(out, Route{netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i)}), 16), addr("192.0.2.2")})
@@ -214,7 +213,7 @@ func TestAnnounceAndWithdraw(t *testing.T) {
 		t.Errorf("the router's session: %+v", got)
 	}
 
-	// Another next hop, one prefix more, two fewer.
+	// Change one next hop, add one prefix and remove two.
 	second := []Route{
 		{prefix("10.1.0.0/16"), addr("192.0.2.9")},
 		{prefix("172.16.0.0/12"), addr("192.0.2.2")},
@@ -230,7 +229,7 @@ func TestAnnounceAndWithdraw(t *testing.T) {
 		t.Errorf("the host's session: %+v", got)
 	}
 
-	// A set that is wrong in part changes nothing.
+	// A set that contains an invalid route has no effect.
 	err := host.Announce([]Route{first[0], {prefix("10.9.0.1/16"), addr("192.0.2.2")}, {prefix("fd00::/64"), addr("192.0.2.2")}})
 	if err == nil || strings.Count(err.Error(), "\n") != 1 || len(host.Status().Announced) != 0 {
 		t.Errorf("announce: %v", err)
@@ -257,7 +256,7 @@ func TestNoTransit(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 3)
 	c, d := pair(t, 4)
-	// The host has two routers: a, which announces, and c.
+	// The host peers with two routers, a and c. Only a announces routes.
 	a.Peers[0].AS, c.Peers[0].AS = 65001, 65001
 	c.AS, c.RouterID, c.Import = 65003, addr("192.0.2.3"), everything
 	d.Peers[0].AS = 65003
@@ -296,13 +295,13 @@ func TestImportIsBounded(t *testing.T) {
 		}
 	}
 
-	// What was left out comes in when there is room.
+	// Routes that exceeded the limit are imported once there is room.
 	announce(t, host, numbered(9)[5:]...)
 	router.wantImports(t, numbered(9)[5:])
 	eventually(t, "nothing is left out", func() bool { s := router.Status(); return s.LeftOut == 0 && s.Sessions[0].Problem == "" })
 }
 
-func TestTooMuchCutsTheSession(t *testing.T) {
+func TestReceiveLimitClosesSession(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 6)
 	a.ReceiveMax = 20
@@ -321,7 +320,7 @@ func TestTooMuchCutsTheSession(t *testing.T) {
 	eventually(t, "few are taken", func() bool { return router.session().Received == 5 })
 }
 
-func TestManyUnaskedAreReported(t *testing.T) {
+func TestIgnoredRoutesAreReported(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 7)
 	router, host := start(t, a), start(t, b)
@@ -362,7 +361,7 @@ func TestRestartWithoutAFlap(t *testing.T) {
 		}
 	}
 
-	// Leaving for good is no restart.
+	// After Withdraw, the router must not retain the routes as it does for a restart.
 	host.Withdraw()
 	router.wantImports(t, []Route{})
 	announce(t, host, numbered(4)...)
@@ -373,7 +372,7 @@ func TestRestartWithoutAFlap(t *testing.T) {
 	router.wantProblem(t, "closed the session", "shut down or reconfigured")
 }
 
-func TestRouterThatRestartsHearsAllAgain(t *testing.T) {
+func TestRoutesResentAfterRouterRestart(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 9)
 	a.Import, b.Import = everything, everything
@@ -398,7 +397,7 @@ func TestRouterThatRestartsHearsAllAgain(t *testing.T) {
 func TestWrongAS(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 10)
-	a.Peers[0].AS = 65009 // expects another AS of the host
+	a.Peers[0].AS = 65009 // the router expects the host in a different AS
 	router, host := start(t, a), start(t, b)
 	announce(t, router)
 	announce(t, host, numbered(1)...)
@@ -409,7 +408,7 @@ func TestWrongAS(t *testing.T) {
 	}
 }
 
-func TestNobodyListens(t *testing.T) {
+func TestConnectionRefused(t *testing.T) {
 	t.Parallel()
 	_, b := pair(t, 11)
 	host := start(t, b)
@@ -464,11 +463,11 @@ func TestWrongPassword(t *testing.T) {
 	}
 }
 
-// Who checks that packets come from a neighbour takes none that may have come from afar.
+// TestTTLSecurity checks that a speaker with TTL security rejects packets that may not come from a direct neighbor.
 func TestTTLSecurity(t *testing.T) {
 	t.Parallel()
 	var hosts []*node
-	for n, both := range []bool{false, true} { // the second is long enough for the first
+	for n, both := range []bool{false, true} { // once the second pair has connected, the first has had enough time
 		a, b := pair(t, 18+n)
 		a.Peers[0].TTLSecurity, b.Peers[0].TTLSecurity = both, true
 		router, host := start(t, a), start(t, b)
@@ -482,7 +481,7 @@ func TestTTLSecurity(t *testing.T) {
 	}
 }
 
-// A session that could not be signed as asked is none.
+// TestPasswordThatTheKernelRefuses checks that no session is established if its password cannot be set.
 func TestPasswordThatTheKernelRefuses(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 17)
@@ -495,7 +494,8 @@ func TestPasswordThatTheKernelRefuses(t *testing.T) {
 	host.wantProblem(t, "refused the session")
 }
 
-// Another daemon has the port: BGP is down, says why, and comes up when the port is free.
+// TestPortInUse checks that BGP stays down and reports the reason while another daemon uses the port, and starts when
+// the port is free.
 func TestPortInUse(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, 15)
@@ -508,7 +508,7 @@ func TestPortInUse(t *testing.T) {
 	announce(t, router)
 	announce(t, host, numbered(1)...)
 	router.wantProblem(t, "listen at "+a.Listen.String(), "address already in use", "choose another BGP_LISTEN")
-	start(t, a).stop() // no failure, even so
+	start(t, a).stop() // stopping in this state is not an error
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -532,8 +532,8 @@ func TestNewRefuses(t *testing.T) {
 	}
 }
 
-// TestUnwatched: BFD that was asked for and does not work is a problem.
-func TestUnwatched(t *testing.T) {
+// TestBFDProblem checks that a problem is reported if BFD is enabled but does not work.
+func TestBFDProblem(t *testing.T) {
 	start := time.Now()
 	for _, c := range []struct {
 		bfd   string

@@ -102,15 +102,15 @@ func newUplink(t *testing.T, daemon, kind string, n int) *uplink {
 	var at, host string
 	switch kind {
 	case byIPv4:
-		join(t, u.link, u.space, []string{f("10.82.%d.1/31"), f("fd82:%d::2/64")}, []string{f("10.82.%d.0/31"), f("fd82:%d::1/64")})
+		join(t, u.link, u.namespace, []string{f("10.82.%d.1/31"), f("fd82:%d::2/64")}, []string{f("10.82.%d.0/31"), f("fd82:%d::1/64")})
 		at, host, u.host4, u.host6 = f("10.82.%d.0"), f("10.82.%d.1"), addr(f("10.82.%d.1")), addr(f("fd82:%d::2"))
 		u.peer = at
 	case byIPv6:
-		join(t, u.link, u.space, []string{f("fd82:%d::2/64")}, []string{f("fd82:%d::1/64")})
+		join(t, u.link, u.namespace, []string{f("fd82:%d::2/64")}, []string{f("fd82:%d::1/64")})
 		at, host, u.host6 = f("fd82:%d::1"), f("fd82:%d::2"), addr(f("fd82:%d::2"))
 		u.peer = at
 	case unnumbered:
-		join(t, u.link, u.space, nil, []string{"fe80::1/64"})
+		join(t, u.link, u.namespace, nil, []string{"fe80::1/64"})
 		own := linkLocal(t, u.link)
 		at, host, u.host4, u.host6, u.peer = "fe80::1", own.String(), own, own, "fe80::1%"+u.link
 	}
@@ -156,7 +156,7 @@ protocol bgp host {
 	return u
 }
 
-// uplinksConfig makes a host whose underlay address is on none of the uplinks.
+// uplinksConfig returns the configuration of a host whose underlay address is on none of the uplinks.
 func uplinksConfig(t *testing.T, hold string, uplinks ...*uplink) Config {
 	t.Helper()
 	var peers []string
@@ -168,7 +168,7 @@ func uplinksConfig(t *testing.T, hold string, uplinks ...*uplink) Config {
 	})
 }
 
-// wantBlocks waits until the router's kernel has so many IPv4 and IPv6 routes to the host.
+// wantBlocks waits until the router's kernel has the given numbers of IPv4 and IPv6 routes to the host.
 func (u *uplink) wantBlocks(t *testing.T, four, six int) {
 	t.Helper()
 	h, err := netlink.NewHandleAt(u.ns)

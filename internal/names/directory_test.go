@@ -23,7 +23,7 @@ func containerRecord(network uint32, n byte, waiting bool, names ...string) clus
 	}
 }
 
-func told(list ...cluster.Record) records {
+func recordsOf(list ...cluster.Record) records {
 	out := records{}
 	for _, r := range list {
 		out[r.Key()] = r
@@ -31,16 +31,16 @@ func told(list ...cluster.Record) records {
 	return out
 }
 
-func TestWhatASandboxFinds(t *testing.T) {
+func TestLookup(t *testing.T) {
 	only4 := containerRecord(1, 9, false, "only4")
 	only4.IPv6 = netip.Addr{}
 	var d Directory
-	d.Set("host1", told(
-		cluster.Record{Network: 1}, // that it has the network
+	d.Set("host1", recordsOf(
+		cluster.Record{Network: 1}, // the host's own record
 		containerRecord(1, 2, false, "web1", "web", "a1b2c3"), containerRecord(1, 3, false, "web2", "WEB"), containerRecord(1, 4, true, "web3", "web"),
 		containerRecord(1, 5, true, "db1", "db"), containerRecord(1, 6, true, "db2", "db"), only4, containerRecord(1, 7, false, "a.b", "a"),
 	))
-	d.Set("host2", told(containerRecord(2, 2, false, "web", "mail"), containerRecord(3, 2, false, "secret")))
+	d.Set("host2", recordsOf(containerRecord(2, 2, false, "web", "mail"), containerRecord(3, 2, false, "secret")))
 	d.SetNetworks([]uint32{1, 2})
 	one := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}}}
 	both := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app"}, {ID: 2, Name: "app.back"}}}
@@ -58,10 +58,10 @@ func TestWhatASandboxFinds(t *testing.T) {
 		want  string
 		known bool
 	}{
-		{one, "web", false, "10.1.0.2 10.1.0.3", true}, // the one that waits is left out
+		{one, "web", false, "10.1.0.2 10.1.0.3", true}, // the unhealthy container is omitted
 		{one, "Web", false, "10.1.0.2 10.1.0.3", true},
 		{one, "web", true, "fd01::2 fd01::3", true},
-		{one, "db", false, "10.1.0.5 10.1.0.6", true}, // all wait
+		{one, "db", false, "10.1.0.5 10.1.0.6", true}, // all are unhealthy
 		{one, "web3", false, "10.1.0.4", true},
 		{one, "a1b2c3", false, "10.1.0.2", true},
 		{one, "only4", false, "10.1.0.9", true},
@@ -83,7 +83,7 @@ func TestWhatASandboxFinds(t *testing.T) {
 		{both, "web.app.back", false, "10.2.0.2", true},
 		{both, "mail", false, "10.2.0.2", true},
 		{both, "secret", false, "", false},
-		// Docker answers what is in a network of its own first.
+		// Docker answers if one of its own networks comes first and has the name.
 		{first, "web", false, "", false},
 		{first, "WEB", false, "", false},
 		{first, "web.own", false, "", false},
@@ -91,7 +91,7 @@ func TestWhatASandboxFinds(t *testing.T) {
 		{first, "db", false, "10.1.0.5 10.1.0.6", true},
 		{last, "web", false, "10.1.0.2 10.1.0.3", true},
 		{last, "mail", false, "", false},
-		// A link comes first, as it was written, and hides the name in its network.
+		// A link alias takes precedence, is case-sensitive, and hides the name in its network.
 		{linked, "web", false, "10.1.0.5", true},
 		{linked, "web.app", false, "10.1.0.5", true},
 		{linked, "Web", false, "10.1.0.2 10.1.0.3", true},
@@ -113,11 +113,12 @@ func TestWhatASandboxFinds(t *testing.T) {
 	}
 }
 
-// TestPartialView: a container that asks before the engine has told of its networks gets the answer that it would get then.
+// TestPartialView checks that a query that arrives before the engine has reported the container's networks gets the
+// same answer as a later query.
 func TestPartialView(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d Directory
-		d.Set("host1", told(containerRecord(1, 2, false, "db"), containerRecord(2, 2, false, "db")))
+		d.Set("host1", recordsOf(containerRecord(1, 2, false, "db"), containerRecord(2, 2, false, "db")))
 		d.SetNetworks([]uint32{1, 2})
 		start := time.Now()
 		ask := func(s *liveView, want string, after time.Duration) {
@@ -138,7 +139,7 @@ func TestPartialView(t *testing.T) {
 		}
 		ask(s, "[10.2.0.2]", 50*time.Millisecond)
 
-		// The engine says nothing: all queries together wait once.
+		// If the engine never reports the container, all queries share a single timeout.
 		s, start = newLiveView(), time.Now()
 		s.set(partial)
 		ask(s, "[10.1.0.2]", partialViewTimeout)
@@ -146,8 +147,8 @@ func TestPartialView(t *testing.T) {
 	})
 }
 
-// TestDirectoryFollows compares a directory that was told of changes with one that heard the last state only.
-func TestDirectoryFollows(t *testing.T) {
+// TestIncrementalUpdates compares a directory that received every change with one that received only the final state.
+func TestIncrementalUpdates(t *testing.T) {
 	names := []string{"web", "db", "Web", "a.b", "mail"}
 	record := rapid.Custom(func(t *rapid.T) cluster.Record {
 		return containerRecord(rapid.Uint32Range(1, 3).Draw(t, "network"), rapid.ByteRange(1, 6).Draw(t, "n"), rapid.Bool().Draw(t, "waiting"),
@@ -166,7 +167,7 @@ func TestDirectoryFollows(t *testing.T) {
 			host := cluster.HostID(rapid.SampledFrom([]string{"a", "b"}).Draw(t, "host"))
 			now := records{}
 			for _, r := range rapid.SliceOfN(record, 0, 5).Draw(t, "records") {
-				r.Endpoint[2] = host[0] // no two hosts have one endpoint
+				r.Endpoint[2] = host[0] // endpoint IDs are unique across hosts
 				now[r.Key()] = r
 			}
 			last[host] = now
@@ -195,7 +196,7 @@ func TestDirectoryFollows(t *testing.T) {
 
 func order(a, b container) int { return slices.Compare(a.endpoint[:], b.endpoint[:]) }
 
-// sizes says how much is kept of each name, so that nothing stays for names that nobody has.
+// sizes returns the number of entries for each name, to check that unused names are removed.
 func sizes(n *network) map[string]int {
 	out := map[string]int{}
 	if n != nil {
@@ -206,7 +207,7 @@ func sizes(n *network) map[string]int {
 	return out
 }
 
-// BenchmarkDirectory: one container starts on a host with a hundred, in a cluster with a hundred thousand.
+// BenchmarkDirectory measures one container starting on a host with 100 containers, in a cluster with 100,000.
 func BenchmarkDirectory(b *testing.B) {
 	var d Directory
 	d.SetNetworks([]uint32{1})
@@ -236,7 +237,8 @@ func BenchmarkDirectory(b *testing.B) {
 	})
 }
 
-// TestManyAliases: a proxy bears the names of all its domains, and status tells of one with more than others are told.
+// TestManyAliases checks a proxy that has all of its domains as aliases, and that a container with too many names to
+// publish is reported.
 func TestManyAliases(t *testing.T) {
 	for _, tc := range []struct {
 		aliases int
@@ -246,7 +248,7 @@ func TestManyAliases(t *testing.T) {
 		for n := range tc.aliases {
 			proxy.Names = append(proxy.Names, fmt.Sprintf("shop-%d.example.com", n))
 		}
-		g := &heard{}
+		g := &fakeGossip{}
 		p := Publisher{Local: local{endpoints: map[string]engine.Endpoint{"proxy": proxy}}, Gossip: g}
 		p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointIDOf("proxy")}})
 		if all := len(g.published[0].Names.List()) == len(proxy.Names); all != (tc.cut == "") || p.Cut() != tc.cut {
@@ -255,7 +257,7 @@ func TestManyAliases(t *testing.T) {
 	}
 }
 
-// local is the containers of this host.
+// local is a fake implementation of Local.
 type local struct {
 	endpoints map[string]engine.Endpoint
 	called    string
@@ -266,23 +268,23 @@ func (l local) Endpoints() map[string]engine.Endpoint { return l.endpoints }
 func (l local) NameByCall(cluster.Record) string      { return l.called }
 func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
 
-// heard is gossip of other hosts.
-type heard struct {
+// fakeGossip is a fake implementation of Gossip.
+type fakeGossip struct {
 	published []cluster.Record
 	streams   []cluster.Stream
 	members   []cluster.Member
 }
 
-func (h *heard) Publish(records []cluster.Record) { h.published = records }
-func (h *heard) Streams() []cluster.Stream        { return h.streams }
-func (h *heard) Members() []cluster.Member        { return h.members }
-func (h *heard) Subscribe() <-chan struct{}       { return nil }
+func (h *fakeGossip) Publish(records []cluster.Record) { h.published = records }
+func (h *fakeGossip) Streams() []cluster.Stream        { return h.streams }
+func (h *fakeGossip) Members() []cluster.Member        { return h.members }
+func (h *fakeGossip) Subscribe() <-chan struct{}       { return nil }
 
-// TestStoppedPlugin: the containers of a host that said that its plugin stops are found for a while, unless others have their
-// names. Those of a host that just fell silent are not.
+// TestStoppedPlugin checks that the containers of a host whose plugin announced a stop still resolve for a while,
+// unless other containers have the same names. The containers of a host that simply stopped responding do not resolve.
 func TestStoppedPlugin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &heard{}
+		g := &fakeGossip{}
 		for i, host := range []string{"alive", "stopped", "silent"} {
 			r := cluster.Record{Network: 1, Endpoint: cluster.EndpointID{byte(i + 1)}, Names: cluster.NamesOf([]string{host, "web"}), IPv4: netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)})}
 			g.streams = append(g.streams, cluster.Stream{Owner: cluster.HostID(host), Seq: 1, Info: cluster.HostInfo{Stopped: host == "stopped"}, Records: records{r.Key(): r}})

@@ -24,7 +24,7 @@ func TestNamesOfOneHostAreBounded(t *testing.T) {
 		records = append(records, cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf(name)})
 	}
 	slices.Reverse(records)
-	g := &heard{}
+	g := &fakeGossip{}
 	p := Publisher{Local: local{endpoints: endpoints}, Gossip: g}
 	p.Publish(records)
 	size := 0

@@ -16,8 +16,8 @@ import (
 func TestReverse(t *testing.T) {
 	var d Directory
 	d.SetNetworks([]uint32{1})
-	d.Set("host1", told(containerRecord(1, 2, false, "app"), containerRecord(1, 4, true, "alone"), containerRecord(1, 5, false)))
-	d.Set("host2", told(containerRecord(1, 3, true, "app"), cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.0.254")}))
+	d.Set("host1", recordsOf(containerRecord(1, 2, false, "app"), containerRecord(1, 4, true, "alone"), containerRecord(1, 5, false)))
+	d.Set("host2", recordsOf(containerRecord(1, 3, true, "app"), cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.0.254")}))
 	v := View{Directory: &d, Networks: []Network{{ID: 1, Name: "shop"}}}
 	for addr, want := range map[string]string{
 		"10.1.0.2":   "app.shop",
@@ -42,22 +42,23 @@ func TestReverse(t *testing.T) {
 	}
 }
 
-// TestReverseOfMovedAddress: the record of the new host may arrive before the old host withdraws its record.
+// TestReverseOfMovedAddress checks the case in which the new host's record arrives before the old host withdraws its
+// record.
 func TestReverseOfMovedAddress(t *testing.T) {
 	var d Directory
 	d.SetNetworks([]uint32{1})
 	before, after := containerRecord(1, 2, false, "db"), containerRecord(1, 2, false, "db")
 	after.Endpoint[5]++
-	d.Set("host1", told(before))
-	d.Set("host2", told(after))
+	d.Set("host1", recordsOf(before))
+	d.Set("host2", recordsOf(after))
 	d.Set("host1", nil)
 	if got := (View{Directory: &d, Networks: []Network{{ID: 1, Name: "shop"}}}).Reverse(after.IPv4); got != "db.shop" {
 		t.Errorf("the address has the name %q, want db.shop", got)
 	}
 }
 
-// TestReverseResolvesBack: for every address of a container, the answer for the name in its PTR record contains the address,
-// even if it is truncated to 512 bytes.
+// TestReverseResolvesBack checks that the name in the PTR record of every container address resolves to that address,
+// even if the answer is truncated to 512 bytes.
 func TestReverseResolvesBack(t *testing.T) {
 	name := rapid.SampledFrom([]string{"app", "App", "app", "db", "app.shop", "db.back", "app.", "a..b", "10-1-0-2", "10-1-0-3.shop", strings.Repeat("x", 64)})
 	rapid.Check(t, func(t *rapid.T) {
@@ -81,7 +82,7 @@ func TestReverseResolvesBack(t *testing.T) {
 				r := containerRecord(network, byte(n), rapid.IntRange(0, 3).Draw(t, "health") == 0, names...)
 				host := cluster.HostID(fmt.Sprint(n, step%2))
 				r.Endpoint[2] = byte(step)
-				hosts[host] = told(r)
+				hosts[host] = recordsOf(r)
 				d.Set(host, hosts[host])
 			}
 		}

@@ -13,7 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// TestManySandboxes starts with ten times as many sandboxes as are entered at a time.
+// TestManySandboxes starts the service with ten times as many sandboxes as it enters concurrently.
 func TestManySandboxes(t *testing.T) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
@@ -25,9 +25,9 @@ func TestManySandboxes(t *testing.T) {
 		sandboxes = append(sandboxes, d)
 		host.sandboxes = append(host.sandboxes, Sandbox{Path: d.path, Networks: []Network{{ID: 1, Name: "app"}}})
 	}
-	p := &Publisher{Local: host, Gossip: silence{}}
+	p := &Publisher{Local: host, Gossip: emptyGossip{}}
 	p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointID{1}, IPv4: netip.MustParseAddr("10.0.0.2")}})
-	s := NewService(Config{Local: host, Gossip: silence{}, Publisher: p, Dir: t.TempDir(), Log: log})
+	s := NewService(Config{Local: host, Gossip: emptyGossip{}, Publisher: p, Dir: t.TempDir(), Log: log})
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	ended := make(chan error, 1)

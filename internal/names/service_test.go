@@ -28,7 +28,7 @@ import (
 type dockerSandbox struct {
 	path string
 	ns   *os.File
-	addr string // of the resolver
+	addr string // address of the resolver
 	stop func()
 }
 
@@ -67,7 +67,7 @@ func (d *dockerSandbox) enter(t testing.TB, fn func() error) {
 	}
 }
 
-// start starts a resolver that denies all names, at any port, as an engine does that was started again.
+// start starts a resolver on a random port, as a restarted engine does. It answers every query with NXDOMAIN.
 func (d *dockerSandbox) start(t testing.TB) {
 	t.Helper()
 	server := &dns.Server{PacketConn: d.listen(t), Handler: dns.HandlerFunc(func(w dns.ResponseWriter, m *dns.Msg) {
@@ -116,16 +116,17 @@ func (d *dockerSandbox) finds(t *testing.T, name, want string) {
 	}
 }
 
-// TestService follows a sandbox through the restarts of an engine below it, and through a firewall of the container's own.
+// TestService checks that a sandbox is served across engine restarts, and what happens when the container has its own
+// firewall.
 func TestService(t *testing.T) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
 	web := cluster.Record{Network: 1, Endpoint: cluster.EndpointID{1}, Names: cluster.NamesOf([]string{"web"}), IPv4: netip.MustParseAddr("10.0.0.2")}
 	d := newDockerSandbox(t)
 	host := local{called: "web", sandboxes: []Sandbox{{Path: d.path, Networks: []Network{{ID: 1, Name: "app"}}}}}
-	p := &Publisher{Local: host, Gossip: silence{}}
+	p := &Publisher{Local: host, Gossip: emptyGossip{}}
 	p.Publish([]cluster.Record{web})
-	s := NewService(Config{Local: host, Gossip: silence{}, Publisher: p, Dir: t.TempDir(), Log: log})
+	s := NewService(Config{Local: host, Gossip: emptyGossip{}, Publisher: p, Dir: t.TempDir(), Log: log})
 	ended := make(chan error, 1)
 	go func() { ended <- s.Run(t.Context()) }()
 
@@ -133,7 +134,7 @@ func TestService(t *testing.T) {
 	d.finds(t, "web.", "NOERROR 10.0.0.2")
 	d.finds(t, "example.com.", "NXDOMAIN")
 	d.stop()
-	s.EngineStarted() // its resolvers come later
+	s.EngineStarted() // the engine's resolvers start later
 	d.finds(t, "web.", "NOERROR 10.0.0.2")
 	d.start(t)
 	d.finds(t, "web.", "NOERROR 10.0.0.2")
@@ -141,7 +142,7 @@ func TestService(t *testing.T) {
 		t.Error(err)
 	}
 
-	// From then on only Docker's own sockets may send, so that answers alone.
+	// This firewall lets only Docker's sockets send, so Docker's resolver must answer all queries.
 	d.enter(t, func() error {
 		c := exec.Command("nft", "-f", "-")
 		c.Stdin = strings.NewReader("table ip own {\nchain out { type filter hook output priority 0; ip saddr 127.0.0.12 drop; }\n}")
@@ -154,16 +155,16 @@ func TestService(t *testing.T) {
 	}
 }
 
-// silence is a cluster of which nothing is heard.
-type silence struct{}
+// emptyGossip is a Gossip without any other hosts.
+type emptyGossip struct{}
 
-func (silence) Publish([]cluster.Record)   {}
-func (silence) Streams() []cluster.Stream  { return nil }
-func (silence) Members() []cluster.Member  { return nil }
-func (silence) Subscribe() <-chan struct{} { return nil }
+func (emptyGossip) Publish([]cluster.Record)   {}
+func (emptyGossip) Streams() []cluster.Stream  { return nil }
+func (emptyGossip) Members() []cluster.Member  { return nil }
+func (emptyGossip) Subscribe() <-chan struct{} { return nil }
 
-// BenchmarkSandboxes serves a thousand sandboxes in which nobody asks, and reports what each of them takes of memory, that
-// of the kernel apart, and how much of a processor all of them.
+// BenchmarkSandboxes serves a thousand idle sandboxes. It reports the memory per sandbox, excluding kernel memory, and
+// the total CPU usage.
 func BenchmarkSandboxes(b *testing.B) {
 	const count = 1000
 	log := logrus.New()
@@ -177,7 +178,7 @@ func BenchmarkSandboxes(b *testing.B) {
 		}
 		before := resident(b)
 		s := NewService(Config{
-			Gossip: silence{}, Local: local{sandboxes: sandboxes}, Dir: b.TempDir(), Log: log,
+			Gossip: emptyGossip{}, Local: local{sandboxes: sandboxes}, Dir: b.TempDir(), Log: log,
 			Publisher: &Publisher{},
 		})
 		go s.Run(b.Context())
@@ -187,13 +188,13 @@ func BenchmarkSandboxes(b *testing.B) {
 			}
 		}
 		b.ReportMetric(float64(resident(b)-before)/count, "kB/sandbox")
-		spent, start := processor(b), time.Now()
+		spent, start := cpuTime(b), time.Now()
 		time.Sleep(5 * time.Second)
-		b.ReportMetric(100*float64(processor(b)-spent)/float64(time.Since(start)), "%processor")
+		b.ReportMetric(100*float64(cpuTime(b)-spent)/float64(time.Since(start)), "%processor")
 	}
 }
 
-// resident returns the memory of this process in kB, without garbage.
+// resident returns the resident memory of this process in kB, after garbage collection.
 func resident(b *testing.B) (kB int) {
 	debug.FreeOSMemory()
 	text, err := os.ReadFile("/proc/self/statm")
@@ -207,7 +208,7 @@ func resident(b *testing.B) (kB int) {
 	return pages * os.Getpagesize() / 1000
 }
 
-func processor(b *testing.B) time.Duration {
+func cpuTime(b *testing.B) time.Duration {
 	var used unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &used); err != nil {
 		b.Fatal(err)

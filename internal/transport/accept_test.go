@@ -16,8 +16,8 @@ import (
 	"github.com/sirupsen/logrus"
 )
 
-// knock speaks to a transport as the test says.
-func knock(t *testing.T, to netip.AddrPort, say func(net.Conn)) {
+// dialRaw opens a plain TCP connection to a transport, and passes it to say.
+func dialRaw(t *testing.T, to netip.AddrPort, say func(net.Conn)) {
 	t.Helper()
 	c, err := net.Dial("tcp", to.String())
 	if err != nil {
@@ -27,7 +27,7 @@ func knock(t *testing.T, to netip.AddrPort, say func(net.Conn)) {
 	say(c)
 }
 
-func TestGuestsThatAreNotIsthmus(t *testing.T) {
+func TestNonIsthmusClients(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		name string
@@ -50,7 +50,7 @@ func TestGuestsThatAreNotIsthmus(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			b := start(t, keyA, "c1")
-			knock(t, b.Addr(), func(c net.Conn) { tt.say(t, c) })
+			dialRaw(t, b.Addr(), func(c net.Conn) { tt.say(t, c) })
 			eventually(t, "refused", func() bool { return len(b.Refusals()) == 1 })
 			if r := b.Refusals()[0]; r.Cause != NotIsthmus {
 				t.Errorf("refusal: %+v", r)
@@ -61,8 +61,7 @@ func TestGuestsThatAreNotIsthmus(t *testing.T) {
 	}
 }
 
-// impostor completes TLS with b as a member would, and hands over the stream
-// before the prelude.
+// impostor completes the TLS handshake with b like a member, and returns the stream before the prelude is sent.
 func impostor(t *testing.T, b node) *tls.Conn {
 	t.Helper()
 	k, _ := deriveKeys([]byte(keyA))
@@ -104,7 +103,7 @@ func TestBadPreludes(t *testing.T) {
 			if tt.cause != "" {
 				eventually(t, "refused", func() bool { return len(b.Refusals()) == 1 && b.Refusals()[0].Cause == tt.cause })
 			}
-			// It is hung up on, and nobody accepts it.
+			// The connection is closed without being passed to a listener.
 			c.SetReadDeadline(time.Now().Add(3 * time.Second))
 			if _, err := io.Copy(io.Discard, c); errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("the stream stays open: %v", err)
@@ -118,7 +117,7 @@ func TestBadPreludes(t *testing.T) {
 	}
 }
 
-func TestSlowGuestsAreCutOff(t *testing.T) {
+func TestSlowHandshakeTimesOut(t *testing.T) {
 	t.Parallel()
 	b := start(t, keyA, "c1")
 	b.Listener(Gossip)
@@ -130,7 +129,7 @@ func TestSlowGuestsAreCutOff(t *testing.T) {
 	defer silent.Close()
 	slow := impostor(t, b)
 	go func() {
-		for { // one byte of a prelude at a time
+		for { // send the prelude one byte at a time
 			if _, err := slow.Write([]byte{0}); err != nil {
 				return
 			}
@@ -155,13 +154,13 @@ func TestSlowGuestsAreCutOff(t *testing.T) {
 	})
 }
 
-func TestStrangersAreFew(t *testing.T) {
+func TestHandshakeLimit(t *testing.T) {
 	t.Parallel()
 	b := start(t, keyA, "c1")
 	b.Listener(Gossip)
 	var cs []net.Conn
 	for range maxHandshakesPerAddr {
-		knock(t, b.Addr(), func(c net.Conn) { cs = append(cs, c) })
+		dialRaw(t, b.Addr(), func(c net.Conn) { cs = append(cs, c) })
 	}
 	eventually(t, "the gate is full", func() bool {
 		b.handshakes.mu.Lock()
@@ -215,7 +214,7 @@ func TestRunEndsEverything(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	knock(t, b.Addr(), func(net.Conn) {}) // a stranger in mid-handshake
+	dialRaw(t, b.Addr(), func(net.Conn) {}) // an unauthenticated client in the middle of the handshake
 	stop()
 	if _, err := l.Accept(); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("accept: %v", err)
@@ -249,8 +248,8 @@ func TestPortTaken(t *testing.T) {
 	wantText(t, "error", err.Error(), "another process has it", "GOSSIP_PORT")
 }
 
-func TestRefusalsAreFewAndLoggedSparingly(t *testing.T) {
-	log, j := logrus.New(), &journal{}
+func TestRefusalsAreBoundedAndRateLimited(t *testing.T) {
+	log, j := logrus.New(), &logBuffer{}
 	log.SetOutput(j)
 	rs := refusals{log: log}
 	lines := func() int { return strings.Count(j.String(), "\n") }
@@ -265,7 +264,7 @@ func TestRefusalsAreFewAndLoggedSparingly(t *testing.T) {
 	for port := range 5 { // one peer, a new source port each time
 		add(peer(1, 40000+port), false, OtherKey)
 	}
-	add(peer(2, 7950), true, OtherKey) // its caller has the error
+	add(peer(2, 7950), true, OtherKey) // not logged, because the caller receives the error
 	add(peer(3, 7950), false, NoCluster)
 	add(peer(3, 7950), true, Unreachable)
 	add(peer(3, 7950), true, "")
@@ -278,7 +277,7 @@ func TestRefusalsAreFewAndLoggedSparingly(t *testing.T) {
 		t.Errorf("%d lines, want a second one after a minute", lines())
 	}
 
-	for i := range 1000 { // a scan from everywhere
+	for i := range 1000 { // a scan from many addresses
 		add(peer(i+10, 1), false, NotIsthmus)
 	}
 	if got := len(rs.list(now)); got != refusalsKept {
@@ -301,8 +300,9 @@ func TestRefusalsAreFewAndLoggedSparingly(t *testing.T) {
 	}
 }
 
-// TestKnock: a machine without isthmus is told from one with it, and from silence.
-func TestKnock(t *testing.T) {
+// TestCheckPort checks that a machine without isthmus, a machine with isthmus and an unresponsive address are
+// distinguished.
+func TestCheckPort(t *testing.T) {
 	t.Parallel()
 	a, other, odd := start(t, "a secret", "c1"), start(t, "a secret", "c2"), start(t, "another secret", "c1")
 	gone := open(t, "127.0.0.1:0", "a secret", "c1")

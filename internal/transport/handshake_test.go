@@ -36,7 +36,7 @@ func TestStreamCarriesBytesAndProvesThePeer(t *testing.T) {
 			if ca.Peer() != b.Host() || cb.Peer() != a.Host() {
 				t.Errorf("peers are %s and %s, want %s and %s", ca.Peer(), cb.Peer(), b.Host(), a.Host())
 			}
-			// One direction ends while the other goes on.
+			// One direction is closed while the other stays open.
 			ca.Write([]byte("ping"))
 			ca.CloseWrite()
 			if got, err := io.ReadAll(cb); string(got) != "ping" || err != nil {
@@ -63,7 +63,7 @@ func TestStreamCarriesBytesAndProvesThePeer(t *testing.T) {
 	}
 }
 
-func TestStrangersAreRefusedAndBothSidesSayWhy(t *testing.T) {
+func TestMismatchIsReportedOnBothEnds(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		name               string
@@ -209,7 +209,7 @@ func TestProtocolWithoutListener(t *testing.T) {
 	}
 }
 
-// service is a TCP port on loopback that does what the test says.
+// service listens on a loopback TCP port and handles connections with serve.
 func service(t *testing.T, serve func(net.Conn)) netip.AddrPort {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -302,9 +302,9 @@ func TestUnreachable(t *testing.T) {
 	}
 }
 
-// A host that is turned away gets RPC alone, whoever dials, and both ends say
-// why.
-func TestTurnedAwayHostHasOnlyRPC(t *testing.T) {
+// TestRejectedHostHasOnlyRPC checks that a host that is not admitted can use only RPC, regardless of which end dials,
+// and that both ends report the reason.
+func TestRejectedHostHasOnlyRPC(t *testing.T) {
 	t.Parallel()
 	gone := start(t, keyA, "c1")
 	member := open(t, "127.0.0.1:0", keyA, "c1")
@@ -351,7 +351,8 @@ func TestTurnedAwayHostHasOnlyRPC(t *testing.T) {
 	}
 }
 
-// Who names no cluster is answered by a host of any, but only over RPC.
+// TestAnonymousCallCrossesClusters checks that a caller without a cluster ID is answered by a host of any cluster, but
+// only over RPC.
 func TestAnonymousCallCrossesClusters(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c2")

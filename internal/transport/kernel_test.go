@@ -14,7 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-// in runs fn within a namespace. Sockets that fn opens stay there.
+// in runs fn in a namespace. Sockets that fn opens belong to that namespace.
 func in(t *testing.T, s *lantest.Space, fn func() error) {
 	t.Helper()
 	if err := s.In(fn); err != nil {
@@ -77,7 +77,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 		}
 	}
 
-	// What dials now is told what to look at.
+	// A new dial fails with an error that says what to check.
 	err := s.Near.In(func() error {
 		_, err := near.Dial(context.Background(), far.Addr(), Gossip)
 		return err

@@ -13,7 +13,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// relayedNode is a host that nobody can connect to, and which asks relays by itself.
+// relayedNode returns a host that accepts no incoming connections, and that dials other relayed hosts through the given
+// routes.
 func relayedNode(t *testing.T, routes func(netip.Addr) Ways) node {
 	t.Helper()
 	n := open(t, "127.0.0.1:0", keyA, "c1")
@@ -40,8 +41,8 @@ func (n node) keepUplink(t *testing.T, by node) (stop func()) {
 	return func() { cancel(); <-done }
 }
 
-// TestRelayed: a host that can only connect to others is reached by all, with streams and packets, and what relays pass on
-// stays between the two.
+// TestRelayed checks that all hosts can reach a relayed host with streams and packets, and that relayed streams are
+// private to their two ends.
 func TestRelayed(t *testing.T) {
 	t.Parallel()
 	one, two := start(t, keyA, "c1"), start(t, keyA, "c1")
@@ -70,7 +71,7 @@ func TestRelayed(t *testing.T) {
 			if p := receive(t, to); string(p.Data) != "hello" {
 				t.Errorf("got %q", p.Data)
 			}
-			for len(to.Packets()) > 0 { // the second copy
+			for len(to.Packets()) > 0 { // discard the duplicate from the second relay
 				<-to.Packets()
 			}
 		}
@@ -91,8 +92,8 @@ func TestRelayed(t *testing.T) {
 	wantText(t, "error", err.Error(), "by way of "+two.Addr().String(), "no connection to the relay")
 }
 
-// TestRelayedByNobody: who knows no relay says so, and a cluster without a key relays nothing.
-func TestRelayedByNobody(t *testing.T) {
+// TestNoRelay checks the error when no relay is known, and that a cluster without a key does not relay.
+func TestNoRelay(t *testing.T) {
 	t.Parallel()
 	near := start(t, keyA, "c1")
 	nobody := netip.AddrPortFrom(cluster.RelayedAddr("h1"), 7950)

@@ -30,9 +30,8 @@ func etcWith(t *testing.T, files map[string]string) string {
 	return dir
 }
 
-// dnsServer answers on loopback: 10.9.0.1 for host1., no such name for others, and
-// nothing at all if it is mute. It returns how to reach it in the place of a server
-// of resolv.conf.
+// dnsServer starts a DNS server on loopback that resolves host1. to 10.9.0.1 and returns NXDOMAIN for other names. If
+// mute is set, it never replies. The returned dial function connects to it instead of the server in resolv.conf.
 func dnsServer(t *testing.T, want string, mute bool) func(context.Context, string, string) (net.Conn, error) {
 	t.Helper()
 	l, err := net.ListenPacket("udp", "127.0.0.1:0")
@@ -73,15 +72,15 @@ func dnsServer(t *testing.T, want string, mute bool) func(context.Context, strin
 			return nil, errors.New("asked " + server + ", want " + want)
 		}
 		conn, err := new(net.Dialer).DialContext(ctx, "udp", l.LocalAddr().String())
-		if err == nil { // a look-up goes on in the background when its caller gave up
+		if err == nil { // a lookup continues in the background after its caller gives up
 			context.AfterFunc(t.Context(), func() { conn.Close() })
 		}
 		return conn, err
 	}
 }
 
-// TestNamesFollowTheHost: what the host's files say now counts, not what /etc has,
-// which a managed plugin sees as it was at its start.
+// TestNamesFollowTheHost checks that lookups use the host's current files instead of /etc, which a managed plugin sees
+// as it was at startup.
 func TestNamesFollowTheHost(t *testing.T) {
 	t.Parallel()
 	n := hostResolver{dial: dnsServer(t, "192.0.2.53:53", false), root: etcWith(t, map[string]string{
@@ -103,7 +102,7 @@ func TestNamesFollowTheHost(t *testing.T) {
 	}
 }
 
-// TestNoDNSServer: callers do not take its silence for that of a host behind a firewall.
+// TestNoDNSServer checks that a DNS timeout cannot be mistaken for a host behind a firewall.
 func TestNoDNSServer(t *testing.T) {
 	t.Parallel()
 	etc := etcWith(t, map[string]string{"resolv.conf": "nameserver 192.0.2.53\n"})

@@ -183,8 +183,8 @@ func TestStreamPush(t *testing.T) {
 	}
 }
 
-// cable carries bytes between a dialer and a transport until it is cut, after
-// which it swallows them: neither end hears of the other's death.
+// cable forwards bytes between a dialer and a transport. After it is cut, it silently discards them, so that neither
+// end is notified.
 type cable struct {
 	addr netip.AddrPort
 	cut  atomic.Bool
@@ -262,7 +262,7 @@ func TestStreamNoticesADeadServer(t *testing.T) {
 		})
 	}()
 	<-alive
-	select { // longer than one heartbeat: a silent handler is not a dead one
+	select { // wait longer than one heartbeat; an idle handler must not be mistaken for a dead one
 	case err := <-done:
 		t.Fatalf("ended early: %v", err)
 	case <-time.After(heartbeat + time.Second):

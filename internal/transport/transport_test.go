@@ -36,11 +36,11 @@ const (
 // node is a running transport on loopback.
 type node struct {
 	*Transport
-	log *journal
+	log *logBuffer
 	of  *fakeCluster
 }
 
-// fakeCluster answers as a test wants.
+// fakeCluster implements Cluster with functions that the test supplies.
 type fakeCluster struct {
 	OpenCluster
 	id     func() cluster.ID
@@ -52,19 +52,19 @@ func (c *fakeCluster) ID() cluster.ID                { return c.id() }
 func (c *fakeCluster) Admit(id cluster.HostID) error { return c.admits(id) }
 func (c *fakeCluster) Ways(to netip.Addr) Ways       { return c.ways(to) }
 
-// journal collects log lines.
-type journal struct {
+// logBuffer collects log lines.
+type logBuffer struct {
 	mu sync.Mutex
 	b  bytes.Buffer
 }
 
-func (j *journal) Write(p []byte) (int, error) {
+func (j *logBuffer) Write(p []byte) (int, error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.b.Write(p)
 }
 
-func (j *journal) String() string {
+func (j *logBuffer) String() string {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.b.String()
@@ -82,7 +82,7 @@ func identity(t *testing.T) ed25519.PrivateKey {
 func open(t *testing.T, at, secret string, id cluster.ID) node {
 	t.Helper()
 	log := logrus.New()
-	j := &journal{}
+	j := &logBuffer{}
 	log.SetOutput(j)
 	all := OpenCluster(id)
 	of := &fakeCluster{id: all.ID, admits: all.Admit, ways: all.Ways}
@@ -107,7 +107,7 @@ func start(t *testing.T, secret string, id cluster.ID) node {
 	return n
 }
 
-// run returns what stops the transport and waits for it.
+// run starts the transport, and returns a function that stops it and waits for it to finish.
 func run(t *testing.T, n node) (stop func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -128,7 +128,7 @@ func run(t *testing.T, n node) (stop func()) {
 	return stop
 }
 
-// eventually waits for a condition that another goroutine brings about.
+// eventually waits until ok returns true.
 func eventually(t *testing.T, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(time.Minute)
@@ -173,8 +173,7 @@ func TestPackets(t *testing.T) {
 		a, b := open(t, at, keyA, "c1"), open(t, at, keyA, "c1")
 		run(t, a)
 		run(t, b)
-		// All first bytes that membership uses, and an empty datagram's
-		// neighbour: one byte.
+		// Test each first byte that membership packets use, and the shortest non-empty datagram.
 		for _, first := range []byte{0, 1, 13, 244, 0xf5} {
 			data := append([]byte{first}, "payload"...)
 			sent, err := a.WritePacket(data, b.Addr())
@@ -219,10 +218,10 @@ func TestWildcardSocketSpeaksBothFamilies(t *testing.T) {
 	}
 }
 
-// hearing notes that a probe came.
-type hearing struct{ atomic.Bool }
+// probeRecorder records whether a probe has arrived.
+type probeRecorder struct{ atomic.Bool }
 
-func (h *hearing) AnswerProbe([]byte, netip.AddrPort) []byte { h.Store(true); return nil }
+func (h *probeRecorder) AnswerProbe([]byte, netip.AddrPort) []byte { h.Store(true); return nil }
 
 func TestSlowPacketReaderLosesPackets(t *testing.T) {
 	t.Parallel()
@@ -235,8 +234,8 @@ func TestSlowPacketReaderLosesPackets(t *testing.T) {
 		}
 		return b.dropped.Load() > 0
 	})
-	// The reader of the socket is not held up: probes get through.
-	var probed hearing
+	// The socket reader is not blocked, so probes still get through.
+	var probed probeRecorder
 	b.AnswerProbes(&probed)
 	eventually(t, "a probe arrives", func() bool { return a.WriteProbe([]byte(ProbeMagic), b.Addr()) == nil && probed.Load() })
 	if len(b.Packets()) != packetQueue {
@@ -244,7 +243,8 @@ func TestSlowPacketReaderLosesPackets(t *testing.T) {
 	}
 }
 
-// Hosts speak the highest version that both know. Without one, both say which is too old.
+// TestWireVersions checks that hosts use the highest common version. If there is none, both report which host is too
+// old.
 func TestWireVersions(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -295,8 +295,8 @@ func TestWireVersions(t *testing.T) {
 	}
 }
 
-// The first release offers version 1 alone, names no range in its prelude, and compares the
-// version there with its own.
+// TestFirstRelease checks compatibility with release 0.1.0. That release offers only version 1, sends no range in its
+// prelude, and compares the peer's version field with its own.
 func TestFirstRelease(t *testing.T) {
 	t.Parallel()
 	for _, later := range []versions{{1, 2}, {2, 3}} {
@@ -316,7 +316,7 @@ func TestFirstRelease(t *testing.T) {
 		}
 	}
 
-	// It ends the handshake where it knows no protocol.
+	// Release 0.1.0 aborts the handshake if it knows none of the offered protocols.
 	a := open(t, "127.0.0.1:0", keyA, "c1")
 	a.wire = versions{2, 3}
 	run(t, a)
@@ -328,7 +328,7 @@ func TestFirstRelease(t *testing.T) {
 	}
 }
 
-// A membership packet of a later version is not taken for one of version 1.
+// TestPacketOfALaterVersion checks that a membership packet of a later version is not mistaken for version 1.
 func TestPacketOfALaterVersion(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
@@ -418,8 +418,7 @@ func FuzzPrelude(f *testing.F) {
 	})
 }
 
-// TestMagicIsNoMembershipPacket watches what memberlist itself puts on the
-// wire.
+// TestMagicIsNoMembershipPacket checks that the packets that memberlist sends never start with ownMagic.
 func TestMagicIsNoMembershipPacket(t *testing.T) {
 	t.Parallel()
 	for _, secret := range [][]byte{nil, bytes.Repeat([]byte{7}, 32)} {
@@ -429,7 +428,7 @@ func TestMagicIsNoMembershipPacket(t *testing.T) {
 			config := memberlist.DefaultLANConfig()
 			config.Transport = network.NewTransport("self")
 			config.SecretKey, config.Label = secret, label
-			config.LogOutput = &journal{}
+			config.LogOutput = &logBuffer{}
 			m, err := memberlist.Create(config)
 			if err != nil {
 				t.Fatal(err)

@@ -11,16 +11,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
-// TestTurns: few hosts are visited as soon as they are due; more of them at a rate that does not grow, those first that containers
-// talk with or that are in doubt. Nobody is forgotten.
-func TestTurns(t *testing.T) {
+// TestScheduler checks that a few hosts are probed as soon as they are due, and that many hosts are probed at a bounded
+// rate. Active and suspect paths come first, but no host is starved.
+func TestScheduler(t *testing.T) {
 	if race.Enabled {
 		t.Skip("one goroutine: nothing to find there")
 	}
 	const due = 10 * time.Second
 	for _, c := range []struct {
 		hosts, talk, doubt         int
-		perSecond                  float64 // at most
+		perSecond                  float64 // upper limit
 		talker, doubted, everybody time.Duration
 	}{
 		{1, 0, 0, 0.1, due, due, due},
@@ -77,12 +77,13 @@ func TestTurns(t *testing.T) {
 	}
 }
 
-// TestLoss looks at a path as hosts do: at a hundred packets every 6 s while some get lost, else at twenty every 10 s.
+// TestLoss simulates the measurements of a host, which sends 100 packets every 6 s after a loss and 20 packets every 10
+// s otherwise.
 func TestLoss(t *testing.T) {
 	for _, c := range []struct {
 		name        string
-		drops       func(second int) float64 // probability, from second 600 on
-		found, ends float64                  // part of the runs that show it within a minute, and none of it 30 s after second 900
+		drops       func(second int) float64 // loss probability, starting at second 600
+		found, ends float64                  // fractions of the runs that report the loss within a minute, and that clear it 30 s after second 900
 		never       bool
 	}{
 		{"3 %", func(int) float64 { return 0.03 }, 0.85, 0.98, false},

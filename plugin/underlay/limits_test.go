@@ -16,14 +16,14 @@ func hostAddress(n int) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(n >> 8), byte(n)}), 7950)
 }
 
-// TestLookoutAsksAllOfManyHosts misses ten times as many hosts as one round asks.
-func TestLookoutAsksAllOfManyHosts(t *testing.T) {
+// TestLivenessMonitorProbesAllHosts has ten times as many unresponsive hosts as one round probes.
+func TestLivenessMonitorProbesAllHosts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		missed := map[cluster.HostID]netip.AddrPort{}
 		for n := range 10 * maxConcurrentProbes {
 			missed[cluster.HostID(fmt.Sprint(n))] = hostAddress(n)
 		}
-		l := &Lookout{Hosts: sought{
+		l := &Lookout{Hosts: fakeMissingHosts{
 			missed: func([]cluster.HostID) map[cluster.HostID]netip.AddrPort { return missed },
 			ask: func(_ context.Context, hosts map[cluster.HostID]netip.AddrPort) Signs {
 				if len(hosts) > maxConcurrentProbes {
@@ -48,8 +48,8 @@ func TestLookoutAsksAllOfManyHosts(t *testing.T) {
 	})
 }
 
-// TestDetourDialsAllOfManyHosts has ten times as many hosts as are dialed at a time, and only the last one answers.
-func TestDetourDialsAllOfManyHosts(t *testing.T) {
+// TestFailoverDialsAllHosts has ten times as many hosts as are dialed concurrently, and only the last one answers.
+func TestFailoverDialsAllHosts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var hosts []netip.AddrPort
 		for n := range 10 * failoverDials {

@@ -72,14 +72,15 @@ func TestFindUnderlayOnThisHost(t *testing.T) {
 	}
 }
 
-// routeless is a host that booted before its network.
+// routeless simulates a host whose network is not up yet.
 type routeless struct{ kernel.Kernel }
 
 func (routeless) LinkTowards(context.Context, netip.Addr) (kernel.UnderlayLink, error) {
 	return kernel.UnderlayLink{}, errors.New("network is unreachable")
 }
 
-// An address on lo has the link that packets leave by, and keeps it while there is none.
+// TestFindUnderlayOnLoopback checks that an address on lo is paired with the outgoing interface, and keeps that
+// interface while there is no default route.
 func TestFindUnderlayOnLoopback(t *testing.T) {
 	was := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: netip.MustParseAddr("127.0.0.7")}
 	advertise := config.Advertise{Addr: was.Addr}
@@ -101,7 +102,7 @@ func TestFindUnderlayWithoutRoute(t *testing.T) {
 	}
 }
 
-// addressed is a host whose addresses are on eth0; the first is that of the default route.
+// addressed simulates a host with addresses on eth0. The default route uses the first address.
 type addressed struct {
 	kernel.Kernel
 	addrs []string
@@ -123,7 +124,8 @@ func (a addressed) Links(context.Context) ([]kernel.Device, error) {
 	return []kernel.Device{l}, nil
 }
 
-// The address in use is kept as long as the host has it, and its family longer.
+// TestFindUnderlayAgain checks that the current address is kept as long as it exists, and that its address family is
+// kept even after that.
 func TestFindUnderlayAgain(t *testing.T) {
 	for _, c := range []struct{ now, current, want string }{
 		{"192.0.2.1", "", "192.0.2.1"},
@@ -155,7 +157,7 @@ func TestLastUnderlay(t *testing.T) {
 	}
 }
 
-func TestBehindRouter(t *testing.T) {
+func TestBehindNAT(t *testing.T) {
 	for _, c := range []struct {
 		own, address string
 		want         bool
@@ -177,7 +179,7 @@ func TestBehindRouter(t *testing.T) {
 	}
 }
 
-func TestDetour(t *testing.T) {
+func TestFailover(t *testing.T) {
 	const old, other = "192.0.2.1", "198.51.100.1"
 	peer := netip.MustParseAddrPort("203.0.113.2:7950")
 	neighbour := netip.MustParseAddrPort("192.0.2.3:7950")
@@ -220,8 +222,9 @@ func TestDetour(t *testing.T) {
 	}
 }
 
-// TestRivalWatch: two answers in turn are a problem, and two without one its end.
-func TestRivalWatch(t *testing.T) {
+// TestDuplicateAddressDetector checks that two consecutive replies raise the problem, and that two consecutive checks
+// without a reply clear it.
+func TestDuplicateAddressDetector(t *testing.T) {
 	log, _ := test.NewNullLogger()
 	u := kernel.UnderlayLink{Name: "eth0", MAC: "02:00:00:00:00:01", Addr: netip.MustParseAddr("192.0.2.1")}
 	other, none := cluster.MAC{2, 0, 0, 0, 0, 9}, cluster.MAC{}

@@ -20,7 +20,8 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
-// errBound is of a host that does not answer, beside one with networks that are not encrypted.
+// errBound is the result for a host that does not answer. It also marks test cases in which this host has unencrypted
+// networks.
 var errBound = errors.New("away")
 
 type fakeInstance struct {
@@ -57,8 +58,9 @@ func (n fakeInstance) WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.
 	return n.rival()
 }
 
-// A host that all reach asks one of them from then on, and all again as soon as that one does not.
-func TestRouterWatchRests(t *testing.T) {
+// TestNATDetectorBacksOff checks that a directly reachable host queries only one host, and queries several again as
+// soon as that host cannot connect.
+func TestNATDetectorBacksOff(t *testing.T) {
 	log, _ := test.NewNullLogger()
 	asked, reached := 0, true
 	w := Router{Log: log, Instance: fakeInstance{
@@ -76,8 +78,8 @@ func TestRouterWatchRests(t *testing.T) {
 	}
 }
 
-// TestRouterWatch: when a host goes on as a relayed one, and when not any more.
-func TestRouterWatch(t *testing.T) {
+// TestNATDetector checks when a host switches to relays, and when it switches back.
+func TestNATDetector(t *testing.T) {
 	own, router := netip.MustParseAddr("192.168.1.5"), netip.MustParseAddr("203.0.113.1")
 	direct := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: own}
 	relayed := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: cluster.RelayedAddr("self"), Inside: own, Router: router, Forwarded: true}
@@ -90,7 +92,7 @@ func TestRouterWatch(t *testing.T) {
 		name    string
 		is      kernel.UnderlayLink
 		off     bool
-		answers []any // of the hosts 1, 2 and so on: a reply or an error
+		answers []any // a reply or an error for host 1, host 2 and so on
 		looks   int
 		want    *kernel.UnderlayLink
 		done    bool
@@ -115,7 +117,7 @@ func TestRouterWatch(t *testing.T) {
 			for i := range c.answers {
 				members = append(members, member(byte(i+1), true))
 			}
-			members = append(members, member(200, false)) // is not asked
+			members = append(members, member(200, false)) // must not be queried
 			var moved *kernel.UnderlayLink
 			w := Router{
 				Self: "self", Port: 7950, Off: c.off, Log: log,
@@ -143,8 +145,9 @@ func TestRouterWatch(t *testing.T) {
 	}
 }
 
-// TestRouterWatchAtOnce: a host that joins may still wait for an answer when the next look is due. The race detector tells.
-func TestRouterWatchAtOnce(t *testing.T) {
+// TestNATDetectorConcurrent runs a periodic check while the check before joining is still waiting for a reply. It
+// relies on the race detector.
+func TestNATDetectorConcurrent(t *testing.T) {
 	log, _ := test.NewNullLogger()
 	w := Router{Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}}}
 	var both sync.WaitGroup
@@ -153,7 +156,8 @@ func TestRouterWatchAtOnce(t *testing.T) {
 	both.Wait()
 }
 
-// TestRelayedUnderlay: such a host keeps its address in the cluster wherever it is, until the user says how it is reached.
+// TestRelayedUnderlay checks that a relayed host keeps its cluster address when it moves to another network, until the
+// user sets ADVERTISE.
 func TestRelayedUnderlay(t *testing.T) {
 	k := kerneltest.New()
 	here := kernel.UnderlayLink{Name: "eth0", MTU: 1400, Addr: netip.MustParseAddr("192.168.7.9")}
@@ -171,8 +175,9 @@ func TestRelayedUnderlay(t *testing.T) {
 	}
 }
 
-// TestWays: two hosts behind one router need no relay, and those behind others do.
-func TestWays(t *testing.T) {
+// TestRelayRoutes checks that two hosts behind the same NAT router need no relay, and that hosts behind different
+// routers do.
+func TestRelayRoutes(t *testing.T) {
 	home, office := netip.MustParseAddr("203.0.113.1"), netip.MustParseAddr("203.0.113.2")
 	inside := netip.MustParseAddr("192.168.1.5")
 	at := func(id cluster.HostID, router netip.Addr) cluster.Member {
@@ -196,8 +201,9 @@ func TestWays(t *testing.T) {
 	}
 }
 
-// TestAsk: the best sign counts, and a router is blamed only for a host that is silent.
-func TestAsk(t *testing.T) {
+// TestHostProber checks that the strongest sign of life is reported, and that a router is blamed only if the host does
+// not respond.
+func TestHostProber(t *testing.T) {
 	addr := netip.MustParseAddr
 	near, far, router := addr("192.0.2.2"), addr("198.51.100.2"), kernel.Nearby{Dev: "eth0", IP: addr("192.0.2.254")}
 	for _, c := range []struct {
@@ -207,7 +213,7 @@ func TestAsk(t *testing.T) {
 		who       cluster.HostID
 		deaf      []netip.Addr
 		want      Sign
-		noDefault bool // its router is silent
+		noDefault bool // the default router does not respond
 	}{
 		{"it answers", near, transport.PortOpen, "it", []netip.Addr{router.IP}, Sign{Life: Answers}, false},
 		{"another one does", near, transport.PortOpen, "other", nil, Sign{Life: Replaced}, false},
@@ -240,11 +246,12 @@ func TestAsk(t *testing.T) {
 	}
 }
 
-// TestLookout: it does nothing while all is well, asks a host as long as it is doubted, and forgets it then.
-func TestLookout(t *testing.T) {
+// TestLivenessMonitor checks that the monitor is idle while all hosts respond, probes a host while it is suspected, and
+// then forgets it.
+func TestLivenessMonitor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		looks, asks := make(chan struct{}, 1000), make(chan struct{}, 1000)
-		l := &Lookout{Hosts: sought{
+		l := &Lookout{Hosts: fakeMissingHosts{
 			missed: func(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 				looks <- struct{}{}
 				if slices.Contains(suspected, "it") {
@@ -275,17 +282,17 @@ func TestLookout(t *testing.T) {
 	})
 }
 
-// sought answers as a test wants.
-type sought struct {
+// fakeMissingHosts implements MissingHosts with functions that the test supplies.
+type fakeMissingHosts struct {
 	missed func([]cluster.HostID) map[cluster.HostID]netip.AddrPort
 	ask    func(context.Context, map[cluster.HostID]netip.AddrPort) Signs
 	found  func(Signs)
 }
 
-func (s sought) Missed(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+func (s fakeMissingHosts) Missed(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 	return s.missed(suspected)
 }
-func (s sought) Ask(ctx context.Context, at map[cluster.HostID]netip.AddrPort) Signs {
+func (s fakeMissingHosts) Ask(ctx context.Context, at map[cluster.HostID]netip.AddrPort) Signs {
 	return s.ask(ctx, at)
 }
-func (s sought) Found(signs Signs) { s.found(signs) }
+func (s fakeMissingHosts) Found(signs Signs) { s.found(signs) }

@@ -25,13 +25,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// TestIntercept: queries come to us, whoever asks and by whichever socket, and go to Docker's resolver again in the moment
-// in which we are gone.
+// TestIntercept checks that queries from every client and socket are intercepted, and that they reach Docker's resolver
+// again as soon as the plugin is gone.
 func TestIntercept(t *testing.T) {
 	for _, way := range []struct {
 		name string
 		use  func()
-		left time.Duration // until a killed plugin is out of the way
+		left time.Duration // how long the interception may outlast a killed plugin
 	}{
 		{"program", func() {}, 2 * time.Second},
 		{"rules of an owned table", useRules, 2 * time.Second},
@@ -43,7 +43,7 @@ func TestIntercept(t *testing.T) {
 		t.Run(way.name, func(t *testing.T) {
 			t.Cleanup(func() { attach, createTable = attachProgram, createOwned })
 			way.use()
-			t.Run("ends", func(t *testing.T) { ends(t, way.left) })
+			t.Run("ends", func(t *testing.T) { testShutdown(t, way.left) })
 			t.Run("firewall", firewall)
 		})
 	}
@@ -53,9 +53,9 @@ func useRules() {
 	attach = func(*Sockets) (link.Link, error) { return nil, errors.New("an old kernel") }
 }
 
-// ends ends the interception in each way, while one client keeps its socket, as c-ares does: the connection tracking of the
-// kernel remembers where it asked.
-func ends(t *testing.T, left time.Duration) {
+// testShutdown stops the interception in every possible way. One client keeps its socket open, as c-ares does, so that
+// its conntrack entry persists.
+func testShutdown(t *testing.T, left time.Duration) {
 	ns := dockerSandbox(t)
 	steady := dial(t, ns, "udp")
 	wants := func(who string, within time.Duration) {
@@ -78,7 +78,7 @@ func ends(t *testing.T, left time.Duration) {
 		within time.Duration
 	}{
 		{"closed", (*Sockets).Close, 0},
-		{"killed", func(s *Sockets) error { // what the kernel closes then
+		{"killed", func(s *Sockets) error { // close only what the kernel closes when a process dies
 			if r, ok := s.redirect.(*rules); ok {
 				if r.stop != nil {
 					close(r.stop)
@@ -100,7 +100,7 @@ func ends(t *testing.T, left time.Duration) {
 		if got := []string{ask(c), ask(s.Docker)}; got[0] != "docker" || got[1] != "docker" {
 			t.Errorf("Docker's resolver is %q by TCP and UDP", got)
 		}
-		// A container may serve DNS itself.
+		// A container may run its own DNS server.
 		err = sandbox.Enter(int(ns.Fd()), func() error {
 			c, err := net.ListenPacket("udp", ":53")
 			if err == nil {
@@ -112,7 +112,7 @@ func ends(t *testing.T, left time.Duration) {
 			t.Errorf("the container cannot use port 53: %v", err)
 		}
 		if r, ok := s.redirect.(*rules); ok && r.stop != nil {
-			time.Sleep(lifetime + renewEvery) // it would have expired
+			time.Sleep(lifetime + renewEvery) // long enough for the rules to expire without renewal
 			wants("isthmus", 0)
 		}
 		if err := end.do(s); err != nil {
@@ -122,7 +122,7 @@ func ends(t *testing.T, left time.Duration) {
 	}
 }
 
-// firewall: rules that a container has for itself see us as little as they see Docker's resolver.
+// firewall checks that a container's own firewall rules treat the plugin exactly like Docker's resolver.
 func firewall(t *testing.T) {
 	const byState = "policy drop; ct state new,established,related accept;"
 	for name, rules := range map[string]string{
@@ -142,7 +142,7 @@ func firewall(t *testing.T) {
 		}
 	}
 
-	// A resolver of the container's own gets all that others ask at port 53, and what we ask is not among it.
+	// A resolver inside the container receives all queries to port 53, but not the queries that the plugin forwards.
 	ns := dockerSandbox(t)
 	nft(t, ns, "table ip own { chain out { type nat hook output priority -110; ip daddr 127.0.0.11 udp dport 53 redirect to :5353; }\n}")
 	s := open(t, ns)
@@ -163,9 +163,9 @@ func firewall(t *testing.T) {
 	}
 }
 
-// TestOtherUsers: with userns-remap, the network namespace of a container belongs to another user namespace, where the kernel
-// refuses rules that write into packets.
-func TestOtherUsers(t *testing.T) {
+// TestUserNamespace checks interception with userns-remap. The container's network namespace then belongs to another
+// user namespace, in which the kernel rejects rules that modify packets.
+func TestUserNamespace(t *testing.T) {
 	c := exec.Command("sleep", "infinity")
 	root := []syscall.SysProcIDMap{{ContainerID: 0, HostID: 100000, Size: 1}}
 	c.SysProcAttr = &syscall.SysProcAttr{Cloneflags: unix.CLONE_NEWUSER | unix.CLONE_NEWNET, UidMappings: root, GidMappings: root}
@@ -189,7 +189,7 @@ func TestOtherUsers(t *testing.T) {
 	}
 }
 
-// TestFinder: Docker's resolver is there when both of its sockets are.
+// TestFinder checks that Docker's resolver is found only when both of its sockets exist.
 func TestFinder(t *testing.T) {
 	ns := namespace(t)
 	f, err := NewFinder(ns)
@@ -200,7 +200,7 @@ func TestFinder(t *testing.T) {
 	var want Ports
 	for _, open := range []func() error{
 		func() error { return nil },
-		func() error { // somebody else's
+		func() error { // a socket of another program
 			_, err := listenPacket(t, "127.0.0.1:0")
 			return err
 		},
@@ -249,7 +249,7 @@ func listenPacket(t *testing.T, address string) (net.PacketConn, error) {
 	return c, err
 }
 
-// open opens sockets in front of Docker's resolver, which answer that it is us.
+// open starts intercepting queries with sockets that answer "isthmus".
 func open(t *testing.T, ns *os.File) *Sockets {
 	t.Helper()
 	f, err := NewFinder(ns)
@@ -318,7 +318,7 @@ func nft(t *testing.T, ns *os.File, rules string) {
 	}
 }
 
-// dockerSandbox is a network namespace with a resolver as Docker's.
+// dockerSandbox returns a network namespace with a resolver like Docker's.
 func dockerSandbox(t *testing.T) *os.File {
 	t.Helper()
 	ns := namespace(t)
@@ -326,7 +326,7 @@ func dockerSandbox(t *testing.T) *os.File {
 	return ns
 }
 
-// resolverIn starts a resolver as Docker's in a namespace: at another port, with NAT.
+// resolverIn starts a resolver in a namespace the way Docker does, on a random port behind NAT rules.
 func resolverIn(t *testing.T, ns *os.File) {
 	t.Helper()
 	var packets net.PacketConn
@@ -381,13 +381,13 @@ func dial(t *testing.T, ns *os.File, network string) (c net.Conn) {
 		return err
 	})
 	if err != nil {
-		return nil // asked again
+		return nil // the caller retries
 	}
 	t.Cleanup(func() { c.Close() })
 	return c
 }
 
-// ask returns who answers.
+// ask sends a query and returns the name of the server that answers.
 func ask(c net.Conn) string {
 	if c == nil {
 		return "nobody"

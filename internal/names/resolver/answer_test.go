@@ -14,7 +14,7 @@ import (
 	"github.com/miekg/dns"
 )
 
-// hosts are names with their addresses.
+// hosts implements Names with a map from names to addresses.
 type hosts map[string][]netip.Addr
 
 func (h hosts) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
@@ -59,7 +59,7 @@ var known = hosts{
 	"a b.ü":                 addrs("10.0.0.4"),
 	"none":                  nil,
 	"many":                  many(300),
-	strings.Repeat("x", 64): addrs("10.0.0.9"), // no message can hold it
+	strings.Repeat("x", 64): addrs("10.0.0.9"), // too long to encode in DNS
 }
 
 func ask(name string, qtype uint16, change ...func(*dns.Msg)) *dns.Msg {
@@ -84,7 +84,7 @@ func packed(t testing.TB, m *dns.Msg) []byte {
 	return b
 }
 
-// render writes what matters of an answer in a line.
+// render formats the relevant parts of a reply as one line.
 func render(t *testing.T, reply []byte, forward bool) string {
 	t.Helper()
 	if forward {
@@ -214,7 +214,7 @@ func TestAllByTCP(t *testing.T) {
 	}
 }
 
-// TestRotation: each address comes first now and then.
+// TestRotation checks that every address is sometimes first in the answer.
 func TestRotation(t *testing.T) {
 	names := hosts{"web": addrs("10.0.0.1", "10.0.0.2", "10.0.0.3")}
 	first := map[string]bool{}
@@ -256,15 +256,16 @@ func FuzzAnswer(f *testing.F) {
 	})
 }
 
-// echo answers each question with its own name, so that a wrong answer shows.
+// echo answers each question with the queried name, so that a misdirected reply is detected.
 func echo(w dns.ResponseWriter, m *dns.Msg) {
 	reply := new(dns.Msg).SetReply(m)
 	reply.Answer = []dns.RR{&dns.CNAME{Hdr: header(m.Question[0].Name, dns.TypeCNAME), Target: m.Question[0].Name}}
 	_ = w.WriteMsg(reply)
 }
 
-// TestRelay: clients that ask with one id get their own answers, in whichever order these come.
-func TestRelay(t *testing.T) {
+// TestForwardSameID checks that clients that use the same query ID each get their own reply, in whatever order the
+// replies arrive.
+func TestForwardSameID(t *testing.T) {
 	const clients = 50
 	var held []func()
 	asked := make(chan func())
@@ -295,8 +296,8 @@ func TestRelay(t *testing.T) {
 	}
 }
 
-// TestPassedAsItCame: Docker's resolver gets what the client sent, whatever is in it.
-func TestPassedAsItCame(t *testing.T) {
+// TestForwardUnchanged checks that Docker's resolver receives exactly the bytes that the client sent.
+func TestForwardUnchanged(t *testing.T) {
 	there, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
 		t.Fatal(err)
@@ -321,8 +322,8 @@ func TestPassedAsItCame(t *testing.T) {
 	}
 }
 
-// TestLastAnswers: who asked before a server ends still gets an answer, by UDP and TCP.
-func TestLastAnswers(t *testing.T) {
+// TestDrainOnShutdown checks that UDP and TCP queries that arrived before shutdown are still answered.
+func TestDrainOnShutdown(t *testing.T) {
 	asked, release := make(chan bool), make(chan struct{})
 	d := newDocker(t, func(w dns.ResponseWriter, m *dns.Msg) {
 		asked <- true
@@ -342,7 +343,7 @@ func TestLastAnswers(t *testing.T) {
 	by := map[string]chan error{"udp": make(chan error, 1), "tcp": make(chan error, 1)}
 	for network, got := range by {
 		go func() {
-			_, _, err := (&dns.Client{Net: network, Timeout: patient}).Exchange(ask("example.com.", dns.TypeA), udp.LocalAddr().String())
+			_, _, err := (&dns.Client{Net: network, Timeout: generousTimeout}).Exchange(ask("example.com.", dns.TypeA), udp.LocalAddr().String())
 			got <- err
 		}()
 		<-asked
@@ -366,8 +367,9 @@ func at(port uint16) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), port)
 }
 
-// TestCrowd: a resolver that never answers keeps nothing for ever, and a client that asks again waits once.
-func TestCrowd(t *testing.T) {
+// TestUnansweredQueriesExpire checks that queries to a resolver that never replies are eventually removed, and that a
+// retransmission does not add a second entry.
+func TestUnansweredQueriesExpire(t *testing.T) {
 	silent, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
 		t.Fatal(err)
@@ -378,7 +380,7 @@ func TestCrowd(t *testing.T) {
 		t.Fatal(err)
 	}
 	r := forwarder{docker: docker.(*net.UDPConn)}
-	r.waiting = map[uint16]question{} // as if somebody read
+	r.waiting = map[uint16]question{} // pretend that the read goroutine is running
 	client := silent.LocalAddr().(*net.UDPAddr).AddrPort()
 	query := packed(t, ask("example.com.", dns.TypeA))
 	now := time.Now()

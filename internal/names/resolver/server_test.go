@@ -46,7 +46,7 @@ func dialUDP(t testing.TB, addr string) *net.UDPConn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
-	_ = conn.SetDeadline(time.Now().Add(patient))
+	_ = conn.SetDeadline(time.Now().Add(generousTimeout))
 	return conn.(*net.UDPConn)
 }
 
@@ -66,10 +66,10 @@ func TestUnreachable(t *testing.T) {
 	}
 }
 
-// patient is for what comes at once, but on a busy machine.
-const patient = 30 * time.Second
+// generousTimeout is the timeout for events that should be immediate, but may be delayed on a busy machine.
+const generousTimeout = 30 * time.Second
 
-// docker stands for Docker's resolver.
+// docker is a fake of Docker's resolver.
 type docker struct {
 	addr string
 	stop func()
@@ -97,7 +97,7 @@ func (d *docker) dial(ctx context.Context) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", d.addr)
 }
 
-// sockets opens both on one port of loopback.
+// sockets opens a UDP and a TCP socket on the same loopback port.
 func sockets(t testing.TB) (*net.UDPConn, *net.TCPListener) {
 	t.Helper()
 	for range 100 {
@@ -109,7 +109,7 @@ func sockets(t testing.TB) (*net.UDPConn, *net.TCPListener) {
 		if err == nil {
 			return udp, tcp
 		}
-		_ = udp.Close() // somebody has the port by TCP
+		_ = udp.Close() // the TCP port is in use
 	}
 	t.Fatal("no port is free for both UDP and TCP")
 	return nil, nil
@@ -142,13 +142,12 @@ func serve(t testing.TB, d *docker, change ...func(*Config)) string {
 	return udp.LocalAddr().String()
 }
 
-// exchange asks a server, again if need be as all clients do, and returns the
-// answer as a line.
+// exchange queries a server, retrying as real clients do, and returns the reply as one line.
 func exchange(t *testing.T, network, addr string, m *dns.Msg) string {
 	t.Helper()
 	var reply *dns.Msg
 	err := os.ErrDeadlineExceeded
-	for end := time.Now().Add(patient); errors.Is(err, os.ErrDeadlineExceeded) && time.Now().Before(end); {
+	for end := time.Now().Add(generousTimeout); errors.Is(err, os.ErrDeadlineExceeded) && time.Now().Before(end); {
 		reply, _, err = (&dns.Client{Net: network, Timeout: 5 * time.Second}).Exchange(m, addr)
 	}
 	if err != nil {
@@ -172,12 +171,12 @@ func address(addr string) dns.HandlerFunc {
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestIdleMemory holds what a server costs that has answered and forwarded, and
-// rests: a host may have a thousand.
+// TestIdleMemory checks the memory use of a server that is idle after answering and forwarding queries. A host may run
+// a thousand servers.
 func TestIdleMemory(t *testing.T) {
 	const servers, limit = 100, 30_000
 	used := func() uint64 {
-		// Pools are emptied by the second run, and stacks shrink by half with each.
+		// The second collection empties the pools, and each collection halves the stacks.
 		for range 5 {
 			debug.FreeOSMemory()
 		}
@@ -208,12 +207,12 @@ func dialTCP(t *testing.T, addr string) *net.TCPConn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
-	_ = conn.SetDeadline(time.Now().Add(patient))
+	_ = conn.SetDeadline(time.Now().Add(generousTimeout))
 	return conn.(*net.TCPConn)
 }
 
-// TestPipeline: a client asks all at once, and ends its side. Known names do not
-// wait for others.
+// TestPipeline checks a client that sends all of its queries at once and then closes its side. Replies for known names
+// must not wait for forwarded queries.
 func TestPipeline(t *testing.T) {
 	release := make(chan struct{})
 	d := newDocker(t, func(w dns.ResponseWriter, m *dns.Msg) {
@@ -247,8 +246,7 @@ func TestPipeline(t *testing.T) {
 	}
 }
 
-// TestManyClients: a thousand connections with nothing or half a message in them
-// keep no place from others.
+// TestManyClients checks that a thousand idle or stalled connections do not lock out other clients.
 func TestManyClients(t *testing.T) {
 	d := newDocker(t, address("192.0.2.1"))
 	addr := serve(t, d)
@@ -272,7 +270,7 @@ func TestManyClients(t *testing.T) {
 	}
 }
 
-// TestHalfMessage: a client that does not go on is left.
+// TestHalfMessage checks that a client that stalls in the middle of a message is disconnected.
 func TestHalfMessage(t *testing.T) {
 	t.Parallel()
 	conn := dialTCP(t, serve(t, newDocker(t, address("192.0.2.1"))))
@@ -284,7 +282,7 @@ func TestHalfMessage(t *testing.T) {
 	}
 }
 
-// TestRunEnds when somebody closes a socket, too.
+// TestRunEnds checks that Run returns when one of its sockets is closed.
 func TestRunEnds(t *testing.T) {
 	for _, which := range []string{"udp", "tcp"} {
 		udp, tcp := sockets(t)

@@ -18,7 +18,7 @@ var dockerRecords = map[string]uint32{
 	"service. 600 A 10.0.9.1":                       ttl,
 	"service. 600 AAAA fd00::9":                     ttl,
 	"1.9.0.10.in-addr.arpa. 600 PTR service.1.app.": ttl,
-	"service. 600 A 172.18.0.2":                     600,  // a network of Docker's own
+	"service. 600 A 172.18.0.2":                     600,  // a network that isthmus does not manage
 	"service. 3600 A 10.0.9.2":                      3600, // from a DNS server in the LAN
 	"service. 600 TXT 10.0.9.1":                     600,
 	"2.0.18.172.in-addr.arpa. 600 PTR web.bridge.":  600,
@@ -41,7 +41,7 @@ func TestAnswersOfDockerHaveShortTTLs(t *testing.T) {
 	want := dockerAnswer(t, ask("service.", dns.TypeA))
 	addr := serve(t, newDocker(t, func(w dns.ResponseWriter, query *dns.Msg) { _ = w.WriteMsg(want.Copy().SetReply(query)) }))
 	for _, network := range []string{"udp", "tcp"} {
-		got, _, err := (&dns.Client{Net: network, Timeout: patient}).Exchange(ask("service.", dns.TypeA), addr)
+		got, _, err := (&dns.Client{Net: network, Timeout: generousTimeout}).Exchange(ask("service.", dns.TypeA), addr)
 		if err != nil || len(got.Answer) != len(want.Answer) {
 			t.Fatalf("%s: got %v, %v", network, got, err)
 		}
@@ -54,7 +54,7 @@ func TestAnswersOfDockerHaveShortTTLs(t *testing.T) {
 	}
 }
 
-// FuzzShortenTTLs: whatever an upstream server sends, only fields with Docker's TTL change.
+// FuzzShortenTTLs checks that, for any reply, only TTL fields with Docker's TTL are modified.
 func FuzzShortenTTLs(f *testing.F) {
 	seed, err := dockerAnswer(f, ask("service.", dns.TypeA)).Pack()
 	if err != nil {

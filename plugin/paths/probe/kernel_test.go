@@ -22,7 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-// eventually waits for a condition that another goroutine brings about.
+// eventually waits until ok returns true.
 func eventually(t *testing.T, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(time.Minute)
@@ -45,7 +45,7 @@ func receive(t *testing.T, n node) transport.Packet {
 	}
 }
 
-// in runs fn within a namespace. Sockets that fn opens stay there.
+// in runs fn in a namespace. Sockets that fn opens belong to that namespace.
 func in(t *testing.T, s *lantest.Space, fn func() error) {
 	t.Helper()
 	if err := s.In(fn); err != nil {
@@ -53,7 +53,7 @@ func in(t *testing.T, s *lantest.Space, fn func() error) {
 	}
 }
 
-// mute makes the router keep its ICMP errors to itself.
+// mute stops the router from sending ICMP errors.
 func mute(t *testing.T, s lantest.Site) {
 	t.Helper()
 	in(t, s.Router, func() error {
@@ -91,7 +91,7 @@ func openIn(t *testing.T, s *lantest.Space, at string) node {
 	return n
 }
 
-func TestNarrowPath(t *testing.T) {
+func TestLowPathMTU(t *testing.T) {
 	for _, muted := range []bool{false, true} {
 		for _, hosts := range [][2]string{{"10.0.1.2:7950", "10.0.2.2:7950"}, {"[fd00:1::2]:7950", "[fd00:2::2]:7950"}} {
 			t.Run(fmt.Sprintf("%s muted=%v", hosts[0], muted), func(t *testing.T) {
@@ -107,8 +107,8 @@ func TestNarrowPath(t *testing.T) {
 				eventually(t, "the links carry packets", func() bool {
 					return try(s.Near, near, far.Addr(), 1280) == nil
 				})
-				// Twice: the second time the kernel remembers the path's MTU
-				// where the router told it, and must not cut, nor refuse IPv4.
+				// Run twice. The second time, the kernel has cached the path MTU if the router reported it, and must
+				// still neither fragment nor reject IPv4 probes.
 				for again := range 2 {
 					if err := try(s.Near, near, far.Addr(), lantest.NarrowMTU); err != nil {
 						t.Error(err)
@@ -139,7 +139,7 @@ func TestNarrowPath(t *testing.T) {
 					return nil
 				})
 
-				// Control traffic passes, though full packets are lost.
+				// Control traffic works although full-size packets are lost.
 				transport.Handle(far.Transport, "echo", func(_ context.Context, _ cluster.HostID, s string) (string, error) { return s, nil })
 				in(t, s.Near, func() error {
 					long := strings.Repeat("x", 500_000)
@@ -149,7 +149,7 @@ func TestNarrowPath(t *testing.T) {
 					}
 					return nil
 				})
-				if netip.MustParseAddrPort(hosts[0]).Addr().Is4() { // routers fragment IPv4 alone
+				if netip.MustParseAddrPort(hosts[0]).Addr().Is4() { // routers fragment only IPv4
 					if _, err := near.WritePacket(make([]byte, 1400), far.Addr()); err != nil {
 						t.Fatal(err)
 					}
@@ -162,7 +162,8 @@ func TestNarrowPath(t *testing.T) {
 	}
 }
 
-// TestTunnel: a probe reaches the other host through its VXLAN device, whatever containers are attached to that.
+// TestTunnel checks that a probe reaches the other host through its VXLAN device, however containers are attached to
+// the device.
 func TestTunnel(t *testing.T) {
 	for _, tt := range []struct{ name, attach, near, far string }{
 		{"macvlan", "ip link add with link vxlan type macvlan mode bridge", "10.0.1.2:7950", "10.0.2.2:7950"},
@@ -173,7 +174,7 @@ func TestTunnel(t *testing.T) {
 			s := lantest.NewSite(t)
 			near, far := openIn(t, s.Near, tt.near), openIn(t, s.Far, tt.far)
 			came := make(chan cluster.HostID, 100)
-			far.hears.tunnelled = func(from cluster.HostID) { came <- from }
+			far.fake.tunnelled = func(from cluster.HostID) { came <- from }
 			s.Far.Sh("ip link add vxlan address 02:00:00:00:00:09 type vxlan id %d dstport %d local %s nolearning; %s; ip link set vxlan up; ip link set with up",
 				vni, port, far.Addr().Addr(), tt.attach)
 			try := func() {
@@ -194,8 +195,8 @@ func TestTunnel(t *testing.T) {
 	}
 }
 
-// TestOverlay: what goes by an overlay and back is counted, and long segments of TCP arrive unless somebody drops or damages them,
-// which small packets do not show.
+// TestOverlay checks that series through an overlay are counted, and that offload probes detect dropped or corrupted
+// TCP segments that small packets do not reveal.
 func TestOverlay(t *testing.T) {
 	for _, tt := range []struct{ name, attach, near, far string }{
 		{"macvlan", "ip link add with link vxlan type macvlan mode bridge", "10.0.1.2:7950", "10.0.2.2:7950"},
@@ -208,7 +209,7 @@ func TestOverlay(t *testing.T) {
 			to := func(h node) func(cluster.HostID) Route {
 				return func(cluster.HostID) Route { return Route{To: netip.AddrPortFrom(h.Addr().Addr(), port), VNI: vni} }
 			}
-			near.hears.back, far.hears.back = to(far), to(near)
+			near.fake.back, far.fake.back = to(far), to(near)
 			for space, h := range map[*lantest.Space]node{s.Near: near, s.Far: far} {
 				space.Sh("ip link add vxlan mtu 1280 type vxlan id %d dstport %d local %s nolearning; %s; ip link set vxlan up; ip link set with up",
 					vni, port, h.Addr().Addr(), tt.attach)
@@ -221,10 +222,10 @@ func TestOverlay(t *testing.T) {
 				return c, err
 			}
 			told := make(chan string, 100)
-			far.hears.counted = func(from cluster.HostID, by string, c Count) {
+			far.fake.counted = func(from cluster.HostID, by string, c Count) {
 				told <- fmt.Sprint(from, by, c.Sent, c.Arrived, c.Returned)
 			}
-			for kind, by := range map[string]Route{"vxlan": near.hears.back(""), "direct": {To: far.Addr()}} {
+			for kind, by := range map[string]Route{"vxlan": near.fake.back(""), "direct": {To: far.Addr()}} {
 				eventually(t, "nothing is lost", func() bool {
 					c, err := counts(by)
 					return err == nil && c.Sent == 20 && c.Arrived == 20 && c.Returned == 20 && c.RTT > 0 && (by.VNI != 0 || c.From == far.Addr().Addr())
@@ -233,7 +234,7 @@ func TestOverlay(t *testing.T) {
 			}
 			segments := func() (arrived bool, err error) {
 				err = s.Near.In(func() (err error) {
-					arrived, err = near.SendSegments(context.Background(), near.hears.back(""), "vxlan", 9000)
+					arrived, err = near.SendSegments(context.Background(), near.fake.back(""), "vxlan", 9000)
 					return err
 				})
 				return arrived, err
@@ -246,10 +247,10 @@ func TestOverlay(t *testing.T) {
 				if arrived, err := segments(); arrived || err != nil {
 					t.Errorf("with %q long segments arrive: %t, %v", fault, arrived, err)
 				}
-				if c, err := counts(near.hears.back("")); err != nil || c.Returned != 20 {
+				if c, err := counts(near.fake.back("")); err != nil || c.Returned != 20 {
 					t.Errorf("with %q small packets do not: %+v, %v", fault, c, err)
 				}
-				s.Near.Sh("ethtool -K vxlan tx off") // the remedy for the first one, and for the second one the first time that there is a checksum
+				s.Near.Sh("ethtool -K vxlan tx off") // fixes the first fault; with the second, the segments now get a checksum for the first time
 				if arrived, err := segments(); arrived != (i == 0) || err != nil {
 					t.Errorf("with %q and without offloads long segments arrive: %t, %v", fault, arrived, err)
 				}
@@ -262,8 +263,8 @@ func TestOverlay(t *testing.T) {
 	}
 }
 
-// TestTunnelsOfIP: an IPv4 packet goes to the other host by IPIP and GRE, over both families.
-func TestTunnelsOfIP(t *testing.T) {
+// TestIPTunnels checks that a probe reaches the other host through IPIP and GRE, over both IPv4 and IPv6.
+func TestIPTunnels(t *testing.T) {
 	s := lantest.NewSite(t)
 	for _, tt := range []struct{ kind, network, near, far, begins string }{
 		{"ipip", "ip4:4", "10.0.1.2:7950", "10.0.2.2", "\x45\x00\x00\x14"},
@@ -292,7 +293,7 @@ func TestTunnelsOfIP(t *testing.T) {
 	}
 }
 
-func TestSpeaksFromTheAdvertisedAddressWhileItIsThere(t *testing.T) {
+func TestSendsFromAdvertisedAddress(t *testing.T) {
 	for _, tt := range []struct{ second, plain, far string }{
 		{"10.0.1.77/24", "10.0.1.2", "10.0.2.2:7950"},
 		{"fd00:1::77/64", "fd00:1::2", "[fd00:2::2]:7950"},
@@ -340,7 +341,7 @@ func TestSpeaksFromTheAdvertisedAddressWhileItIsThere(t *testing.T) {
 			}
 			speaks(own)
 
-			// DHCP takes the address away: the sockets live on.
+			// The sockets keep working after DHCP removes the address.
 			s.Near.Sh("ip addr del %s dev eth0", tt.second)
 			speaks(netip.MustParseAddr(tt.plain))
 		})

@@ -65,7 +65,7 @@ func (c *simulatedConn) Close() error                      { return nil }
 // disturbances set the loss and the delay of a path.
 var disturbances = []struct {
 	name     string
-	detected int // of 100 measurements, at least so many find a low path MTU
+	detected int // minimum number of 100 measurements that must detect a low path MTU
 	apply    func(p *simulatedPath, r *rand.Rand)
 }{
 	{"none", 100, func(*simulatedPath, *rand.Rand) {}},

@@ -28,20 +28,20 @@ const keyA, keyB = "the key of one cluster", "that of another one"
 type node struct {
 	*Prober
 	*transport.Transport
-	hears *fakeWatch
+	fake *fakeMonitor
 }
 
-type fakeWatch struct {
+type fakeMonitor struct {
 	tell      func(cluster.HostID) Answer
 	tunnelled func(cluster.HostID)
 	back      func(cluster.HostID) Route
 	counted   func(cluster.HostID, string, Count)
 }
 
-func (w *fakeWatch) AnswerTo(asker cluster.HostID) Answer                   { return w.tell(asker) }
-func (w *fakeWatch) TunnelProbeReceived(from cluster.HostID)                { w.tunnelled(from) }
-func (w *fakeWatch) ReplyRoute(to cluster.HostID) Route                     { return w.back(to) }
-func (w *fakeWatch) SeriesReported(from cluster.HostID, by string, c Count) { w.counted(from, by, c) }
+func (w *fakeMonitor) AnswerTo(asker cluster.HostID) Answer                   { return w.tell(asker) }
+func (w *fakeMonitor) TunnelProbeReceived(from cluster.HostID)                { w.tunnelled(from) }
+func (w *fakeMonitor) ReplyRoute(to cluster.HostID) Route                     { return w.back(to) }
+func (w *fakeMonitor) SeriesReported(from cluster.HostID, by string, c Count) { w.counted(from, by, c) }
 
 func open(t *testing.T, at, secret string) node {
 	t.Helper()
@@ -57,7 +57,7 @@ func open(t *testing.T, at, secret string) node {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &fakeWatch{func(cluster.HostID) Answer { return Answer{} }, func(cluster.HostID) {}, func(cluster.HostID) Route { return Route{} }, func(cluster.HostID, string, Count) {}}
+	w := &fakeMonitor{func(cluster.HostID) Answer { return Answer{} }, func(cluster.HostID) {}, func(cluster.HostID) Route { return Route{} }, func(cluster.HostID, string, Count) {}}
 	pr.AnswerFor(w)
 	return node{pr, wire, w}
 }
@@ -69,7 +69,7 @@ func start(t *testing.T, secret string) node {
 	return n
 }
 
-// run returns what stops a node, and waits for that.
+// run starts a node, and returns a function that stops it and waits for it to finish.
 func run(t *testing.T, n node) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var group errgroup.Group
@@ -142,13 +142,13 @@ func TestWildcardSocketAnswersBothFamilies(t *testing.T) {
 	}
 }
 
-// TestAnswer: hosts tell each other what they found, but the first release, which answers the
-// same probes.
+// TestAnswer checks that replies contain the host's measurements, and that release 0.1.0, which reports none, answers
+// the same probes.
 func TestAnswer(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA), open(t, "127.0.0.1:0", keyA)
 	want := Answer{Extended: true, Records: 7<<40 + 1, PathMTU: 1400, Tunnels: [3]time.Duration{time.Millisecond, time.Minute, 0}}
-	b.hears.tell = func(asker cluster.HostID) Answer {
+	b.fake.tell = func(asker cluster.HostID) Answer {
 		if asker != a.Host() {
 			t.Errorf("%s asked, and the answer is for %s", a.Host(), asker)
 		}
@@ -169,7 +169,7 @@ func TestAnswer(t *testing.T) {
 		if err != nil {
 			return
 		}
-		// As the first release does: what comes after the HMAC is not looked at.
+		// Like release 0.1.0, ignore everything after the HMAC.
 		p, _ := parseProbe(a.key(), b[:n])
 		first.WriteTo(probe{kind: probeAck, length: p.length, nonce: p.nonce}.encode(a.key()), from)
 	}()
@@ -178,7 +178,7 @@ func TestAnswer(t *testing.T) {
 	}
 }
 
-func TestProbeOfAStranger(t *testing.T) {
+func TestProbeWithWrongKey(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA), start(t, keyB)
 	began := time.Now()
@@ -208,8 +208,8 @@ func TestProbeOfAClosedPort(t *testing.T) {
 	}
 }
 
-// raw sends one datagram and returns the answer, nil when none comes before
-// that of a good probe that is sent after it.
+// raw sends one datagram followed by a valid probe. It returns the reply to the datagram, or nil if the reply to the
+// valid probe arrives first.
 func raw(t *testing.T, to node, datagram []byte) []byte {
 	t.Helper()
 	key := to.key()
@@ -271,7 +271,7 @@ func FuzzParseProbe(f *testing.F) {
 		}
 		same := len(b)
 		if isRequest(p.kind) {
-			same = probeShort // the rest only makes it longer
+			same = probeShort // the rest is padding
 		}
 		if made := p.encode(key); len(made) != len(b) || !bytes.Equal(made[:same], b[:same]) {
 			t.Errorf("accepted what was never made: % x", b)
