@@ -74,7 +74,7 @@ func explainNotification(p Peer, as uint32, code, subcode uint8, sent bool) stri
 	case is(bgp.BGP_ERROR_OPEN_MESSAGE_ERROR, bgp.BGP_ERROR_SUB_BAD_PEER_AS) && sent:
 		return fmt.Sprintf("%s: the router is not in AS %d; correct as= in BGP_PEERS", who, p.AS)
 	case is(bgp.BGP_ERROR_OPEN_MESSAGE_ERROR, bgp.BGP_ERROR_SUB_BAD_PEER_AS):
-		return fmt.Sprintf("%s: the router does not expect this host in AS %d; correct BGP_AS, or remote-as on the router", who, as)
+		return fmt.Sprintf("%s: the router does not expect AS %d for this host; correct BGP_AS, or remote-as on the router", who, as)
 	case is(bgp.BGP_ERROR_OPEN_MESSAGE_ERROR, bgp.BGP_ERROR_SUB_BAD_BGP_IDENTIFIER):
 		return who + ": both have the same router ID; set BGP_ROUTER_ID to a different one"
 	case is(bgp.BGP_ERROR_CEASE, bgp.BGP_ERROR_SUB_MAXIMUM_NUMBER_OF_PREFIXES_REACHED) && !sent:
