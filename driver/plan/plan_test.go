@@ -22,7 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-var update = flag.Bool("update", false, "write what Plan says into testdata")
+var update = flag.Bool("update", false, "update the expected plans in testdata")
 
 // TestPlan runs the scenario files in testdata. Each describes a cluster in the format of parseScenario, and contains
 // the expected plan.
@@ -202,11 +202,11 @@ func TestLANMismatch(t *testing.T) {
 		err         string
 	}{
 		{cluster.Definition{Mode: "macvlan", Submode: "private"}, cluster.Definition{Mode: "macvlan"}, ""},
-		{cluster.Definition{Mode: "macvlan", Submode: "private"}, cluster.Definition{Mode: "macvlan", Submode: "bridge"}, "network 10.1.0.0/16 was created on host2 with macvlan_mode=private, and this one asks for macvlan_mode=bridge: use -o macvlan_mode=private"},
-		{cluster.Definition{Mode: "ipvlan"}, cluster.Definition{Mode: "ipvlan", Submode: "l3"}, "network 10.1.0.0/16 was created on host2 with ipvlan_mode=l2, and this one asks for ipvlan_mode=l3: use -o ipvlan_mode=l2"},
-		{cluster.Definition{Mode: "ipvlan", Flag: "vepa"}, cluster.Definition{Mode: "ipvlan", Flag: "bridge"}, "network 10.1.0.0/16 was created on host2 with ipvlan_flag=vepa, and this one asks for ipvlan_flag=bridge: use -o ipvlan_flag=vepa"},
-		{cluster.Definition{Mode: "ipvlan"}, cluster.Definition{Mode: "macvlan"}, "network 10.1.0.0/16 was created on host2 with mode=ipvlan, and this one asks for mode=macvlan: use -o mode=ipvlan"},
-		{cluster.Definition{Mode: "macvlan", VLAN: "50"}, cluster.Definition{Mode: "macvlan", VLAN: "60"}, "network 10.1.0.0/16 is in VLAN 50, as created on host2, and parent eth1.60 of this host is in VLAN 60: use a parent in VLAN 50 here"},
+		{cluster.Definition{Mode: "macvlan", Submode: "private"}, cluster.Definition{Mode: "macvlan", Submode: "bridge"}, "network 10.1.0.0/16 was created on host2 with macvlan_mode=private, but this request has macvlan_mode=bridge; use -o macvlan_mode=private"},
+		{cluster.Definition{Mode: "ipvlan"}, cluster.Definition{Mode: "ipvlan", Submode: "l3"}, "network 10.1.0.0/16 was created on host2 with ipvlan_mode=l2, but this request has ipvlan_mode=l3; use -o ipvlan_mode=l2"},
+		{cluster.Definition{Mode: "ipvlan", Flag: "vepa"}, cluster.Definition{Mode: "ipvlan", Flag: "bridge"}, "network 10.1.0.0/16 was created on host2 with ipvlan_flag=vepa, but this request has ipvlan_flag=bridge; use -o ipvlan_flag=vepa"},
+		{cluster.Definition{Mode: "ipvlan"}, cluster.Definition{Mode: "macvlan"}, "network 10.1.0.0/16 was created on host2 with mode=ipvlan, but this request has mode=macvlan; use -o mode=ipvlan"},
+		{cluster.Definition{Mode: "macvlan", VLAN: "50"}, cluster.Definition{Mode: "macvlan", VLAN: "60"}, "network 10.1.0.0/16 is in VLAN 50 (as created on host2), but parent eth1.60 on this host is in VLAN 60; use a parent in VLAN 50"},
 		{cluster.Definition{Mode: "macvlan", VLAN: "50"}, cluster.Definition{Mode: "macvlan"}, ""},
 		{cluster.Definition{Mode: "macvlan"}, cluster.Definition{Mode: "macvlan", VLAN: "60"}, ""},
 	} {
@@ -270,8 +270,8 @@ func TestFastLinksEncrypted(t *testing.T) {
 		want  string
 	}{
 		{segment("", "10.2.0.0/16", intent.EncryptWireGuard), "[{is-v1 vxlan [10.1.0.0/16] } {is-w wireguard [] }] "},
-		{segment("other", "10.1.9.0/24", intent.EncryptWireGuard), "[] another network here has its subnet"},
-		{segment("other", "10.0.0.0/8", ""), "[] another network here has its subnet"},
+		{segment("other", "10.1.9.0/24", intent.EncryptWireGuard), "[] its subnet overlaps another network on this host"},
+		{segment("other", "10.0.0.0/8", ""), "[] its subnet overlaps another network on this host"},
 	} {
 		links, why := plan.World{}.FastLinks(overlay, []*plan.Segment{overlay, c.other})
 		if got := fmt.Sprint(links, " ", why); got != c.want {

@@ -425,7 +425,7 @@ router bgp 65000
 		return netlink.AddrDel(l, own) // the interface keeps its carrier
 	})
 	n.wantState(t, Connecting)
-	if log := n.log.String(); !strings.Contains(log, "BFD hears nothing from it") {
+	if log := n.log.String(); !strings.Contains(log, "BFD receives no packets from the router") {
 		t.Errorf("log:\n%s", log)
 	}
 	n.stop()
@@ -558,7 +558,7 @@ func TestFullTableByMistake(t *testing.T) {
 
 	lost := r.watch(t)
 	r.fill(t, size)
-	n.wantProblem(t, fmt.Sprintf("sends %d routes that BGP_IMPORT does not let in", size+1), "filter what it sends")
+	n.wantProblem(t, fmt.Sprintf("sends %d routes that do not match BGP_IMPORT", size+1), "filter the routes that the router sends")
 	t.Logf("%d routes received and ignored cost %d MiB", size, (heap()-before)>>20)
 	if got := n.session(); got.State != Established || got.Accepted != 1 || got.Received != size+2 {
 		t.Errorf("session: %+v", got)
@@ -576,13 +576,13 @@ func TestFullTableByMistake(t *testing.T) {
 	c = hostConfig(t, host, at, func(s *Settings) { s.Hold, s.Import, s.ImportMax = hold, "0.0.0.0/0+", "100" })
 	n = start(t, c)
 	announce(t, n, Route{prefix("10.32.0.0/24"), addr(host)})
-	eventually(t, "the rest is left out", func() bool { return n.Status().LeftOut == size+2-100 })
+	eventually(t, "the excess routes are not imported", func() bool { return n.Status().LeftOut == size+2-100 })
 	for _, set := range n.imports() {
 		if len(set) > 100 {
 			t.Errorf("delivered %d routes", len(set))
 		}
 	}
-	n.wantProblem(t, "left out", "narrow BGP_IMPORT")
+	n.wantProblem(t, "are not imported", "narrow BGP_IMPORT")
 	r.wantRoutes(t, "10.32.0.0/24 via "+host)
 
 	// The router sends more routes than ReceiveMax allows.
@@ -592,7 +592,7 @@ func TestFullTableByMistake(t *testing.T) {
 	n = start(t, c, func(s *Speaker) { s.overLimitDelay = 2 * time.Second })
 	announce(t, n, Route{prefix("10.32.0.0/24"), addr(host)})
 	n.wantState(t, OverLimit)
-	n.wantProblem(t, fmt.Sprintf("offers more than %d routes", limit))
+	n.wantProblem(t, fmt.Sprintf("sends more than %d routes", limit))
 	r.fill(t, 0)
 	n.wantState(t, Established)
 	r.wantRoutes(t, "10.32.0.0/24 via "+host)

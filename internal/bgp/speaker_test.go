@@ -288,7 +288,7 @@ func TestImportIsBounded(t *testing.T) {
 	want := append(routes("192.0.2.2", "0.0.0.0/0"), numbered(3)...)
 	router.wantImports(t, want)
 	eventually(t, "the rest is counted", func() bool { return router.Status().LeftOut == 6 })
-	router.wantProblem(t, "sends 10 routes that BGP_IMPORT lets in", "6 of all routers' are left out", "raise BGP_IMPORT_MAX")
+	router.wantProblem(t, "sends 10 routes that match BGP_IMPORT", "6 routes from all routers together exceed the limit", "raise BGP_IMPORT_MAX")
 	for _, set := range router.imports() {
 		if len(set) > 4 {
 			t.Errorf("delivered %d routes", len(set))
@@ -309,7 +309,7 @@ func TestReceiveLimitClosesSession(t *testing.T) {
 	announce(t, router)
 	announce(t, host, numbered(50)...)
 	router.wantState(t, OverLimit)
-	router.wantProblem(t, "offers more than 20 routes", "filter what it sends", "next attempt at")
+	router.wantProblem(t, "sends more than 20 routes", "filter the routes that the router sends", "next attempt at")
 	host.wantProblem(t, "closed the session", "announces more prefixes than the router allows")
 	if got := router.session(); got.Received != 0 {
 		t.Errorf("the cut session holds %d routes", got.Received)
@@ -330,7 +330,7 @@ func TestIgnoredRoutesAreReported(t *testing.T) {
 		many = append(many, Route{netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i)}), 24), addr("192.0.2.2")})
 	}
 	announce(t, host, many...)
-	router.wantProblem(t, "sends 1500 routes that BGP_IMPORT does not let in", "filter what it sends")
+	router.wantProblem(t, "sends 1500 routes that do not match BGP_IMPORT", "filter the routes that the router sends")
 	if got := router.session(); got.State != Established {
 		t.Errorf("session: %+v", got)
 	}
@@ -383,7 +383,7 @@ func TestRoutesResentAfterRouterRestart(t *testing.T) {
 	host.wantImports(t, routes("192.0.2.1", "0.0.0.0/0"))
 
 	router.stop()
-	host.wantProblem(t, "closed the connection without a word")
+	host.wantProblem(t, "closed the connection without a notification")
 	a.Restarting = true
 	router = start(t, a)
 	announce(t, router, routes("192.0.2.1", "0.0.0.0/0")...)
@@ -401,7 +401,7 @@ func TestWrongAS(t *testing.T) {
 	router, host := start(t, a), start(t, b)
 	announce(t, router)
 	announce(t, host, numbered(1)...)
-	router.wantProblem(t, "not of AS 65009", "correct as= in BGP_PEERS")
+	router.wantProblem(t, "not in AS 65009", "correct as= in BGP_PEERS")
 	host.wantProblem(t, "does not expect AS 65001")
 	if got := host.session(); got.State != Connecting {
 		t.Errorf("session: %+v", got)
@@ -413,7 +413,7 @@ func TestConnectionRefused(t *testing.T) {
 	_, b := pair(t, 11)
 	host := start(t, b)
 	announce(t, host, numbered(1)...)
-	host.wantProblem(t, "connect to 127.0.11.1 port", "connection refused", "add this host as its neighbour")
+	host.wantProblem(t, "connect to 127.0.11.1 port", "connection refused", "add this host as a neighbor on the router")
 }
 
 func TestPassword(t *testing.T) {
@@ -450,7 +450,7 @@ func TestWrongPassword(t *testing.T) {
 	router, host := start(t, a), start(t, b)
 	announce(t, router)
 	announce(t, host, numbered(1)...)
-	host.wantProblem(t, "no answer", "has another password", "compare the passwords")
+	host.wantProblem(t, "no answer", "has a different password", "compare the passwords")
 
 	a, b = pair(t, 14)
 	a.Peers[0].Password = "right"
@@ -489,7 +489,7 @@ func TestPasswordThatTheKernelRefuses(t *testing.T) {
 	router, host := start(t, a), start(t, b)
 	announce(t, host, numbered(1)...)
 	announce(t, router)
-	router.wantProblem(t, "set the password of 127.0.17.2: invalid argument", "refused")
+	router.wantProblem(t, "set the password for 127.0.17.2: invalid argument", "refused")
 	router.wantState(t, Waiting)
 	host.wantProblem(t, "refused the session")
 }
@@ -507,7 +507,7 @@ func TestPortInUse(t *testing.T) {
 	router, host := start(t, a), start(t, b)
 	announce(t, router)
 	announce(t, host, numbered(1)...)
-	router.wantProblem(t, "listen at "+a.Listen.String(), "address already in use", "choose another BGP_LISTEN")
+	router.wantProblem(t, "listen for routers on "+a.Listen.String(), "address already in use", "set BGP_LISTEN to another address")
 	start(t, a).stop() // stopping in this state is not an error
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
@@ -518,11 +518,11 @@ func TestPortInUse(t *testing.T) {
 func TestNewRefuses(t *testing.T) {
 	a, _ := pair(t, 16)
 	for name, change := range map[string]func(*Config){
-		"no AS number":  func(c *Config) { c.AS = 0 },
-		"no router id":  func(c *Config) { c.RouterID = netip.Addr{} },
-		"no address of": func(c *Config) { c.Address = netip.Addr{} },
-		"no router;":    func(c *Config) { c.Peers = nil },
-		"not a checked": func(c *Config) { c.ReceiveMax = 0 },
+		"no AS number":          func(c *Config) { c.AS = 0 },
+		"no router ID":          func(c *Config) { c.RouterID = netip.Addr{} },
+		"has no address":        func(c *Config) { c.Address = netip.Addr{} },
+		"no router;":            func(c *Config) { c.Peers = nil },
+		"invalid configuration": func(c *Config) { c.ReceiveMax = 0 },
 	} {
 		c := a
 		change(&c)
@@ -545,7 +545,7 @@ func TestBFDProblem(t *testing.T) {
 		{"up", Peer{}, Established, time.Hour, ""},
 		{"down", Peer{}, Established, time.Second, ""},
 		{"down", Peer{}, Connecting, time.Hour, ""},
-		{"down", Peer{}, Established, time.Hour, "switch BFD on at the router"},
+		{"down", Peer{}, Established, time.Hour, "enable BFD on the router"},
 		{"", Peer{Multihop: 3}, Established, time.Hour, "has multihop="},
 	} {
 		x := session{peer: c.peer, state: c.state, since: start}

@@ -322,7 +322,7 @@ func TestDeadRouter(t *testing.T) {
 	if took := time.Since(began); took > time.Minute || !n.hasImport(restarting.only) { // the restart time is two minutes
 		t.Errorf("after %v, the prefix of the restarting router is imported: %v", took, n.hasImport(restarting.only))
 	}
-	if log := n.log.String(); !strings.Contains(log, "nothing was heard for the hold time") {
+	if log := n.log.String(); !strings.Contains(log, "the hold timer expired") {
 		t.Errorf("the log does not name the hold time:\n%s", log)
 	}
 }

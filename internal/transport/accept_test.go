@@ -45,7 +45,7 @@ func TestNonIsthmusClients(t *testing.T) {
 				t.Fatal(err)
 			}
 			tls.Client(c, &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{cert}}).Handshake()
-		}, "asks for no protocol"},
+		}, "did not request an isthmus protocol"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -245,7 +245,7 @@ func TestPortTaken(t *testing.T) {
 	if err == nil {
 		t.Fatal("bound twice")
 	}
-	wantText(t, "error", err.Error(), "another process has it", "GOSSIP_PORT")
+	wantText(t, "error", err.Error(), "another process uses the port", "GOSSIP_PORT")
 }
 
 func TestRefusalsAreBoundedAndRateLimited(t *testing.T) {

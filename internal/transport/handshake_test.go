@@ -73,14 +73,14 @@ func TestMismatchIsReportedOnBothEnds(t *testing.T) {
 		dialerSays, accSay []string
 	}{
 		{"other key", keyA, keyB, "c1", "c1", OtherKey,
-			[]string{"the peer holds another cluster key (CLUSTER_KEY or key file differ)"},
-			[]string{"the peer holds another cluster key, or none"}},
+			[]string{"the peer has a different cluster key (CLUSTER_KEY or the key file differs)"},
+			[]string{"the peer has a different cluster key, or none"}},
 		{"dialer has none", "", keyB, "c1", "c1", OtherKey,
-			[]string{"the peer holds a cluster key and this host has none"},
-			[]string{"the peer holds another cluster key, or none"}},
+			[]string{"the peer has a cluster key and this host has none"},
+			[]string{"the peer has a different cluster key, or none"}},
 		{"acceptor has none", keyA, "", "c1", "c1", OtherKey,
 			[]string{"the peer has no cluster key and this host has one"},
-			[]string{"the peer holds a cluster key and this host has none"}},
+			[]string{"the peer has a cluster key and this host has none"}},
 		{"other cluster", keyA, keyA, "c1", "c2", OtherCluster,
 			[]string{"cluster c2", "this host to cluster c1", "isthmus reset"},
 			[]string{"cluster c1", "this host to cluster c2", "isthmus reset"}},
@@ -153,8 +153,8 @@ func TestHostWithoutClusterHasOnlyRPC(t *testing.T) {
 		from, to node
 		says     string
 	}{
-		{newcomer, member, "this host belongs to no cluster yet"},
-		{member, newcomer, "the peer belongs to no cluster yet"},
+		{newcomer, member, "this host does not belong to a cluster yet"},
+		{member, newcomer, "the peer does not belong to a cluster yet"},
 	} {
 		d.to.Listener(Raft)
 		_, err := d.from.Dial(t.Context(), d.to.Addr(), Raft)
@@ -258,10 +258,10 @@ func TestPortsThatAreNotIsthmus(t *testing.T) {
 	}{
 		{"ssh", plain("SSH-2.0-OpenSSH_9.2\r\n"), NotIsthmus, "does not speak TLS"},
 		{"http", plain("HTTP/1.1 400 Bad Request\r\n\r\n"), NotIsthmus, "does not speak TLS"},
-		{"https", web(&tls.Config{}), NotIsthmus, "its certificate is of another service"},
+		{"https", web(&tls.Config{}), NotIsthmus, "the peer's certificate belongs to another service"},
 		{"old tls", web(&tls.Config{MaxVersion: tls.VersionTLS12}), NotIsthmus, "not an isthmus port"},
 		{"hangs up", func(c net.Conn) { c.Read(make([]byte, 1)) }, "", "closed the connection"},
-		{"silent", func(c net.Conn) { io.Copy(io.Discard, c) }, Unreachable, "says nothing"},
+		{"silent", func(c net.Conn) { io.Copy(io.Discard, c) }, Unreachable, "does not respond"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()

@@ -89,7 +89,7 @@ func TestRelayed(t *testing.T) {
 	if err == nil {
 		t.Fatal("another host answers in its place")
 	}
-	wantText(t, "error", err.Error(), "by way of "+two.Addr().String(), "no connection to the relay")
+	wantText(t, "error", err.Error(), "via relay "+two.Addr().String(), "not currently connected to the relay")
 }
 
 // TestNoRelay checks the error when no relay is known, and that a cluster without a key does not relay.
@@ -101,7 +101,7 @@ func TestNoRelay(t *testing.T) {
 	if err == nil {
 		t.Fatal("reached")
 	}
-	wantText(t, "error", err.Error(), "behind a router", "no host is known")
+	wantText(t, "error", err.Error(), "behind NAT", "no relay for it is known")
 	if _, err := near.WritePacket([]byte("hello"), nobody); !errors.As(err, new(*net.OpError)) {
 		t.Errorf("memberlist doubts no host with %v", err)
 	}

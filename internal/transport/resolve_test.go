@@ -89,7 +89,7 @@ func TestNamesFollowTheHost(t *testing.T) {
 	})}
 	for host, want := range map[string]string{
 		"host7": "[10.9.0.7 fd00::7]", "HOST7.lab.": "[10.9.0.7]", "host1.": "[10.9.0.1]",
-		"host8.": "no such name: correct it, or add it to DNS or /etc/hosts",
+		"host8.": "no such name; correct it, or add it to DNS or /etc/hosts",
 	} {
 		found, err := n.lookup(within(t, 10*time.Second), host)
 		got := textOf(found)
@@ -118,7 +118,7 @@ func TestNoDNSServer(t *testing.T) {
 		}},
 	} {
 		_, err := n.resolveAll(within(t, 100*time.Millisecond), []string{"host1."}, 7950)
-		if err == nil || err.Error() != `resolve "host1.": no DNS server answers: correct /etc/resolv.conf, or give the address in place of the name` || errors.Is(err, context.DeadlineExceeded) {
+		if err == nil || err.Error() != `resolve "host1.": no DNS server answers; correct /etc/resolv.conf, or use an address instead of the name` || errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}

@@ -35,16 +35,16 @@ func TestPickUnderlay(t *testing.T) {
 		{"address", "192.168.7.1", "", "eth1 9000 192.168.7.1"},
 		{"IPv6 address", "fd00::1", "", "eth0 1500 fd00::1"},
 		{"address within loopback's network", "127.0.0.7", "", "lo 65536 127.0.0.7"},
-		{"address of another host", "10.0.0.2", "", "no address of this host fits ADVERTISE=10.0.0.2"},
+		{"address of another host", "10.0.0.2", "", "no address of this host matches ADVERTISE=10.0.0.2"},
 		{"interface, IPv4 first", "eth0", "", "eth0 1500 10.0.0.1"},
 		{"interface, the one in use kept", "eth0", "10.0.0.9", "eth0 1500 10.0.0.9"},
 		{"interface, the one in use gone", "eth0", "10.0.0.77", "eth0 1500 10.0.0.1"},
 		{"interface with IPv6 only", "eth2", "", "eth2 1500 fd01::1"},
-		{"no such interface", "eth9", "", "no address of this host fits ADVERTISE=eth9"},
+		{"no such interface", "eth9", "", "no address of this host matches ADVERTISE=eth9"},
 		{"prefix", "192.168.0.0/16", "", "eth1 9000 192.168.7.1"},
 		{"IPv6 prefix", "fd00::/16", "", "eth0 1500 fd00::1"},
-		{"prefix of nothing", "172.16.0.0/12", "", "no address of this host fits ADVERTISE=172.16.0.0/12"},
-		{"link-local is never picked", "fe80::/10", "", "no address of this host fits"},
+		{"prefix of nothing", "172.16.0.0/12", "", "no address of this host matches ADVERTISE=172.16.0.0/12"},
+		{"link-local is never picked", "fe80::/10", "", "no address of this host matches"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -118,7 +118,7 @@ func TestLowPathMTU(t *testing.T) {
 						t.Fatal("a packet above the MTU of the path arrived")
 					}
 					if muted {
-						wantText(t, "error", err.Error(), "no answer to 3 of them")
+						wantText(t, "error", err.Error(), "no answer to 3 probes")
 					} else if !errors.Is(err, syscall.EMSGSIZE) {
 						t.Errorf("probe: %v", err)
 					} else if again == 0 || far.Addr().Addr().Is4() {
@@ -129,7 +129,7 @@ func TestLowPathMTU(t *testing.T) {
 				if !errors.Is(err, syscall.EMSGSIZE) {
 					t.Errorf("probe: %v", err)
 				} else {
-					wantText(t, "error", err.Error(), "packet of 1501 bytes exceeds the MTU of the link")
+					wantText(t, "error", err.Error(), "packet of 1501 bytes exceeds the MTU of the interface")
 				}
 				in(t, s.Near, func() error {
 					fit, err := near.FindMTU(context.Background(), far.Addr(), 1280, lantest.WideMTU)
