@@ -14,12 +14,13 @@ import (
 
 // externalNames are identifiers of other projects that comments may mention.
 var externalNames = []string{
-	"BuildKit", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
+	"BuildKit", "BusyBox", "GitHub", "JavaScript", "TypeScript", "eBGP", "iBGP", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
 	"ResolveName", "SetStopped", "allocateNetwork", "assignAddressVersion", "exprsFromBytes", "failedRemote", "ipamAllocate", "requestPoolHelper", "serveDNS",
 }
 
 var (
 	nameLike    = regexp.MustCompile(`[.\w]*\b([a-z]+[A-Z]\w*|[A-Z][a-z0-9]+[A-Z]\w*)\b`)
+	packageNoun = regexp.MustCompile(`(?i)\b(this|the|each|Go)\s+package\b`) // the next word is not a package name
 	packageLike = regexp.MustCompile(`\bpackage (\w+)`)
 	fileLike    = regexp.MustCompile(`(?:^|[^\w/.-])([a-z]\w*\.go)\b`)
 	docSubject  = regexp.MustCompile(`^(\w+) (is|are|has|adds|checks|counts|finds|gives|lists|makes|names|puts|reads|removes|replaces|reports|returns|runs|says|stands|takes|tells|waits|writes)\b`)
@@ -52,7 +53,7 @@ func TestCommentReferences(t *testing.T) {
 	}
 	for _, f := range files {
 		for _, g := range f.Comments {
-			text := g.Text()
+			text := packageNoun.ReplaceAllString(g.Text(), "")
 			for _, m := range fileLike.FindAllStringSubmatch(text, -1) {
 				if !known[m[1]] {
 					t.Errorf("%s: a comment mentions the file %s, which does not exist", set.Position(g.Pos()), m[1])
