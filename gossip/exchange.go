@@ -140,7 +140,7 @@ func (s *session) send(wants []summary) error {
 		}
 		b := appendUpdate(nil, u)
 		if len(b) > maxFrame {
-			s.invalid = fmt.Errorf("send stream of host %s: %d bytes exceed the limit of %d; the host has too many records", w.owner.Short(), len(b), maxFrame)
+			s.invalid = fmt.Errorf("send the gossip records of host %s: %d bytes exceed the limit of %d; the host has too many records", w.owner.Short(), len(b), maxFrame)
 			continue
 		}
 		if len(frame)+len(b) > frameBudget && len(frame) > 0 {

@@ -61,7 +61,7 @@ func (l *lan) allocateProbed(ctx context.Context, p *pool, requested netip.Addr,
 		}
 		switch {
 		case requested.IsValid():
-			return netip.Prefix{}, fmt.Errorf("address %s of subnet %s is in use on the LAN by %s; choose another address or remove this one from that device", a, key, holder)
+			return netip.Prefix{}, fmt.Errorf("address %s of subnet %s is in use on the LAN by %s; choose another address, or reconfigure the device with that MAC address", a, key, holder)
 		case try == probeTries:
 			return netip.Prefix{}, fmt.Errorf("%d consecutive addresses of subnet %s are in use on the LAN (the last, %s, by %s); use --ip-range or --aux-address to exclude the addresses of external devices, or disable proxy ARP if one device responds for all addresses",
 				try, key, a, holder)
@@ -90,7 +90,7 @@ func (l *lan) clearConflict(key cluster.PoolKey, a netip.Addr) {
 	}
 }
 
-// clearOldConflicts unpins the addresses that are no longer in use on the LAN.
+// clearOldConflicts makes addresses available again that no external device on the LAN uses anymore.
 func (l *lan) clearOldConflicts() {
 	l.mu.Lock()
 	pools := slices.Collect(maps.Keys(l.taken))

@@ -44,7 +44,7 @@ type sockets struct {
 	linger time.Duration // see dhcp.Config
 }
 
-// open determines the underlay address, opens an instance for it, and opens the gate so that calls reach the instance.
+// open determines the underlay address, starts all components (an instance) on it, and lets Docker's calls reach them.
 func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	s.opening.Lock()
 	defer s.opening.Unlock()

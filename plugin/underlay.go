@@ -85,7 +85,7 @@ func (n *instance) newUnderlayFailover() *underlay.Detour {
 	}
 }
 
-// recordUnderlayChange writes a visible change of the underlay to the plugin log and the event log.
+// recordUnderlayChange writes a change of the underlay to the plugin log and the event log.
 func recordUnderlayChange(eventLog *events.Log, log logrus.FieldLogger, m underlay.Move) {
 	if m.Shows() {
 		log.Warn(m.Error())

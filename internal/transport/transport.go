@@ -42,7 +42,7 @@ func (p Protocol) forMembers() bool { return p != RPC && p != uplinkProtocol && 
 // Config configures a Transport.
 type Config struct {
 	// Address is the advertised address, and the source address of outgoing traffic. Its port is bound for both TCP and
-	// UDP. If the port is 0, a free one is chosen, which Addr returns. The sockets are bound to the wildcard address,
+	// UDP. If the port is 0, a free port is chosen; see Addr. The sockets are bound to the wildcard address,
 	// unless Address is a loopback address.
 	Address netip.AddrPort
 	// Secret is the cluster secret. If it is empty, there is no authentication and no key for membership packets. The

@@ -271,7 +271,7 @@ func (s *Self) SetCluster(id cluster.ID) error {
 	return nil
 }
 
-// ForgetCluster deletes all stored values of the cluster and stores vals instead.
+// ForgetCluster deletes everything that this host has stored about its cluster, and then stores the keys in vals.
 func (s *Self) ForgetCluster(vals map[string]any) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -297,7 +297,7 @@ func (s *Self) AwaitCluster(ctx context.Context) (cluster.ID, error) {
 	}
 }
 
-// WantCluster is like AwaitCluster, but also signals that a command needs a cluster. A cluster is bootstrapped only
+// WantCluster is like AwaitCluster, but also signals that a Raft command is waiting for a cluster. A cluster is bootstrapped only
 // while such a call is waiting.
 func (s *Self) WantCluster(ctx context.Context) (cluster.ID, error) {
 	if id := s.Cluster(); id != "" {
