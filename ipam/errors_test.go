@@ -226,7 +226,7 @@ func TestExactAddressInUseOnLAN(t *testing.T) {
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	for range 2 {
 		_, err := h.start(id, "10.0.0.2", "web")
-		wantErr(t, err, "address 10.0.0.2 of subnet 10.0.0.0/24 is in use on the LAN by 02:00:00:00:00:63; choose another address or remove this one from that device")
+		wantErr(t, err, "address 10.0.0.2 of subnet 10.0.0.0/24 is in use on the LAN by 02:00:00:00:00:63; choose another address, or reconfigure the device with that MAC address")
 	}
 	if used := h.Used(keyOf(id)); len(used) > 0 {
 		t.Errorf("used %v", used)

@@ -213,7 +213,7 @@ var (
 	})
 	FileGone = declare(Kind{
 		Code: "file-gone", Level: Warning,
-		Cause:  "The secret file {subject} is missing. isthmus uses its stored copy of the secret, but `isthmus reset` would delete that copy.",
+		Cause:  "The secret file {subject} is missing. isthmus uses its stored copy of the secret, but resetting this host would delete that copy.",
 		Remedy: "To restore the file from that copy, run {run}.",
 		Run:    "{mend}", On: Here,
 		More: "isthmus continues with [its stored copy](settings.md#secret-files).",
