@@ -75,10 +75,10 @@ func TestDuplicateAddressIsReported(t *testing.T) {
 	h.ok(h.create("app", []string{"other|10.1.0.0/16"}, "ipam=foreign"))
 	h.run("0123456789abcdef0123456789abcdef", "app", "10.1.0.2/16")
 	h.gossip.announce("host2", remote(1, "fedcba9876543210fedcba9876543210", "10.1.0.2", "02:00:00:00:02:02"))
-	const want = "network 10.1.0.0/16: others reach only one of 0123456789ab on host1 and fedcba987654 on host2: both have the address 10.1.0.2: " +
-		"run `docker restart fedcba987654` on host2: it gets another one"
+	const want = "Network 10.1.0.0/16: Containers 0123456789ab on host1 and fedcba987654 on host2 have the same address 10.1.0.2, so only one of them is reachable. " +
+		"Run `docker restart fedcba987654` on host2 to give that container a new address."
 	is := h.problem(problem.ContainerTwice, want)
-	h.await("it is a problem", is)
+	h.await("the problem is reported", is)
 	for range 5 {
 		h.ok(h.loop.Sync(context.Background(), 0))
 	}
@@ -131,7 +131,7 @@ func TestUnleasedRecord(t *testing.T) {
 	lease.ID, lease.Holder = 70, "host3"
 	h.ledger.lease(70, lease)
 	h.awaitNot("02:00:00:00:02:03")
-	h.await("it is a problem", h.problem(problem.ContainerIgnored, "646200000000 on host2: its address 10.1.0.3 belongs to host3"))
+	h.await("the problem is reported", h.problem(problem.ContainerIgnored, "646200000000 on host2: host3 holds the lease for its address 10.1.0.3"))
 }
 
 // TestFenceEndpoint checks what happens when the lease for an endpoint's address is lost: the endpoint is fenced and
@@ -166,10 +166,10 @@ func TestFenceEndpoint(t *testing.T) {
 			for round, restart := range []bool{false, true} {
 				h.kernel.ResetLog()
 				h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
-				h.await("it is cut off", cut)
+				h.await("the container is fenced", cut)
 				h.awaitHas("neigh 10.1.0.2 dev is-v4097 lladdr 02:00:00:00:02:02")
-				h.await("nothing is told of it", func() bool { return h.gossip.summary() == "net 1, 10.1.0.9" })
-				const want = "network 10.1.0.0/16 + fd01::/64: container web.1 reaches nobody: its address 10.1.0.2 belongs to no host by now: run `docker restart web.1`: it gets another one"
+				h.await("the endpoint is withdrawn", func() bool { return h.gossip.summary() == "net 1, 10.1.0.9" })
+				const want = "Network 10.1.0.0/16 + fd01::/64: Container web.1 is fenced and has no connectivity: no host currently holds the lease for its address 10.1.0.2. Run `docker restart web.1` to give the container a new address."
 				problems := h.Status().Problems
 				if len(problems) != 1 || problems[0].String() != want {
 					t.Errorf("problems %v", problems)
@@ -177,26 +177,26 @@ func TestFenceEndpoint(t *testing.T) {
 				if i := slices.IndexFunc(h.Endpoints(), func(e EndpointStatus) bool { return e.IPv4.String() == "10.1.0.2" && e.State == "cut off" }); i < 0 {
 					t.Errorf("endpoints %+v", h.Endpoints())
 				}
-				h.refused(h.endpoint("late", "app", "10.1.0.2/16"), "create endpoint: address 10.1.0.2 is not leased to this host any more: start the container again, so that it gets another one")
+				h.refused(h.endpoint("late", "app", "10.1.0.2/16"), "create endpoint: address 10.1.0.2 is no longer leased to this host; start the container again to get a new address")
 				_, err := h.callJoin("web")
-				h.refused(err, "join: address 10.1.0.2 is not leased to this host any more: start the container again, so that it gets another one")
+				h.refused(err, "join: address 10.1.0.2 is no longer leased to this host; start the container again to get a new address")
 				if restart { // the fence must survive a restart
 					h.stop()
 					h.start(fastIntervals)
 					h.ok(h.loop.Sync(context.Background(), 0))
 					if !cut() {
-						t.Error("let in by a restart")
+						t.Error("a restart lifted the fence")
 					}
 				}
 				h.addresses.lose("", "", "")
-				h.await("it is let in again", func() bool { return !cut() })
-				h.await("it is told again", func() bool {
+				h.await("the container is unfenced", func() bool { return !cut() })
+				h.await("the endpoint is published again", func() bool {
 					return h.gossip.summary() == "net 1, 10.1.0.2, 10.1.0.9" || h.gossip.summary() == "net 1, 10.1.0.9, 10.1.0.2"
 				})
-				h.await("all is as before", func() bool { return h.kernel.String() == before })
+				h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 				for _, line := range h.kernel.Log() {
 					if strings.HasPrefix(line, "restore") || strings.HasPrefix(line, "add link") {
-						t.Errorf("round %d: made anew: %s", round, line)
+						t.Errorf("round %d: recreated: %s", round, line)
 					}
 				}
 			}
@@ -216,14 +216,14 @@ func TestFenceOrphan(t *testing.T) {
 	h.await("it is found", func() bool { return len(h.planInput().Orphans) == 1 })
 	down := func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down }
 	h.addresses.lose("10.1.0.0/16", "10.1.0.2", "")
-	h.await("it is cut off", down)
-	if !h.problem(problem.ContainerCut, "container web ", "10.1.0.2")() {
+	h.await("the container is fenced", down)
+	if !h.problem(problem.ContainerCut, "Container web ", "10.1.0.2")() {
 		t.Errorf("problems %v", h.Status().Problems)
 	}
 	h.stop()
 	h.addresses.lose("", "", "")
 	h.start(fastIntervals)
-	h.await("it is let in again", func() bool { return !down() })
+	h.await("the container is unfenced", func() bool { return !down() })
 }
 
 // TestFenceFailureIsRetried checks that a failure to fence a container is reported and retried.
@@ -233,10 +233,10 @@ func TestFenceFailureIsRetried(t *testing.T) {
 	h.run("web", "app", "10.1.0.2/16")
 	h.kernel.Fail(-1, "cut-off ", errors.New("operation not permitted"))
 	h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
-	h.await("it is a problem", h.problem(problem.ContainerUncut, "operation not permitted", "`docker restart web`"))
+	h.await("the problem is reported", h.problem(problem.ContainerUncut, "operation not permitted", "`docker restart web`"))
 	h.check(!h.problem(problem.KernelRefuses)(), "it is told twice")
 	h.kernel.Heal()
-	h.await("it is cut off", func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down })
+	h.await("the container is fenced", func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down })
 	h.ok(h.Leave(context.Background(), &network.LeaveRequest{EndpointID: "web"}))
 	h.ok(h.kernel.GiveBack("/s/web", "eth0"))
 	h.ok(h.DeleteEndpoint(context.Background(), &network.DeleteEndpointRequest{EndpointID: "web"}))
@@ -265,7 +265,7 @@ func TestHostFence(t *testing.T) {
 			h.contains("is-v4097 type vxlan id 4097")
 			h.await("nothing but the network is published", func() bool { return h.gossip.summary() == "net 1" && h.gossip.claims() == "" })
 			s := h.Status()
-			if s.CutOff != "its blocks wait for the cluster: see isthmus status" || !strings.Contains(s.Problems[0].String(), "containers of this host are cut off from other hosts: its blocks wait") {
+			if s.CutOff != "its blocks wait for the cluster: see isthmus status" || !strings.Contains(s.Problems[0].String(), "Local containers are fenced off from other hosts: its blocks wait") {
 				t.Errorf("status %+v", s)
 			}
 			state, err := h.kernel.Dump(context.Background())
@@ -274,7 +274,7 @@ func TestHostFence(t *testing.T) {
 				t.Errorf("still up: %s", l)
 			}
 			// No container can start, and calls fail quickly.
-			const no = "this host's containers are cut off from other hosts: its blocks wait for the cluster: see isthmus status"
+			const no = "local containers are fenced off from other hosts: its blocks wait for the cluster: see isthmus status"
 			h.refused(h.endpoint("late", "app", "10.1.0.9/16"), "create endpoint: "+no)
 			_, err = h.callJoin("web")
 			h.refused(err, "join: "+no)
@@ -283,11 +283,11 @@ func TestHostFence(t *testing.T) {
 			h.ok(h.delete("other"))
 
 			h.SetCutOff("")
-			h.await("all is as before", func() bool { return h.kernel.String() == before })
+			h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 			h.await("all is published again", func() bool { return h.gossip.summary() == "net 1, 10.1.0.2" && h.gossip.claims() == "10.1.0.0/29" })
 			for _, line := range h.kernel.Log() {
 				if strings.Contains(line, "link is-v4097") && !strings.HasPrefix(line, "set ") || strings.HasPrefix(line, "restore") {
-					t.Errorf("made anew: %s", line)
+					t.Errorf("recreated: %s", line)
 				}
 			}
 			if s := h.Status(); s.CutOff != "" || len(s.Problems) > 0 {
@@ -346,24 +346,24 @@ func TestHostFenceInLAN(t *testing.T) {
 			h.run("web", "lan", "10.1.0.2/16")
 			h.run("hermit", "alone", "10.9.0.2/16")
 			h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
-			h.await("all is heard", func() bool { return h.Networks()[0].Remote == 1 })
+			h.await("the remote endpoint is known", func() bool { return h.Networks()[0].Remote == 1 })
 			h.ok(h.loop.Sync(anyContext, 0))
 			before := h.kernel.String()
 			h.SetCutOff("this host was removed: run isthmus reset")
 			h.ok(h.loop.Sync(anyContext, 0)) // from now on, its addresses may be reassigned
 			h.check(h.down("web"), "it is in the LAN")
-			h.check(!h.down("hermit"), "it is cut off from itself")
+			h.check(!h.down("hermit"), "a host-local network is fenced")
 			h.lacks("addr ")
 			h.lacks("fib ")
 			h.check(h.gossip.summary() == "net 1, net 2", "told: "+h.gossip.summary())
-			h.await("it is a problem", h.problem(problem.HostCut, "this host was removed: run isthmus reset"))
+			h.await("the problem is reported", h.problem(problem.HostCut, "this host was removed: run isthmus reset"))
 			h.stop()
 			h.start(fastIntervals)
 			h.SetCutOff("this host was removed: run isthmus reset")
 			h.ok(h.loop.Sync(anyContext, 0))
-			h.check(h.down("web"), "let in by a restart")
+			h.check(h.down("web"), "a restart lifted the fence")
 			h.SetCutOff("")
-			h.await("all is as before", func() bool { return h.kernel.String() == before })
+			h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 		})
 	}
 }
@@ -387,7 +387,7 @@ func TestUnfencedInputHasNewClusterState(t *testing.T) {
 	h.stop()
 	h.SetCutOff("not confirmed yet")
 	h.cfg.Ledger = unfencingLedger{h.ledger, h}
-	h.check(h.planInput().HostCutOff != "", "it is let in with an old registry")
+	h.check(h.planInput().HostCutOff != "", "the host is unfenced with an old cluster state")
 }
 
 // TestAttachedContainers checks that a container that Docker removed without notifying the driver is no longer counted.

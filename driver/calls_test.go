@@ -41,7 +41,7 @@ func TestContainerLifecycle(t *testing.T) {
 			if left := h.kernel.String(); left != "" {
 				t.Fatalf("left in the kernel:\n%s", left)
 			}
-			h.await("the cluster knows", func() bool { return !h.ledger.holds() })
+			h.await("the cluster state is updated", func() bool { return !h.ledger.holds() })
 			if published := h.gossip.summary(); published != "" {
 				t.Fatalf("published %s", published)
 			}
@@ -105,8 +105,8 @@ func TestUnknownIDs(t *testing.T) {
 	h.ok(h.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "x"}))
 	h.ok(h.delete("x"))
 	_, err := h.callJoin("0123456789abcdef")
-	h.refused(err, "join: endpoint 0123456789ab is not known to this plugin: start the container again")
-	h.refused(h.endpoint("e", "0123456789abcdef", "10.1.0.2/16"), "create endpoint: network 0123456789ab is not known to this plugin, whose state was lost: remove the network and create it again")
+	h.refused(err, "join: endpoint 0123456789ab is unknown to the plugin; start the container again")
+	h.refused(h.endpoint("e", "0123456789abcdef", "10.1.0.2/16"), "create endpoint: network 0123456789ab is unknown to the plugin because the plugin's state was lost; remove the network and create it again")
 	info, err := h.EndpointOperInfo(anyContext, &network.InfoRequest{EndpointID: "x"})
 	if err != nil || info.Value == nil {
 		t.Fatalf("got %+v, %v", info, err)
@@ -120,8 +120,8 @@ func TestFallbackCarriesIPv6(t *testing.T) {
 		options []string
 		err     string
 	}{
-		{[]string{"mtu=1280"}, "create network: mtu=1280 is too small for IPv6 by fallback=vxlan, which needs 1330: use -o mtu=1330 or more if the underlay carries that, or -o fallback=none"},
-		{[]string{"mtu=1280", "fallback=gre"}, "create network: mtu=1280 is too small for IPv6 by fallback=gre, which needs 1304: use -o mtu=1304 or more if the underlay carries that, or -o fallback=none"},
+		{[]string{"mtu=1280"}, "create network: mtu=1280 is too small for IPv6 with fallback=vxlan, which needs 1330; use -o mtu=1330 or more if the underlay allows it, or use -o fallback=none"},
+		{[]string{"mtu=1280", "fallback=gre"}, "create network: mtu=1280 is too small for IPv6 with fallback=gre, which needs 1304; use -o mtu=1304 or more if the underlay allows it, or use -o fallback=none"},
 		{[]string{"mtu=1280", "fallback=none"}, ""},
 		{[]string{"mtu=1330"}, ""},
 	} {
@@ -144,23 +144,23 @@ func TestCreateNetworkRefusals(t *testing.T) {
 		opts  []string
 		err   string
 	}{
-		{"unknown option", nil, []string{"10.1.0.0/16"}, []string{"attach=ipvlan"}, "create network: option attach=ipvlan is unknown: the values are auto, macvlan, bridge"},
-		{"foreign IPAM", nil, []string{"LocalDefault|10.1.0.0/16"}, nil, "create network: addresses of 10.1.0.0/16 come from another IPAM driver, which does not know what other hosts use: add --ipam-driver isthmus:latest (or -o ipam=foreign, and see to it that no two hosts use one address)"},
-		{"foreign but ours", nil, []string{"10.1.0.0/16"}, []string{"ipam=foreign"}, "create network: option ipam=foreign: the addresses come from isthmus: drop the option, or choose another --ipam-driver"},
-		{"null IPAM", nil, []string{"null|0.0.0.0/0"}, nil, "create network: the network has no subnet: add --ipam-driver isthmus:latest"},
-		{"no pool", nil, nil, nil, "create network: the network has no subnet: add --ipam-driver isthmus:latest"},
-		{"space on one side", nil, []string{"10.1.0.0/16"}, []string{"space=blue"}, "create network: pool 10.1.0.0/16 in space blue was not handed out by isthmus: pass the same NAME to --ipam-opt space=NAME and -o space=NAME, or neither"},
-		{"mtu too large", nil, []string{"10.1.0.0/16"}, []string{"mtu=1500"}, "create network: mtu=1500 needs packets of 1550 bytes, but the underlay carries 1500: use -o mtu=1450 or less, or leave it out"},
-		{"Docker's mtu too large", nil, []string{"10.1.0.0/16"}, []string{"com.docker.network.driver.mtu=9000"}, "create network: mtu=8950 needs packets of 9000 bytes, but the underlay carries 1500: use -o mtu=1450 or less, or leave it out"},
-		{"mtu too small for IPv6", nil, []string{"fd01::/64"}, []string{"mtu=1200"}, "create network: mtu=1200 is too small for IPv6, which needs 1280: use -o mtu=1280 or more, or no IPv6 subnet"},
-		{"underlay too small for IPv6", func(h *host) { h.ok(h.SetUnderlay(netip.Addr{}, 1280)) }, []string{"fd01::/64"}, nil, "create network: the underlay carries 1280 bytes, and IPv6 in this network needs 1330: raise its MTU, or use no IPv6 subnet"},
-		{"mtu of another host", func(h *host) { h.createOnHost2(cluster.Definition{Mode: "vxlan", MTU: 8000}) }, []string{"10.1.0.0/16"}, nil, "create network: host2 created the network with mtu=8000 needs packets of 8050 bytes, but the underlay carries 1500: remove it on all hosts and create it with -o mtu=1450 or less"},
+		{"unknown option", nil, []string{"10.1.0.0/16"}, []string{"attach=ipvlan"}, "create network: option attach=ipvlan is invalid; valid values are auto, macvlan, bridge"},
+		{"foreign IPAM", nil, []string{"LocalDefault|10.1.0.0/16"}, nil, "create network: addresses in 10.1.0.0/16 come from another IPAM driver, which does not know which addresses other hosts use; add --ipam-driver isthmus:latest (or add -o ipam=foreign and make sure that no two hosts use the same address)"},
+		{"foreign but ours", nil, []string{"10.1.0.0/16"}, []string{"ipam=foreign"}, "create network: option ipam=foreign is set, but the IPAM driver is isthmus; omit the option, or choose another --ipam-driver"},
+		{"null IPAM", nil, []string{"null|0.0.0.0/0"}, nil, "create network: the network has no subnet; add --ipam-driver isthmus:latest"},
+		{"no pool", nil, nil, nil, "create network: the network has no subnet; add --ipam-driver isthmus:latest"},
+		{"space on one side", nil, []string{"10.1.0.0/16"}, []string{"space=blue"}, "create network: pool 10.1.0.0/16 in space blue was not allocated by isthmus; pass the same NAME to --ipam-opt space=NAME and -o space=NAME, or omit both"},
+		{"mtu too large", nil, []string{"10.1.0.0/16"}, []string{"mtu=1500"}, "create network: mtu=1500 needs packets of 1550 bytes, but the underlay MTU is 1500; use -o mtu=1450 or less, or omit the option"},
+		{"Docker's mtu too large", nil, []string{"10.1.0.0/16"}, []string{"com.docker.network.driver.mtu=9000"}, "create network: mtu=8950 needs packets of 9000 bytes, but the underlay MTU is 1500; use -o mtu=1450 or less, or omit the option"},
+		{"mtu too small for IPv6", nil, []string{"fd01::/64"}, []string{"mtu=1200"}, "create network: mtu=1200 is too small for IPv6, which needs 1280; use -o mtu=1280 or more, or omit the IPv6 subnet"},
+		{"underlay too small for IPv6", func(h *host) { h.ok(h.SetUnderlay(netip.Addr{}, 1280)) }, []string{"fd01::/64"}, nil, "create network: the underlay MTU is 1280, but IPv6 in this network needs 1330; raise the underlay MTU, or omit the IPv6 subnet"},
+		{"mtu of another host", func(h *host) { h.createOnHost2(cluster.Definition{Mode: "vxlan", MTU: 8000}) }, []string{"10.1.0.0/16"}, nil, "create network: host2 created the network, and its mtu=8000 needs packets of 8050 bytes, but the underlay MTU is 1500; remove the network on all hosts and create it with -o mtu=1450 or less"},
 		{"contradiction", func(h *host) { h.createOnHost2(cluster.Definition{Mode: "vxlan", ARP: "flood"}) }, []string{"10.1.0.0/16"}, []string{"arp=suppress"}, "create network: attach network 10.1.0.0/16: network 10.1.0.0/16 is {Mode:vxlan VNI:4097 MTU:0 ARP:flood BUM:replicate Encrypt:off Underlay: Submode: Flag: VLAN: Fallback: Gateway:docker RouteTo:}"},
-		{"encrypted without a key", nil, []string{"10.1.0.0/16"}, []string{"encrypted="}, "create network: encrypt=wireguard: the cluster has no key, so anybody could join and read: give all hosts one (KEY_FILE=/etc/isthmus.key)"},
+		{"encrypted without a key", nil, []string{"10.1.0.0/16"}, []string{"encrypted="}, "create network: encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; set the same cluster key on all hosts (KEY_FILE=/etc/isthmus.key)"},
 		{"no answer", func(h *host) { h.ledger.setUnreachable(true) }, []string{"10.1.0.0/16"}, nil, "create network: attach network 10.1.0.0/16: ask the cluster: host9 does not answer"},
 		{"no addresses", func(h *host) { h.addresses.fail(errors.New("pool is full")) }, []string{"10.1.0.0/16"}, nil, "create network: pool is full"},
 		{"device in the way", func(h *host) { h.kernel.Fail(-1, "add link is-v4097", errors.New("VNI is in use")) }, []string{"10.1.0.0/16"}, nil, "create network: add link is-v4097: VNI is in use\nadd link is-a4097: no such parent is-v4097"},
-		{"kernel unreadable", func(h *host) { h.kernel.Fail(-1, "dump", errors.New("no netlink")) }, []string{"10.1.0.0/16"}, nil, "create network: read the kernel's state: no netlink"},
+		{"kernel unreadable", func(h *host) { h.kernel.Fail(-1, "dump", errors.New("no netlink")) }, []string{"10.1.0.0/16"}, nil, "create network: read kernel state: no netlink"},
 		{"guard refused", func(h *host) { h.kernel.Fail(-1, "add guard", errors.New("no nftables")) }, []string{"10.1.0.0/16"}, nil, "create network: add guard is-a4097 drop-input: no nftables\nadd guard is-v4097 drop-input: no nftables"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -194,9 +194,9 @@ func TestTwoDockerNetworksAreOne(t *testing.T) {
 	h := startHost(t)
 	h.app("attach=bridge")
 	h.ok(h.create("again", []string{"fd01::/64", "10.1.0.0/16"}, "attach=bridge"))
-	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "mode=host-gw"), "create network: networks again and third of this host have the same subnets (10.1.0.0/16 + fd01::/64) and so are one network, but the first has mode=vxlan, the second mode=host-gw: use the same, or other subnets")
-	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "attach=macvlan"), "create network: networks again and third of this host have the same subnets (10.1.0.0/16 + fd01::/64) and so are one network, but the first has attach=bridge, the second attach=macvlan: use the same, or other subnets")
-	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "attach=bridge", "--internal"), "create network: networks again and third of this host have the same subnets (10.1.0.0/16 + fd01::/64) and so are one network, but the first has internal=false, the second internal=true: use the same, or other subnets")
+	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "mode=host-gw"), "create network: networks again and third on this host have the same subnets (10.1.0.0/16 + fd01::/64) and are therefore one network, but the first has mode=vxlan and the second has mode=host-gw; use the same value or different subnets")
+	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "attach=macvlan"), "create network: networks again and third on this host have the same subnets (10.1.0.0/16 + fd01::/64) and are therefore one network, but the first has attach=bridge and the second has attach=macvlan; use the same value or different subnets")
+	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "attach=bridge", "--internal"), "create network: networks again and third on this host have the same subnets (10.1.0.0/16 + fd01::/64) and are therefore one network, but the first has internal=false and the second has internal=true; use the same value or different subnets")
 	h.run("web", "app", "10.1.0.2/16")
 	h.run("db", "again", "10.1.0.3/16")
 	h.stopContainer("web")
@@ -268,7 +268,7 @@ func TestAttachInBackground(t *testing.T) {
 	}
 	h.await("it is a problem meanwhile", func() bool { return len(h.Networks()[0].Problems) == 1 })
 	h.ledger.setUnreachable(false)
-	h.await("the cluster knows", h.ledger.holds)
+	h.await("the cluster state is updated", h.ledger.holds)
 	h.await("it is no problem any more", func() bool { return len(h.Networks()[0].Problems) == 0 })
 }
 
@@ -288,7 +288,7 @@ func TestClusterStateRebuilt(t *testing.T) {
 	h.await("records carry the new number", func() bool { return h.gossip.summary() == "net 9, 10.1.0.2" })
 	h.contains("is-v4097") // the VNI is unchanged, so the device is not recreated
 	if log := strings.Join(h.kernel.Log(), "\n"); strings.Contains(log, "del link is-v4097") {
-		t.Fatalf("the device was made anew:\n%s", log)
+		t.Fatalf("the device was recreated:\n%s", log)
 	}
 }
 
@@ -299,7 +299,7 @@ func TestForeignIPAM(t *testing.T) {
 		t.Fatal("the pool was not attached")
 	}
 	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
-	h.refused(h.endpoint("web", "n", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container on host2: give each host an --ip-range of its own, or use --ipam-driver isthmus:latest")
+	h.refused(h.endpoint("web", "n", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container on host2; give each host its own --ip-range, or use --ipam-driver isthmus:latest")
 	h.ok(h.endpoint("web", "n", "10.1.0.4/16"))
 	if lease := h.store.Intent().Endpoints["web"].Lease4; lease != 0 {
 		t.Fatalf("lease %d for an address of another IPAM", lease)
@@ -326,15 +326,15 @@ func TestCreateEndpointRefusals(t *testing.T) {
 		options map[string]any
 		err     string
 	}{
-		{"nothing", nil, nil, "create endpoint: no endpoint id or no interface"},
-		{"no address", &network.EndpointInterface{}, nil, "create endpoint: it has no address"},
-		{"outside", &network.EndpointInterface{Address: "10.2.0.2/16"}, nil, "create endpoint: address 10.2.0.2 is outside of the network's subnets (10.1.0.0/16 + fd01::/64)"},
-		{"in use", &network.EndpointInterface{Address: "10.1.0.2/16"}, nil, "create endpoint: address 10.1.0.2 is in use by another container of this host (endpoint 0123456789ab)"},
-		{"MAC in use", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: h.mac("0123456789abcdef")}, nil, "create endpoint: MAC address " + h.mac("0123456789abcdef") + " is in use by another container of this host (endpoint 0123456789ab): choose another --mac-address"},
-		{"multicast MAC", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: "01:00:5e:00:00:01"}, nil, "create endpoint: MAC address 01:00:5e:00:00:01 is not one of a single host: choose another --mac-address"},
+		{"nothing", nil, nil, "create endpoint: the request has no endpoint ID or no interface"},
+		{"no address", &network.EndpointInterface{}, nil, "create endpoint: the endpoint has no IP address"},
+		{"outside", &network.EndpointInterface{Address: "10.2.0.2/16"}, nil, "create endpoint: address 10.2.0.2 is outside the network's subnets (10.1.0.0/16 + fd01::/64)"},
+		{"in use", &network.EndpointInterface{Address: "10.1.0.2/16"}, nil, "create endpoint: address 10.1.0.2 is in use by another container on this host (endpoint 0123456789ab)"},
+		{"MAC in use", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: h.mac("0123456789abcdef")}, nil, "create endpoint: MAC address " + h.mac("0123456789abcdef") + " is in use by another container on this host (endpoint 0123456789ab); choose another --mac-address"},
+		{"multicast MAC", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: "01:00:5e:00:00:01"}, nil, "create endpoint: MAC address 01:00:5e:00:00:01 is not a valid unicast address; choose another --mac-address"},
 		{"bad MAC", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: "x"}, nil, `create endpoint: parse MAC address "x": need six hexadecimal pairs`},
-		{"option", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{"ingress": "1"}, "create endpoint: endpoint option ingress is unknown: isthmus has no endpoint options, but for Docker's own"},
-		{"name", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{ifnameKey: "is-1"}, `create endpoint: interface name "is-1": isthmus knows its own links by "is-" at the beginning: choose another one`},
+		{"option", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{"ingress": "1"}, "create endpoint: unknown endpoint option ingress; only Docker's own endpoint options are supported"},
+		{"name", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{ifnameKey: "is-1"}, `create endpoint: interface name "is-1" starts with "is-", which is reserved for the interfaces of isthmus; choose another name`},
 	} {
 		t.Run(c.name, func(t *testing.T) { h.refused(ask(c.i, c.options), c.err) })
 	}
@@ -432,7 +432,7 @@ func TestSwarmCalls(t *testing.T) {
 		t.Fatalf("got %+v, %v", r, err)
 	}
 	_, err = h.AllocateNetwork(anyContext, &network.AllocateNetworkRequest{Options: map[string]string{"host_access": "on"}})
-	h.refused(err, "allocate network: option host_access=on is not built yet in this version for mode vxlan")
+	h.refused(err, "allocate network: option host_access=on is not yet supported in mode vxlan")
 	h.ok(h.FreeNetwork(anyContext, &network.FreeNetworkRequest{}))
 	h.ok(h.DiscoverNew(anyContext, &network.DiscoveryNotification{}))
 	h.ok(h.DiscoverDelete(anyContext, &network.DiscoveryNotification{}))
@@ -447,14 +447,14 @@ func TestIfname(t *testing.T) {
 		{"7", "7", "", ""},
 		{"fifteen-letters", "fifteen-letters", "fifteen-lett", ""},
 		{"vpn1234567890123", "", "vpn", ""},
-		{"is-v1", "", "", "isthmus knows its own links"},
-		{"averyverylongname0", "", "", "need up to 15"},
-		{"", "", "", "need up to 15"},
-		{"..", "", "", "need up to 15"},
-		{"a b", "", "", "need up to 15"},
-		{"a/b", "", "", "need up to 15"},
-		{"eth0:1", "", "", "need up to 15"},
-		{"eth%d", "", "", "need up to 15"},
+		{"is-v1", "", "", "reserved for the interfaces of isthmus"},
+		{"averyverylongname0", "", "", "use up to 15"},
+		{"", "", "", "use up to 15"},
+		{"..", "", "", "use up to 15"},
+		{"a b", "", "", "use up to 15"},
+		{"a/b", "", "", "use up to 15"},
+		{"eth0:1", "", "", "use up to 15"},
+		{"eth%d", "", "", "use up to 15"},
 	} {
 		whole, prefix, err := parseIfname(c.in)
 		if whole != c.whole || prefix != c.prefix || (err == nil) != (c.err == "") || !strings.Contains(errorText(err), c.err) {

@@ -61,7 +61,7 @@ func TestEncryptAll(t *testing.T) {
 		{[]string{"mode=routed"}, "wireguard"},
 		{[]string{"mode=host-gw"}, "wireguard"},
 		{[]string{"mode=host-gw", "fallback=none"}, "wireguard"},
-		{[]string{"mode=host-gw", "fallback=ipip"}, "create network: option fallback=ipip does not work with ENCRYPT=on of this host: leave fallback out, or add -o encrypt=off"},
+		{[]string{"mode=host-gw", "fallback=ipip"}, "create network: option fallback=ipip conflicts with this host's setting ENCRYPT=on; omit fallback, or add -o encrypt=off"},
 		{[]string{"mode=host-gw", "fallback=ipip", "encrypt=off"}, "off"},
 		{[]string{"encrypt=off"}, "off"},
 		{[]string{"mode=macvlan", "parent=eth0"}, "off"},
@@ -141,11 +141,11 @@ func TestFastPath(t *testing.T) {
 	expect("[eth0 "+container+" is-v4097]", "on", "on", "fast=off")
 	h.kernel.SetCounted(map[netip.Prefix]string{netip.MustParsePrefix("10.2.0.0/16"): "inet own forward"})
 	h.loop.Wake()
-	expect("[eth0 is-v4097]", "on", "a rule in chain inet own forward has to see each packet", "fast=off")
+	expect("[eth0 is-v4097]", "on", "a firewall rule in chain inet own forward must see every packet", "fast=off")
 	h.kernel.SetCounted(nil)
 	h.kernel.Fail(-1, "counted", errors.New("no answer"))
 	h.loop.Wake()
-	expect("[eth0 is-v4097]", "on", "a rule may have to see each packet: no answer", "fast=off")
+	expect("[eth0 is-v4097]", "on", "cannot check whether a firewall rule must see every packet: no answer", "fast=off")
 	h.kernel.Heal()
 	h.loop.Wake()
 	expect("[eth0 "+container+" is-v4097]", "on", "on", "fast=off")

@@ -72,11 +72,11 @@ func TestChainIsAProblem(t *testing.T) {
 		remedy []string
 	}{
 		{"inet filter forward", problem.ChainDrops, []string{
-			"run `nft insert rule inet filter forward iifname 'is-*' accept; nft insert rule inet filter forward oifname 'is-*' accept`, and put both rules first in the file that makes the chain",
+			"Run `nft insert rule inet filter forward iifname 'is-*' accept; nft insert rule inet filter forward oifname 'is-*' accept`, and add both rules at the top of the chain in the file that defines it.",
 		}},
 		{"ip filter DOCKER-USER", problem.RuleDrops, []string{
-			"run `iptables -I DOCKER-USER -s 10.2.0.0/16 -d 10.2.0.0/16 -j RETURN`, and put that rule before your others",
-			"run `iptables -I DOCKER-USER -s 10.3.0.0/16 -d 10.3.0.0/16 -j RETURN`, and put that rule before your others",
+			"Run `iptables -I DOCKER-USER -s 10.2.0.0/16 -d 10.2.0.0/16 -j RETURN`, and add the same rule ahead of the others in your firewall configuration.",
+			"Run `iptables -I DOCKER-USER -s 10.3.0.0/16 -d 10.3.0.0/16 -j RETURN`, and add the same rule ahead of the others in your firewall configuration.",
 		}},
 	} {
 		got := firewallProblems(t.Context(), droppingKernel{h.kernel, c.chain}, h.log, w, plan.Make(h.store.Intent(), w).Segments)
@@ -214,7 +214,7 @@ func TestPublishedPortsOutliveTheProcess(t *testing.T) {
 	h.start(fastIntervals)
 	h.ok(err)
 	h.awaitNot(p.String())
-	said := h.problem(problem.PortLost, fmt.Sprintf("lost its port %d/tcp: ", p.Host.Port()), " is taken: by ")
+	said := h.problem(problem.PortLost, fmt.Sprintf("lost its published port %d/tcp: ", p.Host.Port()), " is in use by ")
 	h.await("status names the port", said)
 	h.ok(taker.Close())
 	h.awaitHas(p.String())

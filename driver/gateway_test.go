@@ -23,7 +23,7 @@ import (
 // A container may be in two networks that are connected with route_to, unless one of them is internal. Docker refuses
 // to connect a container to a network that one of its routes covers.
 func TestContainerInJoinedNetworks(t *testing.T) {
-	const refused = "join: the container is in network 10.1.0.0/16, which is joined with 10.2.0.0/16 by route_to, and one of them is internal: let it be in one of the two"
+	const refused = "join: the container is already in network 10.1.0.0/16, which route_to joins with 10.2.0.0/16, and one of the two is internal; connect the container to only one of them"
 	for _, c := range []struct {
 		first, second []string
 		refused       string
@@ -146,7 +146,7 @@ func TestBackupGatewayFailover(t *testing.T) {
 	h.ok(h.CreateNetwork(anyContext, r))
 	h.await("host2 answers", func() bool { return wrapper.answers.Load() > 1 })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
-	h.await("host0 stands in", h.problem(problem.GatewayOff, "leave by host0"))
+	h.await("host0 stands in", h.problem(problem.GatewayOff, "host0 has taken over"))
 	before := wrapper.answers.Load()
 	h.await("host0 answers", func() bool { return wrapper.answers.Load() > before+1 })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.0"), true)
@@ -261,7 +261,7 @@ func TestHostAccessIsProbed(t *testing.T) {
 		in.Networks["lan"] = n
 	})
 	h.start(fastIntervals)
-	h.await("it is a problem", h.problem(problem.OwnAddressMissing))
+	h.await("the problem is reported", h.problem(problem.OwnAddressMissing))
 	h.lan("mode=macvlan", "parent=eth1.50", "host_access=on") // Docker retries the call
 	h.contains("addr 10.1.0.9/32")
 	h.check(len(h.Status().Problems) == 0, "it still is a problem")
@@ -279,9 +279,9 @@ func TestHostLosesItsAddress(t *testing.T) {
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.lacks("fib 10.1.0.2/32")
 	h.contains("fib fd01::2/128")
-	h.await("it is a problem", h.problem(problem.OwnAddressLost, "10.1.0.9"))
+	h.await("the problem is reported", h.problem(problem.OwnAddressLost, "10.1.0.9"))
 	h.addresses.lose("", "", "")
-	h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
+	h.await("the previous state is restored", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
 }
 
 // TestHostReachesOneOfTwo checks that a problem is reported if two networks need conflicting routes in the host's
@@ -301,7 +301,7 @@ func TestHostReachesOneOfTwo(t *testing.T) {
 	h.ok(h.CreateNetwork(anyContext, in("b", "other")))
 	h.run("web", "a", "10.1.0.2/16")
 	h.run("db", "b", "10.1.0.2/16")
-	h.await("it is a problem", h.problem(problem.RouteTwice, "10.1.0.2/32"))
+	h.await("the problem is reported", h.problem(problem.RouteTwice, "10.1.0.2/32"))
 	h.contains("fib 10.1.0.2/32 dev " + plan.HostLink(pools("10.1.0.0/16")))
 }
 

@@ -349,7 +349,7 @@ func TestIdleReconcileEntersNoSandboxes(t *testing.T) {
 					t.Fatalf("%s: entered %d sandboxes in ten reconciles", what, n)
 				}
 			}
-			quiet("all is well")
+			quiet("no problems remain")
 			h.SetCutOff("for a reason")
 			quiet("they are cut off")
 			h.check(h.down("box0"), "they are not cut off")
@@ -366,7 +366,7 @@ func TestIdleReconcileEntersNoSandboxes(t *testing.T) {
 			h.kernel.RemoveDevice("eth1")
 			h.kernel.SetDevice(nic("eth1"))
 			for i := range many {
-				h.await("it is made again", func() bool { _, ok := h.kernel.Interface(fmt.Sprintf("/s/box%d", i), "eth0"); return ok })
+				h.await("the interface is recreated", func() bool { _, ok := h.kernel.Interface(fmt.Sprintf("/s/box%d", i), "eth0"); return ok })
 			}
 			quiet("made again")
 		})
@@ -387,7 +387,7 @@ func TestIPvlanModeIsRechecked(t *testing.T) {
 	h.ok(h.endpoint("web", "lan", "10.1.0.2/16"))
 	h.await("a start is refused", func() bool { // the cached scan expires after one second
 		_, err := h.callJoin("web")
-		return errorText(err) == "join: parent eth1 serves ipvlan in mode l3 for a container (interface eth0 in /s/theirs), and a parent has one mode: ipvlan in mode l2 would change it there: use -o ipvlan_mode=l3, or another parent"
+		return errorText(err) == "join: parent eth1 is in use with ipvlan in mode l3 by a container (interface eth0 in /s/theirs); all interfaces on a parent share one mode, so ipvlan in mode l2 would change it for them; use -o ipvlan_mode=l3, or another parent"
 	})
 }
 
@@ -405,7 +405,7 @@ func TestHostThatDropsPings(t *testing.T) {
 	holds := cluster.Record{Network: 1, IPv4: host}
 	h.gossip.announce("host2", holds, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
-	lost := h.problem(problem.Unreached, "on host2: an ICMP echo to its own address in the network is not answered by way of 192.0.2.2")
+	lost := h.problem(problem.Unreached, "on host2: the host does not answer pings via 192.0.2.2 to its own address in the network")
 	h.await("nobody there answers", lost)
 	h.kernel.SetUnanswered(container, false)
 	h.await("the container answers", func() bool { return !h.problem(problem.Unreached)() })

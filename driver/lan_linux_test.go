@@ -188,10 +188,10 @@ func TestLANOnThisKernel(t *testing.T) {
 				s.until("the MTU follows", "ip -n %W link show eth0 | grep -q 'mtu "+mtu+" '")
 			}
 			s.sh("ip -n %H link del eth1")
-			s.await("it is a problem", s.problem(problem.ParentMissing))
+			s.await("the problem is reported", s.problem(problem.ParentMissing))
 			s.cable(vlan, routed)
 			reach()
-			s.await("all is well", func() bool { return len(s.Status().Problems) == 0 && s.Status().Error == "" })
+			s.await("no problems remain", func() bool { return len(s.Status().Problems) == 0 && s.Status().Error == "" })
 			s.ok(s.Leave(anyContext, &network.LeaveRequest{EndpointID: "web"}))
 			s.sh("ip -n %W link set eth0 down; ip -n %W link set eth0 name " + j.InterfaceName.SrcName + "; ip -n %W link set " + j.InterfaceName.SrcName + " netns %H")
 			s.ok(s.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "web"}))
@@ -224,9 +224,9 @@ func TestHostKeepsLAN(t *testing.T) {
 			s.cable(false, false)
 			s.sh("ip -n %H addr add 10.1.0.200/24 dev eth1; ip -n %H route add default via 10.1.0.1 dev eth1")
 			s.until("the host reaches its router", "ip -n %H route get 10.1.0.1 | grep -q 'dev eth1' && ip netns exec %H ping -c1 -W1 10.1.0.1")
-			s.refused(s.create("again", []string{"10.1.0.0/24"}, options), "create network: subnet 10.1.0.0/24 overlaps 10.1.0.0/24 of eth1, which this host would lose: choose another --subnet")
-			s.await("it is a problem", s.problem(problem.SubnetNeeded, "10.1.0.0/24 of eth1"))
-			s.check(s.Status().Error == "", "the pass fails: "+s.Status().Error)
+			s.refused(s.create("again", []string{"10.1.0.0/24"}, options), "create network: subnet 10.1.0.0/24 overlaps 10.1.0.0/24 on eth1, which this host could no longer reach; choose another --subnet")
+			s.await("the problem is reported", s.problem(problem.SubnetNeeded, "10.1.0.0/24 on eth1"))
+			s.check(s.Status().Error == "", "the reconcile fails: "+s.Status().Error)
 		})
 	}
 }
@@ -308,7 +308,7 @@ func TestSmallLinksOnThisKernel(t *testing.T) {
 	s.ok(s.create("six", []string{"10.2.0.0/16", "fd02::/64"}))
 	s.until("the containers elsewhere are known", "ip -n %H neigh show nud permanent | grep 10.1.0.9 && ip -n %H -6 neigh show nud permanent | grep fe80::ff:fe00:219")
 	s.ok(s.SetUnderlay(netip.Addr{}, 1280))
-	s.await("it is told", s.problem(problem.MTUIPv6, "needs 1330", "the smallest link carries 1280"))
+	s.await("it is told", s.problem(problem.MTUIPv6, "requires an MTU of 1330", "the interface with the lowest MTU supports only 1280"))
 	s.ok(s.loop.Sync(anyContext, 0))
 	if st := s.Status(); st.Error != "" {
 		t.Error(st.Error)

@@ -102,7 +102,7 @@ func TestLANContainerLifecycle(t *testing.T) {
 			h.stopContainer("web")
 			h.ok(h.delete("lan"))
 			h.clean()
-			h.await("the cluster knows", func() bool { return !h.ledger.holds() })
+			h.await("the cluster state is updated", func() bool { return !h.ledger.holds() })
 		})
 	}
 }
@@ -140,56 +140,56 @@ func TestLANRefusals(t *testing.T) {
 		opts  []string
 		err   string
 	}{
-		{"no parent", nil, p4, []string{"mode=macvlan"}, "mode macvlan needs a parent: add -o parent= with one of eth0, eth1, or --internal for a network of this host alone"},
-		{"missing", nil, p4, []string{"mode=macvlan", "parent=eth7"}, "parent eth7 does not exist on this host: use one of eth0, eth1, and -o parent.HOST= where hosts differ"},
-		{"missing below a VLAN", nil, p4, []string{"mode=ipvlan", "parent=eth7.50"}, "parent eth7.50 does not exist on this host, and neither does eth7: use a VLAN of one of eth0, eth1, and -o parent.HOST= where hosts differ"},
-		{"VLAN 0", nil, p4, []string{"mode=macvlan", "parent=eth1.0"}, "parent eth1.0 does not exist on this host, and 0 is no VLAN that could be made on eth1: a VLAN is a number from 1 to 4094"},
-		{"VLAN 4095", nil, p4, []string{"mode=macvlan", "parent=eth1.4095"}, "parent eth1.4095 does not exist on this host, and 4095 is no VLAN that could be made on eth1: a VLAN is a number from 1 to 4094"},
-		{"not a VLAN", nil, p4, []string{"mode=macvlan", "parent=eth1.x"}, "parent eth1.x does not exist on this host: use one of eth0, eth1, and -o parent.HOST= where hosts differ"},
+		{"no parent", nil, p4, []string{"mode=macvlan"}, "mode macvlan needs a parent interface; set -o parent= to one of eth0, eth1, or use --internal for a network that is local to this host"},
+		{"missing", nil, p4, []string{"mode=macvlan", "parent=eth7"}, "parent eth7 does not exist on this host; use one of eth0, eth1, and add -o parent.HOST= for hosts whose interface has another name"},
+		{"missing below a VLAN", nil, p4, []string{"mode=ipvlan", "parent=eth7.50"}, "parent eth7.50 does not exist on this host, and neither does eth7; use a VLAN of one of eth0, eth1, and add -o parent.HOST= for hosts whose interface has another name"},
+		{"VLAN 0", nil, p4, []string{"mode=macvlan", "parent=eth1.0"}, "parent eth1.0 does not exist on this host, and 0 is not a valid VLAN ID to create on eth1; use a VLAN ID from 1 to 4094"},
+		{"VLAN 4095", nil, p4, []string{"mode=macvlan", "parent=eth1.4095"}, "parent eth1.4095 does not exist on this host, and 4095 is not a valid VLAN ID to create on eth1; use a VLAN ID from 1 to 4094"},
+		{"not a VLAN", nil, p4, []string{"mode=macvlan", "parent=eth1.x"}, "parent eth1.x does not exist on this host; use one of eth0, eth1, and add -o parent.HOST= for hosts whose interface has another name"},
 		{"loopback", func(h *host) {
 			h.kernel.SetDevice(kernel.Device{Name: "lo", Kind: "device", MTU: 65536, MAC: cluster.MAC{}, Loopback: true, Up: true})
-		}, p4, []string{"mode=ipvlan", "parent=lo"}, "parent lo is the loopback interface, which leads to no LAN: use an Ethernet interface"},
-		{"no Ethernet", with(func(d *kernel.Device) { d.MAC = cluster.MAC{} }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is no Ethernet interface: use an Ethernet interface"},
-		{"VLAN on no Ethernet", with(func(d *kernel.Device) { d.MAC = cluster.MAC{} }), p4, []string{"mode=macvlan", "parent=eth1.5"}, "parent eth1 is no Ethernet interface: use an Ethernet interface"},
+		}, p4, []string{"mode=ipvlan", "parent=lo"}, "parent lo is the loopback interface, which is not connected to a LAN; use an Ethernet interface"},
+		{"no Ethernet", with(func(d *kernel.Device) { d.MAC = cluster.MAC{} }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is not an Ethernet interface; use an Ethernet interface"},
+		{"VLAN on no Ethernet", with(func(d *kernel.Device) { d.MAC = cluster.MAC{} }), p4, []string{"mode=macvlan", "parent=eth1.5"}, "parent eth1 is not an Ethernet interface; use an Ethernet interface"},
 		{"a macvlan itself", func(h *host) {
 			h.kernel.SetDevice(nic("mv0", func(d *kernel.Device) { d.Kind, d.Parent = kernel.Macvlan, "eth1" }))
-		}, p4, []string{"mode=macvlan", "parent=mv0"}, "parent mv0 stands on another parent itself, as its macvlan link: use -o parent=eth1"},
-		{"a link of isthmus", func(h *host) { h.ok(h.create("first", []string{"10.9.0.0/16"})) }, p4, []string{"mode=macvlan", "parent=is-v4097"}, "parent is-v4097 is a link that isthmus made for itself: use one of eth0, eth1"},
-		{"bridge port", with(func(d *kernel.Device) { d.Master, d.MasterKind = "br0", kernel.Bridge }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is a port of bridge br0, which takes all its frames: use -o parent=br0"},
-		{"bond port", with(func(d *kernel.Device) { d.Master, d.MasterKind = "bond0", "bond" }), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is a port of bond bond0, which takes all its frames: use -o parent=bond0"},
-		{"VLAN of a bond port", with(func(d *kernel.Device) { d.Master, d.MasterKind = "bond0", "bond" }), p4, []string{"mode=ipvlan", "parent=eth1.50"}, "parent eth1 is a port of bond bond0, which takes all its frames: use -o parent=bond0.50"},
-		{"bridge port without the mode", lacking(with(func(d *kernel.Device) { d.Master, d.MasterKind = "br0", kernel.Bridge }), kernel.IPvlan), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is a port of bridge br0, which takes all its frames: use -o parent=br0"},
-		{"macvlan on ipvlan", first("mode=ipvlan"), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 serves ipvlan for network 10.9.0.0/16, and cannot serve macvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"ipvlan on macvlan", first("mode=macvlan"), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 serves macvlan for network 10.9.0.0/16, and cannot serve ipvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"ipvlan on macvlan without ipvlan", lacking(first("mode=macvlan"), kernel.IPvlan), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 serves macvlan for network 10.9.0.0/16, and cannot serve ipvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"macvlan on a stranger's ipvlan", child(kernel.Child{Name: "ipv0", Kind: kernel.IPvlan, Mode: "l2", Flag: "bridge"}), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 serves ipvlan for link ipv0 of this host, and cannot serve macvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"ipvlan on a container's macvlan", child(kernel.Child{Name: "eth0", Kind: kernel.Macvlan, Mode: "bridge", Sandbox: "/s/x"}), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 serves macvlan for a container (interface eth0 in /s/x), and cannot serve ipvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"another ipvlan_mode", first("mode=ipvlan", "ipvlan_mode=l3"), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 serves ipvlan in mode l3 for network 10.9.0.0/16, and a parent has one mode: ipvlan in mode l2 would change it there: use -o ipvlan_mode=l3, or another parent"},
-		{"another ipvlan_flag", first("mode=ipvlan", "ipvlan_flag=vepa"), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 serves ipvlan in mode l2, flag vepa for network 10.9.0.0/16, and a parent has one mode: ipvlan in mode l2 would change it there: use -o ipvlan_mode=l2 -o ipvlan_flag=vepa, or another parent"},
-		{"a stranger's ipvlan_mode", child(kernel.Child{Name: "eth0", Kind: kernel.IPvlan, Mode: "l3s", Flag: "bridge", Sandbox: "/s/x"}), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 serves ipvlan in mode l3s for a container (interface eth0 in /s/x), and a parent has one mode: ipvlan in mode l2 would change it there: use -o ipvlan_mode=l3s, or another parent"},
-		{"passthru beside another", first("mode=macvlan"), p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth1"}, "macvlan_mode=passthru admits one interface on its parent, and eth1 serves network 10.9.0.0/16 already: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"beside passthru", first("mode=macvlan", "macvlan_mode=passthru"), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 serves network 10.9.0.0/16 alone, in macvlan_mode=passthru: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"passthru beside a stranger", child(kernel.Child{Name: "mv0", Kind: kernel.Macvlan, Mode: "bridge"}), p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth1"}, "macvlan_mode=passthru admits one interface on its parent, and eth1 serves link mv0 of this host already: use another parent, or a VLAN of it, such as -o parent=eth1.50"},
-		{"passthru of the underlay", nil, p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth0"}, "macvlan_mode=passthru takes all frames of parent eth0, by which this host talks to the others (192.0.2.1): use an interface that the container may have for itself"},
-		{"wireless", with(func(d *kernel.Device) { d.Wireless = true }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is wireless, and an access point takes the frames of one MAC from each station: use -o mode=ipvlan, whose containers have the MAC of the host, or mode vxlan"},
-		{"Amazon", with(func(d *kernel.Device) { d.Driver = "ena" }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is an interface of Amazon's cloud (driver ena), which drops the frames of all MACs that it did not assign: use -o mode=ipvlan, whose containers have the MAC of the host, or mode vxlan, which needs no addresses of the cloud's network"},
-		{"Google", with(func(d *kernel.Device) { d.Driver = "gve" }), p4, []string{"mode=macvlan", "parent=eth1.5"}, "parent eth1.5 is an interface of Google's cloud (driver gve), which drops the frames of all MACs that it did not assign: use -o mode=ipvlan, whose containers have the MAC of the host, or mode vxlan, which needs no addresses of the cloud's network"},
-		{"VLAN protocol", first("mode=macvlan", "parent=eth1.50"), p4, []string{"mode=macvlan", "parent=eth1.50.7", "vlan_protocol=802.1ad"}, "VLAN device eth1.50 is of the other protocol in network 10.9.0.0/16: use the same -o vlan_protocol"},
-		{"no macvlan", lacking(nil, kernel.Macvlan), p4, []string{"mode=macvlan", "parent=eth1"}, "kernel lacks macvlan: load the module macvlan (modprobe macvlan), or boot a kernel that has it"},
-		{"no ipvlan", lacking(nil, kernel.IPvlan), p4, []string{"mode=ipvlan", "parent=eth1"}, "kernel lacks ipvlan: load the module ipvlan (modprobe ipvlan), or boot a kernel that has it"},
-		{"no VLANs", lacking(nil, kernel.VLAN), p4, []string{"mode=macvlan", "parent=eth1.5"}, "kernel lacks vlan: load the module 8021q (modprobe 8021q), or boot a kernel that has it"},
-		{"mtu", nil, p4, []string{"mode=macvlan", "parent=eth1", "mtu=9000"}, "mtu=9000 is more than parent eth1 carries, which is 1500: use -o mtu=1500 or less, or leave it out"},
-		{"mtu of another host", elsewhere(cluster.Definition{Mode: "macvlan", MTU: 9000}), p4, []string{"mode=macvlan", "parent=eth1"}, "mtu=9000 is more than parent eth1 carries, which is 1500: use -o mtu=1500 or less, or leave it out"},
-		{"mtu too small for IPv6", nil, "fd01::/64", []string{"mode=ipvlan", "parent=eth1", "mtu=1200"}, "mtu=1200 is too small for IPv6, which needs 1280: use -o mtu=1280 or more, or no IPv6 subnet"},
-		{"parent too small for IPv6", with(func(d *kernel.Device) { d.MTU = 1200 }), "fd01::/64", []string{"mode=macvlan", "parent=eth1"}, "parent eth1 carries 1200 bytes, and IPv6 needs 1280: raise the MTU of eth1, or use no IPv6 subnet"},
-		{"host_access and private", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=private", "host_access=on"}, "option host_access=on does not work with macvlan_mode=private: that keeps containers from all others of their parent, the host among them: use macvlan_mode=bridge"},
-		{"host_access and vepa", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=vepa", "host_access=on"}, "option host_access=on does not work with macvlan_mode=vepa: that sends all frames to the switch, and not to the host: use macvlan_mode=bridge"},
-		{"host_access and source", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=source", "host_access=on"}, "option host_access=on does not work with macvlan_mode=source: that sends all frames to the switch, and not to the host: use macvlan_mode=bridge"},
-		{"host_access and passthru", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=passthru", "host_access=on"}, "option host_access=on does not work with macvlan_mode=passthru: that leaves no place for the host on the parent: use macvlan_mode=bridge"},
-		{"host_access and flag private", nil, p4, []string{"mode=ipvlan", "parent=eth1", "ipvlan_flag=private", "host_access=on"}, "option host_access=on does not work with ipvlan_flag=private: that keeps containers from all others of their parent, the host among them: use ipvlan_flag=bridge"},
-		{"host_access and flag vepa", nil, p4, []string{"mode=ipvlan", "parent=eth1", "ipvlan_flag=vepa", "host_access=on"}, "option host_access=on does not work with ipvlan_flag=vepa: that sends all packets to the switch, and not to the host: use ipvlan_flag=bridge"},
-		{"host_access and foreign addresses", nil, "LocalDefault|" + p4, []string{"mode=macvlan", "parent=eth1", "ipam=foreign", "host_access=on"}, "option host_access=on does not work with ipam=foreign: the host needs an address that no other has: use isthmus as --ipam-driver"},
-		{"no address for the host", func(h *host) { h.hosts.fail(errors.New("pool is full")) }, p4, []string{"mode=macvlan", "parent=eth1", "host_access=on"}, "take an address of 10.1.0.0/16 for the host: pool is full"},
+		}, p4, []string{"mode=macvlan", "parent=mv0"}, "parent mv0 is itself a macvlan interface on another parent; use -o parent=eth1"},
+		{"a link of isthmus", func(h *host) { h.ok(h.create("first", []string{"10.9.0.0/16"})) }, p4, []string{"mode=macvlan", "parent=is-v4097"}, "parent is-v4097 is an internal interface of isthmus; use one of eth0, eth1"},
+		{"bridge port", with(func(d *kernel.Device) { d.Master, d.MasterKind = "br0", kernel.Bridge }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is a port of bridge br0, which receives all of its frames; use -o parent=br0"},
+		{"bond port", with(func(d *kernel.Device) { d.Master, d.MasterKind = "bond0", "bond" }), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is a port of bond bond0, which receives all of its frames; use -o parent=bond0"},
+		{"VLAN of a bond port", with(func(d *kernel.Device) { d.Master, d.MasterKind = "bond0", "bond" }), p4, []string{"mode=ipvlan", "parent=eth1.50"}, "parent eth1 is a port of bond bond0, which receives all of its frames; use -o parent=bond0.50"},
+		{"bridge port without the mode", lacking(with(func(d *kernel.Device) { d.Master, d.MasterKind = "br0", kernel.Bridge }), kernel.IPvlan), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is a port of bridge br0, which receives all of its frames; use -o parent=br0"},
+		{"macvlan on ipvlan", first("mode=ipvlan"), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is in use for ipvlan by network 10.9.0.0/16, and cannot also be used for macvlan; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"ipvlan on macvlan", first("mode=macvlan"), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is in use for macvlan by network 10.9.0.0/16, and cannot also be used for ipvlan; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"ipvlan on macvlan without ipvlan", lacking(first("mode=macvlan"), kernel.IPvlan), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is in use for macvlan by network 10.9.0.0/16, and cannot also be used for ipvlan; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"macvlan on a stranger's ipvlan", child(kernel.Child{Name: "ipv0", Kind: kernel.IPvlan, Mode: "l2", Flag: "bridge"}), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is in use for ipvlan by interface ipv0 on this host, and cannot also be used for macvlan; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"ipvlan on a container's macvlan", child(kernel.Child{Name: "eth0", Kind: kernel.Macvlan, Mode: "bridge", Sandbox: "/s/x"}), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is in use for macvlan by a container (interface eth0 in /s/x), and cannot also be used for ipvlan; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"another ipvlan_mode", first("mode=ipvlan", "ipvlan_mode=l3"), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is in use with ipvlan in mode l3 by network 10.9.0.0/16; all interfaces on a parent share one mode, so ipvlan in mode l2 would change it for them; use -o ipvlan_mode=l3, or another parent"},
+		{"another ipvlan_flag", first("mode=ipvlan", "ipvlan_flag=vepa"), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is in use with ipvlan in mode l2, flag vepa by network 10.9.0.0/16; all interfaces on a parent share one mode, so ipvlan in mode l2 would change it for them; use -o ipvlan_mode=l2 -o ipvlan_flag=vepa, or another parent"},
+		{"a stranger's ipvlan_mode", child(kernel.Child{Name: "eth0", Kind: kernel.IPvlan, Mode: "l3s", Flag: "bridge", Sandbox: "/s/x"}), p4, []string{"mode=ipvlan", "parent=eth1"}, "parent eth1 is in use with ipvlan in mode l3s by a container (interface eth0 in /s/x); all interfaces on a parent share one mode, so ipvlan in mode l2 would change it for them; use -o ipvlan_mode=l3s, or another parent"},
+		{"passthru beside another", first("mode=macvlan"), p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth1"}, "macvlan_mode=passthru needs exclusive use of its parent, but eth1 is already used by network 10.9.0.0/16; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"beside passthru", first("mode=macvlan", "macvlan_mode=passthru"), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is used exclusively by network 10.9.0.0/16, with macvlan_mode=passthru; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"passthru beside a stranger", child(kernel.Child{Name: "mv0", Kind: kernel.Macvlan, Mode: "bridge"}), p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth1"}, "macvlan_mode=passthru needs exclusive use of its parent, but eth1 is already used by interface mv0 on this host; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
+		{"passthru of the underlay", nil, p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth0"}, "macvlan_mode=passthru takes over all frames of parent eth0, which this host uses to reach the other hosts (192.0.2.1); use an interface that can be dedicated to the container"},
+		{"wireless", with(func(d *kernel.Device) { d.Wireless = true }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is wireless, and an access point accepts only one source MAC address per station; use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan"},
+		{"Amazon", with(func(d *kernel.Device) { d.Driver = "ena" }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is a virtual NIC of AWS (driver ena), which drops frames from MAC addresses that it did not assign; use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan, which needs no addresses from the cloud network"},
+		{"Google", with(func(d *kernel.Device) { d.Driver = "gve" }), p4, []string{"mode=macvlan", "parent=eth1.5"}, "parent eth1.5 is a virtual NIC of Google Cloud (driver gve), which drops frames from MAC addresses that it did not assign; use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan, which needs no addresses from the cloud network"},
+		{"VLAN protocol", first("mode=macvlan", "parent=eth1.50"), p4, []string{"mode=macvlan", "parent=eth1.50.7", "vlan_protocol=802.1ad"}, "VLAN interface eth1.50 uses the other VLAN protocol in network 10.9.0.0/16; use the same -o vlan_protocol"},
+		{"no macvlan", lacking(nil, kernel.Macvlan), p4, []string{"mode=macvlan", "parent=eth1"}, "kernel does not support macvlan; load the module macvlan (modprobe macvlan), or boot a kernel that includes it"},
+		{"no ipvlan", lacking(nil, kernel.IPvlan), p4, []string{"mode=ipvlan", "parent=eth1"}, "kernel does not support ipvlan; load the module ipvlan (modprobe ipvlan), or boot a kernel that includes it"},
+		{"no VLANs", lacking(nil, kernel.VLAN), p4, []string{"mode=macvlan", "parent=eth1.5"}, "kernel does not support vlan; load the module 8021q (modprobe 8021q), or boot a kernel that includes it"},
+		{"mtu", nil, p4, []string{"mode=macvlan", "parent=eth1", "mtu=9000"}, "mtu=9000 exceeds the MTU of parent eth1, which is 1500; use -o mtu=1500 or less, or omit the option"},
+		{"mtu of another host", elsewhere(cluster.Definition{Mode: "macvlan", MTU: 9000}), p4, []string{"mode=macvlan", "parent=eth1"}, "mtu=9000 exceeds the MTU of parent eth1, which is 1500; use -o mtu=1500 or less, or omit the option"},
+		{"mtu too small for IPv6", nil, "fd01::/64", []string{"mode=ipvlan", "parent=eth1", "mtu=1200"}, "mtu=1200 is too small for IPv6, which needs 1280; use -o mtu=1280 or more, or omit the IPv6 subnet"},
+		{"parent too small for IPv6", with(func(d *kernel.Device) { d.MTU = 1200 }), "fd01::/64", []string{"mode=macvlan", "parent=eth1"}, "parent eth1 has an MTU of 1200, but IPv6 needs 1280; raise the MTU of eth1, or omit the IPv6 subnet"},
+		{"host_access and private", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=private", "host_access=on"}, "option host_access=on does not work with macvlan_mode=private: this mode isolates containers from all other interfaces on the parent, including the host's; use macvlan_mode=bridge"},
+		{"host_access and vepa", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=vepa", "host_access=on"}, "option host_access=on does not work with macvlan_mode=vepa: this mode sends all frames to the switch instead of the host; use macvlan_mode=bridge"},
+		{"host_access and source", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=source", "host_access=on"}, "option host_access=on does not work with macvlan_mode=source: this mode sends all frames to the switch instead of the host; use macvlan_mode=bridge"},
+		{"host_access and passthru", nil, p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=passthru", "host_access=on"}, "option host_access=on does not work with macvlan_mode=passthru: this mode leaves no room for a host interface on the parent; use macvlan_mode=bridge"},
+		{"host_access and flag private", nil, p4, []string{"mode=ipvlan", "parent=eth1", "ipvlan_flag=private", "host_access=on"}, "option host_access=on does not work with ipvlan_flag=private: this flag isolates containers from all other interfaces on the parent, including the host's; use ipvlan_flag=bridge"},
+		{"host_access and flag vepa", nil, p4, []string{"mode=ipvlan", "parent=eth1", "ipvlan_flag=vepa", "host_access=on"}, "option host_access=on does not work with ipvlan_flag=vepa: this flag sends all packets to the switch instead of the host; use ipvlan_flag=bridge"},
+		{"host_access and foreign addresses", nil, "LocalDefault|" + p4, []string{"mode=macvlan", "parent=eth1", "ipam=foreign", "host_access=on"}, "option host_access=on does not work with ipam=foreign: the host needs a unique address in the network; use isthmus as --ipam-driver"},
+		{"no address for the host", func(h *host) { h.hosts.fail(errors.New("pool is full")) }, p4, []string{"mode=macvlan", "parent=eth1", "host_access=on"}, "allocate a host address from 10.1.0.0/16: pool is full"},
 		{"another macvlan_mode", elsewhere(cluster.Definition{Mode: "macvlan", Submode: "private"}), p4, []string{"mode=macvlan", "parent=eth1", "macvlan_mode=bridge"}, "attach network 10.1.0.0/16: REFUSED"},
 		{"another VLAN", elsewhere(cluster.Definition{Mode: "macvlan", Submode: "bridge", VLAN: "50"}), p4, []string{"mode=macvlan", "parent=eth1.60"}, "attach network 10.1.0.0/16: REFUSED"},
 		{"links unreadable", func(h *host) { h.kernel.Fail(-1, "links", errors.New("no netlink")) }, p4, []string{"mode=macvlan", "parent=eth1"}, "no netlink"},
@@ -252,13 +252,13 @@ func TestLANContradictionOnOneHost(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan")
 	for _, c := range []struct{ option, err, more string }{
-		{"parent=eth0", "the first has parent=eth1, the second parent=eth0", ". If the parents are in separate LANs, add --ipam-opt space=NAME -o space=NAME"},
-		{"bcqueue=5", "the first has bcqueue=1000, the second bcqueue=5", ""},
-		{"host_access=on", "the first has host_access=off, the second host_access=on", ""},
-		{"vlan_protocol=802.1ad", "the first has vlan_protocol=802.1q, the second vlan_protocol=802.1ad", ""},
+		{"parent=eth0", "the first has parent=eth1 and the second has parent=eth0", ". If the parent interfaces are in separate LANs, add --ipam-opt space=NAME -o space=NAME"},
+		{"bcqueue=5", "the first has bcqueue=1000 and the second has bcqueue=5", ""},
+		{"host_access=on", "the first has host_access=off and the second has host_access=on", ""},
+		{"vlan_protocol=802.1ad", "the first has vlan_protocol=802.1q and the second has vlan_protocol=802.1ad", ""},
 	} {
 		h.refused(h.create("other", []string{"10.1.0.0/16", "fd01::/64"}, "mode=macvlan", "parent=eth1", c.option),
-			"create network: networks lan and other of this host have the same subnets (10.1.0.0/16 + fd01::/64) and so are one network, but "+c.err+": use the same, or other subnets"+c.more)
+			"create network: networks lan and other on this host have the same subnets (10.1.0.0/16 + fd01::/64) and are therefore one network, but "+c.err+"; use the same value or different subnets"+c.more)
 	}
 	h.ok(h.create("same", []string{"10.1.0.0/16", "fd01::/64"}, "mode=macvlan", "parent=eth1"))
 	h.run("web", "same", "10.1.0.2/16")
@@ -268,8 +268,8 @@ func TestLANContradictionOnOneHost(t *testing.T) {
 func TestLANMACs(t *testing.T) {
 	for _, c := range []struct{ options, mac, err string }{
 		{"mode=macvlan", "02:00:00:00:00:09", ""},
-		{"mode=ipvlan", "02:00:00:00:00:09", "create endpoint: MAC address 02:00:00:00:00:09: all containers of an ipvlan network have the MAC address of its parent eth1: leave --mac-address out, or use mode macvlan"},
-		{"mode=macvlan macvlan_mode=passthru", "02:00:00:00:00:09", "create endpoint: MAC address 02:00:00:00:00:09: macvlan_mode=passthru gives the container the MAC address of parent eth1 (02:00:00:00:09:31): leave --mac-address out"},
+		{"mode=ipvlan", "02:00:00:00:00:09", "create endpoint: cannot set MAC address 02:00:00:00:00:09: all containers of an ipvlan network share the MAC address of parent eth1; omit --mac-address, or use mode macvlan"},
+		{"mode=macvlan macvlan_mode=passthru", "02:00:00:00:00:09", "create endpoint: cannot set MAC address 02:00:00:00:00:09: macvlan_mode=passthru gives the container the MAC address of parent eth1 (02:00:00:00:09:31); omit --mac-address"},
 		{"mode=macvlan macvlan_mode=passthru", "02:00:00:00:09:31", ""},
 	} {
 		t.Run(c.options+" "+c.mac, func(t *testing.T) {
@@ -311,14 +311,14 @@ func TestEndpointsWithoutMAC(t *testing.T) {
 	if p := h.Status().Problems; len(p) > 0 {
 		t.Fatalf("problems %v", p)
 	}
-	h.refused(h.endpoint("again", "lan", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by another container of this host (endpoint db)")
+	h.refused(h.endpoint("again", "lan", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by another container on this host (endpoint db)")
 }
 
 func TestPassthruAdmitsOne(t *testing.T) {
 	h := startHost(t)
 	h.lan("mode=macvlan", "macvlan_mode=passthru")
 	h.run("0123456789abcdef", "lan", "10.1.0.2/16")
-	h.refused(h.endpoint("db", "lan", "10.1.0.3/16"), "create endpoint: macvlan_mode=passthru admits one container on parent eth1, and endpoint 0123456789ab is there: stop that one first, or use another mode")
+	h.refused(h.endpoint("db", "lan", "10.1.0.3/16"), "create endpoint: macvlan_mode=passthru allows only one container on parent eth1, and endpoint 0123456789ab already uses it; stop that container first, or use another mode")
 	h.stopContainer("0123456789abcdef")
 	h.ok(h.endpoint("db", "lan", "10.1.0.3/16"))
 }
@@ -395,7 +395,7 @@ func TestAttachWithoutMacvlan(t *testing.T) {
 	h := startHost(t)
 	h.kernel.Lack(kernel.Macvlan)
 	h.refused(h.create("n", []string{"10.1.0.0/16"}, "attach=macvlan"),
-		"create network: option attach=macvlan: this host's kernel has no macvlan: load the module macvlan, or use -o attach=bridge")
+		"create network: option attach=macvlan: this host's kernel lacks macvlan support; load the macvlan module, or use -o attach=bridge")
 	h.lacks("link is-")
 	h.app()
 	h.contains("link is-b4097 type bridge")

@@ -124,7 +124,7 @@ func TestRestoreIsRetried(t *testing.T) {
 	h.await("the interface is back", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 	h.kernel.Fail(-1, "restore", errors.New("no memory"))
 	h.kernel.Delete(link("is-v4097"))
-	h.await("it is a problem", h.problem(problem.InterfaceLost, "eth0", "no memory", "`docker restart web`"))
+	h.await("the problem is reported", h.problem(problem.InterfaceLost, "eth0", "no memory", "`docker restart web`"))
 	h.kernel.Heal()
 	h.await("the interface is back", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 	h.await("no problem is left", func() bool { return len(h.Status().Problems) == 0 })
@@ -252,7 +252,7 @@ func TestInvisibleSandbox(t *testing.T) {
 				return slices.ContainsFunc(h.Status().Problems, func(p problem.Problem) bool { return c.remedy != "" && strings.Contains(p.Remedy, c.remedy) })
 			}
 			if c.remedy != "" {
-				h.await("it is a problem", says)
+				h.await("the problem is reported", says)
 			}
 			h.restart(fastExpiry)
 			stored := func(id string) bool { _, ok := h.store.Intent().Endpoints[id]; return ok }
@@ -287,7 +287,7 @@ func TestForgottenEndpoint(t *testing.T) {
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
 	h.restart(fastExpiry)
 	h.await("it is forgotten", func() bool { return len(h.Endpoints()) == 0 })
-	h.refused(func() error { _, err := h.callJoin("web"); return err }(), "join: endpoint web is not known to this plugin: start the container again")
+	h.refused(func() error { _, err := h.callJoin("web"); return err }(), "join: endpoint web is unknown to the plugin; start the container again")
 }
 
 // TestContainersExitWhileStopped checks the case in which all containers exit while the plugin is stopped, including
@@ -396,10 +396,10 @@ func TestUnderlayChanges(t *testing.T) {
 	h.awaitNot("guard notrack tunnel 192.0.2.1:8475")
 	for _, op := range h.kernel.Log() {
 		if strings.Contains(op, " link ") && !strings.HasPrefix(op, "set ") {
-			t.Fatalf("made anew: %s", op)
+			t.Fatalf("recreated: %s", op)
 		}
 	}
-	h.refused(h.SetUnderlay(netip.MustParseAddr("fd00::1"), 1400), "change underlay address: 192.0.2.99 is ipv4 and fd00::1 is ipv6: restart the plugin to change the family")
+	h.refused(h.SetUnderlay(netip.MustParseAddr("fd00::1"), 1400), "change underlay address: 192.0.2.99 is ipv4, but fd00::1 is ipv6; restart the plugin to change the address family")
 }
 
 func TestPathMTU(t *testing.T) {
@@ -409,7 +409,7 @@ func TestPathMTU(t *testing.T) {
 	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.PathMTU("host2", 1400)
-	want := "[big packets to host2 get lost: the path there carries 1400 bytes, and links say 1500: run `ip link set eth0 mtu 1400` here, and at each boot; networks follow within seconds]"
+	want := "[Large packets to host2 are dropped: the path MTU is 1400, but the interfaces have an MTU of 1500. Run `ip link set eth0 mtu 1400` on this host, and again at every boot. Networks adjust their MTU within seconds.]"
 	if got := fmt.Sprint(h.Status().Problems); got != want {
 		t.Fatalf("problems %s, want %s", got, want)
 	}
@@ -472,9 +472,9 @@ func TestForget(t *testing.T) {
 		return fmt.Sprint(p), err
 	}
 	for what, refusal := range map[string]string{
-		"nothing":     "forget network nothing: this host has no such network: name a Docker network id, a VNI or a subnet as isthmus networks lists them",
-		"10.1.0.0/16": "forget network 10.1.0.0/16: a container is on it (endpoint web): stop it first",
-		"4097":        "forget network 4097: a container is on it (endpoint web): stop it first",
+		"nothing":     "forget network nothing: no such network on this host; specify a Docker network ID, a VNI or a subnet as listed by isthmus networks",
+		"10.1.0.0/16": "forget network 10.1.0.0/16: a container is still connected (endpoint web); stop it first",
+		"4097":        "forget network 4097: a container is still connected (endpoint web); stop it first",
 	} {
 		_, err := forget(what)
 		h.refused(err, refusal)
@@ -490,7 +490,7 @@ func TestForget(t *testing.T) {
 	if left := h.kernel.String(); left != "" {
 		t.Fatalf("left in the kernel:\n%s", left)
 	}
-	h.await("the cluster knows", func() bool { return !h.ledger.holds() })
+	h.await("the cluster state is updated", func() bool { return !h.ledger.holds() })
 }
 
 // TestReset checks that Reset removes everything, including objects that are not in the intent.
@@ -509,7 +509,7 @@ func TestReset(t *testing.T) {
 	if left := h.kernel.String(); strings.Contains(left, "is-") {
 		t.Fatalf("left in the kernel:\n%s", left)
 	}
-	h.await("the cluster knows", func() bool { return !h.ledger.holds() })
+	h.await("the cluster state is updated", func() bool { return !h.ledger.holds() })
 	if published := h.gossip.summary(); published != "" {
 		t.Fatalf("published %s", published)
 	}
@@ -525,7 +525,7 @@ func TestCallsTimeOut(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Millisecond)
 	defer cancel()
 	err := h.CreateNetwork(ctx, request("app", []string{"10.1.0.0/16"}))
-	h.refused(err, "create network: apply network: the kernel did not answer in time: context deadline exceeded")
+	h.refused(err, "create network: apply network: timed out waiting for the kernel to be updated: context deadline exceeded")
 	h.loop.Unlock()
 	h.await("nothing is left", func() bool { return h.kernel.String() == "" && !h.ledger.holds() })
 }
@@ -571,7 +571,7 @@ func TestKernelRefuses(t *testing.T) {
 	h.ok(h.create("other", []string{"10.2.0.0/16"}))
 	h.kernel.Fail(-1, "add link is-v4097", errors.New("no memory"))
 	h.kernel.Delete(link("is-v4097"))
-	h.await("it is a problem", h.problem(problem.KernelRefuses, "is-v4097", "no memory"))
+	h.await("the problem is reported", h.problem(problem.KernelRefuses, "is-v4097", "no memory"))
 	if got := h.Pulse().Problems; len(got) != 1 || got[0].Code != problem.KernelRefuses {
 		t.Errorf("problems %v", got)
 	}

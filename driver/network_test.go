@@ -35,24 +35,24 @@ func TestSubnetOverlapsHost(t *testing.T) {
 		return r
 	}
 	const (
-		lan    = "overlaps 192.0.2.0/24 of eth0, which this host would lose: choose another --subnet"
-		bridge = "overlaps 172.17.0.0/16 of docker0, which this host would lose: choose another --subnet"
-		member = "overlaps 198.51.100.9, the underlay address of host9, which this host would lose: choose another --subnet"
-		vpn    = "overlaps a route of this host (10.64.0.0/12 dev tun0 proto static): choose another --subnet, or add -o overlap=on if containers may have these addresses"
-		office = "overlaps a route of this host (10.9.3.0/24 via 192.0.2.254 dev eth0 proto static): choose another --subnet, or add -o overlap=on if containers may have these addresses"
+		lan    = "overlaps 192.0.2.0/24 on eth0, which this host could no longer reach; choose another --subnet"
+		bridge = "overlaps 172.17.0.0/16 on docker0, which this host could no longer reach; choose another --subnet"
+		member = "overlaps 198.51.100.9, the underlay address of host9, which this host could no longer reach; choose another --subnet"
+		vpn    = "overlaps a route of this host (10.64.0.0/12 dev tun0 proto static); choose another --subnet, or add -o overlap=on if containers may use these addresses"
+		office = "overlaps a route of this host (10.9.3.0/24 via 192.0.2.254 dev eth0 proto static); choose another --subnet, or add -o overlap=on if containers may use these addresses"
 	)
-	const hidden = ", which its containers would not reach: choose another --subnet, or add -o overlap=on if they need not"
+	const hidden = ", which the network's containers could not reach; choose another --subnet, or add -o overlap=on if they do not need to reach it"
 	for _, c := range []struct {
 		subnet, options, refusal string
 	}{
 		{"192.0.2.0/24", "mode=host-gw", lan},
 		{"192.0.2.128/25", "mode=routed", lan},
 		{"192.0.0.0/16", "gateway=distributed", lan},
-		{"192.0.2.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3", "overlaps 192.0.2.0/24 of eth0: choose another --subnet, or add -o overlap=on and an --ip-range in which only containers are"},
+		{"192.0.2.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3", "overlaps 192.0.2.0/24 on eth0; choose another --subnet, or add -o overlap=on and an --ip-range that only containers use"},
 		{"192.0.2.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3 overlap=on", ""},
 		{"192.0.2.0/24", "mode=host-gw overlap=on", lan},
-		{"192.0.2.0/24", "", "overlaps 192.0.2.0/24 of eth0" + hidden},
-		{"192.0.2.128/25", "attach=bridge", "overlaps 192.0.2.0/24 of eth0" + hidden},
+		{"192.0.2.0/24", "", "overlaps 192.0.2.0/24 on eth0" + hidden},
+		{"192.0.2.128/25", "attach=bridge", "overlaps 192.0.2.0/24 on eth0" + hidden},
 		{"192.0.2.0/24", "overlap=on", ""},
 		{"192.0.2.0/24", "gateway=none", ""},
 		{"192.0.2.0/24", "--internal", ""},
@@ -71,15 +71,15 @@ func TestSubnetOverlapsHost(t *testing.T) {
 		{"10.9.0.0/16", "mode=routed", office},
 		{"10.9.0.0/16", "mode=routed overlap=on", ""},
 		{"10.10.0.0/16", "mode=routed", ""},
-		{"169.254.0.0/16", "", "overlaps the link-local range 169.254.0.0/16: choose another --subnet"},
-		{"fe80::/64", "mode=macvlan parent=eth1", "overlaps the link-local range fe80::/10: choose another --subnet"},
-		{"127.1.0.0/16", "", "overlaps the loopback range 127.0.0.0/8: choose another --subnet"},
-		{"239.1.0.0/16", "mode=macvlan parent=eth1", "overlaps the multicast range 224.0.0.0/4: choose another --subnet"},
-		{"ff05::/64", "", "overlaps the multicast range ff00::/8: choose another --subnet"},
-		{"10.1.0.0/31", "", "has no address for a container beside the gateway: choose a --subnet of /30 or larger"},
+		{"169.254.0.0/16", "", "overlaps the link-local range 169.254.0.0/16; choose another --subnet"},
+		{"fe80::/64", "mode=macvlan parent=eth1", "overlaps the link-local range fe80::/10; choose another --subnet"},
+		{"127.1.0.0/16", "", "overlaps the loopback range 127.0.0.0/8; choose another --subnet"},
+		{"239.1.0.0/16", "mode=macvlan parent=eth1", "overlaps the multicast range 224.0.0.0/4; choose another --subnet"},
+		{"ff05::/64", "", "overlaps the multicast range ff00::/8; choose another --subnet"},
+		{"10.1.0.0/31", "", "has no address left for a container after reserving addresses for the gateway; choose a --subnet of /30 or larger"},
 		{"10.1.0.0/30", "", ""},
-		{"10.1.0.0/30", "mode=routed", "has no address for a container beside the gateway and this host: choose a --subnet of /29 or larger"},
-		{"fd01::/127", "", "has no address for a container beside the gateway: choose a --subnet of /126 or larger"},
+		{"10.1.0.0/30", "mode=routed", "has no address left for a container after reserving addresses for the gateway and this host; choose a --subnet of /29 or larger"},
+		{"fd01::/127", "", "has no address left for a container after reserving addresses for the gateway; choose a --subnet of /126 or larger"},
 	} {
 		t.Run(c.subnet+" "+c.options, func(t *testing.T) {
 			h := newHost(t, t.TempDir())
@@ -113,10 +113,10 @@ func TestHiddenLAN(t *testing.T) {
 	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "192.0.2.0/24")
-	said := h.problem(problem.SubnetHidden, "network 192.0.2.0/24: its containers do not reach 192.0.2.0/24 of eth0")
+	said := h.problem(problem.SubnetHidden, "Network 192.0.2.0/24: Containers on this network cannot reach 192.0.2.0/24 on eth0")
 	for _, name := range []string{"joined", "again"} {
 		h.ok(h.create(name, []string{"192.0.2.0/24"}))
-		h.await("it is a problem", said)
+		h.await("the problem is reported", said)
 		h.ok(h.delete(name))
 	}
 	h.ok(h.create("wanted", []string{"192.0.2.0/24"}, "overlap=on"))
@@ -138,8 +138,8 @@ func TestHostGetsAddress(t *testing.T) {
 	h.awaitHas("fib 10.1.0.0/29 unreachable")
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Addrs = prefixes("10.1.0.200/24") }))
 	h.awaitNot("fib 10.1.0.")
-	h.await("it is a problem", h.problem(problem.SubnetNeeded, "10.1.0.0/24 of eth1"))
-	h.refused(h.endpoint("late", "rt", "10.1.0.3/16"), "create endpoint: its address is in 10.1.0.0/24 of eth1, which this host needs: remove the network on all hosts and create it with another --subnet")
+	h.await("the problem is reported", h.problem(problem.SubnetNeeded, "10.1.0.0/24 on eth1"))
+	h.refused(h.endpoint("late", "rt", "10.1.0.3/16"), "create endpoint: the endpoint's address is in 10.1.0.0/24 on eth1, which this host needs to reach; remove the network on all hosts and create it with another --subnet")
 	h.ok(h.endpoint("other", "rt", "10.1.1.3/16"))
 	h.kernel.SetDevice(nic("eth1"))
 	h.awaitHas("fib 10.1.0.2/32 dev")
@@ -155,13 +155,13 @@ func TestUnknownGatewayHost(t *testing.T) {
 		r.IPv4Data[0].Gateway = "10.1.0.1/16"
 		return h.CreateNetwork(anyContext, r)
 	}
-	h.refused(create("host2"), "create network: option gateway=host:host2 names no member of the cluster: the members are host1")
+	h.refused(create("host2"), "create network: option gateway=host:host2 does not name a member of the cluster; the members are host1")
 	h.gossip.announce("host3")
-	h.refused(create("host2"), "create network: option gateway=host:host2 names no member of the cluster: the members are host1, host3")
+	h.refused(create("host2"), "create network: option gateway=host:host2 does not name a member of the cluster; the members are host1, host3")
 	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", Session: 1}) // host2 is offline
 	h.ok(create("host2"))
 	h.ok(h.delete("host2"))
-	h.await("the cluster knows", func() bool { return !h.ledger.holds() })
+	h.await("the cluster state is updated", func() bool { return !h.ledger.holds() })
 	h.gossip.change(func() { h.gossip.converged = false })
 	h.ok(create("host4"))
 }
@@ -188,7 +188,7 @@ func TestConcurrentOverlappingNetworks(t *testing.T) {
 	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	err := h.create("two", []string{"10.1.0.0/16"}, "mode=routed", "space=other")
-	h.check(strings.Contains(errorText(err), "overlaps 10.1.0.0/16 of another network of this host"), "created: "+errorText(err))
+	h.check(strings.Contains(errorText(err), "overlaps 10.1.0.0/16 of another network on this host"), "created: "+errorText(err))
 }
 
 // refusingLedger rejects every command but still advances the Raft index, as leaders of older releases do.

@@ -73,7 +73,7 @@ func TestOrphanInKnownNetwork(t *testing.T) {
 		t.Run(attach, func(t *testing.T) {
 			h := hostWithOrphan(t, attach, forgetEndpoint)
 			h.await("it is published", func() bool { return strings.Contains(h.gossip.summary(), "10.1.0.3") })
-			h.await("it is a problem", h.problem(problem.ContainerUnknown, "eth0 (10.1.0.3, fd01::3)", "`docker restart web`"))
+			h.await("the problem is reported", h.problem(problem.ContainerUnknown, "eth0 (10.1.0.3, fd01::3)", "`docker restart web`"))
 			if log := h.kernel.Log(); len(log) > 0 {
 				t.Errorf("changed:\n%s", strings.Join(log, "\n"))
 			}
@@ -119,7 +119,7 @@ func TestOrphanInClusterNetwork(t *testing.T) {
 			h.awaitHas("neigh 10.1.0.10")
 			h.check(h.ledger.holds(), "the network was given back below a container")
 			h.SetCutOff("its blocks wait")
-			h.await("it is cut off", func() bool { return h.gossip.summary() == "net 1" })
+			h.await("the container is fenced", func() bool { return h.gossip.summary() == "net 1" })
 			h.contains("down")
 			h.SetCutOff("")
 			h.awaitHas("neigh 10.1.0.10")
@@ -144,7 +144,7 @@ func TestOrphanInUnknownNetwork(t *testing.T) {
 				forgetAll(h)
 				h.ledger = newFakeLedger("host1")
 			})
-			h.await("it is a problem", h.problem(problem.NetworkUnknown, "container web "))
+			h.await("the problem is reported", h.problem(problem.NetworkUnknown, "container web "))
 			h.ok(h.loop.Sync(context.Background(), 0))
 			h.contains("neigh 10.1.0.9")
 			h.contains("guard drop-strangers tunnel 192.0.2.1:8475")
@@ -206,7 +206,7 @@ func TestLateOrphan(t *testing.T) {
 	rare := fastIntervals
 	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
-	h.refused(h.endpoint("other", "app", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container of this host that the plugin does not know, whose state was lost or set back: start the container again, so that it gets another one")
+	h.refused(h.endpoint("other", "app", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a local container that is unknown to the plugin because the plugin's state was lost or rolled back; start the container again to get a new address")
 	if got := h.addresses.takeAdopted(); got != "10.1.0.0/16 10.1.0.3" {
 		t.Errorf("taken as used: %q", got)
 	}
@@ -242,7 +242,7 @@ func TestOrphanWithoutAddress(t *testing.T) {
 	rare := fastIntervals
 	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
 	h.start(rare)
-	if err := h.endpoint("other", "app", "10.1.0.3/16"); err == nil || !strings.Contains(err.Error(), "is in use by a container of this host") {
+	if err := h.endpoint("other", "app", "10.1.0.3/16"); err == nil || !strings.Contains(err.Error(), "is in use by a local container that is unknown") {
 		t.Errorf("the address was given out again: %v", err)
 	}
 }
@@ -250,7 +250,7 @@ func TestOrphanWithoutAddress(t *testing.T) {
 // TestResetRemovesOrphans checks that Reset also removes the kernel objects of orphans.
 func TestResetRemovesOrphans(t *testing.T) {
 	h := hostWithOrphan(t, "bridge", forgetEndpoint)
-	h.await("it is a problem", h.problem(problem.ContainerUnknown))
+	h.await("the problem is reported", h.problem(problem.ContainerUnknown))
 	h.ok(h.Reset(context.Background()))
 	if left := h.kernel.String(); strings.Contains(left, "link is-") && !strings.HasPrefix(left, "sandbox ") {
 		t.Fatalf("left in the kernel:\n%s", left)
@@ -293,7 +293,7 @@ func TestOrphanInRoutedNetwork(t *testing.T) {
 	forgetAll(h)
 	h.kernel.ResetLog()
 	h.start(fastIntervals)
-	h.await("it is a problem", h.problem(problem.NetworkUnknown, "container web is left alone with eth0 (10.1.0.3)"))
+	h.await("the problem is reported", h.problem(problem.NetworkUnknown, "Interface eth0 (10.1.0.3) of container web is no longer managed"))
 	h.ok(h.loop.Sync(context.Background(), 0))
 	for _, what := range stays {
 		h.contains(what)
@@ -344,26 +344,26 @@ func TestFenceEndpointInLAN(t *testing.T) {
 			h.kernel.ResetLog()
 			for _, restart := range []bool{false, true} {
 				h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
-				h.await("it is cut off", func() bool { return h.down("web") })
+				h.await("the container is fenced", func() bool { return h.down("web") })
 				h.ok(h.loop.Sync(anyContext, 0))
 				h.lacks("fib 10.1.0.2/32")
 				h.lacks("fib fd01::2/128")
 				h.check(alone || !h.down("bystander"), "the bystander is cut off")
 				h.check(!strings.Contains(h.gossip.summary(), "10.1.0.2"), "it is told of: "+h.gossip.summary())
-				h.await("it is a problem", h.problem(problem.ContainerCut, "container web.1 ", "10.1.0.2"))
+				h.await("the problem is reported", h.problem(problem.ContainerCut, "Container web.1 ", "10.1.0.2"))
 				h.check(slices.ContainsFunc(h.Endpoints(), func(e EndpointStatus) bool { return e.IPv4.String() == "10.1.0.2" && e.State == "cut off" }), "status does not say so")
 				if restart {
 					h.restart(fastIntervals)
 					h.ok(h.loop.Sync(anyContext, 0))
-					h.check(h.down("web"), "let in by a restart")
+					h.check(h.down("web"), "a restart lifted the fence")
 				}
 				h.addresses.lose("", "", "")
-				h.await("all is as before", func() bool { return h.kernel.String() == before })
-				h.await("it is told again", func() bool { return strings.Contains(h.gossip.summary(), "10.1.0.2") })
-				h.await("all is well", func() bool { return len(h.Status().Problems) == 0 })
+				h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
+				h.await("the endpoint is published again", func() bool { return strings.Contains(h.gossip.summary(), "10.1.0.2") })
+				h.await("no problems remain", func() bool { return len(h.Status().Problems) == 0 })
 			}
 			for _, line := range h.kernel.Log() {
-				h.check(!strings.HasPrefix(line, "restore") && !strings.HasPrefix(line, "make"), "made anew: "+line)
+				h.check(!strings.HasPrefix(line, "restore") && !strings.HasPrefix(line, "make"), "recreated: "+line)
 			}
 			h.stopContainer("web")
 			if !alone {
@@ -388,12 +388,12 @@ func TestFenceOrphanInLAN(t *testing.T) {
 			h.start(fastIntervals)
 			h.await("it is found", func() bool { return len(h.planInput().Orphans) == 1 })
 			h.addresses.lose("10.1.0.0/16", "10.1.0.2", "")
-			h.await("it is cut off", func() bool { return h.down("web") })
-			h.await("it is a problem", h.problem(problem.ContainerCut, "container web ", "10.1.0.2"))
+			h.await("the container is fenced", func() bool { return h.down("web") })
+			h.await("the problem is reported", h.problem(problem.ContainerCut, "Container web ", "10.1.0.2"))
 			h.stop()
 			h.addresses.lose("", "", "")
 			h.start(fastIntervals)
-			h.await("it is let in again", func() bool { down, routes := h.inside("web"); return !down && routes == 1 })
+			h.await("the container is unfenced", func() bool { down, routes := h.inside("web"); return !down && routes == 1 })
 		})
 	}
 }
@@ -421,7 +421,7 @@ func TestFencedInterfaceIsNotRecreated(t *testing.T) {
 			h.ok(h.loop.Sync(anyContext, 0))
 			before := h.kernel.String()
 			h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
-			h.await("it is cut off", func() bool { return strings.Contains(h.kernel.String(), " down") })
+			h.await("the container is fenced", func() bool { return strings.Contains(h.kernel.String(), " down") })
 			device()
 			for range 3 {
 				h.ok(h.loop.Sync(anyContext, 0))
@@ -430,7 +430,7 @@ func TestFencedInterfaceIsNotRecreated(t *testing.T) {
 				t.Fatalf("made while it has no address: %v", in)
 			}
 			h.addresses.lose("", "", "")
-			h.await("all is as before", func() bool { return h.kernel.String() == before })
+			h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 			h.ok(h.Leave(anyContext, &network.LeaveRequest{EndpointID: "web"}))
 		})
 	}

@@ -26,10 +26,10 @@ func TestParentGoesAndReturns(t *testing.T) {
 			h := startHost(t)
 			h.lan(options...)
 			h.run("web", "lan", "10.1.0.2/16")
-			h.await("all is well", func() bool { return len(h.Status().Problems) == 0 })
+			h.await("no problems remain", func() bool { return len(h.Status().Problems) == 0 })
 			before := h.kernel.String()
 			h.kernel.RemoveDevice("eth1")
-			h.await("it is a problem", h.problem(problem.ParentMissing))
+			h.await("the problem is reported", h.problem(problem.ParentMissing))
 			if _, ok := h.kernel.Interface("/s/web", "eth0"); ok {
 				t.Fatal("the interface outlived its parent")
 			}
@@ -37,11 +37,11 @@ func TestParentGoesAndReturns(t *testing.T) {
 				err := h.endpoint("late", "lan", "10.1.0.3/16")
 				h.check(problem.IsTemporary(err) && strings.HasPrefix(err.Error(), "create endpoint: parent eth1") && strings.Contains(err.Error(), "does not exist on this host"), fmt.Sprint(err))
 			}
-			h.check(h.Status().Error == "", "the pass fails: "+h.Status().Error)
+			h.check(h.Status().Error == "", "the reconcile fails: "+h.Status().Error)
 			h.restart(fastIntervals)
 			h.await("it still is a problem", h.problem(problem.ParentMissing))
 			h.kernel.SetDevice(nic("eth1"))
-			h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
+			h.await("the previous state is restored", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
 			in, _ := h.kernel.Interface("/s/web", "eth0")
 			if !strings.Contains(fmt.Sprint(in.Routes), "10.1.0.1") {
 				t.Fatalf("routes %v", in.Routes)
@@ -73,11 +73,11 @@ func TestParentGoesDown(t *testing.T) {
 	h.run("web", "lan", "10.1.0.2/16")
 	before := h.kernel.String()
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Up, d.Carrier = false, false }))
-	h.await("it is a problem", h.problem(problem.ParentDown, "`ip link set eth1 up`"))
+	h.await("the problem is reported", h.problem(problem.ParentDown, "`ip link set eth1 up`"))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.contains("eth1.50 type vlan link eth1 protocol 802.1Q id 50 mtu 1500 down")
 	h.kernel.SetDevice(nic("eth1"))
-	h.await("all is as before", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
+	h.await("the previous state is restored", func() bool { return h.kernel.String() == before && len(h.Status().Problems) == 0 })
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.Carrier = false }))
 	h.await("no carrier is a problem", h.problem(problem.ParentUnplugged, "eth1"))
 }
@@ -101,7 +101,7 @@ func TestVLANs(t *testing.T) {
 	h.run("db", "b", "10.2.0.2/16")
 	before := h.kernel.String()
 	h.kernel.Delete(kernel.Link{Name: "eth1.50"}.Key()) // this also deletes the inner VLAN
-	h.await("all is as before", func() bool { return h.kernel.String() == before })
+	h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 	// The containers follow when the parent's MTU is lowered and raised.
 	for _, mtu := range []int{1400, 9000, 1500} {
 		h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.MTU = mtu }))
@@ -136,7 +136,7 @@ func TestLowMTU(t *testing.T) {
 		return func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.MTU == n }
 	}
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.MTU = 1300 }))
-	h.await("it is a problem", h.problem(problem.ParentNarrow, "carries 1300 bytes", "`ip link set eth1 mtu 1400`"))
+	h.await("the problem is reported", h.problem(problem.ParentNarrow, "has an MTU of 1300", "`ip link set eth1 mtu 1400`"))
 	h.await("lowered", mtu(1300))
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) { d.MTU = 9000 }))
 	h.await("as agreed again", mtu(1400))
@@ -154,7 +154,7 @@ func TestParentRenamed(t *testing.T) {
 			before := h.kernel.String()
 			h.ok(h.endpoint("db", "lan", "10.1.0.3/16"))
 			h.kernel.RenameDevice("eth1", "lan0")
-			h.await("it is a problem", h.problem(problem.ParentMissing))
+			h.await("the problem is reported", h.problem(problem.ParentMissing))
 			_, err := h.callJoin("db")
 			h.check(err != nil && strings.HasPrefix(err.Error(), "join: parent eth1") && strings.Contains(err.Error(), "lan0"), fmt.Sprint(err))
 			for range 2 {
@@ -165,7 +165,7 @@ func TestParentRenamed(t *testing.T) {
 				t.Fatalf("changed:\n%s\nfrom:\n%s", now, want)
 			}
 			h.kernel.RenameDevice("lan0", "eth1")
-			h.await("all is well", func() bool { return len(h.Status().Problems) == 0 && h.kernel.String() == before })
+			h.await("no problems remain", func() bool { return len(h.Status().Problems) == 0 && h.kernel.String() == before })
 			_, err = h.callJoin("db")
 			h.ok(err)
 			h.kernel.RenameDevice("eth1", "lan0")
@@ -224,13 +224,13 @@ func TestConflictLater(t *testing.T) {
 	h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) {
 		d.Children = []kernel.Child{{Name: "mv0", Kind: kernel.Macvlan, Mode: "bridge"}}
 	}))
-	h.await("it is a problem", h.problem(problem.ParentUnfit, "parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time"))
+	h.await("the problem is reported", h.problem(problem.ParentUnfit, "parent eth1 is in use for macvlan by interface mv0 on this host, and cannot also be used for ipvlan"))
 	h.check(problem.IsTemporary(h.endpoint("db", "lan", "10.1.0.3/16")), "a new endpoint is not refused")
 	_, err := h.callJoin("web")
-	h.refused(err, "join: parent eth1 serves macvlan for link mv0 of this host, and cannot serve ipvlan at the same time: use another parent, or a VLAN of it, such as -o parent=eth1.50")
+	h.refused(err, "join: parent eth1 is in use for macvlan by interface mv0 on this host, and cannot also be used for ipvlan; use another parent, or a VLAN on this one, such as -o parent=eth1.50")
 	h.check(h.Status().Error == "", h.Status().Error)
 	h.kernel.SetDevice(nic("eth1"))
-	h.await("all is well", func() bool { return len(h.Status().Problems) == 0 })
+	h.await("no problems remain", func() bool { return len(h.Status().Problems) == 0 })
 	_, err = h.callJoin("web")
 	h.ok(err)
 }
@@ -252,7 +252,7 @@ func TestNoParent(t *testing.T) {
 					t.Fatalf("problems %v", p)
 				}
 				h.kernel.Delete(kernel.Link{Name: name}.Key())
-				h.await("it is made again", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
+				h.await("the interface is recreated", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 				h.stopContainer("web")
 				h.ok(h.delete("n"))
 				h.clean()
@@ -275,7 +275,7 @@ func TestOrphanInLAN(t *testing.T) {
 				h.start(fastIntervals)
 				h.await("it is published", func() bool { return h.gossip.summary() == "net 1, 10.1.0.3" })
 				code := map[string]problem.Code{"endpoint": problem.ContainerUnknown, "all": problem.NetworkUnknown}[name]
-				h.await("it is a problem", h.problem(code, "container web "))
+				h.await("the problem is reported", h.problem(code, "container web "))
 				h.ok(h.loop.Sync(anyContext, 0))
 				if now := h.kernel.String(); now != before {
 					t.Fatalf("changed:\n%s\nfrom:\n%s", now, before)
@@ -304,7 +304,7 @@ func TestOrphanInUnknownLAN(t *testing.T) {
 	h.ledger.update(func(reg *cluster.Registry) { reg.Networks = map[uint32]cluster.Network{} })
 	before := h.kernel.String()
 	h.start(fastIntervals)
-	h.await("it is a problem", h.problem(problem.NetworkUnknown))
+	h.await("the problem is reported", h.problem(problem.NetworkUnknown))
 	for range 2 {
 		h.ok(h.loop.Sync(anyContext, 0))
 	}
@@ -341,7 +341,7 @@ func TestBlocksOfARenamedParent(t *testing.T) {
 	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.2 dev eth0")
 	h.kernel.ResetLog()
 	h.kernel.RenameDevice("eth0", "lan0")
-	h.await("it is a problem", h.problem(problem.ParentMissing, "eth0"))
+	h.await("the problem is reported", h.problem(problem.ParentMissing, "eth0"))
 	h.ok(h.loop.Sync(anyContext, 0))
 	h.contains("fib 10.9.0.64/26 via 192.0.2.2 dev lan0")
 	// A reconcile that planned just before the rename may still try the old name.
@@ -398,10 +398,10 @@ func TestDHCPIsRefused(t *testing.T) {
 		options []string
 		want    string
 	}{
-		{[]string{"10.1.0.0/16"}, nil, "--ipam-opt dhcp=on does not work with mode vxlan, which reaches no DHCP server of a LAN: use -o mode=macvlan or -o mode=ipvlan, with -o parent=, or leave it out"},
-		{[]string{"10.1.0.0/16"}, []string{"mode=ipvlan", "ipvlan_mode=l3s", "parent=eth1"}, "--ipam-opt dhcp=on does not work with ipvlan_mode=l3s, whose containers are not in the LAN but behind this host: use ipvlan_mode=l2, or leave it out"},
-		{[]string{"10.1.0.0/16"}, []string{"mode=macvlan", "--internal"}, "--ipam-opt dhcp=on needs a LAN with a server in it: add -o parent=, or leave it out"},
-		{[]string{"fd01::/64"}, []string{"mode=macvlan", "parent=eth1"}, "--ipam-opt dhcp=on is for IPv4, and the network has IPv6 only: leave it out, isthmus hands out the addresses then"},
+		{[]string{"10.1.0.0/16"}, nil, "--ipam-opt dhcp=on does not work with mode vxlan, which cannot reach a DHCP server in a LAN; use -o mode=macvlan or -o mode=ipvlan together with -o parent=, or omit the option"},
+		{[]string{"10.1.0.0/16"}, []string{"mode=ipvlan", "ipvlan_mode=l3s", "parent=eth1"}, "--ipam-opt dhcp=on does not work with ipvlan_mode=l3s, in which containers are routed by this host instead of being attached to the LAN; use ipvlan_mode=l2, or omit the option"},
+		{[]string{"10.1.0.0/16"}, []string{"mode=macvlan", "--internal"}, "--ipam-opt dhcp=on requires a LAN with a DHCP server; add -o parent=, or omit the option"},
+		{[]string{"fd01::/64"}, []string{"mode=macvlan", "parent=eth1"}, "--ipam-opt dhcp=on supports only IPv4, but the network is IPv6-only; omit the option so that isthmus allocates the addresses"},
 	} {
 		h.refused(h.create("lan", c.pools, c.options...), "create network: "+c.want)
 	}

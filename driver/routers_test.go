@@ -17,7 +17,7 @@ import (
 func TestBlocksAreAnnounced(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.start(fastIntervals)
-	h.refused(h.create("gw", []string{"10.1.0.0/16"}, "mode=routed", "bgp=on"), "create network: option bgp=on: no router is named: set BGP_PEERS and BGP_AS of the plugin on this host")
+	h.refused(h.create("gw", []string{"10.1.0.0/16"}, "mode=routed", "bgp=on"), "create network: option bgp=on requires a BGP peer, but none is configured; set the plugin's BGP_PEERS and BGP_AS on this host")
 	h.routers = true
 	h.restart(fastIntervals)
 	defer func() { h.stop() }()
@@ -64,7 +64,7 @@ func TestImportedRoutes(t *testing.T) {
 	h.lacks("fib 10.1.5.0/24")
 	h.await("the one that is left out is said", func() bool {
 		return slices.ContainsFunc(h.Status().Problems, func(p problem.Problem) bool {
-			return p.Code == problem.NextHopUnfit && p.Address == "10.9.9.9" && strings.Contains(p.Seen, "find the way to 10.9.9.9")
+			return p.Code == problem.NextHopUnfit && p.Address == "10.9.9.9" && strings.Contains(p.Seen, "find route to 10.9.9.9")
 		})
 	})
 

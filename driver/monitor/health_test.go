@@ -110,7 +110,7 @@ func TestNextHop(t *testing.T) {
 		{"an IPv6 neighbour that forwards no IPv6", "fd99::2", "", "", "fd99::2", "FORWARD=on"},
 		{"out of reach", "203.0.113.1", "fe80::2", "", "unreachable", "unreachable"},
 		{"out of reach, that forwards no IPv6 either", "203.0.113.1", "", "", "unreachable", "FORWARD=on"}, // no route lookup is needed
-		{"silent", "", "", "", "does not say", "does not say"},
+		{"silent", "", "", "", "has not announced", "has not announced"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			info := cluster.HostInfo{}

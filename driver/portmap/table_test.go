@@ -41,12 +41,12 @@ func TestParsePorts(t *testing.T) {
 		{"IPv4 as IPv6", `[{"Proto":6,"Port":80,"HostIP":"::ffff:127.0.0.1","HostPort":80}]`, []portmap.Request{{Proto: "tcp", Port: 80, Host: local, First: 80, Last: 80}}, ""},
 		{"twice", `[{"Proto":6,"Port":80,"HostPort":80},{"Proto":6,"Port":80,"HostPort":80}]`, []portmap.Request{{Proto: "tcp", Port: 80, First: 80, Last: 80}}, ""},
 		{"unknown field", `[{"Proto":6,"Port":80,"HostPort":80,"Colour":"red"}]`, []portmap.Request{{Proto: "tcp", Port: 80, First: 80, Last: 80}}, ""},
-		{"protocol", `[{"Proto":1,"Port":80,"HostPort":80}]`, nil, "protocol 1 is none of tcp"},
-		{"no port", `[{"Proto":6,"HostPort":80}]`, nil, "tcp/80 has no port of the container"},
-		{"backwards", `[{"Proto":6,"Port":80,"HostPort":80,"HostPortEnd":79}]`, nil, "80-79 is no range"},
-		{"range without a start", `[{"Proto":6,"Port":80,"HostPortEnd":79}]`, nil, "0-79 is no range"},
-		{"no address", `[{"Proto":6,"Port":80,"HostIP":"localhost","HostPort":80}]`, nil, `host address "localhost" is none`},
-		{"zone", `[{"Proto":6,"Port":80,"HostIP":"fe80::1%eth0","HostPort":80}]`, nil, "is none"},
+		{"protocol", `[{"Proto":1,"Port":80,"HostPort":80}]`, nil, "protocol 1 is not tcp"},
+		{"no port", `[{"Proto":6,"HostPort":80}]`, nil, "tcp/80 has no container port"},
+		{"backwards", `[{"Proto":6,"Port":80,"HostPort":80,"HostPortEnd":79}]`, nil, "invalid port range 80-79"},
+		{"range without a start", `[{"Proto":6,"Port":80,"HostPortEnd":79}]`, nil, "invalid port range 0-79"},
+		{"no address", `[{"Proto":6,"Port":80,"HostIP":"localhost","HostPort":80}]`, nil, `invalid host address "localhost"`},
+		{"zone", `[{"Proto":6,"Port":80,"HostIP":"fe80::1%eth0","HostPort":80}]`, nil, "invalid host address"},
 		{"too large", `[{"Proto":6,"Port":70000,"HostPort":80}]`, nil, "read option com.docker.network.portmap"},
 		{"fraction", `[{"Proto":6,"Port":80.5,"HostPort":80}]`, nil, "read option com.docker.network.portmap"},
 		{"text", `"80:80"`, nil, "read option com.docker.network.portmap"},
@@ -124,7 +124,7 @@ func TestPortsReserve(t *testing.T) {
 			// Another owner cannot reserve the port on any overlapping address.
 			for _, host := range []netip.Addr{loopback, {}, netip.IPv4Unspecified()} {
 				_, err := p.Reserve("two", []portmap.Request{request(proto, host, port, port)}, container, nil)
-				if err == nil || !strings.Contains(err.Error(), "it is published for container endpoint one on 10.1.0.2") {
+				if err == nil || !strings.Contains(err.Error(), "is already published for container endpoint one on 10.1.0.2") {
 					t.Errorf("by %v: %v", host, err)
 				}
 			}
@@ -151,7 +151,7 @@ func TestPortsConflict(t *testing.T) {
 	var p portmap.Table
 	kept, port := mustReserve(t, &p, "one", nil, request("tcp", loopback, 0, 0))
 	_, err = p.Reserve("one", []portmap.Request{request("udp", loopback, port, port), request("tcp", loopback, taken, taken)}, container, nil)
-	want := fmt.Sprintf("publish 127.0.0.1 port %d/tcp for 80: 127.0.0.1:%d is taken: by portmap.test (process ", taken, taken)
+	want := fmt.Sprintf("publish 127.0.0.1 port %d/tcp for container port 80: 127.0.0.1:%d is in use by portmap.test (process ", taken, taken)
 	if err == nil || !strings.HasPrefix(err.Error(), want) || !strings.HasSuffix(err.Error(), "choose another host port, or stop that program") {
 		t.Errorf("error %v, want %s...", err, want)
 	}
@@ -170,7 +170,7 @@ func TestPortsConflict(t *testing.T) {
 		if err != nil || got[0].Host.Port() != taken+1 {
 			t.Errorf("of a range: %v, %v", got, err)
 		}
-		if _, err := p.Reserve("three", []portmap.Request{request("tcp", loopback, taken, taken+1)}, container, nil); err == nil || !strings.Contains(err.Error(), "no port of the range is free") {
+		if _, err := p.Reserve("three", []portmap.Request{request("tcp", loopback, taken, taken+1)}, container, nil); err == nil || !strings.Contains(err.Error(), "no port in the range is free") {
 			t.Errorf("of a full range: %v", err)
 		}
 		p.Release("two")
@@ -233,7 +233,7 @@ func TestPortsFamilies(t *testing.T) {
 	}{
 		{request("tcp", loopback, 0, 0), container[1:], "the container has no ipv4 address in this network"},
 		{request("tcp", netip.IPv6Unspecified(), 0, 0), container[:1], "the container has no ipv6 address in this network"},
-		{request("tcp", netip.MustParseAddr("198.51.100.7"), 0, 0), container, "198.51.100.7 is no address of this host"},
+		{request("tcp", netip.MustParseAddr("198.51.100.7"), 0, 0), container, "198.51.100.7 is not an address of this host"},
 	} {
 		if _, err := p.Reserve("two", []portmap.Request{c.request}, c.addrs, nil); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%v: %v, want %s", c.request, err, c.want)
@@ -241,7 +241,7 @@ func TestPortsFamilies(t *testing.T) {
 	}
 	other := request("tcp", loopback, port, port)
 	other.Port = 81
-	if _, err := p.Reserve("one", []portmap.Request{request("tcp", netip.Addr{}, port, port), other}, container, nil); err == nil || !strings.Contains(err.Error(), "is published twice, for ports 80 and 81") {
+	if _, err := p.Reserve("one", []portmap.Request{request("tcp", netip.Addr{}, port, port), other}, container, nil); err == nil || !strings.Contains(err.Error(), "is published twice, for container ports 80 and 81") {
 		t.Errorf("one port for two: %v", err)
 	}
 }

@@ -107,14 +107,14 @@ func TestHealthyPaths(t *testing.T) {
 		{"vxlan", own(1), peer(1), `
 container web, 10.1.0.2 on eth0, MTU 1450
 vxlan is-v4097, VNI 4097, MTU 1450
-neighbour 10.1.0.10 has 02:00:00:00:00:65
-fdb 02:00:00:00:00:65 is behind 192.0.2.2
+neighbour 10.1.0.10 is at 02:00:00:00:00:65
+fdb 02:00:00:00:00:65 via 192.0.2.2
 underlay eth0 to 192.0.2.2, MTU 1500`},
 		{"encrypted", own(2), peer(2), `
 container web, 10.2.0.2 on eth0, MTU 1450
 vxlan is-v4098, VNI 4098, MTU 1370
-neighbour 10.2.0.10 has 02:00:00:00:00:66
-fdb 02:00:00:00:00:66 is behind host2, encrypted
+neighbour 10.2.0.10 is at 02:00:00:00:00:66
+fdb 02:00:00:00:00:66 via host2, encrypted
 tunnel is-w, MTU 1440
 peer host2 at 192.0.2.2:8476
 underlay eth0 to 192.0.2.2, MTU 1500`},
@@ -122,33 +122,33 @@ underlay eth0 to 192.0.2.2, MTU 1500`},
 container web, 10.3.0.2 on eth0, MTU 1450
 veth VETH, MTU 1500
 bridge BRIDGE, MTU 1500
-neighbour 10.3.0.2 has 02:00:00:00:00:03
+neighbour 10.3.0.2 is at 02:00:00:00:00:03
 route 10.3.0.2/32 dev BRIDGE
-gateway BRIDGE forwards
+gateway BRIDGE forwards packets
 route 10.3.0.8/29 via 192.0.2.2 dev eth0
-gateway eth0 forwards
+gateway eth0 forwards packets
 underlay eth0 to 192.0.2.2, MTU 1500`},
 		{"routed", own(8), peer(8), `
 container web, 10.8.0.2 on eth0, MTU 1450
 veth VETH, MTU 1500
-neighbour 10.8.0.2 has 02:00:00:00:00:08
+neighbour 10.8.0.2 is at 02:00:00:00:00:08
 route 10.8.0.2/32 dev VETH
-gateway VETH forwards
+gateway VETH forwards packets
 route 10.8.0.8/29 via 192.0.2.2 dev eth0
-gateway eth0 forwards
+gateway eth0 forwards packets
 underlay eth0 to 192.0.2.2, MTU 1500`},
 		{"fallback of host-gw", own(3), peer(3), `
 container web, 10.3.0.2 on eth0, MTU 1450
 veth VETH, MTU 1500
 bridge BRIDGE, MTU 1500
-neighbour 10.3.0.2 has 02:00:00:00:00:03
+neighbour 10.3.0.2 is at 02:00:00:00:00:03
 route 10.3.0.2/32 dev BRIDGE
-gateway BRIDGE forwards
+gateway BRIDGE forwards packets
 route 10.3.0.8/29 via 10.3.0.11 dev is-v4099
-gateway is-v4099 forwards
+gateway is-v4099 forwards packets
 vxlan is-v4099, VNI 4099, MTU 1450
-neighbour 10.3.0.11 has FALLBACK
-fdb FALLBACK is behind 192.0.2.2
+neighbour 10.3.0.11 is at FALLBACK
+fdb FALLBACK via 192.0.2.2
 underlay eth0 to 192.0.2.2, MTU 1500`},
 		{"ipvlan in mode l3", own(7), peer(7), `
 container web, 10.7.0.2 on eth0, MTU 1450
@@ -164,11 +164,11 @@ underlay eth0 to 198.51.100.7, MTU 1500`},
 container web, 10.4.0.2 on eth0, MTU 1450
 veth VETH, MTU 1500
 bridge BRIDGE, MTU 1500
-neighbour 10.4.0.2 has 02:00:00:00:00:04
+neighbour 10.4.0.2 is at 02:00:00:00:00:04
 route 10.4.0.2/32 dev BRIDGE
-gateway BRIDGE forwards
-nat gives packets this host's address
-gateway eth0 forwards
+gateway BRIDGE forwards packets
+nat masquerades packets with this host's address
+gateway eth0 forwards packets
 underlay eth0 to 198.51.100.7, MTU 1500`},
 		{"this host, by Docker's bridge", own(1), trace.End{Name: "host1", Host: "host1", Addr: addr("192.0.2.1")}, `
 container web, 10.1.0.2 on eth0, MTU 1450
@@ -177,15 +177,15 @@ host host1, 192.0.2.1`},
 container web, 10.6.0.2 on eth0, MTU 1450
 veth VETH, MTU 1450
 bridge is-b4100, MTU 1450
-neighbour 10.6.0.2 has 02:00:00:00:00:06
-gateway is-b4100 forwards
+neighbour 10.6.0.2 is at 02:00:00:00:00:06
+gateway is-b4100 forwards packets
 host host1, 192.0.2.1`},
 		{"from the host to its overlay", trace.End{Name: "host1", Host: "host1", Addr: addr("192.0.2.1")}, peer(6), `
 host host1, 192.0.2.1
 route 10.6.0.0/24 dev is-b4100
 vxlan is-v4100, VNI 4100, MTU 1450
-neighbour 10.6.0.10 has 02:00:00:00:00:6a
-fdb 02:00:00:00:00:6a is behind 192.0.2.2
+neighbour 10.6.0.10 is at 02:00:00:00:00:6a
+fdb 02:00:00:00:00:6a via 192.0.2.2
 underlay eth0 to 192.0.2.2, MTU 1500`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -224,37 +224,37 @@ func TestFirstFault(t *testing.T) {
 		fault     func(*trace.Snapshot)
 		want      string // kind of hop, cause and remedy
 	}{
-		{"no FDB entry", own(1), peer(1), gone(kernel.FDB{Dev: "is-v4097", MAC: mac(101)}), "fdb: it is missing: isthmus mends it by itself within 15 s"},
-		{"no neighbour", own(1), peer(1), gone(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10)}), "neighbour: it is missing"},
-		{"another neighbour", own(1), peer(1), func(h *trace.Snapshot) { h.Kernel.Put(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10), MAC: mac(66)}) }, "neighbour: the kernel has neigh 10.1.0.10 dev is-v4097 lladdr 02:00:00:00:00:42"},
-		{"no route", own(3), peer(3), gone(kernel.Route{Dst: prefix("10.3.0.8/29")}), "route: it is missing"},
-		{"no device", own(1), peer(1), gone(kernel.Link{Name: "is-v4097"}), "vxlan: it is missing"},
+		{"no FDB entry", own(1), peer(1), gone(kernel.FDB{Dev: "is-v4097", MAC: mac(101)}), "fdb: The kernel object for this hop is missing. Wait up to 15 seconds for isthmus to repair it."},
+		{"no neighbour", own(1), peer(1), gone(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10)}), "neighbour: The kernel object for this hop is missing."},
+		{"another neighbour", own(1), peer(1), func(h *trace.Snapshot) { h.Kernel.Put(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10), MAC: mac(66)}) }, "neighbour: The kernel object for this hop differs from the desired state; the kernel has neigh 10.1.0.10 dev is-v4097 lladdr 02:00:00:00:00:42"},
+		{"no route", own(3), peer(3), gone(kernel.Route{Dst: prefix("10.3.0.8/29")}), "route: The kernel object for this hop is missing."},
+		{"no device", own(1), peer(1), gone(kernel.Link{Name: "is-v4097"}), "vxlan: The kernel object for this hop is missing."},
 		{"repair fails", own(1), peer(1), func(h *trace.Snapshot) {
 			delete(h.Kernel, kernel.Link{Name: "is-v4097"}.Key())
 			h.Problems = trace.Problems{problem.New(problem.KernelRefuses, problem.Facts{Seen: "no memory"})}
-		}, "vxlan: containers here may lack links, routes or rules: the kernel refuses: no memory"},
-		{"missing rule for the peer's tunnel", own(1), peer(1), gone(kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}), "firewall: it is missing"},
+		}, "vxlan: Interfaces, routes or firewall rules for local containers may be missing because the kernel rejected a change: no memory"},
+		{"missing rule for the peer's tunnel", own(1), peer(1), gone(kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}), "firewall: The kernel object for this hop is missing."},
 		{"no WireGuard peer", own(2), peer(2), func(h *trace.Snapshot) {
 			maps.DeleteFunc(h.Kernel, func(k kernel.Key, _ kernel.Object) bool { return k.Type == "peer" })
-		}, "peer: it is missing"},
+		}, "peer: The kernel object for this hop is missing."},
 		{"third-party rule", own(4), peer(4), func(h *trace.Snapshot) {
 			h.Drops = []problem.Problem{problem.New(problem.RuleDrops, problem.Facts{Address: "10.4.0.0/24", Words: problem.Words{"program": "iptables"}})}
-		}, "firewall: containers here get nothing from other hosts in 10.4.0.0/24: a rule in DOCKER-USER"},
-		{"unreachable host", own(1), peer(1), func(h *trace.Snapshot) { h.Ping = trace.Ping{Attempted: true} }, "underlay: host2 does not answer this host: see that it is up, and let UDP ports 8475 and 8476 pass"},
-		{"no route on the host", own(1), external, func(h *trace.Snapshot) { h.NextHopErr = "network is unreachable" }, "underlay: this host has no way there: network is unreachable"},
-		{"an interface that is down", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Up = false }, "container: eth0 is down"},
-		{"no interface", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{} }, "container: no interface in it has that address"},
-		{"no route in the container", own(1), external, func(h *trace.Snapshot) { h.Namespace.Dev = "" }, "container: it has no route to 198.51.100.7"},
-		{"route via another interface", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Dev = "eth1" }, "container: it sends to 10.1.0.10 by eth1"},
-		{"invisible namespace", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{Err: "nothing is mounted"} }, "container: the namespace of web cannot be seen: nothing is mounted"},
-		{"a container that is not here", trace.End{Name: "old", Host: "host1", Network: 1, Addr: at(1, 5)}, peer(1), func(*trace.Snapshot) {}, "container: no container here has 10.1.0.5"},
-		{"peer without a record", own(1), trace.End{Name: "new", Host: "host2", Network: 1, Addr: at(1, 12)}, func(*trace.Snapshot) {}, "neighbour: this host has not heard of new"},
-		{"two networks", own(1), peer(3), func(*trace.Snapshot) {}, "network: they share no network"},
-		{"unassigned address", own(1), trace.End{Network: 1, Addr: at(1, 99)}, func(*trace.Snapshot) {}, "neighbour: no container of the cluster has that address"},
-		{"a LAN and an overlay", own(5), peer(1), func(*trace.Snapshot) {}, "network: they share no network"},
-		{"a parent that is down", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Up = false }, "parent: its containers here are cut off: parent eth0 is down"},
-		{"a parent without a cable", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Carrier = false }, "parent: its containers reach nobody outside of this host: parent eth0 has no carrier"},
-		{"the host itself in an overlay", trace.End{Host: "host1", Addr: addr("192.0.2.1")}, peer(1), func(*trace.Snapshot) {}, "route: this host itself is not in 10.1.0.0/24: publish a port"},
+		}, "firewall: Local containers in 10.4.0.0/24 receive no traffic from other hosts: a rule in the DOCKER-USER chain"},
+		{"unreachable host", own(1), peer(1), func(h *trace.Snapshot) { h.Ping = trace.Ping{Attempted: true} }, "underlay: The remote host host2 is not responding. Check that it is running, and allow UDP ports 8475 and 8476"},
+		{"no route on the host", own(1), external, func(h *trace.Snapshot) { h.NextHopErr = "network is unreachable" }, "underlay: The host has no route to the destination: network is unreachable"},
+		{"an interface that is down", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Up = false }, "container: Interface eth0 in the container is down"},
+		{"no interface", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{} }, "container: No interface in the container has that address"},
+		{"no route in the container", own(1), external, func(h *trace.Snapshot) { h.Namespace.Dev = "" }, "container: The container has no route to 198.51.100.7"},
+		{"route via another interface", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace.Dev = "eth1" }, "container: The container sends packets for 10.1.0.10 through a different interface, eth1"},
+		{"invisible namespace", own(1), peer(1), func(h *trace.Snapshot) { h.Namespace = trace.Namespace{Err: "nothing is mounted"} }, "container: The network namespace of web cannot be inspected: nothing is mounted"},
+		{"a container that is not here", trace.End{Name: "old", Host: "host1", Network: 1, Addr: at(1, 5)}, peer(1), func(*trace.Snapshot) {}, "container: No container on the host has the address 10.1.0.5"},
+		{"peer without a record", own(1), trace.End{Name: "new", Host: "host2", Network: 1, Addr: at(1, 12)}, func(*trace.Snapshot) {}, "neighbour: The host has not learned about new"},
+		{"two networks", own(1), peer(3), func(*trace.Snapshot) {}, "network: The source and the destination have no network in common"},
+		{"unassigned address", own(1), trace.End{Network: 1, Addr: at(1, 99)}, func(*trace.Snapshot) {}, "neighbour: No container in the cluster has that address"},
+		{"a LAN and an overlay", own(5), peer(1), func(*trace.Snapshot) {}, "network: The source and the destination have no network in common"},
+		{"a parent that is down", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Up = false }, "parent: Local containers on this network have no connectivity: parent interface eth0 is down"},
+		{"a parent without a cable", own(5), peer(5), func(h *trace.Snapshot) { h.Input.Links[0].Carrier = false }, "parent: Local containers on this network cannot reach anything outside this host: parent interface eth0 has no carrier"},
+		{"the host itself in an overlay", trace.End{Host: "host1", Addr: addr("192.0.2.1")}, peer(1), func(*trace.Snapshot) {}, "route: The host itself is not attached to the network 10.1.0.0/24. Publish a port"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h := host1(true)
@@ -265,7 +265,7 @@ func TestFirstFault(t *testing.T) {
 			if i < 0 {
 				t.Fatalf("all is well: %+v", hops)
 			}
-			if got := fmt.Sprintf("%s: %s: %s", hops[i].Kind, hops[i].Fault, hops[i].Remedy); !strings.HasPrefix(got, c.want) {
+			if got := fmt.Sprintf("%s: %s %s", hops[i].Kind, hops[i].Fault, hops[i].Remedy); !strings.HasPrefix(got, c.want) {
 				t.Errorf("got  %s\nwant %s", got, c.want)
 			}
 			if hops[i].Code.Kind().Code == "" {

@@ -69,7 +69,7 @@ func TestRun(t *testing.T) {
 			t.Fatalf("a network in use is not back: %v, %v", other.networks, err)
 		}
 		problems := other.loop.Problems()
-		if len(problems) != 1 || !strings.Contains(problems[0].Cause, "it is used by web on host1") {
+		if len(problems) != 1 || !strings.Contains(problems[0].Cause, "it is in use by web on host1") {
 			t.Errorf("the other host says %v", problems)
 		}
 		runs.networks[id].containers = 0
@@ -331,7 +331,7 @@ func TestDuplicates(t *testing.T) {
 		{name: "unused", other: app("everywhere"), stays: "user's"},
 		{name: "a container could not start", other: app("everywhere"), awaited: true, stays: "user's"},
 		{name: "containers in the loop's", other: app("everywhere"), made: 1, stays: "loop's"},
-		{name: "containers in both", other: app("everywhere"), made: 1, users: 1, stays: "loop's user's", problems: "several networks app"},
+		{name: "containers in both", other: app("everywhere"), made: 1, users: 1, stays: "loop's user's", problems: "Several networks are named app"},
 		{name: "the user's is not for all hosts", other: app(), stays: "user's"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

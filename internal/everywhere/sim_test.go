@@ -387,7 +387,7 @@ func (w *sim) checkConverged() error {
 	for _, h := range w.hosts {
 		problems := ""
 		for _, p := range h.loop.Problems() {
-			problems += p.Cause + "; "
+			problems += strings.ToLower(p.Cause) + "; "
 		}
 		if len(h.loop.state.Removed) > 0 {
 			return fmt.Errorf("%s still has to tell of %v", h.name, h.loop.state.Removed)

@@ -60,7 +60,7 @@ func TestRetriesUntilStarted(t *testing.T) {
 		e.failed = append(e.failed, engine.FailedContainer{ID: fmt.Sprint("dd", n), Name: want[len(want)-1], Error: parentMissing})
 	}
 	e.next = parentMissing
-	if e.round(t.Context()) || len(e.Problems()) != 101 || !strings.HasSuffix(e.Problems()[0].Cause, "start failed: join: parent eth1 does not exist") {
+	if e.round(t.Context()) || len(e.Problems()) != 101 || !strings.HasSuffix(e.Problems()[0].Cause, "failed to start: join: parent eth1 does not exist.") {
 		t.Fatalf("while the cause lasts, the problems are %v", e.Problems())
 	}
 	e.next = ""

@@ -39,7 +39,7 @@ func TestTraceEnds(t *testing.T) {
 		{"ba9", ""},
 		{"nobody", ""},
 		{"", ""},
-		{"db", `several containers are called "db": name one by its address, of 10.1.0.5 on host2, 10.1.0.6 on host3`},
+		{"db", `multiple containers are named "db"; specify one by its address: 10.1.0.5 on host2, 10.1.0.6 on host3`},
 	} {
 		found, err := uniqueContainer(match(known, c.text), c.text, "host1", func(id cluster.HostID) string { return string(id) })
 		var got []string
@@ -87,7 +87,7 @@ func TestVerdict(t *testing.T) {
 			t.Errorf("%+v %+v: %q, want %q", c.hops, c.echoes, got, c.want)
 		}
 	}
-	if !old.Unknown || old.Remedy != "upgrade it" {
+	if !old.Unknown || old.Remedy != "Upgrade isthmus on that host." {
 		t.Errorf("an earlier release: %+v", old)
 	}
 }
