@@ -15,7 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
-	"github.com/isthmus-net/isthmus/internal/sandbox/within"
+	"github.com/isthmus-net/isthmus/internal/sandbox/nsprobe"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -129,9 +129,9 @@ func (t *Tracer) namespaceOf(end driver.TraceEnd) (*os.File, error) {
 }
 
 func inspectNamespace(ns *os.File, nsErr error, from, to netip.Addr) driver.TraceNamespace {
-	var v within.View
+	var v nsprobe.View
 	if nsErr == nil {
-		v, nsErr = within.Inspect(ns, from, to)
+		v, nsErr = nsprobe.Inspect(ns, from, to)
 	}
 	out := driver.TraceNamespace{Name: v.Name, Up: v.Up, MTU: v.MTU, Dev: v.Dev, DevMTU: v.DevMTU, Via: v.Via}
 	if nsErr != nil {
@@ -165,7 +165,7 @@ func (t *Tracer) ping(ctx context.Context, ns *os.File, own driver.TraceEnd, req
 		e.HostReplied = true // there is no remote host to ping
 	}
 	sizes := []int{64, max(64, path.MTU)}
-	took, err := within.Ping(ctx, ns, to, sizes...)
+	took, err := nsprobe.Ping(ctx, ns, to, sizes...)
 	host.Wait()
 	if err != nil {
 		t.Log.WithError(err).Debug("cannot send pings for a trace")
@@ -177,7 +177,7 @@ func (t *Tracer) ping(ctx context.Context, ns *os.File, own driver.TraceEnd, req
 		out = append(out, report.TraceEcho{From: own.String(), To: name, Size: sizes[i], Millis: float64(t.Microseconds()) / 1000})
 	}
 	if took[0] > 0 && req.Peer.Network != 0 && req.Peer.Host != t.Self { // only for containers; hosts and routers may rate-limit replies
-		if lost, err := within.CountLost(whole, ns, to, lossProbes, lossTimeout); err == nil {
+		if lost, err := nsprobe.CountLost(whole, ns, to, lossProbes, lossTimeout); err == nil {
 			e.Sent, e.Lost = lossProbes, lost
 		}
 	}
@@ -207,9 +207,9 @@ func (t *Tracer) localName(ctx context.Context, req nameRequest) (nameReply, err
 	defer ns.Close()
 	ctx, cancel := context.WithTimeout(ctx, 2*pingTimeout)
 	defer cancel()
-	addrs, err := within.Resolve(ctx, ns, req.Name, req.IPv6)
+	addrs, err := nsprobe.Resolve(ctx, ns, req.Name, req.IPv6)
 	if err == nil && len(addrs) == 0 {
-		addrs, err = within.Resolve(ctx, ns, req.Name, !req.IPv6)
+		addrs, err = nsprobe.Resolve(ctx, ns, req.Name, !req.IPv6)
 	}
 	by := "Docker's resolver"
 	if t.Resolves(t.Driver.TraceSandbox(req.Own), req.Name) {
@@ -290,7 +290,7 @@ func (t *Tracer) listener(ns *os.File, nsErr error, container, proto string, por
 	hop := driver.TraceHop{Host: t.Name, Kind: "program", Text: fmt.Sprintf("%s listens on %s %d", container, proto, port)}
 	found, err := false, nsErr
 	if err == nil {
-		found, err = within.Listens(ns, proto, port)
+		found, err = nsprobe.Listens(ns, proto, port)
 	}
 	switch {
 	case err != nil:

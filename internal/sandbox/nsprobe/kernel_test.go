@@ -1,6 +1,6 @@
 //go:build kernel
 
-package within
+package nsprobe
 
 import (
 	"context"
