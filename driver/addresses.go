@@ -102,7 +102,7 @@ func (d *Driver) releaseHostAddrs(ctx context.Context, pools []cluster.PoolKey, 
 
 // AddressInUse reports whether the address is used by a local endpoint, by the host itself, or by an interface that was
 // discovered in a sandbox.
-func (d *Driver) Live(pool cluster.PoolKey, addr netip.Addr) bool {
+func (d *Driver) AddressInUse(pool cluster.PoolKey, addr netip.Addr) bool {
 	return d.inventory.hasAddress(pool, addr) || d.store.Intent().HasHostAddr(pool, addr) || d.HasEndpoint(pool, addr)
 }
 
@@ -118,12 +118,12 @@ func (d *Driver) HasEndpoint(pool cluster.PoolKey, addr netip.Addr) bool {
 }
 
 // UsesPool reports whether a local network uses the pool.
-func (d *Driver) Networked(pool cluster.PoolKey) bool { return d.store.Intent().UsesPool(pool) }
+func (d *Driver) UsesPool(pool cluster.PoolKey) bool { return d.store.Intent().UsesPool(pool) }
 
 // AddressOwner returns the name of the host whose endpoint has the address, or "" if no such host is known. It is meant
 // for error messages.
-func (d *Driver) WhoHolds(pool cluster.PoolKey, addr netip.Addr) string {
-	if d.Live(pool, addr) {
+func (d *Driver) AddressOwner(pool cluster.PoolKey, addr netip.Addr) string {
+	if d.AddressInUse(pool, addr) {
 		return d.planInput().HostName(d.cfg.Host)
 	}
 	return d.remoteOwner(pool, addr)
@@ -132,7 +132,7 @@ func (d *Driver) WhoHolds(pool cluster.PoolKey, addr netip.Addr) string {
 // remoteOwner returns the name of the remote host whose endpoint has the address, or "" if there is none.
 func (d *Driver) remoteOwner(pool cluster.PoolKey, addr netip.Addr) string {
 	networks := map[uint32]bool{}
-	for id, n := range d.cfg.Ledger.Registry().Networks {
+	for id, n := range d.cfg.Ledger.State().Networks {
 		if slices.Contains(n.Pools, pool) {
 			networks[id] = true
 		}
@@ -150,10 +150,10 @@ func (d *Driver) remoteOwner(pool cluster.PoolKey, addr netip.Addr) string {
 
 // AttachedContainers counts the containers that have an isthmus interface. It ignores endpoints whose containers are
 // gone, which can exist for a while, for example after the disk was rolled back.
-func (d *Driver) Attached(ctx context.Context) (count int) {
+func (d *Driver) AttachedContainers(ctx context.Context) (count int) {
 	for _, e := range d.store.Intent().Endpoints {
 		_, err := d.interfaceName(ctx, e)
-		outlived := e.Inside != "" && errors.Is(err, kernel.ErrNoSandbox) && !errors.Is(err, kernel.ErrUnmounted)
+		outlived := e.SandboxIfname != "" && errors.Is(err, kernel.ErrNoSandbox) && !errors.Is(err, kernel.ErrUnmounted)
 		if e.Joined() && !outlived {
 			count++
 		}

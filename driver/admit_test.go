@@ -235,10 +235,10 @@ func TestFenceFailureIsRetried(t *testing.T) {
 	h.addresses.lose("10.1.0.0/16", "10.1.0.2", "web.1")
 	h.await("the problem is reported", h.problem(problem.ContainerUncut, "operation not permitted", "`docker restart web`"))
 	h.check(!h.problem(problem.KernelRefuses)(), "it is told twice")
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.await("the container is fenced", func() bool { in, _ := h.kernel.Interface("/s/web", "eth0"); return in.Link.Down })
 	h.ok(h.Leave(context.Background(), &network.LeaveRequest{EndpointID: "web"}))
-	h.ok(h.kernel.GiveBack("/s/web", "eth0"))
+	h.ok(h.kernel.MoveToHost("/s/web", "eth0"))
 	h.ok(h.DeleteEndpoint(context.Background(), &network.DeleteEndpointRequest{EndpointID: "web"}))
 	h.lacks("is-e")
 }
@@ -258,14 +258,14 @@ func TestHostFence(t *testing.T) {
 			before := h.kernel.String()
 			h.kernel.ResetLog()
 
-			h.SetCutOff("its blocks wait for the cluster: see isthmus status")
+			h.SetFenced("its blocks wait for the cluster: see isthmus status")
 			h.ok(h.loop.Sync(context.Background(), 0))
 			h.lacks("fdb ")
 			h.lacks("neigh ")
 			h.contains("is-v4097 type vxlan id 4097")
 			h.await("nothing but the network is published", func() bool { return h.gossip.summary() == "net 1" && h.gossip.claims() == "" })
 			s := h.Status()
-			if s.CutOff != "its blocks wait for the cluster: see isthmus status" || !strings.Contains(s.Problems[0].String(), "Local containers are fenced off from other hosts: its blocks wait") {
+			if s.Fenced != "its blocks wait for the cluster: see isthmus status" || !strings.Contains(s.Problems[0].String(), "Local containers are fenced off from other hosts: its blocks wait") {
 				t.Errorf("status %+v", s)
 			}
 			state, err := h.kernel.Dump(context.Background())
@@ -282,7 +282,7 @@ func TestHostFence(t *testing.T) {
 			h.ok(h.create("other", []string{"10.2.0.0/16"}))
 			h.ok(h.delete("other"))
 
-			h.SetCutOff("")
+			h.SetFenced("")
 			h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 			h.await("all is published again", func() bool { return h.gossip.summary() == "net 1, 10.1.0.2" && h.gossip.claims() == "10.1.0.0/29" })
 			for _, line := range h.kernel.Log() {
@@ -290,7 +290,7 @@ func TestHostFence(t *testing.T) {
 					t.Errorf("recreated: %s", line)
 				}
 			}
-			if s := h.Status(); s.CutOff != "" || len(s.Problems) > 0 {
+			if s := h.Status(); s.Fenced != "" || len(s.Problems) > 0 {
 				t.Errorf("status %+v", s)
 			}
 		})
@@ -305,11 +305,11 @@ func TestCallsWaitForBriefFence(t *testing.T) {
 	patient := fastIntervals
 	patient.unfenceWait = time.Minute
 	h.restart(patient)
-	h.SetCutOff("its blocks wait for the cluster")
+	h.SetFenced("its blocks wait for the cluster")
 	done := make(chan error, 1)
 	go func() { done <- h.endpoint("web", "app", "10.1.0.2/16") }()
 	h.ok(h.loop.Sync(context.Background(), 0)) // gives the call time to start
-	h.SetCutOff("")
+	h.SetFenced("")
 	h.ok(<-done)
 	_, err := h.callJoin("web")
 	h.ok(err)
@@ -325,13 +325,13 @@ func TestHostFencedAtStartup(t *testing.T) {
 	h.awaitHas("neigh 10.1.0.3")
 	h.gossip.change(func() { h.gossip.converged = false })
 	h.restart(fastIntervals)
-	h.SetCutOff("not confirmed yet")
+	h.SetFenced("not confirmed yet")
 	h.ok(h.loop.Sync(context.Background(), 0))
 	h.lacks("neigh ")
 	if _, ok := h.kernel.Interface("/s/web", "eth0"); !ok {
 		t.Fatal("the container lost its interface")
 	}
-	h.SetCutOff("")
+	h.SetFenced("")
 	h.awaitHas("neigh 10.1.0.3")
 }
 
@@ -349,7 +349,7 @@ func TestHostFenceInLAN(t *testing.T) {
 			h.await("the remote endpoint is known", func() bool { return h.Networks()[0].Remote == 1 })
 			h.ok(h.loop.Sync(anyContext, 0))
 			before := h.kernel.String()
-			h.SetCutOff("this host was removed: run isthmus reset")
+			h.SetFenced("this host was removed: run isthmus reset")
 			h.ok(h.loop.Sync(anyContext, 0)) // from now on, its addresses may be reassigned
 			h.check(h.down("web"), "it is in the LAN")
 			h.check(!h.down("hermit"), "a host-local network is fenced")
@@ -359,10 +359,10 @@ func TestHostFenceInLAN(t *testing.T) {
 			h.await("the problem is reported", h.problem(problem.HostCut, "this host was removed: run isthmus reset"))
 			h.stop()
 			h.start(fastIntervals)
-			h.SetCutOff("this host was removed: run isthmus reset")
+			h.SetFenced("this host was removed: run isthmus reset")
 			h.ok(h.loop.Sync(anyContext, 0))
 			h.check(h.down("web"), "a restart lifted the fence")
-			h.SetCutOff("")
+			h.SetFenced("")
 			h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 		})
 	}
@@ -374,9 +374,9 @@ type unfencingLedger struct {
 	host *host
 }
 
-func (c unfencingLedger) Registry() *cluster.Registry {
-	defer c.host.SetCutOff("")
-	return c.Ledger.Registry()
+func (c unfencingLedger) State() *cluster.State {
+	defer c.host.SetFenced("")
+	return c.Ledger.State()
 }
 
 // TestUnfencedInputHasNewClusterState checks that a host never plans as unfenced with the cluster state from before it
@@ -385,9 +385,9 @@ func TestUnfencedInputHasNewClusterState(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.start(fastIntervals)
 	h.stop()
-	h.SetCutOff("not confirmed yet")
+	h.SetFenced("not confirmed yet")
 	h.cfg.Ledger = unfencingLedger{h.ledger, h}
-	h.check(h.planInput().HostCutOff != "", "the host is unfenced with an old cluster state")
+	h.check(h.planInput().FenceReason != "", "the host is unfenced with an old cluster state")
 }
 
 // TestAttachedContainers checks that a container that Docker removed without notifying the driver is no longer counted.
@@ -400,11 +400,11 @@ func TestAttachedContainers(t *testing.T) {
 	h.await("both interfaces are seen", func() bool {
 		return !slices.ContainsFunc(h.Endpoints(), func(e EndpointStatus) bool { return e.Sandbox != "" && e.SandboxIfname == "" })
 	})
-	if n := h.Attached(context.Background()); n != 2 {
+	if n := h.AttachedContainers(context.Background()); n != 2 {
 		t.Errorf("%d containers are attached, want 2", n)
 	}
 	h.kernel.RemoveSandbox("/s/web")
-	if n := h.Attached(context.Background()); n != 1 {
+	if n := h.AttachedContainers(context.Background()); n != 1 {
 		t.Errorf("%d containers are attached, want 1", n)
 	}
 }

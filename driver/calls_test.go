@@ -170,7 +170,7 @@ func TestCreateNetworkRefusals(t *testing.T) {
 			}
 			h.refused(h.create("n", c.pools, c.opts...), c.err)
 			// Once the fault is cleared, no partially created objects remain.
-			h.kernel.Heal()
+			h.kernel.ClearFaults()
 			h.ledger.setUnreachable(false)
 			h.await("nothing is left", func() bool { return h.kernel.String() == "" && !h.ledger.holds() })
 			if n := len(h.store.Intent().Networks); n != 0 {
@@ -295,7 +295,7 @@ func TestClusterStateRebuilt(t *testing.T) {
 func TestForeignIPAM(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("n", []string{"LocalDefault|10.1.0.0/16"}, "ipam=foreign"))
-	if !h.ledger.holds() || len(h.ledger.Registry().Pools) != 1 {
+	if !h.ledger.holds() || len(h.ledger.State().Pools) != 1 {
 		t.Fatal("the pool was not attached")
 	}
 	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
@@ -358,7 +358,7 @@ func TestJoinFails(t *testing.T) {
 	h.kernel.Fail(-1, "make", errors.New("no memory"))
 	_, err := h.callJoin("web")
 	h.refused(err, "join: no memory")
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.kernel.Fail(-1, "link is-v4097", errors.New("no memory"))
 	h.kernel.Delete(kernel.Link{Name: "is-v4097"}.Key())
 	_, err = h.callJoin("web")
@@ -367,7 +367,7 @@ func TestJoinFails(t *testing.T) {
 		t.Fatalf("published %s", published)
 	}
 	h.ok(h.DeleteEndpoint(anyContext, &network.DeleteEndpointRequest{EndpointID: "web"}))
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.ok(h.delete("app"))
 	h.await("nothing is left", func() bool { return h.kernel.String() == "" })
 }
@@ -393,7 +393,7 @@ func TestJoinIgnoresRemoteEntries(t *testing.T) {
 	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.run("web", "app", "10.1.0.2/16")
 	h.await("status says so", func() bool { return strings.Contains(h.Status().Error, "table overflow") })
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.awaitHas("neigh 10.1.0.3")
 	h.await("status is well", func() bool { return h.Status().Error == "" })
 }

@@ -62,11 +62,11 @@ func (f *crashingKernel) Do(ctx context.Context, ops []kernel.Op) error {
 	return errors.Join(errs...)
 }
 
-func (f *crashingKernel) MakeInterface(ctx context.Context, h kernel.Interface) error {
+func (f *crashingKernel) CreateInterface(ctx context.Context, h kernel.Interface) error {
 	if f.dead() {
 		return errDead
 	}
-	return f.Kernel.MakeInterface(ctx, h)
+	return f.Kernel.CreateInterface(ctx, h)
 }
 
 func (f *crashingKernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, error) {
@@ -117,7 +117,7 @@ func (d *docker) start(id, networkID, ip string) {
 	}
 	r, err := d.callJoin(id)
 	if err == nil {
-		err = d.host.kernel.Take(r.InterfaceName.SrcName, "/s/"+id, "eth0")
+		err = d.host.kernel.MoveToSandbox(r.InterfaceName.SrcName, "/s/"+id, "eth0")
 	}
 	if err != nil {
 		_ = d.DeleteEndpoint(context.Background(), &network.DeleteEndpointRequest{EndpointID: id})
@@ -129,7 +129,7 @@ func (d *docker) start(id, networkID, ip string) {
 func (d *docker) end(id string) {
 	delete(d.running, id)
 	_ = d.Leave(context.Background(), &network.LeaveRequest{EndpointID: id})
-	_ = d.host.kernel.GiveBack("/s/"+id, "eth0")
+	_ = d.host.kernel.MoveToHost("/s/"+id, "eth0")
 	d.host.kernel.RemoveSandbox("/s/" + id)
 	_ = d.DeleteEndpoint(context.Background(), &network.DeleteEndpointRequest{EndpointID: id})
 }
@@ -328,7 +328,7 @@ func TestRandomOperations(t *testing.T) {
 				}
 			}
 		}
-		h.kernel.Heal()
+		h.kernel.ClearFaults()
 		h.kernel.SetDevice(nic("eth1"))
 		h.kernel.SetDevice(nic("eth2"))
 		h.restart(fastExpiry)

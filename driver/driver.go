@@ -30,8 +30,8 @@ type Ledger interface {
 	// Propose submits a change to the cluster state. It blocks for at most 5 s or until ctx is canceled. If the cluster
 	// rejects the change, the error is a *cluster.Refusal.
 	Propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error)
-	// Registry returns the latest local copy of the cluster state. The result is never nil and must not be modified.
-	Registry() *cluster.Registry
+	// State returns the latest local copy of the cluster state. The result is never nil and must not be modified.
+	State() *cluster.State
 	// Subscribe returns a new channel with a buffer of one that is signaled when the cluster state changes.
 	Subscribe() <-chan struct{}
 }
@@ -42,9 +42,9 @@ type Gossip interface {
 	Streams() []cluster.Stream
 	// Members returns all hosts, including this one.
 	Members() []cluster.Member
-	// Settled reports whether gossip has converged, so that a record that is missing from Streams is known not to
+	// Converged reports whether gossip has converged, so that a record that is missing from Streams is known not to
 	// exist.
-	Settled() bool
+	Converged() bool
 	// Subscribe returns a new channel with a buffer of one that is signaled on any change.
 	Subscribe() <-chan struct{}
 }
@@ -58,8 +58,8 @@ type Publisher interface {
 
 // Addresses is the subset of IPAM that the driver uses.
 type Addresses interface {
-	// Requested is called as soon as Docker has requested the pools of a new network.
-	Requested(pools []cluster.PoolKey)
+	// FinishRequests is called as soon as Docker has requested the pools of a new network.
+	FinishRequests(pools []cluster.PoolKey)
 	// Prepare leases this host's first block of each pool.
 	Prepare(ctx context.Context, pools []cluster.PoolKey) error
 	// Redefine removes from the cluster state what remains of networks on these pools that no host uses anymore.
@@ -99,9 +99,9 @@ type HostAddresses interface {
 
 // Prober probes the paths to other hosts.
 type Prober interface {
-	// Loses reports whether packets of the given size are confirmed to be dropped on the path to a host that small
+	// DropsSize reports whether packets of the given size are confirmed to be dropped on the path to a host that small
 	// packets do reach.
-	Loses(ctx context.Context, to netip.AddrPort, size int) bool
+	DropsSize(ctx context.Context, to netip.AddrPort, size int) bool
 }
 
 // Config holds the dependencies and settings of a Driver. DB, Host, Kernel, Ledger, Gossip, Publisher, Addresses, VTEP,
@@ -122,24 +122,24 @@ type Config struct {
 	Containers Containers    // if nil, the engine is not queried about containers
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
-	Named func(sandbox string) string
+	ContainerName func(sandbox string) string
 	// Resolve resolves host names to addresses. If some names fail to resolve, it returns the remaining addresses
 	// together with an error. If Resolve is nil, the vteps option is rejected.
-	Resolve    func(ctx context.Context, names []string) ([]netip.Addr, error)
-	VTEP       netip.Addr           // underlay address of this host
-	MTU        int                  // underlay MTU in bytes; if 0, this host's gossip metadata is used
-	Port       uint16               // VXLAN UDP port
-	Forwarded  bool                 // VTEP is the address of a NAT router, not of a local interface
-	BGP        bool                 // BGP peers are configured for networks with bgp=on
-	Unnumbered []string             // interfaces with link-local BGP sessions
-	Forward    bool                 // enable forwarding of container traffic on the uplinks
-	NoFast     bool                 // disable the fast path
-	Secret     cluster.WireGuardKey // cluster secret for WireGuard; if zero, encrypted networks are rejected
-	Encrypt    bool                 // encrypt new networks by default
-	Name       string               // plugin name used in messages; defaults to "isthmus:latest"
+	Resolve       func(ctx context.Context, names []string) ([]netip.Addr, error)
+	VTEP          netip.Addr           // underlay address of this host
+	MTU           int                  // underlay MTU in bytes; if 0, this host's gossip metadata is used
+	Port          uint16               // VXLAN UDP port
+	PortForwarded bool                 // VTEP is the address of a NAT router, not of a local interface
+	BGP           bool                 // BGP peers are configured for networks with bgp=on
+	Unnumbered    []string             // interfaces with link-local BGP sessions
+	Forward       bool                 // enable forwarding of container traffic on the uplinks
+	NoFast        bool                 // disable the fast path
+	Secret        cluster.WireGuardKey // cluster secret for WireGuard; if zero, encrypted networks are rejected
+	Encrypt       bool                 // encrypt new networks by default
+	Name          string               // plugin name used in messages; defaults to "isthmus:latest"
 	// OnReconcile is called after every reconcile, that is, after each change and about every 10 s.
-	Passed func([]Repair)
-	Log    logrus.FieldLogger
+	OnReconcile func([]Repair)
+	Log         logrus.FieldLogger
 }
 
 func (c Config) check() error {
@@ -189,8 +189,8 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	if cfg.Name == "" {
 		cfg.Name = "isthmus:latest"
 	}
-	if cfg.Passed == nil {
-		cfg.Passed = func([]Repair) {}
+	if cfg.OnReconcile == nil {
+		cfg.OnReconcile = func([]Repair) {}
 	}
 	s, err := openStore(cfg.DB)
 	if err == nil {
@@ -199,7 +199,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	if err != nil {
 		return nil, err
 	}
-	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.World{Named: cfg.Named}.ContainerName}}
+	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
 	d.inventory = newInventory(cfg, s, i)
 	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: loopAdapter{d}, Log: cfg.Log, Intervals: i.Intervals})
 	d.registrar = &registrar{

@@ -91,7 +91,7 @@ func TestNoTunnelDevice(t *testing.T) {
 	for i, mode := range []string{"mode=vxlan", "mode=host-gw"} {
 		r := request("secret", []string{"10.1.0.0/16"}, mode, "encrypt=wireguard")
 		r.IPv4Data[0].Gateway = "10.1.0.1/16"
-		if err := h.CreateNetwork(t.Context(), r); !strings.Contains(errorText(err), "8476 is held") || h.Has("secret") {
+		if err := h.CreateNetwork(t.Context(), r); !strings.Contains(errorText(err), "8476 is held") || h.HasNetwork("secret") {
 			t.Errorf("%s: %v", mode, err)
 		}
 		h.ok(h.create(mode, []string{fmt.Sprintf("10.%d.0.0/16", i+2)}))
@@ -139,20 +139,20 @@ func TestFastPath(t *testing.T) {
 		})
 	}
 	expect("[eth0 "+container+" is-v4097]", "on", "on", "fast=off")
-	h.kernel.SetCounted(map[netip.Prefix]string{netip.MustParsePrefix("10.2.0.0/16"): "inet own forward"})
+	h.kernel.SetPerPacketRules(map[netip.Prefix]string{netip.MustParsePrefix("10.2.0.0/16"): "inet own forward"})
 	h.loop.Wake()
 	expect("[eth0 is-v4097]", "on", "a firewall rule in chain inet own forward must see every packet", "fast=off")
-	h.kernel.SetCounted(nil)
+	h.kernel.SetPerPacketRules(nil)
 	h.kernel.Fail(-1, "counted", errors.New("no answer"))
 	h.loop.Wake()
 	expect("[eth0 is-v4097]", "on", "cannot check whether a firewall rule must see every packet: no answer", "fast=off")
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.loop.Wake()
 	expect("[eth0 "+container+" is-v4097]", "on", "on", "fast=off")
 	h.kernel.Fail(-1, "fast", errors.New("the kernel is locked down"))
 	h.loop.Wake()
 	expect("[eth0 "+container+" is-v4097]", "the kernel is locked down", "the kernel is locked down", "fast=off")
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.loop.Wake()
 	expect("[eth0 "+container+" is-v4097]", "on", "on", "fast=off")
 	h.ok(h.Reset(anyContext))

@@ -26,7 +26,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if err == nil {
 		err = d.checkAddresses(ctx, e)
 	}
-	var dhcp Terms
+	var dhcp DHCPOptions
 	if err == nil {
 		dhcp, err = d.dhcpOptions(ctx, e, hasMAC, r.Options[macKey] != nil)
 	}
@@ -39,7 +39,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 		if !ok {
 			return fmt.Errorf("network %s is unknown to the plugin because the plugin's state was lost; remove the network and create it again", intent.ShortID(e.Network))
 		}
-		if !intent.Knows(n.Def.Mode) {
+		if !intent.IsKnownMode(n.Def.Mode) {
 			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
 		}
 		if n.SharesParentMAC() {
@@ -107,7 +107,7 @@ func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 // checkLeased rejects an endpoint that would be fenced immediately, either because this host has lost the lease for its
 // address or because the host itself needs the address.
 func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
-	if err := d.planInput().CheckServed(n, e); err != nil {
+	if err := d.planInput().CheckReserved(n, e); err != nil {
 		return err
 	}
 	if n.Options.Foreign {
@@ -273,7 +273,7 @@ func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return d.remove(ctx, "leave", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) {
-		e.Sandbox, e.Inside, e.Gone = "", "", false
+		e.Sandbox, e.SandboxIfname, e.Gone = "", "", false
 		in.Endpoints[e.ID] = e
 	})
 }
@@ -327,7 +327,7 @@ func (d *Driver) EndpointOperInfo(_ context.Context, r *network.InfoRequest) (*n
 }
 
 // JoinedEndpoint describes the connection of a local container to a network.
-type Joined struct {
+type JoinedEndpoint struct {
 	Network uint32 // cluster network ID
 	Docker  string // Docker network ID
 	Sandbox string // path of the container's network namespace
@@ -338,12 +338,12 @@ type Joined struct {
 }
 
 // JoinedEndpoints returns the endpoints of all local containers.
-func (d *Driver) Joined() []Joined {
+func (d *Driver) JoinedEndpoints() []JoinedEndpoint {
 	in := d.store.Intent()
-	var out []Joined
+	var out []JoinedEndpoint
 	for _, e := range in.Endpoints {
 		if e.Joined() {
-			j := Joined{Network: in.Networks[e.Network].Cluster, Docker: e.Network, Sandbox: e.Sandbox, Endpoint: cluster.EndpointIDOf(e.ID), Addr: e.IPv4.Addr(), MAC: e.MAC}
+			j := JoinedEndpoint{Network: in.Networks[e.Network].Cluster, Docker: e.Network, Sandbox: e.Sandbox, Endpoint: cluster.EndpointIDOf(e.ID), Addr: e.IPv4.Addr(), MAC: e.MAC}
 			if !j.Addr.IsValid() {
 				j.Addr = e.IPv6.Addr()
 			}

@@ -61,7 +61,7 @@ func (f *fakeGossip) Members() []cluster.Member {
 	return out
 }
 
-func (f *fakeGossip) Settled() bool {
+func (f *fakeGossip) Converged() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.converged
@@ -116,7 +116,7 @@ func remote(n uint32, id, ip, mac string) cluster.Record {
 type fakeLedger struct {
 	mu          sync.Mutex
 	self        cluster.HostID
-	reg         *cluster.Registry
+	reg         *cluster.State
 	unreachable bool
 	proposals   int
 	notify.List
@@ -125,10 +125,10 @@ type fakeLedger struct {
 var errUnreachable = errors.New("ask the cluster: host9 does not answer")
 
 func newFakeLedger(self cluster.HostID) *fakeLedger {
-	return &fakeLedger{self: self, reg: &cluster.Registry{Cluster: "c", Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}, NextVNI: 4097, NextNet: 1}}
+	return &fakeLedger{self: self, reg: &cluster.State{Cluster: "c", Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}, NextVNI: 4097, NextNet: 1}}
 }
 
-func (f *fakeLedger) Registry() *cluster.Registry {
+func (f *fakeLedger) State() *cluster.State {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.reg
@@ -219,7 +219,7 @@ func (f *fakeLedger) propose(ctx context.Context, cmd cluster.Command) (cluster.
 
 // register adds a host to the cluster state.
 func (f *fakeLedger) register(h cluster.Host) {
-	f.update(func(reg *cluster.Registry) {
+	f.update(func(reg *cluster.State) {
 		reg.Hosts = maps.Clone(reg.Hosts)
 		if reg.Hosts == nil {
 			reg.Hosts = map[cluster.HostID]cluster.Host{}
@@ -230,7 +230,7 @@ func (f *fakeLedger) register(h cluster.Host) {
 
 // lease replaces all leases in the cluster state and sets its Raft index.
 func (f *fakeLedger) lease(index uint64, leases ...cluster.Lease) {
-	f.update(func(reg *cluster.Registry) {
+	f.update(func(reg *cluster.State) {
 		reg.Index, reg.Leases = index, cluster.Leases{}
 		for _, l := range leases {
 			reg.Leases = reg.Leases.With(l)
@@ -239,7 +239,7 @@ func (f *fakeLedger) lease(index uint64, leases ...cluster.Lease) {
 }
 
 // update applies edit to the cluster state.
-func (f *fakeLedger) update(edit func(*cluster.Registry)) {
+func (f *fakeLedger) update(edit func(*cluster.State)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	reg := *f.reg
@@ -324,7 +324,7 @@ func (f *fakeAddresses) Prepare(context.Context, []cluster.PoolKey) error {
 	return f.err
 }
 
-func (f *fakeAddresses) Requested([]cluster.PoolKey) {}
+func (f *fakeAddresses) FinishRequests([]cluster.PoolKey) {}
 
 func (f *fakeAddresses) Redefine(context.Context, []cluster.PoolKey) error { return nil }
 

@@ -34,7 +34,7 @@ type fastPath struct {
 
 // plan selects the fast path interfaces for the given networks. A network stays on the kernel path if a firewall rule
 // must see each of its packets.
-func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segment) {
+func (f *fastPath) plan(ctx context.Context, w plan.Input, segments []*plan.Segment) {
 	selected, reasons := map[uint32][]kernel.FastLink{}, map[uint32]string{}
 	uplinks := w.FastUplinks()
 	f.mu.Lock()
@@ -67,9 +67,9 @@ func (f *fastPath) plan(ctx context.Context, w plan.World, segments []*plan.Segm
 
 // excludeFiltered removes from links the networks that have, or may have, a firewall rule that must see every packet,
 // and records why in reasons.
-func (f *fastPath) excludeFiltered(ctx context.Context, w plan.World, segments []*plan.Segment, uplinks []kernel.FastLink, links map[uint32][]kernel.FastLink, reasons map[uint32]string) {
+func (f *fastPath) excludeFiltered(ctx context.Context, w plan.Input, segments []*plan.Segment, uplinks []kernel.FastLink, links map[uint32][]kernel.FastLink, reasons map[uint32]string) {
 	fast := slices.DeleteFunc(slices.Clone(segments), func(s *plan.Segment) bool { return links[s.Cluster] == nil })
-	chains, err := f.kernel.Counted(ctx, w.FastFlows(uplinks, fast...))
+	chains, err := f.kernel.PerPacketRules(ctx, w.FastFlows(uplinks, fast...))
 	if err == nil && len(chains) == 0 {
 		return
 	}
@@ -117,7 +117,7 @@ func (f *fastPath) apply(ctx context.Context) {
 	}
 	linkReason := map[string]string{}
 	for _, l := range set {
-		linkReason[l.Dev] = l.Plain
+		linkReason[l.Dev] = l.DisabledReason
 	}
 	f.mu.Lock()
 	changed := f.hostReason != why

@@ -17,12 +17,12 @@ import (
 )
 
 // firewallProblems returns problems for the traffic of the given networks that the host's firewall drops.
-func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogger, v plan.World, segments []*plan.Segment) (problems []problem.Problem) {
+func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogger, v plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
 	u, err := k.LinkTowards(ctx, v.VTEP)
 	if err != nil || len(segments) == 0 {
 		return nil // a missing underlay interface is the more serious problem
 	}
-	rejected, err := k.Rejected(ctx, v.FirewallPackets(segments, u.Name))
+	rejected, err := k.DroppedPackets(ctx, v.FirewallPackets(segments, u.Name))
 	if err != nil {
 		log.WithError(err).Debug("cannot determine which packets the firewall drops")
 	}
@@ -95,24 +95,24 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	if err != nil {
 		return nil // a missing underlay interface is the more serious problem
 	}
-	hosts, peers := map[netip.Addr]problem.Host{}, d.Ways()
+	hosts, peers := map[netip.Addr]problem.Host{}, d.PeerPaths()
 	dropped := func(found []problem.Problem) []kernel.Packet {
 		var packets []kernel.Packet
 		for _, p := range found {
 			for _, h := range p.Hosts {
 				remote := w.VtepOf(h.ID)
-				if !remote.IsValid() || cluster.Relayed(remote) || w.Forwarded {
+				if !remote.IsValid() || cluster.Relayed(remote) || w.BehindNAT {
 					continue // the addresses that these packets have on this host are unknown
 				}
 				hosts[remote] = h
 				for _, port := range suspectPorts(w, p.Code, h.ID, peers[h.ID]) {
 					packets = append(packets,
-						kernel.Packet{In: link.Name, Src: remote, Dst: w.VTEP, Port: port, Cut: true},
-						kernel.Packet{Out: link.Name, Src: w.VTEP, Dst: remote, Port: port, Cut: true})
+						kernel.Packet{In: link.Name, Src: remote, Dst: w.VTEP, Port: port, PathBroken: true},
+						kernel.Packet{Out: link.Name, Src: w.VTEP, Dst: remote, Port: port, PathBroken: true})
 				}
 			}
 		}
-		packets, err := d.cfg.Kernel.Rejected(ctx, packets)
+		packets, err := d.cfg.Kernel.DroppedPackets(ctx, packets)
 		if err != nil {
 			d.log.WithError(err).Debug("cannot determine which packets the firewall drops")
 		}
@@ -138,7 +138,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 }
 
 // suspectPorts returns the UDP ports whose blocking could cause the given problem with a host.
-func suspectPorts(w plan.World, code problem.Code, host cluster.HostID, peer Ways) (ports []uint16) {
+func suspectPorts(w plan.Input, code problem.Code, host cluster.HostID, peer PeerPaths) (ports []uint16) {
 	if code == problem.HostSilent {
 		return []uint16{w.Member(host).Address.Port()}
 	}

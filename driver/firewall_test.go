@@ -52,7 +52,7 @@ type droppingKernel struct {
 	chain string
 }
 
-func (c droppingKernel) Rejected(_ context.Context, packets []kernel.Packet) ([]kernel.Packet, error) {
+func (c droppingKernel) DroppedPackets(_ context.Context, packets []kernel.Packet) ([]kernel.Packet, error) {
 	for i := range packets {
 		packets[i].Chain = c.chain
 	}
@@ -120,12 +120,12 @@ func TestDroppedPorts(t *testing.T) {
 	h.app()
 	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.gossip.announce("host2", cluster.Record{Network: 1})
-	h.kernel.SetRejecting(func(p kernel.Packet) bool { return p.Cut && p.In != "" && p.Port == 8475 })
+	h.kernel.SetRejecting(func(p kernel.Packet) bool { return p.PathBroken && p.In != "" && p.Port == 8475 })
 	if got := h.DroppedPorts(t.Context(), nil); len(got) > 0 {
 		t.Errorf("without a cut: %v", got)
 	}
 	cut := []problem.Problem{problem.New(problem.TunnelCut, problem.Facts{
-		Hosts: h.planInput().About("host2"), Seen: "no VXLAN packet arrives", Words: problem.Words{"pass": "UDP port 8475", "between": ""},
+		Hosts: h.planInput().ProblemHost("host2"), Seen: "no VXLAN packet arrives", Words: problem.Words{"pass": "UDP port 8475", "between": ""},
 	})}
 	got := h.DroppedPorts(t.Context(), cut)
 	if causes, _ := problem.Causes(problem.Explain(append(cut, got...))); len(causes) != 1 || causes[0].Code != problem.FirewalldDrops || causes[0].Port != "8475/udp" {
@@ -174,7 +174,7 @@ func (h *host) publishPortsAt(host, id string, ports ...uint16) error {
 // publishedPort returns the only published port of an endpoint.
 func (h *host) publishedPort(id string) kernel.PublishedPort {
 	h.t.Helper()
-	list := h.store.Intent().Ports[id].Got
+	list := h.store.Intent().Ports[id].Published
 	h.check(len(list) == 1, fmt.Sprintf("published of %s: %v", id, list))
 	return list[0]
 }
@@ -271,7 +271,7 @@ func TestFirewallFaults(t *testing.T) {
 func TestOneLostPort(t *testing.T) {
 	h, p := publishing(t)
 	h.ok(h.publishPorts("e1", p.Host.Port(), unusedPort(t)))
-	both := h.store.Intent().Ports["e1"].Got
+	both := h.store.Intent().Ports["e1"].Published
 	h.check(len(both) == 2, fmt.Sprintf("published: %v", both))
 	for i, lost := range both {
 		h.awaitHas(lost.String())
@@ -329,10 +329,10 @@ func TestPublishByFamily(t *testing.T) {
 		{"IPv6 elsewhere", false, true, []string{"0.0.0.0"}},
 		{"by routes of the container's own", true, true, []string{"0.0.0.0", "::"}},
 	} {
-		h.kernel.Bypass("/s/e1", c.four, c.six)
+		h.kernel.SetDefaultRouteElsewhere("/s/e1", c.four, c.six)
 		h.ok(h.publishPortsAt("", "e1", port))
 		var got []string
-		for _, p := range h.store.Intent().Ports["e1"].Got {
+		for _, p := range h.store.Intent().Ports["e1"].Published {
 			got = append(got, p.Host.Addr().String())
 			port = p.Host.Port()
 		}

@@ -174,7 +174,7 @@ func TestGatewayHostUnreachableAtStartup(t *testing.T) {
 	r := request("app", []string{"10.1.0.0/16"}, "gateway=host:host2")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))
-	h.ledger.update(func(reg *cluster.Registry) {
+	h.ledger.update(func(reg *cluster.State) {
 		reg.Networks = maps.Clone(reg.Networks)
 		for id, n := range reg.Networks {
 			n.Holders = append(slices.Clone(n.Holders), "host2")
@@ -196,8 +196,8 @@ func TestHostAccess(t *testing.T) {
 			h.contains("addr 10.1.0.9/32 dev " + shim)
 			h.contains("addr fd01::9/128 dev " + shim)
 			pool, local := pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.9")
-			h.check(h.Live(pool, local), "its address is free")
-			h.check(!h.Live(pools("10.2.0.0/16")[0], local), "it is in another pool")
+			h.check(h.AddressInUse(pool, local), "its address is free")
+			h.check(!h.AddressInUse(pools("10.2.0.0/16")[0], local), "it is in another pool")
 			h.run("web", "lan", "10.1.0.2/16")
 			h.awaitHas("fib 10.1.0.2/32 dev " + shim + " src 10.1.0.9")
 			if n := h.Networks()[0]; fmt.Sprint(n.Host) != "[10.1.0.9 fd01::9]" {
@@ -222,7 +222,7 @@ func TestHostAccess(t *testing.T) {
 			h.ok(h.delete("same"))
 			h.clean()
 			h.check(h.hosts.held() == 0, "the address was not given back")
-			h.check(!h.Live(pool, local), "its address is still live")
+			h.check(!h.AddressInUse(pool, local), "its address is still live")
 		})
 	}
 }
@@ -234,7 +234,7 @@ func TestHostAddressIsAlwaysReleased(t *testing.T) {
 	h.lan("mode=macvlan", "host_access=on")
 	h.hosts.fail(errors.New("no answer"))
 	h.ok(h.delete("lan"))
-	h.check(!h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.9")), "it is still live")
+	h.check(!h.AddressInUse(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.9")), "it is still live")
 	h.hosts.fail(nil)
 	h.lan("mode=macvlan", "host_access=on")
 	_, err := h.Forget(anyContext, "10.1.0.0/16")

@@ -244,8 +244,8 @@ func (h *host) run(id, networkID, ip string) {
 	h.ok(h.endpoint(id, networkID, ip))
 	r, err := h.callJoin(id)
 	h.ok(err)
-	h.ok(h.kernel.Take(r.InterfaceName.SrcName, "/s/"+id, r.InterfaceName.DstPrefix+"0"))
-	h.await(id+" is seen in its sandbox", func() bool { return h.store.Intent().Endpoints[id].Inside != "" })
+	h.ok(h.kernel.MoveToSandbox(r.InterfaceName.SrcName, "/s/"+id, r.InterfaceName.DstPrefix+"0"))
+	h.await(id+" is seen in its sandbox", func() bool { return h.store.Intent().Endpoints[id].SandboxIfname != "" })
 }
 
 // stopContainer performs all steps that Docker takes to stop a container. Like Docker, it ignores an interface that no
@@ -254,7 +254,7 @@ func (h *host) stopContainer(id string) {
 	h.t.Helper()
 	h.ok(h.Leave(context.Background(), &network.LeaveRequest{EndpointID: id}))
 	for _, name := range []string{"eth0"} {
-		_ = h.kernel.GiveBack("/s/"+id, name)
+		_ = h.kernel.MoveToHost("/s/"+id, name)
 	}
 	h.kernel.RemoveSandbox("/s/" + id)
 	h.ok(h.DeleteEndpoint(context.Background(), &network.DeleteEndpointRequest{EndpointID: id}))
@@ -311,9 +311,9 @@ func (v *sandboxCounter) InterfaceName(ctx context.Context, h kernel.Interface) 
 	return v.Kernel.InterfaceName(ctx, h)
 }
 
-func (v *sandboxCounter) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
+func (v *sandboxCounter) Fence(ctx context.Context, h kernel.Interface) (bool, error) {
 	v.n.Add(1)
-	return v.Kernel.CutOff(ctx, h)
+	return v.Kernel.Fence(ctx, h)
 }
 
 func (v *sandboxCounter) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error) {
@@ -350,10 +350,10 @@ func TestIdleReconcileEntersNoSandboxes(t *testing.T) {
 				}
 			}
 			quiet("no problems remain")
-			h.SetCutOff("for a reason")
+			h.SetFenced("for a reason")
 			quiet("they are cut off")
 			h.check(h.down("box0"), "they are not cut off")
-			h.SetCutOff("")
+			h.SetFenced("")
 			quiet("let in again")
 			h.check(!h.down("box0"), "they are cut off")
 			before := wrapper.n.Load()
@@ -489,13 +489,13 @@ func TestPeers(t *testing.T) {
 
 // TestPeersCache checks that the peers are recomputed only when this host's networks or the paths have changed.
 func TestPeersCache(t *testing.T) {
-	network := func(holders ...cluster.HostID) *cluster.Registry {
-		return &cluster.Registry{Networks: map[uint32]cluster.Network{1: {ID: 1, Def: cluster.Definition{Mode: "host-gw", Fallback: "gre"}, Holders: holders, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}}}}
+	network := func(holders ...cluster.HostID) *cluster.State {
+		return &cluster.State{Networks: map[uint32]cluster.Network{1: {ID: 1, Def: cluster.Definition{Mode: "host-gw", Fallback: "gre"}, Holders: holders, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}}}}
 	}
 	var p peers
 	first, direct := network("near", "self"), map[plan.Target]plan.Path{{Host: "near", V4: true}: {Native: true}}
 	made := p.of("self", first, direct, 8476)
-	made["mark"] = Ways{}
+	made["mark"] = PeerPaths{}
 	if again := p.of("self", first, maps.Clone(direct), 8476); len(again) != 2 {
 		t.Errorf("peers were recomputed: %v", again)
 	}

@@ -18,26 +18,26 @@ import (
 )
 
 // planInput returns everything that this host currently knows, except for the data that only IPAM has.
-func (d *Driver) planInput() plan.World {
+func (d *Driver) planInput() plan.Input {
 	// Read the fencing state first. A host is unfenced because of a newer cluster state, and the same input must
 	// contain that newer state.
-	w := plan.World{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, Named: d.cfg.Named}
-	w.HostCutOff, _ = d.hostFence.state()
-	w.Forwarded, w.WireGuard.Secret = d.cfg.Forwarded, d.cfg.Secret
+	w := plan.Input{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, LookupName: d.cfg.ContainerName}
+	w.FenceReason, _ = d.hostFence.state()
+	w.BehindNAT, w.WireGuard.Secret = d.cfg.PortForwarded, d.cfg.Secret
 	w.WireGuard.Key, _ = d.cfg.Kernel.WireGuardKey()
 	w.Paths, w.OtherRoutes = d.paths.Snapshot()
 	w.DeadGateways = d.gateways.Dead()
 	d.underlay.addTo(&w)
 	d.inventory.addTo(&w)
 	d.routers.addTo(&w)
-	w.Partial = !d.cfg.Gossip.Settled() // read first: after convergence, a missing host is known not to be alive
-	w.Members, w.Streams, w.Registry = d.cfg.Gossip.Members(), d.cfg.Gossip.Streams(), d.cfg.Ledger.Registry()
+	w.GossipPending = !d.cfg.Gossip.Converged() // read first: after convergence, a missing host is known not to be alive
+	w.Members, w.Streams, w.ClusterState = d.cfg.Gossip.Members(), d.cfg.Gossip.Streams(), d.cfg.Ledger.State()
 	return w
 }
 
 // planInputWithLeases is like planInput but includes the data from IPAM. The caller must not hold any locks, because
 // IPAM may be calling the driver at the same time.
-func (d *Driver) planInputWithLeases() plan.World {
+func (d *Driver) planInputWithLeases() plan.Input {
 	w := d.planInput()
 	w.Claims, w.Unleased = d.cfg.Addresses.Claims(), d.cfg.Addresses.Unleased()
 	return w
@@ -82,14 +82,14 @@ func (d *Driver) forwardChanges(ctx context.Context, changed <-chan struct{}) er
 // forwardClusterChanges notifies the loop when the cluster state changes, unless the change cannot affect the plan.
 // Changes are never filtered while orphans may exist, because their pools are not in the intent.
 func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struct{}) error {
-	var noticed *cluster.Registry
+	var noticed *cluster.State
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-changed:
 		}
-		if r := d.cfg.Ledger.Registry(); d.inventory.mayHaveOrphans() || !r.OnlyOtherPoolsChanged(noticed, d.cfg.Host, d.store.Intent().UsesPool) {
+		if r := d.cfg.Ledger.State(); d.inventory.mayHaveOrphans() || !r.OnlyOtherPoolsChanged(noticed, d.cfg.Host, d.store.Intent().UsesPool) {
 			noticed = r
 			d.loop.NotifyChange()
 		}
@@ -98,10 +98,10 @@ func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struc
 
 // Planned passes a new plan to the monitors, the BGP state and the fast path. It returns problems for the planned
 // traffic that the host's firewall rejects.
-func (d loopAdapter) Planned(ctx context.Context, w plan.World, p plan.Plan) []problem.Problem {
+func (d loopAdapter) Planned(ctx context.Context, w plan.Input, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
-	d.routers.announce(p.BGP, w.Member(w.Host).Info.Far6)
+	d.routers.announce(p.BGP, w.Member(w.Host).Info.Global6)
 	d.fast.plan(ctx, w, p.Segments)
 	return firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)
 }
@@ -113,7 +113,7 @@ func (d loopAdapter) Reconciled(repairs []Repair) {
 	if d.routers.takeRerouted() {
 		d.paths.Reroute()
 	}
-	d.cfg.Passed(repairs)
+	d.cfg.OnReconcile(repairs)
 }
 
 // Publish passes the records to names.Publisher, which adds container names and forwards the records to gossip. With
@@ -125,14 +125,14 @@ func (d loopAdapter) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
 }
 
 func (d loopAdapter) ContainerName(e intent.Endpoint) string {
-	return plan.World{Named: d.cfg.Named}.ContainerName(e)
+	return plan.Input{LookupName: d.cfg.ContainerName}.ContainerName(e)
 }
 
 // monitorAdapter implements monitor.Driver.
 type monitorAdapter struct{ *Driver }
 
 func (d monitorAdapter) Intent() *intent.Intent { return d.store.Intent() }
-func (d monitorAdapter) PlanInput() plan.World  { return d.planInput() }
+func (d monitorAdapter) PlanInput() plan.Input  { return d.planInput() }
 func (d monitorAdapter) MayHaveOrphans() bool   { return d.inventory.mayHaveOrphans() }
 func (d monitorAdapter) Changed()               { d.loop.Wake() }
 
@@ -153,7 +153,7 @@ type hostFence struct {
 // While the host is fenced, its network devices still exist but are down, LAN interfaces are fenced inside their
 // sandboxes, no endpoints are announced to other hosts, and no container can start. Running containers recover without
 // a restart when the fence is lifted.
-func (c *hostFence) SetCutOff(reason string) {
+func (c *hostFence) SetFenced(reason string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.reason == reason {

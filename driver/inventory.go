@@ -37,7 +37,7 @@ type inventory struct {
 	loop      *reconcile.Loop
 
 	mu        sync.Mutex
-	orphans   []plan.Found
+	orphans   []plan.FoundInterface
 	scanned   bool            // at least one scan of all sandboxes has succeeded
 	fenced    map[string]bool // interfaces found fenced since the last takeFenced, keyed by plan.Identity
 	resetting bool            // orphans are ignored; see reset
@@ -55,12 +55,12 @@ func newInventory(cfg Config, s *store, i intervals) *inventory {
 }
 
 // addTo adds the inventory to the plan input.
-func (i *inventory) addTo(w *plan.World) {
+func (i *inventory) addTo(w *plan.Input) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	w.Links = i.links
 	if !i.resetting {
-		w.Orphans, w.Blind = i.orphans, !i.scanned
+		w.Orphans, w.SandboxScanPending = i.orphans, !i.scanned
 	}
 }
 
@@ -103,8 +103,8 @@ func (i *inventory) holdsNetwork(network uint32) bool {
 	if resetting || !scanned {
 		return !resetting
 	}
-	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, i.store.Intent().Merged()
-	return slices.ContainsFunc(orphans, func(f plan.Found) bool {
+	w, networks := plan.Input{Cluster: plan.Cluster{ClusterState: i.ledger.State()}}, i.store.Intent().Merged()
+	return slices.ContainsFunc(orphans, func(f plan.FoundInterface) bool {
 		n, _ := w.NetworkOf(f, networks)
 		return n.Cluster == network
 	})
@@ -121,7 +121,7 @@ func (i *inventory) hasAddress(pool cluster.PoolKey, addr netip.Addr) bool {
 	if len(orphans) == 0 {
 		return false
 	}
-	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, i.store.Intent().Merged()
+	w, networks := plan.Input{Cluster: plan.Cluster{ClusterState: i.ledger.State()}}, i.store.Intent().Merged()
 	for _, f := range orphans {
 		if !slices.ContainsFunc(f.Addrs, func(p netip.Prefix) bool { return p.Addr() == addr }) {
 			continue
@@ -172,7 +172,7 @@ type sandboxChildren struct {
 // younger than age. Stale data never applies to a recreated interface, because that interface has a new index.
 func (i *inventory) refreshLinks(ctx context.Context, age time.Duration) error {
 	i.mu.Lock()
-	needed, cached := slices.ContainsFunc(i.orphans, plan.Found.InLAN), i.children
+	needed, cached := slices.ContainsFunc(i.orphans, plan.FoundInterface.InLAN), i.children
 	i.mu.Unlock()
 	var links []kernel.Device
 	var err error
@@ -218,7 +218,7 @@ const (
 
 // ScanSandboxes scans the sandboxes for addresses that are in use. Call it before allocating any address, because the
 // stored state may have been rolled back to a time before some container got its address.
-func (d *Driver) Find(ctx context.Context) {
+func (d *Driver) ScanSandboxes(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, firstScanTimeout)
 	defer cancel()
 	if err := d.inventory.scan(ctx); err != nil {
@@ -283,7 +283,7 @@ func (i *inventory) reconciled() {
 func (i *inventory) hasOrphanWithoutAddress() bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	return slices.ContainsFunc(i.orphans, func(f plan.Found) bool { return len(f.Addrs) == 0 })
+	return slices.ContainsFunc(i.orphans, func(f plan.FoundInterface) bool { return len(f.Addrs) == 0 })
 }
 
 // scan searches the sandboxes for interfaces on isthmus devices, records the orphans among them, and marks their
@@ -298,22 +298,22 @@ func (i *inventory) scan(ctx context.Context) error {
 	}
 	interfaces, err := i.kernel.SandboxInterfaces(ctx, slices.Sorted(maps.Keys(dirs))...)
 	now := i.store.Intent() // endpoints may have been added or removed during the scan
-	w, networks := plan.World{Cluster: plan.Cluster{Registry: i.ledger.Registry()}}, now.Merged()
-	found, fenced := make([]plan.Found, 0, len(interfaces)), map[string]bool{}
+	w, networks := plan.Input{Cluster: plan.Cluster{ClusterState: i.ledger.State()}}, now.Merged()
+	found, fenced := make([]plan.FoundInterface, 0, len(interfaces)), map[string]bool{}
 	for _, t := range interfaces {
-		found = append(found, i.withLeases(plan.Found{SandboxInterface: t}, w, networks))
-		if t.CutOff {
+		found = append(found, i.withLeases(plan.FoundInterface{SandboxInterface: t}, w, networks))
+		if t.Fenced {
 			fenced[plan.Identity(t.MAC, t.Link)] = true
 		}
 	}
-	slices.SortFunc(found, func(a, b plan.Found) int {
+	slices.SortFunc(found, func(a, b plan.FoundInterface) int {
 		return cmp.Or(strings.Compare(a.Sandbox, b.Sandbox), strings.Compare(a.Name, b.Name))
 	})
-	orphans := slices.DeleteFunc(slices.Clone(found), func(f plan.Found) bool { return f.In(before) || f.In(now) })
+	orphans := slices.DeleteFunc(slices.Clone(found), func(f plan.FoundInterface) bool { return f.In(before) || f.In(now) })
 	i.mu.Lock()
 	toCount := orphans // interfaces whose addresses IPAM does not know to be in use
 	if !i.scanned {    // the stored IPAM state may be older than the stored endpoints
-		toCount = slices.DeleteFunc(slices.Clone(found), func(f plan.Found) bool { return f.In(before) && !f.In(now) })
+		toCount = slices.DeleteFunc(slices.Clone(found), func(f plan.FoundInterface) bool { return f.In(before) && !f.In(now) })
 	}
 	i.mu.Unlock()
 	i.adoptAddresses(toCount, w, networks) // called without the lock, because IPAM may call back into the driver
@@ -331,7 +331,7 @@ func (i *inventory) scan(ctx context.Context) error {
 }
 
 // withLeases returns f with the IDs of the leases that cover its addresses.
-func (i *inventory) withLeases(f plan.Found, w plan.World, networks []intent.Merged) plan.Found {
+func (i *inventory) withLeases(f plan.FoundInterface, w plan.Input, networks []intent.Merged) plan.FoundInterface {
 	n, _ := w.NetworkOf(f, networks)
 	for _, p := range f.Addrs {
 		pool, ok := n.PoolOf(p.Addr())
@@ -348,7 +348,7 @@ func (i *inventory) withLeases(f plan.Found, w plan.World, networks []intent.Mer
 }
 
 // adoptAddresses marks the addresses of the given interfaces as in use in IPAM.
-func (i *inventory) adoptAddresses(found []plan.Found, w plan.World, networks []intent.Merged) {
+func (i *inventory) adoptAddresses(found []plan.FoundInterface, w plan.Input, networks []intent.Merged) {
 	for _, f := range found {
 		n, _ := w.NetworkOf(f, networks)
 		for _, p := range f.Addrs {

@@ -48,7 +48,7 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsOtherGateway(ctx, e, n)
 	}
 	v := d.planInput()
-	elsewhere := v.RoutesElsewhere(d.store.Intent(), r.SandboxKey, e.ID)
+	elsewhere := v.RoutesOfOtherInterfaces(d.store.Intent(), r.SandboxKey, e.ID)
 	routes := slices.DeleteFunc(v.ContainerRoutes(n, e), func(r kernel.SandboxRoute) bool { return elsewhere[r.Dst] })
 	for _, r := range routes {
 		switch {
@@ -82,7 +82,7 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 	if err := d.checkLeased(n, e); err != nil {
 		return err
 	}
-	return d.planInput().CheckPassages(d.store.Intent(), n, sandbox)
+	return d.planInput().CheckJoinedNetworks(d.store.Intent(), n, sandbox)
 }
 
 // join creates the interface and records that the endpoint is in the sandbox.
@@ -105,7 +105,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 				return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
 			}
 			if now.Sandbox != sandbox {
-				now.Sandbox, now.Inside, now.Gone = sandbox, "", false
+				now.Sandbox, now.SandboxIfname, now.Gone = sandbox, "", false
 				in.Endpoints[e.ID] = now
 			}
 			return nil
@@ -153,7 +153,7 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 	}
 	v := d.planInput()
 	if n := in.Networks[in.Endpoints[id].Network]; n.Def.Submode != "source" {
-		v.Streams = v.NarrowPaths(n.Cluster) // remote endpoints are irrelevant here and can be numerous
+		v.Streams = v.PathMTUStreams(n.Cluster) // remote endpoints are irrelevant here and can be numerous
 	}
 	h, ok := plan.Make(in, v).ByEndpoint[id]
 	switch {
@@ -162,7 +162,7 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 	case h.Fault != nil:
 		return h.Fault
 	}
-	return d.cfg.Kernel.MakeInterface(ctx, h.Interface)
+	return d.cfg.Kernel.CreateInterface(ctx, h.Interface)
 }
 
 // The engine connects a container to its networks in random order (moby, daemon/container_operations.go,
@@ -190,7 +190,7 @@ const (
 // gateway from another network. While the engine boots, it starts containers but does not answer API requests. In that
 // case, the result from the container's previous start is used.
 func (d *Driver) getsOtherGateway(ctx context.Context, e intent.Endpoint, n intent.Network) bool {
-	if e.Name == "" || !n.ByDocker() || d.cfg.Containers == nil {
+	if e.Name == "" || !n.UsesDockerGateway() || d.cfg.Containers == nil {
 		return false
 	}
 	pool, _ := n.PoolOf(e.IPs()[0])

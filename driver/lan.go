@@ -22,11 +22,11 @@ type DHCP interface {
 	// Attach passes the MAC address that Docker assigned to the endpoint with address a, or zero if it assigned none.
 	// chosen is true if the user specified that MAC address. Attach returns the options of the DHCP lease, which are
 	// zero if the address did not come from a DHCP server. It may block while waiting for the server.
-	Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (Terms, error)
+	Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (DHCPOptions, error)
 }
 
 // DHCPOptions holds the settings that come with a DHCP lease. Fields that the server did not send are zero.
-type Terms struct {
+type DHCPOptions struct {
 	Router netip.Addr
 	Routes []kernel.SandboxRoute
 	MTU    int
@@ -81,17 +81,17 @@ func (d *Driver) UsesDHCP(network string) bool {
 }
 
 // NetworkUsesPool reports whether the Docker network with the given ID uses the pool.
-func (d *Driver) IsOn(network string, pool cluster.PoolKey) bool {
+func (d *Driver) NetworkUsesPool(network string, pool cluster.PoolKey) bool {
 	return slices.Contains(d.store.Intent().Networks[network].Pools, pool)
 }
 
 // dhcpOptions returns the options of an endpoint's DHCP lease, if it has one. hasMAC is true if Docker set e.MAC, and
 // userMAC is true if the user specified it.
-func (d *Driver) dhcpOptions(ctx context.Context, e intent.Endpoint, hasMAC, userMAC bool) (Terms, error) {
+func (d *Driver) dhcpOptions(ctx context.Context, e intent.Endpoint, hasMAC, userMAC bool) (DHCPOptions, error) {
 	n := d.store.Intent().Networks[e.Network]
 	pool, ok := n.PoolOf(e.IPv4.Addr())
 	if !ok || n.Kind() != intent.LAN || !d.usesDHCP(n.Pools) {
-		return Terms{}, nil
+		return DHCPOptions{}, nil
 	}
 	if !hasMAC || n.SharesParentMAC() {
 		e.MAC, userMAC = cluster.MAC{}, false

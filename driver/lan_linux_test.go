@@ -166,7 +166,7 @@ func TestLANOnThisKernel(t *testing.T) {
 			if routed {
 				s.sh("ip -n %W route add default dev eth0")
 			}
-			s.await("it is seen", func() bool { return s.store.Intent().Endpoints["web"].Inside == "eth0" })
+			s.await("it is seen", func() bool { return s.store.Intent().Endpoints["web"].SandboxIfname == "eth0" })
 			machine := map[bool]string{false: "10.1.0.1", true: "10.9.0.1"}[routed]
 			reach := func() {
 				t.Helper()
@@ -287,7 +287,7 @@ func (s *netnsLab) container(id, ns, ip string) {
 	if j.Gateway != "" {
 		s.sh(in + " route add " + j.Gateway + " dev eth0; " + in + " route add default via " + j.Gateway)
 	}
-	s.await(id+" is seen", func() bool { return s.store.Intent().Endpoints[id].Inside == "eth0" })
+	s.await(id+" is seen", func() bool { return s.store.Intent().Endpoints[id].SandboxIfname == "eth0" })
 }
 
 // setMTU sets the underlay MTU that a host announces.

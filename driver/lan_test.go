@@ -83,8 +83,8 @@ func TestLANContainerLifecycle(t *testing.T) {
 			if want := map[bool]string{true: "0.0.0.0/0 1, ::/0 1"}[c.static]; strings.Join(static, ", ") != want {
 				t.Fatalf("routes %q, want %q", static, want)
 			}
-			h.ok(h.kernel.Take(j.InterfaceName.SrcName, "/s/web", "eth0"))
-			h.await("it is seen", func() bool { return h.store.Intent().Endpoints["web"].Inside != "" })
+			h.ok(h.kernel.MoveToSandbox(j.InterfaceName.SrcName, "/s/web", "eth0"))
+			h.await("it is seen", func() bool { return h.store.Intent().Endpoints["web"].SandboxIfname != "" })
 			h.contains(strings.ReplaceAll(c.inside, "MAC", h.mac("web")) + " inet 10.1.0.2/16 inet fd01::2/64")
 			h.lacks("guard")
 			if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
@@ -128,7 +128,7 @@ func TestLANRefusals(t *testing.T) {
 			if setup != nil {
 				setup(h)
 			}
-			h.kernel.Lack(kinds...)
+			h.kernel.SetUnsupported(kinds...)
 		}
 	}
 	elsewhere := func(def cluster.Definition) func(h *host) { return func(h *host) { h.createOnHost2(def) } }
@@ -216,7 +216,7 @@ func TestLANRefusals(t *testing.T) {
 				c.err = strings.TrimPrefix(c.err, "create network: ")
 			}
 			h.refused(err, "create network: "+c.err)
-			h.kernel.Heal()
+			h.kernel.ClearFaults()
 			h.hosts.fail(nil)
 			h.await("nothing is left of it", func() bool { return h.kernel.String() == before && h.hosts.held() == 0 })
 			if _, ok := h.store.Intent().Networks["n"]; ok {
@@ -234,17 +234,17 @@ func TestLANInheritsOptions(t *testing.T) {
 	h.ok(h.create("n", []string{"10.1.0.0/16"}, "mode=macvlan", "parent.host1=eth1", "parent=eth7"))
 	h.run("web", "n", "10.1.0.2/16")
 	h.contains("link eth1 mode private address " + h.mac("web") + " mtu 1400")
-	if def := h.ledger.Registry().Networks[1].Def; def.VNI != 0 {
+	if def := h.ledger.State().Networks[1].Def; def.VNI != 0 {
 		t.Fatalf("definition %+v", def)
 	}
 	h.ok(h.create("mine", []string{"10.2.0.0/16"}, "mode=ipvlan", "parent=eth0.50"))
-	if def := h.ledger.Registry().Networks[2].Def; def != (cluster.Definition{Mode: "ipvlan", Submode: "l2", Flag: "bridge", VLAN: "50", Encrypt: "off", Underlay: "ipv4"}) {
+	if def := h.ledger.State().Networks[2].Def; def != (cluster.Definition{Mode: "ipvlan", Submode: "l2", Flag: "bridge", VLAN: "50", Encrypt: "off", Underlay: "ipv4"}) {
 		t.Fatalf("definition %+v", def)
 	}
 	h.ok(h.delete("mine"))
 	h.ok(h.create("mine", []string{"10.2.0.0/16"}, "mode=ipvlan", "parent=eth0", "ipvlan_mode=l3"))
-	if def := h.ledger.Registry().Networks[3].Def; def.Submode != "l3" {
-		t.Fatalf("redefined as %+v", h.ledger.Registry().Networks)
+	if def := h.ledger.State().Networks[3].Def; def.Submode != "l3" {
+		t.Fatalf("redefined as %+v", h.ledger.State().Networks)
 	}
 }
 
@@ -393,7 +393,7 @@ func TestBlocksOfRemovedHost(t *testing.T) {
 // TestAttachWithoutMacvlan checks that attach=auto falls back to a bridge if the kernel lacks macvlan.
 func TestAttachWithoutMacvlan(t *testing.T) {
 	h := startHost(t)
-	h.kernel.Lack(kernel.Macvlan)
+	h.kernel.SetUnsupported(kernel.Macvlan)
 	h.refused(h.create("n", []string{"10.1.0.0/16"}, "attach=macvlan"),
 		"create network: option attach=macvlan: this host's kernel lacks macvlan support; load the macvlan module, or use -o attach=bridge")
 	h.lacks("link is-")

@@ -73,7 +73,7 @@ func TestConvergenceDuringReconcile(t *testing.T) {
 	h.kernel.ResetLog()
 	h.start(fastIntervals)
 	h.run("web", "app", "10.1.0.2/16")
-	h.await("it settled", h.gossip.Settled)
+	h.await("it settled", h.gossip.Converged)
 	if log := h.kernel.Log(); slices.ContainsFunc(log, func(s string) bool { return strings.HasPrefix(s, "del ") }) {
 		t.Errorf("removed something:\n%s", strings.Join(log, "\n"))
 	}
@@ -125,7 +125,7 @@ func TestRestoreIsRetried(t *testing.T) {
 	h.kernel.Fail(-1, "restore", errors.New("no memory"))
 	h.kernel.Delete(link("is-v4097"))
 	h.await("the problem is reported", h.problem(problem.InterfaceLost, "eth0", "no memory", "`docker restart web`"))
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.await("the interface is back", func() bool { _, ok := h.kernel.Interface("/s/web", "eth0"); return ok })
 	h.await("no problem is left", func() bool { return len(h.Status().Problems) == 0 })
 }
@@ -186,14 +186,14 @@ func TestReboot(t *testing.T) {
 		t.Fatalf("published %s", published)
 	}
 	h.contains("link is-v4097")
-	if !h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.2")) {
+	if !h.AddressInUse(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.2")) {
 		t.Fatal("an address was given up at once")
 	}
 	// Docker cleans up one of the containers and starts it again.
 	h.stopContainer("web")
 	h.run("web2", "app", "10.1.0.2/16")
 	h.restart(fastExpiry)
-	h.await("the other one is forgotten", func() bool { return !h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")) })
+	h.await("the other one is forgotten", func() bool { return !h.AddressInUse(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")) })
 	if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
 		t.Fatalf("published %s", published)
 	}
@@ -212,7 +212,7 @@ func TestJoinBeforeSandboxExists(t *testing.T) {
 	if published := h.gossip.summary(); published != "net 1, 10.1.0.2" {
 		t.Fatalf("published %s", published)
 	}
-	h.ok(h.kernel.Take(r.InterfaceName.SrcName, "/s/web", "eth3"))
+	h.ok(h.kernel.MoveToSandbox(r.InterfaceName.SrcName, "/s/web", "eth3"))
 	h.await("its name is seen", func() bool { return h.Endpoints()[0].SandboxIfname == "eth3" })
 }
 
@@ -241,7 +241,7 @@ func TestInvisibleSandbox(t *testing.T) {
 				h.ok(h.endpoint(id, "app", ip))
 				r, err := h.Join(context.Background(), &network.JoinRequest{EndpointID: id, SandboxKey: sandbox})
 				h.ok(err)
-				h.ok(h.kernel.Take(r.InterfaceName.SrcName, sandbox, "eth0"))
+				h.ok(h.kernel.MoveToSandbox(r.InterfaceName.SrcName, sandbox, "eth0"))
 			}
 			take("web", "10.1.0.2/16", c.sandbox)
 			if !c.first {
@@ -260,7 +260,7 @@ func TestInvisibleSandbox(t *testing.T) {
 				h.await("what is gone is forgotten", func() bool { return !stored("gone") && (c.remedy != "" || !stored("web")) })
 			}
 			h.check(stored("web") == (c.remedy != ""), "the container is taken for one that is gone")
-			h.kernel.Heal()
+			h.kernel.ClearFaults()
 			h.await("it is no problem any more", func() bool { return !says() })
 		})
 	}
@@ -273,7 +273,7 @@ func TestInterfaceReturnedWhileStopped(t *testing.T) {
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
 	h.stop()
-	h.ok(h.kernel.GiveBack("/s/web", "eth0"))
+	h.ok(h.kernel.MoveToHost("/s/web", "eth0"))
 	h.start(fastExpiry)
 	h.await("it is not published", func() bool { return h.gossip.summary() == "net 1" })
 	h.awaitNot("is-e")
@@ -300,7 +300,7 @@ func TestContainersExitWhileStopped(t *testing.T) {
 	r, err := h.callJoin("late")
 	h.ok(err)
 	h.stop()
-	h.ok(h.kernel.Take(r.InterfaceName.SrcName, "/s/late", "eth0"))
+	h.ok(h.kernel.MoveToSandbox(r.InterfaceName.SrcName, "/s/late", "eth0"))
 	h.kernel.RemoveSandbox("/s/late")
 	h.kernel.RemoveSandbox("/s/web")
 	h.start(fastExpiry)
@@ -408,7 +408,7 @@ func TestPathMTU(t *testing.T) {
 	h.app()
 	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.gossip.announce("host2", cluster.Record{Network: 1})
-	h.PathMTU("host2", 1400)
+	h.SetPathMTU("host2", 1400)
 	want := "[Large packets to host2 are dropped: the path MTU is 1400, but the interfaces have an MTU of 1500. Run `ip link set eth0 mtu 1400` on this host, and again at every boot. Networks adjust their MTU within seconds.]"
 	if got := fmt.Sprint(h.Status().Problems); got != want {
 		t.Fatalf("problems %s, want %s", got, want)
@@ -418,7 +418,7 @@ func TestPathMTU(t *testing.T) {
 	h.ok(h.SetUnderlay(netip.Addr{}, 1400))
 	h.check(len(h.Status().Problems) == 0, "the remedy does not end it")
 	h.ok(h.SetUnderlay(netip.Addr{}, 1500))
-	h.PathMTU("host2", 0)
+	h.SetPathMTU("host2", 0)
 	h.awaitHas("mtu 1450")
 	if got := h.Status().Problems; len(got) != 0 {
 		t.Fatalf("problems %v", got)
@@ -432,7 +432,7 @@ func TestStatus(t *testing.T) {
 	h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.awaitHas("neigh 10.1.0.3")
 	s := h.Status()
-	if s.VTEP.String() != "192.0.2.1" || s.Port != 8475 || s.MTU != 1500 || !s.Settled || s.Networks != 1 || s.Endpoints != 1 || s.Error != "" || len(s.Problems) != 0 {
+	if s.VTEP.String() != "192.0.2.1" || s.Port != 8475 || s.MTU != 1500 || !s.Converged || s.Networks != 1 || s.Endpoints != 1 || s.Error != "" || len(s.Problems) != 0 {
 		t.Fatalf("status %+v", s)
 	}
 	n := h.Networks()
@@ -449,11 +449,11 @@ func TestStatus(t *testing.T) {
 	}
 	pool, v6 := pools("10.1.0.0/16")[0], pools("fd01::/64")[0]
 	for addr, host := range map[string]string{"10.1.0.2": "host1", "10.1.0.3": "host2", "10.1.0.4": ""} {
-		if got := h.WhoHolds(pool, netip.MustParseAddr(addr)); got != host {
+		if got := h.AddressOwner(pool, netip.MustParseAddr(addr)); got != host {
 			t.Errorf("%s is held by %q, want %q", addr, got, host)
 		}
 	}
-	if !h.Live(v6, netip.MustParseAddr("fd01::2")) || h.Live(pool, netip.MustParseAddr("10.1.0.3")) || !h.Networked(v6) || h.Networked(pools("10.9.0.0/16")[0]) {
+	if !h.AddressInUse(v6, netip.MustParseAddr("fd01::2")) || h.AddressInUse(pool, netip.MustParseAddr("10.1.0.3")) || !h.UsesPool(v6) || h.UsesPool(pools("10.9.0.0/16")[0]) {
 		t.Error("Live or Networked is wrong")
 	}
 	info, _ := h.EndpointOperInfo(context.Background(), &network.InfoRequest{EndpointID: "web"})
@@ -557,7 +557,7 @@ func TestPathTooSmall(t *testing.T) {
 		h.createOnHost2(cluster.Definition{Mode: "vxlan"}, subnet)
 	}
 	h.gossip.announce("host2", cluster.Record{Network: 1})
-	h.PathMTU("host2", 1200)
+	h.SetPathMTU("host2", 1200)
 	if got := h.Status().Problems; len(got) != 1 || got[0].Code != problem.PathSmall || got[0].Run != "" || !got[0].About("host2") {
 		t.Errorf("problems %+v", got)
 	}
@@ -572,13 +572,13 @@ func TestKernelRefuses(t *testing.T) {
 	h.kernel.Fail(-1, "add link is-v4097", errors.New("no memory"))
 	h.kernel.Delete(link("is-v4097"))
 	h.await("the problem is reported", h.problem(problem.KernelRefuses, "is-v4097", "no memory"))
-	if got := h.Pulse().Problems; len(got) != 1 || got[0].Code != problem.KernelRefuses {
+	if got := h.CachedStatus().Problems; len(got) != 1 || got[0].Code != problem.KernelRefuses {
 		t.Errorf("problems %v", got)
 	}
 	h.ok(h.loop.Sync(anyContext, 2))
 	if failed, ok := errors.AsType[*kernel.ObjectError](h.loop.Sync(anyContext, 1)); !ok || !failed.Explains(link("is-v4097")) {
 		t.Errorf("the network is told %v", failed)
 	}
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.await("no problem is left", func() bool { return len(h.Status().Problems) == 0 })
 }

@@ -26,7 +26,7 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	n, err := d.parseNetwork(r)
-	d.cfg.Addresses.Requested(n.Pools)
+	d.cfg.Addresses.FinishRequests(n.Pools)
 	if err == nil {
 		n.Options.Attach, err = plan.Attach(n.Options, d.linkSupport(ctx))
 	}
@@ -85,17 +85,17 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if err != nil {
 		return err
 	}
-	if d.encryptsByDefault(n, site.World) && n.Options.HasFallback() {
+	if d.encryptsByDefault(n, site.Input) && n.Options.HasFallback() {
 		return fmt.Errorf("option fallback=%s conflicts with this host's setting ENCRYPT=on; omit fallback, or add -o encrypt=off", n.Options.Fallback)
 	}
 	mode := plan.ModeOf(n.Options.Mode)
-	requested := d.requestedDefinition(n, site.World)
+	requested := d.requestedDefinition(n, site.Input)
 	expected := n
 	expected.Def = d.registrar.expectedDefinition(n.Pools, requested)
 	if err := mode.Check(expected, site); err != nil {
 		return err
 	}
-	if err := d.checkPaths(ctx, expected, site.World); err != nil {
+	if err := d.checkPaths(ctx, expected, site.Input); err != nil {
 		return err
 	}
 	if err := d.checkDHCP(n, expected.Def); err != nil {
@@ -121,8 +121,8 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 }
 
 // site collects the information about this host that a mode needs to validate a network.
-func (d *Driver) site(ctx context.Context, n intent.Network) (plan.Site, error) {
-	s := plan.Site{World: d.planInput(), Networks: d.store.Intent().Merged(), HostAddrs: d.cfg.Hosts != nil, Makes: d.linkSupport(ctx)}
+func (d *Driver) site(ctx context.Context, n intent.Network) (plan.CheckInput, error) {
+	s := plan.CheckInput{Input: d.planInput(), Networks: d.store.Intent().Merged(), HostAddrs: d.cfg.Hosts != nil, Supports: d.linkSupport(ctx)}
 	var err error
 	if intent.KindOf(n.Options.Mode) == intent.LAN {
 		s.Links, _, err = d.inventory.linksWithChildren(ctx, sandboxChildren{}, 0)
@@ -144,7 +144,7 @@ func (d *Driver) definitionWithoutVLAN(n intent.Network) cluster.Definition {
 }
 
 // requestedDefinition returns the definition that the network's options request, including the VLAN.
-func (d *Driver) requestedDefinition(n intent.Network, w plan.World) cluster.Definition {
+func (d *Driver) requestedDefinition(n intent.Network, w plan.Input) cluster.Definition {
 	if d.encryptsByDefault(n, w) && !n.Options.HasFallback() {
 		n.Options.Encrypt = intent.EncryptWireGuard
 	}
@@ -153,8 +153,8 @@ func (d *Driver) requestedDefinition(n intent.Network, w plan.World) cluster.Def
 
 // encryptsByDefault reports whether this host's ENCRYPT setting enables encryption for the network. The setting applies
 // only to networks that no other host has yet.
-func (d *Driver) encryptsByDefault(n intent.Network, w plan.World) bool {
-	agreed, _ := w.Registry.NetworkOf(n.Pools)
+func (d *Driver) encryptsByDefault(n intent.Network, w plan.Input) bool {
+	agreed, _ := w.ClusterState.NetworkOf(n.Pools)
 	others := slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != d.cfg.Host })
 	return d.cfg.Encrypt && !others && n.Options.Encrypt == "" && intent.KindOf(n.Options.Mode) != intent.LAN
 }
@@ -164,13 +164,13 @@ func (d *Driver) linkSupport(ctx context.Context) func(kernel.Kind) (bool, error
 }
 
 // storeNetwork registers the network in the cluster state, leases its first address blocks, and stores it locally.
-func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, requested cluster.Definition, site plan.Site) (intent.Network, error) {
+func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, requested cluster.Definition, site plan.CheckInput) (intent.Network, error) {
 	agreed, err := d.registrar.register(ctx, n, requested)
 	if err != nil {
 		return n, err
 	}
 	n.Cluster, n.Def = agreed.ID, agreed.Def
-	site.Creator = d.cfg.Ledger.Registry().HostName(agreed.Creator)
+	site.Creator = d.cfg.Ledger.State().HostName(agreed.Creator)
 	site.Networks = d.store.Intent().Merged() // a concurrent call may have stored another network
 	if err := plan.CheckAgreed(n, requested, site.Creator); err != nil {
 		return n, err
@@ -232,7 +232,7 @@ func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequ
 }
 
 // HasNetwork reports whether the driver knows the Docker network with the given ID.
-func (d *Driver) Has(network string) bool {
+func (d *Driver) HasNetwork(network string) bool {
 	_, ok := d.store.Intent().Networks[network]
 	return ok
 }
@@ -400,7 +400,7 @@ func (d *Driver) Forget(ctx context.Context, selector string) ([]cluster.PoolKey
 		}
 		pools = append(pools, n.Pools...)
 	}
-	pools = slices.DeleteFunc(cluster.PoolSet(pools), d.Networked)
+	pools = slices.DeleteFunc(cluster.PoolSet(pools), d.UsesPool)
 	err := d.loop.Sync(ctx, found[0].Cluster)
 	for _, n := range found {
 		d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)

@@ -195,7 +195,7 @@ func TestConcurrentOverlappingNetworks(t *testing.T) {
 type refusingLedger struct{ *fakeLedger }
 
 func (l refusingLedger) Propose(context.Context, cluster.Command) (cluster.Result, error) {
-	l.update(func(reg *cluster.Registry) { reg.Index++ })
+	l.update(func(reg *cluster.State) { reg.Index++ })
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.proposals++
@@ -211,7 +211,7 @@ func TestRemovedHostBacksOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := refusingLedger{newFakeLedger("host1")}
 		key := cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/16")}
-		l.update(func(reg *cluster.Registry) {
+		l.update(func(reg *cluster.State) {
 			reg.Networks[1] = cluster.Network{ID: 1, Pools: []cluster.PoolKey{key}, Holders: []cluster.HostID{"host1"}}
 		})
 		s := &store{}
@@ -228,7 +228,7 @@ func TestRemovedHostBacksOff(t *testing.T) {
 		go func() { done <- r.run(ctx) }()
 		for range 600 { // other hosts keep changing the cluster state
 			time.Sleep(time.Second)
-			l.update(func(reg *cluster.Registry) { reg.Index++ })
+			l.update(func(reg *cluster.State) { reg.Index++ })
 		}
 		if n := l.count(); n == 0 || n > 30 {
 			t.Errorf("%d proposals in ten minutes", n)
@@ -275,7 +275,7 @@ func syncFunc(t testing.TB, networks int) func() {
 	}
 	l := newFakeLedger("host1")
 	in := *s.Intent()
-	l.update(func(reg *cluster.Registry) {
+	l.update(func(reg *cluster.State) {
 		for i := range networks {
 			id, pools := uint32(i+1), []cluster.PoolKey{{Prefix: netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 24)}}
 			def := cluster.Definition{VNI: 4097 + id}
@@ -315,7 +315,7 @@ func (f *fakeSharing) NetworkRemoved(network string) error {
 // reported before the network is deleted.
 func TestEverywhere(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	f := &fakeSharing{why: errors.New("host3 runs an earlier release: upgrade it first"), has: func(id string) bool { return h.Has(id) }}
+	f := &fakeSharing{why: errors.New("host3 runs an earlier release: upgrade it first"), has: func(id string) bool { return h.HasNetwork(id) }}
 	h.everywhere = f
 	h.start(fastIntervals)
 	defer func() { h.stop() }()
@@ -328,7 +328,7 @@ func TestEverywhere(t *testing.T) {
 	h.ok(create("m", "10.2.0.0/16"))
 	h.ok(h.delete("n"))
 	h.ok(h.delete("m"))
-	if !slices.Equal(f.removed, []string{"n"}) || f.missed || h.Has("n") {
+	if !slices.Equal(f.removed, []string{"n"}) || f.missed || h.HasNetwork("n") {
 		t.Errorf("told of %v; late: %v", f.removed, f.missed)
 	}
 }

@@ -87,8 +87,8 @@ func TestOrphanInKnownNetwork(t *testing.T) {
 			if got := h.addresses.takeAdopted(); got != "10.1.0.0/16 10.1.0.2; 10.1.0.0/16 10.1.0.3; fd01::/64 fd01::3" {
 				t.Errorf("taken as used: %s", got)
 			}
-			h.check(h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "its address is free")
-			h.check(!h.Live(pools("10.2.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "it is in another pool")
+			h.check(h.AddressInUse(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "its address is free")
+			h.check(!h.AddressInUse(pools("10.2.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "it is in another pool")
 			// Docker stops the container. The calls succeed although the plugin does not know the endpoint.
 			h.stopContainer("web")
 			h.await("it is gone", func() bool { return h.gossip.summary() == "net 1, 10.1.0.2" && len(h.Status().Problems) == 0 })
@@ -118,10 +118,10 @@ func TestOrphanInClusterNetwork(t *testing.T) {
 			h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "new", "10.1.0.10", "02:00:00:00:02:10"))
 			h.awaitHas("neigh 10.1.0.10")
 			h.check(h.ledger.holds(), "the network was given back below a container")
-			h.SetCutOff("its blocks wait")
+			h.SetFenced("its blocks wait")
 			h.await("the container is fenced", func() bool { return h.gossip.summary() == "net 1" })
 			h.contains("down")
-			h.SetCutOff("")
+			h.SetFenced("")
 			h.awaitHas("neigh 10.1.0.10")
 			for _, id := range []string{"web", "known"} {
 				if _, ok := h.kernel.Interface("/s/"+id, "eth0"); !ok {
@@ -154,12 +154,12 @@ func TestOrphanInUnknownNetwork(t *testing.T) {
 			if got := h.addresses.takeAdopted(); got != "10.1.0.0/16 10.1.0.2; 10.1.0.0/16 10.1.0.3; fd01::/64 fd01::3" {
 				t.Errorf("taken as used: %s", got)
 			}
-			h.SetCutOff("its blocks wait")
+			h.SetFenced("its blocks wait")
 			h.ok(h.loop.Sync(context.Background(), 0))
 			if s := h.kernel.String(); !strings.Contains(s, " down\n") {
 				t.Errorf("still up:\n%s", s)
 			}
-			h.SetCutOff("")
+			h.SetFenced("")
 			h.ok(h.loop.Sync(context.Background(), 0))
 			if s := h.kernel.String(); strings.Contains(s, " down\n") {
 				t.Errorf("still down:\n%s", s)
@@ -189,7 +189,7 @@ func TestNoCleanupBeforeSandboxScan(t *testing.T) {
 	}
 	h.contains("link is-v4097")
 	h.stopContainer("web")
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.await("all is gone", func() bool { return h.kernel.String() == "" })
 }
 
@@ -455,6 +455,6 @@ func TestEndpointExpiresAfterReboot(t *testing.T) {
 	h.driverKernel = h.kernel
 	h.boot = "two"
 	h.start(fastExpiry)
-	h.SetCutOff("this host was removed")
+	h.SetFenced("this host was removed")
 	h.await("it is forgotten", func() bool { return len(h.Endpoints()) == 0 })
 }

@@ -184,11 +184,11 @@ type renamingKernel struct {
 	armed atomic.Bool
 }
 
-func (k *renamingKernel) DumpBut(ctx context.Context, links map[string]bool) (kernel.State, error) {
+func (k *renamingKernel) DumpExcept(ctx context.Context, links map[string]bool) (kernel.State, error) {
 	if k.armed.CompareAndSwap(true, false) {
 		k.RenameDevice("eth1", "lan0")
 	}
-	return k.Fake.DumpBut(ctx, links)
+	return k.Fake.DumpExcept(ctx, links)
 }
 
 // TestParentRenamedDuringReconcile checks that a plan with the parent's old name does not replace the interfaces on
@@ -241,11 +241,11 @@ func TestNoParent(t *testing.T) {
 			t.Run(fmt.Sprint(mode, lacks), func(t *testing.T) {
 				h := startHost(t)
 				if lacks {
-					h.kernel.Lack(kernel.Dummy)
+					h.kernel.SetUnsupported(kernel.Dummy)
 				}
 				h.ok(h.create("n", []string{"10.1.0.0/16"}, "mode="+mode, "--internal"))
 				h.run("web", "n", "10.1.0.2/16")
-				name, end := plan.LoneDevice(pools("10.1.0.0/16"))
+				name, end := plan.IsolatedDevice(pools("10.1.0.0/16"))
 				h.contains("type " + mode + " link " + name)
 				h.check(h.has("guard drop-input dev "+end) == lacks && h.has("link "+name+" type dummy") == !lacks, h.kernel.String())
 				if p := h.Status().Problems; len(p) > 0 {
@@ -280,7 +280,7 @@ func TestOrphanInLAN(t *testing.T) {
 				if now := h.kernel.String(); now != before {
 					t.Fatalf("changed:\n%s\nfrom:\n%s", now, before)
 				}
-				h.check(h.Live(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "its address is free")
+				h.check(h.AddressInUse(pools("10.1.0.0/16")[0], netip.MustParseAddr("10.1.0.3")), "its address is free")
 				h.check(h.ledger.holds(), "the network was given back")
 				h.kernel.RemoveSandbox("/s/web")
 				h.await("it is gone", func() bool { return !strings.Contains(h.gossip.summary(), "10.1.0.3") })
@@ -301,7 +301,7 @@ func TestOrphanInUnknownLAN(t *testing.T) {
 	h.run("web", "lan", "10.1.0.3/16")
 	h.stop()
 	forgetAll(h)
-	h.ledger.update(func(reg *cluster.Registry) { reg.Networks = map[uint32]cluster.Network{} })
+	h.ledger.update(func(reg *cluster.State) { reg.Networks = map[uint32]cluster.Network{} })
 	before := h.kernel.String()
 	h.start(fastIntervals)
 	h.await("the problem is reported", h.problem(problem.NetworkUnknown))
@@ -355,13 +355,13 @@ func TestBlocksOfARenamedParent(t *testing.T) {
 // fakeDHCP serves the listed pools and returns the same options for every lease.
 type fakeDHCP struct {
 	pools   map[string]bool
-	terms   Terms
+	terms   DHCPOptions
 	userMAC cluster.MAC
 }
 
 func (f *fakeDHCP) Serves(p cluster.PoolKey) bool { return f.pools[p.Prefix.String()] }
 
-func (f *fakeDHCP) Attach(_ context.Context, _ cluster.PoolKey, _ netip.Addr, mac cluster.MAC, chosen bool) (Terms, error) {
+func (f *fakeDHCP) Attach(_ context.Context, _ cluster.PoolKey, _ netip.Addr, mac cluster.MAC, chosen bool) (DHCPOptions, error) {
 	if chosen {
 		f.userMAC = mac
 	}
@@ -371,7 +371,7 @@ func (f *fakeDHCP) Attach(_ context.Context, _ cluster.PoolKey, _ netip.Addr, ma
 // TestDHCPAndMACAddress checks that a MAC address that the user specified is passed to the DHCP server.
 func TestDHCPAndMACAddress(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	f := &fakeDHCP{pools: map[string]bool{"10.1.0.0/16": true}, terms: Terms{MAC: cluster.MAC{2, 1}}}
+	f := &fakeDHCP{pools: map[string]bool{"10.1.0.0/16": true}, terms: DHCPOptions{MAC: cluster.MAC{2, 1}}}
 	h.dhcp = f
 	h.start(fastIntervals)
 	defer func() { h.stop() }()
@@ -417,15 +417,15 @@ func TestDHCPOptions(t *testing.T) {
 		name             string
 		options          []string
 		given            string // --gateway, as Docker passes it
-		terms            Terms
+		terms            DHCPOptions
 		gateway, mac, is string
 	}{
-		{"as the server says", nil, "10.1.0.0/16", Terms{Router: netip.MustParseAddr("10.1.0.254"), MTU: 1400, MAC: cluster.MAC{2, 1}}, "10.1.0.254", "02:01:00:00:00:00", "mtu 1400"},
-		{"--gateway goes before", nil, "10.1.0.1/16", Terms{Router: netip.MustParseAddr("10.1.0.254")}, "10.1.0.1", "", "mtu 1500"},
-		{"no router", nil, "10.1.0.0/16", Terms{MTU: 9000}, "", "", "mtu 1500"},
-		{"a router out of reach", nil, "10.1.0.0/16", Terms{Router: netip.MustParseAddr("10.2.0.1")}, "", "", "mtu 1500"},
-		{"--internal", []string{"--internal"}, "10.1.0.0/16", Terms{Router: netip.MustParseAddr("10.1.0.254")}, "", "", "mtu 1500"},
-		{"ipvlan has no MAC of its own", []string{"mode=ipvlan"}, "10.1.0.0/16", Terms{Router: netip.MustParseAddr("10.1.0.254"), MAC: cluster.MAC{2, 1}}, "10.1.0.254", "00:00:00:00:00:00", "mtu 1500"},
+		{"as the server says", nil, "10.1.0.0/16", DHCPOptions{Router: netip.MustParseAddr("10.1.0.254"), MTU: 1400, MAC: cluster.MAC{2, 1}}, "10.1.0.254", "02:01:00:00:00:00", "mtu 1400"},
+		{"--gateway goes before", nil, "10.1.0.1/16", DHCPOptions{Router: netip.MustParseAddr("10.1.0.254")}, "10.1.0.1", "", "mtu 1500"},
+		{"no router", nil, "10.1.0.0/16", DHCPOptions{MTU: 9000}, "", "", "mtu 1500"},
+		{"a router out of reach", nil, "10.1.0.0/16", DHCPOptions{Router: netip.MustParseAddr("10.2.0.1")}, "", "", "mtu 1500"},
+		{"--internal", []string{"--internal"}, "10.1.0.0/16", DHCPOptions{Router: netip.MustParseAddr("10.1.0.254")}, "", "", "mtu 1500"},
+		{"ipvlan has no MAC of its own", []string{"mode=ipvlan"}, "10.1.0.0/16", DHCPOptions{Router: netip.MustParseAddr("10.1.0.254"), MAC: cluster.MAC{2, 1}}, "10.1.0.254", "00:00:00:00:00:00", "mtu 1500"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			h := newHost(t, t.TempDir())

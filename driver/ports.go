@@ -49,7 +49,7 @@ func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.Pro
 // endpoints, so only the routes in the sandbox reveal which endpoint serves which family. Older engines use one gateway
 // endpoint for both families and make the call before the sandbox exists.
 func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, requests []portmap.Request) ([]portmap.Request, []netip.Addr) {
-	four, six, err := d.cfg.Kernel.Bypassed(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
+	four, six, err := d.cfg.Kernel.DefaultRouteElsewhere(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
 	if errors.Is(err, kernel.ErrNoSandbox) {
 		return requests, e.IPs()
 	}
@@ -82,7 +82,7 @@ func (p *ports) publish(e intent.Endpoint, requests []portmap.Request, addrs []n
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	before := p.store.Intent().Ports[e.ID]
-	got, err := p.Reserve(e.ID, requests, addrs, before.Got)
+	got, err := p.Reserve(e.ID, requests, addrs, before.Published)
 	if err != nil {
 		return err
 	}
@@ -93,12 +93,12 @@ func (p *ports) publish(e intent.Endpoint, requests []portmap.Request, addrs []n
 		case len(requests) == 0:
 			delete(in.Ports, e.ID)
 		default:
-			in.Ports[e.ID] = intent.Ports{Endpoint: e.ID, Got: got}
+			in.Ports[e.ID] = intent.Ports{Endpoint: e.ID, Published: got}
 		}
 		return nil
 	})
 	if err != nil {
-		p.Rebind(e.ID, before.Got) // restore the stored ports; the next reconcile reports any that were lost
+		p.Rebind(e.ID, before.Published) // restore the stored ports; the next reconcile reports any that were lost
 	}
 	return err
 }
@@ -127,7 +127,7 @@ func (p *ports) rebind() (lost map[kernel.PublishedPort]bool, problems []problem
 	}
 	lost = map[kernel.PublishedPort]bool{}
 	for _, id := range slices.Sorted(maps.Keys(in.Ports)) {
-		got, e := in.Ports[id].Got, in.Endpoints[id]
+		got, e := in.Ports[id].Published, in.Endpoints[id]
 		if !e.Joined() {
 			continue
 		}

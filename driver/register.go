@@ -17,17 +17,17 @@ import (
 
 // checkExternalVXLAN validates a network's options for external VTEPs against the local copy of the cluster state.
 func (r *registrar) checkExternalVXLAN(n intent.Network) error {
-	agreed, _ := r.ledger.Registry().NetworkOf(n.Pools)
+	agreed, _ := r.ledger.State().NetworkOf(n.Pools)
 	if !r.store.Intent().HasNetwork(n.Pools) && !slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != r.host }) {
 		agreed = cluster.Network{} // no host uses the old definition, so it does not apply
 	}
-	return n.Options.CheckOthers(n.Pools, agreed.Def, r.driver.hostName(agreed.Creator))
+	return n.Options.CheckExternalVXLAN(n.Pools, agreed.Def, r.driver.hostName(agreed.Creator))
 }
 
 // expectedDefinition predicts the definition that the network will have, based on the local copy of the cluster state.
 // For a LAN network, that is the cluster's existing definition unless the request conflicts with it.
 func (r *registrar) expectedDefinition(pools []cluster.PoolKey, requested cluster.Definition) cluster.Definition {
-	agreed, known := r.ledger.Registry().NetworkOf(pools)
+	agreed, known := r.ledger.State().NetworkOf(pools)
 	if known && len(agreed.Holders) > 0 && agreed.Def.Mode == requested.Mode && !intent.Contradicts(requested, agreed.Def) && intent.KindOf(requested.Mode) == intent.LAN {
 		return agreed.Def
 	}
@@ -41,7 +41,7 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 	if n.Options.Everywhere {
 		r.awaitRemoval(ctx, n, requested)
 	}
-	agreed, known := r.ledger.Registry().NetworkOf(n.Pools)
+	agreed, known := r.ledger.State().NetworkOf(n.Pools)
 	others := r.heldByOthers(agreed)
 	switch {
 	case !known:
@@ -83,7 +83,7 @@ func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, requeste
 	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
 	defer cancel()
 	for !r.store.Intent().HasNetwork(n.Pools) {
-		agreed, _ := r.ledger.Registry().NetworkOf(n.Pools)
+		agreed, _ := r.ledger.State().NetworkOf(n.Pools)
 		if !r.heldByOthers(agreed) || !intent.Contradicts(requested, agreed.Def) || !notify.Wait(ctx, nil, removalTimeout/80) {
 			return
 		}
@@ -93,10 +93,10 @@ func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, requeste
 // conflictError returns an error that lists the hosts that use the network with different options, and explains how to
 // either join that network or change its options. It returns nil if no option differs.
 func (r *registrar) conflictError(n intent.Network, requested cluster.Definition, holders []cluster.HostID) error {
-	agreed, _ := r.ledger.Registry().NetworkOf(n.Pools)
+	agreed, _ := r.ledger.State().NetworkOf(n.Pools)
 	var has, asks, remedies, hosts []string
 	for _, d := range agreed.Def.Differences(requested) {
-		has, asks, remedies = append(has, d.Option+"="+d.Has), append(asks, d.Option+"="+d.Asks), append(remedies, d.Remedy())
+		has, asks, remedies = append(has, d.Option+"="+d.Actual), append(asks, d.Option+"="+d.Requested), append(remedies, d.Remedy())
 	}
 	for _, h := range holders {
 		if h != r.host || r.store.Intent().HasNetwork(n.Pools) {
@@ -121,7 +121,7 @@ func (r *registrar) conflictError(n intent.Network, requested cluster.Definition
 // anymore. The cluster keeps such networks for a day. Hosts that still hold addresses in them are asked to release the
 // addresses.
 func (r *registrar) replaceUnused(ctx context.Context, n intent.Network, requested cluster.Definition, refusal *cluster.Refusal) (cluster.Network, error) {
-	reg := r.ledger.Registry()
+	reg := r.ledger.State()
 	var forget []string
 	for _, id := range slices.Sorted(maps.Keys(reg.Networks)) {
 		old := reg.Networks[id]

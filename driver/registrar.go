@@ -106,7 +106,7 @@ func (r *registrar) run(ctx context.Context) error {
 
 // sync compares the cluster state with the intent once and proposes the necessary changes.
 func (r *registrar) sync(ctx context.Context) error {
-	reg := r.ledger.Registry()
+	reg := r.ledger.State()
 	r.mu.Lock()
 	stale := reg.Index < r.index
 	r.mu.Unlock()
@@ -137,7 +137,7 @@ func (r *registrar) sync(ctx context.Context) error {
 
 // inSync reports whether the cluster state matches the local definition of a network. This is true for almost all
 // networks on every change of the cluster state, so the check avoids iterating over other networks.
-func (r *registrar) inSync(reg *cluster.Registry, in *intent.Intent, m intent.Merged) bool {
+func (r *registrar) inSync(reg *cluster.State, in *intent.Intent, m intent.Merged) bool {
 	n := reg.Networks[m.Cluster]
 	return n.HeldBy(r.host) && !slices.ContainsFunc(m.DockerIDs, func(id string) bool {
 		local := in.Networks[id]
@@ -146,7 +146,7 @@ func (r *registrar) inSync(reg *cluster.Registry, in *intent.Intent, m intent.Me
 }
 
 // addHolder registers this host as a holder of a network and adopts the cluster's definition of it.
-func (r *registrar) addHolder(ctx context.Context, reg *cluster.Registry, m intent.Merged) error {
+func (r *registrar) addHolder(ctx context.Context, reg *cluster.State, m intent.Merged) error {
 	needed := func(in *intent.Intent) bool { return in.Defines(m.Pools, m.Def) }
 	return r.inBackground(ctx, m.Pools, needed, func(ctx context.Context) error {
 		n, ok := reg.NetworkOf(m.Pools)

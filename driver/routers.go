@@ -46,7 +46,7 @@ func (r *routers) Announced() (nextHops map[netip.Prefix]netip.Addr, known bool)
 }
 
 // AnnouncedChanged returns a channel with a buffer of one that is signaled when the result of Announced changes.
-func (r *routers) Told() <-chan struct{} { return r.changed }
+func (r *routers) AnnouncedChanged() <-chan struct{} { return r.changed }
 
 // announce stores the blocks to announce from a new plan.
 func (r *routers) announce(blocks map[netip.Prefix]netip.Addr, far6 netip.Addr) {
@@ -69,10 +69,10 @@ func (r *routers) Import(routes map[netip.Prefix][][]netip.Addr) {
 	r.loop.Wake()
 }
 
-func (r *routers) addTo(w *plan.World) {
+func (r *routers) addTo(w *plan.Input) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	w.Imported, w.RoutersSilent = r.imported, r.enabled && !r.resolved
+	w.Imported, w.BGPRoutesPending = r.imported, r.enabled && !r.resolved
 	w.RouterLinks = slices.Concat(r.unnumbered, r.links)
 }
 

@@ -34,10 +34,10 @@ func TestBlocksAreAnnounced(t *testing.T) {
 		}
 	}
 	h.await("the block is announced", announced("10.1.0.0/29"))
-	<-h.Told()
+	<-h.AnnouncedChanged()
 	h.ok(h.delete("gw"))
 	h.await("nothing is announced", announced())
-	<-h.Told()
+	<-h.AnnouncedChanged()
 }
 
 // TestImportedRoutes checks that routes received via BGP are installed as long as their next hops are reachable.

@@ -23,8 +23,8 @@ type Status struct {
 	VTEP      netip.Addr        `json:"vtep"`
 	Port      uint16            `json:"vxlanPort"`
 	MTU       int               `json:"underlayMTU"`
-	Settled   bool              `json:"settled"`
-	CutOff    string            `json:"detached,omitempty"` // why local containers are fenced, if they are
+	Converged bool              `json:"settled"`
+	Fenced    string            `json:"detached,omitempty"` // why local containers are fenced, if they are
 	Networks  int               `json:"networks"`
 	Endpoints int               `json:"endpoints"`
 	Fast      FastPackets       `json:"fast"`
@@ -37,7 +37,7 @@ type Status struct {
 // Relayed identifies a host behind NAT and the host that relays its encrypted packets. The relay cannot decrypt them.
 type Relayed struct {
 	Host string `json:"host"`
-	By   string `json:"by"`
+	Via  string `json:"by"`
 }
 
 // FastPackets counts the container packets that have used the fast path since the plugin started.
@@ -48,33 +48,33 @@ type FastPackets struct {
 
 // NetworkStatus describes a cluster network that exists on this host.
 type NetworkStatus struct {
-	ID       uint32            `json:"id"`
-	Docker   []string          `json:"docker"`          // IDs of the corresponding local Docker networks
-	Names    map[string]string `json:"names,omitempty"` // Docker network names by ID, if known
-	Pools    []cluster.PoolKey `json:"pools"`
-	Mode     string            `json:"mode"`
-	VNI      uint32            `json:"vni"`
-	Device   string            `json:"device"`
-	Attach   string            `json:"attach"` // for LAN networks, the macvlan or ipvlan mode
-	MTU      int               `json:"mtu"`
-	Encrypt  string            `json:"encrypt"` // encryption between hosts: off or wireguard
-	ARP      string            `json:"arp"`
-	BUM      string            `json:"bum"`
-	Gateway  string            `json:"gateway"`
-	Internal bool              `json:"internal"`
-	Foreign  bool              `json:"foreign,omitempty"`
-	Parent   string            `json:"parent,omitempty"` // as requested by the user
-	VLAN     string            `json:"vlan,omitempty"`
-	Others   string            `json:"others,omitempty"` // options that external VTEPs use to join the VXLAN
-	Host     []netip.Addr      `json:"host,omitempty"`   // addresses of the host itself (host_access)
-	Hosts    []string          `json:"hosts"`            // names of the hosts that have the network, including this one
-	Local    int               `json:"local"`
-	Remote   int               `json:"remote"`
-	NAT      string            `json:"nat,omitempty"`      // on or off, if this host routes for the network
-	Fallback string            `json:"fallback,omitempty"` // fallback tunnel of a host-gw network
-	Ways     []plan.PathStatus `json:"ways,omitempty"`     // paths to other hosts' blocks, if this host routes for the network
-	Fast     string            `json:"fast,omitempty"`     // "on", or why the kernel path is used; empty for LAN networks
-	Problems []problem.Problem `json:"problems,omitempty"`
+	ID            uint32            `json:"id"`
+	Docker        []string          `json:"docker"`          // IDs of the corresponding local Docker networks
+	Names         map[string]string `json:"names,omitempty"` // Docker network names by ID, if known
+	Pools         []cluster.PoolKey `json:"pools"`
+	Mode          string            `json:"mode"`
+	VNI           uint32            `json:"vni"`
+	Device        string            `json:"device"`
+	Attach        string            `json:"attach"` // for LAN networks, the macvlan or ipvlan mode
+	MTU           int               `json:"mtu"`
+	Encrypt       string            `json:"encrypt"` // encryption between hosts: off or wireguard
+	ARP           string            `json:"arp"`
+	BUM           string            `json:"bum"`
+	Gateway       string            `json:"gateway"`
+	Internal      bool              `json:"internal"`
+	Foreign       bool              `json:"foreign,omitempty"`
+	Parent        string            `json:"parent,omitempty"` // as requested by the user
+	VLAN          string            `json:"vlan,omitempty"`
+	ExternalVXLAN string            `json:"others,omitempty"` // options that external VTEPs use to join the VXLAN
+	Host          []netip.Addr      `json:"host,omitempty"`   // addresses of the host itself (host_access)
+	Hosts         []string          `json:"hosts"`            // names of the hosts that have the network, including this one
+	Local         int               `json:"local"`
+	Remote        int               `json:"remote"`
+	NAT           string            `json:"nat,omitempty"`      // on or off, if this host routes for the network
+	Fallback      string            `json:"fallback,omitempty"` // fallback tunnel of a host-gw network
+	Paths         []plan.PathStatus `json:"ways,omitempty"`     // paths to other hosts' blocks, if this host routes for the network
+	Fast          string            `json:"fast,omitempty"`     // "on", or why the kernel path is used; empty for LAN networks
+	Problems      []problem.Problem `json:"problems,omitempty"`
 }
 
 // EndpointStatus describes a local or remote endpoint.
@@ -114,24 +114,24 @@ func (d *Driver) Status() Status { s, _ := d.Report(); return s }
 func (d *Driver) Networks() []NetworkStatus { _, n := d.Report(); return n }
 
 // HeldNetwork is a brief description of a cluster network on this host.
-type Held struct {
+type HeldNetwork struct {
 	Network uint32   // cluster network ID
 	Docker  []string // IDs of the corresponding Docker networks
 	Pools   []cluster.PoolKey
 	Mode    string
 	// LAN is true if the network's packets travel through a LAN rather than from host to host. Encrypted is true if
 	// they are encrypted between hosts.
-	LAN, Encrypted  bool
-	NeedsOwnAddress bool // hosts behind NAT cannot use the network
+	LAN, Encrypted      bool
+	IncompatibleWithNAT bool // hosts behind NAT cannot use the network
 }
 
 // HeldNetworks returns the cluster networks on this host. Unlike Networks, it does not compute a plan.
-func (d *Driver) Held() []Held {
-	var out []Held
+func (d *Driver) HeldNetworks() []HeldNetwork {
+	var out []HeldNetwork
 	for _, n := range d.store.Intent().Merged() {
-		out = append(out, Held{
+		out = append(out, HeldNetwork{
 			Network: n.Cluster, Docker: n.DockerIDs, Pools: n.Pools, Mode: n.Def.Mode,
-			LAN: intent.KindOf(n.Def.Mode) == intent.LAN, Encrypted: intent.Encrypted(n.Def), NeedsOwnAddress: NeedsOwnAddress(n.Def),
+			LAN: intent.KindOf(n.Def.Mode) == intent.LAN, Encrypted: intent.Encrypted(n.Def), IncompatibleWithNAT: IncompatibleWithNAT(n.Def),
 		})
 	}
 	return out
@@ -144,7 +144,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	made, err := d.loop.Last()
 	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made)
 	s := Status{
-		VTEP: v.VTEP, Port: v.Port, MTU: v.UnderlayMTU(), Settled: d.cfg.Gossip.Settled(), CutOff: v.HostCutOff,
+		VTEP: v.VTEP, Port: v.Port, MTU: v.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: v.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
 	}
 	if err != nil {
@@ -165,14 +165,14 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 
 // CachedStatus returns the part of Status that is available from the last reconcile. It is meant for frequent callers,
 // because computing a plan for 10,000 endpoints takes about 100 ms.
-func (d *Driver) Pulse() Status {
+func (d *Driver) CachedStatus() Status {
 	_, err := d.loop.Last()
 	in := d.store.Intent()
 	var held []*plan.Segment
 	for _, n := range in.Merged() {
 		held = append(held, &plan.Segment{Merged: n})
 	}
-	s := Status{Settled: d.cfg.Gossip.Settled(), Endpoints: len(in.Endpoints), Problems: slices.Concat(d.loop.Problems(), d.registrar.problems(held))}
+	s := Status{Converged: d.cfg.Gossip.Converged(), Endpoints: len(in.Endpoints), Problems: slices.Concat(d.loop.Problems(), d.registrar.problems(held))}
 	if err != nil {
 		s.Error = err.Error()
 	}
@@ -182,12 +182,12 @@ func (d *Driver) Pulse() Status {
 
 // Aliases for the reconcile loop's counters and repair categories.
 type (
-	Work       = reconcile.Stats
+	Stats      = reconcile.Stats
 	RepairKind = reconcile.RepairKind
 )
 
 // Stats returns the counters of the reconcile loop since the driver was opened.
-func (d *Driver) Work() Work { return d.loop.Stats() }
+func (d *Driver) Stats() Stats { return d.loop.Stats() }
 
 // WireGuardPort returns the UDP port of WireGuard for a given VXLAN port.
 func WireGuardPort(vxlan uint16) uint16 { return plan.WireGuardPort(vxlan) }
@@ -200,7 +200,7 @@ func WireGuardOverhead(vtep netip.Addr) int { return plan.WireGuardOverhead(vtep
 // address.
 func TunnelDevice(kind string, vtep netip.Addr) string { return plan.TunnelDevice(kind, vtep.Unmap()) }
 
-func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []problem.Problem) []NetworkStatus {
+func (d *Driver) describe(segments []*plan.Segment, v plan.Input, problems []problem.Problem) []NetworkStatus {
 	out := make([]NetworkStatus, 0, len(segments))
 	for _, s := range segments {
 		n := NetworkStatus{
@@ -219,8 +219,8 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 				n.Gateway = "dhcp"
 			}
 			n.Parent, n.VLAN, n.Host = s.Options.Parent, s.Def.VLAN, s.HostAddrs
-			if s.Options.HasOthers() { // report the network as the user configured it
-				n.Mode, n.Attach, n.Parent, n.VLAN, n.Others = intent.ModeVXLAN, string(kin.Kind), s.Options.Below, "", s.Options.ExternalOptions()
+			if s.Options.HasExternalVTEPs() { // report the network as the user configured it
+				n.Mode, n.Attach, n.Parent, n.VLAN, n.ExternalVXLAN = intent.ModeVXLAN, string(kin.Kind), s.Options.MulticastParent, "", s.Options.ExternalOptions()
 			}
 		}
 		if intent.HostGateway(s.Def) {
@@ -228,7 +228,7 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.World, problems []pro
 		}
 		if s.Kind() == intent.Routed {
 			n.Attach, n.ARP, n.BUM, n.Gateway = "veth", "", "", ""
-			n.Fallback, n.Ways = s.Def.Fallback, s.Paths
+			n.Fallback, n.Paths = s.Def.Fallback, s.Paths
 		}
 		hosts := map[string]bool{v.HostName(v.Host): true}
 		for _, r := range s.Remotes {
@@ -260,21 +260,21 @@ func (d *Driver) Endpoints() []EndpointStatus {
 	remotes := scratch.Remotes(v, networks)
 	out := []EndpointStatus{}
 	for _, n := range networks {
-		lost := scratch.FindCutOff(v, n, plan.Leases{})
+		lost := scratch.FindFenced(v, n, plan.Leases{})
 		for _, e := range n.Endpoints {
 			state := e.State()
 			if lost[e.ID] {
 				state = "cut off"
 			}
 			var ports []PortStatus
-			for _, p := range in.Ports[e.ID].Got {
+			for _, p := range in.Ports[e.ID].Published {
 				if e.Joined() {
 					ports = append(ports, PortStatus{p.Proto, p.Host, p.To})
 				}
 			}
 			out = append(out, EndpointStatus{
 				Network: intent.PoolText(n.Pools), VNI: n.Def.VNI, ID: cluster.EndpointIDOf(e.ID).String(), Host: v.HostName(v.Host), VTEP: v.VTEP,
-				MAC: e.MAC, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), State: state, SandboxIfname: e.Inside, Sandbox: e.Sandbox, Ports: ports,
+				MAC: e.MAC, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), State: state, SandboxIfname: e.SandboxIfname, Sandbox: e.Sandbox, Ports: ports,
 			})
 		}
 	}
@@ -297,7 +297,7 @@ func (d *Driver) Endpoints() []EndpointStatus {
 }
 
 // PeerPaths describes how container traffic travels to another host.
-type Ways struct {
+type PeerPaths struct {
 	// Tunnels contains the tunnel types (vxlan, ipip and gre) that are set up on both hosts. The value is true if the
 	// tunnel currently carries traffic, and false if it is only a fallback for the direct route.
 	Tunnels map[string]bool
@@ -310,20 +310,20 @@ type Ways struct {
 // peers caches the result of peersOf, because computing it visits every host of every network.
 type peers struct {
 	mu       sync.Mutex
-	registry *cluster.Registry
+	registry *cluster.State
 	held     map[uint32]cluster.Network // this host's networks in the cached cluster state
 	paths    map[plan.Target]plan.Path
-	known    map[cluster.HostID]Ways
+	known    map[cluster.HostID]PeerPaths
 }
 
 // PeerPaths returns the remote hosts whose containers are reached over the underlay, with the paths to each. The caller
 // must not modify the result.
-func (d *Driver) Ways() map[cluster.HostID]Ways {
+func (d *Driver) PeerPaths() map[cluster.HostID]PeerPaths {
 	paths, _ := d.paths.Snapshot()
-	return d.peers.of(d.cfg.Host, d.cfg.Ledger.Registry(), paths, plan.WireGuardPort(d.cfg.Port))
+	return d.peers.of(d.cfg.Host, d.cfg.Ledger.State(), paths, plan.WireGuardPort(d.cfg.Port))
 }
 
-func (p *peers) of(self cluster.HostID, registry *cluster.Registry, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Ways {
+func (p *peers) of(self cluster.HostID, registry *cluster.State, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]PeerPaths {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	held := p.held
@@ -340,14 +340,14 @@ func (p *peers) of(self cluster.HostID, registry *cluster.Registry, paths map[pl
 }
 
 // LastSent returns the time at which local containers last sent VXLAN traffic to each remote VTEP.
-func (d *Driver) Sent() map[netip.Addr]time.Time { return d.cfg.Kernel.Sent() }
+func (d *Driver) LastSent() map[netip.Addr]time.Time { return d.cfg.Kernel.LastSent() }
 
 // OverlayDevice returns the name of the local VXLAN device for a VNI.
 func OverlayDevice(vni uint32) string { return plan.VXLANDevice(vni) }
 
-func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]Ways {
+func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map[plan.Target]plan.Path, wireguard uint16) map[cluster.HostID]PeerPaths {
 	type peer struct {
-		Ways
+		PeerPaths
 		used string // a tunnel type that is already true in Tunnels
 	}
 	peers := map[cluster.HostID]*peer{}
@@ -362,7 +362,7 @@ func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map
 		for _, h := range n.Holders {
 			p := peers[h]
 			if p == nil {
-				p = &peer{Ways: Ways{Tunnels: map[string]bool{}}}
+				p = &peer{PeerPaths: PeerPaths{Tunnels: map[string]bool{}}}
 				peers[h] = p
 			}
 			switch {
@@ -380,9 +380,9 @@ func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map
 		}
 	}
 	delete(peers, self)
-	out := make(map[cluster.HostID]Ways, len(peers))
+	out := make(map[cluster.HostID]PeerPaths, len(peers))
 	for h, p := range peers {
-		out[h] = p.Ways
+		out[h] = p.PeerPaths
 	}
 	return out
 }

@@ -190,7 +190,7 @@ func (s *store) noteBoot(boot string) error {
 	if s.rebooted = last != ""; s.rebooted {
 		if err := s.Edit(func(in *intent.Intent) error {
 			for id, e := range in.Endpoints {
-				if e.Joined() && e.Inside == "" {
+				if e.Joined() && e.SandboxIfname == "" {
 					e.Gone = true
 					in.Endpoints[id] = e
 				}

@@ -22,7 +22,7 @@ import (
 )
 
 // IncompatibleWithNAT reports whether a network with the given definition cannot be used on a host behind NAT.
-func NeedsOwnAddress(def cluster.Definition) bool {
+func IncompatibleWithNAT(def cluster.Definition) bool {
 	return intent.KindOf(def.Mode) != intent.LAN && !intent.Encrypted(def)
 }
 
@@ -55,7 +55,7 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 // SetPathMTU records the measured path MTU to a host, which is the size in bytes of the largest IP packet that arrives
 // unfragmented. A value of 0 means that the path supports the full interface MTU. The path MTU is set on the routes to
 // that host, and overlays lower their MTU to match.
-func (u *underlay) PathMTU(host cluster.HostID, mtu int) {
+func (u *underlay) SetPathMTU(host cluster.HostID, mtu int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.pathMTU[host] == mtu {
@@ -69,7 +69,7 @@ func (u *underlay) PathMTU(host cluster.HostID, mtu int) {
 	u.loop.Wake()
 }
 
-func (u *underlay) addTo(w *plan.World) {
+func (u *underlay) addTo(w *plan.Input) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	w.VTEP, w.MTU, w.PathMTU = u.vtep, u.mtu, maps.Clone(u.pathMTU)
@@ -78,21 +78,21 @@ func (u *underlay) addTo(w *plan.World) {
 // checkPaths rejects a network if the path MTU to the hosts that already have it is smaller than the network requires.
 // It probes only a few hosts. If any of them is reachable with large packets, the bottleneck is not on this host's
 // side.
-func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World) error {
-	size, remedy := w.PathNeeded(n)
+func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.Input) error {
+	size, remedy := w.RequiredPathMTU(n)
 	if size == 0 || d.cfg.Prober == nil || cluster.Relayed(w.VTEP) {
 		return nil
 	}
 	const few = 3
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	agreed, _ := w.Registry.NetworkOf(n.Pools)
+	agreed, _ := w.ClusterState.NetworkOf(n.Pools)
 	var names []string
 	loses := make(chan bool, few)
 	for _, host := range agreed.Holders {
 		if m := w.Member(host); len(names) < few && host != w.Host && m.State == cluster.Alive && m.Address.IsValid() && !cluster.Relayed(m.Address.Addr()) {
 			names = append(names, w.HostName(host))
-			go func() { loses <- d.cfg.Prober.Loses(ctx, m.Address, size) }()
+			go func() { loses <- d.cfg.Prober.DropsSize(ctx, m.Address, size) }()
 		}
 	}
 	narrow := len(names) > 0
@@ -100,7 +100,7 @@ func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.World)
 		narrow = narrow && <-loses
 	}
 	if narrow {
-		return fmt.Errorf("the path to %s drops packets of %d bytes, %s", cluster.Listed(names), size, remedy)
+		return fmt.Errorf("the path to %s drops packets of %d bytes, %s", cluster.FormatList(names), size, remedy)
 	}
 	return nil
 }

@@ -40,9 +40,9 @@ type Ledger interface {
 	// Cluster returns the ID of the cluster that this host belongs to. It blocks while the host has no cluster. It is
 	// polled every few seconds.
 	Cluster(ctx context.Context) (cluster.ID, error)
-	// Registry returns the local copy of the cluster state. Hosts that it lists are dialed even if this host has never
+	// State returns the local copy of the cluster state. Hosts that it lists are dialed even if this host has never
 	// contacted them.
-	Registry() *cluster.Registry
+	State() *cluster.State
 	// Admit returns an error if a host may not participate, for example because it was removed from the cluster. It is
 	// called frequently and with locks held, so it must not block or call into this package.
 	Admit(cluster.HostID) error

@@ -109,7 +109,7 @@ func (c *Cluster) redial(m *membership) {
 // JOIN setting leads to no other host. For example, the cluster finds a reinstalled host at its old address, and that
 // host then learns of the other hosts only from the cluster state.
 func (c *Cluster) addRegisteredHosts() {
-	registered := c.cfg.Ledger.Registry().Hosts
+	registered := c.cfg.Ledger.State().Hosts
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	changed := false

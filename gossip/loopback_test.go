@@ -139,7 +139,7 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 				h.await(t, limit, "record", h.hasRecord(peer, record(1, m)))
 			}
 		}
-		h.await(t, limit, "settled", h.Settled)
+		h.await(t, limit, "settled", h.Converged)
 	}
 
 	// This many records do not fit into a datagram, so they require an exchange.
@@ -159,18 +159,18 @@ func TestThreeHostsOnLoopback(t *testing.T) {
 	y.Publish(nil)
 	reported := func() bool {
 		return len(x.transport.Refusals()) > 0 && len(y.transport.Refusals()) > 0 && len(a.transport.Refusals()) >= 2 &&
-			x.Trouble().Alone != nil && y.Trouble().Alone != nil
+			x.Diagnostics().JoinError != nil && y.Diagnostics().JoinError != nil
 	}
 	for deadline := time.Now().Add(limit); !reported(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("refusals: %v, %v, %v; strangers are alone because of: %v, %v", x.transport.Refusals(), y.transport.Refusals(), a.transport.Refusals(), x.Trouble(), y.Trouble())
+			t.Fatalf("refusals: %v, %v, %v; strangers are alone because of: %v, %v", x.transport.Refusals(), y.transport.Refusals(), a.transport.Refusals(), x.Diagnostics(), y.Diagnostics())
 		}
 	}
-	if n := len(a.Members()); n != 3 || x.Settled() || y.Settled() {
-		t.Errorf("%d members; strangers settled: %v, %v", n, x.Settled(), y.Settled())
+	if n := len(a.Members()); n != 3 || x.Converged() || y.Converged() {
+		t.Errorf("%d members; strangers settled: %v, %v", n, x.Converged(), y.Converged())
 	}
 
-	t.Logf("strangers are alone because of: %v; %v", x.Trouble(), y.Trouble())
+	t.Logf("strangers are alone because of: %v; %v", x.Diagnostics(), y.Diagnostics())
 
 	// A host fails, and then restarts with its previous state and address.
 	addr := c.transport.Addr()

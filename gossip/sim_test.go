@@ -89,7 +89,7 @@ type fakeLedger struct {
 }
 
 func (l *fakeLedger) Cluster(context.Context) (cluster.ID, error) { return l.id(), nil }
-func (l *fakeLedger) Registry() *cluster.Registry                 { return &cluster.Registry{Hosts: l.hosts} }
+func (l *fakeLedger) State() *cluster.State                       { return &cluster.State{Hosts: l.hosts} }
 
 func (l *fakeLedger) Admit(id cluster.HostID) error {
 	if l.admit == nil {
@@ -225,7 +225,7 @@ func TestManyHostsConverge(t *testing.T) {
 				const n = 40
 				s.startAll(n)
 				for i, h := range s.hosts {
-					if !h.Settled() {
+					if !h.Converged() {
 						s.Errorf("host %d has not settled", i)
 					}
 					if got := h.Members(); len(got) != n || got[3].Info.Name != "host003" || got[3].Address != addrOf(3) {
@@ -371,7 +371,7 @@ func TestHostWithoutLinkMarksAllFailed(t *testing.T) {
 				return s.hosts[0].state(n) != cluster.Failed || s.hosts[n].state(0) != cluster.Failed
 			})
 		})
-		s.await(time.Minute, "it says that it is alone", func() bool { return s.hosts[0].Trouble().Alone != nil })
+		s.await(time.Minute, "it says that it is alone", func() bool { return s.hosts[0].Diagnostics().JoinError != nil })
 		s.setDown(addrOf(0), false)
 		s.await(15*time.Second, "the link is back", func() bool { return s.agree(all(4)) })
 	})
@@ -419,7 +419,7 @@ func TestRegisteredHostIsReportedFailed(t *testing.T) {
 			s.kill(0)
 		}
 		s.start(0, nil, registered(map[cluster.HostID]cluster.Host{})).Publish(nil)
-		s.await(10*time.Second, "it left", func() bool { return len(s.hosts[0].Members()) == 1 && s.hosts[0].Trouble().none() })
+		s.await(10*time.Second, "it left", func() bool { return len(s.hosts[0].Members()) == 1 && s.hosts[0].Diagnostics().none() })
 	})
 }
 
@@ -461,7 +461,7 @@ func TestRecordsOfFailedHostAreRetained(t *testing.T) {
 		s.kill(1)
 		s.start(1, []int{0}).Publish(nil)
 		s.await(15*time.Second, "restarted host knows the failed one's records", func() bool {
-			return s.hosts[1].holds(3, r) && s.hosts[1].Settled()
+			return s.hosts[1].holds(3, r) && s.hosts[1].Converged()
 		})
 		for n, h := range s.hosts {
 			if !h.holds(3, r) {
@@ -538,7 +538,7 @@ func TestClustersDoNotMix(t *testing.T) {
 		if got := s.hosts[2].Members(); len(got) != 1 {
 			s.Errorf("the lone host has members %v", got)
 		}
-		if s.hosts[2].Settled() {
+		if s.hosts[2].Converged() {
 			s.Error("a host that nobody answers has settled")
 		}
 	})
@@ -560,7 +560,7 @@ func TestHostMovesToAnotherCluster(t *testing.T) {
 		s.kill(1)
 		id = "00000000000000c3"
 		s.start(1, nil, inCluster(func() cluster.ID { return id })).Publish(nil)
-		s.await(2*time.Second, "a single host converges", s.hosts[1].Settled)
+		s.await(2*time.Second, "a single host converges", s.hosts[1].Converged)
 		if got := s.hosts[1].Members(); len(got) != 1 {
 			s.Errorf("in a new cluster it has members %v", got)
 		}
@@ -614,27 +614,27 @@ func TestConverged(t *testing.T) {
 	simulate(t, func(s *sim) {
 		// No other host is known.
 		s.start(0, nil)
-		s.await(time.Second, "the first host converges", s.hosts[0].Settled)
+		s.await(time.Second, "the first host converges", s.hosts[0].Converged)
 		s.hosts[0].Publish(nil)
 		// JOIN lists only this host.
 		s.start(1, []int{1})
-		s.await(time.Second, "a host that joins itself converges", s.hosts[1].Settled)
+		s.await(time.Second, "a host that joins itself converges", s.hosts[1].Converged)
 		s.kill(1)
 		// JOIN lists a host that does not respond.
 		s.start(2, []int{9})
 		time.Sleep(5 * time.Minute)
-		if s.hosts[2].Settled() {
+		if s.hosts[2].Converged() {
 			s.Error("settled although nobody answered")
 		}
-		if err := s.hosts[2].Trouble().Alone; err == nil || !strings.Contains(err.Error(), "connection refused") {
+		if err := s.hosts[2].Diagnostics().JoinError; err == nil || !strings.Contains(err.Error(), "connection refused") {
 			s.Errorf("trouble: %v, want the reason of the dial", err)
 		}
 		s.kill(2)
 		// JOIN lists a host that responds.
 		h := s.start(3, []int{0})
 		sub := h.Subscribe()
-		s.await(2*time.Second, "a joining host converges", h.Settled)
-		if err := h.Trouble(); !err.none() {
+		s.await(2*time.Second, "a joining host converges", h.Converged)
+		if err := h.Diagnostics(); !err.none() {
 			s.Errorf("trouble of a member: %v", err)
 		}
 		<-sub
@@ -658,14 +658,14 @@ func TestWholeClusterRestarts(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		for i := range n - 1 {
-			if s.hosts[i].Settled() {
+			if s.hosts[i].Converged() {
 				s.Errorf("host %d converged before the known hosts published", i)
 			}
 			s.hosts[i].Publish(recordsOf(1, i, i+1))
 		}
 		s.start(n-1, []int{0}).Publish(recordsOf(1, n-1, n))
 		s.await(15*time.Second, "converged once all hosts have published", func() bool {
-			return s.agree(all(n)) && !slices.ContainsFunc(all(n), func(i int) bool { return !s.hosts[i].Settled() })
+			return s.agree(all(n)) && !slices.ContainsFunc(all(n), func(i int) bool { return !s.hosts[i].Converged() })
 		})
 		// If one host never returns, the other hosts converge after the timeout.
 		for i := range n {
@@ -675,7 +675,7 @@ func TestWholeClusterRestarts(t *testing.T) {
 			s.start(i, []int{0}).Publish(recordsOf(1, i, i+1))
 		}
 		s.await(convergeTimeout+15*time.Second, "settled without the lost host", func() bool {
-			return !slices.ContainsFunc(all(n-1), func(i int) bool { return !s.hosts[i].Settled() })
+			return !slices.ContainsFunc(all(n-1), func(i int) bool { return !s.hosts[i].Converged() })
 		})
 	})
 }
@@ -733,12 +733,12 @@ func TestAdmit(t *testing.T) {
 		s.await(10*time.Second, "a host that admits it hears it", func() bool { return s.hosts[3].holds(2, record(1, 159)) })
 		for n := range 2 {
 			s.await(5*time.Minute, "the diagnostics list the excluded host", func() bool {
-				return slices.Contains(s.hosts[n].Trouble().Refused, hostID(2))
+				return slices.Contains(s.hosts[n].Diagnostics().Refused, hostID(2))
 			})
 		}
 		s.kill(0)
 		s.start(0, []int{1, 2, 3}, guarded(0)).Publish(nil)
-		s.await(time.Minute, "the host converges", s.hosts[0].Settled)
+		s.await(time.Minute, "the host converges", s.hosts[0].Converged)
 		time.Sleep(time.Minute)
 		if !gone(0) {
 			s.Fatal("a refused host is back after a restart")
@@ -750,14 +750,14 @@ func TestAdmit(t *testing.T) {
 		s.await(time.Minute, "all hosts converge", func() bool { return s.agree(all(4)) })
 		time.Sleep(2 * rejectionAge)
 		for n := range 4 {
-			if err := s.hosts[n].Trouble(); !err.none() {
+			if err := s.hosts[n].Diagnostics(); !err.none() {
 				s.Errorf("host %d: trouble is %v", n, err)
 			}
 		}
 	})
 }
 
-func (t Trouble) none() bool { return t.Alone == nil && len(t.Refused) == 0 }
+func (t Diagnostics) none() bool { return t.JoinError == nil && len(t.Refused) == 0 }
 
 // TestReset resets an excluded host, which returns with a new identity at the same address. The old identity must no
 // longer be reported as excluded.
@@ -768,11 +768,11 @@ func TestReset(t *testing.T) {
 		s.start(1, []int{0}).Publish(nil)
 		s.await(time.Minute, "both hosts converge", func() bool { return s.agree(all(2)) })
 		g.refuse(1, errors.New("it was removed from the cluster: reset it"))
-		s.await(time.Minute, "the diagnostics list the excluded host", func() bool { return !s.hosts[0].Trouble().none() })
+		s.await(time.Minute, "the diagnostics list the excluded host", func() bool { return !s.hosts[0].Diagnostics().none() })
 		s.kill(1)
 		s.start(2, []int{0}, func(c *simConfig) { c.at = addrOf(1) }).Publish(nil)
 		s.await(10*time.Second, "the new host is in", func() bool { return s.hosts[0].state(2) == cluster.Alive })
-		if err := s.hosts[0].Trouble(); !err.none() {
+		if err := s.hosts[0].Diagnostics(); !err.none() {
 			s.Errorf("trouble is %v", err)
 		}
 	})

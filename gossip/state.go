@@ -147,7 +147,7 @@ func (s *state) Streams() []cluster.Stream {
 }
 
 // LocalStream returns the stream that this host publishes.
-func (s *state) Own() cluster.Stream {
+func (s *state) LocalStream() cluster.Stream {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	out := cluster.Stream{Owner: s.self, Info: s.info, Records: make(map[cluster.RecordKey]cluster.Record, len(s.records))}
@@ -160,23 +160,23 @@ func (s *state) Own() cluster.Stream {
 // Converged reports whether the result of Streams is complete, so that a missing record can be assumed not to exist.
 // This is the case once this host has synchronized with the other hosts, or if there are no other hosts. It is false
 // while other hosts are known but none of them responds.
-func (s *state) Settled() bool {
+func (s *state) Converged() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.converged
 }
 
 // Diagnostics describes what prevents hosts from participating in gossip.
-type Trouble struct {
-	Alone   error            // why dialing fails, while other hosts are known or listed in Join but none is alive
-	Refused []cluster.HostID // hosts that Ledger.Admit rejects and that recently tried to connect
+type Diagnostics struct {
+	JoinError error            // why dialing fails, while other hosts are known or listed in Join but none is alive
+	Refused   []cluster.HostID // hosts that Ledger.Admit rejects and that recently tried to connect
 }
 
 // Diagnostics returns the current problems, or the zero value if there are none.
-func (s *state) Trouble() Trouble {
+func (s *state) Diagnostics() Diagnostics {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return Trouble{Alone: s.joinError, Refused: s.rejections()}
+	return Diagnostics{JoinError: s.joinError, Refused: s.rejections()}
 }
 
 // Subscribe returns a channel that receives a value when the result of Members, Streams or Converged changes.

@@ -158,10 +158,10 @@ func isContended(err error) bool {
 // errInUse returns the error for an address that is already in use. The error names the user that gossip reports, or
 // else the user that this host has recorded.
 func (i *IPAM) errInUse(p *pool, a netip.Addr, name string) error {
-	if name == HostName {
+	if name == HostEndpointName {
 		return fmt.Errorf("address %s of subnet %s is this host's own address in the network; choose another address", a, p.key)
 	}
-	who := i.cfg.Driver.WhoHolds(p.key, a)
+	who := i.cfg.Driver.AddressOwner(p.key, a)
 	if who == "" {
 		if who = "this host"; name != "" {
 			who = name + " on this host"
@@ -177,21 +177,21 @@ func errUsedBy(p *pool, a netip.Addr, who string) error {
 // isLive reports whether an allocated address has an endpoint. The network driver cannot see endpoints in the networks
 // of other drivers, so their addresses always count as live.
 func (i *IPAM) isLive(p *pool, a netip.Addr) bool {
-	return i.cfg.Driver.Live(p.key, a) || !i.knowsEndpoints(p)
+	return i.cfg.Driver.AddressInUse(p.key, a) || !i.knowsEndpoints(p)
 }
 
 // knowsEndpoints reports whether the network driver knows all endpoints in a pool. This is the case if the driver has a
 // network on the pool, or if no Docker network uses the pool.
-func (i *IPAM) knowsEndpoints(p *pool) bool { return i.cfg.Driver.Networked(p.key) || !i.Holds(p.key) }
+func (i *IPAM) knowsEndpoints(p *pool) bool { return i.cfg.Driver.UsesPool(p.key) || !i.Holds(p.key) }
 
 // HostEndpointName is recorded in place of a container name for addresses that belong to the host itself. It is not a
 // valid container name.
-const HostName = "this host"
+const HostEndpointName = "this host"
 
 // HostAddress allocates an address of a pool for the host itself. It chooses the highest free address, because users
 // tend to assign low addresses to containers.
 //
-// The address stays allocated until ReleaseHostAddress is called, or until Driver.Live has reported it as unused for a
+// The address stays allocated until ReleaseHostAddress is called, or until Driver.AddressInUse has reported it as unused for a
 // minute. If the host already has an address that is not live, HostAddress returns that address again. If the pool is
 // full, the address may come from another subnet of the same network.
 func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr, error) {
@@ -206,7 +206,7 @@ func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr
 	var err error
 	for _, id := range locked(p, (*poolState).networks) {
 		if id.dhcp {
-			result, err = i.lan.obtain(ctx, p, Endpoint{Name: HostName}, i.allocateExact)
+			result, err = i.lan.obtain(ctx, p, Endpoint{Name: HostEndpointName}, i.allocateExact)
 		} else {
 			result, err = i.lan.allocateProbed(ctx, p, netip.Addr{}, func() (netip.Prefix, error) { return i.allocateForHost(ctx, p, id.within) })
 		}
@@ -223,7 +223,7 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return netip.Prefix{}, err
 	}
-	a, ok, err := i.reuseByName(p, HostName)
+	a, ok, err := i.reuseByName(p, HostEndpointName)
 	if ok || err != nil {
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), err
 	}
@@ -231,7 +231,7 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
 	}
 	i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Info("cannot lease a host address from the top of the range; allocating from this host's blocks instead")
-	return i.allocateInAny(ctx, p, within, HostName)
+	return i.allocateInAny(ctx, p, within, HostEndpointName)
 }
 
 // allocateHighest allocates the highest address that is not leased to another host. All hosts may compete for that
@@ -247,10 +247,10 @@ func (i *IPAM) allocateHighest(ctx context.Context, p *pool, within netip.Prefix
 			return netip.Addr{}, errors.New("all free addresses are leased to other hosts")
 		}
 		a := free[rand.IntN(len(free))]
-		_, err := p.allocateExact(a, HostName)
+		_, err := p.allocateExact(a, HostEndpointName)
 		if errors.Is(err, lease.ErrUncovered) {
 			if err = i.blocks.leaseFree(ctx, p, a); err == nil {
-				_, err = p.allocateExact(a, HostName)
+				_, err = p.allocateExact(a, HostEndpointName)
 			}
 		}
 		if _, held := asRefusal(err, cluster.Held); !held && !isContended(err) {
@@ -263,14 +263,14 @@ func (i *IPAM) allocateHighest(ctx context.Context, p *pool, within netip.Prefix
 // hostCandidates returns up to n candidate host addresses from the top of a range. If the host still holds the lease on
 // its previous address, that address is the only candidate.
 func (p *pool) hostCandidates(within netip.Prefix, n int, lost map[netip.Addr]bool) []netip.Addr {
-	r := p.holdings.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.State()
 	foreign := slices.DeleteFunc(r.LeasesOf(p.key, ""), func(l cluster.Lease) bool { return l.Holder == p.holdings.cfg.Host })
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
 	s := p.scope(r, within)
 	taken := func(a netip.Addr) bool { return lost[a] || p.Taken(a) }
 	for _, b := range p.Active(true) {
-		if a := b.Prefix.Addr(); b.Exact && p.Freed[a].Name == HostName && s.Within.Contains(a) && s.Usable(a) && !taken(a) {
+		if a := b.Prefix.Addr(); b.Exact && p.Freed[a].Name == HostEndpointName && s.Within.Contains(a) && s.Usable(a) && !taken(a) {
 			return []netip.Addr{a}
 		}
 	}
@@ -279,7 +279,7 @@ func (p *pool) hostCandidates(within netip.Prefix, n int, lost map[netip.Addr]bo
 
 // ReleaseHostAddress releases an address that HostAddress returned. It ignores any other address.
 func (i *IPAM) ReleaseHostAddress(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
-	if i.NameOf(key, a) != HostName {
+	if i.NameOf(key, a) != HostEndpointName {
 		return nil
 	}
 	return i.Free(ctx, key, a)
@@ -287,7 +287,7 @@ func (i *IPAM) ReleaseHostAddress(ctx context.Context, key cluster.PoolKey, a ne
 
 // UsesDHCP reports whether a local Docker network was created on the pool with --ipam-opt dhcp=on. IPv6 pools never use
 // DHCP; for them, it reports whether the most recent request for the pool had the option.
-func (h *holdings) ByDHCP(key cluster.PoolKey) bool {
+func (h *holdings) UsesDHCP(key cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	p, ok := h.pools[key]

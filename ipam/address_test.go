@@ -22,7 +22,7 @@ func TestStartsNeedNoClusterAfterPrepare(t *testing.T) {
 	for _, subnet := range []string{"10.0.0.0/24", "fd00:1::/64"} {
 		h := newLab(t, "h1").hosts[0]
 		id := must[string](t)(h.network(subnet, "", ""))
-		h.Reach(false)
+		h.SetReachable(false)
 		for range 5 {
 			a := must[netip.Addr](t)(h.start(id, "", ""))
 			h.stop(id, a)
@@ -96,7 +96,7 @@ func TestFreedAddressesAreReusedLast(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
-	h.Reach(false)
+	h.SetReachable(false)
 	a := must[netip.Addr](t)(h.start(id, "", ""))
 	b := must[netip.Addr](t)(h.start(id, "", ""))
 	h.stop(id, b)
@@ -155,7 +155,7 @@ func TestStaticAddresses(t *testing.T) {
 			t.Errorf("%s given to somebody who did not ask for it", a)
 		}
 	}
-	h1.Reach(false)
+	h1.SetReachable(false)
 	must[netip.Addr](t)(h1.start(id, "10.0.0.200", "far"))
 }
 

@@ -44,7 +44,7 @@ func (i *IPAM) allocateInAny(ctx context.Context, p *pool, within netip.Prefix, 
 // otherSubnets returns the locally attached pools that share a network with p and have the same address family.
 func (i *IPAM) otherSubnets(p *pool) []*pool {
 	var keys []cluster.PoolKey
-	for _, n := range i.cfg.Ledger.Registry().Networks {
+	for _, n := range i.cfg.Ledger.State().Networks {
 		if slices.Contains(n.Pools, p.key) && n.HeldBy(i.cfg.Host) {
 			keys = append(keys, n.Pools...)
 		}
@@ -133,7 +133,7 @@ func (e *poolFullError) Error() string { return e.text }
 // fullError returns the error for a full pool. The error lists how many addresses each host holds, and which hosts did
 // not respond to the recall.
 func (p *pool) fullError(within netip.Prefix, unresponsive []cluster.HostID) error {
-	r, own := p.holdings.cfg.Ledger.Registry(), p.holdings.cfg.Host
+	r, own := p.holdings.cfg.Ledger.State(), p.holdings.cfg.Host
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
 	s := p.scope(r, within)
@@ -183,7 +183,7 @@ func (p *pool) fullError(within netip.Prefix, unresponsive []cluster.HostID) err
 
 // hasUsableAddress reports whether a block contains any address that an endpoint can use. The cluster automatically
 // ends a lease that has none.
-func (p *poolState) hasUsableAddress(r *cluster.Registry, b lease.Block) bool {
+func (p *poolState) hasUsableAddress(r *cluster.State, b lease.Block) bool {
 	return countLeased(p.scope(r, netip.Prefix{}), cluster.Lease{Block: b.Prefix, Without: b.Holes}) > 0
 }
 
@@ -207,8 +207,8 @@ func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Add
 		h.mu.Unlock()
 		return netip.Addr{}, err
 	}
-	scope := p.scope(h.cfg.Ledger.Registry(), within)
-	scope.Highest = name == HostName
+	scope := p.scope(h.cfg.Ledger.State(), within)
+	scope.Highest = name == HostEndpointName
 	s, a, err := h.keeper.Allocate(p.key, scope, name, exact, h.cfg.Now())
 	if err != nil {
 		h.mu.Unlock()
@@ -225,7 +225,7 @@ func (p *pool) allocateExact(a netip.Addr, name string) (lease.Use, error) {
 	for {
 		err := p.checkAttached()
 		if err == nil {
-			err = p.checkAssignable(h.cfg.Ledger.Registry(), a)
+			err = p.checkAssignable(h.cfg.Ledger.State(), a)
 		}
 		var s lease.Step
 		if err == nil {

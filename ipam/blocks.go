@@ -96,7 +96,7 @@ func (b *blockManager) attach(ctx context.Context, key cluster.PoolKey, name str
 // releaseOverlapping tries to release the unused pools that overlap wanted, on this host and on other hosts. It reports
 // whether any of them may have been released.
 func (b *blockManager) releaseOverlapping(ctx context.Context, wanted cluster.PoolKey) bool {
-	r := b.cfg.Ledger.Registry()
+	r := b.cfg.Ledger.State()
 	released := false
 	for key := range r.Pools {
 		if key.Space != wanted.Space || key == wanted || !key.Prefix.Overlaps(wanted.Prefix) || hasNetwork(r, key) {
@@ -113,7 +113,7 @@ func (b *blockManager) releaseOverlapping(ctx context.Context, wanted cluster.Po
 }
 
 // hasNetwork reports whether any host has a network on the pool.
-func hasNetwork(r *cluster.Registry, key cluster.PoolKey) bool {
+func hasNetwork(r *cluster.State, key cluster.PoolKey) bool {
 	for _, n := range r.Networks {
 		if len(n.Holders) > 0 && slices.Contains(n.Pools, key) {
 			return true
@@ -123,7 +123,7 @@ func hasNetwork(r *cluster.Registry, key cluster.PoolKey) bool {
 }
 
 // holders returns the hosts that are attached to a pool or hold a lease in it.
-func holders(r *cluster.Registry, key cluster.PoolKey) []cluster.HostID {
+func holders(r *cluster.State, key cluster.PoolKey) []cluster.HostID {
 	out := slices.Clone(r.Pools[key].Holders)
 	for _, l := range r.LeasesOf(key, "") {
 		out = append(out, l.Holder)
@@ -212,7 +212,7 @@ func (b *blockManager) acquire(ctx context.Context, p *pool, c cluster.Command) 
 		}
 	}
 	return &claimConflictError{fmt.Sprintf("host %s still claims block %s of subnet %s, so this host does not use the overlapping block that the cluster granted to it; see the alarm in isthmus status",
-		b.cfg.Ledger.Registry().HostName(conflict.Host), conflict.Claim.Block, p.key)}
+		b.cfg.Ledger.State().HostName(conflict.Host), conflict.Claim.Block, p.key)}
 }
 
 func (b *blockManager) acquireOnce(ctx context.Context, p *pool, c cluster.Command) error {
@@ -324,7 +324,7 @@ func (h *holdings) handleRelease(request uint64, res cluster.Result) error {
 // returned commands to release it.
 func (p *pool) handleGrant(request uint64, res cluster.Result, conflict *lease.ClaimConflict) ([]cluster.Command, error) {
 	h := p.holdings
-	r := h.cfg.Ledger.Registry()
+	r := h.cfg.Ledger.State()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if p.rec == nil {
@@ -367,7 +367,7 @@ func (p *pool) drain(leases []uint64) error {
 }
 
 // drainAddress starts releasing one address of a block. The caller must hold holdings.mu.
-func (p *pool) drainAddress(r *cluster.Registry, a netip.Addr) error {
+func (p *pool) drainAddress(r *cluster.State, a netip.Addr) error {
 	s, err := p.holdings.keeper.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a)
 	if err != nil {
 		return err
@@ -385,7 +385,7 @@ func (p *pool) drainAll() error {
 // drainSpare starts releasing addresses that another host needs: all empty blocks or, if there are none, one free
 // address. It returns false if this host has nothing to spare.
 func (p *pool) drainSpare() (bool, error) {
-	r := p.holdings.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.State()
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
 	var empty []uint64
@@ -408,14 +408,14 @@ func (p *pool) drainSpare() (bool, error) {
 // drainRecalled starts releasing an address that another host has recalled. It returns a refusal if the address is in
 // use.
 func (p *pool) drainRecalled(a netip.Addr) error {
-	r, host := p.holdings.cfg.Ledger.Registry(), p.holdings.cfg.Host
+	r, host := p.holdings.cfg.Ledger.State(), p.holdings.cfg.Host
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
 	u, used := p.Used[a]
 	switch b, ok := p.Covering(a); {
 	case !ok || b.Draining:
 		return nil // the release may already be in progress
-	case used && u.Name == HostName:
+	case used && u.Name == HostEndpointName:
 		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is the address of host %s in the network; choose another address", a, p.key, r.HostName(host)))
 	case used:
 		who := "a container"

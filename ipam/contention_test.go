@@ -50,7 +50,7 @@ func (c smallSubnet) open(t testing.TB) (l *lab, ids map[*host]string, size int)
 	for _, h := range l.hosts {
 		ids[h] = must[string](t)(h.network(c.subnet, "", "")) // succeeds even with more hosts than addresses
 	}
-	s := lease.Scope{Pool: prefix(c.subnet), Within: prefix(c.subnet), Gateway: l.log.Registry().Pools[keyOf(ids[l.hosts[0]])].Gateway}
+	s := lease.Scope{Pool: prefix(c.subnet), Within: prefix(c.subnet), Gateway: l.log.State().Pools[keyOf(ids[l.hosts[0]])].Gateway}
 	return l, ids, s.Size(s.Pool)
 }
 
@@ -117,7 +117,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 						h.runBackground()
 					}
 				}
-				if r := l.log.Registry(); r.Leases.Len()+len(r.Pools) > 0 {
+				if r := l.log.State(); r.Leases.Len()+len(r.Pools) > 0 {
 					t.Errorf("left at the end: %v %v", r.Leases, r.Pools)
 				}
 			})
@@ -296,7 +296,7 @@ func BenchmarkRefill(b *testing.B) {
 			b.Fatal(err)
 		}
 		took.add(time.Since(begin))
-		if err := h.Recalled(b.Context(), keyOf(id), netip.Addr{}); err != nil {
+		if err := h.HandleRecall(b.Context(), keyOf(id), netip.Addr{}); err != nil {
 			b.Fatal(err)
 		}
 	}

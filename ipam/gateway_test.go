@@ -28,7 +28,7 @@ func TestGatewayIsTheSameOnAllHosts(t *testing.T) {
 func TestKnownGatewayNeedsNoCluster(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", "10.0.0.254"))
-	h.Reach(false)
+	h.SetReachable(false)
 	h.reboot()
 	for _, asked := range []string{"", "10.0.0.254"} {
 		if g := must[netip.Addr](t)(h.requestAddress(id, asked, forGateway)); g != addr("10.0.0.254") {
@@ -137,7 +137,7 @@ func TestAuxiliaryAddresses(t *testing.T) {
 	if got[addr("10.0.0.5")] || got[addr("10.0.0.20")] {
 		t.Errorf("endpoints got %v", got)
 	}
-	h1.Reach(false)
+	h1.SetReachable(false)
 	must[string](t)(h1.network("10.0.0.0/27", "10.0.0.0/28", "", "10.0.0.5", "10.0.0.20"))
 	h1.free(id, addr("10.0.0.5"))
 	_, err := h1.start(id, "10.0.0.5", "")
@@ -275,8 +275,8 @@ func TestUsesDHCP(t *testing.T) {
 		want          bool
 	}{{"10.0.0.0/24", "on", true}, {"10.1.0.0/24", "off", false}, {"fd00:1::/64", "on", true}, {"fd00:1::/64", "off", false}} {
 		id, _, err := h.requestPool(c.subnet, "", options{"dhcp": c.value})
-		if err != nil || h.ByDHCP(keyOf(id)) != c.want {
-			t.Errorf("%s with dhcp=%s: %v, %v", c.subnet, c.value, h.ByDHCP(keyOf(id)), err)
+		if err != nil || h.UsesDHCP(keyOf(id)) != c.want {
+			t.Errorf("%s with dhcp=%s: %v, %v", c.subnet, c.value, h.UsesDHCP(keyOf(id)), err)
 		}
 	}
 }
@@ -325,10 +325,10 @@ func TestConcurrentHostAddresses(t *testing.T) {
 	for _, h := range l.hosts {
 		id = must[string](t)(h.network("10.48.0.0/16", "", ""))
 	}
-	before, seen := l.log.Registry(), map[netip.Addr]bool{}
+	before, seen := l.log.State(), map[netip.Addr]bool{}
 	for _, h := range l.hosts {
-		granted := l.log.Registry().Leases.Len()
-		h.seen, h.lag = before, func() bool { return l.log.Registry().Leases.Len() == granted }
+		granted := l.log.State().Leases.Len()
+		h.seen, h.lag = before, func() bool { return l.log.State().Leases.Len() == granted }
 		a := must[netip.Addr](t)(h.HostAddress(t.Context(), keyOf(id)))
 		if seen[a] || !netip.MustParsePrefix("10.48.224.0/19").Contains(a) {
 			t.Errorf("%s has %s", h.name, a)

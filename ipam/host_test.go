@@ -55,7 +55,7 @@ type host struct {
 	crashAt     func(cluster.Command) (before, after bool) // decides whether to crash before or after a proposal
 	refuse      func(context.Context) error                // if set, returns the error of every proposal
 	lag         func() bool                                // while it returns true, the local copy is not updated
-	seen        *cluster.Registry                          // the lagging local copy
+	seen        *cluster.State                             // the lagging local copy
 	boot        func() cluster.Boot                        // result of the startup check; if nil, the disk is trusted
 	claims      map[netip.Prefix]remoteClaim               // claims of other hosts, as if received through gossip
 	claimSource iter.Seq2[cluster.HostID, cluster.Claim]   // if set, replaces claims
@@ -128,18 +128,18 @@ func (a fakeEnv) StillClaims(ctx context.Context, host cluster.HostID, c cluster
 	return a.h.lab.stillClaims(ctx, host, c)
 }
 
-func (a fakeEnv) Networked(k cluster.PoolKey) bool {
+func (a fakeEnv) UsesPool(k cluster.PoolKey) bool {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	return a.h.networked[k]
 }
 
-func (a fakeEnv) Routed(cluster.PoolKey) bool                { return false }
-func (a fakeEnv) Live(k cluster.PoolKey, at netip.Addr) bool { return a.h.isLive(k, at) }
+func (a fakeEnv) Routed(cluster.PoolKey) bool                        { return false }
+func (a fakeEnv) AddressInUse(k cluster.PoolKey, at netip.Addr) bool { return a.h.isLive(k, at) }
 func (a fakeEnv) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {
 	return !a.h.orphans && a.h.isLive(k, at)
 }
-func (a fakeEnv) WhoHolds(_ cluster.PoolKey, at netip.Addr) string { return a.h.holders[at] }
+func (a fakeEnv) AddressOwner(_ cluster.PoolKey, at netip.Addr) string { return a.h.holders[at] }
 
 func (h *host) open() {
 	h.lab.t.Helper()
@@ -149,7 +149,7 @@ func (h *host) open() {
 	}
 	h.db = db
 	h.IPAM, err = Open(Config{
-		DB: db, Host: h.ID(), Ledger: faultyLedger{h.Host, h}, Log: quiet, Now: h.lab.clock, Others: fakeEnv{h}, Driver: fakeEnv{h}, LAN: noLAN{},
+		DB: db, Host: h.ID(), Ledger: faultyLedger{h.Host, h}, Log: quiet, Now: h.lab.clock, Peers: fakeEnv{h}, Driver: fakeEnv{h}, LAN: noLAN{},
 	})
 	if err != nil {
 		h.lab.t.Fatal(err)
@@ -176,7 +176,7 @@ func (h *host) rollBack() {
 
 // witness returns what an up-to-date peer would report about a host.
 func (l *lab) witness(h *host) cluster.Witness {
-	r := l.log.Registry()
+	r := l.log.State()
 	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[h.ID()]}
 	for _, lease := range r.Leases.All() {
 		if lease.Holder == h.ID() {
@@ -217,7 +217,7 @@ func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey
 			<-ctx.Done()
 			return ctx.Err()
 		default:
-			return h.Recalled(ctx, key, a)
+			return h.HandleRecall(ctx, key, a)
 		}
 	}
 	return errDown
@@ -226,7 +226,7 @@ func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey
 func (l *lab) stillClaims(_ context.Context, id cluster.HostID, claim cluster.Claim) (bool, error) {
 	for _, h := range l.hosts {
 		if h.ID() == id && !h.down && !h.unresponsive {
-			return h.Keeps(claim), nil
+			return h.OverlapsClaim(claim), nil
 		}
 	}
 	return false, errDown
@@ -260,8 +260,8 @@ func (c faultyLedger) Propose(ctx context.Context, cmd cluster.Command) (cluster
 	return res, err
 }
 
-func (c faultyLedger) Registry() *cluster.Registry {
-	newest := c.Host.Registry()
+func (c faultyLedger) State() *cluster.State {
+	newest := c.Host.State()
 	if c.h.lag == nil {
 		return newest
 	}
@@ -275,7 +275,7 @@ func (c faultyLedger) Registry() *cluster.Registry {
 
 // Await waits for the local copy that Registry returns, which may lag.
 func (c faultyLedger) Await(ctx context.Context, index uint64) error {
-	for c.Registry().Index < index {
+	for c.State().Index < index {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -294,14 +294,14 @@ func (c faultyLedger) Boot() cluster.Boot {
 
 func (c faultyLedger) Fresh() bool {
 	id := c.h.ID()
-	return c.Host.Fresh() && c.Registry().Hosts[id].Session == c.Host.Registry().Hosts[id].Session
+	return c.Host.Fresh() && c.State().Hosts[id].Session == c.Host.State().Hosts[id].Session
 }
 
 // runBackground synchronously performs the background work of Run.
 func (h *host) runBackground() {
 	for range 3 {
 		if h.cfg.Ledger.Fresh() {
-			h.blocks.reconcile(h.lab.t.Context(), h.cfg.Ledger.Registry())
+			h.blocks.reconcile(h.lab.t.Context(), h.cfg.Ledger.State())
 		}
 		if h.maintain(h.lab.t.Context()) != nil {
 			return
@@ -359,7 +359,7 @@ func (h *host) network(subnet, ipRange, gateway string, aux ...string) (string, 
 		}
 	}
 	key := keyOf(id)
-	h.Requested([]cluster.PoolKey{key})
+	h.FinishRequests([]cluster.PoolKey{key})
 	if err := h.Prepare(h.lab.t.Context(), []cluster.PoolKey{key}); err != nil {
 		return undo(err)
 	}

@@ -28,8 +28,8 @@ type Ledger interface {
 	// Propose blocks until the command is applied or rejected, for at most 5 s or until ctx is done. A rejection is
 	// returned as a *cluster.Refusal. After any other error, the command may still be applied later.
 	Propose(ctx context.Context, c cluster.Command) (cluster.Result, error)
-	// Registry returns the latest local copy of the cluster state. The result is never nil and is never modified.
-	Registry() *cluster.Registry
+	// State returns the latest local copy of the cluster state. The result is never nil and is never modified.
+	State() *cluster.State
 	// Fresh reports whether the local copy includes the Hello command that this host proposed in the current run. If it
 	// does, so do all later copies.
 	Fresh() bool
@@ -60,19 +60,19 @@ type Peers interface {
 
 // Driver is the network driver of this host.
 type Driver interface {
-	// Networked reports whether the driver has a network on the pool. Orphaned addresses are swept only in such pools.
-	Networked(cluster.PoolKey) bool
+	// UsesPool reports whether the driver has a network on the pool. Orphaned addresses are swept only in such pools.
+	UsesPool(cluster.PoolKey) bool
 	// Routed reports whether this host acts as the router for the pool's containers. Such containers have no on-link
 	// neighbors, so their addresses are returned as /32 or /128.
 	Routed(cluster.PoolKey) bool
-	// Live reports whether a local endpoint uses the address. This includes endpoints that the driver found only by
+	// AddressInUse reports whether a local endpoint uses the address. This includes endpoints that the driver found only by
 	// scanning sandboxes.
-	Live(cluster.PoolKey, netip.Addr) bool
+	AddressInUse(cluster.PoolKey, netip.Addr) bool
 	// HasEndpoint is like Live, but considers only endpoints that Docker created.
 	HasEndpoint(cluster.PoolKey, netip.Addr) bool
-	// WhoHolds describes the user of an address anywhere in the cluster, such as "web on host2". It returns "" if no
+	// AddressOwner describes the user of an address anywhere in the cluster, such as "web on host2". It returns "" if no
 	// user is known.
-	WhoHolds(cluster.PoolKey, netip.Addr) string
+	AddressOwner(cluster.PoolKey, netip.Addr) string
 }
 
 // LAN detects external devices that share a subnet with containers.
@@ -90,7 +90,7 @@ type Config struct {
 	DB     *bbolt.DB
 	Host   cluster.HostID
 	Ledger Ledger
-	Others Peers
+	Peers  Peers
 	Driver Driver
 	LAN    LAN
 	DHCP   DHCP             // for pools with --ipam-opt dhcp=on; if nil, the option is rejected
@@ -158,7 +158,7 @@ func (i *IPAM) Run(ctx context.Context) error {
 	changed := i.cfg.Ledger.Subscribe()
 	tick := time.NewTicker(checkInterval)
 	defer tick.Stop()
-	var seen *cluster.Registry
+	var seen *cluster.State
 	var reconciled, wasFresh, wokenByLedger bool
 	var retry time.Time
 	wait := minRetryDelay
@@ -208,7 +208,7 @@ func (i *IPAM) recordRebuild() {
 	if fresh {
 		return // Run reconciles with a fresh state instead.
 	}
-	if err := i.Rebuilt(r.Cluster, r.Gen); err != nil {
+	if err := i.MarkRebuilt(r.Cluster, r.Gen); err != nil {
 		i.cfg.Log.WithError(err).Error("cannot record that the cluster state was rebuilt")
 	}
 }
@@ -232,7 +232,7 @@ func (i *IPAM) sweep() {
 			continue
 		}
 		for a, u := range uses {
-			if i.cfg.Driver.Live(p.key, a) {
+			if i.cfg.Driver.AddressInUse(p.key, a) {
 				continue
 			}
 			at := lease.Address{Pool: p.key, Addr: a}
@@ -293,22 +293,22 @@ func (b *blockManager) updateTrust(ctx context.Context) {
 
 // clusterState returns the local copy of the cluster state and reports whether the copy includes this run's Hello. It
 // calls Fresh first, because the copy may become fresh between the two calls.
-func (b *blockManager) clusterState() (*cluster.Registry, bool) {
+func (b *blockManager) clusterState() (*cluster.State, bool) {
 	fresh := b.cfg.Ledger.Fresh()
-	return b.cfg.Ledger.Registry(), fresh
+	return b.cfg.Ledger.State(), fresh
 }
 
 // awaitCluster waits until this host belongs to a cluster and returns the cluster ID.
 func (b *blockManager) awaitCluster(ctx context.Context) (cluster.ID, error) {
 	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
 	defer cancel()
-	if b.cfg.Ledger.Registry().Cluster == "" {
+	if b.cfg.Ledger.State().Cluster == "" {
 		// Any proposal bootstraps a cluster. Detaching the discard prefix (RFC 6666) has no other effect.
 		_, _ = b.propose(ctx, cluster.Command{DetachPool: &cluster.DetachPool{Pool: cluster.PoolKey{Prefix: netip.MustParsePrefix("100::/64")}}})
 	}
 	for {
 		changed := b.stateChanged.Changed()
-		if id := b.cfg.Ledger.Registry().Cluster; id != "" {
+		if id := b.cfg.Ledger.State().Cluster; id != "" {
 			return id, nil
 		}
 		select {
@@ -342,7 +342,7 @@ func (h *holdings) updateBoot() bool {
 // MarkRebuilt records on disk that the cluster state was rebuilt and now has generation gen. From then on, even across
 // restarts, no block is trusted until Run has reconciled with the rebuilt state. The call must succeed before this host
 // sends its Hello to the rebuilt cluster. It has no effect if that generation has already confirmed the blocks.
-func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
+func (h *holdings) MarkRebuilt(id cluster.ID, gen uint64) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if err := h.commit(h.keeper.MarkRebuilt(id, gen)); err != nil {
@@ -355,7 +355,7 @@ func (h *holdings) Rebuilt(id cluster.ID, gen uint64) error {
 // FenceReason returns the reason why this host must stay fenced until a rebuilt cluster state has confirmed its blocks,
 // or "" if no confirmation is pending. The result depends only on the local disk, so it is available immediately after
 // startup.
-func (h *holdings) WhyCutOff() string {
+func (h *holdings) FenceReason() string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.keeper.FenceReason()
@@ -381,7 +381,7 @@ func (h *holdings) notifyTrust() {
 // UntrustedReason returns the reason why the stored blocks cannot be used until the cluster confirms them, or "" if
 // they are trusted. It first applies the latest result of the startup check, and notifies subscribers if the reason has
 // changed.
-func (h *holdings) Suspect() string {
+func (h *holdings) UntrustedReason() string {
 	h.updateBoot()
 	h.mu.Lock()
 	defer h.mu.Unlock()

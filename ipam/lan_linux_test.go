@@ -66,8 +66,8 @@ func (k keeperDHCP) Decline(ctx context.Context, pool cluster.PoolKey, a netip.A
 // TestLinuxLAN connects two hosts of a cluster to a real LAN that has a dnsmasq server and an external device. It
 // allocates addresses both by DHCP and from blocks.
 func TestLinuxLAN(t *testing.T) {
-	wire, far := lantest.NewSpace(t), lantest.NewSpace(t)
-	spaces := []*lantest.Space{lantest.NewSpace(t), lantest.NewSpace(t)}
+	wire, far := lantest.NewNamespace(t), lantest.NewNamespace(t)
+	spaces := []*lantest.Namespace{lantest.NewNamespace(t), lantest.NewNamespace(t)}
 	wire.Switch(append(spaces, far)...)
 	far.Sh("ip addr add 10.0.0.1/24 dev eth0; ip addr add 10.0.0.70/24 dev eth0; ip addr add 10.1.0.2/24 dev eth0")
 	leases := filepath.Join(t.TempDir(), "leases")
@@ -157,7 +157,7 @@ func TestLinuxLAN(t *testing.T) {
 // realLAN probes through the interface of a network namespace.
 type realLAN struct {
 	noLAN
-	space  *lantest.Space
+	space  *lantest.Namespace
 	prober *site.Prober
 }
 

@@ -57,7 +57,7 @@ func (p *pool) recordAttach(id poolID, res cluster.Result, auto bool) error {
 // name, or an unused pool that the cluster chose automatically and that only this host holds. As a result, `compose
 // down` followed by `compose up` does not depend on other hosts.
 func (h *holdings) reuseAny(want poolRequest, avoid []netip.Prefix) (poolID, bool, error) {
-	r := h.cfg.Ledger.Registry()
+	r := h.cfg.Ledger.State()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, p := range h.sorted() {
@@ -155,7 +155,7 @@ func (p *pool) idleState() (unused, orphan bool) {
 
 // rangesWithoutBlock returns the ranges of the local networks in which this host has no block.
 func (p *pool) rangesWithoutBlock() []netip.Prefix {
-	r := p.holdings.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.State()
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
 	blocks := p.Active(false)
@@ -193,7 +193,7 @@ func (i *IPAM) redefineKeepingAddresses(ctx context.Context, p *pool) error {
 		return err
 	}
 	defer done()
-	r := i.cfg.Ledger.Registry()
+	r := i.cfg.Ledger.State()
 	previous := locked(p, func(s *poolState) cluster.Pool { return s.definition(r) })
 	if err := i.redefine(ctx, p); err != nil {
 		return err
@@ -221,7 +221,7 @@ func (i *IPAM) redefineKeepingAddresses(ctx context.Context, p *pool) error {
 // the pool again, for example with a different gateway. It fails if any other host has a network on the pool. The
 // caller must hold the pool's proposal lock.
 func (i *IPAM) redefine(ctx context.Context, p *pool) error {
-	r := i.cfg.Ledger.Registry()
+	r := i.cfg.Ledger.State()
 	if hasNetwork(r, p.key) {
 		return errors.New("a network in the cluster still uses the subnet")
 	}
@@ -308,7 +308,7 @@ func (i *IPAM) AwaitIPv6Only(ctx context.Context) { i.creation.begin(ctx, cluste
 
 // FinishRequests records that Docker has made all its requests on these pools for a new network, so that the next
 // network can proceed.
-func (i *IPAM) Requested(pools []cluster.PoolKey) {
+func (i *IPAM) FinishRequests(pools []cluster.PoolKey) {
 	i.creation.end(func(key cluster.PoolKey) bool { return slices.Contains(pools, key) })
 }
 
@@ -323,7 +323,7 @@ func (i *IPAM) pairWithIPv4(want poolRequest) poolRequest {
 	if !ok || !v4Pool.Prefix.IsValid() {
 		return want
 	}
-	for _, n := range i.cfg.Ledger.Registry().Networks {
+	for _, n := range i.cfg.Ledger.State().Networks {
 		v6Index := slices.IndexFunc(n.Pools, func(key cluster.PoolKey) bool { return key.Prefix.Addr().Is6() })
 		if v6Index < 0 || !slices.Contains(n.Pools, v4Pool) {
 			continue

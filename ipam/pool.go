@@ -52,7 +52,7 @@ func (p *poolState) checkAttached() error {
 
 // definition returns the latest known definition of an attached pool. It comes from the local copy of the cluster
 // state, or from the response to this host's last command if that is newer.
-func (p *poolState) definition(r *cluster.Registry) cluster.Pool {
+func (p *poolState) definition(r *cluster.State) cluster.Pool {
 	if p.rec == nil {
 		return cluster.Pool{Key: p.key}
 	}
@@ -72,7 +72,7 @@ func (p *poolState) recordAfter(res cluster.Result) record {
 }
 
 // scope returns the addresses of a range that may be assigned to endpoints. An invalid range means the whole pool.
-func (p *poolState) scope(r *cluster.Registry, within netip.Prefix) lease.Scope {
+func (p *poolState) scope(r *cluster.State, within netip.Prefix) lease.Scope {
 	def := p.definition(r)
 	if !within.IsValid() {
 		within = p.key.Prefix
@@ -120,7 +120,7 @@ func (p *poolState) creating(now time.Time) bool {
 }
 
 // checkAssignable returns an error if the address cannot be assigned to an endpoint.
-func (p *poolState) checkAssignable(r *cluster.Registry, a netip.Addr) error {
+func (p *poolState) checkAssignable(r *cluster.State, a netip.Addr) error {
 	def := p.definition(r)
 	switch {
 	case lease.IsSubnetAddress(p.key.Prefix, a):
@@ -240,11 +240,11 @@ func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
 	elsewhere := func(n cluster.Network) bool {
 		return slices.Contains(n.Pools, p.key) && slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != i.cfg.Host })
 	}
-	if !p.gateway().IsValid() || i.cfg.Driver.Networked(p.key) || slices.ContainsFunc(slices.Collect(maps.Values(i.cfg.Ledger.Registry().Networks)), elsewhere) {
+	if !p.gateway().IsValid() || i.cfg.Driver.UsesPool(p.key) || slices.ContainsFunc(slices.Collect(maps.Values(i.cfg.Ledger.State().Networks)), elsewhere) {
 		return nil
 	}
 	// The driver reports the removal of this host's network to the cluster asynchronously, so wait for it.
-	for hasNetwork(i.cfg.Ledger.Registry(), p.key) {
+	for hasNetwork(i.cfg.Ledger.State(), p.key) {
 		if !notify.Wait(ctx, nil, 50*time.Millisecond) {
 			return ctx.Err()
 		}
@@ -326,13 +326,13 @@ func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr) error {
 
 // gateway returns the pool's gateway according to the local state, or the zero address.
 func (p *pool) gateway() netip.Addr {
-	r := p.holdings.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.State()
 	return locked(p, func(s *poolState) netip.Addr { return s.definition(r).Gateway })
 }
 
 // pinGateway chooses the gateway to propose and pins it. The caller must call unpin.
 func (p *pool) pinGateway(requested netip.Addr, tried []netip.Addr) (netip.Addr, error) {
-	r := p.holdings.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.State()
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
 	if requested.IsValid() {
@@ -382,7 +382,7 @@ func (p *pool) unpin(a netip.Addr, res cluster.Result, err error) error {
 
 // isReserved reports whether an address is already excluded from allocation.
 func (p *pool) isReserved(a netip.Addr) (bool, error) {
-	r := p.holdings.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.State()
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
 	switch def := p.definition(r); {

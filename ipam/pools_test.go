@@ -125,7 +125,7 @@ func TestAutomaticIPv6NeedsACluster(t *testing.T) {
 // noClusterLedger is the ledger of a host that does not belong to a cluster.
 type noClusterLedger struct{ faultyLedger }
 
-func (noClusterLedger) Registry() *cluster.Registry { return &cluster.Registry{} }
+func (noClusterLedger) State() *cluster.State { return &cluster.State{} }
 
 func TestPoolsAreCountedPerNetwork(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
@@ -178,7 +178,7 @@ func TestComposeDownAndUpWithAllOthersDown(t *testing.T) {
 				return id, pool, must[netip.Addr](t)(h.start(id, "", "web"))
 			}
 			id, pool, first := up()
-			h.Reach(false)
+			h.SetReachable(false)
 			h.stop(id, first)
 			h.remove(id)
 			h.reboot()
@@ -193,7 +193,7 @@ func TestComposeDownAndUpWithAllOthersDown(t *testing.T) {
 func TestUnreachableLedger(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
-	h.Reach(false)
+	h.SetReachable(false)
 	h.reboot()
 	const why = "reach the voter: partitioned; new networks and address blocks must wait until it returns"
 	_, err := h.network("10.1.0.0/24", "", "")
@@ -205,7 +205,7 @@ func TestUnreachableLedger(t *testing.T) {
 	wantErr(t, err, "this host has no free address in subnet 10.0.0.0/24 and cannot lease more: "+why)
 	_, err = h.start(id, "10.0.0.99", "")
 	wantErr(t, err, "address 10.0.0.99 is outside this host's blocks and cannot be leased: "+why)
-	h.Reach(true)
+	h.SetReachable(true)
 	if err := h.Hello(); err != nil {
 		t.Fatal(err)
 	}
@@ -237,7 +237,7 @@ func TestUnusedOverlappingPoolsAreReleased(t *testing.T) {
 		l := newLab(t, "h1", "h2")
 		l.hosts[0].remove(must[string](t)(l.hosts[0].network("10.0.0.0/16", "", "")))
 		must[string](t)(l.hosts[1].network("10.0.4.0/24", "", ""))
-		if n := len(l.log.Registry().Pools); n != 1 {
+		if n := len(l.log.State().Pools); n != 1 {
 			t.Errorf("%d pools left", n)
 		}
 	})
@@ -273,12 +273,12 @@ func TestUnusedOverlappingPoolsAreReleased(t *testing.T) {
 		h.remove(must[string](t)(h.network("10.0.0.0/16", "", "")))
 		l.advance(unusedPoolRetention - time.Minute)
 		h.runBackground()
-		if n := len(l.log.Registry().Pools); n != 1 {
+		if n := len(l.log.State().Pools); n != 1 {
 			t.Fatalf("%d pools before its time", n)
 		}
 		l.advance(time.Minute)
 		h.runBackground()
-		if r := l.log.Registry(); len(r.Pools)+r.Leases.Len() != 0 {
+		if r := l.log.State(); len(r.Pools)+r.Leases.Len() != 0 {
 			t.Errorf("left %v %v", r.Pools, r.Leases)
 		}
 	})
@@ -295,11 +295,11 @@ func TestUnneededPools(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := h.Spare(), []cluster.PoolKey{keyOf(removed)}; !slices.Equal(got, want) {
+	if got, want := h.UnneededPools(), []cluster.PoolKey{keyOf(removed)}; !slices.Equal(got, want) {
 		t.Errorf("while a network is made: %v, want %v", got, want)
 	}
 	l.advance(creationWindow)
-	if got, want := h.Spare(), []cluster.PoolKey{keyOf(removed), keyOf(crashed)}; !slices.Equal(got, want) {
+	if got, want := h.UnneededPools(), []cluster.PoolKey{keyOf(removed), keyOf(crashed)}; !slices.Equal(got, want) {
 		t.Errorf("later: %v, want %v", got, want)
 	}
 }
@@ -318,7 +318,7 @@ func TestForget(t *testing.T) {
 		t.Error("held after forget")
 	}
 	h.runBackground()
-	if r := l.log.Registry(); len(r.Pools)+r.Leases.Len() != 0 {
+	if r := l.log.State(); len(r.Pools)+r.Leases.Len() != 0 {
 		t.Errorf("left %v %v", r.Pools, r.Leases)
 	}
 	if err := h.Forget(t.Context(), keyOf(id)); err != nil {
@@ -340,7 +340,7 @@ func (h *host) dualStack(four, six string) (pools []cluster.PoolKey, err error) 
 		pools = append(pools, keyOf(id))
 		time.Sleep(time.Millisecond) // simulates Docker's delay between calls
 	}
-	h.Requested(pools)
+	h.FinishRequests(pools)
 	return pools, nil
 }
 

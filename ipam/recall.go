@@ -23,7 +23,7 @@ const recallTimeout = 2 * time.Second
 // otherHolders returns the other hosts that hold a lease in a range, in descending order of their number of addresses.
 // Removed hosts are omitted because they cannot be contacted.
 func (p *pool) otherHolders(within netip.Prefix) []cluster.HostID {
-	r := p.holdings.cfg.Ledger.Registry()
+	r := p.holdings.cfg.Ledger.State()
 	s := locked(p, func(s *poolState) lease.Scope { return s.scope(r, within) })
 	held := map[cluster.HostID]int{}
 	for _, l := range r.LeasesOf(p.key, "") {
@@ -57,7 +57,7 @@ func (b *blockManager) recallAll(ctx context.Context, key cluster.PoolKey, hosts
 }
 
 func (b *blockManager) recallOne(ctx context.Context, host cluster.HostID, key cluster.PoolKey) error {
-	err := b.cfg.Others.Recall(ctx, host, key, netip.Addr{})
+	err := b.cfg.Peers.Recall(ctx, host, key, netip.Addr{})
 	if err != nil {
 		b.cfg.Log.WithFields(map[string]any{"pool": key.String(), "peer": host.Short()}).WithError(err).Debug("another host did not release any addresses of the pool")
 	}
@@ -111,16 +111,16 @@ func (b *blockManager) recallUntilOne(ctx context.Context, key cluster.PoolKey, 
 // recallExact asks the host whose block contains an address to release that address. An error names the user of the
 // address, or the host that did not respond.
 func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
-	if who := b.cfg.Driver.WhoHolds(p.key, a); who != "" {
+	if who := b.cfg.Driver.AddressOwner(p.key, a); who != "" {
 		return errUsedBy(p, a, who)
 	}
 	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
 	defer cancel()
-	err := b.cfg.Others.Recall(ctx, holder, p.key, a)
+	err := b.cfg.Peers.Recall(ctx, holder, p.key, a)
 	if err == nil || isRefusal(err) {
 		return err
 	}
-	name := b.cfg.Ledger.Registry().HostName(holder)
+	name := b.cfg.Ledger.State().HostName(holder)
 	return fmt.Errorf("address %s of subnet %s is in a block of host %s, which is not responding (%w); choose another address or bring %s back online; if the host is permanently gone, `isthmus node rm %s --dead` releases its addresses",
 		a, p.key, name, err, name, name)
 }
@@ -129,7 +129,7 @@ func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, h
 // Otherwise it releases the first of the following that is available: the whole pool if no local network uses it, the
 // empty blocks, or one free address. Addresses in use are never released; in that case the error is a *cluster.Refusal
 // that names the user.
-func (i *IPAM) Recalled(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
+func (i *IPAM) HandleRecall(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	err := i.releaseForRecall(ctx, key, a)
@@ -187,7 +187,7 @@ func (b *blockManager) findClaimConflicts(ctx context.Context, own ...cluster.Cl
 		byPool[c.Pool] = append(byPool[c.Pool], c)
 	}
 	overlapping := map[cluster.Claim][]lease.ClaimConflict{}
-	for host, remote := range b.cfg.Others.Claims() {
+	for host, remote := range b.cfg.Peers.Claims() {
 		for _, c := range byPool[remote.Pool] {
 			if host != b.cfg.Host && remote.Overlaps(c) {
 				overlapping[c] = append(overlapping[c], lease.ClaimConflict{Host: host, Claim: remote})
@@ -201,7 +201,7 @@ func (b *blockManager) findClaimConflicts(ctx context.Context, own ...cluster.Cl
 		}
 		ctx, cancel := context.WithTimeout(ctx, claimTimeout)
 		for _, conflict := range overlapping[c] {
-			if still, err := b.cfg.Others.StillClaims(ctx, conflict.Host, c); err != nil || still {
+			if still, err := b.cfg.Peers.StillClaims(ctx, conflict.Host, c); err != nil || still {
 				conflicts[c.Lease] = conflict
 				break
 			}
@@ -225,7 +225,7 @@ func (b *blockManager) checkClaims(ctx context.Context) {
 
 // reportDoubleClaim raises an alarm for a local block that another host also claims.
 func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
-	name := p.holdings.cfg.Ledger.Registry().HostName(c.Host)
+	name := p.holdings.cfg.Ledger.State().HostName(c.Host)
 	what := problem.New(problem.BlockTwice, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: name}}, Address: own.Block.String()})
 	if locked(p, func(s *poolState) bool { return s.alarm(what, p.holdings.cfg.Now(), netip.Addr{}) }) {
 		p.holdings.cfg.Log.WithFields(map[string]any{"pool": own.Pool.String(), "block": own.Block.String(), "peer": name, "lease": c.Claim.Lease}).
@@ -235,7 +235,7 @@ func (p *pool) reportDoubleClaim(own cluster.Claim, c lease.ClaimConflict) {
 
 // reportClaimConflict raises an alarm for a newly granted block that another host claims. The caller must hold
 // holdings.mu.
-func (p *pool) reportClaimConflict(r *cluster.Registry, l cluster.Lease, c lease.ClaimConflict) {
+func (p *pool) reportClaimConflict(r *cluster.State, l cluster.Lease, c lease.ClaimConflict) {
 	what := problem.New(problem.BlockRefused, problem.Facts{Hosts: []problem.Host{{ID: c.Host, Name: r.HostName(c.Host)}}, Address: l.Block.String()})
 	if p.alarm(what, p.holdings.cfg.Now(), netip.Addr{}) {
 		p.holdings.cfg.Log.WithFields(map[string]any{"pool": l.Pool.String(), "block": l.Block.String(), "peer": r.HostName(c.Host), "lease": c.Claim.Lease}).
@@ -252,8 +252,8 @@ const orphanPoolDelay = time.Minute // time after which an unknown pool is attri
 
 // reconcile updates this host's blocks from a fresh cluster state (rule H4). It adds new blocks unless another host
 // claims them, and drops blocks whose leases no longer exist. It returns false if it needs to run again later.
-func (b *blockManager) reconcile(ctx context.Context, r *cluster.Registry) bool {
-	unused := slices.DeleteFunc(b.holdings.unknownPools(r), b.cfg.Driver.Networked)
+func (b *blockManager) reconcile(ctx context.Context, r *cluster.State) bool {
+	unused := slices.DeleteFunc(b.holdings.unknownPools(r), b.cfg.Driver.UsesPool)
 	unknown, outdated := b.holdings.unknownLeases(r)
 	if outdated {
 		return false
@@ -266,7 +266,7 @@ func (b *blockManager) reconcile(ctx context.Context, r *cluster.Registry) bool 
 }
 
 // unknownPools returns the pools that this host is attached to according to the cluster state, but has no record of.
-func (h *holdings) unknownPools(r *cluster.Registry) (keys []cluster.PoolKey) {
+func (h *holdings) unknownPools(r *cluster.State) (keys []cluster.PoolKey) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for key, def := range r.Pools {
@@ -279,7 +279,7 @@ func (h *holdings) unknownPools(r *cluster.Registry) (keys []cluster.PoolKey) {
 
 // unknownLeases returns the leases of this host in r that are missing locally. It also reports whether r belongs to an
 // older generation than this host has seen.
-func (h *holdings) unknownLeases(r *cluster.Registry) (_ []cluster.Lease, outdated bool) {
+func (h *holdings) unknownLeases(r *cluster.State) (_ []cluster.Lease, outdated bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.keeper.UnknownLeases(r), h.keeper.Outdated(r)
@@ -287,7 +287,7 @@ func (h *holdings) unknownLeases(r *cluster.Registry) (_ []cluster.Lease, outdat
 
 // applyReconcile reconciles the local blocks with r and stores the result. The conflicts are the claims of other hosts
 // on new blocks, and unused contains the unknownPools on which the network driver has no network.
-func (h *holdings) applyReconcile(r *cluster.Registry, conflicts map[uint64]lease.ClaimConflict, unused []cluster.PoolKey) bool {
+func (h *holdings) applyReconcile(r *cluster.State, conflicts map[uint64]lease.ClaimConflict, unused []cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	confirmed := h.keeper.Confirmed
@@ -313,7 +313,7 @@ func (h *holdings) applyReconcile(r *cluster.Registry, conflicts map[uint64]leas
 }
 
 // reportReconcile logs the changes of a reconcile and raises the corresponding alarms. The caller must hold h.mu.
-func (h *holdings) reportReconcile(r *cluster.Registry, s lease.Step, conflicts map[uint64]lease.ClaimConflict) {
+func (h *holdings) reportReconcile(r *cluster.State, s lease.Step, conflicts map[uint64]lease.ClaimConflict) {
 	for _, b := range s.Added {
 		h.pool(b.Pool) // creates the entry that adoptPools looks for
 		h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).Info("added an address block that is leased to this host")
@@ -342,7 +342,7 @@ func (h *holdings) reportReconcile(r *cluster.Registry, s lease.Step, conflicts 
 // A pool without blocks may still be in the process of creation, or may belong to a network with another IPAM driver,
 // so it is adopted only after orphanPoolDelay. The result is false while any pool is waiting for that delay. The caller
 // must hold h.mu.
-func (h *holdings) adoptPools(r *cluster.Registry, unused []cluster.PoolKey) bool {
+func (h *holdings) adoptPools(r *cluster.State, unused []cluster.PoolKey) bool {
 	now := h.cfg.Now()
 	orphans := map[cluster.PoolKey]time.Time{}
 	for key, def := range r.Pools {

@@ -270,7 +270,7 @@ func (i *IPAM) requestAny(ctx context.Context, want poolRequest) (poolID, error)
 // usedPrefixes returns the prefixes that a new pool must not overlap, which are the routes of all hosts and this host's
 // pools in other address spaces.
 func (i *IPAM) usedPrefixes(ctx context.Context, want poolRequest) ([]netip.Prefix, error) {
-	routes, err := i.cfg.Others.Routes(ctx)
+	routes, err := i.cfg.Peers.Routes(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("list the host routes that a new subnet must not overlap: %w", err)
 	}
@@ -363,11 +363,11 @@ func PoolOf(resp *docker.RequestPoolResponse) cluster.PoolKey {
 
 // UnneededPools returns the pools that nothing on this host needs. These are the unused pools, and the pools that
 // Docker requested for a network that it never created because it crashed.
-func (i *IPAM) Spare() []cluster.PoolKey {
+func (i *IPAM) UnneededPools() []cluster.PoolKey {
 	var out []cluster.PoolKey
 	for _, p := range i.all() {
 		unused, orphan := p.idleState()
-		if unused || orphan && !i.cfg.Driver.Networked(p.key) {
+		if unused || orphan && !i.cfg.Driver.UsesPool(p.key) {
 			out = append(out, p.key)
 		}
 	}

@@ -30,14 +30,14 @@ func TestLeasesAheadAndReleasesSurplus(t *testing.T) {
 	var got []netip.Addr
 	for n := range 200 {
 		h.runBackground()
-		l.log.Registry()
-		h.Reach(false) // No start needs the cluster as long as the background work keeps up.
+		l.log.State()
+		h.SetReachable(false) // No start needs the cluster as long as the background work keeps up.
 		a, err := h.start(id, "", "")
 		if err != nil {
 			t.Fatalf("start %d: %v", n, err)
 		}
 		got = append(got, a)
-		h.Reach(true)
+		h.SetReachable(true)
 	}
 	if n := len(blocksOf(h, id)); n > 8 {
 		t.Errorf("%d blocks for 200 addresses", n)
@@ -56,7 +56,7 @@ func TestLeasesAheadAndReleasesSurplus(t *testing.T) {
 	if n := len(blocksOf(h, id)); n != 1 {
 		t.Errorf("%d blocks left without any use", n)
 	}
-	if n := l.log.Registry().Leases.Len(); n != 1 {
+	if n := l.log.State().Leases.Len(); n != 1 {
 		t.Errorf("%d leases left without any use", n)
 	}
 	must[netip.Addr](t)(h.start(id, "", ""))
@@ -110,7 +110,7 @@ func TestLostResponsesLeakNothing(t *testing.T) {
 	}
 	l.advance(unusedPoolRetention)
 	h.runBackground()
-	if n := len(l.log.Registry().Pools); n != 1 {
+	if n := len(l.log.State().Pools); n != 1 {
 		t.Errorf("%d pools after a day", n)
 	}
 }
@@ -126,13 +126,13 @@ func TestPoolOfAnotherIPAMIsLeftAlone(t *testing.T) {
 		l.advance(unusedPoolRetention)
 		h.runBackground()
 	}
-	if err := h.Recalled(t.Context(), key, netip.Addr{}); err != nil {
+	if err := h.HandleRecall(t.Context(), key, netip.Addr{}); err != nil {
 		t.Error(err)
 	}
 	if st := h.Status(); len(st) != 0 {
 		t.Errorf("status %+v", st)
 	}
-	if p := l.log.Registry().Pools[key]; len(p.Holders) != 1 {
+	if p := l.log.State().Pools[key]; len(p.Holders) != 1 {
 		t.Errorf("pool %+v", p)
 	}
 }
@@ -142,10 +142,10 @@ func TestDrainingBlocksAreNeverUsedAgain(t *testing.T) {
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 	h.LoseAnswers(1)
-	if err := h.Recalled(t.Context(), keyOf(id), netip.Addr{}); !isRefusal(err) { // A refusal shows the recalling host that this host responded.
+	if err := h.HandleRecall(t.Context(), keyOf(id), netip.Addr{}); !isRefusal(err) { // A refusal shows the recalling host that this host responded.
 		t.Fatal("the answer was not lost")
 	}
-	h.Reach(false)
+	h.SetReachable(false)
 	h.reboot()
 	if st := h.Status(); !st[0].Blocks[0].Draining {
 		t.Fatalf("status %+v", st)
@@ -156,7 +156,7 @@ func TestDrainingBlocksAreNeverUsedAgain(t *testing.T) {
 	if a, err := h.start(id, "10.0.0.3", ""); err == nil {
 		t.Errorf("%s handed out of a draining block", a)
 	}
-	h.Reach(true)
+	h.SetReachable(true)
 	if err := h.Hello(); err != nil {
 		t.Fatal(err)
 	}
@@ -178,25 +178,25 @@ func TestRecallKeepsAddressesInUse(t *testing.T) {
 	a := must[netip.Addr](t)(h.start(id, "", "web"))
 	must[netip.Addr](t)(h.start(id, "10.0.0.77", ""))
 	h.stop(id, addr("10.0.0.77"))
-	if err := h.Recalled(t.Context(), keyOf(id), netip.Addr{}); err != nil {
+	if err := h.HandleRecall(t.Context(), keyOf(id), netip.Addr{}); err != nil {
 		t.Fatal(err)
 	}
 	if got := blocksOf(h, id); len(got) != 1 || !got[0].Contains(a) {
 		t.Errorf("blocks left: %v", got)
 	}
 	for range 5 { // all but one of the block's 6 addresses
-		if err := h.Recalled(t.Context(), keyOf(id), netip.Addr{}); err != nil {
+		if err := h.HandleRecall(t.Context(), keyOf(id), netip.Addr{}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	wantErr(t, h.Recalled(t.Context(), keyOf(id), netip.Addr{}), "release pool 10.0.0.0/24: in use by a network on this host")
-	if err := h.Recalled(t.Context(), cluster.PoolKey{Prefix: prefix("10.9.0.0/24")}, netip.Addr{}); err != nil {
+	wantErr(t, h.HandleRecall(t.Context(), keyOf(id), netip.Addr{}), "release pool 10.0.0.0/24: in use by a network on this host")
+	if err := h.HandleRecall(t.Context(), cluster.PoolKey{Prefix: prefix("10.9.0.0/24")}, netip.Addr{}); err != nil {
 		t.Errorf("of an unknown pool: %v", err)
 	}
 	if err := h.release(id); err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, h.Recalled(t.Context(), keyOf(id), netip.Addr{}), "release pool 10.0.0.0/24: addresses are in use: 10.0.0.2 (web)")
+	wantErr(t, h.HandleRecall(t.Context(), keyOf(id), netip.Addr{}), "release pool 10.0.0.0/24: addresses are in use: 10.0.0.2 (web)")
 }
 
 func TestLostBlockIsReported(t *testing.T) {
@@ -208,7 +208,7 @@ func TestLostBlockIsReported(t *testing.T) {
 	if _, err := h.Host.Propose(t.Context(), cluster.Command{Release: &cluster.Release{Lease: h.LeaseOf(keyOf(id), a)}}); err != nil {
 		t.Fatal(err)
 	}
-	h.blocks.reconcile(t.Context(), h.Registry())
+	h.blocks.reconcile(t.Context(), h.State())
 	st := h.Status()[0]
 	if st.Problem != "this host lost the lease on block 10.0.0.0/29" || len(st.Used) != 1 || st.Used[0].Lease != 0 || len(st.Blocks) != 0 {
 		t.Errorf("status %+v", st)
@@ -227,7 +227,7 @@ func TestClusterLostThePool(t *testing.T) {
 	}
 	must[cluster.Result](t)(h.Host.Propose(t.Context(), cluster.Command{DetachPool: &cluster.DetachPool{Pool: keyOf(id)}}))
 	h.runBackground()
-	if p, ok := l.log.Registry().Pools[keyOf(id)]; !ok || len(p.Holders) != 1 {
+	if p, ok := l.log.State().Pools[keyOf(id)]; !ok || len(p.Holders) != 1 {
 		t.Errorf("pool %+v, %v", p, ok)
 	}
 	must[netip.Addr](t)(h.start(id, "", ""))
@@ -236,9 +236,9 @@ func TestClusterLostThePool(t *testing.T) {
 func TestOldCopyDoesNotReviveAPool(t *testing.T) {
 	h := newLab(t, "h1").hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
-	old := h.Registry()
+	old := h.State()
 	h.remove(id)
-	if err := h.Recalled(t.Context(), keyOf(id), netip.Addr{}); err != nil {
+	if err := h.HandleRecall(t.Context(), keyOf(id), netip.Addr{}); err != nil {
 		t.Fatal(err)
 	}
 	h.blocks.reconcile(t.Context(), old)
@@ -259,7 +259,7 @@ func TestNewBlockWaitsForLocalCopy(t *testing.T) {
 			t.Fatal(err)
 		}
 		h1.lag = func() bool { return true }
-		h1.cfg.Ledger.Registry() // The local copy is frozen from here on.
+		h1.cfg.Ledger.State() // The local copy is frozen from here on.
 		if _, _, err := h2.requestPool("10.1.0.0/24", "", nil); err != nil {
 			t.Fatal(err)
 		}
@@ -353,12 +353,12 @@ func TestRun(t *testing.T) {
 		if n := len(blocksOf(h, id)); n != 2 {
 			t.Errorf("%d blocks after 3 of 6 addresses went", n)
 		}
-		h.Reach(false)
+		h.SetReachable(false)
 		for range 16 {
 			must[netip.Addr](t)(h.start(id, "", ""))
 		}
 		synctest.Wait()
-		h.Reach(true)
+		h.SetReachable(true)
 		time.Sleep(time.Minute) // virtual time, until the backoff has elapsed
 		synctest.Wait()
 		if n := len(blocksOf(h, id)); n != 3 {

@@ -64,7 +64,7 @@ func TestSubnetSizes(t *testing.T) {
 			if g := must[netip.Addr](t)(h.requestAddress(id, "", forGateway)); g.String() != c.want {
 				t.Errorf("gateway %s, want %s", g, c.want)
 			}
-			pool := h.Registry().Pools[keyOf(id)]
+			pool := h.State().Pools[keyOf(id)]
 			seen := map[netip.Addr]bool{}
 			for n := range some {
 				h.runBackground()
@@ -91,7 +91,7 @@ func TestSubnetSizes(t *testing.T) {
 				t.Fatal(err)
 			}
 			h.runBackground()
-			if r := h.Registry(); len(r.Pools)+r.Leases.Len() > 0 {
+			if r := h.State(); len(r.Pools)+r.Leases.Len() > 0 {
 				t.Errorf("left behind: %v %v", r.Pools, r.Leases)
 			}
 		})
@@ -183,7 +183,7 @@ func TestUncleanShutdown(t *testing.T) {
 	for _, a := range []netip.Addr{static, named, lost} {
 		h.setLive(id, a, false)
 	}
-	h.Reach(false) // There is no quorum yet either.
+	h.SetReachable(false) // There is no quorum yet either.
 	h.reboot()
 	if a := must[netip.Addr](t)(h.start(id, "10.0.0.77", "")); a != static {
 		t.Errorf("static address %s", a)
@@ -310,7 +310,7 @@ func TestAutomaticSubnets(t *testing.T) {
 	}
 	for _, c := range []struct{ pool, want string }{
 		{"0.0.0.0/8", "a /8 subnet is too large to allocate from 10.64.0.0/10; request /10 or a longer prefix, or specify the subnet with --subnet"},
-		{"::/40", "a /40 subnet is too large to allocate from " + default6(h.Registry().Cluster).String() + "; request /48 or a longer prefix, or specify the subnet with --subnet"},
+		{"::/40", "a /40 subnet is too large to allocate from " + default6(h.State().Cluster).String() + "; request /48 or a longer prefix, or specify the subnet with --subnet"},
 		{"0.0.0.0/10", "no free subnet of length /10 is left to choose from (9 pools exist): name one with --subnet, or remove a network"},
 		{"::/0", "--subnet ::/0: the prefix length must not be 0; specify an actual subnet or omit --subnet"},
 		{"0.0.0.0/31", ""},

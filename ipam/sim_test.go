@@ -109,9 +109,9 @@ func (s *sim) step() {
 		s.rollbacks++
 		s.boot(h)
 	case n < 86:
-		h.Reach(false)
+		h.SetReachable(false)
 	case n < 90:
-		h.Reach(true)
+		h.SetReachable(true)
 		if !h.Fresh() {
 			if err := h.Hello(); err != nil {
 				s.t.Fatal(err)
@@ -125,7 +125,7 @@ func (s *sim) step() {
 		s.advance(unusedPoolRetention)
 	default:
 		if h.cfg.Ledger.Fresh() {
-			h.blocks.reconcile(s.t.Context(), h.cfg.Ledger.Registry())
+			h.blocks.reconcile(s.t.Context(), h.cfg.Ledger.State())
 			_ = h.maintain(s.t.Context()) // Refusals, an unreachable log and crashes are retried later.
 		}
 		if !h.down {
@@ -192,7 +192,7 @@ func (s *sim) run(h *host, e *engine, n *simNetwork) {
 	if other, used := s.owner[key]; used {
 		s.t.Fatalf("%s given to %s, while %s has it", key, who, other)
 	}
-	r := s.log.Registry()
+	r := s.log.State()
 	if p := r.Pools[keyOf(n.id)]; a == p.Gateway || slices.Contains(p.Reserved, a) || lease.IsSubnetAddress(p.Key.Prefix, a) && p.Key.Prefix.IsValid() {
 		s.t.Fatalf("%s given to %s is not for endpoints: %+v", a, who, p)
 	}
@@ -225,9 +225,9 @@ func (s *sim) stopOne(h *host, n *simNetwork, a netip.Addr) {
 
 // check verifies the blocks that each host claims against the log.
 func (s *sim) check() {
-	r := s.log.Registry()
+	r := s.log.State()
 	for _, h := range s.hosts {
-		if h.Suspect() != "" {
+		if h.UntrustedReason() != "" {
 			continue // the host uses none of its stored blocks
 		}
 		for _, c := range h.Claims() {
@@ -285,7 +285,7 @@ func (s *sim) settle() {
 	for _, h := range s.hosts {
 		h.crashAt, h.lag = nil, nil
 		h.LoseAnswers(0)
-		h.Reach(true)
+		h.SetReachable(true)
 		if !h.Fresh() {
 			if err := h.Hello(); err != nil {
 				s.t.Fatal(err)
@@ -311,7 +311,7 @@ func (s *sim) settle() {
 		s.advance(unusedPoolRetention)
 	}
 	s.check()
-	if r := s.log.Registry(); r.Leases.Len()+len(r.Pools) != 0 {
+	if r := s.log.State(); r.Leases.Len()+len(r.Pools) != 0 {
 		s.t.Errorf("left at the end: pools %v, leases %v", r.Pools, r.Leases)
 	}
 	for _, h := range s.hosts {

@@ -121,7 +121,7 @@ func (i *IPAM) Status() []PoolStatus {
 }
 
 func (h *holdings) status() []PoolStatus {
-	r := h.cfg.Ledger.Registry()
+	r := h.cfg.Ledger.State()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var out []PoolStatus
@@ -161,7 +161,7 @@ func (h *holdings) status() []PoolStatus {
 }
 
 // unleased returns the number of addresses that this host could still lease.
-func (p *poolState) unleased(r *cluster.Registry) (sum int) {
+func (p *poolState) unleased(r *cluster.State) (sum int) {
 	ranges := p.ranges()
 	if len(ranges) == 0 {
 		ranges = []netip.Prefix{{}} // the whole pool
@@ -185,7 +185,7 @@ func (p *poolState) unleased(r *cluster.Registry) (sum int) {
 }
 
 // shares returns each host's share of a pool.
-func shares(r *cluster.Registry, key cluster.PoolKey, s lease.Scope) []Share {
+func shares(r *cluster.State, key cluster.PoolKey, s lease.Scope) []Share {
 	by := map[cluster.HostID]Share{}
 	for _, l := range r.LeasesOf(key, "") {
 		sh := by[l.Holder]

@@ -275,8 +275,8 @@ func openHoldings(cfg *Config) (*holdings, error) {
 		h.pool(key).rec = &rec
 	}
 	// A stored copy of the cluster state does not prove that its generation has confirmed the blocks.
-	r := cfg.Ledger.Registry()
-	if err := h.Rebuilt(r.Cluster, r.Gen); err != nil {
+	r := cfg.Ledger.State()
+	if err := h.MarkRebuilt(r.Cluster, r.Gen); err != nil {
 		return nil, err
 	}
 	h.keeper.ApplyBoot(cfg.Ledger.Boot())
@@ -408,7 +408,7 @@ func (h *holdings) Claims() []cluster.Claim {
 
 // OverlapsClaim reports whether this host claims any address that another host's claim covers. It provides the reply to
 // a host that was just granted that block.
-func (h *holdings) Keeps(claim cluster.Claim) bool {
+func (h *holdings) OverlapsClaim(claim cluster.Claim) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.keeper.OverlapsClaim(claim)

@@ -29,7 +29,7 @@ type tasks struct {
 }
 
 // findTasks determines the background work that the pool needs. It also drains surplus blocks.
-func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
+func (p *pool) findTasks(r *cluster.State, fresh bool) (tasks, error) {
 	h, now := p.holdings, p.holdings.cfg.Now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -77,7 +77,7 @@ func (p *pool) findTasks(r *cluster.Registry, fresh bool) (tasks, error) {
 
 // lowRanges returns the ranges that have too few free addresses past their cooldown. It also reports whether every
 // range has at least one free address, including addresses that are still cooling down.
-func (p *poolState) lowRanges(r *cluster.Registry, ranges []netip.Prefix, now time.Time) (low []netip.Prefix, free bool) {
+func (p *poolState) lowRanges(r *cluster.State, ranges []netip.Prefix, now time.Time) (low []netip.Prefix, free bool) {
 	free = true
 	for _, within := range ranges {
 		s := p.scope(r, within)
@@ -155,7 +155,7 @@ func (i *IPAM) leaseAhead(ctx context.Context, p *pool, ranges []netip.Prefix, w
 	for _, within := range ranges {
 		err := i.blocks.lease(ctx, p, within, want)
 		_, full := asRefusal(err, cluster.Full)
-		_, unheard := asRefusal(err, cluster.Unheard)
+		_, unheard := asRefusal(err, cluster.AwaitingHello)
 		if full || unheard {
 			p.pauseLeasing(full)
 			return nil
@@ -276,7 +276,7 @@ func (b *blockManager) leavePool(ctx context.Context, p *pool) error {
 // the other pools of that network, because the cluster drops the pools of a network only together.
 func (b *blockManager) releasePool(ctx context.Context, p *pool) error {
 	errs := []error{b.releaseOnePool(ctx, p)}
-	for _, n := range b.cfg.Ledger.Registry().Networks {
+	for _, n := range b.cfg.Ledger.State().Networks {
 		if len(n.Holders) > 0 || !slices.Contains(n.Pools, p.key) {
 			continue
 		}
@@ -294,7 +294,7 @@ func (b *blockManager) releasePool(ctx context.Context, p *pool) error {
 func (b *blockManager) releaseOnePool(ctx context.Context, p *pool) error {
 	// Check this before taking the proposal lock. A request on a pool in use may hold that lock while it waits for the
 	// same host that sent this recall. An unused pool that has a network but no blocks belongs to another IPAM driver.
-	networked := b.cfg.Driver.Networked(p.key)
+	networked := b.cfg.Driver.UsesPool(p.key)
 	if locked(p, func(s *poolState) bool { return s.rec != nil && (!s.unused() || networked && len(s.Blocks) == 0) }) {
 		return p.errInUse()
 	}
@@ -333,7 +333,7 @@ func (b *blockManager) detach(ctx context.Context, p *pool, uses int) error {
 func (b *blockManager) freeIdle(p *pool) error {
 	var errs []error
 	for a := range p.filterUses(b.holdings.pastGracePeriod) {
-		if !b.cfg.Driver.Live(p.key, a) { // no network of another driver uses the pool
+		if !b.cfg.Driver.AddressInUse(p.key, a) { // no network of another driver uses the pool
 			errs = append(errs, p.free(a))
 		}
 	}

@@ -33,11 +33,11 @@ func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 		h := l.hosts[0]
 		id := must[string](t)(h.network("10.0.0.0/24", "", ""))
 		a := must[netip.Addr](t)(h.start(id, "", "web"))
-		h.Reach(false)
+		h.SetReachable(false)
 		h.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Suspect: "STRICT_BOOT is on"} }
 		h.reboot()
 		changed := h.IPAM.Subscribe()
-		if why := h.Suspect(); why != "STRICT_BOOT is on" {
+		if why := h.UntrustedReason(); why != "STRICT_BOOT is on" {
 			t.Errorf("suspect: %q", why)
 		}
 		const want = "the address blocks stored on this host are not trusted: STRICT_BOOT is on; the blocks are used again as soon as the cluster confirms them, so make sure that this host can reach the other hosts, and see isthmus status"
@@ -49,7 +49,7 @@ func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 				t.Errorf("refused after %s", took)
 			}
 		}
-		err := h.Recalled(t.Context(), keyOf(id), netip.Addr{})
+		err := h.HandleRecall(t.Context(), keyOf(id), netip.Addr{})
 		wantErr(t, err, want)
 		if _, ok := asRefusal(err, cluster.Held); !ok {
 			t.Errorf("not a refusal: %v", err)
@@ -59,12 +59,12 @@ func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 			t.Error("subscribers were notified although nothing changed")
 		}
 		h.free(id, a) // Freeing an address is always allowed.
-		h.Reach(true)
+		h.SetReachable(true)
 		if err := h.Hello(); err != nil {
 			t.Fatal(err)
 		}
 		must[netip.Addr](t)(h.start(id, "", "web")) // must work even if Run has not reconciled yet
-		if why := h.Suspect(); why != "" || !signaled(changed) {
+		if why := h.UntrustedReason(); why != "" || !signaled(changed) {
 			t.Errorf("after Hello: %q", why)
 		}
 	})
@@ -77,7 +77,7 @@ func TestCallsWaitForStartupCheck(t *testing.T) {
 		l := newLab(t, "h1")
 		h := l.hosts[0]
 		id := must[string](t)(h.network("10.0.0.0/24", "", ""))
-		h.Reach(false)
+		h.SetReachable(false)
 		begin := time.Now()
 		h.boot = func() cluster.Boot { return cluster.Boot{Settled: time.Since(begin) >= time.Second} }
 		h.reboot()
@@ -103,17 +103,17 @@ func TestDiskRollback(t *testing.T) {
 	own := must[netip.Addr](t)(h1.start(id, "10.0.0.2", "web"))
 	h1.snapshot()
 	must[netip.Addr](t)(h2.start(id, "10.0.0.3", "db"))
-	h1.Reach(false)
+	h1.SetReachable(false)
 	h1.rollBack()
 	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Witness: l.witness(h1)} }
 	h1.reboot()
-	if why := h1.Suspect(); !strings.Contains(why, "10.0.0.3") {
+	if why := h1.UntrustedReason(); !strings.Contains(why, "10.0.0.3") {
 		t.Fatalf("suspect: %q", why)
 	}
 	if a, err := h1.start(id, "10.0.0.3", "thief"); err == nil {
 		t.Fatalf("%s handed out twice", a)
 	}
-	h1.Reach(true)
+	h1.SetReachable(true)
 	if err := h1.Hello(); err != nil {
 		t.Fatal(err)
 	}
@@ -137,7 +137,7 @@ func TestGrantConflictsWithClaim(t *testing.T) {
 		{"the claim check fails", func(_ *lab, _, h2 *host) { h2.claimCheckFails = true }, false},
 		{"the claim is out of date", func(l *lab, h1, _ *host) {
 			h1.remove(h1.id)
-			if err := h1.Recalled(l.t.Context(), keyOf(h1.id), netip.Addr{}); err != nil {
+			if err := h1.HandleRecall(l.t.Context(), keyOf(h1.id), netip.Addr{}); err != nil {
 				l.t.Fatal(err)
 			}
 		}, true},
@@ -150,10 +150,10 @@ func TestGrantConflictsWithClaim(t *testing.T) {
 				h.id = must[string](t)(h.network("10.0.0.0/28", "", ""))
 			}
 			h2.remove(h2.id)
-			if err := h2.Recalled(t.Context(), keyOf(h2.id), netip.Addr{}); err != nil {
+			if err := h2.HandleRecall(t.Context(), keyOf(h2.id), netip.Addr{}); err != nil {
 				t.Fatal(err)
 			}
-			base := *l.log.Registry()
+			base := *l.log.State()
 			base.Leases = cluster.Leases{}
 			kept := h1.Claims()
 			h2.claims = map[netip.Prefix]remoteClaim{kept[0].Block: {h1.ID(), kept[0]}}
@@ -237,7 +237,7 @@ func TestAdopt(t *testing.T) {
 	}
 	other := must[netip.Addr](t)(h2.start(id, "", "db"))
 	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Suspect: "the disk was rolled back"} }
-	h1.Reach(false)
+	h1.SetReachable(false)
 	h1.reboot()
 	adopt("10.0.0.3")
 	adopt("10.0.0.99")
@@ -245,11 +245,11 @@ func TestAdopt(t *testing.T) {
 	if err := h1.Adopt(key, addr("10.1.0.1"), ""); err == nil {
 		t.Error("adopted an address of another subnet")
 	}
-	h1.Reach(true)
+	h1.SetReachable(true)
 	if err := h1.Hello(); err != nil {
 		t.Fatal(err)
 	}
-	h1.blocks.reconcile(t.Context(), h1.Registry())
+	h1.blocks.reconcile(t.Context(), h1.State())
 	for range 5 {
 		if a := must[netip.Addr](t)(h1.start(id, "", "")); a == addr("10.0.0.3") {
 			t.Errorf("%s given to another container", a)
@@ -300,17 +300,17 @@ func TestLeave(t *testing.T) {
 		t.Errorf("%d blocks after a refusal", n)
 	}
 	h.stop(four, a)
-	h.Reach(false)
+	h.SetReachable(false)
 	if err := h.Leave(t.Context()); err == nil {
 		t.Error("left without a cluster in reach")
 	}
-	h.Reach(true)
+	h.SetReachable(true)
 	for range 2 {
 		if err := h.Leave(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if r := l.log.Registry(); r.Leases.Len()+len(r.Pools) > 0 {
+	if r := l.log.State(); r.Leases.Len()+len(r.Pools) > 0 {
 		t.Errorf("left behind: %v %v", r.Leases, r.Pools)
 	}
 	if st := h.Status(); len(st) > 0 {
@@ -367,12 +367,12 @@ func TestUnleasedAddresses(t *testing.T) {
 	h1.snapshot()
 	h1.stop(id, web)
 	h1.remove(id)
-	if err := h1.Recalled(t.Context(), key, netip.Addr{}); err != nil {
+	if err := h1.HandleRecall(t.Context(), key, netip.Addr{}); err != nil {
 		t.Fatal(err)
 	}
 	must[string](t)(h2.network("10.0.0.0/24", "", ""))
 	db := must[netip.Addr](t)(h2.start(id, web.String(), "db"))
-	h1.Reach(false)
+	h1.SetReachable(false)
 	h1.rollBack()
 	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Suspect: "STRICT_BOOT is on"} }
 	h1.reboot()
@@ -384,11 +384,11 @@ func TestUnleasedAddresses(t *testing.T) {
 	}
 	lost("found, and leased perhaps", "map[]")
 	changed := h1.IPAM.Subscribe()
-	h1.Reach(true)
+	h1.SetReachable(true)
 	if err := h1.Hello(); err != nil {
 		t.Fatal(err)
 	}
-	h1.blocks.reconcile(t.Context(), h1.Registry())
+	h1.blocks.reconcile(t.Context(), h1.State())
 	lost("reconciled", "map[10.0.0.2:web 10.0.0.200:found]")
 	if !signaled(changed) {
 		t.Error("subscribers were not notified of the lost addresses")
@@ -399,18 +399,18 @@ func TestUnleasedAddresses(t *testing.T) {
 		t.Error("subscribers were not notified of the new lease")
 	}
 
-	h1.Reach(false)
+	h1.SetReachable(false)
 	h1.boot = nil
 	h1.reboot()
 	lost("stored", "map[10.0.0.2:web]")
-	h1.Reach(true)
+	h1.SetReachable(true)
 	if err := h1.Hello(); err != nil {
 		t.Fatal(err)
 	}
 	h1.runBackground()
 	h2.stop(id, db)
 	h2.remove(id)
-	if err := h2.Recalled(t.Context(), key, netip.Addr{}); err != nil {
+	if err := h2.HandleRecall(t.Context(), key, netip.Addr{}); err != nil {
 		t.Fatal(err)
 	}
 	l.advance(leaseAheadPause)
@@ -423,14 +423,14 @@ func TestBlockLostDuringAllocation(t *testing.T) {
 	l := newLab(t, "h1")
 	h := l.hosts[0]
 	id := must[string](t)(h.network("10.0.0.0/24", "", ""))
-	h.blocks.reconcile(t.Context(), h.Registry())
+	h.blocks.reconcile(t.Context(), h.State())
 	p, _ := h.find(keyOf(id))
 	h.IPAM.mu.Lock()
-	s, a, err := h.keeper.Allocate(p.key, p.scope(h.Registry(), netip.Prefix{}), "web", false, h.cfg.Now())
+	s, a, err := h.keeper.Allocate(p.key, p.scope(h.State(), netip.Prefix{}), "web", false, h.cfg.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
-	gone := *h.Registry()
+	gone := *h.State()
 	gone.Leases = cluster.Leases{}
 	taken, errs := h.keeper.Reconcile(&gone, nil)
 	if err := errors.Join(append(errs, h.commit(taken))...); err != nil {
@@ -458,23 +458,23 @@ func TestMarkRebuilt(t *testing.T) {
 	changed := h.IPAM.Subscribe()
 	wantUntrusted := func(when string) {
 		t.Helper()
-		if why := h.Suspect(); !strings.Contains(why, "rebuilt (generation 2)") {
+		if why := h.UntrustedReason(); !strings.Contains(why, "rebuilt (generation 2)") {
 			t.Errorf("%s: suspect %q", when, why)
 		}
 		if _, err := h.pools[keyOf(id)].allocate(netip.Prefix{}, "", false); !errors.As(err, new(*lease.UntrustedError)) {
 			t.Errorf("%s: handed out: %v", when, err)
 		}
 	}
-	if err := h.Rebuilt(h.cfg.Ledger.Registry().Cluster, 2); err != nil {
+	if err := h.MarkRebuilt(h.cfg.Ledger.State().Cluster, 2); err != nil {
 		t.Fatal(err)
 	}
 	wantUntrusted("told")
 	if !signaled(changed) {
 		t.Error("subscribers were not notified")
 	}
-	h.blocks.reconcile(t.Context(), h.Registry()) // a copy from before the rebuild
+	h.blocks.reconcile(t.Context(), h.State()) // a copy from before the rebuild
 	wantUntrusted("reconciled with the lost registry")
-	base := l.log.Registry()
+	base := l.log.State()
 	l.log.Rebuild(base, h.HostClaims())
 	h.crash()
 	h.open()
@@ -483,13 +483,13 @@ func TestMarkRebuilt(t *testing.T) {
 		t.Fatal(err)
 	}
 	h.runBackground()
-	if why := h.Suspect(); why != "" {
+	if why := h.UntrustedReason(); why != "" {
 		t.Errorf("reconciled: suspect %q", why)
 	}
 	must[netip.Addr](t)(h.start(id, "", ""))
-	h.Reach(false)
+	h.SetReachable(false)
 	h.reboot()
-	if why := h.Suspect(); why != "" {
+	if why := h.UntrustedReason(); why != "" {
 		t.Errorf("started again: suspect %q", why)
 	}
 
@@ -498,9 +498,9 @@ func TestMarkRebuilt(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.hosts[1].id = must[string](t)(l.hosts[1].network("10.0.0.0/24", "", ""))
-	l.log.Rebuild(l.log.Registry(), l.hosts[1].HostClaims())
+	l.log.Rebuild(l.log.State(), l.hosts[1].HostClaims())
 	l.hosts[1].recordRebuild()
-	if why := l.hosts[1].Suspect(); !strings.Contains(why, "generation 3") {
+	if why := l.hosts[1].UntrustedReason(); !strings.Contains(why, "generation 3") {
 		t.Errorf("by its copy: suspect %q", why)
 	}
 }

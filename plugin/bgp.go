@@ -114,7 +114,7 @@ func (b *bgpRoutes) Run(ctx context.Context) error {
 			select {
 			case <-ctx.Done():
 				return nil
-			case <-b.driver.Told():
+			case <-b.driver.AnnouncedChanged():
 				b.announce()
 			}
 		}

@@ -23,7 +23,7 @@ import (
 
 // clusterProblems returns the problems that prevent communication between this host and the other hosts.
 func (n *instance) clusterProblems(st report.Status) []problem.Problem {
-	return append(n.duplicateDetector.Problems(), n.clusterFacts(st.Ledger, st.Members, n.liveness.Signs()).problems()...)
+	return append(n.duplicateDetector.Problems(), n.clusterFacts(st.Ledger, st.Members, n.liveness.Results()).problems()...)
 }
 
 // clusterFacts is a snapshot of what this host knows about its connectivity to the cluster. Its methods are pure
@@ -34,28 +34,28 @@ type clusterFacts struct {
 	port          uint16
 	key           keyLocation
 	localProblems []problem.Problem // problems with the underlay interface or address
-	state         *cluster.Registry
+	state         *cluster.State
 	ledger        ledger.Status
 	members       []cluster.Member
 	expected      []cluster.Member // the members that should be responding
 	noneResponds  bool             // several members are expected, and none responds
-	liveness      underlay.Signs
-	gossip        gossip.Trouble
+	liveness      underlay.ProbeResults
+	gossip        gossip.Diagnostics
 	refusals      []transport.Refusal
 }
 
-func (n *instance) clusterFacts(st ledger.Status, members []cluster.Member, results underlay.Signs) clusterFacts {
+func (n *instance) clusterFacts(st ledger.Status, members []cluster.Member, results underlay.ProbeResults) clusterFacts {
 	expected := n.expectedMembers(members)
 	return clusterFacts{
 		self: n.id, name: n.cfg.Name, port: n.cfg.GossipPort, key: n.keyLocation(), localProblems: n.linkProblems(),
-		state: n.ledger.Registry(), ledger: st, members: members, expected: expected, noneResponds: n.paths.Alone(expected, time.Now()),
-		liveness: results, gossip: n.gossip.Trouble(), refusals: n.transport.Refusals(),
+		state: n.ledger.State(), ledger: st, members: members, expected: expected, noneResponds: n.paths.Isolated(expected, time.Now()),
+		liveness: results, gossip: n.gossip.Diagnostics(), refusals: n.transport.Refusals(),
 	}
 }
 
 // expectedMembers returns the other members that should be responding.
 func (n *instance) expectedMembers(members []cluster.Member) []cluster.Member {
-	state := n.ledger.Registry()
+	state := n.ledger.State()
 	return slices.DeleteFunc(slices.Clone(members), func(m cluster.Member) bool {
 		return m.ID == n.id || m.State == cluster.Left || m.State == cluster.Waiting ||
 			state.Hosts[m.ID].Replaced != "" // the host that replaced it reports the leftovers
@@ -84,26 +84,26 @@ func (n *instance) linkProblems() (out []problem.Problem) {
 }
 
 // probeHosts runs a fresh liveness check on the given hosts.
-func (n *instance) probeHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
-	return underlay.Asker{Kernel: n.kernel, Instance: underlayAdapter{n}, Log: n.componentLog("lookout")}.Ask(ctx, hosts)
+func (n *instance) probeHosts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.ProbeResults {
+	return underlay.HostProber{Kernel: n.kernel, Instance: underlayAdapter{n}, Log: n.componentLog("lookout")}.Probe(ctx, hosts)
 }
 
-// livenessAdapter exposes the instance to the liveness monitor, underlay.Lookout.
+// livenessAdapter exposes the instance to the liveness monitor, underlay.LivenessMonitor.
 type livenessAdapter struct{ *instance }
 
-// Ask probes the hosts. While the underlay interface has a problem it returns no results, because they would say
+// Probe probes the hosts. While the underlay interface has a problem it returns no results, because they would say
 // nothing about the hosts and would linger after the interface has recovered.
-func (n livenessAdapter) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.Signs {
+func (n livenessAdapter) Probe(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) underlay.ProbeResults {
 	if len(n.linkProblems()) == 0 {
 		if results := n.probeHosts(ctx, hosts); len(n.linkProblems()) == 0 {
 			return results
 		}
 	}
-	return underlay.Signs{}
+	return underlay.ProbeResults{}
 }
 
-// Found records whether the liveness results show that this host itself is isolated.
-func (n livenessAdapter) Found(results underlay.Signs) {
+// Observe records whether the liveness results show that this host itself is isolated.
+func (n livenessAdapter) Observe(results underlay.ProbeResults) {
 	n.wasIsolated.Store(len(n.clusterFacts(ledger.Status{}, n.gossip.Members(), results).isolationProblems()) > 0)
 }
 
@@ -111,10 +111,10 @@ func (n *instance) runLivenessChecks(ctx context.Context) error {
 	return n.liveness.Run(ctx, n.gossip.Subscribe(), n.ledger.Subscribe())
 }
 
-// Missed returns the hosts that are not responding, with their last known addresses.
-func (n livenessAdapter) Missed(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+// Unresponsive returns the hosts that are not responding, with their last known addresses.
+func (n livenessAdapter) Unresponsive(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 	out := map[cluster.HostID]netip.AddrPort{}
-	if st := n.ledger.Status(); st.Trouble == ledger.NoQuorum {
+	if st := n.ledger.Status(); st.Condition == ledger.NoQuorum {
 		for _, v := range st.Missing() {
 			out[v.Host] = v.Address
 		}
@@ -132,35 +132,35 @@ func (n livenessAdapter) Missed(suspected []cluster.HostID) map[cluster.HostID]n
 // The result goes into an error that the driver may be waiting for, so mayBeLost uses the latest liveness results
 // instead of probing.
 func (n *instance) mayBeLost(voters []cluster.HostID) bool {
-	results := n.liveness.Signs()
+	results := n.liveness.Results()
 	return !n.wasIsolated.Load() && len(n.linkProblems()) == 0 && !slices.ContainsFunc(voters, func(id cluster.HostID) bool {
 		result, probed := results.Hosts[id]
-		return !probed || result.NoWay()
+		return !probed || result.Unroutable()
 	})
 }
 
 func (s clusterFacts) problems() []problem.Problem {
 	switch s.ledger.Refused { // these two cause all other problems
 	case cluster.Forgotten:
-		return append(s.localProblems, problem.New(problem.Removed, problem.Facts{Seen: s.ledger.Seen}))
+		return append(s.localProblems, problem.New(problem.Removed, problem.Facts{Seen: s.ledger.Detail}))
 	case cluster.Clone:
-		return append(s.localProblems, problem.New(problem.Copied, problem.Facts{Seen: s.ledger.Seen}))
+		return append(s.localProblems, problem.New(problem.Copied, problem.Facts{Seen: s.ledger.Detail}))
 	}
 	isolation, routes, refusals := s.isolationProblems(), s.routeProblems(), s.refusalProblems()
 	out := slices.Concat(isolation, routes, refusals, s.hostProblems(slices.Concat(routes, refusals)), s.clusterStateProblems(len(isolation) > 0), s.lagProblems())
-	if s.gossip.Alone != nil && len(s.expected) == 0 && len(refusals) == 0 {
-		out = append(out, problem.New(problem.JoinSilent, problem.Facts{Seen: s.gossip.Alone.Error()}))
+	if s.gossip.JoinError != nil && len(s.expected) == 0 && len(refusals) == 0 {
+		out = append(out, problem.New(problem.JoinSilent, problem.Facts{Seen: s.gossip.JoinError.Error()}))
 	}
 	out = append(out, report.ReplacedHosts(s.state, s.self)...)
-	return append(out, report.Namesakes(s.state, s.members)...)
+	return append(out, report.DuplicateNameProblems(s.state, s.members)...)
 }
 
 // livenessOf returns the liveness result for m. It reports false if there is none, or if gossip has seen m come back
 // since the check.
-func (s clusterFacts) livenessOf(m cluster.Member) (underlay.Sign, bool) {
+func (s clusterFacts) livenessOf(m cluster.Member) (underlay.ProbeResult, bool) {
 	result, ok := s.liveness.Hosts[m.ID]
 	if !ok || m.State == cluster.Alive && m.Since.After(result.At) {
-		return underlay.Sign{}, false
+		return underlay.ProbeResult{}, false
 	}
 	return result, true
 }
@@ -180,12 +180,12 @@ func (s clusterFacts) isolationProblems() []problem.Problem {
 // unresponsiveRouter returns the router to blame while no host responds, or the zero value. If there are several other
 // hosts and all are behind the same unresponsive router, it returns that router. Otherwise it returns the default
 // gateway if that is unresponsive.
-func (s clusterFacts) unresponsiveRouter() kernel.Nearby {
-	routers := map[kernel.Nearby]bool{}
+func (s clusterFacts) unresponsiveRouter() kernel.NeighborAddr {
+	routers := map[kernel.NeighborAddr]bool{}
 	for _, m := range s.expected {
 		result, probed := s.livenessOf(m)
-		if result.Life != underlay.NoSign || !probed && m.State == cluster.Alive && !s.noneResponds {
-			return kernel.Nearby{}
+		if result.Liveness != underlay.NoResponse || !probed && m.State == cluster.Alive && !s.noneResponds {
+			return kernel.NeighborAddr{}
 		}
 		if probed {
 			routers[result.Router] = true
@@ -209,23 +209,23 @@ func (s clusterFacts) isolated() bool {
 	likely, noRoute := len(s.expected) > maxSimultaneousFailures, true
 	for _, m := range s.expected {
 		result, _ := s.livenessOf(m)
-		switch result.Life {
-		case underlay.Shut, underlay.Refuses, underlay.Replaced:
+		switch result.Liveness {
+		case underlay.PortClosed, underlay.Rejected, underlay.Replaced:
 			return false // packets get through
-		case underlay.InLAN, underlay.Pings, underlay.Answers:
+		case underlay.AnswersARP, underlay.AnswersPing, underlay.Responding:
 			likely = true
 		}
-		noRoute = noRoute && result.NoWay()
+		noRoute = noRoute && result.Unroutable()
 	}
 	return likely && !noRoute
 }
 
 // routeProblems reports the hosts to which this host has no working route, grouped by next hop.
 func (s clusterFacts) routeProblems() (out []problem.Problem) {
-	var routers []kernel.Nearby // the zero value means that there is no route
-	behind := map[kernel.Nearby][]cluster.Member{}
+	var routers []kernel.NeighborAddr // the zero value means that there is no route
+	behind := map[kernel.NeighborAddr][]cluster.Member{}
 	for _, m := range s.expected {
-		if result, _ := s.livenessOf(m); result.NoWay() {
+		if result, _ := s.livenessOf(m); result.Unroutable() {
 			if behind[result.Router] == nil {
 				routers = append(routers, result.Router)
 			}
@@ -253,11 +253,11 @@ func (s clusterFacts) hostProblems(reported []problem.Problem) (out []problem.Pr
 	for _, m := range s.expected {
 		switch result, _ := s.livenessOf(m); {
 		case m.State != cluster.Failed, slices.ContainsFunc(reported, func(p problem.Problem) bool { return p.About(m.ID) }):
-		case result.Life == underlay.Shut:
+		case result.Liveness == underlay.PortClosed:
 			pluginDown = append(pluginDown, m)
-		case result.Life == underlay.Pings:
+		case result.Liveness == underlay.AnswersPing:
 			filtered = append(filtered, m)
-		case result.Life == underlay.Answers, result.Life == underlay.Refuses:
+		case result.Liveness == underlay.Responding, result.Liveness == underlay.Rejected:
 			answering = append(answering, m)
 		default:
 			offline = append(offline, m)
@@ -307,16 +307,16 @@ func outages(members []cluster.Member) (out []outage) {
 // lost connectivity.
 func (s clusterFacts) clusterStateProblems(isolated bool) []problem.Problem {
 	var p problem.Problem
-	switch seen := s.ledger.Seen; s.ledger.Trouble {
-	case ledger.Well, ledger.Rivalled, ledger.Lagging: // see refusalProblems and lagProblems
+	switch seen := s.ledger.Detail; s.ledger.Condition {
+	case ledger.Healthy, ledger.ClusterConflict, ledger.Lagging: // see refusalProblems and lagProblems
 		return nil
-	case ledger.Unsaved:
+	case ledger.SaveFailed:
 		p = problem.New(problem.RegistryUnsaved, problem.Facts{Seen: seen})
-	case ledger.Stranded:
+	case ledger.ClusterDissolved:
 		p = problem.New(problem.Stranded, problem.Facts{Seen: seen})
-	case ledger.Unjoined:
+	case ledger.NotJoined:
 		p = problem.New(problem.NotJoined, problem.Facts{Seen: seen})
-	case ledger.Unadmitted:
+	case ledger.NotAdmitted:
 		if s.ledger.Refused != cluster.NameTaken {
 			p = problem.New(problem.NotAdmitted, problem.Facts{Seen: seen})
 		} else {
@@ -325,24 +325,24 @@ func (s clusterFacts) clusterStateProblems(isolated bool) []problem.Problem {
 	case ledger.NoQuorum:
 		missing, lost := s.missingVoters()
 		if q := s.ledger.Quorum; !isolated && len(lost) > q.Voters-q.Needed {
-			p = problem.New(problem.VotersAway, problem.Facts{Hosts: lost, Since: s.ledger.Away, Seen: seen, Words: problem.Words{"voters": cluster.Listed(namesOf(lost))}})
+			p = problem.New(problem.VotersAway, problem.Facts{Hosts: lost, Since: s.ledger.UnavailableSince, Seen: seen, Words: problem.Words{"voters": cluster.FormatList(namesOf(lost))}})
 		} else {
-			p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
+			p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.UnavailableSince, Seen: seen})
 		}
-	case ledger.Unserved:
+	case ledger.NoLeader:
 		missing, _ := s.missingVoters() // includes the leader if only the path to it is broken
-		p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.Away, Seen: seen})
+		p = problem.New(problem.RegistryAway, problem.Facts{Hosts: missing, Since: s.ledger.UnavailableSince, Seen: seen})
 	}
 	return []problem.Problem{p}
 }
 
 // lagProblems reports a copy of the cluster state that is behind the leader's.
 func (s clusterFacts) lagProblems() []problem.Problem {
-	if s.ledger.Behind.IsZero() {
+	if s.ledger.BehindSince.IsZero() {
 		return nil
 	}
 	seen := fmt.Sprintf("index %d of %d", s.ledger.Index, s.ledger.LeaderIndex)
-	return []problem.Problem{problem.New(problem.RegistryBehind, problem.Facts{Since: s.ledger.Behind, Seen: seen})}
+	return []problem.Problem{problem.New(problem.RegistryBehind, problem.Facts{Since: s.ledger.BehindSince, Seen: seen})}
 }
 
 // describeNameConflict describes the other member that is registered under the name of this host.
@@ -364,7 +364,7 @@ func (s clusterFacts) missingVoters() (missing, lost []problem.Host) {
 		}
 		h := problem.Host{ID: v.Host, Name: v.Name}
 		missing = append(missing, h)
-		if result, probed := s.liveness.Hosts[v.Host]; probed && !result.NoWay() && result.Life != underlay.Answers && result.Life != underlay.Refuses {
+		if result, probed := s.liveness.Hosts[v.Host]; probed && !result.Unroutable() && result.Liveness != underlay.Responding && result.Liveness != underlay.Rejected {
 			lost = append(lost, h)
 		}
 	}

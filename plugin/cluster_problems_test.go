@@ -31,7 +31,7 @@ type scene struct{ clusterFacts }
 
 var (
 	sceneTime   = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
-	sceneRouter = kernel.Nearby{Dev: "eth0", IP: netip.MustParseAddr("192.0.2.254")}
+	sceneRouter = kernel.NeighborAddr{Dev: "eth0", IP: netip.MustParseAddr("192.0.2.254")}
 )
 
 func sceneHost(i int) cluster.HostID { return cluster.HostID(fmt.Sprint("id", i)) }
@@ -42,7 +42,7 @@ func sceneAddr(i int) netip.AddrPort {
 func newScene(hosts int) *scene {
 	s := &scene{clusterFacts{
 		self: sceneHost(1), name: "host1", port: 7950, key: keyLocation{"/etc/isthmus.key", "restart"},
-		state: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}, liveness: underlay.Signs{Hosts: map[cluster.HostID]underlay.Sign{}},
+		state: &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}}, liveness: underlay.ProbeResults{Hosts: map[cluster.HostID]underlay.ProbeResult{}},
 		ledger: ledger.Status{Cluster: "c1", Reachable: true},
 	}}
 	for i := 1; i <= hosts; i++ {
@@ -67,7 +67,7 @@ func (s *scene) fail(hosts ...int) *scene {
 		}
 	}
 	if q := s.ledger.Quorum; q.Voters-len(s.ledger.Missing()) < q.Needed {
-		s.ledger.Reachable, s.ledger.Trouble = false, ledger.NoQuorum
+		s.ledger.Reachable, s.ledger.Condition = false, ledger.NoQuorum
 	}
 	s.noneResponds = len(s.expected) > 1
 	for _, m := range s.expected {
@@ -76,7 +76,7 @@ func (s *scene) fail(hosts ...int) *scene {
 	return s
 }
 
-func (s *scene) probed(result underlay.Sign, hosts ...int) *scene {
+func (s *scene) probed(result underlay.ProbeResult, hosts ...int) *scene {
 	result.At = sceneTime.Add(time.Second)
 	for _, i := range hosts {
 		s.liveness.Hosts[sceneHost(i)] = result
@@ -85,8 +85,8 @@ func (s *scene) probed(result underlay.Sign, hosts ...int) *scene {
 }
 
 // down marks hosts as failed and gives them a liveness result.
-func (s *scene) down(life underlay.Life, hosts ...int) *scene {
-	return s.fail(hosts...).probed(underlay.Sign{Life: life}, hosts...)
+func (s *scene) down(life underlay.Liveness, hosts ...int) *scene {
+	return s.fail(hosts...).probed(underlay.ProbeResult{Liveness: life}, hosts...)
 }
 
 // refused records rejected connections in both directions between this host and the given hosts.
@@ -115,7 +115,7 @@ func cableOut(s *clusterFacts) {
 // TestClusterProblems checks that each failure is attributed to its root cause, and that isthmus recover is suggested
 // only on a host that is not isolated itself.
 func TestClusterProblems(t *testing.T) {
-	const silent = underlay.NoSign
+	const silent = underlay.NoResponse
 	for _, c := range []struct {
 		name  string
 		scene *scene
@@ -123,39 +123,39 @@ func TestClusterProblems(t *testing.T) {
 	}{
 		{"all is well", newScene(3), ""},
 		{"a host is off", newScene(3).down(silent, 3), "host-off host3"},
-		{"a host is off in a cloud", newScene(3).down(underlay.InLAN, 3), "host-off host3"},
+		{"a host is off in a cloud", newScene(3).down(underlay.AnswersARP, 3), "host-off host3"},
 		{"a host and the default gateway are down", newScene(3).down(silent, 3).with(routerDead), "host-off host3"},
-		{"a plugin is off", newScene(3).down(underlay.Shut, 3), "plugin-off host3"},
-		{"a host that gossip misses answers on its port", newScene(3).down(underlay.Answers, 3), "gossip-silent host3"},
-		{"a host that gossip misses refuses the handshake", newScene(3).down(underlay.Refuses, 3), "gossip-silent host3"},
-		{"a host drops the port", newScene(3).down(underlay.Pings, 3), "host-filtered host3"},
-		{"a host and a plugin are off", newScene(5).down(silent, 4).down(underlay.Shut, 5), "host-off host4, plugin-off host5"},
+		{"a plugin is off", newScene(3).down(underlay.PortClosed, 3), "plugin-off host3"},
+		{"a host that gossip misses answers on its port", newScene(3).down(underlay.Responding, 3), "gossip-silent host3"},
+		{"a host that gossip misses refuses the handshake", newScene(3).down(underlay.Rejected, 3), "gossip-silent host3"},
+		{"a host drops the port", newScene(3).down(underlay.AnswersPing, 3), "host-filtered host3"},
+		{"a host and a plugin are off", newScene(5).down(silent, 4).down(underlay.PortClosed, 5), "host-off host4, plugin-off host5"},
 		{"the other of two is off", newScene(2).down(silent, 2), "host-off host2, voters-away host2"},
 		{"two voters are off", newScene(3).down(silent, 2, 3), "host-off host2 host3, voters-away host2 host3"},
 		{"two voters were not asked yet", newScene(3).fail(2, 3), "host-off host2 host3"},
-		{"the plugins of all others are off", newScene(4).down(underlay.Shut, 2, 3, 4), "plugin-off host2 host3 host4, voters-away host2 host3"},
+		{"the plugins of all others are off", newScene(4).down(underlay.PortClosed, 2, 3, 4), "plugin-off host2 host3 host4, voters-away host2 host3"},
 		{"the cable is out", newScene(3).fail(2, 3).with(cableOut), "link-down"},
 		{"the cable is out since they were asked", newScene(2).down(silent, 2).with(cableOut), "link-down"},
 		{"the switch passes nothing", newScene(3).down(silent, 2, 3).with(routerDead), "router-silent"},
-		{"the router to all is off", newScene(3).fail(2, 3).probed(underlay.Sign{Router: sceneRouter}, 2, 3), "router-silent"},
-		{"this host drops the port", newScene(3).down(underlay.Pings, 2, 3), "alone"},
+		{"the router to all is off", newScene(3).fail(2, 3).probed(underlay.ProbeResult{Router: sceneRouter}, 2, 3), "router-silent"},
+		{"this host drops the port", newScene(3).down(underlay.AnswersPing, 2, 3), "alone"},
 		{"many hosts do not respond", newScene(5).down(silent, 2, 3, 4, 5), "alone"},
-		{"a wrong route", newScene(3).probed(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
-		{"a wrong route to the only voter", newScene(2).fail(2).probed(underlay.Sign{Router: sceneRouter}, 2), "route-dead host2"},
-		{"no route", newScene(3).fail(3).probed(underlay.Sign{NoRoute: true}, 3), "route-missing host3"},
-		{"a host is back since it was asked", newScene(3).probed(underlay.Sign{NoRoute: true}, 3).with(func(s *clusterFacts) { s.members[2].Since = sceneTime.Add(time.Minute) }), ""},
-		{"another host has a different key", newScene(3).down(underlay.Refuses, 3).refused(transport.OtherKey, 3), "key-differs host3"},
-		{"this host has a different key", newScene(3).down(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "key-differs"},
-		{"the voter of two has another key", newScene(2).down(underlay.Refuses, 2).refused(transport.OtherKey, 2), "key-differs"},
+		{"a wrong route", newScene(3).probed(underlay.ProbeResult{Router: sceneRouter}, 2), "route-dead host2"},
+		{"a wrong route to the only voter", newScene(2).fail(2).probed(underlay.ProbeResult{Router: sceneRouter}, 2), "route-dead host2"},
+		{"no route", newScene(3).fail(3).probed(underlay.ProbeResult{NoRoute: true}, 3), "route-missing host3"},
+		{"a host is back since it was asked", newScene(3).probed(underlay.ProbeResult{NoRoute: true}, 3).with(func(s *clusterFacts) { s.members[2].Since = sceneTime.Add(time.Minute) }), ""},
+		{"another host has a different key", newScene(3).down(underlay.Rejected, 3).refused(transport.OtherKey, 3), "key-differs host3"},
+		{"this host has a different key", newScene(3).down(underlay.Rejected, 2, 3).refused(transport.OtherKey, 2, 3), "key-differs"},
+		{"the voter of two has another key", newScene(2).down(underlay.Rejected, 2).refused(transport.OtherKey, 2), "key-differs"},
 		{"a host with a different key was switched off", newScene(3).down(silent, 3).refused(transport.OtherKey, 3), "host-off host3"},
 		{"a non-member has another key", newScene(3).refused(transport.OtherKey, 9), "key-unknown 192.0.2.9"},
-		{"another release", newScene(3).down(underlay.Refuses, 3).refused(transport.OtherVersion, 3), "release-differs host3"},
+		{"another release", newScene(3).down(underlay.Rejected, 3).refused(transport.OtherVersion, 3), "release-differs host3"},
 		{"another cluster", newScene(3).refused(transport.OtherCluster, 9).with(func(s *clusterFacts) {
-			s.ledger.Trouble, s.ledger.Rivals = ledger.Rivalled, []ledger.Rival{{Cluster: "c2", Member: "host9"}}
+			s.ledger.Condition, s.ledger.Conflicts = ledger.ClusterConflict, []ledger.ConflictingCluster{{Cluster: "c2", Member: "host9"}}
 		}), "two-clusters host9"},
 		{"a removed host calls", newScene(3).with(func(s *clusterFacts) { s.gossip.Refused = []cluster.HostID{sceneHost(3)} }), "host-removed host3"},
 		{"this host was removed", newScene(3).fail(2, 3).with(func(s *clusterFacts) { s.ledger.Refused = cluster.Forgotten }), "removed"},
-		{"nobody in JOIN answers", newScene(1).with(func(s *clusterFacts) { s.gossip.Alone = errors.New("no answer") }), "join-silent"},
+		{"nobody in JOIN answers", newScene(1).with(func(s *clusterFacts) { s.gossip.JoinError = errors.New("no answer") }), "join-silent"},
 	} {
 		all := problem.Explain(c.scene.problems())
 		causes, _ := problem.Causes(all)
@@ -184,8 +184,8 @@ func TestKeyMismatch(t *testing.T) {
 		odd, member string
 		level       problem.Level
 	}{
-		{newScene(3).down(underlay.Refuses, 3).refused(transport.OtherKey, 3), "host3", "host1", problem.Warning},
-		{newScene(3).down(underlay.Refuses, 2, 3).refused(transport.OtherKey, 2, 3), "host1", "host2", problem.Fault},
+		{newScene(3).down(underlay.Rejected, 3).refused(transport.OtherKey, 3), "host3", "host1", problem.Warning},
+		{newScene(3).down(underlay.Rejected, 2, 3).refused(transport.OtherKey, 2, 3), "host1", "host2", problem.Fault},
 	} {
 		p, _ := problem.Find(c.scene.problems(), problem.KeyDiffers)
 		if p.Words["odd"] != c.odd || p.Words["member"] != c.member || p.Level != c.level {
@@ -197,7 +197,7 @@ func TestKeyMismatch(t *testing.T) {
 // TestVerifyLost checks that host2 and host3 count as lost only if they do not respond although this host has
 // connectivity.
 func TestVerifyLost(t *testing.T) {
-	const silent = underlay.NoSign
+	const silent = underlay.NoResponse
 	for _, c := range []struct {
 		name  string
 		scene *scene
@@ -208,14 +208,14 @@ func TestVerifyLost(t *testing.T) {
 		{"all of many are off", newScene(5).down(silent, 2, 3, 4, 5), "", ""},
 		{"one was installed anew", newScene(3).down(silent, 2).down(underlay.Replaced, 3), "", ""},
 		{"the router is off, and another host answers", newScene(4).down(silent, 2, 3).with(routerDead), "", ""},
-		{"a plugin is off", newScene(3).down(silent, 2).down(underlay.Shut, 3), "", "host3 is still running"},
-		{"one answers ping", newScene(3).down(underlay.Pings, 2).down(silent, 3), "", "host2 is still running"},
-		{"one answers ARP", newScene(3).down(underlay.InLAN, 2).down(silent, 3), "", "host2 is still running"},
-		{"they have another key", newScene(3).down(underlay.Refuses, 2, 3), "", "host2 is still running"},
-		{"others hear one", newScene(4).down(silent, 2).probed(underlay.Sign{}, 3), "", "still reports host3 as alive"},
+		{"a plugin is off", newScene(3).down(silent, 2).down(underlay.PortClosed, 3), "", "host3 is still running"},
+		{"one answers ping", newScene(3).down(underlay.AnswersPing, 2).down(silent, 3), "", "host2 is still running"},
+		{"one answers ARP", newScene(3).down(underlay.AnswersARP, 2).down(silent, 3), "", "host2 is still running"},
+		{"they have another key", newScene(3).down(underlay.Rejected, 2, 3), "", "host2 is still running"},
+		{"others hear one", newScene(4).down(silent, 2).probed(underlay.ProbeResult{}, 3), "", "still reports host3 as alive"},
 		{"the cable is out", newScene(3).down(silent, 2, 3).with(cableOut), problem.LinkDown, "has lost connectivity"},
 		{"the router is silent", newScene(3).down(silent, 2, 3).with(routerDead), problem.RouterSilent, "has lost connectivity"},
-		{"the router to one is silent", newScene(4).down(silent, 2, 3).probed(underlay.Sign{Router: sceneRouter}, 3), problem.RouteDead, "has lost connectivity"},
+		{"the router to one is silent", newScene(4).down(silent, 2, 3).probed(underlay.ProbeResult{Router: sceneRouter}, 3), problem.RouteDead, "has lost connectivity"},
 	} {
 		err := c.scene.verifyLost(c.scene.ledger.Voters[1:])
 		p, _ := errors.AsType[problem.Problem](err)

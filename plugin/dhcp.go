@@ -60,12 +60,12 @@ func keyOf(pool cluster.PoolKey, a netip.Addr) dhcp.Key {
 
 // hostClientID returns the DHCP client identifier for the host's own address in a pool, which host_access=on requires.
 func (l *dhcpLeases) hostClientID(pool cluster.PoolKey) []byte {
-	return dhcp.Identity(string(l.host), groupOf(pool), ipam.HostName)
+	return dhcp.Identity(string(l.host), groupOf(pool), ipam.HostEndpointName)
 }
 
 // identities returns the leases of the containers in a pool.
 func (l *dhcpLeases) identities(pool cluster.PoolKey) dhcp.Identities {
-	ids := dhcp.Identities{Host: string(l.host), Group: groupOf(pool), InUse: func(a netip.Addr) bool { return l.driver.Live(pool, a) }}
+	ids := dhcp.Identities{Host: string(l.host), Group: groupOf(pool), InUse: func(a netip.Addr) bool { return l.driver.AddressInUse(pool, a) }}
 	host := l.hostClientID(pool)
 	ids.Leases = slices.DeleteFunc(l.Status(), func(s dhcp.Status) bool {
 		return s.Key.Group != ids.Group || bytes.Equal(s.Lease.ClientID, host)
@@ -80,7 +80,7 @@ func (l *dhcpLeases) Obtain(ctx context.Context, pool cluster.PoolKey, e ipam.En
 		return netip.Addr{}, err
 	}
 	r := dhcp.Request{ClientID: l.hostClientID(pool), MAC: dhcp.MACOf(l.hostClientID(pool)), Hostname: l.name}
-	if e.Name != ipam.HostName {
+	if e.Name != ipam.HostEndpointName {
 		c, err := l.identify(ctx, pool, e, at)
 		if err != nil {
 			return netip.Addr{}, err
@@ -100,7 +100,7 @@ func (l *dhcpLeases) obtain(ctx context.Context, pool cluster.PoolKey, r dhcp.Re
 		r.MAC, r.UserMAC = cluster.MAC{}, cluster.MAC{}
 	}
 	lease, err := l.Keeper.Obtain(ctx, groupOf(pool), r)
-	if errors.Is(err, dhcp.ErrSilent) {
+	if errors.Is(err, dhcp.ErrNoResponse) {
 		err = problem.Temporary(err)
 	}
 	return lease, err
@@ -144,8 +144,8 @@ func (l *dhcpLeases) identify(ctx context.Context, pool cluster.PoolKey, e ipam.
 		if c.Name == "" && slices.ContainsFunc(l.identities(pool).Leases, mustKeep) && l.engine.Booting(ctx) {
 			err = errUnidentified
 		}
-	case !at.Shared && l.engine.Given() && !l.engine.Booting(ctx):
-		mac, known, lookup := l.engine.FirstMAC(ctx, e.Name, func(id string) bool { return l.driver.IsOn(id, pool) })
+	case !at.Shared && l.engine.HasSocket() && !l.engine.Booting(ctx):
+		mac, known, lookup := l.engine.FirstMAC(ctx, e.Name, func(id string) bool { return l.driver.NetworkUsesPool(id, pool) })
 		if lookup != nil {
 			l.log.WithError(lookup).WithField("container", e.Name).Warn("cannot ask Docker whether the container has a --mac-address")
 		}
@@ -173,7 +173,7 @@ func (l *dhcpLeases) takeExpected(key dhcp.Key) (ipam.Endpoint, bool) {
 }
 
 // Attach implements driver.DHCP.
-func (l *dhcpLeases) Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (driver.Terms, error) {
+func (l *dhcpLeases) Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (driver.DHCPOptions, error) {
 	key := keyOf(pool, a)
 	if e, ok := l.takeExpected(key); ok {
 		c := dhcp.Container{Name: e.Name, MAC: mac, Origin: dhcp.Chosen, Addr: a}
@@ -181,24 +181,24 @@ func (l *dhcpLeases) Attach(ctx context.Context, pool cluster.PoolKey, a netip.A
 			c.Origin = dhcp.ChosenOrRandom
 		}
 		if err := l.obtainExact(ctx, pool, c); err != nil {
-			return driver.Terms{}, fmt.Errorf("address %s: %w", a, err)
+			return driver.DHCPOptions{}, fmt.Errorf("address %s: %w", a, err)
 		}
 	}
 	lease, ok := l.Keeper.Lease(key)
 	if !ok {
-		return driver.Terms{}, nil
+		return driver.DHCPOptions{}, nil
 	}
 	if at, _ := l.driver.LAN(pool); !at.Shared {
 		// Docker's own restart of another container may have used the name that the restarter announced.
 		if l.restarter.Starting() != "" && l.misassigned(pool, lease, mac) {
-			return driver.Terms{}, errUnidentified
+			return driver.DHCPOptions{}, errUnidentified
 		}
 		mac = cmp.Or(mac, dhcp.MACOf(lease.ClientID))
 		if err := l.SetMAC(key, mac, chosen); err != nil {
-			return driver.Terms{}, err
+			return driver.DHCPOptions{}, err
 		}
 	}
-	terms := driver.Terms{Router: lease.Router, MTU: lease.MTU, MAC: mac}
+	terms := driver.DHCPOptions{Router: lease.Router, MTU: lease.MTU, MAC: mac}
 	for _, r := range lease.Routes {
 		terms.Routes = append(terms.Routes, kernel.SandboxRoute(r))
 	}
@@ -250,8 +250,8 @@ func (l *dhcpLeases) updateNames(leases []dhcp.Status, endpoints map[string]engi
 	for id, e := range endpoints {
 		names[cluster.EndpointIDOf(id)] = e.Name
 	}
-	byAddr := map[netip.Addr][]driver.Joined{}
-	for _, j := range l.driver.Joined() {
+	byAddr := map[netip.Addr][]driver.JoinedEndpoint{}
+	for _, j := range l.driver.JoinedEndpoints() {
 		byAddr[j.Addr] = append(byAddr[j.Addr], j)
 	}
 	for _, s := range leases {
@@ -261,7 +261,7 @@ func (l *dhcpLeases) updateNames(leases []dhcp.Status, endpoints map[string]engi
 		}
 		for _, j := range byAddr[s.Key.Addr] {
 			name := names[j.Endpoint]
-			if name == "" || !l.driver.IsOn(j.Docker, pool) {
+			if name == "" || !l.driver.NetworkUsesPool(j.Docker, pool) {
 				continue
 			}
 			var err error
@@ -293,7 +293,7 @@ func (l *dhcpLeases) Held() map[cluster.PoolKey][]netip.Addr {
 // Release implements ipam.DHCP.
 func (l *dhcpLeases) Release(_ context.Context, pool cluster.PoolKey, a netip.Addr) error {
 	l.takeExpected(keyOf(pool, a))
-	l.Leave(keyOf(pool, a))
+	l.MarkIdle(keyOf(pool, a))
 	return nil
 }
 
@@ -308,7 +308,7 @@ func (l *dhcpLeases) Decline(ctx context.Context, pool cluster.PoolKey, a netip.
 }
 
 // Serves implements driver.DHCP.
-func (l *dhcpLeases) Serves(pool cluster.PoolKey) bool { return l.ipam.ByDHCP(pool) }
+func (l *dhcpLeases) Serves(pool cluster.PoolKey) bool { return l.ipam.UsesDHCP(pool) }
 
 // releaseAll releases all DHCP leases of this host.
 func (l *dhcpLeases) releaseAll(ctx context.Context) {

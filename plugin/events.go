@@ -109,11 +109,11 @@ func (n *instance) recordProblemChanges(changes events.Changes) {
 // eventSnapshot captures the state of this host that the event observer compares.
 func (n *instance) eventSnapshot() events.Snapshot {
 	v := events.Snapshot{Cluster: n.ledger.ID(), Networks: map[string]string{}, Containers: map[string]events.Container{}, Blocks: map[events.Block]bool{}}
-	if n.gossip.Settled() {
+	if n.gossip.Converged() {
 		v.Members = slices.DeleteFunc(n.gossip.Members(), func(m cluster.Member) bool { return m.ID == n.id })
 	}
 	subnets := map[uint32]string{}
-	for _, h := range n.driver.Held() {
+	for _, h := range n.driver.HeldNetworks() {
 		subnets[h.Network] = report.PoolsText(h.Pools)
 		v.Networks[subnets[h.Network]] = h.Mode
 	}
@@ -121,11 +121,11 @@ func (n *instance) eventSnapshot() events.Snapshot {
 	for key, r := range n.names.publisher.Records() {
 		names[key.Endpoint] = r.Name
 	}
-	for _, j := range n.driver.Joined() {
+	for _, j := range n.driver.JoinedEndpoints() {
 		name := cmp.Or(names[j.Endpoint], n.nameFromRequest(cluster.Record{Network: j.Network, IPv4: j.Addr}))
 		v.Containers[j.Endpoint.String()] = events.Container{Name: name, Addr: j.Addr, Network: subnets[j.Network]}
 	}
-	for l := range n.ledger.Registry().Leases.OfHost(n.id) {
+	for l := range n.ledger.State().Leases.OfHost(n.id) {
 		v.Blocks[events.Block{Pool: l.Pool, Block: l.Block}] = true
 	}
 	return v
@@ -169,7 +169,7 @@ func (s *server) closeEventStreams() {
 // be deleted, it also clears the earlier events.
 func (s *server) recordInstanceExit(reason error) {
 	text := ""
-	var move underlay.Move
+	var move underlay.Change
 	switch {
 	case errors.Is(reason, errRotated):
 		text = "the cluster key was rotated"

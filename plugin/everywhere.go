@@ -22,15 +22,15 @@ import (
 
 func (n *instance) openEverywhere() (err error) {
 	n.everywhere, err = everywhere.Open(everywhere.Config{
-		Host:   n.id,
-		DB:     n.db,
-		Engine: n.networkEngine(),
-		Ledger: n.ledger,
-		Gossip: n.gossip,
-		Driver: func(network string) bool { return n.driver.Has(network) },
-		Holds:  n.ipam.Holds,
-		Remedy: socketRemedy(),
-		Log:    n.componentLog("everywhere"),
+		Host:      n.id,
+		DB:        n.db,
+		Engine:    n.networkEngine(),
+		Ledger:    n.ledger,
+		Gossip:    n.gossip,
+		DriverHas: func(network string) bool { return n.driver.HasNetwork(network) },
+		HoldsPool: n.ipam.Holds,
+		Remedy:    socketRemedy(),
+		Log:       n.componentLog("everywhere"),
 	})
 	return err
 }
@@ -44,7 +44,7 @@ func (n *instance) requestPool(ctx context.Context, req *docker.RequestPoolReque
 		if err != nil {
 			return nil, err
 		}
-		awaitOther := n.everywhere.Requested(ipam.PoolOf(resp))
+		awaitOther := n.everywhere.PoolRequested(ipam.PoolOf(resp))
 		if awaitOther == nil {
 			return resp, nil
 		}
@@ -59,13 +59,13 @@ type networkEngine struct {
 	*engine.Client
 	socket   string // path of the plugin socket
 	managed  bool   // running as a managed plugin
-	state    func() *cluster.Registry
+	state    func() *cluster.State
 	onList   func(listed []engine.Network, driver string) // called with every network list
-	underlay *underlay.Watch
+	underlay *underlay.Watcher
 }
 
 func (n *instance) networkEngine() networkEngine {
-	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.Registry, n.updateNetworkList, n.underlay}
+	return networkEngine{n.engine, n.cfg.Socket, managed(), n.ledger.State, n.updateNetworkList, n.underlay}
 }
 
 // driverName returns the name under which the local engine knows isthmus. A managed plugin can be installed under any
@@ -124,7 +124,7 @@ func (e networkEngine) Create(ctx context.Context, t cluster.Template) (string, 
 	if err != nil {
 		return "", err
 	}
-	if shared, known := e.state().NetworkOf(t.Pools()); known && driver.NeedsOwnAddress(shared.Def) && e.underlay.Current().Forwarded {
+	if shared, known := e.state().NetworkOf(t.Pools()); known && driver.IncompatibleWithNAT(shared.Def) && e.underlay.Current().Forwarded {
 		return "", problem.New(problem.NetworkRefused, problem.Facts{Subject: t.Name})
 	}
 	id, err := e.CreateNetwork(ctx, networkFromTemplate(t, name))
@@ -158,7 +158,7 @@ func (e networkEngine) Remove(ctx context.Context, id string) error {
 // templateOf returns the template from which a network was created. The engine also lists gateways that the IPAM driver
 // assigned. The template omits a gateway that is recorded in the cluster state, because every host is assigned the same
 // one.
-func templateOf(n engine.Network, driver string, r *cluster.Registry) cluster.Template {
+func templateOf(n engine.Network, driver string, r *cluster.State) cluster.Template {
 	t := cluster.Template{
 		Name: n.Name, Internal: n.Internal, Attachable: n.Attachable, IPv6: n.EnableIPv6, NoIPv4: n.EnableIPv4 != nil && !*n.EnableIPv4,
 		Labels: cloneOrNil(n.Labels), Options: cloneOrNil(n.Options), IPAMOptions: cloneOrNil(n.IPAM.Options),

@@ -53,7 +53,7 @@ func (c *fencer) update() ledger.Status {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.ledger.Status()
-	c.driver.SetCutOff(fenceReason(st, c.ledger.Boot(), c.ipam.Suspect(), c.ipam.WhyCutOff()))
+	c.driver.SetFenced(fenceReason(st, c.ledger.Boot(), c.ipam.UntrustedReason(), c.ipam.FenceReason()))
 	return st
 }
 
@@ -76,10 +76,10 @@ func fenceReason(st ledger.Status, boot cluster.Boot, suspect, unconfirmed strin
 // assigned to other hosts in the meantime. The host stays fenced, even across restarts, until the rebuilt cluster state
 // has confirmed its leases.
 func (c *fencer) prepare(ctx context.Context, gen uint64) error {
-	if err := c.ipam.Rebuilt(c.ledger.ID(), gen); err != nil {
+	if err := c.ipam.MarkRebuilt(c.ledger.ID(), gen); err != nil {
 		return err
 	}
-	if c.ipam.WhyCutOff() == "" {
+	if c.ipam.FenceReason() == "" {
 		return nil // the host holds no addresses, or is already confirmed
 	}
 	c.update()

@@ -46,10 +46,10 @@ const maxRoutes = 4096
 // registerHostRPCs registers the handlers for the RPC methods above.
 func (n *instance) registerHostRPCs() {
 	transport.Handle(n.transport, recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
-		return struct{}{}, n.ipam.Recalled(ctx, req.Pool, req.Addr)
+		return struct{}{}, n.ipam.HandleRecall(ctx, req.Pool, req.Addr)
 	})
 	transport.Handle(n.transport, claimsMethod, func(_ context.Context, _ cluster.HostID, claim cluster.Claim) (claimsReply, error) {
-		return claimsReply{n.ipam.Keeps(claim)}, nil
+		return claimsReply{n.ipam.OverlapsClaim(claim)}, nil
 	})
 	transport.Handle(n.transport, routesMethod, func(ctx context.Context, _ cluster.HostID, _ routesRequest) (routesReply, error) {
 		routes, err := n.kernel.Destinations(ctx)
@@ -86,7 +86,7 @@ func callHost[Req, Resp any](ctx context.Context, o hostClient, host cluster.Hos
 		resp, err = transport.Call[Req, Resp](ctx, o.transport, at, method, req)
 	}
 	if err != nil {
-		return resp, fmt.Errorf("contact host %s: %w", o.ledger.Registry().HostName(host), err)
+		return resp, fmt.Errorf("contact host %s: %w", o.ledger.State().HostName(host), err)
 	}
 	return resp, nil
 }
@@ -95,7 +95,7 @@ func callHost[Req, Resp any](ctx context.Context, o hostClient, host cluster.Hos
 func (o hostClient) address(host cluster.HostID) (netip.AddrPort, error) {
 	at, ok := o.addresses()[host]
 	if !ok {
-		at = o.ledger.Registry().Hosts[host].Address
+		at = o.ledger.State().Hosts[host].Address
 	}
 	if !at.IsValid() {
 		return at, errors.New("the address of the host is unknown")
@@ -130,7 +130,7 @@ func (o hostClient) shareAddresses(ctx context.Context) error {
 
 // Claims yields the blocks that other hosts publish via gossip.
 func (o hostClient) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
-	return cluster.ClaimsOfOthers(o.gossip.Streams(), o.ledger.Registry(), o.self)
+	return cluster.ClaimsOfOthers(o.gossip.Streams(), o.ledger.State(), o.self)
 }
 
 // routesTimeout limits the wait for the routes of other members, because Docker is waiting for the pool in the

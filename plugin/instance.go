@@ -63,17 +63,17 @@ type instance struct {
 
 	hosts             hostClient
 	relays            *underlay.Relays
-	natDetector       *underlay.Router
-	duplicateDetector *underlay.Rival
-	liveness          *underlay.Lookout
+	natDetector       *underlay.NATDetector
+	duplicateDetector *underlay.DuplicateAddressDetector
+	liveness          *underlay.LivenessMonitor
 	wasIsolated       atomic.Bool // the last liveness check found this host isolated
 	lan               *lanProbe
 	dhcp              *dhcpLeases
 	bgp               *bgpRoutes
 	fencer            *fencer
-	underlay          *underlay.Watch
+	underlay          *underlay.Watcher
 	prober            *probe.Prober
-	paths             *paths.Watch
+	paths             *paths.Monitor
 	tracer            *trace.Tracer
 	engine            *engine.Client
 	restarter         *restart.Restarter
@@ -86,7 +86,7 @@ type instance struct {
 
 	eventLog      *events.Log // owned by the server
 	web           *web        // owned by the server
-	health        *health.Watch
+	health        *health.Checker
 	knownProblems *events.ProblemTracker
 	repairs       repairQueue
 
@@ -105,8 +105,8 @@ func (n *instance) hostInfo(ctx context.Context, u kernel.UnderlayLink) cluster.
 		n.near6, n.far6 = near, far
 	}
 	return cluster.HostInfo{
-		Name: n.cfg.Name, VTEP: u.Addr, MTU: u.MTU, Version: n.cfg.Version, Near6: n.near6, Far6: n.far6,
-		Relays: n.key.isSet() && !u.Relayed(), Inside: u.Inside, Router: u.Router,
+		Name: n.cfg.Name, VTEP: u.Addr, MTU: u.MTU, Version: n.cfg.Version, LinkLocal6: n.near6, Global6: n.far6,
+		Relays: n.key.isSet() && !u.Relayed(), PrivateAddr: u.Inside, Router: u.Router,
 	}
 }
 
@@ -127,7 +127,7 @@ func (n *instance) Run(ctx context.Context) error {
 	// These names appear in error messages.
 	for name, run := range map[string]func(context.Context) error{
 		"cluster state": func(ctx context.Context) error {
-			n.natDetector.AskFirst(ctx, n.ledger.ID() == "")
+			n.natDetector.DetectBeforeJoin(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},
 		"gossip":                      n.runGossip,
@@ -176,7 +176,7 @@ func (n *instance) Run(ctx context.Context) error {
 
 // runRestarter retries failed container starts. It does nothing if the user has disabled access to the Docker socket.
 func (n *instance) runRestarter(ctx context.Context) error {
-	if n.engine.Withheld() {
+	if n.engine.SocketMasked() {
 		return nil
 	}
 	return n.restarter.Run(ctx)
@@ -237,7 +237,7 @@ func (s *server) runInstances(ctx context.Context) error {
 		err := s.runInstance(ctx)
 		s.recordInstanceExit(err)
 		switch {
-		case errors.As(err, new(underlay.Move)), errors.Is(err, errAdopted), errors.Is(err, errRotated):
+		case errors.As(err, new(underlay.Change)), errors.Is(err, errAdopted), errors.Is(err, errRotated):
 			continue
 		case errors.Is(err, ledger.ErrDissolved):
 			s.log.Info("the cluster of this host had no networks and was dissolved")

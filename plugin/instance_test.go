@@ -258,7 +258,7 @@ func (h *host) startNamed(network, poolID, id, name string) endpoint {
 	sandbox := "/var/run/docker/netns/" + id[:12]
 	joined := h.call("NetworkDriver.Join", map[string]any{"NetworkID": network, "EndpointID": id, "SandboxKey": sandbox, "Options": map[string]any{}})
 	link := joined["InterfaceName"].(map[string]any)["SrcName"].(string)
-	if err := h.kernel.Take(link, sandbox, "eth0"); err != nil {
+	if err := h.kernel.MoveToSandbox(link, sandbox, "eth0"); err != nil {
 		h.t.Errorf("%s: Docker cannot take the interface: %v", h.cfg.Name, err)
 	}
 	h.call("NetworkDriver.ProgramExternalConnectivity", map[string]any{"NetworkID": network, "EndpointID": id, "Options": map[string]any{}})
@@ -271,7 +271,7 @@ func (h *host) stopContainer(network string, e endpoint) {
 	h.t.Helper()
 	h.call("NetworkDriver.RevokeExternalConnectivity", map[string]any{"NetworkID": network, "EndpointID": e.id})
 	h.call("NetworkDriver.Leave", map[string]any{"NetworkID": network, "EndpointID": e.id})
-	if err := h.kernel.GiveBack("/var/run/docker/netns/"+e.id[:12], "eth0"); err != nil {
+	if err := h.kernel.MoveToHost("/var/run/docker/netns/"+e.id[:12], "eth0"); err != nil {
 		h.t.Errorf("%s: Docker cannot give the interface back: %v", h.cfg.Name, err)
 	}
 	h.call("NetworkDriver.DeleteEndpoint", map[string]any{"NetworkID": network, "EndpointID": e.id})
@@ -318,7 +318,7 @@ func (h *host) awaitUp() {
 	h.awaitSocket()
 	h.await("belongs to a cluster, or is ready to bootstrap one", func() bool {
 		s := h.status()
-		return s.Ready && (s.Cluster != "" && s.Ledger.Fresh || s.Ledger.Founding != "" && s.Ledger.Error == "")
+		return s.Ready && (s.Cluster != "" && s.Ledger.Fresh || s.Ledger.Bootstrap != "" && s.Ledger.Error == "")
 	})
 }
 
@@ -470,7 +470,7 @@ func TestThreeHosts(t *testing.T) {
 	// networks forget removes the pool that is retained in case the network is created again.
 	for _, h := range hosts {
 		h.call("IpamDriver.ReleasePool", map[string]any{"PoolID": poolID}) // the pool was requested twice
-		var done report.Forgotten
+		var done report.ForgetResult
 		c, err := cli.Connect(context.Background(), h.cfg.Socket)
 		if err == nil {
 			err = c.Post(context.Background(), "networks/forget", report.ForgetRequest{What: "10.32.0.0/16"}, &done)
@@ -561,7 +561,7 @@ func TestBootBeforeNetwork(t *testing.T) {
 		s := h.status()
 		return !s.Ready && len(s.Problems) == 1 && strings.Contains(s.Problems[0].Cause, "network is unreachable")
 	})
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.awaitUp()
 	h.createNetwork(id64("01"), "10.32.0.0/16")
 	h.stop()

@@ -30,14 +30,14 @@ type lanProbe struct {
 // Probe implements ipam.LAN.
 func (p *lanProbe) Probe(ctx context.Context, pool cluster.PoolKey, a netip.Addr) (holder string, taken bool) {
 	at, ok := p.driver.LAN(pool)
-	if !ok || !at.Up || p.driver.Live(pool, a) {
+	if !ok || !at.Up || p.driver.AddressInUse(pool, a) {
 		return "", false
 	}
 	p.mu.Lock()
 	p.links[pool] = at.Link
 	p.mu.Unlock()
 	mac, taken := p.probe(ctx, at.Link, a)
-	switch host := p.driver.WhoHolds(pool, a); {
+	switch host := p.driver.AddressOwner(pool, a); {
 	case !taken:
 		return "", false
 	case mac == at.MAC:

@@ -74,7 +74,7 @@ func (l *fakeDHCPServer) extend(_ context.Context, old dhcp.Lease) (dhcp.Lease, 
 	return l.lease(old), nil
 }
 
-func (l *fakeDHCPServer) Regain(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
+func (l *fakeDHCPServer) Reacquire(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
 	return l.extend(ctx, old)
 }
 func (l *fakeDHCPServer) Reboot(ctx context.Context, old dhcp.Lease) (dhcp.Lease, error) {
@@ -102,7 +102,7 @@ func (l *fakeDHCPServer) Decline(_ context.Context, old dhcp.Lease, why string) 
 	return nil
 }
 
-func (l *fakeDHCPServer) LastHeard(string) time.Time { return time.Time{} }
+func (l *fakeDHCPServer) LastResponse(string) time.Time { return time.Time{} }
 
 // fail makes the server return err from now on. A nil error restores normal operation.
 func (l *fakeDHCPServer) fail(err error) {
@@ -125,7 +125,7 @@ func (l *fakeDHCPServer) last() dhcp.Request {
 }
 
 // arpResponder returns an external device that answers ARP requests for ip.
-func arpResponder(ip string, who cluster.MAC) lantest.Machine {
+func arpResponder(ip string, who cluster.MAC) lantest.Device {
 	target := netip.MustParseAddr(ip).As4()
 	return func(frame []byte) [][]byte {
 		if frame[12] != 0x08 || frame[13] != 0x06 || !bytes.Equal(frame[38:42], target[:]) {
@@ -182,7 +182,7 @@ func TestLANAddressConflicts(t *testing.T) {
 		}
 	}
 	out, err := runCommand(t, "--socket", h.cfg.Socket, "ipam")
-	if !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "10.50.0.2 is in use on the LAN by 02:09:09:09:09:09") {
+	if !errors.Is(err, cli.ErrUnhealthy) || !strings.Contains(out, "10.50.0.2 is in use on the LAN by 02:09:09:09:09:09") {
 		t.Errorf("isthmus ipam: %v\n%s", err, out)
 	}
 	if out, err := runCommand(t, "--socket", h.cfg.Socket, "networks"); err != nil || !strings.Contains(out, "eth1") || !strings.Contains(out, "This host has 10.50.0.254 in 10.50.0.0/24.") || strings.Contains(out, "VNI") {
@@ -287,7 +287,7 @@ func TestAddressesByDHCP(t *testing.T) {
 	// engine sends their names.
 	mail := h.startContainer(id64("01"), pool, id64("e8"))
 	h.stop()
-	h.server.fail(dhcp.ErrSilent)
+	h.server.fail(dhcp.ErrNoResponse)
 	h.start()
 	h.awaitUp()
 	h.stopContainer(id64("01"), web)

@@ -26,25 +26,25 @@ func (s *server) addLeaveHandlers(mux *http.ServeMux) {
 }
 
 // remove permanently removes another host from the cluster.
-func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report.Removed, error) {
-	before := n.ledger.Registry()
+func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report.RemoveResult, error) {
+	before := n.ledger.State()
 	h, err := findHost(before, n.gossip.Members(), req.What, req.Dead)
 	if err != nil {
-		return report.Removed{}, badRequest{fmt.Errorf("remove host: %w", err)}
+		return report.RemoveResult{}, badRequest{fmt.Errorf("remove host: %w", err)}
 	}
 	if h.ID == n.id {
-		return report.Removed{}, badRequest{fmt.Errorf("remove host %s: a host cannot remove itself; use `isthmus leave`", h.Name)}
+		return report.RemoveResult{}, badRequest{fmt.Errorf("remove host %s: a host cannot remove itself; use `isthmus leave`", h.Name)}
 	}
 	if req.Dead && !req.Force {
 		if err := n.checkDead(ctx, h); err != nil {
-			return report.Removed{}, fmt.Errorf("remove host %s: %w", h.Name, err)
+			return report.RemoveResult{}, fmt.Errorf("remove host %s: %w", h.Name, err)
 		}
 	}
 	res, err := n.ledger.Propose(ctx, cluster.Command{Forget: &cluster.Forget{Host: h.ID, Dead: req.Dead}})
 	if err != nil {
-		return report.Removed{}, fmt.Errorf("remove host %s: %w", h.Name, err)
+		return report.RemoveResult{}, fmt.Errorf("remove host %s: %w", h.Name, err)
 	}
-	r := report.Removed{Host: h.ID, Name: h.Name, Freed: []cluster.Lease{}, Quarantine: report.List(res.Leases)}
+	r := report.RemoveResult{Host: h.ID, Name: h.Name, Freed: []cluster.Lease{}, Quarantine: report.NonNil(res.Leases)}
 	for l := range before.Leases.OfHost(h.ID) {
 		if !slices.ContainsFunc(res.Leases, func(k cluster.Lease) bool { return k.ID == l.ID }) {
 			r.Freed = append(r.Freed, l)
@@ -58,11 +58,11 @@ func (n *instance) remove(ctx context.Context, req report.RemoveRequest) (report
 // findHost looks up a host by name or ID, preferring members over removed hosts. If several removed hosts match, it
 // returns any of them, because removing a host again has no effect. The exception is dead, which frees the addresses
 // reserved for that host and therefore requires a unique match.
-func findHost(r *cluster.Registry, members []cluster.Member, what string, dead bool) (cluster.Host, error) {
+func findHost(r *cluster.State, members []cluster.Member, what string, dead bool) (cluster.Host, error) {
 	if what == "" {
 		return cluster.Host{}, errors.New("specify a host by name or ID")
 	}
-	found := r.HostsCalledNow(what, members)
+	found := r.HostsByCurrentName(what, members)
 	switch {
 	case len(found) == 1, len(found) > 1 && found[0].Tombstone != found[1].Tombstone, len(found) > 1 && found[0].Tombstone && !dead:
 		return found[0], nil
@@ -94,9 +94,9 @@ func describeHost(h cluster.Host, members []cluster.Member) string {
 
 // leave releases everything that this host holds in the cluster and stops the instance. It removes the local copies of
 // everywhere=on networks, and fails if the host has any other network.
-func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed error) {
-	if c := n.driver.Attached(ctx); c > 0 {
-		return report.Left{}, fmt.Errorf("leave: %d local containers are attached to isthmus networks; remove the containers and their networks first", c)
+func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.LeaveResult, failed error) {
+	if c := n.driver.AttachedContainers(ctx); c > 0 {
+		return report.LeaveResult{}, fmt.Errorf("leave: %d local containers are attached to isthmus networks; remove the containers and their networks first", c)
 	}
 	resume, err := n.everywhere.Withdraw(ctx)
 	defer func() {
@@ -105,23 +105,23 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 		}
 	}()
 	if err != nil {
-		return report.Left{}, fmt.Errorf("leave: %w", err)
+		return report.LeaveResult{}, fmt.Errorf("leave: %w", err)
 	}
 	var held, ids []string
-	for _, net := range n.driver.Held() {
+	for _, net := range n.driver.HeldNetworks() {
 		held = append(held, fmt.Sprintf("%s (%s)", strings.Join(n.networkNames.displayNames(net.Docker), ", "), report.PoolsText(net.Pools)))
 		ids = append(ids, strings.ReplaceAll(report.DockerText(net.Docker), ",", " ")) // use IDs in the command, because a name can contain any text
 	}
 	if len(held) > 0 {
-		return report.Left{}, fmt.Errorf("leave: this host still has the networks %s; run `docker network rm %s` first, and `isthmus networks forget` for networks that no longer exist in Docker",
+		return report.LeaveResult{}, fmt.Errorf("leave: this host still has the networks %s; run `docker network rm %s` first, and `isthmus networks forget` for networks that no longer exist in Docker",
 			strings.Join(held, ", "), strings.Join(ids, " "))
 	}
 	n.dhcp.releaseAll(ctx)
 	if err := n.ipam.Leave(ctx); err != nil {
-		return report.Left{}, fmt.Errorf("leave: %w", err)
+		return report.LeaveResult{}, fmt.Errorf("leave: %w", err)
 	}
 	if err := n.ledger.Leave(ctx); err != nil {
-		return report.Left{}, fmt.Errorf("leave: %w", err)
+		return report.LeaveResult{}, fmt.Errorf("leave: %w", err)
 	}
 	n.rememberMembers()
 	n.bgp.withdraw()
@@ -131,14 +131,14 @@ func (n *instance) leave(ctx context.Context, _ struct{}) (_ report.Left, failed
 		n.log.WithError(err).Warn("not all members were notified that this host is leaving; the remaining members will report it as failed")
 	}
 	n.stop(errLeft)
-	return report.Left{}, nil
+	return report.LeaveResult{}, nil
 }
 
 // readyTimeout is how long a reset waits for the next instance.
 const readyTimeout = 15 * time.Second
 
 // reset resets this host and returns once the new instance accepts calls from Docker.
-func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
+func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.ResetResult, error) {
 	old, done, err := s.resetNow(ctx, req)
 	if err != nil {
 		return done, err
@@ -152,7 +152,7 @@ func (s *server) reset(ctx context.Context, req report.ResetRequest) (report.Res
 }
 
 // resetNow resets this host and returns the instance that was running, if any.
-func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instance, report.Reset, error) {
+func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instance, report.ResetResult, error) {
 	n, _ := s.gate.Current()
 	if n == nil {
 		s.opening.Lock()
@@ -169,35 +169,35 @@ func (s *server) resetNow(ctx context.Context, req report.ResetRequest) (*instan
 
 // resetUnready resets this host while no instance is running, which happens when corrupt state prevents one from
 // opening.
-func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reason error) (report.Reset, error) {
+func (s *server) resetUnready(ctx context.Context, req report.ResetRequest, reason error) (report.ResetResult, error) {
 	if !req.Force {
-		return report.Reset{}, fmt.Errorf("reset: cannot check for attached containers (use --force if there are none), because isthmus is not ready: %w", reason)
+		return report.ResetResult{}, fmt.Errorf("reset: cannot check for attached containers (use --force if there are none), because isthmus is not ready: %w", reason)
 	}
 	s.log.Warn("resetting this host without loading its state")
 	k, err := s.openKernel()
 	if err != nil {
-		return report.Reset{}, fmt.Errorf("reset: %w", err)
+		return report.ResetResult{}, fmt.Errorf("reset: %w", err)
 	}
 	defer closeKernel(k)
-	return report.Reset{Left: []string{"the host was reset without loading its state: " + reason.Error()}}, resetOffline(ctx, k, s.cfg.State)
+	return report.ResetResult{Left: []string{"the host was reset without loading its state: " + reason.Error()}}, resetOffline(ctx, k, s.cfg.State)
 }
 
 // reset removes the networks of this host, releases its resources in the cluster if the cluster is reachable, and stops
 // the instance. The server then deletes the state.
-func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.Reset, error) {
+func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.ResetResult, error) {
 	if !req.Force {
 		if err := n.checkReset(ctx); err != nil {
-			return report.Reset{}, err
+			return report.ResetResult{}, err
 		}
 	}
 	hadLeader := n.ledger.Status().Reachable // check first: resigning leaves a voter briefly without a leader
 	if err := n.resign(ctx); err != nil && !req.Force {
-		return report.Reset{}, err
+		return report.ResetResult{}, err
 	}
 	n.log.Warn("resetting this host")
 	n.dhcp.releaseAll(ctx) // while the interfaces to the LANs still exist
 	if err := n.driver.Reset(ctx); err != nil {
-		return report.Reset{}, fmt.Errorf("reset: %w", err)
+		return report.ResetResult{}, fmt.Errorf("reset: %w", err)
 	}
 	n.rememberMembers()
 	n.bgp.withdraw()
@@ -211,17 +211,17 @@ func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.R
 		}
 	}
 	n.stop(errReset)
-	return report.Reset{Left: failures}, nil
+	return report.ResetResult{Left: failures}, nil
 }
 
 // checkReset rejects a reset if containers are attached or if the cluster would lose its only voter.
 func (n *instance) checkReset(ctx context.Context) error {
-	if c := n.driver.Attached(ctx); c > 0 {
+	if c := n.driver.AttachedContainers(ctx); c > 0 {
 		return fmt.Errorf("reset: %d local containers are attached to isthmus networks; stop them, or disconnect them with `isthmus reset --force`", c)
 	}
 	if st := n.ledger.Status(); st.Role == ledger.Voter && st.Quorum.Voters == 1 {
 		var others []string
-		for _, h := range n.ledger.Registry().Hosts {
+		for _, h := range n.ledger.State().Hosts {
 			if h.ID != n.id && !h.Tombstone && h.Session != 0 {
 				others = append(others, h.Name)
 			}
@@ -314,7 +314,7 @@ func (n *instance) releaseResources(ctx context.Context, hadLeader bool) (failur
 		n.log.WithError(err).Debug("cannot release all address blocks")
 	}
 	for start := time.Now(); ; {
-		err := n.proposeAll(ctx, leaveCommands(n.ledger.Registry(), n.id), start.Add(leaveTimeout))
+		err := n.proposeAll(ctx, leaveCommands(n.ledger.State(), n.id), start.Add(leaveTimeout))
 		if err == nil {
 			return failures
 		}
@@ -343,7 +343,7 @@ func (n *instance) proposeAll(ctx context.Context, commands []cluster.Command, u
 
 // leaveCommands returns the shortest sequence of commands that removes a host from the cluster. The final command
 // releases all its leases, however many there are.
-func leaveCommands(r *cluster.Registry, host cluster.HostID) (out []cluster.Command) {
+func leaveCommands(r *cluster.State, host cluster.HostID) (out []cluster.Command) {
 	for _, net := range r.Networks {
 		if slices.Contains(net.Holders, host) {
 			out = append(out, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: net.ID}})
@@ -369,29 +369,29 @@ func resetOffline(ctx context.Context, k kernel.Kernel, state string) error {
 
 // forget removes a network that no longer exists in Docker, along with its addresses. It also removes the spare pools
 // that are retained in case a removed network is created again.
-func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report.Forgotten, error) {
+func (n *instance) forget(ctx context.Context, req report.ForgetRequest) (report.ForgetResult, error) {
 	if req.What == "" {
-		return report.Forgotten{}, badRequest{errors.New("forget network: specify a Docker network ID, VNI or subnet")}
+		return report.ForgetResult{}, badRequest{errors.New("forget network: specify a Docker network ID, VNI or subnet")}
 	}
 	pools, err := n.driver.Forget(ctx, req.What)
 	if errors.Is(err, driver.ErrNoNetwork) {
-		pools = relatedSparePools(n.ipam.Spare(), n.ledger.Registry(), func(p cluster.PoolKey) bool { return p.String() == req.What || p.Prefix.String() == req.What })
+		pools = relatedSparePools(n.ipam.UnneededPools(), n.ledger.State(), func(p cluster.PoolKey) bool { return p.String() == req.What || p.Prefix.String() == req.What })
 		if len(pools) > 0 {
 			err = nil
 		}
 	}
 	if err != nil {
-		return report.Forgotten{}, err
+		return report.ForgetResult{}, err
 	}
 	var errs []error
 	for _, p := range pools {
 		errs = append(errs, n.ipam.Forget(ctx, p))
 	}
-	return report.Forgotten{Pools: report.List(pools)}, errors.Join(errs...)
+	return report.ForgetResult{Pools: report.NonNil(pools)}, errors.Join(errs...)
 }
 
 // relatedSparePools returns the spare pools that match, plus the other spare pools of the same networks.
-func relatedSparePools(spare []cluster.PoolKey, r *cluster.Registry, match func(cluster.PoolKey) bool) []cluster.PoolKey {
+func relatedSparePools(spare []cluster.PoolKey, r *cluster.State, match func(cluster.PoolKey) bool) []cluster.PoolKey {
 	found := slices.DeleteFunc(slices.Clone(spare), func(p cluster.PoolKey) bool { return !match(p) })
 	all := slices.Clone(found)
 	for _, net := range r.Networks {

@@ -25,7 +25,7 @@ import (
 // could release in time.
 func TestLeaveCommands(t *testing.T) {
 	a := pool("10.32.0.0/16")
-	r := &cluster.Registry{
+	r := &cluster.State{
 		Networks: map[uint32]cluster.Network{1: {ID: 1, Holders: []cluster.HostID{host1, host2}}, 2: {ID: 2, Holders: []cluster.HostID{host2}}},
 		Leases:   cluster.NewLeases(cluster.Lease{ID: 7, Holder: host1, Pool: a}, cluster.Lease{ID: 9, Holder: host2, Pool: a}),
 		Pools:    map[cluster.PoolKey]cluster.Pool{a: {Key: a, Holders: []cluster.HostID{host1}}},
@@ -246,7 +246,7 @@ func TestRelatedSparePools(t *testing.T) {
 		}
 		return pools
 	}
-	r := &cluster.Registry{Networks: map[uint32]cluster.Network{
+	r := &cluster.State{Networks: map[uint32]cluster.Network{
 		1: {Pools: of("10.1.0.0/24", "fd01::/64")},
 		2: {Pools: of("10.2.0.0/24", "fd02::/64")},
 	}}
@@ -269,7 +269,7 @@ func TestFindHost(t *testing.T) {
 	host := func(id, name string, gone bool) cluster.Host {
 		return cluster.Host{ID: cluster.HostID(id), Name: name, Tombstone: gone}
 	}
-	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}
+	r := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}}
 	for _, h := range []cluster.Host{
 		host("aaaaaaaa11", "web", false), host("bbbbbbbb22", "web", true), host("cccccccc33", "db", true),
 		host("dddddddd44", "old", true), host("eeeeeeee55", "old", true), host("ffffffff66", "app", false), host("gggggggg77", "app2", false),

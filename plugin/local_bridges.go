@@ -51,5 +51,5 @@ func (b *localBridges) notices() []string {
 
 func localBridgeNotice(names []string, driver string) string {
 	return fmt.Sprintf("isthmus only assigns the addresses of %s: Docker's bridge driver does not connect hosts. To span hosts, recreate with `-d %s`.",
-		cluster.Listed(names), driver)
+		cluster.FormatList(names), driver)
 }

@@ -40,8 +40,8 @@ func (n *instance) openNames() error {
 // namesAdapter exposes the instance to package names.
 type namesAdapter struct{ *instance }
 
-func (n namesAdapter) Endpoints() map[string]engine.Endpoint { return n.names.containers.Endpoints() }
-func (n namesAdapter) NameByCall(r cluster.Record) string    { return n.nameFromRequest(r) }
+func (n namesAdapter) Endpoints() map[string]engine.Endpoint   { return n.names.containers.Endpoints() }
+func (n namesAdapter) NameFromRequest(r cluster.Record) string { return n.nameFromRequest(r) }
 
 // containerIn returns the name of the container in a sandbox, or "" if the engine has not reported it.
 func (s *nameService) containerIn(sandbox string) string {
@@ -56,7 +56,7 @@ func (s *nameService) containerIn(sandbox string) string {
 // nameFromRequest returns the container name that came with the request for the record's address. Only engine 29 and
 // later send it.
 func (n *instance) nameFromRequest(r cluster.Record) string {
-	for _, pool := range n.ledger.Registry().Networks[r.Network].Pools {
+	for _, pool := range n.ledger.State().Networks[r.Network].Pools {
 		for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
 			if pool.Prefix.Contains(a) {
 				if name := n.ipam.NameOf(pool, a); name != "" {
@@ -71,7 +71,7 @@ func (n *instance) nameFromRequest(r cluster.Record) string {
 // Sandboxes returns the local sandboxes, combined with the engine's information about their endpoints.
 func (n namesAdapter) Sandboxes() []names.Sandbox {
 	joined := map[string]map[string]uint32{} // cluster network IDs, by sandbox and Docker network ID
-	for _, j := range n.driver.Joined() {
+	for _, j := range n.driver.JoinedEndpoints() {
 		if joined[j.Sandbox] == nil {
 			joined[j.Sandbox] = map[string]uint32{}
 		}
@@ -95,7 +95,7 @@ func (n namesAdapter) Sandboxes() []names.Sandbox {
 			}
 		}
 	}
-	networks := n.ledger.Registry().Networks
+	networks := n.ledger.State().Networks
 	subnets := func(id uint32) (out []netip.Prefix) {
 		for _, pool := range networks[id].Pools {
 			out = append(out, pool.Prefix)
@@ -104,7 +104,7 @@ func (n namesAdapter) Sandboxes() []names.Sandbox {
 	}
 	var out []names.Sandbox
 	for path, at := range joined {
-		s := names.Sandbox{Path: path, Partial: reported[path] == nil && !n.engine.Withheld()}
+		s := names.Sandbox{Path: path, Partial: reported[path] == nil && !n.engine.SocketMasked()}
 		slices.SortFunc(reported[path], engine.Order)
 		for _, e := range reported[path] {
 			s.Networks = append(s.Networks, names.Network{ID: at[e.Network], Name: e.NetworkName, Subnets: subnets(at[e.Network]), Docker: docker[e.Network], Links: e.Links})
@@ -141,7 +141,7 @@ func (n *instance) runNames(ctx context.Context) error {
 	}
 	changed := n.names.containers.Subscribe()
 	group, ctx := errgroup.WithContext(ctx)
-	if !n.engine.Withheld() {
+	if !n.engine.SocketMasked() {
 		group.Go(func() error { return n.names.containers.Run(ctx) })
 	}
 	group.Go(func() error { return n.names.publisher.Run(ctx, changed) })
@@ -159,9 +159,9 @@ func (n *instance) nameProblems() []problem.Problem {
 	}
 	var out []problem.Problem
 	if lost := n.names.publisher.Unnamed(nameTimeout); lost > 0 {
-		out = append(out, missingNamesProblem(lost, n.engine.Withheld(), n.names.containers.Err()))
+		out = append(out, missingNamesProblem(lost, n.engine.SocketMasked(), n.names.containers.Err()))
 	}
-	if name := n.names.publisher.Cut(); name != "" {
+	if name := n.names.publisher.Truncated(); name != "" {
 		out = append(out, problem.New(problem.NamesCut, problem.Facts{Container: name, Words: problem.Words{"most": cluster.NamesMax >> 10, "total": cluster.HostNamesMax >> 20}}))
 	}
 	if err := n.names.service.Err(); err != nil {

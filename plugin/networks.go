@@ -38,7 +38,7 @@ func (n *instance) updateNetworkList(listed []engine.Network, driver string) {
 // list is refreshed if that interface has appeared since.
 func (n *instance) networksForHealth() []engine.Network {
 	if !slices.ContainsFunc(n.networkNames.listing(), func(net engine.Network) bool { return net.Name == health.GatewayNetwork }) {
-		if state, err := n.kernel.LinkState(health.GatewayNetwork); err == nil && state == kernel.Running && n.engine.Given() {
+		if state, err := n.kernel.LinkState(health.GatewayNetwork); err == nil && state == kernel.Running && n.engine.HasSocket() {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			defer cancel()
 			_, _ = n.networkEngine().listNetworks(ctx) // After a failure, the next health check tries again.
@@ -162,7 +162,7 @@ func (n *instance) newNetworkSweeper() *networkSweeper {
 		list: n.networkEngine().listNetworks,
 		known: func() []string {
 			var ids []string
-			for _, net := range n.driver.Held() {
+			for _, net := range n.driver.HeldNetworks() {
 				ids = append(ids, net.Docker...)
 			}
 			return ids
@@ -178,7 +178,7 @@ func (n *instance) newNetworkSweeper() *networkSweeper {
 // runNetworkSweeper runs the sweeper only if the Docker socket is known to belong to the engine that this plugin
 // serves. A standalone installation may serve a different engine than the one at the default socket path.
 func (n *instance) runNetworkSweeper(ctx context.Context) error {
-	if n.engine.Withheld() || !managed() && n.cfg.DockerSocket == config.DockerSocketMount {
+	if n.engine.SocketMasked() || !managed() && n.cfg.DockerSocket == config.DockerSocketMount {
 		<-ctx.Done()
 		return nil
 	}

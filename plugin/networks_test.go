@@ -83,7 +83,7 @@ func TestNetworkGetsAnotherSubnet(t *testing.T) {
 		}
 	}
 	hosts[0].await("the cluster knows that nobody has the second one", func() bool {
-		var backup struct{ Registry cluster.Registry }
+		var backup struct{ Registry cluster.State }
 		hosts[0].get("backup", &backup)
 		n, _ := backup.Registry.NetworkOf([]cluster.PoolKey{pool("10.33.0.0/16")})
 		return len(n.Pools) > 0 && len(n.Holders) == 0
@@ -115,8 +115,8 @@ func TestAddSubnetConcurrently(t *testing.T) {
 		h.call("NetworkDriver.DeleteNetwork", map[string]any{"NetworkID": id64("01")})
 		h.call("IpamDriver.ReleasePool", map[string]any{"PoolID": "|10.32.0.0/16"})
 	}
-	registry := func() *cluster.Registry {
-		var backup struct{ Registry cluster.Registry }
+	registry := func() *cluster.State {
+		var backup struct{ Registry cluster.State }
 		hosts[0].get("backup", &backup)
 		return &backup.Registry
 	}
@@ -154,7 +154,7 @@ func TestMTUMismatch(t *testing.T) {
 	// A host registers its network in the background, and status lists the host before that.
 	creator.await("the cluster knows that both hosts have the network", func() bool {
 		n, _ := creator.gate.Current()
-		agreed, _ := n.ledger.Registry().NetworkOf([]cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.32.0.0/16")}})
+		agreed, _ := n.ledger.State().NetworkOf([]cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.32.0.0/16")}})
 		return len(agreed.Holders) == 2
 	})
 	remove(creator)
@@ -171,7 +171,7 @@ func TestMTUMismatch(t *testing.T) {
 func TestTemplates(t *testing.T) {
 	prefix, prefix6 := netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd01::/64")
 	pool := cluster.PoolKey{Space: "x", Prefix: prefix}
-	r := &cluster.Registry{Pools: map[cluster.PoolKey]cluster.Pool{pool: {Key: pool, Gateway: netip.MustParseAddr("10.1.0.1")}}}
+	r := &cluster.State{Pools: map[cluster.PoolKey]cluster.Pool{pool: {Key: pool, Gateway: netip.MustParseAddr("10.1.0.1")}}}
 	details := engine.Network{
 		Name: "app", Driver: "isthmus:latest", EnableIPv6: true, Options: map[string]string{"space": "x", "parent.host1": "eth1"}, Labels: map[string]string{},
 		IPAM: engine.IPAM{Driver: "isthmus:latest", Config: []engine.IPAMConfig{
@@ -219,7 +219,7 @@ func TestCreateWithoutIPv4(t *testing.T) {
 	})}
 	go srv.Serve(l)
 	defer srv.Close()
-	e := networkEngine{engine.New(socket), "/run/isthmus.sock", false, func() *cluster.Registry { return &cluster.Registry{} }, func([]engine.Network, string) {}, nil}
+	e := networkEngine{engine.New(socket), "/run/isthmus.sock", false, func() *cluster.State { return &cluster.State{} }, func([]engine.Network, string) {}, nil}
 	for _, c := range []struct {
 		answer  string
 		refused bool

@@ -60,7 +60,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	switch {
 	case err == nil && u != last:
 		if known {
-			recordUnderlayChange(s.eventLog, s.log, underlay.Found(s.cfg.Advertise, last, u))
+			recordUnderlayChange(s.eventLog, s.log, underlay.ChangeFromFind(s.cfg.Advertise, last, u))
 		}
 		if err := underlay.Store(s.cfg.State, u); err != nil { // for example, the disk is full
 			s.log.WithError(err).Warn("cannot store the underlay address; it will be detected again at the next start")
@@ -81,7 +81,7 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	if err != nil {
 		return nil, err
 	}
-	n.underlay.Every, n.eventLog, n.web, n.knownProblems = s.underlayInterval, s.eventLog, s.web, events.NewProblemTracker(s.eventLog.Newest())
+	n.underlay.Interval, n.eventLog, n.web, n.knownProblems = s.underlayInterval, s.eventLog, s.web, events.NewProblemTracker(s.eventLog.Newest())
 	s.log.WithFields(logrus.Fields{"host": n.id, "name": s.cfg.Name, "link": u.Name, "address": n.transport.Addr(), "mtu": u.MTU}).Info("ready")
 	s.gate.Open(n)
 	return n, nil
@@ -91,16 +91,16 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 // serve calls from its on-disk state immediately.
 func openInstance(cfg config.Config, k kernel.Kernel, socks sockets, u kernel.UnderlayLink, log logrus.FieldLogger) (*instance, error) {
 	n := &instance{cfg: cfg, kernel: k, engine: engine.New(engineSocket(cfg)), log: log, stopReason: make(chan error, 1), repairs: repairQueue{reconciled: make(chan struct{}, 1)}}
-	n.health = &health.Watch{Kernel: k, Networks: n.networksForHealth, State: cfg.State, Log: log}
-	n.underlay = &underlay.Watch{
-		Kernel: k, How: cfg.Advertise, State: cfg.State, Every: underlay.Every, Now: u, Log: log,
-		Changed: func(m underlay.Move) {
+	n.health = &health.Checker{Kernel: k, Networks: n.networksForHealth, State: cfg.State, Log: log}
+	n.underlay = &underlay.Watcher{
+		Kernel: k, Advertise: cfg.Advertise, State: cfg.State, Interval: underlay.PollInterval, Now: u, Log: log,
+		Changed: func(m underlay.Change) {
 			n.driver.SetUnderlay(m.To.Addr, m.To.MTU)
 			recordUnderlayChange(n.eventLog, log, m)
 		},
-		Found: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.hostInfo(ctx, u)) },
+		Checked: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.hostInfo(ctx, u)) },
 	}
-	n.liveness = &underlay.Lookout{Hosts: livenessAdapter{n}}
+	n.liveness = &underlay.LivenessMonitor{Hosts: livenessAdapter{n}}
 	for _, open := range []func() error{
 		n.openState,
 		n.openCluster,
@@ -115,24 +115,24 @@ func openInstance(cfg config.Config, k kernel.Kernel, socks sockets, u kernel.Un
 	}
 	n.sweeper = n.newNetworkSweeper()
 	n.fencer.update()
-	n.driver.Find(context.Background())
+	n.driver.ScanSandboxes(context.Background())
 	n.registerHostRPCs()
 	n.registerKeyRPCs()
-	underlay.AnswerSeen(n.transport, n.key.isSet())
+	underlay.HandleObservedAddr(n.transport, n.key.isSet())
 	n.registerPageRPC()
 	n.tracer = &trace.Tracer{Config: trace.Config{
 		Self: n.id, Name: n.cfg.Name, Transport: n.transport, Driver: n.driver, Engine: n.engine, Kernel: n.kernel, Instance: traceAdapter{n}, Log: n.log,
 	}}
-	n.tracer.Answer()
+	n.tracer.RegisterHandlers()
 	return n, nil
 }
 
 // traceAdapter exposes the instance to the tracer.
 type traceAdapter struct{ *instance }
 
-func (n traceAdapter) Registry() *cluster.Registry { return n.ledger.Registry() }
-func (n traceAdapter) Members() []cluster.Member   { return n.gossip.Members() }
-func (n traceAdapter) Streams() []cluster.Stream   { return n.gossip.Streams() }
+func (n traceAdapter) Registry() *cluster.State  { return n.ledger.State() }
+func (n traceAdapter) Members() []cluster.Member { return n.gossip.Members() }
+func (n traceAdapter) Streams() []cluster.Stream { return n.gossip.Streams() }
 func (n traceAdapter) Records() map[cluster.RecordKey]cluster.Record {
 	return n.names.publisher.Records()
 }
@@ -143,7 +143,7 @@ func (n traceAdapter) Underlay() netip.Addr        { return n.underlay.Current()
 func (n traceAdapter) Problems() []problem.Problem { return n.status().Problems }
 
 func (n traceAdapter) Resolves(sandbox, name string) bool {
-	return n.cfg.Names && n.names.service.Knows(sandbox, name)
+	return n.cfg.Names && n.names.service.Resolves(sandbox, name)
 }
 
 func (n *instance) componentLog(part string) logrus.FieldLogger { return n.log.WithField("part", part) }
@@ -220,7 +220,7 @@ func (n *instance) openCluster() (err error) {
 		return err
 	}
 	n.relays.Transport, n.relays.Gossip = n.transport, n.gossip
-	n.relays.Find()
+	n.relays.Refresh()
 	n.natDetector = n.newNATDetector()
 	n.hosts = hostClient{self: n.id, transport: n.transport, ledger: n.ledger, gossip: n.gossip, memberRoutes: &memberRoutes{
 		localRoutes: n.kernel.Destinations, members: n.gossip.Members, fetch: fetchRoutes(n.transport), self: n.id, timeout: routesTimeout, log: n.componentLog("ipam"),
@@ -255,7 +255,7 @@ func (c *transportAdapter) Knows(id cluster.HostID) bool {
 	return l != nil && l.Knows(id)
 }
 
-func (c *transportAdapter) Ways(to netip.Addr) transport.Ways { return c.relays.Ways(to) }
+func (c *transportAdapter) Routes(to netip.Addr) transport.RelayRoutes { return c.relays.Routes(to) }
 
 // ledgerAdapter exposes the instance to the ledger.
 type ledgerAdapter struct{ *instance }
@@ -273,8 +273,8 @@ func (n *instance) openIPAM(socks sockets) error {
 	if err != nil {
 		return err
 	}
-	n.duplicateDetector = &underlay.Rival{Instance: underlayAdapter{n}, Log: n.componentLog("underlay")}
-	n.restarter = restart.New(n.engine, func(id string) bool { return n.driver.Has(id) }, n.componentLog("restart"))
+	n.duplicateDetector = &underlay.DuplicateAddressDetector{Instance: underlayAdapter{n}, Log: n.componentLog("underlay")}
+	n.restarter = restart.New(n.engine, func(id string) bool { return n.driver.HasNetwork(id) }, n.componentLog("restart"))
 	n.dhcp = &dhcpLeases{
 		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.driverRef, engine: n.engine, restarter: n.restarter,
 		expected: map[dhcp.Key]ipam.Endpoint{}, log: n.componentLog("dhcp"),
@@ -283,7 +283,7 @@ func (n *instance) openIPAM(socks sockets) error {
 		DB:     n.db,
 		Host:   n.id,
 		Ledger: n.ledger,
-		Others: n.hosts,
+		Peers:  n.hosts,
 		Driver: &n.driverRef,
 		LAN:    n.lan,
 		DHCP:   n.dhcp,
@@ -324,33 +324,33 @@ func (n *instance) openDriver() (err error) {
 		return err
 	}
 	n.driver, err = driver.Open(driver.Config{
-		DB:         n.db,
-		Host:       n.id,
-		Boot:       bootIdentity(),
-		Kernel:     n.kernel,
-		Ledger:     n.ledger,
-		Gossip:     n.gossip,
-		Publisher:  n.publisher(),
-		Addresses:  n.ipam,
-		Hosts:      n.ipam,
-		DHCP:       n.dhcp,
-		Everywhere: n.everywhere,
-		Containers: containerLookup{n.engine, n.ipam},
-		Named:      n.names.containerIn,
-		Prober:     n.prober,
-		Resolve:    resolve,
-		VTEP:       u.Addr,
-		MTU:        u.MTU,
-		Port:       n.cfg.VXLANPort,
-		Forwarded:  u.Forwarded,
-		BGP:        len(n.cfg.BGP.Peers) > 0,
-		Unnumbered: unnumberedLinks(n.cfg.BGP),
-		Forward:    n.cfg.Forward,
-		NoFast:     n.cfg.NoFast,
-		Secret:     secret,
-		Encrypt:    n.cfg.Encrypt,
-		Passed:     n.repairs.add,
-		Log:        n.componentLog("driver"),
+		DB:            n.db,
+		Host:          n.id,
+		Boot:          bootIdentity(),
+		Kernel:        n.kernel,
+		Ledger:        n.ledger,
+		Gossip:        n.gossip,
+		Publisher:     n.publisher(),
+		Addresses:     n.ipam,
+		Hosts:         n.ipam,
+		DHCP:          n.dhcp,
+		Everywhere:    n.everywhere,
+		Containers:    containerLookup{n.engine, n.ipam},
+		ContainerName: n.names.containerIn,
+		Prober:        n.prober,
+		Resolve:       resolve,
+		VTEP:          u.Addr,
+		MTU:           u.MTU,
+		Port:          n.cfg.VXLANPort,
+		PortForwarded: u.Forwarded,
+		BGP:           len(n.cfg.BGP.Peers) > 0,
+		Unnumbered:    unnumberedLinks(n.cfg.BGP),
+		Forward:       n.cfg.Forward,
+		NoFast:        n.cfg.NoFast,
+		Secret:        secret,
+		Encrypt:       n.cfg.Encrypt,
+		OnReconcile:   n.repairs.add,
+		Log:           n.componentLog("driver"),
 	})
 	if err != nil {
 		return err
@@ -358,9 +358,9 @@ func (n *instance) openDriver() (err error) {
 	n.driverRef.Driver = n.driver
 	n.paths = paths.New(paths.Config{
 		Self: n.id, Addr: u.Addr, Port: n.cfg.VXLANPort,
-		Prober: n.prober, Gossip: n.gossip, Driver: n.driver, Underlay: n.underlay, Lookout: n.liveness, Log: n.componentLog("prober"),
+		Prober: n.prober, Gossip: n.gossip, Driver: n.driver, Underlay: n.underlay, Liveness: n.liveness, Log: n.componentLog("prober"),
 	})
-	n.prober.AnswerFor(n.paths)
+	n.prober.SetMonitor(n.paths)
 	n.fencer = &fencer{ledger: n.ledger, ipam: n.ipam, driver: n.driver, log: n.log}
 	n.bgp, err = openBGP(n.cfg.BGP, n.db, u.Addr, n.id, n.driver, n.componentLog("bgp"))
 	return err

@@ -76,7 +76,7 @@ func Reset(ctx context.Context, state string) error {
 func OpenKernel() (doctor.Kernel, error) {
 	log := logrus.New()
 	log.SetOutput(io.Discard)
-	k, err := linux.Open(linux.Config{Log: log, Onlooker: true})
+	k, err := linux.Open(linux.Config{Log: log, Observer: true})
 	if err != nil {
 		return nil, err
 	}
@@ -104,7 +104,7 @@ func engineSocket(cfg config.Config) string {
 	if !managed() && cfg.DockerSocket == config.DockerSocketMount {
 		return "/var/run/docker.sock"
 	}
-	return config.SocketIn(cfg.DockerSocket)
+	return config.ResolveSocket(cfg.DockerSocket)
 }
 
 // binaryLink is a symbolic link to the binary of the managed plugin, which isthmus install makes available on the PATH.

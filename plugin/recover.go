@@ -95,8 +95,8 @@ var errDryRun = errors.New("dry run")
 
 // dryRun performs the same checks as runRecovery. If they pass, it returns the voters that would be treated as lost,
 // and changes nothing.
-func (n *instance) dryRun(ctx context.Context, do recoveryFunc) (report.Rehearsed, error) {
-	out := report.Rehearsed{Lost: []string{}}
+func (n *instance) dryRun(ctx context.Context, do recoveryFunc) (report.RecoveryPlan, error) {
+	out := report.RecoveryPlan{Lost: []string{}}
 	_, err := n.runGuarded(ctx, do, func(lost []ledger.Server) error {
 		for _, v := range lost {
 			out.Lost = append(out.Lost, v.Name)
@@ -191,19 +191,19 @@ func (n *instance) checkLost(ctx context.Context, hosts []ledger.Server) error {
 	return s.verifyLost(hosts)
 }
 
-var livenessDescriptions = map[underlay.Life]string{
-	underlay.InLAN:   "its address responds on the LAN",
-	underlay.Pings:   "it responds to ping",
-	underlay.Shut:    "the machine responds, although isthmus does not",
-	underlay.Refuses: "it responds, but rejects this host",
-	underlay.Answers: "it responds",
+var livenessDescriptions = map[underlay.Liveness]string{
+	underlay.AnswersARP:  "its address responds on the LAN",
+	underlay.AnswersPing: "it responds to ping",
+	underlay.PortClosed:  "the machine responds, although isthmus does not",
+	underlay.Rejected:    "it responds, but rejects this host",
+	underlay.Responding:  "it responds",
 }
 
 // verifyLost returns nil only if none of the hosts responds although this host has working connectivity to them.
 func (s clusterFacts) verifyLost(hosts []ledger.Server) error {
 	var responding, aliveInGossip []string
 	for _, h := range hosts {
-		if result := livenessDescriptions[s.liveness.Hosts[h.Host].Life]; result != "" {
+		if result := livenessDescriptions[s.liveness.Hosts[h.Host].Liveness]; result != "" {
 			responding = append(responding, fmt.Sprintf("%s is still running: %s", h.Name, result))
 		}
 		if slices.ContainsFunc(s.expected, func(m cluster.Member) bool { return m.ID == h.Host && m.State == cluster.Alive }) {
@@ -222,7 +222,7 @@ func (s clusterFacts) verifyLost(hosts []ledger.Server) error {
 		}
 	}
 	if len(aliveInGossip) > 0 {
-		return gossipAliveError{fmt.Errorf("gossip still reports %s as alive; restore connectivity, or try again in a minute", cluster.Listed(aliveInGossip))}
+		return gossipAliveError{fmt.Errorf("gossip still reports %s as alive; restore connectivity, or try again in a minute", cluster.FormatList(aliveInGossip))}
 	}
 	return nil
 }

@@ -48,7 +48,7 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 	if hosts := by[transport.NotIsthmus]; len(hosts) > 0 {
 		out = append(out, problem.New(problem.NotIsthmus, problem.Facts{Hosts: hosts, Seen: seen[transport.NotIsthmus]}))
 	}
-	for _, r := range s.ledger.Rivals { // the ledger polls for these, whereas refusals are transient
+	for _, r := range s.ledger.Conflicts { // the ledger polls for these, whereas refusals are transient
 		clusters[r.Cluster] = append(slices.DeleteFunc(clusters[r.Cluster], func(h problem.Host) bool { return h.ID == "" }), problem.Host{Name: r.Member})
 	}
 	for _, id := range slices.Sorted(maps.Keys(clusters)) {
@@ -75,7 +75,7 @@ func (s clusterFacts) keyProblems(hosts []problem.Host, probed bool, seen string
 	if probed && !keyShared {
 		names := namesOf(hosts)
 		p := problem.New(problem.KeyDiffers, problem.Facts{Seen: seen, Words: problem.Words{
-			"odd": s.name, "others": cluster.Listed(names), "member": names[0], "file": s.key.file, "restart": s.key.restart,
+			"odd": s.name, "others": cluster.FormatList(names), "member": names[0], "file": s.key.file, "restart": s.key.restart,
 		}})
 		p.Level = problem.Fault // the local containers are the ones affected
 		return []problem.Problem{p}
@@ -122,7 +122,7 @@ func isObsolete(r transport.Refusal, members []cluster.Member) bool {
 // offlineSince reports whether a liveness check after the refusal r found that isthmus is not responding on the host.
 func (s clusterFacts) offlineSince(host cluster.HostID, r transport.Refusal) bool {
 	result, probed := s.liveness.Hosts[host]
-	return probed && result.At.After(r.Time) && result.Life <= underlay.Shut
+	return probed && result.At.After(r.Time) && result.Liveness <= underlay.PortClosed
 }
 
 func withHost(hosts []problem.Host, h problem.Host) []problem.Host {

@@ -55,7 +55,7 @@ func TestRemovedHostRejoins(t *testing.T) {
 	first.awaitAlive(2)
 	was := h.status().Host
 	h.stop()
-	first.post("node/rm", report.RemoveRequest{What: "host2"}, &report.Removed{})
+	first.post("node/rm", report.RemoveRequest{What: "host2"}, &report.RemoveResult{})
 	h.start()
 	h.awaitSocket()
 	h.await("it is told that it was removed", func() bool { return h.status().Ledger.Refused == cluster.Forgotten })
@@ -128,7 +128,7 @@ func TestMoveToAnotherCluster(t *testing.T) {
 	moving.start()
 	moving.awaitSocket()
 	moving.await("it is told to run a reset", func() bool { return containsProblem(moving.status().Problems, "isthmus reset") })
-	moving.post("reset", report.ResetRequest{}, &report.Reset{})
+	moving.post("reset", report.ResetRequest{}, &report.ResetResult{})
 	moving.awaitNewIdentity(was, target)
 }
 
@@ -204,7 +204,7 @@ func TestDuplicateHostName(t *testing.T) {
 	if _, err := hosts[1].create(id64("09"), "10.33.0.0/16", nil, map[string]string{"mode": "macvlan", "parent": "eth0", "parent.host2": "eth1"}); err == nil || !strings.Contains(err.Error(), string(third)) {
 		t.Errorf("parent.NAME of a name that two hosts have: %v", err)
 	}
-	var removed report.Removed
+	var removed report.RemoveResult
 	hosts[0].post("node/rm", report.RemoveRequest{What: third.Short()}, &removed)
 	if removed.Host != third {
 		t.Errorf("removed %+v", removed)
@@ -254,8 +254,8 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- n.driver.Run(ctx) }()
 	// A host that holds no addresses is not fenced.
-	if err := n.fencer.prepare(ctx, 1); err != nil || n.driver.Status().CutOff != "" {
-		t.Errorf("%v, fence reason is %q", err, n.driver.Status().CutOff)
+	if err := n.fencer.prepare(ctx, 1); err != nil || n.driver.Status().Fenced != "" {
+		t.Errorf("%v, fence reason is %q", err, n.driver.Status().Fenced)
 	}
 	if err := n.ipam.Adopt(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.9.0.0/24")}, netip.MustParseAddr("10.9.0.2"), "web"); err != nil {
 		t.Fatal(err)
@@ -266,11 +266,11 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	if err := n.fencer.prepare(shortCtx, 2); err == nil {
 		t.Error("ready although its containers may not be fenced")
 	}
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	if err := n.fencer.prepare(ctx, 2); err != nil {
 		t.Fatal(err)
 	}
-	if why := n.driver.Status().CutOff; !strings.HasPrefix(why, want) {
+	if why := n.driver.Status().Fenced; !strings.HasPrefix(why, want) {
 		t.Errorf("fence reason is %q", why)
 	}
 	stop()
@@ -278,7 +278,7 @@ func TestFenceBeforeRejoin(t *testing.T) {
 		t.Fatal(err)
 	}
 	n = open()
-	if why := n.driver.Status().CutOff; !strings.HasPrefix(why, want) {
+	if why := n.driver.Status().Fenced; !strings.HasPrefix(why, want) {
 		t.Errorf("started again: fence reason is %q", why)
 	}
 	if err := n.discard(); err != nil {
@@ -311,7 +311,7 @@ func TestHostInfoKeepsIPv6Address(t *testing.T) {
 		want   netip.Addr
 	}{{near, nil, near}, {netip.Addr{}, errors.New("interrupted"), near}, {netip.Addr{}, nil, netip.Addr{}}} {
 		k.near, k.err = step.answer, step.err
-		if got := n.hostInfo(t.Context(), kernel.UnderlayLink{Name: "eth0"}).Near6; got != step.want {
+		if got := n.hostInfo(t.Context(), kernel.UnderlayLink{Name: "eth0"}).LinkLocal6; got != step.want {
 			t.Errorf("the kernel says %v, %v: got %v, want %v", step.answer, step.err, got, step.want)
 		}
 	}

@@ -155,9 +155,9 @@ func (r clusterKey) wireGuard() (key cluster.WireGuardKey, err error) {
 }
 
 // previousKeys returns the previous keys in the form that the transport needs.
-func (r clusterKey) previousKeys() (out []transport.Former) {
+func (r clusterKey) previousKeys() (out []transport.FormerSecret) {
 	for _, f := range r.Former {
-		out = append(out, transport.Former{Secret: []byte(f.Key), Until: f.Until})
+		out = append(out, transport.FormerSecret{Secret: []byte(f.Key), Until: f.Until})
 	}
 	return out
 }
@@ -228,19 +228,19 @@ func (s *server) addRotation(mux *http.ServeMux) {
 // rotate handles isthmus key rotate. It replaces the cluster key on all hosts, which makes each host renew its
 // WireGuard keys. All live hosts receive the new key before any host uses it. rotate returns when the next local
 // instance is ready.
-func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.Rotated, error) {
+func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.RotateResult, error) {
 	n, err := s.gate.Wait(ctx)
 	if err != nil {
-		return report.Rotated{}, err
+		return report.RotateResult{}, err
 	}
 	done, err := n.rotateKey(ctx, req.Keep)
 	if err != nil {
-		return report.Rotated{}, fmt.Errorf("rotate cluster key: %w", err)
+		return report.RotateResult{}, fmt.Errorf("rotate cluster key: %w", err)
 	}
 	return done, s.gate.WaitNext(ctx, n)
 }
 
-func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done report.Rotated, err error) {
+func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done report.RotateResult, err error) {
 	if !n.key.isSet() {
 		return done, badRequest{errors.New("the cluster has no key; configure a key on all hosts first (KEY_FILE=/etc/isthmus.key)")}
 	}
@@ -306,7 +306,7 @@ func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done repo
 // restarted since.
 func (n *instance) renewKeyPairIfDue(ctx context.Context) error {
 	marker := filepath.Join(n.cfg.State, renewFile)
-	if _, err := os.Stat(marker); err != nil || !n.gossip.Settled() {
+	if _, err := os.Stat(marker); err != nil || !n.gossip.Converged() {
 		return nil
 	}
 	defer n.driver.Wake() // the next reconcile publishes the public key

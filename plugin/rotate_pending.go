@@ -78,7 +78,7 @@ func (n *instance) dropPendingKey(unused func(pending keyVersion) bool) error {
 func (n *instance) dropAbandonedKey() error {
 	return n.dropPendingKey(func(pending keyVersion) bool {
 		file, err := os.Stat(filepath.Join(n.cfg.State, nextFile))
-		return err == nil && n.gossip.Settled() && isAbandoned(pending, n.key.version(), time.Since(file.ModTime()), n.gossip.Members())
+		return err == nil && n.gossip.Converged() && isAbandoned(pending, n.key.version(), time.Since(file.ModTime()), n.gossip.Members())
 	})
 }
 

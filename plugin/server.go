@@ -43,7 +43,7 @@ type server struct {
 
 func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log logrus.FieldLogger) *server {
 	s := &server{
-		cfg: cfg, openKernel: openKernel, gate: newGate(), callTimeout: callTimeout, underlayInterval: underlay.Every, log: log, engineStarted: make(chan struct{}, 1),
+		cfg: cfg, openKernel: openKernel, gate: newGate(), callTimeout: callTimeout, underlayInterval: underlay.PollInterval, log: log, engineStarted: make(chan struct{}, 1),
 		eventLog: events.Open(filepath.Join(cfg.State, eventsFile), log), stopping: make(chan struct{}),
 	}
 	s.metrics, s.web = newMetrics(s.metricsSnapshot), newWeb(cfg.Metrics, cfg.Name, log)
@@ -106,7 +106,7 @@ func (s *server) watchEngine(ctx context.Context) error {
 			return nil
 		case <-s.engineStarted:
 		}
-		left := client.Left(ctx)
+		left := client.SocketStale(ctx)
 		if left && served {
 			return errors.New("Docker restarted and recreated its socket; exiting so that Docker restarts the plugin with the new socket")
 		}

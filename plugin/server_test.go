@@ -90,7 +90,7 @@ func TestCommandsWithoutInstance(t *testing.T) {
 	go func() { done <- s.Serve(ctx, l) }()
 	t.Cleanup(func() { cancel(); <-done })
 
-	if out, err := runCommand(t, "--socket", path, "status"); !errors.Is(err, cli.ErrNotWell) || !strings.Contains(out, "the isthmus settings are invalid: read SCOPE") {
+	if out, err := runCommand(t, "--socket", path, "status"); !errors.Is(err, cli.ErrUnhealthy) || !strings.Contains(out, "the isthmus settings are invalid: read SCOPE") {
 		t.Errorf("status: %v\n%s", err, out)
 	}
 	for _, command := range []string{"members", "networks", "endpoints", "ipam", "networks forget x", "reset"} {
@@ -100,7 +100,7 @@ func TestCommandsWithoutInstance(t *testing.T) {
 	}
 	out, err := runCommand(t, "--socket", path, "--json", "status")
 	var st report.Status
-	if !errors.Is(err, cli.ErrNotWell) || json.Unmarshal([]byte(out), &st) != nil || st.Ready || !st.HasKey || st.Name != "host1" {
+	if !errors.Is(err, cli.ErrUnhealthy) || json.Unmarshal([]byte(out), &st) != nil || st.Ready || !st.HasKey || st.Name != "host1" {
 		t.Errorf("status --json: %v\n%s", err, out)
 	}
 	var version bytes.Buffer

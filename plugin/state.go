@@ -94,17 +94,17 @@ func storeAdoption(state string, a adoption) error {
 
 // adopt lets this machine take over as the host whose state it has, for example after a mainboard replacement or a move
 // to another hypervisor.
-func (n *instance) adopt(ctx context.Context, _ struct{}) (report.Adopted, error) {
+func (n *instance) adopt(ctx context.Context, _ struct{}) (report.AdoptResult, error) {
 	known, err := n.ledger.Adopt(ctx)
 	if err == nil {
 		err = storeAdoption(n.cfg.State, adoption{Known: known, Here: readMachine(n.underlay.Current().MAC)})
 	}
 	if err != nil {
-		return report.Adopted{}, fmt.Errorf("adopt: %w", err)
+		return report.AdoptResult{}, fmt.Errorf("adopt: %w", err)
 	}
 	n.log.Warn("this machine took over the identity of the host whose state it has")
 	n.stop(errAdopted)
-	return report.Adopted{Name: n.cfg.Name}, nil
+	return report.AdoptResult{Name: n.cfg.Name}, nil
 }
 
 // bootIdentity returns a string that identifies the current boot of this host. If the host is itself a container,
@@ -213,7 +213,7 @@ func loadKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 func (s *server) withSecrets() (config.Config, error) {
 	cfg := s.cfg
 	if cfg.KeyFile.Missing || cfg.PasswordFile.Missing {
-		now, err := cfg.Again()
+		now, err := cfg.Recheck()
 		if err != nil {
 			return cfg, &settingsError{settingsProblem(err)}
 		}
@@ -279,7 +279,7 @@ func fileProblems(f config.SecretFile, state, copyName string) []problem.Problem
 	if dir, err := managedState(); err == nil {
 		state = dir
 	}
-	remedy := problem.PutBack(f.Name, filepath.Join(state, copyName))
+	remedy := problem.RestoreCommand(f.Name, filepath.Join(state, copyName))
 	if f.Mounted {
 		return []problem.Problem{problem.New(problem.MountAtRisk, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": remedy}})}
 	}

@@ -197,7 +197,7 @@ func (h *host) restartWith(s config.Settings) {
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	h.cfg.Secret, h.cfg.KeyFile, h.cfg.Passwords, h.cfg.PasswordFile, h.cfg.BGP, h.cfg.Again = c.Secret, c.KeyFile, c.Passwords, c.PasswordFile, c.BGP, s.Check
+	h.cfg.Secret, h.cfg.KeyFile, h.cfg.Passwords, h.cfg.PasswordFile, h.cfg.BGP, h.cfg.Recheck = c.Secret, c.KeyFile, c.Passwords, c.PasswordFile, c.BGP, s.Check
 	h.start()
 	h.await("listens", func() bool {
 		_, err := cli.Connect(h.t.Context(), h.cfg.Socket)

@@ -26,28 +26,28 @@ const joinResolveTimeout = 2 * time.Second
 // underlayAdapter exposes the instance to the monitors in package underlay.
 type underlayAdapter struct{ *instance }
 
-func (n underlayAdapter) Now() kernel.UnderlayLink                     { return n.underlay.Current() }
-func (n underlayAdapter) Members() []cluster.Member                    { return n.gossip.Members() }
-func (n underlayAdapter) Entries(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
+func (n underlayAdapter) Now() kernel.UnderlayLink                       { return n.underlay.Current() }
+func (n underlayAdapter) Members() []cluster.Member                      { return n.gossip.Members() }
+func (n underlayAdapter) JoinAddrs(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
 
 func (n underlayAdapter) NeedsOwnAddress() bool {
-	return slices.ContainsFunc(n.driver.Held(), func(h driver.Held) bool { return h.NeedsOwnAddress })
+	return slices.ContainsFunc(n.driver.HeldNetworks(), func(h driver.HeldNetwork) bool { return h.IncompatibleWithNAT })
 }
 
-func (n underlayAdapter) AskSeen(ctx context.Context, to, own netip.AddrPort) (underlay.Seen, error) {
-	return underlay.AskSeen(ctx, n.transport, to, own)
+func (n underlayAdapter) QueryObservedAddr(ctx context.Context, to, own netip.AddrPort) (underlay.ObservedAddr, error) {
+	return underlay.QueryObservedAddr(ctx, n.transport, to, own)
 }
 
 func (n underlayAdapter) Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool {
 	return n.transport.Reaches(ctx, from, to)
 }
 
-func (n underlayAdapter) Knock(ctx context.Context, at netip.AddrPort) (transport.Door, cluster.HostID) {
-	return n.transport.Knock(ctx, at)
+func (n underlayAdapter) CheckPort(ctx context.Context, at netip.AddrPort) (transport.PortState, cluster.HostID) {
+	return n.transport.CheckPort(ctx, at)
 }
 
-func (n underlayAdapter) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
-	mac, err := n.lan.prober.Rival(ctx, u.Name, u.Addr)
+func (n underlayAdapter) FindDuplicate(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
+	mac, err := n.lan.prober.FindDuplicate(ctx, u.Name, u.Addr)
 	if mac == (cluster.MAC{}) || err != nil {
 		return mac, err
 	}
@@ -60,22 +60,22 @@ func (n underlayAdapter) WhoElseHas(ctx context.Context, u kernel.UnderlayLink) 
 	return mac, err
 }
 
-func (n *instance) newNATDetector() *underlay.Router {
-	return &underlay.Router{
+func (n *instance) newNATDetector() *underlay.NATDetector {
+	return &underlay.NATDetector{
 		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || !n.key.isSet(),
 		Instance: underlayAdapter{n},
 		Moved: func(u kernel.UnderlayLink) {
-			n.stop(errors.Join(underlay.Routed(n.underlay.Current(), u), underlay.Store(n.cfg.State, u)))
+			n.stop(errors.Join(underlay.ChangeFromNAT(n.underlay.Current(), u), underlay.Store(n.cfg.State, u)))
 		},
 		Log: n.componentLog("router"),
 	}
 }
 
-func (n *instance) newUnderlayFailover() *underlay.Detour {
-	return &underlay.Detour{
+func (n *instance) newUnderlayFailover() *underlay.Failover {
+	return &underlay.Failover{
 		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
 		Instance: underlayAdapter{n},
-		Moved: func(m underlay.Move) {
+		Moved: func(m underlay.Change) {
 			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would use the old address again
 				n.log.WithError(err).WithField("address", m.To.Addr).Warn("cannot switch to the address at which other hosts can reach this host")
 				return
@@ -86,8 +86,8 @@ func (n *instance) newUnderlayFailover() *underlay.Detour {
 }
 
 // recordUnderlayChange writes a change of the underlay to the plugin log and the event log.
-func recordUnderlayChange(eventLog *events.Log, log logrus.FieldLogger, m underlay.Move) {
-	if m.Shows() {
+func recordUnderlayChange(eventLog *events.Log, log logrus.FieldLogger, m underlay.Change) {
+	if m.Visible() {
 		log.Warn(m.Error())
 		eventLog.Add(report.Event{Kind: "plugin", Text: m.Error()})
 	}

@@ -240,8 +240,8 @@ func (s pageSource) FetchView(ctx context.Context, host cluster.Member) (page.Vi
 // snapshot returns the local data for the status page.
 func (n *instance) snapshot() page.Snapshot {
 	return page.Snapshot{
-		Status: n.status(), Registry: n.ledger.Registry(), Records: append(n.gossip.Streams(), n.gossip.Own()),
-		Paths: n.paths.Known(time.Now()), Events: n.events(),
+		Status: n.status(), Registry: n.ledger.State(), Records: append(n.gossip.Streams(), n.gossip.LocalStream()),
+		Paths: n.paths.Statuses(time.Now()), Events: n.events(),
 	}
 }
 
@@ -275,7 +275,7 @@ func (s *server) metricsSnapshot() metrics.Snapshot {
 func (n *instance) fillMetrics(h *metrics.Snapshot) {
 	var local driver.Status
 	h.Status, local = n.quickStatus()
-	h.Converged, h.Work, h.Pools = local.Settled, n.driver.Work(), n.ipam.Status()
-	h.Paths = n.paths.Known(time.Now())
+	h.Converged, h.Work, h.Pools = local.Converged, n.driver.Stats(), n.ipam.Status()
+	h.Paths = n.paths.Statuses(time.Now())
 	h.Queries.Isthmus, h.Queries.Docker = n.names.service.Queries()
 }

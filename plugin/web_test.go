@@ -63,7 +63,7 @@ func TestMetrics(t *testing.T) {
 		return strings.Contains(scrape(t, client, web), "\nisthmus_ready 0\n") && !taken(h.status().Problems)
 	})
 
-	h.kernel.Heal()
+	h.kernel.ClearFaults()
 	h.awaitUp()
 	h.createNetwork(id64("01"), "10.32.0.0/24")
 	p := h.call("IpamDriver.RequestPool", map[string]any{"AddressSpace": "isthmus", "Pool": "10.32.0.0/24"})["PoolID"].(string)

@@ -24,7 +24,7 @@ const externalSegmentPrefix = "vxlan "
 var errNoGroup = errors.New("option discovery=multicast requires the multicast group that all VTEPs use; add -o group=, such as 239.1.2.3")
 
 // HasExternalVTEPs reports whether the network's VXLAN may include external VTEPs.
-func (o Options) HasOthers() bool { return o.Port != 0 }
+func (o Options) HasExternalVTEPs() bool { return o.Port != 0 }
 
 // resolveExternalVXLAN validates the options for external VTEPs. If the network has external VTEPs, it rewrites the
 // options to describe a macvlan network on top of a VXLAN device.
@@ -51,16 +51,16 @@ func (o *Options) resolveExternalVXLAN() error {
 	if o.Port == 0 {
 		o.Port = standardVXLANPort
 	}
-	o.Mode, o.Below, o.Parent, o.multicast = ModeMacvlan, o.Parent, fmt.Sprintf("%sm%d", kernel.Prefix, o.VNI), false
+	o.Mode, o.MulticastParent, o.Parent, o.multicast = ModeMacvlan, o.Parent, fmt.Sprintf("%sm%d", kernel.Prefix, o.VNI), false
 	return nil
 }
 
 // CheckExternalVXLAN returns an error if the options select a different VXLAN segment than agreed, the definition in
 // the cluster state. creator is the name of the host that created the network. agreed is empty for a new network.
-func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition, creator string) error {
+func (o Options) CheckExternalVXLAN(pools []cluster.PoolKey, agreed cluster.Definition, creator string) error {
 	segment, external := strings.CutPrefix(agreed.VLAN, externalSegmentPrefix)
 	switch {
-	case external && o.OthersVXLAN() != agreed.VLAN:
+	case external && o.ExternalSegment() != agreed.VLAN:
 		flags := "-o vteps=ADDRESSES"
 		if strings.Contains(segment, "group=") {
 			flags = "-o discovery=multicast"
@@ -69,7 +69,7 @@ func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition,
 			flags += " -o " + word
 		}
 		return fmt.Errorf("network %s was created on %s as a VXLAN with external VTEPs; use %s", PoolText(pools), creator, flags)
-	case external || !o.HasOthers():
+	case external || !o.HasExternalVTEPs():
 		return nil
 	case agreed.Mode != "":
 		return fmt.Errorf("network %s was created on %s with mode=%s and without external VTEPs; omit discovery, group, port and vteps, or use another --subnet",
@@ -84,8 +84,8 @@ func (o Options) CheckOthers(pools []cluster.PoolKey, agreed cluster.Definition,
 
 // ExternalSegment returns the value of cluster.Definition.VLAN for a network with external VTEPs, or "" for any other
 // network.
-func (o Options) OthersVXLAN() string {
-	if !o.HasOthers() {
+func (o Options) ExternalSegment() string {
+	if !o.HasExternalVTEPs() {
 		return ""
 	}
 	return externalSegmentPrefix + o.ExternalOptions()

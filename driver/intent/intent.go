@@ -24,8 +24,8 @@ type Intent struct {
 
 // Ports lists the published ports of an endpoint.
 type Ports struct {
-	Endpoint string                 `json:"endpoint"` // Docker endpoint ID
-	Got      []kernel.PublishedPort `json:"got"`
+	Endpoint  string                 `json:"endpoint"` // Docker endpoint ID
+	Published []kernel.PublishedPort `json:"got"`
 }
 
 // Merged is the local view of one cluster network. It combines all Docker networks on this host that have the same
@@ -116,7 +116,7 @@ func (in *Intent) Any(match func(Network) bool) bool {
 func (in *Intent) BGPPools() map[uint32][]netip.Prefix {
 	out := map[uint32][]netip.Prefix{}
 	for _, n := range in.Networks {
-		if n.ByBGP() {
+		if n.UsesBGP() {
 			out[n.Cluster] = n.Prefixes()
 		}
 	}
@@ -158,7 +158,7 @@ func (in *Intent) WithoutPorts(lost map[kernel.PublishedPort]bool) *Intent {
 	out := *in
 	out.Ports = map[string]Ports{}
 	for id, p := range in.Ports {
-		p.Got = slices.DeleteFunc(slices.Clone(p.Got), func(g kernel.PublishedPort) bool { return lost[g] })
+		p.Published = slices.DeleteFunc(slices.Clone(p.Published), func(g kernel.PublishedPort) bool { return lost[g] })
 		out.Ports[id] = p
 	}
 	return &out
@@ -167,25 +167,25 @@ func (in *Intent) WithoutPorts(lost map[kernel.PublishedPort]bool) *Intent {
 // Endpoint connects one container to a network. It contains everything that is needed to recreate the container's
 // interface.
 type Endpoint struct {
-	ID      string       `json:"id"`
-	Network string       `json:"network"` // Docker network ID
-	MAC     cluster.MAC  `json:"mac"`     // zero if the parent's MAC is used
-	IPv4    netip.Prefix `json:"ipv4,omitzero"`
-	IPv6    netip.Prefix `json:"ipv6,omitzero"`
-	Lease4  uint64       `json:"lease4,omitempty"` // IDs of the leases that cover the addresses
-	Lease6  uint64       `json:"lease6,omitempty"`
-	Name    string       `json:"name,omitempty"`    // interface name requested by the user, if any
-	Ifname  string       `json:"ifname,omitempty"`  // prefix of Name, for engines that append a number
-	Sandbox string       `json:"sandbox,omitempty"` // netns path; empty while not joined
-	Inside  string       `json:"inside,omitempty"`  // interface name in the sandbox, once observed
-	Router  netip.Addr   `json:"router,omitzero"`   // from DHCP; default gateway if the network has none
-	Routes  Routes       `json:"routes,omitempty"`  // from DHCP
-	MTU     int          `json:"mtu,omitempty"`     // from DHCP
-	Gone    bool         `json:"gone,omitempty"`    // the sandbox no longer exists
+	ID            string       `json:"id"`
+	Network       string       `json:"network"` // Docker network ID
+	MAC           cluster.MAC  `json:"mac"`     // zero if the parent's MAC is used
+	IPv4          netip.Prefix `json:"ipv4,omitzero"`
+	IPv6          netip.Prefix `json:"ipv6,omitzero"`
+	Lease4        uint64       `json:"lease4,omitempty"` // IDs of the leases that cover the addresses
+	Lease6        uint64       `json:"lease6,omitempty"`
+	Name          string       `json:"name,omitempty"`    // interface name requested by the user, if any
+	Ifname        string       `json:"ifname,omitempty"`  // prefix of Name, for engines that append a number
+	Sandbox       string       `json:"sandbox,omitempty"` // netns path; empty while not joined
+	SandboxIfname string       `json:"inside,omitempty"`  // interface name in the sandbox, once observed
+	Router        netip.Addr   `json:"router,omitzero"`   // from DHCP; default gateway if the network has none
+	Routes        Routes       `json:"routes,omitempty"`  // from DHCP
+	MTU           int          `json:"mtu,omitempty"`     // from DHCP
+	Gone          bool         `json:"gone,omitempty"`    // the sandbox no longer exists
 
 	// Discovered is true for an endpoint that is missing from the stored state and was reconstructed from an interface
 	// in a sandbox.
-	Found bool `json:"-"`
+	Discovered bool `json:"-"`
 }
 
 // Joined reports whether the endpoint is in a container that may be running.
@@ -194,7 +194,7 @@ func (e Endpoint) Joined() bool { return e.Sandbox != "" && !e.Gone }
 // State returns the state of the endpoint as shown to users.
 func (e Endpoint) State() string {
 	switch {
-	case e.Found:
+	case e.Discovered:
 		return "found"
 	case e.Gone:
 		return "gone"

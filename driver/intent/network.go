@@ -67,10 +67,10 @@ func (n Network) L3() bool {
 }
 
 // HasHostRoutes reports whether this host has routes to the network's remote containers or to its entire subnets.
-func (n Network) HostRoutes() bool { return HostGateway(n.Def) || n.L3() && !n.Options.Internal }
+func (n Network) HasHostRoutes() bool { return HostGateway(n.Def) || n.L3() && !n.Options.Internal }
 
 // UsesDockerGateway reports whether the network's containers reach external networks through docker_gwbridge.
-func (n Network) ByDocker() bool {
+func (n Network) UsesDockerGateway() bool {
 	return n.Kind() == Overlay && !HostGateway(n.Def) && n.Options.Gateway != "none" && !n.Options.Internal
 }
 
@@ -85,7 +85,7 @@ func (n Network) SharesParentMAC() bool {
 func (n Network) PublishesPorts() bool { return HostGateway(n.Def) && !n.Options.Internal }
 
 // UsesBGP reports whether the network's address blocks are announced via BGP.
-func (n Network) ByBGP() bool { return n.Options.BGP && !n.Options.Internal }
+func (n Network) UsesBGP() bool { return n.Options.BGP && !n.Options.Internal }
 
 // HasFamily reports whether the network has an IPv4 pool (if v4 is true) or an IPv6 pool (if v4 is false).
 func (n Network) HasFamily(v4 bool) bool {
@@ -248,7 +248,7 @@ func Modes(kinds ...Kind) (names []string) {
 }
 
 // IsKnownMode reports whether this release supports the mode. State written by a newer release can contain other modes.
-func Knows(mode string) bool { return mode == "" || slices.Contains(Modes(), mode) }
+func IsKnownMode(mode string) bool { return mode == "" || slices.Contains(Modes(), mode) }
 
 // linkKindOf returns the type of interface that a mode creates on its parent, or "" if the mode has no parent.
 func linkKindOf(mode string) kernel.Kind {
@@ -310,7 +310,7 @@ func Contradicts(want, have cluster.Definition) bool {
 // Differences returns the options in which the requested definition want conflicts with have, the definition in the
 // cluster state. Options that have leaves unset never conflict.
 func Differences(want, have cluster.Definition) []cluster.Difference {
-	return slices.DeleteFunc(have.WithDefaults().Differences(want), func(d cluster.Difference) bool { return d.Has == "" })
+	return slices.DeleteFunc(have.WithDefaults().Differences(want), func(d cluster.Difference) bool { return d.Actual == "" })
 }
 
 // Complete returns the definition that results from a request if no other host constrains the network. before is the

@@ -36,11 +36,11 @@ type Options struct {
 	NoFast     bool   `json:"noFast,omitempty"`     // the fast path is disabled
 
 	// Options for a VXLAN with external VTEPs.
-	multicast bool       // as requested; cleared by resolveExternalVXLAN
-	Group     netip.Addr `json:"group,omitzero"`  // multicast group for VTEP discovery
-	VTEPs     string     `json:"vteps,omitempty"` // sorted, comma-separated addresses and names
-	Port      uint16     `json:"port,omitempty"`  // UDP port
-	Below     string     `json:"below,omitempty"` // interface for the group; empty means the underlay interface
+	multicast       bool       // as requested; cleared by resolveExternalVXLAN
+	Group           netip.Addr `json:"group,omitzero"`  // multicast group for VTEP discovery
+	VTEPs           string     `json:"vteps,omitempty"` // sorted, comma-separated addresses and names
+	Port            uint16     `json:"port,omitempty"`  // UDP port
+	MulticastParent string     `json:"below,omitempty"` // interface for the group; empty means the underlay interface
 
 	// Options for LAN networks.
 	Parent       string `json:"parent,omitempty"` // parent interface on this host
@@ -174,7 +174,7 @@ func (o Options) localSettings() []setting {
 		{"gateway", cmp.Or(o.Gateway, "docker")},
 		{"internal", strconv.FormatBool(o.Internal)},
 		{"ipam", map[bool]string{false: "isthmus", true: "foreign"}[o.Foreign]},
-		{"parent", cmp.Or(o.Below, o.Parent)},
+		{"parent", cmp.Or(o.MulticastParent, o.Parent)},
 		{"vteps", o.VTEPs},
 		{"vlan_protocol", cmp.Or(o.VLANProtocol, "802.1q")},
 		{"source", o.Source},

@@ -53,7 +53,7 @@ func TestParseOptions(t *testing.T) {
 		{"fallback", map[string]string{"fallback": "ipip"}, intent.Options{}, "option fallback applies only to mode host-gw; mode vxlan supports " + keys},
 		{"bgp", map[string]string{"bgp": "on"}, intent.Options{}, "option bgp applies only to mode routed or host-gw or ipvlan; mode vxlan supports " + keys},
 		{"external VTEPs by multicast", map[string]string{"discovery": "Multicast", "group": " 239.1.1.1", "vni": "100", "parent": "eth1", "mtu": "1400", "host_access": "on"},
-			intent.Options{Mode: "macvlan", Parent: "is-m100", Below: "eth1", VNI: 100, Group: netip.MustParseAddr("239.1.1.1"), Port: 4789, MTU: 1400, HostAccess: true}, ""},
+			intent.Options{Mode: "macvlan", Parent: "is-m100", MulticastParent: "eth1", VNI: 100, Group: netip.MustParseAddr("239.1.1.1"), Port: 4789, MTU: 1400, HostAccess: true}, ""},
 		{"group implies multicast", map[string]string{"group": "ff05::1", "vni": "7", "port": "8472"}, intent.Options{Mode: "macvlan", Parent: "is-m7", VNI: 7, Group: netip.MustParseAddr("ff05::1"), Port: 8472}, ""},
 		{"external VTEPs by address", map[string]string{"vteps": "Switch1.example, 192.0.2.9,192.0.2.9", "vni": "7"},
 			intent.Options{Mode: "macvlan", Parent: "is-m7", VNI: 7, VTEPs: "192.0.2.9,switch1.example", Port: 4789}, ""},
@@ -148,7 +148,7 @@ func TestCheckExternalVXLAN(t *testing.T) {
 		}
 		return o
 	}
-	multicast, others := cluster.Definition{Mode: "macvlan", VLAN: parse("group=239.1.2.3 vni=100").OthersVXLAN()}, cluster.Definition{Mode: "macvlan", VLAN: parse("vteps=192.0.2.9 vni=100 port=8472").OthersVXLAN()}
+	multicast, others := cluster.Definition{Mode: "macvlan", VLAN: parse("group=239.1.2.3 vni=100").ExternalSegment()}, cluster.Definition{Mode: "macvlan", VLAN: parse("vteps=192.0.2.9 vni=100 port=8472").ExternalSegment()}
 	const told = "network 10.77.0.0/24 was created on host1 as a VXLAN with external VTEPs; use "
 	for _, c := range []struct {
 		asked  string
@@ -170,7 +170,7 @@ func TestCheckExternalVXLAN(t *testing.T) {
 		{"group=239.1.2.3", cluster.Definition{}, "a VXLAN with external VTEPs requires the VNI that they use; add -o vni="},
 		{"discovery=multicast vni=100", cluster.Definition{}, "option discovery=multicast requires the multicast group that all VTEPs use; add -o group=, such as 239.1.2.3"},
 	} {
-		err := parse(c.asked).CheckOthers([]cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.77.0.0/24")}}, c.agreed, "host1")
+		err := parse(c.asked).CheckExternalVXLAN([]cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.77.0.0/24")}}, c.agreed, "host1")
 		if text := fmt.Sprint(err); text != cmp.Or(c.err, "<nil>") {
 			t.Errorf("%q in %+v: %s, want %s", c.asked, c.agreed, text, c.err)
 		}

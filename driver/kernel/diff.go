@@ -27,7 +27,7 @@ type Options struct {
 	Stale func(Object) bool
 	// Keep, if not nil, is called for each object that is not in the desired state. It returns the object to keep in
 	// its place (usually the same object), or nil to allow its removal. If Keep is nil, all such objects are removed.
-	Leave func(Object) Object
+	Keep func(Object) Object
 }
 
 // Diff returns the operations that turn the actual state have into the desired state want. They are ordered so that
@@ -50,8 +50,8 @@ type Options struct {
 //
 // Diff is a pure function. It does not modify its arguments, and its result does not depend on map iteration order.
 func Diff(have, want State, o Options) []Op {
-	if o.Leave != nil {
-		want = withKept(have, want, o.Leave)
+	if o.Keep != nil {
+		want = withKept(have, want, o.Keep)
 	}
 	if o.KeepRemote {
 		want = withRemote(have, want, o.Stale)
@@ -104,7 +104,7 @@ func awaitsVeth(base, want State, o Object) bool {
 		dev = f.Dev
 	}
 	switch o.(type) {
-	case Addr, Route, Neighbour, Gateway:
+	case Addr, Route, Neighbor, Gateway:
 		l, ok := want[linkKey(dev)].(Link)
 		return ok && l.Ownership == Adopted && !hasLink(base, dev)
 	}
@@ -121,7 +121,7 @@ func hasLink(s State, link string) bool {
 // owningLink returns the name of the interface whose deletion also deletes o, or "" if there is none.
 func owningLink(o Object) string {
 	switch o := o.(type) {
-	case FDB, Neighbour, Addr, Peer:
+	case FDB, Neighbor, Addr, Peer:
 		return o.Key().Dev
 	case Route:
 		return o.Dev
@@ -185,7 +185,7 @@ func withRemote(have, want State, stale func(Object) bool) State {
 			keep = on && (!l.Local.IsValid() || o.Dst.Is4() == l.Local.Is4())
 		case Peer:
 			keep = on
-		case Neighbour:
+		case Neighbor:
 			keep = on && !l.Down // an interface that is down has no neighbor entries
 		}
 		if keep && (stale == nil || !stale(subject)) {
@@ -314,7 +314,7 @@ func afterLinkChanges(have, want State, links []Link) State {
 			continue
 		}
 		switch o := h.(type) {
-		case Neighbour:
+		case Neighbor:
 			if flushed[on] {
 				continue
 			}
@@ -351,7 +351,7 @@ func (l Link) exclusive() bool { return l.Mode == "passthru" }
 func Changeable(l, w Link) bool {
 	l, w = l.Normalize(), w.Normalize()
 	return l.Kind == w.Kind && l.Parent == w.Parent && l.exclusive() == w.exclusive() && l.VID == w.VID && l.Proto == w.Proto &&
-		l.VNI == w.VNI && l.Port == w.Port && l.Proxy == w.Proxy && l.Learns == w.Learns && l.Group == w.Group && l.Local.Is4() == w.Local.Is4() &&
+		l.VNI == w.VNI && l.Port == w.Port && l.Proxy == w.Proxy && l.Learning == w.Learning && l.Group == w.Group && l.Local.Is4() == w.Local.Is4() &&
 		l.Remote == w.Remote && (!l.Remote.IsValid() || l.Local == w.Local)
 }
 
@@ -360,7 +360,7 @@ func Changeable(l, w Link) bool {
 func sameLink(l, w Link) bool {
 	l, w = l.Normalize(), w.Normalize()
 	return (w.MAC.IsZero() || l.MAC == w.MAC) && (w.MTU == 0 || l.MTU == w.MTU) &&
-		l.Master == w.Master && l.Hindered == w.Hindered && l.Local == w.Local && l.Down == w.Down &&
+		l.Master == w.Master && l.BlockingFlags == w.BlockingFlags && l.Local == w.Local && l.Down == w.Down &&
 		l.Mode == w.Mode && l.Flag == w.Flag && l.BCQueue == w.BCQueue && (w.Mode != "source" || l.Sources == w.Sources)
 }
 
@@ -379,7 +379,7 @@ func (o *ops) append(op Op) {
 		o.addrs = append(o.addrs, op)
 	case FDB, Peer:
 		o.fdb = append(o.fdb, op)
-	case Neighbour:
+	case Neighbor:
 		o.neigh = append(o.neigh, op)
 	case Route, HostRule:
 		o.fib = append(o.fib, op)

@@ -31,7 +31,7 @@ var (
 	dropUnknown = kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: netip.MustParseAddrPort("192.0.2.1:8475")}
 	admit2      = kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.2")}
 	admit3      = kernel.Guard{Rule: kernel.AllowVTEP, Peer: addr("192.0.2.3")}
-	remote4     = kernel.Neighbour{Dev: "is-v1", IP: addr("10.0.0.9"), MAC: mac(9)}
+	remote4     = kernel.Neighbor{Dev: "is-v1", IP: addr("10.0.0.9"), MAC: mac(9)}
 )
 
 func with[T any](v T, change func(*T)) T {
@@ -113,7 +113,7 @@ del guard admit peer 192.0.2.2
 		{"without KeepRemote: VTEPs are removed", stateOf(dropUnknown, admit2, admit3), stateOf(dropUnknown, admit2), kernel.Options{}, `
 del guard admit peer 192.0.2.3
 `},
-		{"Keep: decides about unwanted objects", stateOf(tunnel, announcer, remote, dropIn, bridge), stateOf(), kernel.Options{Leave: func(o kernel.Object) kernel.Object {
+		{"Keep: decides about unwanted objects", stateOf(tunnel, announcer, remote, dropIn, bridge), stateOf(), kernel.Options{Keep: func(o kernel.Object) kernel.Object {
 			if l, ok := o.(kernel.Link); ok && l == tunnel {
 				return down
 			}
@@ -125,7 +125,7 @@ del guard admit peer 192.0.2.3
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:01 mtu 1450 down
 del link is-b1 type bridge address 02:00:00:00:00:04 mtu 1450
 `},
-		{"Keep: does not apply to desired objects", stateOf(tunnel), stateOf(newMAC), kernel.Options{Leave: func(o kernel.Object) kernel.Object { return o }}, `
+		{"Keep: does not apply to desired objects", stateOf(tunnel), stateOf(newMAC), kernel.Options{Keep: func(o kernel.Object) kernel.Object { return o }}, `
 set link is-v1 type vxlan id 7 local 192.0.2.1 dstport 8475 proxy address 02:00:00:00:00:4d mtu 1450
 `},
 		{"a new MAC flushes only neighbors", stateOf(tunnel, remote, remote4), stateOf(newMAC, remote, remote4), kernel.Options{}, `
@@ -208,11 +208,11 @@ func randomKernel(t *rapid.T) *kerneltest.Fake {
 			continue
 		}
 		host, _ := before[kernel.Link{Name: l.Peer}.Key()].(kernel.Link)
-		if err := f.MakeInterface(context.Background(), kernel.Interface{Link: l, Host: host}); err != nil {
+		if err := f.CreateInterface(context.Background(), kernel.Interface{Link: l, Host: host}); err != nil {
 			t.Fatal(err)
 		}
 		if rapid.Bool().Draw(t, "taken") {
-			if err := f.Take(l.Name, "/sandbox", "eth-"+l.Name); err != nil {
+			if err := f.MoveToSandbox(l.Name, "/sandbox", "eth-"+l.Name); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -381,8 +381,8 @@ func BenchmarkDiff(b *testing.B) {
 		m := cluster.MAC{2, 0, 0, 1, byte(i >> 8), byte(i)}
 		objects := []kernel.Object{
 			kernel.FDB{Dev: tunnel.Name, MAC: m, Dst: netip.AddrFrom4([4]byte{192, 0, 2, byte(i % 100)})},
-			kernel.Neighbour{Dev: tunnel.Name, IP: netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), MAC: m},
-			kernel.Neighbour{Dev: tunnel.Name, IP: netip.AddrFrom16([16]byte{0: 0xfd, 14: byte(i >> 8), 15: byte(i)}), MAC: m},
+			kernel.Neighbor{Dev: tunnel.Name, IP: netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), MAC: m},
+			kernel.Neighbor{Dev: tunnel.Name, IP: netip.AddrFrom16([16]byte{0: 0xfd, 14: byte(i >> 8), 15: byte(i)}), MAC: m},
 		}
 		want.Put(objects...)
 		if i%100 != 0 {

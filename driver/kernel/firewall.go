@@ -53,13 +53,13 @@ type Pool struct {
 	NAT bool
 	// NATToHosts masquerades traffic to other hosts (AllowVTEP, IdleVTEP), even if NAT is false. Those hosts would
 	// otherwise reply directly through the overlay, and this host would see only one direction of the connection.
-	Hosts bool
+	NATToHosts bool
 	// Internal drops all routed traffic into and out of the network, including traffic to published ports, unless a
 	// Passage allows it.
 	Internal bool
 	// SNATPublished masquerades connections to the pool's published ports. Its containers might otherwise send their
 	// replies via another host.
-	Return bool
+	SNATPublished bool
 	// Bridge is the local bridge of an overlay network. Frames that leave through this bridge are not masqueraded,
 	// although br_netfilter passes them to the firewall, because a container on the bridge may be a router to another
 	// network.
@@ -67,7 +67,7 @@ type Pool struct {
 	// Encrypted ensures that the pool's traffic between hosts is encrypted. Packets from the pool are dropped unless
 	// they arrive on WireGuardLink or a Gateway, and packets to the pool are dropped unless they leave through one of
 	// these.
-	Sealed bool
+	Encrypted bool
 }
 
 // Passage allows traffic between two networks. A must be less than B, and both networks must have a Pool.
@@ -112,7 +112,7 @@ func (s Source) String() string { return fmt.Sprintf("source %s dev %s", s.IP, s
 
 // String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
 func (p Pool) String() string {
-	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + textIf(p.NAT, " nat") + textIf(p.Hosts, " nat-hosts") + textIf(p.Internal, " internal") + textIf(p.Return, " return") + textIf(p.Sealed, " sealed") +
+	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + textIf(p.NAT, " nat") + textIf(p.NATToHosts, " nat-hosts") + textIf(p.Internal, " internal") + textIf(p.SNATPublished, " return") + textIf(p.Encrypted, " sealed") +
 		textIf(p.Bridge != "", " bridge "+p.Bridge)
 }
 
@@ -148,7 +148,7 @@ type Packet struct {
 	Forward bool
 	// PathBroken indicates that the packet belongs to a path that is known to be broken, so every chain that the packet
 	// traverses is evaluated. If In is empty, this host sends the packet.
-	Cut bool
+	PathBroken bool
 	// Published indicates a packet from any client to a published port. Src and Dst only determine the address family,
 	// and if Out is empty, the outgoing interface is unknown. Only rules that drop all such packets are reported.
 	Published bool

@@ -90,7 +90,7 @@ type Link struct {
 	Down      bool   // administratively down; interfaces stacked on it lose connectivity until it is up again
 	// BlockingFlags lists the bridge port flags that block frames, such as "isolated on". It is always empty in the
 	// desired state.
-	Hindered string
+	BlockingFlags string
 
 	// Settings for VXLAN devices.
 	VNI   uint32
@@ -99,8 +99,8 @@ type Link struct {
 	Proxy bool       // answer ARP and ND from the neighbor table, and drop requests for unknown addresses
 	// Learning makes the device learn from received frames which VTEP a MAC address is behind, as external VTEPs do.
 	// Such a device can have a multicast Group, to which it floods frames via its Parent.
-	Learns bool
-	Group  netip.Addr
+	Learning bool
+	Group    netip.Addr
 
 	// Remote is the VTEP address of the remote host of an IPIP or GRE tunnel.
 	Remote netip.Addr
@@ -171,7 +171,7 @@ func (l Link) String() string {
 		if l.Proxy {
 			b.WriteString(" proxy")
 		}
-		if l.Learns {
+		if l.Learning {
 			b.WriteString(" learning")
 		}
 		if l.Group.IsValid() {
@@ -201,8 +201,8 @@ func (l Link) String() string {
 	if l.Master != "" {
 		fmt.Fprintf(&b, " master %s", l.Master)
 	}
-	if l.Hindered != "" {
-		b.WriteString(" " + l.Hindered)
+	if l.BlockingFlags != "" {
+		b.WriteString(" " + l.BlockingFlags)
 	}
 	if !l.MAC.IsZero() {
 		fmt.Fprintf(&b, " address %s", l.MAC)
@@ -273,7 +273,7 @@ type Interface struct {
 }
 
 // LowerLink returns the name of the host interface whose deletion also deletes the container interface.
-func (h Interface) Below() string {
+func (h Interface) LowerLink() string {
 	if h.Link.Kind == Veth {
 		return h.Host.Name
 	}
@@ -287,16 +287,16 @@ func (h Interface) HasLinkLocalGateway() bool {
 
 // SandboxInterface describes an isthmus interface that was found inside a sandbox.
 type SandboxInterface struct {
-	Sandbox string // path of its network namespace
-	Name    string // interface name inside the sandbox
-	Link    string // its Interface.Link.Name; set only if MAC is zero
-	MAC     cluster.MAC
-	Addrs   []netip.Prefix // excludes link-local addresses and addresses with a limited lifetime
-	Kind    Kind           // Macvlan, IPvlan or Veth
-	Below   string         // interface in the host's namespace: the VXLAN device, the parent, or the veth host end
-	Master  string         // bridge to which the veth host end is attached
-	CutOff  bool           // see Kernel.Fence
-	Subnets []netip.Prefix // subnets routed via the interface; set only if it has a /32 or /128 address
+	Sandbox   string // path of its network namespace
+	Name      string // interface name inside the sandbox
+	Link      string // its Interface.Link.Name; set only if MAC is zero
+	MAC       cluster.MAC
+	Addrs     []netip.Prefix // excludes link-local addresses and addresses with a limited lifetime
+	Kind      Kind           // Macvlan, IPvlan or Veth
+	LowerLink string         // interface in the host's namespace: the VXLAN device, the parent, or the veth host end
+	Master    string         // bridge to which the veth host end is attached
+	Fenced    bool           // see Kernel.Fence
+	Subnets   []netip.Prefix // subnets routed via the interface; set only if it has a /32 or /128 address
 }
 
 // SandboxRoute is a route inside a sandbox. If Via is invalid, Dst is directly connected.

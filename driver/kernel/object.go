@@ -83,7 +83,7 @@ type FDB struct {
 }
 
 // Neighbor is a permanent ARP or NDP entry on one of our interfaces.
-type Neighbour struct {
+type Neighbor struct {
 	Dev string
 	IP  netip.Addr
 	MAC cluster.MAC
@@ -96,11 +96,11 @@ func (f FDB) Key() Key {
 	return Key{"fdb", f.Dev, f.MAC.String()}
 }
 
-func (n Neighbour) Key() Key { return Key{"neigh", n.Dev, n.IP.String()} }
+func (n Neighbor) Key() Key { return Key{"neigh", n.Dev, n.IP.String()} }
 
 func (f FDB) String() string { return fmt.Sprintf("fdb %s dev %s dst %s", f.MAC, f.Dev, f.Dst) }
 
-func (n Neighbour) String() string {
+func (n Neighbor) String() string {
 	return fmt.Sprintf("neigh %s dev %s lladdr %s", n.IP, n.Dev, n.MAC)
 }
 
@@ -129,16 +129,16 @@ type Route struct {
 	Blackhole bool
 	// ExtraHops lists the additional next hops of a multipath route. It is a string so that Route remains comparable.
 	// Use WithHops and Hops to access it.
-	More string
+	ExtraHops string
 }
 
 // WithHops returns the route with one or more next hops. The kernel distributes flows among them.
 func (f Route) WithHops(hops []NextHop) Route {
 	hops = slices.SortedFunc(slices.Values(hops), func(a, b NextHop) int { return cmp.Or(cmp.Compare(a.Dev, b.Dev), a.Via.Compare(b.Via)) })
 	hops = slices.Compact(hops)
-	f.Via, f.Dev, f.More = hops[0].Via, hops[0].Dev, ""
+	f.Via, f.Dev, f.ExtraHops = hops[0].Via, hops[0].Dev, ""
 	for _, h := range hops[1:] {
-		f.More += " via " + h.Via.String() + " dev " + h.Dev
+		f.ExtraHops += " via " + h.Via.String() + " dev " + h.Dev
 	}
 	return f
 }
@@ -146,7 +146,7 @@ func (f Route) WithHops(hops []NextHop) Route {
 // Hops returns all next hops of the route.
 func (f Route) Hops() []NextHop {
 	hops := []NextHop{{Via: f.Via, Dev: f.Dev}}
-	for words := strings.Fields(f.More); len(words) >= 4; words = words[4:] {
+	for words := strings.Fields(f.ExtraHops); len(words) >= 4; words = words[4:] {
 		via, _ := netip.ParseAddr(words[1]) // WithHops formatted the address, so it is valid
 		hops = append(hops, NextHop{Via: via, Dev: words[3]})
 	}
@@ -173,7 +173,7 @@ func (f Route) String() string {
 	if f.Via.IsValid() {
 		text += " via " + f.Via.String()
 	}
-	text += " dev " + f.Dev + textIf(f.Onlink, " onlink") + f.More
+	text += " dev " + f.Dev + textIf(f.Onlink, " onlink") + f.ExtraHops
 	if f.Src.IsValid() {
 		text += " src " + f.Src.String()
 	}

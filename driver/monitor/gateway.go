@@ -74,7 +74,7 @@ func (m *Gateways) probe(ctx context.Context) {
 			m.health[host] = h
 			// A host that has never replied may be behind a firewall that drops pings. It is considered dead only until
 			// gossip has converged.
-			dead[host] = h.known && !h.direct && (m.answered[host] || !m.cfg.Members.Settled())
+			dead[host] = h.known && !h.direct && (m.answered[host] || !m.cfg.Members.Converged())
 		}
 	}
 	dropUnwatched(m.health, watch)
@@ -108,7 +108,7 @@ type Config struct {
 // Driver supplies the monitors' input and is notified of their results.
 type Driver interface {
 	Intent() *intent.Intent
-	PlanInput() plan.World
+	PlanInput() plan.Input
 	MayHaveOrphans() bool // reports whether local containers may be missing from the intent
 	Changed()             // called when a monitor's result has changed
 }
@@ -116,7 +116,7 @@ type Driver interface {
 // Members provides the cluster membership from gossip. No method blocks.
 type Members interface {
 	Members() []cluster.Member
-	Settled() bool // reports whether gossip has converged
+	Converged() bool // reports whether gossip has converged
 }
 
 // ping sends the echo requests and reports which of them were answered. Its timeout is shorter than the ping interval.

@@ -115,9 +115,9 @@ func TestNextHop(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			info := cluster.HostInfo{}
 			info.VTEP, _ = netip.ParseAddr(tc.vtep)
-			info.Near6, _ = netip.ParseAddr(tc.near)
-			info.Far6, _ = netip.ParseAddr(tc.far)
-			v := plan.World{Cluster: plan.Cluster{Members: []cluster.Member{{ID: "two", Info: info}}}}
+			info.LinkLocal6, _ = netip.ParseAddr(tc.near)
+			info.Global6, _ = netip.ParseAddr(tc.far)
+			v := plan.Input{Cluster: plan.Cluster{Members: []cluster.Member{{ID: "two", Info: info}}}}
 			for v4, want := range map[bool]string{true: tc.ipv4, false: tc.ipv6} {
 				w := nextHop(t.Context(), k, plan.Target{Host: "two", V4: v4}, v, plan.Path{})
 				got := w.Why

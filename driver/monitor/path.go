@@ -93,13 +93,13 @@ func (m *Paths) Refresh(ctx context.Context) {
 		m.publish(nil, nil)
 		return
 	}
-	converged := m.cfg.Members.Settled() // read before PlanInput, so that a host missing from the input is known to be new
+	converged := m.cfg.Members.Converged() // read before PlanInput, so that a host missing from the input is known to be new
 	v := m.cfg.Driver.PlanInput()
 	v.Index = plan.IndexOf(v.Members)
 	paths, otherRoutes := m.Snapshot()
 	now := time.Now()
 	all := now.Sub(m.lastFullRefresh) >= m.cfg.Resync
-	previous, byBGP := m.previousRoutes(ctx, v.Registry, converged), map[uint32][]previousRoute{}
+	previous, byBGP := m.previousRoutes(ctx, v.ClusterState, converged), map[uint32][]previousRoute{}
 	for network, pools := range in.BGPPools() {
 		byBGP[network] = inPools(previous, pools)
 	}
@@ -174,28 +174,28 @@ func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []previousRo
 // nextHop returns the next hop to a host's containers for one address family. IPv4 packets can use an IPv6 next hop
 // (RFC 5549, RFC 8950), but not vice versa, so a host with an IPv4 underlay address announces a separate next hop for
 // IPv6. The previous path, last, is kept until that announcement has been received.
-func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.World, last plan.Path) plan.Path {
+func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.Input, last plan.Path) plan.Path {
 	vtep, info := v.VtepOf(to.Host), v.Member(to.Host).Info
 	if !vtep.IsValid() {
 		return plan.Path{Why: "the host has not announced its underlay address"}
 	}
 	separate6 := !to.V4 && vtep.Is4() // IPv6 needs a next hop other than the VTEP
 	// A host replies to pings at its IPv6 underlay address even if it does not forward, so rely on what it announces.
-	forwards := to.V4 || info.Near6.IsValid() || !separate6 && info.Far6.IsValid()
+	forwards := to.V4 || info.LinkLocal6.IsValid() || !separate6 && info.Global6.IsValid()
 	if !forwards && (info.VTEP.IsValid() || separate6 && !last.Via.IsValid()) {
 		return plan.Path{Why: "the host does not forward IPv6 packets that arrive on its underlay interface (set FORWARD=on on that host to enable forwarding)"}
 	}
 	hop, err := k.NextHop(ctx, vtep)
 	if err == nil && separate6 {
 		switch {
-		case !info.Near6.IsValid(): // the host's announcement has not been received yet
+		case !info.LinkLocal6.IsValid(): // the host's announcement has not been received yet
 			return plan.Path{Via: last.Via, Dev: last.Dev, Routed: hop.Via.IsValid()}
 		case !hop.Via.IsValid():
-			return plan.Path{Via: info.Near6, Dev: hop.Dev}
-		case !info.Far6.IsValid():
+			return plan.Path{Via: info.LinkLocal6, Dev: hop.Dev}
+		case !info.Global6.IsValid():
 			return plan.Path{Why: fmt.Sprintf("the host is behind router %s and has no global IPv6 address on its underlay interface", hop.Via)}
 		}
-		vtep = info.Far6
+		vtep = info.Global6
 		hop, err = k.NextHop(ctx, vtep)
 	}
 	switch {
@@ -335,7 +335,7 @@ type previousRoute struct {
 
 // previousRoutes returns the routes of the previous process. It reads them once, before this process changes any. They
 // are discarded after gossip has converged, because any host that appears later is new.
-func (m *Paths) previousRoutes(ctx context.Context, r *cluster.Registry, converged bool) []previousRoute {
+func (m *Paths) previousRoutes(ctx context.Context, r *cluster.State, converged bool) []previousRoute {
 	if !m.dumped {
 		have, err := m.cfg.Kernel.Dump(ctx)
 		m.dumped = err == nil
@@ -362,7 +362,7 @@ func withoutTunnel(have kernel.State) (out []kernel.Route) {
 }
 
 // withHolders annotates each route with the host that leases its destination, if the cluster state contains the lease.
-func withHolders(routes []kernel.Route, r *cluster.Registry) []previousRoute {
+func withHolders(routes []kernel.Route, r *cluster.State) []previousRoute {
 	holders := map[netip.Prefix]cluster.HostID{}
 	if r != nil {
 		for _, l := range r.Leases.All() {

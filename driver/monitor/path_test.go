@@ -27,20 +27,20 @@ type fixture struct {
 	*Paths
 	kernel   *kerneltest.Fake
 	intent   *intent.Intent
-	registry *cluster.Registry
+	registry *cluster.State
 	orphans  bool
 	members  []cluster.Member
 	settled  bool
 }
 
 func (w *fixture) Members() []cluster.Member { return w.members }
-func (w *fixture) Settled() bool             { return w.settled }
+func (w *fixture) Converged() bool           { return w.settled }
 func (w *fixture) Intent() *intent.Intent    { return w.intent }
 func (w *fixture) MayHaveOrphans() bool      { return w.orphans }
 func (w *fixture) Changed()                  {}
 
-func (w *fixture) PlanInput() plan.World {
-	return plan.World{Cluster: plan.Cluster{Host: "host1", Members: w.members, Registry: w.registry}, VTEP: netip.MustParseAddr("192.0.2.1")}
+func (w *fixture) PlanInput() plan.Input {
+	return plan.Input{Cluster: plan.Cluster{Host: "host1", Members: w.members, ClusterState: w.registry}, VTEP: netip.MustParseAddr("192.0.2.1")}
 }
 
 // restarted returns a monitor in a newly started process that finds the given routes of the previous process. It has
@@ -50,7 +50,7 @@ func restarted(t *testing.T, previous ...kernel.Object) *fixture {
 	w := &fixture{kernel: kerneltest.New(), intent: &intent.Intent{}, orphans: true}
 	w.kernel.SetDevice(eth0("192.0.2.1/24"))
 	w.kernel.Put(previous...)
-	reg := &cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
+	reg := &cluster.State{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
 	for i, l := range []struct{ holder, vtep, block string }{
 		{"host2", "192.0.2.2", "10.1.0.8/29"}, {"host2", "192.0.2.2", "fd01::8/125"},
 		{"host3", "192.0.2.3", "10.1.0.16/29"}, {"host3", "192.0.2.3", "fd01::10/125"},
@@ -87,7 +87,7 @@ func TestIPv6PathSurvivesRestart(t *testing.T) {
 	check("not heard")
 	check("not heard for long")
 	w.members, w.settled = []cluster.Member{{ID: "host2", State: cluster.Alive, Info: cluster.HostInfo{
-		Name: "host2", MTU: 1500, VTEP: netip.MustParseAddr("192.0.2.2"), Near6: netip.MustParseAddr("fe80::2"),
+		Name: "host2", MTU: 1500, VTEP: netip.MustParseAddr("192.0.2.2"), LinkLocal6: netip.MustParseAddr("fe80::2"),
 	}}}, true
 	check("heard")
 }

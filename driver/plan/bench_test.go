@@ -76,10 +76,10 @@ func BenchmarkPlanRouted(b *testing.B) {
 
 // large returns the input for the given number of networks. Each has remote endpoints on 20 hosts, and 10 local
 // endpoints.
-func large(networks, records int) (*intent.Intent, plan.World) {
+func large(networks, records int) (*intent.Intent, plan.Input) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}
-	v := plan.World{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
-	v.Registry = &cluster.Registry{Index: 1 << 32}
+	v := plan.Input{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
+	v.ClusterState = &cluster.State{Index: 1 << 32}
 	for h := range 20 {
 		s := cluster.Stream{Owner: cluster.HostID(fmt.Sprint("h", h)), Info: cluster.HostInfo{VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(h)})}, Records: map[cluster.RecordKey]cluster.Record{}}
 		v.Members = append(v.Members, cluster.Member{ID: s.Owner, State: cluster.Alive, Info: s.Info})
@@ -95,7 +95,7 @@ func large(networks, records int) (*intent.Intent, plan.World) {
 		for i := 0; i < records; i += 8 {
 			block := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(n), byte(i >> 8), byte(i)}), 29)
 			l := cluster.Lease{ID: uint64(n<<16 + i + 1), Pool: in.Networks[id].Pools[0], Block: block, Holder: cluster.HostID(fmt.Sprint("h", i/8%20))}
-			v.Registry.Leases = v.Registry.Leases.With(l)
+			v.ClusterState.Leases = v.ClusterState.Leases.With(l)
 		}
 		for i := range records {
 			r := cluster.Record{Network: uint32(n + 1), Endpoint: cluster.EndpointIDOf(fmt.Sprint("remote", n, ".", i)), MAC: cluster.MAC{2, 2, byte(n), 4: byte(i >> 8), 5: byte(i)}, IPv4: netip.AddrFrom4([4]byte{10, byte(n), byte(i >> 8), byte(i)})}
@@ -106,20 +106,20 @@ func large(networks, records int) (*intent.Intent, plan.World) {
 	return in, v
 }
 
-func routedOver(hosts int) (*intent.Intent, plan.World) {
+func routedOver(hosts int) (*intent.Intent, plan.Input) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}}
-	v := plan.World{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Paths: map[plan.Target]plan.Path{}}
-	v.Registry = &cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
+	v := plan.Input{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Paths: map[plan.Target]plan.Path{}}
+	v.ClusterState = &cluster.State{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
 	for h := range hosts {
 		id, vtep := cluster.HostID(fmt.Sprintf("host%04d", h)), netip.AddrFrom4([4]byte{192, 1, byte(h >> 8), byte(h)})
 		s := cluster.Stream{Owner: id, Info: cluster.HostInfo{Name: string(id), VTEP: vtep, MTU: 1500}, Records: map[cluster.RecordKey]cluster.Record{}}
 		v.Members = append(v.Members, cluster.Member{ID: id, State: cluster.Alive, Info: s.Info})
-		v.Registry.Hosts[id] = cluster.Host{ID: id, Name: string(id), VTEP: vtep, Session: 1}
+		v.ClusterState.Hosts[id] = cluster.Host{ID: id, Name: string(id), VTEP: vtep, Session: 1}
 		v.Paths[plan.Target{Host: id, V4: true}] = plan.Path{Via: vtep, Dev: "eth0", Native: true}
 		for n := range 2 {
 			l := cluster.Lease{ID: uint64(n*hosts + h + 1), Pool: cluster.PoolKey{Prefix: netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(n), 0, 0}), 16)}, Holder: id}
 			l.Block = netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(n), byte(h >> 5), byte(h << 3)}), 29)
-			v.Registry.Leases = v.Registry.Leases.With(l)
+			v.ClusterState.Leases = v.ClusterState.Leases.With(l)
 			r := cluster.Record{Network: uint32(n + 1), IPv4: l.Block.Addr().Next(), Lease4: l.ID}
 			s.Records[r.Key()] = r
 		}

@@ -60,7 +60,7 @@ func overhead(def cluster.Definition, vtep netip.Addr) int {
 // wireGuardMTU returns the MTU of the WireGuard device for an underlay interface with the MTU link. The tunnel
 // addresses are IPv6, so the result is never below the IPv6 minimum. On a smaller underlay, the MTUs of networks and
 // routes keep packets small enough.
-func (input World) wireGuardMTU(link int) int {
+func (input Input) wireGuardMTU(link int) int {
 	return max(link-WireGuardOverhead(input.VTEP), minIPv6MTU)
 }
 
@@ -70,7 +70,7 @@ const padding = 16
 
 // maxPacket returns the largest container packet that fits through a path with the MTU path, when it is sent by a host
 // whose underlay interface has the MTU link.
-func (input World) maxPacket(def cluster.Definition, path, link int) int {
+func (input Input) maxPacket(def cluster.Definition, path, link int) int {
 	if inside := path - WireGuardOverhead(input.VTEP); intent.Encrypted(def) && inside < input.wireGuardMTU(link) {
 		path -= inside % padding
 	}
@@ -78,7 +78,7 @@ func (input World) maxPacket(def cluster.Definition, path, link int) int {
 }
 
 // wireSize returns the path MTU that is needed for a container packet of the given size that this host sends.
-func (input World) wireSize(def cluster.Definition, packet int) int {
+func (input Input) wireSize(def cluster.Definition, packet int) int {
 	size := packet + overhead(def, input.VTEP)
 	for size < input.UnderlayMTU() && input.maxPacket(def, size, input.UnderlayMTU()) < packet {
 		size++
@@ -88,14 +88,14 @@ func (input World) wireSize(def cluster.Definition, packet int) int {
 
 // checkEncrypted returns an error if the network is encrypted and this host cannot encrypt, or if it is unencrypted and
 // this host supports only encrypted networks.
-func (s Site) checkEncrypted(n intent.Network) error {
+func (s CheckInput) checkEncrypted(n intent.Network) error {
 	if !intent.Encrypted(n.Def) {
 		return s.needsEncryption()
 	}
 	if s.WireGuard.Secret.IsZero() {
 		return errors.New("encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; set the same cluster key on all hosts (KEY_FILE=/etc/isthmus.key)")
 	}
-	if _, err := s.Makes(kernel.WireGuard); err != nil { // neither kernel nor user-space WireGuard is available
+	if _, err := s.Supports(kernel.WireGuard); err != nil { // neither kernel nor user-space WireGuard is available
 		return fmt.Errorf("encrypt=wireguard: %w", err)
 	}
 	return nil
@@ -103,8 +103,8 @@ func (s Site) checkEncrypted(n intent.Network) error {
 
 // needsEncryption returns an error if this host supports only encrypted networks. This is the case behind NAT, because
 // other hosts would send unencrypted tunnel packets to the NAT router, which does not know what to do with them.
-func (input World) needsEncryption() error {
-	if !input.Forwarded {
+func (input Input) needsEncryption() error {
+	if !input.BehindNAT {
 		return nil
 	}
 	const remedy = "create the network with -o encrypt=wireguard on all hosts"
@@ -125,7 +125,7 @@ func (s *Segment) vtep(host cluster.HostID, underlay netip.Addr) netip.Addr {
 
 // addWireGuard adds the WireGuard device if any local network is encrypted, and adds a peer for every other host that
 // has such a device.
-func (plan *Plan) addWireGuard(input World) {
+func (plan *Plan) addWireGuard(input Input) {
 	if !slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return intent.Encrypted(s.Def) }) {
 		return
 	}
@@ -137,13 +137,13 @@ func (plan *Plan) addWireGuard(input World) {
 		kernel.Route{Dst: cluster.WireGuardNet},
 		kernel.Guard{Rule: kernel.OnlyEncrypted, Tunnel: end}, kernel.Guard{Rule: kernel.NoTrack, Tunnel: end},
 	)
-	if !input.WireGuard.Key.IsZero() && input.HostCutOff == "" {
+	if !input.WireGuard.Key.IsZero() && input.FenceReason == "" {
 		plan.Records = append(plan.Records, cluster.Record{Tunnel: cluster.TunnelEnd{Key: input.WireGuard.Key, Port: WireGuardPort(input.Port)}})
 	}
 	blocks, ready := input.encryptedBlocks(plan.Segments), map[cluster.HostID]bool{}
 	for _, s := range input.Streams {
 		tunnel, vtep := s.Tunnel(), s.Info.VTEP.Unmap()
-		if s.Owner == input.Host || tunnel.Key.IsZero() || !vtep.IsValid() || !input.Admits(s.Owner) || input.HostCutOff != "" {
+		if s.Owner == input.Host || tunnel.Key.IsZero() || !vtep.IsValid() || !input.Admits(s.Owner) || input.FenceReason != "" {
 			continue
 		}
 		ready[s.Owner] = true
@@ -156,7 +156,7 @@ func (plan *Plan) addWireGuard(input World) {
 		}
 		endpoint := input.peerEndpointOf(s.Owner, s.Info, tunnel.Port)
 		if endpoint.NoRelay {
-			plan.report(nil, problem.New(problem.NoRelay, problem.Facts{Hosts: input.About(s.Owner)}))
+			plan.report(nil, problem.New(problem.NoRelay, problem.Facts{Hosts: input.ProblemHost(s.Owner)}))
 		}
 		if endpoint.Relay != "" {
 			plan.Relayed[s.Owner] = endpoint.Relay
@@ -182,14 +182,14 @@ func pairSecret(secret cluster.WireGuardKey, a, b cluster.HostID) (out kernel.Se
 
 // encryptedBlocks returns, by lease holder, the blocks of the encrypted networks whose packets enter WireGuard without
 // VXLAN encapsulation. These are routed networks and overlays that can use the fast path.
-func (input World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.Prefix {
+func (input Input) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.Prefix {
 	out := map[cluster.HostID][]netip.Prefix{}
 	for _, s := range segments {
-		if !intent.Encrypted(s.Def) || s.Kind() != intent.Routed && overlapsOther(s, segments) || input.Registry == nil {
+		if !intent.Encrypted(s.Def) || s.Kind() != intent.Routed && overlapsOther(s, segments) || input.ClusterState == nil {
 			continue
 		}
 		for _, pool := range s.Pools {
-			for _, l := range input.Registry.LeasesOf(pool, "") {
+			for _, l := range input.ClusterState.LeasesOf(pool, "") {
 				out[l.Holder] = append(out[l.Holder], l.Block)
 			}
 		}
@@ -199,21 +199,21 @@ func (input World) encryptedBlocks(segments []*Segment) map[cluster.HostID][]net
 
 // reportMissingWireGuard reports hosts that have an encrypted network but have not published a WireGuard key, although
 // gossip has converged.
-func (plan *Plan) reportMissingWireGuard(input World, ready map[cluster.HostID]bool) {
+func (plan *Plan) reportMissingWireGuard(input Input, ready map[cluster.HostID]bool) {
 	for _, s := range plan.Segments {
-		if !intent.Encrypted(s.Def) || input.Partial {
+		if !intent.Encrypted(s.Def) || input.GossipPending {
 			continue
 		}
 		for host := range s.holders() {
 			if !ready[host] && input.StateOf(host) == cluster.Alive {
-				plan.report(s.Pools, problem.New(problem.HostKeyless, problem.Facts{Hosts: input.About(host)}))
+				plan.report(s.Pools, problem.New(problem.HostKeyless, problem.Facts{Hosts: input.ProblemHost(host)}))
 			}
 		}
 	}
 }
 
 // addEncryptedPaths routes the blocks of other hosts through the WireGuard device.
-func (plan *Plan) addEncryptedPaths(s *Segment, input World) {
+func (plan *Plan) addEncryptedPaths(s *Segment, input Input) {
 	for _, l := range s.remoteBlocks(input) {
 		to := kernel.Route{Dst: l.Block, Dev: kernel.WireGuardLink, Src: s.hostAddr(l.Block.Addr())}
 		if room := input.maxPacket(s.Def, input.pathMTU(l.Holder), input.UnderlayMTU()); room < s.MTU {
@@ -237,15 +237,15 @@ type peerEndpoint struct {
 	NoRelay   bool           // a relay is needed, but none is available
 }
 
-func (input World) peerEndpointOf(other cluster.HostID, info cluster.HostInfo, port uint16) peerEndpoint {
+func (input Input) peerEndpointOf(other cluster.HostID, info cluster.HostInfo, port uint16) peerEndpoint {
 	own := input.Member(input.Host).Info
 	switch {
-	case !info.Inside.IsValid():
-		return peerEndpoint{Addr: netip.AddrPortFrom(info.VTEP.Unmap(), port), KeepAlive: own.Inside.IsValid()}
-	case !own.Inside.IsValid():
+	case !info.PrivateAddr.IsValid():
+		return peerEndpoint{Addr: netip.AddrPortFrom(info.VTEP.Unmap(), port), KeepAlive: own.PrivateAddr.IsValid()}
+	case !own.PrivateAddr.IsValid():
 		return peerEndpoint{}
 	case own.Router == info.Router:
-		return peerEndpoint{Addr: netip.AddrPortFrom(info.Inside, port), KeepAlive: true}
+		return peerEndpoint{Addr: netip.AddrPortFrom(info.PrivateAddr, port), KeepAlive: true}
 	}
 	relay, ok := cluster.RelayBetween(input.Host, other, input.Members)
 	if !ok {
@@ -257,8 +257,8 @@ func (input World) peerEndpointOf(other cluster.HostID, info cluster.HostInfo, p
 // preventLeaks keeps packets for the subnets of encrypted networks from following the host's default route. This could
 // happen if a container loses its interface in such a network and sends through another one, or if the host loses an
 // interface along with its routes. Both an unreachable route and a firewall rule prevent the leak, and either is
-// sufficient. For routed networks, the firewall rule comes from kernel.Pool.Sealed.
-func (plan *Plan) preventLeaks(input World) {
+// sufficient. For routed networks, the firewall rule comes from kernel.Pool.Encrypted.
+func (plan *Plan) preventLeaks(input Input) {
 	for _, s := range plan.Segments {
 		for _, p := range input.protectedSubnets(s, plan.Segments) {
 			if s.Kind() == intent.Overlay {
@@ -272,7 +272,7 @@ func (plan *Plan) preventLeaks(input World) {
 
 // protectedSubnets returns the subnets of an encrypted network, minus the addresses that this host must also reach
 // outside the network.
-func (input World) protectedSubnets(s *Segment, segments []*Segment) (out []netip.Prefix) {
+func (input Input) protectedSubnets(s *Segment, segments []*Segment) (out []netip.Prefix) {
 	routed := intent.HostGateway(s.Def)
 	if !intent.Encrypted(s.Def) || !routed && s.Options.Overlap {
 		return nil

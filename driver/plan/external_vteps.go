@@ -13,15 +13,15 @@ import (
 // externalVXLANParent returns the parent of a network with external VTEPs. The parent is a VXLAN device that floods to
 // a multicast group or to the known VTEPs, and learns which VTEP has each MAC. The host itself does not take part in
 // the network.
-func (input World) externalVXLANParent(n intent.Network) Parent {
+func (input Input) externalVXLANParent(n intent.Network) Parent {
 	o := n.Options
-	parent := Parent{Link: o.Parent, Base: o.Below, Watch: []string{o.Parent}}
+	parent := Parent{Link: o.Parent, Base: o.MulticastParent, Watch: []string{o.Parent}}
 	i := slices.IndexFunc(input.Links, func(l kernel.Device) bool {
-		return l.Name == o.Below || o.Below == "" && hasAddr(l, input.VTEP)
+		return l.Name == o.MulticastParent || o.MulticastParent == "" && hasAddr(l, input.VTEP)
 	})
 	switch {
-	case i < 0 && o.Below != "":
-		parent.Fault = newFault("use "+input.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", o.Below).withMissing(o.Below)
+	case i < 0 && o.MulticastParent != "":
+		parent.Fault = newFault("use "+input.SuggestParent()+", and add -o parent.HOST= for hosts whose interface has another name", "parent %s does not exist on this host", o.MulticastParent).withMissing(o.MulticastParent)
 	case i < 0:
 		parent.Fault = newFault("wait until the address is configured, or set ADVERTISE", "no interface has this host's underlay address %s", input.VTEP)
 	case o.Port == input.Port:
@@ -47,7 +47,7 @@ func (input World) externalVXLANParent(n intent.Network) Parent {
 	}
 	device := kernel.Link{
 		Name: o.Parent, Kind: kernel.VXLAN, MAC: intent.DeriveMAC(input.Host, o.Parent), MTU: mtu - vxlanOverhead(local),
-		VNI: o.VNI, Local: local, Port: o.Port, Learns: true, Group: o.Group, Down: !below.Up,
+		VNI: o.VNI, Local: local, Port: o.Port, Learning: true, Group: o.Group, Down: !below.Up,
 	}
 	if o.Group.IsValid() {
 		device.Parent = below.Name
@@ -62,7 +62,7 @@ func (input World) externalVXLANParent(n intent.Network) Parent {
 
 // vtepOn returns this host's VTEP address on the interface l, for a network with external VTEPs. It prefers the
 // underlay address. If the network has a multicast group, the address must be of the group's family.
-func (input World) vtepOn(l kernel.Device, o intent.Options) netip.Addr {
+func (input Input) vtepOn(l kernel.Device, o intent.Options) netip.Addr {
 	fits := func(a netip.Addr) bool {
 		return !o.Group.IsValid() || intent.Family(a) == intent.Family(o.Group)
 	}
@@ -127,7 +127,7 @@ func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 
 // externalVXLANConflict returns a fault if another local network uses the same VXLAN device with different settings.
 func externalVXLANConflict(n, other intent.Network) *fault {
-	if a, b := n.Options.OthersVXLAN(), other.Options.OthersVXLAN(); a != b {
+	if a, b := n.Options.ExternalSegment(), other.Options.ExternalSegment(); a != b {
 		return newFault("use a different -o vni for one of the networks", "network %s uses the same VNI with different VXLAN settings (%s)", intent.PoolText(other.Pools), cmp.Or(strings.TrimPrefix(b, "vxlan "), "none"))
 	}
 	return nil

@@ -12,7 +12,7 @@ import (
 // FastLinks returns the interfaces, other than uplinks, on which a network's packets to and from other hosts may bypass
 // the host's network stack. If the network cannot use the fast path, why gives the reason. Both results are empty for a
 // LAN network, whose packets never enter the host's stack.
-func (input World) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLink, why string) {
+func (input Input) FastLinks(s *Segment, segments []*Segment) (links []kernel.FastLink, why string) {
 	switch {
 	case s.Kind() == intent.LAN:
 		return nil, ""
@@ -28,7 +28,7 @@ func (input World) FastLinks(s *Segment, segments []*Segment) (links []kernel.Fa
 		return []kernel.FastLink{{Dev: s.Device, Kind: kernel.VXLAN}}, ""
 	}
 	for _, e := range s.Endpoints {
-		if e.Joined() && !s.CutOff[e.ID] {
+		if e.Joined() && !s.Fenced[e.ID] {
 			links = append(links, kernel.FastLink{Dev: e.PeerName(), Kind: kernel.Veth})
 		}
 	}
@@ -48,7 +48,7 @@ func overlapsOther(s *Segment, segments []*Segment) bool {
 
 // FastUplinks returns the uplinks on which the fast path may send and receive packets. Only Ethernet interfaces have
 // the headers that it needs.
-func (input World) FastUplinks() (links []kernel.FastLink) {
+func (input Input) FastUplinks() (links []kernel.FastLink) {
 	uplinks, _ := Uplinks(input.Links, input.VTEP, input.RouterLinks...)
 	for _, l := range uplinks {
 		if l.MAC != (cluster.MAC{}) {
@@ -61,7 +61,7 @@ func (input World) FastUplinks() (links []kernel.FastLink) {
 // FastFlows returns the flows that bypass the host's firewall rules when the given networks use the fast path. For an
 // overlay, these are its tunnels. For other networks, they are all traffic between containers and any address beyond
 // the uplinks. Overlays share their tunnels, so each tunnel is listed once.
-func (input World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows []kernel.Flows) {
+func (input Input) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (flows []kernel.Flows) {
 	var tunnels [2]addrSet // VTEPs that are already listed: unencrypted, encrypted
 	for _, s := range segments {
 		var wires []string
@@ -76,7 +76,7 @@ func (input World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (f
 		}
 		for _, f := range input.outboundFlows(s, listed) {
 			for _, f.Out = range wires {
-				flows = append(flows, f, f.Back())
+				flows = append(flows, f, f.Reverse())
 			}
 		}
 	}
@@ -85,7 +85,7 @@ func (input World) FastFlows(uplinks []kernel.FastLink, segments ...*Segment) (f
 
 // outboundFlows returns the flows from a network to other hosts, without an output interface. It skips the tunnels in
 // listed, and adds the new ones to it.
-func (input World) outboundFlows(s *Segment, listed *addrSet) (flows []kernel.Flows) {
+func (input Input) outboundFlows(s *Segment, listed *addrSet) (flows []kernel.Flows) {
 	if s.Kind() == intent.Routed {
 		in := s.Device
 		if s.Def.Mode == intent.ModeRouted {

@@ -38,7 +38,7 @@ type RoutedNetwork struct {
 }
 
 // addFirewall adds the firewall rules for the networks that this host routes for.
-func (plan *Plan) addFirewall(input World, in *intent.Intent) {
+func (plan *Plan) addFirewall(input Input, in *intent.Intent) {
 	var here []RoutedNetwork
 	for _, s := range plan.Segments {
 		encrypted := intent.Encrypted(s.Def) && s.Kind() == intent.Routed
@@ -54,7 +54,7 @@ func (plan *Plan) addFirewall(input World, in *intent.Intent) {
 				Bridge:  bridge,
 				Cluster: s.Cluster, Pools: s.Prefixes(), NAT: isGateway && !s.Options.NoNAT, NATToHosts: isGateway && s.Options.NoNAT && s.Kind() != intent.Routed, Internal: s.Options.Internal,
 				Gateways: s.GatewayLinks, Tunnels: s.Tunnels, Sources: s.Sources, Ports: s.published(in), RemoteGateway: intent.GatewayHost(s.Def) != "", Direct: s.Kind() == intent.Routed && !encrypted, Encrypted: encrypted,
-				Asymmetric: !encrypted && len(s.Tunnels) > 0 && slices.ContainsFunc(s.hostAddrs, netip.Addr.Is4), Announced: s.ByBGP() && s.HasFamily(true),
+				Asymmetric: !encrypted && len(s.Tunnels) > 0 && slices.ContainsFunc(s.hostAddrs, netip.Addr.Is4), Announced: s.UsesBGP() && s.HasFamily(true),
 			})
 		}
 	}
@@ -66,7 +66,7 @@ func (plan *Plan) addFirewall(input World, in *intent.Intent) {
 // networks keep their addresses, even if this host has only one of the two networks. Networks are isolated from each
 // other unless joined lists their IDs as a pair. The subnets of LAN networks, and of overlays that use Docker's
 // gateway, count as external because other machines may have addresses in them.
-func (input World) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state kernel.State) {
+func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state kernel.State) {
 	if len(here) == 0 {
 		return
 	}
@@ -81,7 +81,7 @@ func (input World) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 		six := slices.ContainsFunc(n.Pools, func(p netip.Prefix) bool { return p.Addr().Is6() })
 		ipv6 = ipv6 || six
 		for _, p := range n.Pools {
-			state.Put(kernel.Pool{Prefix: p, Network: n.Cluster, NAT: n.NAT && !n.Internal, Hosts: n.NATToHosts && !n.Internal, Internal: n.Internal, Return: n.RemoteGateway, Bridge: n.Bridge, Sealed: n.Encrypted})
+			state.Put(kernel.Pool{Prefix: p, Network: n.Cluster, NAT: n.NAT && !n.Internal, NATToHosts: n.NATToHosts && !n.Internal, Internal: n.Internal, SNATPublished: n.RemoteGateway, Bridge: n.Bridge, Encrypted: n.Encrypted})
 		}
 		for _, dev := range n.Gateways {
 			state.Put(kernel.Gateway{Dev: dev, IPv6: six})
@@ -103,9 +103,9 @@ func (input World) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 			state.Put(p)
 		}
 	}
-	if input.Registry != nil {
-		for _, id := range slices.Sorted(maps.Keys(input.Registry.Networks)) {
-			n := input.Registry.Networks[id]
+	if input.ClusterState != nil {
+		for _, id := range slices.Sorted(maps.Keys(input.ClusterState.Networks)) {
+			n := input.ClusterState.Networks[id]
 			if known[n.ID] || !intent.HostGateway(n.Def) && !(intent.Network{Def: n.Def}).L3() {
 				continue
 			}
@@ -142,7 +142,7 @@ func (input World) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 
 // isolateBridges adds a firewall rule for each third-party container bridge, so that the firewall can recognize traffic
 // from those containers.
-func (input World) isolateBridges(state kernel.State) {
+func (input Input) isolateBridges(state kernel.State) {
 	_, others := Uplinks(input.Links, input.VTEP)
 	for _, l := range others {
 		state.Put(kernel.Guard{Rule: kernel.IsolateBridge, Dev: l.Name})
@@ -228,8 +228,8 @@ func hasAddr(l kernel.Device, underlay netip.Addr) bool {
 
 // joinedNetworks returns the pairs of cluster network IDs that route_to joins. It reports a problem for each local
 // network whose route_to cannot take effect.
-func (plan *Plan) joinedNetworks(input World) (out [][2]uint32) {
-	if input.Registry == nil {
+func (plan *Plan) joinedNetworks(input Input) (out [][2]uint32) {
+	if input.ClusterState == nil {
 		return nil
 	}
 	here := map[uint32]*Segment{}
@@ -241,8 +241,8 @@ func (plan *Plan) joinedNetworks(input World) (out [][2]uint32) {
 			plan.report(s.Pools, problem.New(problem.RouteToAbsent, problem.Facts{Address: intent.PoolText(other.Pools)}))
 		}
 	}
-	for _, id := range slices.Sorted(maps.Keys(input.Registry.Networks)) {
-		from := input.Registry.Networks[id]
+	for _, id := range slices.Sorted(maps.Keys(input.ClusterState.Networks)) {
+		from := input.ClusterState.Networks[id]
 		for _, p := range intent.SplitPrefixes(from.Def.RouteTo) {
 			to, known := input.subnet(cluster.PoolKey{Space: from.Pools[0].Space, Prefix: p})
 			a, b := here[from.ID], here[to.ID]
@@ -269,8 +269,8 @@ func (plan *Plan) joinedNetworks(input World) (out [][2]uint32) {
 func (c Cluster) joinedSubnets(n intent.Network) []netip.Prefix {
 	own, out := n.Prefixes(), intent.SplitPrefixes(n.Def.RouteTo)
 	is := func(p netip.Prefix) bool { return slices.Contains(own, p) }
-	if c.Registry != nil {
-		for _, other := range c.Registry.Networks {
+	if c.ClusterState != nil {
+		for _, other := range c.ClusterState.Networks {
 			if other.Def.RouteTo != "" && other.Pools[0].Space == n.Pools[0].Space && slices.ContainsFunc(intent.SplitPrefixes(other.Def.RouteTo), is) {
 				for _, p := range other.Pools {
 					out = append(out, p.Prefix)
@@ -284,7 +284,7 @@ func (c Cluster) joinedSubnets(n intent.Network) []netip.Prefix {
 
 // subnet returns the cluster network that contains the pool p.
 func (c Cluster) subnet(p cluster.PoolKey) (cluster.Network, bool) {
-	for _, n := range c.Registry.Networks {
+	for _, n := range c.ClusterState.Networks {
 		if slices.Contains(n.Pools, p) {
 			return n, true
 		}
@@ -294,7 +294,7 @@ func (c Cluster) subnet(p cluster.PoolKey) (cluster.Network, bool) {
 
 // CheckJoinedNetworks returns an error if a container would be connected to both an internal network and a network that
 // route_to joins with it. Docker also rejects this, but without an explanation.
-func (input World) CheckPassages(in *intent.Intent, n intent.Network, sandbox string) error {
+func (input Input) CheckJoinedNetworks(in *intent.Intent, n intent.Network, sandbox string) error {
 	for _, e := range in.Endpoints {
 		other := in.Networks[e.Network]
 		if e.Sandbox != sandbox || !(n.Options.Internal || other.Options.Internal) {
@@ -317,7 +317,7 @@ func usesPlaintextTunnels(def cluster.Definition) bool {
 
 // guardTunnels accepts unencrypted tunnel packets only from cluster hosts that use such tunnels themselves. The other
 // hosts lack the rules that stop their containers from sending packets into the tunnels.
-func (plan *Plan) guardTunnels(input World) {
+func (plan *Plan) guardTunnels(input Input) {
 	end := netip.AddrPortFrom(input.VTEP, input.Port)
 	plan.State.Put(kernel.Guard{Rule: kernel.NoTrack, Tunnel: end}, kernel.Guard{Rule: kernel.DropUnknownVTEPs, Tunnel: end})
 	input.isolateBridges(plan.State)
@@ -339,16 +339,16 @@ func (plan *Plan) guardTunnels(input World) {
 
 // withoutTunnels returns the hosts that, according to both the cluster state and gossip, have no network with
 // unencrypted tunnels.
-func (input World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
-	if input.Registry == nil {
+func (input Input) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
+	if input.ClusterState == nil {
 		return nil
 	}
-	idle := slices.Collect(maps.Keys(input.Registry.Hosts))
+	idle := slices.Collect(maps.Keys(input.ClusterState.Hosts))
 	tunnels := map[uint32]bool{0: false} // by network ID; records that belong to no network have ID 0
 	for _, s := range here {
 		tunnels[s.Cluster] = usesPlaintextTunnels(s.Def)
 	}
-	for _, n := range input.Registry.Networks {
+	for _, n := range input.ClusterState.Networks {
 		if tunnels[n.ID] = tunnels[n.ID] || usesPlaintextTunnels(n.Def); tunnels[n.ID] {
 			idle = slices.DeleteFunc(idle, n.HeldBy)
 		}
@@ -373,7 +373,7 @@ func (input World) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 // guardExternalVTEPs blocks local containers from sending directly to the known VTEPs of a network with external VTEPs.
 // It adds no rules if one of the VTEPs is on a local bridge, as a virtual machine would be, because the firewall would
 // mistake that VTEP for a container.
-func (plan *Plan) guardExternalVTEPs(s *Segment, input World, parent Parent) {
+func (plan *Plan) guardExternalVTEPs(s *Segment, input Input, parent Parent) {
 	device, ok := parent.vxlan()
 	if !ok {
 		return

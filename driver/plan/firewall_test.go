@@ -37,7 +37,7 @@ func TestPlanEgress(t *testing.T) {
 		{Cluster: 2, Pools: prefixes("10.2.0.0/16"), NAT: true, Internal: true, Gateways: []string{"is-p7"},
 			Sources: map[string][]netip.Addr{"is-p7": {netip.MustParseAddr("10.2.0.7")}}, Ports: []kernel.PublishedPort{hidden}},
 	}
-	registry := &cluster.Registry{Networks: map[uint32]cluster.Network{
+	registry := &cluster.State{Networks: map[uint32]cluster.Network{
 		1: {ID: 1, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}}},
 		3: {ID: 3, Pools: []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.3.0.0/16")}, {Space: "other", Prefix: netip.MustParsePrefix("10.1.0.0/16")}}, Def: cluster.Definition{Mode: "routed"}},
 		// Network 4 shares its subnet with the machines of a LAN, so it counts as external. Network 5 has its own
@@ -52,7 +52,7 @@ func TestPlanEgress(t *testing.T) {
 		{Name: "eth0", Kind: "device", Up: true, Addrs: prefixes("192.0.2.1/24", "2001:db8::1/64")},
 	}
 	state := kernel.State{}
-	plan.World{Cluster: plan.Cluster{Registry: registry}, Links: links}.PlanEgress(here, [][2]uint32{{3, 1}, {1, 9}, {2, 2}}, state)
+	plan.Input{Cluster: plan.Cluster{ClusterState: registry}, Links: links}.PlanEgress(here, [][2]uint32{{3, 1}, {1, 9}, {2, 2}}, state)
 	want := `gateway dev is-b1 ipv6
 gateway dev is-p7
 guard drop-across dev docker0
@@ -75,7 +75,7 @@ uplink dev eth0 ipv6
 	// A host_access interface is not a gateway, so the forward rules must not match it.
 	shim := kernel.Link{Name: "is-h12345678", Kind: kernel.Macvlan, Parent: "eth0"}
 	state = kernel.State{shim.Key(): shim}
-	plan.World{Cluster: plan.Cluster{Registry: registry}, Links: links}.PlanEgress(here, nil, state)
+	plan.Input{Cluster: plan.Cluster{ClusterState: registry}, Links: links}.PlanEgress(here, nil, state)
 	delete(state, shim.Key())
 	fine := `guard accept-forward dev eth0 out is-b+
 guard accept-forward dev eth0 out is-p+
@@ -90,7 +90,7 @@ guard accept-forward dev is-p+ out is-p+
 		t.Errorf("with %s: got\n%swant\n%s", shim, got, fine)
 	}
 	state = kernel.State{}
-	plan.World{Cluster: plan.Cluster{Registry: registry}, Links: links}.PlanEgress(nil, nil, state)
+	plan.Input{Cluster: plan.Cluster{ClusterState: registry}, Links: links}.PlanEgress(nil, nil, state)
 	if len(state) > 0 {
 		t.Errorf("a host that routes for no network has\n%s", planned(state))
 	}

@@ -32,7 +32,7 @@ type hostSubnet struct {
 
 // hostSubnets returns the subnets of the given interfaces, followed by the addresses of neighbors and other hosts that
 // are outside those subnets.
-func (input World) hostSubnets(links []kernel.Device) []hostSubnet {
+func (input Input) hostSubnets(links []kernel.Device) []hostSubnet {
 	near := []hostSubnet{}
 	for _, l := range links {
 		for _, p := range l.Addrs {
@@ -55,7 +55,7 @@ func (input World) hostSubnets(links []kernel.Device) []hostSubnet {
 	}
 	for _, host := range input.OtherHosts() {
 		add(input.VtepOf(host), hostSubnet{host: host})
-		add(input.Member(host).Info.Far6, hostSubnet{host: host})
+		add(input.Member(host).Info.Global6, hostSubnet{host: host})
 	}
 	return out
 }
@@ -63,7 +63,7 @@ func (input World) hostSubnets(links []kernel.Device) []hostSubnet {
 // reservedIn returns the reserved host subnets that overlap a network, if this host routes the network's entire
 // subnets. With ipvlan in l3 mode, the host routes only the blocks of other hosts, and the user must keep LAN addresses
 // out of those blocks with --ip-range.
-func (input World) reservedIn(n intent.Network) (out []hostSubnet) {
+func (input Input) reservedIn(n intent.Network) (out []hostSubnet) {
 	if !intent.HostGateway(n.Def) {
 		return nil
 	}
@@ -71,7 +71,7 @@ func (input World) reservedIn(n intent.Network) (out []hostSubnet) {
 }
 
 // overlappingReserved returns the reserved host subnets that overlap the subnets of n.
-func (input World) overlappingReserved(n intent.Network) []hostSubnet {
+func (input Input) overlappingReserved(n intent.Network) []hostSubnet {
 	if input.reserved.all == nil {
 		uplinks, _ := Uplinks(input.Links, input.VTEP)
 		input.reserved = indexSubnets(input.hostSubnets(uplinks))
@@ -96,8 +96,8 @@ func (c Cluster) reservedText(h hostSubnet) string {
 
 // reportOverlap reports a problem if the host reserves part of a network's subnets, or if the network hides a host
 // subnet from its containers.
-func (plan *Plan) reportOverlap(input World, n intent.Merged) {
-	if n.ByDocker() && !n.Options.Overlap && len(n.DockerIDs) > 0 {
+func (plan *Plan) reportOverlap(input Input, n intent.Merged) {
+	if n.UsesDockerGateway() && !n.Options.Overlap && len(n.DockerIDs) > 0 {
 		for _, h := range input.overlappingReserved(n.Network) {
 			plan.report(n.Pools, problem.New(problem.SubnetHidden, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": input.reservedText(h)}}))
 		}
@@ -110,7 +110,7 @@ func (plan *Plan) reportOverlap(input World, n intent.Merged) {
 // reservedConflict returns the reserved host subnet that contains an address of the endpoint, in which case the
 // endpoint must be fenced. It applies only to routed networks. Containers in an overlay reach each other despite the
 // overlap, and containers in a LAN need no route on the host.
-func (input World) reservedConflict(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
+func (input Input) reservedConflict(n intent.Network, e intent.Endpoint) (hostSubnet, bool) {
 	if n.Kind() != intent.Routed {
 		return hostSubnet{}, false
 	}
@@ -123,7 +123,7 @@ func (input World) reservedConflict(n intent.Network, e intent.Endpoint) (hostSu
 }
 
 // CheckReserved returns an error if the endpoint has an address that the host itself must be able to reach.
-func (input World) CheckServed(n intent.Network, e intent.Endpoint) error {
+func (input Input) CheckReserved(n intent.Network, e intent.Endpoint) error {
 	if h, taken := input.reservedConflict(n, e); taken {
 		return fmt.Errorf("the endpoint's address is in %s, which this host needs to reach; remove the network on all hosts and create it with another --subnet", input.hostSubnetText(h))
 	}
@@ -131,8 +131,8 @@ func (input World) CheckServed(n intent.Network, e intent.Endpoint) error {
 }
 
 // checkSubnets returns an error if the network's subnets overlap a host subnet or a third-party route.
-func (s Site) checkSubnets(n intent.Network) error {
-	if s.hasNetwork(n) || !n.HostRoutes() {
+func (s CheckInput) checkSubnets(n intent.Network) error {
+	if s.hasNetwork(n) || !n.HasHostRoutes() {
 		return nil
 	}
 	others := slices.DeleteFunc(slices.Clone(s.Links), func(l kernel.Device) bool { return l.Ours })
@@ -160,12 +160,12 @@ func (s Site) checkSubnets(n intent.Network) error {
 // checkShadowed returns an error if a new overlay would hide from its containers something that this host can reach:
 // its neighbors, or the entire destination of a route, such as a VPN route. A network that already exists in the
 // cluster is accepted, and reportOverlap reports the overlap instead.
-func (s Site) checkShadowed(n intent.Network) error {
-	if !n.ByDocker() || n.Options.Overlap || s.hasNetwork(n) {
+func (s CheckInput) checkShadowed(n intent.Network) error {
+	if !n.UsesDockerGateway() || n.Options.Overlap || s.hasNetwork(n) {
 		return nil
 	}
-	if s.Registry != nil {
-		if _, known := s.Registry.NetworkOf(n.Pools); known {
+	if s.ClusterState != nil {
+		if _, known := s.ClusterState.NetworkOf(n.Pools); known {
 			return nil
 		}
 	}
@@ -196,7 +196,7 @@ func overlapping(n intent.Network, with netip.Prefix) netip.Prefix {
 
 // excludeReserved removes the reserved host subnets from the planned routes, addresses and firewall rules. This
 // includes the rules for networks that only other hosts have.
-func (plan *Plan) excludeReserved(input World) {
+func (plan *Plan) excludeReserved(input Input) {
 	var subnets, routed []netip.Prefix // routed contains the subnets that this host routes entirely
 	for _, s := range plan.Segments {
 		subnets = append(subnets, s.Prefixes()...)
@@ -204,8 +204,8 @@ func (plan *Plan) excludeReserved(input World) {
 			routed = append(routed, s.Prefixes()...)
 		}
 	}
-	if input.Registry != nil {
-		for _, n := range input.Registry.Networks {
+	if input.ClusterState != nil {
+		for _, n := range input.ClusterState.Networks {
 			subnets = append(subnets, intent.Network{Pools: n.Pools}.Prefixes()...)
 		}
 	}
@@ -276,7 +276,7 @@ func without(p netip.Prefix, others []netip.Prefix) []netip.Prefix {
 // FirewallPackets returns sample packets that the host's firewall must accept. There is one container packet for each
 // path and pool, and there are tunnel packets that arrive from other hosts on the interface named underlay. A host
 // replies directly to packets from an overlay, and has a route to an overlay only if hosts are its gateways.
-func (input World) FirewallPackets(segments []*Segment, underlay string) (out []kernel.Packet) {
+func (input Input) FirewallPackets(segments []*Segment, underlay string) (out []kernel.Packet) {
 	overlay := map[netip.Prefix]bool{} // for each subnet that this host has a route to, whether it is an overlay
 	for _, s := range segments {
 		if intent.HostGateway(s.Def) {

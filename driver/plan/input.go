@@ -16,38 +16,38 @@ import (
 )
 
 // Input is everything that Make needs apart from the intent. It is collected once per reconcile.
-type World struct {
+type Input struct {
 	Cluster
 
 	// Properties of this host.
-	VTEP       netip.Addr
-	Port       uint16 // VXLAN UDP port
-	MTU        int    // MTU of the underlay interface; if 0, it is taken from Members
-	Forward    bool   // whether to enable forwarding on uplinks
-	Forwarded  bool   // the VTEP address is not on this host, but is forwarded to it
-	WireGuard  WireGuard
-	Links      []kernel.Device // sorted by name; empty while this host has no network
-	HostCutOff string          // why all local containers are fenced; empty if they are not
+	VTEP        netip.Addr
+	Port        uint16 // VXLAN UDP port
+	MTU         int    // MTU of the underlay interface; if 0, it is taken from Members
+	Forward     bool   // whether to enable forwarding on uplinks
+	BehindNAT   bool   // the VTEP address is not on this host, but is forwarded to it
+	WireGuard   WireGuard
+	Links       []kernel.Device // sorted by name; empty while this host has no network
+	FenceReason string          // why all local containers are fenced; empty if they are not
 
 	// State received through gossip.
-	Streams []cluster.Stream // records that other hosts publish
-	Partial bool             // gossip has not converged yet
+	Streams       []cluster.Stream // records that other hosts publish
+	GossipPending bool             // gossip has not converged yet
 
 	// Local containers and their addresses.
-	Claims   []cluster.Claim                           // blocks that this host leases
-	Unleased map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, mapped to container names
-	Orphans  []Found                                   // interfaces in sandboxes that are not in the intent
-	Named    func(sandbox string) string               // returns a local container's name for problems, or ""; may be nil
-	Blind    bool                                      // the sandboxes have not been scanned yet
+	Claims             []cluster.Claim                           // blocks that this host leases
+	Unleased           map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, mapped to container names
+	Orphans            []FoundInterface                          // interfaces in sandboxes that are not in the intent
+	LookupName         func(sandbox string) string               // returns a local container's name for problems, or ""; may be nil
+	SandboxScanPending bool                                      // the sandboxes have not been scanned yet
 
 	// Paths to other hosts. These fields are set only if this host routes for a network.
-	Paths         map[Target]Path         // direct paths, without a tunnel
-	PathMTU       map[cluster.HostID]int  // only for hosts whose path MTU is below the interface MTU
-	DeadGateways  map[cluster.HostID]bool // gateway hosts that have stopped answering pings
-	OtherRoutes   []kernel.OtherRoute     // third-party routes on this host
-	Imported      []kernel.Route          // routes imported through BGP
-	RouterLinks   []string                // interfaces of unnumbered BGP sessions and of imported next hops
-	RoutersSilent bool                    // routers have not sent their routes yet
+	Paths            map[Target]Path         // direct paths, without a tunnel
+	PathMTU          map[cluster.HostID]int  // only for hosts whose path MTU is below the interface MTU
+	DeadGateways     map[cluster.HostID]bool // gateway hosts that have stopped answering pings
+	OtherRoutes      []kernel.OtherRoute     // third-party routes on this host
+	Imported         []kernel.Route          // routes imported through BGP
+	RouterLinks      []string                // interfaces of unnumbered BGP sessions and of imported next hops
+	BGPRoutesPending bool                    // routers have not sent their routes yet
 
 	reserved subnetIndex // subnets that the host itself must keep reaching; set by Make
 }
@@ -71,7 +71,7 @@ type Target struct {
 }
 
 // Link returns the local interface with the given name.
-func (input World) Link(name string) (kernel.Device, bool) {
+func (input Input) Link(name string) (kernel.Device, bool) {
 	i, ok := slices.BinarySearchFunc(input.Links, name, func(d kernel.Device, name string) int { return strings.Compare(d.Name, name) })
 	if !ok {
 		return kernel.Device{}, false
@@ -81,7 +81,7 @@ func (input World) Link(name string) (kernel.Device, bool) {
 
 // onLink returns the name of the interface on whose subnet a is, or "" if there is none. It considers the preferred
 // interface first and then the underlay interface. If preferred is empty, any interface qualifies.
-func (input World) onLink(a netip.Addr, preferred string) string {
+func (input Input) onLink(a netip.Addr, preferred string) string {
 	found := ""
 	for _, dev := range input.Links {
 		near, underlay := false, false
@@ -102,10 +102,10 @@ func (input World) onLink(a netip.Addr, preferred string) string {
 
 // Cluster contains the members of the cluster and the state that they have agreed on.
 type Cluster struct {
-	Host     cluster.HostID    // ID of this host
-	Registry *cluster.Registry // nil until the cluster has agreed on anything
-	Members  []cluster.Member
-	Index    map[cluster.HostID]int // position of each host in Members; set by Make
+	Host         cluster.HostID // ID of this host
+	ClusterState *cluster.State // nil until the cluster has agreed on anything
+	Members      []cluster.Member
+	Index        map[cluster.HostID]int // position of each host in Members; set by Make
 }
 
 // Member returns the gossip membership entry of a host, or the zero Member if the host is unknown.
@@ -162,10 +162,10 @@ func (c Cluster) VtepOf(host cluster.HostID) netip.Addr {
 }
 
 func (c Cluster) registered(host cluster.HostID) (cluster.Host, bool) {
-	if c.Registry == nil {
+	if c.ClusterState == nil {
 		return cluster.Host{}, false
 	}
-	h, ok := c.Registry.Hosts[host]
+	h, ok := c.ClusterState.Hosts[host]
 	return h, ok
 }
 
@@ -175,8 +175,8 @@ func (c Cluster) OtherHosts() []cluster.HostID {
 	for _, m := range c.Members {
 		set[m.ID] = m.State != cluster.Left
 	}
-	if c.Registry != nil {
-		for id, h := range c.Registry.Hosts {
+	if c.ClusterState != nil {
+		for id, h := range c.ClusterState.Hosts {
 			set[id] = set[id] || !h.Tombstone
 		}
 	}
@@ -188,8 +188,8 @@ func (c Cluster) OtherHosts() []cluster.HostID {
 // isNamed returns a function that reports whether a host is the one that an option refers to by name. The cluster state
 // assigns each name to one host, and that host wins even if another host uses the same name.
 func (c Cluster) isNamed(name string) func(cluster.HostID) bool {
-	if c.Registry != nil {
-		for _, h := range c.Registry.HostsCalled(name) {
+	if c.ClusterState != nil {
+		for _, h := range c.ClusterState.HostsByName(name) {
 			if h.Name == name && !h.Tombstone {
 				return func(host cluster.HostID) bool { return host == h.ID }
 			}
@@ -200,11 +200,11 @@ func (c Cluster) isNamed(name string) func(cluster.HostID) bool {
 
 // CheckHostName returns an error if a host name in an option matches more than one host.
 func (c Cluster) CheckHostName(option, name string) error {
-	if c.Registry == nil {
+	if c.ClusterState == nil {
 		return nil
 	}
 	var ids []string
-	for _, h := range c.Registry.HostsCalledNow(name, c.Members) {
+	for _, h := range c.ClusterState.HostsByCurrentName(name, c.Members) {
 		if !h.Tombstone {
 			ids = append(ids, string(h.ID))
 		}
@@ -225,10 +225,10 @@ func (c Cluster) Admits(host cluster.HostID) bool {
 
 // vteps returns the VTEPs of the other hosts in this host's address family, according to the cluster state and gossip.
 // refused contains the VTEPs of hosts that are not admitted, except for addresses that an admitted host has taken over.
-func (input World) vteps() (admitted, refused map[netip.Addr]bool) { return input.vtepsExcept(nil) }
+func (input Input) vteps() (admitted, refused map[netip.Addr]bool) { return input.vtepsExcept(nil) }
 
 // vtepsExcept is like vteps but skips the given hosts.
-func (input World) vtepsExcept(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
+func (input Input) vtepsExcept(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
 	admitted, refused = map[netip.Addr]bool{}, map[netip.Addr]bool{}
 	put := func(host cluster.HostID, vtep netip.Addr) {
 		vtep = vtep.Unmap()
@@ -240,8 +240,8 @@ func (input World) vtepsExcept(hosts map[cluster.HostID]bool) (admitted, refused
 			refused[vtep], refused[cluster.WireGuardAddr(host)] = true, true
 		}
 	}
-	if input.Registry != nil {
-		for id, h := range input.Registry.Hosts {
+	if input.ClusterState != nil {
+		for id, h := range input.ClusterState.Hosts {
 			put(id, h.VTEP)
 		}
 	}
@@ -267,28 +267,28 @@ func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) problem.Problem {
 		become = "are still attached to the LAN"
 	}
 	if h, _ := c.registered(host); h.Tombstone {
-		return problem.New(problem.HostRemoved, problem.Facts{Hosts: c.About(host), Words: problem.Words{"become": become}})
+		return problem.New(problem.HostRemoved, problem.Facts{Hosts: c.ProblemHost(host), Words: problem.Words{"become": become}})
 	}
-	return problem.New(problem.HostUnconfirmed, problem.Facts{Hosts: c.About(host), Words: problem.Words{"become": become}})
+	return problem.New(problem.HostUnconfirmed, problem.Facts{Hosts: c.ProblemHost(host), Words: problem.Words{"become": become}})
 }
 
 // CheckInput describes this host for the checks that run when a network is created.
-type Site struct {
-	World
+type CheckInput struct {
+	Input
 	Networks  []intent.Merged                 // networks that already exist on this host
 	HostAddrs bool                            // whether the host can get addresses of its own in a network
 	Creator   string                          // the host that defined the network; empty if the current request defines it
-	Makes     func(kernel.Kind) (bool, error) // reports whether the kernel can create interfaces of a kind
+	Supports  func(kernel.Kind) (bool, error) // reports whether the kernel can create interfaces of a kind
 }
 
 // hasNetwork reports whether the same cluster network already exists on this host as another Docker network.
-func (s Site) hasNetwork(n intent.Network) bool {
+func (s CheckInput) hasNetwork(n intent.Network) bool {
 	return slices.ContainsFunc(s.Networks, func(m intent.Merged) bool { return slices.Equal(m.Pools, n.Pools) })
 }
 
 // checkMTU returns an error if the network's packets are too large for the underlay, or if its MTU is too small for
 // IPv6, either directly or through the fallback tunnel.
-func (s Site) checkMTU(n intent.Network, overhead int) error {
+func (s CheckInput) checkMTU(n intent.Network, overhead int) error {
 	fits := s.UnderlayMTU() - overhead
 	mtu := cmp.Or(n.Def.MTU, fits)
 	who, remedy := "", fmt.Sprintf("use -o mtu=%d or less, or omit the option", fits)
@@ -314,7 +314,7 @@ func (s Site) checkMTU(n intent.Network, overhead int) error {
 }
 
 // checkHostGateway returns an error if this host cannot route for the network.
-func (s Site) checkHostGateway(n intent.Network) error {
+func (s CheckInput) checkHostGateway(n intent.Network) error {
 	what := "mode " + n.Def.Mode
 	if n.Kind() != intent.Routed {
 		what = "gateway=" + n.Def.Gateway
@@ -351,12 +351,12 @@ func (s Site) checkHostGateway(n intent.Network) error {
 
 // checkGatewayName returns an error if a new network names a gateway host that is not a cluster member. The check is
 // skipped while the list of members may be incomplete.
-func (s Site) checkGatewayName(n intent.Network) error {
+func (s CheckInput) checkGatewayName(n intent.Network) error {
 	name := intent.GatewayHost(n.Def)
-	if name == "" || s.Partial || s.Registry == nil {
+	if name == "" || s.GossipPending || s.ClusterState == nil {
 		return nil
 	}
-	if agreed, _ := s.Registry.NetworkOf(n.Pools); len(agreed.Holders) > 0 {
+	if agreed, _ := s.ClusterState.NetworkOf(n.Pools); len(agreed.Holders) > 0 {
 		return nil
 	}
 	if err := s.CheckHostName("gateway="+n.Def.Gateway, name); err != nil {
@@ -374,8 +374,8 @@ func (s Site) checkGatewayName(n intent.Network) error {
 }
 
 // checkSupported returns an error if the kernel cannot create interfaces of the given kind.
-func (s Site) checkSupported(kind kernel.Kind) error {
-	able, err := s.Makes(kind)
+func (s CheckInput) checkSupported(kind kernel.Kind) error {
+	able, err := s.Supports(kind)
 	if err == nil && !able {
 		err = kernel.Unsupported(kind)
 	}

@@ -20,19 +20,19 @@ import (
 // until it confirms that its containers are fenced.
 
 // defineLAN implements Mode.Define for the LAN modes.
-func defineLAN(n intent.Network, input World) cluster.Definition {
+func defineLAN(n intent.Network, input Input) cluster.Definition {
 	o := n.Options
-	if o.HasOthers() && o.UnderlayMTU != 0 {
+	if o.HasExternalVTEPs() && o.UnderlayMTU != 0 {
 		o.UnderlayMTU -= vxlanOverhead(input.VTEP)
 	}
 	return cluster.Definition{
 		Mode: o.Mode, MTU: cmp.Or(o.MTU, o.UnderlayMTU), Encrypt: "off",
-		Submode: cmp.Or(o.MacvlanMode, o.IPvlanMode), Flag: o.IPvlanFlag, VLAN: cmp.Or(o.OthersVXLAN(), input.VLANOf(input.ParentOf(n))),
+		Submode: cmp.Or(o.MacvlanMode, o.IPvlanMode), Flag: o.IPvlanFlag, VLAN: cmp.Or(o.ExternalSegment(), input.VLANOf(input.ParentOf(n))),
 	}
 }
 
 // checkLAN implements Mode.Check for the LAN modes.
-func checkLAN(n intent.Network, s Site) error {
+func checkLAN(n intent.Network, s CheckInput) error {
 	parent := s.ParentOf(n)
 	if n.Options.Parent == "" && !n.Options.Internal {
 		return fmt.Errorf("mode %s needs a parent interface; set -o parent= to %s, or use --internal for a network that is local to this host", n.Def.Mode, s.SuggestParent())
@@ -78,12 +78,12 @@ func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) err
 	if n.Kind() != intent.LAN {
 		return nil
 	}
-	if err := n.Options.CheckOthers(n.Pools, n.Def, creator); err != nil {
+	if err := n.Options.CheckExternalVXLAN(n.Pools, n.Def, creator); err != nil {
 		return err
 	}
 	if all := intent.Differences(asked, n.Def); len(all) > 0 {
 		d := all[0]
-		return fmt.Errorf("network %s was created on %s with %s=%s, but this request has %s=%s; use -o %s=%s", intent.PoolText(n.Pools), creator, d.Option, d.Has, d.Option, d.Asks, d.Option, d.Has)
+		return fmt.Errorf("network %s was created on %s with %s=%s, but this request has %s=%s; use -o %s=%s", intent.PoolText(n.Pools), creator, d.Option, d.Actual, d.Option, d.Requested, d.Option, d.Actual)
 	}
 	if asked.VLAN != "" && n.Def.VLAN != "" && asked.VLAN != n.Def.VLAN {
 		return fmt.Errorf("network %s is in VLAN %s (as created on %s), but parent %s on this host is in VLAN %s; use a parent in VLAN %s", intent.PoolText(n.Pools), n.Def.VLAN, creator, n.Options.Parent, asked.VLAN, n.Def.VLAN)
@@ -94,7 +94,7 @@ func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) err
 // addLAN does the planning that is common to the LAN modes. link returns the mode-specific part of an endpoint's
 // interface. Conditions that would reject the network at creation are reported as problems here. The network is then
 // left unchanged, and new interfaces are not created until the problem is resolved.
-func (plan *Plan) addLAN(s *Segment, input World, link func(intent.Endpoint) kernel.Link) {
+func (plan *Plan) addLAN(s *Segment, input Input, link func(intent.Endpoint) kernel.Link) {
 	parent := input.ParentOf(s.Network)
 	s.Device = parent.Link
 	plan.WatchLinks = append(plan.WatchLinks, parent.Watch...)
@@ -122,14 +122,14 @@ func (plan *Plan) addLAN(s *Segment, input World, link func(intent.Endpoint) ker
 	for _, e := range s.Endpoints {
 		l := link(e)
 		l.Name, l.Ownership, l.Parent, l.MTU = e.LinkName(), kernel.HandedOver, parent.Link, s.mtuOf(e)
-		l.Down = s.CutOff[e.ID] || input.HostCutOff != "" && !parent.Isolated
-		h := kernel.Interface{Link: l, Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: s.LANRoutes(e)}
+		l.Down = s.Fenced[e.ID] || input.FenceReason != "" && !parent.Isolated
+		h := kernel.Interface{Link: l, Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: s.LANRoutes(e)}
 		plan.State.Put(h.Link)
 		plan.Devices[h.Link.Name] = s
 		plan.addInterface(e, Interface{Interface: h, Fault: parentFault, InLAN: true, InPlace: parent.hasInterface(e), ParentIndex: parent.Device.Index})
 	}
 	if parentFault == nil {
-		if parent.Device.Up && !parent.Isolated && input.HostCutOff == "" && !s.L3() {
+		if parent.Device.Up && !parent.Isolated && input.FenceReason == "" && !s.L3() {
 			s.Announcer = parent.Link
 		}
 		plan.addHostAccess(s, input, parent, link)
@@ -150,15 +150,15 @@ func (plan *Plan) addLAN(s *Segment, input World, link func(intent.Endpoint) ker
 
 // hasInterface reports whether an endpoint's interface was found in its sandbox as a child of the parent.
 func (parent Parent) hasInterface(e intent.Endpoint) bool {
-	return e.Inside != "" && slices.ContainsFunc(parent.Device.Children, func(c kernel.Child) bool {
-		return c.Sandbox != "" && path.Base(c.Sandbox) == path.Base(e.Sandbox) && c.Name == e.Inside
+	return e.SandboxIfname != "" && slices.ContainsFunc(parent.Device.Children, func(c kernel.Child) bool {
+		return c.Sandbox != "" && path.Base(c.Sandbox) == path.Base(e.Sandbox) && c.Name == e.SandboxIfname
 	})
 }
 
 // macvlan is the mode that gives each container its own MAC in the parent's LAN.
 var macvlan = Mode{Name: intent.ModeMacvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addMacvlan}
 
-func (plan *Plan) addMacvlan(s *Segment, input World) {
+func (plan *Plan) addMacvlan(s *Segment, input Input) {
 	use := intent.ParentUseOf(s.Def)
 	plan.addLAN(s, input, func(e intent.Endpoint) kernel.Link {
 		link := kernel.Link{Kind: kernel.Macvlan, Mode: use.Mode, MAC: e.MAC, BCQueue: s.Options.BCQueue}
@@ -205,7 +205,7 @@ func CheckExclusive(in *intent.Intent, n intent.Network, e intent.Endpoint) erro
 
 // CheckMAC returns an error if the user requested a MAC address that cannot be used because containers have the MAC of
 // their parent.
-func (input World) CheckMAC(n intent.Network, asked cluster.MAC) error {
+func (input Input) CheckMAC(n intent.Network, asked cluster.MAC) error {
 	use := intent.ParentUseOf(n.Def)
 	switch {
 	case use.Kind == kernel.IPvlan:
@@ -220,12 +220,12 @@ func (input World) CheckMAC(n intent.Network, asked cluster.MAC) error {
 // frames; in l3 and l3s mode this host routes their packets.
 var ipvlan = Mode{Name: intent.ModeIPvlan, Define: defineLAN, Check: checkLAN, Plan: (*Plan).addIPvlan}
 
-func (plan *Plan) addIPvlan(s *Segment, input World) {
+func (plan *Plan) addIPvlan(s *Segment, input Input) {
 	use := intent.ParentUseOf(s.Def)
 	plan.addLAN(s, input, func(intent.Endpoint) kernel.Link {
 		return kernel.Link{Kind: kernel.IPvlan, Mode: use.Mode, Flag: use.Flag}
 	})
-	if parent := input.ParentOf(s.Network); s.L3() && !s.Options.Internal && (parent.Device.Up || parent.Fault != nil) && !parent.Isolated && input.HostCutOff == "" {
+	if parent := input.ParentOf(s.Network); s.L3() && !s.Options.Internal && (parent.Device.Up || parent.Fault != nil) && !parent.Isolated && input.FenceReason == "" {
 		plan.addBlockRoutes(s, input, parent)
 	}
 }
@@ -233,8 +233,8 @@ func (plan *Plan) addIPvlan(s *Segment, input World) {
 // addBlockRoutes adds routes to the blocks of other hosts. The kernel sends container packets only through the parent,
 // so each host must be in the parent's LAN or behind a router in that LAN. A missing parent may only have been renamed,
 // so routes through any interface are accepted while it is missing.
-func (plan *Plan) addBlockRoutes(s *Segment, input World, parent Parent) {
-	if input.Registry == nil {
+func (plan *Plan) addBlockRoutes(s *Segment, input Input, parent Parent) {
+	if input.ClusterState == nil {
 		return
 	}
 	link := parent.Link
@@ -243,7 +243,7 @@ func (plan *Plan) addBlockRoutes(s *Segment, input World, parent Parent) {
 	}
 	unreachable := map[cluster.HostID]string{} // why each host is unreachable
 	for _, pool := range s.Pools {
-		for _, l := range input.Registry.LeasesOf(pool, "") {
+		for _, l := range input.ClusterState.LeasesOf(pool, "") {
 			if l.Holder == input.Host || !input.Admits(l.Holder) {
 				continue
 			}
@@ -251,7 +251,7 @@ func (plan *Plan) addBlockRoutes(s *Segment, input World, parent Parent) {
 			dev := input.onLink(via, link)
 			path := input.Paths[Target{Host: l.Holder, V4: l.Block.Addr().Is4()}]
 			switch {
-			case s.ByBGP() && path.Via.IsValid() && (path.Dev == link || link == ""):
+			case s.UsesBGP() && path.Via.IsValid() && (path.Dev == link || link == ""):
 				via, dev = path.Via, path.Dev
 			case via.IsValid() && via.Is4() != l.Block.Addr().Is4():
 				unreachable[l.Holder] = fmt.Sprintf("%s is not in the same address family as %s", via, pool)
@@ -268,14 +268,14 @@ func (plan *Plan) addBlockRoutes(s *Segment, input World, parent Parent) {
 	holders := s.holders()
 	maps.DeleteFunc(unreachable, func(host cluster.HostID, _ string) bool { return !holders[host] })
 	for _, host := range slices.SortedFunc(maps.Keys(unreachable), func(a, b cluster.HostID) int { return cmp.Compare(input.HostName(a), input.HostName(b)) }) {
-		plan.report(s.Pools, problem.New(problem.Unrouted, problem.Facts{Hosts: input.About(host), Seen: unreachable[host]}))
+		plan.report(s.Pools, problem.New(problem.Unrouted, problem.Facts{Hosts: input.ProblemHost(host), Seen: unreachable[host]}))
 	}
 }
 
 // addHostAccess implements host_access=on. It gives the host its own interface in the LAN network, with a route to each
 // local container. The interface is needed because the kernel does not pass frames between a parent and its macvlan or
 // ipvlan children.
-func (plan *Plan) addHostAccess(s *Segment, input World, parent Parent, link func(intent.Endpoint) kernel.Link) {
+func (plan *Plan) addHostAccess(s *Segment, input Input, parent Parent, link func(intent.Endpoint) kernel.Link) {
 	if !s.Options.HostAccess {
 		return
 	}
@@ -296,7 +296,7 @@ func (plan *Plan) addHostAccess(s *Segment, input World, parent Parent, link fun
 	for _, a := range own {
 		plan.addAddress(host.Name, a)
 		for _, p := range s.Prefixes() {
-			if s.Options.HasOthers() && p.Contains(a) { // the host has no other route into a VXLAN, unlike a physical LAN
+			if s.Options.HasExternalVTEPs() && p.Contains(a) { // the host has no other route into a VXLAN, unlike a physical LAN
 				plan.addRoute(s, kernel.Route{Dst: p, Dev: host.Name, Src: a})
 			}
 		}
@@ -304,7 +304,7 @@ func (plan *Plan) addHostAccess(s *Segment, input World, parent Parent, link fun
 	for _, e := range s.Endpoints {
 		for _, p := range e.Addrs() {
 			i := slices.IndexFunc(own, func(a netip.Addr) bool { return a.Is4() == p.Addr().Is4() })
-			if i < 0 || !e.Joined() || s.CutOff[e.ID] {
+			if i < 0 || !e.Joined() || s.Fenced[e.ID] {
 				continue
 			}
 			plan.addRoute(s, kernel.Route{Dst: netip.PrefixFrom(p.Addr(), p.Addr().BitLen()), Dev: host.Name, Src: own[i]})
@@ -320,7 +320,7 @@ func (plan *Plan) addHostAccess(s *Segment, input World, parent Parent, link fun
 // guardHostAccess restricts the host's interface to the local containers, so that other machines reach
 // the host only through the parent. In a VXLAN with external VTEPs, the host has no other interface.
 func (plan *Plan) guardHostAccess(s *Segment) {
-	if s.Options.HasOthers() {
+	if s.Options.HasExternalVTEPs() {
 		return
 	}
 	name := HostLink(s.Pools)
@@ -332,7 +332,7 @@ func (plan *Plan) guardHostAccess(s *Segment) {
 	}
 	for _, e := range s.Endpoints {
 		for _, p := range e.Addrs() {
-			if e.Joined() && !s.CutOff[e.ID] {
+			if e.Joined() && !s.Fenced[e.ID] {
 				plan.State.Put(kernel.Source{Dev: name, IP: p.Addr()})
 			}
 		}

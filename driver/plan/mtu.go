@@ -23,7 +23,7 @@ const minIPv4MTU = 576
 
 // UnderlayMTU returns the lowest underlay interface MTU among this host and the given hosts. Hosts whose underlay is in
 // another address family are ignored.
-func (input World) UnderlayMTU(others ...cluster.HostID) int {
+func (input Input) UnderlayMTU(others ...cluster.HostID) int {
 	least := cmp.Or(input.MTU, input.Member(input.Host).Info.MTU, 1500)
 	for _, host := range others {
 		if m := input.Member(host); m.State != cluster.Left && m.Info.MTU > 0 && intent.Family(input.VtepOf(host)) == intent.Family(input.VTEP) {
@@ -34,7 +34,7 @@ func (input World) UnderlayMTU(others ...cluster.HostID) int {
 }
 
 // pathMTU returns the size of the largest packet that reaches another host without a tunnel.
-func (input World) pathMTU(host cluster.HostID) int {
+func (input Input) pathMTU(host cluster.HostID) int {
 	return min(input.UnderlayMTU(host), cmp.Or(input.PathMTU[host], math.MaxInt))
 }
 
@@ -43,10 +43,10 @@ func (input World) pathMTU(host cluster.HostID) int {
 // In an overlay, a container is not notified when a frame is too large. The lowest underlay MTU and the lowest path MTU
 // therefore determine the MTU for all hosts that have the network. In a routed network, each host has its own MTU, and
 // each route to another host has the MTU of that path.
-func (plan *Plan) chooseMTU(s *Segment, input World) {
+func (plan *Plan) chooseMTU(s *Segment, input Input) {
 	var hosts []cluster.HostID // from the cluster state, because new interfaces are planned without Streams
-	if input.Registry != nil {
-		hosts = input.Registry.Networks[s.Cluster].Holders
+	if input.ClusterState != nil {
+		hosts = input.ClusterState.Networks[s.Cluster].Holders
 	}
 	link, over := input.UnderlayMTU(), overhead(s.Def, input.VTEP)
 	widest, required := link, 0 // required is the path MTU that the network needs
@@ -109,7 +109,7 @@ func (plan *Plan) chooseMTU(s *Segment, input World) {
 // reportLowPathMTU reports the paths whose MTU is below the MTU of the underlay interfaces, once for all networks.
 // Lowering the MTU of this host's interface resolves the problem regardless of where the bottleneck is, because a path
 // is probed with the lower MTU of its two ends.
-func (plan *Plan) reportLowPathMTU(input World) {
+func (plan *Plan) reportLowPathMTU(input Input) {
 	byWidth := map[int][]cluster.HostID{}
 	for host := range plan.lowPathMTU {
 		byWidth[input.pathMTU(host)] = append(byWidth[input.pathMTU(host)], host)
@@ -127,7 +127,7 @@ func (plan *Plan) reportLowPathMTU(input World) {
 
 // RequiredPathMTU returns the path MTU that a network needs if it cannot adapt its MTU to the paths, along with an
 // explanation and a remedy. It returns 0 if the network can adapt.
-func (input World) PathNeeded(n intent.Network) (size int, why string) {
+func (input Input) RequiredPathMTU(n intent.Network) (size int, why string) {
 	const remedy = "; raise the path MTU, or create the network on all hosts "
 	switch overlay := n.Kind() == intent.Overlay; {
 	case overlay && n.Def.MTU > 0:
@@ -141,7 +141,7 @@ func (input World) PathNeeded(n intent.Network) (size int, why string) {
 // minPathMTU returns the lowest path MTU between any two hosts of an overlay, given their lowest interface MTU in link.
 // It also stores in s the local measurement that this host must publish. All hosts must arrive at the same value,
 // because a bridge drops the frames from a host with a larger MTU.
-func (input World) minPathMTU(s *Segment, hosts []cluster.HostID, link int) int {
+func (input Input) minPathMTU(s *Segment, hosts []cluster.HostID, link int) int {
 	least := link
 	for _, host := range hosts {
 		if mtuLimit := input.PathMTU[host]; mtuLimit > 0 && mtuLimit < least && input.StateOf(host) == cluster.Alive {
@@ -157,7 +157,7 @@ func (input World) minPathMTU(s *Segment, hosts []cluster.HostID, link int) int 
 }
 
 // PathMTUStreams returns the streams reduced to the records that affect the MTU of a network.
-func (input World) NarrowPaths(network uint32) (out []cluster.Stream) {
+func (input Input) PathMTUStreams(network uint32) (out []cluster.Stream) {
 	key := cluster.RecordKey{Network: network}
 	for _, s := range input.Streams {
 		if r := s.Records[key]; r.PathMTU > 0 {
@@ -179,7 +179,7 @@ func (plan *Plan) omitIPv6() {
 		switch o := o.(type) {
 		case kernel.Addr:
 			return o.Prefix.Addr().Is6() && small(o.Dev)
-		case kernel.Neighbour:
+		case kernel.Neighbor:
 			return o.IP.Is6() && small(o.Dev)
 		case kernel.Route:
 			return o.Dst.Addr().Is6() && small(o.Dev)
@@ -195,7 +195,7 @@ func (plan *Plan) omitIPv6() {
 }
 
 // FallbackOverhead returns the encapsulation overhead of a fallback tunnel in bytes.
-func (input World) FallbackOverhead(fallback string) int {
+func (input Input) FallbackOverhead(fallback string) int {
 	switch fallback {
 	case "vxlan":
 		return vxlanOverhead(input.VTEP)

@@ -19,8 +19,8 @@ import (
 // AddOrphans returns networks with the orphaned interfaces added as endpoints. An orphan is an interface that exists in
 // a sandbox but is not in the intent. Orphans keep their connectivity as long as they exist, but are never recreated.
 // If an orphan's network is unknown, the interfaces that it depends on are left unchanged.
-func (plan *Plan) AddOrphans(input World, networks []intent.Merged) []intent.Merged {
-	known := func(t Found) bool { // the endpoint was stored after the sandboxes were scanned
+func (plan *Plan) AddOrphans(input Input, networks []intent.Merged) []intent.Merged {
+	known := func(t FoundInterface) bool { // the endpoint was stored after the sandboxes were scanned
 		return slices.ContainsFunc(networks, func(n intent.Merged) bool { return slices.ContainsFunc(n.Endpoints, t.Is) })
 	}
 	networks = slices.Clone(networks)
@@ -42,7 +42,7 @@ func (plan *Plan) AddOrphans(input World, networks []intent.Merged) []intent.Mer
 		}
 		switch {
 		case n.Cluster == 0 && t.InLAN():
-			for link, ok := t.Below, true; ok && !plan.KeepLinks[link]; {
+			for link, ok := t.LowerLink, true; ok && !plan.KeepLinks[link]; {
 				var dev kernel.Device
 				plan.KeepLinks[link] = true
 				dev, ok = input.Link(link)
@@ -50,7 +50,7 @@ func (plan *Plan) AddOrphans(input World, networks []intent.Merged) []intent.Mer
 			}
 			continue
 		case n.Cluster == 0:
-			for _, link := range []string{t.Below, t.Master, VXLANDevice(vni), announcerDevice(vni), bridgeDevice(vni)} {
+			for _, link := range []string{t.LowerLink, t.Master, VXLANDevice(vni), announcerDevice(vni), bridgeDevice(vni)} {
 				plan.KeepLinks[link] = true
 			}
 			continue
@@ -67,7 +67,7 @@ func (plan *Plan) AddOrphans(input World, networks []intent.Merged) []intent.Mer
 
 // NetworkOf returns the network that an interface belongs to. It searches the local networks first, in which case held
 // is true, and then the cluster state.
-func (input World) NetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
+func (input Input) NetworkOf(t FoundInterface, networks []intent.Merged) (n intent.Network, held bool) {
 	vni := t.vni()
 	switch {
 	case t.InLAN():
@@ -82,8 +82,8 @@ func (input World) NetworkOf(t Found, networks []intent.Merged) (n intent.Networ
 			return h.Network, true
 		}
 	}
-	if input.Registry != nil {
-		for _, agreed := range input.Registry.Networks {
+	if input.ClusterState != nil {
+		for _, agreed := range input.ClusterState.Networks {
 			if agreed.Def.VNI == vni {
 				attach := map[kernel.Kind]string{kernel.Veth: "bridge"}[t.Kind]
 				n := intent.Network{Pools: agreed.Pools, Cluster: agreed.ID, Def: agreed.Def, Options: intent.Options{Mode: agreed.Def.Mode, Attach: cmp.Or(attach, "macvlan")}}
@@ -96,7 +96,7 @@ func (input World) NetworkOf(t Found, networks []intent.Merged) (n intent.Networ
 }
 
 // routedNetworkOf finds the routed network of an interface by the interface's addresses.
-func (c Cluster) routedNetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
+func (c Cluster) routedNetworkOf(t FoundInterface, networks []intent.Merged) (n intent.Network, held bool) {
 	fits := func(n intent.Network) bool {
 		return n.Kind() == intent.Routed && (t.Master == "") == (n.Def.Mode == intent.ModeRouted) && slices.ContainsFunc(t.Addrs, func(p netip.Prefix) bool {
 			_, ok := n.PoolOf(p.Addr())
@@ -108,9 +108,9 @@ func (c Cluster) routedNetworkOf(t Found, networks []intent.Merged) (n intent.Ne
 			return h.Network, true
 		}
 	}
-	if c.Registry != nil {
-		for _, id := range slices.Sorted(maps.Keys(c.Registry.Networks)) {
-			agreed := c.Registry.Networks[id]
+	if c.ClusterState != nil {
+		for _, id := range slices.Sorted(maps.Keys(c.ClusterState.Networks)) {
+			agreed := c.ClusterState.Networks[id]
 			n := intent.Network{Pools: agreed.Pools, Cluster: id, Def: agreed.Def, Options: intent.Options{Mode: agreed.Def.Mode}}
 			if fits(n) {
 				n.Gateways = c.gateways(n)
@@ -122,7 +122,7 @@ func (c Cluster) routedNetworkOf(t Found, networks []intent.Merged) (n intent.Ne
 }
 
 // lanNetworkOf finds the LAN network of an interface by the interface's addresses and parent.
-func (input World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Network, held bool) {
+func (input Input) lanNetworkOf(t FoundInterface, networks []intent.Merged) (n intent.Network, held bool) {
 	fits := func(n intent.Network) bool {
 		return n.Kind() == intent.LAN && intent.ParentUseOf(n.Def).Kind == t.Kind && slices.ContainsFunc(t.Addrs, func(p netip.Prefix) bool {
 			_, ok := n.PoolOf(p.Addr())
@@ -130,29 +130,29 @@ func (input World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Net
 		})
 	}
 	lone := func(pools []cluster.PoolKey) bool {
-		name, _ := LoneDevice(pools)
-		return name == t.Below
+		name, _ := IsolatedDevice(pools)
+		return name == t.LowerLink
 	}
 	found := -1
 	for i, h := range networks {
-		if fits(h.Network) && (found < 0 || h.Options.Parent == t.Below || lone(h.Pools)) {
+		if fits(h.Network) && (found < 0 || h.Options.Parent == t.LowerLink || lone(h.Pools)) {
 			found = i
 		}
 	}
 	if found >= 0 {
 		return networks[found].Network, true
 	}
-	if input.Registry == nil {
+	if input.ClusterState == nil {
 		return intent.Network{}, false
 	}
-	for _, id := range slices.Sorted(maps.Keys(input.Registry.Networks)) {
-		agreed := input.Registry.Networks[id]
-		n := intent.Network{Pools: agreed.Pools, Cluster: id, Def: agreed.Def, Options: intent.Options{Mode: agreed.Def.Mode, Parent: t.Below}}
+	for _, id := range slices.Sorted(maps.Keys(input.ClusterState.Networks)) {
+		agreed := input.ClusterState.Networks[id]
+		n := intent.Network{Pools: agreed.Pools, Cluster: id, Def: agreed.Def, Options: intent.Options{Mode: agreed.Def.Mode, Parent: t.LowerLink}}
 		if !fits(n) {
 			continue
 		}
 		if lone(n.Pools) {
-			dev, _ := input.Link(t.Below)
+			dev, _ := input.Link(t.LowerLink)
 			n.Options.Parent, n.Options.Internal, n.Options.Attach = "", true, string(dev.Kind)
 		}
 		return n, false
@@ -163,7 +163,7 @@ func (input World) lanNetworkOf(t Found, networks []intent.Merged) (n intent.Net
 // gateways returns the gateway addresses that the cluster agreed on, if hosts are the network's gateways.
 func (c Cluster) gateways(n intent.Network) (out []netip.Addr) {
 	for _, p := range n.Pools {
-		if g := c.Registry.Pools[p].Gateway; g.IsValid() && intent.HostGateway(n.Def) {
+		if g := c.ClusterState.Pools[p].Gateway; g.IsValid() && intent.HostGateway(n.Def) {
 			out = append(out, g)
 		}
 	}
@@ -172,13 +172,13 @@ func (c Cluster) gateways(n intent.Network) (out []netip.Addr) {
 
 // FoundInterface is an interface that was found in a sandbox and is attached to an isthmus device. It may be missing
 // from the intent if the plugin's state was lost or rolled back.
-type Found struct {
+type FoundInterface struct {
 	kernel.SandboxInterface
 	Lease4, Lease6 uint64 // the leases that cover its addresses, or 0
 }
 
 // In reports whether the interface belongs to an endpoint in the intent.
-func (t Found) In(in *intent.Intent) bool {
+func (t FoundInterface) In(in *intent.Intent) bool {
 	for _, e := range in.Endpoints {
 		if t.Is(e) {
 			return true
@@ -188,23 +188,23 @@ func (t Found) In(in *intent.Intent) bool {
 }
 
 // Is reports whether the interface belongs to the endpoint e.
-func (t Found) Is(e intent.Endpoint) bool {
+func (t FoundInterface) Is(e intent.Endpoint) bool {
 	return Identity(t.MAC, t.Link) == Identity(e.MAC, e.LinkName())
 }
 
 // InLAN reports whether the interface is the child of a parent in a LAN.
-func (t Found) InLAN() bool {
+func (t FoundInterface) InLAN() bool {
 	return t.vni() == 0 && (t.Kind == kernel.Macvlan || t.Kind == kernel.IPvlan)
 }
 
 // routed reports whether the interface belongs to a host-gw or routed network.
-func (t Found) routed() bool {
-	return t.Kind == kernel.Veth && strings.HasPrefix(t.Below, "is-p") && (t.Master == "" || strings.HasPrefix(t.Master, "is-g"))
+func (t FoundInterface) routed() bool {
+	return t.Kind == kernel.Veth && strings.HasPrefix(t.LowerLink, "is-p") && (t.Master == "" || strings.HasPrefix(t.Master, "is-g"))
 }
 
 // vni returns the VNI from the name of the device that the interface is attached to, or 0 if the name has none.
-func (t Found) vni() uint32 {
-	name, prefix := t.Below, "is-v"
+func (t FoundInterface) vni() uint32 {
+	name, prefix := t.LowerLink, "is-v"
 	if t.Kind == kernel.Veth {
 		name, prefix = t.Master, "is-b"
 	}
@@ -217,7 +217,7 @@ func (t Found) vni() uint32 {
 
 // Subnet returns the pool of an address, based on the sandbox's configuration. Normally Docker gives the address the
 // pool's prefix length. In a routed network, the sandbox has a route to the pool instead.
-func (t Found) Subnet(a netip.Prefix) netip.Prefix {
+func (t FoundInterface) Subnet(a netip.Prefix) netip.Prefix {
 	if i := slices.IndexFunc(t.Subnets, func(p netip.Prefix) bool { return p.Contains(a.Addr()) }); a.IsSingleIP() && i >= 0 {
 		return t.Subnets[i]
 	}
@@ -226,8 +226,8 @@ func (t Found) Subnet(a netip.Prefix) netip.Prefix {
 
 // endpoint reconstructs the endpoint that the interface belongs to. The name of a veth contains a prefix of the
 // endpoint ID. A macvlan interface has been renamed by Docker, so its ID is derived from a hash.
-func (t Found) endpoint(network string) intent.Endpoint {
-	id, ok := strings.CutPrefix(t.Below, "is-p")
+func (t FoundInterface) endpoint(network string) intent.Endpoint {
+	id, ok := strings.CutPrefix(t.LowerLink, "is-p")
 	if t.MAC.IsZero() {
 		id, ok = strings.CutPrefix(t.Link, "is-e")
 	} else if t.Kind != kernel.Veth {
@@ -239,7 +239,7 @@ func (t Found) endpoint(network string) intent.Endpoint {
 	}
 	e := intent.Endpoint{
 		ID: (id + strings.Repeat("0", 32))[:32], Network: network, MAC: t.MAC,
-		Lease4: t.Lease4, Lease6: t.Lease6, Sandbox: t.Sandbox, Inside: t.Name, Found: true,
+		Lease4: t.Lease4, Lease6: t.Lease6, Sandbox: t.Sandbox, SandboxIfname: t.Name, Discovered: true,
 	}
 	for _, p := range t.Addrs {
 		if p.Addr().Is4() && !e.IPv4.IsValid() {
@@ -254,9 +254,9 @@ func (t Found) endpoint(network string) intent.Endpoint {
 // skipUnknownModes returns networks without those whose mode is unknown because a later release stored them. Their
 // containers are still published to other hosts. Their kernel objects cannot be distinguished from leftovers of other
 // networks, so nothing is removed from the kernel while this host has such a network.
-func (plan *Plan) skipUnknownModes(input World, networks []intent.Merged) []intent.Merged {
+func (plan *Plan) skipUnknownModes(input Input, networks []intent.Merged) []intent.Merged {
 	return slices.DeleteFunc(networks, func(n intent.Merged) bool {
-		if intent.Knows(n.Def.Mode) {
+		if intent.IsKnownMode(n.Def.Mode) {
 			return false
 		}
 		s := newSegment(n, nil)
@@ -276,17 +276,17 @@ func (plan *Plan) skipUnknownModes(input World, networks []intent.Merged) []inte
 //   - all interfaces, until the sandboxes have been scanned once
 //   - everything, while this host has a network with an unknown mode
 //   - routes that the previous process imported through BGP, until the routers resend them
-func (plan *Plan) Keep(input World) func(kernel.Object) kernel.Object {
-	routersSilent := input.RoutersSilent && slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.ByBGP() })
-	if !input.Blind && !routersSilent && len(plan.KeepLinks) == 0 && !plan.KeepAll {
+func (plan *Plan) Keep(input Input) func(kernel.Object) kernel.Object {
+	routersSilent := input.BGPRoutesPending && slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.UsesBGP() })
+	if !input.SandboxScanPending && !routersSilent && len(plan.KeepLinks) == 0 && !plan.KeepAll {
 		return nil
 	}
-	fenced := input.HostCutOff != ""
+	fenced := input.FenceReason != ""
 	return func(o kernel.Object) kernel.Object {
 		if r, ok := o.(kernel.Route); ok && (plan.KeepLinks[r.Dev] || routersSilent && r.Via.IsValid() && !plan.Covers(r.Dst)) {
 			return o
 		}
-		if dev := o.Key().Dev; !plan.KeepAll && (dev == "" || !input.Blind && !plan.KeepLinks[dev]) {
+		if dev := o.Key().Dev; !plan.KeepAll && (dev == "" || !input.SandboxScanPending && !plan.KeepLinks[dev]) {
 			return nil
 		}
 		switch o := o.(type) {
@@ -302,7 +302,7 @@ func (plan *Plan) Keep(input World) func(kernel.Object) kernel.Object {
 			if plan.RefusedVTEPs[o.Dst] {
 				return nil
 			}
-		case kernel.Neighbour:
+		case kernel.Neighbor:
 			if fenced { // the kernel flushes neighbors when the device goes down
 				return nil
 			}
@@ -324,7 +324,7 @@ func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
 	return func(o kernel.Object) bool {
 		s := plan.Devices[o.Key().Dev]
 		switch o := o.(type) {
-		case kernel.Neighbour:
+		case kernel.Neighbor:
 			return s != nil && s.LocalIP[o.IP] != nil || refused[kernel.FDB{Dev: o.Dev, MAC: o.MAC}.Key()]
 		case kernel.FDB:
 			return s != nil && s.localMAC[o.MAC] != nil || plan.RefusedVTEPs[o.Dst]

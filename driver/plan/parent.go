@@ -35,11 +35,11 @@ func (parent Parent) vlans() (out []kernel.Link) {
 
 // ParentOf resolves the parent of a network, including the interfaces that must be created for it. It does not check
 // for conflicts with other users of the parent; see ParentConflict.
-func (input World) ParentOf(n intent.Network) Parent {
+func (input Input) ParentOf(n intent.Network) Parent {
 	switch {
 	case n.Options.Parent == "":
 		return input.isolatedParent(n)
-	case n.Options.HasOthers():
+	case n.Options.HasExternalVTEPs():
 		return input.externalVXLANParent(n)
 	}
 	parent := Parent{Link: n.Options.Parent}
@@ -103,8 +103,8 @@ func (input World) ParentOf(n intent.Network) Parent {
 
 // isolatedParent returns the parent for a network that is local to this host. It is a dummy or veth interface that is
 // not connected to anything.
-func (input World) isolatedParent(n intent.Network) Parent {
-	name, end := LoneDevice(n.Pools)
+func (input Input) isolatedParent(n intent.Network) Parent {
+	name, end := IsolatedDevice(n.Pools)
 	dummy := kernel.Link{Name: name, Kind: kernel.Dummy, MAC: intent.DeriveMAC(input.Host, name), MTU: cmp.Or(n.Def.MTU, 1500)}
 	parent := Parent{Link: name, Isolated: true, Device: kernel.Device{Name: name, Kind: kernel.Dummy, MTU: dummy.MTU, MAC: dummy.MAC, Up: true, Carrier: true, Ours: true}}
 	if dev, ok := input.Link(name); ok {
@@ -136,7 +136,7 @@ func splitVLAN(name string) (below string, vid int, ok bool) {
 }
 
 // VLANOf returns the VLAN tags that this host adds to frames on the parent, separated by dots, outer tag first.
-func (input World) VLANOf(parent Parent) string {
+func (input Input) VLANOf(parent Parent) string {
 	var ids []string
 	name, made := parent.Link, parent.vlans()
 	for _, l := range made {
@@ -157,7 +157,7 @@ func (input World) VLANOf(parent Parent) string {
 }
 
 // SuggestParent returns a phrase for error messages that lists the local interfaces that could be a parent.
-func (input World) SuggestParent() string {
+func (input Input) SuggestParent() string {
 	var names []string
 	for _, d := range input.Links {
 		if !d.Ours && unusable(d) == nil && d.Master == "" && !strings.HasPrefix(d.Name, "veth") && d.Kind != kernel.Bridge && d.Kind != kernel.Dummy {
@@ -176,7 +176,7 @@ func (input World) SuggestParent() string {
 // ParentConflict returns a fault if a network cannot use its parent now. before lists the networks that take
 // precedence. fresh indicates that the network has no interfaces yet, so all existing children of the parent belong to
 // other users.
-func (input World) ParentConflict(n intent.Network, parent Parent, before []intent.Merged, fresh bool) *fault {
+func (input Input) ParentConflict(n intent.Network, parent Parent, before []intent.Merged, fresh bool) *fault {
 	if parent.Fault != nil {
 		return parent.Fault
 	}

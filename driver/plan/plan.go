@@ -18,19 +18,19 @@ import (
 
 // Make computes the complete plan for this host. It never fails; anything that cannot be planned is reported in
 // Plan.Problems.
-func Make(in *intent.Intent, input World) Plan { return (*Planner)(nil).Make(in, input) }
+func Make(in *intent.Intent, input Input) Plan { return (*Planner)(nil).Make(in, input) }
 
-func newPlan(input World, objects int) *Plan {
+func newPlan(input Input, objects int) *Plan {
 	return &Plan{
 		State: make(kernel.State, objects), ByEndpoint: map[string]Interface{}, Devices: map[string]*Segment{}, Owners: map[Address]cluster.MAC{}, BGP: map[netip.Prefix]netip.Addr{},
-		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, sandboxScanPending: input.Blind,
-		Resting: map[string]bool{}, lowPathMTU: map[cluster.HostID]bool{},
+		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, sandboxScanPending: input.SandboxScanPending,
+		UnchangedLinks: map[string]bool{}, lowPathMTU: map[cluster.HostID]bool{},
 	}
 }
 
 // Make computes a plan, reusing the cached results for networks that have not changed (see planner.go). A nil Planner
 // has no cache and plans every network.
-func (p *Planner) Make(in *intent.Intent, input World) Plan {
+func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	input.Index = IndexOf(input.Members)
 	uplinks, _ := Uplinks(input.Links, input.VTEP)
 	input.reserved = indexSubnets(input.hostSubnets(uplinks))
@@ -40,7 +40,7 @@ func (p *Planner) Make(in *intent.Intent, input World) Plan {
 	fenced := make([]map[string]bool, len(networks))
 	for i, n := range networks {
 		plan.reportOverlap(input, n)
-		fenced[i] = plan.FindCutOff(input, n, leases)
+		fenced[i] = plan.FindFenced(input, n, leases)
 	}
 	records := allRecords
 	var cacheable map[uint32]bool
@@ -49,10 +49,10 @@ func (p *Planner) Make(in *intent.Intent, input World) Plan {
 		records = p.recordsToPlan(networks)
 	}
 	var remotes map[uint32][]remote
-	if input.HostCutOff == "" {
+	if input.FenceReason == "" {
 		remotes = plan.remotes(input, networks, records)
 	} else {
-		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: input.HostCutOff}))
+		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: input.FenceReason}))
 	}
 	for i, n := range networks {
 		s := newSegment(n, fenced[i])
@@ -69,7 +69,7 @@ func (p *Planner) Make(in *intent.Intent, input World) Plan {
 	plan.excludeReserved(input)
 	plan.preventLeaks(input)
 	plan.addBGP(input)
-	if input.HostCutOff == "" {
+	if input.FenceReason == "" {
 		for _, c := range input.Claims {
 			plan.Records = append(plan.Records, cluster.Record{Claim: c})
 		}
@@ -84,13 +84,13 @@ func (p *Planner) Make(in *intent.Intent, input World) Plan {
 
 // addSegment plans one network. It checks the addresses that local and remote endpoints claim, and then calls the Plan
 // function of the network's mode.
-func (plan *Plan) addSegment(s *Segment, input World, remotes []remote, leases Leases) {
+func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases Leases) {
 	plan.checkLocal(s, input, leases)
 	s.Remotes = plan.resolveDuplicates(s, input, plan.dropUnleased(s, input.Cluster, leases, remotes))
 	s.remoteVTEPs = s.findRemoteVTEPs()
 	if s.Kind() != intent.LAN {
 		plan.chooseMTU(s, input)
-		if input.Forwarded && !intent.Encrypted(s.Def) {
+		if input.BehindNAT && !intent.Encrypted(s.Def) {
 			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{}))
 		}
 	}
@@ -103,7 +103,7 @@ func (plan *Plan) addSegment(s *Segment, input World, remotes []remote, leases L
 
 // ownRecords returns the records that this host publishes for a network. The first record says that this host has the
 // network and contains the host's own addresses in it. The others describe the endpoints that other hosts may send to.
-func (input World) ownRecords(s *Segment) []cluster.Record {
+func (input Input) ownRecords(s *Segment) []cluster.Record {
 	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU}
 	for _, a := range s.hostAddrs {
 		if a.Is4() {
@@ -114,7 +114,7 @@ func (input World) ownRecords(s *Segment) []cluster.Record {
 	}
 	out := []cluster.Record{holds}
 	for _, e := range s.Endpoints {
-		if e.Joined() && !s.CutOff[e.ID] && input.HostCutOff == "" {
+		if e.Joined() && !s.Fenced[e.ID] && input.FenceReason == "" {
 			out = append(out, e.Record(s.Cluster))
 		}
 	}
@@ -133,14 +133,14 @@ func (plan *Plan) keepsVXLAN() bool {
 
 // Plan is the desired state of this host. Its slices are sorted.
 type Plan struct {
-	State      kernel.State         // interfaces, addresses, routes, forwarding entries and firewall rules
-	Interfaces []Interface          // container interfaces
-	CutOff     []Interface          // interfaces to fence inside their sandboxes
-	ByEndpoint map[string]Interface // interfaces of all local endpoints, joined or not, by endpoint ID
-	Segments   []*Segment           // one per cluster network, sorted by network ID
-	Devices    map[string]*Segment  // the segment that each interface belongs to, by name
-	Problems   []problem.Problem
-	Resting    map[string]bool // interfaces whose entries are omitted because they are unchanged; see Planner
+	State          kernel.State         // interfaces, addresses, routes, forwarding entries and firewall rules
+	Interfaces     []Interface          // container interfaces
+	Fenced         []Interface          // interfaces to fence inside their sandboxes
+	ByEndpoint     map[string]Interface // interfaces of all local endpoints, joined or not, by endpoint ID
+	Segments       []*Segment           // one per cluster network, sorted by network ID
+	Devices        map[string]*Segment  // the segment that each interface belongs to, by name
+	Problems       []problem.Problem
+	UnchangedLinks map[string]bool // interfaces whose entries are omitted because they are unchanged; see Planner
 
 	// Information for other hosts and for routers.
 	Records []cluster.Record
@@ -180,7 +180,7 @@ func (plan *Plan) addAddress(dev string, a netip.Addr) {
 // would keep using the old MAC for half a minute after a container restarts with a new one.
 func (plan *Plan) addNeighbor(dev string, a netip.Addr, mac cluster.MAC) {
 	if !mac.IsZero() {
-		plan.State.Put(kernel.Neighbour{Dev: dev, IP: a, MAC: mac})
+		plan.State.Put(kernel.Neighbor{Dev: dev, IP: a, MAC: mac})
 	}
 }
 
@@ -216,13 +216,13 @@ func (plan *Plan) sort() {
 type Mode struct {
 	Name string // one of the intent.Mode constants
 	// Define returns the definition of the network that all hosts must agree on.
-	Define func(n intent.Network, w World) cluster.Definition
+	Define func(n intent.Network, w Input) cluster.Definition
 	// Check returns an error if the network, as defined, cannot work on this host.
-	Check func(n intent.Network, s Site) error
+	Check func(n intent.Network, s CheckInput) error
 	// Plan adds the network's interfaces to the plan, along with everything that its local and remote endpoints need.
 	// It also sets the segment's Device and Announcer. The implementations are addVXLAN, addMacvlan and so on, each in
 	// the file that declares its mode.
-	Plan func(plan *Plan, s *Segment, w World)
+	Plan func(plan *Plan, s *Segment, w Input)
 }
 
 // modes lists all modes. The first is the default.
@@ -252,7 +252,7 @@ func routedBridge(pools []cluster.PoolKey) string { return lanDevice("is-g", poo
 
 // IsolatedDevice returns the name of the interface that serves as the parent of a network without a parent option. If
 // that interface is a veth, end is the name of its peer.
-func LoneDevice(pools []cluster.PoolKey) (name, end string) {
+func IsolatedDevice(pools []cluster.PoolKey) (name, end string) {
 	return lanDevice("is-d", pools), lanDevice("is-o", pools)
 }
 
@@ -286,14 +286,14 @@ func (plan *Plan) report(pools []cluster.PoolKey, p problem.Problem) {
 }
 
 // ProblemHost returns host in the form that problem.Facts.Hosts expects.
-func (c Cluster) About(host cluster.HostID) []problem.Host {
+func (c Cluster) ProblemHost(host cluster.HostID) []problem.Host {
 	return []problem.Host{{ID: host, Name: c.HostName(host)}}
 }
 
 // problemHosts is like ProblemHost for several hosts. The result is sorted by name.
 func (c Cluster) problemHosts(hosts []cluster.HostID) (out []problem.Host) {
 	for _, host := range hosts {
-		out = append(out, c.About(host)...)
+		out = append(out, c.ProblemHost(host)...)
 	}
 	slices.SortFunc(out, func(a, b problem.Host) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID)) })
 	return out
@@ -304,18 +304,18 @@ func hostNames(hosts []problem.Host) string {
 	for i, h := range hosts {
 		names[i] = h.Name
 	}
-	return cluster.Listed(names)
+	return cluster.FormatList(names)
 }
 
 // ContainerName returns Docker's name for the container of a local endpoint. If the engine has not reported the name,
 // it returns the ID of the endpoint or, for an orphaned interface, the ID of the sandbox.
-func (input World) ContainerName(e intent.Endpoint) string {
-	if input.Named != nil && e.Sandbox != "" {
-		if name := input.Named(e.Sandbox); name != "" {
+func (input Input) ContainerName(e intent.Endpoint) string {
+	if input.LookupName != nil && e.Sandbox != "" {
+		if name := input.LookupName(e.Sandbox); name != "" {
 			return name
 		}
 	}
-	if e.Found {
+	if e.Discovered {
 		return path.Base(e.Sandbox)
 	}
 	return intent.ShortID(e.ID)
@@ -345,7 +345,7 @@ func (f *fault) Problem(n intent.Network) problem.Problem {
 	if f.missing != "" {
 		return problem.New(problem.ParentMissing, problem.Facts{Link: f.missing})
 	}
-	return problem.New(problem.ParentUnfit, problem.Facts{Link: cmp.Or(n.Options.Below, n.Options.Parent), Seen: f.Error()})
+	return problem.New(problem.ParentUnfit, problem.Facts{Link: cmp.Or(n.Options.MulticastParent, n.Options.Parent), Seen: f.Error()})
 }
 
 func addrText(a netip.Addr) string {

@@ -74,7 +74,7 @@ func TestPlanProperties(t *testing.T) {
 			id := fmt.Sprint("own", i)
 			in.Endpoints[id] = intent.Endpoint{ID: id, Network: "n", MAC: mac.Draw(t, "own mac"), IPv4: netip.PrefixFrom(ip.Draw(t, "own ip"), 24), Sandbox: rapid.SampledFrom([]string{"", "/s/x"}).Draw(t, "sandbox")}
 		}
-		v := plan.World{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
+		v := plan.Input{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
 		for i := range rapid.IntRange(0, 4).Draw(t, "hosts") {
 			s := cluster.Stream{Owner: cluster.HostID(fmt.Sprint("h", i)), Info: cluster.HostInfo{VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(i)})}, Records: map[cluster.RecordKey]cluster.Record{}}
 			for j := range rapid.IntRange(0, 4).Draw(t, "records") {
@@ -83,7 +83,7 @@ func TestPlanProperties(t *testing.T) {
 			}
 			v.Streams = append(v.Streams, s)
 		}
-		reg := &cluster.Registry{Index: rapid.Uint64Range(1, 4).Draw(t, "index"), Hosts: map[cluster.HostID]cluster.Host{}}
+		reg := &cluster.State{Index: rapid.Uint64Range(1, 4).Draw(t, "index"), Hosts: map[cluster.HostID]cluster.Host{}}
 		for i := range rapid.IntRange(0, 3).Draw(t, "registered") {
 			id := cluster.HostID(fmt.Sprint("h", i))
 			reg.Hosts[id] = cluster.Host{ID: id, VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(10 + i)}), Session: rapid.Uint64Range(0, 1).Draw(t, "session"), Tombstone: rapid.Bool().Draw(t, "tombstone")}
@@ -92,7 +92,7 @@ func TestPlanProperties(t *testing.T) {
 			block := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 1, 0, byte(2 * i)}), 31)
 			reg.Leases = reg.Leases.With(cluster.Lease{ID: i, Pool: in.Networks["n"].Pools[0], Block: block, Holder: cluster.HostID(fmt.Sprint("h", rapid.IntRange(0, 4).Draw(t, "holder")))})
 		}
-		v.Registry = reg
+		v.ClusterState = reg
 		d := plan.Make(in, v)
 		byVTEP := map[netip.Addr]cluster.HostID{}
 		for _, s := range v.Streams {
@@ -120,7 +120,7 @@ func TestPlanProperties(t *testing.T) {
 						t.Fatalf("%s is %+v", o, h)
 					}
 				}
-			case kernel.Neighbour:
+			case kernel.Neighbor:
 				if own[o.IP.String()] {
 					t.Fatalf("own address is remote: %s", o)
 				}
@@ -162,7 +162,7 @@ func TestPlanProperties(t *testing.T) {
 }
 
 // soleClaim reports whether only one record could have produced the neighbor entry.
-func soleClaim(v plan.World, vtep netip.Addr, o kernel.Neighbour) bool {
+func soleClaim(v plan.Input, vtep netip.Addr, o kernel.Neighbor) bool {
 	n := 0
 	for _, s := range v.Streams {
 		for _, r := range s.Records {
@@ -187,7 +187,7 @@ network app pool 10.2.0.0/16 id 2 vni 4098`)
 	have.Put(kernel.Route{Dst: netip.MustParsePrefix("10.1.1.0/24"), Dev: "is-w1"})
 	have.Put(kernel.Pool{Prefix: netip.MustParsePrefix("10.1.0.0/16")})
 	want := plan.Make(in, input)
-	for _, op := range kernel.Diff(have, want.State, kernel.Options{Leave: want.Keep(input)}) {
+	for _, op := range kernel.Diff(have, want.State, kernel.Options{Keep: want.Keep(input)}) {
 		if _, ours := have[op.Object.Key()]; ours {
 			t.Errorf("%v", op)
 		}
@@ -273,7 +273,7 @@ func TestFastLinksEncrypted(t *testing.T) {
 		{segment("other", "10.1.9.0/24", intent.EncryptWireGuard), "[] its subnet overlaps another network on this host"},
 		{segment("other", "10.0.0.0/8", ""), "[] its subnet overlaps another network on this host"},
 	} {
-		links, why := plan.World{}.FastLinks(overlay, []*plan.Segment{overlay, c.other})
+		links, why := plan.Input{}.FastLinks(overlay, []*plan.Segment{overlay, c.other})
 		if got := fmt.Sprint(links, " ", why); got != c.want {
 			t.Errorf("beside %v: %s, not %s", c.other.Pools, got, c.want)
 		}

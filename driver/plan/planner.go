@@ -22,7 +22,7 @@ import (
 //
 // The zero Planner is ready to use. Its first plan is complete.
 type Planner struct {
-	common  World // the shared input of the last plan; see Input.common
+	common  Input // the shared input of the last plan; see Input.common
 	paths   map[Target]Path
 	streams map[cluster.HostID]indexedStream
 	cache   map[uint32]*networkPlan
@@ -69,27 +69,27 @@ func (p *Planner) InvalidateAll() { p.cache = nil }
 
 // common returns the part of the input that all cached networks share. It clears the other fields, so that a cached
 // network cannot depend on one of them by accident.
-func (input World) common() World {
+func (input Input) common() Input {
 	input.Streams, input.Claims, input.Links, input.Orphans, input.Paths, input.Imported = nil, nil, nil, nil, nil, nil
 	return input
 }
 
 // sameCommon reports whether two results of Input.common are equal. It ignores the parts of the cluster state that
 // networkInput tracks.
-func sameCommon(a, b World) bool {
-	if (a.Registry == nil) != (b.Registry == nil) || !slices.Equal(a.Members, b.Members) {
+func sameCommon(a, b Input) bool {
+	if (a.ClusterState == nil) != (b.ClusterState == nil) || !slices.Equal(a.Members, b.Members) {
 		return false
 	}
-	if a.Registry != b.Registry && !reflect.DeepEqual(a.Registry.Hosts, b.Registry.Hosts) {
+	if a.ClusterState != b.ClusterState && !reflect.DeepEqual(a.ClusterState.Hosts, b.ClusterState.Hosts) {
 		return false
 	}
-	for _, input := range []*World{&a, &b} {
-		input.Registry, input.Members, input.Index, input.Named = nil, nil, nil, nil // container names appear only in problems, which prevent caching
+	for _, input := range []*Input{&a, &b} {
+		input.ClusterState, input.Members, input.Index, input.LookupName = nil, nil, nil, nil // container names appear only in problems, which prevent caching
 	}
 	return reflect.DeepEqual(a, b)
 }
 
-func (input World) inputOf(n intent.Merged, fenced map[string]bool) networkInput {
+func (input Input) inputOf(n intent.Merged, fenced map[string]bool) networkInput {
 	in := networkInput{network: n, fenced: fenced}
 	if n.Options.Internal {
 		in.joined = input.joinedSubnets(n.Network)
@@ -101,7 +101,7 @@ func (input World) inputOf(n intent.Merged, fenced map[string]bool) networkInput
 			}
 		}
 	}
-	if r := input.Registry; r != nil {
+	if r := input.ClusterState; r != nil {
 		in.holders, in.agreed = r.Networks[n.Cluster].Holders, r.Index > 0
 		for _, pool := range n.Pools {
 			in.leases = append(in.leases, r.Leases.Sum(pool))
@@ -112,7 +112,7 @@ func (input World) inputOf(n intent.Merged, fenced map[string]bool) networkInput
 
 // invalidateChanged removes from the cache the networks whose input has changed. It returns the networks that may be
 // cached.
-func (p *Planner) invalidateChanged(input World, networks []intent.Merged, fenced []map[string]bool) (cacheable map[uint32]bool) {
+func (p *Planner) invalidateChanged(input Input, networks []intent.Merged, fenced []map[string]bool) (cacheable map[uint32]bool) {
 	now, samePaths := input.common(), maps.Equal(p.paths, input.Paths)
 	if !sameCommon(p.common, now) {
 		p.InvalidateAll()
@@ -221,15 +221,15 @@ func (p *Planner) recordsToPlan(networks []intent.Merged) func(cluster.Stream) [
 
 // planNetwork adds a network to plan and returns its segment. If the network is cached, the segment comes from an
 // earlier plan.
-func (p *Planner) planNetwork(s *Segment, remotes []remote, whole World, plan *Plan) *Segment {
+func (p *Planner) planNetwork(s *Segment, remotes []remote, whole Input, plan *Plan) *Segment {
 	if o := p.cache[s.Cluster]; o != nil {
 		plan.merge(o.segment, o.Plan)
 		for dev := range o.Devices {
-			plan.Resting[dev] = true
+			plan.UnchangedLinks[dev] = true
 		}
 		return o.segment
 	}
-	input, from, objects := p.common, whole.inputOf(s.Merged, s.CutOff), 3*len(remotes)
+	input, from, objects := p.common, whole.inputOf(s.Merged, s.Fenced), 3*len(remotes)
 	if s.Kind() == intent.Routed {
 		input.Claims, input.Paths, objects = from.claims, p.paths, 0
 	}
@@ -263,7 +263,7 @@ func (plan *Plan) merge(s *Segment, part *Plan) {
 			plan.State[key] = o
 		}
 	}
-	plan.Interfaces, plan.CutOff = append(plan.Interfaces, part.Interfaces...), append(plan.CutOff, part.CutOff...)
+	plan.Interfaces, plan.Fenced = append(plan.Interfaces, part.Interfaces...), append(plan.Fenced, part.Fenced...)
 	plan.Problems, plan.Records = append(plan.Problems, part.Problems...), append(plan.Records, part.Records...)
 	maps.Copy(plan.ByEndpoint, part.ByEndpoint)
 	maps.Copy(plan.Devices, part.Devices)

@@ -21,7 +21,7 @@ import (
 // Input refers to.
 type changing struct {
 	in *intent.Intent
-	w  World
+	w  Input
 }
 
 var (
@@ -48,8 +48,8 @@ func poolOf(network uint32) cluster.PoolKey {
 
 func newChanging() *changing {
 	c := &changing{in: &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}}
-	c.w = World{Cluster: Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
-	r := &cluster.Registry{Index: 100, Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
+	c.w = Input{Cluster: Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
+	r := &cluster.State{Index: 100, Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
 	for i, n := range someKinds {
 		n.Cluster = uint32(i + 1)
 		n.ID, n.Pools, n.Def.VNI = fmt.Sprint(n.Cluster), []cluster.PoolKey{poolOf(n.Cluster)}, 4096+n.Cluster
@@ -72,7 +72,7 @@ func newChanging() *changing {
 		r.Hosts[host] = cluster.Host{ID: host, Name: info.Name, VTEP: info.VTEP, Session: 1}
 		c.w.Members, c.w.Streams = append(c.w.Members, cluster.Member{ID: host, State: cluster.Alive, Info: info}), append(c.w.Streams, s)
 	}
-	c.w.Registry = r
+	c.w.ClusterState = r
 	return c
 }
 
@@ -107,8 +107,8 @@ func toggle[K comparable, V any](m map[K]V, key K, val V) map[K]V {
 // second time.
 func (c *changing) changes(network uint32, h, number int) map[string]func() {
 	input, host, id := &c.w, otherHosts[h], fmt.Sprint(network)
-	r := *input.Registry
-	input.Registry, input.Members, input.Streams = &r, slices.Clone(input.Members), slices.Clone(input.Streams)
+	r := *input.ClusterState
+	input.ClusterState, input.Members, input.Streams = &r, slices.Clone(input.Members), slices.Clone(input.Streams)
 	c.in = &intent.Intent{Networks: maps.Clone(c.in.Networks), Endpoints: c.in.Endpoints}
 	r.Hosts, r.Networks = maps.Clone(r.Hosts), maps.Clone(r.Networks)
 	s, m, registered, agreed, own := &cluster.Stream{}, &input.Members[h], r.Hosts[host], r.Networks[network], endpointOf(network, 3, 2+number)
@@ -160,8 +160,8 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 			c.in.Networks[id] = n
 		},
 		"dead gateway": func() { input.DeadGateways = toggle(input.DeadGateways, host, true) },
-		"partial":      func() { input.Partial = !input.Partial },
-		"cut off":      func() { input.HostCutOff = strings.Repeat("why", number%2) },
+		"partial":      func() { input.GossipPending = !input.GossipPending },
+		"cut off":      func() { input.FenceReason = strings.Repeat("why", number%2) },
 		"revoked":      func() { input.Unleased = toggle(input.Unleased, poolOf(network), map[netip.Addr]string{own.IPv4: ""}) },
 		"links": func() {
 			input.Links = []kernel.Device{{Name: "eth0", Up: true, Addrs: []netip.Prefix{netip.PrefixFrom(input.VTEP, 24), netip.PrefixFrom(own.IPv4, 28)}[:1+number%2]}}
@@ -186,18 +186,18 @@ func TestPlannerMatchesMake(t *testing.T) {
 			all[rapid.SampledFrom(slices.Sorted(maps.Keys(all))).Draw(t, "change")]()
 			got, want := p.Make(c.in, c.w), Make(c.in, c.w)
 			for key, o := range last.State {
-				if key.IsEntry() && got.Resting[key.Dev] {
+				if key.IsEntry() && got.UnchangedLinks[key.Dev] {
 					got.State[key] = o
 					cached++
 				}
 			}
 			for at, mac := range last.Owners {
-				if slices.ContainsFunc(got.Segments, func(s *Segment) bool { return s.Cluster == at.Network && got.Resting[s.Device] }) {
+				if slices.ContainsFunc(got.Segments, func(s *Segment) bool { return s.Cluster == at.Network && got.UnchangedLinks[s.Device] }) {
 					got.Owners[at] = mac
 				}
 			}
 			for _, p := range []*Plan{&got, &want} { // normalize fields that are unordered or unused after planning
-				p.Resting = nil
+				p.UnchangedLinks = nil
 				for _, s := range p.Segments {
 					s.earlier = nil
 					slices.SortFunc(s.Remotes, func(a, b remote) int {
@@ -231,14 +231,14 @@ func TestChangesInvalidateTheirNetworks(t *testing.T) {
 		var awake []string
 		plan := p.Make(c.in, c.w)
 		for _, s := range plan.Segments {
-			if !plan.Resting[s.Device] {
+			if !plan.UnchangedLinks[s.Device] {
 				awake = append(awake, s.ID)
 			}
 		}
 		if got := strings.Join(awake, " "); got != want {
 			t.Errorf("%s: planned %s, want %s", change, got, want)
 		}
-		if p.Invalidate(map[string]bool{VXLANDevice(4097): true}); p.Make(c.in, c.w).Resting[VXLANDevice(4097)] {
+		if p.Invalidate(map[string]bool{VXLANDevice(4097): true}); p.Make(c.in, c.w).UnchangedLinks[VXLANDevice(4097)] {
 			t.Errorf("%s: a network rests whose link changed", change)
 		}
 	}

@@ -47,7 +47,7 @@ func (p *remote) container() string { return cmp.Or(p.Name, intent.ShortID(p.End
 
 // Remotes returns the records of other hosts by cluster network ID. It omits hosts that are not admitted and, for
 // networks that need a tunnel, hosts that no tunnel can reach.
-func (plan *Plan) Remotes(input World, networks []intent.Merged) map[uint32][]remote {
+func (plan *Plan) Remotes(input Input, networks []intent.Merged) map[uint32][]remote {
 	return plan.remotes(input, networks, allRecords)
 }
 
@@ -55,7 +55,7 @@ func allRecords(s cluster.Stream) []cluster.Record { return slices.Collect(maps.
 
 // remotes is like Remotes, but considers only the records that selectRecords returns. For a host that may have a
 // problem to report, it considers all records.
-func (plan *Plan) remotes(input World, networks []intent.Merged, selectRecords func(cluster.Stream) []cluster.Record) map[uint32][]remote {
+func (plan *Plan) remotes(input Input, networks []intent.Merged, selectRecords func(cluster.Stream) []cluster.Record) map[uint32][]remote {
 	out, tunnel := make(map[uint32][]remote, len(networks)), make(map[uint32]bool, len(networks))
 	for _, n := range networks {
 		out[n.Cluster], tunnel[n.Cluster] = nil, intent.UsesVXLAN(n.Def)
@@ -95,8 +95,8 @@ func (plan *Plan) remotes(input World, networks []intent.Merged, selectRecords f
 	return out
 }
 
-func (input World) unreachable(s cluster.Stream) problem.Problem {
-	hosts, vtep := input.About(s.Owner), s.Info.VTEP.Unmap()
+func (input Input) unreachable(s cluster.Stream) problem.Problem {
+	hosts, vtep := input.ProblemHost(s.Owner), s.Info.VTEP.Unmap()
 	switch {
 	case !vtep.IsValid():
 		return problem.New(problem.HostAddressless, problem.Facts{Hosts: hosts})
@@ -114,10 +114,10 @@ type Leases struct {
 
 // Leases returns the leases in the cluster state.
 func (c Cluster) Leases() Leases {
-	if c.Registry == nil {
+	if c.ClusterState == nil {
 		return Leases{}
 	}
-	return Leases{c.Registry.Index, c.Registry.Leases}
+	return Leases{c.ClusterState.Index, c.ClusterState.Leases}
 }
 
 // dropUnleased returns a copy of remotes without the addresses that their hosts may not use, and reports those
@@ -137,7 +137,7 @@ func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []r
 				continue
 			}
 			plan.report(s.Pools, problem.New(problem.ContainerIgnored, problem.Facts{
-				Hosts: c.About(p.Host), Container: p.container(), Address: ip.String(), Words: problem.Words{"holder": cmp.Or(c.holderName(holder), "no host")},
+				Hosts: c.ProblemHost(p.Host), Container: p.container(), Address: ip.String(), Words: problem.Words{"holder": cmp.Or(c.holderName(holder), "no host")},
 			}))
 			if ip == p.IPv4 {
 				p.IPv4 = netip.Addr{}
@@ -154,12 +154,12 @@ func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []r
 
 // checkLocal reports local endpoints whose addresses are leased to other hosts, unless the endpoints are already
 // fenced.
-func (plan *Plan) checkLocal(s *Segment, input World, leases Leases) {
+func (plan *Plan) checkLocal(s *Segment, input Input, leases Leases) {
 	if s.Options.Foreign {
 		return
 	}
 	for _, e := range s.Endpoints {
-		if s.CutOff[e.ID] {
+		if s.Fenced[e.ID] {
 			continue
 		}
 		for a, pool := range s.PoolsOf(e) {
@@ -187,7 +187,7 @@ func (h Leases) Holder(pool cluster.PoolKey, ip netip.Addr) cluster.HostID {
 // resolveDuplicates decides which endpoint gets an address or MAC that several endpoints claim. A local endpoint always
 // wins on its own host. Among remote endpoints, the newer lease wins, then the host that is alive, then the lower ID.
 // In the result, the losing claims are zero.
-func (plan *Plan) resolveDuplicates(s *Segment, input World, remotes []remote) []remote {
+func (plan *Plan) resolveDuplicates(s *Segment, input Input, remotes []remote) []remote {
 	byIP, byMAC := make(map[netip.Addr]*remote, len(remotes)), make(map[cluster.MAC]*remote, len(remotes))
 	for i := range remotes {
 		p := &remotes[i]
@@ -240,7 +240,7 @@ func (plan *Plan) resolveDuplicates(s *Segment, input World, remotes []remote) [
 	}
 	for _, e := range s.Endpoints {
 		for _, a := range e.Addrs() {
-			if e.Joined() && !s.CutOff[e.ID] {
+			if e.Joined() && !s.Fenced[e.ID] {
 				plan.Owners[Address{s.Cluster, a.Addr()}] = e.MAC
 			}
 		}
@@ -271,11 +271,11 @@ func (c Cluster) duplicate(what fmt.Stringer, winner, loser *remote) problem.Pro
 		winner, loser = loser, winner
 	}
 	p := problem.New(problem.ContainerTwice, problem.Facts{
-		Hosts: c.About(loser.Host), Container: loser.container(), Address: what.String(),
+		Hosts: c.ProblemHost(loser.Host), Container: loser.container(), Address: what.String(),
 		Words: problem.Words{"host": c.HostName(loser.Host), "other": winner.container() + " on " + c.HostName(winner.Host)},
 	})
 	if loser.Host == c.Host {
-		p.Hosts, p.On = c.About(winner.Host), problem.Here
+		p.Hosts, p.On = c.ProblemHost(winner.Host), problem.Here
 	}
 	return p
 }
@@ -289,7 +289,7 @@ func (c Cluster) duplicate(what fmt.Stringer, winner, loser *remote) problem.Pro
 // reconcile fences it inside its sandbox, and marks it there because the mark survives a plugin restart. While the
 // whole host is fenced (Input.FenceReason), all endpoints in LAN networks are fenced in this way, because these
 // networks have no tunnel that could be taken down instead.
-func (plan *Plan) FindCutOff(input World, n intent.Merged, leases Leases) map[string]bool {
+func (plan *Plan) FindFenced(input Input, n intent.Merged, leases Leases) map[string]bool {
 	out := map[string]bool{}
 	for _, e := range n.Endpoints {
 		if _, taken := input.reservedConflict(n.Network, e); taken { // reported by reportOverlap

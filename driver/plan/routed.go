@@ -26,7 +26,7 @@ var (
 	routed = Mode{Name: intent.ModeRouted, Define: defineRouted, Check: checkRouted, Plan: (*Plan).addRouted}
 )
 
-func defineRouted(n intent.Network, _ World) cluster.Definition {
+func defineRouted(n intent.Network, _ Input) cluster.Definition {
 	o := n.Options
 	if o.Encrypt == intent.EncryptWireGuard && o.Mode == intent.ModeHostGW {
 		o.Fallback = "none" // no fallback is needed, because WireGuard reaches all hosts
@@ -34,14 +34,14 @@ func defineRouted(n intent.Network, _ World) cluster.Definition {
 	return cluster.Definition{Mode: o.Mode, MTU: cmp.Or(o.MTU, o.UnderlayMTU), Encrypt: o.Encrypt, Fallback: o.Fallback, RouteTo: o.RouteTo}
 }
 
-func checkRouted(n intent.Network, s Site) error {
+func checkRouted(n intent.Network, s CheckInput) error {
 	if err := cmp.Or(s.checkEncrypted(n), s.checkMTU(n, overhead(n.Def, s.VTEP))); err != nil {
 		return err
 	}
 	return s.checkHostGateway(n)
 }
 
-func (plan *Plan) addRouted(s *Segment, input World) {
+func (plan *Plan) addRouted(s *Segment, input Input) {
 	bridge := kernel.Link{Name: routedBridge(s.Pools), Kind: kernel.Bridge, MTU: s.MTU}
 	bridge.MAC = intent.DeriveMAC(input.Host, bridge.Name)
 	plan.State.Put(bridge)
@@ -57,7 +57,7 @@ func (plan *Plan) addRouted(s *Segment, input World) {
 		}
 		s.GatewayLinks = append(s.GatewayLinks, dev)
 	}
-	if input.HostCutOff == "" {
+	if input.FenceReason == "" {
 		s.hostAddrs = plan.leasedHostAddrs(s, input)
 	}
 	for _, a := range s.hostAddrs {
@@ -68,7 +68,7 @@ func (plan *Plan) addRouted(s *Segment, input World) {
 	} else if s.HasFamily(false) && len(s.hostAddrs) > 0 {
 		plan.addAddress(bridge.Name, s.LinkGateway(false))
 	}
-	if input.HostCutOff == "" {
+	if input.FenceReason == "" {
 		for _, pool := range s.Pools { // unreachable routes keep packets to unallocated addresses off the default route
 			plan.addRoute(s, kernel.Route{Dst: pool.Prefix})
 			plan.State.Put(kernel.Guard{Rule: kernel.ResetUnused, Subnet: pool.Prefix})
@@ -81,11 +81,11 @@ func (plan *Plan) addRouted(s *Segment, input World) {
 	}
 	s.Sources = map[string][]netip.Addr{}
 	for _, e := range s.Endpoints {
-		down := s.CutOff[e.ID] || input.HostCutOff != ""
+		down := s.Fenced[e.ID] || input.FenceReason != ""
 		h := kernel.Interface{
 			Link:    kernel.Link{Name: e.LinkName(), Kind: kernel.Veth, Ownership: kernel.HandedOver, Peer: e.PeerName(), MAC: e.MAC, MTU: s.MTU, Down: down && e.Sandbox == ""},
 			Host:    kernel.Link{Name: e.PeerName(), Kind: kernel.Veth, Ownership: kernel.Adopted, Peer: e.LinkName(), MTU: s.hostEndMTU(e), Down: down},
-			Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
+			Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
 		}
 		at := e.PeerName()
 		if s.Def.Mode == intent.ModeHostGW {
@@ -105,7 +105,7 @@ func (plan *Plan) addRouted(s *Segment, input World) {
 			}
 		}
 	}
-	if input.HostCutOff == "" {
+	if input.FenceReason == "" {
 		plan.addPaths(s, input)
 	}
 }
@@ -121,8 +121,8 @@ type PathStatus struct {
 }
 
 // addPaths adds routes to the blocks of other hosts, and the local ends of the network's fallback tunnels.
-func (plan *Plan) addPaths(s *Segment, input World) {
-	if input.Registry == nil {
+func (plan *Plan) addPaths(s *Segment, input Input) {
+	if input.ClusterState == nil {
 		return
 	}
 	if intent.Encrypted(s.Def) {
@@ -146,14 +146,14 @@ func (plan *Plan) addPaths(s *Segment, input World) {
 // remoteBlocks lists the blocks that need a route to another host. A host keeps its blocks for a day after it removes the
 // network, and drops packets to them silently. Such blocks get no route, so that connections to them are refused here. Either
 // the cluster state or gossip may be out of date, so both must agree that the host has removed the network.
-func (s *Segment) remoteBlocks(input World) (out []cluster.Lease) {
+func (s *Segment) remoteBlocks(input Input) (out []cluster.Lease) {
 	present := s.holders()
-	agreed, known := input.Registry.Networks[s.Cluster]
+	agreed, known := input.ClusterState.Networks[s.Cluster]
 	for _, host := range agreed.Holders {
 		present[host] = true
 	}
 	for _, pool := range s.Pools {
-		for _, l := range input.Registry.LeasesOf(pool, "") {
+		for _, l := range input.ClusterState.LeasesOf(pool, "") {
 			if l.Holder != input.Host && input.Admits(l.Holder) && (present[l.Holder] || !known) {
 				out = append(out, l)
 			}
@@ -163,7 +163,7 @@ func (s *Segment) remoteBlocks(input World) (out []cluster.Lease) {
 }
 
 // addUnencryptedPaths routes the blocks of other hosts either directly or through the fallback tunnel.
-func (plan *Plan) addUnencryptedPaths(s *Segment, input World) {
+func (plan *Plan) addUnencryptedPaths(s *Segment, input Input) {
 	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
 	reasons := map[cluster.HostID][]string{} // why each host is unreachable; IPv4 and IPv6 may have different reasons
 	for _, l := range s.remoteBlocks(input) {
@@ -193,7 +193,7 @@ func (plan *Plan) addUnencryptedPaths(s *Segment, input World) {
 // remoteAddr is that host's own address in the network, and is the ping target. It is invalid until gossip delivers it.
 // container is the address of a container on that host, and is invalid if there is none. The result explains why
 // containers on that host are unreachable. It is empty if they are reachable or if their reachability is unknown.
-func (plan *Plan) routeBlock(s *Segment, input World, l cluster.Lease, remoteAddr, container netip.Addr) (why string) {
+func (plan *Plan) routeBlock(s *Segment, input Input, l cluster.Lease, remoteAddr, container netip.Addr) (why string) {
 	at := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
 	path := input.Paths[at]
 	if path.Routed {
@@ -202,7 +202,7 @@ func (plan *Plan) routeBlock(s *Segment, input World, l cluster.Lease, remoteAdd
 			path = asked
 		}
 	}
-	fits := path.Via.IsValid() && (!path.Routed || s.ByBGP())
+	fits := path.Via.IsValid() && (!path.Routed || s.UsesBGP())
 	native := fits && (path.Native || s.fallback() == "none")
 	if own := s.hostAddr(remoteAddr); fits && remoteAddr.IsValid() && own.IsValid() {
 		echo := Echo{Echo: kernel.Echo{Src: own, Dst: remoteAddr}, Via: path.Via, Container: plan.Echoes[at].Container}
@@ -236,7 +236,7 @@ func (plan *Plan) routeBlock(s *Segment, input World, l cluster.Lease, remoteAdd
 		return path.Why
 	}
 	why = path.Why
-	if path.Routed && !s.ByBGP() {
+	if path.Routed && !s.UsesBGP() {
 		why = fmt.Sprintf("the host is behind router %s", path.Via)
 	}
 	if s.fallback() == "none" {
@@ -261,19 +261,19 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 		return
 	}
 	if s.fallback() != "none" {
-		plan.report(s.Pools, problem.New(problem.FallbackFails, problem.Facts{Hosts: c.About(host), Seen: why}))
+		plan.report(s.Pools, problem.New(problem.FallbackFails, problem.Facts{Hosts: c.ProblemHost(host), Seen: why}))
 		return
 	}
 	options := "-o fallback=vxlan"
 	if s.Def.Mode == intent.ModeRouted {
 		options = "-o bgp=on or -o mode=host-gw"
 	}
-	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{Hosts: c.About(host), Seen: why, Words: problem.Words{"options": options}}))
+	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{Hosts: c.ProblemHost(host), Seen: why, Words: problem.Words{"options": options}}))
 }
 
 // reportOtherRoutes reports third-party routes into the network's subnets. isthmus never modifies these routes, and
 // they usually take precedence over its own.
-func (plan *Plan) reportOtherRoutes(s *Segment, input World) {
+func (plan *Plan) reportOtherRoutes(s *Segment, input Input) {
 	for _, f := range input.OtherRoutes {
 		for _, p := range s.Pools {
 			needed := slices.ContainsFunc(input.reserved.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // already reported by reportOverlap
@@ -286,7 +286,7 @@ func (plan *Plan) reportOtherRoutes(s *Segment, input World) {
 
 // addTunnel adds the local end of an IPIP or GRE tunnel. The tunnel exists even if this host does not send through it,
 // because the other host might.
-func (plan *Plan) addTunnel(s *Segment, input World, host cluster.HostID) {
+func (plan *Plan) addTunnel(s *Segment, input Input, host cluster.HostID) {
 	kind, vtep := s.fallback(), input.VtepOf(host)
 	if kind != "ipip" && kind != "gre" || !vtep.IsValid() || intent.Family(vtep) != intent.Family(input.VTEP) || vtep == input.VTEP {
 		return
@@ -300,7 +300,7 @@ func (plan *Plan) addTunnel(s *Segment, input World, host cluster.HostID) {
 
 // routeByTunnel routes a block through the network's fallback tunnel, or returns an error that explains why it cannot.
 // remoteAddr is the lease holder's own address in the network.
-func (plan *Plan) routeByTunnel(s *Segment, input World, l cluster.Lease, remoteAddr netip.Addr) error {
+func (plan *Plan) routeByTunnel(s *Segment, input Input, l cluster.Lease, remoteAddr netip.Addr) error {
 	vtep := input.VtepOf(l.Holder)
 	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(input.VTEP) || vtep == input.VTEP {
 		return fmt.Errorf("its underlay address is %s, while this host's is %s", addrText(vtep), input.VTEP)
@@ -320,7 +320,7 @@ func (plan *Plan) routeByTunnel(s *Segment, input World, l cluster.Lease, remote
 			}
 			to.Via, to.Onlink = remoteAddr, true
 		}
-		plan.State.Put(kernel.FDB{Dev: to.Dev, MAC: mac, Dst: vtep}, kernel.Neighbour{Dev: to.Dev, IP: to.Via, MAC: mac})
+		plan.State.Put(kernel.FDB{Dev: to.Dev, MAC: mac, Dst: vtep}, kernel.Neighbor{Dev: to.Dev, IP: to.Via, MAC: mac})
 	} else {
 		to.Dev = TunnelDevice(kind, vtep)
 	}
@@ -330,15 +330,15 @@ func (plan *Plan) routeByTunnel(s *Segment, input World, l cluster.Lease, remote
 
 // addBGP selects the blocks to announce to routers, and adds the routes that were imported from routers. Imported
 // routes never replace routes to cluster networks.
-func (plan *Plan) addBGP(input World) {
+func (plan *Plan) addBGP(input Input) {
 	any := false
 	for _, s := range plan.Segments {
-		if !s.ByBGP() {
+		if !s.UsesBGP() {
 			continue
 		}
 		any = true
 		for _, c := range input.Claims {
-			if input.HostCutOff != "" || !slices.Contains(s.Pools, c.Pool) {
+			if input.FenceReason != "" || !slices.Contains(s.Pools, c.Pool) {
 				continue
 			}
 			if via, lacks := input.nextHop(s.Network, c.Block.Addr()); via.IsValid() {
@@ -361,7 +361,7 @@ func (plan *Plan) addBGP(input World) {
 
 // nextHop returns the address at which this host receives packets for containers of the same address family as like.
 // 0.0.0.0 and :: stand for any address of the host. If there is no suitable address, the returned problem explains why.
-func (input World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
+func (input Input) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
 	switch parent := input.ParentOf(n); {
 	case n.L3() && parent.Fault == nil: // a faulty parent may only have been renamed
 		return input.parentAddr(parent.Device, like)
@@ -373,14 +373,14 @@ func (input World) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, l
 
 // parentAddr returns the next hop for ipvlan containers, which receive only packets that arrive on their parent. If the
 // parent has several addresses, it prefers the address that other hosts know.
-func (input World) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
+func (input Input) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Addr, lacks problem.Problem) {
 	var own []netip.Addr
 	for _, p := range dev.Addrs {
 		if a := p.Addr(); a.Is4() == like.Is4() && !a.IsLinkLocalUnicast() {
 			own = append(own, a)
 		}
 	}
-	for _, known := range []netip.Addr{input.VTEP, input.Member(input.Host).Info.Far6} {
+	for _, known := range []netip.Addr{input.VTEP, input.Member(input.Host).Info.Global6} {
 		if slices.Contains(own, known) {
 			return known, lacks
 		}

@@ -73,13 +73,13 @@ func section(a *txtar.Archive, name string) string {
 //	registered host2 vtep 192.0.2.2 session 9 tombstone yes
 //	lease 6 pool 10.1.0.0/16 block 10.1.0.0/29 without 10.1.0.4 holder host2
 //	agreed 2 pool 10.2.0.0/16 vni 4098 mode vxlan
-func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
+func parseScenario(t *testing.T, text string) (*intent.Intent, plan.Input) {
 	t.Helper()
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Ports: map[string]intent.Ports{}}
-	v := plan.World{Port: 8475, PathMTU: map[cluster.HostID]int{}, Paths: map[plan.Target]plan.Path{}, DeadGateways: map[cluster.HostID]bool{}}
+	v := plan.Input{Port: 8475, PathMTU: map[cluster.HostID]int{}, Paths: map[plan.Target]plan.Path{}, DeadGateways: map[cluster.HostID]bool{}}
 	streams := map[string]*cluster.Stream{}
-	reg := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
-	v.Registry = reg
+	reg := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
+	v.ClusterState = reg
 	for number, line := range strings.Split(text, "\n") {
 		words := strings.Fields(line)
 		if len(words) == 0 || words[0][0] == '#' {
@@ -128,14 +128,14 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 				v.WireGuard = plan.WireGuard{Key: tunnel.Key, Secret: cluster.WireGuardKey{1}}
 			}
 		case "partial":
-			v.Partial = true
+			v.GossipPending = true
 		case "host-cutoff":
-			v.HostCutOff = strings.Join(words[1:], " ")
+			v.FenceReason = strings.Join(words[1:], " ")
 		case "claim":
 			v.Claims = append(v.Claims, cluster.Claim{Lease: value(), Pool: keys[0], Block: netip.MustParsePrefix(get("block"))})
 		case "orphan":
-			s := plan.Found{Lease4: uint64(num("lease")), Lease6: uint64(num("lease6"))}
-			s.Name, s.Sandbox, s.Below, s.Master, s.MAC, s.Kind = name, get("sandbox"), get("below"), get("master"), mac(), kernel.Macvlan
+			s := plan.FoundInterface{Lease4: uint64(num("lease")), Lease6: uint64(num("lease6"))}
+			s.Name, s.Sandbox, s.LowerLink, s.Master, s.MAC, s.Kind = name, get("sandbox"), get("below"), get("master"), mac(), kernel.Macvlan
 			s.Kind, s.Link = kernel.Kind(cmp.Or(get("kind"), "macvlan")), get("link")
 			if s.Master != "" {
 				s.Kind = kernel.Veth
@@ -177,12 +177,12 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 			v.Links[i].Children = append(v.Links[i].Children, kernel.Child{Name: name, Kind: kernel.Kind(get("kind")), Mode: get("mode"), Flag: get("flag"), Sandbox: get("sandbox"), Ours: get("ours") != ""})
 		case "self", "host":
 			info := cluster.HostInfo{Name: name, MTU: num("mtu")}
-			info.Far6, _ = netip.ParseAddr(get("far6"))
+			info.Global6, _ = netip.ParseAddr(get("far6"))
 			if get("vtep") != "" {
 				info.VTEP = netip.MustParseAddr(get("vtep"))
 			}
 			if get("inside") != "" {
-				info.VTEP, info.Inside, info.Router = cluster.RelayedAddr(cluster.HostID(name)), netip.MustParseAddr(get("inside")), netip.MustParseAddr(get("router"))
+				info.VTEP, info.PrivateAddr, info.Router = cluster.RelayedAddr(cluster.HostID(name)), netip.MustParseAddr(get("inside")), netip.MustParseAddr(get("router"))
 			}
 			info.Relays = get("relays") != ""
 			v.Members = append(v.Members, cluster.Member{
@@ -208,7 +208,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 		case "otherroute":
 			v.OtherRoutes = append(v.OtherRoutes, kernel.OtherRoute{Dst: netip.MustParsePrefix(name), Via: netip.MustParseAddr(get("via")), Dev: get("dev"), Protocol: "static"})
 		case "published":
-			in.Ports[name] = intent.Ports{Endpoint: name, Got: []kernel.PublishedPort{{Proto: words[2], Host: netip.MustParseAddrPort(words[3]), To: netip.MustParseAddrPort(words[5])}}}
+			in.Ports[name] = intent.Ports{Endpoint: name, Published: []kernel.PublishedPort{{Proto: words[2], Host: netip.MustParseAddrPort(words[3]), To: netip.MustParseAddrPort(words[5])}}}
 		case "pathmtu":
 			v.PathMTU[cluster.HostID(name)] = num("fits")
 		case "network":
@@ -217,7 +217,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 				Gateway: n.Def.Gateway, RouteTo: n.Def.RouteTo, Mode: n.Def.Mode, Attach: get("attach"), Parent: get("parent"), VLANProtocol: get("tag"), Source: get("source"),
 				BCQueue: num("bcqueue"), HostAccess: get("access") == "on", Internal: get("internal") != "",
 				NoNAT: get("nat") == "off", BGP: get("bgp") == "on",
-				VNI: uint32(num("segment")), Port: uint16(num("port")), Below: get("below"),
+				VNI: uint32(num("segment")), Port: uint16(num("port")), MulticastParent: get("below"),
 			}
 			n.Options.Group, _ = netip.ParseAddr(get("group"))
 			for _, a := range args["other"] {
@@ -232,7 +232,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.World) {
 			n.Pools = keys
 			in.Networks[name] = n
 		case "endpoint":
-			e := intent.Endpoint{ID: name, Network: get("network"), MAC: mac(), Sandbox: get("sandbox"), Inside: get("inside"), Gone: get("gone") != "", Lease4: uint64(num("lease")), Lease6: uint64(num("lease6"))}
+			e := intent.Endpoint{ID: name, Network: get("network"), MAC: mac(), Sandbox: get("sandbox"), SandboxIfname: get("inside"), Gone: get("gone") != "", Lease4: uint64(num("lease")), Lease6: uint64(num("lease6"))}
 			for _, a := range args["ip"] {
 				if p := netip.MustParsePrefix(a); p.Addr().Is4() {
 					e.IPv4 = p
@@ -272,7 +272,7 @@ func render(d plan.Plan) string {
 		fmt.Fprintln(&b, d.State[k])
 	}
 	for _, h := range d.Interfaces {
-		fmt.Fprintf(&b, "interface %s below %s sandbox %s name %q addrs %v", h.Link.Name, h.Below(), h.Sandbox, h.Name, h.Addrs)
+		fmt.Fprintf(&b, "interface %s below %s sandbox %s name %q addrs %v", h.Link.Name, h.LowerLink(), h.Sandbox, h.Name, h.Addrs)
 		for _, r := range h.Routes {
 			fmt.Fprintf(&b, " route %s", r.Dst)
 			if r.Via.IsValid() {

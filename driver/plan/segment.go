@@ -21,7 +21,7 @@ type Segment struct {
 	// Endpoints of the network.
 	Remotes  []remote                        // records from other hosts, with duplicates resolved
 	Local    []cluster.MAC                   // MACs of the local endpoints that have joined a sandbox
-	CutOff   map[string]bool                 // IDs of the local endpoints that may not use their address
+	Fenced   map[string]bool                 // IDs of the local endpoints that may not use their address
 	LocalIP  map[netip.Addr]*intent.Endpoint // local endpoints that are not fenced, joined or not
 	localMAC map[cluster.MAC]*intent.Endpoint
 
@@ -42,7 +42,7 @@ type Segment struct {
 
 // newSegment returns the initial Segment for a network. It indexes the local endpoints that are not fenced.
 func newSegment(n intent.Merged, fenced map[string]bool) *Segment {
-	s := &Segment{Merged: n, CutOff: fenced, LocalIP: map[netip.Addr]*intent.Endpoint{}, localMAC: map[cluster.MAC]*intent.Endpoint{}}
+	s := &Segment{Merged: n, Fenced: fenced, LocalIP: map[netip.Addr]*intent.Endpoint{}, localMAC: map[cluster.MAC]*intent.Endpoint{}}
 	for i := range n.Endpoints {
 		e := &n.Endpoints[i]
 		if fenced[e.ID] {
@@ -64,8 +64,8 @@ func newSegment(n intent.Merged, fenced map[string]bool) *Segment {
 // published returns the published ports of the network's local containers.
 func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 	for _, e := range s.Endpoints {
-		if e.Joined() && !s.CutOff[e.ID] {
-			out = append(out, in.Ports[e.ID].Got...)
+		if e.Joined() && !s.Fenced[e.ID] {
+			out = append(out, in.Ports[e.ID].Published...)
 		}
 	}
 	return out
@@ -73,8 +73,8 @@ func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 
 // leasedHostAddrs returns the host's own addresses in the network. It omits addresses whose lease the host has lost,
 // and reports them as problems.
-func (plan *Plan) leasedHostAddrs(s *Segment, input World) (out []netip.Addr) {
-	if input.HostCutOff != "" && s.Options.Parent != "" {
+func (plan *Plan) leasedHostAddrs(s *Segment, input Input) (out []netip.Addr) {
+	if input.FenceReason != "" && s.Options.Parent != "" {
 		return nil
 	}
 	for _, a := range s.HostAddrs {
@@ -101,7 +101,7 @@ func (s *Segment) hostAddr(a netip.Addr) netip.Addr {
 // IsLocal reports whether a local endpoint has the address and is allowed to use it.
 func (s *Segment) IsLocal(ip netip.Addr) bool {
 	return slices.ContainsFunc(s.Endpoints, func(e intent.Endpoint) bool {
-		return e.Joined() && !s.CutOff[e.ID] && (e.IPv4.Addr() == ip || e.IPv6.Addr() == ip)
+		return e.Joined() && !s.Fenced[e.ID] && (e.IPv4.Addr() == ip || e.IPv6.Addr() == ip)
 	})
 }
 
@@ -122,7 +122,7 @@ func (s *Segment) mtuOf(e intent.Endpoint) int {
 // so the function returns 0, which leaves the MTU unchanged, while the other end is in a sandbox that cannot be
 // inspected.
 func (s *Segment) hostEndMTU(e intent.Endpoint) int {
-	if e.Joined() && e.Inside == "" {
+	if e.Joined() && e.SandboxIfname == "" {
 		return 0
 	}
 	return s.MTU
@@ -201,9 +201,9 @@ func (plan *Plan) addInterface(e intent.Endpoint, h Interface) {
 	h.Endpoint = e
 	plan.ByEndpoint[e.ID] = h
 	if h.Link.Down && e.Sandbox != "" {
-		plan.CutOff = append(plan.CutOff, h)
+		plan.Fenced = append(plan.Fenced, h)
 	}
-	if e.Sandbox != "" && !e.Found {
+	if e.Sandbox != "" && !e.Discovered {
 		plan.Interfaces = append(plan.Interfaces, h)
 	}
 }
@@ -227,7 +227,7 @@ func (h Interface) Incomplete() bool { return h.InLAN && h.InPlace && h.Link.Mod
 
 // LeasedInterface returns the interface with the given identity, and reports whether this host holds leases on all of
 // its addresses.
-func (plan *Plan) Entitled(who string, leaseOf func(cluster.PoolKey, netip.Addr) uint64) (Interface, bool) {
+func (plan *Plan) LeasedInterface(who string, leaseOf func(cluster.PoolKey, netip.Addr) uint64) (Interface, bool) {
 	for _, s := range plan.Segments {
 		for _, e := range s.Endpoints {
 			h := plan.ByEndpoint[e.ID]
@@ -254,7 +254,7 @@ func (plan *Plan) Entitled(who string, leaseOf func(cluster.PoolKey, netip.Addr)
 //
 // There must be no other routes, because Docker refuses to connect a container to a network to which the container
 // already has a route.
-func (input World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kernel.SandboxRoute) {
+func (input Input) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []kernel.SandboxRoute) {
 	if n.Kind() == intent.LAN {
 		return n.LANRoutes(e)
 	}
@@ -295,7 +295,7 @@ func (input World) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []k
 
 // RoutesOfOtherInterfaces returns the route destinations that the other interfaces of a sandbox already use. Docker
 // cannot start a container if two of its interfaces have a route to the same destination.
-func (input World) RoutesElsewhere(in *intent.Intent, sandbox, except string) map[netip.Prefix]bool {
+func (input Input) RoutesOfOtherInterfaces(in *intent.Intent, sandbox, except string) map[netip.Prefix]bool {
 	out := map[netip.Prefix]bool{}
 	for id, e := range in.Endpoints {
 		if id != except && e.Sandbox == sandbox {

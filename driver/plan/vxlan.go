@@ -22,7 +22,7 @@ import (
 // (kernel.Guard) drops these frames.
 var vxlan = Mode{Name: intent.ModeVXLAN, Define: defineVXLAN, Check: checkVXLAN, Plan: (*Plan).addVXLAN}
 
-func defineVXLAN(n intent.Network, input World) cluster.Definition {
+func defineVXLAN(n intent.Network, input Input) cluster.Definition {
 	o := n.Options
 	def := cluster.Definition{
 		Mode: o.Mode, VNI: o.VNI, MTU: o.MTU, ARP: o.ARP, BUM: o.BUM, Encrypt: o.Encrypt, Underlay: intent.Family(input.VTEP),
@@ -37,7 +37,7 @@ func defineVXLAN(n intent.Network, input World) cluster.Definition {
 	return def
 }
 
-func checkVXLAN(n intent.Network, s Site) error {
+func checkVXLAN(n intent.Network, s CheckInput) error {
 	err := cmp.Or(s.checkEncrypted(n), s.checkMTU(n, overhead(n.Def, s.VTEP)))
 	switch {
 	case err != nil:
@@ -48,10 +48,10 @@ func checkVXLAN(n intent.Network, s Site) error {
 	return s.checkShadowed(n)
 }
 
-func (plan *Plan) addVXLAN(s *Segment, input World) {
+func (plan *Plan) addVXLAN(s *Segment, input Input) {
 	device := kernel.Link{
 		Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU,
-		VNI: s.Def.VNI, Local: s.vtep(input.Host, input.VTEP), Port: input.Port, Proxy: s.Def.ARP != "flood", Down: input.HostCutOff != "",
+		VNI: s.Def.VNI, Local: s.vtep(input.Host, input.VTEP), Port: input.Port, Proxy: s.Def.ARP != "flood", Down: input.FenceReason != "",
 	}
 	if intent.Encrypted(s.Def) {
 		device.Port = encryptedPort(input.Port)
@@ -111,19 +111,19 @@ func (plan *Plan) addVXLAN(s *Segment, input World) {
 
 // vxlanInterface returns an endpoint's interface, which is either a macvlan interface on the VXLAN device or a veth
 // attached to the bridge.
-func (s *Segment) vxlanInterface(e intent.Endpoint, input World) kernel.Interface {
+func (s *Segment) vxlanInterface(e intent.Endpoint, input Input) kernel.Interface {
 	h := kernel.Interface{
 		Link: kernel.Link{
 			Name: e.LinkName(), Kind: kernel.Macvlan, Ownership: kernel.HandedOver,
-			Parent: VXLANDevice(s.Def.VNI), MAC: e.MAC, MTU: s.MTU, Down: s.CutOff[e.ID],
+			Parent: VXLANDevice(s.Def.VNI), MAC: e.MAC, MTU: s.MTU, Down: s.Fenced[e.ID],
 		},
-		Sandbox: e.Sandbox, Name: e.Inside, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
+		Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
 	}
 	if s.Options.Attach == "bridge" {
 		h.Link.Kind, h.Link.Parent, h.Link.Peer, h.Link.Down = kernel.Veth, "", e.PeerName(), false
 		h.Host = kernel.Link{
 			Name: e.PeerName(), Kind: kernel.Veth, Ownership: kernel.Adopted,
-			Peer: e.LinkName(), MTU: s.hostEndMTU(e), Master: bridgeDevice(s.Def.VNI), Down: s.CutOff[e.ID],
+			Peer: e.LinkName(), MTU: s.hostEndMTU(e), Master: bridgeDevice(s.Def.VNI), Down: s.Fenced[e.ID],
 		}
 	}
 	return h
@@ -131,7 +131,7 @@ func (s *Segment) vxlanInterface(e intent.Endpoint, input World) kernel.Interfac
 
 // addGateway makes this host the gateway for an overlay's containers, or directs them to the host that is the gateway.
 // Containers reach the gateway on bridge; device is the VXLAN device that leads to the other hosts.
-func (plan *Plan) addGateway(s *Segment, input World, device kernel.Link, bridge *kernel.Link) {
+func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge *kernel.Link) {
 	s.hostAddrs = plan.leasedHostAddrs(s, input)
 	for _, a := range s.hostAddrs {
 		plan.addAddress(bridge.Name, a)
@@ -161,7 +161,7 @@ func (plan *Plan) addGateway(s *Segment, input World, device kernel.Link, bridge
 	s.GatewayLinks = []string{bridge.Name}
 	for _, e := range s.Endpoints {
 		for _, a := range e.Addrs() {
-			if e.Joined() && !s.CutOff[e.ID] {
+			if e.Joined() && !s.Fenced[e.ID] {
 				plan.addNeighbor(bridge.Name, a.Addr(), e.MAC)
 			}
 		}
@@ -194,14 +194,14 @@ func (plan *Plan) addGateway(s *Segment, input World, device kernel.Link, bridge
 // chooseGateway returns the host that acts as the single gateway of the network. This is the host that the user named
 // or, while that host is offline, the host with the lowest ID among the others that have the network. All hosts make
 // the same choice as long as they agree on which hosts are alive.
-func (plan *Plan) chooseGateway(s *Segment, input World) cluster.HostID {
+func (plan *Plan) chooseGateway(s *Segment, input Input) cluster.HostID {
 	name := intent.GatewayHost(s.Def)
-	hosts := map[cluster.HostID]bool{input.Host: input.HostCutOff == ""}
+	hosts := map[cluster.HostID]bool{input.Host: input.FenceReason == ""}
 	for _, p := range s.Remotes {
 		hosts[p.Host] = p.alive && !input.DeadGateways[p.Host]
 	}
-	if input.Partial && input.Registry != nil { // do not take over from a host just because gossip has not reported it yet
-		for _, h := range input.Registry.Networks[s.Cluster].Holders {
+	if input.GossipPending && input.ClusterState != nil { // do not take over from a host just because gossip has not reported it yet
+		for _, h := range input.ClusterState.Networks[s.Cluster].Holders {
 			if _, heard := hosts[h]; !heard {
 				hosts[h] = !input.DeadGateways[h]
 			}
@@ -234,7 +234,7 @@ func (plan *Plan) chooseGateway(s *Segment, input World) cluster.HostID {
 		other = input.HostName(substitute)
 	}
 	if offline != "" && offline != input.Host {
-		plan.report(s.Pools, problem.New(problem.GatewayOff, problem.Facts{Hosts: input.About(offline), Words: problem.Words{"standin": other}}))
+		plan.report(s.Pools, problem.New(problem.GatewayOff, problem.Facts{Hosts: input.ProblemHost(offline), Words: problem.Words{"standin": other}}))
 	} else if offline == "" { // otherwise the named host is this one, which already reports that it is fenced
 		usual := problem.Host{Name: name}
 		if i := slices.IndexFunc(input.Members, func(m cluster.Member) bool { return isNamed(m.ID) }); i >= 0 {
@@ -252,7 +252,7 @@ func (plan *Plan) addRemoteHost(device kernel.Link, bridge string, mac cluster.M
 		plan.State.Put(kernel.FDB{Dev: device.Name, MAC: mac, Dst: vtep})
 		plan.addNeighbor(bridge, a, mac)
 		if device.Proxy {
-			plan.State.Put(kernel.Neighbour{Dev: device.Name, IP: a, MAC: mac})
+			plan.State.Put(kernel.Neighbor{Dev: device.Name, IP: a, MAC: mac})
 		}
 	}
 }

@@ -144,7 +144,7 @@ func addressPairs(r Request, addrs []netip.Addr) (out []kernel.PublishedPort, er
 
 // DescribeOwner describes the program that has bound a port, as a phrase that starts with "by". A managed plugin cannot
 // see the host's processes, so it reports the user ID instead.
-func WhoHolds(proto string, at netip.AddrPort) string {
+func DescribeOwner(proto string, at netip.AddrPort) string {
 	command := map[string]string{"tcp": "ss -Hlntp", "udp": "ss -Hlnup", "sctp": "ss -HlnSp"}[proto]
 	remedy := fmt.Sprintf("on the host, %s 'sport = :%d' shows which", command, at.Port())
 	// Use thread-self, because the main thread may currently be in a container's network namespace.
@@ -163,7 +163,7 @@ func WhoHolds(proto string, at netip.AddrPort) string {
 
 // SocketOwner reports whether a socket is bound to an address and port, and returns the name of its process. The name
 // is empty if the socket belongs to the kernel or the process is not visible.
-func Holder(proto string, at netip.AddrPort) (process string, held bool) {
+func SocketOwner(proto string, at netip.AddrPort) (process string, held bool) {
 	for _, table := range []string{"/proc/thread-self/net/" + proto, "/proc/thread-self/net/" + proto + "6"} {
 		if _, inode := findSocket(table, at); inode != "" {
 			return processWithFile("socket:[" + inode + "]"), true

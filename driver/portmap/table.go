@@ -205,7 +205,7 @@ func (t *Table) socketFor(owner string, e kernel.PublishedPort, pending portInde
 	}
 	s, err := bind(e.Proto, e.Host)
 	if errors.Is(err, errPortInUse) {
-		return nil, fmt.Errorf("%s is in use %s; choose another host port, or stop that program", e.Host, WhoHolds(e.Proto, e.Host))
+		return nil, fmt.Errorf("%s is in use %s; choose another host port, or stop that program", e.Host, DescribeOwner(e.Proto, e.Host))
 	}
 	return s, err
 }

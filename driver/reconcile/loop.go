@@ -35,7 +35,7 @@ type Driver interface {
 	// Gather returns the input for a reconcile. The loop holds only the kernel lock during the call.
 	Gather(context.Context) (Input, error)
 	// Planned is called with each plan before the plan is applied. It returns additional problems to report.
-	Planned(context.Context, plan.World, plan.Plan) []problem.Problem
+	Planned(context.Context, plan.Input, plan.Plan) []problem.Problem
 	// Publish announces this host's records to the other hosts.
 	Publish([]cluster.Record)
 	// Reconciled is called after each reconcile with the repairs that it made.
@@ -57,7 +57,7 @@ type Store interface {
 // Input is the data from which a reconcile computes its plan.
 type Input struct {
 	Intent    *intent.Intent
-	PlanInput plan.World
+	PlanInput plan.Input
 	Problems  []problem.Problem // problems found while gathering the input
 	Fenced    map[string]bool   // interfaces found fenced since the last reconcile, keyed by plan.Identity
 }
@@ -310,10 +310,10 @@ func earlier(a, b time.Time) time.Time {
 
 // Stats holds the cumulative counters of a Loop.
 type Stats struct {
-	Passes   uint64
-	Planning time.Duration // total time spent gathering input and planning
-	Applying time.Duration // total time spent reading and changing the kernel state
-	Repairs  map[RepairKind]uint64
+	Reconciles uint64
+	Planning   time.Duration // total time spent gathering input and planning
+	Applying   time.Duration // total time spent reading and changing the kernel state
+	Repairs    map[RepairKind]uint64
 }
 
 // RepairKind classifies repairs for metrics. Each kind is counted at most once per reconcile.
@@ -341,7 +341,7 @@ func (w *Stats) add(r result) {
 	if r.planning == 0 {
 		return // the reconcile failed before planning
 	}
-	w.Passes++
+	w.Reconciles++
 	w.Planning += r.planning
 	w.Applying += r.applying
 	kinds := map[RepairKind]bool{}

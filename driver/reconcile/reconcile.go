@@ -34,13 +34,13 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 		r.err, r.globalErr = err, err
 		return r
 	}
-	if changed, known := l.cfg.Kernel.Stirred(); fullResync || !known {
+	if changed, known := l.cfg.Kernel.ChangedLinks(); fullResync || !known {
 		l.planner.InvalidateAll()
 	} else {
 		l.planner.Invalidate(changed)
 	}
 	want := l.planner.Make(in.Intent, in.PlanInput)
-	r.full, r.objects = len(want.Resting) == 0, len(want.State)
+	r.full, r.objects = len(want.UnchangedLinks) == 0, len(want.State)
 	r.planProblems, r.planning = want.Problems, time.Since(began)
 	r.problems = append(in.Problems, l.cfg.Driver.Planned(ctx, in.PlanInput, want)...)
 	l.cfg.Kernel.WatchLinks(want.WatchLinks...)
@@ -53,7 +53,7 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 	}
 	maps.DeleteFunc(l.networks, func(dev string, _ uint32) bool { return r.err == nil && want.Devices[dev] == nil })
 	if a.current != nil {
-		gone := l.restorer.restore(ctx, want, a, in.PlanInput.Partial, &r)
+		gone := l.restorer.restore(ctx, want, a, in.PlanInput.GossipPending, &r)
 		l.cfg.Driver.Publish(slices.DeleteFunc(want.Records, func(rec cluster.Record) bool { return gone[rec.Endpoint] }))
 		l.announcements.queueChanges(want, a.before, time.Now())
 	}
@@ -62,7 +62,7 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 	if r.err != nil {
 		l.drift = driftDetector{}
 	}
-	if r.err != nil || a.incomplete || in.PlanInput.Partial || want.Keep(in.PlanInput) != nil {
+	if r.err != nil || a.incomplete || in.PlanInput.GossipPending || want.Keep(in.PlanInput) != nil {
 		l.planner.InvalidateAll() // the kernel's entries may differ from the plan
 	}
 	return r
@@ -80,12 +80,12 @@ type applyResult struct {
 // apply compares the kernel state with the plan and applies the difference. If it changed any interfaces, it compares a
 // second time, because the kernel flushes their neighbor entries. Entries for remote endpoints are removed only after
 // gossip has converged.
-func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *result) applyResult {
+func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.Input, r *result) applyResult {
 	a := applyResult{changedLinks: map[string]bool{}}
-	rules := kernel.Options{KeepRemote: w.Partial, Leave: want.Keep(w)}
+	rules := kernel.Options{KeepRemote: w.GossipPending, Keep: want.Keep(w)}
 	var failed error
 	for attempt := 0; attempt < 2; attempt++ {
-		have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
+		have, err := l.cfg.Kernel.DumpExcept(ctx, want.UnchangedLinks)
 		if err != nil {
 			r.err = fmt.Errorf("read kernel state: %w", err)
 			r.globalErr = r.err
@@ -114,7 +114,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.World, r *resul
 		for _, op := range ops {
 			if o, ok := op.Object.(kernel.Link); ok && op.Action != kernel.Remove {
 				a.changedLinks[o.Name] = true
-				if want.Resting[o.Name] { // the kernel's change notification had not arrived yet
+				if want.UnchangedLinks[o.Name] { // the kernel's change notification had not arrived yet
 					a.incomplete = true
 					l.Wake()
 				}
@@ -169,7 +169,7 @@ func touchesLinks(ops []kernel.Op) bool {
 // outstanding, and uses the error only as the explanation.
 func (l *Loop) attributeError(ctx context.Context, want plan.Plan, rules kernel.Options, failed error, r *result) {
 	r.err = failed
-	have, err := l.cfg.Kernel.DumpBut(ctx, want.Resting)
+	have, err := l.cfg.Kernel.DumpExcept(ctx, want.UnchangedLinks)
 	if err != nil {
 		r.globalErr = failed
 		return
@@ -322,7 +322,7 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 	begin := a.joined == nil
 	if begin {
 		for _, o := range first {
-			if n, ok := o.(kernel.Neighbour); ok && want.Devices[n.Dev] != nil {
+			if n, ok := o.(kernel.Neighbor); ok && want.Devices[n.Dev] != nil {
 				a.owners[plan.Address{Network: want.Devices[n.Dev].Cluster, IP: n.IP}] = n.MAC
 			}
 		}

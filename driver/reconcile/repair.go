@@ -66,8 +66,8 @@ func (d *driftDetector) find(have kernel.State, p plan.Plan, ops []kernel.Op) (o
 		}
 		out = append(out, op)
 	}
-	skipped := make(map[string]comparison, len(p.Resting))
-	for link := range p.Resting {
+	skipped := make(map[string]comparison, len(p.UnchangedLinks))
+	for link := range p.UnchangedLinks {
 		if skipped[link] = d.skipped[link]; skipped[link].planned == nil {
 			skipped[link] = d.last
 		}
@@ -169,8 +169,8 @@ func difference(was, is kernel.Link) string {
 		return fmt.Sprintf("had MTU %d instead of %d", was.MTU, is.MTU)
 	case was.Master != is.Master && was.Master == "":
 		return "was detached from bridge " + is.Master
-	case was.Hindered != "":
-		return "had " + was.Hindered
+	case was.BlockingFlags != "":
+		return "had " + was.BlockingFlags
 	case !is.MAC.IsZero() && was.MAC != is.MAC:
 		return fmt.Sprintf("had MAC %s instead of %s", was.MAC, is.MAC)
 	}

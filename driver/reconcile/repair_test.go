@@ -105,7 +105,7 @@ func TestRepairInSkippedNetwork(t *testing.T) {
 	var d driftDetector
 	d.find(with, plan.Plan{State: with}, nil)
 	for range 2 {
-		d.find(without, plan.Plan{State: without, Resting: map[string]bool{link.Name: true}}, nil)
+		d.find(without, plan.Plan{State: without, UnchangedLinks: map[string]bool{link.Name: true}}, nil)
 	}
 	if got := d.find(without, plan.Plan{State: with}, kernel.Diff(without, with, kernel.Options{})); len(got) != 1 {
 		t.Errorf("repairs: %v", got)

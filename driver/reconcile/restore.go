@@ -69,19 +69,19 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 	known, unnamed, notMoved := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, h := range want.Interfaces {
 		id, e := h.Endpoint.ID, h.Endpoint
-		known[id], unnamed[id] = true, e.Inside == ""
-		r.sandboxesVisible = r.sandboxesVisible || e.Inside != "" // possibly observed before the plugin restarted
+		known[id], unnamed[id] = true, e.SandboxIfname == ""
+		r.sandboxesVisible = r.sandboxesVisible || e.SandboxIfname != "" // possibly observed before the plugin restarted
 		if r.recheckDue(h, now) || all || r.affected(h, a) {
 			r.pending[id] = true
 		}
 		_, onHost := a.current[kernel.Link{Name: h.Link.Name}.Key()]
 		switch {
-		case onHost && e.Inside == "":
+		case onHost && e.SandboxIfname == "":
 			notMoved[id] = true
 		case onHost: // Docker moved the interface back, but its Leave call was lost
-			r.edit(e, func(e *intent.Endpoint) { e.Sandbox, e.Inside, e.Gone = "", "", false })
+			r.edit(e, func(e *intent.Endpoint) { e.Sandbox, e.SandboxIfname, e.Gone = "", "", false })
 		case e.Gone && !all:
-		case e.Inside == "" && !r.observe(ctx, h):
+		case e.SandboxIfname == "" && !r.observe(ctx, h):
 			notMoved[id] = r.sandboxesVisible
 		case h.Fault != nil || partial && h.Incomplete():
 			// The endpoint stays pending until its interface can be created and the necessary data from other hosts has
@@ -108,7 +108,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 	id := h.Endpoint.ID
 	switch at, scheduled := r.recheck[id]; {
-	case !h.InLAN || h.Endpoint.Inside == "":
+	case !h.InLAN || h.Endpoint.SandboxIfname == "":
 	case !scheduled:
 		r.recheck[id] = now.Add(10 * r.cfg.InterfacePoll)
 	case !at.IsZero() && now.After(at):
@@ -120,7 +120,7 @@ func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 
 // affected reports whether an interface may have been deleted or needs to be updated.
 func (r *restorer) affected(h plan.Interface, a applyResult) bool {
-	if a.changedLinks[h.Below()] {
+	if a.changedLinks[h.LowerLink()] {
 		return true
 	}
 	was := r.placed[h.Endpoint.ID]
@@ -130,7 +130,7 @@ func (r *restorer) affected(h plan.Interface, a applyResult) bool {
 	if was.Down && !h.Link.Down { // the interface could not be recreated while it was down
 		return true
 	}
-	_, below := a.current[kernel.Link{Name: h.Below()}.Key()]
+	_, below := a.current[kernel.Link{Name: h.LowerLink()}.Key()]
 	return !below
 }
 
@@ -147,7 +147,7 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	// If there is no name, Docker is still moving the interface, or the interface was deleted before it was observed.
 	r.pending[h.Endpoint.ID] = err == nil && name == ""
 	if name != "" && r.fixLinkLocalScope(ctx, h) {
-		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Inside = name })
+		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.SandboxIfname = name })
 	}
 	return true
 }
@@ -299,13 +299,13 @@ func newFencer(cfg *Config) fencer {
 func (d *fencer) update(ctx context.Context, want plan.Plan, found map[string]bool, r *result) {
 	maps.Copy(d.maybeFenced, found)
 	fenced := map[string]bool{}
-	for _, h := range want.CutOff {
+	for _, h := range want.Fenced {
 		fenced[h.Identity()] = true
 		d.fence(ctx, h, r)
 	}
 	maps.DeleteFunc(d.confirmed, func(identity string, _ fenceRecord) bool { return !fenced[identity] })
 	for _, identity := range slices.Sorted(maps.Keys(d.maybeFenced)) {
-		if h, ok := want.Entitled(identity, d.cfg.Driver.LeaseOf); ok && !fenced[identity] {
+		if h, ok := want.LeasedInterface(identity, d.cfg.Driver.LeaseOf); ok && !fenced[identity] {
 			d.unfence(ctx, h, r)
 		}
 	}
@@ -316,7 +316,7 @@ func (d *fencer) fence(ctx context.Context, h plan.Interface, r *result) {
 	if at, ok := d.confirmed[identity]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Resync {
 		return // each check requires entering the sandbox
 	}
-	changed, err := d.cfg.Kernel.CutOff(ctx, h.Interface)
+	changed, err := d.cfg.Kernel.Fence(ctx, h.Interface)
 	switch {
 	case errors.Is(err, kernel.ErrNoSandbox):
 		return
@@ -325,7 +325,7 @@ func (d *fencer) fence(ctx context.Context, h plan.Interface, r *result) {
 		return
 	}
 	d.maybeFenced[identity] = true
-	if e.Inside != "" { // otherwise Docker may still be moving the interface, and it is not fenced yet
+	if e.SandboxIfname != "" { // otherwise Docker may still be moving the interface, and it is not fenced yet
 		d.confirmed[identity] = fenceRecord{e.Sandbox, now}
 	}
 	if changed {

@@ -15,7 +15,7 @@ func TestRepairKinds(t *testing.T) {
 	link := kernel.Link{Name: "is-v1", Kind: "vxlan", MTU: 1450}
 	lower := link
 	lower.MTU = 1400
-	on := kernel.Neighbour{Dev: "is-v1", IP: netip.MustParseAddr("10.0.0.2")}
+	on := kernel.Neighbor{Dev: "is-v1", IP: netip.MustParseAddr("10.0.0.2")}
 	route := kernel.Route{Dst: netip.MustParsePrefix("10.1.0.0/24"), Dev: "eth0", Via: netip.MustParseAddr("192.0.2.2")}
 	other := route
 	other.Via = netip.MustParseAddr("192.0.2.3")

@@ -28,7 +28,7 @@ func (w *builder) bridged(s *plan.Segment) {
 		w.addUnknownPeer()
 		return
 	}
-	if n, ok := w.Plan.State[kernel.Neighbour{Dev: s.Device, IP: w.peer.Addr}.Key()]; ok {
+	if n, ok := w.Plan.State[kernel.Neighbor{Dev: s.Device, IP: w.peer.Addr}.Key()]; ok {
 		w.addObject("neighbour", fmt.Sprintf("%s is at %s", w.peer.Addr, mac), n)
 	}
 	w.forwarding(s.Device, mac)
@@ -107,7 +107,7 @@ func (w *builder) wireguard() {
 			return
 		}
 	}
-	w.addFault("peer", w.Input.HostName(w.peer.Host), problem.New(problem.HostKeyless, problem.Facts{Hosts: w.Input.About(w.peer.Host)}))
+	w.addFault("peer", w.Input.HostName(w.peer.Host), problem.New(problem.HostKeyless, problem.Facts{Hosts: w.Input.ProblemHost(w.peer.Host)}))
 }
 
 func endpointText(at netip.AddrPort) string {
@@ -156,7 +156,7 @@ func (w *builder) underlay() {
 		w.addFault("underlay", fmt.Sprintf("to %s", to), p)
 		return
 	}
-	w.Hops = append(w.Hops, Hop{Kind: "underlay", Text: text}.With(w.underlayProblem()))
+	w.Hops = append(w.Hops, Hop{Kind: "underlay", Text: text}.WithProblem(w.underlayProblem()))
 }
 
 // underlayProblem returns the problem on the path to the peer's host, or the zero Problem if there is none. A known
@@ -180,7 +180,7 @@ func (w *builder) underlayProblem() problem.Problem {
 		}
 		if !w.Ping.HostReplied {
 			return problem.New(problem.TraceSilent, problem.Facts{
-				Hosts: w.Input.About(host), Words: problem.Words{"vxlan": w.Input.Port, "wireguard": plan.WireGuardPort(w.Input.Port)},
+				Hosts: w.Input.ProblemHost(host), Words: problem.Words{"vxlan": w.Input.Port, "wireguard": plan.WireGuardPort(w.Input.Port)},
 			})
 		}
 	}
@@ -215,7 +215,7 @@ func (w *builder) delivery() (dev string) {
 	if dev = r.Dev; !ok {
 		dev = w.segment.Announcer
 	}
-	if n, ok := w.Plan.State[kernel.Neighbour{Dev: dev, IP: w.own.Addr}.Key()].(kernel.Neighbour); ok {
+	if n, ok := w.Plan.State[kernel.Neighbor{Dev: dev, IP: w.own.Addr}.Key()].(kernel.Neighbor); ok {
 		w.addObject("neighbour", fmt.Sprintf("%s is at %s", w.own.Addr, n.MAC), n)
 	}
 	if ok {
@@ -270,7 +270,7 @@ func (w *builder) routed(in string) {
 	switch l, _ := w.Plan.State[kernel.Link{Name: r.Dev}.Key()].(kernel.Link); l.Kind {
 	case kernel.VXLAN:
 		w.addLink("vxlan", l.Name)
-		if n, ok := w.Plan.State[kernel.Neighbour{Dev: l.Name, IP: r.Via}.Key()].(kernel.Neighbour); ok {
+		if n, ok := w.Plan.State[kernel.Neighbor{Dev: l.Name, IP: r.Via}.Key()].(kernel.Neighbor); ok {
 			w.addObject("neighbour", fmt.Sprintf("%s is at %s", n.IP, n.MAC), n)
 			w.forwarding(l.Name, n.MAC)
 		}
@@ -301,7 +301,7 @@ func (w *builder) unrouted() {
 		p, ok = w.Problems.ForHost(w.peer.Host, ignoredHostCodes...)
 	}
 	if !ok {
-		p = problem.New(problem.TraceUnrouted, problem.Facts{Hosts: w.Input.About(w.peer.Host)})
+		p = problem.New(problem.TraceUnrouted, problem.Facts{Hosts: w.Input.ProblemHost(w.peer.Host)})
 	}
 	w.addFault("route", fmt.Sprintf("no route to %s", w.peer.Addr), p)
 }
@@ -337,5 +337,5 @@ func routeText(r kernel.Route) string {
 	if r.Via.IsValid() {
 		text += " via " + r.Via.String()
 	}
-	return text + " dev " + r.Dev + r.More
+	return text + " dev " + r.Dev + r.ExtraHops
 }

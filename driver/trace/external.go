@@ -36,7 +36,7 @@ func (w *builder) lan() {
 	case w.peerIsLocal() && w.peer.Network == 0 && !s.Options.HostAccess && !s.L3():
 		w.addFault("parent", text, problem.New(problem.TraceHostInLAN, problem.Facts{}))
 	default:
-		w.Hops = append(w.Hops, Hop{Kind: "parent", Text: fmt.Sprintf("%s, MTU %d", text, dev.MTU)}.With(w.loss(s.Device)))
+		w.Hops = append(w.Hops, Hop{Kind: "parent", Text: fmt.Sprintf("%s, MTU %d", text, dev.MTU)}.WithProblem(w.loss(s.Device)))
 	}
 	if r, ok := w.longestMatch(); ok && s.L3() && !w.peerIsLocal() {
 		w.addObject("route", routeText(r), r)
@@ -85,7 +85,7 @@ func (w *builder) nat() {
 	pool, ok := w.Plan.State[kernel.Pool{Prefix: key.Prefix}.Key()].(kernel.Pool)
 	switch {
 	case !ok || w.Reverse:
-	case pool.NAT || pool.Hosts && w.peer.Host != "":
+	case pool.NAT || pool.NATToHosts && w.peer.Host != "":
 		w.addObject("nat", "masquerades packets with this host's address", pool)
 	default:
 		w.addObject("nat", fmt.Sprintf("off; external networks need a route to %s", key.Prefix), pool)
@@ -105,7 +105,7 @@ func (w *builder) fromHost() {
 		return
 	}
 	r, routed := w.longestMatch()
-	peerNetwork := w.Input.Registry.Networks[w.peer.Network]
+	peerNetwork := w.Input.ClusterState.Networks[w.peer.Network]
 	switch {
 	case routed && r.Dev != "":
 		w.addObject("route", routeText(r), r)
@@ -149,5 +149,5 @@ func InboundFault(known Problems, dropped []problem.Problem) (Hop, bool) {
 	if !ok && len(dropped) > 0 {
 		p, ok = dropped[0], true
 	}
-	return Hop{Kind: "gateway", Text: "forwarding on this host"}.With(p), ok
+	return Hop{Kind: "gateway", Text: "forwarding on this host"}.WithProblem(p), ok
 }

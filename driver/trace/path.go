@@ -15,7 +15,7 @@ import (
 
 // Snapshot is the state of one host at the time of a trace.
 type Snapshot struct {
-	Input      plan.World
+	Input      plan.Input
 	Plan       plan.Plan
 	Kernel     kernel.State
 	Reverse    bool      // the local end is the destination; connections start at the peer
@@ -82,7 +82,7 @@ func Make(h Snapshot, own, peer End) Path {
 
 func newBuilder(h Snapshot, own, peer End) *builder {
 	w := &builder{Snapshot: h, own: own, peer: peer, pendingOps: map[kernel.Key]kernel.Op{}}
-	rules := kernel.Options{KeepRemote: h.Input.Partial, Leave: h.Plan.Keep(h.Input), Stale: h.Plan.Stale(h.Kernel)}
+	rules := kernel.Options{KeepRemote: h.Input.GossipPending, Keep: h.Plan.Keep(h.Input), Stale: h.Plan.Stale(h.Kernel)}
 	for _, op := range kernel.Diff(h.Kernel, h.Plan.State, rules) {
 		w.pendingOps[op.Object.Key()] = op
 	}
@@ -103,7 +103,7 @@ func (w *builder) egress() {
 	s := w.segment
 	switch {
 	case w.peer.Network != 0 && w.peer.Network != s.Cluster && !w.connected():
-		other := w.Input.Registry.Networks[w.peer.Network]
+		other := w.Input.ClusterState.Networks[w.peer.Network]
 		w.Disjoint = true
 		w.addFault("network", fmt.Sprintf("%s, but %s is in %s", intent.PoolText(s.Pools), w.peer, intent.PoolText(other.Pools)),
 			problem.New(problem.TraceApart, problem.Facts{}))
@@ -154,17 +154,17 @@ func (w *builder) limitMTU(limits ...int) {
 func (w *builder) add(kind, text string) { w.Hops = append(w.Hops, Hop{Kind: kind, Text: text}) }
 
 func (w *builder) addFault(kind, text string, p problem.Problem) {
-	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text}.With(p))
+	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text}.WithProblem(p))
 }
 
 func (w *builder) addUnknown(kind, text string, p problem.Problem) {
-	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text, Unknown: true}.With(p))
+	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text, Unknown: true}.WithProblem(p))
 }
 
 // addObject adds a hop for a planned kernel object, with a fault if the actual object differs.
 func (w *builder) addObject(kind, text string, o kernel.Object) {
 	p, _ := w.differs(o)
-	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text, Object: o.String()}.With(p))
+	w.Hops = append(w.Hops, Hop{Kind: kind, Text: text, Object: o.String()}.WithProblem(p))
 }
 
 // differs reports whether the actual kernel object differs from the planned object o. If so, it returns a problem that
@@ -208,8 +208,8 @@ func (w *builder) downReason() problem.Problem {
 	if p, ok := w.addressProblem(w.own.Addr, problem.ContainerCut); ok {
 		return p
 	}
-	if w.Input.HostCutOff != "" {
-		return problem.New(problem.HostCut, problem.Facts{Seen: w.Input.HostCutOff})
+	if w.Input.FenceReason != "" {
+		return problem.New(problem.HostCut, problem.Facts{Seen: w.Input.FenceReason})
 	}
 	if p, ok := w.networkProblem(func(problem.Problem) bool { return true }, problem.SubnetNeeded); ok {
 		return p
@@ -232,7 +232,7 @@ func (w *builder) addLink(kind, name string) {
 	}
 	w.addObject(kind, text, l)
 	if h := &w.Hops[len(w.Hops)-1]; l.Down && h.Fault == "" {
-		*h = h.With(w.downReason())
+		*h = h.WithProblem(w.downReason())
 	}
 }
 
@@ -250,13 +250,13 @@ func (w *builder) container() bool {
 		return false
 	}
 	e, in := s.Endpoints[i], w.Namespace
-	text := fmt.Sprintf("%s, %s on %s, MTU %d", w.own, a, cmp.Or(in.Name, e.Inside), in.MTU)
+	text := fmt.Sprintf("%s, %s on %s, MTU %d", w.own, a, cmp.Or(in.Name, e.SandboxIfname), in.MTU)
 	if w.own.Name == "" {
-		text = fmt.Sprintf("%s on %s, MTU %d", a, cmp.Or(in.Name, e.Inside), in.MTU)
+		text = fmt.Sprintf("%s on %s, MTU %d", a, cmp.Or(in.Name, e.SandboxIfname), in.MTU)
 	}
 	place, to := w.Plan.ByEndpoint[e.ID], w.peer.Addr.String()
 	switch {
-	case place.Link.Down || s.CutOff[e.ID]:
+	case place.Link.Down || s.Fenced[e.ID]:
 		w.addFault("container", text, w.downReason())
 	case in.Err != "":
 		w.addUnknown("container", w.own.String(), problem.New(problem.TraceUnseen, problem.Facts{Container: w.own.String(), Seen: in.Err}))
@@ -274,7 +274,7 @@ func (w *builder) container() bool {
 			seen = fmt.Sprintf("via %s", in.Via)
 		}
 		p := problem.New(problem.TraceOtherGateway, problem.Facts{Container: cmp.Or(w.own.Name, w.Input.ContainerName(e)), Address: to, Seen: seen})
-		w.Hops = append(w.Hops, Hop{Kind: "container", Text: text, Unknown: !w.Ping.Attempted}.With(p))
+		w.Hops = append(w.Hops, Hop{Kind: "container", Text: text, Unknown: !w.Ping.Attempted}.WithProblem(p))
 	default:
 		w.add("container", text)
 	}
@@ -337,13 +337,13 @@ type Hop struct {
 }
 
 // WithProblem returns a copy of h with p as its fault.
-func (h Hop) With(p problem.Problem) Hop {
+func (h Hop) WithProblem(p problem.Problem) Hop {
 	h.Code, h.Fault, h.Remedy = p.Code, p.Cause, p.Remedy
 	return h
 }
 
 // Failed reports whether packets are known to be dropped at this hop.
-func (h Hop) Wrong() bool { return h.Fault != "" && !h.Unknown }
+func (h Hop) Failed() bool { return h.Fault != "" && !h.Unknown }
 
 // Join merges the hops from the source and from the destination into one path. A hop that appears in both lists is
 // included once, with the fault from either list.
@@ -364,7 +364,7 @@ func Join(from, to []Hop) []Hop {
 // FirstFault returns the index of the first failed hop. If no hop failed, it returns the index of the first hop that
 // could not be checked, or -1 if there is none.
 func FirstFault(hops []Hop) int {
-	if i := slices.IndexFunc(hops, Hop.Wrong); i >= 0 {
+	if i := slices.IndexFunc(hops, Hop.Failed); i >= 0 {
 		return i
 	}
 	return slices.IndexFunc(hops, func(h Hop) bool { return h.Fault != "" })

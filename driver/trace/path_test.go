@@ -37,7 +37,7 @@ func at(network uint32, last int) netip.Addr { return addr(fmt.Sprintf("10.%d.0.
 // tunnel.
 func host1(direct bool) trace.Snapshot {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}
-	w := plan.World{
+	w := plan.Input{
 		VTEP: addr("192.0.2.1"), Port: 8475, MTU: 1500, WireGuard: plan.WireGuard{Key: cluster.WireGuardKey{1}, Secret: cluster.WireGuardKey{9}},
 		Links: []kernel.Device{
 			{Name: "eth0", Kind: "device", MTU: 1500, MAC: mac(200), Up: true, Carrier: true, Addrs: []netip.Prefix{prefix("192.0.2.1/24")}},
@@ -45,8 +45,8 @@ func host1(direct bool) trace.Snapshot {
 		},
 		Paths: map[plan.Target]plan.Path{{Host: "host2", V4: true}: {Via: addr("192.0.2.2"), Dev: "eth0", Native: direct}},
 	}
-	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
-	w.Host, w.Registry = "host1", r
+	r := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
+	w.Host, w.ClusterState = "host1", r
 	records := map[cluster.RecordKey]cluster.Record{{}: {Tunnel: cluster.TunnelEnd{Key: cluster.WireGuardKey{2}, Port: 8476}}}
 	for id, def := range definitions {
 		pool := cluster.PoolKey{Prefix: prefix(fmt.Sprintf("10.%d.0.0/24", id))}
@@ -61,7 +61,7 @@ func host1(direct bool) trace.Snapshot {
 		n.Options.Parent = map[string]string{"macvlan": "eth0", "ipvlan": "eth1"}[def.Mode]
 		in.Networks[n.ID] = n
 		in.Endpoints[fmt.Sprint("web", id)] = intent.Endpoint{
-			ID: fmt.Sprint("web", id), Network: n.ID, MAC: mac(byte(id)), IPv4: netip.PrefixFrom(at(id, 2), 24), Lease4: uint64(id), Sandbox: "/s/web", Inside: "eth0",
+			ID: fmt.Sprint("web", id), Network: n.ID, MAC: mac(byte(id)), IPv4: netip.PrefixFrom(at(id, 2), 24), Lease4: uint64(id), Sandbox: "/s/web", SandboxIfname: "eth0",
 		}
 		for _, rec := range []cluster.Record{
 			{Network: id, IPv4: at(id, 11)},
@@ -225,8 +225,8 @@ func TestFirstFault(t *testing.T) {
 		want      string // kind of hop, cause and remedy
 	}{
 		{"no FDB entry", own(1), peer(1), gone(kernel.FDB{Dev: "is-v4097", MAC: mac(101)}), "fdb: The kernel object for this hop is missing. Wait up to 15 seconds for isthmus to repair it."},
-		{"no neighbour", own(1), peer(1), gone(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10)}), "neighbour: The kernel object for this hop is missing."},
-		{"another neighbour", own(1), peer(1), func(h *trace.Snapshot) { h.Kernel.Put(kernel.Neighbour{Dev: "is-v4097", IP: at(1, 10), MAC: mac(66)}) }, "neighbour: The kernel object for this hop differs from the desired state; the kernel has neigh 10.1.0.10 dev is-v4097 lladdr 02:00:00:00:00:42"},
+		{"no neighbour", own(1), peer(1), gone(kernel.Neighbor{Dev: "is-v4097", IP: at(1, 10)}), "neighbour: The kernel object for this hop is missing."},
+		{"another neighbour", own(1), peer(1), func(h *trace.Snapshot) { h.Kernel.Put(kernel.Neighbor{Dev: "is-v4097", IP: at(1, 10), MAC: mac(66)}) }, "neighbour: The kernel object for this hop differs from the desired state; the kernel has neigh 10.1.0.10 dev is-v4097 lladdr 02:00:00:00:00:42"},
 		{"no route", own(3), peer(3), gone(kernel.Route{Dst: prefix("10.3.0.8/29")}), "route: The kernel object for this hop is missing."},
 		{"no device", own(1), peer(1), gone(kernel.Link{Name: "is-v4097"}), "vxlan: The kernel object for this hop is missing."},
 		{"repair fails", own(1), peer(1), func(h *trace.Snapshot) {

@@ -130,7 +130,7 @@ func TestInboundFault(t *testing.T) {
 		{problem.ForwardDropped, rule, problem.ForwardDropped},
 		{problem.DiskFull, rule, problem.TraceUnforwarded},
 	} {
-		if hop, wrong := trace.InboundFault(trace.Problems{about(c.known, "")}, c.dropped); hop.Code != c.want || wrong != hop.Wrong() || wrong != (c.want != "") {
+		if hop, wrong := trace.InboundFault(trace.Problems{about(c.known, "")}, c.dropped); hop.Code != c.want || wrong != hop.Failed() || wrong != (c.want != "") {
 			t.Errorf("%s: %+v, %t, want %q", c.known, hop, wrong, c.want)
 		}
 	}

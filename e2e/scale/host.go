@@ -194,7 +194,7 @@ func (c ledgerCluster) ID() cluster.ID { return c.host.ledger.ID() }
 // Raft log.
 type unlisted struct{ *ledger.Ledger }
 
-func (unlisted) Registry() *cluster.Registry { return &cluster.Registry{} }
+func (unlisted) State() *cluster.State { return &cluster.State{} }
 
 func (h *host) do(o request) (a reply) {
 	var err error

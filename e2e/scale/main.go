@@ -294,7 +294,7 @@ func startSimulated(ctx context.Context, size int, of ledger.Status) (*simulated
 
 // follow waits until a voter knows the leader, and then follows that leader, claiming to be up to date.
 func (c *simulatedHosts) follow(ctx context.Context, client *rpc.Client, of ledger.Status) {
-	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, GoesOn: true}
+	req := rpc.FollowRequest{Cluster: of.Cluster, Gen: of.Gen, Index: of.Index, Version: rules.Version, Pieces: true, Incremental: true}
 	for ; ctx.Err() == nil; time.Sleep(rand.N(time.Second)) {
 		var leader netip.AddrPort
 		_ = rpc.AwaitLeader.Call(ctx, client, of.Voters[rand.N(len(of.Voters))].Address, rpc.InfoRequest{}, func(info rpc.HostInfo) error {

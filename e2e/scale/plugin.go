@@ -36,7 +36,7 @@ func startPlugin(h *host) (*plugin, error) {
 	later := &struct{ *driver.Driver }{}
 	var err error
 	if p.ipam, err = ipam.Open(ipam.Config{
-		DB: h.db, Host: self, Ledger: h.ledger, Others: otherHosts{p.view}, Driver: later, LAN: noLAN{}, Log: discardLogger(),
+		DB: h.db, Host: self, Ledger: h.ledger, Peers: otherHosts{p.view}, Driver: later, LAN: noLAN{}, Log: discardLogger(),
 	}); err != nil {
 		return nil, err
 	}
@@ -53,7 +53,7 @@ func startPlugin(h *host) (*plugin, error) {
 	}
 	go func() {
 		for range time.Tick(time.Second) { // as plugin/paths does
-			p.driver.Ways()
+			p.driver.PeerPaths()
 		}
 	}()
 	return p, nil
@@ -116,7 +116,7 @@ func (otherHosts) StillClaims(context.Context, cluster.HostID, cluster.Claim) (b
 
 func (o otherHosts) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
 	h := o.view.host
-	return cluster.ClaimsOfOthers(viewedGossip{h.gossip, o.view}.Streams(), h.ledger.Registry(), h.transport.Host())
+	return cluster.ClaimsOfOthers(viewedGossip{h.gossip, o.view}.Streams(), h.ledger.State(), h.transport.Host())
 }
 
 // noLAN implements ipam.LAN for overlay networks.
@@ -133,9 +133,9 @@ type fakeKernel struct {
 	entries map[string]kernel.State
 }
 
-func (k *fakeKernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpBut(ctx, nil) }
+func (k *fakeKernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpExcept(ctx, nil) }
 
-func (k *fakeKernel) DumpBut(ctx context.Context, links map[string]bool) (kernel.State, error) {
+func (k *fakeKernel) DumpExcept(ctx context.Context, links map[string]bool) (kernel.State, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	state, err := k.Fake.Dump(ctx)

@@ -20,15 +20,15 @@ type clusterView struct {
 	mu      sync.Mutex
 	members []cluster.Member
 	streams []cluster.Stream
-	source  *cluster.Registry // the ledger's cluster state
-	viewed  *cluster.Registry // source, with a session for each simulated host
+	source  *cluster.State // the ledger's cluster state
+	viewed  *cluster.State // source, with a session for each simulated host
 }
 
 // addSimulatedHosts adds the hosts of the cluster state that have no address, optionally with their gossip records.
 func (v *clusterView) addSimulatedHosts(records bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	r := v.host.ledger.Registry()
+	r := v.host.ledger.State()
 	for i, id := range slices.Sorted(maps.Keys(r.Hosts)) {
 		if r.Hosts[id].Address.IsValid() {
 			continue
@@ -45,7 +45,7 @@ func (v *clusterView) addSimulatedHosts(records bool) {
 }
 
 // publishHoldings adds to a stream the records that a host without containers publishes: one for each network and each block.
-func publishHoldings(r *cluster.Registry, s cluster.Stream) {
+func publishHoldings(r *cluster.State, s cluster.Stream) {
 	add := func(record cluster.Record) { s.Records[record.Key()] = record }
 	for id, n := range r.Networks {
 		if n.HeldBy(s.Owner) {
@@ -63,12 +63,12 @@ type viewedLedger struct {
 	view *clusterView
 }
 
-// Registry shares the map of hosts between versions whenever the ledger does.
-func (l viewedLedger) Registry() *cluster.Registry {
+// State shares the map of hosts between versions whenever the ledger does.
+func (l viewedLedger) State() *cluster.State {
 	v := l.view
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	r := l.Ledger.Registry()
+	r := l.Ledger.State()
 	if r == v.source {
 		return v.viewed
 	}

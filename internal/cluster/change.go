@@ -8,11 +8,11 @@ import "reflect"
 //
 // In a large cluster most commands are irrelevant to a given host, so this check saves each host from reviewing all its
 // networks after every command.
-func (r *Registry) OnlyOtherPoolsChanged(before *Registry, host HostID, uses func(PoolKey) bool) bool {
-	if before == nil || r.Index <= before.Index || r.Answered(host).Request != before.Answered(host).Request {
+func (r *State) OnlyOtherPoolsChanged(before *State, host HostID, uses func(PoolKey) bool) bool {
+	if before == nil || r.Index <= before.Index || r.LastRequest(host).Request != before.LastRequest(host).Request {
 		return false
 	}
-	rest := func(r Registry) Registry {
+	rest := func(r State) State {
 		r.Index, r.Requests, r.Pools, r.Leases = 0, nil, nil, Leases{}
 		return r
 	}

@@ -61,7 +61,7 @@ func TestClaimOverlaps(t *testing.T) {
 }
 
 func TestHostsByName(t *testing.T) {
-	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}}
+	r := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}}
 	for _, h := range []cluster.Host{
 		{ID: "aaaaaaaa11111111", Name: "web", Tombstone: true},
 		{ID: "bbbbbbbb11111111", Name: "web"},
@@ -78,7 +78,7 @@ func TestHostsByName(t *testing.T) {
 		"":                 nil,
 	} {
 		var got []cluster.HostID
-		for _, h := range r.HostsCalled(name) {
+		for _, h := range r.HostsByName(name) {
 			got = append(got, h.ID)
 		}
 		if !slices.Equal(got, want) {
@@ -91,7 +91,7 @@ func TestHostsByName(t *testing.T) {
 // its registered name.
 func TestHostsByCurrentName(t *testing.T) {
 	const first, second, gone, former = cluster.HostID("aaaaaaaa11111111"), cluster.HostID("bbbbbbbb11111111"), cluster.HostID("cccccccc11111111"), cluster.HostID("dddddddd11111111")
-	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{
+	r := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{
 		first: {ID: first, Name: "web"}, second: {ID: second, Name: "db"}, gone: {ID: gone, Name: "old", Tombstone: true},
 		former: {ID: former, Name: "web-dddddddd", Replaced: first},
 	}}
@@ -103,7 +103,7 @@ func TestHostsByCurrentName(t *testing.T) {
 		"web": {first, second}, "db": {second}, "bbbbbbbb": {second}, "old": {gone}, "web-dddddddd": {former}, "": nil,
 	} {
 		var got []cluster.HostID
-		for _, h := range r.HostsCalledNow(name, members) {
+		for _, h := range r.HostsByCurrentName(name, members) {
 			got = append(got, h.ID)
 		}
 		if !slices.Equal(got, want) {

@@ -19,7 +19,7 @@ type Command struct {
 	// stops applying the log at this command.
 	Version uint64 `json:"version,omitempty"`
 
-	Found         *Found         `json:"found,omitempty"`
+	Bootstrap     *Bootstrap     `json:"found,omitempty"`
 	Hello         *Hello         `json:"hello,omitempty"`
 	AttachPool    *AttachPool    `json:"attachPool,omitempty"`
 	DetachPool    *DetachPool    `json:"detachPool,omitempty"`
@@ -40,7 +40,7 @@ type Command struct {
 }
 
 // Bootstrap is the first command in the Raft log of a new cluster. It sets the cluster ID.
-type Found struct {
+type Bootstrap struct {
 	Cluster ID `json:"cluster"`
 }
 
@@ -176,7 +176,7 @@ type Dissolve struct {
 // has a higher Gen and Offset and no sessions. Applying the command changes only Index, according to Offset. Until a
 // host has sent Hello to the rebuilt state, the other hosts drop its frames.
 type Rebuild struct {
-	Registry *Registry `json:"registry"`
+	State *State `json:"registry"`
 }
 
 // ShareVersion is the log version that introduced Share and Unshare.
@@ -226,7 +226,7 @@ const (
 	InUse         Code = "in-use"           // the host or cluster still holds networks or pools
 	Dissolved     Code = "dissolved"        // the cluster was dissolved
 	OtherGen      Code = "other-generation" // the cluster state was rebuilt; see Refusal.Gen
-	Unheard       Code = "unheard"          // a host has not sent Hello since the state was rebuilt
+	AwaitingHello Code = "unheard"          // a host has not sent Hello since the state was rebuilt
 )
 
 // Refusal is the error for a rejected command. Every host computes the same Refusal for a command. Text states the

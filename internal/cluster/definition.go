@@ -56,13 +56,13 @@ func (d Definition) WithDefaults() Definition {
 }
 
 // Difference is an option for which a host requests a value that differs from the network's value.
-type Difference struct{ Option, Asks, Has string }
+type Difference struct{ Option, Requested, Actual string }
 
 // Remedy tells the user how to change the request to match the network. The text is part of a stored refusal and must
 // not change; see package rules.
 func (d Difference) Remedy() string {
 	if d.Option == "mode" || d.Option == "gateway" { // omitting them selects vxlan and docker
-		return "use -o " + d.Option + "=" + d.Has
+		return "use -o " + d.Option + "=" + d.Actual
 	}
 	return "leave -o " + d.Option + " out"
 }

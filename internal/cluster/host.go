@@ -68,15 +68,15 @@ type HostInfo struct {
 	// LinkLocal6 and Global6 are the addresses of the underlay interface that other hosts use as the IPv6 next hop for
 	// this host. Hosts on the same link use LinkLocal6, and hosts beyond a router use Global6. Each is zero if the
 	// interface has no such address, or if packets that arrive there are not forwarded.
-	Near6 netip.Addr `json:"near6,omitzero"`
-	Far6  netip.Addr `json:"far6,omitzero"`
+	LinkLocal6 netip.Addr `json:"near6,omitzero"`
+	Global6    netip.Addr `json:"far6,omitzero"`
 	// Relays is true if the host relays traffic for hosts behind NAT.
 	//
 	// Router and PrivateAddr are set only for a relayed host, whose VTEP is its RelayedAddr. Router is the address of
 	// its NAT router. PrivateAddr is its own address, at which hosts behind the same NAT reach it.
-	Relays bool       `json:"relays,omitempty"`
-	Router netip.Addr `json:"router,omitzero"`
-	Inside netip.Addr `json:"inside,omitzero"`
+	Relays      bool       `json:"relays,omitempty"`
+	Router      netip.Addr `json:"router,omitzero"`
+	PrivateAddr netip.Addr `json:"inside,omitzero"`
 	// Stopped is true if the plugin shut down cleanly, for example for an upgrade. The containers that it published
 	// keep running.
 	Stopped bool `json:"stopped,omitempty"`

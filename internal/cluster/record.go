@@ -126,7 +126,7 @@ func (s Stream) Tunnel() TunnelEnd { return s.Records[RecordKey{}].Tunnel }
 
 // ClaimsOfOthers yields the address blocks that hosts other than self publish. It skips hosts that were removed from
 // the cluster.
-func ClaimsOfOthers(streams []Stream, r *Registry, self HostID) iter.Seq2[HostID, Claim] {
+func ClaimsOfOthers(streams []Stream, r *State, self HostID) iter.Seq2[HostID, Claim] {
 	return func(yield func(HostID, Claim) bool) {
 		for _, s := range streams {
 			if s.Owner == self || r.Hosts[s.Owner].Tombstone {
@@ -200,7 +200,7 @@ func (n *Names) UnmarshalJSON(b []byte) error {
 }
 
 // FormatList joins names for display. A long list is shortened to five names and a count of the rest.
-func Listed(names []string) string {
+func FormatList(names []string) string {
 	const most = 5
 	if more := len(names) - most; more > 1 {
 		return fmt.Sprintf("%s and %d others", strings.Join(names[:most], ", "), more)

@@ -15,7 +15,7 @@ func TestClaimsOfOthers(t *testing.T) {
 		}
 		return s
 	}
-	r := &Registry{Hosts: map[HostID]Host{"removed": {Tombstone: true}}}
+	r := &State{Hosts: map[HostID]Host{"removed": {Tombstone: true}}}
 	got := map[uint64]HostID{}
 	for host, c := range ClaimsOfOthers([]Stream{stream("self", 1), stream("removed", 2), stream("peer", 3, 4)}, r, "self") {
 		got[c.Lease] = host

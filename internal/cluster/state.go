@@ -178,7 +178,7 @@ func (n Network) HeldBy(host HostID) bool {
 
 // State is the replicated cluster state at one index of the Raft log. A State is immutable once it has been published,
 // so readers need no lock.
-type Registry struct {
+type State struct {
 	Cluster ID     `json:"cluster"`
 	Gen     uint64 `json:"gen"` // generation; increases when the state is rebuilt
 	// Version is the highest Command.Version applied so far. 0 means 1.
@@ -207,7 +207,7 @@ type LastRequest struct {
 }
 
 // LastRequest returns the latest request of host, or the zero value if there is none.
-func (r *Registry) Answered(host HostID) LastRequest {
+func (r *State) LastRequest(host HostID) LastRequest {
 	if a := r.Requests[host]; a != nil {
 		return *a
 	}
@@ -216,12 +216,12 @@ func (r *Registry) Answered(host HostID) LastRequest {
 
 // Empty reports whether the cluster has no pools, networks or leases. An empty cluster can be dissolved into another
 // cluster without losing anything.
-func (r *Registry) Empty() bool {
+func (r *State) Empty() bool {
 	return len(r.Pools) == 0 && r.Leases.Len() == 0 && len(r.Networks) == 0
 }
 
 // NetworkOf returns the network that has exactly the given pools, in any order.
-func (r *Registry) NetworkOf(pools []PoolKey) (Network, bool) {
+func (r *State) NetworkOf(pools []PoolKey) (Network, bool) {
 	set := PoolSet(pools)
 	for _, n := range r.Networks {
 		if slices.Equal(n.Pools, set) {
@@ -232,7 +232,7 @@ func (r *Registry) NetworkOf(pools []PoolKey) (Network, bool) {
 }
 
 // Shared returns the networks that exist on all hosts, sorted by name.
-func (r *Registry) Shared() []Network {
+func (r *State) Shared() []Network {
 	var out []Network
 	for _, n := range r.Networks {
 		if n.Shared != nil {
@@ -245,7 +245,7 @@ func (r *Registry) Shared() []Network {
 
 // LeasesOf returns the leases that host holds in pool, sorted by block. If host is empty, it returns the leases of all
 // hosts.
-func (r *Registry) LeasesOf(pool PoolKey, host HostID) []Lease {
+func (r *State) LeasesOf(pool PoolKey, host HostID) []Lease {
 	var out []Lease
 	for l := range r.Leases.InPool(pool) {
 		if host == "" || l.Holder == host {
@@ -256,7 +256,7 @@ func (r *Registry) LeasesOf(pool PoolKey, host HostID) []Lease {
 }
 
 // HostName returns the display name of a host: its name if known, and otherwise its short ID.
-func (r *Registry) HostName(id HostID) string {
+func (r *State) HostName(id HostID) string {
 	if h, ok := r.Hosts[id]; ok && h.Name != "" {
 		return h.Name
 	}
@@ -265,12 +265,12 @@ func (r *Registry) HostName(id HostID) string {
 
 // HostsByName returns the hosts with the given name, ID or short ID. Members come before removed hosts, and each group
 // is sorted by ID. If several hosts match, the operator must choose one.
-func (r *Registry) HostsCalled(name string) []Host { return r.HostsCalledNow(name, nil) }
+func (r *State) HostsByName(name string) []Host { return r.HostsByCurrentName(name, nil) }
 
 // HostsByCurrentName is like HostsByName, but also matches the names that hosts currently publish by gossip. The two
 // names can differ because names in the cluster state are unique. If a host changes to a name that is taken, the
 // cluster rejects the change and keeps the old name, while the host keeps running under the new one.
-func (r *Registry) HostsCalledNow(name string, members []Member) []Host {
+func (r *State) HostsByCurrentName(name string, members []Member) []Host {
 	now := map[HostID]string{}
 	for _, m := range members {
 		if h := r.Hosts[m.ID]; m.State != Left && !h.Tombstone && h.Replaced == "" {

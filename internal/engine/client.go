@@ -61,14 +61,14 @@ func (c *Client) Close() {
 }
 
 // HasSocket reports whether the socket path refers to a socket.
-func (c *Client) Given() bool {
+func (c *Client) HasSocket() bool {
 	info, err := os.Stat(c.socket)
 	return err == nil && info.Mode().Type() == os.ModeSocket
 }
 
 // SocketMasked reports whether the socket path refers to something other than a socket, such as /dev/null. It returns
 // false if the path does not exist, because the socket may still be created.
-func (c *Client) Withheld() bool {
+func (c *Client) SocketMasked() bool {
 	info, err := os.Stat(c.socket)
 	return err == nil && info.Mode().Type() != os.ModeSocket
 }
@@ -76,14 +76,14 @@ func (c *Client) Withheld() bool {
 // SocketStale reports whether the socket exists but refuses connections, which means that the engine that created it
 // has exited. Unlike other methods, it connects unconditionally, so call it only while handling a call from the engine,
 // when an engine is known to be running.
-func (c *Client) Left(ctx context.Context) bool {
+func (c *Client) SocketStale(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", c.socket)
 	if err == nil {
 		conn.Close()
 	}
-	return c.Given() && errors.Is(err, syscall.ECONNREFUSED) // connecting to /dev/null returns the same error
+	return c.HasSocket() && errors.Is(err, syscall.ECONNREFUSED) // connecting to /dev/null returns the same error
 }
 
 // Error is an error response from the engine API.

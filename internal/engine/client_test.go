@@ -23,7 +23,7 @@ func serve(t *testing.T, handler http.HandlerFunc) *engine.Client {
 	socket := filepath.Join(t.TempDir(), "docker.sock")
 	client := engine.New(socket)
 	t.Cleanup(client.Close)
-	if client.Given() || engine.New("/dev/null").Given() {
+	if client.HasSocket() || engine.New("/dev/null").HasSocket() {
 		t.Error("takes anything for a socket")
 	}
 	l, err := net.Listen("unix", socket)
@@ -33,7 +33,7 @@ func serve(t *testing.T, handler http.HandlerFunc) *engine.Client {
 	srv := &http.Server{Handler: handler}
 	go srv.Serve(l)
 	t.Cleanup(func() { srv.Close() })
-	if !client.Given() {
+	if !client.HasSocket() {
 		t.Error("does not see the socket")
 	}
 	return client
@@ -82,19 +82,19 @@ func TestNoSocket(t *testing.T) {
 func TestSocketStale(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "docker.sock")
 	client := engine.New(socket)
-	if client.Left(t.Context()) || engine.New("/dev/null").Left(t.Context()) {
+	if client.SocketStale(t.Context()) || engine.New("/dev/null").SocketStale(t.Context()) {
 		t.Error("takes nothing for a socket that was left")
 	}
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket, Net: "unix"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if client.Left(t.Context()) {
+	if client.SocketStale(t.Context()) {
 		t.Error("takes the socket of a busy engine for one that was left")
 	}
 	l.SetUnlinkOnClose(false)
 	l.Close()
-	if !client.Left(t.Context()) {
+	if !client.SocketStale(t.Context()) {
 		t.Error("does not see that nobody serves the socket")
 	}
 }

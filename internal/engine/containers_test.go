@@ -40,7 +40,7 @@ func TestContainersFollowEvents(t *testing.T) {
 		for _, health := range []string{"unhealthy", "healthy"} {
 			b.engine.set("c1", "www", health, "back")
 			b.engine.emit([4]string{"container", "health_status: " + health, "c1"})
-			b.await(health, func() bool { return b.list.Endpoints()["c1 on back"].Waiting == (health == "unhealthy") })
+			b.await(health, func() bool { return b.list.Endpoints()["c1 on back"].NotHealthy == (health == "unhealthy") })
 		}
 		b.engine.stop("c2")
 		b.names("www on back")

@@ -23,7 +23,7 @@ type Endpoint struct {
 	Names       []string          // DNS names on this network; the first is used for reverse lookups
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
-	Waiting     bool              // the health check status is starting or unhealthy
+	NotHealthy  bool              // the health check status is starting or unhealthy
 
 	rank [4]int // sort key among the container's endpoints; see Order
 }
@@ -92,7 +92,7 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 		}
 		ep := Endpoint{
 			ID: at.EndpointID, Network: at.NetworkID, NetworkName: network, Container: in.ID, Name: name, Names: distinct(names),
-			Sandbox: in.NetworkSettings.SandboxKey, Waiting: in.State.Health.Status == "starting" || in.State.Health.Status == "unhealthy",
+			Sandbox: in.NetworkSettings.SandboxKey, NotHealthy: in.State.Health.Status == "starting" || in.State.Health.Status == "unhealthy",
 		}
 		for _, link := range at.Links { // CONTAINER:NAME, CONTAINER, or /CONTAINER:/OWN/NAME
 			called, given, found := strings.Cut(link, ":")

@@ -57,12 +57,12 @@ func (m localState) clone() localState {
 
 // epochOf returns a value that changes whenever the cluster state is rebuilt. A rebuild can lose recent changes, so a
 // network that is missing in a new epoch must not be treated as removed.
-func epochOf(r *cluster.Registry) string { return fmt.Sprintf("%s/%d", r.Cluster, r.Gen) }
+func epochOf(r *cluster.State) string { return fmt.Sprintf("%s/%d", r.Cluster, r.Gen) }
 
 // view is the input to a decision. Its cluster state is at least as new as this host's last proposal.
 type view struct {
 	host      cluster.HostID
-	registry  *cluster.Registry
+	registry  *cluster.State
 	networks  []Network         // as listed by the engine
 	driver    map[string]bool   // Docker networks known to the driver; the engine omits those being created or removed
 	inUse     map[uint32]bool   // cluster networks that have running containers on other hosts
@@ -311,9 +311,9 @@ const (
 
 // Problems returns the current problems with shared networks.
 func (l *Loop) Problems() []problem.Problem {
-	r := l.Ledger.Registry()
+	r := l.Ledger.State()
 	shared := r.Shared()
-	if !l.Engine.Given() {
+	if !l.Engine.HasSocket() {
 		var missing []string
 		for _, n := range shared {
 			if !n.HeldBy(l.Host) {
@@ -342,7 +342,7 @@ func (l *Loop) Problems() []problem.Problem {
 
 // users returns the containers on other hosts, keyed by cluster network ID. It includes containers on hosts that are
 // not responding.
-func (l *Loop) users(r *cluster.Registry) map[uint32][]string {
+func (l *Loop) users(r *cluster.State) map[uint32][]string {
 	out := map[uint32][]string{}
 	for _, s := range l.Gossip.Streams() {
 		h, known := r.Hosts[s.Owner]
@@ -377,7 +377,7 @@ func (l *Loop) uses(network uint32) bool {
 }
 
 // otherNetwork returns the problem for a host that has an unrelated network with the same name as a shared network.
-func otherNetwork(r *cluster.Registry, shared cluster.Network) problem.Problem {
+func otherNetwork(r *cluster.State, shared cluster.Network) problem.Problem {
 	return problem.New(problem.NetworkOther, problem.Facts{
 		Subject: shared.Shared.Name, Address: prefixes(shared), Words: problem.Words{"by": r.HostName(shared.Shared.Host)},
 	})

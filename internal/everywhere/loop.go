@@ -21,7 +21,7 @@ import (
 // network.
 type Engine interface {
 	// HasSocket reports whether the user has given isthmus access to the engine API.
-	Given() bool
+	HasSocket() bool
 	Networks(ctx context.Context) ([]Network, error)
 	Create(ctx context.Context, t cluster.Template) (id string, err error)
 	// NetworkUsed reports whether any container, running or stopped, is configured to use a network. byID is true if a
@@ -42,35 +42,35 @@ var ErrInUse = errors.New("the network is in use by containers")
 // Ledger provides access to the replicated cluster state.
 type Ledger interface {
 	Propose(ctx context.Context, c cluster.Command) (cluster.Result, error)
-	Registry() *cluster.Registry
+	State() *cluster.State
 	// Fresh reports whether the local copy of the cluster state includes everything that earlier runs of this host have
 	// seen.
 	Fresh() bool
-	// Understood returns an error unless all hosts support commands of the given version.
-	Understood(ctx context.Context, version uint64) error
+	// CheckVersion returns an error unless all hosts support commands of the given version.
+	CheckVersion(ctx context.Context, version uint64) error
 	Subscribe() <-chan struct{}
 }
 
 // Gossip provides the records that hosts publish about their containers.
 type Gossip interface {
 	Streams() []cluster.Stream
-	// Settled reports whether gossip has converged, so that a record that is missing from Streams is known not to
+	// Converged reports whether gossip has converged, so that a record that is missing from Streams is known not to
 	// exist.
-	Settled() bool
+	Converged() bool
 	Subscribe() <-chan struct{}
 }
 
 // Config holds the dependencies of a Loop.
 type Config struct {
-	Host   cluster.HostID
-	DB     *bbolt.DB
-	Engine Engine
-	Ledger Ledger
-	Gossip Gossip
-	Driver func(network string) bool  // reports whether the driver knows a Docker network ID
-	Holds  func(cluster.PoolKey) bool // reports whether the engine has requested a pool and not released it
-	Remedy string                     // instructions for giving the plugin access to the engine's socket
-	Log    logrus.FieldLogger
+	Host      cluster.HostID
+	DB        *bbolt.DB
+	Engine    Engine
+	Ledger    Ledger
+	Gossip    Gossip
+	DriverHas func(network string) bool  // reports whether the driver knows a Docker network ID
+	HoldsPool func(cluster.PoolKey) bool // reports whether the engine has requested a pool and not released it
+	Remedy    string                     // instructions for giving the plugin access to the engine's socket
+	Log       logrus.FieldLogger
 }
 
 // Loop keeps the local Docker networks in sync with the cluster's shared networks. Its methods are safe for concurrent
@@ -162,7 +162,7 @@ func (l *Loop) watch(ctx context.Context) {
 
 // fingerprint summarizes the part of the cluster state that the loop depends on, so that Run can ignore other changes.
 func (l *Loop) fingerprint() string {
-	r := l.Ledger.Registry()
+	r := l.Ledger.State()
 	out := fmt.Sprint(epochOf(r), l.Ledger.Fresh())
 	for _, n := range r.Shared() {
 		out += " " + n.Shared.ID
@@ -173,7 +173,7 @@ func (l *Loop) fingerprint() string {
 // converge plans and executes actions until none remain. It reports whether further actions depend on updates from the
 // cluster.
 func (l *Loop) converge(ctx context.Context) (pending bool, err error) {
-	for ctx.Err() == nil && l.Engine.Given() {
+	for ctx.Err() == nil && l.Engine.HasSocket() {
 		d, err := l.plan(ctx)
 		switch {
 		case err != nil:
@@ -191,7 +191,7 @@ func (l *Loop) converge(ctx context.Context) (pending bool, err error) {
 // plan decides on the next actions and stores the state that must be persisted before they run. It returns nil while
 // the loop is paused or the local copy of the cluster state is older than changes that this host has already seen.
 func (l *Loop) plan(ctx context.Context) (*decision, error) {
-	v := view{host: l.Host, registry: l.Ledger.Registry(), driver: map[string]bool{}}
+	v := view{host: l.Host, registry: l.Ledger.State(), driver: map[string]bool{}}
 	l.mu.Lock()
 	old := l.paused || !l.Ledger.Fresh() || v.registry.Index < l.index
 	l.mu.Unlock()
@@ -204,18 +204,18 @@ func (l *Loop) plan(ctx context.Context) (*decision, error) {
 	if v.networks, err = l.Engine.Networks(ctx); err != nil {
 		return nil, fmt.Errorf("list Docker networks: %w", err)
 	}
-	v.converged, v.inUse = l.Gossip.Settled(), map[uint32]bool{}
+	v.converged, v.inUse = l.Gossip.Converged(), map[uint32]bool{}
 	for network := range l.users(v.registry) {
 		v.inUse[network] = true
 	}
 	for _, n := range v.networks {
-		v.driver[n.ID] = l.Driver(n.ID)
+		v.driver[n.ID] = l.DriverHas(n.ID)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for id := range l.state.Networks {
 		if _, listed := v.driver[id]; !listed {
-			v.driver[id] = l.Driver(id)
+			v.driver[id] = l.DriverHas(id)
 		}
 	}
 	v.kept, v.justRemoved = l.kept, map[string]bool{}
@@ -326,7 +326,7 @@ func (l *Loop) create(ctx context.Context, s cluster.Shared) error {
 		return err
 	}
 	l.Log.WithField("network", s.Name).Info("created a network with everywhere=on on this host")
-	epoch := epochOf(l.Ledger.Registry())
+	epoch := epochOf(l.Ledger.State())
 	return l.update(func(m localState) {
 		m.Networks[id] = localNetwork{Shared: s.ID, Template: s.Template, Committed: true, Epoch: epoch}
 	})
@@ -354,7 +354,7 @@ func (l *Loop) remove(ctx context.Context, n Network, duplicate bool) error {
 func (l *Loop) removeUnused(ctx context.Context, n Network, duplicate bool) error {
 	l.setRemoving(n.ID, true)
 	defer l.setRemoving(n.ID, false)
-	if l.Driver(n.ID) {
+	if l.DriverHas(n.ID) {
 		byID, byName, err := l.Engine.NetworkUsed(ctx, n.ID, n.Template.Name)
 		if err != nil {
 			return err
@@ -414,8 +414,8 @@ func (l *Loop) pause(is bool) map[string]localNetwork {
 
 // Check returns an error if networks with everywhere=on cannot be created.
 func (l *Loop) Check(ctx context.Context) error {
-	if !l.Engine.Given() {
+	if !l.Engine.HasSocket() {
 		return errors.New(noAccess + "; " + l.Remedy)
 	}
-	return l.Ledger.Understood(ctx, cluster.ShareVersion)
+	return l.Ledger.CheckVersion(ctx, cluster.ShareVersion)
 }

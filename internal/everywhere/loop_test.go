@@ -20,7 +20,7 @@ import (
 
 func newFaultFreeSim(t *testing.T) *sim {
 	w := &sim{t: t, Rand: rand.New(rand.NewPCG(0, 0)), r: rules.New(), faultFree: true}
-	w.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}})
+	w.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}})
 	for _, name := range []string{"host1", "host2"} {
 		w.hosts = append(w.hosts, w.newHost(name, openDB(t)))
 	}
@@ -242,7 +242,7 @@ func (e *oldEngine) create(ctx context.Context, t cluster.Template, before time.
 		return "", errors.New("the name is taken")
 	}
 	time.Sleep(before)
-	for contest := e.loop.Requested(t.Pools()[0]); contest != nil; contest = e.loop.Requested(t.Pools()[0]) {
+	for contest := e.loop.PoolRequested(t.Pools()[0]); contest != nil; contest = e.loop.PoolRequested(t.Pools()[0]) {
 		if err := contest(ctx); err != nil {
 			return "", err
 		}
@@ -297,7 +297,7 @@ func TestUserAndLoop(t *testing.T) {
 				_, h := shared(t)
 				e := &oldEngine{host: h}
 				h.loop.Engine = e
-				h.loop.Holds = func(cluster.PoolKey) bool { e.mu.Lock(); defer e.mu.Unlock(); return e.holds > 0 }
+				h.loop.HoldsPool = func(cluster.PoolKey) bool { e.mu.Lock(); defer e.mu.Unlock(); return e.holds > 0 }
 				var loop sync.WaitGroup
 				loop.Go(func() {
 					time.Sleep(loopBegins)

@@ -48,7 +48,7 @@ func (l *Loop) attempt(t cluster.Template) (end func(id string), err error) {
 	}
 	if l.waiters > 0 || slices.ContainsFunc(t.Pools(), func(pool cluster.PoolKey) bool {
 		at, ok := l.requested[pool]
-		return ok && (time.Since(at) < engineStepTime || l.Holds(pool))
+		return ok && (time.Since(at) < engineStepTime || l.HoldsPool(pool))
 	}) {
 		return nil, errConcurrent
 	}
@@ -70,7 +70,7 @@ func (a *attempt) expired() bool { return !a.ended.IsZero() && time.Since(a.ende
 // second of two concurrently created networks, one of which is the loop's. In that case, it returns a function that
 // waits for the first network and returns an error if the second must not be created. The caller must release the pool
 // before calling that function and request the pool again afterwards.
-func (l *Loop) Requested(pool cluster.PoolKey) (wait func(context.Context) error) {
+func (l *Loop) PoolRequested(pool cluster.PoolKey) (wait func(context.Context) error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.requested[pool] = time.Now()

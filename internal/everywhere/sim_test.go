@@ -30,7 +30,7 @@ var seeds = flag.Int("seeds", 150, "how many histories TestSimulation runs")
 type sim struct {
 	*rand.Rand
 	t         *testing.T
-	r         *cluster.Registry
+	r         *cluster.State
 	hosts     []*host
 	faultFree bool // no more faults are injected
 	history   []string
@@ -60,7 +60,7 @@ type host struct {
 	loop *Loop
 
 	off, partitioned bool // powered off; partitioned from all other hosts
-	copy             *cluster.Registry
+	copy             *cluster.State
 	fresh            bool
 	nonce            uint64
 	session          uint64
@@ -118,7 +118,7 @@ func (h *host) start() {
 	log.SetOutput(io.Discard)
 	var err error
 	h.off, h.fresh, h.session = false, false, 0
-	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, Driver: func(id string) bool { return h.driver[id] }, Remedy: "give docker.source=", Log: log})
+	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, DriverHas: func(id string) bool { return h.driver[id] }, Remedy: "give docker.source=", Log: log})
 	if err != nil {
 		h.w.t.Fatal(err)
 	}
@@ -190,13 +190,13 @@ func (h *host) Propose(_ context.Context, c cluster.Command) (cluster.Result, er
 	return res, nil
 }
 
-func (h *host) Registry() *cluster.Registry              { return h.copy }
-func (h *host) Fresh() bool                              { return h.fresh }
-func (h *host) Understood(context.Context, uint64) error { return nil }
-func (h *host) Subscribe() <-chan struct{}               { return h.updates.Subscribe() }
-func (h *host) Streams() []cluster.Stream                { return h.streams }
-func (h *host) Settled() bool                            { return h.fresh }
-func (h *host) Given() bool                              { return !h.noSocket }
+func (h *host) State() *cluster.State                      { return h.copy }
+func (h *host) Fresh() bool                                { return h.fresh }
+func (h *host) CheckVersion(context.Context, uint64) error { return nil }
+func (h *host) Subscribe() <-chan struct{}                 { return h.updates.Subscribe() }
+func (h *host) Streams() []cluster.Stream                  { return h.streams }
+func (h *host) Converged() bool                            { return h.fresh }
+func (h *host) HasSocket() bool                            { return !h.noSocket }
 
 func (h *host) WatchNetworks(ctx context.Context, changed func()) error {
 	h.changed = changed
@@ -428,7 +428,7 @@ func TestSimulation(t *testing.T) {
 					t.Log("\n" + strings.Join(w.history, "\n"))
 				}
 			}()
-			w.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}})
+			w.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}})
 			for i := range 2 + w.IntN(3) {
 				w.hosts = append(w.hosts, w.newHost(fmt.Sprintf("host%d", i+1), disks[i]))
 			}
@@ -584,11 +584,11 @@ func (w *sim) loseClusterState() {
 	w.rebuild(base)
 }
 
-func (w *sim) rebuild(base *cluster.Registry) {
+func (w *sim) rebuild(base *cluster.State) {
 	next, _ := rules.Renew(base, w.r.Gen+1, nil)
 	w.logf("the registry is rebuilt; it was at %d, and is as at %d", w.r.Index, base.Index)
 	w.r = rules.New()
-	if res := w.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
+	if res := w.apply(cluster.Command{Rebuild: &cluster.Rebuild{State: next}}); res.Refused != nil {
 		w.t.Fatal(res.Refused)
 	}
 	for _, h := range w.hosts {

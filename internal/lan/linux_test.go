@@ -22,7 +22,7 @@ import (
 // site is a host and an external device that are connected to the same switch.
 type site struct {
 	t                  *testing.T
-	host, wire, device *lantest.Space
+	host, wire, device *lantest.Namespace
 	hostMAC, deviceMAC cluster.MAC
 	*lan.Prober
 }
@@ -30,7 +30,7 @@ type site struct {
 func newSite(t *testing.T) *site {
 	t.Helper()
 	t.Parallel()
-	s := &site{t: t, host: lantest.NewSpace(t), wire: lantest.NewSpace(t), device: lantest.NewSpace(t)}
+	s := &site{t: t, host: lantest.NewNamespace(t), wire: lantest.NewNamespace(t), device: lantest.NewNamespace(t)}
 	s.wire.Switch(s.host, s.device)
 	s.hostMAC, s.deviceMAC = macOf(t, s.host, "eth0"), macOf(t, s.device, "eth0")
 	log := logrus.New()
@@ -39,7 +39,7 @@ func newSite(t *testing.T) *site {
 	return s
 }
 
-func macOf(t *testing.T, s *lantest.Space, dev string) (mac cluster.MAC) {
+func macOf(t *testing.T, s *lantest.Namespace, dev string) (mac cluster.MAC) {
 	t.Helper()
 	if err := s.In(func() error {
 		i, err := net.InterfaceByName(dev)
@@ -167,7 +167,7 @@ func TestLinuxSocketFilter(t *testing.T) {
 			b := append([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, s.deviceMAC[:]...)
 			return append(append(b, tag...), append([]byte{0x88, 0xb5}, make([]byte, 60)...)...)
 		}
-		send := func(from *lantest.Space, f []byte) {
+		send := func(from *lantest.Namespace, f []byte) {
 			t.Helper()
 			if err := from.In(func() error {
 				x, err := lan.Open("eth0", nil)

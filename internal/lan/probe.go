@@ -69,7 +69,7 @@ func (p *Prober) Probe(ctx context.Context, ifname string, ips ...netip.Addr) (m
 
 // FindDuplicate checks whether another device uses one of this host's addresses. It returns the MAC address of that
 // device, or zero if there is none.
-func (p *Prober) Rival(ctx context.Context, ifname string, own netip.Addr) (cluster.MAC, error) {
+func (p *Prober) FindDuplicate(ctx context.Context, ifname string, own netip.Addr) (cluster.MAC, error) {
 	held, err := p.probe(ctx, ifname, []netip.Addr{own}, false)
 	if err != nil {
 		return cluster.MAC{}, fmt.Errorf("probe on %s for duplicates of %s: %w", ifname, own, err)

@@ -26,7 +26,7 @@ func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 func mac(last byte) cluster.MAC { return cluster.MAC{2, 0, 0, 0, 0, last} }
 
 // holder returns a device that responds to ARP for an address while on returns true, starting with request number try.
-func holder(ip netip.Addr, who cluster.MAC, try int, on func() bool) lantest.Machine {
+func holder(ip netip.Addr, who cluster.MAC, try int, on func() bool) lantest.Device {
 	return func(frame []byte) [][]byte {
 		target := ip.As4()
 		if frame[12] != 0x08 || !bytes.Equal(frame[38:42], target[:]) || !on() {
@@ -122,17 +122,17 @@ func TestProbe(t *testing.T) {
 func TestFindDuplicate(t *testing.T) {
 	bubble(t, func(b *fixture) {
 		own := addr("192.0.2.1")
-		if who, err := b.Rival(b.Context(), "eth0", own); err != nil || who != (cluster.MAC{}) {
+		if who, err := b.FindDuplicate(b.Context(), "eth0", own); err != nil || who != (cluster.MAC{}) {
 			b.Errorf("%s has it, %v", who, err)
 		}
 		b.Join(holder(own, mac(7), 1, always))
-		if who, err := b.Rival(b.Context(), "eth0", own); err != nil || who != mac(7) {
+		if who, err := b.FindDuplicate(b.Context(), "eth0", own); err != nil || who != mac(7) {
 			b.Errorf("%s has it, %v", who, err)
 		}
 		if held, _ := b.probe(own); held[own] != mac(1) {
 			b.Errorf("a probe finds %v", held)
 		}
-		if _, err := b.Rival(b.Context(), "eth9", own); err == nil {
+		if _, err := b.FindDuplicate(b.Context(), "eth9", own); err == nil {
 			b.Error("asked on an interface that is not there")
 		}
 	})

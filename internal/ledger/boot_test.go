@@ -107,7 +107,7 @@ func TestBootDetectsRolledBackDisk(t *testing.T) {
 	// Release the first block, which the old disk still lists.
 	host.must(cluster.Command{Release: &cluster.Release{Lease: lost.ID}})
 	kept := host.must(grant("10.1.0.0/16")).Lease
-	nodes[2].await("it has all", func() bool { return nodes[2].Registry().Index >= host.Registry().Index })
+	nodes[2].await("it has all", func() bool { return nodes[2].State().Index >= host.State().Index })
 	host.kill()
 	firstHost.kill()
 
@@ -187,7 +187,7 @@ func TestCloneStartsBeforeOriginal(t *testing.T) {
 	host := nodes[1].on(here, join[0]).fresh()
 	host.must(attach("10.1.0.0/16"))
 	lease := host.must(grant("10.1.0.0/16")).Lease
-	session := host.Registry().Hosts[host.id()].Session
+	session := host.State().Hosts[host.id()].Session
 	host.kill()
 	clone := &node{t: t, name: host.name, dir: host.image(), key: host.key, addr: nextAddr()}
 	t.Cleanup(clone.kill)
@@ -201,11 +201,11 @@ func TestCloneStartsBeforeOriginal(t *testing.T) {
 	if id, err := clone.Cluster(brief); err == nil {
 		t.Errorf("the copy speaks in cluster %s as if it were the original", id)
 	}
-	if at := nodes[0].Registry().Hosts[host.id()]; at.Session != session || at.Address != host.addr {
+	if at := nodes[0].State().Hosts[host.id()]; at.Session != session || at.Address != host.addr {
 		t.Errorf("the original is registered as %+v", at)
 	}
 	host.on(here, join[0]).fresh()
-	if got := host.Registry().Leases.Get(lease.ID); !got.Equal(lease) || host.Boot().Suspect != "" {
+	if got := host.State().Leases.Get(lease.ID); !got.Equal(lease) || host.Boot().Suspect != "" {
 		t.Errorf("the original has %+v, boot %+v", got, host.Boot())
 	}
 	host.must(grant("10.1.0.0/16"))
@@ -225,7 +225,7 @@ func TestCloneOfARunningHost(t *testing.T) {
 		dir := host.image()
 		host.on(here, join[0]).fresh()
 		nodes[1-i].fresh()
-		session := host.Registry().Hosts[host.id()].Session
+		session := host.State().Hosts[host.id()].Session
 		clone := &node{t: t, name: host.name, dir: dir, key: host.key, addr: nextAddr()}
 		t.Cleanup(clone.kill)
 		if i == 0 {
@@ -239,12 +239,12 @@ func TestCloneOfARunningHost(t *testing.T) {
 			t.Errorf("status %+v", s)
 		}
 		clone.kill()
-		if at := host.Registry().Hosts[host.id()].Session; at != session || !host.Fresh() || host.Status().Refused != "" {
+		if at := host.State().Hosts[host.id()].Session; at != session || !host.Fresh() || host.Status().Refused != "" {
 			t.Errorf("%s: session %d, was %d; %+v", host.name, at, session, host.Status())
 		}
 		host.must(grant("10.1.0.0/16"))
 	}
-	if ids := slices.Collect(maps.Keys(nodes[0].Registry().Hosts)); len(ids) != 2 {
+	if ids := slices.Collect(maps.Keys(nodes[0].State().Hosts)); len(ids) != 2 {
 		t.Errorf("hosts %v", ids)
 	}
 }
@@ -282,7 +282,7 @@ func TestCloneOfTheOnlyVoter(t *testing.T) {
 		t.Error("the copy recovered the log")
 	}
 	client.block(pool)
-	if g := client.Registry().Gen; g != 1 || !firstHost.Fresh() || firstHost.Status().Error != "" {
+	if g := client.State().Gen; g != 1 || !firstHost.Fresh() || firstHost.Status().Error != "" {
 		t.Errorf("generation %d; %+v", g, firstHost.Status())
 	}
 }
@@ -338,8 +338,8 @@ func TestBootWithoutStoredState(t *testing.T) {
 	host.start(join[0]).fresh().kill()
 	old := host.image()
 	host.start(join[0]).fresh()
-	session := host.Registry().Hosts[host.id()].Session
-	witness.await("it knows of the newer run", func() bool { return witness.Registry().Hosts[host.id()].Session == session })
+	session := host.State().Hosts[host.id()].Session
+	witness.await("it knows of the newer run", func() bool { return witness.State().Hosts[host.id()].Session == session })
 	host.kill()
 	firstHost.kill()
 	host.dir = old

@@ -258,15 +258,15 @@ func (n *node) must(c cluster.Command) cluster.Result {
 	var res cluster.Result
 	var err error
 	// Retry, because on an overloaded machine an election can take longer than the timeout of a call.
-	before := n.Registry().Index
+	before := n.State().Index
 	n.await("a command is answered", func() bool {
 		if err != nil && c.Grant != nil { // The attempt that timed out may have leased a block, and a retry would lease a second one.
 			if n.Sync(context.Background()) != nil {
 				return false
 			}
-			for lease := range n.Registry().Leases.OfHost(n.id()) {
+			for lease := range n.State().Leases.OfHost(n.id()) {
 				if lease.ID > before && lease.Pool == c.Grant.Pool {
-					res, err = cluster.Result{Index: lease.ID, Pool: n.Registry().Pools[lease.Pool], Lease: lease}, nil
+					res, err = cluster.Result{Index: lease.ID, Pool: n.State().Pools[lease.Pool], Lease: lease}, nil
 					return true
 				}
 			}
@@ -277,10 +277,10 @@ func (n *node) must(c cluster.Command) cluster.Result {
 	if err != nil {
 		n.t.Fatalf("%s: %v", n.name, err)
 	}
-	if got := n.Registry().Index; got < res.Index {
+	if got := n.State().Index; got < res.Index {
 		n.t.Errorf("%s: the copy is at %d after a result at %d", n.name, got, res.Index)
 	}
-	if err := rules.Check(n.Registry()); err != nil {
+	if err := rules.Check(n.State()); err != nil {
 		n.t.Error(err)
 	}
 	return res
@@ -365,7 +365,7 @@ func TestNoHelloBeforeTheHostIsPrepared(t *testing.T) {
 	if _, err := host.Propose(t.Context(), attach(pool)); err == nil || !strings.Contains(err.Error(), "cannot be fenced") {
 		t.Errorf("propose: %v", err)
 	}
-	if h := host.Registry().Hosts[host.id()]; h.Session != 0 || host.Fresh() {
+	if h := host.State().Hosts[host.id()]; h.Session != 0 || host.Fresh() {
 		t.Errorf("let in as %+v", h)
 	}
 	at.set(nil)
@@ -394,7 +394,7 @@ func TestAwait(t *testing.T) {
 	t.Parallel()
 	nodes, join := hosts(t, 2)
 	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	next := firstHost.Registry().Index + 5
+	next := firstHost.State().Index + 5
 	short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
 	if err := client.Await(short, next); !errors.Is(err, context.DeadlineExceeded) {
@@ -402,10 +402,10 @@ func TestAwait(t *testing.T) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- client.Await(t.Context(), next) }()
-	for firstHost.Registry().Index < next {
+	for firstHost.State().Index < next {
 		firstHost.must(attach(pool))
 	}
-	if err := <-done; err != nil || client.Registry().Index < next {
-		t.Errorf("%v at %d", err, client.Registry().Index)
+	if err := <-done; err != nil || client.State().Index < next {
+		t.Errorf("%v at %d", err, client.State().Index)
 	}
 }

@@ -125,7 +125,7 @@ func TestJoinNamesTwoClusters(t *testing.T) {
 		if s.Cluster != "" {
 			t.Fatalf("it joined cluster %s", s.Cluster)
 		}
-		return s.Trouble == Unjoined && strings.Contains(s.Error, string(fast.ID())) && strings.Contains(s.Error, string(slow.ID()))
+		return s.Condition == NotJoined && strings.Contains(s.Error, string(fast.ID())) && strings.Contains(s.Error, string(slow.ID()))
 	}
 	n.start(join[0], delayed).await("it refuses", refuses)
 	slow.kill()
@@ -135,7 +135,7 @@ func TestJoinNamesTwoClusters(t *testing.T) {
 	if _, err := n.Propose(short, attach(pool)); err == nil || !strings.Contains(err.Error(), "two clusters") || !refuses() {
 		t.Errorf("propose: %v; %+v", err, n.Status())
 	}
-	if hosts := fast.Registry().Hosts; len(hosts) != 1 {
+	if hosts := fast.State().Hosts; len(hosts) != 1 {
 		t.Errorf("the first cluster has the hosts %v", hosts)
 	}
 	n.kill()

@@ -103,7 +103,7 @@ func TestLeaderIsPartitioned(t *testing.T) {
 		t.Error("Sync succeeded on a partitioned leader")
 	}
 	w.heal()
-	lead.await("it has all", func() bool { return lead.Registry().Index >= last.Index })
+	lead.await("it has all", func() bool { return lead.State().Index >= last.Index })
 	awaitVoters(t, nodes, 3)
 	lead.must(grant("10.1.0.0/16"))
 }
@@ -250,9 +250,9 @@ func TestLeave(t *testing.T) {
 		cancel()
 		rest = others(rest, lead)
 		for _, n := range rest {
-			n.await("it is gone", func() bool { _, known := n.Registry().Hosts[lead.id()]; return !known })
+			n.await("it is gone", func() bool { _, known := n.State().Hosts[lead.id()]; return !known })
 			n.must(attach(pool))
-			if err := rules.Check(n.Registry()); err != nil {
+			if err := rules.Check(n.State()); err != nil {
 				t.Error(err)
 			}
 		}
@@ -261,14 +261,14 @@ func TestLeave(t *testing.T) {
 		if why := (*cluster.Refusal)(nil); err == nil || !errors.As(err, &why) && !strings.Contains(err.Error(), "left the cluster") {
 			t.Errorf("propose after leaving: %v", err)
 		}
-		if _, known := rest[0].Registry().Hosts[lead.id()]; known || storage.LogExists(lead.cfg.Dir) {
+		if _, known := rest[0].State().Hosts[lead.id()]; known || storage.LogExists(lead.cfg.Dir) {
 			t.Errorf("%s is known: %v; has a log: %v", lead.name, known, storage.LogExists(lead.cfg.Dir))
 		}
 		lead.kill()
 	}
 	if rest[0] != nodes[1] {
-		if rest[0].Registry().Leases.Len() != 0 {
-			t.Errorf("leases %v", rest[0].Registry().Leases)
+		if rest[0].State().Leases.Len() != 0 {
+			t.Errorf("leases %v", rest[0].State().Leases)
 		}
 	} else {
 		rest[0].holds(nodes[1], lease)
@@ -315,8 +315,8 @@ func TestRecoverFromAMinority(t *testing.T) {
 	if _, err := survivor.Recover(t.Context(), nil); err == nil || !strings.Contains(err.Error(), "the cluster still has a leader") {
 		t.Errorf("recover while all is well: %v", err)
 	}
-	last := nodes[0].Registry().Index
-	survivor.await("it has all", func() bool { return survivor.Registry().Index >= last })
+	last := nodes[0].State().Index
+	survivor.await("it has all", func() bool { return survivor.State().Index >= last })
 	nodes[0].kill()
 	nodes[1].kill()
 	survivor.await("it has no leader", func() bool { return !survivor.Status().Reachable })
@@ -342,11 +342,11 @@ func TestRecoverFromAMinority(t *testing.T) {
 	}
 	end := nodes[0].must(attach(pool)).Index
 	for _, n := range nodes {
-		n.await("it has all", func() bool { return n.Registry().Index >= end })
-		if got := len(n.Registry().LeasesOf(mine.Pool, "")); got != 7 {
+		n.await("it has all", func() bool { return n.State().Index >= end })
+		if got := len(n.State().LeasesOf(mine.Pool, "")); got != 7 {
 			t.Errorf("%s knows %d leases", n.name, got)
 		}
-		if err := rules.Check(n.Registry()); err != nil {
+		if err := rules.Check(n.State()); err != nil {
 			t.Error(err)
 		}
 	}
@@ -405,7 +405,7 @@ func TestOnlyLeaderIsUnreachable(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), "2/3 voters reachable ("+lead.name) || strings.Contains(err.Error(), "recover") {
 			t.Errorf("after %v: %v", limit, err)
 		}
-		if s := n.Status(); s.Trouble != Unserved || s.Quorum.Reachable != 2 {
+		if s := n.Status(); s.Condition != NoLeader || s.Quorum.Reachable != 2 {
 			t.Errorf("after %v: %+v", limit, s)
 		}
 	}

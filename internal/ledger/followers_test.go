@@ -43,8 +43,8 @@ func TestThousandFollowers(t *testing.T) {
 	defer cancel()
 
 	before, began := memoryInUse(), time.Now()
-	start := lead.Registry()
-	req := rpc.FollowRequest{Cluster: lead.ID(), Gen: start.Gen, Index: start.Index, Version: rules.Version, Pieces: true, GoesOn: true}
+	start := lead.State()
+	req := rpc.FollowRequest{Cluster: lead.ID(), Gen: start.Gen, Index: start.Index, Version: rules.Version, Pieces: true, Incremental: true}
 	received := make([]atomic.Uint64, count)
 	for i := range count {
 		tr, err := transport.Listen(transport.Config{

@@ -84,7 +84,7 @@ func TestNoClusterBeforeFirstCommand(t *testing.T) {
 	nodes[2].start(join...)
 	nodes[2].await("it knows who answers", func() bool {
 		s := nodes[2].Status()
-		return s.Error == "" && s.Founding == "no cluster yet; creating the first network bootstraps one; hosts in JOIN: host1 responds, "+join[1]+" does not"
+		return s.Error == "" && s.Bootstrap == "no cluster yet; creating the first network bootstraps one; hosts in JOIN: host1 responds, "+join[1]+" does not"
 	})
 	for _, n := range nodes[:1] {
 		if n.ID() != "" || storage.LogExists(n.cfg.Dir) || n.Status().Role != Joining {
@@ -161,15 +161,15 @@ func TestPromiseSurvivesRestart(t *testing.T) {
 	nodes, join := hosts(t, 3)
 	nodes[1].start(join...)
 	nodes[2].start(join...)
-	promise := bootstrap.Promise{Cluster: "00000000c0ffee00", Founder: nodes[0].id(), Name: "host1", At: nodes[0].addr}
+	promise := bootstrap.Promise{Cluster: "00000000c0ffee00", Bootstrapper: nodes[0].id(), Name: "host1", At: nodes[0].addr}
 	stranger := newNode(t, "stranger")
 	stranger.start()
-	nodes[1].await("it looks for a cluster", func() bool { return nodes[1].Status().Founding != "" })
+	nodes[1].await("it looks for a cluster", func() bool { return nodes[1].Status().Bootstrap != "" })
 	_, err := rpc.RecordPromise.Call(t.Context(), stranger.peers.Client, nodes[1].addr, rpc.RecordPromiseRequest{Promise: promise})
 	if why := (*cluster.Refusal)(nil); !errors.As(err, &why) || why.Code != cluster.Invalid {
 		t.Errorf("a promise in the name of another: %v", err)
 	}
-	promise.Founder, promise.Name = stranger.id(), "stranger"
+	promise.Bootstrapper, promise.Name = stranger.id(), "stranger"
 	got, err := rpc.RecordPromise.Call(t.Context(), stranger.peers.Client, nodes[1].addr, rpc.RecordPromiseRequest{Promise: promise})
 	if err != nil || !got.OK {
 		t.Fatalf("record: %+v, %v", got, err)
@@ -177,8 +177,8 @@ func TestPromiseSurvivesRestart(t *testing.T) {
 	stranger.kill()
 	nodes[1].kill()
 	nodes[1].start(join...)
-	nodes[1].await("it remembers", func() bool { return strings.Contains(nodes[1].Status().Founding+nodes[1].Status().Error, join[0]) })
-	other := bootstrap.Promise{Cluster: "00000000decafe00", Founder: nodes[2].id(), Name: "host3", At: nodes[2].addr}
+	nodes[1].await("it remembers", func() bool { return strings.Contains(nodes[1].Status().Bootstrap+nodes[1].Status().Error, join[0]) })
+	other := bootstrap.Promise{Cluster: "00000000decafe00", Bootstrapper: nodes[2].id(), Name: "host3", At: nodes[2].addr}
 	got, err = rpc.RecordPromise.Call(t.Context(), nodes[2].peers.Client, nodes[1].addr, rpc.RecordPromiseRequest{Promise: other})
 	if err != nil || got.OK || got.Host.Promise != promise {
 		t.Errorf("a second promise: %+v, %v", got, err)
@@ -314,7 +314,7 @@ func TestDissolvedWhileOffline(t *testing.T) {
 	full, empty, away := nodes[0].start().fresh(), nodes[1].start().fresh(), nodes[2].start(join[1]).fresh()
 	full.must(attach("10.1.0.0/16"))
 	empty.must(attach("10.2.0.0/16"))
-	away.await("it has heard of the network", func() bool { return len(away.Registry().Pools) == 1 })
+	away.await("it has heard of the network", func() bool { return len(away.State().Pools) == 1 })
 	away.kill()
 	empty.must(cluster.Command{DetachPool: &cluster.DetachPool{Pool: cluster.PoolKey{Prefix: netip.MustParsePrefix("10.2.0.0/16")}}})
 	empty.kill()

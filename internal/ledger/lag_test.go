@@ -41,13 +41,13 @@ func TestStalledCopyIsReported(t *testing.T) {
 			victim.crash()
 			stalled.await("it reports that its copy is behind", func() bool {
 				rest[0].must(attach(pool))
-				return !stalled.Status().Behind.IsZero()
+				return !stalled.Status().BehindSince.IsZero()
 			})
 			index := rest[0].must(attach(pool)).Index
 			stalled.await("it knows how far the leader is", func() bool {
 				s := stalled.Status()
 				return s.LeaderIndex >= index && s.Index < index && s.Error != "" && s.Age(time.Now()) >= timing.MaxLag &&
-					(!s.Reachable || s.Trouble == Lagging && strings.Contains(s.Error, "behind"))
+					(!s.Reachable || s.Condition == Lagging && strings.Contains(s.Error, "behind"))
 			})
 			release()
 			for _, n := range others(nodes, victim) {

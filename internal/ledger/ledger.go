@@ -73,7 +73,7 @@ func (l *Ledger) open() (err error) {
 		return err
 	}
 	l.self = &peers.Self{Host: cfg.Host, Hello: cfg.Self, Version: cfg.Version, Local: cfg.Local, DB: db, Log: log}
-	l.self.Also(l.cache.Notify)
+	l.self.OnNotify(l.cache.Notify)
 	if err := l.self.Open(); err != nil {
 		return err
 	}
@@ -155,7 +155,7 @@ func (l *Ledger) Cluster(ctx context.Context) (cluster.ID, error) {
 	if err != nil {
 		return "", fmt.Errorf("join a cluster: %w (%s)", err, l.Status().Error)
 	}
-	if rules.OtherMachine(l.Registry().Hosts[l.cfg.Host], l.cfg.Self.Machine) != "" {
+	if rules.OtherMachine(l.State().Hosts[l.cfg.Host], l.cfg.Self.Machine) != "" {
 		<-ctx.Done()
 		return "", ctx.Err()
 	}
@@ -165,7 +165,7 @@ func (l *Ledger) Cluster(ctx context.Context) (cluster.ID, error) {
 // Adopt returns the machine that the cluster has registered for this host, so that a replacement machine can continue
 // under the same identity. Two machines cannot share an identity, so Adopt fails while the original still responds.
 func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
-	h := l.Registry().Hosts[l.cfg.Host]
+	h := l.State().Hosts[l.cfg.Host]
 	if rules.OtherMachine(h, l.cfg.Self.Machine) == "" {
 		return cluster.Machine{}, errors.New("the cluster does not consider this host a clone on another machine, so there is nothing to adopt")
 	}
@@ -179,7 +179,7 @@ func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 
 // State returns the latest local copy of the cluster state. The result is never nil and is immutable. If no voter is
 // reachable, it is the last known state.
-func (l *Ledger) Registry() *cluster.Registry { return l.cache.State() }
+func (l *Ledger) State() *cluster.State { return l.cache.State() }
 
 // Fresh reports whether the local copy includes the Hello of this run. If so, the copy is newer than any result that an
 // earlier run received.
@@ -205,7 +205,7 @@ func (l *Ledger) UpdateAddresses(addresses map[cluster.HostID]netip.AddrPort) {
 
 // Members returns the known addresses of the other hosts of the cluster.
 func (l *Ledger) Members() []netip.AddrPort {
-	return slices.Concat(slices.Collect(maps.Values(l.peers.Members(l.Registry())))...)
+	return slices.Concat(slices.Collect(maps.Values(l.peers.Members(l.State())))...)
 }
 
 // Propose submits one command to the cluster and returns its result. It sets the command's Host, Session and Request
@@ -220,7 +220,7 @@ func (l *Ledger) Propose(ctx context.Context, c cluster.Command) (cluster.Result
 
 // CheckVersion returns an error if any member may not support commands of the given log version. Propose performs the
 // same check.
-func (l *Ledger) Understood(ctx context.Context, version uint64) error {
+func (l *Ledger) CheckVersion(ctx context.Context, version uint64) error {
 	return l.client.CheckMembers(ctx, version)
 }
 
@@ -245,7 +245,7 @@ func (l *Ledger) Await(ctx context.Context, index uint64) error { return l.cache
 // Backup writes the local copy of the cluster state as JSON. The backup contains hosts, pools, networks and leases,
 // including public keys and addresses, but no secrets. Backup fails on a host without a cluster.
 func (l *Ledger) Backup(_ context.Context, to io.Writer) error {
-	return recovery.WriteBackup(to, *l.Registry())
+	return recovery.WriteBackup(to, *l.State())
 }
 
 // Recover rebuilds the Raft log after quorum has been lost permanently. It combines the state of all reachable hosts
@@ -333,7 +333,7 @@ func (l *Ledger) Leave(ctx context.Context) error {
 	if id == "" {
 		return nil
 	}
-	for _, n := range l.Registry().Networks {
+	for _, n := range l.State().Networks {
 		if slices.Contains(n.Holders, l.cfg.Host) {
 			return fmt.Errorf("leave the cluster: %w", cluster.Refuse(cluster.InUse, "this host still has the network on %v; remove the network from this host first", n.Pools))
 		}
@@ -370,7 +370,7 @@ func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
 		available, _ := l.self.Available.Get()
 		needed := !available || slices.ContainsFunc(l.peers.Servers(), func(s Server) bool { return s.Host == l.cfg.Host })
 		last := true
-		for _, h := range l.Registry().Hosts {
+		for _, h := range l.State().Hosts {
 			last = last && (h.ID == l.cfg.Host || h.Tombstone || !h.Address.IsValid())
 		}
 		if last || !needed && l.self.Replica() == nil {

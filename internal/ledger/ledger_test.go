@@ -24,8 +24,8 @@ import (
 func TestSingleHost(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "host1").start()
-	n.await("it looks for a cluster", func() bool { return n.Status().Founding != "" })
-	if s := n.Status(); s.Role != Joining || s.Error != "" || s.Founding != "no cluster yet; creating the first network bootstraps one" || n.ID() != "" || storage.LogExists(n.cfg.Dir) {
+	n.await("it looks for a cluster", func() bool { return n.Status().Bootstrap != "" })
+	if s := n.Status(); s.Role != Joining || s.Error != "" || s.Bootstrap != "no cluster yet; creating the first network bootstraps one" || n.ID() != "" || storage.LogExists(n.cfg.Dir) {
 		t.Errorf("status %+v of a host that nobody asked for anything", s)
 	}
 	id, err := n.fresh().Cluster(t.Context())
@@ -33,11 +33,11 @@ func TestSingleHost(t *testing.T) {
 		t.Fatalf("cluster %q: %v", id, err)
 	}
 	res := n.must(attach("10.1.0.0/16"))
-	if _, ok := n.Registry().Pools[res.Pool.Key]; !ok {
+	if _, ok := n.State().Pools[res.Pool.Key]; !ok {
 		t.Error("the pool is not in the copy")
 	}
 	s := n.Status()
-	if s.Role != Voter || s.Error != "" || !s.Reachable || !s.Fresh || s.Index != n.Registry().Index || len(s.Voters) != 1 || s.Voters[0].Name != "host1" {
+	if s.Role != Voter || s.Error != "" || !s.Reachable || !s.Fresh || s.Index != n.State().Index || len(s.Voters) != 1 || s.Voters[0].Name != "host1" {
 		t.Errorf("status %+v", s)
 	}
 }
@@ -67,17 +67,17 @@ func TestClientsPropose(t *testing.T) {
 	}
 	wg.Wait()
 	last := nodes[0].must(attach("10.2.0.0/16"))
-	want, _ := json.Marshal(nodes[0].Registry())
+	want, _ := json.Marshal(nodes[0].State())
 	for _, n := range nodes {
-		n.await("it has all", func() bool { return n.Registry().Index >= last.Index })
-		got, _ := json.Marshal(n.Registry())
+		n.await("it has all", func() bool { return n.State().Index >= last.Index })
+		got, _ := json.Marshal(n.State())
 		if string(got) != string(want) {
 			t.Errorf("%s has another state", n.name)
 		}
-		if held := len(n.Registry().LeasesOf(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/16")}, n.id())); held != 10 {
+		if held := len(n.State().LeasesOf(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.1.0.0/16")}, n.id())); held != 10 {
 			t.Errorf("%s holds %d blocks", n.name, held)
 		}
-		if err := rules.Check(n.Registry()); err != nil {
+		if err := rules.Check(n.State()); err != nil {
 			t.Error(err)
 		}
 	}
@@ -141,8 +141,8 @@ func TestSoleVoterRestarts(t *testing.T) {
 	if d := time.Since(began); d > 5*time.Second {
 		t.Errorf("the first host took %v to restart", d)
 	}
-	if firstHost.ID() != id || !firstHost.Registry().Leases.Get(lease.ID).Equal(lease) {
-		t.Errorf("the first host lost its state: cluster %s, %+v", firstHost.ID(), firstHost.Registry().Leases)
+	if firstHost.ID() != id || !firstHost.State().Leases.Get(lease.ID).Equal(lease) {
+		t.Errorf("the first host lost its state: cluster %s, %+v", firstHost.ID(), firstHost.State().Leases)
 	}
 	client.must(grant("10.1.0.0/16"))
 	client.await("it is well", func() bool { return client.Status().Error == "" })
@@ -157,8 +157,8 @@ func TestClientBootsAlone(t *testing.T) {
 	client.kill()
 
 	client.start(join[0])
-	if client.ID() == "" || client.Registry().Pools[pool.Key].Key != pool.Key || client.Fresh() {
-		t.Errorf("alone: cluster %q, pools %v, fresh %v", client.ID(), client.Registry().Pools, client.Fresh())
+	if client.ID() == "" || client.State().Pools[pool.Key].Key != pool.Key || client.Fresh() {
+		t.Errorf("alone: cluster %q, pools %v, fresh %v", client.ID(), client.State().Pools, client.Fresh())
 	}
 	client.await("it says why", func() bool { return strings.Contains(client.Status().Error, "connection refused") })
 	if s := client.Status(); s.Role != Client || s.Reachable || s.Voters[0].Host != firstHost.id() {
@@ -197,7 +197,7 @@ func TestStaleSession(t *testing.T) {
 	}
 	client.must(grant("10.1.0.0/16"))
 	client.fresh()
-	if got := client.Registry().Hosts[client.id()]; got.Nonce == 1 || got.Session <= session {
+	if got := client.State().Hosts[client.id()]; got.Nonce == 1 || got.Session <= session {
 		t.Errorf("session %d, nonce %d", got.Session, got.Nonce)
 	}
 }
@@ -207,10 +207,10 @@ func TestImpersonationIsRejected(t *testing.T) {
 	nodes, join := hosts(t, 2)
 	nodes[0].start().fresh()
 	client := nodes[1].start(join[0]).fresh()
-	session := client.Registry().Hosts[nodes[0].id()].Session
+	session := client.State().Hosts[nodes[0].id()].Session
 	for _, c := range []cluster.Command{
 		{Host: nodes[0].id(), Session: session, Request: 1000, AttachPool: &cluster.AttachPool{Prefix: netip.MustParsePrefix("10.1.0.0/16")}},
-		{Host: client.id(), Found: &cluster.Found{Cluster: "x"}},
+		{Host: client.id(), Bootstrap: &cluster.Bootstrap{Cluster: "x"}},
 	} {
 		_, err := rpc.Propose.Call(t.Context(), client.peers.Client, nodes[0].addr, rpc.ProposeRequest{Cluster: client.ID(), Command: c})
 		if why := (*cluster.Refusal)(nil); !errors.As(err, &why) || why.Code != cluster.Invalid {
@@ -250,7 +250,7 @@ func TestLostAnswer(t *testing.T) {
 	if again := reply.Result; !again.Lease.Equal(first.Lease) || again.Index != first.Index {
 		t.Errorf("again %+v (%v), first %+v", again, err, first)
 	}
-	if n := firstHost.Registry().Leases.Len(); n != 1 {
+	if n := firstHost.State().Leases.Len(); n != 1 {
 		t.Errorf("%d leases", n)
 	}
 }
@@ -302,7 +302,7 @@ func TestSnapshotsAreRestored(t *testing.T) {
 		t.Fatal(err)
 	}
 	n.start().fresh()
-	if r := n.Registry(); !r.Leases.Get(lease.ID).Equal(lease) || !r.Leases.Get(after.ID).Equal(after) {
+	if r := n.State(); !r.Leases.Get(lease.ID).Equal(lease) || !r.Leases.Get(after.ID).Equal(after) {
 		t.Errorf("leases %v", r.Leases)
 	}
 }
@@ -320,8 +320,8 @@ func TestPowerLoss(t *testing.T) {
 	n.kill()
 	n.dir = image
 	n.start().fresh()
-	if !n.Registry().Leases.Get(lease.ID).Equal(lease) {
-		t.Errorf("leases %v", n.Registry().Leases)
+	if !n.State().Leases.Get(lease.ID).Equal(lease) {
+		t.Errorf("leases %v", n.State().Leases)
 	}
 }
 
@@ -363,8 +363,8 @@ func TestGrantsSurviveVoterRestarts(t *testing.T) {
 		})
 	}
 	for range 3 {
-		at := nodes[0].Registry().Index + 20
-		nodes[0].await("some grants were made", func() bool { return nodes[0].Registry().Index >= at })
+		at := nodes[0].State().Index + 20
+		nodes[0].await("some grants were made", func() bool { return nodes[0].State().Index >= at })
 		nodes[0].kill()
 		nodes[0].start(join...).fresh()
 	}
@@ -372,13 +372,13 @@ func TestGrantsSurviveVoterRestarts(t *testing.T) {
 	wg.Wait()
 	last := nodes[0].must(attach("10.2.0.0/16"))
 	for _, n := range nodes {
-		n.await("it has all", func() bool { return n.Registry().Index >= last.Index })
-		if err := rules.Check(n.Registry()); err != nil {
+		n.await("it has all", func() bool { return n.State().Index >= last.Index })
+		if err := rules.Check(n.State()); err != nil {
 			t.Error(err)
 		}
 		for id, l := range granted {
-			if !n.Registry().Leases.Get(id).Equal(l) {
-				t.Errorf("%s: lease %d is %v, answered was %v", n.name, id, n.Registry().Leases.Get(id), l)
+			if !n.State().Leases.Get(id).Equal(l) {
+				t.Errorf("%s: lease %d is %v, answered was %v", n.name, id, n.State().Leases.Get(id), l)
 			}
 		}
 	}

@@ -229,7 +229,7 @@ func (s *restartable) propose(ctx context.Context, c cluster.Command) (cluster.R
 	return s.node.Propose(ctx, c)
 }
 
-func (s *restartable) read(ctx context.Context) (*cluster.Registry, error) {
+func (s *restartable) read(ctx context.Context) (*cluster.State, error) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -237,7 +237,7 @@ func (s *restartable) read(ctx context.Context) (*cluster.Registry, error) {
 	if err := s.node.Sync(ctx); err != nil {
 		return nil, err
 	}
-	return s.node.Registry(), nil
+	return s.node.State(), nil
 }
 
 var (
@@ -404,8 +404,8 @@ func TestLinearizable(t *testing.T) {
 	last := nodes[0].must(attach("10.5.0.0/24"))
 	for _, n := range nodes {
 		n.fresh()
-		n.await("it has all", func() bool { return n.Registry().Index >= last.Index })
-		if err := rules.Check(n.Registry()); err != nil {
+		n.await("it has all", func() bool { return n.State().Index >= last.Index })
+		if err := rules.Check(n.State()); err != nil {
 			t.Error(err)
 		}
 	}

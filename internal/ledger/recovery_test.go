@@ -24,14 +24,14 @@ const pool = "10.1.0.0/16"
 func (n *node) holds(host *node, want ...cluster.Lease) {
 	n.t.Helper()
 	for _, l := range want {
-		if got := n.Registry().Leases.Get(l.ID); !got.Equal(l) {
+		if got := n.State().Leases.Get(l.ID); !got.Equal(l) {
 			n.t.Errorf("%s: lease %d is %+v, want %+v", n.name, l.ID, got, l)
 		}
 	}
-	if got := n.Registry().LeasesOf(want[0].Pool, host.id()); len(got) != len(want) {
+	if got := n.State().LeasesOf(want[0].Pool, host.id()); len(got) != len(want) {
 		n.t.Errorf("%s: %s holds %+v, want %+v", n.name, host.name, got, want)
 	}
-	if err := rules.Check(n.Registry()); err != nil {
+	if err := rules.Check(n.State()); err != nil {
 		n.t.Error(err)
 	}
 }
@@ -40,7 +40,7 @@ func (n *node) holds(host *node, want ...cluster.Lease) {
 func (n *node) gen(gen uint64) *node {
 	n.t.Helper()
 	n.await("its copy is of the new generation, and confirmed", func() bool {
-		return n.Registry().Gen == gen && n.Fresh() && n.Status().Error == ""
+		return n.State().Gen == gen && n.Fresh() && n.Status().Error == ""
 	})
 	return n
 }
@@ -68,7 +68,7 @@ func TestSoleVoterRolledBack(t *testing.T) {
 	}
 	for _, n := range nodes {
 		last := firstHost.must(attach(pool)).Index
-		n.await("it has all", func() bool { return n.Registry().Index >= last })
+		n.await("it has all", func() bool { return n.State().Index >= last })
 		n.holds(client, early, late)
 		n.holds(nodes[2], other)
 	}
@@ -100,7 +100,7 @@ func TestSoleVoterRolledBackWhileIsolated(t *testing.T) {
 
 	firstHost.dir = old
 	firstHost.start().fresh()
-	if g := firstHost.Registry().Gen; g != 1 {
+	if g := firstHost.State().Gen; g != 1 {
 		t.Fatalf("generation %d", g)
 	}
 	conflicting := firstHost.block(pool) // the client also holds this block
@@ -110,7 +110,7 @@ func TestSoleVoterRolledBackWhileIsolated(t *testing.T) {
 	client.start(join[0]).gen(2)
 	firstHost.gen(2)
 	client.holds(client, late...)
-	if got := client.Registry().LeasesOf(conflicting.Pool, firstHost.id()); len(got) != 0 {
+	if got := client.State().LeasesOf(conflicting.Pool, firstHost.id()); len(got) != 0 {
 		t.Errorf("the first host holds %+v", got)
 	}
 }
@@ -135,7 +135,7 @@ func TestSoleVoterRolledBackAndDiverged(t *testing.T) {
 	firstHost.dir = old
 	firstHost.start().fresh()
 	grown := []cluster.Lease{firstHost.block(pool)}
-	for firstHost.Registry().Index < client.Registry().Index+10 {
+	for firstHost.State().Index < client.State().Index+10 {
 		grown = append(grown, firstHost.block(pool))
 	}
 	client.start(join[0]).gen(2)
@@ -145,7 +145,7 @@ func TestSoleVoterRolledBackAndDiverged(t *testing.T) {
 	if !grown[0].Block.Overlaps(late.Block) {
 		t.Errorf("%+v and %+v", grown[0], late)
 	}
-	if g := firstHost.Registry().Gen; g != 2 {
+	if g := firstHost.State().Gen; g != 2 {
 		t.Errorf("generation %d: the rejected claim caused another rebuild", g)
 	}
 }
@@ -174,7 +174,7 @@ func TestRecover(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if report.Gen != 2 || report.Cluster != client.ID() || len(report.Heard) != 2 || len(report.Fenced) != 2 || len(report.Refused) != 0 || report.Base == "" ||
+	if report.Gen != 2 || report.Cluster != client.ID() || len(report.Responded) != 2 || len(report.Fenced) != 2 || len(report.Refused) != 0 || report.Base == "" ||
 		report.Fenced[0].Name != "host1" || report.Fenced[1].Name != "host4" {
 		t.Errorf("report %+v", report)
 	}
@@ -183,7 +183,7 @@ func TestRecover(t *testing.T) {
 	if s := client.Status(); s.Role != Voter {
 		t.Errorf("status %+v", s)
 	}
-	if h := client.Registry().Hosts[away.id()]; h.Session != 0 {
+	if h := client.State().Hosts[away.id()]; h.Session != 0 {
 		t.Errorf("a host that did not respond has session %d", h.Session)
 	}
 	for _, n := range nodes {
@@ -196,7 +196,7 @@ func TestRecover(t *testing.T) {
 	for _, n := range nodes {
 		n.must(grant(pool))
 	}
-	if err := rules.Check(client.Registry()); err != nil {
+	if err := rules.Check(client.State()); err != nil {
 		t.Error(err)
 	}
 }
@@ -227,8 +227,8 @@ func TestClaimsSurviveLogLoss(t *testing.T) {
 		n.must(attach(pool))
 	}
 	lease := client.block(pool)
-	last := client.Registry().Index
-	away.await("it has all", func() bool { return away.Registry().Index >= last })
+	last := client.State().Index
+	away.await("it has all", func() bool { return away.State().Index >= last })
 	firstHost.kill()
 	away.kill()
 	claim := func(number uint64, block string) cluster.Claim {
@@ -244,15 +244,15 @@ func TestClaimsSurviveLogLoss(t *testing.T) {
 		t.Fatal(err)
 	}
 	has := func(n *node, c cluster.Claim) bool {
-		l, ok := client.Registry().Leases.Get(c.Lease), client.Registry().Leases.Has(c.Lease)
+		l, ok := client.State().Leases.Get(c.Lease), client.State().Leases.Has(c.Lease)
 		return ok && l.Holder == n.id() && l.Block == c.Block
 	}
 	if !has(client, lost) {
-		t.Errorf("leases %+v", client.Registry().Leases)
+		t.Errorf("leases %+v", client.State().Leases)
 	}
 	away.start(join...).gen(2)
 	if !has(away, late) || has(away, taken) || !has(client, lost) {
-		t.Errorf("leases %+v", client.Registry().Leases)
+		t.Errorf("leases %+v", client.State().Leases)
 	}
 }
 
@@ -269,7 +269,7 @@ func TestBackupAndRestore(t *testing.T) {
 		Network: network.ID, ID: "x1", Template: cluster.Template{Name: "app", Subnets: []cluster.Subnet{{Prefix: prefix}}},
 	}}))
 	lease := client.block(pool)
-	firstHost.await("it has all", func() bool { return firstHost.Registry().Index >= client.Registry().Index })
+	firstHost.await("it has all", func() bool { return firstHost.State().Index >= client.State().Index })
 	var file bytes.Buffer
 	if err := firstHost.Backup(t.Context(), &file); err != nil {
 		t.Fatal(err)
@@ -301,11 +301,11 @@ func TestBackupAndRestore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if report.Base != "the backup" || report.Gen != 2 || len(report.Heard) != 1 || len(report.Fenced) != 2 {
+	if report.Base != "the backup" || report.Gen != 2 || len(report.Responded) != 1 || len(report.Fenced) != 2 {
 		t.Errorf("report %+v", report)
 	}
 	empty.gen(2).holds(client, lease)
-	if shared := empty.Registry().Shared(); len(shared) != 1 || shared[0].Shared.Name != "app" {
+	if shared := empty.State().Shared(); len(shared) != 1 || shared[0].Shared.Name != "app" {
 		t.Errorf("all hosts have %+v", shared)
 	}
 	// The old hosts return with copies that are newer than the backup, but of the older generation.
@@ -383,7 +383,7 @@ func TestRecoverAppliesLogTail(t *testing.T) {
 	lost := n.lateEntry(c)
 	n.server.Rebuild <- n.self.Replica()
 	n.gen(2)
-	if got := n.Registry().LeasesOf(cluster.PoolKey{Prefix: netip.MustParsePrefix(pool)}, n.id()); len(got) != 1 || got[0].ID != lost {
+	if got := n.State().LeasesOf(cluster.PoolKey{Prefix: netip.MustParsePrefix(pool)}, n.id()); len(got) != 1 || got[0].ID != lost {
 		t.Errorf("leases %+v, want number %d", got, lost)
 	}
 }
@@ -413,13 +413,13 @@ func TestLogReplacementIsAtomic(t *testing.T) {
 	n.must(attach(pool))
 	n.kill()
 	dir := n.cfg.Dir
-	found := cluster.Command{Host: n.id(), Found: &cluster.Found{Cluster: "00000000c0ffee00"}}
+	found := cluster.Command{Host: n.id(), Bootstrap: &cluster.Bootstrap{Cluster: "00000000c0ffee00"}}
 	// Crash before the new log is complete.
 	n.prepareLog(dir+".part", 1, &found)
 	n.start().fresh().kill()
 	// Crash after the new log is complete.
-	next, _ := rules.Renew(n.Registry(), 2, []rules.HostClaims{{Host: n.Registry().Hosts[n.id()]}})
-	n.prepareLog(dir+".next", 2, &cluster.Command{Host: n.id(), Rebuild: &cluster.Rebuild{Registry: next}})
+	next, _ := rules.Renew(n.State(), 2, []rules.HostClaims{{Host: n.State().Hosts[n.id()]}})
+	n.prepareLog(dir+".next", 2, &cluster.Command{Host: n.id(), Rebuild: &cluster.Rebuild{State: next}})
 	n.start().gen(2).must(grant(pool))
 }
 

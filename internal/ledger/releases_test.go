@@ -45,14 +45,14 @@ func (n *node) awaitError(text string) {
 // leasesNothing checks that the cluster grants no block to the host, according to seenBy.
 func (n *node) leasesNothing(seenBy *node) {
 	n.t.Helper()
-	before := seenBy.Registry().Leases.Len()
+	before := seenBy.State().Leases.Len()
 	ctx, cancel := context.WithTimeout(n.t.Context(), time.Second)
 	defer cancel()
 	if res, err := n.Propose(ctx, grant(pool)); err == nil {
 		n.t.Errorf("%s was granted %v", n.name, res.Lease)
 	}
 	seenBy.await("it has the newest state", func() bool { return seenBy.Sync(n.t.Context()) == nil }) // An election may have to finish first.
-	if got := seenBy.Registry().Leases.Len(); got != before {
+	if got := seenBy.State().Leases.Len(); got != before {
 		n.t.Errorf("there are %d leases after %d", got, before)
 	}
 }
@@ -79,7 +79,7 @@ func TestCommandsOfALaterRelease(t *testing.T) {
 		}
 	}
 	refused(nodes[0], ofVersion(2, attach(pool)), "host3 runs an earlier release; upgrade it first")
-	if err := nodes[0].Understood(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "host3") {
+	if err := nodes[0].CheckVersion(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "host3") {
 		t.Errorf("is version 2 understood? %v", err)
 	}
 	nodes[2].kill()
@@ -87,7 +87,7 @@ func TestCommandsOfALaterRelease(t *testing.T) {
 	nodes[2].startRelease(2, join).fresh()
 	for _, n := range nodes {
 		n.must(ofVersion(2, attach(pool)))
-		if err := n.Understood(t.Context(), 2); err != nil {
+		if err := n.CheckVersion(t.Context(), 2); err != nil {
 			t.Error(err)
 		}
 	}
@@ -119,7 +119,7 @@ func TestUnknownCommand(t *testing.T) {
 	}
 	for _, n := range nodes[2:] {
 		n.awaitError(upgrade)
-		if r := n.Registry(); r.Version > 1 {
+		if r := n.State(); r.Version > 1 {
 			t.Errorf("%s went on to %d", n.name, r.Index)
 		}
 		n.leasesNothing(nodes[0])
@@ -183,7 +183,7 @@ func TestUnreadableLog(t *testing.T) {
 			return err == nil
 		})
 		awaitVoters(t, nodes, 3)
-		if got := nodes[0].Registry().Leases.Len(); got != i+1 {
+		if got := nodes[0].State().Leases.Len(); got != i+1 {
 			t.Errorf("%d blocks are leased for %d", got, i+1)
 		}
 		if err := os.RemoveAll(kept); err != nil {
@@ -242,7 +242,7 @@ func TestEncodings(t *testing.T) {
 		{string(rpc.LogRolledBack), [2]any{&rpc.LogRolledBackRequest{}, nil}},
 		{string(rpc.Bootstrap), [2]any{&rpc.BootstrapRequest{}, &rpc.HostInfo{}}},
 		{string(rpc.RecordPromise), [2]any{&rpc.RecordPromiseRequest{}, &rpc.RecordPromiseReply{}}},
-		{"ledger/" + storage.State, &cluster.Registry{}},
+		{"ledger/" + storage.State, &cluster.State{}},
 		{"ledger/" + storage.Servers, &[]rpc.Server{}},
 		{"ledger/" + storage.Session, &identity.Session{}},
 		{"ledger/" + storage.Promise, &bootstrap.Promise{}},

@@ -63,7 +63,7 @@ func (n *node) firstUpdates(leader *node, req rpc.FollowRequest) (out []rpc.Upda
 func TestLargeState(t *testing.T) {
 	nodes, join := hosts(t, 3)
 	nodes[0].start(join...).restoreLarge(100, 60).must(attach(pool))
-	size := rules.Size(nodes[0].Registry())
+	size := rules.Size(nodes[0].State())
 	nodes[0].kill()
 	nodes[0].start(join...).fresh()
 	for _, n := range nodes[1:] {
@@ -74,17 +74,17 @@ func TestLargeState(t *testing.T) {
 		t.Errorf("the log begins at %d, with the whole state: %v", first, err)
 	}
 
-	before := old.Registry()
+	before := old.State()
 	old.block(pool)
 	rest := others(nodes, old)
 	old.crash()
 	rest[0].await("another one leads", func() bool { return rest[0].self.IsLeader() || rest[1].self.IsLeader() })
 	lead := leaderOf(t, rest)
-	req := rpc.FollowRequest{Gen: before.Gen, Index: before.Index, Pieces: true, GoesOn: true}
+	req := rpc.FollowRequest{Gen: before.Gen, Index: before.Index, Pieces: true, Incremental: true}
 	if u, bytes := lead.firstUpdates(lead, req); u[0].Sum == nil || len(u[0].Entries) == 0 || bytes > 10_000 {
 		t.Errorf("a host that lacks one lease gets %d bytes of %d, with the handshake; sum %v", bytes, size, u[0].Sum)
 	}
-	req.GoesOn = false
+	req.Incremental = false
 	u, _ := lead.firstUpdates(lead, req)
 	first, _ := lead.self.Replica().Packed()
 	lease := lead.block(pool)
@@ -98,7 +98,7 @@ func TestLargeState(t *testing.T) {
 
 	// Recover on the former leader, which has the oldest copy.
 	left := others(rest, lead)[0]
-	left.await("it has the lease", func() bool { return left.Registry().Leases.Has(lease.ID) })
+	left.await("it has the lease", func() bool { return left.State().Leases.Has(lease.ID) })
 	left.kill()
 	lead.kill()
 	for _, n := range []*node{old, left} {
@@ -108,8 +108,8 @@ func TestLargeState(t *testing.T) {
 		n.start(join...)
 	}
 	report, err := old.Recover(t.Context(), nil)
-	if err != nil || report.Base != left.name || !old.Registry().Leases.Has(lease.ID) || old.Registry().Leases.Len() < 100*60 {
-		t.Errorf("recovered %d leases from %q: %v", old.Registry().Leases.Len(), report.Base, err)
+	if err != nil || report.Base != left.name || !old.State().Leases.Has(lease.ID) || old.State().Leases.Len() < 100*60 {
+		t.Errorf("recovered %d leases from %q: %v", old.State().Leases.Len(), report.Base, err)
 	}
 }
 
@@ -121,8 +121,8 @@ func TestDivergedCopyIsReplaced(t *testing.T) {
 	other := others(nodes, lead)[0]
 	lead.must(attach(pool))
 	lease := lead.block(pool)
-	other.await("it has the lease", func() bool { return other.Registry().Leases.Has(lease.ID) })
-	wrong := *other.Registry()
+	other.await("it has the lease", func() bool { return other.State().Leases.Has(lease.ID) })
+	wrong := *other.State()
 	wrong.Leases = wrong.Leases.Without(lease.ID)
 	other.kill()
 	other.startWith(func(c *Config) {
@@ -130,7 +130,7 @@ func TestDivergedCopyIsReplaced(t *testing.T) {
 			t.Fatal(err)
 		}
 	})
-	if !other.fresh().Registry().Leases.Has(lease.ID) {
+	if !other.fresh().State().Leases.Has(lease.ID) {
 		t.Error("the lease is still missing")
 	}
 }
@@ -175,7 +175,7 @@ func TestNoPollingWithoutLeader(t *testing.T) {
 		}
 		return time.Since(since) > 3*time.Second
 	})
-	if s := client.Status(); s.Quorum.Reachable != 1 || s.Trouble != NoQuorum {
+	if s := client.Status(); s.Quorum.Reachable != 1 || s.Condition != NoQuorum {
 		t.Errorf("%+v", s)
 	}
 	voters[0].startFast()
@@ -188,7 +188,7 @@ func TestRestoreLarge(t *testing.T) {
 	// The test is not parallel, for the same reason as TestLargeState.
 	n := newNode(t, "host1").start().fresh()
 	n.must(attach(pool))
-	r := *n.Registry()
+	r := *n.State()
 	n.kill()
 	r.Pools = maps.Clone(r.Pools)
 	var leases []cluster.Lease
@@ -219,8 +219,8 @@ func TestRestoreLarge(t *testing.T) {
 	if !errors.Is(err, no) || empty.ID() != "" {
 		t.Fatalf("against its guard: %v, cluster %q", err, empty.ID())
 	}
-	if _, err := empty.Restore(t.Context(), &file, nil); err != nil || empty.Registry().Leases.Len() != r.Leases.Len() {
-		t.Errorf("%d of %d leases: %v", empty.Registry().Leases.Len(), r.Leases.Len(), err)
+	if _, err := empty.Restore(t.Context(), &file, nil); err != nil || empty.State().Leases.Len() != r.Leases.Len() {
+		t.Errorf("%d of %d leases: %v", empty.State().Leases.Len(), r.Leases.Len(), err)
 	}
 }
 
@@ -248,7 +248,7 @@ func TestRefusalsAreNotLogged(t *testing.T) {
 		}
 	}
 	refused(removed, network("vxlan"), cluster.Forgotten)
-	member.await("it is up to date", func() bool { return member.Registry().Index == firstHost.Registry().Index })
+	member.await("it is up to date", func() bool { return member.State().Index == firstHost.State().Index })
 
 	end := firstHost.self.Replica().LastIndex()
 	changed := removed.Subscribe() // like the driver, which retries on every change

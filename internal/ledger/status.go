@@ -15,14 +15,14 @@ import (
 
 // Aliases for the types of subpackages that callers need.
 type (
-	Server       = rpc.Server
-	Unreachable  = client.Unreachable
-	JoinState    = bootstrap.Contact
-	Report       = recovery.Report
-	ReportHost   = recovery.ReportHost
-	RefusedClaim = recovery.RefusedClaim
-	Guard        = recovery.Guard
-	Rival        = discovery.ConflictingCluster
+	Server             = rpc.Server
+	Unreachable        = client.Unreachable
+	JoinState          = bootstrap.Contact
+	Report             = recovery.Report
+	ReportHost         = recovery.ReportHost
+	RefusedClaim       = recovery.RefusedClaim
+	Guard              = recovery.Guard
+	ConflictingCluster = discovery.ConflictingCluster
 )
 
 const (
@@ -48,24 +48,24 @@ type Quorum struct {
 
 // Status describes the state of a Ledger for status output.
 type Status struct {
-	Role      Role           `json:"role"`
-	Cluster   cluster.ID     `json:"cluster,omitempty"`
-	Voters    []Server       `json:"voters"`
-	Leader    cluster.HostID `json:"leader,omitempty"` // "" if this host knows no leader
-	Quorum    Quorum         `json:"quorum"`
-	Reachable bool           `json:"reachable"`     // a leader currently serves this host
-	Away      time.Time      `json:"away,omitzero"` // when the leader became unavailable; the local copy may be that old
-	Fresh     bool           `json:"fresh"`
-	Gen       uint64         `json:"gen"`
-	Index     uint64         `json:"index"`
+	Role             Role           `json:"role"`
+	Cluster          cluster.ID     `json:"cluster,omitempty"`
+	Voters           []Server       `json:"voters"`
+	Leader           cluster.HostID `json:"leader,omitempty"` // "" if this host knows no leader
+	Quorum           Quorum         `json:"quorum"`
+	Reachable        bool           `json:"reachable"`     // a leader currently serves this host
+	UnavailableSince time.Time      `json:"away,omitzero"` // when the leader became unavailable; the local copy may be that old
+	Fresh            bool           `json:"fresh"`
+	Gen              uint64         `json:"gen"`
+	Index            uint64         `json:"index"`
 	// BehindSince is the time since which the local copy is known to lack entries, and LeaderIndex is the highest index
 	// seen at the leader. Both are zero during short lags.
-	Behind      time.Time `json:"behind,omitzero"`
+	BehindSince time.Time `json:"behind,omitzero"`
 	LeaderIndex uint64    `json:"leaderIndex,omitempty"`
 	// Bootstrap describes the progress of joining or bootstrapping while this host has no cluster. Waiting lists the
 	// hosts that it queries.
-	Founding string      `json:"founding,omitempty"`
-	Waiting  []JoinState `json:"waiting,omitempty"`
+	Bootstrap string      `json:"founding,omitempty"`
+	Waiting   []JoinState `json:"waiting,omitempty"`
 	// Refused is the reason why the cluster denies this host a session.
 	Refused cluster.Code `json:"refused,omitempty"`
 	// Error describes what the host is waiting for or what is wrong, and is empty if the host is healthy. It starts
@@ -73,9 +73,9 @@ type Status struct {
 	Error string `json:"error,omitempty"`
 
 	// Condition classifies Error for other components of this host.
-	Trouble Condition `json:"-"`
-	Seen    string    `json:"-"` // the evidence for Condition
-	Rivals  []Rival   `json:"-"`
+	Condition Condition            `json:"-"`
+	Detail    string               `json:"-"` // the evidence for Condition
+	Conflicts []ConflictingCluster `json:"-"`
 }
 
 // Condition is the kind of problem that a Status reports.
@@ -83,20 +83,20 @@ type Condition int
 
 // The possible conditions.
 const (
-	Well       Condition = iota
-	Unsaved              // the local copy cannot be written to disk
-	Unadmitted           // this host has no session; see Status.Refused
-	Stranded             // the cluster was dissolved while this host was offline and had networks
-	Rivalled             // see Status.Conflicts
-	NoQuorum             // too few voters respond; see Status.Missing
-	Unserved             // no leader serves this host, for another reason
-	Unjoined             // this host cannot join a cluster
-	Lagging              // the only problem is that the local copy lags; see Status.BehindSince
+	Healthy          Condition = iota
+	SaveFailed                 // the local copy cannot be written to disk
+	NotAdmitted                // this host has no session; see Status.Refused
+	ClusterDissolved           // the cluster was dissolved while this host was offline and had networks
+	ClusterConflict            // see Status.Conflicts
+	NoQuorum                   // too few voters respond; see Status.Missing
+	NoLeader                   // no leader serves this host, for another reason
+	NotJoined                  // this host cannot join a cluster
+	Lagging                    // the only problem is that the local copy lags; see Status.BehindSince
 )
 
 // Age returns how long the local copy may have been out of date, or 0 if it is current.
 func (s Status) Age(now time.Time) (age time.Duration) {
-	for _, since := range []time.Time{s.Away, s.Behind} {
+	for _, since := range []time.Time{s.UnavailableSince, s.BehindSince} {
 		if !since.IsZero() {
 			age = max(age, now.Sub(since))
 		}
@@ -112,13 +112,13 @@ func (s Status) Missing() []Server {
 // Status returns the current status.
 func (l *Ledger) Status() Status {
 	available, reason := l.self.Available.Get() // read first; the cluster ID and servers are set before availability
-	own := l.Registry()
+	own := l.State()
 	s := Status{
 		Cluster: l.ID(), Gen: own.Gen, Index: own.Index, Fresh: l.Fresh(),
-		Voters: slices.Clone(l.peers.Servers()), Reachable: available, Away: l.self.Available.UnavailableSince(),
+		Voters: slices.Clone(l.peers.Servers()), Reachable: available, UnavailableSince: l.self.Available.UnavailableSince(),
 	}
 	lag := l.client.Lag(own)
-	s.Behind, s.LeaderIndex = lag.Since, lag.Index
+	s.BehindSince, s.LeaderIndex = lag.Since, lag.Index
 	answered := l.peers.LastResponders()
 	s.count(answered)
 	switch r := l.self.Replica(); {
@@ -131,44 +131,44 @@ func (l *Ledger) Status() Status {
 	}
 	saveError, refused, prepareErr, stuck := l.cache.Failure(), l.self.Refusal(), l.client.PrepareError(), l.discovery.Stuck()
 	conflict, conflicting := l.discovery.Conflict()
-	s.Rivals = conflicting
+	s.Conflicts = conflicting
 	switch {
 	case saveError != nil:
-		s.Trouble, s.Seen = Unsaved, saveError.Error()
+		s.Condition, s.Detail = SaveFailed, saveError.Error()
 	case refused != nil:
-		s.Trouble, s.Seen, s.Refused = Unadmitted, refused.Text, refused.Code
+		s.Condition, s.Detail, s.Refused = NotAdmitted, refused.Text, refused.Code
 	case stuck != "":
-		s.Trouble, s.Seen = Stranded, stuck
+		s.Condition, s.Detail = ClusterDissolved, stuck
 	case prepareErr != nil:
-		s.Trouble, s.Seen = Unadmitted, prepareErr.Error()
+		s.Condition, s.Detail = NotAdmitted, prepareErr.Error()
 	case reason == "" && len(conflicting) > 0:
-		s.Trouble, s.Seen = Rivalled, conflict
+		s.Condition, s.Detail = ClusterConflict, conflict
 	case reason == "" && conflict != "":
-		s.Trouble, s.Seen = Unjoined, conflict
-	case reason == "" && !s.Behind.IsZero():
-		s.Trouble, s.Seen = Lagging, fmt.Sprintf("this host's copy of the cluster state is behind: it is at index %d, and the leader's is at %d", s.Index, s.LeaderIndex)
+		s.Condition, s.Detail = NotJoined, conflict
+	case reason == "" && !s.BehindSince.IsZero():
+		s.Condition, s.Detail = Lagging, fmt.Sprintf("this host's copy of the cluster state is behind: it is at index %d, and the leader's is at %d", s.Index, s.LeaderIndex)
 	case reason == "":
 	case !available && answered != nil && s.Quorum.Voters > 0 && s.Quorum.Reachable < s.Quorum.Needed:
-		s.Trouble, s.Seen = NoQuorum, fmt.Sprintf("%s; %d of %d voters respond, %d needed", reason, s.Quorum.Reachable, s.Quorum.Voters, s.Quorum.Needed)
+		s.Condition, s.Detail = NoQuorum, fmt.Sprintf("%s; %d of %d voters respond, %d needed", reason, s.Quorum.Reachable, s.Quorum.Voters, s.Quorum.Needed)
 	default:
-		s.Trouble, s.Seen = Unserved, reason
+		s.Condition, s.Detail = NoLeader, reason
 	}
-	if s.Error = s.Seen; s.Trouble == NoQuorum {
+	if s.Error = s.Detail; s.Condition == NoQuorum {
 		s.Error += l.client.RecoveryAdvice(s.Missing())
 	}
 	if s.Role != Joining {
 		return s
 	}
 	search := l.discovery.Status()
-	s.Founding, s.Waiting = search.Text, search.Members
+	s.Bootstrap, s.Waiting = search.Text, search.Members
 	switch closed := l.server.LogError(); {
 	case closed != nil: // this host is bootstrapping a cluster but cannot open its log
-		s.Trouble, s.Seen, s.Error = Unjoined, closed.Error(), "joining: "+closed.Error()
+		s.Condition, s.Detail, s.Error = NotJoined, closed.Error(), "joining: "+closed.Error()
 	case search.Running && !search.Stuck:
-		s.Trouble, s.Seen, s.Error = Well, "", ""
+		s.Condition, s.Detail, s.Error = Healthy, "", ""
 	default:
-		if s.Error = "joining: " + s.Error; s.Trouble != Unsaved && s.Trouble != Unadmitted {
-			s.Trouble = Unjoined
+		if s.Error = "joining: " + s.Error; s.Condition != SaveFailed && s.Condition != NotAdmitted {
+			s.Condition = NotJoined
 		}
 	}
 	return s
@@ -197,7 +197,7 @@ func (s *Status) count(answered map[cluster.HostID]bool) {
 
 // Admit returns an error if the host was removed from the cluster.
 func (l *Ledger) Admit(id cluster.HostID) error {
-	if h := l.Registry().Hosts[id]; h.Tombstone {
+	if h := l.State().Hosts[id]; h.Tombstone {
 		return fmt.Errorf("host %s (%s) was removed from the cluster; run `isthmus reset` on it, so that it joins as a new host", h.Name, id.Short())
 	}
 	return nil
@@ -205,6 +205,6 @@ func (l *Ledger) Admit(id cluster.HostID) error {
 
 // Knows reports whether the host is registered in the cluster and has not been removed.
 func (l *Ledger) Knows(id cluster.HostID) bool {
-	h, known := l.Registry().Hosts[id]
+	h, known := l.State().Hosts[id]
 	return known && !h.Tombstone
 }

@@ -134,8 +134,8 @@ func TestLeaderDies(t *testing.T) {
 	for _, n := range nodes {
 		n.must(attach("10.1.0.0/16"))
 		for _, l := range leases {
-			if !n.Registry().Leases.Get(l.ID).Equal(l) {
-				t.Errorf("%s: lease %d is %+v, granted was %+v", n.name, l.ID, n.Registry().Leases.Get(l.ID), l)
+			if !n.State().Leases.Get(l.ID).Equal(l) {
+				t.Errorf("%s: lease %d is %+v, granted was %+v", n.name, l.ID, n.State().Leases.Get(l.ID), l)
 			}
 		}
 	}
@@ -344,15 +344,15 @@ func TestVoterIsRolledBack(t *testing.T) {
 	}
 	for _, n := range nodes {
 		last := n.must(attach("10.1.0.0/16"))
-		if n.Registry().Index < last.Index {
+		if n.State().Index < last.Index {
 			t.Error("the copy lags")
 		}
 		for _, l := range leases {
-			if !n.Registry().Leases.Get(l.ID).Equal(l) {
-				t.Errorf("%s: lease %d is %+v", n.name, l.ID, n.Registry().Leases.Get(l.ID))
+			if !n.State().Leases.Get(l.ID).Equal(l) {
+				t.Errorf("%s: lease %d is %+v", n.name, l.ID, n.State().Leases.Get(l.ID))
 			}
 		}
-		if err := rules.Check(n.Registry()); err != nil {
+		if err := rules.Check(n.State()); err != nil {
 			t.Error(err)
 		}
 	}
@@ -468,7 +468,7 @@ func TestAdoptNewHardware(t *testing.T) {
 	}
 	awaitVoters(t, nodes, 3)
 	for _, l := range leases {
-		if got := nodes[1].Registry().Leases.Get(l.ID); got.Holder != nodes[0].id() {
+		if got := nodes[1].State().Leases.Get(l.ID); got.Holder != nodes[0].id() {
 			t.Errorf("lease %+v is held by %s, want %s", l, got.Holder, nodes[0].id())
 		}
 	}
@@ -510,7 +510,7 @@ func TestSync(t *testing.T) {
 		writer, reader := nodes[i%4], nodes[(i+1)%4]
 		res := writer.must(attach(fmt.Sprintf("10.%d.0.0/16", i+1)))
 		reader.await("it is in step", func() bool { return reader.Sync(t.Context()) == nil }) // retry, as node.must does
-		if at := reader.Registry().Index; at < res.Index {
+		if at := reader.State().Index; at < res.Index {
 			t.Errorf("the copy is at %d after Sync, %d was agreed before", at, res.Index)
 		}
 	}

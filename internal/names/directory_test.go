@@ -251,8 +251,8 @@ func TestManyAliases(t *testing.T) {
 		g := &fakeGossip{}
 		p := Publisher{Local: local{endpoints: map[string]engine.Endpoint{"proxy": proxy}}, Gossip: g}
 		p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointIDOf("proxy")}})
-		if all := len(g.published[0].Names.List()) == len(proxy.Names); all != (tc.cut == "") || p.Cut() != tc.cut {
-			t.Errorf("%d aliases: all told %t, cut %q", tc.aliases, all, p.Cut())
+		if all := len(g.published[0].Names.List()) == len(proxy.Names); all != (tc.cut == "") || p.Truncated() != tc.cut {
+			t.Errorf("%d aliases: all told %t, cut %q", tc.aliases, all, p.Truncated())
 		}
 	}
 }
@@ -265,7 +265,7 @@ type local struct {
 }
 
 func (l local) Endpoints() map[string]engine.Endpoint { return l.endpoints }
-func (l local) NameByCall(cluster.Record) string      { return l.called }
+func (l local) NameFromRequest(cluster.Record) string { return l.called }
 func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
 
 // fakeGossip is a fake implementation of Gossip.

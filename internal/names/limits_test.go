@@ -37,7 +37,7 @@ func TestNamesOfOneHostAreBounded(t *testing.T) {
 	if len(g.published) != len(records) || size > cluster.HostNamesMax {
 		t.Errorf("published %d of %d endpoints with %d bytes of names, want at most %d", len(g.published), len(records), size, cluster.HostNamesMax)
 	}
-	if cut := p.Cut(); cut == "" || cut == "db" {
+	if cut := p.Truncated(); cut == "" || cut == "db" {
 		t.Errorf("the status names the container %q, want a proxy", cut)
 	}
 }

@@ -64,11 +64,11 @@ func (p *Publisher) publish() {
 			continue
 		}
 		if e, ok := known[r.Endpoint]; ok {
-			records[i].Name, records[i].Names, records[i].Waiting = e.Name, cluster.NamesOf(e.Names), e.Waiting
+			records[i].Name, records[i].Names, records[i].Waiting = e.Name, cluster.NamesOf(e.Names), e.NotHealthy
 			if len(records[i].Names.List()) < len(e.Names) {
 				p.truncated = e.Name
 			}
-		} else if name := p.Local.NameByCall(r); name != "" {
+		} else if name := p.Local.NameFromRequest(r); name != "" {
 			records[i].Name, records[i].Names = name, cluster.NamesOf([]string{name})
 		} else if since, ok := p.unnamed[r.Endpoint]; ok {
 			unnamed[r.Endpoint] = since
@@ -125,7 +125,7 @@ func (p *Publisher) Unnamed(d time.Duration) (n int) {
 }
 
 // Truncated returns the name of a container that has more names than could be published, or "".
-func (p *Publisher) Cut() string {
+func (p *Publisher) Truncated() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.truncated

@@ -35,7 +35,7 @@ type Local interface {
 	Endpoints() map[string]engine.Endpoint
 	// NameFromRequest returns the name of a container that the engine has not reported yet, if Docker included the name
 	// in a plugin request.
-	NameByCall(cluster.Record) string
+	NameFromRequest(cluster.Record) string
 	Sandboxes() []Sandbox
 }
 
@@ -417,7 +417,7 @@ func (s *Service) findResolver(path string) (intercept.Ports, error) {
 
 // Resolves reports whether this service answers queries for name in the given sandbox. If it does not, Docker's
 // resolver answers them.
-func (s *Service) Knows(path, name string) bool {
+func (s *Service) Resolves(path, name string) bool {
 	for _, b := range s.cfg.Local.Sandboxes() {
 		if b.Path == path {
 			_, known := View{Directory: &s.directory, Networks: b.Networks}.Lookup(name, false)

@@ -69,7 +69,7 @@ func (b *Broadcast) Changed() <-chan struct{} {
 }
 
 // OnNotify registers f to run on every Notify. Call it before using the Broadcast.
-func (b *Broadcast) Also(f func()) { b.callbacks = append(b.callbacks, f) }
+func (b *Broadcast) OnNotify(f func()) { b.callbacks = append(b.callbacks, f) }
 
 // Notify wakes all waiting goroutines.
 func (b *Broadcast) Notify() {

@@ -33,7 +33,7 @@ func TestList(t *testing.T) {
 func TestBroadcast(t *testing.T) {
 	var b Broadcast
 	calls := 0
-	b.Also(func() { calls++ })
+	b.OnNotify(func() { calls++ })
 	b.Notify() // no waiters yet
 	changed := b.Changed()
 	b.Notify()

@@ -135,8 +135,8 @@ var sections = []section{
 		{ScopeGlobal, Facts{}},
 		{KeyGone, Facts{Subject: keyFile, Words: Words{"then": enable}}},
 		{PasswordGone, Facts{Subject: "/etc/isthmus.bgp", Words: Words{"then": enable}}},
-		{MountAtRisk, Facts{Subject: keyFile, Words: Words{"mend": PutBack(keyFile, keyCopy)}}},
-		{FileGone, Facts{Subject: keyFile, Words: Words{"mend": PutBack(keyFile, keyCopy)}}},
+		{MountAtRisk, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
+		{FileGone, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
 		{FileOutside, Facts{Subject: keyFile, Seen: "/run/secrets/isthmus", Words: Words{"mount": "key"}}},
 		{KeyKept, Facts{}},
 		{KeyReadable, Facts{Subject: keyFile, Seen: "0644"}},
@@ -248,7 +248,7 @@ var sections = []section{
 			{NoAnswer, Facts{Seen: "query the plugin: unexpected status 500 Internal Server Error"}},
 			{NotGranted, Facts{Seen: "CAP_NET_ADMIN"}},
 			{MountGone, Facts{Subject: keyFile, Words: Words{
-				"mend": PutBack(keyFile, keyCopy), "then": Shell(" && systemctl reset-failed docker && systemctl start docker"),
+				"mend": RestoreCommand(keyFile, keyCopy), "then": Shell(" && systemctl reset-failed docker && systemctl start docker"),
 			}}},
 			{StateDamaged, Facts{Subject: "/var/lib/isthmus", Seen: "open state: invalid database " +
 				"(restore the file from a backup, or run `isthmus reset --force`, which gives this host a new identity)"}},

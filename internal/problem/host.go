@@ -242,7 +242,7 @@ var (
 )
 
 // RestoreCommand returns the shell command that restores file from the copy at from, readable only by root.
-func PutBack(file, from string) Shell {
+func RestoreCommand(file, from string) Shell {
 	return Shell("install -D -m 600 " + Quote(from) + " " + Quote(file))
 }
 

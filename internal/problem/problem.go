@@ -249,7 +249,7 @@ func (f Facts) value(name string) string {
 		for i, h := range f.Hosts {
 			names[i] = h.Name
 		}
-		return cluster.Listed(names)
+		return cluster.FormatList(names)
 	case "network":
 		return f.Network
 	case "container":

@@ -86,7 +86,7 @@ func (t *Table) Register(r Registration, from netip.AddrPort, now time.Time) boo
 }
 
 // IsRegistered reports whether from is the address of a registered host.
-func (t *Table) Knows(from netip.AddrPort) bool {
+func (t *Table) IsRegistered(from netip.AddrPort) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.byAddr[from] != nil

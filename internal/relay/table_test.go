@@ -115,8 +115,8 @@ func TestRegister(t *testing.T) {
 		if ok := table.Register(Registration{Key: keyOf(c.host), Count: c.count}, addressOf(c.at), start); ok != c.ok {
 			t.Errorf("%s: %v", c.what, ok)
 		}
-		if !table.Knows(addressOf(c.known)) || table.Knows(addressOf(c.gone)) {
-			t.Errorf("%s: knows %v, %v", c.what, table.Knows(addressOf(c.known)), table.Knows(addressOf(c.gone)))
+		if !table.IsRegistered(addressOf(c.known)) || table.IsRegistered(addressOf(c.gone)) {
+			t.Errorf("%s: knows %v, %v", c.what, table.IsRegistered(addressOf(c.known)), table.IsRegistered(addressOf(c.gone)))
 		}
 	}
 	wantTo(t, "data of a session that began elsewhere", table.Forward(message(data, 11, 0), addressOf(2), start), 5)
@@ -143,7 +143,7 @@ func TestExpiry(t *testing.T) {
 	wantTo(t, "data for a host that is late", back(), 1)
 	renew(100*time.Second, 2, 3)
 	wantTo(t, "data for a host that is gone", back())
-	if table.Knows(addressOf(1)) {
+	if table.IsRegistered(addressOf(1)) {
 		t.Error("a host that is gone is known")
 	}
 	renew(150*time.Second, 1, 2, 3)
@@ -214,7 +214,7 @@ func BenchmarkForward(b *testing.B) {
 		b.Run(c.name, func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
-				if !table.Knows(addressOf(1)) || len(table.Forward(c.b, addressOf(1), start)) != 1 {
+				if !table.IsRegistered(addressOf(1)) || len(table.Forward(c.b, addressOf(1), start)) != 1 {
 					b.Fatal("it goes nowhere")
 				}
 			}

@@ -55,7 +55,7 @@ func (b *relayHost) run() {
 			b.registered <- table.Register(r, from, time.Now())
 			continue
 		}
-		if !table.Knows(from) {
+		if !table.IsRegistered(from) {
 			continue
 		}
 		if kindOf(got) == initiation {

@@ -25,7 +25,7 @@ func (b *machine) follow(n int) bool {
 		return false
 	}
 	if n == 0 {
-		i, _ := slices.BinarySearchFunc(b.sim.past, r.copy.Index+1, func(p *cluster.Registry, at uint64) int { return cmp.Compare(p.Index, at) })
+		i, _ := slices.BinarySearchFunc(b.sim.past, r.copy.Index+1, func(p *cluster.State, at uint64) int { return cmp.Compare(p.Index, at) })
 		if i < len(b.sim.past) && b.sim.past[i].Gen == r.copy.Gen {
 			next = b.sim.past[i]
 		}
@@ -35,7 +35,7 @@ func (b *machine) follow(n int) bool {
 }
 
 // learn installs a newer copy of the cluster state.
-func (b *machine) learn(next *cluster.Registry) {
+func (b *machine) learn(next *cluster.State) {
 	r := b.run
 	r.copy = next
 	b.recordGeneration(next.Gen)
@@ -45,7 +45,7 @@ func (b *machine) learn(next *cluster.Registry) {
 	b.updateTrust()
 }
 
-func newer(a, b *cluster.Registry) bool {
+func newer(a, b *cluster.State) bool {
 	return cmp.Or(cmp.Compare(a.Gen, b.Gen), cmp.Compare(a.Index, b.Index)) > 0
 }
 

@@ -29,7 +29,7 @@ type bootstrapHost struct {
 	at     int
 	join   []string
 	id     cluster.HostID
-	seeker *bootstrap.Seeker // nil while the host is not running
+	seeker *bootstrap.Machine // nil while the host is not running
 	run    int
 
 	// State that is stored on disk.
@@ -42,7 +42,7 @@ type bootstrapHost struct {
 // clusterLog is the log of a cluster that has been bootstrapped.
 type clusterLog struct {
 	by  int
-	log *cluster.Registry
+	log *cluster.State
 }
 
 // call is a request or a response in flight, or a pending local action of a host.
@@ -151,7 +151,7 @@ func (f *bootstrapHost) answer() bootstrap.Answer {
 	if f.member != "" {
 		a.Empty = f.n.logOf(f.member).log.Empty()
 	} else {
-		a.Founds = f.seeker.Founds()
+		a.Bootstrapping = f.seeker.Bootstrapping()
 	}
 	return a
 }
@@ -181,9 +181,9 @@ func (n *bootstrapSim) serve(c *call) bool {
 			return false
 		}
 		var ok bool
-		to.step(bootstrap.PromiseAsked{Promise: bootstrap.Promise{Cluster: e.Cluster, Founder: asker.id, Name: letter(c.from), At: n.address(c.from)}, Force: e.Force, Token: &ok})
+		to.step(bootstrap.PromiseAsked{Promise: bootstrap.Promise{Cluster: e.Cluster, Bootstrapper: asker.id, Name: letter(c.from), At: n.address(c.from)}, Force: e.Force, Token: &ok})
 		c.response = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: ok, Answer: to.answer()}
-	case bootstrap.AskToFound:
+	case bootstrap.AskToBootstrap:
 		to := ask(e.Peer)
 		if to == nil {
 			return false
@@ -193,13 +193,13 @@ func (n *bootstrapSim) serve(c *call) bool {
 			c.asked = true
 			return !again && to.step(bootstrap.Wanted{})
 		}
-		c.response = bootstrap.FoundAnswered{Peer: e.Peer, Answer: to.answer()}
+		c.response = bootstrap.BootstrapAnswered{Peer: e.Peer, Answer: to.answer()}
 	case dissolve:
 		if b := n.logOf(e.own); b.log.Dissolved == "" {
 			b.propose(cluster.Command{Dissolve: &cluster.Dissolve{Into: e.into, At: []netip.AddrPort{e.at}}})
 		}
-	case bootstrap.Found:
-		log, res := rules.Apply(nil, cluster.Command{Found: &cluster.Found{Cluster: e.Cluster}}, 1)
+	case bootstrap.CreateCluster:
+		log, res := rules.Apply(nil, cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: e.Cluster}}, 1)
 		if res.Refused != nil {
 			n.failure = "founding: " + res.Refused.Text
 		}
@@ -227,10 +227,10 @@ func (n *bootstrapSim) failCall(c *call, why string) {
 		if n.mutation == "majority" { // Treat a missing response as a promise.
 			c.response = bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: true, Answer: bootstrap.Answer{Host: cluster.HostID("host-" + e.Peer)}}
 		}
-	case bootstrap.AskToFound:
-		c.response = bootstrap.FoundAnswered{Peer: e.Peer, Err: why}
-	case bootstrap.Found:
-		c.response = bootstrap.Founded{Err: why}
+	case bootstrap.AskToBootstrap:
+		c.response = bootstrap.BootstrapAnswered{Peer: e.Peer, Err: why}
+	case bootstrap.CreateCluster:
+		c.response = bootstrap.ClusterCreated{Err: why}
 	case bootstrap.JoinCluster:
 		c.response = bootstrap.Joined{Err: why}
 	case dissolve:
@@ -355,7 +355,7 @@ func (n *bootstrapSim) quiesce() string {
 			f.start()
 			f.learn()
 			f.step(bootstrap.Wanted{})
-			f.step(bootstrap.Tick{Fresh: n.fresh()})
+			f.step(bootstrap.Tick{NextID: n.fresh()})
 			for _, o := range n.hosts {
 				f.meet(o)
 			}

@@ -196,7 +196,7 @@ func (n *bootstrapSim) do(e event) bool {
 	case "sated":
 		return f.step(bootstrap.NotWanted{})
 	case "tick":
-		return f.seeker != nil && f.step(bootstrap.Tick{Fresh: n.fresh()})
+		return f.seeker != nil && f.step(bootstrap.Tick{NextID: n.fresh()})
 	case "pass":
 		return n.advance(e.n, false)
 	case "fail":

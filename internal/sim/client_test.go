@@ -169,7 +169,7 @@ func (b *machine) handleResponse(m message) {
 // on. It returns false if the log has lost the lease.
 func (b *machine) awaitLease(id uint64) bool {
 	past := b.sim.past
-	i, _ := slices.BinarySearchFunc(past, id, func(p *cluster.Registry, at uint64) int { return cmp.Compare(p.Index, at) })
+	i, _ := slices.BinarySearchFunc(past, id, func(p *cluster.State, at uint64) int { return cmp.Compare(p.Index, at) })
 	switch {
 	case b.run.copy.Index >= id:
 		return true

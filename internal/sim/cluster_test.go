@@ -66,25 +66,25 @@ func configOf(keys map[string]string) (config, error) {
 type simCluster struct {
 	config
 	machines []*machine
-	log      *cluster.Registry
+	log      *cluster.State
 	raft     uint64 // latest Raft index
 	// past contains every cluster state since the last rebuild, oldest first. The local copy of each host is one of
 	// them.
-	past           []*cluster.Registry
+	past           []*cluster.State
 	net            []message
 	cut            [][]bool // partitions between machines; the last index stands for the log
 	keys           []cluster.PoolKey
 	runs           uint64
 	identityCount  int // number of identities created
 	identities     []cluster.HostID
-	empty          *cluster.Registry
+	empty          *cluster.State
 	initialEntries int  // number of initial entries of past that are never lost
 	logDamaged     bool // the log has been truncated or rebuilt
 	ops            weightedOps
 	largestPool    int            // size of the largest pool
 	tally          map[string]int // counts what has occurred, to verify coverage
 	failure        string         // a violation that was detected during a step
-	checked        *cluster.Registry
+	checked        *cluster.State
 }
 
 // message is a command in flight to the log, or a response in flight to a host.
@@ -120,7 +120,7 @@ func newSimCluster(c config) *simCluster {
 	}
 	// A passive host holds the networks so that they are never removed.
 	keeper := identityOf("keeper")
-	s.apply(cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
+	s.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "00000000c0ffee00"}})
 	session := s.apply(cluster.Command{Host: keeper.id, Hello: &cluster.Hello{
 		PublicKey: keeper.key, Nonce: 1, Name: "keeper", VTEP: netip.MustParseAddr("192.0.2.250"),
 		Address: netip.MustParseAddrPort("192.0.2.250:7950"), Machine: cluster.Machine{ID: "keeper"},
@@ -258,7 +258,7 @@ func (s *simCluster) commit(m message) cluster.Result {
 
 // checkTransition checks the invariants on state transitions for one log entry. A lease may end only through its holder
 // or the holder's removal (I4), and a removed host never returns (I5).
-func (s *simCluster) checkTransition(before *cluster.Registry, c cluster.Command, res cluster.Result) {
+func (s *simCluster) checkTransition(before *cluster.State, c cluster.Command, res cluster.Result) {
 	if s.mutation != "" {
 		return // A mutation is detected by the duplicate address that it causes.
 	}

@@ -334,7 +334,7 @@ func (b *machine) rebuild() bool {
 	}
 	next, _ := rules.Renew(base, gen+1, claims)
 	s.log, s.past, s.raft, s.initialEntries, s.logDamaged = s.empty, nil, 1, 1, true
-	if res := s.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
+	if res := s.apply(cluster.Command{Rebuild: &cluster.Rebuild{State: next}}); res.Refused != nil {
 		s.fail("rebuild: refused: %s", res.Refused.Text)
 	}
 	return true

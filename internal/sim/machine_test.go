@@ -44,11 +44,11 @@ func (i image) clone() image {
 // disk is the state that the plugin stores.
 type disk struct {
 	lease     lease.Disk
-	session   uint64            // session of the latest acknowledged Hello
-	machine   cluster.Machine   // the machine that sent that Hello
-	copy      *cluster.Registry // copy of the cluster state, written occasionally
-	forgotten bool              // this identity was removed from the cluster
-	leaving   bool              // the host has released everything in order to leave
+	session   uint64          // session of the latest acknowledged Hello
+	machine   cluster.Machine // the machine that sent that Hello
+	copy      *cluster.State  // copy of the cluster state, written occasionally
+	forgotten bool            // this identity was removed from the cluster
+	leaving   bool            // the host has released everything in order to leave
 }
 
 // claims returns the claims of the active blocks.
@@ -70,9 +70,9 @@ type run struct {
 	nonce         uint64
 	keeper        *lease.Keeper
 	steps         []step // steps that have not been written to disk yet
-	copy          *cluster.Registry
-	queried       []bool              // machines that have acted as a witness
-	witnessStates []*cluster.Registry // the cluster state that each witness reported from
+	copy          *cluster.State
+	queried       []bool           // machines that have acted as a witness
+	witnessStates []*cluster.State // the cluster state that each witness reported from
 	witness       cluster.Witness
 	suspect       string
 	session       uint64
@@ -181,7 +181,7 @@ func (b *machine) start() bool {
 	}
 	r := &run{
 		number: s.runs, nonce: s.runs, keeper: lease.Load(b.id, stored), copy: b.disk.copy,
-		queried: make([]bool, len(s.machines)), witnessStates: make([]*cluster.Registry, len(s.machines)), claims: make([][]cluster.Claim, len(s.machines)), claimOwners: make([]cluster.HostID, len(s.machines)),
+		queried: make([]bool, len(s.machines)), witnessStates: make([]*cluster.State, len(s.machines)), claims: make([][]cluster.Claim, len(s.machines)), claimOwners: make([]cluster.HostID, len(s.machines)),
 	}
 	r.keeper.Request = s.runs * 1000
 	b.run = r

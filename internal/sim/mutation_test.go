@@ -113,7 +113,7 @@ func (s *simCluster) sendsEarly(c cluster.Command) bool {
 // alter applies the mutation to a command before the command is applied.
 func (s *simCluster) alter(c cluster.Command) cluster.Command {
 	h, known := s.log.Hosts[c.Host]
-	last := s.log.Answered(c.Host).Request
+	last := s.log.LastRequest(c.Host).Request
 	switch s.mutation {
 	case "session fence", "readopt and session":
 		if c.Hello == nil && known && c.Session != h.Session {
@@ -195,7 +195,7 @@ func (s *simCluster) mutateState(c cluster.Command) (undo func()) {
 }
 
 // swap replaces the latest cluster state.
-func (s *simCluster) swap(r *cluster.Registry) {
+func (s *simCluster) swap(r *cluster.State) {
 	s.past[len(s.past)-1], s.log = r, r
 }
 

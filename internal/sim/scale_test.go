@@ -15,7 +15,7 @@ import (
 // largeCluster simulates a large cluster without any faults.
 type largeCluster struct {
 	tb    testing.TB
-	log   *cluster.Registry
+	log   *cluster.State
 	pool  cluster.PoolKey
 	hosts []*largeClusterHost
 	now   time.Time
@@ -33,7 +33,7 @@ type largeClusterHost struct {
 
 func newLargeCluster(tb testing.TB, hosts int, pool string) *largeCluster {
 	w := &largeCluster{tb: tb, log: rules.New(), pool: cluster.PoolKey{Prefix: netip.MustParsePrefix(pool)}, now: time.Unix(1e9, 0)}
-	w.apply(cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
+	w.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "00000000c0ffee00"}})
 	for i := range hosts {
 		h := &largeClusterHost{largeCluster: w, identity: identityOf(fmt.Sprint("house ", i))}
 		vtep := netip.AddrFrom4([4]byte{192, 0, byte(i >> 8), byte(i)})

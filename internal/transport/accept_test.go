@@ -311,7 +311,7 @@ func TestCheckPort(t *testing.T) {
 		name   string
 		at     netip.AddrPort
 		within time.Duration
-		want   Door
+		want   PortState
 	}{
 		{"a host of another cluster", other.Addr(), time.Minute, PortOpen},
 		{"another key", odd.Addr(), time.Minute, PortRejected},
@@ -319,7 +319,7 @@ func TestCheckPort(t *testing.T) {
 		{"it hangs", service(t, func(c net.Conn) { io.Copy(io.Discard, c) }), time.Second, PortClosed},
 		{"no answer in time", other.Addr(), 0, PortUnreachable},
 	} {
-		if door, who := a.Knock(within(t, c.within), c.at); door != c.want || (who == other.Host()) != (door == PortOpen) {
+		if door, who := a.CheckPort(within(t, c.within), c.at); door != c.want || (who == other.Host()) != (door == PortOpen) {
 			t.Errorf("%s: door %d, host %q; want %d", c.name, door, who, c.want)
 		}
 	}

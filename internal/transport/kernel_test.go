@@ -15,7 +15,7 @@ import (
 )
 
 // in runs fn in a namespace. Sockets that fn opens belong to that namespace.
-func in(t *testing.T, s *lantest.Space, fn func() error) {
+func in(t *testing.T, s *lantest.Namespace, fn func() error) {
 	t.Helper()
 	if err := s.In(fn); err != nil {
 		t.Fatal(err)
@@ -23,7 +23,7 @@ func in(t *testing.T, s *lantest.Space, fn func() error) {
 }
 
 // openIn runs a transport in a namespace.
-func openIn(t *testing.T, s *lantest.Space, at string) node {
+func openIn(t *testing.T, s *lantest.Namespace, at string) node {
 	t.Helper()
 	var n node
 	in(t, s, func() error {

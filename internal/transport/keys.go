@@ -113,7 +113,7 @@ func (k keys) verify(state tls.ConnectionState) (ed25519.PublicKey, error) {
 // the TLS server name (SNI), and then uses whichever secret the server chose.
 
 // FormerSecret is a previous cluster secret that remains valid until the given time.
-type Former struct {
+type FormerSecret struct {
 	Secret []byte
 	Until  time.Time
 }
@@ -139,7 +139,7 @@ type ring struct {
 
 func newRing(c Config) (r ring, err error) {
 	r.cluster = c.Cluster
-	for i, f := range append([]Former{{Secret: c.Secret}}, c.Former...) {
+	for i, f := range append([]FormerSecret{{Secret: c.Secret}}, c.Former...) {
 		k := ringKey{until: f.Until}
 		if k.keys, err = deriveKeys(f.Secret); err == nil {
 			k.cert, err = k.certify(c.Identity)

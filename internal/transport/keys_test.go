@@ -28,7 +28,7 @@ func TestUnknownKeys(t *testing.T) {
 		_, identity, _ := ed25519.GenerateKey(nil)
 		c := Config{Address: netip.MustParseAddrPort("127.0.0.1:0"), Secret: []byte(secrets[0]), Identity: identity, Cluster: membership{"c1", knows}, Log: log}
 		for _, s := range secrets[1:] {
-			c.Former = append(c.Former, Former{Secret: []byte(s), Until: time.Now().Add(time.Hour)})
+			c.Former = append(c.Former, FormerSecret{Secret: []byte(s), Until: time.Now().Add(time.Hour)})
 		}
 		tr, err := Listen(c)
 		if err != nil {

@@ -15,7 +15,7 @@ import (
 // sender must not block and the uplink must survive.
 func TestUplinkQueueOverflows(t *testing.T) {
 	t.Parallel()
-	relay, far := start(t, keyA, "c1"), relayedNode(t, func(netip.Addr) Ways { return Ways{} })
+	relay, far := start(t, keyA, "c1"), relayedNode(t, func(netip.Addr) RelayRoutes { return RelayRoutes{} })
 	far.keepUplink(t, relay)
 	for range 10 * uplinkQueue {
 		if _, err := relay.WritePacket(make([]byte, 1400), far.Addr()); err != nil {
@@ -36,7 +36,7 @@ func TestUplinkQueueOverflows(t *testing.T) {
 // TestManyCallsThroughOneUplink starts more calls at once than the relayed host accepts handshakes (128) and than yamux keeps
 // unacknowledged streams (256). Calls may be refused, but all must return and the uplink must survive.
 func TestManyCallsThroughOneUplink(t *testing.T) {
-	relay, far := start(t, keyA, "c1"), relayedNode(t, func(netip.Addr) Ways { return Ways{} })
+	relay, far := start(t, keyA, "c1"), relayedNode(t, func(netip.Addr) RelayRoutes { return RelayRoutes{} })
 	far.keepUplink(t, relay)
 	Handle(far.Transport, "echo", func(_ context.Context, _ cluster.HostID, n int) (int, error) { return n, nil })
 	call := func(n int) bool {

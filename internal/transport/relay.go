@@ -25,7 +25,7 @@ import (
 // the identities that the two hosts exchange.
 
 // RelayRoutes lists the routes to a relayed host.
-type Ways struct {
+type RelayRoutes struct {
 	Local  netip.AddrPort   // the host's private address, if this host is behind the same NAT router
 	Relays []netip.AddrPort // in order of preference
 }
@@ -261,7 +261,7 @@ func (t *Transport) dialersFor(to netip.AddrPort) (out []dialFunc) {
 	if u := t.uplinks.of(to.Addr()); u != nil {
 		out = append(out, func(context.Context) (net.Conn, error) { return u.stream() })
 	}
-	routes := t.cluster.Ways(to.Addr())
+	routes := t.cluster.Routes(to.Addr())
 	if routes.Local.IsValid() {
 		out = append(out, func(ctx context.Context) (net.Conn, error) {
 			ctx, cancel := context.WithTimeout(ctx, localDialTimeout)
@@ -306,7 +306,7 @@ func (t *Transport) writeRelayed(b []byte, to netip.Addr) error {
 		u.enqueue(b)
 		return nil
 	}
-	routes := t.cluster.Ways(to)
+	routes := t.cluster.Routes(to)
 	var errs []error
 	if routes.Local.IsValid() {
 		errs = append(errs, t.udp.send(b, netip.Addr{}, 0, routes.Local))
@@ -364,7 +364,7 @@ func (t *Transport) relayWireGuard(b []byte, from netip.AddrPort) bool {
 		r, ok := relay.ParseRegistration(t.DatagramKeys(), b)
 		return ok && t.tunnels.Register(r, from, time.Now())
 	}
-	if !t.tunnels.Knows(from) {
+	if !t.tunnels.IsRegistered(from) {
 		return false
 	}
 	for _, to := range t.tunnels.Forward(b, from, time.Now()) {

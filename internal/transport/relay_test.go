@@ -15,7 +15,7 @@ import (
 
 // relayedNode returns a host that accepts no incoming connections, and that dials other relayed hosts through the given
 // routes.
-func relayedNode(t *testing.T, routes func(netip.Addr) Ways) node {
+func relayedNode(t *testing.T, routes func(netip.Addr) RelayRoutes) node {
 	t.Helper()
 	n := open(t, "127.0.0.1:0", keyA, "c1")
 	n.addr = netip.AddrPortFrom(cluster.RelayedAddr(n.Host()), n.addr.Port())
@@ -46,7 +46,7 @@ func (n node) keepUplink(t *testing.T, by node) (stop func()) {
 func TestRelayed(t *testing.T) {
 	t.Parallel()
 	one, two := start(t, keyA, "c1"), start(t, keyA, "c1")
-	routes := func(netip.Addr) Ways { return Ways{Relays: []netip.AddrPort{one.Addr(), two.Addr()}} }
+	routes := func(netip.Addr) RelayRoutes { return RelayRoutes{Relays: []netip.AddrPort{one.Addr(), two.Addr()}} }
 	far, other, near := relayedNode(t, routes), relayedNode(t, routes), start(t, keyA, "c1")
 	near.of.ways = routes
 	far.keepUplink(t, one)

@@ -48,7 +48,7 @@ type Config struct {
 	// Secret is the cluster secret. If it is empty, there is no authentication and no key for membership packets. The
 	// Transport does not retain it.
 	Secret   []byte
-	Former   []Former // previous secrets, newest first
+	Former   []FormerSecret // previous secrets, newest first
 	Identity ed25519.PrivateKey
 	Cluster  Cluster
 	Log      logrus.FieldLogger
@@ -66,16 +66,16 @@ type Cluster interface {
 	Knows(cluster.HostID) bool
 	// Routes returns the routes to a relayed host (see cluster.Relayed). Without routes, the host is reachable only if
 	// it has an uplink to this host.
-	Ways(netip.Addr) Ways
+	Routes(netip.Addr) RelayRoutes
 }
 
 // OpenCluster is a Cluster with a fixed ID that admits every host with the current secret, and has no relays.
 type OpenCluster cluster.ID
 
-func (c OpenCluster) ID() cluster.ID           { return cluster.ID(c) }
-func (OpenCluster) Admit(cluster.HostID) error { return nil }
-func (OpenCluster) Knows(cluster.HostID) bool  { return false }
-func (OpenCluster) Ways(netip.Addr) Ways       { return Ways{} }
+func (c OpenCluster) ID() cluster.ID              { return cluster.ID(c) }
+func (OpenCluster) Admit(cluster.HostID) error    { return nil }
+func (OpenCluster) Knows(cluster.HostID) bool     { return false }
+func (OpenCluster) Routes(netip.Addr) RelayRoutes { return RelayRoutes{} }
 
 // Transport sends and receives all control traffic of one host. Its methods are safe for concurrent use, and may be
 // called before Run.
@@ -173,21 +173,21 @@ func (t *Transport) Host() cluster.HostID { return t.host }
 func (t *Transport) Refusals() []Refusal { return t.refused.list(time.Now()) }
 
 // PortState is the result of CheckPort.
-type Door int
+type PortState int
 
 // The PortState values.
 const (
-	PortUnreachable Door = iota // there is no response or no route
-	PortClosed                  // the machine responds, but isthmus is not listening or hangs
-	PortRejected                // the service on the port rejects this host; see Refusals
-	PortOpen                    // a host with the same key responds; it may be in another cluster
+	PortUnreachable PortState = iota // there is no response or no route
+	PortClosed                       // the machine responds, but isthmus is not listening or hangs
+	PortRejected                     // the service on the port rejects this host; see Refusals
+	PortOpen                         // a host with the same key responds; it may be in another cluster
 )
 
 // errNoResponse is wrapped by the fault for a port that accepts a connection but never responds.
 var errNoResponse = errors.New("no response after connecting")
 
 // CheckPort connects to an address and reports what responds. For PortOpen, it also returns the ID of the host.
-func (t *Transport) Knock(ctx context.Context, to netip.AddrPort) (Door, cluster.HostID) {
+func (t *Transport) CheckPort(ctx context.Context, to netip.AddrPort) (PortState, cluster.HostID) {
 	c, err := t.Dial(Anonymous(ctx), to, RPC)
 	switch cause := causeOf(err); {
 	case err == nil:

@@ -45,12 +45,12 @@ type fakeCluster struct {
 	OpenCluster
 	id     func() cluster.ID
 	admits func(cluster.HostID) error
-	ways   func(netip.Addr) Ways
+	ways   func(netip.Addr) RelayRoutes
 }
 
-func (c *fakeCluster) ID() cluster.ID                { return c.id() }
-func (c *fakeCluster) Admit(id cluster.HostID) error { return c.admits(id) }
-func (c *fakeCluster) Ways(to netip.Addr) Ways       { return c.ways(to) }
+func (c *fakeCluster) ID() cluster.ID                   { return c.id() }
+func (c *fakeCluster) Admit(id cluster.HostID) error    { return c.admits(id) }
+func (c *fakeCluster) Routes(to netip.Addr) RelayRoutes { return c.ways(to) }
 
 // logBuffer collects log lines.
 type logBuffer struct {
@@ -85,7 +85,7 @@ func open(t *testing.T, at, secret string, id cluster.ID) node {
 	j := &logBuffer{}
 	log.SetOutput(j)
 	all := OpenCluster(id)
-	of := &fakeCluster{id: all.ID, admits: all.Admit, ways: all.Ways}
+	of := &fakeCluster{id: all.ID, admits: all.Admit, ways: all.Routes}
 	tr, err := Listen(Config{
 		Address:  netip.MustParseAddrPort(at),
 		Secret:   []byte(secret),

@@ -9,7 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-func ofGeneration(gen uint64, r *cluster.Registry) *cluster.Registry {
+func ofGeneration(gen uint64, r *cluster.State) *cluster.State {
 	r.Gen = gen
 	return r
 }
@@ -114,7 +114,7 @@ func TestClaimsIncludePendingBlocks(t *testing.T) {
 // being allocated.
 func TestBlockLostDuringAllocation(t *testing.T) {
 	want := []Address{{pool, addr("10.0.0.4")}}
-	for name, r := range map[string]*cluster.Registry{
+	for name, r := range map[string]*cluster.State{
 		"block": clusterState(20),
 		"hole":  clusterState(20, leaseOf(7, "10.0.0.0/29", me, "10.0.0.4")),
 	} {

@@ -30,8 +30,8 @@ func leaseOf(id uint64, block string, holder cluster.HostID, without ...string) 
 	return l
 }
 
-func clusterState(index uint64, leases ...cluster.Lease) *cluster.Registry {
-	r := &cluster.Registry{Index: index}
+func clusterState(index uint64, leases ...cluster.Lease) *cluster.State {
+	r := &cluster.State{Index: index}
 	for _, l := range leases {
 		r.Leases = r.Leases.With(l)
 	}
@@ -383,7 +383,7 @@ func TestReconcileWithStaleCopy(t *testing.T) {
 		k := New(me)
 		k.ApplyBoot(cluster.Boot{Settled: true})
 		now := clusterState(0)
-		copies := []*cluster.Registry{now}
+		copies := []*cluster.State{now}
 		for index := range uint64(rapid.IntRange(0, 30).Draw(t, "steps")) {
 			next := clusterState(index + 1)
 			for _, l := range now.Leases.All() {

@@ -186,13 +186,13 @@ func (k *Keeper) distrustBlocks() {
 }
 
 // Outdated reports whether r belongs to an older generation than the latest one that this host has seen.
-func (k *Keeper) Outdated(r *cluster.Registry) bool {
+func (k *Keeper) Outdated(r *cluster.State) bool {
 	return max(r.Gen, 1) < max(k.Generation.forCluster(r.Cluster).Seen, 1)
 }
 
 // UnknownLeases returns this host's leases in r that are missing locally, sorted by lease ID. Reconcile would add them,
 // so the caller should first check them against the claims of other hosts.
-func (k *Keeper) UnknownLeases(r *cluster.Registry) []cluster.Lease {
+func (k *Keeper) UnknownLeases(r *cluster.State) []cluster.Lease {
 	var out []cluster.Lease
 	for l := range r.Leases.OfHost(k.Host) {
 		if k.Released[l.ID] {
@@ -220,7 +220,7 @@ func (k *Keeper) UnknownLeases(r *cluster.Registry) []cluster.Lease {
 //
 // Once the step is done, the disk is trusted. The returned errors describe the leases that could not be added. A
 // cluster state from an older generation changes nothing.
-func (k *Keeper) Reconcile(r *cluster.Registry, conflicts map[uint64]ClaimConflict) (Step, []error) {
+func (k *Keeper) Reconcile(r *cluster.State, conflicts map[uint64]ClaimConflict) (Step, []error) {
 	var s Step
 	if k.Outdated(r) {
 		return s, nil

@@ -102,7 +102,7 @@ func serveCommand(c *console) *cobra.Command {
 	var s config.Settings
 	cmd := &cobra.Command{Use: "serve", Short: "Run the plugin", Example: "isthmus serve --join host1 --key-file /etc/isthmus.key", RunE: func(cmd *cobra.Command, _ []string) error {
 		cfg, refused := s.Check()
-		cfg.Version, cfg.Again = c.Version, s.Check
+		cfg.Version, cfg.Recheck = c.Version, s.Check
 		if c.socket != "" {
 			cfg.Socket = c.socket
 		}

@@ -66,7 +66,7 @@ func keyCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-func renderRotated(w io.Writer, r report.Rotated) {
+func renderRotated(w io.Writer, r report.RotateResult) {
 	fmt.Fprintf(w, "The cluster key was rotated. Offline hosts can rejoin with the old key until %s", r.Until.Local().Format("2006-01-02 15:04"))
 	if len(r.Away) > 0 {
 		fmt.Fprintf(w, ": %s", strings.Join(r.Away, ", "))
@@ -162,14 +162,14 @@ func readBackup(file string) (json.RawMessage, error) {
 		from = f
 	}
 	b, err := io.ReadAll(io.LimitReader(from, report.MaxBackup))
-	b = []byte(config.Text(b)) // The file may have been re-encoded by the shell that saved the output of ssh.
+	b = []byte(config.DecodeText(b)) // The file may have been re-encoded by the shell that saved the output of ssh.
 	if err == nil && !json.Valid(b) {
 		err = fmt.Errorf("%s was not written by isthmus backup", file)
 	}
 	return b, err
 }
 
-func renderRemove(w io.Writer, r report.Removed) {
+func renderRemove(w io.Writer, r report.RemoveResult) {
 	fmt.Fprintf(w, "Removed %s (%s) permanently. To make that machine join again, run `isthmus reset` on it.\n", r.Name, r.Host.Short())
 	if len(r.Freed) > 0 {
 		fmt.Fprintf(w, "Released address blocks: %s.\n", leasesText(r.Freed))
@@ -188,12 +188,12 @@ func leasesText(leases []cluster.Lease) string {
 	return strings.Join(out, ", ")
 }
 
-func renderLeave(w io.Writer, _ report.Left) {
+func renderLeave(w io.Writer, _ report.LeaveResult) {
 	fmt.Fprintln(w, "This host has left the cluster and released all its resources.")
 	fmt.Fprintln(w, "To join again, disable and enable the plugin, or restart it.")
 }
 
-func renderAdopted(w io.Writer, a report.Adopted) {
+func renderAdopted(w io.Writer, a report.AdoptResult) {
 	fmt.Fprintf(w, "This machine now runs as host %s and is reconnecting its containers.\n", a.Name)
 }
 
@@ -201,7 +201,7 @@ func renderAdopted(w io.Writer, a report.Adopted) {
 func renderRebuilt(w io.Writer, r ledger.Report) {
 	fmt.Fprintf(w, "Cluster %s was rebuilt on this host from the copy of %s at index %d. It is now at generation %d.\n", r.Cluster, r.Base, r.Index, r.Gen)
 	var rows [][]string
-	for _, h := range r.Heard {
+	for _, h := range r.Responded {
 		rows = append(rows, []string{h.Name, h.Host.Short(), "responded", fmt.Sprint(h.Index)})
 	}
 	for _, h := range r.Fenced {
@@ -225,7 +225,7 @@ func rebuildCluster(cmd *cobra.Command, c *console, name string, body any, force
 	if force {
 		name += "?force"
 	} else if isTerminalInput(cmd.InOrStdin()) {
-		var plan report.Rehearsed
+		var plan report.RecoveryPlan
 		if err := plugin.Await(cmd.Context(), name+"/rehearse", body, &plan); err != nil {
 			return err
 		}
@@ -257,7 +257,7 @@ func confirmLost(cmd *cobra.Command, hosts []string) error {
 		return nil
 	}
 	if !confirm(cmd, fmt.Sprintf("No response from %s.\nIf these hosts are still running, the cluster will split in two and assign the same addresses twice.\nAre they permanently lost?",
-		printable(cluster.Listed(hosts)))) {
+		printable(cluster.FormatList(hosts)))) {
 		return errNotConfirmed
 	}
 	return nil
@@ -299,7 +299,7 @@ func resetCommand(c *console) *cobra.Command {
 			if err := c.Reset(cmd.Context(), state); err != nil {
 				return err
 			}
-			return c.show(cmd, report.Reset{}, func(w io.Writer) {
+			return c.show(cmd, report.ResetResult{}, func(w io.Writer) {
 				fmt.Fprintf(w, "The plugin is not running. Removed its kernel objects and cleared %s.\n", state)
 				fmt.Fprintln(w, "To delete the state of a managed plugin, use docker plugin rm.")
 			})
@@ -310,7 +310,7 @@ func resetCommand(c *console) *cobra.Command {
 	return cmd
 }
 
-func renderReset(w io.Writer, r report.Reset) {
+func renderReset(w io.Writer, r report.ResetResult) {
 	fmt.Fprintln(w, "This host was reset and has a new identity.")
 	if len(r.Left) > 0 {
 		fmt.Fprintln(w, "The cluster could not be notified, and still reserves these resources for the old identity:")

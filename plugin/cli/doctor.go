@@ -49,7 +49,7 @@ func doctorCommand(c *console) *cobra.Command {
 				return err
 			}
 			if !e.Well {
-				return ErrNotWell
+				return ErrUnhealthy
 			}
 			return nil
 		},
@@ -63,7 +63,7 @@ func doctorCommand(c *console) *cobra.Command {
 func (c *console) collector(cmd *cobra.Command) *doctor.Collector {
 	h := &doctor.Collector{Version: c.Version, Packaged: disk.Exists(packagedService), EngineSocket: engineSocket(), Kernel: c.Kernel}
 	if h.InsidePlugin = disk.Exists("/host/proc/1"); h.InsidePlugin {
-		h.EngineSocket = config.SocketIn(config.DockerSocketMount)
+		h.EngineSocket = config.ResolveSocket(config.DockerSocketMount)
 	} else {
 		h.Running = runningInstallations(cmd.Context())
 	}
@@ -178,7 +178,7 @@ func traceCommand(c *console) *cobra.Command {
 				return err
 			}
 			if !t.Well {
-				return ErrNotWell
+				return ErrUnhealthy
 			}
 			return nil
 		},
@@ -220,7 +220,7 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 	for i, h := range t.Hops {
 		mark := " "
 		switch {
-		case h.Wrong():
+		case h.Failed():
 			mark = "!"
 		case h.Fault != "":
 			mark = "?"

@@ -82,7 +82,7 @@ func encryptedText(networks []driver.NetworkStatus) string {
 	case len(readable) == 0:
 		return "on"
 	}
-	return fmt.Sprintf("on in %s, off in %s", cluster.Listed(encrypted), cluster.Listed(readable))
+	return fmt.Sprintf("on in %s, off in %s", cluster.FormatList(encrypted), cluster.FormatList(readable))
 }
 
 // viaText returns the VIA column of a network: its VNI, its fallback tunnel or its parent interface. The VLAN is added
@@ -95,8 +95,8 @@ func viaText(n driver.NetworkStatus) string {
 		return "encrypted"
 	case n.Mode == "host-gw":
 		return "fallback " + n.Fallback
-	case n.Others != "":
-		return n.Others
+	case n.ExternalVXLAN != "":
+		return n.ExternalVXLAN
 	case n.VNI != 0:
 		return fmt.Sprintf("VNI %d", n.VNI)
 	case n.VLAN != "" && !strings.HasSuffix(n.Parent, "."+n.VLAN):
@@ -129,7 +129,7 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		if len(n.Host) > 0 {
 			paragraph(w, "", "This host has %s in %s.", addrsText(n.Host), report.PoolsText(n.Pools))
 		}
-		if n.Others != "" {
+		if n.ExternalVXLAN != "" {
 			paragraph(w, "", "Network %s may include external VTEPs. Any device that sends to its VXLAN can reach its containers.", report.PoolsText(n.Pools))
 		}
 		if len(n.Docker) > 1 {
@@ -137,7 +137,7 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		}
 	}
 	for _, n := range networks {
-		for _, path := range n.Ways {
+		for _, path := range n.Paths {
 			paragraph(w, "", "%s on %s: %s.", path.Block, path.Host, pathText(path))
 		}
 	}
@@ -146,7 +146,7 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 	}
 }
 
-func renderForget(w io.Writer, r report.Forgotten) {
+func renderForget(w io.Writer, r report.ForgetResult) {
 	fmt.Fprintln(w, "The network was removed from isthmus.")
 	if len(r.Pools) > 0 {
 		fmt.Fprintf(w, "This host's addresses in %s were released.\n", report.PoolsText(r.Pools))

@@ -112,9 +112,9 @@ func TestRender(t *testing.T) {
 			renderTrace(b, report.Trace{From: report.TraceEnd{Name: "host1:80"}, Hops: []driver.TraceHop{{Host: "host1", Kind: "port", Text: "tcp 80", Fault: "No running container publishes that port."}}}, false)
 		},
 		"forget": func(b *bytes.Buffer) {
-			renderForget(b, report.Forgotten{Pools: []cluster.PoolKey{pool("10.32.0.0/16")}})
+			renderForget(b, report.ForgetResult{Pools: []cluster.PoolKey{pool("10.32.0.0/16")}})
 		},
-		"reset": func(b *bytes.Buffer) { renderReset(b, report.Reset{Left: []string{"host2 does not answer"}}) },
+		"reset": func(b *bytes.Buffer) { renderReset(b, report.ResetResult{Left: []string{"host2 does not answer"}}) },
 		"empty": func(b *bytes.Buffer) { renderNetworks(b, nil); renderEndpoints(b, nil); renderPools(b, nil) },
 		"notjoined": func(b *bytes.Buffer) {
 			s := well
@@ -208,10 +208,10 @@ func sampleLeases() []report.Lease {
 	addr, end := netip.MustParseAddr, time.Date(2026, 8, 1, 12, 0, 0, 0, time.UTC)
 	return []report.Lease{
 		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.70"), Name: "web", Server: addr("10.32.0.1"), Router: addr("10.32.0.254"), Expires: end},
-		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.71"), Name: ipam.HostName, Server: addr("10.32.0.1")},
+		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.71"), Name: ipam.HostEndpointName, Server: addr("10.32.0.1")},
 		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.72"), Name: "db", Server: addr("10.32.0.1"), Expires: end, Lost: true, Problem: "no DHCP server responded"},
 		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.73"), Server: addr("10.32.0.1"), Expires: end, Problem: "no DHCP server responded"},
-		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.74"), Name: ipam.HostName, Server: addr("10.32.0.1"), Expires: end, Lost: true},
+		{Pool: "10.32.0.0/16", Addr: addr("10.32.0.74"), Name: ipam.HostEndpointName, Server: addr("10.32.0.1"), Expires: end, Lost: true},
 	}
 }
 
@@ -219,7 +219,7 @@ func sampleLeases() []report.Lease {
 func samplePools() []report.Pool {
 	a, b := pool("10.32.0.0/16"), cluster.PoolKey{Space: "lab", Prefix: netip.MustParsePrefix("10.40.0.0/24")}
 	prefix, addr := netip.MustParsePrefix, netip.MustParseAddr
-	r := &cluster.Registry{
+	r := &cluster.State{
 		Hosts: map[cluster.HostID]cluster.Host{host1: {ID: host1, Name: "host1"}, host2: {ID: host2, Name: "host2"}},
 		Pools: map[cluster.PoolKey]cluster.Pool{
 			a: {Key: a, Gateway: addr("10.32.0.1"), Holders: []cluster.HostID{host1, host2}},
@@ -370,7 +370,7 @@ func sampleTrace() report.Trace {
 		Echoes: []report.TraceEcho{{From: "web", To: "db", Size: 64}, {From: "web", To: "db", Size: 1450}, {From: "db", To: "web", Size: 64, Millis: 0.25}},
 		First:  3,
 	}
-	t.Hops[3], t.Code = t.Hops[3].With(problem.New(problem.TraceMissing, problem.Facts{})), problem.TraceMissing
+	t.Hops[3], t.Code = t.Hops[3].WithProblem(problem.New(problem.TraceMissing, problem.Facts{})), problem.TraceMissing
 	return t
 }
 

@@ -69,7 +69,7 @@ func hostsSummary(members []cluster.Member) string {
 		text += fmt.Sprintf(", %d waiting", len(waiting))
 	}
 	if failed := names[cluster.Failed]; len(failed) > 0 {
-		text += fmt.Sprintf(", %d failed: %s", len(failed), cluster.Listed(failed))
+		text += fmt.Sprintf(", %d failed: %s", len(failed), cluster.FormatList(failed))
 	}
 	return text + "; see `isthmus members`"
 }
@@ -82,7 +82,7 @@ func networksSummary(networks []driver.NetworkStatus) string {
 	for _, n := range networks {
 		names = append(names, cmp.Or(printable(dockerText(n)), report.PoolsText(n.Pools)))
 	}
-	return cluster.Listed(names) + "; see `isthmus networks`"
+	return cluster.FormatList(names) + "; see `isthmus networks`"
 }
 
 func bgpSummary(s *bgp.Status) string {

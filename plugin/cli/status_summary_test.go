@@ -36,7 +36,7 @@ func clusterStatus(hosts, networks int) report.Status {
 func withRouting(s report.Status) report.Status {
 	s.BGP = sampleBGP()
 	for _, m := range s.Members[1:] {
-		s.Relayed = append(s.Relayed, driver.Relayed{Host: m.Info.Name, By: "host1"})
+		s.Relayed = append(s.Relayed, driver.Relayed{Host: m.Info.Name, Via: "host1"})
 	}
 	for _, n := range s.Networks {
 		s.BGP.Announced = append(s.BGP.Announced, bgp.Route{Prefix: n.Pools[0].Prefix, NextHop: netip.MustParseAddr("10.0.0.1")})

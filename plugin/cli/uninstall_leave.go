@@ -124,7 +124,7 @@ func (u *uninstallation) leave(ctx context.Context, obstacle error) error {
 		fmt.Fprintln(u.out, "Leaving the cluster.")
 		plugin := clientOf(u.member.socket)
 		if obstacle = u.forgetOrphans(ctx, plugin); obstacle == nil {
-			obstacle = plugin.Post(ctx, "leave", struct{}{}, new(report.Left))
+			obstacle = plugin.Post(ctx, "leave", struct{}{}, new(report.LeaveResult))
 		}
 	}
 	switch {
@@ -166,7 +166,7 @@ func (u *uninstallation) forgetOrphans(ctx context.Context, plugin *Client) erro
 			}
 			// A failure is harmless if the plugin has just removed the network itself. Otherwise the leave request
 			// fails and names the network.
-			_ = plugin.Post(ctx, "networks/forget", report.ForgetRequest{What: id}, new(report.Forgotten))
+			_ = plugin.Post(ctx, "networks/forget", report.ForgetRequest{What: id}, new(report.ForgetResult))
 		}
 	}
 	return nil

@@ -50,7 +50,7 @@ type Config struct {
 	Warnings       []problem.Problem // settings that work but should be changed
 
 	// Recheck validates the same settings again, to pick up a file that was missing.
-	Again func() (Config, error) `json:"-"`
+	Recheck func() (Config, error) `json:"-"`
 }
 
 // Advertise selects the underlay address. At most one field is set. If none is set, the address is taken from the
@@ -151,7 +151,7 @@ func (s Settings) bgp(c *Config) (err error) {
 		c.Passwords, _ = os.ReadFile(filepath.Join(s.State, PasswordCopy)) // without a copy, the plugin waits for the file
 	}
 	c.BGP, err = bgp.Parse(bgp.Settings{
-		AS: s.BGPAS, RouterID: s.BGPRouterID, Listen: s.BGPListen, Peers: s.BGPPeers, Passwords: withoutComments(Text(c.Passwords)),
+		AS: s.BGPAS, RouterID: s.BGPRouterID, Listen: s.BGPListen, Peers: s.BGPPeers, Passwords: withoutComments(DecodeText(c.Passwords)),
 		Communities: s.BGPCommunities, Hold: s.BGPHold, TTLSecurity: s.BGPTTLSecurity, GracefulRestart: s.BGPGracefulRestart,
 		BFD: s.BGPBFD, Import: s.BGPImport, ImportMax: s.BGPImportMax,
 	})

@@ -262,7 +262,7 @@ func TestSecretFileOfManagedPlugin(t *testing.T) {
 func TestResolveSocket(t *testing.T) {
 	dir := t.TempDir()
 	for path, want := range map[string]string{dir: dir + "/docker.sock", os.DevNull: os.DevNull, dir + "/later.sock": dir + "/later.sock"} {
-		if got := SocketIn(path); got != want {
+		if got := ResolveSocket(path); got != want {
 			t.Errorf("%s: %s, want %s", path, got, want)
 		}
 	}

@@ -38,7 +38,7 @@ func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 // parseSecret extracts the secret from user input by removing comments and surrounding quotes. If the result would be
 // too short, they are kept as part of the secret.
 func parseSecret(written []byte) string {
-	text := strings.TrimSpace(Text(written))
+	text := strings.TrimSpace(DecodeText(written))
 	key := unquote(text)
 	if key == text {
 		key = unquote(strings.TrimSpace(withoutComments(text)))

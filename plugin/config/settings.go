@@ -124,7 +124,7 @@ func (s *Settings) fillDefaults() {
 
 // ResolveSocket returns the path of the Docker socket, given either the socket or its directory. Mounting the directory
 // allows the engine to start while the socket does not exist.
-func SocketIn(path string) string {
+func ResolveSocket(path string) string {
 	if info, err := os.Stat(path); err == nil && info.IsDir() {
 		return path + "/docker.sock"
 	}
@@ -160,7 +160,7 @@ func (s *Settings) readFile() error {
 		}
 	}
 	var errs []error
-	for i, line := range strings.Split(Text(b), "\n") {
+	for i, line := range strings.Split(DecodeText(b), "\n") {
 		line = strings.TrimSpace(line)
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
@@ -201,7 +201,7 @@ func parseAssignment(line string) (name, value string) {
 // DecodeText decodes a text file as editors and shells may have saved it: in UTF-8 or UTF-16, with or without a
 // byte-order mark, and with any style of line ending. PowerShell's > operator writes UTF-16, and Notepad can do the
 // same.
-func Text(b []byte) string {
+func DecodeText(b []byte) string {
 	unmarked := transform.Transformer(transform.Nop)
 	if bytes.IndexByte(b, 0) >= 0 { // UTF-8 text never contains a zero byte
 		unmarked = unicode.UTF16(endianness(b), unicode.IgnoreBOM).NewDecoder()

@@ -158,7 +158,7 @@ func (h *Collector) assignments(f Facts) (out []string) {
 		out = append(out, p.Settings.Env...)
 	}
 	b, _ := os.ReadFile(h.process.Argument("--settings", "/etc/isthmus/isthmus.conf"))
-	return append(out, strings.Split(config.Text(b), "\n")...)
+	return append(out, strings.Split(config.DecodeText(b), "\n")...)
 }
 
 // secrets returns all secrets on this host: the cluster keys, the BGP passwords, and the private keys in the plugin's
@@ -192,7 +192,7 @@ func (h *Collector) secrets(ctx context.Context, f Facts) (out []string) {
 	for _, file := range files {
 		if info, err := os.Stat(file); err == nil && info.Mode().IsRegular() {
 			b, _ := os.ReadFile(file)
-			out = append(out, secretsIn(config.Text(b))...)
+			out = append(out, secretsIn(config.DecodeText(b))...)
 		}
 	}
 	return out

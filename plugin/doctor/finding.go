@@ -230,17 +230,17 @@ func firewall(f Facts) []Finding {
 }
 
 func neighbors(f Facts) []Finding {
-	if len(f.Neighbours) == 0 {
+	if len(f.Neighbors) == 0 {
 		return nil
 	}
-	return passed(groupKernel, fmt.Sprintf("The neighbor tables have room for %d entries.", f.Neighbours[0].Most))
+	return passed(groupKernel, fmt.Sprintf("The neighbor tables have room for %d entries.", f.Neighbors[0].Limit))
 }
 
 func clock(f Facts) []Finding {
 	switch {
 	case f.KernelErr != nil:
 		return unchecked(f, groupClock, "clock synchronization", f.KernelErr.Error())
-	case f.ClockAdrift:
+	case f.ClockUnsynced:
 		return passed(groupClock, "The clock is not synchronized, which matters only when you compare logs.")
 	}
 	return passed(groupClock, "The clock is synchronized.")

@@ -117,9 +117,9 @@ func (m LostMount) problem(f Facts) problem.Problem {
 	restore := problem.Shell("mkdir -p " + problem.Quote(m.Source))
 	switch {
 	case m.Copy != "":
-		restore = problem.PutBack(m.Source, m.Copy)
+		restore = problem.RestoreCommand(m.Source, m.Copy)
 	case m.Name == "docker":
-		restore = problem.PutBack(m.Source, os.DevNull)
+		restore = problem.RestoreCommand(m.Source, os.DevNull)
 	}
 	switch {
 	case m.Name == "key" && m.Copy == "":

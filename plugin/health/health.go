@@ -63,10 +63,10 @@ func (f Facts) firewall() (out []problem.Problem) {
 // since boot, so a table is reported only while it is also more than three quarters full. Enlarging the table therefore
 // clears the problem.
 func (f Facts) neighbors() (out []problem.Problem) {
-	for _, t := range f.Neighbours {
-		if t.Refused > 0 && t.Entries > t.Most*3/4 {
+	for _, t := range f.Neighbors {
+		if t.Overflows > 0 && t.Entries > t.Limit*3/4 {
 			out = append(out, problem.New(problem.NeighboursFull, problem.Facts{
-				Subject: t.Sysctl, Words: problem.Words{"entries": t.Entries, "most": t.Most, "more": 8 * t.Most},
+				Subject: t.Sysctl, Words: problem.Words{"entries": t.Entries, "most": t.Limit, "more": 8 * t.Limit},
 			}))
 		}
 	}
@@ -113,7 +113,7 @@ func lowerLink(links []kernel.Device, upper kernel.Device) (lower kernel.Device,
 // clock reports an unsynchronized clock only when it matters, which is when a host is offline after a key rotation and
 // must return before the old key expires. Nothing else in isthmus depends on the clock.
 func (f Facts) clock(s *report.Status) []problem.Problem {
-	if !f.ClockAdrift || s == nil || s.Rotated == nil || !slices.ContainsFunc(s.Members, func(m cluster.Member) bool { return m.State == cluster.Failed }) {
+	if !f.ClockUnsynced || s == nil || s.Rotated == nil || !slices.ContainsFunc(s.Members, func(m cluster.Member) bool { return m.State == cluster.Failed }) {
 		return nil
 	}
 	return []problem.Problem{problem.New(problem.ClockAdrift, problem.Facts{})}
@@ -204,10 +204,10 @@ const (
 
 // Checker inspects the host on demand and caches the results, so it needs no timer of its own. Its methods are safe for
 // concurrent use.
-type Watch struct {
+type Checker struct {
 	Kernel interface {
 		NATReader
-		Examine(ctx context.Context, uplink string) (kernel.Health, error)
+		CheckHealth(ctx context.Context, uplink string) (kernel.Health, error)
 	}
 	Networks func() []engine.Network // returns Docker's networks, if known
 	State    string                  // path of the state directory
@@ -219,13 +219,13 @@ type Watch struct {
 }
 
 // Problems returns the host's problems. It inspects the host again if the cached results have expired.
-func (w *Watch) Problems(now time.Time, s *report.Status) []problem.Problem {
+func (w *Checker) Problems(now time.Time, s *report.Status) []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if now.Before(w.expires) {
 		return w.facts.Problems(s.Underlay.Link, s)
 	}
-	found, err := w.Kernel.Examine(context.Background(), s.Underlay.Link)
+	found, err := w.Kernel.CheckHealth(context.Background(), s.Underlay.Link)
 	unmasqueraded, natErr := FindUnmasqueraded(context.Background(), w.Kernel, w.Networks())
 	if err := errors.Join(err, natErr); err != nil {
 		w.Log.WithError(err).Debug("some host checks failed")

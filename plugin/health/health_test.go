@@ -19,7 +19,7 @@ type countingKernel struct {
 	checks int
 }
 
-func (c *countingKernel) Examine(context.Context, string) (kernel.Health, error) {
+func (c *countingKernel) CheckHealth(context.Context, string) (kernel.Health, error) {
 	c.checks++
 	return c.health, nil
 }
@@ -28,7 +28,7 @@ func (c *countingKernel) Examine(context.Context, string) (kernel.Health, error)
 // that it clears within one second.
 func TestCheckerCachesResults(t *testing.T) {
 	k, now := &countingKernel{}, time.Unix(0, 0)
-	w := Watch{Kernel: k, Networks: func() []engine.Network { return nil }, State: t.TempDir()}
+	w := Checker{Kernel: k, Networks: func() []engine.Network { return nil }, State: t.TempDir()}
 	for i, step := range []struct {
 		after            time.Duration
 		off              string

@@ -28,7 +28,7 @@ const maxNamesPerHost = 6
 func compose(s Snapshot, views map[cluster.HostID]View) Overview {
 	registry := s.Registry
 	if registry == nil { // no cluster exists yet
-		registry = &cluster.Registry{}
+		registry = &cluster.State{}
 	}
 	views[s.Status.Host] = s.View()
 	a := Overview{
@@ -62,8 +62,8 @@ func hostsOf(members []cluster.Member) []Member {
 			continue
 		}
 		h := Member{ID: m.ID, Name: m.Info.Name, Address: m.Address.Addr().Unmap(), State: m.State, Since: m.Since, MTU: m.Info.MTU, Version: m.Info.Version}
-		if m.Info.Inside.IsValid() { // behind NAT: show the address that users know
-			h.Address = m.Info.Inside
+		if m.Info.PrivateAddr.IsValid() { // behind NAT: show the address that users know
+			h.Address = m.Info.PrivateAddr
 		}
 		out = append(out, h)
 	}
@@ -73,7 +73,7 @@ func hostsOf(members []cluster.Member) []Member {
 
 // networksOf returns the cluster's networks, sorted by subnet, and a map from network ID to list index. It uses the
 // network names from the local engine, and falls back to the names of the pools.
-func networksOf(r *cluster.Registry, local []driver.NetworkStatus) ([]Network, map[uint32]int) {
+func networksOf(r *cluster.State, local []driver.NetworkStatus) ([]Network, map[uint32]int) {
 	leased := map[cluster.PoolKey]int{}
 	for _, l := range r.Leases.All() {
 		if have := leased[l.Pool]; have < math.MaxInt32 { // cap the count, which is meaningless for IPv6 subnets
@@ -111,7 +111,7 @@ func networksOf(r *cluster.Registry, local []driver.NetworkStatus) ([]Network, m
 	return out, at
 }
 
-func scopeOf(r *cluster.Registry, key cluster.PoolKey) lease.Scope {
+func scopeOf(r *cluster.State, key cluster.PoolKey) lease.Scope {
 	p := r.Pools[key]
 	return lease.Scope{Pool: key.Prefix, Within: key.Prefix, Gateway: p.Gateway, Reserved: p.Reserved}
 }
@@ -152,7 +152,7 @@ const maxEvents = 100
 
 // newest returns up to maxEvents events, newest first.
 func newest(events []report.Event) []report.Event {
-	out := report.List(slices.Clone(events))
+	out := report.NonNil(slices.Clone(events))
 	slices.SortStableFunc(out, func(a, b report.Event) int { return b.Time.Compare(a.Time) })
 	return out[:min(len(out), maxEvents)]
 }

@@ -100,7 +100,7 @@ type Source interface {
 // Snapshot is what the local host knows at one point in time.
 type Snapshot struct {
 	Status   report.Status
-	Registry *cluster.Registry
+	Registry *cluster.State
 	Records  []cluster.Stream // records of all hosts, including this one
 	Paths    []report.PathStatus
 	Events   []report.Event

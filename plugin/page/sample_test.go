@@ -18,7 +18,7 @@ import (
 // sample is a fictitious cluster. Its first host serves the page.
 type sample struct {
 	hosts    []cluster.Member
-	registry *cluster.Registry
+	registry *cluster.State
 	records  []map[cluster.RecordKey]cluster.Record // by host
 	views    []View
 	paths    []report.PathStatus
@@ -29,7 +29,7 @@ type sample struct {
 // newSample creates the named hosts, with addresses derived from their indexes and healthy paths between all of them.
 func newSample(names []string, address func(i int) netip.Addr) *sample {
 	s := &sample{
-		registry: &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{}, Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}},
+		registry: &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}, Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}},
 		noView:   map[cluster.HostID]bool{},
 	}
 	for i, name := range names {

@@ -64,7 +64,7 @@ func (to *path) kinds() (out []string) {
 	return out
 }
 
-func (p *Watch) routeOf(to *path, kind string) probe.Route {
+func (p *Monitor) routeOf(to *path, kind string) probe.Route {
 	switch kind {
 	case "vxlan":
 		return probe.Route{To: netip.AddrPortFrom(to.Info.VTEP, p.Port), VNI: to.VNI}
@@ -76,7 +76,7 @@ func (p *Watch) routeOf(to *path, kind string) probe.Route {
 
 // measure sends a series of small packets to measure loss, and large TCP segments to detect NICs that corrupt them.
 // fits is the size of the largest MTU probe that arrived, or 0 if none did.
-func (p *Watch) measure(ctx context.Context, to path, spec probeSpec, fits int) {
+func (p *Monitor) measure(ctx context.Context, to path, spec probeSpec, fits int) {
 	if fits == 0 {
 		p.findReplyAddr(ctx, to)
 		return
@@ -93,7 +93,7 @@ func (p *Watch) measure(ctx context.Context, to path, spec probeSpec, fits int) 
 
 // recentlyReported reports whether the other host has measured a route within the current probe interval. A series
 // measures both directions, so only one of the two hosts needs to send one.
-func (p *Watch) recentlyReported(to *path, kind string) bool {
+func (p *Monitor) recentlyReported(to *path, kind string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	every := healthyInterval
@@ -104,7 +104,7 @@ func (p *Watch) recentlyReported(to *path, kind string) bool {
 	return w != nil && w.reported && time.Since(w.at) < every-time.Second
 }
 
-func (p *Watch) measureLoss(ctx context.Context, to *path, kind string, n int) {
+func (p *Monitor) measureLoss(ctx context.Context, to *path, kind string, n int) {
 	p.mu.Lock()
 	if to.routes[kind] == nil {
 		n = seriesFirst
@@ -127,7 +127,7 @@ func (p *Watch) measureLoss(ctx context.Context, to *path, kind string, n int) {
 }
 
 // SeriesReported records the result of a series that another host sent to this host.
-func (p *Watch) SeriesReported(from cluster.HostID, by string, c probe.Count) {
+func (p *Monitor) SeriesReported(from cluster.HostID, by string, c probe.Count) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	to := p.paths[from]
@@ -144,7 +144,7 @@ func (p *Watch) SeriesReported(from cluster.HostID, by string, c probe.Count) {
 }
 
 // recordRoundTrip records that packets have just made a round trip over a route.
-func (p *Watch) recordRoundTrip(to *path, kind string, trip time.Duration, told bool) *routeStats {
+func (p *Monitor) recordRoundTrip(to *path, kind string, trip time.Duration, told bool) *routeStats {
 	if to.routes == nil {
 		to.routes = map[string]*routeStats{}
 	}
@@ -161,7 +161,7 @@ func (p *Watch) recordRoundTrip(to *path, kind string, trip time.Duration, told 
 	return w
 }
 
-func (p *Watch) probeOffload(ctx context.Context, to path, by probe.Route) {
+func (p *Monitor) probeOffload(ctx context.Context, to path, by probe.Route) {
 	ctx, cancel := context.WithTimeout(ctx, measureTimeout)
 	defer cancel()
 	arrived, err := p.Prober.SendSegments(ctx, by, driver.OverlayDevice(by.VNI), to.size-maxVXLANOverhead)
@@ -184,7 +184,7 @@ func (p *Watch) probeOffload(ctx context.Context, to path, by probe.Route) {
 }
 
 // findReplyAddr checks whether a host that seems unresponsive is answering from a different address.
-func (p *Watch) findReplyAddr(ctx context.Context, to path) {
+func (p *Monitor) findReplyAddr(ctx context.Context, to path) {
 	if cluster.Relayed(to.Address.Addr()) {
 		return
 	}
@@ -199,7 +199,7 @@ func (p *Watch) findReplyAddr(ctx context.Context, to path) {
 }
 
 // ReplyRoute returns the overlay route on which to send replies to a host.
-func (p *Watch) ReplyRoute(host cluster.HostID) probe.Route {
+func (p *Monitor) ReplyRoute(host cluster.HostID) probe.Route {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if to := p.paths[host]; to != nil && to.Info.VTEP.IsValid() {

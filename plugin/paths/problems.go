@@ -13,12 +13,12 @@ import (
 )
 
 // Problems returns the problems of the paths to hosts that are alive.
-func (p *Watch) Problems(now time.Time) []problem.Problem {
-	return report.PathProblems(p.here(), p.Known(now))
+func (p *Monitor) Problems(now time.Time) []problem.Problem {
+	return report.PathProblems(p.here(), p.Statuses(now))
 }
 
 // Statuses returns the status of all paths, sorted by host name.
-func (p *Watch) Known(now time.Time) (out []report.PathStatus) {
+func (p *Monitor) Statuses(now time.Time) (out []report.PathStatus) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, to := range p.paths {
@@ -78,14 +78,14 @@ func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) s
 	return ""
 }
 
-func (p *Watch) here() report.Here {
-	return report.Here{Addr: p.Addr, VXLAN: p.Port, Link: p.Underlay.Current().Name}
+func (p *Monitor) here() report.LocalEnd {
+	return report.LocalEnd{Addr: p.Addr, VXLAN: p.Port, Link: p.Underlay.Current().Name}
 }
 
 // Isolated reports whether there are several other hosts and none of them answers, which means that this host is the
 // one that is partitioned. Gossip can take minutes to detect this, because a member whose suspicions are not confirmed
 // trusts the other members more than itself (Lifeguard in memberlist).
-func (p *Watch) Alone(others []cluster.Member, now time.Time) bool {
+func (p *Monitor) Isolated(others []cluster.Member, now time.Time) bool {
 	return isolated(others, p.unresponsive(now))
 }
 
@@ -94,7 +94,7 @@ func isolated(others []cluster.Member, silent map[cluster.HostID]bool) bool {
 }
 
 // unresponsive returns the hosts that do not answer probes although gossip considers them alive.
-func (p *Watch) unresponsive(now time.Time) map[cluster.HostID]bool {
+func (p *Monitor) unresponsive(now time.Time) map[cluster.HostID]bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	out := map[cluster.HostID]bool{}

@@ -55,7 +55,7 @@ type RotateRequest struct {
 }
 
 // RotateResult is the response to a RotateRequest.
-type Rotated struct {
+type RotateResult struct {
 	Until time.Time `json:"until"`          // hosts can rejoin with the old key until this time
 	Away  []string  `json:"away,omitempty"` // offline hosts, which still have the old key
 }
@@ -134,7 +134,7 @@ type ForgetRequest struct {
 }
 
 // ForgetResult lists the pools that were removed together with the network.
-type Forgotten struct {
+type ForgetResult struct {
 	Pools []cluster.PoolKey `json:"pools"`
 }
 
@@ -144,7 +144,7 @@ type ResetRequest struct {
 }
 
 // ResetResult lists the resources that could not be released to the cluster.
-type Reset struct {
+type ResetResult struct {
 	Left []string `json:"left,omitempty"`
 }
 
@@ -157,12 +157,12 @@ type RemoveRequest struct {
 }
 
 // RecoveryPlan lists the hosts that recover or restore would treat as lost.
-type Rehearsed struct {
+type RecoveryPlan struct {
 	Lost []string `json:"lost"`
 }
 
 // RemoveResult identifies a removed host and lists the blocks that it held.
-type Removed struct {
+type RemoveResult struct {
 	Host       cluster.HostID  `json:"host"`
 	Name       string          `json:"name"`
 	Freed      []cluster.Lease `json:"freed"`
@@ -170,10 +170,10 @@ type Removed struct {
 }
 
 // LeaveResult is empty, because a host that has left holds no resources.
-type Left struct{}
+type LeaveResult struct{}
 
 // AdoptResult names the host whose identity this machine has taken over.
-type Adopted struct {
+type AdoptResult struct {
 	Name string `json:"name"`
 }
 
@@ -252,7 +252,7 @@ func TimeText(t time.Time) string {
 }
 
 // NonNil returns s, or an empty slice if s is nil, so that the JSON encoding is [] instead of null.
-func List[T any](s []T) []T {
+func NonNil[T any](s []T) []T {
 	if s == nil {
 		return []T{}
 	}
@@ -260,7 +260,7 @@ func List[T any](s []T) []T {
 }
 
 // Pools combines the pools in the cluster state with their usage on this host.
-func Pools(r *cluster.Registry, local []ipam.PoolStatus, self cluster.HostID) []Pool {
+func Pools(r *cluster.State, local []ipam.PoolStatus, self cluster.HostID) []Pool {
 	own := map[cluster.PoolKey]ipam.PoolStatus{}
 	keys := []cluster.PoolKey{}
 	for _, p := range local {
@@ -275,8 +275,8 @@ func Pools(r *cluster.Registry, local []ipam.PoolStatus, self cluster.HostID) []
 		pool, status := r.Pools[key], own[key]
 		p := Pool{
 			Pool: key, Name: pool.Name, Gateway: pool.Gateway, Reserved: pool.Reserved,
-			Hosts: []string{}, Blocks: []Block{}, Used: List(status.Used), Problem: status.Problem,
-			Size: status.Size, Shares: List(status.Shares), Alarms: status.Alarms, Conflicts: status.Conflicts,
+			Hosts: []string{}, Blocks: []Block{}, Used: NonNil(status.Used), Problem: status.Problem,
+			Size: status.Size, Shares: NonNil(status.Shares), Alarms: status.Alarms, Conflicts: status.Conflicts,
 		}
 		for _, h := range pool.Holders {
 			p.Hosts = append(p.Hosts, r.HostName(h))
@@ -314,7 +314,7 @@ func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease
 		if pool.UnmarshalText([]byte(s.Key.Group)) == nil {
 			r.Pool = pool.String()
 			for _, u := range used(pool) {
-				if u.Addr == s.Key.Addr && (r.Name == "" || u.Name == ipam.HostName) {
+				if u.Addr == s.Key.Addr && (r.Name == "" || u.Name == ipam.HostEndpointName) {
 					r.Name = u.Name
 				}
 			}
@@ -327,7 +327,7 @@ func Leases(leases []dhcp.Status, used func(cluster.PoolKey) []ipam.Use) []Lease
 // ReplacedHosts returns a problem for each previous identity of this host that still holds leases. Such an identity
 // remains when a host is reinstalled without its state, and keeps its leases until the user confirms that none of its
 // containers is running.
-func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {
+func ReplacedHosts(r *cluster.State, self cluster.HostID) []problem.Problem {
 	var out []problem.Problem
 	for _, h := range r.Hosts {
 		if h.Replaced != self || h.Tombstone {
@@ -345,7 +345,7 @@ func ReplacedHosts(r *cluster.Registry, self cluster.HostID) []problem.Problem {
 
 // DuplicateNameProblems returns a problem for each name that several members currently use. The cluster state keeps the
 // previous name of the host that was renamed.
-func Namesakes(r *cluster.Registry, members []cluster.Member) []problem.Problem {
+func DuplicateNameProblems(r *cluster.State, members []cluster.Member) []problem.Problem {
 	addresses, names := map[cluster.HostID]netip.AddrPort{}, map[string]bool{}
 	for _, m := range members {
 		if addresses[m.ID] = m.Address; m.Info.Name != r.Hosts[m.ID].Name { // Names in the cluster state are unique.
@@ -355,7 +355,7 @@ func Namesakes(r *cluster.Registry, members []cluster.Member) []problem.Problem 
 	var out []problem.Problem
 	for _, name := range slices.Sorted(maps.Keys(names)) {
 		var hosts []string
-		for _, h := range r.HostsCalledNow(name, members) {
+		for _, h := range r.HostsByCurrentName(name, members) {
 			if !h.Tombstone {
 				hosts = append(hosts, fmt.Sprintf("%s (%s)", h.ID.Short(), cmp.Or(addresses[h.ID], h.Address).Addr()))
 			}
@@ -384,7 +384,7 @@ func LeaseProblems(leases []Lease) (out []problem.Problem) {
 		switch l.Name {
 		case "":
 			who, how = "a container", "restart the container that has "+l.Addr.String()
-		case ipam.HostName:
+		case ipam.HostEndpointName:
 			who, container, how = l.Name, "", "remove the network from this host and create it again"
 		}
 		until := "indefinitely"

@@ -13,7 +13,7 @@ import (
 
 // TestPathProblems checks that each cause is reported once, however many hosts it affects.
 func TestPathProblems(t *testing.T) {
-	here := Here{Addr: netip.MustParseAddr("10.0.0.1"), Link: "eth0", VXLAN: 8475}
+	here := LocalEnd{Addr: netip.MustParseAddr("10.0.0.1"), Link: "eth0", VXLAN: 8475}
 	paths := func(by string, faulty func(i int) bool, set func(*PathStatus)) (out []PathStatus) {
 		for i := range 60 { // three racks
 			rack, n := i/20+1, i%20+1
@@ -82,7 +82,7 @@ func TestPathProblems(t *testing.T) {
 // TestReplacedHosts checks that a reinstalled host reports the command that releases the blocks of its previous
 // identity.
 func TestReplacedHosts(t *testing.T) {
-	r := &cluster.Registry{
+	r := &cluster.State{
 		Hosts: map[cluster.HostID]cluster.Host{
 			"old":   {ID: "old", Name: "web-old", Replaced: "self"},
 			"reset": {ID: "reset", Name: "web-reset", Replaced: "self"},
@@ -101,7 +101,7 @@ func TestReplacedHosts(t *testing.T) {
 // TestDuplicateNames checks that members with the same name are listed by ID, and that previous identities and removed
 // hosts are ignored.
 func TestDuplicateNames(t *testing.T) {
-	r := &cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{
+	r := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{
 		"aaaaaaaa11": {ID: "aaaaaaaa11", Name: "web"}, "bbbbbbbb22": {ID: "bbbbbbbb22", Name: "db"},
 		"cccccccc33": {ID: "cccccccc33", Name: "web", Tombstone: true}, "dddddddd44": {ID: "dddddddd44", Name: "db-dddddddd", Replaced: "bbbbbbbb22"},
 	}}
@@ -111,11 +111,11 @@ func TestDuplicateNames(t *testing.T) {
 	members := []cluster.Member{
 		member("aaaaaaaa11", "10.0.0.1", "web"), member("bbbbbbbb22", "10.0.0.2", "db"), member("cccccccc33", "10.0.0.3", "web"), member("dddddddd44", "10.0.0.2", "db"),
 	}
-	if got := Namesakes(r, members); len(got) != 0 {
+	if got := DuplicateNameProblems(r, members); len(got) != 0 {
 		t.Errorf("unique names were reported as duplicates: %+v", got)
 	}
 	members[1].Info.Name = "web"
-	got := Namesakes(r, members)
+	got := DuplicateNameProblems(r, members)
 	if len(got) != 1 || got[0].Code != problem.NameTwice || got[0].Subject != "web" || got[0].Seen != "aaaaaaaa (10.0.0.1), bbbbbbbb (10.0.0.2)" {
 		t.Errorf("%+v", got)
 	}

@@ -184,8 +184,8 @@ func (t *Tracer) resolveName(ctx context.Context, req report.TraceRequest, from 
 	if err != nil {
 		h := unansweredHop(t.problemHost(from[0].Host), err, t.Problems())
 		answer.Hop = &h
-	} else if len(found) > 0 && answer.Hop.Wrong() {
-		*answer.Hop = answer.Hop.With(nameWithheldProblem(from[0], t.problemHost(found[0].Host), t.Problems()))
+	} else if len(found) > 0 && answer.Hop.Failed() {
+		*answer.Hop = answer.Hop.WithProblem(nameWithheldProblem(from[0], t.problemHost(found[0].Host), t.Problems()))
 	}
 	for _, a := range answer.Addrs {
 		near := matching(known, func(c candidate) bool { return c.Addr == a && shareNetwork(from, []driver.TraceEnd{c.TraceEnd}) })

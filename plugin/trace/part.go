@@ -70,7 +70,7 @@ type (
 )
 
 // RegisterHandlers registers the RPC handlers that serve trace requests from other hosts.
-func (t *Tracer) Answer() {
+func (t *Tracer) RegisterHandlers() {
 	transport.Handle(t.Transport, partMethod, anyCaller(t.localPart))
 	transport.Handle(t.Transport, nameMethod, anyCaller(t.localName))
 	transport.Handle(t.Transport, portMethod, anyCaller(t.localPort))
@@ -201,7 +201,7 @@ func (t *Tracer) localName(ctx context.Context, req nameRequest) (nameReply, err
 	ns, err := t.namespaceOf(req.Own)
 	if err != nil {
 		hop.Unknown = true
-		*hop = hop.With(problem.New(problem.TraceUnseen, problem.Facts{Container: req.Own.String(), Seen: err.Error()}))
+		*hop = hop.WithProblem(problem.New(problem.TraceUnseen, problem.Facts{Container: req.Own.String(), Seen: err.Error()}))
 		return nameReply{Hop: hop}, nil
 	}
 	defer ns.Close()
@@ -217,9 +217,9 @@ func (t *Tracer) localName(ctx context.Context, req nameRequest) (nameReply, err
 	}
 	switch {
 	case err != nil:
-		*hop = hop.With(problem.New(problem.TraceNameUnknown, problem.Facts{Container: req.Own.String(), Subject: by, Seen: err.Error()}))
+		*hop = hop.WithProblem(problem.New(problem.TraceNameUnknown, problem.Facts{Container: req.Own.String(), Subject: by, Seen: err.Error()}))
 	case len(addrs) == 0:
-		*hop = hop.With(problem.New(problem.TraceNameEmpty, problem.Facts{Subject: by}))
+		*hop = hop.WithProblem(problem.New(problem.TraceNameEmpty, problem.Facts{Subject: by}))
 	default:
 		also := ""
 		if more := len(addrs) - 1; more > 0 {
@@ -274,7 +274,7 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 	}
 	hop := driver.TraceHop{Host: t.Name, Kind: "port", Text: fmt.Sprintf("%s %d", req.Proto, req.Port)}
 	if p.Name == "" {
-		return portReply{Hops: []driver.TraceHop{hop.With(problem.New(problem.TraceUnpublished, problem.Facts{}))}}, nil
+		return portReply{Hops: []driver.TraceHop{hop.WithProblem(problem.New(problem.TraceUnpublished, problem.Facts{}))}}, nil
 	}
 	hop.Text += fmt.Sprintf(" is forwarded to port %d of %s by Docker", p.Port, p.Name)
 	ns, nsErr := sandbox.Open(p.Sandbox, sandbox.Dir)
@@ -295,10 +295,10 @@ func (t *Tracer) listener(ns *os.File, nsErr error, container, proto string, por
 	switch {
 	case err != nil:
 		hop.Unknown = true
-		hop = hop.With(problem.New(problem.TraceUnseen, problem.Facts{Container: container, Seen: err.Error()}))
+		hop = hop.WithProblem(problem.New(problem.TraceUnseen, problem.Facts{Container: container, Seen: err.Error()}))
 	case !found:
 		hop.Text = fmt.Sprintf("%s %d of %s", proto, port, container)
-		hop = hop.With(problem.New(problem.TraceNoListener, problem.Facts{}))
+		hop = hop.WithProblem(problem.New(problem.TraceNoListener, problem.Facts{}))
 	}
 	return hop
 }

@@ -65,7 +65,7 @@ func TestTraceEnds(t *testing.T) {
 
 // TestVerdict checks that a path is healthy only if no hop has a fault and all pings are answered.
 func TestVerdict(t *testing.T) {
-	well, wrong := driver.TraceHop{}, driver.TraceHop{}.With(problem.New(problem.TraceMissing, problem.Facts{}))
+	well, wrong := driver.TraceHop{}, driver.TraceHop{}.WithProblem(problem.New(problem.TraceMissing, problem.Facts{}))
 	old := unansweredHop(problem.Host{Name: "host2"}, fmt.Errorf("ask host host2: %w", transport.ErrNoMethod), nil)
 	answered, lost := report.TraceEcho{Millis: 1}, report.TraceEcho{}
 	for _, c := range []struct {
@@ -110,7 +110,7 @@ func TestTraceOfDeadHost(t *testing.T) {
 		if got := nameWithheldProblem(web, host2, c.known); got.Code != c.name {
 			t.Errorf("the name: %s, want %s", got.Code, c.name)
 		}
-		if got := unansweredHop(host2, context.DeadlineExceeded, c.known); got.Code != c.part || got.Wrong() != c.wrong {
+		if got := unansweredHop(host2, context.DeadlineExceeded, c.known); got.Code != c.part || got.Failed() != c.wrong {
 			t.Errorf("its part: %+v, want %s", got, c.part)
 		}
 	}

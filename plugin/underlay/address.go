@@ -28,7 +28,7 @@ const (
 // DuplicateAddressDetector checks whether another machine uses this host's IPv4 underlay address. Packets to such an
 // address go to either machine, depending on the order of their ARP replies. For IPv6, the kernel performs duplicate
 // address detection itself and stops using the address.
-type Rival struct {
+type DuplicateAddressDetector struct {
 	Instance
 	Log logrus.FieldLogger
 
@@ -36,7 +36,7 @@ type Rival struct {
 	last, found cluster.MAC // the latest result, and the latest result that was seen twice in a row
 }
 
-func (w *Rival) Run(ctx context.Context) error {
+func (w *DuplicateAddressDetector) Run(ctx context.Context) error {
 	for {
 		wait := duplicateInterval
 		if w.check(ctx) {
@@ -51,14 +51,14 @@ func (w *Rival) Run(ctx context.Context) error {
 }
 
 // check probes the address once, and reports whether the result differs from the previous one.
-func (w *Rival) check(ctx context.Context) bool {
+func (w *DuplicateAddressDetector) check(ctx context.Context) bool {
 	u := w.Now()
 	if !u.Addr.Is4() || u.Addr.IsLoopback() || u.Forwarded || u.MAC == "" {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, duplicateTimeout)
 	defer cancel()
-	mac, err := w.WhoElseHas(ctx, u)
+	mac, err := w.FindDuplicate(ctx, u)
 	if err != nil {
 		w.Log.WithError(err).Debug("cannot check whether another machine uses the underlay address")
 		return false
@@ -72,7 +72,7 @@ func (w *Rival) check(ctx context.Context) bool {
 	return changed
 }
 
-func (w *Rival) Problems() []problem.Problem {
+func (w *DuplicateAddressDetector) Problems() []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.found == (cluster.MAC{}) {
@@ -90,16 +90,16 @@ const (
 // Failover switches the underlay to another local address if the current address still exists but no longer reaches any
 // host, and the other address does. A lack of replies alone is no reason to switch, because the other hosts may be
 // down. Working gossip is no reason to stay, because other hosts also connect to this host's former addresses.
-type Detour struct {
+type Failover struct {
 	Kernel kernel.Kernel
 	Self   cluster.HostID
 	Off    bool // disabled because ADVERTISE is set
 	Instance
-	Moved func(Move)
+	Moved func(Change)
 }
 
 // Run checks periodically until ctx is canceled.
-func (d *Detour) Run(ctx context.Context) error {
+func (d *Failover) Run(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -110,7 +110,7 @@ func (d *Detour) Run(ctx context.Context) error {
 	}
 }
 
-func (d *Detour) check(ctx context.Context) {
+func (d *Failover) check(ctx context.Context) {
 	now := d.Now()
 	if d.Off || now.Relayed() || now.Addr.IsLoopback() {
 		return
@@ -130,13 +130,13 @@ func (d *Detour) check(ctx context.Context) {
 			continue
 		}
 		if !d.reachesAny(ctx, now.Addr, others) && d.Reaches(ctx, u.Addr, to) {
-			d.Moved(Move{From: now, To: u, Why: "other hosts answer only when it uses the new address"})
+			d.Moved(Change{From: now, To: u, Why: "other hosts answer only when it uses the new address"})
 		}
 		return
 	}
 }
 
-func (d *Detour) reachesAny(ctx context.Context, from netip.Addr, others []netip.AddrPort) bool {
+func (d *Failover) reachesAny(ctx context.Context, from netip.Addr, others []netip.AddrPort) bool {
 	var reached atomic.Bool
 	var group errgroup.Group
 	group.SetLimit(failoverDials)
@@ -154,14 +154,14 @@ func (d *Detour) reachesAny(ctx context.Context, from netip.Addr, others []netip
 
 // others returns the hosts that accept connections, in random order. Until any member is known, it returns the hosts in
 // JOIN.
-func (d *Detour) others(ctx context.Context) (out []netip.AddrPort) {
+func (d *Failover) others(ctx context.Context) (out []netip.AddrPort) {
 	for _, m := range d.Members() {
 		if m.ID != d.Self && m.State != cluster.Left && m.Address.IsValid() {
 			out = append(out, m.Address)
 		}
 	}
 	if len(out) == 0 {
-		out = d.Entries(ctx)
+		out = d.JoinAddrs(ctx)
 	}
 	out = slices.DeleteFunc(out, func(a netip.AddrPort) bool { return cluster.Relayed(a.Addr()) })
 	rand.Shuffle(len(out), func(i, j int) { out[i], out[j] = out[j], out[i] })

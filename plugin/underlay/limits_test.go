@@ -23,23 +23,23 @@ func TestLivenessMonitorProbesAllHosts(t *testing.T) {
 		for n := range 10 * maxConcurrentProbes {
 			missed[cluster.HostID(fmt.Sprint(n))] = hostAddress(n)
 		}
-		l := &Lookout{Hosts: fakeMissingHosts{
+		l := &LivenessMonitor{Hosts: fakeMissingHosts{
 			missed: func([]cluster.HostID) map[cluster.HostID]netip.AddrPort { return missed },
-			ask: func(_ context.Context, hosts map[cluster.HostID]netip.AddrPort) Signs {
+			ask: func(_ context.Context, hosts map[cluster.HostID]netip.AddrPort) ProbeResults {
 				if len(hosts) > maxConcurrentProbes {
 					t.Errorf("%d hosts are asked at once", len(hosts))
 				}
-				signs := Signs{Hosts: map[cluster.HostID]Sign{}}
+				signs := ProbeResults{Hosts: map[cluster.HostID]ProbeResult{}}
 				for id := range hosts {
-					signs.Hosts[id] = Sign{At: time.Now()}
+					signs.Hosts[id] = ProbeResult{At: time.Now()}
 				}
 				return signs
 			},
-			found: func(Signs) {},
+			found: func(ProbeResults) {},
 		}}
 		go l.Run(t.Context(), nil, nil)
 		time.Sleep(5 * time.Minute)
-		signs := l.Signs()
+		signs := l.Results()
 		for id := range missed {
 			if age := time.Since(signs.Hosts[id].At); age > time.Minute {
 				t.Fatalf("host %s was last asked %v ago", id, age)
@@ -56,7 +56,7 @@ func TestFailoverDialsAllHosts(t *testing.T) {
 			hosts = append(hosts, hostAddress(n))
 		}
 		var dialing atomic.Int32
-		d := Detour{Instance: fakeInstance{reaches: func(_ netip.Addr, to netip.AddrPort) bool {
+		d := Failover{Instance: fakeInstance{reaches: func(_ netip.Addr, to netip.AddrPort) bool {
 			if n := dialing.Add(1); n > failoverDials {
 				t.Errorf("%d dials at once", n)
 			}

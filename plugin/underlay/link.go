@@ -218,7 +218,7 @@ func defaultRouteLink(ctx context.Context, k kernel.Kernel, was kernel.UnderlayL
 	if err != nil || was.Name == "" || best.Name == was.Name {
 		return best, err
 	}
-	if u, err := k.DefaultRouteBy(ctx, was.Name); err == nil && !(was.Addr.Is4() && u.Addr.Is6()) {
+	if u, err := k.DefaultRouteVia(ctx, was.Name); err == nil && !(was.Addr.Is4() && u.Addr.Is6()) {
 		return u, nil
 	}
 	return best, nil
@@ -236,31 +236,31 @@ func linkWithAddr(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
 
 // Change describes a change of the underlay. It is also an error, which stops the plugin instance so that it restarts
 // with the new address.
-type Move struct {
+type Change struct {
 	From, To kernel.UnderlayLink
 	Why      string // reason for a change of address
 }
 
 // ChangeFromFind returns the Change to an underlay that Find returned.
-func Found(advertise config.Advertise, from, to kernel.UnderlayLink) Move {
+func ChangeFromFind(advertise config.Advertise, from, to kernel.UnderlayLink) Change {
 	if advertise != (config.Advertise{}) {
-		return Move{from, to, "ADVERTISE=" + advertise.String() + " now selects the new address"}
+		return Change{from, to, "ADVERTISE=" + advertise.String() + " now selects the new address"}
 	}
 	if from.Relayed() {
-		return Move{from, to, "the default route changed"}
+		return Change{from, to, "the default route changed"}
 	}
-	return Move{from, to, "the old address is gone, and the new address has a default route"}
+	return Change{from, to, "the old address is gone, and the new address has a default route"}
 }
 
 // ChangeFromNAT returns the Change to an underlay that a NATDetector found.
-func Routed(from, to kernel.UnderlayLink) Move {
+func ChangeFromNAT(from, to kernel.UnderlayLink) Change {
 	if to.Relayed() {
-		return Move{from, to, "other hosts can reach it only through relays"}
+		return Change{from, to, "other hosts can reach it only through relays"}
 	}
-	return Move{from, to, "other hosts can reach it without relays"}
+	return Change{from, to, "other hosts can reach it without relays"}
 }
 
-func (m Move) Error() string {
+func (m Change) Error() string {
 	if addrText(m.From) == addrText(m.To) {
 		return fmt.Sprintf("the underlay interface changed from %s with MTU %d to %s with MTU %d", m.From.Name, m.From.MTU, m.To.Name, m.To.MTU)
 	}
@@ -268,7 +268,7 @@ func (m Move) Error() string {
 }
 
 // Visible reports whether the change affects anything that its message mentions.
-func (m Move) Shows() bool {
+func (m Change) Visible() bool {
 	return addrText(m.From) != addrText(m.To) || m.From.Name != m.To.Name || m.From.MTU != m.To.MTU
 }
 
@@ -280,32 +280,32 @@ func addrText(u kernel.UnderlayLink) string {
 }
 
 // PollInterval is how often a Watcher checks the underlay.
-const Every = 2 * time.Second
+const PollInterval = 2 * time.Second
 
 // changeConfirmations is how many checks must find a new address, so that a flapping route does not cause a change.
 const changeConfirmations = 2
 
 // Watcher tracks the address and the interface that tunnels use. If the address changes, Run returns a Change, which
 // stops the plugin instance. While the host has no address at all, the last one stays in use.
-type Watch struct {
-	Kernel  kernel.Kernel
-	How     config.Advertise
-	State   string                                     // state directory
-	Every   time.Duration                              // interval between checks
-	Changed func(Move)                                 // called when the interface or its MTU changes
-	Found   func(context.Context, kernel.UnderlayLink) // called after each check that finds the address unchanged
-	Log     logrus.FieldLogger
+type Watcher struct {
+	Kernel    kernel.Kernel
+	Advertise config.Advertise
+	State     string                                     // state directory
+	Interval  time.Duration                              // interval between checks
+	Changed   func(Change)                               // called when the interface or its MTU changes
+	Checked   func(context.Context, kernel.UnderlayLink) // called after each check that finds the address unchanged
+	Log       logrus.FieldLogger
 
 	mu  sync.Mutex
 	Now kernel.UnderlayLink // the initial underlay; after Run has started, use Current
 	err error               // error from the most recent check
 }
 
-func (w *Watch) Run(ctx context.Context) error {
+func (w *Watcher) Run(ctx context.Context) error {
 	moved := 0
 	for {
 		was := w.Current()
-		u, err := Find(ctx, w.Kernel, w.How, was)
+		u, err := Find(ctx, w.Kernel, w.Advertise, was)
 		w.mu.Lock()
 		w.err = err
 		w.mu.Unlock()
@@ -313,41 +313,41 @@ func (w *Watch) Run(ctx context.Context) error {
 		case err != nil:
 		case u.Addr != was.Addr:
 			if moved++; moved == changeConfirmations {
-				return errors.Join(Found(w.How, was, u), Store(w.State, u))
+				return errors.Join(ChangeFromFind(w.Advertise, was, u), Store(w.State, u))
 			}
 		default:
 			moved = 0
 			if u != was {
 				w.set(u)
 			}
-			w.Found(ctx, u)
+			w.Checked(ctx, u)
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-notify.Tick(w.Every):
+		case <-notify.Tick(w.Interval):
 		}
 	}
 }
 
-func (w *Watch) set(u kernel.UnderlayLink) {
+func (w *Watcher) set(u kernel.UnderlayLink) {
 	w.mu.Lock()
 	was := w.Now
 	w.Now = u
 	w.mu.Unlock()
-	w.Changed(Found(w.How, was, u))
+	w.Changed(ChangeFromFind(w.Advertise, was, u))
 	if err := Store(w.State, u); err != nil {
 		w.Log.WithError(err).Warn("cannot store the underlay; it will be looked up at the next start")
 	}
 }
 
-func (w *Watch) Current() kernel.UnderlayLink {
+func (w *Watcher) Current() kernel.UnderlayLink {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.Now
 }
 
-func (w *Watch) Problem() error {
+func (w *Watcher) Problem() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.err

@@ -202,7 +202,7 @@ func TestFailover(t *testing.T) {
 		"the other host just comes":          {old, failed, func(_ string, try int) bool { return try > 1 }, false},
 	} {
 		tries, moved := 0, false
-		d := Detour{
+		d := Failover{
 			Kernel: addressed{addrs: []string{other}}, Self: "a",
 			Instance: fakeInstance{
 				now: kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)}, members: c.members, entries: []netip.AddrPort{peer},
@@ -214,7 +214,7 @@ func TestFailover(t *testing.T) {
 					return c.answers(from.String(), tries)
 				},
 			},
-			Moved: func(m Move) { moved = m.To.Addr.String() == other },
+			Moved: func(m Change) { moved = m.To.Addr.String() == other },
 		}
 		if d.check(t.Context()); moved != c.moves {
 			t.Errorf("%s: moved: %t", name, moved)
@@ -231,7 +231,7 @@ func TestDuplicateAddressDetector(t *testing.T) {
 	var answer cluster.MAC
 	var failed error
 	host := &fakeInstance{now: u, rival: func() (cluster.MAC, error) { return answer, failed }}
-	w := Rival{Log: log, Instance: host}
+	w := DuplicateAddressDetector{Log: log, Instance: host}
 	for i, step := range []struct {
 		answer  cluster.MAC
 		failed  error

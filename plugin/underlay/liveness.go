@@ -27,28 +27,28 @@ const (
 type MissingHosts interface {
 	// Unresponsive returns the hosts to probe, with their addresses. suspected lists the hosts that were recently
 	// passed to LivenessMonitor.Suspect.
-	Missed(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort
+	Unresponsive(doubted []cluster.HostID) map[cluster.HostID]netip.AddrPort
 	// Probe probes the hosts with a HostProber.
-	Ask(context.Context, map[cluster.HostID]netip.AddrPort) Signs
+	Probe(context.Context, map[cluster.HostID]netip.AddrPort) ProbeResults
 	// Observe is called with new results before LivenessMonitor.Results returns them.
-	Found(Signs)
+	Observe(ProbeResults)
 }
 
 // LivenessMonitor probes the hosts that gossip or Raft cannot reach, and stores the results. It is idle while all hosts
 // respond.
-type Lookout struct {
+type LivenessMonitor struct {
 	Hosts MissingHosts
 
 	suspicions notify.List
 
 	mu        sync.Mutex
-	results   Signs
+	results   ProbeResults
 	suspected map[cluster.HostID]time.Time
 }
 
 // Run probes hosts until ctx is canceled. The members and voters channels signal that the set of unresponsive hosts may
 // have changed.
-func (l *Lookout) Run(ctx context.Context, members, voters <-chan struct{}) error {
+func (l *LivenessMonitor) Run(ctx context.Context, members, voters <-chan struct{}) error {
 	doubts := l.suspicions.Subscribe()
 	for {
 		var again <-chan time.Time
@@ -68,16 +68,16 @@ func (l *Lookout) Run(ctx context.Context, members, voters <-chan struct{}) erro
 }
 
 // check probes the hosts that are due, and reports whether any host is unresponsive.
-func (l *Lookout) check(ctx context.Context) bool {
+func (l *LivenessMonitor) check(ctx context.Context) bool {
 	l.mu.Lock()
 	maps.DeleteFunc(l.suspected, func(_ cluster.HostID, at time.Time) bool { return time.Since(at) > suspectDuration })
 	suspected, was := slices.Collect(maps.Keys(l.suspected)), l.results
 	l.mu.Unlock()
-	missed := l.Hosts.Missed(suspected)
+	missed := l.Hosts.Unresponsive(suspected)
 	if len(missed) == 0 && len(was.Hosts) == 0 {
 		return false
 	}
-	now, due := Signs{Hosts: map[cluster.HostID]Sign{}}, map[cluster.HostID]netip.AddrPort{}
+	now, due := ProbeResults{Hosts: map[cluster.HostID]ProbeResult{}}, map[cluster.HostID]netip.AddrPort{}
 	for _, id := range slices.SortedFunc(maps.Keys(missed), func(a, b cluster.HostID) int { return was.Hosts[a].At.Compare(was.Hosts[b].At) }) {
 		s, known := was.Hosts[id]
 		if known {
@@ -90,12 +90,12 @@ func (l *Lookout) check(ctx context.Context) bool {
 		}
 	}
 	if len(due) > 0 {
-		found := l.Hosts.Ask(ctx, due)
-		maps.DeleteFunc(now.Hosts, func(id cluster.HostID, _ Sign) bool { _, asked := due[id]; return asked })
+		found := l.Hosts.Probe(ctx, due)
+		maps.DeleteFunc(now.Hosts, func(id cluster.HostID, _ ProbeResult) bool { _, asked := due[id]; return asked })
 		maps.Copy(now.Hosts, found.Hosts)
 		now.Router = found.Router
 	}
-	l.Hosts.Found(now)
+	l.Hosts.Observe(now)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.results = now
@@ -103,7 +103,7 @@ func (l *Lookout) check(ctx context.Context) bool {
 }
 
 // Suspect causes a host to be probed for a while, even though gossip considers it alive.
-func (l *Lookout) Suspect(host cluster.HostID) {
+func (l *LivenessMonitor) Suspect(host cluster.HostID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.suspected == nil {
@@ -114,7 +114,7 @@ func (l *Lookout) Suspect(host cluster.HostID) {
 }
 
 // Results returns the most recent probe results. The returned value is never modified.
-func (l *Lookout) Signs() Signs {
+func (l *LivenessMonitor) Results() ProbeResults {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.results
@@ -124,47 +124,47 @@ func (l *Lookout) Signs() Signs {
 const probeTimeout = 3500 * time.Millisecond
 
 // Liveness is the strongest sign of life that a host has shown.
-type Life int
+type Liveness int
 
 // The Liveness values.
 const (
-	NoSign   Life = iota
-	InLAN         // only ARP or neighbor discovery is answered; in a cloud, this is true for any address
-	Pings         // the machine answers ping, but the isthmus port does not respond
-	Shut          // the machine responds, but isthmus does not
-	Refuses       // the service on the port rejects this host
-	Answers       // the expected host responds
-	Replaced      // a different host responds at the address
+	NoResponse  Liveness = iota
+	AnswersARP           // only ARP or neighbor discovery is answered; in a cloud, this is true for any address
+	AnswersPing          // the machine answers ping, but the isthmus port does not respond
+	PortClosed           // the machine responds, but isthmus does not
+	Rejected             // the service on the port rejects this host
+	Responding           // the expected host responds
+	Replaced             // a different host responds at the address
 )
 
 // ProbeResult is the result of probing one host.
-type Sign struct {
-	At   time.Time // when the host was probed
-	Life Life
+type ProbeResult struct {
+	At       time.Time // when the host was probed
+	Liveness Liveness
 	// The following fields explain why the probes cannot have reached the host.
-	Router  kernel.Nearby // the next-hop router to the host, if that router does not respond
+	Router  kernel.NeighborAddr // the next-hop router to the host, if that router does not respond
 	NoRoute bool
 }
 
 // Unroutable reports whether this host has no working route to the host.
-func (s Sign) NoWay() bool { return s.NoRoute || s.Router.IP.IsValid() }
+func (s ProbeResult) Unroutable() bool { return s.NoRoute || s.Router.IP.IsValid() }
 
 // ProbeResults contains the results of probing several hosts.
-type Signs struct {
-	Hosts  map[cluster.HostID]Sign
-	Router kernel.Nearby // the default router, if neither it nor some host responds
+type ProbeResults struct {
+	Hosts  map[cluster.HostID]ProbeResult
+	Router kernel.NeighborAddr // the default router, if neither it nor some host responds
 }
 
 // HostProber determines at which layer unresponsive hosts still answer, and whether this host is the one that has lost
 // connectivity.
-type Asker struct {
+type HostProber struct {
 	Kernel kernel.Kernel
 	Instance
 	Log logrus.FieldLogger
 }
 
 // Probe probes the hosts with all methods in parallel, for at most probeTimeout.
-func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) Signs {
+func (a HostProber) Probe(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) ProbeResults {
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
@@ -174,8 +174,8 @@ func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort)
 			addrs = append(addrs, at.Addr())
 		}
 	}
-	var router kernel.Nearby
-	var machines map[netip.Addr]Sign
+	var router kernel.NeighborAddr
+	var machines map[netip.Addr]ProbeResult
 	var asking sync.WaitGroup
 	asking.Go(func() { machines, router = a.probeMachines(ctx, addrs) })
 	lives := a.checkPorts(ctx, hosts)
@@ -185,14 +185,14 @@ func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort)
 	}
 	asking.Wait()
 
-	out := Signs{Hosts: map[cluster.HostID]Sign{}}
+	out := ProbeResults{Hosts: map[cluster.HostID]ProbeResult{}}
 	if silent {
 		out.Router = router
 	}
 	for id, at := range hosts {
 		s := machines[at.Addr()]
 		if life, ok := lives[id]; ok {
-			s = Sign{Life: life}
+			s = ProbeResult{Liveness: life}
 		}
 		s.At = began
 		out.Hosts[id] = s
@@ -201,8 +201,8 @@ func (a Asker) Ask(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort)
 }
 
 // checkPorts connects to the isthmus port of each host. The result omits hosts whose port does not respond.
-func (a Asker) checkPorts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) map[cluster.HostID]Life {
-	out := map[cluster.HostID]Life{}
+func (a HostProber) checkPorts(ctx context.Context, hosts map[cluster.HostID]netip.AddrPort) map[cluster.HostID]Liveness {
+	out := map[cluster.HostID]Liveness{}
 	var mu sync.Mutex
 	var knocking sync.WaitGroup
 	for id, at := range hosts {
@@ -210,16 +210,16 @@ func (a Asker) checkPorts(ctx context.Context, hosts map[cluster.HostID]netip.Ad
 			continue
 		}
 		knocking.Go(func() {
-			state, who := a.Knock(ctx, at)
+			state, who := a.CheckPort(ctx, at)
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
 			case state == transport.PortClosed:
-				out[id] = Shut
+				out[id] = PortClosed
 			case state == transport.PortRejected:
-				out[id] = Refuses
+				out[id] = Rejected
 			case state == transport.PortOpen && who == id:
-				out[id] = Answers
+				out[id] = Responding
 			case state == transport.PortOpen:
 				out[id] = Replaced
 			}
@@ -231,10 +231,10 @@ func (a Asker) checkPorts(ctx context.Context, hosts map[cluster.HostID]netip.Ad
 
 // probeMachines probes addresses with ping, and their next hops with ARP or neighbor discovery. It also returns the
 // default router if that does not respond.
-func (a Asker) probeMachines(ctx context.Context, addrs []netip.Addr) (map[netip.Addr]Sign, kernel.Nearby) {
+func (a HostProber) probeMachines(ctx context.Context, addrs []netip.Addr) (map[netip.Addr]ProbeResult, kernel.NeighborAddr) {
 	var echoes []kernel.Echo
-	var nearby []kernel.Nearby
-	first := map[netip.Addr]kernel.Nearby{} // the next hop to each address
+	var nearby []kernel.NeighborAddr
+	first := map[netip.Addr]kernel.NeighborAddr{} // the next hop to each address
 	for _, to := range addrs {
 		hop, err := a.Kernel.NextHop(ctx, to)
 		if err != nil {
@@ -243,14 +243,14 @@ func (a Asker) probeMachines(ctx context.Context, addrs []netip.Addr) (map[netip
 		if !hop.Via.IsValid() {
 			hop.Via = to
 		}
-		first[to] = kernel.Nearby{Dev: hop.Dev, IP: hop.Via}
+		first[to] = kernel.NeighborAddr{Dev: hop.Dev, IP: hop.Via}
 		echoes, nearby = append(echoes, kernel.Echo{Dst: to}), append(nearby, first[to])
 	}
 	router := a.defaultRouter(ctx)
 	if router.IP.IsValid() {
 		nearby = append(nearby, router)
 	}
-	var answered map[kernel.Nearby]bool
+	var answered map[kernel.NeighborAddr]bool
 	var soliciting sync.WaitGroup
 	soliciting.Go(func() {
 		var err error
@@ -264,33 +264,33 @@ func (a Asker) probeMachines(ctx context.Context, addrs []netip.Addr) (map[netip
 	}
 	soliciting.Wait()
 
-	silent := func(router kernel.Nearby) bool { // a router that is itself a probed host is reported as a host
+	silent := func(router kernel.NeighborAddr) bool { // a router that is itself a probed host is reported as a host
 		yes, asked := answered[router]
 		return asked && !yes && !slices.Contains(addrs, router.IP)
 	}
-	out := map[netip.Addr]Sign{}
+	out := map[netip.Addr]ProbeResult{}
 	for _, to := range addrs {
 		switch step, routed := first[to]; {
 		case !routed:
-			out[to] = Sign{NoRoute: true}
+			out[to] = ProbeResult{NoRoute: true}
 		case step.IP == to && answered[step]:
-			out[to] = Sign{Life: InLAN}
+			out[to] = ProbeResult{Liveness: AnswersARP}
 		case silent(step):
-			out[to] = Sign{Router: step}
+			out[to] = ProbeResult{Router: step}
 		}
 	}
 	for i, yes := range pinged {
 		if yes {
-			out[echoes[i].Dst] = Sign{Life: Pings}
+			out[echoes[i].Dst] = ProbeResult{Liveness: AnswersPing}
 		}
 	}
 	if !silent(router) {
-		router = kernel.Nearby{}
+		router = kernel.NeighborAddr{}
 	}
 	return out, router
 }
 
-func (a Asker) defaultRouter(ctx context.Context) kernel.Nearby {
+func (a HostProber) defaultRouter(ctx context.Context) kernel.NeighborAddr {
 	u := a.Now()
 	if u.Relayed() {
 		u.Addr = u.Inside
@@ -298,7 +298,7 @@ func (a Asker) defaultRouter(ctx context.Context) kernel.Nearby {
 	router, err := a.Kernel.DefaultRouter(ctx, u.Name, u.Addr)
 	if err != nil {
 		a.Log.WithError(err).Debug("cannot determine the default router")
-		return kernel.Nearby{}
+		return kernel.NeighborAddr{}
 	}
-	return kernel.Nearby{Dev: u.Name, IP: router}
+	return kernel.NeighborAddr{Dev: u.Name, IP: router}
 }

@@ -29,7 +29,7 @@ type observedAddrRequest struct {
 
 // ObservedAddr contains the source address that another host sees for this host, and whether that host could connect
 // back.
-type Seen struct {
+type ObservedAddr struct {
 	From    netip.Addr `json:"from"`
 	Reached bool       `json:"reached"`
 }
@@ -44,16 +44,16 @@ const (
 )
 
 // QueryObservedAddr asks a host how it sees this host, whose local address is own.
-func AskSeen(ctx context.Context, t *transport.Transport, to, own netip.AddrPort) (Seen, error) {
-	return transport.Call[observedAddrRequest, Seen](ctx, t, to, observedAddrMethod, observedAddrRequest{own})
+func QueryObservedAddr(ctx context.Context, t *transport.Transport, to, own netip.AddrPort) (ObservedAddr, error) {
+	return transport.Call[observedAddrRequest, ObservedAddr](ctx, t, to, observedAddrMethod, observedAddrRequest{own})
 }
 
 // HandleObservedAddr registers the handler for QueryObservedAddr. To keep callers from using this host to scan other
 // machines, the handler reports success only if it reaches the caller itself, and never connects to a public address.
 // Without a cluster key, it does not connect at all.
-func AnswerSeen(t *transport.Transport, key bool) {
-	transport.Handle(t, observedAddrMethod, func(ctx context.Context, from cluster.HostID, req observedAddrRequest) (Seen, error) {
-		reply := Seen{From: transport.CallerAddr(ctx).Addr()}
+func HandleObservedAddr(t *transport.Transport, key bool) {
+	transport.Handle(t, observedAddrMethod, func(ctx context.Context, from cluster.HostID, req observedAddrRequest) (ObservedAddr, error) {
+		reply := ObservedAddr{From: transport.CallerAddr(ctx).Addr()}
 		if reply.From == req.Address.Addr() {
 			reply.Reached = true // there is no NAT between the hosts
 			return reply, nil
@@ -75,22 +75,22 @@ func AnswerSeen(t *transport.Transport, key bool) {
 type Instance interface {
 	Now() kernel.UnderlayLink
 	Members() []cluster.Member
-	Entries(context.Context) []netip.AddrPort // the resolved addresses in JOIN
+	JoinAddrs(context.Context) []netip.AddrPort // the resolved addresses in JOIN
 	// NeedsOwnAddress reports whether this host has networks that cannot work through relays.
 	NeedsOwnAddress() bool
 
-	AskSeen(ctx context.Context, to, own netip.AddrPort) (Seen, error)
+	QueryObservedAddr(ctx context.Context, to, own netip.AddrPort) (ObservedAddr, error)
 	Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
 	// CheckPort reports what responds on a host's isthmus port; see transport.Transport.CheckPort.
-	Knock(context.Context, netip.AddrPort) (transport.Door, cluster.HostID)
+	CheckPort(context.Context, netip.AddrPort) (transport.PortState, cluster.HostID)
 	// FindDuplicate returns the MAC of another machine in the LAN that uses the underlay address, or zero if there is
 	// none.
-	WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.MAC, error)
+	FindDuplicate(context.Context, kernel.UnderlayLink) (cluster.MAC, error)
 }
 
 // NATDetector detects whether this host is behind a NAT router that blocks incoming connections. If so, the host
 // switches to being reached through relays.
-type Router struct {
+type NATDetector struct {
 	Self cluster.HostID
 	Port uint16
 	Off  bool // disabled because ADVERTISE is set or relays are not possible
@@ -106,7 +106,7 @@ type Router struct {
 
 // DetectBeforeJoin runs a check before a new host joins the cluster, so that other hosts never learn an address that
 // they cannot reach.
-func (w *Router) AskFirst(ctx context.Context, joins bool) {
+func (w *NATDetector) DetectBeforeJoin(ctx context.Context, joins bool) {
 	if !joins {
 		return
 	}
@@ -119,7 +119,7 @@ func (w *Router) AskFirst(ctx context.Context, joins bool) {
 }
 
 // Run checks periodically until ctx is canceled.
-func (w *Router) Run(ctx context.Context) error {
+func (w *NATDetector) Run(ctx context.Context) error {
 	for wait := natRetryInterval; ; {
 		select {
 		case <-ctx.Done():
@@ -133,7 +133,7 @@ func (w *Router) Run(ctx context.Context) error {
 }
 
 // check queries a few hosts, and reports whether the result is conclusive.
-func (w *Router) check(ctx context.Context) bool {
+func (w *NATDetector) check(ctx context.Context) bool {
 	u := w.Now()
 	own := u.Addr
 	if u.Relayed() {
@@ -149,7 +149,7 @@ func (w *Router) check(ctx context.Context) bool {
 		others, w.stable = others[:min(len(others), 1)], false
 	}
 	for _, to := range others {
-		r, err := w.AskSeen(ctx, to, netip.AddrPortFrom(own, w.Port))
+		r, err := w.QueryObservedAddr(ctx, to, netip.AddrPortFrom(own, w.Port))
 		switch {
 		case err != nil:
 			continue // the host is offline or runs an earlier release
@@ -185,14 +185,14 @@ func (w *Router) check(ctx context.Context) bool {
 
 // others returns the hosts to query. Hosts with public addresses come first, because NAT applies on the path to them.
 // Until any member is known, the hosts in JOIN are used.
-func (w *Router) others(ctx context.Context) (out []netip.AddrPort) {
+func (w *NATDetector) others(ctx context.Context) (out []netip.AddrPort) {
 	for _, m := range w.Members() {
 		if m.ID != w.Self && m.State == cluster.Alive && m.Info.Relays {
 			out = append(out, m.Address)
 		}
 	}
 	if len(out) == 0 {
-		out = w.Entries(ctx)
+		out = w.JoinAddrs(ctx)
 	}
 	rand.Shuffle(len(out), func(i, j int) { out[i], out[j] = out[j], out[i] })
 	slices.SortStableFunc(out, func(a, b netip.AddrPort) int {
@@ -227,7 +227,7 @@ type Relays struct {
 	Tunnel    uint16 // WireGuard UDP port
 	Log       logrus.FieldLogger
 
-	known atomic.Pointer[map[netip.Addr]transport.Ways]
+	known atomic.Pointer[map[netip.Addr]transport.RelayRoutes]
 
 	mu sync.Mutex
 	up map[netip.AddrPort]bool // the relays to which this host has an uplink
@@ -255,22 +255,22 @@ func (r *Relays) set(to netip.AddrPort, up bool) {
 }
 
 // Routes returns the routes to a relayed host.
-func (r *Relays) Ways(to netip.Addr) transport.Ways {
+func (r *Relays) Routes(to netip.Addr) transport.RelayRoutes {
 	if known := r.known.Load(); known != nil {
 		return (*known)[to]
 	}
-	return transport.Ways{}
+	return transport.RelayRoutes{}
 }
 
 // Refresh recomputes the routes to all relayed hosts.
-func (r *Relays) Find() {
+func (r *Relays) Refresh() {
 	members := r.Gossip.Members()
 	out := routesOf(r.Self, members)
 	r.known.Store(&out)
 }
 
-func routesOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]transport.Ways {
-	out := map[netip.Addr]transport.Ways{}
+func routesOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]transport.RelayRoutes {
+	out := map[netip.Addr]transport.RelayRoutes{}
 	var own cluster.HostInfo
 	if i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == self }); i >= 0 {
 		own = members[i].Info
@@ -279,9 +279,9 @@ func routesOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]tran
 		if m.ID == self || !cluster.Relayed(m.Address.Addr()) {
 			continue
 		}
-		var w transport.Ways
+		var w transport.RelayRoutes
 		if behindSameNAT(own, m.Info) {
-			w.Local = netip.AddrPortFrom(m.Info.Inside, m.Address.Port())
+			w.Local = netip.AddrPortFrom(m.Info.PrivateAddr, m.Address.Port())
 		}
 		for _, relay := range cluster.Relays(m.ID, members) {
 			w.Relays = append(w.Relays, relay.Address)
@@ -293,7 +293,7 @@ func routesOf(self cluster.HostID, members []cluster.Member) map[netip.Addr]tran
 
 // behindSameNAT reports whether two relayed hosts are behind the same NAT router.
 func behindSameNAT(a, b cluster.HostInfo) bool {
-	return a.Inside.IsValid() && b.Inside.IsValid() && a.Router == b.Router
+	return a.PrivateAddr.IsValid() && b.PrivateAddr.IsValid() && a.Router == b.Router
 }
 
 // Run updates the routes and uplinks as the membership changes, until ctx is canceled.
@@ -308,7 +308,7 @@ func (r *Relays) Run(ctx context.Context) error {
 		}
 	}()
 	for {
-		r.Find()
+		r.Refresh()
 		if r.Relayed {
 			r.register()
 			wanted := r.wanted(ctx)
@@ -353,7 +353,7 @@ func (r *Relays) register() {
 func wireGuardRelays(self cluster.HostID, members []cluster.Member) (out []netip.AddrPort) {
 	i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == self })
 	for _, m := range members {
-		if i < 0 || m.ID == self || m.State != cluster.Alive || !m.Info.Inside.IsValid() || behindSameNAT(members[i].Info, m.Info) {
+		if i < 0 || m.ID == self || m.State != cluster.Alive || !m.Info.PrivateAddr.IsValid() || behindSameNAT(members[i].Info, m.Info) {
 			continue
 		}
 		if by, ok := cluster.RelayBetween(self, m.ID, members); ok && !slices.Contains(out, by.Address) {
@@ -370,7 +370,7 @@ func (r *Relays) wanted(ctx context.Context) (out []netip.AddrPort) {
 		out = append(out, m.Address)
 	}
 	if len(out) == 0 {
-		out = r.Instance.Entries(ctx)
+		out = r.Instance.JoinAddrs(ctx)
 	}
 	return out
 }

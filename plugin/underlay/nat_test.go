@@ -29,20 +29,20 @@ type fakeInstance struct {
 	members []cluster.Member
 	entries []netip.AddrPort
 	bound   bool
-	door    transport.Door
+	door    transport.PortState
 	who     cluster.HostID
 
-	seen    func(to, own netip.AddrPort) (Seen, error)
+	seen    func(to, own netip.AddrPort) (ObservedAddr, error)
 	reaches func(from netip.Addr, to netip.AddrPort) bool
 	rival   func() (cluster.MAC, error)
 }
 
-func (n fakeInstance) Now() kernel.UnderlayLink                 { return n.now }
-func (n fakeInstance) Members() []cluster.Member                { return n.members }
-func (n fakeInstance) Entries(context.Context) []netip.AddrPort { return slices.Clone(n.entries) }
-func (n fakeInstance) NeedsOwnAddress() bool                    { return n.bound }
+func (n fakeInstance) Now() kernel.UnderlayLink                   { return n.now }
+func (n fakeInstance) Members() []cluster.Member                  { return n.members }
+func (n fakeInstance) JoinAddrs(context.Context) []netip.AddrPort { return slices.Clone(n.entries) }
+func (n fakeInstance) NeedsOwnAddress() bool                      { return n.bound }
 
-func (n fakeInstance) AskSeen(_ context.Context, to, own netip.AddrPort) (Seen, error) {
+func (n fakeInstance) QueryObservedAddr(_ context.Context, to, own netip.AddrPort) (ObservedAddr, error) {
 	return n.seen(to, own)
 }
 
@@ -50,11 +50,11 @@ func (n fakeInstance) Reaches(_ context.Context, from netip.Addr, to netip.AddrP
 	return n.reaches(from, to)
 }
 
-func (n fakeInstance) Knock(context.Context, netip.AddrPort) (transport.Door, cluster.HostID) {
+func (n fakeInstance) CheckPort(context.Context, netip.AddrPort) (transport.PortState, cluster.HostID) {
 	return n.door, n.who
 }
 
-func (n fakeInstance) WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.MAC, error) {
+func (n fakeInstance) FindDuplicate(context.Context, kernel.UnderlayLink) (cluster.MAC, error) {
 	return n.rival()
 }
 
@@ -63,11 +63,11 @@ func (n fakeInstance) WhoElseHas(context.Context, kernel.UnderlayLink) (cluster.
 func TestNATDetectorBacksOff(t *testing.T) {
 	log, _ := test.NewNullLogger()
 	asked, reached := 0, true
-	w := Router{Log: log, Instance: fakeInstance{
+	w := NATDetector{Log: log, Instance: fakeInstance{
 		now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}, entries: make([]netip.AddrPort, 3),
-		seen: func(_, _ netip.AddrPort) (Seen, error) {
+		seen: func(_, _ netip.AddrPort) (ObservedAddr, error) {
 			asked++
-			return Seen{Reached: reached}, nil
+			return ObservedAddr{Reached: reached}, nil
 		},
 	}}
 	for i, want := range []int{3, 1, 1, 1, 3} {
@@ -83,7 +83,7 @@ func TestNATDetector(t *testing.T) {
 	own, router := netip.MustParseAddr("192.168.1.5"), netip.MustParseAddr("203.0.113.1")
 	direct := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: own}
 	relayed := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: cluster.RelayedAddr("self"), Inside: own, Router: router, Forwarded: true}
-	well, translated := Seen{From: own, Reached: true}, Seen{From: router}
+	well, translated := ObservedAddr{From: own, Reached: true}, ObservedAddr{From: router}
 	member := func(last byte, relays bool) cluster.Member {
 		a := netip.AddrFrom4([4]byte{192, 0, 2, last})
 		return cluster.Member{ID: cluster.HostID(a.String()), State: cluster.Alive, Address: netip.AddrPortFrom(a, 7950), Info: cluster.HostInfo{Relays: relays}}
@@ -101,7 +101,7 @@ func TestNATDetector(t *testing.T) {
 		{"one cannot connect", direct, false, []any{well, translated}, 4, &relayed, true},
 		{"one could not connect for a moment", direct, false, []any{well, translated}, 3, nil, false},
 		{"one cannot connect, and there are other networks", direct, false, []any{translated, errBound}, 9, nil, true},
-		{"the router forwards", direct, false, []any{Seen{From: router, Reached: true}}, 1, nil, true},
+		{"the router forwards", direct, false, []any{ObservedAddr{From: router, Reached: true}}, 1, nil, true},
 		{"nobody answers", direct, false, []any{errors.New("away")}, 1, nil, false},
 		{"the user says how", direct, true, []any{translated}, 1, nil, true},
 		{"a public address", kernel.UnderlayLink{Addr: netip.MustParseAddr("192.0.2.99")}, false, []any{translated}, 1, nil, true},
@@ -119,17 +119,17 @@ func TestNATDetector(t *testing.T) {
 			}
 			members = append(members, member(200, false)) // must not be queried
 			var moved *kernel.UnderlayLink
-			w := Router{
+			w := NATDetector{
 				Self: "self", Port: 7950, Off: c.off, Log: log,
-				Instance: fakeInstance{now: c.is, members: members, bound: slices.Contains(c.answers, any(errBound)), seen: func(to, from netip.AddrPort) (Seen, error) {
+				Instance: fakeInstance{now: c.is, members: members, bound: slices.Contains(c.answers, any(errBound)), seen: func(to, from netip.AddrPort) (ObservedAddr, error) {
 					if from != netip.AddrPortFrom(own, 7950) {
 						t.Errorf("it says that it is %s", from)
 					}
 					switch answer := c.answers[to.Addr().As4()[3]-1].(type) {
-					case Seen:
+					case ObservedAddr:
 						return answer, nil
 					default:
-						return Seen{}, answer.(error)
+						return ObservedAddr{}, answer.(error)
 					}
 				}},
 				Moved: func(u kernel.UnderlayLink) { moved = &u },
@@ -149,9 +149,9 @@ func TestNATDetector(t *testing.T) {
 // relies on the race detector.
 func TestNATDetectorConcurrent(t *testing.T) {
 	log, _ := test.NewNullLogger()
-	w := Router{Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}}}
+	w := NATDetector{Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Addr: netip.MustParseAddr("192.168.1.5")}}}
 	var both sync.WaitGroup
-	both.Go(func() { w.AskFirst(t.Context(), true) })
+	both.Go(func() { w.DetectBeforeJoin(t.Context(), true) })
 	both.Go(func() { w.check(t.Context()) })
 	both.Wait()
 }
@@ -181,12 +181,12 @@ func TestRelayRoutes(t *testing.T) {
 	home, office := netip.MustParseAddr("203.0.113.1"), netip.MustParseAddr("203.0.113.2")
 	inside := netip.MustParseAddr("192.168.1.5")
 	at := func(id cluster.HostID, router netip.Addr) cluster.Member {
-		return cluster.Member{ID: id, State: cluster.Alive, Address: netip.AddrPortFrom(cluster.RelayedAddr(id), 7950), Info: cluster.HostInfo{Router: router, Inside: inside}}
+		return cluster.Member{ID: id, State: cluster.Alive, Address: netip.AddrPortFrom(cluster.RelayedAddr(id), 7950), Info: cluster.HostInfo{Router: router, PrivateAddr: inside}}
 	}
 	public := cluster.Member{ID: "public", State: cluster.Alive, Address: netip.MustParseAddrPort("192.0.2.1:7950"), Info: cluster.HostInfo{Relays: true}}
 	members := []cluster.Member{at("self", home), at("near", home), at("far", office), public}
 	by := []netip.AddrPort{public.Address}
-	want := map[netip.Addr]transport.Ways{
+	want := map[netip.Addr]transport.RelayRoutes{
 		cluster.RelayedAddr("near"): {Local: netip.AddrPortFrom(inside, 7950), Relays: by},
 		cluster.RelayedAddr("far"):  {Relays: by},
 	}
@@ -205,28 +205,28 @@ func TestRelayRoutes(t *testing.T) {
 // not respond.
 func TestHostProber(t *testing.T) {
 	addr := netip.MustParseAddr
-	near, far, router := addr("192.0.2.2"), addr("198.51.100.2"), kernel.Nearby{Dev: "eth0", IP: addr("192.0.2.254")}
+	near, far, router := addr("192.0.2.2"), addr("198.51.100.2"), kernel.NeighborAddr{Dev: "eth0", IP: addr("192.0.2.254")}
 	for _, c := range []struct {
 		name      string
 		at        netip.Addr
-		state     transport.Door
+		state     transport.PortState
 		who       cluster.HostID
 		deaf      []netip.Addr
-		want      Sign
+		want      ProbeResult
 		noDefault bool // the default router does not respond
 	}{
-		{"it answers", near, transport.PortOpen, "it", []netip.Addr{router.IP}, Sign{Life: Answers}, false},
-		{"another one does", near, transport.PortOpen, "other", nil, Sign{Life: Replaced}, false},
-		{"its port is shut", near, transport.PortClosed, "", nil, Sign{Life: Shut}, false},
-		{"it answers ARP", near, transport.PortUnreachable, "", nil, Sign{Life: InLAN}, false},
-		{"it is off", near, transport.PortUnreachable, "", []netip.Addr{near}, Sign{}, false},
-		{"all are silent", near, transport.PortUnreachable, "", []netip.Addr{near, router.IP}, Sign{}, true},
-		{"it is off behind a router", far, transport.PortUnreachable, "", []netip.Addr{far}, Sign{}, false},
-		{"it answers ping", far, transport.PortUnreachable, "", nil, Sign{Life: Pings}, false},
-		{"the router is off", far, transport.PortUnreachable, "", []netip.Addr{far, router.IP}, Sign{Router: router}, true},
-		{"it is the router", router.IP, transport.PortUnreachable, "", []netip.Addr{router.IP}, Sign{}, false},
-		{"no route", addr("203.0.113.2"), transport.PortUnreachable, "", nil, Sign{NoRoute: true}, false},
-		{"it is reached by relays", cluster.RelayedAddr("aaaaaaaa000000000000000000000000"), transport.PortUnreachable, "", nil, Sign{}, false},
+		{"it answers", near, transport.PortOpen, "it", []netip.Addr{router.IP}, ProbeResult{Liveness: Responding}, false},
+		{"another one does", near, transport.PortOpen, "other", nil, ProbeResult{Liveness: Replaced}, false},
+		{"its port is shut", near, transport.PortClosed, "", nil, ProbeResult{Liveness: PortClosed}, false},
+		{"it answers ARP", near, transport.PortUnreachable, "", nil, ProbeResult{Liveness: AnswersARP}, false},
+		{"it is off", near, transport.PortUnreachable, "", []netip.Addr{near}, ProbeResult{}, false},
+		{"all are silent", near, transport.PortUnreachable, "", []netip.Addr{near, router.IP}, ProbeResult{}, true},
+		{"it is off behind a router", far, transport.PortUnreachable, "", []netip.Addr{far}, ProbeResult{}, false},
+		{"it answers ping", far, transport.PortUnreachable, "", nil, ProbeResult{Liveness: AnswersPing}, false},
+		{"the router is off", far, transport.PortUnreachable, "", []netip.Addr{far, router.IP}, ProbeResult{Router: router}, true},
+		{"it is the router", router.IP, transport.PortUnreachable, "", []netip.Addr{router.IP}, ProbeResult{}, false},
+		{"no route", addr("203.0.113.2"), transport.PortUnreachable, "", nil, ProbeResult{NoRoute: true}, false},
+		{"it is reached by relays", cluster.RelayedAddr("aaaaaaaa000000000000000000000000"), transport.PortUnreachable, "", nil, ProbeResult{}, false},
 	} {
 		k := kerneltest.New()
 		for _, to := range []netip.Addr{far, {}} {
@@ -236,9 +236,9 @@ func TestHostProber(t *testing.T) {
 			k.SetUnanswered(a, true)
 		}
 		log, _ := test.NewNullLogger()
-		signs := Asker{
+		signs := HostProber{
 			Kernel: k, Log: log, Instance: fakeInstance{now: kernel.UnderlayLink{Name: "eth0", Addr: addr("192.0.2.1")}, door: c.state, who: c.who},
-		}.Ask(t.Context(), map[cluster.HostID]netip.AddrPort{"it": netip.AddrPortFrom(c.at, 7950)})
+		}.Probe(t.Context(), map[cluster.HostID]netip.AddrPort{"it": netip.AddrPortFrom(c.at, 7950)})
 		got := signs.Hosts["it"]
 		if got.At = (time.Time{}); got != c.want || (signs.Router == router) != c.noDefault {
 			t.Errorf("%s: %+v, silent router %v", c.name, got, signs.Router)
@@ -251,7 +251,7 @@ func TestHostProber(t *testing.T) {
 func TestLivenessMonitor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		looks, asks := make(chan struct{}, 1000), make(chan struct{}, 1000)
-		l := &Lookout{Hosts: fakeMissingHosts{
+		l := &LivenessMonitor{Hosts: fakeMissingHosts{
 			missed: func(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 				looks <- struct{}{}
 				if slices.Contains(suspected, "it") {
@@ -259,11 +259,11 @@ func TestLivenessMonitor(t *testing.T) {
 				}
 				return nil
 			},
-			ask: func(context.Context, map[cluster.HostID]netip.AddrPort) Signs {
+			ask: func(context.Context, map[cluster.HostID]netip.AddrPort) ProbeResults {
 				asks <- struct{}{}
-				return Signs{Hosts: map[cluster.HostID]Sign{"it": {At: time.Now(), Life: Shut}}}
+				return ProbeResults{Hosts: map[cluster.HostID]ProbeResult{"it": {At: time.Now(), Liveness: PortClosed}}}
 			},
-			found: func(Signs) {},
+			found: func(ProbeResults) {},
 		}}
 		go l.Run(t.Context(), nil, nil)
 		time.Sleep(time.Hour)
@@ -272,12 +272,12 @@ func TestLivenessMonitor(t *testing.T) {
 		}
 		l.Suspect("it")
 		synctest.Wait()
-		if l.Signs().Hosts["it"].Life != Shut {
-			t.Errorf("a host is in doubt: %+v", l.Signs())
+		if l.Results().Hosts["it"].Liveness != PortClosed {
+			t.Errorf("a host is in doubt: %+v", l.Results())
 		}
 		time.Sleep(time.Hour)
-		if len(looks) > 10 || len(asks) != 2 || len(l.Signs().Hosts) > 0 {
-			t.Errorf("an hour later: %d looks, %d questions, %+v", len(looks), len(asks), l.Signs())
+		if len(looks) > 10 || len(asks) != 2 || len(l.Results().Hosts) > 0 {
+			t.Errorf("an hour later: %d looks, %d questions, %+v", len(looks), len(asks), l.Results())
 		}
 	})
 }
@@ -285,14 +285,14 @@ func TestLivenessMonitor(t *testing.T) {
 // fakeMissingHosts implements MissingHosts with functions that the test supplies.
 type fakeMissingHosts struct {
 	missed func([]cluster.HostID) map[cluster.HostID]netip.AddrPort
-	ask    func(context.Context, map[cluster.HostID]netip.AddrPort) Signs
-	found  func(Signs)
+	ask    func(context.Context, map[cluster.HostID]netip.AddrPort) ProbeResults
+	found  func(ProbeResults)
 }
 
-func (s fakeMissingHosts) Missed(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
+func (s fakeMissingHosts) Unresponsive(suspected []cluster.HostID) map[cluster.HostID]netip.AddrPort {
 	return s.missed(suspected)
 }
-func (s fakeMissingHosts) Ask(ctx context.Context, at map[cluster.HostID]netip.AddrPort) Signs {
+func (s fakeMissingHosts) Probe(ctx context.Context, at map[cluster.HostID]netip.AddrPort) ProbeResults {
 	return s.ask(ctx, at)
 }
-func (s fakeMissingHosts) Found(signs Signs) { s.found(signs) }
+func (s fakeMissingHosts) Observe(signs ProbeResults) { s.found(signs) }

@@ -21,8 +21,8 @@ import (
 
 // host is a router with one container. Its firewall is as strict as real-world firewalls get.
 type host struct {
-	*lantest.Space
-	container *lantest.Space
+	*lantest.Namespace
+	container *lantest.Namespace
 	programs  *Programs
 }
 
@@ -48,7 +48,7 @@ func pairWith(t testing.TB, wire func(a, b *host)) (a, b *host) {
 	t.Helper()
 	hosts := make([]*host, 2)
 	for i := range hosts {
-		hosts[i] = &host{Space: lantest.NewSpace(t), container: lantest.NewSpace(t)}
+		hosts[i] = &host{Namespace: lantest.NewNamespace(t), container: lantest.NewNamespace(t)}
 	}
 	a, b = hosts[0], hosts[1]
 	wire(a, b)
@@ -136,7 +136,7 @@ func (h *host) checkFastPath() error {
 	return nil
 }
 
-func listen(t testing.TB, s *lantest.Space, at string) (l net.Listener) {
+func listen(t testing.TB, s *lantest.Namespace, at string) (l net.Listener) {
 	t.Helper()
 	if err := s.In(func() (err error) { l, err = net.Listen("tcp", at); return err }); err != nil {
 		t.Fatal(err)
@@ -146,7 +146,7 @@ func listen(t testing.TB, s *lantest.Space, at string) (l net.Listener) {
 }
 
 // echo starts a UDP echo server.
-func echo(t testing.TB, s *lantest.Space, at string) {
+func echo(t testing.TB, s *lantest.Namespace, at string) {
 	t.Helper()
 	var c net.PacketConn
 	if err := s.In(func() (err error) { c, err = net.ListenPacket("udp", at); return err }); err != nil {
@@ -165,7 +165,7 @@ func echo(t testing.TB, s *lantest.Space, at string) {
 	}()
 }
 
-func dial(t *testing.T, s *lantest.Space, network, to string) (c net.Conn) {
+func dial(t *testing.T, s *lantest.Namespace, network, to string) (c net.Conn) {
 	t.Helper()
 	if err := s.In(func() (err error) { c, err = net.DialTimeout(network, to, 5*time.Second); return err }); err != nil {
 		t.Fatal(err)
@@ -281,7 +281,7 @@ func TestUDP(t *testing.T) {
 // (fd01::2).
 func (h *host) tunnel(t *testing.T, own int) {
 	t.Helper()
-	h.container = lantest.NewSpace(t)
+	h.container = lantest.NewNamespace(t)
 	h.Sh(`ip link add v0 type vxlan id 7 local 192.0.2.%[1]d remote 192.0.2.%[2]d dstport 8475 udpcsum; ip link set v0 up
 		ip link add m0 link v0 type macvlan mode bridge; ip link set m0 netns %[3]s`, own, 3-own, h.container.Path())
 	h.container.Sh("ip link set m0 up; ip addr add 10.1.0.%[1]d/24 dev m0; ip addr add fd01::%[1]d/64 dev m0 nodad", own)
@@ -331,9 +331,9 @@ func TestTunnelLowPathMTU(t *testing.T) {
 // inner packet (RFC 6040).
 func TestTunnelECN(t *testing.T) {
 	t.Parallel()
-	between := lantest.NewSpace(t)
+	between := lantest.NewNamespace(t)
 	a, b := pairWith(t, func(a, b *host) {
-		between.Switch(a.Space, b.Space)
+		between.Switch(a.Namespace, b.Namespace)
 		for _, h := range []*host{a, b} {
 			h.Sh("ip link set eth0 down; ip link set eth0 name u0")
 		}
@@ -390,7 +390,7 @@ func TestAddressReuse(t *testing.T) {
 	c := dial(t, a.container, "udp", "10.0.2.2:53")
 	awaitFastPath(t, c, a, b)
 	b.Sh("ip link del c0")
-	b.container = lantest.NewSpace(t)
+	b.container = lantest.NewNamespace(t)
 	b.addContainer(2)
 	echo(t, b.container, "10.0.2.2:53")
 	lantest.Await(t, "the new container", func() error { return roundTrip(c, 100) })

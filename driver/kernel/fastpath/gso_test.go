@@ -36,7 +36,7 @@ func TestProbeDecapGSO(t *testing.T) {
 }
 
 // counter returns the packet count of the first counter in an nftables table.
-func counter(t *testing.T, s *lantest.Space, table string) int {
+func counter(t *testing.T, s *lantest.Namespace, table string) int {
 	t.Helper()
 	rules := s.Sh("nft list table %s", table)
 	m := regexp.MustCompile(`packets (\d+)`).FindStringSubmatch(rules)
@@ -60,11 +60,11 @@ func (h *host) bridge() {
 // routeOnward makes the container of b a router between the container of a and a new namespace, which has the addresses
 // 10.2.0.2 and fd02::2. features are the ethtool settings for the router's interface to that namespace. If nested is
 // true, the router uses its own VXLAN tunnel on that interface.
-func routeOnward(t *testing.T, a, b *host, features string, nested bool) *lantest.Space {
+func routeOnward(t *testing.T, a, b *host, features string, nested bool) *lantest.Namespace {
 	t.Helper()
-	server, link := lantest.NewSpace(t), "r0"
+	server, link := lantest.NewNamespace(t), "r0"
 	b.container.Sh("ip link add r0 type veth peer name r0 netns %s; ethtool -K r0 %s", server.Path(), features)
-	for i, s := range []*lantest.Space{b.container, server} {
+	for i, s := range []*lantest.Namespace{b.container, server} {
 		s.Sh("ip link set r0 up")
 		if nested {
 			link = "n0"
@@ -134,11 +134,11 @@ func TestTunnelGSO(t *testing.T) {
 				for _, to := range addresses {
 					l := listen(t, server, to)
 					lantest.Await(t, "the expected path of GSO packets", func() error {
-						for _, s := range []*lantest.Space{b.Space, b.container, server} {
+						for _, s := range []*lantest.Namespace{b.Namespace, b.container, server} {
 							s.Sh("nft reset counters table inet gso")
 						}
 						transfer(t, l, dial(t, a.container, "tcp", to))
-						device, container, served := counter(t, b.Space, "inet gso"), counter(t, b.container, "inet gso"), counter(t, server, "inet gso")
+						device, container, served := counter(t, b.Namespace, "inet gso"), counter(t, b.container, "inet gso"), counter(t, server, "inet gso")
 						bypassed, whole := device < container/4, served > container*3/4
 						if container < 100 || bypassed != decap || (decap && whole == onward.segmented) {
 							return fmt.Errorf("GSO packets: %d at the VXLAN device, %d in the container, %d at the server", device, container, served)
@@ -147,7 +147,7 @@ func TestTunnelGSO(t *testing.T) {
 					})
 				}
 				// Retransmissions would hide damaged packets.
-				for _, s := range []*lantest.Space{b.container, server} {
+				for _, s := range []*lantest.Namespace{b.container, server} {
 					for line := range strings.Lines(s.Sh("nstat -asz TcpInCsumErrors IpInHdrErrors IpFragFails Ip6InTooBigErrors")) {
 						if f := strings.Fields(line); len(f) > 1 && f[1] != "0" {
 							t.Errorf("the kernel counted errors: %s", line)
@@ -180,7 +180,7 @@ func TestTunnelSegmentedDatagram(t *testing.T) {
 	ip[0], ip[9] = 0x45, unix.IPPROTO_TCP
 	binary.BigEndian.PutUint16(ip[2:], ipLength)
 
-	c := dial(t, a.Space, "udp", "192.0.2.2:8475")
+	c := dial(t, a.Namespace, "udp", "192.0.2.2:8475")
 	raw, err := c.(*net.UDPConn).SyscallConn()
 	if err != nil {
 		t.Fatal(err)

@@ -234,7 +234,7 @@ func canonical(l kernel.Link) kernel.Link {
 	return l
 }
 
-func (f *Fake) MakeInterface(ctx context.Context, h kernel.Interface) error {
+func (f *Fake) CreateInterface(ctx context.Context, h kernel.Interface) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	text := "make " + h.Link.Name
@@ -261,7 +261,7 @@ func (f *Fake) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, 
 	return made, err
 }
 
-func (f *Fake) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
+func (f *Fake) Fence(ctx context.Context, h kernel.Interface) (bool, error) {
 	return f.setFenced(ctx, "cut-off", h, true)
 }
 
@@ -307,7 +307,7 @@ func (f *Fake) InterfaceName(ctx context.Context, h kernel.Interface) (string, e
 // ScopeLinkLocal implements kernel.Kernel. It does nothing, because simulated containers have no link-local addresses.
 func (f *Fake) ScopeLinkLocal(context.Context, kernel.Interface) (bool, error) { return true, nil }
 
-func (f *Fake) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
+func (f *Fake) DefaultRouteElsewhere(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err := f.injectedError(ctx, "bypassed "+h.Sandbox); err != nil {
@@ -331,7 +331,7 @@ func (f *Fake) SandboxInterfaces(ctx context.Context, _ ...string) ([]kernel.San
 	for _, path := range slices.Sorted(maps.Keys(f.sandboxes)) {
 		for _, name := range slices.Sorted(maps.Keys(f.sandboxes[path])) {
 			in := f.sandboxes[path][name]
-			t := kernel.SandboxInterface{Sandbox: path, Name: name, MAC: in.Link.MAC, Addrs: in.Addrs, Kind: in.Link.Kind, Below: in.Link.Parent, CutOff: in.Link.Down}
+			t := kernel.SandboxInterface{Sandbox: path, Name: name, MAC: in.Link.MAC, Addrs: in.Addrs, Kind: in.Link.Kind, LowerLink: in.Link.Parent, Fenced: in.Link.Down}
 			if t.MAC.IsZero() {
 				t.Link = in.Link.Name
 			}
@@ -341,8 +341,8 @@ func (f *Fake) SandboxInterfaces(ctx context.Context, _ ...string) ([]kernel.San
 				}
 			}
 			if t.Kind == kernel.Veth {
-				t.Below = in.Link.Peer
-				host, _ := f.link(t.Below)
+				t.LowerLink = in.Link.Peer
+				host, _ := f.link(t.LowerLink)
 				t.Master = host.Master
 			}
 			out = append(out, t)

@@ -57,7 +57,7 @@ func TestEndpointLifecycle(t *testing.T) {
 	f := kerneltest.New()
 	must(t, f.Do(ctx, add(tunnel, bridge, entry)))
 	for _, h := range []kernel.Interface{child, pair} {
-		must(t, f.MakeInterface(ctx, h))
+		must(t, f.CreateInterface(ctx, h))
 	}
 	expect(t, f, `
 fdb 02:09:00:00:00:00 dev is-v dst 192.0.2.9
@@ -70,8 +70,8 @@ link is-v type vxlan id 7 local 192.0.2.1 dstport 8475 mtu 1450
 	if name, err := f.InterfaceName(ctx, child); name != "" || !errors.Is(err, kernel.ErrNoSandbox) {
 		t.Errorf("observed %q, %v", name, err)
 	}
-	must(t, f.Take("is-c", "/box", "eth3"))
-	must(t, f.Take("is-e", "/box", "eth1"))
+	must(t, f.MoveToSandbox("is-c", "/box", "eth3"))
+	must(t, f.MoveToSandbox("is-e", "/box", "eth1"))
 	if name, err := f.InterfaceName(ctx, child); name != "eth3" || err != nil {
 		t.Errorf("observed %q, %v", name, err)
 	}
@@ -99,7 +99,7 @@ link is-v type vxlan id 7 local 192.0.2.1 dstport 8475 mtu 1450
 sandbox /box eth0: link is-e type veth address 02:00:00:00:00:02 mtu 1450
 sandbox /box eth3: link is-c type macvlan link is-v address 02:00:00:00:00:01 mtu 1450 inet 10.0.0.2/24 route 10.9.0.0/16 via 10.0.0.1
 `)
-	must(t, f.GiveBack("/box", "eth3"))
+	must(t, f.MoveToHost("/box", "eth3"))
 	f.RemoveSandbox("/box")
 	expect(t, f, `
 link is-b type bridge mtu 1450
@@ -129,7 +129,7 @@ link is-b type bridge mtu 1450
 			t.Error(err)
 		}
 	}
-	f.Heal()
+	f.ClearFaults()
 	if s, err := f.Dump(ctx); err != nil || len(s) != 3 {
 		t.Error(s, err)
 	}
@@ -158,21 +158,21 @@ func TestParents(t *testing.T) {
 	route := kernel.Route{Dst: netip.MustParsePrefix("10.5.0.7/32"), Dev: "is-h", Src: netip.MustParseAddr("10.5.0.1")}
 	guest := kernel.Interface{Link: kernel.Link{Name: "is-c", Kind: kernel.IPvlan, Parent: "eth0.5"}, Sandbox: "/box"}
 	all := add(vlan, own, address, route)
-	f.Lack(kernel.IPvlan)
+	f.SetUnsupported(kernel.IPvlan)
 	if err := f.Do(ctx, all); err == nil || !strings.Contains(err.Error(), "add link is-h: kernel does not support ipvlan; load the module ipvlan") {
 		t.Error(err)
 	}
 	if supported, _ := f.Supports(ctx, kernel.IPvlan); supported {
 		t.Error("an unsupported kind is reported as supported")
 	}
-	f.Lack()
+	f.SetUnsupported()
 	must(t, f.Do(ctx, all))
-	must(t, f.MakeInterface(ctx, guest))
-	must(t, f.Take("is-c", "/box", "eth0"))
+	must(t, f.CreateInterface(ctx, guest))
+	must(t, f.MoveToSandbox("is-c", "/box", "eth0"))
 	if name, err := f.InterfaceName(ctx, guest); name != "eth0" || err != nil {
 		t.Errorf("observed %q, %v", name, err)
 	}
-	if found, _ := f.SandboxInterfaces(ctx); len(found) != 1 || found[0].Link != "is-c" || found[0].Below != "eth0.5" {
+	if found, _ := f.SandboxInterfaces(ctx); len(found) != 1 || found[0].Link != "is-c" || found[0].LowerLink != "eth0.5" {
 		t.Errorf("interfaces %+v", found)
 	}
 	expect(t, f, `

@@ -43,7 +43,7 @@ func (f *Fake) SetRejecting(rejects func(kernel.Packet) bool) {
 }
 
 // DroppedPackets implements kernel.Kernel.
-func (f *Fake) Rejected(ctx context.Context, packets []kernel.Packet) ([]kernel.Packet, error) {
+func (f *Fake) DroppedPackets(ctx context.Context, packets []kernel.Packet) ([]kernel.Packet, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	passes := func(c kernel.Packet) bool { return f.rejects == nil || !f.rejects(c) }
@@ -154,10 +154,10 @@ func (f *Fake) DefaultRouter(ctx context.Context, link string, _ netip.Addr) (ne
 }
 
 // Solicit implements kernel.Kernel. All neighbors reply, except those passed to SetUnanswered.
-func (f *Fake) Solicit(ctx context.Context, neighbors []kernel.Nearby) (map[kernel.Nearby]bool, error) {
+func (f *Fake) Solicit(ctx context.Context, neighbors []kernel.NeighborAddr) (map[kernel.NeighborAddr]bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	out := map[kernel.Nearby]bool{}
+	out := map[kernel.NeighborAddr]bool{}
 	for _, n := range neighbors {
 		out[n] = !f.unanswered[n.IP]
 	}
@@ -165,7 +165,7 @@ func (f *Fake) Solicit(ctx context.Context, neighbors []kernel.Nearby) (map[kern
 }
 
 // PerPacketRules implements kernel.Kernel.
-func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
+func (f *Fake) PerPacketRules(ctx context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	found := map[kernel.Flows]string{}
@@ -179,7 +179,7 @@ func (f *Fake) Counted(ctx context.Context, flows []kernel.Flows) (map[kernel.Fl
 
 // SetPerPacketRules sets the result of PerPacketRules. chains maps the source prefix of a flow to the chain that must
 // see every packet.
-func (f *Fake) SetCounted(chains map[netip.Prefix]string) {
+func (f *Fake) SetPerPacketRules(chains map[netip.Prefix]string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.perPacketRules = chains
@@ -207,7 +207,7 @@ func (f *Fake) FastLinks() []kernel.FastLink {
 }
 
 // LastSent implements kernel.Kernel.
-func (f *Fake) Sent() map[netip.Addr]time.Time { return nil }
+func (f *Fake) LastSent() map[netip.Addr]time.Time { return nil }
 
 // WireGuardKey implements kernel.Kernel. Each WireGuard device that is created gets a unique key.
 func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, userspace bool) {
@@ -220,7 +220,9 @@ func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, userspace bool) {
 }
 
 // CheckHealth implements kernel.Kernel. It reports a healthy host.
-func (f *Fake) Examine(context.Context, string) (kernel.Health, error) { return kernel.Health{}, nil }
+func (f *Fake) CheckHealth(context.Context, string) (kernel.Health, error) {
+	return kernel.Health{}, nil
+}
 
 // RenewWireGuardKey implements kernel.Kernel.
 func (f *Fake) RenewWireGuardKey(context.Context) error {

@@ -58,7 +58,7 @@ func (f *Fake) do(op kernel.Op) error {
 		if l.Local.Is4() != o.Dst.Is4() {
 			return errors.New("address family not supported")
 		}
-	case kernel.Neighbour:
+	case kernel.Neighbor:
 		if l, ok := f.link(o.Dev); !ok {
 			return errors.New("no such link")
 		} else if l.Down {
@@ -319,7 +319,7 @@ func (f *Fake) linkRemoved(l kernel.Link) {
 	delete(f.indexes, l.Name)
 	for k, o := range f.state {
 		switch o := o.(type) {
-		case kernel.FDB, kernel.Neighbour:
+		case kernel.FDB, kernel.Neighbor:
 			if k.Dev == l.Name {
 				delete(f.state, k)
 			}

@@ -69,8 +69,8 @@ func TypicalHost() kernel.State {
 		kernel.Uplink{Dev: "eth0", IPv6: true}, kernel.Uplink{Dev: "eth1", Forward: true, Loose: true},
 		pool("10.1.0.0/16", 1, true, false), pool("fd01::/64", 1, true, false), pool("10.2.0.0/16", 2, false, true),
 		pool("10.3.0.0/16", 3, false, false), pool("10.1.128.0/24", 4, true, false), pool("255.255.0.0/16", 5, false, false),
-		kernel.Pool{Prefix: netip.MustParsePrefix("10.6.0.0/16"), Network: 6, Hosts: true, Bridge: "is-b2"},
-		kernel.Pool{Prefix: netip.MustParsePrefix("10.7.0.0/16"), Network: 7, NAT: true, Sealed: true}, kernel.Passage{A: 1, B: 3}, kernel.Passage{A: 3, B: 5, Untracked: true},
+		kernel.Pool{Prefix: netip.MustParsePrefix("10.6.0.0/16"), Network: 6, NATToHosts: true, Bridge: "is-b2"},
+		kernel.Pool{Prefix: netip.MustParsePrefix("10.7.0.0/16"), Network: 7, NAT: true, Encrypted: true}, kernel.Passage{A: 1, B: 3}, kernel.Passage{A: 3, B: 5, Untracked: true},
 		kernel.Source{Dev: "is-p0123456789a", IP: netip.MustParseAddr("10.3.0.7")},
 		kernel.Guard{Rule: kernel.HostAccess, Dev: "is-h9"}, kernel.Source{Dev: "is-h9", IP: netip.MustParseAddr("10.9.0.7")},
 		port("tcp", "0.0.0.0:8080", "10.1.0.2:80"), port("tcp", "[::]:8080", "[fd01::2]:80"),
@@ -140,8 +140,8 @@ func DrawState(t *rapid.T, label string, supported []kernel.Kind) kernel.State {
 			if v.Down {
 				continue
 			}
-			s.Put(kernel.Neighbour{Dev: v.Name, IP: netip.MustParseAddr(fmt.Sprintf("10.0.%d.%d", n, i)), MAC: m},
-				kernel.Neighbour{Dev: v.Name, IP: netip.MustParseAddr(fmt.Sprintf("fd02::%d:%d", n, i)), MAC: m})
+			s.Put(kernel.Neighbor{Dev: v.Name, IP: netip.MustParseAddr(fmt.Sprintf("10.0.%d.%d", n, i)), MAC: m},
+				kernel.Neighbor{Dev: v.Name, IP: netip.MustParseAddr(fmt.Sprintf("fd02::%d:%d", n, i)), MAC: m})
 		}
 	}
 	return s

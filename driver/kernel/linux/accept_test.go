@@ -208,7 +208,7 @@ func TestLinuxForwardUserRulesAreReported(t *testing.T) {
 		{"-I DOCKER-USER -i eth0 -j DROP", "ip filter DOCKER-USER"},
 	} {
 		s.sh("iptables-nft %s", c.command)
-		rejected, err := k.Rejected(t.Context(), []kernel.Packet{arrives})
+		rejected, err := k.DroppedPackets(t.Context(), []kernel.Packet{arrives})
 		got := ""
 		for _, p := range rejected {
 			got += p.Chain
@@ -253,8 +253,8 @@ func perPacketFlows(t *testing.T, k kernel.Kernel, six bool) (which, chain strin
 	if six {
 		routed.Src, routed.Dst, tunnel.Src, tunnel.Dst = p("fd60::/64"), p("::/0"), p("fd00::1/128"), p("fd00::2/128")
 	}
-	flows := []kernel.Flows{routed, tunnel, tunnel.Back()}
-	found, err := k.Counted(t.Context(), flows)
+	flows := []kernel.Flows{routed, tunnel, tunnel.Reverse()}
+	found, err := k.PerPacketRules(t.Context(), flows)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,10 +17,10 @@ import (
 // Dump implements Kernel. It makes one netlink dump each of the interfaces, the FDB entries, the addresses and the
 // routing rules, and one per address family of the neighbor entries and of the routes with our protocol number. It also
 // reads our nftables tables and the WireGuard peers.
-func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpBut(ctx, nil) }
+func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) { return k.DumpExcept(ctx, nil) }
 
 // DumpExcept implements Kernel.
-func (k *Kernel) DumpBut(ctx context.Context, skip map[string]bool) (kernel.State, error) {
+func (k *Kernel) DumpExcept(ctx context.Context, skip map[string]bool) (kernel.State, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	state := kernel.State{}
@@ -109,7 +109,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 			err = k.route(op, o)
 		case kernel.HostRule:
 			err = k.hostRule(op, o)
-		case kernel.FDB, kernel.Neighbour:
+		case kernel.FDB, kernel.Neighbor:
 			if _, ok := index[key.Dev]; !ok {
 				index[key.Dev], err = k.ownIndex(key.Dev)
 			}
@@ -118,7 +118,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 			} else if err == nil && op.Action != kernel.Remove {
 				err = errNoLink
 			}
-			if n, ok := o.(kernel.Neighbour); ok && n.IP.Is6() && errors.Is(err, unix.EINVAL) {
+			if n, ok := o.(kernel.Neighbor); ok && n.IP.Is6() && errors.Is(err, unix.EINVAL) {
 				if err = k.enableIPv6(n.Dev); err == nil {
 					err = k.entry(op, index[key.Dev])
 				}
@@ -181,7 +181,7 @@ func failedDependency(o kernel.Object, failed map[string]int) (string, bool) {
 	if _, ok := failed[dev]; ok {
 		return dev, true
 	}
-	if n, ok := o.(kernel.Neighbour); ok && n.IP.Is6() {
+	if n, ok := o.(kernel.Neighbor); ok && n.IP.Is6() {
 		_, ok = failed[dev+ipv6Suffix]
 		return dev + ipv6Suffix, ok
 	}

@@ -49,7 +49,7 @@ func flushNATFlows(before, after kernel.State) error {
 	var errs []error
 	for key, o := range after {
 		p, _ := o.(kernel.Pool)
-		if old, ok := before[key].(kernel.Pool); ok && (old.NAT != p.NAT || old.Hosts != p.Hosts) {
+		if old, ok := before[key].(kernel.Pool); ok && (old.NAT != p.NAT || old.NATToHosts != p.NATToHosts) {
 			errs = append(errs, deleteFlows(flowFamily(p.Prefix.Addr()), func(f flow) bool { return p.Prefix.Contains(f.source) }))
 		}
 	}

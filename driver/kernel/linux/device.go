@@ -192,7 +192,7 @@ func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 }
 
 // DefaultRouteVia implements Kernel.
-func (k *Kernel) DefaultRouteBy(ctx context.Context, link string) (u kernel.UnderlayLink, err error) {
+func (k *Kernel) DefaultRouteVia(ctx context.Context, link string) (u kernel.UnderlayLink, err error) {
 	l, err := k.handle.LinkByName(link)
 	if err == nil {
 		u, err = k.defaultRoute(ctx, l.Attrs().Index)

@@ -69,7 +69,7 @@ func TestLinuxVLAN(t *testing.T) {
 	contains(t, s.sh("ip -d link show eth0.50"), "vlan protocol 802.1ad id 50", "group 26995", "alias isthmus", "addrgenmode none", ",UP")
 	contains(t, s.sh("ip -d link show eth0.50.7"), "eth0.50.7@eth0.50", "vlan protocol 802.1Q id 7", ",UP")
 	h := kernel.Interface{Link: kerneltest.ContainerLink, Sandbox: box.path(), Name: "eth0", Addrs: []netip.Prefix{prefix("10.9.0.7/24")}}
-	if err := k.MakeInterface(ctx, h); err != nil {
+	if err := k.CreateInterface(ctx, h); err != nil {
 		t.Fatal(err)
 	}
 	moveToSandbox(s, box, kerneltest.ContainerLink.Name, "eth0", "10.9.0.7/24")
@@ -248,7 +248,7 @@ func TestLinuxParentErrors(t *testing.T) {
 	refused := func(l kernel.Link, parts ...string) {
 		t.Helper()
 		for what, err := range map[string]error{
-			"add": k.Do(ctx, []kernel.Op{{Action: kernel.Add, Object: l}}), "make": k.MakeInterface(ctx, kernel.Interface{Link: l}),
+			"add": k.Do(ctx, []kernel.Op{{Action: kernel.Add, Object: l}}), "make": k.CreateInterface(ctx, kernel.Interface{Link: l}),
 		} {
 			if err == nil {
 				t.Errorf("%s %s", what, l)
@@ -383,7 +383,7 @@ func TestLinuxLearningVXLAN(t *testing.T) {
 			groups := s.sh("ip maddr show dev u0")
 
 			k := s.open()
-			vx := kernel.Link{Name: "is-m100", Kind: kernel.VXLAN, MAC: mac(1), MTU: 1400, VNI: 100, Local: addr(c.own), Port: 4789, Learns: true}
+			vx := kernel.Link{Name: "is-m100", Kind: kernel.VXLAN, MAC: mac(1), MTU: 1400, VNI: 100, Local: addr(c.own), Port: 4789, Learning: true}
 			want := stateOf(kernel.Guard{Dev: vx.Name, Rule: kernel.DropInput}, kernel.Link{Name: "is-c", Kind: kernel.Macvlan, Parent: vx.Name, MAC: mac(2), MTU: 1400})
 			if c.group != "" {
 				vx.Group, vx.Parent = addr(c.group), "u0"

@@ -104,10 +104,10 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 				}
 				host, _ := want[kernel.Link{Name: l.Peer}.Key()].(kernel.Link)
 				h := kernel.Interface{Link: l, Host: host}
-				if err := k.MakeInterface(ctx, h); err != nil {
+				if err := k.CreateInterface(ctx, h); err != nil {
 					t.Fatalf("%v", err)
 				}
-				if err := f.MakeInterface(ctx, h); err != nil {
+				if err := f.CreateInterface(ctx, h); err != nil {
 					t.Fatal(err)
 				}
 				agree("make " + l.Name)

@@ -105,7 +105,7 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 	for _, link := range all {
 		a := link.Attrs()
 		if l, want := wanted[a.Name]; want {
-			if l.Plain, err = fastPathConflict(qdiscs, a, fastKind(l)); err == nil && l.Plain == "" {
+			if l.DisabledReason, err = fastPathConflict(qdiscs, a, fastKind(l)); err == nil && l.DisabledReason == "" {
 				attached[a.Index] = true
 				err = f.programs.Load().Attach(a.Index, fastKind(l))
 			}

@@ -113,7 +113,7 @@ func TestLinuxFastLinks(t *testing.T) {
 			t.Fatalf("%s: %v: %v", c.do, got, err)
 		}
 		for i, want := range []string{c.uplink, c.container} {
-			if l := got[i]; !strings.HasPrefix(l.Plain, want) || (want == "") != (s.programs(l.Dev) == 1) {
+			if l := got[i]; !strings.HasPrefix(l.DisabledReason, want) || (want == "") != (s.programs(l.Dev) == 1) {
 				t.Errorf("%s: %d programs at %+v", c.do, s.programs(l.Dev), l)
 			}
 		}
@@ -137,7 +137,7 @@ func TestLinuxFastLinks(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink}); err != nil || got[0].Plain != `the BPF program "theirs" on eth0 must see every packet` {
+	if got, err := next.SetFastLinks(t.Context(), []kernel.FastLink{uplink}); err != nil || got[0].DisabledReason != `the BPF program "theirs" on eth0 must see every packet` {
 		t.Errorf("%v: %v", got, err)
 	}
 	has(1, 0)
@@ -164,8 +164,8 @@ func encryptedOverlay(t *testing.T) (a, b *containerHost) {
 			kernel.Guard{Dev: "is-v1", Rule: kernel.DropInput},
 			kernel.FDB{Dev: "is-v1", Dst: tunnelAddr(other)},
 			kernel.FDB{Dev: "is-v1", MAC: containerMAC(other), Dst: tunnelAddr(other)},
-			kernel.Neighbour{Dev: "is-v1", IP: addr(fmt.Sprintf("10.33.%d.2", other)), MAC: containerMAC(other)},
-			kernel.Neighbour{Dev: "is-v1", IP: addr(fmt.Sprintf("fd33:0:0:%d::2", other)), MAC: containerMAC(other)},
+			kernel.Neighbor{Dev: "is-v1", IP: addr(fmt.Sprintf("10.33.%d.2", other)), MAC: containerMAC(other)},
+			kernel.Neighbor{Dev: "is-v1", IP: addr(fmt.Sprintf("fd33:0:0:%d::2", other)), MAC: containerMAC(other)},
 		)
 		x.allow(t, fmt.Sprintf("10.32.%[1]d.0/24,10.33.%[1]d.0/24,fd33:0:0:%[1]d::/64,%[2]s/128", other, tunnelAddr(other)))
 		x.sh("ip link add m0 link is-v1 address %s mtu 1370 type macvlan mode bridge; ip link set m0 netns %s", containerMAC(n), x.box.path())

@@ -25,16 +25,16 @@ func TestLinuxFence(t *testing.T) {
 	k := s.open()
 	apply(t, k, networks("192.0.2.1", "192.0.2.9"))
 	h := interfaceOf(kernel.Macvlan, box)
-	if err := k.MakeInterface(ctx, h); err != nil {
+	if err := k.CreateInterface(ctx, h); err != nil {
 		t.Fatal(err)
 	}
 	s.sh("ip link set is-c1 netns %s", box.path())
-	if changed, err := k.CutOff(ctx, h); changed || err != nil {
+	if changed, err := k.Fence(ctx, h); changed || err != nil {
 		t.Errorf("fenced an interface that Docker is configuring: %v, %v", changed, err)
 	}
 	box.sh("ip link set is-c1 name eth0; ip addr add 10.0.0.31/24 dev eth0; ip addr add fd02::31/64 nodad dev eth0; ip link set eth0 up")
 	neighbor := kernel.Interface{Link: kernel.Link{Name: "is-c2", Kind: kernel.Macvlan, MAC: mac(0x32), MTU: 1420, Parent: "is-v1"}}
-	if err := k.MakeInterface(ctx, neighbor); err != nil {
+	if err := k.CreateInterface(ctx, neighbor); err != nil {
 		t.Fatal(err)
 	}
 	s.sh("ip link set is-c2 netns %s", other.path())
@@ -47,19 +47,19 @@ func TestLinuxFence(t *testing.T) {
 	}
 	reach()
 	for _, keeps := range []bool{true, false} {
-		if changed, err := k.CutOff(ctx, h); !changed || err != nil {
+		if changed, err := k.Fence(ctx, h); !changed || err != nil {
 			t.Fatalf("fence: %v, %v", changed, err)
 		}
-		if changed, err := k.CutOff(ctx, h); changed || err != nil {
+		if changed, err := k.Fence(ctx, h); changed || err != nil {
 			t.Errorf("second fence: %v, %v", changed, err)
 		}
 		contains(t, box.sh("ip link show eth0"), "state DOWN")
 		interfaces, err := k.SandboxInterfaces(ctx, sandboxes(t, box))
-		if err != nil || len(interfaces) != 1 || !interfaces[0].CutOff || len(interfaces[0].Addrs) != 2 {
+		if err != nil || len(interfaces) != 1 || !interfaces[0].Fenced || len(interfaces[0].Addrs) != 2 {
 			t.Errorf("interfaces %+v, %v", interfaces, err)
 		}
 		box.sh("ip link set eth0 up") // as a process in the container might
-		if changed, err := k.CutOff(ctx, h); !changed || err != nil {
+		if changed, err := k.Fence(ctx, h); !changed || err != nil {
 			t.Errorf("fence after the interface came up: %v, %v", changed, err)
 		}
 		if !keeps { // simulates a sandbox in which keep_addr_on_down cannot be set
@@ -78,10 +78,10 @@ func TestLinuxFence(t *testing.T) {
 		t.Errorf("brought up an interface that was not fenced: %v, %v", changed, err)
 	}
 	h.Link.MAC = mac(0x77)
-	if changed, err := k.CutOff(ctx, h); changed || err != nil {
+	if changed, err := k.Fence(ctx, h); changed || err != nil {
 		t.Errorf("fence of a missing interface: %v, %v", changed, err)
 	}
-	if _, err := k.CutOff(ctx, kernel.Interface{Link: h.Link, Sandbox: "/nowhere"}); !errors.Is(err, kernel.ErrNoSandbox) {
+	if _, err := k.Fence(ctx, kernel.Interface{Link: h.Link, Sandbox: "/nowhere"}); !errors.Is(err, kernel.ErrNoSandbox) {
 		t.Errorf("in no sandbox: %v", err)
 	}
 	h.Link.Down = true
@@ -114,7 +114,7 @@ func TestLinuxFenceOnLAN(t *testing.T) {
 				Link: link, Sandbox: box.path(), Addrs: []netip.Prefix{prefix("10.0.0.31/24"), prefix("fd02::31/64")},
 				Routes: []kernel.SandboxRoute{{Dst: prefix("0.0.0.0/0"), Via: addr("10.0.0.1")}, {Dst: prefix("::/0"), Via: addr("fd02::1")}},
 			}
-			if err := k.MakeInterface(ctx, h); err != nil {
+			if err := k.CreateInterface(ctx, h); err != nil {
 				t.Fatal(err)
 			}
 			moveToSandbox(s, box, link.Name, "eth0", "10.0.0.31/24", "fd02::31/64")
@@ -126,7 +126,7 @@ func TestLinuxFenceOnLAN(t *testing.T) {
 					_, err := lan.try("ping -c1 -W1 10.0.0.31; ping -c1 -W1 fd02::31")
 					return err
 				})
-				if changed, err := k.CutOff(ctx, h); !changed || err != nil {
+				if changed, err := k.Fence(ctx, h); !changed || err != nil {
 					t.Fatalf("fence: %v, %v", changed, err)
 				}
 				lan.sh("ip neigh flush dev port; ip -6 neigh flush dev port")
@@ -139,7 +139,7 @@ func TestLinuxFenceOnLAN(t *testing.T) {
 					}
 				}
 				interfaces, err := k.SandboxInterfaces(ctx, sandboxes(t, box))
-				if err != nil || len(interfaces) != 1 || !interfaces[0].CutOff || (interfaces[0].Link == link.Name) != link.MAC.IsZero() {
+				if err != nil || len(interfaces) != 1 || !interfaces[0].Fenced || (interfaces[0].Link == link.Name) != link.MAC.IsZero() {
 					t.Errorf("interfaces %+v, %v", interfaces, err)
 				}
 				if name, err := k.InterfaceName(ctx, h); name != "eth0" || err != nil {
@@ -264,7 +264,7 @@ func inEachMode(t *testing.T, all []linkMode) {
 	for _, c := range all {
 		h := kernel.Interface{Link: c.link, Sandbox: box.path(), Name: "eth0"}
 		h.Link.Name = "is-q0123456789"
-		if err := k.MakeInterface(ctx, h); err != nil {
+		if err := k.CreateInterface(ctx, h); err != nil {
 			t.Fatal(err)
 		}
 		contains(t, s.sh("ip -d link show %[1]s; ip link set %[1]s netns %[2]s name eth0", h.Link.Name, box.path()), c.shows...)
@@ -308,12 +308,12 @@ func testLifecycle(t *testing.T, c linkMode) {
 		}
 		x := interfaces[0]
 		known := x.Link == h.Link.Name && h.Link.MAC.IsZero() || x.Link == "" && x.MAC == h.Link.MAC
-		if !known || x.Kind != c.link.Kind || x.Below != "eth0" || x.Name != "eth0" || !slices.Contains(x.Addrs, prefix("192.0.2.77/24")) {
+		if !known || x.Kind != c.link.Kind || x.LowerLink != "eth0" || x.Name != "eth0" || !slices.Contains(x.Addrs, prefix("192.0.2.77/24")) {
 			t.Errorf("interface %+v", x)
 		}
 	}
 	for range 2 { // the second call replaces the existing interface
-		if err := k.MakeInterface(ctx, h); err != nil {
+		if err := k.CreateInterface(ctx, h); err != nil {
 			t.Fatal(err)
 		}
 	}

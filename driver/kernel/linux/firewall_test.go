@@ -254,7 +254,7 @@ func TestLinuxNATChangeAppliesToExistingFlows(t *testing.T) {
 		for _, c := range []struct {
 			pool kernel.Pool
 			as   string
-		}{{kernel.Pool{}, "10.1.0.2"}, {kernel.Pool{NAT: true}, "192.0.2.1"}, {kernel.Pool{}, "10.1.0.2"}, {kernel.Pool{Hosts: true}, "192.0.2.1"}} {
+		}{{kernel.Pool{}, "10.1.0.2"}, {kernel.Pool{NAT: true}, "192.0.2.1"}, {kernel.Pool{}, "10.1.0.2"}, {kernel.Pool{NATToHosts: true}, "192.0.2.1"}} {
 			c.pool.Prefix, c.pool.Network = prefix("10.1.0.0/16"), 1
 			s.want.Put(c.pool)
 			apply(t, s.k, s.want)

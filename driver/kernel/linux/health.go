@@ -21,10 +21,10 @@ import (
 )
 
 // CheckHealth implements Kernel.
-func (k *Kernel) Examine(ctx context.Context, uplink string) (h kernel.Health, err error) {
-	h.ClockAdrift = clockUnsynced()
+func (k *Kernel) CheckHealth(ctx context.Context, uplink string) (h kernel.Health, err error) {
+	h.ClockUnsynced = clockUnsynced()
 	if err := sandbox.Enter(int(k.ns), func() error {
-		h.NotForwarding, h.IPv6, h.Neighbours = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighborTables()
+		h.NotForwarding, h.IPv6, h.Neighbors = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighborTables()
 		return nil
 	}); err != nil {
 		return h, err
@@ -74,7 +74,7 @@ func clockUnsynced() bool {
 
 // neighborTables reads the kernel's neighbor table statistics, which have one line per CPU. The files exist only in the
 // initial network namespace.
-func neighborTables() (out []kernel.NeighbourTable) {
+func neighborTables() (out []kernel.NeighborTable) {
 	for _, of := range []struct{ family, file string }{{"ipv4", "arp_cache"}, {"ipv6", "ndisc_cache"}} {
 		limit, err := os.ReadFile("/proc/sys/net/" + of.family + "/neigh/default/gc_thresh3")
 		if err != nil {
@@ -86,14 +86,14 @@ func neighborTables() (out []kernel.NeighbourTable) {
 		}
 		t := parseNeighborStats(string(counts))
 		t.Sysctl = "net." + of.family + ".neigh.default.gc_thresh3"
-		if t.Most, err = strconv.Atoi(strings.TrimSpace(string(limit))); err == nil {
+		if t.Limit, err = strconv.Atoi(strings.TrimSpace(string(limit))); err == nil {
 			out = append(out, t)
 		}
 	}
 	return out
 }
 
-func parseNeighborStats(text string) (t kernel.NeighbourTable) {
+func parseNeighborStats(text string) (t kernel.NeighborTable) {
 	lines := strings.Split(strings.TrimSpace(text), "\n")
 	head := strings.Fields(lines[0])
 	refused := slices.Index(head, "table_fulls")
@@ -106,7 +106,7 @@ func parseNeighborStats(text string) (t kernel.NeighbourTable) {
 			n, _ := strconv.ParseUint(f[i], 16, 32)
 			return int(n)
 		}
-		t.Entries, t.Refused = number(0), t.Refused+number(refused)
+		t.Entries, t.Overflows = number(0), t.Overflows+number(refused)
 	}
 	return t
 }
@@ -197,7 +197,7 @@ func (k *Kernel) explainSocket(l kernel.Link, err error) error {
 	switch {
 	case errors.Is(err, unix.EADDRINUSE) && l.Port != 0:
 		remedy := "set a different VXLAN_PORT on all hosts"
-		if l.Learns {
+		if l.Learning {
 			remedy = "use a different port on all VTEPs (on this host with -o port=)"
 		}
 		return fmt.Errorf("UDP port %d is in use %s; free the port, or %s: %w", l.Port, k.portOwner(l), remedy, err)
@@ -230,7 +230,7 @@ func (k *Kernel) portOwner(l kernel.Link) (owner string) {
 		all = netip.IPv6Unspecified()
 	}
 	_ = sandbox.Enter(int(k.ns), func() error {
-		owner = cmp.Or(owner, portmap.WhoHolds("udp", netip.AddrPortFrom(all, l.Port)))
+		owner = cmp.Or(owner, portmap.DescribeOwner("udp", netip.AddrPortFrom(all, l.Port)))
 		return nil
 	})
 	return owner

@@ -19,7 +19,7 @@ import (
 )
 
 // CreateInterface implements Kernel.
-func (k *Kernel) MakeInterface(ctx context.Context, h kernel.Interface) error {
+func (k *Kernel) CreateInterface(ctx context.Context, h kernel.Interface) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if err := ctx.Err(); err != nil {
@@ -358,7 +358,7 @@ const fenceMark = " isthmus: cut off"
 
 // Fence implements Kernel. The mark is set first and removed last, so that the work can be resumed if the process is
 // killed partway.
-func (s sandboxes) CutOff(ctx context.Context, h kernel.Interface) (bool, error) {
+func (s sandboxes) Fence(ctx context.Context, h kernel.Interface) (bool, error) {
 	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
 		a := l.Attrs()
 		up, marked := a.RawFlags&unix.IFF_UP != 0, strings.HasSuffix(a.Alias, fenceMark)

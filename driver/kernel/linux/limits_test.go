@@ -50,7 +50,7 @@ func TestLinuxBridgeFull(t *testing.T) {
 	apply(t, k, stateOf(kernel.Link{Name: "is-b1", Kind: kernel.Bridge, MTU: 1450}))
 	s.sh(`for i in $(seq 511); do echo "link add a$i master is-b1 type veth peer name b$i"; echo "link set b$i master is-b1"; done | ip -batch -`)
 	add := func(n byte) error {
-		return k.MakeInterface(t.Context(), kernel.Interface{
+		return k.CreateInterface(t.Context(), kernel.Interface{
 			Link: kernel.Link{Name: fmt.Sprint("is-c", n), Kind: kernel.Veth, MTU: 1450, MAC: cluster.MAC{2, 0, 0, 0, 0, n}},
 			Host: kernel.Link{Name: fmt.Sprint("is-e", n), Kind: kernel.Veth, MTU: 1450, Master: "is-b1"},
 		})

@@ -86,7 +86,7 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 		o.Port = uint16(l.Port)
 		o.Proxy = l.Proxy
 		o.Local = addrOf(l.SrcAddr)
-		o.Learns, o.Group, o.Parent = l.Learning, addrOf(l.Group), names[l.VtepDevIndex]
+		o.Learning, o.Group, o.Parent = l.Learning, addrOf(l.Group), names[l.VtepDevIndex]
 	case *netlink.Bridge:
 		o.Kind = kernel.Bridge
 	case *netlink.Macvlan:
@@ -213,7 +213,7 @@ func (k *Kernel) netlinkLink(l kernel.Link) (netlink.Link, error) {
 		// by its MTU. TTL 0 selects the host's default. Learning and miss notifications stay disabled, because isthmus
 		// installs all entries.
 		v := &netlink.Vxlan{LinkAttrs: a, VxlanId: int(l.VNI), SrcAddr: l.Local.AsSlice(), Port: int(l.Port), Proxy: l.Proxy, UDPCSum: true}
-		if l.Learns { // some external VTEPs send no UDP checksum (RFC 7348, section 5)
+		if l.Learning { // some external VTEPs send no UDP checksum (RFC 7348, section 5)
 			v.Learning, v.UDP6ZeroCSumRx = true, l.Local.Is6()
 		}
 		if l.Group.IsValid() {

@@ -36,7 +36,7 @@ type Config struct {
 	Log       logrus.FieldLogger
 	Sandboxes string // directory that contains the sandboxes; empty for Docker's default
 	Keys      string // file that stores the keys of user-space WireGuard; if empty, they are lost on exit
-	Onlooker  bool   // do not take over a user-space WireGuard device, which another process may be running
+	Observer  bool   // do not take over a user-space WireGuard device, which another process may be running
 }
 
 // Kernel implements kernel.Kernel. It operates on the network namespace of the thread that called Open, regardless of
@@ -78,7 +78,7 @@ func Open(c Config) (*Kernel, error) {
 	k := &Kernel{
 		access: a, firewall: &firewall{access: a, nft: nftDialer{timeout: nftTimeout}, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
 		fastLinks: fastLinks{access: a},
-		wg:        wireGuardState{access: a, file: c.Keys, observer: c.Onlooker},
+		wg:        wireGuardState{access: a, file: c.Keys, observer: c.Observer},
 	}
 	k.autoconf.saved = map[autoconfKey]map[string]string{}
 	k.fastLinks.blocks = k.encryptedBlocks

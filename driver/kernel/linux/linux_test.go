@@ -38,10 +38,10 @@ func networks(local, far string) kernel.State {
 		kernel.FDB{Dev: "is-v1", Dst: addr(far).Next()},
 		kernel.FDB{Dev: "is-v1", MAC: mac(9), Dst: addr(far)},
 		kernel.FDB{Dev: "is-v2", MAC: mac(9), Dst: addr(far)},
-		kernel.Neighbour{Dev: "is-v1", IP: addr("10.0.0.9"), MAC: mac(9)},
-		kernel.Neighbour{Dev: "is-v1", IP: addr("fd02::9"), MAC: mac(9)},
-		kernel.Neighbour{Dev: "is-v1", IP: addr("fe80::9"), MAC: mac(9)},
-		kernel.Neighbour{Dev: "is-v2", IP: addr("10.0.0.9"), MAC: mac(9)},
+		kernel.Neighbor{Dev: "is-v1", IP: addr("10.0.0.9"), MAC: mac(9)},
+		kernel.Neighbor{Dev: "is-v1", IP: addr("fd02::9"), MAC: mac(9)},
+		kernel.Neighbor{Dev: "is-v1", IP: addr("fe80::9"), MAC: mac(9)},
+		kernel.Neighbor{Dev: "is-v2", IP: addr("10.0.0.9"), MAC: mac(9)},
 	)
 }
 
@@ -380,8 +380,8 @@ func TestLinuxScale(t *testing.T) {
 		for i := range count {
 			m := cluster.MAC{2, 2, 0, 0, byte(d), byte(i)}
 			want.Put(kernel.FDB{Dev: v.Name, MAC: m, Dst: netip.AddrFrom4([4]byte{192, 0, 2, byte(2 + i%200)})},
-				kernel.Neighbour{Dev: v.Name, IP: netip.AddrFrom4([4]byte{10, 0, byte(d), byte(i)}), MAC: m},
-				kernel.Neighbour{Dev: v.Name, IP: netip.AddrFrom16([16]byte{0: 0xfd, 13: byte(d), 15: byte(i)}), MAC: m})
+				kernel.Neighbor{Dev: v.Name, IP: netip.AddrFrom4([4]byte{10, 0, byte(d), byte(i)}), MAC: m},
+				kernel.Neighbor{Dev: v.Name, IP: netip.AddrFrom16([16]byte{0: 0xfd, 13: byte(d), 15: byte(i)}), MAC: m})
 		}
 	}
 	start := time.Now()

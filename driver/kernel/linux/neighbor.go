@@ -24,7 +24,7 @@ import (
 const clockTick = 10 * time.Millisecond
 
 // LastSent implements Kernel.
-func (k *Kernel) Sent() map[netip.Addr]time.Time {
+func (k *Kernel) LastSent() map[netip.Addr]time.Time {
 	if sent := k.sent.Load(); sent != nil {
 		return *sent
 	}
@@ -45,7 +45,7 @@ func (k *Kernel) ownIndex(name string) (int, error) {
 func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links linkNames, skip map[string]bool) error {
 	sent := map[netip.Addr]time.Time{}
 	if len(skip) > 0 {
-		maps.Copy(sent, k.Sent())
+		maps.Copy(sent, k.LastSent())
 	}
 	defer func() { k.sent.Store(&sent) }()
 	for family, on := range map[int]map[int]string{unix.AF_BRIDGE: links.tunnels, unix.AF_INET: links.ours, unix.AF_INET6: links.ours} {
@@ -69,7 +69,7 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links link
 			mac := cluster.MAC(n.HardwareAddr)
 			switch {
 			case family != unix.AF_BRIDGE:
-				state.Put(kernel.Neighbour{Dev: dev, IP: ip, MAC: mac})
+				state.Put(kernel.Neighbor{Dev: dev, IP: ip, MAC: mac})
 			case n.Flags&netlink.NTF_SELF != 0:
 				state.Put(kernel.FDB{Dev: dev, MAC: mac, Dst: ip})
 				// Ignore flood entries, whose use says nothing about a particular host. The fast path does not hide
@@ -133,7 +133,7 @@ func (k *Kernel) entry(op kernel.Op, index int) error {
 		if o.MAC.IsZero() {
 			put = k.handle.NeighAppend // there is one flood entry per VTEP
 		}
-	case kernel.Neighbour:
+	case kernel.Neighbor:
 		n.IP = o.IP.AsSlice()
 		n.HardwareAddr = net.HardwareAddr(o.MAC[:])
 	}
@@ -227,7 +227,7 @@ func (k *Kernel) dumpPorts(ctx context.Context, state kernel.State, ours map[int
 		l, ok := state[kernel.Link{Name: ours[p.index]}.Key()].(kernel.Link)
 		for _, want := range defaultPortFlags {
 			if is, known := p.flags[want.flag]; ok && known && is != want.on {
-				l.Hindered = strings.TrimSpace(l.Hindered + " " + want.other)
+				l.BlockingFlags = strings.TrimSpace(l.BlockingFlags + " " + want.other)
 				state.Put(l)
 			}
 		}

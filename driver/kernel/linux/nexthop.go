@@ -249,8 +249,8 @@ func neighborFamily(of netip.Addr) int {
 const solicitFirst = 20 * time.Millisecond
 
 // Solicit implements Kernel.
-func (k *Kernel) Solicit(ctx context.Context, neighbors []kernel.Nearby) (map[kernel.Nearby]bool, error) {
-	indexes := map[kernel.Nearby]int{}
+func (k *Kernel) Solicit(ctx context.Context, neighbors []kernel.NeighborAddr) (map[kernel.NeighborAddr]bool, error) {
+	indexes := map[kernel.NeighborAddr]int{}
 	for _, n := range neighbors {
 		if l, err := k.handle.LinkByName(n.Dev); err == nil && l.Attrs().RawFlags&(unix.IFF_NOARP|unix.IFF_LOOPBACK) == 0 {
 			indexes[n] = l.Attrs().Index
@@ -260,7 +260,7 @@ func (k *Kernel) Solicit(ctx context.Context, neighbors []kernel.Nearby) (map[ke
 	if err != nil {
 		return nil, err
 	}
-	answers := map[kernel.Nearby]bool{}
+	answers := map[kernel.NeighborAddr]bool{}
 	for n, index := range indexes {
 		// An entry stays REACHABLE for about 30 seconds after the neighbor has failed, so force the kernel to probe it.
 		// The entry remains usable during the probe.
@@ -293,8 +293,8 @@ func (k *Kernel) Solicit(ctx context.Context, neighbors []kernel.Nearby) (map[ke
 
 // entriesOf returns the neighbor table entries of the given neighbors. indexes maps each neighbor to the index of its
 // interface.
-func (k *Kernel) entriesOf(ctx context.Context, indexes map[kernel.Nearby]int) (map[kernel.Nearby]netlink.Neigh, error) {
-	out, tables := map[kernel.Nearby]netlink.Neigh{}, map[int][]netlink.Neigh{}
+func (k *Kernel) entriesOf(ctx context.Context, indexes map[kernel.NeighborAddr]int) (map[kernel.NeighborAddr]netlink.Neigh, error) {
+	out, tables := map[kernel.NeighborAddr]netlink.Neigh{}, map[int][]netlink.Neigh{}
 	for n, index := range indexes {
 		family := neighborFamily(n.IP)
 		if _, read := tables[family]; !read {

@@ -110,7 +110,7 @@ func TestLinuxHop(t *testing.T) {
 	mustEcho(t, a, b, true, false)
 	// Permanent neighbor entries on our interfaces are installed and updated.
 	for _, who := range []byte{7, 8} {
-		a.want.Put(kernel.Neighbour{Dev: "is-g1", IP: addr("10.40.1.9"), MAC: mac(who)}, kernel.Neighbour{Dev: "is-g1", IP: addr("fd40:1::9"), MAC: mac(who)})
+		a.want.Put(kernel.Neighbor{Dev: "is-g1", IP: addr("10.40.1.9"), MAC: mac(who)}, kernel.Neighbor{Dev: "is-g1", IP: addr("fd40:1::9"), MAC: mac(who)})
 		apply(t, a.k, a.want)
 		contains(t, a.sh("ip neigh show dev is-g1"), fmt.Sprintf("10.40.1.9 lladdr %s PERMANENT", mac(who)), fmt.Sprintf("fd40:1::9 lladdr %s PERMANENT", mac(who)))
 	}
@@ -330,7 +330,7 @@ func TestLinuxTunnels(t *testing.T) {
 							kernel.FDB{Dev: "is-t1", MAC: mac(byte(1 - n)), Dst: p.to.vtep},
 						)
 						for i, via := range []netip.Addr{p.to.own[0], addr("fe80::9")} {
-							p.from.want.Put(kernel.Neighbour{Dev: "is-t1", IP: via, MAC: mac(byte(1 - n))})
+							p.from.want.Put(kernel.Neighbor{Dev: "is-t1", IP: via, MAC: mac(byte(1 - n))})
 							way.Via, way.Onlink = via, i == 0
 							p.from.routeTo(p.to, way, i == 0)
 						}
@@ -420,23 +420,25 @@ func TestSolicit(t *testing.T) {
 		a, b := newSpace(t), newSpace(t)
 		join(a, b, family.net+"1"+family.bits, family.net+"2"+family.bits)
 		k := a.open()
-		nearby := func(last string) kernel.Nearby { return kernel.Nearby{Dev: "u0", IP: addr(family.net + last)} }
+		nearby := func(last string) kernel.NeighborAddr {
+			return kernel.NeighborAddr{Dev: "u0", IP: addr(family.net + last)}
+		}
 		present, nobody, fixed := nearby("2"), nearby("3"), nearby("4")
 		a.sh("ip neigh add %s dev u0 lladdr 02:00:00:00:00:04", fixed.IP)
-		solicit := func(want map[kernel.Nearby]bool) error {
+		solicit := func(want map[kernel.NeighborAddr]bool) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 			defer cancel()
-			got, err := k.Solicit(ctx, []kernel.Nearby{present, nobody, fixed})
+			got, err := k.Solicit(ctx, []kernel.NeighborAddr{present, nobody, fixed})
 			if err == nil && !maps.Equal(got, want) {
 				err = fmt.Errorf("answers %v, want %v", got, want)
 			}
 			return err
 		}
 		for _, entry := range []string{"new", "known"} {
-			await(t, "the neighbor answers, "+entry, func() error { return solicit(map[kernel.Nearby]bool{present: true, nobody: false}) })
+			await(t, "the neighbor answers, "+entry, func() error { return solicit(map[kernel.NeighborAddr]bool{present: true, nobody: false}) })
 		}
 		b.sh("ip address flush dev u0")
-		if err := solicit(map[kernel.Nearby]bool{present: false, nobody: false}); err != nil {
+		if err := solicit(map[kernel.NeighborAddr]bool{present: false, nobody: false}); err != nil {
 			t.Error(err)
 		}
 		contains(t, a.sh("ip neigh show %s", fixed.IP), "PERMANENT")

@@ -44,7 +44,7 @@ var dropAcks = dropReplies(
 func TestLinuxBatchWithOneReply(t *testing.T) {
 	t.Parallel()
 	dialer := nftDialer{timeout: 2 * time.Second, options: []nftables.SockOption{dropAcks}}
-	space := lantest.NewSpace(t)
+	space := lantest.NewNamespace(t)
 	lantest.Await(t, "the transaction fails with the kernel's error", func() error {
 		err := space.In(func() error {
 			return dialer.transact(func(conn *nftables.Conn) error {
@@ -68,7 +68,7 @@ func TestLinuxMissingReplies(t *testing.T) {
 	t.Parallel()
 	log, _ := test.NewNullLogger()
 	var k *Kernel
-	if err := lantest.NewSpace(t).In(func() (err error) { k, err = Open(Config{Log: log}); return err }); err != nil {
+	if err := lantest.NewNamespace(t).In(func() (err error) { k, err = Open(Config{Log: log}); return err }); err != nil {
 		t.Fatal(err)
 	}
 	defer k.Close()

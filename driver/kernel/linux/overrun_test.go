@@ -25,7 +25,7 @@ func TestLinuxWatchOverrun(t *testing.T) {
 	log, logged := test.NewNullLogger()
 	log.SetLevel(logrus.DebugLevel)
 	var k *Kernel
-	if err := lantest.NewSpace(t).In(func() (err error) { k, err = Open(Config{Log: log}); return err }); err != nil {
+	if err := lantest.NewNamespace(t).In(func() (err error) { k, err = Open(Config{Log: log}); return err }); err != nil {
 		t.Fatal(err)
 	}
 	defer k.Close()
@@ -34,7 +34,7 @@ func TestLinuxWatchOverrun(t *testing.T) {
 	go func() { ended <- k.Watch(ctx, make(chan struct{}, 1)) }()
 	defer func() { cancel(); <-ended }()
 	watching := func() error {
-		if _, known := k.Stirred(); !known {
+		if _, known := k.ChangedLinks(); !known {
 			return errors.New("changes are unknown")
 		}
 		return nil

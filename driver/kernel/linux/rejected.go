@@ -19,7 +19,7 @@ import (
 const firewalldTable = "firewalld"
 
 // DroppedPackets implements Kernel.
-func (fw *firewall) Rejected(_ context.Context, packets []kernel.Packet) (out []kernel.Packet, err error) {
+func (fw *firewall) DroppedPackets(_ context.Context, packets []kernel.Packet) (out []kernel.Packet, err error) {
 	if len(packets) == 0 {
 		return nil, nil
 	}
@@ -89,9 +89,9 @@ var nftFamilies = map[nftables.TableFamily]string{
 func shouldEvaluate(p kernel.Packet, chain *nftables.Chain) bool {
 	hook, family := nftables.ChainHookForward, chain.Table.Family
 	switch {
-	case p.Cut && chain.Table.Name != firewalldTable:
+	case p.PathBroken && chain.Table.Name != firewalldTable:
 		return traversesLocal(p, chain)
-	case p.Cut && p.In == "":
+	case p.PathBroken && p.In == "":
 		return false
 	case p.Published:
 	case p.Asymmetric:

@@ -83,7 +83,7 @@ func TestLinuxDroppedByFirewalld(t *testing.T) {
 			k := s.open()
 			ask := func() string {
 				t.Helper()
-				rejected, err := k.Rejected(context.Background(), []kernel.Packet{out, in, six, tunnels, detour})
+				rejected, err := k.DroppedPackets(context.Background(), []kernel.Packet{out, in, six, tunnels, detour})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -131,7 +131,7 @@ func TestLinuxDockerUser(t *testing.T) {
 			s.sh("iptables-nft -N DOCKER-USER; iptables-nft -A FORWARD -j DOCKER-USER; iptables-nft -A DOCKER-USER %s", strings.ReplaceAll(c.rules, "iptables ", "iptables-nft "))
 			ask := func() bool {
 				t.Helper()
-				got, err := k.Rejected(context.Background(), []kernel.Packet{arrives, leaves})
+				got, err := k.DroppedPackets(context.Background(), []kernel.Packet{arrives, leaves})
 				if want := with(arrives, func(p *kernel.Packet) { p.Chain = "ip filter DOCKER-USER" }); err != nil || len(got) > 1 || len(got) == 1 && got[0] != want {
 					t.Fatal(got, err)
 				}
@@ -164,7 +164,7 @@ func TestLinuxOwnTable(t *testing.T) {
 	k := s.open()
 	s.sh("%s", strings.Join(commands, "\n"))
 	for from, drops := range map[string]bool{"10.40.16.1": false, "198.51.100.7": false, "192.0.2.9": true} {
-		got, err := k.Rejected(context.Background(), []kernel.Packet{{In: "eth0", Out: "is-g1", Src: addr(from), Dst: addr("10.40.0.1")}})
+		got, err := k.DroppedPackets(context.Background(), []kernel.Packet{{In: "eth0", Out: "is-g1", Src: addr(from), Dst: addr("10.40.0.1")}})
 		if err != nil || (len(got) == 1 && got[0].Chain == "ip own forward") != drops {
 			t.Errorf("from %s: %+v, %v; want it dropped: %t", from, got, err, drops)
 		}
@@ -216,7 +216,7 @@ func TestLinuxForwardChain(t *testing.T) {
 					return kernel.Packet{In: "eth0", Out: "is-g1", Src: addr(src), Dst: addr(src)}
 				}
 				names := map[kernel.Packet]string{packet("10.40.16.1"): "four", packet("fd40::1"): "six"}
-				rejected, err := k.Rejected(context.Background(), []kernel.Packet{packet("10.40.16.1"), packet("fd40::1"), {In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475}})
+				rejected, err := k.DroppedPackets(context.Background(), []kernel.Packet{packet("10.40.16.1"), packet("fd40::1"), {In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475}})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -258,7 +258,7 @@ func TestLinuxForwardDrops(t *testing.T) {
 	k := s.open()
 	ask := func(p kernel.Packet) string {
 		t.Helper()
-		got, err := k.Rejected(context.Background(), []kernel.Packet{p})
+		got, err := k.DroppedPackets(context.Background(), []kernel.Packet{p})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -284,8 +284,8 @@ func TestLinuxForwardDrops(t *testing.T) {
 // rules that block all access to published ports. Rules for particular senders or for other ports are not reported.
 func TestLinuxDroppedOnBrokenPath(t *testing.T) {
 	t.Parallel()
-	in := kernel.Packet{In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475, Cut: true}
-	out := kernel.Packet{Out: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.2"), Port: 8475, Cut: true}
+	in := kernel.Packet{In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475, PathBroken: true}
+	out := kernel.Packet{Out: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.2"), Port: 8475, PathBroken: true}
 	published := kernel.Packet{In: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.1"), Forward: true, Published: true}
 	const own = "nft add table inet own; nft 'add chain inet own c { type filter hook %s priority 0; policy %s; }'; nft add rule inet own c %s"
 	for _, c := range []struct{ rules, want string }{
@@ -309,7 +309,7 @@ func TestLinuxDroppedOnBrokenPath(t *testing.T) {
 	} {
 		s := newSpace(t)
 		s.sh("%s", c.rules)
-		dropped, err := s.open().Rejected(t.Context(), []kernel.Packet{in, out, published})
+		dropped, err := s.open().DroppedPackets(t.Context(), []kernel.Packet{in, out, published})
 		var chains []string
 		for _, p := range dropped {
 			chains = append(chains, p.Chain)

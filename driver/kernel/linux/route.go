@@ -119,7 +119,7 @@ func (k *Kernel) route(op kernel.Op, f kernel.Route) error {
 		}
 		return k.applyRoute(op, r)
 	}
-	if f.More != "" {
+	if f.ExtraHops != "" {
 		return k.multipathRoute(op, r, f.Hops())
 	}
 	l, err := k.handle.LinkByName(f.Dev)

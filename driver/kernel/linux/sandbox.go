@@ -66,7 +66,7 @@ func (s sandboxes) ScopeLinkLocal(ctx context.Context, h kernel.Interface) (bool
 }
 
 // DefaultRouteElsewhere implements Kernel.
-func (s sandboxes) Bypassed(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
+func (s sandboxes) DefaultRouteElsewhere(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	_, err = s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (_ bool, err error) {
 		if four, err = defaultRouteElsewhere(ctx, in, l, netlink.FAMILY_V4); err == nil {
 			six, err = defaultRouteElsewhere(ctx, in, l, netlink.FAMILY_V6)
@@ -224,8 +224,8 @@ func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, hostLinks m
 		if !known || !ok || !on.carries(o, a.Group) {
 			return nil
 		}
-		t := kernel.SandboxInterface{Sandbox: sandbox, Name: a.Name, MAC: o.MAC, Kind: o.Kind, Below: on.Name}
-		t.Link, t.CutOff = strings.CutSuffix(a.Alias, fenceMark)
+		t := kernel.SandboxInterface{Sandbox: sandbox, Name: a.Name, MAC: o.MAC, Kind: o.Kind, LowerLink: on.Name}
+		t.Link, t.Fenced = strings.CutSuffix(a.Alias, fenceMark)
 		if o.Kind == kernel.Veth {
 			t.Master = on.Master
 		}

@@ -79,7 +79,7 @@ func TestLinuxMakeAndRestore(t *testing.T) {
 				return all
 			}
 			for range 2 { // the second call replaces the existing interface
-				if err := k.MakeInterface(ctx, h); err != nil {
+				if err := k.CreateInterface(ctx, h); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -111,7 +111,7 @@ func TestLinuxMakeAndRestore(t *testing.T) {
 
 			// The interface is deleted with its lower interface. Docker disables IPv6 in its sandboxes.
 			box.sh("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
-			s.sh("ip link del %s", h.Below())
+			s.sh("ip link del %s", h.LowerLink())
 			if out := box.sh("ip -br link"); strings.Contains(out, "eth1") {
 				t.Fatalf("still there: %s", out)
 			}
@@ -235,7 +235,7 @@ func TestLinuxDefaultRouteElsewhere(t *testing.T) {
 		{"ip link set eth0 address 02:00:00:00:00:99", false, false}, // the interface is no longer found
 	} {
 		box.sh("%s", c.change)
-		if four, six, err := k.Bypassed(context.Background(), h); four != c.four || six != c.six || err != nil {
+		if four, six, err := k.DefaultRouteElsewhere(context.Background(), h); four != c.four || six != c.six || err != nil {
 			t.Errorf("after %s: %t, %t, %v; want %t, %t", c.change, four, six, err, c.four, c.six)
 		}
 	}
@@ -260,7 +260,7 @@ func TestLinuxNoSandbox(t *testing.T) {
 		if _, err := k.InterfaceName(context.Background(), h); !errors.Is(err, kernel.ErrNoSandbox) || errors.Is(err, kernel.ErrUnmounted) == (path == file+"/deeper") {
 			t.Errorf("observe %s: %v", path, err)
 		}
-		if _, _, err := k.Bypassed(context.Background(), h); !errors.Is(err, kernel.ErrNoSandbox) {
+		if _, _, err := k.DefaultRouteElsewhere(context.Background(), h); !errors.Is(err, kernel.ErrNoSandbox) {
 			t.Errorf("default routes in %s: %v", path, err)
 		}
 	}
@@ -269,7 +269,7 @@ func TestLinuxNoSandbox(t *testing.T) {
 	if made, err := k.RestoreInterface(context.Background(), h); made || err == nil || !strings.Contains(err.Error(), "find parent is-v1") {
 		t.Errorf("without its parent: %v, %v", made, err)
 	}
-	if err := k.MakeInterface(context.Background(), h); err == nil || !strings.Contains(err.Error(), "find parent is-v1") {
+	if err := k.CreateInterface(context.Background(), h); err == nil || !strings.Contains(err.Error(), "find parent is-v1") {
 		t.Errorf("without its parent: %v", err)
 	}
 }
@@ -324,13 +324,13 @@ func TestLinuxSandboxInterfaces(t *testing.T) {
 		Link: kernel.Link{Name: "is-e0123456789", Kind: kernel.Veth, MAC: mac(0x61), MTU: 1450, Peer: "is-p0123456789"},
 		Host: kernel.Link{Name: "is-p0123456789", Kind: kernel.Veth, Ownership: kernel.Adopted, MTU: 1450, Master: "is-b2"},
 	}
-	if err := a.k.MakeInterface(context.Background(), h); err != nil {
+	if err := a.k.CreateInterface(context.Background(), h); err != nil {
 		t.Fatal(err)
 	}
 	moveToSandbox(a.space, second, "is-e0123456789", "eth1", "10.33.0.5/24", "10.34.0.5/32") // routed networks use /32 addresses
 	second.sh("ip link set eth1 up; ip route add 169.254.9.9 dev eth1; ip route add 10.34.0.0/16 via 169.254.9.9; ip route add default via 169.254.9.9")
 	child := kernel.Interface{Link: kernel.Link{Name: "is-c2", Kind: kernel.Macvlan, MAC: mac(0x62), MTU: 1450, Parent: "is-v1"}}
-	if err := a.k.MakeInterface(context.Background(), child); err != nil {
+	if err := a.k.CreateInterface(context.Background(), child); err != nil {
 		t.Fatal(err)
 	}
 	moveToSandbox(a.space, second, "is-c2", "net0", "10.32.0.77/24", "10.32.0.78/24", "fd32::77/64")
@@ -348,7 +348,7 @@ func TestLinuxSandboxInterfaces(t *testing.T) {
 		}
 		for _, x := range interfaces {
 			name := strings.TrimSuffix(filepath.Base(x.Sandbox), "-again")
-			lines = append(lines, fmt.Sprint(name, " ", x.Name, " ", x.MAC, " ", x.Kind, " ", x.Below, " ", x.Master, " ", x.Addrs, " ", x.Subnets))
+			lines = append(lines, fmt.Sprint(name, " ", x.Name, " ", x.MAC, " ", x.Kind, " ", x.LowerLink, " ", x.Master, " ", x.Addrs, " ", x.Subnets))
 		}
 		slices.Sort(lines)
 		return lines

@@ -40,14 +40,14 @@ func fullOrShort[T any](full, small T) T {
 
 // space is a network namespace that is deleted when the test ends.
 type space struct {
-	*lantest.Space
+	*lantest.Namespace
 	t    testing.TB
 	lock string // lock file for iptables-legacy in this namespace
 }
 
 func newSpace(t testing.TB) *space {
 	t.Helper()
-	return &space{Space: lantest.NewSpace(t), t: t, lock: filepath.Join(t.TempDir(), "xtables.lock")}
+	return &space{Namespace: lantest.NewNamespace(t), t: t, lock: filepath.Join(t.TempDir(), "xtables.lock")}
 }
 
 // path returns the path of the namespace, for use with ip and as a sandbox path.
@@ -126,7 +126,7 @@ func supportsKind(t *testing.T, k *linux.Kernel, kind kernel.Kind) bool {
 		contains(t, err.Error(), want)
 	}
 	if kind == kernel.IPvlan {
-		err := k.MakeInterface(context.Background(), kernel.Interface{Link: l})
+		err := k.CreateInterface(context.Background(), kernel.Interface{Link: l})
 		if err == nil {
 			t.Errorf("handed a %s over on a kernel that lacks it", kind)
 		} else {

@@ -68,9 +68,9 @@ func newNodes(t *testing.T, kind kernel.Kind, underlay string, setup ...string) 
 			kernel.FDB{Dev: v.Name, Dst: vtep(other)},
 			kernel.FDB{Dev: v.Name, MAC: containerMAC(other), Dst: vtep(other)},
 			kernel.FDB{Dev: v.Name, MAC: mac(byte(other)), Dst: vtep(other)}, // so that frames to the VTEP's MAC arrive
-			kernel.Neighbour{Dev: v.Name, IP: addr(fmt.Sprintf("10.32.0.1%d", other)), MAC: containerMAC(other)},
-			kernel.Neighbour{Dev: v.Name, IP: addr(fmt.Sprintf("fd32::1%d", other)), MAC: containerMAC(other)},
-			kernel.Neighbour{Dev: v.Name, IP: addr(fmt.Sprintf("fe80::ff:fe00:1%d", other)), MAC: containerMAC(other)},
+			kernel.Neighbor{Dev: v.Name, IP: addr(fmt.Sprintf("10.32.0.1%d", other)), MAC: containerMAC(other)},
+			kernel.Neighbor{Dev: v.Name, IP: addr(fmt.Sprintf("fd32::1%d", other)), MAC: containerMAC(other)},
+			kernel.Neighbor{Dev: v.Name, IP: addr(fmt.Sprintf("fe80::ff:fe00:1%d", other)), MAC: containerMAC(other)},
 		)
 		if kind == kernel.Macvlan {
 			x.h.Link.Parent = v.Name
@@ -93,7 +93,7 @@ func newNodes(t *testing.T, kind kernel.Kind, underlay string, setup ...string) 
 // start simulates Docker starting the container.
 func (x *node) start(t *testing.T) {
 	t.Helper()
-	if err := x.k.MakeInterface(context.Background(), x.h); err != nil {
+	if err := x.k.CreateInterface(context.Background(), x.h); err != nil {
 		t.Fatal(err)
 	}
 	moveToSandbox(x.space, x.box, x.h.Link.Name, "eth0", x.h.Addrs[0].String(), x.h.Addrs[1].String())
@@ -416,10 +416,10 @@ func TestLinuxLastSent(t *testing.T) {
 	apply(t, k, want)
 	sent := func() time.Time {
 		mustDump(t, k)
-		if _, flooded := k.Sent()[addr("192.0.2.8")]; flooded {
+		if _, flooded := k.LastSent()[addr("192.0.2.8")]; flooded {
 			t.Error("an entry that floods counts")
 		}
-		return k.Sent()[addr("192.0.2.9")]
+		return k.LastSent()[addr("192.0.2.9")]
 	}
 	made := sent()
 	if time.Since(made) > time.Minute {

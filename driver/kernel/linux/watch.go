@@ -32,7 +32,7 @@ type watcher struct {
 }
 
 // ChangedLinks implements Kernel.
-func (w *watcher) Stirred() (links map[string]bool, known bool) {
+func (w *watcher) ChangedLinks() (links map[string]bool, known bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if links, known = w.changed, w.changed != nil && !w.missed; links != nil {

@@ -93,16 +93,16 @@ func TestLinuxChangedLinks(t *testing.T) {
 	for _, link := range []string{"is-v1", "is-v2"} {
 		rest := maps.Clone(all)
 		maps.DeleteFunc(rest, func(k kernel.Key, _ kernel.Object) bool { return k.IsEntry() && k.Dev == link })
-		if got, err := k.DumpBut(t.Context(), map[string]bool{link: true}); err != nil || render(got) != render(rest) || len(rest) == len(all) {
+		if got, err := k.DumpExcept(t.Context(), map[string]bool{link: true}); err != nil || render(got) != render(rest) || len(rest) == len(all) {
 			t.Errorf("without the entries of %s: %v\n%s\nwant\n%s", link, err, render(got), render(rest))
 		}
 	}
-	if _, known := k.Stirred(); known {
+	if _, known := k.ChangedLinks(); known {
 		t.Error("known while nothing is watched")
 	}
 	w := watch(t, s, k)
 	w.expectSignal("ip link set is-v1 mtu 1300")
-	if _, known := k.Stirred(); known {
+	if _, known := k.ChangedLinks(); known {
 		t.Error("known of the time before the watch")
 	}
 	for _, command := range []string{
@@ -111,10 +111,10 @@ func TestLinuxChangedLinks(t *testing.T) {
 	} {
 		apply(t, k, want)
 		w.quiet()
-		k.Stirred()
+		k.ChangedLinks()
 		w.expectSignal(command)
 		w.quiet()
-		if links, known := k.Stirred(); !known || !links["is-v1"] || links["is-v2"] {
+		if links, known := k.ChangedLinks(); !known || !links["is-v1"] || links["is-v2"] {
 			t.Errorf("%s: changed links %v, %v", command, links, known)
 		}
 	}
@@ -264,7 +264,7 @@ func (w *watcher) expectNoSignal(command string) {
 // If a tunnel's port is in use, the error names the owner and explains how to choose another port.
 func TestLinuxPortInUse(t *testing.T) {
 	t.Parallel()
-	shared := kernel.Link{Name: "is-m1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 4789, Learns: true}
+	shared := kernel.Link{Name: "is-m1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 4789, Learning: true}
 	own := kernel.Link{Name: "is-v1", Kind: kernel.VXLAN, MTU: 1400, VNI: 1, Local: addr("192.0.2.1"), Port: 8475}
 	encrypted := kernel.Link{Name: kernel.WireGuardLink, Kind: kernel.WireGuard, MTU: 1420, Port: 8476}
 	for _, c := range []struct {
@@ -304,7 +304,7 @@ func TestLinuxManyGroups(t *testing.T) {
 	k, want := s.open(), stateOf()
 	for i := range 21 {
 		want.Put(kernel.Link{
-			Name: fmt.Sprint("is-m", i+1), Kind: kernel.VXLAN, MTU: 1400, VNI: uint32(i + 1), Local: addr("192.0.2.1"), Port: 4789, Learns: true,
+			Name: fmt.Sprint("is-m", i+1), Kind: kernel.VXLAN, MTU: 1400, VNI: uint32(i + 1), Local: addr("192.0.2.1"), Port: 4789, Learning: true,
 			Parent: "eth0", Group: addr(fmt.Sprint("239.1.2.", i+1)),
 		})
 	}

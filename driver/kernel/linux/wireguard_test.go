@@ -129,7 +129,7 @@ func TestLinuxWireGuard(t *testing.T) {
 		t.Errorf("the second time:\n%s", text(ops))
 	}
 
-	if _, err := a.openWith(linux.Config{Onlooker: true}).Dump(t.Context()); err != nil {
+	if _, err := a.openWith(linux.Config{Observer: true}).Dump(t.Context()); err != nil {
 		t.Errorf("dump by a second process: %v", err)
 	}
 	a.mustReach(t, "10.32.2.1:80")

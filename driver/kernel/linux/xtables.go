@@ -307,7 +307,7 @@ type perPacketCache struct {
 }
 
 // PerPacketRules implements Kernel.
-func (fw *firewall) Counted(_ context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
+func (fw *firewall) PerPacketRules(_ context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error) {
 	if len(flows) == 0 {
 		return nil, nil
 	}

@@ -245,7 +245,7 @@ func TestParseNeighborStats(t *testing.T) {
 000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000abc 00000000 00000000 00000002
 000003e9 00000006 00000004 00000000 00000009 00000007 00000000 00000000 00000000 00000000 00000000 00000000 0000000a
 `)
-	if want := (kernel.NeighbourTable{Entries: 1001, Refused: 12}); got != want {
+	if want := (kernel.NeighborTable{Entries: 1001, Overflows: 12}); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }

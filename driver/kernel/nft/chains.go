@@ -125,7 +125,7 @@ func (s objects) dropUnencrypted(forwards bool) (out []rule) {
 		out = append(out, s.onlyInOverlay(g, forwards)...)
 	}
 	for _, p := range s.pools {
-		if !p.Sealed {
+		if !p.Encrypted {
 			continue
 		}
 		f := familyOf(p.Prefix.Addr())
@@ -300,7 +300,7 @@ func (s objects) publishOwn() []rule {
 // masquerade returns the rules of chain translate. They ensure that no flow keeps a tunnel's port as its source port,
 // because its replies would be mistaken for tunnel packets.
 func (s objects) masquerade() (out []rule) {
-	if !slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return translated(p) || p.Hosts }) && len(s.publishes) == 0 {
+	if !slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return translated(p) || p.NATToHosts }) && len(s.publishes) == 0 {
 		return nil
 	}
 	for _, port := range s.tunnelPorts() {
@@ -325,7 +325,7 @@ func (s objects) egress() (out []rule) {
 	}
 	for _, p := range s.pools {
 		f := familyOf(p.Prefix.Addr())
-		if len(s.publishes) > 0 && p.Return && !p.Internal {
+		if len(s.publishes) > 0 && p.SNATPublished && !p.Internal {
 			out = append(out, newRule(f.daddr(p.Prefix, true), dnatted(), jump("translate")))
 		}
 		from := []statement{f.saddr(p.Prefix, true)}
@@ -340,7 +340,7 @@ func (s objects) egress() (out []rule) {
 			r.statements = append(r.statements, jump("translate"))
 			out = append(out, r)
 		}
-		if p.Hosts && !p.Internal {
+		if p.NATToHosts && !p.Internal {
 			for _, hosts := range []string{"admitted", "idle"} {
 				out = append(out, newRule(slices.Concat(from, []statement{f.daddrIn(hosts+f.digit, true), jump("translate")})...))
 			}

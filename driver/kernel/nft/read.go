@@ -173,8 +173,8 @@ func parsePool(text string) (kernel.Pool, bool) {
 		p.Bridge, words = words[n-1], words[:n-2]
 	}
 	for _, w := range words[4:] {
-		p.NAT, p.Hosts, p.Internal, p.Return = p.NAT || w == "nat", p.Hosts || w == "nat-hosts", p.Internal || w == "internal", p.Return || w == "return"
-		p.Sealed = p.Sealed || w == "sealed"
+		p.NAT, p.NATToHosts, p.Internal, p.SNATPublished = p.NAT || w == "nat", p.NATToHosts || w == "nat-hosts", p.Internal || w == "internal", p.SNATPublished || w == "return"
+		p.Encrypted = p.Encrypted || w == "sealed"
 	}
 	return p, err == nil && failed == nil && p.String() == text
 }

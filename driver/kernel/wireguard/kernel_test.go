@@ -13,7 +13,7 @@ import (
 
 // openTUN waits for a device that the previous process releases slightly late.
 func TestDeviceIsReleasedLate(t *testing.T) {
-	if err := lantest.NewSpace(t).In(func() error {
+	if err := lantest.NewNamespace(t).In(func() error {
 		before, err := openTUN("late")
 		if err != nil {
 			return err

@@ -19,7 +19,7 @@ import (
 
 // Errors that callers may need to distinguish, in addition to *NAK.
 var (
-	ErrSilent      = errors.New("no DHCP server responded")
+	ErrNoResponse  = errors.New("no DHCP server responded")
 	ErrHostAddress = errors.New("the DHCP server offered this host's own address because it identifies clients by MAC address; configure the host's DHCP client to send a client identifier")
 )
 
@@ -54,7 +54,7 @@ type Client struct {
 
 // LastResponse returns when an exchange on an interface last saw a server reply to any client, including clients on
 // other hosts.
-func (c *Client) LastHeard(ifname string) time.Time {
+func (c *Client) LastResponse(ifname string) time.Time {
 	value, _ := c.lastResponse.Load(ifname)
 	at, _ := value.(time.Time)
 	return at
@@ -89,7 +89,7 @@ func (c *Client) open(r *Request) (lan.Wire, error) {
 }
 
 // unreachable wraps an interface error in ErrNoResponse, because a lease stays valid while its interface is down.
-func unreachable(err error) error { return fmt.Errorf("%w: %w", ErrSilent, err) }
+func unreachable(err error) error { return fmt.Errorf("%w: %w", ErrNoResponse, err) }
 
 // Obtain gets a new lease with a DISCOVER, OFFER, REQUEST, ACK exchange. It accepts the first offer unless the request
 // is Exact. It retransmits for half a minute, even if no server shows any activity.
@@ -102,7 +102,7 @@ func (c *Client) Obtain(ctx context.Context, r Request) (Lease, error) {
 }
 
 // Reacquire gets a new lease for the same address after the lease has expired or the server has lost it.
-func (c *Client) Regain(ctx context.Context, l Lease) (Lease, error) {
+func (c *Client) Reacquire(ctx context.Context, l Lease) (Lease, error) {
 	r := l.repeatRequest()
 	r.Exact = true
 	fresh, err := c.obtain(ctx, r, false)
@@ -147,7 +147,7 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 		}
 		l, err = c.requestLease(ctx, w, step{clientMessage: request(r, addr, offer), persist: persist && addr == offered}, Lease{})
 		_, refused := errors.AsType[*NAK](err)
-		if addr != offered && (refused || errors.Is(err, ErrSilent) && ctx.Err() == nil) {
+		if addr != offered && (refused || errors.Is(err, ErrNoResponse) && ctx.Err() == nil) {
 			return Lease{}, &NAK{offer.server(), fmt.Sprintf("it offered %s instead", offered)}
 		}
 		if !refused {
@@ -197,7 +197,7 @@ func (c *Client) extend(ctx context.Context, l Lease, verb string, steps ...step
 		if fresh, err = c.requestLease(ctx, w, s, l); err == nil {
 			return fresh, nil
 		}
-		if !errors.Is(err, ErrSilent) || ctx.Err() != nil {
+		if !errors.Is(err, ErrNoResponse) || ctx.Err() != nil {
 			break
 		}
 	}
@@ -255,7 +255,7 @@ func (c *Client) requestLease(ctx context.Context, w lan.Wire, s step, l Lease) 
 		return ignore
 	})
 	switch {
-	case foreign != nil && errors.Is(err, ErrSilent):
+	case foreign != nil && errors.Is(err, ErrNoResponse):
 		return Lease{}, foreign
 	case err != nil:
 		return Lease{}, err
@@ -297,7 +297,7 @@ func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judg
 		t.id = newXID()
 	}
 	for sent, wait := range retransmissions {
-		queued := !l.Prefix.IsValid() && time.Since(c.LastHeard(s.Interface)) <= busyGap
+		queued := !l.Prefix.IsValid() && time.Since(c.LastResponse(s.Interface)) <= busyGap
 		if sent >= minTransmissions && !s.persist && !queued {
 			break
 		}
@@ -316,7 +316,7 @@ func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judg
 			return got, err
 		}
 	}
-	return reply{}, ErrSilent
+	return reply{}, ErrNoResponse
 }
 
 // await returns the best reply that arrives within wait, or the zero value if there is none.
@@ -327,7 +327,7 @@ func (c *Client) await(ctx context.Context, w lan.Wire, q clientMessage, t trans
 		frame, err := w.Receive(within)
 		switch {
 		case errors.Is(ctx.Err(), context.DeadlineExceeded):
-			return reply{}, fmt.Errorf("%w (%w)", ErrSilent, ctx.Err())
+			return reply{}, fmt.Errorf("%w (%w)", ErrNoResponse, ctx.Err())
 		case ctx.Err() != nil:
 			return reply{}, ctx.Err()
 		case errors.Is(err, context.DeadlineExceeded):

@@ -130,7 +130,7 @@ func TestTimersAreJittered(t *testing.T) {
 			}
 			b.silent = true
 			start := time.Now()
-			if _, err := b.Reboot(b.Context(), l); !errors.Is(err, dhcp.ErrSilent) {
+			if _, err := b.Reboot(b.Context(), l); !errors.Is(err, dhcp.ErrNoResponse) {
 				b.Error(err)
 			}
 			silence[time.Since(start)] = true
@@ -203,7 +203,7 @@ func TestObtainFails(t *testing.T) {
 		}
 		b.silent = true
 		took, err := try(time.Minute, requestFor("web"))
-		if !errors.Is(err, dhcp.ErrSilent) || took != 30*time.Second || err.Error() != "obtain an address by DHCP on eth0: no DHCP server responded" {
+		if !errors.Is(err, dhcp.ErrNoResponse) || took != 30*time.Second || err.Error() != "obtain an address by DHCP on eth0: no DHCP server responded" {
 			b.Errorf("without a server: %v after %s", err, took)
 		}
 		line := "DISCOVER from 02:00:00:00:00:32, called web"
@@ -212,12 +212,12 @@ func TestObtainFails(t *testing.T) {
 		if !reflect.DeepEqual(sent[0].Frame[46:50], sent[2].Frame[46:50]) || sent[2].Frame[51] != 3 { // the xid and secs fields
 			b.Error("a repeated DISCOVER is another exchange, or does not say since when")
 		}
-		if took, err := try(1500*time.Millisecond, requestFor("web")); !errors.Is(err, dhcp.ErrSilent) || !strings.HasSuffix(err.Error(), "responded (context deadline exceeded)") || took != 1500*time.Millisecond {
+		if took, err := try(1500*time.Millisecond, requestFor("web")); !errors.Is(err, dhcp.ErrNoResponse) || !strings.HasSuffix(err.Error(), "responded (context deadline exceeded)") || took != 1500*time.Millisecond {
 			b.Errorf("with a limit: %v after %s", err, took)
 		}
 		b.wantReceived(line, line)
 		b.silent, b.free = false, nil
-		if _, err := try(time.Minute, requestFor("web")); !errors.Is(err, dhcp.ErrSilent) {
+		if _, err := try(time.Minute, requestFor("web")); !errors.Is(err, dhcp.ErrNoResponse) {
 			b.Errorf("without a free address: %v", err)
 		}
 		b.free = []netip.Addr{addr("192.0.2.100")}
@@ -266,7 +266,7 @@ func TestExtend(t *testing.T) {
 			[]string{"REQUEST" + from + ", in use 192.0.2.10, called web"}, 0},
 		{"reboot", false, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Reboot(b.Context(), l) },
 			[]string{"REQUEST" + from + ", wants 192.0.2.10, called web"}, 0},
-		{"regain", false, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Regain(b.Context(), l) },
+		{"regain", false, func(b *fixture, l dhcp.Lease) (dhcp.Lease, error) { return b.Reacquire(b.Context(), l) },
 			[]string{"DISCOVER" + from + ", wants 192.0.2.10, called web", "REQUEST" + from + ", wants 192.0.2.10, of 192.0.2.1, called web"}, time.Millisecond},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -294,7 +294,7 @@ func TestExtend(t *testing.T) {
 					b.Errorf("refused: %v", err)
 				}
 				b.silent = true
-				if _, err := c.with(b, l); !errors.Is(err, dhcp.ErrSilent) || !strings.Contains(err.Error(), " address 192.0.2.10 by DHCP on eth0: no DHCP server responded") {
+				if _, err := c.with(b, l); !errors.Is(err, dhcp.ErrNoResponse) || !strings.Contains(err.Error(), " address 192.0.2.10 by DHCP on eth0: no DHCP server responded") {
 					b.Errorf("unanswered: %v", err)
 				}
 			})
@@ -308,7 +308,7 @@ func TestReacquireRejectsOtherAddress(t *testing.T) {
 		delete(b.given, string(l.ClientID))
 		b.given["another"] = l.Addr
 		b.takeLog()
-		if _, err := b.Regain(b.Context(), l); err == nil || err.Error() != "reacquire address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refused the address: it offered 192.0.2.11 instead" {
+		if _, err := b.Reacquire(b.Context(), l); err == nil || err.Error() != "reacquire address 192.0.2.10 by DHCP on eth0: DHCP server 192.0.2.1 refused the address: it offered 192.0.2.11 instead" {
 			b.Error(err)
 		}
 		line := "REQUEST from 02:00:00:00:00:32, wants 192.0.2.10, of 192.0.2.1, called web"
@@ -331,7 +331,7 @@ func TestExtendWithSecondServer(t *testing.T) {
 			}
 			return nil
 		})
-		for name, extend := range map[string]func(context.Context, dhcp.Lease) (dhcp.Lease, error){"rebind": b.Rebind, "reboot": b.Reboot, "regain": b.Regain} {
+		for name, extend := range map[string]func(context.Context, dhcp.Lease) (dhcp.Lease, error){"rebind": b.Rebind, "reboot": b.Reboot, "regain": b.Reacquire} {
 			if fresh, err := extend(b.Context(), l); err != nil || fresh.Server != l.Server {
 				b.Errorf("%s: from %s, %v", name, fresh.Server, err)
 			}
@@ -344,7 +344,7 @@ func TestExtendWithSecondServer(t *testing.T) {
 				b.Errorf("%s: %v after %s", name, err, time.Since(start))
 			}
 		}
-		if _, err := b.Regain(b.Context(), l); err == nil || !strings.HasSuffix(err.Error(), "it offered 192.0.2.20 instead") {
+		if _, err := b.Reacquire(b.Context(), l); err == nil || !strings.HasSuffix(err.Error(), "it offered 192.0.2.20 instead") {
 			b.Errorf("regain: %v", err)
 		}
 	})

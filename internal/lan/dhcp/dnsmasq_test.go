@@ -30,7 +30,7 @@ import (
 // site is a host and a dnsmasq server that are connected to the same switch.
 type site struct {
 	*testing.T
-	host, far *lantest.Space
+	host, far *lantest.Namespace
 	dir       string
 	mac       cluster.MAC // MAC address of the host's eth0
 	dhcp.Client
@@ -59,8 +59,8 @@ func (b *safeBuffer) String() string {
 func newSite(t *testing.T, options ...string) *site {
 	t.Helper()
 	t.Parallel()
-	s := &site{T: t, host: lantest.NewSpace(t), far: lantest.NewSpace(t), dir: t.TempDir()}
-	wire := lantest.NewSpace(t)
+	s := &site{T: t, host: lantest.NewNamespace(t), far: lantest.NewNamespace(t), dir: t.TempDir()}
+	wire := lantest.NewNamespace(t)
 	wire.Switch(s.host, s.far)
 	s.far.Sh("ip addr add 192.0.2.1/24 dev eth0")
 	err := s.host.In(func() error {
@@ -151,9 +151,9 @@ func (s *site) get(r dhcp.Request) dhcp.Lease {
 }
 
 // container creates a namespace with a macvlan interface that has the MAC and IP address of a lease.
-func (s *site) container(l dhcp.Lease) *lantest.Space {
+func (s *site) container(l dhcp.Lease) *lantest.Namespace {
 	s.Helper()
-	box := lantest.NewSpace(s)
+	box := lantest.NewNamespace(s)
 	s.host.Sh("ip link add c0 link eth0 address %s type macvlan mode bridge; ip link set c0 netns %s", l.MAC, box.Path())
 	box.Sh("ip link set c0 name eth0; ip addr add %s dev eth0; ip link set eth0 up", l.Prefix)
 	return box
@@ -208,7 +208,7 @@ func TestDnsmasqOneMAC(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
-	if _, err := s.Obtain(ctx, requestFor("d")); !errors.Is(err, dhcp.ErrSilent) {
+	if _, err := s.Obtain(ctx, requestFor("d")); !errors.Is(err, dhcp.ErrNoResponse) {
 		t.Errorf("a fourth of three addresses: %v", err)
 	}
 	for a, l := range seen {
@@ -318,7 +318,7 @@ func TestDnsmasqRestarts(t *testing.T) {
 	if _, err := s.Renew(t.Context(), l); !errors.As(err, &nak) {
 		t.Errorf("after it forgot: %v", err)
 	}
-	if _, err := s.Regain(t.Context(), l); err != nil {
+	if _, err := s.Reacquire(t.Context(), l); err != nil {
 		t.Error(err)
 	}
 	if s.lease(l.Addr) == nil {
@@ -329,7 +329,7 @@ func TestDnsmasqRestarts(t *testing.T) {
 	if _, err := s.Reboot(t.Context(), l); !errors.As(err, &nak) || nak.Server != addr("192.0.2.1") {
 		t.Errorf("an address from before the renumbering: %v", err)
 	}
-	if _, err := s.Regain(t.Context(), l); err == nil || !strings.Contains(err.Error(), "instead") {
+	if _, err := s.Reacquire(t.Context(), l); err == nil || !strings.Contains(err.Error(), "instead") {
 		t.Errorf("an address from before the renumbering: %v", err)
 	}
 }

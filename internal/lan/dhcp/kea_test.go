@@ -34,7 +34,7 @@ const keaConfig = `{"Dhcp4": {
 }}`
 
 // startKea runs Kea in a namespace and returns a function that stops it.
-func startKea(t *testing.T, in *lantest.Space) func() {
+func startKea(t *testing.T, in *lantest.Namespace) func() {
 	t.Helper()
 	dir := t.TempDir()
 	config := filepath.Join(dir, "kea.conf")
@@ -64,7 +64,7 @@ func TestKeaBehindRelay(t *testing.T) {
 	const count = 100
 	s := newSite(t, threeAddresses)
 	s.kill()
-	core := lantest.NewSpace(t)
+	core := lantest.NewNamespace(t)
 	s.far.Sh("ip link add core0 type veth peer name core0 netns %s; ip addr add 198.51.100.1/24 dev core0; ip link set core0 up; sysctl -qw net.ipv4.ip_forward=1", core.Path())
 	core.Sh("ip addr add 198.51.100.2/24 dev core0; ip link set core0 up; ip route add default via 198.51.100.1")
 	lantest.Await(t, "carrier", func() error { _, err := core.Try("ip link show core0 | grep -q 'state UP'"); return err })

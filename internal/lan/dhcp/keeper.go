@@ -25,13 +25,13 @@ type Key struct {
 // Exchanger exchanges messages with DHCP servers. Client implements it.
 type Exchanger interface {
 	Obtain(context.Context, Request) (Lease, error)
-	Regain(context.Context, Lease) (Lease, error)
+	Reacquire(context.Context, Lease) (Lease, error)
 	Reboot(context.Context, Lease) (Lease, error)
 	Renew(context.Context, Lease) (Lease, error)
 	Rebind(context.Context, Lease) (Lease, error)
 	Release(context.Context, Lease) error
 	Decline(ctx context.Context, l Lease, why string) error
-	LastHeard(ifname string) time.Time
+	LastResponse(ifname string) time.Time
 }
 
 // Config contains the settings and dependencies of a Keeper. Store and Log are required.
@@ -199,7 +199,7 @@ func (k *Keeper) prune(key Key, id []byte) {
 
 // MarkIdle records that no container uses an address any longer. Run releases the lease only after Config.Linger, so
 // that the container can restart even while no server responds.
-func (k *Keeper) Leave(key Key) {
+func (k *Keeper) MarkIdle(key Key) {
 	k.writing.Lock()
 	defer k.writing.Unlock()
 	h, ok := k.get(key)

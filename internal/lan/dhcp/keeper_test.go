@@ -227,7 +227,7 @@ func TestKeeperSetMAC(t *testing.T) {
 func TestKeeperSetName(t *testing.T) {
 	withKeeper(t, func(k *keeperFixture) {
 		old, key := k.get("web"), k.get("db")
-		k.Leave(old)
+		k.MarkIdle(old)
 		k.takeLog()
 		k.must(k.SetName(key, "web"))
 		time.Sleep(time.Second)
@@ -396,12 +396,12 @@ func TestKeeperWithoutServer(t *testing.T) {
 		after  time.Duration // delay until the container starts
 		want   string        // expected error; if empty, the container gets its previous address
 	}{
-		{"a container restarts", func(k *keeperFixture, key dhcp.Key) { k.Leave(key) }, time.Second, ""},
-		{"all power was cut", func(k *keeperFixture, key dhcp.Key) { k.restart(20 * time.Minute); k.Leave(key) }, time.Minute, ""},
+		{"a container restarts", func(k *keeperFixture, key dhcp.Key) { k.MarkIdle(key) }, time.Second, ""},
+		{"all power was cut", func(k *keeperFixture, key dhcp.Key) { k.restart(20 * time.Minute); k.MarkIdle(key) }, time.Minute, ""},
 		{"all power was cut, and the engine was killed", func(k *keeperFixture, _ dhcp.Key) { k.restart(20 * time.Minute) }, 5 * time.Minute, ""},
-		{"the lease ended meanwhile", func(k *keeperFixture, key dhcp.Key) { k.restart(50 * time.Minute); k.Leave(key) }, 11 * time.Minute, "no DHCP server responded"},
-		{"somebody has it", func(k *keeperFixture, key dhcp.Key) { k.Leave(key); k.holders[key.Addr] = "02:00:00:00:00:63" }, time.Second, "no DHCP server responded"},
-		{"another one is wanted", func(k *keeperFixture, key dhcp.Key) { k.Leave(key) }, 0, "no DHCP server responded"},
+		{"the lease ended meanwhile", func(k *keeperFixture, key dhcp.Key) { k.restart(50 * time.Minute); k.MarkIdle(key) }, 11 * time.Minute, "no DHCP server responded"},
+		{"somebody has it", func(k *keeperFixture, key dhcp.Key) { k.MarkIdle(key); k.holders[key.Addr] = "02:00:00:00:00:63" }, time.Second, "no DHCP server responded"},
+		{"another one is wanted", func(k *keeperFixture, key dhcp.Key) { k.MarkIdle(key) }, 0, "no DHCP server responded"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			withKeeper(t, func(k *keeperFixture) {
@@ -446,7 +446,7 @@ func TestKeeperWithoutServerMAC(t *testing.T) {
 			k.must(k.SetMAC(key, mac(77), true))
 			time.Sleep(time.Second)
 			k.do(func() { k.silent = true })
-			k.Leave(key)
+			k.MarkIdle(key)
 			if l := k.obtainKept(requestFor("web")); l.MAC != mac(50) {
 				k.Errorf("MAC %s", l.MAC)
 			}
@@ -469,9 +469,9 @@ func TestKeeperMarkIdle(t *testing.T) {
 	withKeeper(t, func(k *keeperFixture) {
 		key := k.get("web")
 		k.takeLog()
-		k.Leave(key)
+		k.MarkIdle(key)
 		time.Sleep(20 * time.Second)
-		k.Leave(key)
+		k.MarkIdle(key)
 		k.wantReceived()
 		time.Sleep(11 * time.Second)
 		k.wantReceived(release)
@@ -481,20 +481,20 @@ func TestKeeperMarkIdle(t *testing.T) {
 
 		key = k.get("web") // A container with the same MAC address on another host takes over the address.
 		k.takeLog()
-		k.Leave(key)
+		k.MarkIdle(key)
 		k.holders[key.Addr] = "02:00:00:00:00:32"
 		time.Sleep(time.Minute)
 		k.wantReceived()
 		clear(k.holders)
 
 		key = k.get("web") // The container restarts.
-		k.Leave(key)
+		k.MarkIdle(key)
 		k.get("web")
 		k.takeLog()
 		time.Sleep(10 * time.Minute)
 		k.wantReceived()
 
-		k.Leave(key) // The container then requests a different address.
+		k.MarkIdle(key) // The container then requests a different address.
 		other := requestFor("web")
 		other.Addr, other.Exact = addr("192.0.2.12"), true
 		if l := k.obtainKept(other); l.Addr != other.Addr {
@@ -505,7 +505,7 @@ func TestKeeperMarkIdle(t *testing.T) {
 
 		k.do(func() { k.silent = true })
 		k.restart(time.Minute)
-		k.Leave(dhcp.Key{Group: "lab", Addr: other.Addr})
+		k.MarkIdle(dhcp.Key{Group: "lab", Addr: other.Addr})
 		time.Sleep(10 * time.Minute)
 		if got := k.takeLog(); strings.Contains(got, "RELEASE") || len(k.disk.leases) != 1 {
 			k.Errorf("without a server: said %s", got)
@@ -618,7 +618,7 @@ func TestKeeperServerLostLease(t *testing.T) {
 func TestKeeperSlowServer(t *testing.T) {
 	withKeeper(t, func(k *keeperFixture) {
 		k.Delay = 12 * time.Second
-		if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("web")); !errors.Is(err, dhcp.ErrSilent) || time.Since(k.start) != 7*time.Second {
+		if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("web")); !errors.Is(err, dhcp.ErrNoResponse) || time.Since(k.start) != 7*time.Second {
 			k.Errorf("the first call: %v after %s", err, time.Since(k.start))
 		}
 		k.advanceTo(time.Minute)
@@ -662,8 +662,8 @@ func TestKeeperBoot(t *testing.T) {
 			k.restart(off)
 			start := time.Now()
 			for _, name := range names {
-				k.Leave(keys[name])
-				if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor(name)); errors.Is(err, dhcp.ErrSilent) != (off > time.Hour) {
+				k.MarkIdle(keys[name])
+				if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor(name)); errors.Is(err, dhcp.ErrNoResponse) != (off > time.Hour) {
 					k.Errorf("%s after %s without power: %v", name, off, err)
 				}
 			}
@@ -686,8 +686,8 @@ func TestKeeperBoot(t *testing.T) {
 func TestKeeperRemembers(t *testing.T) {
 	withKeeper(t, func(k *keeperFixture) {
 		first, second := k.get("web"), k.get("db")
-		k.Leave(first)
-		k.Leave(second)
+		k.MarkIdle(first)
+		k.MarkIdle(second)
 		time.Sleep(time.Minute)
 		k.stop()
 		for n, a := 0, addr("10.0.0.1"); n < 1100; n, a = n+1, a.Next() {

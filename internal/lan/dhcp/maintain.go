@@ -187,7 +187,7 @@ func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Leas
 	case rebind:
 		fresh, err = k.cfg.Client.Rebind(ctx, l)
 	case reacquire:
-		fresh, err = k.cfg.Client.Regain(ctx, l)
+		fresh, err = k.cfg.Client.Reacquire(ctx, l)
 	case changeMAC:
 		l.MAC = l.UserMAC
 		fresh, err = k.cfg.Client.Reboot(ctx, l)
@@ -198,7 +198,7 @@ func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Leas
 	}
 	// A server that has lost the lease sends a NAK or does not reply (RFC 2131 section 4.3.2), but it does reply to a
 	// DISCOVER.
-	fresh, again := k.cfg.Client.Regain(ctx, l)
+	fresh, again := k.cfg.Client.Reacquire(ctx, l)
 	if nak, ok := errors.AsType[*NAK](again); again == nil || refused || ok && nak.Server == l.Server {
 		return fresh, again != nil, again
 	}

@@ -114,7 +114,7 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (trackedLea
 		if err == nil {
 			return trackedLease{Lease: l, leaseState: leaseState{confirmed: true}}, nil
 		}
-		if errors.Is(err, ErrSilent) {
+		if errors.Is(err, ErrNoResponse) {
 			return k.resume(resumed, err), nil
 		}
 		if _, refused := errors.AsType[*NAK](err); !refused {
@@ -135,7 +135,7 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (trackedLea
 		}
 		err = fmt.Errorf("the DHCP lease of %s was released before it was used; start the container again", a.key.Addr)
 	}
-	if valid && errors.Is(err, ErrSilent) {
+	if valid && errors.Is(err, ErrNoResponse) {
 		a.cancel()
 		<-a.done
 		return k.resume(resumed, err), nil
@@ -186,7 +186,7 @@ func (k *Keeper) markUnresponsive(ifname string) {
 
 // recentlyUnresponsive reports whether Obtain recently timed out on an interface and no server has replied since.
 func (k *Keeper) recentlyUnresponsive(ifname string) bool {
-	lastResponse := k.cfg.Client.LastHeard(ifname)
+	lastResponse := k.cfg.Client.LastResponse(ifname)
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return time.Since(k.timedOutAt[ifname]) < skipWaitPeriod && lastResponse.Before(k.timedOutAt[ifname])
@@ -242,14 +242,14 @@ func (k *Keeper) await(ctx context.Context, a *attempt, skip bool) error {
 			return a.err
 		case <-ctx.Done():
 		case <-time.After(wait):
-			wait = responseTimeout - time.Since(k.cfg.Client.LastHeard(ifname))
+			wait = responseTimeout - time.Since(k.cfg.Client.LastResponse(ifname))
 		}
 	}
-	if k.cfg.Client.LastHeard(ifname).After(start) {
-		return fmt.Errorf("%w to this client on %s, although a server responds to other clients, so the server is busy or has no free address; start the container again", ErrSilent, ifname)
+	if k.cfg.Client.LastResponse(ifname).After(start) {
+		return fmt.Errorf("%w to this client on %s, although a server responds to other clients, so the server is busy or has no free address; start the container again", ErrNoResponse, ifname)
 	}
 	k.markUnresponsive(ifname)
-	return fmt.Errorf("%w on %s; check the server and the cable, and start the container again", ErrSilent, ifname)
+	return fmt.Errorf("%w on %s; check the server and the cable, and start the container again", ErrNoResponse, ifname)
 }
 
 // save stores the lease of a starting container. It rejects an address that another client on this host uses; a server

@@ -14,7 +14,7 @@ import (
 )
 
 // Device simulates a device on the LAN. It receives a frame and returns its replies.
-type Machine func(frame []byte) [][]byte
+type Device func(frame []byte) [][]byte
 
 // Net is an in-memory LAN. Set its fields before using it.
 type Net struct {
@@ -24,7 +24,7 @@ type Net struct {
 	Down  error         // if not nil, Send fails with this error
 
 	mu      sync.Mutex
-	devices []Machine
+	devices []Device
 	wires   []*wire
 	sent    []Sent
 	opened  int
@@ -37,7 +37,7 @@ type Sent struct {
 }
 
 // Join adds a device to the LAN.
-func (n *Net) Join(m Machine) {
+func (n *Net) Join(m Device) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.devices = append(n.devices, m)

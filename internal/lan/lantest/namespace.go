@@ -14,15 +14,15 @@ import (
 )
 
 // Namespace is a network namespace that is removed when the test ends.
-type Space struct {
+type Namespace struct {
 	t    testing.TB
 	file *os.File
 }
 
 // NewNamespace creates a network namespace and brings up its loopback interface. It requires root.
-func NewSpace(t testing.TB) *Space {
+func NewNamespace(t testing.TB) *Namespace {
 	t.Helper()
-	s := &Space{t: t}
+	s := &Namespace{t: t}
 	done := make(chan error)
 	go func() {
 		runtime.LockOSThread() // Never unlocked, so the thread exits with the goroutine.
@@ -43,10 +43,10 @@ func NewSpace(t testing.TB) *Space {
 }
 
 // Path returns a path that identifies the namespace in ip commands.
-func (s *Space) Path() string { return fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), s.file.Fd()) }
+func (s *Namespace) Path() string { return fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), s.file.Fd()) }
 
 // In runs fn on a thread inside the namespace.
-func (s *Space) In(fn func() error) error {
+func (s *Namespace) In(fn func() error) error {
 	done := make(chan error)
 	go func() {
 		runtime.LockOSThread()
@@ -60,7 +60,7 @@ func (s *Space) In(fn func() error) error {
 }
 
 // Try runs a shell command in the namespace and returns its combined output.
-func (s *Space) Try(command string) (string, error) {
+func (s *Namespace) Try(command string) (string, error) {
 	var out []byte
 	err := s.In(func() (err error) {
 		out, err = exec.Command("sh", "-ec", command).CombinedOutput()
@@ -70,7 +70,7 @@ func (s *Space) Try(command string) (string, error) {
 }
 
 // Sh formats a shell command and runs it in the namespace. It fails the test if the command fails.
-func (s *Space) Sh(format string, args ...any) string {
+func (s *Namespace) Sh(format string, args ...any) string {
 	s.t.Helper()
 	command := fmt.Sprintf(format, args...)
 	out, err := s.Try(command)
@@ -82,7 +82,7 @@ func (s *Space) Sh(format string, args ...any) string {
 
 // Switch creates the bridge br0 in the namespace and connects each of the given namespaces to it through an interface
 // named eth0.
-func (s *Space) Switch(plugged ...*Space) {
+func (s *Namespace) Switch(plugged ...*Namespace) {
 	s.t.Helper()
 	s.Sh("ip link add br0 type bridge mcast_snooping 0; ip link set br0 up")
 	for n, p := range plugged {
@@ -109,29 +109,29 @@ func Await(t testing.TB, what string, check func() error) {
 }
 
 // Site consists of two hosts with a router between them. The link to the far host has a reduced MTU.
-type Site struct{ Near, Router, Far *Space }
+type Site struct{ Near, Router, Far *Namespace }
 
 // The MTUs of the links of a Site.
 const (
-	WideMTU   = 1500
-	NarrowMTU = 1350
+	DefaultMTU = 1500
+	LowMTU     = 1350
 )
 
 // NewSite creates a Site. It requires root.
 func NewSite(t testing.TB) Site {
 	t.Helper()
-	s := Site{NewSpace(t), NewSpace(t), NewSpace(t)}
+	s := Site{NewNamespace(t), NewNamespace(t), NewNamespace(t)}
 	s.Router.Sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
-	s.link(s.Near, 1, WideMTU)
-	s.link(s.Far, 2, NarrowMTU)
+	s.link(s.Near, 1, DefaultMTU)
+	s.link(s.Far, 2, LowMTU)
 	return s
 }
 
 // link connects a host to the router with the addresses 10.0.n.2 and fd00:n::2. Only the router's end has the given
 // MTU; the host's end always has DefaultMTU.
-func (s Site) link(host *Space, n, mtu int) {
+func (s Site) link(host *Namespace, n, mtu int) {
 	s.Router.Sh(`ip link add r%[1]d type veth peer name eth0 netns %[3]s; ip link set r%[1]d mtu %[2]d up
 		ip addr add 10.0.%[1]d.1/24 dev r%[1]d; ip addr add fd00:%[1]d::1/64 dev r%[1]d nodad`, n, mtu, host.Path())
 	host.Sh(`ip link set eth0 mtu %[2]d up; ip addr add 10.0.%[1]d.2/24 dev eth0; ip addr add fd00:%[1]d::2/64 dev eth0 nodad
-		ip route add default via 10.0.%[1]d.1; ip route add default via fd00:%[1]d::1`, n, WideMTU)
+		ip route add default via 10.0.%[1]d.1; ip route add default via fd00:%[1]d::1`, n, DefaultMTU)
 }

@@ -20,15 +20,15 @@ const (
 // isExtra reports whether peer i is an extra entry, which is an entry of JOIN beyond VoterLimit. Extra entries are
 // queried rarely and one at a time. Otherwise, if all hosts list each other, the number of connections would grow
 // quadratically with the list.
-func (m *Seeker) isExtra(i int) bool { return m.peers[i].join && i >= VoterLimit }
+func (m *Machine) isExtra(i int) bool { return m.peers[i].join && i >= VoterLimit }
 
 // votersDown reports whether all voting entries of JOIN are down, so that only the extra entries can lead to a cluster.
-func (m *Seeker) votersDown() bool {
+func (m *Machine) votersDown() bool {
 	return !slices.ContainsFunc(m.peers[:min(VoterLimit, len(m.cfg.Join))], func(p contact) bool { return !p.down && !p.self })
 }
 
 // pause returns the number of ticks between the end of one query to peer i and the next query.
-func (m *Seeker) pause(i int, votersDown bool) int {
+func (m *Machine) pause(i int, votersDown bool) int {
 	p := &m.peers[i]
 	pause := p.pause
 	switch {
@@ -42,7 +42,7 @@ func (m *Seeker) pause(i int, votersDown bool) int {
 
 // askDue queries the peers whose pause has elapsed, and the peers whose response is needed before this host can
 // bootstrap a cluster.
-func (m *Seeker) askDue() (out []Effect) {
+func (m *Machine) askDue() (out []Effect) {
 	bootstrapping, votersDown, extraTurn := m.wanted && m.mayBootstrap(), m.votersDown(), m.ticks%shortPause == 0
 	for i := range m.peers {
 		p := &m.peers[i]
@@ -61,7 +61,7 @@ func (m *Seeker) askDue() (out []Effect) {
 
 // askNow queries the peers regardless of their pause. It includes the extra entries only if this host is about to
 // bootstrap a cluster.
-func (m *Seeker) askNow() (out []Effect) {
+func (m *Machine) askNow() (out []Effect) {
 	for i := range m.peers {
 		if !m.isExtra(i) || m.wanted && m.mayBootstrap() {
 			out = append(out, m.ask(&m.peers[i])...)
@@ -71,7 +71,7 @@ func (m *Seeker) askNow() (out []Effect) {
 }
 
 // ask queries one peer, unless a query is already in flight.
-func (m *Seeker) ask(p *contact) []Effect {
+func (m *Machine) ask(p *contact) []Effect {
 	if p.asking || p.name == "" {
 		return nil
 	}

@@ -11,7 +11,7 @@ import (
 // awaitOthers reports whether this host must wait before it joins cluster id, because another entry of JOIN may belong
 // to a different cluster. It also returns the queries to send. The wait is bounded: a dead entry delays the join by two
 // timeouts, or by one timeout while a command is waiting.
-func (m *Seeker) awaitOthers(id cluster.ID) (out []Effect, wait bool) {
+func (m *Machine) awaitOthers(id cluster.ID) (out []Effect, wait bool) {
 	if id == m.promise.Cluster { // The host that bootstrapped it has just queried all entries.
 		return nil, false
 	}
@@ -34,7 +34,7 @@ func (m *Seeker) awaitOthers(id cluster.ID) (out []Effect, wait bool) {
 
 // noteConflict records the conflicting clusters between which the user must choose. Without this record, a single
 // missed response would make this host join the other cluster.
-func (m *Seeker) noteConflict(ids []cluster.ID) {
+func (m *Machine) noteConflict(ids []cluster.ID) {
 	for i := range m.peers {
 		if p := &m.peers[i]; p.answered && !p.hint && slices.Contains(ids, p.answer.Cluster) {
 			p.conflict = []cluster.ID{p.answer.Cluster}
@@ -46,7 +46,7 @@ func (m *Seeker) noteConflict(ids []cluster.ID) {
 }
 
 // conflictText describes the conflict and lists the entries of JOIN that belong to each cluster.
-func (m *Seeker) conflictText(ids []cluster.ID) string {
+func (m *Machine) conflictText(ids []cluster.ID) string {
 	var parts []string
 	for _, id := range ids {
 		var entries []string

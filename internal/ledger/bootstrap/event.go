@@ -11,20 +11,20 @@ import (
 
 // Promise records a host's agreement that another host may bootstrap a specific cluster.
 type Promise struct {
-	Cluster cluster.ID     `json:"cluster"`
-	Founder cluster.HostID `json:"founder"`
-	Name    string         `json:"name"` // name of the bootstrapping host
-	At      netip.AddrPort `json:"at"`
+	Cluster      cluster.ID     `json:"cluster"`
+	Bootstrapper cluster.HostID `json:"founder"`
+	Name         string         `json:"name"` // name of the bootstrapping host
+	At           netip.AddrPort `json:"at"`
 }
 
 // Answer is a host's description of itself, in response to a query.
 type Answer struct {
-	Host    cluster.HostID `json:"host"`
-	Name    string         `json:"name"`
-	Cluster cluster.ID     `json:"cluster,omitempty"` // "" if the host has no cluster
-	Empty   bool           `json:"empty,omitempty"`   // the cluster has no pools
-	Founds  cluster.ID     `json:"founds,omitempty"`  // cluster that the host is about to bootstrap
-	Promise Promise        `json:"promise,omitzero"`
+	Host          cluster.HostID `json:"host"`
+	Name          string         `json:"name"`
+	Cluster       cluster.ID     `json:"cluster,omitempty"` // "" if the host has no cluster
+	Empty         bool           `json:"empty,omitempty"`   // the cluster has no pools
+	Bootstrapping cluster.ID     `json:"founds,omitempty"`  // cluster that the host is about to bootstrap
+	Promise       Promise        `json:"promise,omitzero"`
 }
 
 // Event is an input of the Machine.
@@ -37,7 +37,7 @@ type (
 	NotWanted struct{}
 	// Tick advances the clock that schedules repeated queries.
 	Tick struct {
-		Fresh  cluster.ID // an unused cluster ID
+		NextID cluster.ID // an unused cluster ID
 		Jitter float64    // random number from 0 to 1
 	}
 	// Answered completes an Ask with the peer's response or an error.
@@ -60,13 +60,13 @@ type (
 		Err     string
 	}
 	// BootstrapAnswered completes an AskToBootstrap.
-	FoundAnswered struct {
+	BootstrapAnswered struct {
 		Peer   string
 		Answer Answer
 		Err    string
 	}
 	// ClusterCreated completes a CreateCluster. Err is empty on success.
-	Founded struct{ Err string }
+	ClusterCreated struct{ Err string }
 	// Joined completes a JoinCluster. Err is empty on success.
 	Joined struct{ Err string }
 	// PromiseAsked reports that another host has requested a promise. Token is returned in the AnswerPromise effect.
@@ -79,16 +79,16 @@ type (
 	MemberSeen struct{ At netip.AddrPort }
 )
 
-func (Wanted) event()          {}
-func (NotWanted) event()       {}
-func (Tick) event()            {}
-func (Answered) event()        {}
-func (PromiseAnswered) event() {}
-func (FoundAnswered) event()   {}
-func (Founded) event()         {}
-func (Joined) event()          {}
-func (PromiseAsked) event()    {}
-func (MemberSeen) event()      {}
+func (Wanted) event()            {}
+func (NotWanted) event()         {}
+func (Tick) event()              {}
+func (Answered) event()          {}
+func (PromiseAnswered) event()   {}
+func (BootstrapAnswered) event() {}
+func (ClusterCreated) event()    {}
+func (Joined) event()            {}
+func (PromiseAsked) event()      {}
+func (MemberSeen) event()        {}
 
 // Effect is an action that the caller of Machine.Step must perform. Ask, AskPromise, AskToBootstrap, CreateCluster and
 // JoinCluster are asynchronous. Each completes with its event, and these events may arrive in any order. The other
@@ -99,7 +99,7 @@ type (
 	// Ask queries a peer for its identity and cluster.
 	Ask struct{ Peer string }
 	// AskToBootstrap asks a peer to bootstrap a cluster.
-	AskToFound struct{ Peer string }
+	AskToBootstrap struct{ Peer string }
 	// AskPromise asks a peer to agree that this host may bootstrap a cluster.
 	AskPromise struct {
 		Peer    string
@@ -114,7 +114,7 @@ type (
 		OK    bool
 	}
 	// CreateCluster creates a cluster with this host as its only voter.
-	Found struct{ Cluster cluster.ID }
+	CreateCluster struct{ Cluster cluster.ID }
 	// JoinCluster joins the cluster to which the given peers belong.
 	JoinCluster struct {
 		Cluster cluster.ID
@@ -122,13 +122,13 @@ type (
 	}
 )
 
-func (Ask) effect()           {}
-func (AskToFound) effect()    {}
-func (AskPromise) effect()    {}
-func (SavePromise) effect()   {}
-func (AnswerPromise) effect() {}
-func (Found) effect()         {}
-func (JoinCluster) effect()   {}
+func (Ask) effect()            {}
+func (AskToBootstrap) effect() {}
+func (AskPromise) effect()     {}
+func (SavePromise) effect()    {}
+func (AnswerPromise) effect()  {}
+func (CreateCluster) effect()  {}
+func (JoinCluster) effect()    {}
 
 // Verdict is the action that a cluster takes when it discovers another cluster. Clusters never merge their state.
 type Verdict string
@@ -162,7 +162,7 @@ type Contact struct {
 }
 
 // Members returns the entries of JOIN in their configured order, followed by the other known hosts.
-func (m *Seeker) Members() []Contact {
+func (m *Machine) Members() []Contact {
 	var out []Contact
 	for _, p := range m.peers {
 		s := Contact{Entry: p.name, Address: p.at, Self: p.self}
@@ -180,7 +180,7 @@ func (m *Seeker) Members() []Contact {
 }
 
 // Text describes what the host is waiting for. stuck is true if it cannot make progress without user action.
-func (m *Seeker) Text() (text string, stuck bool) {
+func (m *Machine) Text() (text string, stuck bool) {
 	ids, _ := m.clusters()
 	switch {
 	case len(ids) > 1:
@@ -212,7 +212,7 @@ func (m *Seeker) Text() (text string, stuck bool) {
 
 // awaitsFirstAnswer reports whether the first query to any peer is still in flight. It ignores the extra entries of
 // JOIN.
-func (m *Seeker) awaitsFirstAnswer() bool {
+func (m *Machine) awaitsFirstAnswer() bool {
 	for i, p := range m.peers {
 		if !m.isExtra(i) && !p.answered && p.err == "" {
 			return true
@@ -223,7 +223,7 @@ func (m *Seeker) awaitsFirstAnswer() bool {
 
 // firstHostError returns the reason why the first host in JOIN has not bootstrapped the cluster, or "" if no reason is
 // known.
-func (m *Seeker) firstHostError() string {
+func (m *Machine) firstHostError() string {
 	first := m.peers[0]
 	switch {
 	case first.err != "" && !first.answered:
@@ -235,11 +235,11 @@ func (m *Seeker) firstHostError() string {
 }
 
 // blocker returns the reason why this host may not bootstrap a cluster now, or "" if it may.
-func (m *Seeker) blocker() string {
+func (m *Machine) blocker() string {
 	if m.cfg.Force {
 		return ""
 	}
-	if p := m.promise; p.Founder != "" {
+	if p := m.promise; p.Bootstrapper != "" {
 		return fmt.Sprintf("%s (%s) had started to bootstrap cluster %s with this host; start that host with its previous state or, if the state is lost, set FOUND=force on this host to bootstrap a new cluster", p.Name, p.At, p.Cluster)
 	}
 	var free []cluster.HostID
@@ -247,7 +247,7 @@ func (m *Seeker) blocker() string {
 	for i := range m.peers {
 		p := &m.peers[i]
 		switch {
-		case p.answered && !p.self && p.answer.Promise.Founder != "" && p.answer.Promise.Founder != m.cfg.Host:
+		case p.answered && !p.self && p.answer.Promise.Bootstrapper != "" && p.answer.Promise.Bootstrapper != m.cfg.Host:
 			other := p.answer.Promise
 			return fmt.Sprintf("%s reports that %s (%s) is bootstrapping cluster %s; start that host with its previous state or, if the state is lost, set FOUND=force on this host to bootstrap a new cluster", p.label(), other.Name, other.At, other.Cluster)
 		case p.member && !p.answered:
@@ -274,7 +274,7 @@ func (p *contact) host(own cluster.HostID) cluster.HostID {
 }
 
 // describeResponses describes which entries of JOIN respond and which do not.
-func (m *Seeker) describeResponses() string {
+func (m *Machine) describeResponses() string {
 	var responding, unresponsive []string
 	for _, p := range m.peers {
 		switch {

@@ -25,7 +25,7 @@ const VoterLimit = 5
 const startupWaitTicks = 5
 
 // Machine is the state machine of a host that has no cluster. It is not safe for concurrent use.
-type Seeker struct {
+type Machine struct {
 	cfg     Config
 	peers   []contact // entries of JOIN in order, then other hosts
 	wanted  bool
@@ -83,8 +83,8 @@ type contact struct {
 }
 
 // New returns a Machine in its initial state.
-func New(c Config) *Seeker {
-	m := &Seeker{cfg: c, promise: c.Promise, mayRetry: true}
+func New(c Config) *Machine {
+	m := &Machine{cfg: c, promise: c.Promise, mayRetry: true}
 	for _, name := range c.Join {
 		m.peers = append(m.peers, contact{name: name, join: true, stale: true})
 	}
@@ -94,21 +94,21 @@ func New(c Config) *Seeker {
 	for _, at := range c.Former {
 		m.addHint(at)
 	}
-	if c.Promise.Founder != "" {
+	if c.Promise.Bootstrapper != "" {
 		m.addPeer(c.Promise.At)
 	}
 	return m
 }
 
 // addPeer adds a peer whose cluster this host should join.
-func (m *Seeker) addPeer(at netip.AddrPort) *contact {
+func (m *Machine) addPeer(at netip.AddrPort) *contact {
 	p := m.addHint(at)
 	p.hint = false
 	return p
 }
 
 // addHint adds a peer whose cluster this host should join only if it would otherwise bootstrap a new one.
-func (m *Seeker) addHint(at netip.AddrPort) *contact {
+func (m *Machine) addHint(at netip.AddrPort) *contact {
 	if !at.IsValid() {
 		return &contact{}
 	}
@@ -120,7 +120,7 @@ func (m *Seeker) addHint(at netip.AddrPort) *contact {
 	return &m.peers[i]
 }
 
-func (m *Seeker) peer(name string) *contact {
+func (m *Machine) peer(name string) *contact {
 	for i := range m.peers {
 		if m.peers[i].name == name {
 			return &m.peers[i]
@@ -130,7 +130,7 @@ func (m *Seeker) peer(name string) *contact {
 }
 
 // Bootstrapping returns the cluster that this host is about to bootstrap, or "" if there is none.
-func (m *Seeker) Founds() cluster.ID {
+func (m *Machine) Bootstrapping() cluster.ID {
 	if m.attempt != nil {
 		return m.attempt.id
 	}
@@ -139,7 +139,7 @@ func (m *Seeker) Founds() cluster.ID {
 
 // First returns the ID of the first host in JOIN. It returns "" if the ID is not known yet, or if this host may
 // bootstrap the cluster itself.
-func (m *Seeker) First() cluster.HostID {
+func (m *Machine) First() cluster.HostID {
 	if m.mayBootstrap() || !m.peers[0].answered {
 		return ""
 	}
@@ -147,13 +147,13 @@ func (m *Seeker) First() cluster.HostID {
 }
 
 // Promise returns the promise that this host has made to another host.
-func (m *Seeker) Promise() Promise { return m.promise }
+func (m *Machine) Promise() Promise { return m.promise }
 
 // Wanted reports whether a command is waiting for a cluster.
-func (m *Seeker) Wanted() bool { return m.wanted }
+func (m *Machine) Wanted() bool { return m.wanted }
 
 // Step processes one event and returns the effects to perform.
-func (m *Seeker) Step(e Event) []Effect {
+func (m *Machine) Step(e Event) []Effect {
 	if m.done {
 		if e, ok := e.(PromiseAsked); ok {
 			return []Effect{AnswerPromise{e.Token, false}}
@@ -173,7 +173,7 @@ func (m *Seeker) Step(e Event) []Effect {
 		m.wanted = false
 	case Tick:
 		m.ticks++
-		m.nextID, m.jitter, m.mayRetry = e.Fresh, e.Jitter, m.wanted || m.ticks >= m.failedAt+m.retryIn
+		m.nextID, m.jitter, m.mayRetry = e.NextID, e.Jitter, m.wanted || m.ticks >= m.failedAt+m.retryIn
 		for i := range m.peers {
 			m.peers[i].justAsked = false
 		}
@@ -182,13 +182,13 @@ func (m *Seeker) Step(e Event) []Effect {
 		out = m.handleAnswer(e)
 	case PromiseAnswered:
 		m.handlePromiseAnswer(e)
-	case FoundAnswered:
+	case BootstrapAnswered:
 		p := m.peer(e.Peer)
 		p.askedToBootstrap, p.justAsked, p.refusal = false, true, e.Err
 		if e.Err == "" {
 			p.answered, p.answer, p.err = true, e.Answer, ""
 		}
-	case Founded:
+	case ClusterCreated:
 		m.creating, m.createError = "", e.Err
 		m.finish(e.Err)
 	case Joined:
@@ -207,7 +207,7 @@ func (m *Seeker) Step(e Event) []Effect {
 	return append(out, m.decide()...)
 }
 
-func (m *Seeker) finish(err string) {
+func (m *Machine) finish(err string) {
 	if err == "" {
 		m.done = true
 		return
@@ -217,13 +217,13 @@ func (m *Seeker) finish(err string) {
 }
 
 // markStale requires all peers to be queried again before this host bootstraps a cluster.
-func (m *Seeker) markStale() {
+func (m *Machine) markStale() {
 	for i := range m.peers {
 		m.peers[i].stale = !m.peers[i].self
 	}
 }
 
-func (m *Seeker) handleAnswer(e Answered) []Effect {
+func (m *Machine) handleAnswer(e Answered) []Effect {
 	p := m.peer(e.Peer)
 	p.asking, p.stale = false, false
 	p.self = e.Self || e.Err == "" && e.Answer.Host == m.cfg.Host
@@ -240,7 +240,7 @@ func (m *Seeker) handleAnswer(e Answered) []Effect {
 		p.at = e.At
 	}
 	// Drop the promise if its recipient reports that it is no longer bootstrapping that cluster.
-	if a := e.Answer; !p.self && !p.beforePromise && e.Err == "" && a.Host == m.promise.Founder && a.Cluster == "" && a.Founds != m.promise.Cluster {
+	if a := e.Answer; !p.self && !p.beforePromise && e.Err == "" && a.Host == m.promise.Bootstrapper && a.Cluster == "" && a.Bootstrapping != m.promise.Cluster {
 		m.promise = Promise{}
 		return []Effect{SavePromise{}}
 	}
@@ -248,13 +248,13 @@ func (m *Seeker) handleAnswer(e Answered) []Effect {
 }
 
 // handlePromiseRequest decides whether to grant a promise to a host that wants to bootstrap a cluster.
-func (m *Seeker) handlePromiseRequest(e PromiseAsked) []Effect {
+func (m *Machine) handlePromiseRequest(e PromiseAsked) []Effect {
 	switch current := m.promise; {
 	case m.creating != "", m.joining != "":
 		return []Effect{AnswerPromise{e.Token, false}}
 	case m.attempt != nil && m.attempt.id < e.Promise.Cluster:
 		return []Effect{AnswerPromise{e.Token, false}}
-	case current.Founder != "" && current.Founder != e.Promise.Founder && !e.Force:
+	case current.Bootstrapper != "" && current.Bootstrapper != e.Promise.Bootstrapper && !e.Force:
 		return []Effect{AnswerPromise{e.Token, false}}
 	}
 	if ids, _ := m.clusters(); len(ids) > 0 {
@@ -272,7 +272,7 @@ func (m *Seeker) handlePromiseRequest(e PromiseAsked) []Effect {
 	return []Effect{SavePromise{e.Promise}, AnswerPromise{e.Token, true}}
 }
 
-func (m *Seeker) handlePromiseAnswer(e PromiseAnswered) {
+func (m *Machine) handlePromiseAnswer(e PromiseAnswered) {
 	p, a := m.peer(e.Peer), m.attempt
 	if e.Err == "" {
 		p.answered, p.answer, p.err = true, e.Answer, ""
@@ -294,7 +294,7 @@ func (m *Seeker) handlePromiseAnswer(e PromiseAnswered) {
 }
 
 // decide returns the effects that are due in the current state.
-func (m *Seeker) decide() []Effect {
+func (m *Machine) decide() []Effect {
 	ids, peers := m.clusters()
 	if len(ids) > 1 {
 		m.noteConflict(ids)
@@ -323,7 +323,7 @@ func (m *Seeker) decide() []Effect {
 			return nil
 		}
 		m.creating = a.id
-		return []Effect{Found{a.id}}
+		return []Effect{CreateCluster{a.id}}
 	}
 	if !m.wanted {
 		return nil
@@ -331,7 +331,7 @@ func (m *Seeker) decide() []Effect {
 	if !m.mayBootstrap() {
 		if p := &m.peers[0]; p.answered && !p.askedToBootstrap && !p.justAsked {
 			p.askedToBootstrap = true
-			return []Effect{AskToFound{p.name}}
+			return []Effect{AskToBootstrap{p.name}}
 		}
 		return nil
 	}
@@ -339,7 +339,7 @@ func (m *Seeker) decide() []Effect {
 }
 
 // beginAttempt starts a bootstrap attempt, unless something blocks it.
-func (m *Seeker) beginAttempt() []Effect {
+func (m *Machine) beginAttempt() []Effect {
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.stale })
 	alone := !slices.ContainsFunc(m.peers, func(p contact) bool { return p.answered && !p.self })
 	if asking || alone && !m.cfg.Force && m.ticks < startupWaitTicks || m.nextID == "" || m.blocker() != "" {
@@ -361,14 +361,14 @@ func (m *Seeker) beginAttempt() []Effect {
 }
 
 // mayBootstrap reports whether the configuration allows this host to bootstrap a cluster.
-func (m *Seeker) mayBootstrap() bool {
+func (m *Machine) mayBootstrap() bool {
 	return m.cfg.Force || len(m.cfg.Join) == 0 || m.peers[0].self
 }
 
 // clusters returns the clusters that this host may join. If there is exactly one, it also returns the peers that belong
 // to it. If there are several, the user must choose. Clusters known only from hints are included only if JOIN leads to
 // no cluster and this host would otherwise bootstrap one.
-func (m *Seeker) clusters() (ids []cluster.ID, peers []string) {
+func (m *Machine) clusters() (ids []cluster.ID, peers []string) {
 	ids, peers = m.clustersOf(func(p contact) bool { return !p.hint })
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.join && !p.answered && p.err == "" })
 	if len(ids) == 0 && m.mayBootstrap() && !asking {
@@ -377,7 +377,7 @@ func (m *Seeker) clusters() (ids []cluster.ID, peers []string) {
 	return ids, peers
 }
 
-func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers []string) {
+func (m *Machine) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers []string) {
 	nonEmpty := map[cluster.ID]bool{}
 	add := func(id cluster.ID, hasNetworks bool) {
 		if _, known := nonEmpty[id]; !known {
@@ -417,20 +417,20 @@ func (m *Seeker) clustersOf(counts func(contact) bool) (ids []cluster.ID, peers 
 }
 
 // hasVote reports whether a peer votes on bootstrapping.
-func (m *Seeker) hasVote(p *contact) bool {
+func (m *Machine) hasVote(p *contact) bool {
 	i := slices.IndexFunc(m.peers, func(q contact) bool { return q.name == p.name })
 	return p.join && i < VoterLimit
 }
 
 // majority reports whether n hosts, including this one, are a majority of the voting entries of JOIN. A host that is
 // listed twice counts once.
-func (m *Seeker) majority(n int) bool {
+func (m *Machine) majority(n int) bool {
 	all := m.voterCount()
 	return all == 0 || 2*n > all
 }
 
 // voterCount returns the number of distinct hosts that vote on bootstrapping.
-func (m *Seeker) voterCount() int {
+func (m *Machine) voterCount() int {
 	n, self := 0, false
 	var seen []cluster.HostID
 	for i := range m.peers {

@@ -10,9 +10,9 @@ import (
 )
 
 // firstHost returns the Machine of the first host in JOIN, after all entries have responded.
-func firstHost(force bool) *Seeker {
+func firstHost(force bool) *Machine {
 	m := New(Config{Host: "own", Join: []string{"own", "a", "b"}, Force: force})
-	m.Step(Tick{Fresh: "ff"})
+	m.Step(Tick{NextID: "ff"})
 	m.Step(Answered{Peer: "own", Self: true})
 	for _, p := range []string{"a", "b"} {
 		m.Step(free(p))
@@ -58,7 +58,7 @@ func TestObjection(t *testing.T) {
 				m.Step(e)
 			}
 			got := m.Step(PromiseAnswered{Peer: "b", Cluster: "ff", OK: ok, Answer: free("b").Answer})
-			if _, founds := effect[Found](got); founds != ok {
+			if _, founds := effect[CreateCluster](got); founds != ok {
 				t.Errorf("force %v, agreed %v: %v", force, ok, got)
 			}
 		}
@@ -67,24 +67,24 @@ func TestObjection(t *testing.T) {
 
 // A promise ends only through a response from its recipient, to a query that was sent after the promise.
 func TestOnlyRecipientEndsPromise(t *testing.T) {
-	at := Promise{Cluster: "aa", Founder: "host-a", Name: "a"}
+	at := Promise{Cluster: "aa", Bootstrapper: "host-a", Name: "a"}
 	m := firstHost(false)
-	m.Step(Tick{Fresh: "fe"}) // queries all peers
+	m.Step(Tick{NextID: "fe"}) // queries all peers
 	if got := m.Step(PromiseAsked{Promise: at, Token: 1}); len(got) != 2 || got[0] != (SavePromise{at}) || got[1] != (AnswerPromise{1, true}) {
 		t.Fatalf("%v", got)
 	}
-	if got := m.Step(PromiseAsked{Promise: Promise{Cluster: "bb", Founder: "host-b"}, Token: 2}); len(got) != 1 || got[0] != (AnswerPromise{2, false}) {
+	if got := m.Step(PromiseAsked{Promise: Promise{Cluster: "bb", Bootstrapper: "host-b"}, Token: 2}); len(got) != 1 || got[0] != (AnswerPromise{2, false}) {
 		t.Errorf("a second promise: %v", got)
 	}
 	m.Step(free("a"))
 	if m.Promise() != at {
 		t.Error("it ended by an answer from before")
 	}
-	m.Step(Tick{Fresh: "fd"})
+	m.Step(Tick{NextID: "fd"})
 	busy := free("a")
-	busy.Answer.Founds = "aa"
+	busy.Answer.Bootstrapping = "aa"
 	m.Step(busy)
-	m.Step(Tick{Fresh: "fc"})
+	m.Step(Tick{NextID: "fc"})
 	wiped := free("a")
 	wiped.Answer.Host = "host-c"
 	m.Step(wiped)
@@ -92,7 +92,7 @@ func TestOnlyRecipientEndsPromise(t *testing.T) {
 		t.Error("it ended although its recipient is still bootstrapping, or another host answered")
 	}
 	for range idlePause {
-		m.Step(Tick{Fresh: "fb"})
+		m.Step(Tick{NextID: "fb"})
 	}
 	if got := m.Step(free("a")); len(got) != 1 || got[0] != (SavePromise{}) || m.Promise() != (Promise{}) {
 		t.Errorf("the recipient gave up: %v", got)
@@ -110,12 +110,12 @@ func TestHigherClusterIDYields(t *testing.T) {
 		for _, e := range []Event{Answered{Peer: "own", Self: true}, free("a"), free("b")} {
 			m.Step(e)
 		}
-		if m.Founds() != "ff" {
-			t.Fatalf("bootstrapping %q", m.Founds())
+		if m.Bootstrapping() != "ff" {
+			t.Fatalf("bootstrapping %q", m.Bootstrapping())
 		}
-		got := m.Step(PromiseAsked{Promise: Promise{Cluster: tt.other, Founder: "host-b"}, Token: 1})
-		if r, _ := effect[AnswerPromise](got); r.OK != tt.ok || (m.Founds() == "") != tt.ok {
-			t.Errorf("%s: %v, bootstrapping %q", tt.other, got, m.Founds())
+		got := m.Step(PromiseAsked{Promise: Promise{Cluster: tt.other, Bootstrapper: "host-b"}, Token: 1})
+		if r, _ := effect[AnswerPromise](got); r.OK != tt.ok || (m.Bootstrapping() == "") != tt.ok {
+			t.Errorf("%s: %v, bootstrapping %q", tt.other, got, m.Bootstrapping())
 		}
 	}
 }
@@ -152,7 +152,7 @@ func TestFormerMembers(t *testing.T) {
 				c.Former = []netip.AddrPort{at}
 			}
 			m := New(c)
-			m.Step(Tick{Fresh: "ff"})
+			m.Step(Tick{NextID: "ff"})
 			if called {
 				m.Step(MemberSeen{At: at})
 			}
@@ -224,7 +224,7 @@ func TestText(t *testing.T) {
 			[]string{"two clusters that both have networks (cluster c1 at host1; cluster c2 at host2)", "set JOIN to the hosts of one cluster"}, true},
 		{"two clusters, one empty", Config{Host: "own", Join: list}, []Event{member("host1", "c1", true), member("host2", "c2", false), here("host3"), Joined{Err: "name taken"}},
 			[]string{"name taken"}, true},
-		{"the first host does not bootstrap", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), here("host3"), Wanted{}, FoundAnswered{Peer: "host1", Err: "1 of 3 hosts in JOIN respond"}},
+		{"the first host does not bootstrap", Config{Host: "own", Join: list}, []Event{here("host1"), here("host2"), here("host3"), Wanted{}, BootstrapAnswered{Peer: "host1", Err: "1 of 3 hosts in JOIN respond"}},
 			[]string{"host1, the first host in JOIN, did not bootstrap the cluster: 1 of 3"}, true},
 		{"another host started to bootstrap", Config{Host: "own", Join: list}, []Event{self, promised, here("host3")},
 			[]string{"host2 reports that host1 (10.0.0.1:7950) is bootstrapping cluster c1", "if the state is lost, set FOUND=force"}, true},
@@ -234,7 +234,7 @@ func TestText(t *testing.T) {
 			[]string{"10.0.0.9:7950 belongs to a cluster that knows this host, but does not respond (connection refused)"}, true},
 	} {
 		m := New(tt.config)
-		m.Step(Tick{Fresh: "ff"})
+		m.Step(Tick{NextID: "ff"})
 		for _, e := range tt.events {
 			m.Step(e)
 		}
@@ -250,7 +250,7 @@ func TestText(t *testing.T) {
 		if stuck != tt.stuck {
 			t.Errorf("%s: stuck is %v: %q", tt.name, stuck, text)
 		}
-		if m.Founds() != "" {
+		if m.Bootstrapping() != "" {
 			t.Errorf("%s: it bootstraps", tt.name)
 		}
 	}
@@ -285,18 +285,18 @@ func TestClusterPreference(t *testing.T) {
 // With Force, a host bootstraps a cluster even if no peer responds, but still joins an existing cluster.
 func TestForce(t *testing.T) {
 	m := New(Config{Host: "own", Join: []string{"a", "b"}, Force: true})
-	m.Step(Tick{Fresh: "ff"})
+	m.Step(Tick{NextID: "ff"})
 	m.Step(Answered{Peer: "a", Err: "no answer"})
 	if got := m.Step(Wanted{}); len(got) != 1 { // a query to b is already in flight
 		t.Fatalf("%v", got)
 	}
 	m.Step(Answered{Peer: "a", Err: "no answer"})
 	got := m.Step(Answered{Peer: "b", Err: "no answer"})
-	if len(got) != 1 || got[0] != (Found{"ff"}) {
+	if len(got) != 1 || got[0] != (CreateCluster{"ff"}) {
 		t.Errorf("nobody answers: %v", got)
 	}
 	m = New(Config{Host: "own", Join: []string{"a", "b"}, Force: true})
-	m.Step(Tick{Fresh: "ff"})
+	m.Step(Tick{NextID: "ff"})
 	m.Step(Wanted{})
 	m.Step(Answered{Peer: "a", Err: "no answer"})
 	m.Step(Answered{Peer: "b", Answer: Answer{Host: "b", Cluster: "c1"}})

@@ -42,7 +42,7 @@ type host struct {
 	cluster cluster.ID // on disk
 	promise Promise    // on disk
 	log     cluster.ID // on disk: cluster of the log that it created
-	m       *Seeker
+	m       *Machine
 	run     int
 	wants   int
 	asked   []time.Duration // times of its queries to other hosts
@@ -148,7 +148,7 @@ func (h *host) tick(run int) {
 		return
 	}
 	h.w.ids++
-	h.step(Tick{Fresh: cluster.ID(fmt.Sprintf("%04x-%d", h.w.rng.IntN(1<<16), h.w.ids)), Jitter: h.w.rng.Float64()})
+	h.step(Tick{NextID: cluster.ID(fmt.Sprintf("%04x-%d", h.w.rng.IntN(1<<16), h.w.ids)), Jitter: h.w.rng.Float64()})
 	h.w.after(h.w.between(250*time.Millisecond, 500*time.Millisecond), func() { h.tick(run) })
 }
 
@@ -172,7 +172,7 @@ func (h *host) want() {
 func (h *host) answer() Answer {
 	a := Answer{Host: h.id, Name: h.name, Cluster: h.cluster, Promise: h.promise}
 	if h.cluster == "" {
-		a.Founds = h.m.Founds()
+		a.Bootstrapping = h.m.Bootstrapping()
 	}
 	return a
 }
@@ -232,12 +232,12 @@ func (h *host) do(e Effect) {
 	case AskPromise:
 		to := w.find(e.Peer)
 		h.call(w.timeout, to, func(reply func(func())) {
-			to.step(PromiseAsked{Promise: Promise{Cluster: e.Cluster, Founder: h.id, Name: h.name}, Force: e.Force, Token: func(ok bool) {
+			to.step(PromiseAsked{Promise: Promise{Cluster: e.Cluster, Bootstrapper: h.id, Name: h.name}, Force: e.Force, Token: func(ok bool) {
 				a := to.answer()
 				reply(func() { h.step(PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: ok, Answer: a}) })
 			}})
 		}, func(err string) { h.step(PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, Err: err}) })
-	case AskToFound:
+	case AskToBootstrap:
 		to := w.find(e.Peer)
 		h.call(4*time.Second, to, func(reply func(func())) {
 			to.want()
@@ -246,19 +246,19 @@ func (h *host) do(e Effect) {
 			look = func() {
 				if to.up() && to.cluster != "" {
 					a := to.answer()
-					reply(func() { h.step(FoundAnswered{Peer: e.Peer, Answer: a}) })
+					reply(func() { h.step(BootstrapAnswered{Peer: e.Peer, Answer: a}) })
 				} else if to.up() && w.now < until {
 					w.after(20*time.Millisecond, look)
 				}
 			}
 			look()
-		}, func(err string) { h.step(FoundAnswered{Peer: e.Peer, Err: err}) })
+		}, func(err string) { h.step(BootstrapAnswered{Peer: e.Peer, Err: err}) })
 	case SavePromise:
 		h.promise = e.Promise
-		w.log("%s keeps %q of %s", h.name, e.Promise.Cluster, e.Promise.Founder)
+		w.log("%s keeps %q of %s", h.name, e.Promise.Cluster, e.Promise.Bootstrapper)
 	case AnswerPromise:
 		e.Token.(func(bool))(e.OK)
-	case Found:
+	case CreateCluster:
 		w.after(w.between(time.Millisecond, 20*time.Millisecond), func() {
 			if h.run != run {
 				return

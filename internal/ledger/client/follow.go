@@ -110,7 +110,7 @@ func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 	})
 	s := &stream{Client: c, at: at, base: own, feed: c.Cache.Feed(own)}
 	req := rpc.FollowRequest{
-		Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, GoesOn: !c.diverged,
+		Cluster: c.Self.Cluster(), Gen: own.Gen, Index: own.Index, Server: server, Version: c.Self.Version, Pieces: true, Incremental: !c.diverged,
 	}
 	err := rpc.Follow.Call(ctx, c.Peers.Client, at, req, func(u rpc.Update) error { return s.handleUpdate(ctx, u) })
 	end(nil)
@@ -125,8 +125,8 @@ func (c *Client) follow(ctx context.Context, at netip.AddrPort) error {
 type stream struct {
 	*Client
 	at      netip.AddrPort
-	base    *cluster.Registry // the copy reported in the request; nil once current is set
-	current *cluster.Registry // the leader's state; nil until the leader has sent or confirmed it
+	base    *cluster.State // the copy reported in the request; nil once current is set
+	current *cluster.State // the leader's state; nil until the leader has sent or confirmed it
 	feed    *storage.Feed
 	pieces  rpc.Pieces
 }
@@ -164,7 +164,7 @@ func (s *stream) handleUpdate(ctx context.Context, u rpc.Update) error {
 }
 
 // advance applies the entries of an update to from, verifies the result and updates the local copy.
-func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Update) (err error) {
+func (s *stream) advance(ctx context.Context, from *cluster.State, u rpc.Update) (err error) {
 	to := from
 	for _, e := range u.Entries {
 		if to, _, err = e.Apply(to, s.Self.Version); err != nil {
@@ -190,7 +190,7 @@ func (s *stream) advance(ctx context.Context, from *cluster.Registry, u rpc.Upda
 }
 
 // check rejects a state that requires a later release, and a state from a leader whose log was rolled back.
-func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Registry, u rpc.Update) error {
+func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.State, u rpc.Update) error {
 	if r.Version > c.Self.Version {
 		return rules.ErrLaterRelease
 	}
@@ -216,7 +216,7 @@ func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.Regist
 // missingLease describes a block that this host claims but that r lacks, although r includes the index at which the
 // block was granted. It returns "" if there is none. A host stops claiming a block before it releases it, so a missing
 // lease shows that the leader's log was rolled back and then diverged.
-func (c *Client) missingLease(r *cluster.Registry) string {
+func (c *Client) missingLease(r *cluster.State) string {
 	if r.Hosts[c.Self.Host].Tombstone {
 		return ""
 	}

@@ -26,8 +26,8 @@ type sample struct {
 	gen, index uint64
 }
 
-func (s sample) reachedBy(r *cluster.Registry) bool {
-	return !rules.Newer(&cluster.Registry{Gen: s.gen, Index: s.index}, r)
+func (s sample) reachedBy(r *cluster.State) bool {
+	return !rules.Newer(&cluster.State{Gen: s.gen, Index: s.index}, r)
 }
 
 // maxSamples limits the memory used on a host that stays behind.
@@ -40,7 +40,7 @@ type samples struct {
 	pending []sample
 }
 
-func (s *samples) add(next sample, own *cluster.Registry) {
+func (s *samples) add(next sample, own *cluster.State) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.pending = append(s.pending[:min(len(s.pending), maxSamples-1)], next)
@@ -48,7 +48,7 @@ func (s *samples) add(next sample, own *cluster.Registry) {
 }
 
 // lag returns the lag of own. It ignores samples that were taken after the deadline.
-func (s *samples) lag(own *cluster.Registry, deadline time.Time) Lag {
+func (s *samples) lag(own *cluster.State, deadline time.Time) Lag {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i := slices.IndexFunc(s.pending, func(p sample) bool { return !p.reachedBy(own) })
@@ -59,7 +59,7 @@ func (s *samples) lag(own *cluster.Registry, deadline time.Time) Lag {
 }
 
 // Lag reports how far own, a local copy of the cluster state, is behind the leader.
-func (c *Client) Lag(own *cluster.Registry) Lag {
+func (c *Client) Lag(own *cluster.State) Lag {
 	return c.samples.lag(own, time.Now().Add(-c.MaxLag))
 }
 
@@ -91,7 +91,7 @@ func (c *Client) MonitorLag(ctx context.Context) {
 // sampleLeader queries the leader for its position. A blocked stream does not detect a change of leader, so
 // sampleLeader queries the voters if the last known leader has stepped down. The position is zero if no host responds.
 func (c *Client) sampleLeader(ctx context.Context) sample {
-	var newest cluster.Registry
+	var newest cluster.State
 	ask := func(addresses ...netip.AddrPort) (leads bool) {
 		ctx, cancel := context.WithTimeout(ctx, Timeout)
 		defer cancel()
@@ -99,7 +99,7 @@ func (c *Client) sampleLeader(ctx context.Context) sample {
 			if a.Err != nil || a.Info.Cluster != c.Self.Cluster() {
 				continue
 			}
-			if remote := (cluster.Registry{Gen: a.Info.Gen, Index: a.Info.Index}); rules.Newer(&remote, &newest) {
+			if remote := (cluster.State{Gen: a.Info.Gen, Index: a.Info.Index}); rules.Newer(&remote, &newest) {
 				newest = remote
 			}
 			leads = leads || a.Info.IsLeader

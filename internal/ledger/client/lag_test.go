@@ -23,7 +23,7 @@ func TestLag(t *testing.T) {
 	} {
 		var s samples
 		for now := interval; now < end; now++ {
-			own := &cluster.Registry{Gen: 1, Index: uint64(max(1, tt.index(now)))}
+			own := &cluster.State{Gen: 1, Index: uint64(max(1, tt.index(now)))}
 			if now%interval == 0 {
 				s.add(sample{at(now), 1, uint64(now)}, own)
 			}
@@ -35,7 +35,7 @@ func TestLag(t *testing.T) {
 				t.Fatalf("%s: after %d s, the lag is %+v, with %d samples", tt.name, now, lag, len(s.pending))
 			}
 		}
-		for _, own := range []*cluster.Registry{{Gen: 1, Index: end}, {Gen: 2, Index: 1}} {
+		for _, own := range []*cluster.State{{Gen: 1, Index: end}, {Gen: 2, Index: 1}} {
 			if lag := s.lag(own, at(end)); lag != (Lag{}) {
 				t.Errorf("%s: a copy at generation %d, index %d has the lag %+v", tt.name, own.Gen, own.Index, lag)
 			}

@@ -135,7 +135,7 @@ func (d *Discovery) pause(more int) {
 // search is one search for a cluster. It performs the effects that its bootstrap.Machine returns.
 type search struct {
 	*Discovery
-	machine *bootstrap.Seeker
+	machine *bootstrap.Machine
 	tasks   errgroup.Group
 	replies map[string]rpc.HostInfo // latest response of each peer
 	failed  bool                    // the last promise could not be stored
@@ -182,7 +182,7 @@ func (d *Discovery) find(ctx context.Context) error {
 			case e = <-d.events:
 			case <-tick.C:
 				tick.Reset(peers.Pause())
-				e = bootstrap.Tick{Fresh: newID(), Jitter: mathrand.Float64()}
+				e = bootstrap.Tick{NextID: newID(), Jitter: mathrand.Float64()}
 			}
 		}
 		if r, ok := e.(replyEvent); ok {
@@ -221,7 +221,7 @@ func newID() cluster.ID {
 
 // publish makes the progress of the search visible to other hosts and to users.
 func (s *search) publish() {
-	now := Status{Running: true, Bootstrapping: s.machine.Founds(), Promise: s.machine.Promise(), First: s.machine.First(), Members: s.machine.Members()}
+	now := Status{Running: true, Bootstrapping: s.machine.Bootstrapping(), Promise: s.machine.Promise(), First: s.machine.First(), Members: s.machine.Members()}
 	now.Text, now.Stuck = s.machine.Text()
 	s.mu.Lock()
 	was := s.status
@@ -270,15 +270,15 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 			answered := bootstrap.Answered{Peer: e.Peer, At: a.Address, Self: a.Self, Answer: a.Info.Answer, Other: a.Other, Err: errorText(a.Err), Down: a.Down()}
 			return replyEvent{answered, e.Peer, a.Info}
 		})
-	case bootstrap.AskToFound:
+	case bootstrap.AskToBootstrap:
 		to := s.addressOf(e.Peer)
 		task(bootstrapTimeout, func(ctx context.Context) bootstrap.Event {
 			info, err := rpc.Bootstrap.Call(transport.Anonymous(ctx), s.Peers.Client, to, rpc.BootstrapRequest{})
-			return replyEvent{bootstrap.FoundAnswered{Peer: e.Peer, Answer: info.Answer, Err: errorText(err)}, e.Peer, info}
+			return replyEvent{bootstrap.BootstrapAnswered{Peer: e.Peer, Answer: info.Answer, Err: errorText(err)}, e.Peer, info}
 		})
 	case bootstrap.AskPromise:
 		to := s.addressOf(e.Peer)
-		promise := bootstrap.Promise{Cluster: e.Cluster, Founder: s.Self.Host, Name: s.Self.Hello.Name, At: s.Self.Hello.Address}
+		promise := bootstrap.Promise{Cluster: e.Cluster, Bootstrapper: s.Self.Host, Name: s.Self.Hello.Name, At: s.Self.Hello.Address}
 		task(rpc.Timeout, func(ctx context.Context) bootstrap.Event {
 			reply, err := rpc.RecordPromise.Call(transport.Anonymous(ctx), s.Peers.Client, to, rpc.RecordPromiseRequest{Promise: promise, Force: e.Force})
 			return replyEvent{bootstrap.PromiseAnswered{Peer: e.Peer, Cluster: e.Cluster, OK: reply.OK, Answer: reply.Host.Answer, Err: errorText(err)}, e.Peer, reply.Host}
@@ -290,10 +290,10 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 		}
 	case bootstrap.AnswerPromise:
 		e.Token.(chan bool) <- e.OK && !s.failed
-	case bootstrap.Found:
+	case bootstrap.CreateCluster:
 		s.tasks.Go(func() error {
-			if err := s.Server.CreateLog(ctx, cluster.Command{Host: s.Self.Host, Found: &cluster.Found{Cluster: e.Cluster}}); err != nil {
-				s.post(ctx, bootstrap.Founded{Err: errorText(err)})
+			if err := s.Server.CreateLog(ctx, cluster.Command{Host: s.Self.Host, Bootstrap: &cluster.Bootstrap{Cluster: e.Cluster}}); err != nil {
+				s.post(ctx, bootstrap.ClusterCreated{Err: errorText(err)})
 			}
 			return nil // on success, the Raft server sets the cluster ID
 		})

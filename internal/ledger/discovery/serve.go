@@ -57,7 +57,7 @@ func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
 	case id != "":
 		info.Empty, info.Servers = state.Empty(), slices.Clone(d.Peers.Servers())
 	case search.Running:
-		info.Founds, info.Promise = search.Bootstrapping, search.Promise
+		info.Bootstrapping, info.Promise = search.Bootstrapping, search.Promise
 	default:
 		return rpc.HostInfo{}, errors.New("the host is starting")
 	}
@@ -108,8 +108,8 @@ func (d *Discovery) serveBootstrap(ctx context.Context, from cluster.HostID, _ r
 }
 
 func (d *Discovery) serveRecord(ctx context.Context, from cluster.HostID, req rpc.RecordPromiseRequest) (rpc.RecordPromiseReply, error) {
-	if req.Promise.Founder != from || req.Promise.Cluster == "" {
-		return rpc.RecordPromiseReply{}, cluster.Refuse(cluster.Invalid, "host %s may not send requests on behalf of host %s", from.Short(), req.Promise.Founder.Short())
+	if req.Promise.Bootstrapper != from || req.Promise.Cluster == "" {
+		return rpc.RecordPromiseReply{}, cluster.Refuse(cluster.Invalid, "host %s may not send requests on behalf of host %s", from.Short(), req.Promise.Bootstrapper.Short())
 	}
 	var out rpc.RecordPromiseReply
 	token := make(chan bool, 1)

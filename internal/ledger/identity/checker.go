@@ -329,7 +329,7 @@ func (c *Checker) CheckHello(ctx context.Context, cmd cluster.Command) *cluster.
 // CheckSelf returns a refusal if this host is a clone and therefore must not vote or lead as the sole voter. The host
 // is a clone if it runs on a different machine than r records, or if another run with its identity responds at its
 // registered address or at one of the given addresses.
-func (c *Checker) CheckSelf(ctx context.Context, r *cluster.Registry, at ...netip.AddrPort) *cluster.Refusal {
+func (c *Checker) CheckSelf(ctx context.Context, r *cluster.State, at ...netip.AddrPort) *cluster.Refusal {
 	h, ok := r.Hosts[c.Self.Host]
 	if !ok {
 		return nil

@@ -24,7 +24,7 @@ func PoolOf(network int) cluster.PoolKey {
 
 // Large returns a cluster state in which every host is attached to every network and leases one block of it. The hosts
 // have no addresses, so they are never contacted.
-func Large(hosts, networks int) *cluster.Registry {
+func Large(hosts, networks int) *cluster.State {
 	r := rules.New()
 	r.Cluster, r.Gen, r.NextVNI, r.NextNet = "large", 1, rules.FirstVNI+uint32(networks), uint32(networks)+1
 	var ids []cluster.HostID

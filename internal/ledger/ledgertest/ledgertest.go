@@ -31,7 +31,7 @@ type TB interface {
 type Cluster struct {
 	t     TB
 	mu    sync.Mutex
-	r     *cluster.Registry
+	r     *cluster.State
 	index uint64 // index of the last log entry; Rebuild starts a new log
 	hosts []*Host
 }
@@ -41,12 +41,12 @@ func New(t TB) *Cluster {
 	c := &Cluster{t: t, r: rules.New()}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.apply(cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
+	c.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "00000000c0ffee00"}})
 	return c
 }
 
 // State returns the latest cluster state.
-func (c *Cluster) Registry() *cluster.Registry {
+func (c *Cluster) State() *cluster.State {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.r
@@ -90,13 +90,13 @@ func (c *Cluster) add(key ed25519.PrivateKey, name string, m cluster.Machine) *H
 
 // Rebuild rebuilds the cluster state from a copy and the hosts' claims, as Recover does, and returns the rejected
 // claims. All sessions end, so each host must call Hello again.
-func (c *Cluster) Rebuild(base *cluster.Registry, claims ...rules.HostClaims) []rules.RejectedClaim {
+func (c *Cluster) Rebuild(base *cluster.State, claims ...rules.HostClaims) []rules.RejectedClaim {
 	c.t.Helper()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	next, rejected := rules.Renew(base, c.r.Gen+1, claims)
 	c.r, c.index = rules.New(), 0
-	if res := c.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
+	if res := c.apply(cluster.Command{Rebuild: &cluster.Rebuild{State: next}}); res.Refused != nil {
 		c.t.Fatalf("rebuild the cluster state: %v", res.Refused)
 	}
 	return rejected
@@ -133,7 +133,7 @@ type Host struct {
 	self cluster.Hello
 
 	// The following fields are guarded by c.mu.
-	copy      *cluster.Registry
+	copy      *cluster.State
 	session   uint64
 	request   uint64
 	nonce     uint64
@@ -182,7 +182,7 @@ func (h *Host) Propose(ctx context.Context, cmd cluster.Command) (cluster.Result
 
 // State returns the host's copy of the cluster state. While the host is partitioned, this is the last state that it
 // received.
-func (h *Host) Registry() *cluster.Registry {
+func (h *Host) State() *cluster.State {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	return h.copy
@@ -246,7 +246,7 @@ func (h *Host) prepareIfNeeded() error {
 // Await waits until the host's copy includes the given index, like the real ledger.
 func (h *Host) Await(ctx context.Context, index uint64) error {
 	changed := h.Subscribe()
-	for h.Registry().Index < index {
+	for h.State().Index < index {
 		select {
 		case <-ctx.Done():
 			return fmt.Errorf("wait for index %d of the cluster state: %w", index, ctx.Err())
@@ -329,7 +329,7 @@ func (h *Host) Restart() {
 }
 
 // SetReachable partitions the host from the cluster or reconnects it. The copy of a partitioned host does not change.
-func (h *Host) Reach(ok bool) {
+func (h *Host) SetReachable(ok bool) {
 	h.c.mu.Lock()
 	defer h.c.mu.Unlock()
 	h.reachable = ok

@@ -22,18 +22,18 @@ func TestHostsShareOneLog(t *testing.T) {
 		}
 	}
 	<-changed
-	b.Reach(false)
+	b.SetReachable(false)
 	first, err := a.Propose(t.Context(), cluster.Command{Grant: &cluster.Grant{Pool: key, Want: 8}})
 	if err != nil || first.Lease.Block.String() != "10.32.0.0/29" {
 		t.Fatalf("grant: %v %v", first.Lease, err)
 	}
-	if b.Registry().Leases.Len() != 0 {
+	if b.State().Leases.Len() != 0 {
 		t.Error("a host that is partitioned saw a change")
 	}
 	if _, err := b.Propose(t.Context(), cluster.Command{Grant: &cluster.Grant{Pool: key, Want: 8}}); !errors.Is(err, ledgertest.ErrUnreachable) {
 		t.Errorf("propose while partitioned: %v", err)
 	}
-	b.Reach(true)
+	b.SetReachable(true)
 	var why *cluster.Refusal
 	_, err = b.Propose(t.Context(), cluster.Command{Release: &cluster.Release{Lease: first.Lease.ID}})
 	if !errors.As(err, &why) || why.Code != cluster.NotHeld {
@@ -43,7 +43,7 @@ func TestHostsShareOneLog(t *testing.T) {
 	if _, err := a.Propose(t.Context(), cluster.Command{Release: &cluster.Release{Lease: first.Lease.ID}}); !errors.Is(err, ledgertest.ErrLost) {
 		t.Errorf("lost answer: %v", err)
 	}
-	if a.Registry().Leases.Len() != 0 {
+	if a.State().Leases.Len() != 0 {
 		t.Error("the release whose answer was lost was not done")
 	}
 	a.Restart()
@@ -65,7 +65,7 @@ func TestRebuiltStateFencesUntilHello(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	base := c.Registry()
+	base := c.State()
 	var lost [2]cluster.Lease
 	for i, h := range []*ledgertest.Host{a, b} {
 		res, err := h.Propose(t.Context(), cluster.Command{Grant: &cluster.Grant{Pool: key, Want: 8}})
@@ -89,12 +89,12 @@ func TestRebuiltStateFencesUntilHello(t *testing.T) {
 		if err := h.Hello(); err != nil || !h.Fresh() {
 			t.Fatalf("hello: %v", err)
 		}
-		if got := c.Registry().Leases.Get(lost[i].ID); !got.Equal(lost[i]) {
+		if got := c.State().Leases.Get(lost[i].ID); !got.Equal(lost[i]) {
 			t.Errorf("lease %+v, want %+v", got, lost[i])
 		}
 	}
 	next, err := b.Propose(t.Context(), cluster.Command{Grant: &cluster.Grant{Pool: key, Want: 8}})
-	if err != nil || next.Lease.ID <= max(lost[0].ID, lost[1].ID) || c.Registry().Index < next.Lease.ID {
+	if err != nil || next.Lease.ID <= max(lost[0].ID, lost[1].ID) || c.State().Index < next.Lease.ID {
 		t.Errorf("grant after the rebuild: %+v %v", next.Lease, err)
 	}
 }

@@ -134,7 +134,7 @@ func distinct(all []netip.AddrPort) (out []netip.AddrPort) {
 
 // Members returns the possible addresses of the other hosts in r. A reinstalled host appears only under its new
 // identity, even if gossip still has an address for the old one.
-func (d *Directory) Members(r *cluster.Registry) map[cluster.HostID][]netip.AddrPort {
+func (d *Directory) Members(r *cluster.State) map[cluster.HostID][]netip.AddrPort {
 	gossiped := d.Addresses()
 	out := map[cluster.HostID][]netip.AddrPort{}
 	for id, h := range r.Hosts {

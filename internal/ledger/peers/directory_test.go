@@ -19,7 +19,7 @@ import (
 func TestMembers(t *testing.T) {
 	at := netip.MustParseAddrPort("192.0.2.1:7946")
 	d := Directory{Config: Config{Self: &Self{Host: "self"}}, addresses: map[cluster.HostID]netip.AddrPort{"heard": at, "former": at, "removed": at}}
-	got := d.Members(&cluster.Registry{Hosts: map[cluster.HostID]cluster.Host{
+	got := d.Members(&cluster.State{Hosts: map[cluster.HostID]cluster.Host{
 		"self": {Address: at}, "registered": {Address: at}, "heard": {}, "nowhere": {},
 		"former": {Replaced: "heard"}, "removed": {Tombstone: true},
 	}})
@@ -39,7 +39,7 @@ func TestSample(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cache.Feed(nil).Replace(&cluster.Registry{Index: 1, Hosts: map[cluster.HostID]cluster.Host{"left": {ID: "left", Tombstone: true}}})
+	cache.Feed(nil).Replace(&cluster.State{Index: 1, Hosts: map[cluster.HostID]cluster.Host{"left": {ID: "left", Tombstone: true}}})
 	d := Directory{
 		Config:    Config{Self: &Self{Host: "self"}, Cache: cache},
 		addresses: map[cluster.HostID]netip.AddrPort{"self": at("192.0.2.1"), "a": at("192.0.2.2"), "b": at("192.0.2.3"), "left": at("192.0.2.4")},

@@ -51,7 +51,7 @@ func (r *Recovery) serveInventory(_ context.Context, from cluster.HostID, req rp
 	}
 	i, err := r.inventory()
 	if all := i.State; err == nil && req.Brief && rules.Size(all) > briefThreshold {
-		i.Brief, i.State = true, &cluster.Registry{Cluster: all.Cluster, Gen: all.Gen, Index: all.Index, Hosts: map[cluster.HostID]cluster.Host{from: all.Hosts[from]}}
+		i.Brief, i.State = true, &cluster.State{Cluster: all.Cluster, Gen: all.Gen, Index: all.Index, Hosts: map[cluster.HostID]cluster.Host{from: all.Hosts[from]}}
 	}
 	return i, err
 }
@@ -83,7 +83,7 @@ func (r *Recovery) leader() rpc.Server {
 
 // askAll collects the inventories of all known hosts, including the hosts listed in more. It returns the inventories,
 // starting with this host's, and the address at which each host responded.
-func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Registry) ([]rpc.Inventory, []netip.AddrPort, error) {
+func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.State) ([]rpc.Inventory, []netip.AddrPort, error) {
 	own, err := r.inventory()
 	if err != nil {
 		return nil, nil, err
@@ -91,7 +91,7 @@ func (r *Recovery) askAll(ctx context.Context, id cluster.ID, more *cluster.Regi
 	ctx, cancel := context.WithTimeout(ctx, inventoryTimeout)
 	defer cancel()
 	addresses := map[netip.AddrPort]bool{}
-	for _, state := range []*cluster.Registry{own.State, more} {
+	for _, state := range []*cluster.State{own.State, more} {
 		for _, places := range r.Peers.Members(state) {
 			for _, at := range places {
 				addresses[at] = true
@@ -134,7 +134,7 @@ type answer struct {
 
 // fetchFull replaces brief inventories with full ones where the rebuild needs them: for the host with the newest copy,
 // and for hosts that have a log tail.
-func (r *Recovery) fetchFull(ctx context.Context, id cluster.ID, all []rpc.Inventory, places []netip.AddrPort, have *cluster.Registry) error {
+func (r *Recovery) fetchFull(ctx context.Context, id cluster.ID, all []rpc.Inventory, places []netip.AddrPort, have *cluster.State) error {
 	best := newestCopy(all)
 	for n, i := range all {
 		if !i.Brief || len(i.Tail) == 0 && (n != best || !rules.Newer(i.State, have)) {
@@ -162,7 +162,7 @@ func (r *Recovery) fetchFull(ctx context.Context, id cluster.ID, all []rpc.Inven
 
 // newest finds the newest copy and applies the tail of a voter's log that continues it. It also returns a description
 // of the hosts that supplied the copy and the tail.
-func newest(all []rpc.Inventory) (*cluster.Registry, string) {
+func newest(all []rpc.Inventory) (*cluster.State, string) {
 	best := all[newestCopy(all)]
 	var tail []rules.Entry
 	var from rpc.Inventory
@@ -201,7 +201,7 @@ func newestCopy(all []rpc.Inventory) (best int) {
 
 // tailAfter returns the entries of a voter's log that follow the committed state base. It returns false if the log does
 // not lead to base.
-func tailAfter(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
+func tailAfter(base *cluster.State, i rpc.Inventory) ([]rules.Entry, bool) {
 	if len(i.Tail) == 0 || i.State.Gen != base.Gen {
 		return nil, false
 	}
@@ -221,11 +221,11 @@ func tailAfter(base *cluster.Registry, i rpc.Inventory) ([]rules.Entry, bool) {
 
 // Report describes how the cluster state was rebuilt.
 type Report struct {
-	Cluster cluster.ID   `json:"cluster"`
-	Gen     uint64       `json:"gen"`   // generation of the new state
-	Index   uint64       `json:"index"` // index of the copy that the new state is based on
-	Base    string       `json:"base"`  // source of that copy
-	Heard   []ReportHost `json:"heard"` // hosts that responded, including this one
+	Cluster   cluster.ID   `json:"cluster"`
+	Gen       uint64       `json:"gen"`   // generation of the new state
+	Index     uint64       `json:"index"` // index of the copy that the new state is based on
+	Base      string       `json:"base"`  // source of that copy
+	Responded []ReportHost `json:"heard"` // hosts that responded, including this one
 	// Fenced lists the hosts that did not respond. They keep their leases, but the other hosts drop their frames until
 	// they send Hello.
 	Fenced  []ReportHost   `json:"fenced,omitempty"`
@@ -250,7 +250,7 @@ type RefusedClaim struct {
 }
 
 // renew builds the state that replaces a lost one, and the Report that describes it.
-func renew(base *cluster.Registry, all []rpc.Inventory) (*cluster.Registry, Report) {
+func renew(base *cluster.State, all []rpc.Inventory) (*cluster.State, Report) {
 	gen := base.Gen
 	responded := map[cluster.HostID]bool{}
 	var claims []rules.HostClaims
@@ -261,7 +261,7 @@ func renew(base *cluster.Registry, all []rpc.Inventory) (*cluster.Registry, Repo
 			continue
 		}
 		responded[i.Host.ID] = true
-		report.Heard = append(report.Heard, ReportHost{i.Host.ID, i.Host.Name, i.State.Gen, i.State.Index})
+		report.Responded = append(report.Responded, ReportHost{i.Host.ID, i.Host.Name, i.State.Gen, i.State.Index})
 		if i.State.Cluster == "" {
 			continue // a new host that is restoring a backup
 		}

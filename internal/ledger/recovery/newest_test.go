@@ -13,7 +13,7 @@ import (
 
 // The newest copy is extended with the tail of a voter's log, unless that log has diverged from the copy.
 func TestNewest(t *testing.T) {
-	log := func(commands ...cluster.Command) (*cluster.Registry, []rules.Entry) {
+	log := func(commands ...cluster.Command) (*cluster.State, []rules.Entry) {
 		r, all := rules.New(), []rules.Entry(nil)
 		for i, c := range commands {
 			b, err := json.Marshal(c)
@@ -31,7 +31,7 @@ func TestNewest(t *testing.T) {
 	hello := func(name string) cluster.Command {
 		return cluster.Command{Host: id, Hello: &cluster.Hello{PublicKey: key, Name: name, Nonce: uint64(len(name))}}
 	}
-	found := cluster.Command{Host: id, Found: &cluster.Found{Cluster: "c1"}}
+	found := cluster.Command{Host: id, Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}
 	at := func(name string, commands ...cluster.Command) rpc.Inventory {
 		r, _ := log(commands...)
 		return rpc.Inventory{Host: cluster.Host{ID: cluster.HostID(name), Name: name}, State: r}

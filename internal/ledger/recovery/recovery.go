@@ -126,7 +126,7 @@ func (r *Recovery) Restore(ctx context.Context, from io.Reader, guard Guard) (Re
 
 // checkCluster rejects a backup that belongs to a different cluster than this host. If this host has no cluster, it
 // compares the backup with the clusters of the hosts in JOIN.
-func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) error {
+func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.State) error {
 	const other = "the backup is from cluster %s, but %s belongs to cluster %s; run `isthmus reset` first on all members of the cluster that you want to replace"
 	switch id := r.Self.Cluster(); id {
 	case backup.Cluster:
@@ -147,7 +147,7 @@ func (r *Recovery) checkCluster(ctx context.Context, backup *cluster.Registry) e
 
 // rebuild creates a new log with this host as its only voter. backup may be nil. alone indicates that this host is
 // already the sole voter and that its log was rolled back.
-func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone bool, guard Guard) (Report, error) {
+func (r *Recovery) rebuild(ctx context.Context, backup *cluster.State, alone bool, guard Guard) (Report, error) {
 	select {
 	case r.rebuildLock <- struct{}{}:
 		defer func() { <-r.rebuildLock }()
@@ -205,7 +205,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 	if err := rules.Check(next); err != nil { // the new log repeats this check, but only after the old log is deleted
 		return Report{}, err
 	}
-	if err := r.Server.CreateLog(ctx, cluster.Command{Host: r.Self.Host, Rebuild: &cluster.Rebuild{Registry: next}}); err != nil {
+	if err := r.Server.CreateLog(ctx, cluster.Command{Host: r.Self.Host, Rebuild: &cluster.Rebuild{State: next}}); err != nil {
 		return Report{}, err
 	}
 	if err := r.await(ctx, next.Gen, timeout+startFactor*time.Since(began)); err != nil {
@@ -217,7 +217,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.Registry, alone 
 }
 
 // unresponsiveVoters returns the servers to pass to a Guard.
-func (r *Recovery) unresponsiveVoters(base *cluster.Registry, all []rpc.Inventory) (out []rpc.Server) {
+func (r *Recovery) unresponsiveVoters(base *cluster.State, all []rpc.Inventory) (out []rpc.Server) {
 	responded := map[cluster.HostID]bool{r.Self.Host: true}
 	for _, i := range all {
 		responded[i.Host.ID] = true
@@ -255,7 +255,7 @@ func (r *Recovery) await(ctx context.Context, gen uint64, limit time.Duration) e
 
 // announce notifies all hosts that the log was rebuilt. Hosts that miss the notification learn of the rebuild when they
 // next search for the servers.
-func (r *Recovery) announce(ctx context.Context, state *cluster.Registry) {
+func (r *Recovery) announce(ctx context.Context, state *cluster.State) {
 	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
 	defer cancel()
 	req := rpc.LogRebuiltRequest{Cluster: state.Cluster, Gen: state.Gen, Servers: r.Peers.Servers()}
@@ -284,7 +284,7 @@ type Backup struct {
 }
 
 // WriteBackup writes r in the Backup format.
-func WriteBackup(to io.Writer, r cluster.Registry) error {
+func WriteBackup(to io.Writer, r cluster.State) error {
 	if r.Cluster == "" {
 		return errors.New("back up the cluster state: this host has no copy of it yet")
 	}
@@ -305,7 +305,7 @@ func WriteBackup(to io.Writer, r cluster.Registry) error {
 }
 
 // readBackup validates a backup and returns its cluster state.
-func readBackup(from io.Reader) (*cluster.Registry, error) {
+func readBackup(from io.Reader) (*cluster.State, error) {
 	b, err := io.ReadAll(io.LimitReader(from, backupLimit+1))
 	if err != nil {
 		return nil, fmt.Errorf("read the backup: %w", err)

@@ -25,7 +25,7 @@ type fsm struct {
 
 	mu      sync.Mutex
 	stop    error // why the FSM has stopped applying entries
-	state   *cluster.Registry
+	state   *cluster.State
 	servers []raft.Server // latest configuration known to be committed
 	recent  rules.Recent
 }
@@ -36,7 +36,7 @@ func newFSM(version uint64, feed *storage.Feed, stopped func(error)) *fsm {
 	return &fsm{version: version, feed: feed, stopped: stopped, state: rules.New()}
 }
 
-func (f *fsm) State() *cluster.Registry {
+func (f *fsm) State() *cluster.State {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.state
@@ -115,13 +115,13 @@ func (f *fsm) Restore(from io.ReadCloser) error {
 
 // snapshotEvery returns the number of entries between snapshots. The number grows with the state, so that the snapshot
 // cost per entry stays constant.
-func snapshotEvery(r *cluster.Registry) uint64 { return 1024 * uint64(1+r.Leases.Len()>>16) }
+func snapshotEvery(r *cluster.State) uint64 { return 1024 * uint64(1+r.Leases.Len()>>16) }
 
 // snapshot implements raft.FSMSnapshot. States are immutable, so it needs no copy.
-type snapshot struct{ *cluster.Registry }
+type snapshot struct{ *cluster.State }
 
 func (s snapshot) Persist(sink raft.SnapshotSink) error {
-	if err := json.NewEncoder(sink).Encode(s.Registry); err != nil {
+	if err := json.NewEncoder(sink).Encode(s.State); err != nil {
 		sink.Cancel()
 		return fmt.Errorf("write snapshot: %w", err)
 	}
@@ -138,11 +138,11 @@ func (r *Replica) Applied() <-chan struct{} { return r.fsm.changes.Changed() }
 
 // EntriesSince returns the current state and the entries that lead to it from (gen, index). It returns false if those
 // entries are not retained.
-func (r *Replica) EntriesSince(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
+func (r *Replica) EntriesSince(gen, index uint64) (*cluster.State, []rules.Entry, bool) {
 	return r.fsm.entriesSince(gen, index)
 }
 
-func (f *fsm) entriesSince(gen, index uint64) (*cluster.Registry, []rules.Entry, bool) {
+func (f *fsm) entriesSince(gen, index uint64) (*cluster.State, []rules.Entry, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	entries, ok := f.recent.Since(f.state, gen, index)
@@ -195,7 +195,7 @@ func (r *Replica) Packed() (*Packed, error) {
 }
 
 // Sum returns rules.Sum for a state of this log, and caches the result.
-func (r *Replica) Sum(of *cluster.Registry) uint64 {
+func (r *Replica) Sum(of *cluster.State) uint64 {
 	s := &r.shared
 	s.summing.Lock()
 	defer s.summing.Unlock()

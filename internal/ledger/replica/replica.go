@@ -85,7 +85,7 @@ var ErrRolledBack = errors.New("the Raft log on this host was rolled back to an 
 func (r *Replica) Discard(why error) { r.cfg.Server.Discard(why) }
 
 // State returns the cluster state that results from the applied entries.
-func (r *Replica) State() *cluster.Registry { return r.fsm.State() }
+func (r *Replica) State() *cluster.State { return r.fsm.State() }
 
 // Overdue reports whether a new server should have been added to the configuration by now.
 func (r *Replica) Overdue() bool { return time.Since(r.Opened) > r.cfg.AddTimeout }

@@ -110,7 +110,7 @@ func await(t *testing.T, what string, done func() bool) {
 // A server can be stopped right after it became the leader, before it has applied its log.
 func TestStopBeforeTheLogIsApplied(t *testing.T) {
 	s := &testNet{hosts: map[cluster.HostID]*pipeListener{}}
-	r := s.start(t, "a", &cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
+	r := s.start(t, "a", &cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "00000000c0ffee00"}})
 	await(t, "it leads", r.Ready)
 	r.fsm.mu.Lock()
 	defer r.fsm.mu.Unlock()
@@ -126,7 +126,7 @@ func TestStopBeforeTheLogIsApplied(t *testing.T) {
 // the third server can win the election.
 func TestVoteForNewlyPromotedServer(t *testing.T) {
 	s := &testNet{hosts: map[cluster.HostID]*pipeListener{}, apart: map[cluster.HostID]cluster.HostID{}}
-	first := s.start(t, "a", &cluster.Command{Found: &cluster.Found{Cluster: "00000000c0ffee00"}})
+	first := s.start(t, "a", &cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "00000000c0ffee00"}})
 	second, third := s.start(t, "b", nil), s.start(t, "c", nil)
 	await(t, "the first one leads", first.Ready)
 	must := func(err error) {

@@ -41,8 +41,8 @@ type FollowRequest struct {
 	Server  string     `json:"server,omitempty"`
 	Version uint64     `json:"log,omitempty"` // highest log version that the follower supports; 0 means 1
 	// Releases up to 0.3.0 do not know the following fields, and always start with a full copy in one message.
-	Pieces bool `json:"pieces,omitempty"` // the follower accepts a full copy in pieces
-	GoesOn bool `json:"goesOn,omitempty"` // the follower needs only the entries after its copy
+	Pieces      bool `json:"pieces,omitempty"` // the follower accepts a full copy in pieces
+	Incremental bool `json:"goesOn,omitempty"` // the follower needs only the entries after its copy
 	// Do not use the JSON key "tree". It makes a leader of release 0.4.0 stop sending entries and redirect the follower
 	// to another host.
 }
@@ -55,13 +55,13 @@ type FollowRequest struct {
 //
 // Servers is the Raft configuration as of the commit position Committed.
 type Update struct {
-	Servers   []Server          `json:"voters,omitempty"`
-	Committed Position          `json:"committed"`
-	End       uint64            `json:"end"` // last index of the leader's log, including the offset
-	State     *cluster.Registry `json:"registry,omitempty"`
-	Entries   []rules.Entry     `json:"entries,omitempty"`
-	Piece     *Piece            `json:"piece,omitempty"`
-	Sum       *uint64           `json:"sum,omitempty"` // rules.Sum of the leader's state after Entries
+	Servers   []Server       `json:"voters,omitempty"`
+	Committed Position       `json:"committed"`
+	End       uint64         `json:"end"` // last index of the leader's log, including the offset
+	State     *cluster.State `json:"registry,omitempty"`
+	Entries   []rules.Entry  `json:"entries,omitempty"`
+	Piece     *Piece         `json:"piece,omitempty"`
+	Sum       *uint64        `json:"sum,omitempty"` // rules.Sum of the leader's state after Entries
 }
 
 type ReadIndexRequest struct {
@@ -204,7 +204,7 @@ type InventoryRequest struct {
 type Inventory struct {
 	Host cluster.Host `json:"host"`
 	// State is the host's newest copy. It contains only committed changes.
-	State *cluster.Registry `json:"registry"`
+	State *cluster.State `json:"registry"`
 	// Tail holds the entries of a voter's log that follow State. They may have been committed without this voter's
 	// knowledge. Term is the term of the last log entry.
 	Tail   []rules.Entry   `json:"tail,omitempty"`

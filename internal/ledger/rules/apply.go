@@ -22,8 +22,8 @@ const (
 )
 
 // New returns the empty cluster state that precedes the first command.
-func New() *cluster.Registry {
-	return &cluster.Registry{
+func New() *cluster.State {
+	return &cluster.State{
 		Hosts:    map[cluster.HostID]cluster.Host{},
 		Pools:    map[cluster.PoolKey]cluster.Pool{},
 		Networks: map[uint32]cluster.Network{},
@@ -32,7 +32,7 @@ func New() *cluster.Registry {
 }
 
 // Decode parses a cluster state from JSON.
-func Decode(b []byte) (*cluster.Registry, error) {
+func Decode(b []byte) (*cluster.State, error) {
 	r := New()
 	if err := json.Unmarshal(b, r); err != nil {
 		return nil, fmt.Errorf("decode cluster state: %w", err)
@@ -41,7 +41,7 @@ func Decode(b []byte) (*cluster.Registry, error) {
 }
 
 // withMaps returns a shallow copy of r in which no map is nil.
-func withMaps(r *cluster.Registry) *cluster.Registry {
+func withMaps(r *cluster.State) *cluster.State {
 	next, empty := *r, New()
 	if next.Hosts == nil {
 		next.Hosts = empty.Hosts
@@ -64,7 +64,7 @@ func withMaps(r *cluster.Registry) *cluster.Registry {
 //
 // index is the raw Raft index. All numbers derived from it, in the state and in the result, are index + State.Offset.
 // The offset is added only in edit.
-func Apply(r *cluster.Registry, c cluster.Command, index uint64) (*cluster.Registry, cluster.Result) {
+func Apply(r *cluster.State, c cluster.Command, index uint64) (*cluster.State, cluster.Result) {
 	if r == nil {
 		r = New()
 	}
@@ -83,7 +83,7 @@ func Apply(r *cluster.Registry, c cluster.Command, index uint64) (*cluster.Regis
 		kept.Pool.Holders, kept.Network.Holders, kept.Network.Shared = nil, nil, nil
 		d.requests()[c.Host] = &cluster.LastRequest{Request: c.Request, Result: kept}
 	}
-	return d.Registry, res
+	return d.State, res
 }
 
 // run executes a command and reports whether its result must be stored in State.Requests.
@@ -92,16 +92,16 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 		return cluster.Result{Refused: why}, false
 	}
 	why := d.admit(c)
-	last := d.Answered(c.Host)
+	last := d.LastRequest(c.Host)
 	switch {
 	case c.Rebuild != nil:
-		return d.rebuild(c.Rebuild.Registry), false
+		return d.rebuild(c.Rebuild.State), false
 	case !sessionless(c) && why == nil && c.Request == last.Request:
 		return d.replay(last.Result), false
 	case d.Dissolved != "":
 		return refused(cluster.Dissolved, "cluster %s was dissolved into cluster %s%s; its hosts join that cluster", d.Cluster, d.Dissolved, formatAddresses(d.Members)), false
-	case c.Found != nil:
-		return d.bootstrap(*c.Found), false
+	case c.Bootstrap != nil:
+		return d.bootstrap(*c.Bootstrap), false
 	case d.Cluster == "":
 		return refused(cluster.Invalid, "this Raft log has no cluster yet; the cluster must be bootstrapped first"), false
 	case c.Hello != nil:
@@ -128,7 +128,7 @@ func (d *draft) replay(res cluster.Result) cluster.Result {
 
 // sessionless reports whether c is a command that needs no session.
 func sessionless(c cluster.Command) bool {
-	return c.Found != nil || c.Hello != nil || c.Confirm != nil || c.Rebuild != nil
+	return c.Bootstrap != nil || c.Hello != nil || c.Confirm != nil || c.Rebuild != nil
 }
 
 // admit checks that c comes from the latest session of a current member.
@@ -188,16 +188,16 @@ func refused(code cluster.Code, format string, args ...any) cluster.Result {
 // draft is a cluster state that is being modified. It is copy-on-write: each map is shared with the original state
 // until the corresponding method (hosts, pools, networks or requests) returns a writable copy.
 type draft struct {
-	*cluster.Registry
+	*cluster.State
 	at  uint64 // raw Raft index of the command; Index includes the offset
 	own struct{ hosts, pools, networks, requests bool }
 }
 
 // edit returns a draft of the state that follows r, for the command at the given Raft index.
-func edit(r *cluster.Registry, index uint64) *draft {
+func edit(r *cluster.State, index uint64) *draft {
 	next := *r
 	next.Index = index + next.Offset
-	return &draft{Registry: &next, at: index}
+	return &draft{State: &next, at: index}
 }
 
 func writable[K comparable, V any](m *map[K]V, own *bool) map[K]V {
@@ -227,7 +227,7 @@ type Entry struct {
 // Apply applies the entry to r on a host that supports log versions up to version. It returns ErrLaterRelease if the
 // entry requires a later version. An entry that cannot be decoded is rejected like an empty command, so that all hosts
 // get the same result.
-func (e Entry) Apply(r *cluster.Registry, version uint64) (*cluster.Registry, cluster.Result, error) {
+func (e Entry) Apply(r *cluster.State, version uint64) (*cluster.State, cluster.Result, error) {
 	var c cluster.Command
 	if err := json.Unmarshal(e.Command, &c); err != nil {
 		c = cluster.Command{}
@@ -265,7 +265,7 @@ var commandFields = func() map[string]bool {
 }()
 
 // Newer reports whether state a is more recent than state b, by generation and then by index.
-func Newer(a, b *cluster.Registry) bool {
+func Newer(a, b *cluster.State) bool {
 	return a.Gen > b.Gen || a.Gen == b.Gen && a.Index > b.Index
 }
 
@@ -286,7 +286,7 @@ const EarlierRelease = "%s runs an earlier release; upgrade it first"
 
 // Sum returns a checksum of the cluster state. A follower compares it with the leader's checksum before it continues
 // from its local copy. Sum uses the per-pool lease checksums, so it does not iterate over the leases.
-func Sum(r *cluster.Registry) uint64 {
+func Sum(r *cluster.State) uint64 {
 	h := xxhash.New()
 	write := func(v any, holders []cluster.HostID) {
 		_ = json.NewEncoder(h).Encode(v) // encoding a state cannot fail
@@ -311,7 +311,7 @@ func Sum(r *cluster.Registry) uint64 {
 }
 
 // Size returns a lower bound for the size of the state in bytes of JSON. It does not iterate over the leases.
-func Size(r *cluster.Registry) int {
+func Size(r *cluster.State) int {
 	const lease, holder, host = 100, 35, 200
 	size := lease*r.Leases.Len() + host*len(r.Hosts)
 	for _, p := range r.Pools {
@@ -330,14 +330,14 @@ type Recent struct {
 }
 
 // RecentAfter returns an empty Recent that starts after state r.
-func RecentAfter(r *cluster.Registry) Recent { return Recent{begin: r.Index} }
+func RecentAfter(r *cluster.State) Recent { return Recent{begin: r.Index} }
 
 // RetainedEntries returns the minimum number of entries that a Recent retains. The number grows with the state, because
 // a larger state takes longer to transfer and the log advances in the meantime.
-func RetainedEntries(r *cluster.Registry) int { return max(1024, r.Leases.Len()/16) }
+func RetainedEntries(r *cluster.State) int { return max(1024, r.Leases.Len()/16) }
 
 // Add appends entry e, which changed the state from before to after.
-func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
+func (l *Recent) Add(e Entry, before, after *cluster.State) {
 	if before.Gen != after.Gen {
 		*l = RecentAfter(after)
 		return
@@ -350,7 +350,7 @@ func (l *Recent) Add(e Entry, before, after *cluster.Registry) {
 
 // Since returns the entries that bring a copy at (gen, index) up to now, which must be the state after the last added
 // entry. It returns false if those entries are not retained.
-func (l *Recent) Since(now *cluster.Registry, gen, index uint64) ([]Entry, bool) {
+func (l *Recent) Since(now *cluster.State, gen, index uint64) ([]Entry, bool) {
 	if gen != now.Gen || index < l.begin || index > now.Index {
 		return nil, false
 	}

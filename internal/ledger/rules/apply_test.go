@@ -19,14 +19,14 @@ import (
 // log applies commands to a state for tests. It numbers the requests and checks the invariants after every command.
 type log struct {
 	t        *testing.T
-	r        *cluster.Registry
+	r        *cluster.State
 	sessions map[string]uint64
 	requests map[string]uint64
 }
 
 func newLog(t *testing.T, hosts ...string) *log {
 	l := &log{t: t, r: rules.New(), sessions: map[string]uint64{}, requests: map[string]uint64{}}
-	l.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}})
+	l.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}})
 	for _, name := range hosts {
 		l.hello(name)
 	}
@@ -54,7 +54,7 @@ func hello(name string, nonce uint64) cluster.Command {
 }
 
 // after returns the Raft index of the command that follows r.
-func after(r *cluster.Registry) uint64 { return r.Index - r.Offset + 1 }
+func after(r *cluster.State) uint64 { return r.Index - r.Offset + 1 }
 
 func (l *log) apply(c cluster.Command) cluster.Result {
 	l.t.Helper()
@@ -164,10 +164,10 @@ func TestCommandsRequireBootstrap(t *testing.T) {
 		t.Errorf("hello before bootstrap: %+v", res)
 	}
 	l := newLog(t)
-	if res := l.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}}); res.Refused != nil {
+	if res := l.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}); res.Refused != nil {
 		t.Errorf("repeated bootstrap: %v", res.Refused)
 	}
-	if res := l.apply(cluster.Command{Found: &cluster.Found{Cluster: "c2"}}); res.Refused == nil || l.r.Cluster != "c1" {
+	if res := l.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c2"}}); res.Refused == nil || l.r.Cluster != "c1" {
 		t.Errorf("bootstrap with another ID: %+v", res)
 	}
 }
@@ -217,7 +217,7 @@ func TestRequestsAreAppliedOnce(t *testing.T) {
 	if !first.Lease.Equal(again.Lease) || first.Index != again.Index || l.r.Leases.Len() != 1 || !slices.Equal(first.Pool.Holders, again.Pool.Holders) {
 		t.Errorf("repeated: %+v, first %+v", again, first)
 	}
-	if kept := l.r.Answered(id("a")).Result; len(first.Pool.Holders) != 1 || len(kept.Pool.Holders) != 0 {
+	if kept := l.r.LastRequest(id("a")).Result; len(first.Pool.Holders) != 1 || len(kept.Pool.Holders) != 0 {
 		t.Errorf("the stored result includes the list of holders: %+v", kept)
 	}
 	c.Request = 99
@@ -378,7 +378,7 @@ func TestInvalidCommandsAreRejected(t *testing.T) {
 		"into nothing":         {Dissolve: &cluster.Dissolve{}},
 		"rebuilt nothing":      {Rebuild: &cluster.Rebuild{}},
 		"two spaces":           {AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{pool("10.1.0.0/16"), {Space: "x", Prefix: netip.MustParsePrefix("fd00::/64")}}}},
-		"bootstrap without ID": {Found: &cluster.Found{}},
+		"bootstrap without ID": {Bootstrap: &cluster.Bootstrap{}},
 	} {
 		res := l.do("a", c)
 		if name == "no prefix" {

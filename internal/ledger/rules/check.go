@@ -18,7 +18,7 @@ import (
 //   - I2: VNIs, host names and pool names are unique.
 //   - I4: Leases and stored results belong to known hosts and have numbers that this state issued.
 //   - I5: A removed host has no session, stored result, pool or network, although it may have leases in quarantine.
-func Check(r *cluster.Registry) error {
+func Check(r *cluster.State) error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	checkHistory(r, bad)
@@ -29,7 +29,7 @@ func Check(r *cluster.Registry) error {
 	return errors.Join(errs...)
 }
 
-func checkHistory(r *cluster.Registry, bad func(string, ...any)) {
+func checkHistory(r *cluster.State, bad func(string, ...any)) {
 	if r.Cluster == "" {
 		if r.Gen != 0 || r.Offset != 0 || len(r.Hosts) > 0 || !r.Empty() || r.Dissolved != "" {
 			bad("the cluster was never bootstrapped, but its state is not empty")
@@ -47,7 +47,7 @@ func checkHistory(r *cluster.Registry, bad func(string, ...any)) {
 	}
 }
 
-func checkHosts(r *cluster.Registry, bad func(string, ...any)) {
+func checkHosts(r *cluster.State, bad func(string, ...any)) {
 	byName := map[string]cluster.HostID{}
 	sessions := map[uint64]cluster.HostID{}
 	for _, id := range slices.Sorted(maps.Keys(r.Hosts)) {
@@ -90,13 +90,13 @@ func checkHosts(r *cluster.Registry, bad func(string, ...any)) {
 			bad("host %s has a stored result but no session", id)
 			continue
 		}
-		if at := r.Answered(id).Result.Index; at <= h.Session || at > r.Index {
+		if at := r.LastRequest(id).Result.Index; at <= h.Session || at > r.Index {
 			bad("host %s has a stored result at index %d, outside its session %d", id, at, h.Session)
 		}
 	}
 }
 
-func checkPools(r *cluster.Registry, bad func(string, ...any)) {
+func checkPools(r *cluster.State, bad func(string, ...any)) {
 	d := edit(r, r.Index)
 	keys := poolsByKey(r)
 	for i, key := range keys {
@@ -136,7 +136,7 @@ func checkPools(r *cluster.Registry, bad func(string, ...any)) {
 	}
 }
 
-func checkLeases(r *cluster.Registry, bad func(string, ...any)) {
+func checkLeases(r *cluster.State, bad func(string, ...any)) {
 	type piece struct {
 		span
 		of cluster.Lease
@@ -186,7 +186,7 @@ func checkLeases(r *cluster.Registry, bad func(string, ...any)) {
 	}
 }
 
-func checkNetworks(r *cluster.Registry, bad func(string, ...any)) {
+func checkNetworks(r *cluster.State, bad func(string, ...any)) {
 	d := edit(r, r.Index)
 	vnis := map[uint32]uint32{}
 	pools := map[cluster.PoolKey]uint32{}
@@ -234,7 +234,7 @@ func checkNetworks(r *cluster.Registry, bad func(string, ...any)) {
 	}
 }
 
-func checkSet(r *cluster.Registry, what string, set []cluster.HostID, bad func(string, ...any)) {
+func checkSet(r *cluster.State, what string, set []cluster.HostID, bad func(string, ...any)) {
 	if !sortedSet(set, cmp.Compare[cluster.HostID]) {
 		bad("the holders of %s are not sorted: %v", what, set)
 	}

@@ -22,17 +22,17 @@ func TestCheckDetectsViolations(t *testing.T) {
 	vxlan, macvlan := pool("10.1.0.0/24"), pool("10.2.0.0/24")
 	kept, quarantined := leases["b vxlan"].ID, leases["a macvlan"].ID
 
-	host := func(name string, change func(h *cluster.Host)) func(*cluster.Registry) {
-		return func(r *cluster.Registry) { h := r.Hosts[id(name)]; change(&h); r.Hosts[id(name)] = h }
+	host := func(name string, change func(h *cluster.Host)) func(*cluster.State) {
+		return func(r *cluster.State) { h := r.Hosts[id(name)]; change(&h); r.Hosts[id(name)] = h }
 	}
-	pools := func(key cluster.PoolKey, change func(p *cluster.Pool)) func(*cluster.Registry) {
-		return func(r *cluster.Registry) { p := r.Pools[key]; change(&p); r.Pools[key] = p }
+	pools := func(key cluster.PoolKey, change func(p *cluster.Pool)) func(*cluster.State) {
+		return func(r *cluster.State) { p := r.Pools[key]; change(&p); r.Pools[key] = p }
 	}
-	lease := func(n uint64, change func(l *cluster.Lease)) func(*cluster.Registry) {
-		return func(r *cluster.Registry) { l := r.Leases.Get(n); change(&l); r.Leases = r.Leases.Without(n).With(l) }
+	lease := func(n uint64, change func(l *cluster.Lease)) func(*cluster.State) {
+		return func(r *cluster.State) { l := r.Leases.Get(n); change(&l); r.Leases = r.Leases.Without(n).With(l) }
 	}
-	net := func(key cluster.PoolKey, change func(n *cluster.Network)) func(*cluster.Registry) {
-		return func(r *cluster.Registry) {
+	net := func(key cluster.PoolKey, change func(n *cluster.Network)) func(*cluster.State) {
+		return func(r *cluster.State) {
 			n, _ := r.NetworkOf([]cluster.PoolKey{key})
 			change(&n)
 			r.Networks[n.ID] = n
@@ -41,14 +41,14 @@ func TestCheckDetectsViolations(t *testing.T) {
 	addr := netip.MustParseAddr
 	for _, tc := range []struct {
 		words  string
-		change func(r *cluster.Registry)
+		change func(r *cluster.State)
 	}{
-		{"was never bootstrapped", func(r *cluster.Registry) { r.Cluster = "" }},
-		{"generation 0", func(r *cluster.Registry) { r.Gen = 0 }},
-		{"offset 7", func(r *cluster.Registry) { r.Offset = 7 }},
-		{"next VNI is 7", func(r *cluster.Registry) { r.NextVNI = 7 }},
-		{"next network ID is 0", func(r *cluster.Registry) { r.NextNet = 0 }},
-		{"dissolved into c0 with 2 pools", func(r *cluster.Registry) { r.Dissolved = "c0" }},
+		{"was never bootstrapped", func(r *cluster.State) { r.Cluster = "" }},
+		{"generation 0", func(r *cluster.State) { r.Gen = 0 }},
+		{"offset 7", func(r *cluster.State) { r.Offset = 7 }},
+		{"next VNI is 7", func(r *cluster.State) { r.NextVNI = 7 }},
+		{"next network ID is 0", func(r *cluster.State) { r.NextNet = 0 }},
+		{"dissolved into c0 with 2 pools", func(r *cluster.State) { r.Dissolved = "c0" }},
 
 		{"is stored under the key", host("b", func(h *cluster.Host) { h.PublicKey = key("c") })},
 		{"generation 2, which is later than the current generation 1", host("b", func(h *cluster.Host) { h.Gen = 2 })},
@@ -58,19 +58,19 @@ func TestCheckDetectsViolations(t *testing.T) {
 		{"was replaced by", host("b", func(h *cluster.Host) { h.Replaced = id("c") })},
 		{"was removed but has session", host("a", func(h *cluster.Host) { h.Session, h.Gen = 2, 1 })},
 		{"share the name c", host("b", func(h *cluster.Host) { h.Name = "c" })},
-		{"has a stored result but no session", func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{} }},
-		{"has a stored result but no session", func(r *cluster.Registry) { r.Requests["x"] = &cluster.LastRequest{} }},
-		{"outside its session", func(r *cluster.Registry) { r.Requests[id("b")] = &cluster.LastRequest{Request: 1} }},
+		{"has a stored result but no session", func(r *cluster.State) { r.Requests[id("a")] = &cluster.LastRequest{} }},
+		{"has a stored result but no session", func(r *cluster.State) { r.Requests["x"] = &cluster.LastRequest{} }},
+		{"outside its session", func(r *cluster.State) { r.Requests[id("b")] = &cluster.LastRequest{Request: 1} }},
 
 		{"is stored under the key 10.1.0.0/24", pools(vxlan, func(p *cluster.Pool) { p.Key.Space = "x" })},
-		{"127.0.0.0/8 is invalid", func(r *cluster.Registry) {
+		{"127.0.0.0/8 is invalid", func(r *cluster.State) {
 			r.Pools[pool("127.0.0.0/8")] = cluster.Pool{Key: pool("127.0.0.0/8"), Holders: []cluster.HostID{id("b")}}
 		}},
-		{"share the name web", func(r *cluster.Registry) {
+		{"share the name web", func(r *cluster.State) {
 			pools(vxlan, func(p *cluster.Pool) { p.Name = "web" })(r)
 			pools(macvlan, func(p *cluster.Pool) { p.Name = "web" })(r)
 		}},
-		{"pools 10.0.0.0/8 and 10.1.0.0/24 overlap", func(r *cluster.Registry) {
+		{"pools 10.0.0.0/8 and 10.1.0.0/24 overlap", func(r *cluster.State) {
 			r.Pools[pool("10.0.0.0/8")] = cluster.Pool{Key: pool("10.0.0.0/8"), Holders: []cluster.HostID{id("b")}}
 		}},
 		{"does not contain its gateway 10.9.0.1", pools(vxlan, func(p *cluster.Pool) { p.Gateway = addr("10.9.0.1") })},
@@ -79,13 +79,13 @@ func TestCheckDetectsViolations(t *testing.T) {
 		{"reserves 10.1.0.101", pools(vxlan, func(p *cluster.Pool) { p.Reserved = []netip.Addr{addr("10.1.0.101")} })},
 		{"holders of pool 10.1.0.0/24 are not sorted", pools(vxlan, func(p *cluster.Pool) { p.Holders = []cluster.HostID{id("b"), id("b")} })},
 		{"unknown or was removed", pools(vxlan, func(p *cluster.Pool) { p.Holders = []cluster.HostID{id("a")} })},
-		{"is unused but was not deleted", func(r *cluster.Registry) { r.Pools[pool("10.3.0.0/24")] = cluster.Pool{Key: pool("10.3.0.0/24")} }},
+		{"is unused but was not deleted", func(r *cluster.State) { r.Pools[pool("10.3.0.0/24")] = cluster.Pool{Key: pool("10.3.0.0/24")} }},
 
-		{"at index", func(r *cluster.Registry) {
+		{"at index", func(r *cluster.State) {
 			r.Leases = r.Leases.With(cluster.Lease{ID: 1000, Pool: vxlan, Block: netip.MustParsePrefix("10.1.0.128/32"), Holder: id("b")})
 		}},
 		{"unknown host", lease(kept, func(l *cluster.Lease) { l.Holder = "x" })},
-		{"in quarantine, but its pool has no network", func(r *cluster.Registry) {
+		{"in quarantine, but its pool has no network", func(r *cluster.State) {
 			n, _ := r.NetworkOf([]cluster.PoolKey{macvlan})
 			delete(r.Networks, n.ID)
 		}},
@@ -101,7 +101,7 @@ func TestCheckDetectsViolations(t *testing.T) {
 				l.Without = append(l.Without, a)
 			}
 		})},
-		{"overlap", func(r *cluster.Registry) {
+		{"overlap", func(r *cluster.State) {
 			r.Leases = r.Leases.With(cluster.Lease{ID: 1, Pool: vxlan, Block: netip.PrefixFrom(r.Leases.Get(kept).Block.Addr(), 32), Holder: id("c")})
 		}},
 
@@ -111,12 +111,12 @@ func TestCheckDetectsViolations(t *testing.T) {
 		{"share pool", net(vxlan, func(n *cluster.Network) { n.Pools = []cluster.PoolKey{macvlan} })},
 		{"not fully defined", net(vxlan, func(n *cluster.Network) { n.Def.Mode = "" })},
 		{"has VNI 0", net(vxlan, func(n *cluster.Network) { n.Def.VNI = 0 })},
-		{"share VNI", func(r *cluster.Registry) {
+		{"share VNI", func(r *cluster.State) {
 			n, _ := r.NetworkOf([]cluster.PoolKey{vxlan})
 			net(macvlan, func(m *cluster.Network) { m.Def.VNI = n.Def.VNI })(r)
 		}},
 		{"unknown or was removed", net(vxlan, func(n *cluster.Network) { n.Holders = []cluster.HostID{id("a")} })},
-		{"is unused but was not deleted", func(r *cluster.Registry) {
+		{"is unused but was not deleted", func(r *cluster.State) {
 			r.Networks[9] = cluster.Network{ID: 9, Pools: []cluster.PoolKey{pool("10.3.0.0/24")}}
 		}},
 	} {
@@ -148,7 +148,7 @@ func TestCheckDetectsViolations(t *testing.T) {
 }
 
 // checkContract checks one step against the behavior documented in cluster/command.go.
-func checkContract(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
+func checkContract(before, after *cluster.State, c cluster.Command, res cluster.Result) error {
 	if c.Rebuild != nil {
 		return nil
 	}
@@ -240,7 +240,7 @@ func checkContract(before, after *cluster.Registry, c cluster.Command, res clust
 
 // checkTransition checks the rules that hold for every command. An address must be free before it passes to another
 // lease. A lease ends only if its holder releases it or is removed. Lease IDs increase, and removed hosts stay removed.
-func checkTransition(before, after *cluster.Registry, c cluster.Command, res cluster.Result) error {
+func checkTransition(before, after *cluster.State, c cluster.Command, res cluster.Result) error {
 	for id, l := range after.Leases.All() {
 		old, had := before.Leases.Get(id), before.Leases.Has(id)
 		if had {
@@ -285,7 +285,7 @@ func checkTransition(before, after *cluster.Registry, c cluster.Command, res clu
 	return nil
 }
 
-func unfenced(r *cluster.Registry, key cluster.PoolKey) bool {
+func unfenced(r *cluster.State, key cluster.PoolKey) bool {
 	for _, n := range r.Networks {
 		for _, k := range n.Pools {
 			if k == key {
@@ -314,7 +314,7 @@ func endpoint(p cluster.Pool, a netip.Addr) bool {
 }
 
 // verifyFull verifies, address by address, that a range reported as full has no free address.
-func verifyFull(r *cluster.Registry, c *cluster.Grant) error {
+func verifyFull(r *cluster.State, c *cluster.Grant) error {
 	p := r.Pools[c.Pool]
 	in := c.Pool.Prefix
 	if c.Range.IsValid() {
@@ -338,11 +338,11 @@ next:
 // bench applies commands for benchmarks, and fails if one is rejected.
 type bench struct {
 	b *testing.B
-	r *cluster.Registry
+	r *cluster.State
 }
 
 func newBench(b *testing.B, hosts int) *bench {
-	r, _ := rules.Apply(nil, cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 1)
+	r, _ := rules.Apply(nil, cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}, 1)
 	for i := range hosts {
 		r, _ = rules.Apply(r, hello(fmt.Sprint("host", i), 1), r.Index+1)
 	}
@@ -351,7 +351,7 @@ func newBench(b *testing.B, hosts int) *bench {
 
 func (l *bench) do(host int, c cluster.Command) cluster.Result {
 	h := l.r.Hosts[id(fmt.Sprint("host", host))]
-	c.Host, c.Session, c.Request = h.ID, h.Session, l.r.Answered(h.ID).Request+1
+	c.Host, c.Session, c.Request = h.ID, h.Session, l.r.LastRequest(h.ID).Request+1
 	next, res := rules.Apply(l.r, c, l.r.Index+1)
 	if l.r = next; res.Refused != nil {
 		l.b.Fatal(res.Refused)

@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-func (d *draft) bootstrap(c cluster.Found) cluster.Result {
+func (d *draft) bootstrap(c cluster.Bootstrap) cluster.Result {
 	switch d.Cluster {
 	case "":
 		d.Cluster, d.Gen, d.NextVNI, d.NextNet = c.Cluster, 1, FirstVNI, 1
@@ -39,9 +39,9 @@ func (d *draft) hello(id cluster.HostID, c cluster.Hello) cluster.Result {
 		return cluster.Result{Refused: otherGen(d.Gen, max(c.Gen, 1), c.Name)}
 	}
 	if known && old.Session != 0 && old.Nonce == c.Nonce {
-		return cluster.Result{Index: old.Session, Leases: leasesOfHost(d.Registry, id)}
+		return cluster.Result{Index: old.Session, Leases: leasesOfHost(d.State, id)}
 	}
-	for _, other := range hostsByID(d.Registry) {
+	for _, other := range hostsByID(d.State) {
 		if other.ID == id || other.Tombstone || other.Name != c.Name {
 			continue
 		}
@@ -61,7 +61,7 @@ func (d *draft) hello(id cluster.HostID, c cluster.Hello) cluster.Result {
 		VTEP: c.VTEP, Address: c.Address, Machine: mergeMachine(old.Machine, c.Machine),
 	}
 	delete(d.requests(), id)
-	return cluster.Result{Leases: leasesOfHost(d.Registry, id)}
+	return cluster.Result{Leases: leasesOfHost(d.State, id)}
 }
 
 // OtherMachine describes how m differs from the machine on which host old was registered. It returns "" if they may be
@@ -90,7 +90,7 @@ func mergeMachine(was, is cluster.Machine) cluster.Machine {
 // Without a session, its VTEP is no longer admitted. Its leases remain until it is removed under its new name.
 func (d *draft) retire(h cluster.Host, by cluster.HostID) {
 	name := h.Name + "-" + h.ID.Short()
-	for len(d.HostsCalled(name)) > 0 {
+	for len(d.HostsByName(name)) > 0 {
 		name += "-" + string(h.ID)
 	}
 	h.Name, h.Address, h.Session, h.Replaced = name, netip.AddrPort{}, 0, by
@@ -107,7 +107,7 @@ func (d *draft) known(id cluster.HostID) bool {
 // had the same name.
 func (d *draft) nameOf(id cluster.HostID) string {
 	name := d.HostName(id)
-	if len(d.HostsCalled(name)) > 1 {
+	if len(d.HostsByName(name)) > 1 {
 		return id.Short()
 	}
 	return name
@@ -159,12 +159,12 @@ func Forgotten(h cluster.Host) *cluster.Refusal {
 		"host %s (%s) was removed from the cluster; run `isthmus reset` on it, so that it joins as a new host", h.Name, h.ID.Short())
 }
 
-func hostsByID(r *cluster.Registry) []cluster.Host {
+func hostsByID(r *cluster.State) []cluster.Host {
 	return slices.SortedFunc(maps.Values(r.Hosts), func(a, b cluster.Host) int { return cmp.Compare(a.ID, b.ID) })
 }
 
 // leasesOfHost returns the leases of a host, sorted by ID.
-func leasesOfHost(r *cluster.Registry, id cluster.HostID) []cluster.Lease {
+func leasesOfHost(r *cluster.State, id cluster.HostID) []cluster.Lease {
 	return slices.Collect(r.Leases.OfHost(id))
 }
 
@@ -230,7 +230,7 @@ func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
 	h.Tombstone, h.Session = true, 0
 	d.hosts()[h.ID] = h
 	delete(d.requests(), h.ID)
-	return cluster.Result{Leases: leasesOfHost(d.Registry, h.ID)}
+	return cluster.Result{Leases: leasesOfHost(d.State, h.ID)}
 }
 
 // unfenced reports whether the network of a pool would still receive the frames of a removed host.
@@ -263,7 +263,7 @@ func (d *draft) checkAwaitingHello(key cluster.PoolKey) *cluster.Refusal {
 	for _, id := range ids {
 		remedies = append(remedies, fmt.Sprintf("`isthmus node rm %s --dead`", d.nameOf(id)))
 	}
-	why := cluster.Refuse(cluster.Unheard,
+	why := cluster.Refuse(cluster.AwaitingHello,
 		"nothing new is leased of pool %s: %s %s not heard since the registry was rebuilt, and may use addresses of it that the lost log leased. Start %s, or say that %s off for good: %s",
 		key, d.formatHosts(ids), plural(ids, "was", "were"), plural(ids, "that host", "those hosts"), plural(ids, "it is", "they are"), formatList(remedies))
 	why.Holders = ids
@@ -290,7 +290,7 @@ func (d *draft) confirm(id cluster.HostID, c cluster.Confirm) cluster.Result {
 
 func (d *draft) leave(id cluster.HostID) cluster.Result {
 	var held []string
-	for _, n := range networksByID(d.Registry) {
+	for _, n := range networksByID(d.State) {
 		if slices.Contains(n.Holders, id) {
 			held = append(held, prefixes(n.Pools))
 		}
@@ -310,20 +310,20 @@ func (d *draft) leave(id cluster.HostID) cluster.Result {
 // returns true. If keep is nil, all leases are released.
 func (d *draft) removeHost(id cluster.HostID, keep func(cluster.Lease) bool) {
 	var touched []cluster.PoolKey
-	for _, l := range leasesOfHost(d.Registry, id) {
+	for _, l := range leasesOfHost(d.State, id) {
 		if keep == nil || !keep(l) {
 			d.Leases = d.Leases.Without(l.ID)
 			touched = append(touched, l.Pool)
 		}
 	}
-	for _, key := range poolsByKey(d.Registry) {
+	for _, key := range poolsByKey(d.State) {
 		if p := d.Pools[key]; slices.Contains(p.Holders, id) {
 			p.Holders = withoutHost(p.Holders, id)
 			d.pools()[key] = p
 			touched = append(touched, key)
 		}
 	}
-	for _, n := range networksByID(d.Registry) {
+	for _, n := range networksByID(d.State) {
 		if slices.Contains(n.Holders, id) {
 			n.Holders = withoutHost(n.Holders, id)
 			d.networks()[n.ID] = n
@@ -340,7 +340,7 @@ func (d *draft) dissolve(c cluster.Dissolve) cluster.Result {
 	}
 	if !d.Empty() {
 		var holders []cluster.HostID
-		keys := poolsByKey(d.Registry)
+		keys := poolsByKey(d.State)
 		for _, key := range keys {
 			for _, id := range d.holdersOf(key) {
 				holders = withHost(holders, id)

@@ -104,7 +104,7 @@ func TestReinstalledHostTakesItsNameBack(t *testing.T) {
 
 	// The old identity's leases are reported and released under its new name.
 	l.refused("b", exact("10.1.0.0/16", "10.1.0.5"), cluster.Held, "former installation of host a", "`isthmus node rm "+former+" --dead`")
-	if got := l.r.HostsCalled(former); len(got) != 1 || got[0].ID != id("a") {
+	if got := l.r.HostsByName(former); len(got) != 1 || got[0].ID != id("a") {
 		t.Errorf("called %s: %v", former, got)
 	}
 	l.must("b", forget("a", false))
@@ -245,7 +245,7 @@ func TestForgetFreesTheName(t *testing.T) {
 	}
 	// Two hosts now have the name a, so the remedy identifies the removed one by its ID.
 	l.refused("b", exact("10.2.0.0/24", leases["a macvlan"].Block.Addr().Next().Next().String()), cluster.Held, "`isthmus node rm "+id("a").Short()+" --dead`")
-	if got := l.r.HostsCalled("a"); len(got) != 2 || got[0].ID != id("a2") {
+	if got := l.r.HostsByName("a"); len(got) != 2 || got[0].ID != id("a2") {
 		t.Errorf("called a: %v", got)
 	}
 }
@@ -314,10 +314,10 @@ func TestDissolve(t *testing.T) {
 	}
 	l.requests["a"] = 1000
 	for name, c := range map[string]cluster.Command{
-		"found": {Found: &cluster.Found{Cluster: "c1"}}, "hello": hello("c", 1), "attach": attach("10.1.0.0/24"),
+		"found": {Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}, "hello": hello("c", 1), "attach": attach("10.1.0.0/24"),
 		"leave": {Leave: &cluster.Leave{}}, "forget": forget("b", true), "confirm": confirm("b"), "again": into("c0"),
 	} {
-		if c.Host == "" && c.Found == nil {
+		if c.Host == "" && c.Bootstrap == nil {
 			l.refused("a", c, cluster.Dissolved, "c1", "c0", "192.0.2.9:7950 and [2001:db8::1]:7950")
 			continue
 		}
@@ -325,7 +325,7 @@ func TestDissolve(t *testing.T) {
 			t.Errorf("%s in a dissolved cluster: %+v", name, res)
 		}
 	}
-	if res := l.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: rules.New()}}); res.Refused == nil {
+	if res := l.apply(cluster.Command{Rebuild: &cluster.Rebuild{State: rules.New()}}); res.Refused == nil {
 		t.Error("a dissolved cluster was rebuilt in its own log")
 	}
 }
@@ -402,11 +402,11 @@ func TestUnfencedGrantsWaitForAllHellos(t *testing.T) {
 	l.lose(l.r, l.hostClaims("a", leases["a vxlan"], leases["a macvlan"]))
 	l.hello("a")
 	const bare, tunnel = "10.2.0.0/24", "10.1.0.0/24"
-	why := l.refused("a", grant(bare, 8), cluster.Unheard, "b and c were not heard", "Start those hosts", "`isthmus node rm b --dead` and `isthmus node rm c --dead`")
+	why := l.refused("a", grant(bare, 8), cluster.AwaitingHello, "b and c were not heard", "Start those hosts", "`isthmus node rm b --dead` and `isthmus node rm c --dead`")
 	if len(why.Holders) != 2 {
 		t.Errorf("holders %v", why.Holders)
 	}
-	l.refused("a", exact(bare, "10.2.0.200"), cluster.Unheard)
+	l.refused("a", exact(bare, "10.2.0.200"), cluster.AwaitingHello)
 	own := leases["a macvlan"]
 	if got := l.must("a", exact(bare, own.Block.Addr().Next().String())).Lease; !got.Equal(own) {
 		t.Errorf("an address of its own: %+v", got)
@@ -416,10 +416,10 @@ func TestUnfencedGrantsWaitForAllHellos(t *testing.T) {
 
 	// The wait for a host ends when it sends Hello or is declared dead, but not when it is merely removed.
 	l.hello("c")
-	l.refused("a", grant(bare, 8), cluster.Unheard, "b was not heard", "`isthmus node rm b --dead`")
+	l.refused("a", grant(bare, 8), cluster.AwaitingHello, "b was not heard", "`isthmus node rm b --dead`")
 	l.must("a", forget("b", false))
 	l.must("c", forget("b", false))
-	l.refused("a", grant(bare, 8), cluster.Unheard, "isthmus node rm")
+	l.refused("a", grant(bare, 8), cluster.AwaitingHello, "isthmus node rm")
 	silent := l.r
 	l.must("a", forget("b", true))
 	l.must("a", grant(bare, 8))
@@ -432,7 +432,7 @@ func TestUnfencedGrantsWaitForAllHellos(t *testing.T) {
 	l.lose(l.r)
 	l.hello("a")
 	l.hello("c")
-	l.refused("c", grant(bare, 8), cluster.Unheard)
+	l.refused("c", grant(bare, 8), cluster.AwaitingHello)
 	l.apply(confirm("b"))
 	if got := l.must("c", grant(bare, 8)).Lease; got.Block.Overlaps(own.Block) {
 		t.Errorf("leased twice: %+v", got)

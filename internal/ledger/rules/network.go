@@ -46,7 +46,7 @@ func (d *draft) attachNetwork(host cluster.HostID, c cluster.AttachNetwork) clus
 
 // checkPoolsAvailable returns a refusal if any pool in set belongs to an existing network.
 func (d *draft) checkPoolsAvailable(set []cluster.PoolKey) *cluster.Refusal {
-	for _, n := range networksByID(d.Registry) {
+	for _, n := range networksByID(d.State) {
 		for _, k := range set {
 			if !slices.Contains(n.Pools, k) {
 				continue
@@ -118,7 +118,7 @@ func (d *draft) define(host cluster.HostID, n cluster.Network, def cluster.Defin
 func (d *draft) checkCompatible(host cluster.HostID, n cluster.Network, ask cluster.Definition) *cluster.Refusal {
 	var wants, has, remedies []string
 	for _, c := range n.Def.Differences(ask) {
-		wants, has, remedies = append(wants, c.Option+"="+c.Asks), append(has, c.Option+"="+c.Has), append(remedies, c.Remedy())
+		wants, has, remedies = append(wants, c.Option+"="+c.Requested), append(has, c.Option+"="+c.Actual), append(remedies, c.Remedy())
 	}
 	if len(wants) > 0 {
 		why := cluster.Refuse(cluster.Contradiction, "the network on %s was created on %s with %s, and this one asks for %s: %s",
@@ -164,7 +164,7 @@ func (d *draft) nextNetwork() uint32 {
 	}
 }
 
-func networksByID(r *cluster.Registry) []cluster.Network {
+func networksByID(r *cluster.State) []cluster.Network {
 	var out []cluster.Network
 	for _, n := range r.Networks {
 		out = append(out, n)
@@ -202,7 +202,7 @@ func (d *draft) share(host cluster.HostID, c cluster.Share) cluster.Result {
 	case !slices.Equal(c.Template.Pools(), n.Pools):
 		return refused(cluster.Invalid, "the network on %s cannot be shared with the subnets %s", prefixes(n.Pools), prefixes(c.Template.Pools()))
 	}
-	for _, other := range networksByID(d.Registry) {
+	for _, other := range networksByID(d.State) {
 		if other.Shared != nil && other.Shared.Name == c.Template.Name {
 			return refused(cluster.NameTaken, "all hosts have another network %s already, on %s, which host %s created",
 				other.Shared.Name, prefixes(other.Pools), d.nameOf(other.Shared.Host))
@@ -214,7 +214,7 @@ func (d *draft) share(host cluster.HostID, c cluster.Share) cluster.Result {
 }
 
 func (d *draft) unshare(c cluster.Unshare) cluster.Result {
-	for _, n := range networksByID(d.Registry) {
+	for _, n := range networksByID(d.State) {
 		if n.Shared != nil && n.Shared.ID == c.ID {
 			n.Shared = nil
 			d.networks()[n.ID] = n

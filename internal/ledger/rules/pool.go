@@ -12,7 +12,7 @@ func (d *draft) attachPool(host cluster.HostID, c cluster.AttachPool) cluster.Re
 	if c.Prefix.IsValid() {
 		return d.attachExplicit(host, cluster.PoolKey{Space: c.Space, Prefix: c.Prefix.Masked()}, c.Name)
 	}
-	if p, ok := poolByName(d.Registry, c.Space, c.Name, c.V6); ok {
+	if p, ok := poolByName(d.State, c.Space, c.Name, c.V6); ok {
 		return d.addHolder(p, host)
 	}
 	var taken []span
@@ -42,13 +42,13 @@ func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name st
 	if p, ok := d.Pools[key]; ok {
 		// A pool without holders exists only because it still has leases. It may have lost its name when the state was
 		// rebuilt.
-		if _, used := poolByName(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); p.Name == "" && len(p.Holders) == 0 && !used {
+		if _, used := poolByName(d.State, key.Space, name, key.Prefix.Addr().Is6()); p.Name == "" && len(p.Holders) == 0 && !used {
 			p.Name = name
 		}
 		return d.addHolder(p, host)
 	}
 	// If a network has several subnets, only the first pool gets the name.
-	if p, ok := poolByName(d.Registry, key.Space, name, key.Prefix.Addr().Is6()); ok {
+	if p, ok := poolByName(d.State, key.Space, name, key.Prefix.Addr().Is6()); ok {
 		if !slices.Contains(p.Holders, host) {
 			res := refused(cluster.Contradiction, "the network name %s stands for the pool %s, created on %s, not for %s: leave --subnet out, or use that subnet",
 				name, p.Key, d.formatHosts(p.Holders), key.Prefix)
@@ -59,7 +59,7 @@ func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name st
 	}
 	var isUnused []cluster.PoolKey
 	var why *cluster.Refusal
-	for _, other := range poolsByKey(d.Registry) {
+	for _, other := range poolsByKey(d.State) {
 		if other.Space != key.Space || !other.Prefix.Overlaps(key.Prefix) {
 			continue
 		}
@@ -86,7 +86,7 @@ func (d *draft) attachExplicit(host cluster.HostID, key cluster.PoolKey, name st
 }
 
 // poolByName returns the pool with the given name in an address space and IP family.
-func poolByName(r *cluster.Registry, space, name string, v6 bool) (cluster.Pool, bool) {
+func poolByName(r *cluster.State, space, name string, v6 bool) (cluster.Pool, bool) {
 	if name == "" {
 		return cluster.Pool{}, false
 	}
@@ -276,7 +276,7 @@ func masked(k cluster.PoolKey) cluster.PoolKey {
 	return k
 }
 
-func poolsByKey(r *cluster.Registry) []cluster.PoolKey {
+func poolsByKey(r *cluster.State) []cluster.PoolKey {
 	return slices.SortedFunc(maps.Keys(r.Pools), cluster.ComparePools)
 }
 

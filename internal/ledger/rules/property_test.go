@@ -23,9 +23,9 @@ var (
 
 // anyCommand generates commands that often conflict with each other. Most of them have a valid session and request
 // number.
-func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
+func anyCommand(t *rapid.T, r *cluster.State) cluster.Command {
 	name := rapid.SampledFrom(someHosts).Draw(t, "host")
-	c := cluster.Command{Host: id(name), Session: r.Hosts[id(name)].Session, Request: r.Answered(id(name)).Request + 1}
+	c := cluster.Command{Host: id(name), Session: r.Hosts[id(name)].Session, Request: r.LastRequest(id(name)).Request + 1}
 	switch rapid.IntRange(0, 19).Draw(t, "slip") {
 	case 0:
 		c.Session = rapid.Uint64Range(0, r.Index+1).Draw(t, "session")
@@ -80,7 +80,7 @@ func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
 		lease := r.Leases.Get(rapid.SampledFrom(append(slices.Sorted(maps.Keys(maps.Collect(r.Leases.All()))), 0)).Draw(t, "lease"))
 		c.Release = &cluster.Release{Lease: lease.ID}
 		if lease.ID != 0 && rapid.IntRange(0, 3).Draw(t, "right") > 0 {
-			c.Host, c.Session, c.Request = lease.Holder, r.Hosts[lease.Holder].Session, r.Answered(lease.Holder).Request+1
+			c.Host, c.Session, c.Request = lease.Holder, r.Hosts[lease.Holder].Session, r.LastRequest(lease.Holder).Request+1
 		}
 		if lease.ID != 0 && rapid.IntRange(0, 3).Draw(t, "carve") > 0 {
 			c.Release.Addr = lease.Block.Addr()
@@ -111,7 +111,7 @@ func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
 		c.Leave = &cluster.Leave{}
 	case 19:
 		if rapid.IntRange(0, 3).Draw(t, "rare") > 0 {
-			return cluster.Command{Found: &cluster.Found{Cluster: "c1"}}
+			return cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}
 		}
 		c.Dissolve = &cluster.Dissolve{Into: rapid.SampledFrom([]cluster.ID{"c0", "c1"}).Draw(t, "into")}
 	case 20, 21:
@@ -128,7 +128,7 @@ func anyCommand(t *rapid.T, r *cluster.Registry) cluster.Command {
 }
 
 // someClaims generates claims that a host might wrongly or rightly hold.
-func someClaims(t *rapid.T, r *cluster.Registry) []cluster.Claim {
+func someClaims(t *rapid.T, r *cluster.State) []cluster.Claim {
 	var out []cluster.Claim
 	for range rapid.IntRange(0, 2).Draw(t, "claims") {
 		prefix := netip.MustParsePrefix(rapid.SampledFrom(somePools).Draw(t, "claimed"))
@@ -145,7 +145,7 @@ func someClaims(t *rapid.T, r *cluster.Registry) []cluster.Claim {
 	return out
 }
 
-func encode(t *rapid.T, r *cluster.Registry) []byte {
+func encode(t *rapid.T, r *cluster.State) []byte {
 	b, err := json.Marshal(r)
 	if err != nil {
 		t.Fatal(err)
@@ -157,7 +157,7 @@ func encode(t *rapid.T, r *cluster.Registry) []byte {
 type step struct {
 	index uint64
 	cmd   []byte
-	state *cluster.Registry
+	state *cluster.State
 	text  []byte
 }
 
@@ -167,7 +167,7 @@ type history struct {
 	steps []step
 }
 
-func (h *history) last() *cluster.Registry { return h.steps[len(h.steps)-1].state }
+func (h *history) last() *cluster.State { return h.steps[len(h.steps)-1].state }
 
 // apply applies a command, checks the invariants of the step, and checks that a retry has no effect.
 func (h *history) apply(c cluster.Command, gap uint64) cluster.Result {
@@ -205,7 +205,7 @@ func (h *history) apply(c cluster.Command, gap uint64) cluster.Result {
 }
 
 // repeat applies a command again, as if its response had been lost.
-func (h *history) repeat(r *cluster.Registry, c cluster.Command, index uint64, res cluster.Result) {
+func (h *history) repeat(r *cluster.State, c cluster.Command, index uint64, res cluster.Result) {
 	if a, ok := r.Requests[c.Host]; c.Hello == nil && (!ok || a.Request != c.Request || a.Result.Index != res.Index) {
 		return // the result was not stored
 	}
@@ -224,7 +224,7 @@ func (h *history) repeat(r *cluster.Registry, c cluster.Command, index uint64, r
 }
 
 // claimsOf returns the claims that match a host's actual leases.
-func claimsOf(r *cluster.Registry, host cluster.HostID) []cluster.Claim {
+func claimsOf(r *cluster.State, host cluster.HostID) []cluster.Claim {
 	var out []cluster.Claim
 	for _, n := range slices.Sorted(maps.Keys(maps.Collect(r.Leases.All()))) {
 		if l := r.Leases.Get(n); l.Holder == host {
@@ -255,7 +255,7 @@ func (h *history) lose() {
 	if !bytes.Equal(encode(h.t, base), was) {
 		h.t.Fatal("the copy was changed")
 	}
-	if res := h.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}, 2); res.Refused != nil {
+	if res := h.apply(cluster.Command{Rebuild: &cluster.Rebuild{State: next}}, 2); res.Refused != nil {
 		h.t.Fatalf("rebuild: %v", res.Refused)
 	}
 }
@@ -269,7 +269,7 @@ func (h *history) lose() {
 func TestRandomLogs(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := &history{t: t}
-		h.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 1)
+		h.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}, 1)
 		for _, name := range someHosts {
 			h.apply(hello(name, 1), 1)
 		}
@@ -317,7 +317,7 @@ func TestRandomLogs(t *testing.T) {
 func TestTruthfulClaimsSurvive(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		h := &history{t: t}
-		h.apply(cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 1)
+		h.apply(cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}, 1)
 		for _, name := range someHosts {
 			h.apply(hello(name, 1), 1)
 		}

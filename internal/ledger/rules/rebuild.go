@@ -10,7 +10,7 @@ import (
 )
 
 // rebuild installs r as the state of an empty log.
-func (d *draft) rebuild(r *cluster.Registry) cluster.Result {
+func (d *draft) rebuild(r *cluster.State) cluster.Result {
 	if d.Cluster != "" {
 		return refused(cluster.Contradiction, "this Raft log already belongs to cluster %s (generation %d); the cluster state can only be rebuilt into an empty log", d.Cluster, d.Gen)
 	}
@@ -23,7 +23,7 @@ func (d *draft) rebuild(r *cluster.Registry) cluster.Result {
 }
 
 // checkRebuilt returns a refusal if r is not a valid initial state for a log that starts at index first.
-func checkRebuilt(r *cluster.Registry, first uint64) *cluster.Refusal {
+func checkRebuilt(r *cluster.State, first uint64) *cluster.Refusal {
 	no := func(format string, args ...any) *cluster.Refusal {
 		return cluster.Refuse(cluster.Invalid, "the state of cluster %s cannot be rebuilt: "+format, append([]any{r.Cluster}, args...)...)
 	}
@@ -85,7 +85,7 @@ func (d *draft) invalidClaim(l cluster.Lease) string {
 	if _, ok := d.Pools[l.Pool]; ok {
 		return ""
 	}
-	for _, key := range poolsByKey(d.Registry) {
+	for _, key := range poolsByKey(d.State) {
 		if key.Space == l.Pool.Space && key.Prefix.Overlaps(l.Pool.Prefix) {
 			return fmt.Sprintf("its pool %s is unknown and overlaps pool %s", l.Pool, key)
 		}
@@ -131,7 +131,7 @@ type RejectedClaim struct {
 // with lower IDs, because those must have ended or released the addresses before that grant. Any other claim that base
 // lacks refers to a lease that had ended, and is granted again only if it overlaps no lease. Leases in base are kept
 // even if their holder does not claim them.
-func Renew(base *cluster.Registry, gen uint64, hosts []HostClaims) (*cluster.Registry, []RejectedClaim) {
+func Renew(base *cluster.State, gen uint64, hosts []HostClaims) (*cluster.State, []RejectedClaim) {
 	d := edit(withMaps(base), 0)
 	d.Gen, d.Index, d.Requests = gen, base.Index, New().Requests
 	d.Version = min(base.Version, Version) // the new state contains nothing that this release does not know
@@ -156,11 +156,11 @@ func Renew(base *cluster.Registry, gen uint64, hosts []HostClaims) (*cluster.Reg
 			out = append(out, c)
 		}
 	}
-	for _, key := range poolsByKey(d.Registry) {
+	for _, key := range poolsByKey(d.State) {
 		d.dropUnused(key)
 	}
 	d.Offset = d.Index + indexGap
-	return d.Registry, out
+	return d.State, out
 }
 
 // listClaims registers the hosts that the base state lacks, and returns all claims, newest first.
@@ -170,7 +170,7 @@ func (d *draft) listClaims(hosts []HostClaims) []RejectedClaim {
 		h := t.Host
 		if !d.known(h.ID) && cluster.HostIDOf(h.PublicKey) == h.ID {
 			h.Session, h.Gen = 0, 0
-			for slices.ContainsFunc(hostsByID(d.Registry), func(o cluster.Host) bool { return o.Name == h.Name && !o.Tombstone }) {
+			for slices.ContainsFunc(hostsByID(d.State), func(o cluster.Host) bool { return o.Name == h.Name && !o.Tombstone }) {
 				h.Name += "-" + h.ID.Short()
 			}
 			d.hosts()[h.ID] = h

@@ -13,7 +13,7 @@ import (
 )
 
 // lose replaces the state with one that is rebuilt from base and the given claims.
-func (l *log) lose(base *cluster.Registry, hosts ...rules.HostClaims) []rules.RejectedClaim {
+func (l *log) lose(base *cluster.State, hosts ...rules.HostClaims) []rules.RejectedClaim {
 	l.t.Helper()
 	was, _ := json.Marshal(base)
 	next, no := rules.Renew(base, l.r.Gen+1, hosts)
@@ -24,7 +24,7 @@ func (l *log) lose(base *cluster.Registry, hosts ...rules.HostClaims) []rules.Re
 		l.t.Fatal(err)
 	}
 	l.r = rules.New()
-	if res := l.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: next}}); res.Refused != nil {
+	if res := l.apply(cluster.Command{Rebuild: &cluster.Rebuild{State: next}}); res.Refused != nil {
 		l.t.Fatal(res.Refused)
 	}
 	want := *next
@@ -35,7 +35,7 @@ func (l *log) lose(base *cluster.Registry, hosts ...rules.HostClaims) []rules.Re
 	return no
 }
 
-func text(t *testing.T, r *cluster.Registry) string {
+func text(t *testing.T, r *cluster.State) string {
 	t.Helper()
 	b, err := json.Marshal(r)
 	if err != nil {
@@ -70,7 +70,7 @@ func TestRebuildStartsLog(t *testing.T) {
 	l := newLog(t, "a", "b")
 	l.must("a", attach("10.1.0.0/24"))
 	good, _ := rules.Renew(l.r, 2, nil)
-	edit := func(change func(r *cluster.Registry)) *cluster.Registry {
+	edit := func(change func(r *cluster.State)) *cluster.State {
 		r, err := rules.Decode([]byte(text(t, good)))
 		if err != nil {
 			t.Fatal(err)
@@ -78,36 +78,36 @@ func TestRebuildStartsLog(t *testing.T) {
 		change(r)
 		return r
 	}
-	for word, r := range map[string]*cluster.Registry{
-		"has no cluster ID":     edit(func(r *cluster.Registry) { r.Cluster = "" }),
-		"generation is 1":       edit(func(r *cluster.Registry) { r.Gen = 1 }),
-		"offset":                edit(func(r *cluster.Registry) { r.Offset = 0 }),
-		"dissolved":             edit(func(r *cluster.Registry) { r.Dissolved = "c0" }),
+	for word, r := range map[string]*cluster.State{
+		"has no cluster ID":     edit(func(r *cluster.State) { r.Cluster = "" }),
+		"generation is 1":       edit(func(r *cluster.State) { r.Gen = 1 }),
+		"offset":                edit(func(r *cluster.State) { r.Offset = 0 }),
+		"dissolved":             edit(func(r *cluster.State) { r.Dissolved = "c0" }),
 		"a still has a session": l.r2(t),
-		"generation 2":          edit(func(r *cluster.Registry) { h := r.Hosts[id("b")]; h.Gen = 2; r.Hosts[id("b")] = h }),
-		"request results":       edit(func(r *cluster.Registry) { r.Requests[id("a")] = &cluster.LastRequest{Request: 1} }),
-		"unknown or":            edit(func(r *cluster.Registry) { delete(r.Hosts, id("a")) }),
-		"missing or not sorted": edit(func(r *cluster.Registry) { r.Networks[1] = cluster.Network{ID: 1} }),
+		"generation 2":          edit(func(r *cluster.State) { h := r.Hosts[id("b")]; h.Gen = 2; r.Hosts[id("b")] = h }),
+		"request results":       edit(func(r *cluster.State) { r.Requests[id("a")] = &cluster.LastRequest{Request: 1} }),
+		"unknown or":            edit(func(r *cluster.State) { delete(r.Hosts, id("a")) }),
+		"missing or not sorted": edit(func(r *cluster.State) { r.Networks[1] = cluster.Network{ID: 1} }),
 	} {
-		next, res := rules.Apply(nil, cluster.Command{Rebuild: &cluster.Rebuild{Registry: r}}, 3)
+		next, res := rules.Apply(nil, cluster.Command{Rebuild: &cluster.Rebuild{State: r}}, 3)
 		if res.Refused == nil || res.Refused.Code != cluster.Invalid || !strings.Contains(res.Refused.Text, word) || next.Cluster != "" || next.Index != 3 || res.Index != 3 {
 			t.Errorf("%s: %+v", word, res)
 		}
 	}
-	if res := l.apply(cluster.Command{Rebuild: &cluster.Rebuild{Registry: good}}); res.Refused == nil || res.Refused.Code != cluster.Contradiction || !strings.Contains(res.Refused.Text, "empty log") {
+	if res := l.apply(cluster.Command{Rebuild: &cluster.Rebuild{State: good}}); res.Refused == nil || res.Refused.Code != cluster.Contradiction || !strings.Contains(res.Refused.Text, "empty log") {
 		t.Errorf("rebuilt into a log: %+v", res)
 	}
-	next, res := rules.Apply(nil, cluster.Command{Rebuild: &cluster.Rebuild{Registry: good}}, 3)
+	next, res := rules.Apply(nil, cluster.Command{Rebuild: &cluster.Rebuild{State: good}}, 3)
 	if res.Refused != nil || next.Index != good.Offset+3 || res.Index != next.Index {
 		t.Errorf("rebuilt: %+v at %d", res, next.Index)
 	}
-	if next, res = rules.Apply(next, cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 4); res.Refused != nil || next.Gen != 2 {
+	if next, res = rules.Apply(next, cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}, 4); res.Refused != nil || next.Gen != 2 {
 		t.Errorf("bootstrap with the same cluster ID: %+v", res)
 	}
 }
 
 // r2 returns an invalid state of generation 2 in which hosts still have sessions.
-func (l *log) r2(t *testing.T) *cluster.Registry {
+func (l *log) r2(t *testing.T) *cluster.State {
 	r := *l.r
 	r.Gen, r.Offset, r.Requests = 2, r.Index, nil
 	return &r

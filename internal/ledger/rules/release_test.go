@@ -172,10 +172,10 @@ func TestSmallPoolCanBeFullyUsed(t *testing.T) {
 			{"10.1.0.0/31", 3, 1}, {"10.1.0.7/32", 2, 0}, {"fd00::/124", 6, 14}, {"fd00::/127", 2, 1}, {"fd00::/128", 2, 0},
 		}).Draw(t, "pool")
 		key := pool(tc.pool)
-		r, _ := rules.Apply(nil, cluster.Command{Found: &cluster.Found{Cluster: "c1"}}, 1)
+		r, _ := rules.Apply(nil, cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "c1"}}, 1)
 		do := func(c cluster.Command) cluster.Result {
 			h := r.Hosts[c.Host]
-			c.Session, c.Request = h.Session, r.Answered(h.ID).Request+1
+			c.Session, c.Request = h.Session, r.LastRequest(h.ID).Request+1
 			next, res := rules.Apply(r, c, after(r))
 			if err := rules.Check(next); err != nil {
 				t.Fatalf("after %+v: %v", c, err)

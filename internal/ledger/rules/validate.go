@@ -11,7 +11,7 @@ import (
 // countOperations returns the number of operation fields that are set in c.
 func countOperations(c cluster.Command) (set int) {
 	for _, present := range []bool{
-		c.Found != nil, c.Hello != nil, c.AttachPool != nil, c.DetachPool != nil, c.SetGateway != nil, c.Reserve != nil,
+		c.Bootstrap != nil, c.Hello != nil, c.AttachPool != nil, c.DetachPool != nil, c.SetGateway != nil, c.Reserve != nil,
 		c.Grant != nil, c.GrantExact != nil, c.Release != nil, c.AttachNetwork != nil, c.DetachNetwork != nil,
 		c.Forget != nil, c.Confirm != nil, c.Leave != nil, c.Dissolve != nil, c.Rebuild != nil, c.Share != nil, c.Unshare != nil,
 	} {
@@ -29,15 +29,15 @@ func Validate(c cluster.Command) *cluster.Refusal {
 		return cluster.Refuse(cluster.Invalid, "the command contains %d operations that this version knows, instead of one; run the same version of isthmus on all hosts", set)
 	}
 	switch {
-	case c.Found != nil:
-		if c.Found.Cluster == "" {
+	case c.Bootstrap != nil:
+		if c.Bootstrap.Cluster == "" {
 			return cluster.Refuse(cluster.Invalid, "a cluster cannot be bootstrapped without an ID")
 		}
 		return nil
 	case c.Hello != nil:
 		return validHello(c.Host, *c.Hello)
 	case c.Rebuild != nil:
-		if c.Rebuild.Registry == nil {
+		if c.Rebuild.State == nil {
 			return cluster.Refuse(cluster.Invalid, "a cluster cannot be rebuilt without a cluster state")
 		}
 		return nil

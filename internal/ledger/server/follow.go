@@ -28,7 +28,7 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 	}
 	defer s.followers.add(from, req.Server, !req.Pieces)()
 	st := stream{log: r, send: send, pieces: req.Pieces}
-	if req.GoesOn {
+	if req.Incremental {
 		st.gen, st.index = req.Gen, req.Index
 	}
 	var sent []rpc.Server

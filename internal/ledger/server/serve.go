@@ -39,7 +39,7 @@ func (s *Server) servePropose(ctx context.Context, from cluster.HostID, req rpc.
 		}
 		return rpc.ProposeReply{}, err
 	}
-	if req.Command.Host != from || req.Command.Found != nil || req.Command.Rebuild != nil {
+	if req.Command.Host != from || req.Command.Bootstrap != nil || req.Command.Rebuild != nil {
 		return rpc.ProposeReply{}, cluster.Refuse(cluster.Invalid, "host %s may not send commands on behalf of host %s, or bootstrap or rebuild a cluster remotely", from.Short(), req.Command.Host.Short())
 	}
 	if c := req.Command; (c.Grant != nil || c.GrantExact != nil) && r.State().Version > max(1, req.Version) {
@@ -199,7 +199,7 @@ func (s *Server) precheck(ctx context.Context, r *replica.Replica, c cluster.Com
 		res.Refused = s.checkSize(own, next)
 	}
 	if c.Session != 0 && c.Session == own.Hosts[c.Host].Session {
-		res.Refused = s.requests.record(c, term, own.Answered(c.Host).Request, res.Refused)
+		res.Refused = s.requests.record(c, term, own.LastRequest(c.Host).Request, res.Refused)
 	}
 	if res.Refused == nil {
 		return nil, nil
@@ -215,7 +215,7 @@ const (
 )
 
 // checkSize rejects a change that grows the cluster state beyond its size limit.
-func (s *Server) checkSize(before, after *cluster.Registry) *cluster.Refusal {
+func (s *Server) checkSize(before, after *cluster.State) *cluster.Refusal {
 	size := rules.Size(after)
 	if size <= rules.Size(before) {
 		return nil

@@ -118,7 +118,7 @@ func (s *Server) ReplaceLog(ctx context.Context, change func(dir string) error) 
 func (s *Server) CreateLog(ctx context.Context, first cluster.Command) error {
 	gen := uint64(1)
 	if first.Rebuild != nil {
-		gen = first.Rebuild.Registry.Gen
+		gen = first.Rebuild.State.Gen
 	}
 	return s.ReplaceLog(ctx, func(dir string) error { return storage.CreateLog(dir, s.Self.Host, gen, &first) })
 }
@@ -237,7 +237,7 @@ func (s *Server) runReplica(ctx context.Context) error {
 
 // addTimeout returns how long a new server waits to be added. It grows with the state, which the leader must transfer
 // first.
-func addTimeout(r *cluster.Registry) time.Duration {
+func addTimeout(r *cluster.State) time.Duration {
 	return 30*time.Second + time.Duration(rules.Size(r)>>20)*time.Second
 }
 
@@ -342,7 +342,7 @@ func (s *Server) handleNewerCopy(r *replica.Replica, gen, index uint64) error {
 const rebuilding = "; rebuilding the log from the cluster state and address blocks of all reachable hosts"
 
 // rolledBackText returns the message for a log that is older than a copy of the state.
-func rolledBackText(own *cluster.Registry, gen, index uint64) string {
+func rolledBackText(own *cluster.State, gen, index uint64) string {
 	return fmt.Sprintf("the Raft log on this host ends at index %d (generation %d), but a copy of the cluster state is at index %d (generation %d), so this host's disk was rolled back", own.Index, own.Gen, index, gen)
 }
 
@@ -377,7 +377,7 @@ func (s *Server) StopServing(why error) {
 
 // CheckMembership discards the local log if the leader's configuration does not include this server and is newer than
 // every entry of the log.
-func (s *Server) CheckMembership(state *cluster.Registry, u rpc.Update) error {
+func (s *Server) CheckMembership(state *cluster.State, u rpc.Update) error {
 	r := s.Self.Replica()
 	if r == nil || state == nil || slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(r.ID) }) {
 		return nil

@@ -29,7 +29,7 @@ type Cache struct {
 	notify.List // notified when the state changes, and by other callers of Notify
 
 	mu       sync.Mutex
-	state    *cluster.Registry
+	state    *cluster.State
 	unsaved  []rules.Entry // entries that lead from the copy on disk to the current state
 	replaced bool          // no such entries exist, so the full state must be written
 	lineage  uint64        // increases each time the state is replaced in that way
@@ -60,7 +60,7 @@ func (c *Cache) Save(key string, val any) error {
 func (c *Cache) Load(key string, into any) error { return c.journal.load(key, into) }
 
 // State returns the local copy, which is never nil and is immutable.
-func (c *Cache) State() *cluster.Registry {
+func (c *Cache) State() *cluster.State {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.state
@@ -74,7 +74,7 @@ type Feed struct {
 }
 
 // Feed returns a new feed that starts at the given state, which may be nil.
-func (c *Cache) Feed(at *cluster.Registry) *Feed {
+func (c *Cache) Feed(at *cluster.State) *Feed {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if at == c.state {
@@ -84,10 +84,10 @@ func (c *Cache) Feed(at *cluster.Registry) *Feed {
 }
 
 // Replace installs a full state if it is newer than the local copy.
-func (f *Feed) Replace(r *cluster.Registry) { f.Advance(nil, nil, r) }
+func (f *Feed) Replace(r *cluster.State) { f.Advance(nil, nil, r) }
 
 // Advance installs the state to, which results from applying entries to from, if it is newer than the local copy.
-func (f *Feed) Advance(from *cluster.Registry, entries []rules.Entry, to *cluster.Registry) {
+func (f *Feed) Advance(from *cluster.State, entries []rules.Entry, to *cluster.State) {
 	c := f.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -224,7 +224,7 @@ type Line struct {
 
 // openJournal loads the full copy and replays the journal on top of it. Replay stops at the first unusable line, and
 // the leader later sends the remaining entries.
-func openJournal(db DB, path string) (*journal, *cluster.Registry, error) {
+func openJournal(db DB, path string) (*journal, *cluster.State, error) {
 	j := &journal{db: db, path: path, values: map[string]json.RawMessage{}}
 	whole, err := db.Get(State)
 	if err != nil || whole == nil {
@@ -319,7 +319,7 @@ func (j *journal) write(lines ...Line) error {
 
 // compact writes the full state and the journaled values to the database, where all releases can read them, and deletes
 // the journal.
-func (j *journal) compact(r *cluster.Registry) error {
+func (j *journal) compact(r *cluster.State) error {
 	whole, err := json.Marshal(r)
 	if err != nil {
 		return fmt.Errorf("save %s: %w", State, err)

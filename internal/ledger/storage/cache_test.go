@@ -23,7 +23,7 @@ type disk struct {
 	t       rapid.TB
 	db      DB
 	path    string
-	log     []*cluster.Registry
+	log     []*cluster.State
 	entries []rules.Entry // entries[i] leads from log[i] to log[i+1]
 }
 
@@ -32,7 +32,7 @@ func newDisk(t rapid.TB, dir string) *disk {
 	if err != nil {
 		t.Fatal(err)
 	}
-	d := &disk{t: t, db: DB{db}, path: filepath.Join(dir, JournalFile), log: []*cluster.Registry{ledgertest.Large(30, 25)}}
+	d := &disk{t: t, db: DB{db}, path: filepath.Join(dir, JournalFile), log: []*cluster.State{ledgertest.Large(30, 25)}}
 	d.must(d.db.Save(State, d.log[0]))
 	d.start()
 	return d
@@ -52,7 +52,7 @@ func (d *disk) start() {
 }
 
 // at returns the state after n entries. Each entry is the Hello of a new host.
-func (d *disk) at(n int) *cluster.Registry {
+func (d *disk) at(n int) *cluster.State {
 	for i := len(d.entries); i < n; i++ {
 		hello := cluster.Hello{PublicKey: ledgertest.KeyOf(1000 + i).Public().(ed25519.PublicKey), Name: fmt.Sprint("host", i), Nonce: 1}
 		command, _ := json.Marshal(cluster.Command{Host: cluster.HostIDOf(hello.PublicKey), Hello: &hello})
@@ -81,7 +81,7 @@ func (d *disk) position() int {
 	return n
 }
 
-func (d *disk) whole() *cluster.Registry {
+func (d *disk) whole() *cluster.State {
 	b, err := d.db.Get(State)
 	d.must(err)
 	r, err := rules.Decode(b)
@@ -209,7 +209,7 @@ func TestCacheMovesForward(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	at := func(gen, index uint64) *cluster.Registry {
+	at := func(gen, index uint64) *cluster.State {
 		r := rules.New()
 		r.Gen, r.Index = gen, index
 		return r

@@ -231,7 +231,7 @@ func (s *LogStore) GetUint64(key []byte) (uint64, error) {
 }
 
 // Tail returns the commands in the log that r does not include yet, and the term of the last log entry.
-func (s *LogStore) Tail(r *cluster.Registry) ([]rules.Entry, uint64, error) {
+func (s *LogStore) Tail(r *cluster.State) ([]rules.Entry, uint64, error) {
 	last, err := s.LastIndex()
 	if err != nil || last == 0 {
 		return nil, 0, err

@@ -150,7 +150,7 @@ func (s *LogStore) init(dir string, id raft.ServerID, gen uint64, first *cluster
 	if err := s.SetUint64([]byte(termKey), 1); err != nil {
 		return err
 	}
-	if first.Rebuild != nil && rules.Size(first.Rebuild.Registry) > maxEntry {
+	if first.Rebuild != nil && rules.Size(first.Rebuild.State) > maxEntry {
 		return writeSnapshot(dir, alone, *first)
 	}
 	body, err := json.Marshal(first)

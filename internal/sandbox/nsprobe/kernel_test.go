@@ -19,9 +19,9 @@ import (
 var localAddr, peerAddr = netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 
 // pair returns two namespaces on the same switch and the namespace file of the first.
-func pair(t *testing.T) (a, b *lantest.Space, ns *os.File) {
-	a, b = lantest.NewSpace(t), lantest.NewSpace(t)
-	lantest.NewSpace(t).Switch(a, b)
+func pair(t *testing.T) (a, b *lantest.Namespace, ns *os.File) {
+	a, b = lantest.NewNamespace(t), lantest.NewNamespace(t)
+	lantest.NewNamespace(t).Switch(a, b)
 	a.Sh("ip addr add %s/24 dev eth0; ip -6 addr add 2001:db8::1/64 dev eth0 nodad", localAddr)
 	b.Sh("ip addr add %s/24 dev eth0; ip -6 addr add 2001:db8::2/64 dev eth0 nodad", peerAddr)
 	ns, err := os.Open(a.Path())

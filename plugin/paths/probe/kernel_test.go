@@ -46,7 +46,7 @@ func receive(t *testing.T, n node) transport.Packet {
 }
 
 // in runs fn in a namespace. Sockets that fn opens belong to that namespace.
-func in(t *testing.T, s *lantest.Space, fn func() error) {
+func in(t *testing.T, s *lantest.Namespace, fn func() error) {
 	t.Helper()
 	if err := s.In(fn); err != nil {
 		t.Fatal(err)
@@ -80,7 +80,7 @@ func mute(t *testing.T, s lantest.Site) {
 }
 
 // openIn runs a transport in a namespace.
-func openIn(t *testing.T, s *lantest.Space, at string) node {
+func openIn(t *testing.T, s *lantest.Namespace, at string) node {
 	t.Helper()
 	var n node
 	in(t, s, func() error {
@@ -100,7 +100,7 @@ func TestLowPathMTU(t *testing.T) {
 					mute(t, s)
 				}
 				near, far := openIn(t, s.Near, hosts[0]), openIn(t, s.Far, hosts[1])
-				try := func(from *lantest.Space, n node, to netip.AddrPort, size int) error {
+				try := func(from *lantest.Namespace, n node, to netip.AddrPort, size int) error {
 					return from.In(func() error { _, err := n.ProbeMTU(context.Background(), to, size); return err })
 				}
 
@@ -110,10 +110,10 @@ func TestLowPathMTU(t *testing.T) {
 				// Run twice. The second time, the kernel has cached the path MTU if the router reported it, and must
 				// still neither fragment nor reject IPv4 probes.
 				for again := range 2 {
-					if err := try(s.Near, near, far.Addr(), lantest.NarrowMTU); err != nil {
+					if err := try(s.Near, near, far.Addr(), lantest.LowMTU); err != nil {
 						t.Error(err)
 					}
-					err := try(s.Near, near, far.Addr(), lantest.NarrowMTU+1)
+					err := try(s.Near, near, far.Addr(), lantest.LowMTU+1)
 					if err == nil {
 						t.Fatal("a packet above the MTU of the path arrived")
 					}
@@ -125,15 +125,15 @@ func TestLowPathMTU(t *testing.T) {
 						wantText(t, "error", err.Error(), "exceeds the MTU of a link on the path")
 					}
 				}
-				err := try(s.Near, near, far.Addr(), lantest.WideMTU+1)
+				err := try(s.Near, near, far.Addr(), lantest.DefaultMTU+1)
 				if !errors.Is(err, syscall.EMSGSIZE) {
 					t.Errorf("probe: %v", err)
 				} else {
 					wantText(t, "error", err.Error(), "packet of 1501 bytes exceeds the MTU of the interface")
 				}
 				in(t, s.Near, func() error {
-					fit, err := near.FindMTU(context.Background(), far.Addr(), 1280, lantest.WideMTU)
-					if fit != lantest.NarrowMTU {
+					fit, err := near.FindMTU(context.Background(), far.Addr(), 1280, lantest.DefaultMTU)
+					if fit != lantest.LowMTU {
 						t.Errorf("fit %d, %v", fit, err)
 					}
 					return nil
@@ -210,7 +210,7 @@ func TestOverlay(t *testing.T) {
 				return func(cluster.HostID) Route { return Route{To: netip.AddrPortFrom(h.Addr().Addr(), port), VNI: vni} }
 			}
 			near.fake.back, far.fake.back = to(far), to(near)
-			for space, h := range map[*lantest.Space]node{s.Near: near, s.Far: far} {
+			for space, h := range map[*lantest.Namespace]node{s.Near: near, s.Far: far} {
 				space.Sh("ip link add vxlan mtu 1280 type vxlan id %d dstport %d local %s nolearning; %s; ip link set vxlan up; ip link set with up",
 					vni, port, h.Addr().Addr(), tt.attach)
 			}

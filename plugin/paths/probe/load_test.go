@@ -113,7 +113,7 @@ func TestMTUUnderLoad(t *testing.T) {
 					} else if err == nil {
 						wrong = append(wrong, fits)
 					}
-					if pr.Loses(t.Context(), simulatedPeer, 1500) {
+					if pr.DropsSize(t.Context(), simulatedPeer, 1500) {
 						refused++
 					}
 				}

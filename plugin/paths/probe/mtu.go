@@ -115,7 +115,7 @@ func likeTunnels(network, address string, c syscall.RawConn) error {
 
 // DropsSize reports whether tunnel packets of the given size fail to reach a peer, whole or in fragments, although
 // small packets arrive. It takes at most 3 s, and returns false if the result is uncertain.
-func (pr *Prober) Loses(ctx context.Context, to netip.AddrPort, size int) bool {
+func (pr *Prober) DropsSize(ctx context.Context, to netip.AddrPort, size int) bool {
 	const small = 576
 	if to = unmap(to); size <= small || size > 65535 {
 		return false

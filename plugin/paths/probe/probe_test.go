@@ -58,7 +58,7 @@ func open(t *testing.T, at, secret string) node {
 		t.Fatal(err)
 	}
 	w := &fakeMonitor{func(cluster.HostID) Answer { return Answer{} }, func(cluster.HostID) {}, func(cluster.HostID) Route { return Route{} }, func(cluster.HostID, string, Count) {}}
-	pr.AnswerFor(w)
+	pr.SetMonitor(w)
 	return node{pr, wire, w}
 }
 

@@ -65,7 +65,7 @@ func Open(wire *transport.Transport, log logrus.FieldLogger) (_ *Prober, err err
 
 // SetMonitor starts answering the probes of other hosts with information from the Monitor. It must be called before
 // Run.
-func (pr *Prober) AnswerFor(w Monitor) {
+func (pr *Prober) SetMonitor(w Monitor) {
 	pr.monitor = w
 	pr.transport.AnswerProbes(pr)
 }
