@@ -344,8 +344,9 @@ func TestDocsNameOptions(t *testing.T) {
 		t.Fatal("docs/settings.md has no section Network options")
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
+	// Option tables have three columns: the option, its values, and a description.
 	documented := map[string]string{}
-	for _, row := range regexp.MustCompile("(?m)^\\| (`.*?) \\| (.*?) \\|").FindAllStringSubmatch(section, -1) {
+	for _, row := range regexp.MustCompile("(?m)^\\| (`.*?) \\| (.*?) \\| .+ \\|$").FindAllStringSubmatch(section, -1) {
 		for _, key := range regexp.MustCompile("`([a-z_]+)`").FindAllStringSubmatch(row[1], -1) {
 			documented[key[1]] = row[2]
 		}
