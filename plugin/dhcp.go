@@ -126,7 +126,7 @@ func (l *dhcpLeases) parent(ctx context.Context, pool cluster.PoolKey) (driver.L
 
 // errUnidentified postpones a container start until the restarter retries it. At that point isthmus knows which
 // container is starting.
-var errUnidentified = problem.Temporary(errors.New("Docker before version 29 does not report which container is starting, and a container with --mac-address must get its previous address; " +
+var errUnidentified = problem.Temporary(errors.New("engine versions earlier than 29 do not report which container is starting, and a container with --mac-address must get its previous address; " +
 	"isthmus will start the containers of this network one at a time as soon as Docker has finished starting; a network with --ipam-driver " + dhcpDriver + " avoids this delay"))
 
 // identify finds out as much as possible about the container for which Docker requests an address.

@@ -140,7 +140,7 @@ func (e networkEngine) Create(ctx context.Context, t cluster.Template) (string, 
 	}
 	for _, n := range made {
 		if n.ID == id && !n.Template.NoIPv4 { // the engine added an IPv4 subnet, which makes it a different network
-			return "", errors.Join(errors.New("Docker before version 28 cannot create a network without IPv4; upgrade Docker on this host"), e.Remove(ctx, id))
+			return "", errors.Join(errors.New("engine versions earlier than 28 cannot create a network without IPv4; upgrade Docker on this host"), e.Remove(ctx, id))
 		}
 	}
 	return id, nil

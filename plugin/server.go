@@ -108,7 +108,7 @@ func (s *server) watchEngine(ctx context.Context) error {
 		}
 		left := client.SocketStale(ctx)
 		if left && served {
-			return errors.New("Docker restarted and recreated its socket; exiting so that Docker restarts the plugin with the new socket")
+			return errors.New("dockerd restarted and recreated its socket; exiting so that Docker restarts the plugin with the new socket")
 		}
 		served = served || !left
 	}
