@@ -136,7 +136,7 @@ func checkGeneration(ctx context.Context, h *lab.Host, gen uint64) error {
 	return confirmed(ctx, h)
 }
 
-const keptSubnet = "10.68.0.0/24"
+const keptSubnet = "10.168.0.0/24"
 
 // restored is the output of isthmus restore --json.
 type restored struct {
