@@ -12,6 +12,7 @@
 //	underlay.go               local VTEP address and MTU, path MTUs, external VTEPs
 //	routers.go                routes announced and imported via BGP
 //	lan.go                    LAN networks and DHCP
+//	policy.go                 the options allow_from and allow_to
 //	plan                      pure function from intent and plan input to desired state
 //	reconcile                 control loop that applies plans
 //	monitor                   probes that determine how other hosts are reachable

@@ -120,6 +120,10 @@ type Config struct {
 	Prober     Prober        // if nil, path MTUs are not checked when a network is created
 	Everywhere Everywhere    // if nil, everywhere=on is rejected
 	Containers Containers    // if nil, the engine is not queried about containers
+	Enforcer   Enforcer      // if nil, allow_from and allow_to are rejected
+	Names      Names         // if nil, names in allow_from and allow_to are rejected
+	// MarkPolicy is called in each transaction that changes whether the stored intent has a network policy. It may be nil.
+	MarkPolicy func(tx *bbolt.Tx, has bool) error
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
 	ContainerName func(sandbox string) string
@@ -194,6 +198,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	}
 	s, err := openStore(cfg.DB)
 	if err == nil {
+		s.markPolicy = cfg.MarkPolicy
 		err = s.noteBoot(cfg.Boot)
 	}
 	if err != nil {
@@ -230,6 +235,10 @@ func (d *Driver) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, changed := range sources {
 		g.Go(func() error { return d.forwardChanges(ctx, changed) })
+	}
+	if d.cfg.Names != nil {
+		namesChanged := d.cfg.Names.Subscribe()
+		g.Go(func() error { return d.forwardNameChanges(ctx, namesChanged) })
 	}
 	g.Go(func() error { return d.forwardClusterChanges(ctx, clusterChanged) })
 	g.Go(func() error { return d.paths.Run(ctx) })

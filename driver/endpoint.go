@@ -17,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
 // CreateEndpoint stores the endpoint. The response contains a MAC address only if Docker did not supply one, and no
@@ -41,6 +42,10 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 		}
 		if !intent.IsKnownMode(n.Def.Mode) {
 			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
+		}
+		e.Allow = e.Allow.Or(n.Options.Allow)
+		if err := d.checkLists(e.Allow, n.Def); err != nil {
+			return err
 		}
 		if n.SharesParentMAC() {
 			if hasMAC {
@@ -189,8 +194,12 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC 
 			if e.Name, e.Ifname, err = parseIfname(fmt.Sprint(r.Options[key])); err != nil {
 				return e, hasMAC, err
 			}
+		case slices.Contains(policy.Directions, policy.Direction(key)):
+			if err := e.Allow.Set(policy.Direction(key), fmt.Sprint(r.Options[key])); err != nil {
+				return e, hasMAC, fmt.Errorf("option %s: %w", key, err)
+			}
 		case !strings.HasPrefix(key, "com.docker."):
-			return e, hasMAC, fmt.Errorf("unknown endpoint option %s; only Docker's own endpoint options are supported", key)
+			return e, hasMAC, fmt.Errorf("unknown endpoint option %s; the supported options are allow_from, allow_to and Docker's own endpoint options", key)
 		}
 	}
 	return e, hasMAC, nil

@@ -96,14 +96,14 @@ func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struc
 	}
 }
 
-// Planned passes a new plan to the monitors, the BGP state and the fast path. It returns problems for the planned
-// traffic that the host's firewall rejects.
+// Planned passes a new plan to the monitors, the BGP state, the fast path and the network policy. It returns problems
+// for the planned traffic that the host's firewall rejects, and for policies that are not fully enforced.
 func (d loopAdapter) Planned(ctx context.Context, w plan.Input, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
 	d.routers.announce(p.BGP, w.Member(w.Host).Info.Global6)
 	d.fast.plan(ctx, w, p.Segments)
-	return firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)
+	return append(d.enforce(w, p.Segments), firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)...)
 }
 
 // Reconciled notifies the inventory, the fast path and Config.OnReconcile that a reconcile has finished.

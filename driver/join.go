@@ -82,10 +82,14 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 	if err := d.checkLeased(n, e); err != nil {
 		return err
 	}
+	if err := checkPolicyBypass(d.store.Intent(), e, sandbox); err != nil {
+		return err
+	}
 	return d.planInput().CheckJoinedNetworks(d.store.Intent(), n, sandbox)
 }
 
-// join creates the interface and records that the endpoint is in the sandbox.
+// join creates the interface and records that the endpoint is in the sandbox. It succeeds only once the endpoint's
+// network policy is in force there.
 func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) error {
 	if e.Sandbox != sandbox || !d.inSandbox(ctx, e) {
 		if err := d.createInterface(ctx, e.ID); err != nil {
@@ -114,7 +118,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 	if err := inSandbox(sandbox); err != nil {
 		return err
 	}
-	if err := d.loop.Sync(ctx, n.Cluster); err != nil {
+	if err := cmp.Or(d.loop.Sync(ctx, n.Cluster), d.checkEnforced(e)); err != nil {
 		if undo := inSandbox(""); undo != nil {
 			d.log.WithError(undo).Warn("failed to roll back a join")
 		}

@@ -95,6 +95,9 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if err := mode.Check(expected, site); err != nil {
 		return err
 	}
+	if err := d.checkLists(n.Options.Allow, expected.Def); err != nil {
+		return err
+	}
 	if err := d.checkPaths(ctx, expected, site.Input); err != nil {
 		return err
 	}

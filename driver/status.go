@@ -93,6 +93,7 @@ type EndpointStatus struct {
 	SandboxIfname string        `json:"inside,omitempty"`  // interface name inside the container
 	Sandbox       string        `json:"sandbox,omitempty"` // local endpoints only
 	Ports         []PortStatus  `json:"ports,omitempty"`   // local endpoints only; ports that isthmus publishes and Docker does not list
+	Policy        *PolicyStatus `json:"policy,omitempty"`  // local endpoints only; see Driver.Policies
 }
 
 // PortStatus is a published port.

@@ -21,7 +21,8 @@ type store struct {
 	mu      sync.Mutex // serializes edits
 	current atomic.Pointer[intent.Intent]
 
-	rebooted bool // see noteBoot
+	rebooted   bool                        // see noteBoot
+	markPolicy func(*bbolt.Tx, bool) error // see Config.MarkPolicy
 }
 
 var (
@@ -76,6 +77,9 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 			if err := w.do(tx); err != nil {
 				return err
 			}
+		}
+		if has := in.HasPolicy(); has != old.HasPolicy() && s.markPolicy != nil {
+			return s.markPolicy(tx, has)
 		}
 		return nil
 	})

@@ -298,11 +298,15 @@ func encodeRecord(r cluster.Record) string {
 const (
 	flagWaiting = 1 << iota
 	flagPathMTU // the flags are followed by PathMTU
+	flagRestricted
 )
 
 func flags(r cluster.Record) (set byte) {
 	if r.Waiting {
 		set |= flagWaiting
+	}
+	if r.Restricted {
+		set |= flagRestricted
 	}
 	if r.PathMTU > 0 {
 		set |= flagPathMTU
@@ -360,7 +364,7 @@ func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	// location of the endpoint.
 	more := d
 	if names, flags := more.text(maxNames), more.byte(); !more.failed {
-		r.Names, r.Waiting = cluster.Names(names), flags&flagWaiting != 0
+		r.Names, r.Waiting, r.Restricted = cluster.Names(names), flags&flagWaiting != 0, flags&flagRestricted != 0
 		if mtu := more.uvarint(); flags&flagPathMTU != 0 && !more.failed && mtu <= 65535 {
 			r.PathMTU = uint16(mtu)
 		}

@@ -22,6 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/everywhere"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/policy/enforce"
 	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
@@ -60,6 +61,7 @@ type instance struct {
 	ipam      *ipam.IPAM
 	driver    *driver.Driver
 	driverRef lateDriver
+	enforcer  *enforce.Enforcer
 
 	hosts             hostClient
 	relays            *underlay.Relays
@@ -206,6 +208,9 @@ func (n *instance) discard() error {
 // close closes the resources that the components share.
 func (n *instance) close() error {
 	n.engine.Close()
+	if n.enforcer != nil {
+		n.enforcer.Close()
+	}
 	if n.prober != nil {
 		n.prober.Close()
 	}

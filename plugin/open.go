@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -21,8 +22,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/policy/enforce"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/restart"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
@@ -323,6 +326,11 @@ func (n *instance) openDriver() (err error) {
 	if err != nil {
 		return err
 	}
+	n.enforcer = enforce.New(sandbox.Dir, n.componentLog("policy"))
+	var names driver.Names
+	if n.cfg.Names {
+		names = n.names.publisher
+	}
 	n.driver, err = driver.Open(driver.Config{
 		DB:            n.db,
 		Host:          n.id,
@@ -337,6 +345,9 @@ func (n *instance) openDriver() (err error) {
 		Everywhere:    n.everywhere,
 		Containers:    containerLookup{n.engine, n.ipam},
 		ContainerName: n.names.containerIn,
+		Enforcer:      n.enforcer,
+		Names:         names,
+		MarkPolicy:    func(tx *bbolt.Tx, has bool) error { return stored.MarkPolicy(tx, n.cfg.Version, has) },
 		Prober:        n.prober,
 		Resolve:       resolve,
 		VTEP:          u.Addr,

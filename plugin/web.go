@@ -278,4 +278,5 @@ func (n *instance) fillMetrics(h *metrics.Snapshot) {
 	h.Converged, h.Work, h.Pools = local.Converged, n.driver.Stats(), n.ipam.Status()
 	h.Paths = n.paths.Statuses(time.Now())
 	h.Queries.Isthmus, h.Queries.Docker = n.names.service.Queries()
+	h.Denied = n.enforcer.Dropped()
 }

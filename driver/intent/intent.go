@@ -9,6 +9,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
 // Intent is everything that Docker has requested on this host. An Intent is immutable once it has been shared with
@@ -102,6 +103,16 @@ func (in *Intent) HasHostAddr(pool cluster.PoolKey, a netip.Addr) bool {
 	return in.Any(func(n Network) bool { return slices.Contains(n.HostAddrs, a) && slices.Contains(n.Pools, pool) })
 }
 
+// HasPolicy reports whether a local network or endpoint has a list.
+func (in *Intent) HasPolicy() bool {
+	for _, e := range in.Endpoints {
+		if !e.Allow.IsZero() {
+			return true
+		}
+	}
+	return in.Any(func(n Network) bool { return !n.Options.Allow.IsZero() })
+}
+
 // Any reports whether at least one local network satisfies the predicate.
 func (in *Intent) Any(match func(Network) bool) bool {
 	for _, n := range in.Networks {
@@ -182,6 +193,7 @@ type Endpoint struct {
 	Routes        Routes       `json:"routes,omitempty"`  // from DHCP
 	MTU           int          `json:"mtu,omitempty"`     // from DHCP
 	Gone          bool         `json:"gone,omitempty"`    // the sandbox no longer exists
+	Allow         policy.Lists `json:"allow,omitzero"`    // the endpoint's own lists, or else those of its network
 
 	// Discovered is true for an endpoint that is missing from the stored state and was reconstructed from an interface
 	// in a sandbox.
@@ -243,7 +255,7 @@ func (e Endpoint) PeerName() string { return "is-p" + cluster.EndpointIDOf(e.ID)
 func (e Endpoint) Record(network uint32) cluster.Record {
 	return cluster.Record{
 		Network: network, Endpoint: cluster.EndpointIDOf(e.ID), MAC: e.MAC,
-		IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), Lease4: e.Lease4, Lease6: e.Lease6,
+		IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), Lease4: e.Lease4, Lease6: e.Lease6, Restricted: e.Allow.From != "",
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
 // Options holds the network options that the user set with -o and --internal. Fields that the user did not set have
@@ -34,6 +35,8 @@ type Options struct {
 	Encrypt    string `json:"encrypt,omitempty"`    // off or wireguard
 	Everywhere bool   `json:"everywhere,omitempty"` // the network is created on all hosts
 	NoFast     bool   `json:"noFast,omitempty"`     // the fast path is disabled
+
+	Allow policy.Lists `json:"allow,omitzero"` // default lists for the containers
 
 	// Options for a VXLAN with external VTEPs.
 	multicast       bool       // as requested; cleared by resolveExternalVXLAN
@@ -254,6 +257,8 @@ var OptionKeys = []option{
 	{Key: "space", Set: setSpace},
 	{Key: "everywhere", Values: []string{"off", "on"}, Set: func(o *Options, v string) error { o.Everywhere = v == "on"; return nil }},
 	{Key: "fast", Values: []string{"auto", "off"}, Set: func(o *Options, v string) error { o.NoFast = v == "off"; return nil }},
+	{Key: string(policy.From), Set: func(o *Options, v string) error { return o.Allow.Set(policy.From, v) }},
+	{Key: string(policy.To), Set: func(o *Options, v string) error { return o.Allow.Set(policy.To, v) }},
 }
 
 func setVNI(o *Options, value string) error {

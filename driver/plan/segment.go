@@ -155,13 +155,14 @@ func (s *Segment) remoteHostAddrs() map[Target]netip.Addr {
 	return out
 }
 
-// remoteContainers returns the lowest container address of each other host, per address family.
+// remoteContainers returns the lowest container address of each other host, per address family. It skips containers
+// whose network policy may deny a ping.
 func (s *Segment) remoteContainers() map[Target]netip.Addr {
 	out := map[Target]netip.Addr{}
 	for _, p := range s.Remotes {
 		for _, a := range p.addrs() {
 			to := Target{Host: p.Host, V4: a.Is4()}
-			if have := out[to]; !p.IsHost() && (!have.IsValid() || a.Less(have)) {
+			if have := out[to]; !p.IsHost() && !p.Restricted && (!have.IsValid() || a.Less(have)) {
 				out[to] = a
 			}
 		}

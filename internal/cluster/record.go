@@ -91,6 +91,8 @@ type Record struct {
 	Name     string     `json:"name,omitempty"`    // container name, if the engine reports it
 	Names    Names      `json:"names,omitempty"`   // DNS names within the network; the first is used for reverse lookups
 	Waiting  bool       `json:"waiting,omitempty"` // the container's health check has not passed
+	// Restricted is set if the container has the option allow_from, so that other hosts cannot rely on it to answer pings.
+	Restricted bool `json:"restricted,omitempty"`
 	// PathMTU is the lowest path MTU, in bytes, from this host to any other host of an overlay network. It is set only
 	// in the host's own record for the network. 0 means that the paths support the interface MTU.
 	PathMTU uint16 `json:"pathMTU,omitempty"`

@@ -131,6 +131,9 @@ func (p *Publisher) Truncated() string {
 	return p.truncated
 }
 
+// Subscribe returns a new channel that is signaled when the result of Records may have changed.
+func (p *Publisher) Subscribe() <-chan struct{} { return p.changed.Subscribe() }
+
 // Records returns the most recently published records. The caller must not modify the map.
 func (p *Publisher) Records() map[cluster.RecordKey]cluster.Record {
 	p.mu.Lock()

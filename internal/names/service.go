@@ -99,7 +99,7 @@ func (s *Service) EngineStarted() { notify.Send(s.engine) }
 // Run answers queries until ctx is canceled. After that, queries go directly to Docker's resolver again.
 func (s *Service) Run(ctx context.Context) error {
 	defer s.running.Wait()
-	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.changed.Subscribe()
+	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.Subscribe()
 	for {
 		var expired <-chan time.Time
 		if until := s.syncDirectory(); !until.IsZero() {

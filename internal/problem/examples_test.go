@@ -151,6 +151,10 @@ var sections = []section{
 		{OwnAddressLost, Facts{Network: overlay, Address: "10.32.0.2"}},
 		{OwnAddressMissing, Facts{Network: lanSubnet}},
 	}},
+	{title: "Network policy", examples: []example{
+		{PolicyStale, Facts{Container: "db", Seen: "too many open files"}},
+		{PolicyUnguarded, Facts{Subject: "the kernel has no nftables egress hook (Linux 5.16)", Words: Words{"containers": "db, web"}}},
+	}},
 	{title: "Networks with everywhere=on", examples: []example{
 		{EverywhereWithheld, Facts{Seen: "app, backend", Words: Words{"how": grantSocket}}},
 		{NetworkRefused, Facts{Subject: "app"}},
@@ -295,6 +299,7 @@ var sections = []section{
 			{TraceNameWithheld, Facts{Container: "web", Hosts: host2}},
 			{TraceUnpublished, Facts{}},
 			{TraceUnforwarded, Facts{Subject: "inet filter forward", Words: Words{"chain": Shell("inet filter forward")}}},
+			{TraceDenied, Facts{Container: "db", Subject: "allow_from", Words: Words{"change": "add the entry `web:5432`"}}},
 			{TraceNoListener, Facts{}},
 			{TraceBigLost, Facts{}},
 			{TraceNoEcho, Facts{}},

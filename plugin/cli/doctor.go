@@ -159,6 +159,7 @@ func traceCommand(c *console) *cobra.Command {
 		Use: "trace SRC [DST]", Short: "Trace the path of packets and show where they stop", Example: "isthmus trace web db",
 		Long: "Trace the path of packets from SRC to DST, hop by hop, and show where they stop.\n" +
 			"SRC and DST are containers (by name, ID or address) or hosts of the cluster. DST can also be any other name or address.\n" +
+			"With a port (DST:5432 or DST:53/udp), the trace also shows whether the network policies allow that connection, and whether a program is listening.\n" +
 			"Without DST, SRC is a published port (HOST:PORT or HOST:PORT/udp), and the trace shows which container publishes it and whether a program is listening.",
 		ValidArgsFunction: completeContainers(c),
 		RunE: func(cmd *cobra.Command, args []string) error {

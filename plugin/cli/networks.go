@@ -6,11 +6,13 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -180,6 +182,48 @@ func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
 			paragraph(w, "", "%s publishes %s.", cmp.Or(e.Name, e.Ports[0].Container.Addr().String()), strings.Join(ports, ", "))
 		}
 	}
+	renderPolicies(w, endpoints, time.Now())
+}
+
+// renderPolicies prints the lists of each local endpoint that has any, and the connections that they denied most recently.
+func renderPolicies(w io.Writer, endpoints []driver.EndpointStatus, now time.Time) {
+	const mostDenials = 5
+	for _, e := range endpoints {
+		if e.Policy == nil {
+			continue
+		}
+		fmt.Fprintln(w)
+		paragraph(w, "", "Network policy of %s in %s:", printable(cmp.Or(e.Name, e.ID[:min(12, len(e.ID))])), e.Network)
+		line := func(label, text string) { paragraph(w, fmt.Sprintf("  %-10s  ", label), "%s", printable(text)) }
+		line(string(policy.From), cmp.Or(string(e.Policy.From), "(not set)"))
+		line(string(policy.To), cmp.Or(string(e.Policy.To), "(not set)"))
+		if len(e.Policy.Unmatched) > 0 {
+			line("unmatched", "no running container in this network is named "+strings.Join(e.Policy.Unmatched, " or "))
+		}
+		for _, d := range e.Policy.Denied[:min(len(e.Policy.Denied), mostDenials)] {
+			line("denied", fmt.Sprintf("%s, %s ago", denialText(d, e.Network, endpoints), max(0, now.Sub(d.Last)).Round(time.Second)))
+		}
+		if more := len(e.Policy.Denied) - mostDenials; more > 0 {
+			line("denied", fmt.Sprintf("%d more; see isthmus endpoints --json", more))
+		}
+	}
+}
+
+// denialText describes a denied connection. It names the peer if the peer is a container in the given network.
+func denialText(d policy.Denial, network string, endpoints []driver.EndpointStatus) string {
+	peer, service := d.Peer.String(), d.Protocol
+	for _, e := range endpoints {
+		if e.Network == network && e.Name != "" && (e.IPv4 == d.Peer || e.IPv6 == d.Peer) {
+			peer = fmt.Sprintf("%s (%s)", e.Name, d.Peer)
+		}
+	}
+	if d.Port != 0 {
+		service += fmt.Sprint(" ", d.Port)
+	}
+	if d.Direction == policy.From {
+		return service + " from " + peer
+	}
+	return service + " to " + peer
 }
 
 func ipamCommand(c *console) *cobra.Command {

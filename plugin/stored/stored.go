@@ -25,6 +25,19 @@ type migration func(*bbolt.Tx) error
 // does not require a new format, which keeps downgrades possible.
 var migrations []migration
 
+// policyFormat is format 1 with a network policy. Earlier releases would ignore the policy and start containers without
+// it, but they refuse to open a database of this format. The database returns to format 1 when the last policy is
+// removed, so that a downgrade is possible again. The first migration must therefore accept both formats.
+const policyFormat = 2
+
+// MarkPolicy records whether the database contains a network policy.
+func MarkPolicy(tx *bbolt.Tx, release string, has bool) error {
+	if has {
+		return writeFormat(tx, formatInfo{policyFormat, release})
+	}
+	return writeFormat(tx, formatInfo{1, release})
+}
+
 // formatInfo records the format of a database. A database without this record has format 1.
 type formatInfo struct {
 	Format  int    `json:"format"`
@@ -99,9 +112,9 @@ func migrate(db *bbolt.DB, path string, target formatInfo, steps []migration) er
 	switch {
 	case err != nil:
 		return err
-	case current.Format > target.Format:
-		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, target.Format, current.Release)
-	case current.Format == target.Format:
+	case current.Format > max(target.Format, policyFormat):
+		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, max(target.Format, policyFormat), current.Release)
+	case current.Format >= target.Format:
 		return nil
 	case empty:
 		steps = nil
@@ -117,14 +130,18 @@ func migrate(db *bbolt.DB, path string, target formatInfo, steps []migration) er
 				return fmt.Errorf("upgrade database from format %d: %w", current.Format, err)
 			}
 		}
-		b, err := tx.CreateBucketIfNotExists(bucket)
-		if err != nil {
-			return err
-		}
-		text, err := json.Marshal(target)
-		if err != nil {
-			return err
-		}
-		return b.Put(key, text)
+		return writeFormat(tx, target)
 	})
+}
+
+func writeFormat(tx *bbolt.Tx, f formatInfo) error {
+	b, err := tx.CreateBucketIfNotExists(bucket)
+	if err != nil {
+		return err
+	}
+	text, err := json.Marshal(f)
+	if err != nil {
+		return err
+	}
+	return b.Put(key, text)
 }

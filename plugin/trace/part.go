@@ -25,10 +25,11 @@ import (
 
 // RPC methods that hosts call on each other during a trace.
 const (
-	partMethod = "trace.part" // trace the local part of a path
-	nameMethod = "trace.name" // resolve a name from inside a container
-	portMethod = "trace.port" // trace a published port
-	findMethod = "trace.find" // look up a container in the engine
+	partMethod   = "trace.part"   // trace the local part of a path
+	nameMethod   = "trace.name"   // resolve a name from inside a container
+	portMethod   = "trace.port"   // trace a published port
+	findMethod   = "trace.find"   // look up a container in the engine
+	policyMethod = "trace.policy" // check a connection against the network policy of a container
 )
 
 type (
@@ -36,7 +37,8 @@ type (
 		Own     driver.TraceEnd `json:"own"`
 		Peer    driver.TraceEnd `json:"peer"`
 		Probe   bool            `json:"probe,omitempty"`
-		Reverse bool            `json:"back,omitempty"` // Own is the destination of the trace
+		Reverse bool            `json:"back,omitempty"`   // Own is the destination of the trace
+		NoPing  bool            `json:"noPing,omitempty"` // a network policy denies pings from Own to Peer
 	}
 	partReply struct {
 		Hops     []driver.TraceHop  `json:"hops"`
@@ -75,6 +77,7 @@ func (t *Tracer) RegisterHandlers() {
 	transport.Handle(t.Transport, nameMethod, anyCaller(t.localName))
 	transport.Handle(t.Transport, portMethod, anyCaller(t.localPort))
 	transport.Handle(t.Transport, findMethod, anyCaller(t.localFind))
+	transport.Handle(t.Transport, policyMethod, anyCaller(t.localPolicy))
 }
 
 // anyCaller adapts fn to an RPC handler that ignores the identity of the calling host.
@@ -106,7 +109,7 @@ func (t *Tracer) localPart(ctx context.Context, req partRequest) (part partReply
 	path, err := t.Driver.Trace(ctx, own, req.Peer, driver.TraceInput{
 		Namespace: inside, Reverse: req.Reverse, Problems: t.Problems(),
 		Ping: func(path driver.TracePath) (e driver.TracePing) {
-			if inside.Err == "" {
+			if inside.Err == "" && !req.NoPing {
 				part.Echoes, e = t.ping(ctx, ns, own, req, path)
 			}
 			return e
@@ -148,7 +151,7 @@ func (t *Tracer) ping(ctx context.Context, ns *os.File, own driver.TraceEnd, req
 		to = path.Router
 		name = "router " + to.String()
 	}
-	if !to.IsValid() || own.Addr.Is4() != to.Is4() {
+	if !to.IsValid() || own.Addr.Is4() != to.Is4() || !t.mayPing(ns, own, to) {
 		return nil, e
 	}
 	whole := ctx
@@ -254,6 +257,7 @@ func (t *Tracer) localPort(ctx context.Context, req portRequest) (out portReply,
 	if !port.Host.Addr().IsLoopback() {
 		path.Hops = slices.Insert(path.Hops, 1, t.inboundHops(ctx, known, path.DeliveryDev)...)
 	}
+	path.Hops = append(path.Hops, t.publishedPolicy(t.Driver.TraceSandbox(own), own.String(), req.Proto, port.To.Port())...)
 	return portReply{append(path.Hops, t.listener(ns, nsErr, own.String(), req.Proto, port.To.Port())), own.String(), port.To.String()}, nil
 }
 
@@ -282,6 +286,7 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 		defer ns.Close()
 	}
 	hops := append([]driver.TraceHop{hop}, t.inboundHops(ctx, t.Problems(), "")...)
+	hops = append(hops, t.publishedPolicy(p.Sandbox, p.Name, req.Proto, p.Port)...)
 	return portReply{append(hops, t.listener(ns, nsErr, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
 }
 

@@ -73,6 +73,18 @@ func Inspect(ns *os.File, from, to netip.Addr) (v View, err error) {
 	return v, nil
 }
 
+// Source returns the source address that namespace ns chooses for packets to an address.
+func Source(ns *os.File, to netip.Addr) (from netip.Addr, err error) {
+	err = sandbox.Enter(int(ns.Fd()), func() error {
+		routes, err := netlink.RouteGet(to.AsSlice())
+		if err == nil && len(routes) > 0 {
+			from = addrOf(routes[0].Src)
+		}
+		return err
+	})
+	return from, err
+}
+
 func addrOf(ip net.IP) netip.Addr {
 	a, _ := netip.AddrFromSlice(ip)
 	return a.Unmap()

@@ -1,0 +1,170 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// Enforcer enforces the options allow_from and allow_to in the sandboxes. See enforce.Enforcer for its methods.
+type Enforcer interface {
+	Apply(map[string]policy.Endpoint)
+	Status(endpoint string) policy.Status
+	Denials(endpoint string) ([]policy.Denial, error)
+}
+
+// Names provides the names of local containers.
+type Names interface {
+	// Records returns the records that this host publishes, including the names. The result must not be modified.
+	Records() map[cluster.RecordKey]cluster.Record
+	// Subscribe returns a new channel with a buffer of one that is signaled when the result of Records may have changed.
+	Subscribe() <-chan struct{}
+}
+
+// checkLists rejects an endpoint whose lists this host cannot enforce.
+func (d *Driver) checkLists(lists policy.Lists, def cluster.Definition) error {
+	switch names := lists.Names(); {
+	case lists.IsZero():
+	case d.cfg.Enforcer == nil:
+		return errors.New("options allow_from and allow_to are not available on this host")
+	case bypassesPolicy(def):
+		return errors.New("options allow_from and allow_to do not work with ipvlan_mode=l3s, in which packets bypass the container's firewall; use ipvlan_mode=l3 or l2")
+	case len(names) > 0 && d.cfg.Names == nil:
+		return fmt.Errorf("the network policy contains the name %s, but this host has the setting NAMES=off; use addresses or prefixes, or set NAMES=on", names[0])
+	}
+	return nil
+}
+
+// bypassesPolicy reports whether the packets that arrive from a network skip the netfilter hooks of the container. In
+// mode l3s, they pass the hooks of the host instead (ipvlan_l3_rcv in drivers/net/ipvlan/ipvlan_l3s.c).
+func bypassesPolicy(def cluster.Definition) bool {
+	return def.Mode == intent.ModeIPvlan && def.Submode == "l3s"
+}
+
+// checkPolicyBypass rejects an endpoint if its container would have both a list and a network that bypasses the list.
+func checkPolicyBypass(in *intent.Intent, e intent.Endpoint, sandbox string) error {
+	for _, other := range in.Endpoints {
+		if other.Joined() && other.Sandbox == sandbox &&
+			(!e.Allow.IsZero() && bypassesPolicy(in.Networks[other.Network].Def) || !other.Allow.IsZero() && bypassesPolicy(in.Networks[e.Network].Def)) {
+			return errors.New("a container with allow_from or allow_to cannot be in a network with ipvlan_mode=l3s, whose packets bypass the container's firewall; use ipvlan_mode=l3 or l2")
+		}
+	}
+	return nil
+}
+
+// enforce updates the rules in the sandboxes. It runs before the plan is applied, so an address loses its rights before
+// this host learns the path to the address's next owner.
+func (d *Driver) enforce(w plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
+	if d.cfg.Enforcer == nil {
+		return nil
+	}
+	var local map[cluster.RecordKey]cluster.Record
+	if d.cfg.Names != nil {
+		local = d.cfg.Names.Records()
+	}
+	want := w.Policies(segments, local)
+	d.cfg.Enforcer.Apply(want)
+	unguarded := map[string][]string{} // container names, by cause
+	for _, id := range slices.Sorted(maps.Keys(want)) {
+		name := func() string { return w.ContainerName(intent.Endpoint{ID: id, Sandbox: want[id].Sandbox}) }
+		switch s := d.cfg.Enforcer.Status(id); {
+		case errors.Is(s.Err, policy.ErrNoSandbox): // the container has exited, or Join is about to fail
+		case s.Err != nil:
+			problems = append(problems, problem.New(problem.PolicyStale, problem.Facts{Container: name(), Seen: s.Err.Error()}))
+		case s.Unguarded != nil:
+			unguarded[s.Unguarded.Error()] = append(unguarded[s.Unguarded.Error()], name())
+		}
+	}
+	for _, cause := range slices.Sorted(maps.Keys(unguarded)) {
+		names := slices.Compact(slices.Sorted(slices.Values(unguarded[cause])))
+		problems = append(problems, problem.New(problem.PolicyUnguarded, problem.Facts{Subject: cause, Words: problem.Words{"containers": cluster.FormatList(names)}}))
+	}
+	return problems
+}
+
+// checkEnforced returns an error unless the endpoint's lists are in force in its sandbox.
+func (d *Driver) checkEnforced(e intent.Endpoint) error {
+	if e.Allow.IsZero() {
+		return nil
+	}
+	switch err := d.cfg.Enforcer.Status(e.ID).Err; {
+	case errors.Is(err, policy.ErrNoSandbox):
+		return errors.New("options allow_from and allow_to require Docker Engine 28 or later, because earlier versions create the container's network namespace too late; " +
+			"upgrade Docker, or run isthmus doctor if this host already has such a version")
+	case err != nil:
+		return fmt.Errorf("cannot enforce allow_from and allow_to: %w; check that the kernel has the modules nf_tables, nft_ct and nft_fib_inet", err)
+	}
+	return nil
+}
+
+// forwardNameChanges notifies the loop when the names of local containers change, but only if a list depends on names.
+func (d *Driver) forwardNameChanges(ctx context.Context, changed <-chan struct{}) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-changed:
+		}
+		if d.store.Intent().HasPolicy() {
+			d.loop.NotifyChange()
+		}
+	}
+}
+
+// PolicyStatus describes the network policy of a local endpoint.
+type PolicyStatus struct {
+	From      policy.List     `json:"allowFrom,omitempty"`
+	To        policy.List     `json:"allowTo,omitempty"`
+	Unmatched []string        `json:"unmatched,omitempty"` // names in the lists that no container has
+	Denied    []policy.Denial `json:"denied,omitempty"`    // newest first
+}
+
+// Policies returns the status of each local endpoint that has a list, keyed by EndpointStatus.ID. It enters the sandbox
+// of each such endpoint.
+func (d *Driver) Policies() map[string]*PolicyStatus {
+	out := map[string]*PolicyStatus{}
+	for id, e := range d.store.Intent().Endpoints {
+		if e.Allow.IsZero() {
+			continue
+		}
+		s := &PolicyStatus{From: e.Allow.From, To: e.Allow.To}
+		if status := d.cfg.Enforcer.Status(id); status.Err == nil {
+			s.Unmatched = slices.DeleteFunc(e.Allow.Names(), func(name string) bool { return len(status.Table.Members[name]) > 0 })
+		}
+		var err error
+		if s.Denied, err = d.cfg.Enforcer.Denials(id); err != nil {
+			d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn("cannot list the connections that a network policy has denied")
+		}
+		out[cluster.EndpointIDOf(id).String()] = s
+	}
+	return out
+}
+
+// PolicyTable is the table of one endpoint of a container.
+type PolicyTable struct {
+	policy.Table
+	Network uint32 // cluster network ID
+	Pools   string
+}
+
+// PolicyTables returns the tables that are in force in a sandbox, sorted by network.
+func (d *Driver) PolicyTables(sandbox string) (out []PolicyTable) {
+	for _, n := range d.store.Intent().Merged() {
+		for _, e := range n.Endpoints {
+			if e.Joined() && e.Sandbox == sandbox && !e.Allow.IsZero() {
+				t := d.cfg.Enforcer.Status(e.ID).Table
+				t.Lists = e.Allow // the table is empty until the first reconcile
+				out = append(out, PolicyTable{t, n.Cluster, intent.PoolText(n.Pools)})
+			}
+		}
+	}
+	return out
+}

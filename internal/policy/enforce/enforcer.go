@@ -1,0 +1,138 @@
+// Package enforce keeps the nftables tables of package policy in the network namespaces of containers.
+//
+// The tables belong to the namespaces, so they remain in force while the plugin is stopped. They also store the only
+// state that must survive a restart: each address in the set for a name has its endpoint as a comment.
+package enforce
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/internal/policy"
+)
+
+// Enforcer enforces the lists of local endpoints. Its methods are safe for concurrent use.
+type Enforcer struct {
+	dir     string // see sandbox.Open
+	log     logrus.FieldLogger
+	resync  time.Duration // interval at which each table is compared with the kernel
+	support support
+
+	mu      sync.Mutex
+	filters map[string]*filter       // by endpoint ID
+	dropped map[policy.Reason]uint64 // packets that removed filters have dropped
+	queues  map[string]*queues       // by sandbox path
+}
+
+// resyncInterval is slightly shorter than the interval of the driver's periodic reconciles, so that each of them counts.
+const resyncInterval = 9 * time.Second
+
+// New returns an Enforcer for the sandboxes in dir. The caller must close it.
+func New(dir string, log logrus.FieldLogger) *Enforcer {
+	return &Enforcer{
+		dir: dir, log: log, resync: resyncInterval,
+		filters: map[string]*filter{}, dropped: map[policy.Reason]uint64{}, queues: map[string]*queues{},
+	}
+}
+
+// Apply enforces the lists of exactly the given endpoints, which are keyed by ID. It removes the tables of endpoints
+// that an earlier call included. Status reports the result for each endpoint.
+func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for id, f := range e.filters {
+		if want[id].Sandbox != f.path {
+			if err := f.remove(); err != nil {
+				f.log.WithError(err).Warn("cannot remove the network policy from a container; it remains in force until the container stops")
+			}
+			for reason, n := range f.dropped {
+				e.dropped[reason] += n
+			}
+			delete(e.filters, id)
+		}
+	}
+	used := map[string]bool{}
+	for id, w := range want {
+		if used[w.Sandbox] = true; e.queues[w.Sandbox] == nil {
+			e.queues[w.Sandbox] = &queues{}
+		}
+		if e.filters[id] == nil {
+			e.filters[id] = newFilter(e, id, w.Sandbox)
+		}
+		e.filters[id].apply(w)
+	}
+	for path, q := range e.queues {
+		if !used[path] {
+			q.close()
+			delete(e.queues, path)
+		}
+	}
+}
+
+// Close releases the sandboxes, and leaves the tables in force.
+func (e *Enforcer) Close() {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, f := range e.filters {
+		f.close()
+	}
+	for _, q := range e.queues {
+		q.close()
+	}
+	clear(e.filters)
+	clear(e.queues)
+}
+
+func (e *Enforcer) filter(id string) *filter {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.filters[id]
+}
+
+// Status returns the state of an endpoint's table without reading the kernel.
+func (e *Enforcer) Status(id string) policy.Status {
+	f := e.filter(id)
+	if f == nil {
+		return policy.Status{Err: policy.ErrPending}
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return policy.Status{Table: f.table, Err: f.err, Unguarded: errors.Join(f.unguarded, f.queues.err())}
+}
+
+// Denials returns the connections that an endpoint's lists have denied recently, newest first.
+func (e *Enforcer) Denials(id string) ([]policy.Denial, error) {
+	f := e.filter(id)
+	if f == nil {
+		return nil, nil
+	}
+	denials, err := f.denials()
+	if err != nil {
+		return nil, fmt.Errorf("read denied connections: %w", err)
+	}
+	return denials, nil
+}
+
+// Dropped returns the number of packets that the tables have dropped, for each reason. The result never decreases.
+func (e *Enforcer) Dropped() map[policy.Reason]uint64 {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	total := maps.Clone(e.dropped)
+	for _, f := range e.filters {
+		for reason, n := range f.count() {
+			total[reason] += n
+		}
+	}
+	return total
+}
+
+func addrOf(b []byte) netip.Addr {
+	a, _ := netip.AddrFromSlice(b)
+	return a.Unmap()
+}

@@ -1,0 +1,36 @@
+package policy
+
+import (
+	"slices"
+
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+)
+
+// Guard returns the chains of a table of family netdev that prevents programs from sending frames through packet
+// sockets, which bypass the hooks of family inet. The first chain must see the frames that leave each interface. The
+// only frames that programs may still send announce one of the container's own addresses with ARP.
+func (t Table) Guard() []Chain {
+	frames, programs := newChain("frames"), newChain("programs")
+	frames.add(metaExists(expr.MetaKeyRTCLASSID), accept()) // the packet has a route, so it has passed the inet hooks
+	frames.add(fromProgram(), goTo(programs.Name))
+
+	// Match the frame itself, because a packet socket chooses the protocol in the packet's metadata.
+	at := func(offset uint32, value ...byte) match {
+		return match{payload(expr.PayloadBaseLLHeader, offset, uint32(len(value))), compare(expr.CmpOpEq, value...)}
+	}
+	const sourceMAC, etherType, senderMAC, senderIP = 6, 12, 22, 28
+	arp := slices.Concat(at(etherType, 0x08, 0x06), at(etherType+2, 0, 1, 0x08, 0, 6, 4)) // for IPv4 over Ethernet
+	programs.add(metaIsNot(expr.MetaKeyOIFTYPE, native16(unix.ARPHRD_ETHER)...), metaIsNot(expr.MetaKeyOIFTYPE, native16(unix.ARPHRD_LOOPBACK)...), accept())
+	for _, i := range t.Interfaces {
+		for _, p := range i.Addrs {
+			if p.Addr().Is4() {
+				programs.add(metaIs(expr.MetaKeyOIF, native32(uint32(i.Index))...), arp,
+					at(sourceMAC, i.MAC[:]...), at(senderMAC, i.MAC[:]...), at(senderIP, p.Addr().AsSlice()...), accept())
+			}
+		}
+	}
+	programs.add(t.onNewInterface(), arp, accept())
+	programs.drop(Forged)
+	return []Chain{frames, programs}
+}

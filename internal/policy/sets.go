@@ -1,0 +1,114 @@
+package policy
+
+import (
+	"encoding/binary"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/google/nftables"
+)
+
+// The name of each set ends in the digit of its address family.
+const (
+	hostsSet    = "hosts_ip"
+	internalSet = "internal_ip"
+)
+
+// nameSet returns the name of the sets for a container name. It uses the position of the name, because the name itself
+// may be too long for older kernels.
+func nameSet(names []string, name string) string {
+	return fmt.Sprintf("name%d_ip", slices.Index(names, name))
+}
+
+// NameSets returns the names of the IPv4 set and the IPv6 set that contain the members of a container name.
+func (l Lists) NameSets(name string) [2]string {
+	set := nameSet(l.Names(), name)
+	return [2]string{set + ipv4.digit, set + ipv6.digit}
+}
+
+// DeniedSets returns the names of the IPv4 set and the IPv6 set in which the rules record denied connections.
+func DeniedSets(d Direction) [2]string {
+	return [2]string{string(d) + "_denied_ip" + ipv4.digit, string(d) + "_denied_ip" + ipv6.digit}
+}
+
+// The kernel records at most maxDenied connections per set, and forgets a connection deniedTimeout after its last packet.
+const (
+	maxDenied     = 128
+	deniedTimeout = 5 * time.Minute
+)
+
+func (t Table) sets() (out []Set) {
+	hasNeighbors := slices.ContainsFunc(t.Interfaces, func(i Interface) bool { return len(i.Neighbors) > 0 })
+	names := t.Names()
+	for n, f := range families {
+		for _, name := range names {
+			out = append(out, Set{Set: nftables.Set{Name: nameSet(names, name) + f.digit, KeyType: f.key}})
+		}
+		if hasNeighbors {
+			hosts := Set{Set: nftables.Set{Name: hostsSet + f.digit, KeyType: f.key}, Fixed: true}
+			for _, a := range slices.Compact(slices.SortedFunc(slices.Values(t.Hosts), netip.Addr.Compare)) {
+				if familyOf(a) == f {
+					hosts.Elements = append(hosts.Elements, nftables.SetElement{Key: a.AsSlice()})
+				}
+			}
+			out = append(out, hosts)
+		}
+		if t.UsesInternet() {
+			out = append(out, Set{nftables.Set{Name: internalSet + f.digit, KeyType: f.key, Interval: true}, intervals(t.notInternet(), f), true})
+		}
+		for _, d := range Directions {
+			if t.Of(d) != "" {
+				out = append(out, Set{Set: nftables.Set{
+					Name: DeniedSets(d)[n], KeyType: nftables.MustConcatSetType(f.key, nftables.TypeInetProto, nftables.TypeInetService),
+					Dynamic: true, HasTimeout: true, Timeout: deniedTimeout, Size: maxDenied,
+				}})
+			}
+		}
+	}
+	return out
+}
+
+// intervals converts sorted, disjoint prefixes to the elements of an interval set. An interval ends at the first
+// address after it, and has no end if it includes the highest address.
+func intervals(prefixes []netip.Prefix, f family) (out []nftables.SetElement) {
+	for _, p := range prefixes {
+		if familyOf(p.Addr()) != f {
+			continue
+		}
+		first, last := p.Addr().AsSlice(), p.Addr().AsSlice()
+		for i, bits := range net.CIDRMask(p.Bits(), p.Addr().BitLen()) {
+			last[i] |= ^bits
+		}
+		if n := len(out) - 1; n >= 0 && slices.Equal(out[n].Key, first) {
+			out = out[:n] // continue the previous interval
+		} else {
+			out = append(out, nftables.SetElement{Key: first})
+		}
+		if end, _ := netip.AddrFromSlice(last); end.Next().IsValid() {
+			out = append(out, nftables.SetElement{Key: end.Next().AsSlice(), IntervalEnd: true})
+		}
+	}
+	return out
+}
+
+// Denial is a connection that a list has denied recently.
+type Denial struct {
+	Direction Direction  `json:"list"`
+	Peer      netip.Addr `json:"peer"`
+	Protocol  string     `json:"protocol"`
+	Port      uint16     `json:"port,omitempty"` // the server's port
+	Last      time.Time  `json:"last"`           // when the last packet was dropped
+}
+
+// DenialOf decodes an element of one of the DeniedSets that was read at the time now.
+func DenialOf(d Direction, e nftables.SetElement, now time.Time) (Denial, bool) {
+	size := len(e.Key) - 8 // the protocol and the port are each padded to four bytes
+	peer, ok := netip.AddrFromSlice(e.Key[:max(0, size)])
+	if !ok {
+		return Denial{}, false
+	}
+	return Denial{d, peer, Protocol(e.Key[size]).String(), binary.BigEndian.Uint16(e.Key[size+4:]), now.Add(e.Expires - deniedTimeout)}, true
+}
