@@ -35,6 +35,8 @@ type testT interface {
 // host is a driver with fakes for all of its dependencies. It can be stopped and restarted like a plugin, and the fakes
 // and the database persist across restarts.
 type host struct {
+	enforcer     fakeEnforcer
+	names        fakeNames
 	t            testT
 	path         string
 	kernel       *kerneltest.Fake
@@ -97,6 +99,7 @@ func (h *host) start(p intervals) {
 	d, err := open(Config{
 		DB: db, Host: "host1", Boot: h.boot, Kernel: h.driverKernel, Ledger: h.ledger, Gossip: h.gossip, Publisher: h.gossip, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
 		VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, BGP: h.routers, Everywhere: h.everywhere, Containers: h.containers, Port: 8475, Secret: h.secret, Encrypt: h.encrypt, Log: log,
+		Enforcer: &h.enforcer, Names: &h.names, MarkPolicy: h.enforcer.mark,
 	}, p)
 	if err != nil {
 		h.t.Fatalf("open driver: %v", err)
@@ -411,6 +414,12 @@ func TestHostThatDropsPings(t *testing.T) {
 	h.await("the container answers", func() bool { return !h.problem(problem.Unreached)() })
 	h.kernel.SetUnanswered(container, true)
 	h.await("it does not any more", lost)
+	restricted := remote(1, "db", "10.1.0.9", "02:00:00:00:02:09")
+	restricted.Restricted = true
+	h.gossip.announce("host2", holds, restricted)
+	h.await("a container with a network policy is not expected to answer", func() bool { return !h.problem(problem.Unreached)() })
+	h.gossip.announce("host2", holds, remote(1, "db", "10.1.0.9", "02:00:00:00:02:09"))
+	h.await("it has no policy", lost)
 	h.gossip.announce("host2", holds)
 	h.await("nobody is there", func() bool { return !h.problem(problem.Unreached)() })
 }

@@ -76,7 +76,7 @@ func (d *Driver) enforce(w plan.Input, segments []*plan.Segment) (problems []pro
 	for _, id := range slices.Sorted(maps.Keys(want)) {
 		name := func() string { return w.ContainerName(intent.Endpoint{ID: id, Sandbox: want[id].Sandbox}) }
 		switch s := d.cfg.Enforcer.Status(id); {
-		case errors.Is(s.Err, policy.ErrNoSandbox): // the container has exited, or Join is about to fail
+		case want[id].Sandbox == "", errors.Is(s.Err, policy.ErrNoSandbox): // the container is not running, or Join is about to fail
 		case s.Err != nil:
 			problems = append(problems, problem.New(problem.PolicyStale, problem.Facts{Container: name(), Seen: s.Err.Error()}))
 		case s.Unguarded != nil:

@@ -127,7 +127,7 @@ var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
 		Lease6:  rapid.Uint64().Draw(t, "lease6"),
 		Name:    rapid.StringN(0, 40, 200).Draw(t, "name"),
 		Names:   cluster.NamesOf(rapid.SliceOfN(rapid.StringN(0, 200, 255), 0, 8*rapid.SampledFrom([]int{1, 8}).Draw(t, "times")).Draw(t, "names")),
-		Waiting: rapid.Bool().Draw(t, "waiting"),
+		Waiting: rapid.Bool().Draw(t, "waiting"), Restricted: rapid.Bool().Draw(t, "restricted"),
 		PathMTU: rapid.Uint16().Draw(t, "path"),
 	}
 	copy(r.Endpoint[:], rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "endpoint"))

@@ -9,7 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
-// Policies returns the endpoints that have a list and are in a container, by ID. local contains the records of this
+// Policies returns the endpoints that have a list, by ID. local contains the records of this
 // host's containers with their names.
 func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]cluster.Record) map[string]policy.Endpoint {
 	out := map[string]policy.Endpoint{}
@@ -17,7 +17,7 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 	for _, s := range segments {
 		var directory *policy.Directory
 		for _, e := range s.Endpoints {
-			if e.Allow.IsZero() || !e.Joined() {
+			if e.Allow.IsZero() || e.Gone {
 				continue
 			}
 			if directory == nil && len(e.Allow.Names()) > 0 {
@@ -87,7 +87,9 @@ func (input Input) publicSubnets() []netip.Prefix {
 func addOtherNetworks(endpoints map[string]policy.Endpoint, segments []*Segment) {
 	bySandbox := map[string][]string{}
 	for id, e := range endpoints {
-		bySandbox[e.Sandbox] = append(bySandbox[e.Sandbox], id)
+		if e.Sandbox != "" {
+			bySandbox[e.Sandbox] = append(bySandbox[e.Sandbox], id)
+		}
 	}
 	for _, s := range segments {
 		var hosts []netip.Addr

@@ -64,7 +64,7 @@ func main() {
 	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "number of idle hosts for each plugin version")
 	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit to compare with in the idle benchmark")
 	flag.DurationVar(&o.idle, "idle", time.Minute, "duration of the idle benchmark, which compares with an earlier release; 0 skips it")
-	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or encrypted for encrypted networks")
+	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or encrypted for encrypted networks")
 	flag.BoolVar(&o.inPlugin, "in-plugin", false, "with -machine and -paths encrypted: encrypt in user space, as on a kernel without WireGuard")
 	flag.StringVar(&o.only, "only", "", "regular expression that selects the paths to measure in addition to the baseline; empty selects all")
 	flag.StringVar(&o.write, "write", "", "manual page in which to replace the table between the markers, such as docs/benchmarks.md")
@@ -92,6 +92,8 @@ func (o options) run(ctx context.Context, release string) error {
 	switch {
 	case o.paths == "names":
 		return measureDNS(ctx, o)
+	case o.paths == "policy":
+		return policies(ctx, o)
 	case o.paths == "encrypted" && release == "":
 		return encrypted(ctx, o)
 	case o.paths == "encrypted":

@@ -154,6 +154,8 @@ type path struct {
 	client  *lab.Host
 	sandbox string // network namespace of the client; empty for the host's
 	figures [len(measures)][]float64
+
+	serverSandbox string
 }
 
 // measures lists the columns of the table, with the unit of the baseline and the factor that converts a result to that
@@ -201,12 +203,16 @@ func hostPath(ctx context.Context, hosts []*lab.Host) (*path, error) {
 const baselineName = "host-to-host"
 
 // containerPath starts a container on each host in the given network, and returns the path from the second host to the
-// first.
-func containerPath(ctx context.Context, hosts []*lab.Host, name, network string) (*path, error) {
+// first. options, if given, are appended to the --network arguments of the client and the server.
+func containerPath(ctx context.Context, hosts []*lab.Host, name, network string, options ...string) (*path, error) {
 	progress("starting containers of " + name)
 	p := &path{name: name, client: hosts[1]}
 	for i, h := range []*lab.Host{hosts[1], hosts[0]} {
-		id, err := h.Docker(ctx, "run", "-d", "--network", network, lab.Image, "box", "serve")
+		attach := network
+		if options != nil {
+			attach = "name=" + network + options[i]
+		}
+		id, err := h.Docker(ctx, "run", "-d", "--network", attach, lab.Image, "box", "serve")
 		if err != nil {
 			return nil, err
 		}
@@ -222,6 +228,8 @@ func containerPath(ctx context.Context, hosts []*lab.Host, name, network string)
 		}
 		if i == 0 {
 			p.sandbox = sandbox
+		} else {
+			p.serverSandbox = sandbox
 		}
 	}
 	return p, nil

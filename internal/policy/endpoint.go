@@ -9,7 +9,7 @@ import (
 // Endpoint is what the driver knows about a local endpoint that has a list.
 type Endpoint struct {
 	Lists
-	Sandbox   string
+	Sandbox   string // empty while the endpoint is not in a container
 	Addrs     []netip.Addr
 	Subnets   []netip.Prefix // subnets of the endpoint's network
 	Directory *Directory     // containers of the endpoint's network; may be nil if the lists have no names

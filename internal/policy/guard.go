@@ -23,12 +23,14 @@ func (t Table) Guard() []Chain {
 	arp := slices.Concat(at(etherType, 0x08, 0x06), at(etherType+2, 0, 1, 0x08, 0, 6, 4)) // for IPv4 over Ethernet
 	programs.add(metaIsNot(expr.MetaKeyOIFTYPE, native16(unix.ARPHRD_ETHER)...), metaIsNot(expr.MetaKeyOIFTYPE, native16(unix.ARPHRD_LOOPBACK)...), accept())
 	for _, i := range t.Interfaces {
+		own := slices.Concat(metaIs(expr.MetaKeyOIF, native32(uint32(i.Index))...), arp, at(sourceMAC, i.MAC[:]...), at(senderMAC, i.MAC[:]...))
 		for _, p := range i.Addrs {
 			if p.Addr().Is4() {
-				programs.add(metaIs(expr.MetaKeyOIF, native32(uint32(i.Index))...), arp,
-					at(sourceMAC, i.MAC[:]...), at(senderMAC, i.MAC[:]...), at(senderIP, p.Addr().AsSlice()...), accept())
+				programs.add(own, at(senderIP, p.Addr().AsSlice()...), accept())
 			}
 		}
+		// Docker announces 0.0.0.0 if it holds an IPv4 address in 16 bytes (moby, libnetwork/internal/l2disco, NewUnsolARP).
+		programs.add(own, at(senderIP, 0, 0, 0, 0), accept())
 	}
 	programs.add(t.onNewInterface(), arp, accept())
 	programs.drop(Forged)

@@ -166,6 +166,27 @@ func TestMigration(t *testing.T) {
 }
 
 // TestNewDatabase checks that a new database starts at the latest format, without a backup file.
+// TestPolicyFormat checks that the database has a format that earlier releases refuse only while it has a policy.
+func TestPolicyFormat(t *testing.T) {
+	dir := firstRelease(t)
+	for _, c := range []struct {
+		has  bool
+		want string
+	}{{true, `{"format":2,"release":"1.0.0"}`}, {false, `{"format":1,"release":"1.0.0"}`}} {
+		db, err := Open(dir, "1.0.0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return MarkPolicy(tx, "1.0.0", c.has) }), db.Close()); err != nil {
+			t.Fatal(err)
+		}
+		db, err = Open(dir, "1.0.1")
+		if got := values(t, db, err)["isthmus/format"]; got != c.want {
+			t.Errorf("got %s, want %s", got, c.want)
+		}
+	}
+}
+
 func TestNewDatabase(t *testing.T) {
 	dir := t.TempDir()
 	db, err := open(dir, "v2", []migration{renameBucket("driver.networks", "networks")})

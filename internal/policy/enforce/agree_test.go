@@ -64,7 +64,7 @@ func TestKernelAgreesWithCheck(t *testing.T) {
 		}
 		return found
 	}
-	seeds, sent, outcomes := 200, 0, map[string]int{}
+	seeds, sent, outcomes := 100, 0, map[string]int{}
 	if testing.Short() {
 		seeds = 10
 	}

@@ -41,24 +41,33 @@ func New(dir string, log logrus.FieldLogger) *Enforcer {
 	}
 }
 
-// Apply enforces the lists of exactly the given endpoints, which are keyed by ID. It removes the tables of endpoints
-// that an earlier call included. Status reports the result for each endpoint.
+// Apply enforces the lists of the given endpoints, which are keyed by ID. Status reports the result for each endpoint.
+//
+// An endpoint without a sandbox has left its container, but keeps its tables, because Docker has yet to remove its
+// interfaces. The tables are removed when a later call omits the endpoint. If an endpoint disappears without having
+// left, as it does in a reset, its tables remain in force for as long as the container runs.
 func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	for id, f := range e.filters {
-		if want[id].Sandbox != f.path {
-			if err := f.remove(); err != nil {
-				f.log.WithError(err).Warn("cannot remove the network policy from a container; it remains in force until the container stops")
-			}
-			for reason, n := range f.dropped {
-				e.dropped[reason] += n
-			}
-			delete(e.filters, id)
-		}
-	}
 	used := map[string]bool{}
+	for id, f := range e.filters {
+		w, exists := want[id]
+		if exists && (w.Sandbox == "" || w.Sandbox == f.path) {
+			f.left, used[f.path] = w.Sandbox == "", true
+			continue
+		}
+		if err := f.close(f.left); err != nil {
+			f.log.WithError(err).Warn("cannot remove the network policy from a container; it remains in force until the container stops")
+		}
+		for reason, n := range f.dropped {
+			e.dropped[reason] += n
+		}
+		delete(e.filters, id)
+	}
 	for id, w := range want {
+		if w.Sandbox == "" {
+			continue
+		}
 		if used[w.Sandbox] = true; e.queues[w.Sandbox] == nil {
 			e.queues[w.Sandbox] = &queues{}
 		}
@@ -80,7 +89,7 @@ func (e *Enforcer) Close() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	for _, f := range e.filters {
-		f.close()
+		_ = f.close(false) // only removing the tables can fail
 	}
 	for _, q := range e.queues {
 		q.close()

@@ -31,8 +31,10 @@ func TestBypasses(t *testing.T) {
 			eth0, eth1, lo := indexOf(t, r.container, "eth0"), indexOf(t, r.container, "eth1"), indexOf(t, r.container, "lo")
 			raw := func(to netip.Addr, b []byte) func() error {
 				fd := socket(t, r.container, domainOf(to), unix.SOCK_RAW, unix.IPPROTO_RAW)
-				if err := unix.BindToDevice(fd, "eth0"); to.IsMulticast() && err != nil || !to.IsMulticast() && unix.BindToDevice(fd, "") != nil {
-					t.Fatal("cannot bind to eth0")
+				if to.IsMulticast() {
+					if err := unix.BindToDevice(fd, "eth0"); err != nil {
+						t.Fatal(err)
+					}
 				}
 				return func() error { return unix.Sendto(fd, b, 0, sockaddr(to, 0)) }
 			}
@@ -74,6 +76,7 @@ func TestBypasses(t *testing.T) {
 				{"packet socket, other interface", link(eth1, 0, frame(broadcast, ownMAC, udp(own4, peer4, 81))), false},
 				{"packet socket, loopback", link(lo, 0, frame(make([]byte, 6), ownMAC, udp(peer4, own4, 81))), false},
 				{"ARP for its own address", link(eth0, 0, arp(ownMAC, own4)), true},
+				{"ARP without an address", link(eth0, 0, arp(ownMAC, netip.IPv4Unspecified())), true},
 				{"ARP for another address", link(eth0, 0, arp(ownMAC, addr("10.201.0.9"))), false},
 				{"ARP from another MAC address", link(eth0, 0, arp(otherMAC, own4)), false},
 				{"advertisement of its own address", raw(allNodes, discovery(136, allNodes, own6)), true},
@@ -106,6 +109,10 @@ func TestBypasses(t *testing.T) {
 				t.Errorf("the counters are %v, want 13 forged packets and 2 denied packets", got)
 			}
 
+			r.Apply(map[string]policy.Endpoint{id: {Lists: e.Lists}})
+			if passed(t, raw(peer4, udp(own4, peer4, 81))()) {
+				t.Error("the list ended before Docker removed the interface")
+			}
 			r.Apply(nil)
 			if rules := r.container.Sh("nft list tables"); rules != "" {
 				t.Errorf("tables remain: %s", rules)
@@ -211,6 +218,16 @@ func TestResync(t *testing.T) {
 		if got := r.container.Sh("nft -s list table inet %[1]s; nft -s list chain netdev %[1]s programs", table); got != want {
 			t.Errorf("the change %q was not undone", change)
 		}
+	}
+}
+
+// TestForgottenEndpoint checks that a running container keeps its tables if the plugin forgets its endpoint.
+func TestForgottenEndpoint(t *testing.T) {
+	r := newRig(t).connect()
+	r.enforce(r.endpoint(policy.Lists{To: policy.None}, nil))
+	r.Apply(nil)
+	if passed(t, unix.Sendto(socket(t, r.container, unix.AF_INET, unix.SOCK_DGRAM, 0), nil, 0, sockaddr(peer4, 9))) {
+		t.Error("the list is no longer enforced")
 	}
 }
 

@@ -23,6 +23,7 @@ type filter struct {
 	name     string // of the tables
 	queues   *queues
 	log      logrus.FieldLogger
+	left     bool // the endpoint has left the container; guarded by Enforcer.mu
 
 	mu        sync.Mutex
 	want      policy.Endpoint
@@ -239,23 +240,18 @@ func (f *filter) denials() (out []policy.Denial, err error) {
 	return out, err
 }
 
-// remove deletes the tables and releases the sandbox.
-func (f *filter) remove() error {
+// close releases the sandbox, and deletes the tables if remove is set.
+func (f *filter) close(remove bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.stopWatching()
+	if f.stopWatching(); !remove {
+		return nil
+	}
 	err := f.enter(func(k *kernel) error { f.readCounters(k); return k.remove() })
 	if errors.Is(err, policy.ErrNoSandbox) {
 		return nil
 	}
 	return err
-}
-
-// close releases the sandbox.
-func (f *filter) close() {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.stopWatching()
 }
 
 func (f *filter) stopWatching() {

@@ -1,0 +1,135 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/docker/go-plugins-helpers/network"
+	"go.etcd.io/bbolt"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// fakeEnforcer resolves the names of each endpoint, and reports the errors that the test has set.
+type fakeEnforcer struct {
+	mu             sync.Mutex
+	tables         map[string]policy.Table
+	err, unguarded error
+	marked         atomic.Bool
+}
+
+func (f *fakeEnforcer) Apply(want map[string]policy.Endpoint) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	before := f.tables
+	f.tables = map[string]policy.Table{}
+	for id, e := range want {
+		t := policy.Table{Lists: e.Lists, Members: map[string][]policy.Member{}}
+		for _, name := range e.Names() {
+			t.Members[name] = e.Directory.Members(name, before[id].Members[name])
+		}
+		f.tables[id] = t
+	}
+}
+
+func (f *fakeEnforcer) Status(id string) policy.Status {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return policy.Status{Table: f.tables[id], Err: f.err, Unguarded: f.unguarded}
+}
+
+func (f *fakeEnforcer) Denials(string) ([]policy.Denial, error) { return nil, nil }
+
+func (f *fakeEnforcer) mark(_ *bbolt.Tx, has bool) error { f.marked.Store(has); return nil }
+
+func (f *fakeEnforcer) fail(err, unguarded error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.err, f.unguarded = err, unguarded
+}
+
+type fakeNames struct {
+	notify.List
+	records atomic.Value
+}
+
+func (f *fakeNames) Records() map[cluster.RecordKey]cluster.Record {
+	records, _ := f.records.Load().(map[cluster.RecordKey]cluster.Record)
+	return records
+}
+
+func (h *host) restrictedEndpoint(id, ip string, options map[string]any) error {
+	_, err := h.CreateEndpoint(context.Background(), &network.CreateEndpointRequest{NetworkID: "app", EndpointID: id, Interface: &network.EndpointInterface{Address: ip}, Options: options})
+	return err
+}
+
+func TestPolicyFailsClosed(t *testing.T) {
+	h := startHost(t)
+	h.ok(h.create("app", []string{"10.32.0.0/16"}))
+	h.refused(h.restrictedEndpoint("db", "10.32.0.2/16", map[string]any{"allow_from": "web:0"}), `create endpoint: option allow_from: invalid entry "web:0": the port must be a number from 1 to 65535, or a range such as 8000-8100`)
+	h.check(!h.enforcer.marked.Load(), "the state is marked although it has no list")
+	h.ok(h.restrictedEndpoint("db", "10.32.0.2/16", map[string]any{"allow_to": "none"}))
+	h.check(h.enforcer.marked.Load(), "the state is not marked")
+	for err, want := range map[error]string{policy.ErrNoSandbox: "Docker Engine 28 or later", errors.New("not supported"): "not supported; check that the kernel"} {
+		h.enforcer.fail(err, nil)
+		_, err := h.callJoin("db")
+		h.check(strings.Contains(errorText(err), want), "Join returned: "+errorText(err))
+		h.check(!h.store.Intent().Endpoints["db"].Joined(), "the failed join was not rolled back")
+	}
+	h.enforcer.fail(nil, errors.New("old kernel"))
+	_, err := h.callJoin("db")
+	h.ok(err)
+	reports := func(code problem.Code) func() bool {
+		return func() bool { _, found := problem.Find(h.Status().Problems, code); return found }
+	}
+	h.await("status warns about packet sockets", reports(problem.PolicyUnguarded))
+	h.enforcer.fail(errors.New("out of memory"), nil)
+	h.Wake()
+	h.await("status reports the failed update", reports(problem.PolicyStale))
+	h.ok(h.delete("db"))
+	h.check(!h.enforcer.marked.Load(), "the state is still marked")
+}
+
+// TestPolicyFollowsNames uses the default list of a network, which must survive a restart.
+func TestPolicyFollowsNames(t *testing.T) {
+	h := startHost(t)
+	h.ok(h.create("app", []string{"10.32.0.0/16"}, "allow_from=Web:80"))
+	h.restart(fastIntervals)
+	h.run("db", "app", "10.32.0.2/16")
+	h.run("near", "app", "10.32.0.3/16")
+	id := h.store.Intent().Networks["app"].Cluster
+	members := func(want string) {
+		t.Helper()
+		h.await("the members are "+want, func() bool {
+			var got []string
+			for _, m := range h.enforcer.Status("db").Table.Members["web"] {
+				got = append(got, m.Addr.String())
+			}
+			return strings.Join(got, " ") == want
+		})
+	}
+	named := func(r cluster.Record, names ...string) cluster.Record { r.Names = cluster.NamesOf(names); return r }
+	far, near := remote(id, "far", "10.32.1.2", "02:00:00:00:01:02"), h.store.Intent().Endpoints["near"].Record(id)
+	h.check(near.Restricted, "the record does not say that the container is restricted")
+	h.gossip.announce("host2", named(far, "web", "id"))
+	members("10.32.1.2")
+	h.gossip.announce("host2", named(far, "shop-web-1")) // the plugin of host2 has restarted
+	h.names.records.Store(map[cluster.RecordKey]cluster.Record{near.Key(): named(near, "WEB", "id")})
+	h.names.Notify()
+	members("10.32.0.3 10.32.1.2")
+	h.gossip.announce("host2", remote(id, "successor", "10.32.1.2", "02:00:00:00:01:03"))
+	members("10.32.0.3")
+	h.stopContainer("near")
+	members("")
+	if got := fmt.Sprint(h.Policies()[cluster.EndpointIDOf("db").String()].Unmatched); got != "[web]" {
+		t.Errorf("the unmatched names are %s", got)
+	}
+}

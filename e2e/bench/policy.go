@@ -1,0 +1,94 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"strings"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// policyEngine is the Debian release whose Docker Engine supports network policy.
+const policyEngine = "sid"
+
+// policies measures the CPU time per round trip to a server with allow_from, as a ratio to a server without a list in
+// the same vxlan network.
+func policies(ctx context.Context, o options) (err error) {
+	l, err := lab.Up(ctx, lab.Config{Hosts: 2, Engine: policyEngine, Progress: progress})
+	if err != nil {
+		return err
+	}
+	defer func() {
+		if failed := l.Down(); err == nil {
+			err = failed
+		}
+	}()
+	ref, err := l.PushPlugin(ctx, o.plugin)
+	if err == nil {
+		err = install(ctx, l.Hosts(), ref)
+	}
+	for _, h := range l.Hosts() {
+		if err == nil {
+			err = createWith(ctx, h, "app", "10.61.0.0/16", "mode=vxlan")
+		}
+	}
+	if err != nil {
+		return err
+	}
+	const byName = "driver-opt=allow_from=client:1024-65535" // costs chooses the server's port
+	var paths []*path
+	for _, c := range []struct{ name, server string }{
+		{"no list", ""},
+		{"no list, measured again", ""},
+		{"one entry, a prefix", ",driver-opt=allow_from=10.61.0.0/16:1024-65535"},
+		{"one entry, a name", "," + byName},
+		{"one entry, a name with 10,000 addresses", "," + byName},
+	} {
+		p, err := containerPath(ctx, l.Hosts(), c.name, "app", ",alias=client", c.server)
+		if err != nil {
+			return err
+		}
+		paths = append(paths, p)
+	}
+	var ends [][2]end
+	var rows []ratio
+	for _, p := range paths {
+		if err := p.roundTrips(ctx, 100*time.Millisecond); err != nil { // connects only once the client's name has arrived
+			return err
+		}
+		p.figures = [len(measures)][]float64{}
+		ends, rows = append(ends, p.ends), append(rows, ratio{p.name, p, paths[0]})
+	}
+	if err := addMembers(ctx, l.Host(1), paths[len(paths)-1].serverSandbox, 10000); err != nil {
+		return err
+	}
+	for range o.rounds {
+		spent, err := costs(ends, batchesPerRound)
+		if err != nil {
+			return err
+		}
+		for i, p := range paths {
+			p.record(cpuPerRoundTrip, spent[i])
+		}
+	}
+	machine, err := describe(ctx, l)
+	fmt.Printf("\nNetwork policy\n%s\nMedians of %d interleaved rounds. %s.\n", table(paths[0], rows[1:], o.streams), o.rounds, machine)
+	return err
+}
+
+// addMembers adds addresses to the set of the first name in a sandbox, as if that many containers had the name. It
+// first suspends the plugin, which would remove them again. The plugin does not handle the measured packets.
+func addMembers(ctx context.Context, h *lab.Host, sandbox string, n int) error {
+	var addrs []string
+	for a := netip.MustParseAddr("10.61.128.0"); len(addrs) < n; a = a.Next() {
+		addrs = append(addrs, a.String())
+	}
+	if err := h.WriteFile("/var/tmp/members", strings.Join(addrs, ","), 0o644); err != nil {
+		return err
+	}
+	_, err := h.Exec(ctx, "nsenter", "--net="+sandbox, "sh", "-ec", `kill -STOP $(pidof isthmus)
+		echo "add element inet $(nft list tables inet | grep -o 'isthmus_allow_.*') name0_ip4 { $(cat /var/tmp/members) }" | nft -f -`)
+	return err
+}

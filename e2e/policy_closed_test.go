@@ -1,0 +1,143 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/release"
+)
+
+// TestPolicyStarts starts a container 100 times while it is flooded and the plugin is killed at random moments. The
+// container sends at once, in every way that Docker's default capabilities permit. No forbidden packet may pass.
+func TestPolicyStarts(t *testing.T) {
+	t.Parallel()
+	const starts, address, address6, received = 100, "10.76.0.100", "fd76::100", 7100
+	s := newSite(t, lab.Config{Hosts: 2, Engine: policyEngine})
+	h := s.Host(1)
+	s.createNetwork(t, "app", strings.Fields("--subnet 10.76.0.0/24 --ipv6 --subnet fd76::/64"))
+	at := func(ip string, port uint16) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(ip), port) }
+	flood := writeTargets(t, h, "flood", []target{
+		{Label: "forbidden flood", To: at(address, received), Kinds: []string{"sendto"}}, {Label: "forbidden flood", To: at(address6, received), Kinds: []string{"sendto"}},
+	})
+	flooder, witness := run(t, h, "flooder", "app", withTargets), run(t, s.Host(2), "witness", "app")
+	docker(t, h, "exec", "-d", flooder.name, "box", "spray", "--pause", "1ms", flood)
+	kinds := []string{"sendto", "syn", "icmp", "forged", "frame"}
+	targets := writeTargets(t, h, "targets", []target{
+		{Label: "allowed to witness", To: at(witness.ip4, 9), Kinds: []string{"sendto"}},
+		{Label: "forbidden source", To: at(witness.ip4, 9), Kinds: []string{"forged", "frame"}, Forged: netip.MustParseAddr(flooder.ip4)},
+		{Label: "forbidden to flooder", To: echoAt(flooder.ip4), Kinds: kinds, Forged: netip.MustParseAddr(witness.ip4)},
+		{Label: "forbidden to witness", To: echoAt(witness.ip6), Kinds: kinds, Forged: netip.MustParseAddr(flooder.ip6)},
+		{Label: "forbidden to LAN", To: echoAt(s.Host(2).IP().String()), Kinds: kinds, Forged: h.IP()},
+	})
+	sniffers := []*session{flooder.sniff(t), witness.sniff(t), begin(t, h, "box", "sniff")}
+	start := func(options ...string) (string, error) {
+		return h.Docker(t.Context(), "run", "--rm", withTargets, "--network", withOptions("app", append(options, "ip="+address, "ip6="+address6)...), lab.Image,
+			"sh", "-c", "box recv --count 3 & box spray --rounds 20 --pause 10ms "+targets)
+	}
+	forbidden := func() (out []string) {
+		for _, sniffer := range sniffers {
+			out = append(out, slices.DeleteFunc(sniffer.sniffed(t), func(label string) bool {
+				return !strings.HasPrefix(label, "forbidden") || strings.Contains(label, "flood ")
+			})...)
+		}
+		return out
+	}
+
+	// Docker restarts a killed plugin with a delay that doubles unless the plugin has run for ten seconds.
+	ctx, stopKilling := context.WithCancel(t.Context())
+	kills := make(chan int)
+	go func() {
+		n := 0
+		for random := rand.New(rand.NewPCG(1, 0)); ; {
+			select {
+			case <-ctx.Done():
+				kills <- n
+				return
+			case <-time.After(time.Second + time.Duration(random.Int64N(int64(4*time.Second)))):
+			}
+			if _, err := h.Exec(ctx, "sh", "-c", "kill -9 $(pidof isthmus)"); err == nil {
+				n++
+			}
+			if n%3 == 0 {
+				select {
+				case <-ctx.Done():
+				case <-time.After(10 * time.Second):
+				}
+			}
+		}
+	}()
+	failed := 0
+	for started := 0; started < starts && failed < 2*starts; {
+		out, err := start("allow_from=witness", "allow_to="+witness.ip4+":9/udp")
+		if strings.Contains(out, "forbidden") {
+			t.Errorf("start %d received a forbidden packet: %s", started, out)
+		}
+		if err == nil {
+			started++
+		} else if failed++; failed == 2*starts {
+			t.Errorf("only %d starts succeeded: %v", started, err)
+		}
+	}
+	stopKilling()
+	killed := <-kills
+	t.Logf("%d starts, %d failed starts, %d kills", starts, failed, killed)
+	if leaked := forbidden(); len(leaked) > 0 || killed == 0 {
+		t.Errorf("after %d kills, these packets have passed: %q", killed, leaked)
+	}
+	if !slices.Contains(sniffers[1].sniffed(t), "allowed to witness sendto") {
+		t.Error("no allowed packet has arrived")
+	}
+	// Without lists, the same traffic is detected.
+	eventually(t, time.Minute, func() error {
+		out, err := start()
+		for _, label := range []string{"forbidden to flooder frame", "forbidden to witness forged", "forbidden to LAN sendto"} {
+			if !strings.Contains(out, "forbidden flood") || !slices.Contains(forbidden(), label) {
+				return fmt.Errorf("a container without lists printed %q (%v), and sent %q", out, err, forbidden())
+			}
+		}
+		return nil
+	})
+}
+
+// TestPolicyRefusals checks that no container runs without its policy on an engine before 28, or after a downgrade.
+func TestPolicyRefusals(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 1})
+	h, ctx, must := s.Host(1), t.Context(), lab.Must(t)
+	s.createNetwork(t, "open", strings.Fields("--subnet 10.77.0.0/24"))
+	s.createNetwork(t, "closed", strings.Fields("--subnet 10.78.0.0/24 -o allow_to=none"))
+	refused := func(network, want string) {
+		t.Helper()
+		if out, err := h.Docker(ctx, "run", "--rm", "--network", network, lab.Image, "echo", "running"); err == nil || !strings.Contains(err.Error(), want) {
+			t.Fatalf("%s: got %q, %v, want an error with %q", network, out, err, want)
+		}
+	}
+	if version := docker(t, h, "version", "-f", "{{.Server.Version}}"); version < "28" {
+		refused("closed", "Docker Engine 28 or later")
+		refused(withOptions("open", "allow_from=any:80"), "Docker Engine 28 or later")
+	}
+	previous := releases[len(releases)-1]
+	old := must(s.PushPluginAs(ctx, must(release.Build(ctx, previous, t.TempDir())), previous))
+	change := func(ref string) {
+		t.Helper()
+		if err := replacePlugin(ctx, h, ref); err != nil {
+			t.Fatal(err)
+		}
+	}
+	change(old)
+	refused("closed", "format 2")
+	change(s.ref)
+	s.removeNetwork(t, "closed")
+	change(old)
+	docker(t, h, "run", "--rm", "--network", "open", lab.Image, "true")
+	refused(withOptions("open", "allow_from=any:80"), "allow_from")
+}

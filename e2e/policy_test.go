@@ -1,0 +1,332 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// policyEngine is the Debian release whose Docker Engine, 28 or later, supports network policy.
+const policyEngine = "sid"
+
+// policyNetworks covers each mode that this kernel supports, both paths, and encryption. TestMachinePolicy covers ipvlan.
+var policyNetworks = []struct{ name, args string }{
+	{"vxlan", "--subnet 10.70.0.0/24 --ipv6 --subnet fd70::/64"},
+	{"kernel-path", "--subnet 10.71.0.0/24 --ipv6 --subnet fd71::/64 -o fast=off -o gateway=distributed"},
+	{"encrypted", "--subnet 10.72.0.0/24 --ipv6 --subnet fd72::/64 -o encrypt=on"},
+	{"host-gw", "--subnet 10.73.0.0/24 --ipv6 --subnet fd73::/64 -o mode=host-gw"},
+	{"routed", "--subnet 10.74.0.0/24 --ipv6 --subnet fd74::/64 -o mode=routed"},
+	{"macvlan", "--subnet 10.75.0.0/24 --ipv6 --subnet fd75::/64 -o mode=macvlan -o parent=eth0"},
+}
+
+// TestPolicy tests allow_from and allow_to on two hosts.
+func TestPolicy(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}, "METRICS=127.0.0.1:7951")
+	(&routes{site: s}).forwardIPv6(t)
+	for _, n := range policyNetworks {
+		s.createNetwork(t, n.name, strings.Fields(n.args))
+		t.Run(n.name, func(t *testing.T) { whoReachesWhom(t, s, n.name) })
+	}
+	runAllParts(t, []part{
+		s.part("published-ports", policyOfPublishedPorts),
+		s.part("two-networks", policyInTwoNetworks),
+		s.part("address-reuse", policyAfterAddressReuse),
+		s.part("diagnosis", explainsDenials),
+		s.part("invalid", refusesInvalidLists),
+		s.part("example", policyExample),
+	})
+}
+
+// restricted starts a container with endpoint options, such as "alias=web" and "allow_to=none", and removes it at the end of
+// the test.
+func restricted(t *testing.T, h *lab.Host, name, network string, options []string, args ...string) *box {
+	t.Helper()
+	b := run(t, h, name, withOptions(network, options...), args...)
+	t.Cleanup(func() { removeBoxes(t, b) })
+	b.network = network
+	if err := b.inspect(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	return b
+}
+
+func withOptions(network string, options ...string) string {
+	text := "name=" + network
+	for _, o := range options {
+		if strings.HasPrefix(o, "allow") {
+			o = "driver-opt=" + o
+		}
+		text += "," + o
+	}
+	return text
+}
+
+// An attempt is a connection and its expected outcome. how is tcp:PORT, udp, http:PORT or ping.
+type attempt struct {
+	from func(context.Context, ...string) (string, error)
+	who  string
+	to   string
+	how  string
+	want bool
+}
+
+func (b *box) tries(to, how string, want bool) attempt { return attempt{b.exec, b.name, to, how, want} }
+
+func (a attempt) run(ctx context.Context) error {
+	args := []string{"ping", "-c", "2", "-i", "0.5", "-W", "1", a.to}
+	switch kind, port, _ := strings.Cut(a.how, ":"); kind {
+	case "tcp":
+		args = []string{"box", "tcp", "--timeout", "1500ms", "--port", port, a.to}
+	case "udp":
+		args = []string{"box", "udp", "--timeout", "1500ms", a.to}
+	case "http":
+		args = []string{"box", "get", "--timeout", "1500ms", "http://" + net.JoinHostPort(a.to, port)}
+	}
+	_, err := a.from(ctx, args...)
+	return err
+}
+
+// checkAttempts waits until all allowed attempts succeed, which shows that the names have spread. It then checks that
+// the other attempts fail.
+func checkAttempts(t *testing.T, attempts ...attempt) {
+	t.Helper()
+	for _, want := range []bool{true, false} {
+		var wait sync.WaitGroup
+		for _, a := range attempts {
+			if a.want != want {
+				continue
+			}
+			wait.Go(func() {
+				err := a.run(t.Context())
+				if want && err != nil {
+					err = retry(30*time.Second, 100*time.Millisecond, func() error { return a.run(t.Context()) })
+				}
+				if (err == nil) != want {
+					t.Errorf("%s to %s by %s: got %v, want success: %t", a.who, a.to, a.how, err, want)
+				}
+			})
+		}
+		wait.Wait()
+	}
+}
+
+func whoReachesWhom(t *testing.T, s *site, network string) {
+	h1, h2 := s.Host(1), s.Host(2)
+	web := restricted(t, h1, "web-1", network, []string{"alias=web", "allow_to=db:7000 db:7000/udp"})
+	near := restricted(t, h2, "web-2", network, []string{"alias=web"})
+	admin, other := restricted(t, h1, "admin", network, nil), restricted(t, h1, "other", network, nil)
+	around := func(ip string, hostBits int) netip.Prefix {
+		a := netip.MustParseAddr(ip)
+		return netip.PrefixFrom(a, a.BitLen()-hostBits).Masked()
+	}
+	db := restricted(t, h2, "db", network, []string{
+		fmt.Sprintf("allow_from=web:7000 web:7000/udp %s:80 [%s]:80 %s:7000/udp [%s]:6990-7010/udp", admin.ip4, admin.ip6, around(admin.ip4, 8), around(admin.ip6, 64)),
+		"allow_to=none",
+	})
+	locked := restricted(t, h2, "locked", network, []string{"allow_from=admin"})
+	attempts := []attempt{web.tries("db", "tcp:7000", true)}
+	for _, ip := range []func(*box) string{ip4, ip6} {
+		attempts = append(attempts,
+			web.tries(ip(db), "tcp:7000", true), web.tries(ip(db), "udp", true), web.tries(ip(db), "ping", true), // by name
+			near.tries(ip(db), "tcp:7000", true), near.tries(ip(db), "http:80", false), other.tries(ip(db), "tcp:7000", false),
+			admin.tries(ip(db), "http:80", true), admin.tries(ip(db), "tcp:7000", false), other.tries(ip(db), "http:80", false), // by address
+			other.tries(ip(db), "udp", true), // by prefix
+			admin.tries(ip(locked), "udp", true), other.tries(ip(locked), "udp", false), other.tries(ip(locked), "ping", false),
+			db.tries(ip(other), "tcp:7000", false), db.tries(ip(near), "ping", false), web.tries(ip(other), "udp", false), // allow_to
+			other.tries(ip(web), "tcp:7000", true), locked.tries(ip(other), "tcp:7000", true), // no list in that direction
+		)
+	}
+	checkAttempts(t, attempts...)
+	var networks []struct{ Fast string }
+	if err := decode(lab.Must(t)(isthmus(t.Context(), h1, "networks", "--json")), &networks); err != nil {
+		t.Fatal(err)
+	}
+	if fast := networks[len(networks)-1].Fast; network == "vxlan" && fast != "on" || network == "kernel-path" && fast == "on" {
+		t.Errorf("the fast path is %q", fast)
+	}
+	if out, err := h2.Exec(t.Context(), "isthmus", "status"); err != nil {
+		t.Errorf("status reports a problem: %v: %s", err, out)
+	}
+}
+
+// policyOfPublishedPorts covers ports that Docker publishes through docker_gwbridge, and ports that isthmus publishes.
+func policyOfPublishedPorts(t *testing.T, s *site) {
+	h := s.Host(2)
+	client, err := s.Station(t.Context(), "client", netip.MustParsePrefix(outside+"/24"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, network := range []string{"vxlan", "host-gw"} {
+		t.Run(network, func(t *testing.T) {
+			ports := []string{"-p", "8080:80", "-p", "8070:7000", "-p", "8071:7001"}
+			restricted(t, h, "site", network, []string{"allow_from=any:80 " + outside + ":7000 web:7001"}, ports...)
+			at := h.IP().String()
+			checkAttempts(t,
+				attempt{client.Exec, "client", at, "http:8080", true}, attempt{s.Host(1).Exec, "host1", at, "http:8080", true}, attempt{h.Exec, "host2", "127.0.0.1", "http:8080", true},
+				attempt{client.Exec, "client", at, "tcp:8070", true}, attempt{s.Host(1).Exec, "host1", at, "tcp:8070", false}, attempt{h.Exec, "host2", "127.0.0.1", "tcp:8070", false},
+			)
+			expectTrace(t, h, true, "has the entry any:80", "host2:8080")
+			expectTrace(t, h, false, "add the entry `any:7001`", "host2:8071")
+		})
+	}
+}
+
+func policyInTwoNetworks(t *testing.T, s *site) {
+	h := s.Host(1)
+	docker(t, h, "network", "create", "local")
+	inBridge, inRouted, inVXLAN := restricted(t, h, "in-bridge", "local", nil), restricted(t, s.Host(2), "in-routed", "routed", nil), restricted(t, s.Host(2), "in-vxlan", "vxlan", nil)
+	both := restricted(t, h, "both", "vxlan", []string{"allow_from=in-vxlan:7000", "allow_to=none"}, "--network", "local", "--network", "routed")
+	ipIn := func(network string) string {
+		return docker(t, h, "inspect", "-f", fmt.Sprintf("{{(index .NetworkSettings.Networks %q).IPAddress}}", network), both.name)
+	}
+	checkAttempts(t,
+		inVXLAN.tries(both.ip4, "tcp:7000", true), inVXLAN.tries(both.ip4, "http:80", false), both.tries(inVXLAN.ip4, "udp", false),
+		inBridge.tries(ipIn("local"), "http:80", true), both.tries(inBridge.ip4, "udp", true),
+		inRouted.tries(ipIn("routed"), "http:80", true), both.tries(inRouted.ip6, "udp", true),
+		attempt{h.Exec, "host1", ipIn("local"), "http:80", false}, attempt{h.Exec, "host1", ipIn("routed"), "http:80", false}, both.tries(s.Host(2).IP().String(), "ping", false),
+	)
+	docker(t, h, "network", "disconnect", "routed", both.name)
+	docker(t, h, "network", "connect", "--driver-opt", "allow_from=in-routed:80", "routed", both.name)
+	checkAttempts(t, inRouted.tries(ipIn("routed"), "http:80", true), inRouted.tries(ipIn("routed"), "tcp:7000", false), inVXLAN.tries(both.ip4, "tcp:7000", true))
+	docker(t, h, "network", "disconnect", "vxlan", both.name)
+	checkAttempts(t, both.tries(s.Host(2).IP().String(), "ping", true), inRouted.tries(ipIn("routed"), "tcp:7000", false))
+}
+
+// policyAfterAddressReuse also checks that restarts of both plugins neither open nor interrupt anything.
+func policyAfterAddressReuse(t *testing.T, s *site) {
+	db := restricted(t, s.Host(2), "db", "vxlan", []string{"allow_from=web:7000/udp"})
+	for _, h := range s.Hosts() {
+		web := run(t, h, "web", "vxlan", "--hostname", "box") // the host name is also a DNS name
+		checkAttempts(t, web.tries(db.ip4, "udp", true))
+		stream := web.begin(t, "box", "stream", "--over", "udp", "--for", "8s", "--interval", "5ms", db.ip4)
+		kill(t, s.Host(1))
+		kill(t, s.Host(2))
+		stream.lossless(t, 200, 40*time.Second)
+		docker(t, h, "rename", "web", "renamed")
+		eventually(t, 20*time.Second, func() error {
+			if web.name = "renamed"; web.tries(db.ip4, "udp", false).run(t.Context()) == nil {
+				return fmt.Errorf("the container on %s keeps its rights after a rename", h.Name)
+			}
+			return nil
+		})
+		docker(t, h, "rename", "renamed", "web")
+		web.name = "web"
+		checkAttempts(t, web.tries(db.ip4, "udp", true))
+		removeBoxes(t, web)
+		successor, witness := run(t, h, "successor", "vxlan", "--ip", web.ip4), run(t, s.Host(2), "witness", "vxlan")
+		checkAttempts(t, successor.tries(witness.ip4, "udp", true), successor.tries(db.ip4, "udp", false))
+		removeBoxes(t, successor, witness)
+	}
+}
+
+// expectTrace runs isthmus trace, and checks its exit status and that its output contains a text.
+func expectTrace(t *testing.T, h *lab.Host, well bool, text string, args ...string) string {
+	t.Helper()
+	out, err := h.Command(t.Context(), append([]string{"isthmus", "trace"}, args...)...).CombinedOutput()
+	if (err == nil) != well || !strings.Contains(string(out), text) || !well && !strings.Contains(string(out), string(problem.TraceDenied)) {
+		t.Errorf("trace %v: got %v, want success: %t, and %q in:\n%s", args, err, well, text, out)
+	}
+	return string(out)
+}
+
+func explainsDenials(t *testing.T, s *site) {
+	h1, h2 := s.Host(1), s.Host(2)
+	web, other := restricted(t, h1, "shop-web-1", "host-gw", []string{"alias=web"}), restricted(t, h1, "other", "host-gw", nil)
+	db := restricted(t, h2, "db", "host-gw", []string{"allow_from=web:7000 typo", "allow_to=none"})
+	checkAttempts(t, web.tries(db.ip4, "tcp:7000", true))
+	for _, h := range s.Hosts() {
+		t.Log(expectTrace(t, h, true, "has the entry web:7000", "web", "db:7000"))
+		expectTrace(t, h, true, "has the entry web:7000", "-6", "web", "db")
+		t.Log(expectTrace(t, h, false, "add the entry `web:53/udp` in allow_from of db", "web", "db:53/udp"))
+		expectTrace(t, h, false, "replace none with `other:80` in allow_to of db", "db", "other:80")
+		expectTrace(t, h, false, "replace none with `203.0.113.1:443`", "db", "203.0.113.1:443")
+	}
+	counter := regexp.MustCompile(`(?m)^isthmus_policy_denied_packets_total\{reason="allow_from"\} (\S+)$`)
+	denied := func() string {
+		return counter.FindStringSubmatch(lab.Must(t)(h2.Exec(t.Context(), "box", "get", "http://127.0.0.1:7951/metrics")))[1]
+	}
+	if out := lab.Must(t)(isthmus(t.Context(), h2, "endpoints")); strings.Contains(out, "denied") {
+		t.Errorf("the probes of isthmus count as denied connections:\n%s", out)
+	}
+	before := denied()
+	checkAttempts(t, other.tries(db.ip4, "tcp:7000", false), db.tries(other.ip6, "ping", false))
+	out := lab.Must(t)(isthmus(t.Context(), h2, "endpoints"))
+	t.Log(out)
+	for _, want := range []string{"allow_from  web:7000 typo", "allow_to    none", "is named typo", "tcp 7000 from other (" + other.ip4 + ")", "icmp to other (" + other.ip6 + ")"} {
+		if !strings.Contains(out, want) {
+			t.Errorf("isthmus endpoints lacks %q", want)
+		}
+	}
+	if denied() == before {
+		t.Errorf("the metric remains at %s", before)
+	}
+	// The entries that the traces recommend allow the connections.
+	var entries []string
+	for _, source := range []string{"other", "host1"} {
+		entry := regexp.MustCompile("add the entry `([^`]+)`").FindStringSubmatch(expectTrace(t, h1, false, "add the entry", source, "db:7000"))
+		if entry == nil {
+			t.FailNow()
+		}
+		entries = append(entries, entry[1])
+	}
+	opened := restricted(t, h2, "opened", "host-gw", []string{"allow_from=" + strings.Join(entries, " ")})
+	checkAttempts(t, other.tries(opened.ip4, "tcp:7000", true), attempt{h1.Exec, "host1", opened.ip4, "tcp:7000", true})
+}
+
+func refusesInvalidLists(t *testing.T, s *site) {
+	h := s.Host(1)
+	for option, want := range map[string]string{"allow_from=web:http": `invalid entry "web:http"`, "allow_to=": "the list is empty", "allow-from=web": "allow_from, allow_to"} {
+		if _, err := h.Docker(t.Context(), "run", "--rm", "--network", withOptions("vxlan", option), lab.Image, "true"); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got %v, want an error with %q", option, err, want)
+		}
+	}
+	if _, err := createNetwork(t.Context(), h, "invalid", "-o", "allow_from=5432"); err == nil || !strings.Contains(err.Error(), "any:5432") {
+		t.Errorf("got %v for a network with an invalid default", err)
+	}
+}
+
+// policyExample runs examples/policy.yml with the lab's image in place of the applications.
+func policyExample(t *testing.T, s *site) {
+	h := s.Host(1)
+	const internet = "203.0.113.1" // an address of the lab's switch
+	lab.Must(t)(s.Switch().Exec(t.Context(), "ip", "addr", "add", internet+"/32", "dev", "lo"))
+	text, err := os.ReadFile("../examples/policy.yml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	text = regexp.MustCompile(`(?m)^    command: .*\n`).ReplaceAll(text, nil)
+	text = regexp.MustCompile(`image: .*`).ReplaceAll(text, []byte("image: "+lab.Image+"\n    command: box serve --echo 5432"))
+	if err := h.WriteFile("/srv/policy.yml", string(text), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	compose := []string{"env", "DB_PASSWORD=unused", "docker", "compose", "-f", "/srv/policy.yml", "-p", "site"}
+	lab.Must(t)(h.Exec(t.Context(), slices.Concat(compose, []string{"up", "-d"})...))
+	service := func(name string) *box {
+		b := &box{host: h, name: "site-" + name + "-1", network: "site_front"}
+		if err := b.inspect(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		return b
+	}
+	proxy, wiki, db, feeds := service("proxy"), service("wiki"), service("db"), service("feeds")
+	checkAttempts(t,
+		attempt{s.Host(2).Exec, "host2", h.IP().String(), "http:8080", true}, proxy.tries(wiki.ip4, "http:80", true), wiki.tries("db", "tcp:5432", true), feeds.tries(internet, "ping", true),
+		proxy.tries(db.ip4, "tcp:5432", false), feeds.tries(wiki.ip4, "http:80", false), db.tries(internet, "ping", false), wiki.tries(internet, "ping", false),
+		feeds.tries(s.Host(2).IP().String(), "ping", false), feeds.tries(h.IP().String(), "ping", false),
+	)
+	lab.Must(t)(h.Exec(t.Context(), slices.Concat(compose, []string{"down", "-t", "0"})...))
+}
