@@ -94,7 +94,7 @@ func TestPolicyFailsClosed(t *testing.T) {
 	h.enforcer.fail(errors.New("out of memory"), nil)
 	h.Wake()
 	h.await("status reports the failed update", reports(problem.PolicyStale))
-	h.ok(h.delete("db"))
+	h.ok(h.DeleteEndpoint(context.Background(), &network.DeleteEndpointRequest{NetworkID: "app", EndpointID: "db"}))
 	h.check(!h.enforcer.marked.Load(), "the state is still marked")
 }
 

@@ -29,7 +29,7 @@ func (t Table) Guard() []Chain {
 				programs.add(own, at(senderIP, p.Addr().AsSlice()...), accept())
 			}
 		}
-		// Docker announces 0.0.0.0 if it holds an IPv4 address in 16 bytes (moby, libnetwork/internal/l2disco, NewUnsolARP).
+		// Docker announces 0.0.0.0 if it holds an IPv4 address in 16 bytes (moby, libnetwork/internal/l2disco).
 		programs.add(own, at(senderIP, 0, 0, 0, 0), accept())
 	}
 	programs.add(t.onNewInterface(), arp, accept())

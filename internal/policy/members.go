@@ -4,6 +4,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 )
 
 // Member is an address that has a name, and the endpoint to which the address belongs.
@@ -17,6 +18,8 @@ type Directory struct {
 	Complete bool // all containers have been added, so a missing address is unused
 
 	owners map[netip.Addr]owner
+
+	mu     sync.Mutex // guards the sorting in Members
 	named  map[string][]Member
 	sorted map[string]bool
 }
@@ -39,17 +42,19 @@ func (d *Directory) Add(m Member, names []string, allNames bool) {
 	}
 }
 
-// Members returns the addresses that have a name, in ascending order. It must be called after the last Add, and the
-// caller must not modify the result.
+// Members returns the addresses that have a name, in ascending order. It must be called after the last Add, and is
+// then safe for concurrent use. The caller must not modify the result.
 //
 // before is the previous result. A previous member remains for as long as nothing is known to the contrary, so that a
 // restart of the plugin on either host does not interrupt connections. A member never remains after another endpoint
 // has taken its address.
 func (d *Directory) Members(name string, before []Member) []Member {
+	d.mu.Lock()
 	if len(d.named[name]) > 1 && !d.sorted[name] {
 		d.named[name], d.sorted[name] = sortMembers(d.named[name]), true
 	}
 	now := d.named[name]
+	d.mu.Unlock()
 	_, removed := Difference(before, now)
 	kept := slices.DeleteFunc(removed, func(m Member) bool {
 		o, used := d.owners[m.Addr]
