@@ -20,16 +20,28 @@ import (
 // container sends at once, in every way that Docker's default capabilities permit. No forbidden packet may pass.
 func TestPolicyStarts(t *testing.T) {
 	t.Parallel()
-	const starts, address, address6, received = 100, "10.76.0.100", "fd76::100", 7100
+	const starts, received = 100, 7100
+	// If the plugin dies while it allocates or releases an address, the address stays in use for a while. The container
+	// then takes the next one.
+	const addresses = 20
+	address := func(n int) (ip4, ip6, mac string) {
+		n = 10 + n%addresses
+		return fmt.Sprint("10.76.0.1", n), fmt.Sprint("fd76::1", n), fmt.Sprint("02:76:00:00:00:", n)
+	}
 	s := newSite(t, lab.Config{Hosts: 2, Engine: policyEngine})
 	h := s.Host(1)
 	s.createNetwork(t, "app", strings.Fields("--subnet 10.76.0.0/24 --ipv6 --subnet fd76::/64"))
 	at := func(ip string, port uint16) netip.AddrPort { return netip.AddrPortFrom(netip.MustParseAddr(ip), port) }
-	flood := writeTargets(t, h, "flood", []target{
-		{Label: "forbidden flood", To: at(address, received), Kinds: []string{"sendto"}}, {Label: "forbidden flood", To: at(address6, received), Kinds: []string{"sendto"}},
-	})
+	var flooded []target
+	for n := range addresses {
+		ip4, ip6, _ := address(n)
+		for _, ip := range []string{ip4, ip6} {
+			flooded = append(flooded, target{Label: "forbidden flood", To: at(ip, received), Kinds: []string{"sendto"}})
+		}
+	}
+	flood := writeTargets(t, h, "flood", flooded)
 	flooder, witness := run(t, h, "flooder", "app", withTargets), run(t, s.Host(2), "witness", "app")
-	docker(t, h, "exec", "-d", flooder.name, "box", "spray", "--pause", "1ms", flood)
+	docker(t, h, "exec", "-d", flooder.name, "box", "spray", "--pause", "3ms", flood)
 	kinds := []string{"sendto", "syn", "icmp", "forged", "frame"}
 	targets := writeTargets(t, h, "targets", []target{
 		{Label: "allowed to witness", To: at(witness.ip4, 9), Kinds: []string{"sendto"}},
@@ -39,9 +51,15 @@ func TestPolicyStarts(t *testing.T) {
 		{Label: "forbidden to LAN", To: echoAt(s.Host(2).IP().String()), Kinds: kinds, Forged: h.IP()},
 	})
 	sniffers := []*session{flooder.sniff(t), witness.sniff(t), begin(t, h, "box", "sniff")}
+	started, failed := 0, 0
 	start := func(options ...string) (string, error) {
-		return h.Docker(t.Context(), "run", "--rm", withTargets, "--network", withOptions("app", append(options, "ip="+address, "ip6="+address6)...), lab.Image,
+		ip4, ip6, mac := address(failed)
+		out, err := h.Docker(t.Context(), "run", "--rm", withTargets, "--network", withOptions("app", append(options, "ip="+ip4, "ip6="+ip6, "mac-address="+mac)...), lab.Image,
 			"sh", "-c", "box recv --count 3 & box spray --rounds 20 --pause 10ms "+targets)
+		if err != nil {
+			failed++
+		}
+		return out, err
 	}
 	forbidden := func() (out []string) {
 		for _, sniffer := range sniffers {
@@ -75,23 +93,25 @@ func TestPolicyStarts(t *testing.T) {
 			}
 		}
 	}()
-	failed := 0
-	for started := 0; started < starts && failed < 2*starts; {
+	for started < starts && failed < starts {
 		out, err := start("allow_from=witness", "allow_to="+witness.ip4+":9/udp")
 		if strings.Contains(out, "forbidden") {
 			t.Errorf("start %d received a forbidden packet: %s", started, out)
 		}
 		if err == nil {
 			started++
-		} else if failed++; failed == 2*starts {
-			t.Errorf("only %d starts succeeded: %v", started, err)
+		} else {
+			t.Log(err)
 		}
 	}
 	stopKilling()
 	killed := <-kills
-	t.Logf("%d starts, %d failed starts, %d kills", starts, failed, killed)
-	if leaked := forbidden(); len(leaked) > 0 || killed == 0 {
-		t.Errorf("after %d kills, these packets have passed: %q", killed, leaked)
+	t.Logf("%d starts, %d failed starts, %d kills", started, failed, killed)
+	if started < starts || killed == 0 {
+		t.Error("there were too few starts or kills")
+	}
+	if leaked := forbidden(); len(leaked) > 0 {
+		t.Errorf("these packets have passed: %q", leaked)
 	}
 	if !slices.Contains(sniffers[1].sniffed(t), "allowed to witness sendto") {
 		t.Error("no allowed packet has arrived")

@@ -249,9 +249,9 @@ func explainsDenials(t *testing.T, s *site) {
 	db := restricted(t, h2, "db", "host-gw", []string{"allow_from=web:7000 typo", "allow_to=none"})
 	checkAttempts(t, web.tries(db.ip4, "tcp:7000", true))
 	for _, h := range s.Hosts() {
-		t.Log(expectTrace(t, h, true, "has the entry web:7000", "web", "db:7000"))
+		expectTrace(t, h, true, "has the entry web:7000", "web", "db:7000")
 		expectTrace(t, h, true, "has the entry web:7000", "-6", "web", "db")
-		t.Log(expectTrace(t, h, false, "add the entry `web:53/udp` in allow_from of db", "web", "db:53/udp"))
+		expectTrace(t, h, false, "add the entry `web:53/udp` to allow_from of db", "web", "db:53/udp")
 		expectTrace(t, h, false, "replace none with `other:80` in allow_to of db", "db", "other:80")
 		expectTrace(t, h, false, "replace none with `203.0.113.1:443`", "db", "203.0.113.1:443")
 	}
@@ -265,10 +265,9 @@ func explainsDenials(t *testing.T, s *site) {
 	before := denied()
 	checkAttempts(t, other.tries(db.ip4, "tcp:7000", false), db.tries(other.ip6, "ping", false))
 	out := lab.Must(t)(isthmus(t.Context(), h2, "endpoints"))
-	t.Log(out)
 	for _, want := range []string{"allow_from  web:7000 typo", "allow_to    none", "is named typo", "tcp 7000 from other (" + other.ip4 + ")", "icmp to other (" + other.ip6 + ")"} {
 		if !strings.Contains(out, want) {
-			t.Errorf("isthmus endpoints lacks %q", want)
+			t.Errorf("isthmus endpoints lacks %q:\n%s", want, out)
 		}
 	}
 	if denied() == before {

@@ -299,7 +299,7 @@ var sections = []section{
 			{TraceNameWithheld, Facts{Container: "web", Hosts: host2}},
 			{TraceUnpublished, Facts{}},
 			{TraceUnforwarded, Facts{Subject: "inet filter forward", Words: Words{"chain": Shell("inet filter forward")}}},
-			{TraceDenied, Facts{Container: "db", Subject: "allow_from", Words: Words{"change": "add the entry `web:5432`"}}},
+			{TraceDenied, Facts{Container: "db", Subject: "allow_from", Words: Words{"change": "add the entry `web:5432` to"}}},
 			{TraceNoListener, Facts{}},
 			{TraceBigLost, Facts{}},
 			{TraceNoEcho, Facts{}},

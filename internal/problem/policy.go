@@ -18,7 +18,7 @@ var (
 	TraceDenied = declare(Kind{
 		Code: "trace-denied", Level: Fault,
 		Cause:  "No entry in {subject} of {container} allows this connection.",
-		Remedy: "Only if the connection should be allowed, {change} in {subject} of {container}, and recreate the container.",
+		Remedy: "Only if the connection should be allowed, {change} {subject} of {container}, and recreate the container.",
 		Harm:   "The policy allows more connections, and the container restarts.",
 		More:   "See [network policy](policy.md).",
 	})

@@ -147,12 +147,13 @@ func (t *Tracer) policyHop(table driver.PolicyTable, container string, d policy.
 		hop.Text = fmt.Sprintf("%s has the entry %s", list, v.Entry)
 	default:
 		hop.Text = fmt.Sprintf("%s is %q", list, table.Of(d))
-		change := fmt.Sprintf("add the entry `%s`", entry)
-		if table.Of(d) == policy.None {
-			change = fmt.Sprintf("replace none with `%s`", entry)
-		}
+		text := "`" + entry.String() + "`"
 		if entry.Ports == (policy.Ports{}) {
-			change += " (all ports)"
+			text += " (all ports)"
+		}
+		change := "add the entry " + text + " to"
+		if table.Of(d) == policy.None {
+			change = "replace none with " + text + " in"
 		}
 		hop = hop.WithProblem(problem.New(problem.TraceDenied, problem.Facts{Container: container, Subject: string(d), Words: problem.Words{"change": change}}))
 	}

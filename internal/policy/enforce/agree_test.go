@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/policy"
@@ -83,7 +84,9 @@ func TestKernelAgreesWithCheck(t *testing.T) {
 				own = own6
 			}
 			if c.Protocol == otherProtocol { // conntrack has no ports to tell such connections apart
-				r.container.Sh("conntrack -F")
+				if err := r.container.In(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }); err != nil {
+					t.Fatal(err)
+				}
 			}
 			sent++
 			marker, allowed := fmt.Sprintf("packet%06d", sent), false

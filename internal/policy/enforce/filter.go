@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
@@ -82,14 +83,18 @@ func sameRules(a, b policy.Table) bool {
 // update writes the tables and records the result. If resync is set, it first reads the interfaces again, and checks
 // whether another program has changed nftables.
 func (f *filter) update(resync bool) {
-	err := f.enter(func(k *kernel) error {
+	attempt := func(k *kernel) error {
 		if resync {
 			if err := f.observe(); err != nil {
 				return err
 			}
 		}
 		return f.write(k, resync)
-	})
+	}
+	err := f.enter(attempt)
+	for n := 0; n < 3 && errors.Is(err, unix.ENOENT); n++ { // Docker has just renamed or removed an interface
+		err = f.enter(attempt)
+	}
 	if err != nil && !errors.Is(err, policy.ErrNoSandbox) && (f.err == nil || f.err.Error() != err.Error()) {
 		f.log.WithError(err).Warn("cannot update the network policy of a container; retrying")
 	}
