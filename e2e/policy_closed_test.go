@@ -48,7 +48,7 @@ func TestPolicyStarts(t *testing.T) {
 		{Label: "forbidden source", To: at(witness.ip4, 9), Kinds: []string{"forged", "frame"}, Forged: netip.MustParseAddr(flooder.ip4)},
 		{Label: "forbidden to flooder", To: echoAt(flooder.ip4), Kinds: kinds, Forged: netip.MustParseAddr(witness.ip4)},
 		{Label: "forbidden to witness", To: echoAt(witness.ip6), Kinds: kinds, Forged: netip.MustParseAddr(flooder.ip6)},
-		{Label: "forbidden to LAN", To: echoAt(s.Host(2).IP().String()), Kinds: kinds, Forged: h.IP()},
+		{Label: "forbidden to outside", To: echoAt(s.Host(2).IP().String()), Kinds: kinds, Forged: h.IP()},
 	})
 	sniffers := []*session{flooder.sniff(t), witness.sniff(t), begin(t, h, "box", "sniff")}
 	started, failed := 0, 0
@@ -119,7 +119,7 @@ func TestPolicyStarts(t *testing.T) {
 	// Without lists, the same traffic is detected.
 	eventually(t, time.Minute, func() error {
 		out, err := start()
-		for _, label := range []string{"forbidden to flooder frame", "forbidden to witness forged", "forbidden to LAN sendto"} {
+		for _, label := range []string{"forbidden to flooder frame", "forbidden to witness forged", "forbidden to outside sendto"} {
 			if !strings.Contains(out, "forbidden flood") || !slices.Contains(forbidden(), label) {
 				return fmt.Errorf("a container without lists printed %q (%v), and sent %q", out, err, forbidden())
 			}

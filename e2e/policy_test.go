@@ -231,6 +231,14 @@ func policyAfterAddressReuse(t *testing.T, s *site) {
 		checkAttempts(t, successor.tries(witness.ip4, "udp", true), successor.tries(db.ip4, "udp", false))
 		removeBoxes(t, successor, witness)
 	}
+	// An idle socket of the plugin occupies each interface, also after a restart, so that the container cannot use AF_XDP.
+	eventually(t, 30*time.Second, func() error {
+		out, err := db.host.Exec(t.Context(), "sh", "-c", `nsenter -n -t "$(docker inspect -f '{{.State.Pid}}' db)" cat /proc/net/protocols`)
+		if err == nil && strings.Contains(out, "\nXDP ") && !regexp.MustCompile(`\nXDP +\d+ +3 `).MatchString(out) {
+			err = fmt.Errorf("want AF_XDP sockets for lo, eth0 and eth1:\n%s", out)
+		}
+		return err
+	})
 }
 
 // expectTrace runs isthmus trace, and checks its exit status and that its output contains a text.
