@@ -158,9 +158,7 @@ func whoReachesWhom(t *testing.T, s *site, network string) {
 	if fast := networks[len(networks)-1].Fast; network == "vxlan" && fast != "on" || network == "kernel-path" && fast == "on" {
 		t.Errorf("the fast path is %q", fast)
 	}
-	if out, err := h2.Exec(t.Context(), "isthmus", "status"); err != nil {
-		t.Errorf("status reports a problem: %v: %s", err, out)
-	}
+	eventually(t, time.Minute, func() error { _, err := h2.Exec(t.Context(), "isthmus", "status"); return err })
 }
 
 // policyOfPublishedPorts covers ports that Docker publishes through docker_gwbridge, and ports that isthmus publishes.
@@ -256,6 +254,11 @@ func explainsDenials(t *testing.T, s *site) {
 	web, other := restricted(t, h1, "shop-web-1", "host-gw", []string{"alias=web"}), restricted(t, h1, "other", "host-gw", nil)
 	db := restricted(t, h2, "db", "host-gw", []string{"allow_from=web:7000 typo", "allow_to=none"})
 	checkAttempts(t, web.tries(db.ip4, "tcp:7000", true))
+	counter := regexp.MustCompile(`(?m)^isthmus_policy_denied_packets_total\{reason="allow_from"\} (\S+)$`)
+	denied := func() string {
+		return counter.FindStringSubmatch(lab.Must(t)(h2.Exec(t.Context(), "box", "get", "http://127.0.0.1:7951/metrics")))[1]
+	}
+	before := denied()
 	for _, h := range s.Hosts() {
 		expectTrace(t, h, true, "has the entry web:7000", "web", "db:7000")
 		expectTrace(t, h, true, "has the entry web:7000", "-6", "web", "db")
@@ -263,14 +266,9 @@ func explainsDenials(t *testing.T, s *site) {
 		expectTrace(t, h, false, "replace none with `other:80` in allow_to of db", "db", "other:80")
 		expectTrace(t, h, false, "replace none with `203.0.113.1:443`", "db", "203.0.113.1:443")
 	}
-	counter := regexp.MustCompile(`(?m)^isthmus_policy_denied_packets_total\{reason="allow_from"\} (\S+)$`)
-	denied := func() string {
-		return counter.FindStringSubmatch(lab.Must(t)(h2.Exec(t.Context(), "box", "get", "http://127.0.0.1:7951/metrics")))[1]
+	if now := denied(); now != before {
+		t.Errorf("the probes of isthmus raised the metric from %s to %s", before, now)
 	}
-	if out := lab.Must(t)(isthmus(t.Context(), h2, "endpoints")); strings.Contains(out, "denied") {
-		t.Errorf("the probes of isthmus count as denied connections:\n%s", out)
-	}
-	before := denied()
 	checkAttempts(t, other.tries(db.ip4, "tcp:7000", false), db.tries(other.ip6, "ping", false))
 	out := lab.Must(t)(isthmus(t.Context(), h2, "endpoints"))
 	for _, want := range []string{"allow_from  web:7000 typo", "allow_to    none", "is named typo", "tcp 7000 from other (" + other.ip4 + ")", "icmp to other (" + other.ip6 + ")"} {

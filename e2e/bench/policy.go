@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/netip"
 	"strings"
-	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -37,12 +36,12 @@ func policies(ctx context.Context, o options) (err error) {
 	if err != nil {
 		return err
 	}
-	const byName = "driver-opt=allow_from=client:1024-65535" // costs chooses the server's port
+	const byName = "driver-opt=allow_from=client:1024-65535/udp" // costs chooses the server's port
 	var paths []*path
 	for _, c := range []struct{ name, server string }{
 		{"no list", ""},
 		{"no list, measured again", ""},
-		{"one entry, a prefix", ",driver-opt=allow_from=10.61.0.0/16:1024-65535"},
+		{"one entry, a prefix", ",driver-opt=allow_from=10.61.0.0/16:1024-65535/udp"},
 		{"one entry, a name", "," + byName},
 		{"one entry, a name with 10,000 addresses", "," + byName},
 	} {
@@ -55,10 +54,11 @@ func policies(ctx context.Context, o options) (err error) {
 	var ends [][2]end
 	var rows []ratio
 	for _, p := range paths {
-		if err := p.roundTrips(ctx, 100*time.Millisecond); err != nil { // connects only once the client's name has arrived
+		// The server answers once the client's name has arrived.
+		ping := fmt.Sprintf("for i in $(seq 30); do box udp --timeout 1s %s && exit; done; exit 1", p.ends[1].addr)
+		if _, err := p.client.Exec(ctx, "nsenter", "--net="+p.sandbox, "sh", "-c", ping); err != nil {
 			return err
 		}
-		p.figures = [len(measures)][]float64{}
 		ends, rows = append(ends, p.ends), append(rows, ratio{p.name, p, paths[0]})
 	}
 	if err := addMembers(ctx, l.Host(1), paths[len(paths)-1].serverSandbox, 10000); err != nil {
