@@ -291,6 +291,12 @@ func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
 func (d *Driver) DeleteEndpoint(ctx context.Context, r *network.DeleteEndpointRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+	// A network policy ends only after its endpoint has left, and Docker sends no Leave after a failed Join.
+	if !d.store.Intent().Endpoints[r.EndpointID].Allow.IsZero() {
+		if err := d.Leave(ctx, &network.LeaveRequest{NetworkID: r.NetworkID, EndpointID: r.EndpointID}); err != nil {
+			return err
+		}
+	}
 	return d.remove(ctx, "delete endpoint", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) {
 		delete(in.Endpoints, e.ID)
 	})

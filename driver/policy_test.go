@@ -24,6 +24,7 @@ type fakeEnforcer struct {
 	tables         map[string]policy.Table
 	err, unguarded error
 	marked         atomic.Bool
+	left           atomic.Bool // the last endpoint that Apply received had no sandbox
 }
 
 func (f *fakeEnforcer) Apply(want map[string]policy.Endpoint) {
@@ -37,6 +38,7 @@ func (f *fakeEnforcer) Apply(want map[string]policy.Endpoint) {
 			t.Members[name] = e.Directory.Members(name, before[id].Members[name])
 		}
 		f.tables[id] = t
+		f.left.Store(e.Sandbox == "")
 	}
 }
 
@@ -96,6 +98,7 @@ func TestPolicyFailsClosed(t *testing.T) {
 	h.await("status reports the failed update", reports(problem.PolicyStale))
 	h.ok(h.DeleteEndpoint(context.Background(), &network.DeleteEndpointRequest{NetworkID: "app", EndpointID: "db"}))
 	h.check(!h.enforcer.marked.Load(), "the state is still marked")
+	h.check(h.enforcer.left.Load(), "the endpoint was deleted without having left, so its tables would remain")
 }
 
 // TestPolicyFollowsNames uses the default list of a network, which must survive a restart.

@@ -197,7 +197,7 @@ func TestResync(t *testing.T) {
 	}
 	e := r.endpoint(policy.Lists{From: "web:80", To: "internet"}, named("web", "1", many...))
 	r.enforce(e)
-	const table = TablePrefix + "0123456789ab"
+	const table = tablePrefix + "0123456789ab"
 	want := r.container.Sh("nft -s list table inet %[1]s; nft -s list chain netdev %[1]s programs", table)
 	if n := strings.Count(want, `comment "1"`); n != len(many) {
 		t.Fatalf("the table has %d members, want %d", n, len(many))

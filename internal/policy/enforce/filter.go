@@ -42,13 +42,13 @@ type filter struct {
 	counters map[counter]uint64       // the part of dropped that the current rules have counted
 }
 
-// TablePrefix is the start of the name of each table. The start of the endpoint ID follows it.
-const TablePrefix = "isthmus_allow_"
+// tablePrefix is the start of the name of each table. The start of the endpoint ID follows it.
+const tablePrefix = "isthmus_allow_"
 
 func newFilter(e *Enforcer, id, path string) *filter {
 	id = id[:min(len(id), 12)]
 	return &filter{
-		enforcer: e, path: path, name: TablePrefix + id, queues: e.queues[path], log: e.log.WithField("endpoint", id),
+		enforcer: e, path: path, name: tablePrefix + id, queues: e.queues[path], log: e.log.WithField("endpoint", id),
 		err: policy.ErrPending, dropped: map[policy.Reason]uint64{}, counters: map[counter]uint64{},
 	}
 }
