@@ -15,12 +15,12 @@ import (
 func TestMachinePolicy(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 2})
 	(&routes{site: s}).forwardIPv6(t)
-	docker(t, s.Host(2), "network", "create", "--internal", "first") // has no default route, which would conflict with that of l3
 	for i, mode := range []string{"l2", "l3", "l3s"} {
 		t.Run(mode, func(t *testing.T) {
 			s.createNetwork(t, mode, strings.Fields(fmt.Sprintf("--subnet 10.8%[1]d.0.0/24 --ipv6 --subnet fd8%[1]d::/64 -o mode=ipvlan -o parent=eth0 -o ipvlan_mode=%s", i, mode)))
 			t.Cleanup(func() { s.removeNetwork(t, mode) })
-			db := restricted(t, s.Host(2), "db", "first", nil)
+			db := restricted(t, s.Host(2), "db", "bridge", nil)
+			docker(t, db.host, "network", "disconnect", "bridge", db.name) // its default route would conflict with that of l3
 			_, err := db.host.Docker(t.Context(), "network", "connect", "--driver-opt", "allow_from=web:7000", "--driver-opt", "allow_to=none", mode, db.name)
 			if mode == "l3s" {
 				if err == nil || !strings.Contains(err.Error(), "use ipvlan_mode=l3 or l2") {
