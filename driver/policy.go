@@ -105,7 +105,7 @@ func (d *Driver) checkEnforced(e intent.Endpoint) error {
 	return nil
 }
 
-// forwardNameChanges notifies the loop when the names of local containers change, but only if a list depends on names.
+// forwardNameChanges notifies the loop when the names of local containers change, but only if this host has a list.
 func (d *Driver) forwardNameChanges(ctx context.Context, changed <-chan struct{}) error {
 	for {
 		select {
