@@ -10,6 +10,7 @@ import (
 	"maps"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -23,11 +24,11 @@ type Enforcer struct {
 	log     logrus.FieldLogger
 	resync  time.Duration // interval at which each table is compared with the kernel
 	support support
+	dropped map[policy.Reason]*atomic.Uint64 // packets that all tables have dropped; the keys never change
 
 	mu      sync.Mutex
-	filters map[string]*filter       // by endpoint ID
-	dropped map[policy.Reason]uint64 // packets that removed filters have dropped
-	queues  map[string]*queues       // by sandbox path
+	filters map[string]*filter // by endpoint ID
+	queues  map[string]*queues // by sandbox path
 }
 
 // resyncInterval is slightly shorter than the interval of the driver's periodic reconciles, so that each of them counts.
@@ -35,10 +36,11 @@ const resyncInterval = 9 * time.Second
 
 // New returns an Enforcer for the sandboxes in dir. The caller must close it.
 func New(dir string, log logrus.FieldLogger) *Enforcer {
-	return &Enforcer{
-		dir: dir, log: log, resync: resyncInterval,
-		filters: map[string]*filter{}, dropped: map[policy.Reason]uint64{}, queues: map[string]*queues{},
+	dropped := map[policy.Reason]*atomic.Uint64{}
+	for _, reason := range policy.Reasons {
+		dropped[reason] = new(atomic.Uint64)
 	}
+	return &Enforcer{dir: dir, log: log, resync: resyncInterval, dropped: dropped, filters: map[string]*filter{}, queues: map[string]*queues{}}
 }
 
 // Apply enforces the lists of the given endpoints, which are keyed by ID. Status reports the result for each endpoint.
@@ -58,9 +60,6 @@ func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 		}
 		if err := f.close(f.left); err != nil {
 			f.log.WithError(err).Warn("cannot remove the network policy from a container; it remains in force until the container stops")
-		}
-		for reason, n := range f.dropped {
-			e.dropped[reason] += n
 		}
 		delete(e.filters, id)
 	}
@@ -131,12 +130,14 @@ func (e *Enforcer) Denials(id string) ([]policy.Denial, error) {
 // Dropped returns the number of packets that the tables have dropped, for each reason. The result never decreases.
 func (e *Enforcer) Dropped() map[policy.Reason]uint64 {
 	e.mu.Lock()
-	defer e.mu.Unlock()
-	total := maps.Clone(e.dropped)
-	for _, f := range e.filters {
-		for reason, n := range f.count() {
-			total[reason] += n
-		}
+	filters := maps.Clone(e.filters)
+	e.mu.Unlock() // entering many sandboxes takes long, and must not delay Apply
+	for _, f := range filters {
+		f.count()
+	}
+	total := map[policy.Reason]uint64{}
+	for reason, n := range e.dropped {
+		total[reason] = n.Load()
 	}
 	return total
 }

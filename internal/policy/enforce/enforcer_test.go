@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -219,6 +220,54 @@ func TestResync(t *testing.T) {
 			t.Errorf("the change %q was not undone", change)
 		}
 	}
+}
+
+// TestPortScan checks that packets are still dropped and counted when the set of recent denials is full.
+func TestPortScan(t *testing.T) {
+	const ports, recorded = 2000, 128
+	r := newRig(t).connect()
+	r.enforce(r.endpoint(policy.Lists{To: policy.None}, nil))
+	fd := socket(t, r.container, unix.AF_INET, unix.SOCK_DGRAM, 0)
+	for port := 1; port <= ports; port++ {
+		if passed(t, unix.Sendto(fd, nil, 0, sockaddr(peer4, port))) {
+			t.Fatalf("a packet to port %d passes", port)
+		}
+	}
+	if got := r.Dropped()[policy.Reason(policy.To)]; got != ports {
+		t.Errorf("%d packets were counted, want %d", got, ports)
+	}
+	if denials, err := r.Denials(id); err != nil || len(denials) != recorded {
+		t.Errorf("got %d denials and error %v, want %d denials", len(denials), err, recorded)
+	}
+}
+
+// TestQueueInUse checks that the status reports an AF_XDP socket that was bound while the plugin was stopped, and that
+// the plugin reserves the queue after that socket is closed.
+func TestQueueInUse(t *testing.T) {
+	r := newRig(t).connect()
+	r.resync = 0
+	var held *reservation
+	eth0 := queue{indexOf(t, r.container, "eth0"), 0}
+	err := r.container.In(func() (err error) { held, err = reserve(eth0); return err })
+	supported := !errors.Is(err, unix.EAFNOSUPPORT)
+	if supported && err != nil {
+		t.Fatal(err)
+	}
+	unguarded := func() error {
+		r.enforce(r.endpoint(policy.Lists{To: policy.None}, nil))
+		q := r.queues[r.container.Path()]
+		q.mu.Lock()
+		q.since = time.Time{} // skip the grace period
+		q.mu.Unlock()
+		return r.Status(id).Unguarded
+	}
+	if err := unguarded(); errors.Is(err, unix.EBUSY) != supported {
+		t.Errorf("the status is %v, and the kernel supports AF_XDP: %t", err, supported)
+	}
+	if supported {
+		held.release()
+	}
+	eventually(t, "the warning ends", func() bool { return unguarded() == nil })
 }
 
 // TestForgottenEndpoint checks that a running container keeps its tables if the plugin forgets its endpoint.

@@ -38,8 +38,7 @@ type filter struct {
 	verified   time.Time // when the kernel was last compared with table
 	generation uint32    // of nftables in the sandbox at that time
 
-	dropped  map[policy.Reason]uint64 // packets dropped in total
-	counters map[counter]uint64       // the part of dropped that the current rules have counted
+	counters map[counter]uint64 // the values of the current rules that are included in Enforcer.dropped
 }
 
 // tablePrefix is the start of the name of each table. The start of the endpoint ID follows it.
@@ -49,7 +48,7 @@ func newFilter(e *Enforcer, id, path string) *filter {
 	id = id[:min(len(id), 12)]
 	return &filter{
 		enforcer: e, path: path, name: tablePrefix + id, queues: e.queues[path], log: e.log.WithField("endpoint", id),
-		err: policy.ErrPending, dropped: map[policy.Reason]uint64{}, counters: map[counter]uint64{},
+		err: policy.ErrPending, counters: map[counter]uint64{},
 	}
 }
 
@@ -211,12 +210,12 @@ func (f *filter) writeGuard(k *kernel, t policy.Table) error {
 	return nil
 }
 
-// readCounters adds the packets that the rules have counted since the last call to f.dropped. A table that cannot be
-// read counts nothing.
+// readCounters adds the packets that the rules have counted since the last call to Enforcer.dropped. A table that
+// cannot be read counts nothing.
 func (f *filter) readCounters(k *kernel) {
 	for c, n := range k.counters() {
 		if n >= f.counters[c] {
-			f.dropped[c.reason] += n - f.counters[c]
+			f.enforcer.dropped[c.reason].Add(n - f.counters[c])
 		}
 		f.counters[c] = n
 	}
@@ -226,12 +225,11 @@ func (f *filter) resetCounters(family family) {
 	maps.DeleteFunc(f.counters, func(c counter, _ uint64) bool { return c.family == family })
 }
 
-// count returns the number of packets that the tables have dropped.
-func (f *filter) count() map[policy.Reason]uint64 {
+// count enters the sandbox and calls readCounters.
+func (f *filter) count() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	_ = f.enter(func(k *kernel) error { f.readCounters(k); return nil }) // Status reports a sandbox that cannot be entered
-	return maps.Clone(f.dropped)
 }
 
 func (f *filter) denials() (out []policy.Denial, err error) {
