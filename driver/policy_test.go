@@ -101,6 +101,30 @@ func TestPolicyFailsClosed(t *testing.T) {
 	h.check(h.enforcer.left.Load(), "the endpoint was deleted without having left, so its tables would remain")
 }
 
+func TestPolicyWithoutNames(t *testing.T) {
+	d := &Driver{cfg: Config{Enforcer: &fakeEnforcer{}}}
+	if err := d.checkLists(policy.Lists{From: "10.0.0.0/8", To: "internet"}, cluster.Definition{}); err != nil {
+		t.Errorf("lists without names are refused: %v", err)
+	}
+	if err := d.checkLists(policy.Lists{To: "internet db:5432"}, cluster.Definition{}); !strings.Contains(errorText(err), "name db, but this host has the setting NAMES=off") {
+		t.Errorf("got %v for a list with a name", err)
+	}
+}
+
+// TestPolicyAndL3S checks that a container cannot have both a list and an l3s network, in whichever order they are added.
+func TestPolicyAndL3S(t *testing.T) {
+	h := startHost(t)
+	h.ok(h.create("app", []string{"10.32.0.0/16"}, "allow_to=none"))
+	h.ok(h.create("lan", []string{"10.9.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3s", "parent=eth0"))
+	h.run("restricted", "app", "10.32.0.2/16")
+	h.run("routed", "lan", "10.9.0.2/16")
+	for sandbox, second := range map[string][2]string{"restricted": {"lan", "10.9.0.3/16"}, "routed": {"app", "10.32.0.3/16"}} {
+		h.ok(h.endpoint(second[0], second[0], second[1]))
+		_, err := h.Join(context.Background(), &network.JoinRequest{EndpointID: second[0], SandboxKey: "/s/" + sandbox})
+		h.check(strings.Contains(errorText(err), "cannot be in a network with ipvlan_mode=l3s"), "Join returned: "+errorText(err))
+	}
+}
+
 // TestPolicyFollowsNames uses the default list of a network, which must survive a restart.
 func TestPolicyFollowsNames(t *testing.T) {
 	h := startHost(t)

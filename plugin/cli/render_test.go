@@ -20,6 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/bgp"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/doctor"
@@ -304,6 +305,37 @@ func TestEndpointOrder(t *testing.T) {
 	})
 	if got := strings.Join(regexp.MustCompile(`#\d`).FindAllString(b.String(), -1), ""); got != "#1#2#3#4#5" {
 		t.Errorf("in this order:\n%s", &b)
+	}
+}
+
+func TestRenderPolicies(t *testing.T) {
+	ip, now := netip.MustParseAddr, time.Now()
+	db := &driver.PolicyStatus{From: "web:5432 backup", Unmatched: []string{"backup"}, Denied: []policy.Denial{
+		{Direction: policy.From, Peer: ip("10.32.1.3"), Protocol: "icmp", Last: now.Add(time.Second)},
+	}}
+	for n := range uint16(7) {
+		db.Denied = append(db.Denied, policy.Denial{Direction: policy.From, Peer: ip("10.33.0.2"), Protocol: "tcp", Port: 80 + n, Last: now.Add(-time.Minute)})
+	}
+	var b bytes.Buffer
+	renderPolicies(&b, []driver.EndpointStatus{
+		{Network: "10.32.0.0/16", Name: "db", IPv4: ip("10.32.1.2"), Policy: db},
+		{Network: "10.32.0.0/16", Name: "wiki", IPv4: ip("10.32.1.3")},
+		{Network: "10.33.0.0/16", Name: "elsewhere", IPv4: ip("10.33.0.2")},
+	}, now)
+	const want = `
+Network policy of db in 10.32.0.0/16:
+  allow_from  web:5432 backup
+  allow_to    (not set)
+  unmatched   no running container in this network is named backup
+  denied      icmp from wiki (10.32.1.3), 0s ago
+  denied      tcp 80 from 10.33.0.2, 1m0s ago
+  denied      tcp 81 from 10.33.0.2, 1m0s ago
+  denied      tcp 82 from 10.33.0.2, 1m0s ago
+  denied      tcp 83 from 10.33.0.2, 1m0s ago
+  denied      3 more; see isthmus endpoints --json
+`
+	if b.String() != want {
+		t.Errorf("got:%s\nwant:%s", &b, want)
 	}
 }
 
