@@ -32,6 +32,10 @@ func TestMachinePolicy(t *testing.T) {
 				t.Fatalf("connect db: %v", err)
 			}
 			web, near := restricted(t, s.Host(1), "web", mode, nil), restricted(t, s.Host(2), "near", mode, nil)
+			if mode == "l3" { // isthmus routes only the address family of the underlay
+				lab.Must(t)(web.host.Exec(t.Context(), "ip", "route", "add", db.ip6, "via", db.host.IP6().String()))
+				lab.Must(t)(db.host.Exec(t.Context(), "ip", "route", "add", web.ip6, "via", web.host.IP6().String()))
+			}
 			checkAttempts(t, web.tries(db.ip4, "tcp:7000", true), web.tries(db.ip6, "tcp:7000", true), web.tries(near.ip4, "udp", true),
 				web.tries(db.ip4, "udp", false), near.tries(db.ip6, "tcp:7000", false), db.tries(near.ip4, "udp", false))
 		})
