@@ -21,8 +21,9 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// maxRSS is the limit for the plugin's resident memory, in kB.
-const maxRSS = 70 << 10
+// maxRSS is the limit for the plugin's anonymous resident memory, in kB. It excludes the executable, because the kernel
+// and the file system decide how much of it is mapped.
+const maxRSS = 48 << 10
 
 // TestMemory calls the plugin as an engine would to create 100 networks and 1,000 endpoints with real interfaces, and
 // checks its resident memory.
@@ -71,15 +72,12 @@ func TestMemory(t *testing.T) {
 		t.Errorf("%s interfaces made, want %d", got, networks*endpoints)
 	}
 	status := lab.Must(t)(h.Exec(t.Context(), "sh", "-c", "cat /proc/$(pidof isthmus)/status"))
-	for line := range strings.Lines(status) {
-		var kb int
-		if rest, ok := strings.CutPrefix(line, "VmRSS:"); ok {
-			fmt.Sscan(rest, &kb)
-			t.Logf("resident: %d kB with %d networks and %d endpoints", kb, networks, networks*endpoints)
-			if kb == 0 || kb > maxRSS {
-				t.Errorf("resident memory is %d kB, want at most %d", kb, maxRSS)
-			}
-		}
+	var kb int
+	_, rest, _ := strings.Cut(status, "RssAnon:")
+	fmt.Sscan(rest, &kb)
+	t.Logf("resident: %d kB with %d networks and %d endpoints", kb, networks, networks*endpoints)
+	if kb == 0 || kb > maxRSS {
+		t.Errorf("resident memory is %d kB, want at most %d", kb, maxRSS)
 	}
 }
 
