@@ -74,10 +74,13 @@ func costs(paths [][2]end, batches int) ([]float64, error) {
 	return out, nil
 }
 
+// costPort is the UDP port of both ends of a path.
+const costPort = 7777
+
 // connected opens a UDP socket at each end and connects the two.
 func connected(ends [2]end) (pair [2]int, err error) {
 	pair = [2]int{-1, -1}
-	at := func(e end) *unix.SockaddrInet4 { return &unix.SockaddrInet4{Port: 7777, Addr: e.addr.As4()} }
+	at := func(e end) *unix.SockaddrInet4 { return &unix.SockaddrInet4{Port: costPort, Addr: e.addr.As4()} }
 	for i, e := range ends {
 		if err := enter(e); err != nil {
 			return pair, err

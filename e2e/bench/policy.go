@@ -36,14 +36,14 @@ func policies(ctx context.Context, o options) (err error) {
 	if err != nil {
 		return err
 	}
-	const byName = "driver-opt=allow_from=client:1024-65535/udp" // costs chooses the server's port
+	allow := func(who string) string { return fmt.Sprintf(",driver-opt=allow_from=%s:%d/udp", who, costPort) }
 	var paths []*path
 	for _, c := range []struct{ name, server string }{
 		{"no list", ""},
 		{"no list, measured again", ""},
-		{"one entry, a prefix", ",driver-opt=allow_from=10.61.0.0/16:1024-65535/udp"},
-		{"one entry, a name", "," + byName},
-		{"one entry, a name with 10,000 addresses", "," + byName},
+		{"one entry, a prefix", allow("10.61.0.0/16")},
+		{"one entry, a name", allow("client")},
+		{"one entry, a name with 10,000 addresses", allow("client")},
 	} {
 		p, err := containerPath(ctx, l.Hosts(), c.name, "app", ",alias=client", c.server)
 		if err != nil {
@@ -55,7 +55,7 @@ func policies(ctx context.Context, o options) (err error) {
 	var rows []ratio
 	for _, p := range paths {
 		// The server answers once the client's name has arrived.
-		ping := fmt.Sprintf("for i in $(seq 30); do box udp --timeout 1s %s && exit; done; exit 1", p.ends[1].addr)
+		ping := fmt.Sprintf("for i in $(seq 30); do ping -c 1 -W 1 %s && exit; done; exit 1", p.ends[1].addr)
 		if _, err := p.client.Exec(ctx, "nsenter", "--net="+p.sandbox, "sh", "-c", ping); err != nil {
 			return err
 		}
