@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -188,7 +189,7 @@ func packageRemoval(keepKey bool) string {
 	switch {
 	case !disk.Exists(packagedService):
 		return ""
-	case !disk.Exists("/var/lib/dpkg/info/isthmus.list"):
+	case exec.Command("dpkg-query", "--search", packagedService).Run() != nil:
 		return "dnf remove isthmus"
 	case keepKey:
 		return "apt remove isthmus"
