@@ -64,7 +64,7 @@ func (to *path) fault(kind string, missed func(time.Time) bool, now time.Time) s
 		return "cut-out"
 	case missed(to.answered), kind == "wireguard" && missed(to.encrypted), missed(t.sent) && missed(t.received):
 		return "cut"
-	case missed(t.sent):
+	case missed(t.sent) && (kind != "vxlan" || overdue(t.sent, to.answered)): // a reply can overtake a VXLAN probe, so wait for the next reply
 		return "cut-out"
 	case missed(t.received):
 		return "cut-in"
