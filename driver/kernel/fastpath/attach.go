@@ -88,6 +88,12 @@ func (p *Programs) Attach(index int, kind Kind) error {
 			return err
 		}
 	}
+	if kind == Wire {
+		if err := p.noteBridge(index); err != nil {
+			return err
+		}
+	}
+
 	for _, h := range hooks {
 		all, tcx, err := listPrograms(index, h)
 		if err != nil {
@@ -131,6 +137,24 @@ func (p *Programs) setPort(variable string, index int) error {
 		return fmt.Errorf("%s is not a VXLAN device", l.Attrs().Name)
 	}
 	return p.Variables[variable].Set(binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, uint16(device.Port))))
+}
+
+// noteBridge sets the BPF variable bridged if an uplink receives its packets from a bridge.
+func (p *Programs) noteBridge(index int) error {
+	l, err := netlink.LinkByIndex(index)
+	if err != nil {
+		return err
+	}
+
+	switch l := l.(type) {
+	case *netlink.Bridge:
+		return p.Variables["bridged"].Set(true)
+	case *netlink.Vlan:
+		if l.NetNsID < 0 { // otherwise, the parent is in another namespace
+			return p.noteBridge(l.ParentIndex)
+		}
+	}
+	return nil
 }
 
 // Detach removes the fast path programs from an interface in the calling thread's network namespace, regardless of

@@ -66,7 +66,9 @@ func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 		}
 	}
 	flows := maxFlows(memory())
-	spec.Maps["flows"].MaxEntries, spec.Maps["eased"].MaxEntries = flows, flows
+	spec.Maps["flows"].MaxEntries = flows
+	spec.Maps["eased"].MaxEntries = flows
+	spec.Maps["tunnels"].MaxEntries = flows / 2 // only the outgoing direction of a flow has an entry
 	c, err := ebpf.NewCollection(spec)
 	if err != nil {
 		return nil, fmt.Errorf("load BPF programs: %w", explainLoadError(err))

@@ -194,10 +194,12 @@ func roundTripWithin(c net.Conn, size int, wait time.Duration) error {
 	}
 }
 
-// transfer sends 16 MB through a TCP echo server and verifies the data that comes back.
+const transferSize = 16 << 20
+
+// transfer sends transferSize bytes through a TCP echo server and verifies the data that comes back.
 func transfer(t *testing.T, l net.Listener, c net.Conn) {
 	t.Helper()
-	data := make([]byte, 16<<20)
+	data := make([]byte, transferSize)
 	_, _ = rand.Read(data)
 	echoed := make(chan error, 1)
 	go func() {
@@ -331,15 +333,7 @@ func TestTunnelLowPathMTU(t *testing.T) {
 // inner packet (RFC 6040).
 func TestTunnelECN(t *testing.T) {
 	t.Parallel()
-	between := lantest.NewNamespace(t)
-	a, b := pairWith(t, func(a, b *host) {
-		between.Switch(a.Namespace, b.Namespace)
-		for _, h := range []*host{a, b} {
-			h.Sh("ip link set eth0 down; ip link set eth0 name u0")
-		}
-	})
-	a.tunnel(t, 1)
-	b.tunnel(t, 2)
+	a, b, between := switchedTunnel(t)
 	const to, notECT, ect1, ect0, ce = "10.1.0.2:80", 0, 1, 2, 3
 	echo(t, b.container, to)
 	c := dial(t, a.container, "udp", to)

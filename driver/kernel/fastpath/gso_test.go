@@ -181,13 +181,7 @@ func TestTunnelSegmentedDatagram(t *testing.T) {
 	binary.BigEndian.PutUint16(ip[2:], ipLength)
 
 	c := dial(t, a.Namespace, "udp", "192.0.2.2:8475")
-	raw, err := c.(*net.UDPConn).SyscallConn()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if failed := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_UDP, unix.UDP_SEGMENT, len(datagram)) }); failed != nil || err != nil {
-		t.Fatal(failed, err)
-	}
+	setSegmentSize(t, c, len(datagram))
 	echo(t, b.container, "10.1.0.2:80")
 	awaitFastPath(t, dial(t, a.container, "udp", "10.1.0.2:80"), a, b)
 	if _, err := c.Write(bytes.Repeat(datagram, frames)); err != nil {
@@ -199,4 +193,19 @@ func TestTunnelSegmentedDatagram(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// setSegmentSize makes a UDP socket send each write as one GSO packet, with datagrams of the given size.
+func setSegmentSize(t *testing.T, c net.Conn, size int) {
+	t.Helper()
+
+	raw, err := c.(*net.UDPConn).SyscallConn()
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	failed := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_UDP, unix.UDP_SEGMENT, size) })
+	if err := errors.Join(failed, err); err != nil {
+		t.Fatal(err)
+	}
 }

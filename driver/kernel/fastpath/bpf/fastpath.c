@@ -14,6 +14,10 @@
  *   is_veth_in, is_wire_in, is_vxlan_out   forward a packet, or mark it with its incoming interface
  *   is_veth_out, is_wire_out, is_vxlan_in  learn where marked packets leave the stack
  *
+ * Uplinks can be stacked, as eth0.100 is on eth0, so one packet can pass the programs of several uplinks. Only the
+ * uplink through which the host routes the packet may handle it. The programs therefore ignore frames with a VLAN tag,
+ * and the first uplink that sees an outgoing packet removes its mark.
+ *
  * Each program is named after the kind of interface and the tc hook, ingress (in) or egress (out), to which it is
  * attached. Any of them may be missing at any time. The programs for encrypted networks are in encrypted.h.
  */
@@ -36,6 +40,9 @@
 #define PROBE (VALID / 2)  /* after this time, the next packet is sent through the stack as a probe */
 #define SAMPLE_RATE 16     /* mark one in this many non-GSO packets of a new flow; short flows are not worth the overhead */
 #define MIN_SAMPLES 4      /* marked packets after which a flow is worth the cost of updating conntrack */
+
+#define MAX_IP_LENGTH 0xffff /* the limit of the length field in an IPv4 header; BIG TCP exceeds it */
+#define FULL_SEGMENT 1200    /* a frame of at least this length is probably part of a bulk transfer */
 
 #define FRAGMENT bpf_htons(0x3fff) /* frag_off bits: more fragments, and the fragment offset */
 #define ECN 3                      /* ECN mask in tos, followed by its values (RFC 3168) */
@@ -70,9 +77,10 @@ struct packet {
 	__u8 control; /* the packet may open or close a connection */
 };
 
-/* Identifies the remote VTEP, local VTEP and VNI of incoming VXLAN packets over IPv4. */
+/* Identifies the remote VTEP, local VTEP, VNI and uplink of incoming VXLAN packets over IPv4. */
 struct sender {
 	__u32 vtep, own, vni;
+	__u32 uplink; /* the firewall and the reverse-path filter can treat each uplink differently */
 };
 
 /* Describes a marked packet while it passes through the stack. */
@@ -81,6 +89,7 @@ struct marked {
 	__u32 link;           /* incoming interface */
 	struct sender sender; /* set for VXLAN packets */
 	__u32 label;          /* flow label of a VXLAN packet inside WireGuard */
+	__u32 flow;           /* see struct station */
 };
 
 struct flow {
@@ -103,12 +112,16 @@ struct approval_request {
 	__u64 since;
 };
 
-/* Identifies the frames that a VXLAN device sends to one MAC address. */
+/*
+ * Identifies the frames of one flow that a VXLAN device sends to one MAC address. Each flow has its own outer source
+ * port, which must be learned, because it depends on the kernel version and on ip_local_port_range.
+ */
 struct station {
 	__u32 device;
+	__u32 flow; /* the kernel's hash of the flow */
 	__u8 mac[6];
 	__u16 pad;
-} __attribute__((aligned(4)));
+} __attribute__((aligned(8)));
 
 /* The outer headers that a VXLAN device adds to a frame, over IPv4. */
 struct outer {
@@ -118,26 +131,26 @@ struct outer {
 	__u32 flags, vni;
 } __attribute__((packed));
 
-#define PORTS (60999 - 32768) /* size of the default source port range of a VXLAN device */
-
 struct tunnel {
 	__u64 valid_from;
 	__u32 to;
 	__u32 length; /* like length in struct flow, for the inner packet */
 	struct outer outer;
-	__u8 probing;
-	__u8 pad;
+	__u16 id; /* outer IP ID of the next packet; the receiver's GRO merges only packets with consecutive IDs */
 };
 
 /* The VXLAN device that receives the frames of a sender. */
 struct device {
-	__u64 valid_from, bulk; /* bulk is when a packet last had to be left to the device */
+	__u64 valid_from;
+	__u64 declined; /* when a packet last had to be left to the device */
+	__u64 merged;   /* when a GSO packet last arrived */
 	__u32 link;
-	__u32 probing;
+	__u32 pad;
 };
 
 __u16 vxlan_port; /* in network byte order; 0 if there is no tunnel */
 __u64 tended;     /* watchdog deadline, which the plugin keeps extending while it runs */
+__u8 bridged;     /* an uplink is or was a bridge, or a VLAN on a bridge */
 const volatile __u64 secret; /* hash seed; prevents containers from crafting hash collisions */
 const volatile __u8 decap_gso; /* the kernel accepts DECAP_L4_UDP; the loader probes for it */
 
@@ -162,7 +175,7 @@ struct { /* requests to the plugin to add a flow to eased */
 
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, 1 << 13);
+	__uint(max_entries, 1 << 13); /* overridden by the loader */
 	__type(key, struct station);
 	__type(value, struct tunnel);
 } tunnels SEC(".maps");
@@ -227,7 +240,7 @@ static __always_inline __u32 hash_packet(struct packet *p, __u8 ttl)
 
 static __always_inline __u32 hash_station(struct station *s)
 {
-	__u64 words[2] = { s->device, *(__u32 *)s->mac | (__u64)*(__u16 *)(s->mac + 4) << 32 };
+	__u64 words[2] = { s->device | (__u64)s->flow << 32, *(__u32 *)s->mac | (__u64)*(__u16 *)(s->mac + 4) << 32 };
 
 	return hash(words, 2);
 }
@@ -238,7 +251,8 @@ static __always_inline __u32 hash_frame(struct ethhdr *eth, struct sender *s)
 	struct {
 		__u8 macs[12];
 		struct sender s;
-	} frame = { .s = *s };
+		__u32 pad;
+	} __attribute__((aligned(8))) frame = { .s = *s };
 
 	__builtin_memcpy(frame.macs, eth, sizeof(frame.macs));
 	return hash((void *)&frame, sizeof(frame) / 8);
@@ -330,10 +344,14 @@ static __always_inline void parse_packet(struct __sk_buff *skb, struct packet *p
 	p->length = skb->gso_size ? skb->gso_size + headers : skb->len - link;
 }
 
-/* Makes the headers directly accessible. Some drivers leave them outside the linear part of the skb. */
+/*
+ * Makes the headers directly accessible. Some drivers leave them outside the linear part of the skb. GSO packets are
+ * left alone: GRO has already moved their headers, and a packet from rx-gro-list can no longer be segmented correctly
+ * once bytes of its second segment have been pulled.
+ */
 static __always_inline void pull(struct __sk_buff *skb, __u32 headers)
 {
-	if ((void *)(long)skb->data + headers > (void *)(long)skb->data_end && skb->len >= headers)
+	if ((void *)(long)skb->data + headers > (void *)(long)skb->data_end && skb->len >= headers && !skb->gso_size)
 		bpf_skb_pull_data(skb, headers);
 }
 
@@ -535,9 +553,44 @@ static __always_inline int can_decap_gso(struct __sk_buff *skb, struct ethhdr *e
 	return eth->h_proto == bpf_htons(ETH_P_IPV6) && ip6->nexthdr == IPPROTO_TCP && bpf_ntohs(ip6->payload_len) + sizeof(*ip6) == length;
 }
 
-/* Decapsulates a frame, as the VXLAN device does. Two kinds of packets are left to the device: GSO packets that cannot be
- * decapsulated here, and packets whose outer ECN field changes the inner one, ECT(1) and CE (RFC 6040, section 4.2). The packets
- * that follow them from the same sender also go to the device for a while, which keeps them in order. */
+/* Reports whether a frame contains a TCP segment. */
+static __always_inline int is_tcp(struct __sk_buff *skb, struct ethhdr *eth)
+{
+	struct iphdr *ip = (void *)(eth + 1);
+	struct ipv6hdr *ip6 = (void *)(eth + 1);
+
+	if ((void *)&ip->check > (void *)(long)skb->data_end)
+		return 0;
+	if (eth->h_proto == bpf_htons(ETH_P_IP))
+		return ip->protocol == IPPROTO_TCP;
+	return eth->h_proto == bpf_htons(ETH_P_IPV6) && ip6->nexthdr == IPPROTO_TCP;
+}
+
+/* Reports whether an incoming packet must be left to the VXLAN device. merging is true if the uplink merges segments. */
+static __always_inline int needs_device(struct __sk_buff *skb, struct outer *o, int merging)
+{
+	struct ethhdr *eth = (void *)(o + 1);
+	__u32 length = skb->len - ETH_HLEN;
+
+	/* The frame is truncated, has a trailer, or is a BIG TCP packet. */
+	if (bpf_ntohs(o->ip.tot_len) != length || bpf_ntohs(o->udp.len) != length - sizeof(o->ip))
+		return 1;
+
+	/* ECT(1) and CE in the outer header change the inner header (RFC 6040, section 4.2). */
+	if (o->ip.tos & ECT1)
+		return 1;
+
+	if (skb->gso_size)
+		return !can_decap_gso(skb, eth);
+
+	/* The device has its own GRO, which saves more CPU time than the fast path does. */
+	return !merging && skb->len >= FULL_SEGMENT && is_tcp(skb, eth);
+}
+
+/*
+ * Decapsulates a frame, as the VXLAN device does. The device has its own queue, so after one packet was left to the
+ * device, the next packets from the same sender follow it for a while. That keeps them in order.
+ */
 static __always_inline int decapsulate(struct __sk_buff *skb)
 {
 	struct outer *o = (void *)(long)skb->data;
@@ -546,24 +599,29 @@ static __always_inline int decapsulate(struct __sk_buff *skb)
 	skb->tc_index = 0;
 	if ((void *)(eth + 1) > (void *)(long)skb->data_end || o->flags != bpf_htonl(0x08000000) || eth->h_dest[0] & 1)
 		return NEXT;
-	struct sender s = { .vtep = o->ip.saddr, .own = o->ip.daddr, .vni = o->vni };
+
+	struct sender s = { .vtep = o->ip.saddr, .own = o->ip.daddr, .vni = o->vni, .uplink = skb->ifindex };
 	struct device *d = bpf_map_lookup_elem(&senders, &s);
-	__u64 now = bpf_ktime_get_coarse_ns(), age = d ? now - d->valid_from : VALID;
-	if ((skb->gso_size && !can_decap_gso(skb, eth)) || o->ip.tos & ECT1) {
-		if (d)
-			d->bulk = now;
-		return NEXT;
+	__u64 now = bpf_ktime_get_coarse_ns();
+	if (d) {
+		if (skb->gso_size)
+			d->merged = now;
+		if (needs_device(skb, o, now < d->merged + PROBE)) {
+			d->declined = now;
+			return NEXT;
+		}
+		if (now < d->declined + PROBE)
+			return NEXT;
 	}
-	if (d && now - d->bulk < PROBE)
-		return NEXT;
-	if (age >= VALID || (age >= PROBE && !d->probing)) {
-		if (d)
-			d->probing = 1;
+
+	if (!d || now - d->valid_from >= PROBE) {
 		struct marked *m = mark(skb, WIRE, hash_frame(eth, &s));
+
 		if (m)
 			m->sender = s;
 		return NEXT;
 	}
+
 	__u32 to = d->link;
 	struct ethhdr inner = *eth;
 	if (skb->gso_size) {
@@ -602,7 +660,13 @@ int is_vxlan_in(struct __sk_buff *skb)
 	struct sender s = m->sender;
 	if (m->hash != hash_frame(eth, &s))
 		return NEXT;
-	struct device d = { .valid_from = bpf_ktime_get_coarse_ns(), .link = skb->ifindex };
+
+	struct device d = {};
+	struct device *known = bpf_map_lookup_elem(&senders, &s);
+	if (known)
+		d = *known;
+	d.valid_from = bpf_ktime_get_coarse_ns();
+	d.link = skb->ifindex;
 	bpf_map_update_elem(&senders, &s, &d, BPF_ANY);
 	return NEXT;
 }
@@ -611,16 +675,24 @@ SEC("tc")
 int is_wire_in(struct __sk_buff *skb)
 {
 	struct packet p = {};
-	struct outer *o = (void *)(long)skb->data;
 
-	if (skb->pkt_type != 0) /* PACKET_HOST */
+	if (skb->pkt_type != 0 /* PACKET_HOST */ || skb->vlan_present)
 		return NEXT;
+
+	pull(skb, HEADERS);
+	struct outer *o = (void *)(long)skb->data;
 	if (vxlan_port && (void *)(o + 1) <= (void *)(long)skb->data_end && is_vxlan_packet(o))
 		return decapsulate(skb);
+
 	struct flow *f = lookup_flow(skb, &p, WIRE, ETH_HLEN);
 	if (!f || !forward(skb, f))
 		return NEXT;
 	count(IN);
+
+	/* With br_netfilter, the packet already has a conntrack entry of the host. A veth removes that entry, but on older
+	 * kernels, bpf_redirect_peer passes it into the container, whose NAT and firewall rules would then use it. */
+	if (bridged)
+		return bpf_redirect(f->to, 0);
 	return bpf_redirect_peer(f->to, 0);
 }
 
@@ -629,7 +701,7 @@ int is_veth_out(struct __sk_buff *skb) { return learn(skb, WIRE, ETH_HLEN); }
 
 /*
  * Returns the payload length of the Ethernet frame that starts at offset, per segment for GSO packets. Returns 0 if
- * the length is unknown.
+ * the length is unknown, or if the frame is too long for an outer header.
  */
 static __always_inline __u32 inner_length(struct __sk_buff *skb, __u32 offset)
 {
@@ -638,6 +710,8 @@ static __always_inline __u32 inner_length(struct __sk_buff *skb, __u32 offset)
 	struct iphdr *ip = (void *)(eth + 1);
 	__u32 headers = sizeof(*ip);
 
+	if (skb->len - offset + sizeof(struct outer) - ETH_HLEN > MAX_IP_LENGTH)
+		return 0;
 	if (!skb->gso_size)
 		return skb->len - offset - ETH_HLEN;
 	if ((void *)(ip + 1) > end)
@@ -680,7 +754,7 @@ static __always_inline __u8 outer_ecn(struct ethhdr *eth)
 	return ecn == CE ? ECT0 : ecn;
 }
 
-/* Learns the outer headers that a VXLAN device adds to frames for one MAC address. */
+/* Learns the outer headers that a VXLAN device adds to the frames of one flow. */
 static __always_inline int learn_tunnel(struct __sk_buff *skb)
 {
 	void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
@@ -689,13 +763,20 @@ static __always_inline int learn_tunnel(struct __sk_buff *skb)
 	__u32 slot = skb->tc_index & SLOT;
 	struct marked *m = bpf_map_lookup_elem(&marks, &slot);
 
-	if (!m || skb->mark || (void *)(eth + 1) > end || !is_vxlan_packet(o))
+	if (!m || skb->mark || skb->vlan_present || (void *)(eth + 1) > end || !is_vxlan_packet(o))
 		return NEXT;
-	struct station s = { .device = m->link };
+	struct station s = { .device = m->link, .flow = m->flow };
 	__builtin_memcpy(s.mac, eth->h_dest, 6);
 	if (m->hash != hash_station(&s))
 		return NEXT;
-	struct tunnel t = { .valid_from = bpf_ktime_get_coarse_ns(), .to = skb->ifindex, .outer = *o, .length = inner_length(skb, sizeof(*o)) };
+
+	struct tunnel t = {
+		.valid_from = bpf_ktime_get_coarse_ns(),
+		.to = skb->ifindex,
+		.length = inner_length(skb, sizeof(*o)),
+		.outer = *o,
+		.id = bpf_get_prandom_u32(), /* continuing the kernel's sequence would repeat the IDs of other flows */
+	};
 	bpf_map_update_elem(&tunnels, &s, &t, BPF_ANY);
 	return NEXT;
 }
@@ -703,7 +784,17 @@ static __always_inline int learn_tunnel(struct __sk_buff *skb)
 SEC("tc")
 int is_wire_out(struct __sk_buff *skb)
 {
-	return (skb->tc_index & KIND) == TUNNEL ? learn_tunnel(skb) : learn(skb, CONTAINER, ETH_HLEN);
+	__u16 kind = skb->tc_index & KIND;
+
+	if (!kind)
+		return NEXT;
+
+	if (kind == TUNNEL)
+		learn_tunnel(skb);
+	else
+		learn(skb, CONTAINER, ETH_HLEN);
+	skb->tc_index = 0;
+	return NEXT;
 }
 
 /* Runs at the egress of a VXLAN device. Encapsulates a frame as the device would, and sends it directly. */
@@ -717,26 +808,33 @@ int is_vxlan_out(struct __sk_buff *skb)
 	skb->tc_index = 0;
 	if ((void *)(eth + 1) + sizeof(struct iphdr) > end || eth->h_dest[0] & 1 || skb->vlan_present || skb->mark)
 		return NEXT;
-	struct station s = { .device = skb->ifindex };
+	struct station s = { .device = skb->ifindex, .flow = flow };
 	__builtin_memcpy(s.mac, eth->h_dest, 6);
 	struct tunnel *t = bpf_map_lookup_elem(&tunnels, &s);
-	__u64 age = t ? bpf_ktime_get_coarse_ns() - t->valid_from : VALID;
-	if (!t || !fits(skb, t->length) || age >= VALID || (age >= PROBE && !t->probing)) {
-		if (t && fits(skb, t->length))
-			t->probing = 1;
-		mark(skb, TUNNEL, hash_station(&s));
+	if (!t || !fits(skb, t->length) || bpf_ktime_get_coarse_ns() - t->valid_from >= PROBE) {
+		struct marked *m = mark(skb, TUNNEL, hash_station(&s));
+
+		if (m)
+			m->flow = flow;
 		return NEXT;
 	}
+
 	struct {
 		struct outer o;
 		struct ethhdr eth;
 	} __attribute__((packed)) head = { t->outer, *eth };
 	__u32 to = t->to;
 	__u8 tos = (head.o.ip.tos & ~ECN) | outer_ecn(eth);
-	if (bpf_skb_adjust_room(skb, sizeof(head.o), BPF_ADJ_ROOM_MAC, BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 |
-				BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) | BPF_F_ADJ_ROOM_ENCAP_L2_ETH))
+	__u16 id = bpf_htons(t->id);
+	t->id += skb->gso_size ? skb->gso_segs : 1;
+
+	/* A forwarded packet from rx-gro-list has verified checksums. The kernel drops it if that state is reset. */
+	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 |
+		      BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) | BPF_F_ADJ_ROOM_ENCAP_L2_ETH;
+	if (bpf_skb_adjust_room(skb, sizeof(head.o), BPF_ADJ_ROOM_MAC, flags))
 		return NEXT;
-	__u16 size = skb->len - ETH_HLEN, id = bpf_get_prandom_u32();
+
+	__u16 size = skb->len - ETH_HLEN;
 	/* Update the learned header's checksum incrementally for the fields that change (RFC 1624). */
 	__u32 sum = (__u16)~head.o.ip.check + (__u16)~head.o.ip.tot_len + (__u16)~head.o.ip.id + (__u16)~bpf_htons(head.o.ip.tos) +
 		    bpf_htons(size) + id + bpf_htons(tos);
@@ -746,7 +844,6 @@ int is_vxlan_out(struct __sk_buff *skb)
 	head.o.ip.tos = tos;
 	head.o.ip.id = id;
 	head.o.ip.tot_len = bpf_htons(size);
-	head.o.udp.source = bpf_htons(32768 + (__u16)((__u64)(flow ^ flow << 16) * PORTS >> 32)); /* same as udp_flow_src_port() */
 	head.o.udp.len = bpf_htons(size - sizeof(head.o.ip));
 	head.o.udp.check = 0;
 	if (bpf_skb_store_bytes(skb, 0, &head, sizeof(head), 0))
