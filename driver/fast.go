@@ -36,7 +36,7 @@ type fastPath struct {
 // must see each of its packets.
 func (f *fastPath) plan(ctx context.Context, w plan.Input, segments []*plan.Segment) {
 	selected, reasons := map[uint32][]kernel.FastLink{}, map[uint32]string{}
-	uplinks := w.FastUplinks()
+	uplinks, whyNoUplinks := w.FastUplinks()
 	f.mu.Lock()
 	off := f.off
 	f.mu.Unlock()
@@ -46,7 +46,7 @@ func (f *fastPath) plan(ctx context.Context, w plan.Input, segments []*plan.Segm
 		case off:
 			why = "FAST=off on this host"
 		case len(uplinks) == 0 && !intent.Encrypted(s.Def):
-			why = cmp.Or(why, "no underlay interface is an Ethernet interface")
+			why = cmp.Or(why, whyNoUplinks)
 		}
 		if why != "" {
 			reasons[s.Cluster] = why
@@ -148,4 +148,24 @@ func (f *fastPath) status(s *plan.Segment) string {
 		why = cmp.Or(why, f.linkReason[l.Dev])
 	}
 	return cmp.Or(why, "on")
+}
+
+// isUsed reports whether any packets of a network may take the fast path. A conflict on one of several uplinks does not
+// disable the fast path on the other uplinks.
+func (f *fastPath) isUsed(s *plan.Segment) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	var containerSide, uplinkSide bool
+	for _, l := range f.links[s.Cluster] {
+		if reason, applied := f.linkReason[l.Dev]; !applied || reason != "" {
+			continue
+		}
+		if l.Kind == kernel.VXLAN || l.Kind == kernel.Veth {
+			containerSide = true
+		} else {
+			uplinkSide = true
+		}
+	}
+	return containerSide && uplinkSide
 }

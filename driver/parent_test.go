@@ -454,3 +454,62 @@ func TestDHCPOptions(t *testing.T) {
 		})
 	}
 }
+
+// TestParentChangeIsAnnounced checks that the LAN learns where the containers are after their parent has changed.
+func TestParentChangeIsAnnounced(t *testing.T) {
+	h := startHost(t)
+	h.lan("mode=ipvlan")
+	h.run("web", "lan", "10.1.0.2/16 fd01::2/64")
+
+	announced := func(times int) func() bool {
+		return func() bool { return len(h.kernel.Announced()) == times*2*len(fastIntervals.Announce) }
+	}
+	h.await("the start is announced", announced(1))
+
+	newMAC := func(d *kernel.Device) { d.MAC[5]++ }
+	h.kernel.SetDevice(nic("eth1", newMAC))
+	h.await("the new MAC address is announced", announced(2))
+
+	h.kernel.SetDevice(nic("eth1", newMAC, func(d *kernel.Device) { d.Carrier = false }))
+	h.ok(h.loop.Sync(anyContext, 0))
+	h.kernel.SetDevice(nic("eth1", newMAC))
+	h.await("the new connection is announced", announced(3))
+}
+
+// TestConflictOnVLAN checks that the error suggests an unused VLAN instead of a second tag.
+func TestConflictOnVLAN(t *testing.T) {
+	h := startHost(t)
+	h.kernel.SetDevice(nic("eth1"))
+	h.ok(h.create("a", []string{"10.1.0.0/16"}, "mode=macvlan", "parent=eth1.50"))
+	h.ok(h.create("b", []string{"10.2.0.0/16"}, "mode=macvlan", "parent=eth1.54"))
+
+	err := h.create("c", []string{"10.3.0.0/16"}, "mode=ipvlan", "parent=eth1.54")
+	if err == nil || !strings.HasSuffix(err.Error(), "or another VLAN, such as -o parent=eth1.51") {
+		t.Errorf("got %v", err)
+	}
+}
+
+// TestFilteredVLAN checks that a bridge that drops the outer VLAN of a parent is reported.
+func TestFilteredVLAN(t *testing.T) {
+	vlan := func(filtered kernel.VLANFilter) kernel.Device {
+		dev := nic("vmbr0.50")
+		dev.Kind = kernel.VLAN
+		dev.Parent = "vmbr0"
+		dev.VID = 50
+		dev.Filtered = filtered
+		return dev
+	}
+
+	h := startHost(t)
+	h.kernel.SetDevice(nic("vmbr0", func(d *kernel.Device) { d.Kind = kernel.Bridge }))
+	h.kernel.SetDevice(vlan(kernel.FilteredByBridge))
+	h.lan("mode=macvlan", "parent=vmbr0.50.7")
+	h.ok(h.loop.Sync(anyContext, 0))
+	h.await("the bridge is reported", h.problem(problem.BridgeVLANMissing, "`bridge vlan add dev vmbr0 vid 50 self`"))
+
+	h.kernel.SetDevice(vlan(kernel.FilteredByPorts))
+	h.await("the ports are reported", h.problem(problem.PortVLANMissing, "vmbr0"))
+
+	h.kernel.SetDevice(vlan(kernel.NotFiltered))
+	h.await("nothing is reported", func() bool { return len(h.Status().Problems) == 0 })
+}

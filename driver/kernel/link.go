@@ -28,6 +28,10 @@ const (
 	// WireGuard is the kind of WireGuardLink. If the kernel does not support WireGuard, this process implements the
 	// device in user space.
 	WireGuard Kind = "wireguard"
+
+	// isthmus never creates interfaces of these kinds.
+	Physical Kind = "device"
+	Bond     Kind = "bond"
 )
 
 // Over returns the kernel's interface type for a tunnel of kind k in the address family of vtep.
@@ -229,7 +233,7 @@ func (l Link) Key() Key { return Key{"link", l.Name, ""} }
 type Device struct {
 	Name       string
 	Index      int  // changes when the interface is recreated
-	Kind       Kind // as shown by ip; "device" for a physical interface
+	Kind       Kind // as shown by ip, or Physical
 	MTU        int
 	MAC        cluster.MAC // zero if the interface is not Ethernet
 	Loopback   bool
@@ -238,14 +242,28 @@ type Device struct {
 	Parent     string // lower interface, if it is in the same namespace
 	Master     string // bridge, bond or other interface to which it is attached
 	MasterKind Kind
-	VID        uint16 // VLAN devices only
-	Proto      string // VLAN devices only: 802.1q or 802.1ad
-	Ours       bool   // the interface is marked as managed by isthmus
+	VID        uint16     // VLAN devices only
+	Proto      string     // VLAN devices only: 802.1q or 802.1ad
+	Filtered   VLANFilter // VLAN devices only
+	Ours       bool       // the interface is marked as managed by isthmus
 	Wireless   bool
 	Driver     string // such as "virtio_net" or "ena"; empty if unknown
 	Addrs      []netip.Prefix
 	Children   []Child // macvlan and ipvlan interfaces on this parent; see Kernel.Links
 }
+
+// Internal reports whether only isthmus uses the interface. A VLAN interface that isthmus created is not internal,
+// because the administrator can add addresses to it.
+func (d Device) Internal() bool { return d.Ours && d.Kind != VLAN }
+
+// VLANFilter describes where a bridge with VLAN filtering drops the frames of a VLAN interface on that bridge.
+type VLANFilter uint8
+
+const (
+	NotFiltered      VLANFilter = iota
+	FilteredByBridge            // the bridge itself is not a member of the VLAN
+	FilteredByPorts             // no port of the bridge is a member of the VLAN
+)
 
 // Child is a macvlan or ipvlan interface whose parent is a Device.
 type Child struct {

@@ -1,12 +1,12 @@
 package plan
 
 import (
+	"fmt"
 	"net/netip"
 	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
-	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // FastLinks returns the interfaces, other than uplinks, on which a network's packets to and from other hosts may bypass
@@ -46,16 +46,48 @@ func overlapsOther(s *Segment, segments []*Segment) bool {
 	})
 }
 
-// FastUplinks returns the uplinks on which the fast path may send and receive packets. Only Ethernet interfaces have
-// the headers that it needs.
-func (input Input) FastUplinks() (links []kernel.FastLink) {
+// fastUplinkKinds lists the kinds of interface on which the fast path is known to behave like the kernel path.
+var fastUplinkKinds = []kernel.Kind{kernel.Physical, kernel.Veth, kernel.VLAN, kernel.Bond, kernel.Bridge}
+
+// FastUplinks returns the uplinks on which the fast path may send and receive packets. If there are none, why gives the
+// reason.
+func (input Input) FastUplinks() (links []kernel.FastLink, why string) {
+	// The packets of an unsupported underlay interface can also pass through an uplink below it, so no uplink is used.
+	for _, l := range input.Links {
+		if hasAddr(l, input.VTEP) && !l.Loopback && l.Kind != kernel.Dummy {
+			if why := input.whyNotFastUplink(l); why != "" {
+				return nil, why
+			}
+		}
+	}
+
 	uplinks, _ := Uplinks(input.Links, input.VTEP, input.RouterLinks...)
 	for _, l := range uplinks {
-		if l.MAC != (cluster.MAC{}) {
+		if input.whyNotFastUplink(l) == "" {
 			links = append(links, kernel.FastLink{Dev: l.Name})
 		}
 	}
-	return links
+	if len(links) == 0 {
+		return nil, "no uplink supports the fast path"
+	}
+	return links, ""
+}
+
+// whyNotFastUplink returns the reason why the fast path cannot use an interface as an uplink, or "".
+func (input Input) whyNotFastUplink(l kernel.Device) string {
+	switch {
+	case l.MAC.IsZero():
+		return l.Name + " is not an Ethernet interface"
+	case !slices.Contains(fastUplinkKinds, l.Kind):
+		return fmt.Sprintf("%s has the unsupported interface type %s", l.Name, l.Kind)
+	case l.Master != "":
+		return l.Name + " is a port of " + l.Master
+	}
+
+	if parent, ok := input.Link(l.Parent); ok && l.Kind == kernel.VLAN {
+		return input.whyNotFastUplink(parent)
+	}
+	return ""
 }
 
 // FastFlows returns the flows that bypass the host's firewall rules when the given networks use the fast path. For an

@@ -201,7 +201,7 @@ func Uplinks(links []kernel.Device, underlay netip.Addr, toRouters ...string) (u
 	onLoopback := underlayOnLoopback(links, underlay)
 	for _, l := range links {
 		unnumbered := onLoopback || slices.Contains(toRouters, l.Name)
-		if l.Ours || l.Loopback || l.Master != "" || !slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return unnumbered || !p.Addr().IsLinkLocalUnicast() }) {
+		if l.Internal() || l.Loopback || l.Master != "" || !slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return unnumbered || !p.Addr().IsLinkLocalUnicast() }) {
 			continue
 		}
 		hosts := func(p kernel.Device) bool {

@@ -135,7 +135,7 @@ func (s CheckInput) checkSubnets(n intent.Network) error {
 	if s.hasNetwork(n) || !n.HasHostRoutes() {
 		return nil
 	}
-	others := slices.DeleteFunc(slices.Clone(s.Links), func(l kernel.Device) bool { return l.Ours })
+	others := slices.DeleteFunc(slices.Clone(s.Links), kernel.Device.Internal)
 	for _, h := range s.hostSubnets(others) {
 		p := overlapping(n, h.Prefix)
 		switch {

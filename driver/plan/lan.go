@@ -97,6 +97,7 @@ func CheckAgreed(n intent.Network, asked cluster.Definition, creator string) err
 func (plan *Plan) addLAN(s *Segment, input Input, link func(intent.Endpoint) kernel.Link) {
 	parent := input.ParentOf(s.Network)
 	s.Device = parent.Link
+	s.Attachment = Attachment{Index: parent.Device.Index, MAC: parent.Device.MAC, Carrier: parent.Device.Carrier}
 	plan.WatchLinks = append(plan.WatchLinks, parent.Watch...)
 	s.MTU = cmp.Or(parent.Device.MTU, s.Def.MTU, 1500)
 	if s.Def.MTU > 0 {
@@ -107,6 +108,9 @@ func (plan *Plan) addLAN(s *Segment, input Input, link func(intent.Endpoint) ker
 		plan.report(s.Pools, parentFault.Problem(s.Network))
 	}
 	for _, p := range parent.warnings(s.Network) {
+		plan.report(s.Pools, p)
+	}
+	if p, filtered := input.vlanFilterProblem(parent.Link); filtered {
 		plan.report(s.Pools, p)
 	}
 	for _, o := range parent.Created {

@@ -173,6 +173,23 @@ func (input Input) SuggestParent() string {
 	return "one of " + strings.Join(names, ", ")
 }
 
+// suggestVLAN returns the remedy for a parent that is in use. The example is a VLAN that has no interface yet.
+func (input Input) suggestVLAN(parent kernel.Device) string {
+	base := parent.Name
+	remedy := "use another parent, or a VLAN on this one"
+	if parent.Kind == kernel.VLAN && parent.Parent != "" {
+		base = parent.Parent
+		remedy = "use another parent, or another VLAN"
+	}
+
+	vid := uint16(50)
+	taken := func(d kernel.Device) bool { return d.Parent == base && d.VID == vid }
+	for taken(parent) || slices.ContainsFunc(input.Links, taken) {
+		vid++
+	}
+	return fmt.Sprintf("%s, such as -o parent=%s.%d", remedy, base, vid)
+}
+
 // ParentConflict returns a fault if a network cannot use its parent now. before lists the networks that take
 // precedence. fresh indicates that the network has no interfaces yet, so all existing children of the parent belong to
 // other users.
@@ -190,7 +207,7 @@ func (input Input) ParentConflict(n intent.Network, parent Parent, before []inte
 	if f := portOf(dev, ""); f != nil {
 		return f
 	}
-	elsewhere := "use another parent, or a VLAN on this one, such as -o parent=" + dev.Name + ".50"
+	elsewhere := input.suggestVLAN(dev)
 	// conflict checks the requested use of the parent against an existing use.
 	conflict := func(have intent.ParentUse, who string) *fault {
 		switch {
@@ -353,6 +370,23 @@ func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 		}
 	}
 	return out
+}
+
+// vlanFilterProblem returns a problem if a bridge drops the frames of a VLAN interface, or of a VLAN interface below it.
+func (input Input) vlanFilterProblem(name string) (problem.Problem, bool) {
+	dev, ok := input.Link(name)
+	if !ok || dev.Kind != kernel.VLAN {
+		return problem.Problem{}, false
+	}
+
+	facts := problem.Facts{Link: dev.Parent, Words: problem.Words{"vlan": dev.VID}}
+	switch dev.Filtered {
+	case kernel.FilteredByBridge:
+		return problem.New(problem.BridgeVLANMissing, facts), true
+	case kernel.FilteredByPorts:
+		return problem.New(problem.PortVLANMissing, facts), true
+	}
+	return input.vlanFilterProblem(dev.Parent)
 }
 
 // withoutIPv6 reports whether the network has an IPv6 subnet that its containers cannot use because the parent's MTU is

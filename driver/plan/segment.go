@@ -31,6 +31,8 @@ type Segment struct {
 	Device    string // the interface that leads to the other hosts
 	Announcer string // the interface on which the host sends address announcements; empty if it sends none
 
+	Attachment Attachment // LAN networks only
+
 	// The following fields are used only if hosts are the containers' gateways.
 	GatewayHost  cluster.HostID          // the single gateway for all containers, if the network has one
 	GatewayLinks []string                // interfaces on which this host is a gateway
@@ -38,6 +40,14 @@ type Segment struct {
 	Tunnels      []string                // tunnel devices to hosts that are not directly reachable
 	Paths        []PathStatus            // how the blocks of other hosts are reached
 	hostAddrs    []netip.Addr            // this host's own addresses in the network
+}
+
+// Attachment describes how the parent of a LAN network is connected to the LAN. After a change, switches and neighbors
+// may have outdated entries for the local containers.
+type Attachment struct {
+	Index   int
+	MAC     cluster.MAC
+	Carrier bool
 }
 
 // newSegment returns the initial Segment for a network. It indexes the local endpoints that are not fenced.

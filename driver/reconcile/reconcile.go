@@ -34,7 +34,8 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 		r.err, r.globalErr = err, err
 		return r
 	}
-	if changed, known := l.cfg.Kernel.ChangedLinks(); fullResync || !known {
+	changed, known := l.cfg.Kernel.ChangedLinks()
+	if fullResync || !known {
 		l.planner.InvalidateAll()
 	} else {
 		l.planner.Invalidate(changed)
@@ -48,6 +49,11 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 		l.networks[dev] = s.Cluster
 	}
 	a := l.apply(ctx, want, in.PlanInput, &r)
+	for _, parent := range want.WatchLinks {
+		if changed[parent] { // the change may already be undone, but not its effects on the containers
+			a.changedLinks[parent] = true
+		}
+	}
 	r.repairs = describeRepairs(a.repairs, a.before, want.Devices)
 	for _, repair := range r.repairs {
 		l.cfg.Log.WithField("network", repair.Network).Info(repair.Text)
@@ -318,9 +324,9 @@ func newAnnouncements(delays []time.Duration) announcements {
 	return announcements{delays: delays, owners: map[plan.Address]cluster.MAC{}}
 }
 
-// queueChanges schedules announcements for addresses whose MAC address changed since the last reconcile and for
-// endpoints that just joined. On the first reconcile, it uses the kernel's neighbor entries to determine what
-// containers may have cached.
+// queueChanges schedules announcements for addresses whose MAC address changed since the last reconcile, for
+// endpoints that just joined, and for the endpoints of a LAN network whose plan.Attachment changed. On the first
+// reconcile, it uses the kernel's neighbor entries to determine what containers may have cached.
 func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now time.Time) {
 	begin := a.joined == nil
 	if begin {
@@ -342,12 +348,17 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 	a.segments = make(map[uint32]*plan.Segment, len(want.Segments))
 	for _, s := range want.Segments {
 		a.segments[s.Cluster] = s
+		previous := before[s.Cluster]
+		reattached := previous != nil && previous.Attachment != s.Attachment && s.Attachment.Carrier
+
 		for _, e := range s.Endpoints {
 			if !e.Joined() {
 				continue
 			}
 			joined[e.ID] = true
-			if !begin && !a.joined[e.ID] { // Docker Engine 27 and earlier send no announcements
+
+			isNew := !begin && !a.joined[e.ID] // Docker Engine 27 and earlier send no announcements
+			if isNew || reattached && !e.Gone {
 				changed = append(changed, plan.AddressesOf(s.Cluster, e)...)
 			}
 		}

@@ -22,7 +22,13 @@ func (w *builder) lan() {
 	}
 	dev, exists := w.Input.Link(s.Device)
 	private := use.Mode == "private" || use.Flag == "private"
-	switch p, unfit := w.networkProblem(func(problem.Problem) bool { return true }, problem.ParentMissing, problem.ParentUnfit); {
+
+	codes := []problem.Code{problem.ParentMissing, problem.ParentUnfit}
+	if !w.peerIsLocal() {
+		codes = append(codes, problem.BridgeVLANMissing, problem.PortVLANMissing)
+	}
+
+	switch p, unfit := w.networkProblem(func(problem.Problem) bool { return true }, codes...); {
 	case unfit:
 		w.addFault("parent", text, p)
 	case !exists:

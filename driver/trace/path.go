@@ -15,16 +15,17 @@ import (
 
 // Snapshot is the state of one host at the time of a trace.
 type Snapshot struct {
-	Input      plan.Input
-	Plan       plan.Plan
-	Kernel     kernel.State
-	Reverse    bool      // the local end is the destination; connections start at the peer
-	Namespace  Namespace // network namespace of the local end
-	Next       kernel.NextHop
-	NextHopErr string // why the underlay has no route, if it has none
-	Ping       Ping
-	Drops      []problem.Problem // problems for the Path.Packets that the firewall drops
-	Problems   Problems          // the host's diagnosis, including the problems of Plan
+	Input        plan.Input
+	Plan         plan.Plan
+	Kernel       kernel.State
+	Reverse      bool      // the local end is the destination; connections start at the peer
+	Namespace    Namespace // network namespace of the local end
+	Next         kernel.NextHop
+	NextHopErr   string // why the underlay has no route, if it has none
+	Ping         Ping
+	Drops        []problem.Problem // problems for the Path.Packets that the firewall drops
+	Problems     Problems          // the host's diagnosis, including the problems of Plan
+	FastNetworks map[uint32]bool   // the networks that use the fast path, by ID
 }
 
 // Namespace is what was observed in the network namespace of an end.
@@ -54,6 +55,7 @@ type Path struct {
 	MTU      int             // largest packet that passes unfragmented; 0 if unknown
 	Router   netip.Addr      // first router outside the cluster, if packets leave the cluster
 	Disjoint bool            // the two ends have no network in common
+	Fast     bool            // the pings of the trace can take the fast path on this host
 
 	DeliveryDev string // interface that delivers a published port's packets to the container
 }
@@ -94,6 +96,11 @@ func (w *builder) finish() Path {
 	name := w.Input.HostName(w.Input.Host)
 	for i := range w.Hops {
 		w.Hops[i].Host = name
+	}
+
+	// Outside of overlays, ICMP always takes the kernel path.
+	if s := w.segmentOf(cmp.Or(w.own.Network, w.peer.Network)); s != nil && s.Kind() == intent.Overlay {
+		w.Fast = w.FastNetworks[s.Cluster] && w.peer.Network != 0 && !w.peerIsLocal()
 	}
 	return w.Path
 }

@@ -311,3 +311,27 @@ func TestProbeSize(t *testing.T) {
 		}
 	}
 }
+
+// TestFast checks for which traces the pings can take the fast path.
+func TestFast(t *testing.T) {
+	for _, c := range []struct {
+		name      string
+		own, peer trace.End
+		want      bool
+	}{
+		{"overlay", own(1), peer(1), true},
+		{"encrypted overlay", own(2), peer(2), true},
+		{"overlay on the kernel path", own(6), peer(6), false},
+		{"same host", own(1), own(1), false},
+		{"external destination", own(1), external, false},
+		{"host-gw", own(3), peer(3), false},
+	} {
+		h := host1(true)
+		h.Namespace = inside()
+		h.FastNetworks = map[uint32]bool{1: true, 2: true, 3: true}
+
+		if got := trace.Make(h, c.own, c.peer).Fast; got != c.want {
+			t.Errorf("%s: got %t, want %t", c.name, got, c.want)
+		}
+	}
+}

@@ -195,6 +195,8 @@ var sections = []section{
 		{ParentMissing, Facts{Network: lanSubnet, Link: "eth1"}},
 		{ParentDown, Facts{Network: lanSubnet, Link: "eth1"}},
 		{ParentUnplugged, Facts{Network: lanSubnet, Link: "eth1"}},
+		{BridgeVLANMissing, Facts{Network: lanSubnet, Link: "vmbr0", Words: Words{"vlan": 50}}},
+		{PortVLANMissing, Facts{Network: lanSubnet, Link: "vmbr0", Words: Words{"vlan": 50}}},
 		{ParentNarrow, Facts{Network: lanSubnet, Link: "eth1", Words: Words{"mtu": 9000, "carries": 1500, "base": "eth1", "needs": 9000}}},
 		{ParentWithoutIPv6, Facts{Network: lanSubnet + ",fd00:1::/64", Link: "eth1", Words: Words{"carries": 1200, "base": "eth1", "needs": 1280}}},
 		{ParentFilters, Facts{Network: lanSubnet, Link: "ens192", Words: Words{"where": "VMware"}}},

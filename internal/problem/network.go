@@ -282,6 +282,19 @@ var (
 		Cause:  "Local containers on this network cannot reach anything outside this host: parent interface {link} has no carrier.",
 		Remedy: "Check the cable and the switch port.",
 	})
+	BridgeVLANMissing = declare(Kind{
+		Code: "bridge-vlan-missing", Level: Fault,
+		Cause:  "Local containers on this network cannot reach anything outside this host: bridge {link} filters VLANs, and is not itself a member of VLAN {vlan}.",
+		Remedy: "Run {run}, and add the same setting to the host's network configuration.",
+		Run:    "bridge vlan add dev {link} vid {vlan} self", On: Here,
+	})
+	PortVLANMissing = declare(Kind{
+		Code: "port-vlan-missing", Level: Fault,
+		Cause:  "Local containers on this network cannot reach anything outside this host: no port of bridge {link} is a member of VLAN {vlan}.",
+		Remedy: "Check {run}, and add the VLAN to the port that leads to the switch.",
+		Run:    "bridge vlan show", On: Here,
+		More: "The command `bridge vlan add dev PORT vid VLAN` adds a VLAN to a port until the next boot.",
+	})
 	ParentNarrow = declare(Kind{
 		Code: "parent-narrow", Level: Fault,
 		Cause:  "Containers on this network have a lower MTU than the configured {mtu}: parent interface {link} has an MTU of {carries}.",

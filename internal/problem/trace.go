@@ -217,3 +217,16 @@ var (
 		More: "isthmus starts listening as soon as the host has the address. To change `METRICS`, see [settings](settings.md#settings).",
 	})
 )
+
+// OnFastPath returns the remedy for a problem that a trace found in traffic that uses the fast path. If packets are lost
+// for an unknown reason, the first step is to rule out the fast path.
+func OnFastPath(code Code, remedy string) string {
+	const advice = "This traffic uses the fast path, so try a network with -o fast=off next, or set FAST=off on both hosts. " +
+		"If packets are still lost, the fast path is not the cause. "
+
+	switch code {
+	case TraceLoss, TraceBigLost, TraceNoEcho, PacketsLost, Offload:
+		return advice + remedy
+	}
+	return remedy
+}

@@ -98,7 +98,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 			i = n - 1
 		case kernel.Link:
 			delete(index, o.Name)
-			if err = k.link(op.Action, o); err != nil {
+			if err = k.link(ctx, op.Action, o); err != nil {
 				failed[o.Name] = 0
 			}
 		case kernel.Peer:
@@ -196,7 +196,7 @@ func (k *Kernel) enableIPv6(dev string) error {
 	if err != nil {
 		return err
 	}
-	if mtu := l.Attrs().MTU; mtu < 1280 {
+	if mtu := l.Attrs().MTU; mtu < minIPv6MTU {
 		return fmt.Errorf("the MTU of %s is %d, but IPv6 needs at least 1280; raise the MTU, or do not use IPv6 addresses in this network", dev, mtu)
 	}
 	return sandbox.Enter(int(k.ns), func() error { return allowIPv6(dev) })

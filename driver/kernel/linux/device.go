@@ -36,6 +36,12 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list interfaces: %w", err)
 	}
+
+	filtered, err := k.filteredVLANs(ctx, links)
+	if err != nil {
+		return nil, err
+	}
+
 	names, kinds := map[int]string{}, map[int]kernel.Kind{}
 	for _, l := range links {
 		names[l.Attrs().Index], kinds[l.Attrs().Index] = l.Attrs().Name, kernel.Kind(l.Type())
@@ -70,6 +76,7 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 		}
 		if v, ok := l.(*netlink.Vlan); ok {
 			d.VID, d.Proto = uint16(v.VlanId), nameOf(vlanProtos, v.VlanProtocol)
+			d.Filtered = filtered[a.Index]
 		}
 		slices.SortFunc(d.Addrs, netip.Prefix.Compare)
 		slices.SortFunc(d.Children, compareChildren)

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -15,7 +16,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
-	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // CreateInterface implements Kernel.
@@ -166,10 +166,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			return err
 		}
 		if l != nil && l.Attrs().Group != unfinishedGroup {
-			if h.Link.Kind != kernel.Veth {
-				k.autoconf.save(h, l.Attrs().Name, k.sandboxes.dir)
-			}
-			return errors.Join(announceMTU(ns, in, l), update(in, l, h))
+			return k.refreshInterface(in, l, h)
 		}
 		if h.Link.Down {
 			return nil // completing the interface would bring it up
@@ -194,12 +191,59 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			}
 		}
 		made = true
+		if h.Link.MTU != 0 && h.Link.MTU < minIPv6MTU {
+			h = inFamily(h, netip.Addr.Is4) // refreshInterface adds the rest when the MTU allows it
+		}
 		return errors.Join(k.autoconf.restore(h, l.Attrs().Name), configure(in, l, h))
 	})
 	if err != nil {
 		return false, fmt.Errorf("recreate interface %s in network namespace %s: %w", h.Link.Name, h.Sandbox, err)
 	}
 	return made, nil
+}
+
+// minIPv6MTU is the MTU below which the kernel deletes the IPv6 addresses, routes and sysctls of an interface.
+const minIPv6MTU = 1280
+
+// refreshInterface updates an existing interface, and restores what the kernel deleted while the MTU was too low for
+// IPv6. Addresses and routes that the container itself deleted stay deleted. It must run inside the sandbox.
+func (k *Kernel) refreshInterface(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
+	name := l.Attrs().Name
+	if h.Link.Kind != kernel.Veth {
+		k.autoconf.save(h, name, k.sandboxes.dir)
+	}
+
+	ipv6MTU, _ := strconv.Atoi(readConf("ipv6", name, "mtu"))
+	lostIPv6 := ipv6MTU == 0 && readConf("ipv6", "default", "mtu") != ""
+	regainsIPv6 := lostIPv6 && h.Link.MTU >= minIPv6MTU
+
+	if regainsIPv6 || ipv6MTU > l.Attrs().MTU {
+		if err := announceMTU(in, l); err != nil {
+			return err
+		}
+	}
+	if err := update(in, l, h); err != nil || !regainsIPv6 {
+		return err
+	}
+
+	if err := k.autoconf.restore(h, name); err != nil {
+		return err
+	}
+	h = inFamily(h, netip.Addr.Is6)
+	if err := addAddrs(in, l, name, h.Addrs); err != nil {
+		return err
+	}
+	if l.Attrs().RawFlags&unix.IFF_UP == 0 {
+		return nil // Reconnect adds the routes of a fenced interface
+	}
+	return addRoutes(in, l, h.Routes)
+}
+
+// inFamily returns h with only the addresses and routes of one address family.
+func inFamily(h kernel.Interface, is func(netip.Addr) bool) kernel.Interface {
+	h.Addrs = slices.DeleteFunc(slices.Clone(h.Addrs), func(p netip.Prefix) bool { return !is(p.Addr()) })
+	h.Routes = slices.DeleteFunc(slices.Clone(h.Routes), func(r kernel.SandboxRoute) bool { return !is(r.Dst.Addr()) })
+	return h
 }
 
 // update applies the settings of h that can change to an existing interface in a sandbox.
@@ -222,23 +266,17 @@ func update(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 	return setMode(nl.NewNetlinkRequest, in, l, have, h.Link)
 }
 
-// announceMTU updates the IPv6 MTU of an ipvlan interface in a sandbox after its parent's MTU was lowered. The kernel
+// announceMTU updates the IPv6 MTU of an ipvlan interface in a sandbox after its parent's MTU has changed. The kernel
 // changes the interface's MTU without notifying the protocols (ipvlan_adjust_mtu in drivers/net/ipvlan/ipvlan_main.c),
 // so IPv6 keeps using its cached value. Only an actual change triggers a notification, so this function changes the MTU
 // and then changes it back.
-func announceMTU(ns *os.File, in *netlink.Handle, l netlink.Link) error {
+func announceMTU(in *netlink.Handle, l netlink.Link) error {
 	if l.Type() != string(kernel.IPvlan) {
 		return nil
 	}
-	cached, mtu := 0, l.Attrs().MTU
-	err := sandbox.Enter(int(ns.Fd()), func() error {
-		cached, _ = strconv.Atoi(readConf("ipv6", l.Attrs().Name, "mtu")) // the sysctl does not exist without IPv6
-		return nil
-	})
-	if err == nil && cached > mtu {
-		err = errors.Join(in.LinkSetMTU(l, mtu+1), in.LinkSetMTU(l, mtu))
-	}
-	if err != nil {
+
+	mtu := l.Attrs().MTU
+	if err := errors.Join(in.LinkSetMTU(l, mtu+1), in.LinkSetMTU(l, mtu)); err != nil {
 		return fmt.Errorf("apply mtu %d to IPv6: %w", mtu, err)
 	}
 	return nil

@@ -38,7 +38,7 @@ func isOurs(l netlink.Link, names map[int]string) bool {
 // linkNames maps interface indexes to names, for the later steps of a dump.
 type linkNames struct {
 	all     map[int]string
-	ours    map[int]string
+	ours    map[int]string // excludes VLAN interfaces, whose addresses and entries belong to third parties
 	tunnels map[int]string // our VXLAN devices
 }
 
@@ -57,12 +57,18 @@ func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (linkNames, 
 		if !isOurs(l, names) {
 			continue
 		}
-		if o, ok := linkOf(l, names); ok {
-			state.Put(o)
-			found.ours[l.Attrs().Index], ports = o.Name, ports || o.Master != ""
-			if o.Kind == kernel.VXLAN {
-				found.tunnels[l.Attrs().Index] = o.Name
-			}
+		o, ok := linkOf(l, names)
+		if !ok {
+			continue
+		}
+
+		state.Put(o)
+		ports = ports || o.Master != ""
+		if o.Kind != kernel.VLAN {
+			found.ours[l.Attrs().Index] = o.Name
+		}
+		if o.Kind == kernel.VXLAN {
+			found.tunnels[l.Attrs().Index] = o.Name
 		}
 	}
 	if ports {
@@ -101,6 +107,7 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 		o.Kind = kernel.VLAN
 		o.Parent = names[a.ParentIndex]
 		o.VID, o.Proto = uint16(l.VlanId), nameOf(vlanProtos, l.VlanProtocol)
+		o.Master = "" // only a third party attaches a VLAN interface to a bridge or VRF
 		o = o.Normalize()
 	case *netlink.Dummy:
 		o.Kind = kernel.Dummy
@@ -123,6 +130,14 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 	return o, true
 }
 
+// lowerIndex returns the index of the interface on which l is stacked, or 0 if there is none.
+func lowerIndex(l netlink.Link) int {
+	if v, ok := l.(*netlink.Vxlan); ok {
+		return v.VtepDevIndex
+	}
+	return l.Attrs().ParentIndex
+}
+
 // ownLink looks up one of our interfaces by name. It returns nil if the interface does not exist or is not ours.
 func (k *Kernel) ownLink(name string) (netlink.Link, error) {
 	l, err := k.handle.LinkByName(name)
@@ -140,13 +155,16 @@ func (k *Kernel) ownLink(name string) (netlink.Link, error) {
 }
 
 // link performs one operation on an interface.
-func (k *Kernel) link(action kernel.Action, l kernel.Link) error {
+func (k *Kernel) link(ctx context.Context, action kernel.Action, l kernel.Link) error {
 	switch action {
 	case kernel.Add:
 		return k.explainSocket(l, k.addLink(l))
 	case kernel.Set:
 		return k.explainSocket(l, k.setLink(l))
 	case kernel.Remove:
+		if l.Kind == kernel.VLAN {
+			return k.removeVLAN(ctx, l.Name)
+		}
 		return k.removeLink(l.Name)
 	}
 	return fmt.Errorf("unknown action %q", action)
@@ -303,11 +321,7 @@ func (k *Kernel) setLink(l kernel.Link) error {
 	if err != nil {
 		return err
 	}
-	below := cur.Attrs().ParentIndex
-	if v, ok := cur.(*netlink.Vxlan); ok {
-		below = v.VtepDevIndex
-	}
-	names, err := k.namesOf(below, cur.Attrs().MasterIndex)
+	names, err := k.namesOf(lowerIndex(cur), cur.Attrs().MasterIndex)
 	if err != nil {
 		return err
 	}

@@ -172,13 +172,13 @@ func (w *watcher) isWatched(name string) bool {
 type linkStates struct {
 	links       map[int]linkState      // all interfaces, because our MTUs depend on the underlay's
 	watched     func(name string) bool // reports whether a third-party interface is monitored
-	markChanged func(name string)      // called when one of our interfaces or its entries changed
+	markChanged func(name string)      // see Kernel.ChangedLinks
 }
 
 // linkState holds the interface attributes whose changes Watch signals.
 type linkState struct {
 	name, mac   string
-	own         bool
+	own, vlan   bool
 	mtu, master int
 	flags       uint32 // IFF_UP and IFF_LOWER_UP
 }
@@ -187,7 +187,7 @@ func (s *linkStates) stateOf(l netlink.Link) linkState {
 	a := l.Attrs()
 	names := map[int]string{a.ParentIndex: s.links[a.ParentIndex].name}
 	return linkState{
-		name: a.Name, mac: a.HardwareAddr.String(), own: isOurs(l, names),
+		name: a.Name, mac: a.HardwareAddr.String(), own: isOurs(l, names), vlan: l.Type() == string(kernel.VLAN),
 		mtu: a.MTU, master: a.MasterIndex, flags: a.RawFlags & (unix.IFF_UP | unix.IFF_LOWER_UP),
 	}
 }
@@ -206,10 +206,13 @@ func (s *linkStates) isRelevant(m syscall.NetlinkMessage) bool {
 			return false
 		}
 		n, err := netlink.NeighDeserialize(m.Data)
+		if err != nil || s.links[n.LinkIndex].vlan {
+			return false
+		}
 		// Ignore the entries that a bridge learns for its ports, and the short-lived entries for probes, which have a
 		// multicast MAC address.
 		probe := len(n.HardwareAddr) > 0 && n.HardwareAddr[0]&1 != 0
-		return err == nil && (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe) && s.noteChange(s.links[n.LinkIndex])
+		return (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe) && s.noteChange(s.links[n.LinkIndex])
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR:
 		if len(m.Data) < unix.SizeofIfAddrmsg {
 			return false
@@ -262,6 +265,9 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 	}
 	after := s.stateOf(l)
 	s.links[int(msg.Index)] = after
+	if known && before.mtu != after.mtu && s.watched(after.name) {
+		s.markChanged(after.name)
+	}
 	return s.noteChange(after) || before.own || known && before.mtu != after.mtu || before != after && (s.watched(before.name) || s.watched(after.name))
 }
 
