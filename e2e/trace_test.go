@@ -71,7 +71,14 @@ func TestTrace(t *testing.T) {
 			if err := s.Loss(1, 2, 10); err != nil {
 				t.Fatal(err)
 			}
-			awaitConclusion(t, s.Host(3), []string{"web", "db"}, problem.TraceLoss, problem.PacketsLost)
+
+			// Pings take the fast path only in an overlay.
+			for ends, fast := range map[string]bool{"web db": true, "shop till": false} {
+				w := awaitConclusion(t, s.Host(3), strings.Fields(ends), problem.TraceLoss, problem.PacketsLost)
+				if remedy := w.Hops[w.First].Remedy; strings.Contains(remedy, "fast=off") != fast {
+					t.Errorf("trace %s: %s", ends, remedy)
+				}
+			}
 		}},
 		{"rerouted", func(t *testing.T) { traceRerouted(t, s) }},
 		{"unforwarded", func(t *testing.T) { traceUnforwarded(t, s) }},

@@ -44,6 +44,7 @@ type (
 		Hops     []driver.TraceHop  `json:"hops"`
 		Echoes   []report.TraceEcho `json:"echoes,omitempty"`
 		Disjoint bool               `json:"apart,omitempty"` // the two ends have no network in common
+		Fast     bool               `json:"fast,omitempty"`  // the pings can take the fast path
 	}
 	nameRequest struct {
 		Own  driver.TraceEnd `json:"own"`
@@ -115,7 +116,9 @@ func (t *Tracer) localPart(ctx context.Context, req partRequest) (part partReply
 			return e
 		},
 	})
-	part.Hops, part.Disjoint = path.Hops, path.Disjoint
+	part.Hops = path.Hops
+	part.Disjoint = path.Disjoint
+	part.Fast = path.Fast
 	return part, err
 }
 

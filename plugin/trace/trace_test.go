@@ -115,3 +115,29 @@ func TestTraceOfDeadHost(t *testing.T) {
 		}
 	}
 }
+
+// TestSuggestKernelPath checks that fast=off is suggested only for loss that has no known cause.
+func TestSuggestKernelPath(t *testing.T) {
+	hop := func(code problem.Code) []driver.TraceHop {
+		return []driver.TraceHop{driver.TraceHop{}.WithProblem(problem.New(code, problem.Facts{}))}
+	}
+	answered, lost := report.TraceEcho{Millis: 1}, report.TraceEcho{}
+
+	for _, c := range []struct {
+		trace     report.Trace
+		suggested bool
+	}{
+		{report.Trace{Echoes: []report.TraceEcho{answered, answered}}, false},
+		{report.Trace{Echoes: []report.TraceEcho{answered, lost}}, true},
+		{report.Trace{Echoes: []report.TraceEcho{lost, lost}}, true},
+		{report.Trace{Hops: hop(problem.TraceLoss)}, true},
+		{report.Trace{Hops: hop(problem.TraceRule), Echoes: []report.TraceEcho{lost, lost}}, false},
+	} {
+		setVerdict(&c.trace, true)
+		suggestKernelPath(&c.trace)
+
+		if strings.Contains(fmt.Sprint(c.trace), "fast=off") != c.suggested {
+			t.Errorf("fast=off should be suggested: %t; got %+v", c.suggested, c.trace)
+		}
+	}
+}
