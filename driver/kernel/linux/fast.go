@@ -198,7 +198,8 @@ func (f *fastLinks) close() {
 	}
 }
 
-// checkTimeout limits the fast path self-test, which normally takes about 50 ms.
+// checkTimeout limits each packet exchange of the fast path self-test, which normally takes about 50 ms. It excludes
+// loading the programs and kernel modules, which can take seconds on a busy host.
 const checkTimeout = 5 * time.Second
 
 // checkFastPath is the fast path self-test. Kernel version numbers are a poor indicator of BPF support, so it sends
@@ -207,8 +208,6 @@ const checkTimeout = 5 * time.Second
 //	container 10.0.0.2 - 10.0.0.1 host 10.0.1.1 - 10.0.1.2 remote
 //	                 10.0.2.1 host  (VXLAN)   10.0.2.2 remote
 func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
-	defer cancel()
 	var namespaces [3]*os.File
 	for i := range namespaces {
 		if namespaces[i], err = newNamespace(); err != nil {
@@ -354,6 +353,9 @@ func addAddress(link, prefix string) error {
 
 // sendUntil sends packets one at a time and waits for the echo of each, until done returns true.
 func sendUntil(ctx context.Context, c net.Conn, done func() bool) error {
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+
 	answered, answer := 0, make([]byte, 100)
 	for n := byte(0); !done(); n++ {
 		sent := bytes.Repeat([]byte{n}, 64)
