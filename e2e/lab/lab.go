@@ -222,6 +222,10 @@ type Config struct {
 	IPv6Underlay bool `json:"ipv6Underlay,omitempty"`
 	// MTU is the MTU of every underlay interface in bytes.
 	MTU int `json:"mtu"`
+	// Segmenting makes every link behave like a physical link. The switch splits GSO packets into frames with complete
+	// checksums, as the sender's network card would. The receiver verifies the checksums, and merges the frames with
+	// GRO. Otherwise, a veth pair passes GSO packets whole, and no checksum is computed.
+	Segmenting bool `json:"segmenting,omitempty"`
 	// Engine selects the Docker Engine: empty for the docker.io package installed on the machine, a Debian release such
 	// as trixie or sid, or moby for the newest version, built from source.
 	Engine string `json:"engine,omitempty"`

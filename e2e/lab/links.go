@@ -126,6 +126,19 @@ func (l *Lab) PathMTU(a, b, bytes int) error {
 	return l.change(func(s *links) { s.MTU[pair{a, b}], s.MTU[pair{b, a}] = bytes, bytes })
 }
 
+// segment implements Config.Segmenting for a switch port and the interface dev at its other end. Disabling checksum
+// offload also disables all segmentation offloads.
+func (l *Lab) segment(ctx context.Context, n *node, port, dev string) error {
+	send := []string{"ethtool", "-K", port, "tx", "off"}
+	if _, err := l.sw.run(l.sw.tool(ctx, send...), send); err != nil {
+		return err
+	}
+
+	receive := []string{"ethtool", "-K", dev, "rx", "off", "gro", "on"}
+	_, err := n.run(n.tool(ctx, receive...), receive)
+	return err
+}
+
 // HostDown removes the carrier from a host's interface, as if its cable were unplugged.
 func (l *Lab) HostDown(host int) error { return l.setPort(host, "down") }
 

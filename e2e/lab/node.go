@@ -290,6 +290,11 @@ func (l *Lab) connect(ctx context.Context, n *node, port, dev, mac string) error
 	if _, err := l.sw.run(add, add.Args); err != nil {
 		return err
 	}
+	if l.config.Segmenting {
+		if err := l.segment(ctx, n, port, dev); err != nil {
+			return err
+		}
+	}
 	return l.sw.batch(ctx, fmt.Sprintf("link set %s master %s up", port, bridge))
 }
 

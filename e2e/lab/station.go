@@ -63,6 +63,9 @@ func (l *Lab) Cable(ctx context.Context, host int, dev string, to *Station, toDe
 // removed.
 func (l *Lab) Switch() *Station { return &Station{Name: l.sw.name, node: l.sw, lab: l} }
 
+// Namespace returns the path of the station's network namespace.
+func (s *Station) Namespace() string { return fmt.Sprintf("/proc/%d/ns/net", s.node.pid().Pid) }
+
 func (s *Station) start(ctx context.Context, addrs []netip.Prefix) error {
 	if err := s.node.boot(s.lab.toolPath(), s.lab.config.Detached); err != nil {
 		return err

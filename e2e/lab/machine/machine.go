@@ -134,8 +134,9 @@ func startQEMU(ctx context.Context, d Disk, payload, port, console string) (*qem
 	q.cmd = exec.CommandContext(ctx, program, "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot",
 		"-machine", "q35", "-accel", accel, "-cpu", "max", "-m", strconv.Itoa(memoryMiB), "-smp", strconv.Itoa(cores),
 		"-kernel", d.Kernel, "-initrd", d.Initrd,
-		// Exit immediately on a kernel panic, and disable hardening features, which only cost time here.
-		"-append", "console=ttyS0 loglevel=4 panic=-1 mitigations=off nokaslr nowatchdog",
+		// Exit immediately on a kernel panic, and disable hardening features, which only cost time here. With
+		// random addresses, qemu would translate the code of a program again for each process.
+		"-append", "console=ttyS0 loglevel=4 panic=-1 mitigations=off nokaslr norandmaps init_on_alloc=0 nowatchdog",
 		"-serial", "file:"+console,
 		"-device", "virtio-serial-pci", "-chardev", "socket,id=port,abstract=on,path="+port, "-device", "virtserialport,chardev=port,nr=1")
 	q.cmd.Args = append(q.cmd.Args, drive("disk", d.Image, ",snapshot=on")...)

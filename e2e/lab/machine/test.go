@@ -83,7 +83,20 @@ func (s Suite) fill(ctx context.Context, dir string) (names []string, jobs []Job
 		jobs = append(jobs, Job{Dir: p.dir(), Args: []string{"./" + binary, "-test.v=test2json", "-test.paniconexit0",
 			"-test.short", "-test.run=" + s.Run, "-test.timeout=" + s.Limit.String()}})
 	}
+
+	if err := copyReadme(list[0].Module.Dir, dir); err != nil {
+		return nil, nil, err
+	}
 	return names, jobs, copyIfThere(s.Plugin, filepath.Join(dir, "build/plugin"))
+}
+
+// copyReadme copies the README, whose commands a test runs.
+func copyReadme(repository, payload string) error {
+	text, err := os.ReadFile(filepath.Join(repository, "README.md"))
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(filepath.Join(payload, "README.md"), text, 0o644)
 }
 
 func build(ctx context.Context, args ...string) error {
@@ -108,7 +121,7 @@ func copyIfThere(from, to string) error {
 // goPackage is the output of go list for one package.
 type goPackage struct {
 	ImportPath, Dir string
-	Module          struct{ Path string }
+	Module          struct{ Path, Dir string }
 }
 
 // dir returns the package's directory relative to the repository root.
@@ -131,6 +144,9 @@ func (s Suite) packages(ctx context.Context) ([]goPackage, error) {
 			return nil, fmt.Errorf("go list: %w", err)
 		}
 		list = append(list, p)
+	}
+	if len(list) == 0 {
+		return nil, fmt.Errorf("no package matches %v", s.Packages)
 	}
 	return list, nil
 }
