@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/sirupsen/logrus"
 
@@ -90,6 +91,10 @@ func (f *fastPath) excludeFiltered(ctx context.Context, w plan.Input, segments [
 // reconciled is called after each reconcile, when the planned interfaces exist.
 func (f *fastPath) reconciled() { notify.Send(f.changed) }
 
+// fastApplyInterval is the minimum time between two updates of the fast path. Each update checks all interfaces, and one
+// container start causes several reconciles. A conflict must still take effect within a second.
+const fastApplyInterval = 400 * time.Millisecond
+
 // run applies the selected interfaces to the kernel after each reconcile until ctx is canceled.
 func (f *fastPath) run(ctx context.Context) error {
 	for {
@@ -99,6 +104,11 @@ func (f *fastPath) run(ctx context.Context) error {
 		case <-f.changed:
 		}
 		f.apply(ctx)
+
+		select {
+		case <-ctx.Done():
+		case <-time.After(fastApplyInterval):
+		}
 	}
 }
 

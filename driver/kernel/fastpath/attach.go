@@ -56,28 +56,34 @@ const priority = 26995
 // attached describes a program that is attached to a hook.
 type attached struct {
 	id     ebpf.ProgramID
-	name   string
+	name   string             // may be empty if own is set
+	own    bool               // this process loaded the program
 	filter *netlink.BpfFilter // set only if the kernel lacks tcx
 }
 
 // isOurs reports whether a is a fast path program, regardless of which process loaded it.
 func (a attached) isOurs() bool {
-	return slices.ContainsFunc(hooks, func(h hook) bool {
+	return a.own || slices.ContainsFunc(hooks, func(h hook) bool {
 		return a.name == nameOf(Veth, h) || a.name == nameOf(Wire, h) || a.name == nameOf(VXLAN, h)
 	})
 }
 
-// isProgram reports whether a is the given program. It returns false if program is nil.
-func (a attached) isProgram(program *ebpf.Program) (bool, error) {
-	if program == nil {
-		return false, nil
+// loaded maps the IDs of this process's programs to their symbols. It saves asking the kernel to describe the same
+// programs for each interface, which would cost more than all other work for a container start.
+type loaded map[ebpf.ProgramID]string
+
+func loadedFrom(c *ebpf.Collection) (loaded, error) {
+	own := loaded{}
+	for symbol, program := range c.Programs {
+		info, err := program.Info()
+		if err != nil {
+			return nil, fmt.Errorf("identify BPF program %s: %w", symbol, err)
+		}
+
+		id, _ := info.ID()
+		own[id] = symbol
 	}
-	info, err := program.Info()
-	if err != nil {
-		return false, err
-	}
-	id, _ := info.ID()
-	return a.id == id, nil
+	return own, nil
 }
 
 // Attach attaches the programs for kind to an interface in the calling thread's network namespace. It replaces programs
@@ -95,18 +101,15 @@ func (p *Programs) Attach(index int, kind Kind) error {
 	}
 
 	for _, h := range hooks {
-		all, tcx, err := listPrograms(index, h)
+		all, tcx, err := listPrograms(index, h, p.own)
 		if err != nil {
 			return err
 		}
 		var previous []attached // our programs that must be replaced
 		program, present := p.Programs[symbolOf(kind, h)], false
 		for _, a := range all {
-			same, err := a.isProgram(program)
 			switch {
-			case err != nil:
-				return err
-			case same:
+			case p.own[a.id] == symbolOf(kind, h):
 				present = true
 			case a.isOurs():
 				previous = append(previous, a)
@@ -161,7 +164,7 @@ func (p *Programs) noteBridge(index int) error {
 // which process attached them.
 func Detach(index int) error {
 	for _, h := range hooks {
-		all, tcx, err := listPrograms(index, h)
+		all, tcx, err := listPrograms(index, h, nil)
 		if err != nil {
 			return err
 		}
@@ -177,7 +180,7 @@ func Detach(index int) error {
 var oldKernel = false
 
 // listPrograms returns the programs that are attached to a hook, and reports whether the kernel supports tcx.
-func listPrograms(index int, h hook) (all []attached, tcx bool, err error) {
+func listPrograms(index int, h hook, own loaded) (all []attached, tcx bool, err error) {
 	if !oldKernel {
 		found, err := link.QueryPrograms(link.QueryOptions{Target: index, Attach: h.tcx})
 		switch {
@@ -187,6 +190,11 @@ func listPrograms(index int, h hook) (all []attached, tcx bool, err error) {
 			return nil, true, err
 		case err == nil:
 			for _, p := range found.Programs {
+				if own[p.ID] != "" {
+					all = append(all, attached{id: p.ID, own: true})
+					continue
+				}
+
 				a, err := describeProgram(p.ID)
 				if errors.Is(err, unix.ENOENT) {
 					continue // unloaded since the query
@@ -205,7 +213,7 @@ func listPrograms(index int, h hook) (all []attached, tcx bool, err error) {
 	}
 	for _, f := range filters {
 		if b, ok := f.(*netlink.BpfFilter); ok {
-			all = append(all, attached{ebpf.ProgramID(b.Id), b.Name, b})
+			all = append(all, attached{id: ebpf.ProgramID(b.Id), name: b.Name, filter: b})
 		}
 	}
 	return all, false, nil
@@ -299,7 +307,7 @@ func ListQdiscs() (Qdiscs, error) {
 // FindConflict describes a third-party qdisc, filter or program on an interface that fast path packets would bypass. It
 // returns "" if there is none. The egress side of Wire and WireGuard interfaces never conflicts, because fast path
 // packets still pass through it.
-func (q Qdiscs) FindConflict(index int, kind Kind) (string, error) {
+func (p *Programs) FindConflict(q Qdiscs, index int, kind Kind) (string, error) {
 	wire, filters := kind == Wire || kind == WireGuard, false
 	for _, qdisc := range q[index] {
 		switch name := qdisc.Type(); {
@@ -313,7 +321,7 @@ func (q Qdiscs) FindConflict(index int, kind Kind) (string, error) {
 		if wire && h.tc == netlink.HANDLE_MIN_EGRESS {
 			continue
 		}
-		programs, _, err := listPrograms(index, h)
+		programs, _, err := listPrograms(index, h, p.own)
 		if err != nil {
 			return "", err
 		}

@@ -25,6 +25,7 @@ const flowMemory = 1. / 800
 // Programs is a loaded instance of the fast path's BPF programs and maps.
 type Programs struct {
 	*ebpf.Collection
+	own       loaded
 	manager   *flowManager
 	blocks    map[netip.Prefix][16]byte // see SetBlocks
 	subnets   map[netip.Prefix]uint32
@@ -73,12 +74,17 @@ func load(log logrus.FieldLogger, decapGSO bool) (*Programs, error) {
 	if err != nil {
 		return nil, fmt.Errorf("load BPF programs: %w", explainLoadError(err))
 	}
+	own, err := loadedFrom(c)
+	if err != nil {
+		c.Close()
+		return nil, err
+	}
 	t, err := startFlowManager(c, log)
 	if err != nil {
 		c.Close()
 		return nil, err
 	}
-	return &Programs{Collection: c, manager: t, blocks: map[netip.Prefix][16]byte{}, subnets: map[netip.Prefix]uint32{}, inherited: map[ebpf.MapID]bool{}}, nil
+	return &Programs{Collection: c, own: own, manager: t, blocks: map[netip.Prefix][16]byte{}, subnets: map[netip.Prefix]uint32{}, inherited: map[ebpf.MapID]bool{}}, nil
 }
 
 // Close releases the programs. Attached programs remain attached, but leave their flows to the kernel path.

@@ -105,7 +105,7 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 	for _, link := range all {
 		a := link.Attrs()
 		if l, want := wanted[a.Name]; want {
-			if l.DisabledReason, err = fastPathConflict(qdiscs, a, fastKind(l)); err == nil && l.DisabledReason == "" {
+			if l.DisabledReason, err = fastPathConflict(f.programs.Load(), qdiscs, a, fastKind(l)); err == nil && l.DisabledReason == "" {
 				attached[a.Index] = true
 				err = f.programs.Load().Attach(a.Index, fastKind(l))
 			}
@@ -134,11 +134,11 @@ func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []
 }
 
 // fastPathConflict returns the FastLink.DisabledReason for an interface, or "" if the fast path can be used on it.
-func fastPathConflict(qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
-	what, err := qdiscs.FindConflict(link.Index, kind)
+func fastPathConflict(programs *fastpath.Programs, qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
+	what, err := programs.FindConflict(qdiscs, link.Index, kind)
 	where := link.Name
 	if err == nil && what == "" && kind == fastpath.Veth && link.MasterIndex != 0 {
-		what, err = qdiscs.FindConflict(link.MasterIndex, fastpath.Bridge)
+		what, err = programs.FindConflict(qdiscs, link.MasterIndex, fastpath.Bridge)
 		where = "the bridge of " + link.Name
 	}
 	switch {
