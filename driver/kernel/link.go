@@ -288,6 +288,8 @@ type Interface struct {
 	Name    string // name inside the sandbox; empty until it has been observed there
 	Addrs   []netip.Prefix
 	Routes  []SandboxRoute
+
+	MTUChanged bool // Link.MTU differs from the previous call to RestoreInterface
 }
 
 // LowerLink returns the name of the host interface whose deletion also deletes the container interface.

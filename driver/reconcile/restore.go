@@ -167,6 +167,9 @@ func (r *restorer) fixLinkLocalScope(ctx context.Context, h plan.Interface) bool
 
 // recreate recreates the interface if it is missing. It reports whether the sandbox is gone.
 func (r *restorer) recreate(ctx context.Context, h plan.Interface, res *result) (gone bool) {
+	was, placed := r.placed[h.Endpoint.ID]
+	h.MTUChanged = placed && was.MTU != h.Link.MTU
+
 	made, err := r.cfg.Kernel.RestoreInterface(ctx, h.Interface)
 	switch {
 	case errors.Is(err, kernel.ErrNoSandbox):

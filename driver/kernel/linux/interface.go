@@ -217,7 +217,8 @@ func (k *Kernel) refreshInterface(in *netlink.Handle, l netlink.Link, h kernel.I
 	lostIPv6 := ipv6MTU == 0 && readConf("ipv6", "default", "mtu") != ""
 	regainsIPv6 := lostIPv6 && h.Link.MTU >= minIPv6MTU
 
-	if regainsIPv6 || ipv6MTU > l.Attrs().MTU {
+	// A lower IPv6 MTU alone is no reason for a change, because it may come from a router advertisement.
+	if regainsIPv6 || h.MTUChanged || ipv6MTU > l.Attrs().MTU {
 		if err := announceMTU(in, l); err != nil {
 			return err
 		}
