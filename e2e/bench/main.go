@@ -49,7 +49,8 @@ type options struct {
 	write       string
 	only        string
 
-	inPlugin bool
+	inPlugin   bool
+	segmenting bool
 }
 
 func main() {
@@ -64,8 +65,9 @@ func main() {
 	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "number of idle hosts for each plugin version")
 	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit to compare with in the idle benchmark")
 	flag.DurationVar(&o.idle, "idle", time.Minute, "duration of the idle benchmark, which compares with an earlier release; 0 skips it")
-	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or encrypted for encrypted networks")
+	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or encrypted for encrypted networks, or density for the CPU time of the plugin with 100 containers")
 	flag.BoolVar(&o.inPlugin, "in-plugin", false, "with -machine and -paths encrypted: encrypt in user space, as on a kernel without WireGuard")
+	flag.BoolVar(&o.segmenting, "segmenting", false, "measure the paths over links that segment packets, verify their checksums and merge them again")
 	flag.StringVar(&o.only, "only", "", "regular expression that selects the paths to measure in addition to the baseline; empty selects all")
 	flag.StringVar(&o.write, "write", "", "manual page in which to replace the table between the markers, such as docs/benchmarks.md")
 	flag.StringVar(&o.wire, "wire", "", "rate limit for the hosts' interfaces, such as 10gbit; empty means unlimited")
@@ -85,6 +87,11 @@ func (o options) run(ctx context.Context, release string) error {
 	if o.inPlugin && (release == "" || o.paths != "encrypted") {
 		return errors.New("--in-plugin deletes the kernel's WireGuard module, so it needs an emulated machine; add --machine bookworm --paths encrypted")
 	}
+	if o.segmenting {
+		if _, _, err := o.kinds(); err != nil || o.against != "" {
+			return errors.New("--segmenting applies only to --paths vxlan, macvlan and ipvlan, without --against")
+		}
+	}
 	var err error
 	if o.plugin, err = filepath.Abs(o.plugin); err != nil {
 		return err
@@ -92,6 +99,8 @@ func (o options) run(ctx context.Context, release string) error {
 	switch {
 	case o.paths == "names":
 		return measureDNS(ctx, o)
+	case o.paths == "density":
+		return density(ctx, o)
 	case o.paths == "policy":
 		return policies(ctx, o)
 	case o.paths == "encrypted" && release == "":
@@ -117,7 +126,8 @@ func (o options) run(ctx context.Context, release string) error {
 	}
 	if release != "" {
 		return inMachine(ctx, release, o.plugin, []string{"-rounds", fmt.Sprint(o.rounds), "-refills", fmt.Sprint(o.blocks),
-			"-streams", fmt.Sprint(o.streams), "-for", o.length.String(), "-congestion", o.congestion, "-paths", o.paths, "-wire", o.wire, "-only", o.only, "-idle", "0"})
+			"-streams", fmt.Sprint(o.streams), "-for", o.length.String(), "-congestion", o.congestion, "-paths", o.paths, "-wire", o.wire, "-only", o.only, "-idle", "0",
+			fmt.Sprint("-segmenting=", o.segmenting)})
 	}
 	if o.rounds > 0 && (tunnels || len(kinds) > 0) {
 		if err := compare(ctx, o, kinds, tunnels); err != nil {
@@ -137,7 +147,13 @@ func (o options) run(ctx context.Context, release string) error {
 
 // up starts a lab. down removes the lab, and stores its own error in the argument unless that already holds an error.
 func up(ctx context.Context, hosts int) (l *lab.Lab, down func(*error), err error) {
-	l, err = lab.Up(ctx, lab.Config{Hosts: hosts, Progress: progress})
+	return upWith(ctx, lab.Config{Hosts: hosts})
+}
+
+// upWith is like up for any configuration.
+func upWith(ctx context.Context, c lab.Config) (l *lab.Lab, down func(*error), err error) {
+	c.Progress = progress
+	l, err = lab.Up(ctx, c)
 	return l, func(err *error) {
 		if failed := l.Down(); *err == nil {
 			*err = failed
@@ -168,8 +184,11 @@ func report(ctx context.Context, o options, l *lab.Lab, baseline *path, rows []r
 		return err
 	}
 	wire := ""
+	if o.segmenting {
+		wire = ", segmenting links"
+	}
 	if o.wire != "" {
-		wire = ", link rate limited to " + o.wire
+		wire += ", link rate limited to " + o.wire
 		if err := limit(ctx, l, o.wire); err != nil {
 			return err
 		}
@@ -194,6 +213,9 @@ func report(ctx context.Context, o options, l *lab.Lab, baseline *path, rows []r
 	fmt.Print("\n", text)
 	if o.write == "" || baseline == nil {
 		return nil
+	}
+	if o.segmenting {
+		return writeTable(o.write, segmentingMark, text)
 	}
 	return write(o.write, text, chart(rows))
 }
@@ -350,24 +372,32 @@ func (r ratio) figures(measure int) []float64 {
 // beginMark and endMark delimit the part of a manual page that write replaces.
 const beginMark, endMark = "<!-- measured: scripts/bench writes this -->\n", "<!-- end -->\n"
 
+// segmentingMark replaces beginMark for the table of segmenting links.
+const segmentingMark = "<!-- measured: scripts/bench --segmenting writes this -->\n"
+
 // write replaces the text between the markers of a page, and writes the chart to a file with the same name and the
 // extension .svg.
 func write(page, text, chart string) error {
+	if err := writeTable(page, beginMark, text); err != nil {
+		return err
+	}
+	return os.WriteFile(strings.TrimSuffix(page, ".md")+".svg", []byte(chart), 0o644)
+}
+
+// writeTable replaces the text between mark and the next endMark.
+func writeTable(page, mark, text string) error {
 	b, err := os.ReadFile(page)
 	if err != nil {
 		return err
 	}
-	before, rest, begun := bytes.Cut(b, []byte(beginMark))
+	before, rest, begun := bytes.Cut(b, []byte(mark))
 	_, after, ended := bytes.Cut(rest, []byte(endMark))
 	if !begun || !ended {
 		return errors.New("write the table: " + page + " has no markers for the table")
 	}
 	// Appending to before would overwrite after, because both share the page's buffer.
-	all := slices.Concat(before, []byte(beginMark+text+endMark), after)
-	if err := os.WriteFile(page, all, 0o644); err != nil {
-		return err
-	}
-	return os.WriteFile(strings.TrimSuffix(page, ".md")+".svg", []byte(chart), 0o644)
+	all := slices.Concat(before, []byte(mark+text+endMark), after)
+	return os.WriteFile(page, all, 0o644)
 }
 
 // charted lists the columns of the chart. Longer bars are better in the first column and worse in the others.

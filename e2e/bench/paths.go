@@ -14,7 +14,7 @@ import (
 
 // compare measures all paths in one lab, and how quickly another host learns of a new container.
 func compare(ctx context.Context, o options, kinds []lanKind, tunnels bool) (err error) {
-	l, down, err := up(ctx, 2)
+	l, down, err := upWith(ctx, lab.Config{Hosts: 2, Segmenting: o.segmenting})
 	if err != nil {
 		return err
 	}
@@ -43,7 +43,7 @@ func compare(ctx context.Context, o options, kinds []lanKind, tunnels bool) (err
 	if err != nil {
 		return err
 	}
-	if err := report(ctx, o, l, baseline, rows); err != nil || !tunnels {
+	if err := report(ctx, o, l, baseline, rows); err != nil || !tunnels || o.only != "" {
 		return err
 	}
 	return startsOf(ctx, l.Hosts(), o.rounds)
