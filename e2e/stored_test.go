@@ -32,7 +32,9 @@ var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344"}
 // just before that. The hosts had all modes, address spaces, named pools and published ports, and a third host was
 // removed with node rm. 0.2.0 (4f32766) adds everywhere=on. 0.3.0 (8a99f6a) adds encryption, external VTEPs and a
 // rotated key. 0.4.0 (ab21344) adds KEY_FILE, an IPv6 subnet that the cluster chose, and a cluster state that is large
-// enough for a journal. A host's state is bound to its machine: host N has the machine ID N, the MAC address
+// enough for a journal. 0.5.0 (8217bac) adds network policies, which need state format 2, and DHCP leases.
+//
+// A host's state is bound to its machine: host N has the machine ID N, the MAC address
 // 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
 func TestStoredState(t *testing.T) {
 	t.Parallel()
