@@ -1,5 +1,5 @@
 # Each target is one line that calls a script.
-.PHONY: help build plugin release push licenses install lint test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly bench bench-scale demo demo-down lab clean
+.PHONY: help build plugin release push licenses install lint test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-links test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly bench bench-scale demo demo-down lab clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 14
@@ -48,6 +48,9 @@ test-e2e: ## run the end-to-end tests with real engines on simulated hosts; need
 
 test-modes: ## test each mode once on two simulated hosts; needs root
 	@scripts/test modes
+
+test-links: ## compare the fast path with the kernel path on VLANs, bonds and bridges, in an emulated machine; needs root
+	@scripts/test links
 
 test-stock: ## test each LAN mode on a stock Debian kernel, in an emulated machine; needs root
 	@scripts/test stock

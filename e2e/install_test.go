@@ -22,6 +22,14 @@ func TestReadme(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute) // the time that the README promises
 	defer cancel()
+
+	l := lab.New(t, lab.Config{Hosts: 4})
+	runQuickStart(ctx, t, l)
+	t.Run("manual-join", func(t *testing.T) { joinManually(t, l.Host(1), l.Host(4)) })
+}
+
+// runQuickStart runs the commands of the README's quick start on the first three hosts of a lab.
+func runQuickStart(ctx context.Context, t *testing.T, l *lab.Lab) {
 	page, err := os.ReadFile("../README.md")
 	if err != nil {
 		t.Fatal(err)
@@ -40,7 +48,6 @@ func TestReadme(t *testing.T) {
 		t.Fatalf("the README has %d commands", len(commands))
 	}
 
-	l := lab.New(t, lab.Config{Hosts: 4})
 	must := lab.Must(t)
 	registry := strings.TrimSuffix(must(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus")), ":latest")
 	for _, h := range l.Hosts() {
@@ -69,7 +76,6 @@ func TestReadme(t *testing.T) {
 			t.Error("that is not the container on the other host")
 		}
 	}
-	t.Run("manual-join", func(t *testing.T) { joinManually(t, l.Host(1), l.Host(4)) })
 }
 
 // joinManually adds a host with the commands that isthmus invite prints in a terminal.

@@ -21,7 +21,8 @@ import (
 )
 
 // TestTwins is a differential test of the fast path. For any traffic and any change to the hosts, a network must
-// deliver the same packets as its twin, an identical network with fast=off.
+// deliver the same packets as its twin, an identical network with fast=off. The links segment packets and verify their
+// checksums.
 //
 // By default, each change is applied once. With ISTHMUS_SOAK, the test continues for that duration and combines
 // changes. ISTHMUS_SEED replays a run, and -run TestTwins/length selects the subtests with that name.
@@ -52,12 +53,18 @@ type twins struct {
 	*routes
 	networks  []string // each network is followed by its twin
 	sandboxes map[*box]string
+	simple    bool // see twin.Pair.Simple
+}
+
+func emptyTwins(s *site) *twins {
+	return &twins{routes: &routes{site: s, boxes: map[string][]*box{}}, sandboxes: map[*box]string{}}
 }
 
 func newTwins(t *testing.T) *twins {
-	w := &twins{routes: &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}, sandboxes: map[*box]string{}}
+	w := emptyTwins(newSite(t, lab.Config{Hosts: 2, Segmenting: true}))
 	w.forwardIPv6(t)
 	w.runOn(t, 0, "sysctl -w net.ipv6.conf.eth0.keep_addr_on_down=1 net.netfilter.nf_conntrack_acct=1")
+
 	for _, mode := range twinModes {
 		for _, fast := range []string{"auto", "off"} {
 			name := mode[0] + "-" + fast
@@ -71,6 +78,15 @@ func newTwins(t *testing.T) *twins {
 	return w
 }
 
+// fastPackets returns the number of packets that the fast path of the first host has forwarded.
+func (s *site) fastPackets(t *testing.T) struct{ Out, In int } {
+	var status struct{ Fast struct{ Out, In int } }
+	if err := decode(lab.Must(t)(isthmus(t.Context(), s.Host(1), "status", "--json")), &status); err != nil {
+		t.Fatal(err)
+	}
+	return status.Fast
+}
+
 func (w *twins) locate(t *testing.T, b *box) {
 	w.sandboxes[b] = strings.TrimPrefix(strings.TrimSpace(docker(t, b.host, "inspect", "-f", "{{.NetworkSettings.SandboxKey}}", b.name)), "/var")
 }
@@ -79,7 +95,7 @@ func (w *twins) pair(network string, six bool) twin.Pair {
 	end := func(b *box) twin.End {
 		return twin.End{Sandbox: b.host.Path(w.sandboxes[b]), IP: netip.MustParseAddr(map[bool]string{false: b.ip4, true: b.ip6}[six])}
 	}
-	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Timeout: scaled(15 * time.Second)}
+	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Timeout: scaled(15 * time.Second), Simple: w.simple}
 }
 
 // runOn runs commands on a host, or on both hosts if host is 0.
@@ -125,20 +141,18 @@ func (w *twins) shuffledParts(r *rand.Rand, others int) (parts []part) {
 func (w *twins) areTwins(t *testing.T) {
 	w.runOn(t, 0, twinFirewall.do)
 	defer w.runOn(t, 0, twinFirewall.undo)
-	carried := func() int {
-		var s struct{ Fast struct{ Out int } }
-		if err := decode(lab.Must(t)(isthmus(t.Context(), w.Host(1), "status", "--json")), &s); err != nil {
-			t.Fatal(err)
-		}
-		return s.Fast.Out
-	}
+	w.simple = true
 	for i, network := range w.networks {
 		s := w.stream(t, network, false)
 		eventually(t, 90*time.Second, func() error {
-			before := carried()
+			before := w.fastPackets(t)
 			s.Sample()
-			if n := carried() - before; n > 100 != (i%2 == 0) {
-				return fmt.Errorf("%s: %d packets took the fast path", network, n)
+			after := w.fastPackets(t)
+
+			out := after.Out - before.Out
+			in := after.In - before.In
+			if fast := i%2 == 0; (out > 100) != fast || (in > 100) != fast {
+				return fmt.Errorf("%s: the fast path sent %d packets and received %d", network, out, in)
 			}
 			return nil
 		})
@@ -210,6 +224,7 @@ func (w *twins) round(t *testing.T, changes []twinChange, r *rand.Rand) {
 		defer w.runOn(t, 0, twinFirewall.undo)
 	}
 	w.awaitFast(t)
+	w.simple = r.IntN(2) == 0
 	for i, network := range w.networks {
 		if i%2 == 0 {
 			round.six = append(round.six, r.IntN(2) == 0)
@@ -426,6 +441,8 @@ func twinChanges() []twinChange {
 		{"unreachable", 1, "for to in $b; do ip route add unreachable $to metric 1; done", "for to in $b; do ip route del unreachable $to metric 1; done", 0},
 		{"uplink-down", 2, "ip route save default >/tmp/default; ip link set eth0 down", "ip link set eth0 up; ip route restore </tmp/default", unannounced | alone},
 		{"uplink-mtu", 0, "ip link set eth0 mtu 1420", "ip link set eth0 mtu 1500", harmless | unannounced | alone},
+		{"gro-off", 2, "ethtool -K eth0 gro off", "ethtool -K eth0 gro on", harmless},
+		{"offloads-off", 1, "ethtool -K eth0 tx off", "ethtool -K eth0 tx on", harmless},
 		{"path-mtu", 0, "ip route add $peer dev eth0 mtu 1420", "ip route del $peer dev eth0", harmless | unannounced | alone},
 		{"container-mtu", 2, "inside 'ip link set eth0 alias $(ip link show eth0 | grep -Po \"mtu \\K\\d+\") mtu 1280'",
 			"inside 'ip link set eth0 mtu $(ip link show eth0 | grep -Po \"alias \\K\\d+\")'", harmless | unannounced | alone},

@@ -211,6 +211,10 @@ type End struct {
 type Pair struct {
 	A, B    End
 	Timeout time.Duration // for data that must arrive
+
+	// Simple makes a Stream avoid GSO packets and ECT(1). After such a packet, the receiver may leave all packets of
+	// a tunnel to the VXLAN device, which would hide faults in the decapsulation of the fast path.
+	Simple bool
 }
 
 func (e End) in(fn func() error) error {

@@ -15,6 +15,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
@@ -63,15 +64,13 @@ const (
 // Start starts a stream between a pair of containers.
 func Start(p Pair) (s *Stream, err error) {
 	s = &Stream{pair: p, arrived: map[string]int{}, draining: map[*net.UDPConn]bool{}}
-	if err := p.A.in(func() error {
-		link, err := net.InterfaceByName("eth0")
-		if err == nil {
-			s.full = link.MTU - 8 - map[bool]int{true: 20, false: 40}[p.A.IP.Is4()]
-		}
-		return err
-	}); err != nil {
+
+	mtu, err := p.mtu()
+	if err != nil {
 		return nil, err
 	}
+	s.full = mtu - 8 - map[bool]int{true: 20, false: 40}[p.A.IP.Is4()]
+
 	if s.tcp, err = p.connect(0, Port); err != nil {
 		return nil, err
 	}
@@ -84,6 +83,29 @@ func Start(p Pair) (s *Stream, err error) {
 	s.running.Go(s.send)
 	s.running.Go(s.exchangeTCP)
 	return s, s.SetResponder(p.B)
+}
+
+// mtu returns the MTU of the interface that has the address of the first container.
+func (p Pair) mtu() (mtu int, err error) {
+	err = p.A.in(func() error {
+		addrs, err := netlink.AddrList(nil, netlink.FAMILY_ALL)
+		if err != nil {
+			return err
+		}
+
+		i := slices.IndexFunc(addrs, func(a netlink.Addr) bool { return a.IP.Equal(p.A.IP.AsSlice()) })
+		if i < 0 {
+			return fmt.Errorf("no interface has the address %s", p.A.IP)
+		}
+
+		link, err := net.InterfaceByIndex(addrs[i].LinkIndex)
+		if err != nil {
+			return err
+		}
+		mtu = link.MTU
+		return nil
+	})
+	return mtu, err
 }
 
 // SetResponder makes b reply to the datagrams. It must have the same address as the previous responder.
@@ -133,19 +155,35 @@ func (s *Stream) send() {
 		}
 		s.mu.Unlock()
 		for i, k := range kinds {
-			control := s.headers(k)
-			if k.segments > 1 {
-				control = append(control, message(unix.SOL_UDP, unix.UDP_SEGMENT, uint16(k.size))...)
-			}
-			_, _, err := s.clients[k.flow].WriteMsgUDPAddrPort(bytes.Repeat(s.datagram(i, sample), k.segments), control, s.pair.B.at(Port+k.flow))
-			if errors.Is(err, net.ErrClosed) {
+			if err := s.write(k, s.datagram(i, sample)); errors.Is(err, net.ErrClosed) {
 				return
 			}
 		}
 	}
 }
 
+// write sends a datagram once for each segment of its kind.
+func (s *Stream) write(k kind, datagram []byte) (err error) {
+	control := s.headers(k)
+	writes := k.segments
+	if k.segments > 1 && !s.pair.Simple {
+		control = append(control, message(unix.SOL_UDP, unix.UDP_SEGMENT, uint16(k.size))...)
+		datagram = bytes.Repeat(datagram, k.segments)
+		writes = 1
+	}
+
+	for range writes {
+		_, _, err = s.clients[k.flow].WriteMsgUDPAddrPort(datagram, control, s.pair.B.at(Port+k.flow))
+	}
+	return err
+}
+
 func (s *Stream) headers(k kind) []byte {
+	const ect1 = 1
+	if s.pair.Simple && k.tos == ect1 {
+		k.tos = 0
+	}
+
 	if s.pair.A.IP.Is4() {
 		return append(message(unix.SOL_IP, unix.IP_TTL, int32(k.ttl)), message(unix.SOL_IP, unix.IP_TOS, int32(k.tos))...)
 	}
@@ -199,6 +237,10 @@ func (s *Stream) receive(c *net.UDPConn, peer netip.Addr) {
 // exchangeTCP sends one message at a time, so that segment sizes do not depend on the load.
 func (s *Stream) exchangeTCP() {
 	b := make([]byte, 4000)
+	if s.pair.Simple {
+		b = b[:1000]
+	}
+
 	for range time.Tick(pace) {
 		for _, size := range []int{100, 500, len(b)} {
 			for _, way := range [][2]*net.TCPConn{{s.tcp.client, s.tcp.server}, {s.tcp.server, s.tcp.client}} {
