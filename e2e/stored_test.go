@@ -23,7 +23,7 @@ import (
 // voterArchivedEarly lists the releases whose two archives are not from the same moment. host1, the only voter, was
 // archived and enabled again before host2 was archived, so host2 has Raft entries that the archive of host1 lacks.
 // Opening both archives together is therefore a real rollback of host1.
-var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344"}
+var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344", "8217bac"}
 
 // TestStoredState opens the state that two hosts stored with each release, and compares the plugin's output with the
 // output of that release.
