@@ -208,7 +208,8 @@ func flat(path string, v any) []string {
 }
 
 // fromEngine matches the fields that come from the engine, which has none of the archived containers and networks.
-var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.name`)
+// The unmatched names of a network policy depend on the names of the containers.
+var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched)`)
 
 // permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
 // the archives are older than that: pools without a network, single addresses that are unused on this host, and the
