@@ -81,9 +81,8 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
-	// The next reconcile removes any entries that other hosts announced for this address. Join waits for that
-	// reconcile.
-	d.loop.Wake()
+
+	// No reconcile is needed yet. Join waits for one, which removes the entries of other hosts for this address.
 	response := &network.CreateEndpointResponse{Interface: &network.EndpointInterface{}}
 	if !hasMAC && !e.MAC.IsZero() {
 		response.Interface.MacAddress = e.MAC.String()
