@@ -355,7 +355,11 @@ func table(baseline *path, rows []ratio, streams int) string {
 	b.WriteString("|" + strings.Repeat("---|", len(taken)+1) + "\n")
 	if baseline != nil {
 		line(baseline.name, func(m int) string {
-			return fmt.Sprintf("%.3g %s", median(baseline.figures[m])*measures[m].by, measures[m].unit)
+			value := median(baseline.figures[m]) * measures[m].by
+			if value >= 100 { // avoids an exponent
+				return fmt.Sprintf("%.0f %s", value, measures[m].unit)
+			}
+			return fmt.Sprintf("%.3g %s", value, measures[m].unit)
 		})
 	}
 	for _, r := range rows {
