@@ -333,8 +333,13 @@ func TestIdleReconcileEntersNoSandboxes(t *testing.T) {
 			h := newHost(t, t.TempDir())
 			wrapper := &sandboxCounter{Kernel: h.kernel}
 			h.driverKernel = wrapper
-			h.start(defaultIntervals)
+
+			// The second check of each new LAN interface must not become due during the test.
+			slow := defaultIntervals
+			slow.InterfacePoll = time.Hour
+			h.start(slow)
 			defer func() { h.stop() }()
+
 			h.lan(options...)
 			const many = 20
 			for i := range many {
