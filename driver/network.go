@@ -158,7 +158,7 @@ func (d *Driver) requestedDefinition(n intent.Network, w plan.Input) cluster.Def
 // only to networks that no other host has yet.
 func (d *Driver) encryptsByDefault(n intent.Network, w plan.Input) bool {
 	agreed, _ := w.ClusterState.NetworkOf(n.Pools)
-	others := slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != d.cfg.Host })
+	others := d.registrar.neededByOthers(agreed)
 	return d.cfg.Encrypt && !others && n.Options.Encrypt == "" && intent.KindOf(n.Options.Mode) != intent.LAN
 }
 

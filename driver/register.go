@@ -18,7 +18,7 @@ import (
 // checkExternalVXLAN validates a network's options for external VTEPs against the local copy of the cluster state.
 func (r *registrar) checkExternalVXLAN(n intent.Network) error {
 	agreed, _ := r.ledger.State().NetworkOf(n.Pools)
-	if !r.store.Intent().HasNetwork(n.Pools) && !slices.ContainsFunc(agreed.Holders, func(h cluster.HostID) bool { return h != r.host }) {
+	if !r.store.Intent().HasNetwork(n.Pools) && !r.neededByOthers(agreed) {
 		agreed = cluster.Network{} // no host uses the old definition, so it does not apply
 	}
 	return n.Options.CheckExternalVXLAN(n.Pools, agreed.Def, r.driver.hostName(agreed.Creator))
@@ -42,7 +42,7 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 		r.awaitRemoval(ctx, n, requested)
 	}
 	agreed, known := r.ledger.State().NetworkOf(n.Pools)
-	others := r.heldByOthers(agreed)
+	others := r.neededByOthers(agreed)
 	switch {
 	case !known:
 	case others || r.store.Intent().HasNetwork(agreed.Pools):
@@ -69,8 +69,9 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 	return agreed, err
 }
 
-func (r *registrar) heldByOthers(n cluster.Network) bool {
-	return slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != r.host })
+// neededByOthers reports whether other hosts have the network or will create it, so that its definition must not change.
+func (r *registrar) neededByOthers(n cluster.Network) bool {
+	return n.Shared != nil || slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != r.host })
 }
 
 // removalTimeout is how long the creation of a network with changed options or subnets waits for all hosts to remove
@@ -84,7 +85,7 @@ func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, requeste
 	defer cancel()
 	for !r.store.Intent().HasNetwork(n.Pools) {
 		agreed, _ := r.ledger.State().NetworkOf(n.Pools)
-		if !r.heldByOthers(agreed) || !intent.Contradicts(requested, agreed.Def) || !notify.Wait(ctx, nil, removalTimeout/80) {
+		if !r.neededByOthers(agreed) || !intent.Contradicts(requested, agreed.Def) || !notify.Wait(ctx, nil, removalTimeout/80) {
 			return
 		}
 	}
@@ -128,8 +129,7 @@ func (r *registrar) replaceUnused(ctx context.Context, n intent.Network, request
 		if slices.Equal(old.Pools, n.Pools) || !slices.ContainsFunc(old.Pools, func(p cluster.PoolKey) bool { return slices.Contains(n.Pools, p) }) {
 			continue
 		}
-		others := slices.ContainsFunc(old.Holders, func(h cluster.HostID) bool { return h != r.host })
-		if others || r.store.Intent().HasNetwork(old.Pools) {
+		if r.neededByOthers(old) || r.store.Intent().HasNetwork(old.Pools) {
 			return cluster.Network{}, refusal
 		}
 		if len(old.Holders) > 0 { // this host removed it, but the cluster state does not reflect that yet

@@ -39,6 +39,8 @@ type registrar struct {
 	current  *proposal               // proposal that run has in flight, or nil
 	index    uint64                  // Raft index of the latest result; older copies of the cluster state are ignored
 	refusals map[uint32]string       // keyed by cluster network ID
+
+	departures map[cluster.HostID]time.Time // see noteDeparture
 }
 
 // proposal is a change to the cluster state that run has in flight.
@@ -86,7 +88,7 @@ func (r *registrar) run(ctx context.Context) error {
 			retry = r.retry
 		} else if ctx.Err() == nil {
 			wait, retry = retry, min(retry*2, maxDelay)
-			if errors.As(err, new(*cluster.Refusal)) {
+			if why, refused := errors.AsType[*cluster.Refusal](err); refused && why.Code != cluster.InUse {
 				updates = nil // other changes to the cluster state are unlikely to lift a rejection
 			}
 			r.log.WithError(err).WithField("again", wait.String()).Info("failed to register this host's networks in the cluster state; retrying")
@@ -162,8 +164,12 @@ func (r *registrar) addHolder(ctx context.Context, reg *cluster.State, m intent.
 	})
 }
 
-// removeHolder deregisters this host from a network that it no longer has.
+// removeHolder deregisters this host from a network that it no longer has, unless the cluster would lose a shared network.
 func (r *registrar) removeHolder(ctx context.Context, n cluster.Network) error {
+	if r.isLastHolder(n) {
+		return nil
+	}
+
 	needed := func(in *intent.Intent) bool { return !in.HasNetwork(n.Pools) }
 	return r.inBackground(ctx, n.Pools, needed, func(ctx context.Context) error {
 		return r.detach(ctx, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: n.ID}})

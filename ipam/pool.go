@@ -238,7 +238,8 @@ func (i *IPAM) dockerGateway(ctx context.Context, p *pool, id poolID, requested 
 // dropUnusedGateway removes the gateway of a pool, unless a network on any host still uses the pool.
 func (i *IPAM) dropUnusedGateway(ctx context.Context, p *pool) error {
 	elsewhere := func(n cluster.Network) bool {
-		return slices.Contains(n.Pools, p.key) && slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != i.cfg.Host })
+		heldByOthers := slices.ContainsFunc(n.Holders, func(h cluster.HostID) bool { return h != i.cfg.Host })
+		return slices.Contains(n.Pools, p.key) && (heldByOthers || n.Shared != nil)
 	}
 	if !p.gateway().IsValid() || i.cfg.Driver.UsesPool(p.key) || slices.ContainsFunc(slices.Collect(maps.Values(i.cfg.Ledger.State().Networks)), elsewhere) {
 		return nil

@@ -170,7 +170,7 @@ type Network struct {
 	Shared  *Shared    `json:"shared,omitempty"` // template for all hosts; nil if users create the network on each host
 }
 
-// HeldBy reports whether host has created the network.
+// HeldBy reports whether host has created the network, or keeps the definition of a shared network that no host has.
 func (n Network) HeldBy(host HostID) bool {
 	_, found := slices.BinarySearch(n.Holders, host)
 	return found
@@ -241,6 +241,24 @@ func (r *State) Shared() []Network {
 	}
 	slices.SortFunc(out, func(a, b Network) int { return strings.Compare(a.Shared.Name, b.Shared.Name) })
 	return out
+}
+
+// SharedDependingOn returns the shared networks that have no holder other than host, sorted by name.
+func (r *State) SharedDependingOn(host HostID) []Network {
+	return slices.DeleteFunc(r.Shared(), func(n Network) bool {
+		return slices.ContainsFunc(n.Holders, func(h HostID) bool { return h != host })
+	})
+}
+
+// IsOnlyMember reports whether all hosts other than host were removed or replaced.
+func (r *State) IsOnlyMember(host HostID) bool {
+	for _, h := range r.Hosts {
+		if h.ID != host && !h.Tombstone && h.Address.IsValid() {
+			return false
+		}
+	}
+
+	return true
 }
 
 // LeasesOf returns the leases that host holds in pool, sorted by block. If host is empty, it returns the leases of all

@@ -174,7 +174,8 @@ func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 			return cluster.Machine{}, why
 		}
 	}
-	return h.Machine, nil
+
+	return h.Machine, ctx.Err() // A canceled query does not show that the original is off.
 }
 
 // State returns the latest local copy of the cluster state. The result is never nil and is immutable. If no voter is
@@ -369,11 +370,7 @@ func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
 		changed := l.self.Changed()
 		available, _ := l.self.Available.Get()
 		needed := !available || slices.ContainsFunc(l.peers.Servers(), func(s Server) bool { return s.Host == l.cfg.Host })
-		last := true
-		for _, h := range l.State().Hosts {
-			last = last && (h.ID == l.cfg.Host || h.Tombstone || !h.Address.IsValid())
-		}
-		if last || !needed && l.self.Replica() == nil {
+		if l.State().IsOnlyMember(l.cfg.Host) || !needed && l.self.Replica() == nil {
 			return nil
 		}
 		if !needed { // the leader has removed this server

@@ -116,7 +116,8 @@ func (d *draft) detachPool(host cluster.HostID, c cluster.DetachPool) cluster.Re
 	return cluster.Result{Pool: p}
 }
 
-// dropUnused deletes the networks of the given pools, and then the pools, if they are no longer in use.
+// dropUnused deletes the networks of the given pools, and then the pools, if they are no longer in use. This includes
+// shared networks, which package server protects by never committing the removal of their last holder.
 func (d *draft) dropUnused(keys ...cluster.PoolKey) {
 	for id, n := range d.Networks {
 		if len(n.Holders) == 0 && slices.ContainsFunc(n.Pools, func(k cluster.PoolKey) bool { return slices.Contains(keys, k) }) &&

@@ -69,6 +69,15 @@ func (s *Server) Commit(ctx context.Context, r *replica.Replica, c cluster.Comma
 	if why := s.Identity.CheckHello(ctx, c); why != nil {
 		return cluster.Result{Refused: why}, nil
 	}
+	if removesSharedHolder(r.State(), c) {
+		return s.commitHolderRemoval(ctx, r, c)
+	}
+
+	return s.commit(ctx, r, c)
+}
+
+// commit writes c to the log, unless the current state rejects it.
+func (s *Server) commit(ctx context.Context, r *replica.Replica, c cluster.Command) (cluster.Result, error) {
 	if res, err := s.precheck(ctx, r, c); res != nil {
 		return *res, err
 	}

@@ -51,6 +51,7 @@ type Server struct {
 	followers  followers
 	requests   requests
 	logChanges chan logChange // received by Run
+	holderLock chan struct{}  // see commitHolderRemoval
 	// Rebuild delivers the replica of a sole voter whose log was rolled back. Package recovery receives it and rebuilds
 	// the log.
 	Rebuild chan *replica.Replica
@@ -62,7 +63,13 @@ type Server struct {
 
 // New returns a Server. Run starts it.
 func New(c Config) *Server {
-	return &Server{Config: c, logChanges: make(chan logChange), Rebuild: make(chan *replica.Replica, 1), followers: newFollowers(2 * c.Position)}
+	return &Server{
+		Config:     c,
+		followers:  newFollowers(2 * c.Position),
+		logChanges: make(chan logChange),
+		holderLock: make(chan struct{}, 1),
+		Rebuild:    make(chan *replica.Replica, 1),
+	}
 }
 
 // ID returns the ID of the local Raft server, or "" if there is none.
