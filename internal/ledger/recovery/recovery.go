@@ -156,6 +156,9 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.State, alone boo
 	case <-ctx.Done():
 		return Report{}, fmt.Errorf("another rebuild is in progress: %w", ctx.Err())
 	}
+	if !alone {
+		r.awaitOwnLog(ctx)
+	}
 	id, more := r.Self.Cluster(), rules.New()
 	if backup != nil {
 		id, more = backup.Cluster, backup
@@ -170,7 +173,7 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.State, alone boo
 	var known []netip.AddrPort // addresses of this host, as known to other hosts
 	for _, i := range all {
 		if i.Leader.Host != "" && !(alone && i.Leader.Host == r.Self.Host) && !r.Peers.HasSteppedDown(ctx, i.Leader) {
-			return Report{}, fmt.Errorf("the cluster still has a leader: %s serves %s, so there is nothing to recover", i.Leader, i.Host.Name)
+			return Report{}, hasLeaderError(i)
 		}
 		if backup != nil && rules.Newer(i.State, backup) {
 			return Report{}, fmt.Errorf("the cluster state on %s (generation %d, index %d) is newer than the backup (generation %d, index %d), so restoring would undo later changes; run `isthmus recover` on a member to rebuild the cluster from the newer state", i.Host.Name, i.State.Gen, i.State.Index, backup.Gen, backup.Index)
@@ -205,15 +208,56 @@ func (r *Recovery) rebuild(ctx context.Context, backup *cluster.State, alone boo
 	if err := rules.Check(next); err != nil { // the new log repeats this check, but only after the old log is deleted
 		return Report{}, err
 	}
+	if err := ctx.Err(); err != nil {
+		return Report{}, err
+	}
+	if !alone && r.Self.IsLeader() && r.Server.IsSoleVoter() { // The log of an interrupted rebuild has started in the meantime.
+		return Report{}, errors.New("the cluster still has a leader: this host has just started its Raft log, so there is nothing to recover")
+	}
+
+	// The old log is about to be replaced, so the rebuild continues even if the user cancels the command.
+	if !alone {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), 2*(timeout+startFactor*time.Since(began)))
+		defer cancel()
+	}
+
+	r.Log.Info("replacing the Raft log")
 	if err := r.Server.CreateLog(ctx, cluster.Command{Host: r.Self.Host, Rebuild: &cluster.Rebuild{State: next}}); err != nil {
 		return Report{}, err
 	}
+
+	r.Log.Info("wrote the new Raft log")
 	if err := r.await(ctx, next.Gen, timeout+startFactor*time.Since(began)); err != nil {
 		return Report{}, err
 	}
 	r.Log.WithField("generation", next.Gen).WithField("base", source).WithField("fenced", len(report.Fenced)).Warn("rebuilt the cluster state")
 	r.announce(ctx, next)
 	return report, nil
+}
+
+// awaitOwnLog gives the log of a sole voter time to start. If the plugin was killed during a rebuild, that log is the
+// result of the rebuild.
+func (r *Recovery) awaitOwnLog(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, timeout/3)
+	defer cancel()
+
+	for r.Server.IsSoleVoter() && r.Server.LogError() == nil && r.Self.Refusal() == nil {
+		changed := r.Self.Changed()
+		if r.leader().Host != "" || !notify.Wait(ctx, changed, time.Second) {
+			return
+		}
+	}
+}
+
+// hasLeaderError returns the refusal to rebuild a cluster whose leader serves the host of i.
+func hasLeaderError(i rpc.Inventory) error {
+	err := fmt.Errorf("the cluster still has a leader: %s serves %s, so there is nothing to recover", i.Leader, i.Host.Name)
+	if i.State.Gen > 1 {
+		return fmt.Errorf("%w; an earlier rebuild has completed (generation %d)", err, i.State.Gen)
+	}
+
+	return err
 }
 
 // unresponsiveVoters returns the servers to pass to a Guard.
