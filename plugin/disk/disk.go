@@ -4,8 +4,11 @@ package disk
 
 import (
 	"errors"
+	"net"
 	"os"
 	"path/filepath"
+	"syscall"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/hostfs"
 )
@@ -25,6 +28,21 @@ func Exists(path string) bool {
 	return err == nil
 }
 
+// IsStaleSocket reports whether path is a Unix socket that no process has open.
+func IsStaleSocket(path string) bool {
+	info, err := os.Lstat(path)
+	if err != nil || info.Mode().Type() != os.ModeSocket {
+		return false
+	}
+
+	conn, err := net.DialTimeout("unix", path, time.Second)
+	if err == nil {
+		conn.Close()
+	}
+
+	return errors.Is(err, syscall.ECONNREFUSED)
+}
+
 // WriteFile atomically replaces the file at path with b and syncs it to disk. Even after a power loss, the file is
 // never partially written.
 func WriteFile(path string, b []byte) error {
@@ -41,6 +59,11 @@ func WriteFile(path string, b []byte) error {
 	if err := os.Rename(f.Name(), path); err != nil {
 		return err
 	}
+	return SyncDir(dir)
+}
+
+// SyncDir makes the creation, renaming and deletion of the files in dir durable.
+func SyncDir(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
 		return err
