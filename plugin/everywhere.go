@@ -29,6 +29,7 @@ func (n *instance) openEverywhere() (err error) {
 		Gossip:    n.gossip,
 		DriverHas: func(network string) bool { return n.driver.HasNetwork(network) },
 		HoldsPool: n.ipam.Holds,
+		UsesPool:  func(pool cluster.PoolKey) bool { return n.driver.UsesPool(pool) },
 		Remedy:    socketRemedy(),
 		Log:       n.componentLog("everywhere"),
 	})
@@ -39,6 +40,8 @@ func (n *instance) openEverywhere() (err error) {
 // everywhere loop creates it. If both create the network at the same time, the second request releases its pool, waits
 // for the first, and tries again.
 func (n *instance) requestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
+	n.everywhere.AwaitRemovals(ctx)
+
 	for {
 		resp, err := n.ipam.RequestPool(ctx, req)
 		if err != nil {

@@ -23,6 +23,8 @@ const (
 	recallMethod = "ipam.recall" // release one address of a pool, or its unused addresses
 	claimsMethod = "ipam.claims" // check whether the host still holds all or part of a block
 	routesMethod = "host.routes" // list the destinations in the host's routing table
+
+	inheritMethod = "networks.inherit" // keep the shared networks that only the calling host has
 )
 
 type recallRequest struct {
@@ -45,6 +47,7 @@ const maxRoutes = 4096
 
 // registerHostRPCs registers the handlers for the RPC methods above.
 func (n *instance) registerHostRPCs() {
+	transport.Handle(n.transport, inheritMethod, n.serveInherit)
 	transport.Handle(n.transport, recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
 		return struct{}{}, n.ipam.HandleRecall(ctx, req.Pool, req.Addr)
 	})

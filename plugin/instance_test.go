@@ -45,6 +45,10 @@ type host struct {
 	gate   *gate           // gate of the running plugin
 	stop   func()
 	socket http.Client
+
+	engine     *fakeEngine // nil unless startEngine was called
+	breakpoint atomic.Pointer[breakpoint]
+	killed     bool // a request was in progress when the plugin stopped
 }
 
 // ports counts the ports allocated to tests. They start at a random offset, to avoid collisions with a concurrent test
@@ -104,6 +108,7 @@ func (h *host) start() {
 	h.t.Helper()
 	log := logrus.New()
 	log.SetOutput(newTestWriter(h.t, h.cfg.Name))
+	log.AddHook(stepHook{h})
 	s := newServer(h.cfg, func() (kernel.Kernel, error) { return h.kernel, nil }, log)
 	h.gate = s.gate
 	s.underlayInterval = 100 * time.Millisecond
@@ -117,7 +122,7 @@ func (h *host) start() {
 		cancel()
 		select {
 		case err := <-done:
-			if err != nil {
+			if err != nil && !h.killed {
 				h.t.Errorf("%s: %v", h.cfg.Name, err)
 			}
 		case <-time.After(time.Minute):

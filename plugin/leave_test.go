@@ -11,8 +11,6 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/google/go-cmp/cmp"
-
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
@@ -20,24 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
-
-// TestLeaveCommands checks that a reset needs no command per lease. A host may hold more leases than a busy cluster
-// could release in time.
-func TestLeaveCommands(t *testing.T) {
-	a := pool("10.32.0.0/16")
-	r := &cluster.State{
-		Networks: map[uint32]cluster.Network{1: {ID: 1, Holders: []cluster.HostID{host1, host2}}, 2: {ID: 2, Holders: []cluster.HostID{host2}}},
-		Leases:   cluster.NewLeases(cluster.Lease{ID: 7, Holder: host1, Pool: a}, cluster.Lease{ID: 9, Holder: host2, Pool: a}),
-		Pools:    map[cluster.PoolKey]cluster.Pool{a: {Key: a, Holders: []cluster.HostID{host1}}},
-	}
-	want := []cluster.Command{
-		{DetachNetwork: &cluster.DetachNetwork{Network: 1}},
-		{Leave: &cluster.Leave{}},
-	}
-	if diff := cmp.Diff(want, leaveCommands(r, host1), cmp.Comparer(func(a, b netip.Prefix) bool { return a == b }), cmp.Comparer(func(a, b netip.Addr) bool { return a == b })); diff != "" {
-		t.Errorf("(-want +got):\n%s", diff)
-	}
-}
 
 // TestReset checks that a reset is rejected while containers are attached, and that a forced reset removes everything
 // and gives the host a new identity.

@@ -137,6 +137,15 @@ func (r clusterKey) next(keep time.Duration, now time.Time) (clusterKey, error) 
 	}, nil
 }
 
+// superseding returns r as the successor of the key of an interrupted rotation, which some hosts may already use.
+func (r clusterKey) superseding(pending clusterKey) clusterKey {
+	r.Number = pending.Number + 1
+	r.Former = append([]previousKey{{pending.Key, r.Former[0].Until}}, r.Former...)
+	r.Replaced = append(slices.Clone(pending.Replaced), keyDigest(pending.Key))
+
+	return r
+}
+
 // isSet reports whether the cluster has a key.
 func (r clusterKey) isSet() bool { return r.Key != "" }
 
@@ -222,7 +231,7 @@ func (n *instance) registerKeyRPCs() {
 
 // addRotation registers the handler for isthmus key rotate.
 func (s *server) addRotation(mux *http.ServeMux) {
-	mux.HandleFunc("POST "+report.Path+"key/rotate", post(s, 30*time.Second, (*server).rotate))
+	mux.HandleFunc("POST "+report.Path+"key/rotate", post(s, 30*time.Second, exclusive((*server).rotate)))
 }
 
 // rotate handles isthmus key rotate. It replaces the cluster key on all hosts, which makes each host renew its
@@ -237,7 +246,7 @@ func (s *server) rotate(ctx context.Context, req report.RotateRequest) (report.R
 	if err != nil {
 		return report.RotateResult{}, fmt.Errorf("rotate cluster key: %w", err)
 	}
-	return done, s.gate.WaitNext(ctx, n)
+	return done, s.awaitNext(ctx, n)
 }
 
 func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done report.RotateResult, err error) {
@@ -250,6 +259,9 @@ func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done repo
 	next, err := n.key.next(keep, time.Now())
 	if err != nil {
 		return done, err
+	}
+	if pending, err := n.readKeyFile(nextFile); err == nil && n.key.version().before(pending.version()) {
+		next = next.superseding(pending)
 	}
 	var hosts []cluster.Member
 	for _, m := range n.gossip.Members() {
@@ -276,6 +288,7 @@ func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done repo
 		return err
 	})
 	if err == nil {
+		n.log.Info("the other hosts have stored the new cluster key")
 		err = n.storePendingKey(next)
 	}
 	if err != nil { // The key can be deleted only here, before any host has been told to use it.
@@ -290,6 +303,12 @@ func (n *instance) rotateKey(ctx context.Context, keep time.Duration) (done repo
 		}
 		return done, fmt.Errorf("nothing was changed: %w", err)
 	}
+
+	// Hosts now start to use the key, so the rotation continues even if the user cancels the command.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*keyCallTimeout)
+	defer cancel()
+
+	n.log.Info("switching to the new cluster key")
 	late := each(ctx, func(ctx context.Context, host cluster.HostID) error {
 		_, err := callHost[keyVersion, struct{}](ctx, n.hosts, host, useKeyMethod, next.version())
 		return err

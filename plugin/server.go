@@ -18,8 +18,10 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/metrics"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -29,6 +31,7 @@ type server struct {
 	openKernel       func() (kernel.Kernel, error)
 	gate             *gate
 	opening          sync.Mutex    // held while an instance opens, or during a reset without an instance
+	commandLock      chan struct{} // see exclusive
 	callTimeout      time.Duration // timeout of one call from Docker
 	underlayInterval time.Duration // how often the underlay is checked for changes
 	sockets          sockets       // passed to each instance
@@ -45,6 +48,7 @@ func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log 
 	s := &server{
 		cfg: cfg, openKernel: openKernel, gate: newGate(), callTimeout: callTimeout, underlayInterval: underlay.PollInterval, log: log, engineStarted: make(chan struct{}, 1),
 		eventLog: events.Open(filepath.Join(cfg.State, eventsFile), log), stopping: make(chan struct{}),
+		commandLock: make(chan struct{}, 1),
 	}
 	s.metrics, s.web = newMetrics(s.metricsSnapshot), newWeb(cfg.Metrics, cfg.Name, log)
 	s.web.mux.Handle("/metrics", s.metrics.Handler())
@@ -58,6 +62,11 @@ func (s *server) Run(ctx context.Context, settingsErr error) error {
 	l, err := listen(s.cfg.Socket)
 	if err != nil {
 		return err
+	}
+	if stored.IsDiscarded(s.cfg.State) {
+		if err := stored.Erase(s.cfg.State); err != nil {
+			s.log.WithError(err).Error("cannot complete an interrupted leave or reset")
+		}
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	// The instance must outlive the socket, because calls in progress still need it.
@@ -175,18 +184,13 @@ func serveUntil(ctx context.Context, srv *http.Server, l net.Listener) error {
 	return nil
 }
 
-// listen opens the plugin socket. It replaces a stale socket file left by a killed process, but fails if another
-// process is listening on the socket.
+// listen opens the plugin socket. It replaces the socket of a killed process, but no other file.
 func listen(path string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("open plugin socket: %w", err)
 	}
-	if c, err := net.DialTimeout("unix", path, time.Second); err == nil {
-		c.Close()
-		return nil, fmt.Errorf("open plugin socket %s: another isthmus process is listening on it; stop that process first, or choose another --socket", path)
-	}
-	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return nil, fmt.Errorf("open plugin socket: %w", err)
+	if err := removeStaleSocket(path); err != nil {
+		return nil, fmt.Errorf("open plugin socket %s: %w", path, err)
 	}
 	l, err := net.Listen("unix", path)
 	if err != nil {
@@ -197,4 +201,21 @@ func listen(path string) (net.Listener, error) {
 		return nil, fmt.Errorf("open plugin socket: %w", errors.Join(err, l.Close()))
 	}
 	return l, nil
+}
+
+func removeStaleSocket(path string) error {
+	info, err := os.Lstat(path)
+
+	switch {
+	case errors.Is(err, os.ErrNotExist):
+		return nil
+	case err != nil:
+		return err
+	case disk.IsStaleSocket(path):
+		return os.Remove(path)
+	case info.Mode().Type() == os.ModeSocket:
+		return errors.New("another process is listening on it; stop that process if it is isthmus, or choose another --socket")
+	}
+
+	return errors.New("the file exists and is not a socket; choose another --socket")
 }

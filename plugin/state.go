@@ -23,17 +23,17 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
-)
-
-const (
-	identityFile = "identity" // in the state directory
-	identityType = "ISTHMUS IDENTITY"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
 // identity returns the private key that identifies this host, and generates one for a new host. It never replaces an
 // unreadable key, because the host would lose its leases.
 func identity(dir string) (ed25519.PrivateKey, error) {
-	path := filepath.Join(dir, identityFile)
+	if stored.IsDiscarded(dir) {
+		return nil, fmt.Errorf("the previous state in %s could not be deleted; check that the disk is writable, and run: isthmus reset --force", dir)
+	}
+
+	path := filepath.Join(dir, stored.IdentityFile)
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return newIdentity(path)
@@ -42,7 +42,7 @@ func identity(dir string) (ed25519.PrivateKey, error) {
 		return nil, fmt.Errorf("read identity: %w", err)
 	}
 	block, _ := pem.Decode(b)
-	if block == nil || block.Type != identityType || len(block.Bytes) != ed25519.SeedSize {
+	if block == nil || block.Type != stored.IdentityType || len(block.Bytes) != ed25519.SeedSize {
 		return nil, fmt.Errorf("read identity %s: the file is corrupt; restore it from a backup, or give this host a new identity with: isthmus reset", path)
 	}
 	return ed25519.NewKeyFromSeed(block.Bytes), nil
@@ -53,7 +53,7 @@ func newIdentity(path string) (ed25519.PrivateKey, error) {
 	if err != nil {
 		return nil, fmt.Errorf("create identity: %w", err)
 	}
-	text := pem.EncodeToMemory(&pem.Block{Type: identityType, Bytes: key.Seed()})
+	text := pem.EncodeToMemory(&pem.Block{Type: stored.IdentityType, Bytes: key.Seed()})
 	if err := disk.WriteFile(path, text); err != nil {
 		return nil, fmt.Errorf("create identity: %w", err)
 	}
@@ -94,17 +94,32 @@ func storeAdoption(state string, a adoption) error {
 
 // adopt lets this machine take over as the host whose state it has, for example after a mainboard replacement or a move
 // to another hypervisor.
-func (n *instance) adopt(ctx context.Context, _ struct{}) (report.AdoptResult, error) {
-	known, err := n.ledger.Adopt(ctx)
-	if err == nil {
-		err = storeAdoption(n.cfg.State, adoption{Known: known, Here: readMachine(n.underlay.Current().MAC)})
+func (s *server) adopt(ctx context.Context, _ struct{}) (report.AdoptResult, error) {
+	n, err := s.gate.Wait(ctx)
+	if err != nil {
+		return report.AdoptResult{}, err
 	}
+
+	done := report.AdoptResult{Name: n.cfg.Name}
+	here := readMachine(n.underlay.Current().MAC)
+	if effectiveMachine(n.cfg.State, here) != here { // An earlier command has completed the adoption.
+		return done, nil
+	}
+
+	n.log.Info("checking that the original machine is off")
+
+	known, err := n.ledger.Adopt(ctx)
 	if err != nil {
 		return report.AdoptResult{}, fmt.Errorf("adopt: %w", err)
 	}
+	if err := storeAdoption(n.cfg.State, adoption{Known: known, Here: here}); err != nil {
+		return report.AdoptResult{}, fmt.Errorf("adopt: %w", err)
+	}
+
 	n.log.Warn("this machine took over the identity of the host whose state it has")
 	n.stop(errAdopted)
-	return report.AdoptResult{Name: n.cfg.Name}, nil
+
+	return done, s.awaitNext(ctx, n)
 }
 
 // bootIdentity returns a string that identifies the current boot of this host. If the host is itself a container,
@@ -144,24 +159,19 @@ func readMachine(underlayMAC string) cluster.Machine {
 	}
 }
 
-// formerMembersFile lists the members of the cluster that this host has left. It is the only file that survives
-// deletion of the state. Without it, a host whose settings allow bootstrapping would create a second cluster on the
-// same subnets.
-const formerMembersFile = "former"
-
 func (n *instance) rememberMembers() {
 	b, err := json.Marshal(n.ledger.Members())
 	if err == nil {
-		err = disk.WriteFile(filepath.Join(n.cfg.State, formerMembersFile), b)
+		err = disk.WriteFile(filepath.Join(n.cfg.State, stored.FormerMembersFile), b)
 	}
 	if err != nil {
 		n.log.WithError(err).Warn("cannot store the list of former members; this host may bootstrap a second cluster at its next start")
 	}
 }
 
-// formerMembers returns the addresses in formerMembersFile, or nil if this host has not left a cluster.
+// formerMembers returns the addresses in stored.FormerMembersFile, or nil if this host has not left a cluster.
 func formerMembers(state string) (out []netip.AddrPort) {
-	if b, err := os.ReadFile(filepath.Join(state, formerMembersFile)); err != nil || json.Unmarshal(b, &out) != nil {
+	if b, err := os.ReadFile(filepath.Join(state, stored.FormerMembersFile)); err != nil || json.Unmarshal(b, &out) != nil {
 		return nil
 	}
 	return out
@@ -185,7 +195,7 @@ const storedKeyFile = config.KeyCopy
 func loadKey(cfg config.Config) (key config.Secret, kept bool, err error) {
 	path, given, none := filepath.Join(cfg.State, storedKeyFile), cfg.Secret, cfg.NoSecret
 	last, err := os.ReadFile(path)
-	unknown := errors.Is(err, fs.ErrNotExist) && disk.Exists(filepath.Join(cfg.State, identityFile)) // release 0.1.0 stored no copy
+	unknown := errors.Is(err, fs.ErrNotExist) && disk.Exists(filepath.Join(cfg.State, stored.IdentityFile)) // release 0.1.0 stored no copy
 	if len(cfg.LegacySecret) > 0 && (unknown || string(last) == string(cfg.LegacySecret)) {
 		given = cfg.LegacySecret
 	}
@@ -286,21 +296,4 @@ func fileProblems(f config.SecretFile, state, copyName string) []problem.Problem
 	return []problem.Problem{problem.New(problem.FileGone, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": remedy}})}
 }
 
-// wipe deletes the state, which gives this host a new identity. It keeps the directory itself, which may be a mount
-// point.
-func wipe(dir string) error {
-	entries, err := os.ReadDir(dir)
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("delete state: %w", err)
-	}
-	var errs []error
-	for _, e := range entries {
-		if e.Name() != formerMembersFile {
-			errs = append(errs, os.RemoveAll(filepath.Join(dir, e.Name())))
-		}
-	}
-	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("delete state: %w", err)
-	}
-	return nil
-}
+func wipe(dir string) error { return stored.Erase(dir) }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net"
 	"os"
 	"os/exec"
@@ -21,6 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
 func TestIdentity(t *testing.T) {
@@ -46,25 +46,6 @@ func TestIdentity(t *testing.T) {
 	other, err := identity(t.TempDir())
 	if err != nil || bytes.Equal(first, other) {
 		t.Errorf("two hosts have one identity: %v", err)
-	}
-}
-
-func TestWipe(t *testing.T) {
-	dir := t.TempDir()
-	if err := os.MkdirAll(filepath.Join(dir, "raft", "snapshots"), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := identity(dir); err != nil {
-		t.Fatal(err)
-	}
-	if err := wipe(dir); err != nil {
-		t.Fatal(err)
-	}
-	if entries, err := os.ReadDir(dir); err != nil || len(entries) != 0 {
-		t.Errorf("got %v, %v; want the directory, empty", entries, err)
-	}
-	if err := wipe(filepath.Join(dir, "none")); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("nothing to wipe: %v", err)
 	}
 }
 
@@ -144,10 +125,10 @@ func TestLegacyKey(t *testing.T) {
 		want string
 	}{
 		"new host":           {nil, bare},
-		"ran with them":      {map[string]string{storedKeyFile: quoted, identityFile: ""}, quoted},
-		"kept no key":        {map[string]string{identityFile: ""}, quoted},
-		"began without them": {map[string]string{storedKeyFile: bare, identityFile: ""}, bare},
-		"had another":        {map[string]string{storedKeyFile: "another secret", identityFile: ""}, bare},
+		"ran with them":      {map[string]string{storedKeyFile: quoted, stored.IdentityFile: ""}, quoted},
+		"kept no key":        {map[string]string{stored.IdentityFile: ""}, quoted},
+		"began without them": {map[string]string{storedKeyFile: bare, stored.IdentityFile: ""}, bare},
+		"had another":        {map[string]string{storedKeyFile: "another secret", stored.IdentityFile: ""}, bare},
 	} {
 		dir := t.TempDir()
 		for file, text := range c.file {
@@ -238,7 +219,7 @@ func TestKeyFileMissing(t *testing.T) {
 		_, found := problem.Find(h.status().Problems, problem.KeyGone)
 		return found
 	})
-	if disk.Exists(filepath.Join(h.cfg.State, identityFile)) {
+	if disk.Exists(filepath.Join(h.cfg.State, stored.IdentityFile)) {
 		t.Error("the host created an identity although its key is missing")
 	}
 	h.runRemedy(problem.KeyGone, false, key+"\n")

@@ -35,6 +35,8 @@ func (n Network) shareable() bool {
 type localState struct {
 	Networks map[string]localNetwork `json:"made"`    // keyed by Docker network ID
 	Removed  map[string]removal      `json:"removed"` // removals by the user that the cluster has yet to process, keyed by Shared.ID
+
+	Removing map[string]bool `json:"removing,omitempty"` // Docker networks that the loop has asked the engine to remove
 }
 
 // localNetwork links a Docker network to a shared network.
@@ -52,7 +54,16 @@ type removal struct {
 }
 
 func (m localState) clone() localState {
-	return localState{maps.Clone(m.Networks), maps.Clone(m.Removed)}
+	return localState{maps.Clone(m.Networks), maps.Clone(m.Removed), maps.Clone(m.Removing)}
+}
+
+// dockerIDs returns the sorted IDs of the Docker networks that the loop manages or is removing.
+func (m localState) dockerIDs() []string {
+	ids := slices.Collect(maps.Keys(m.Networks))
+	ids = slices.AppendSeq(ids, maps.Keys(m.Removing))
+	slices.Sort(ids)
+
+	return slices.Compact(ids)
 }
 
 // epochOf returns a value that changes whenever the cluster state is rebuilt. A rebuild can lose recent changes, so a
@@ -116,12 +127,13 @@ func decide(v view, m localState) decision {
 	return d
 }
 
-// forgetVanished drops networks that were never removed but that neither the engine nor the driver knows, for example
-// because the engine's data directory was deleted. These networks are then recreated.
+// forgetVanished drops networks that neither the engine nor the driver knows, because the loop has removed them or the
+// engine's data directory was deleted. The networks that are still shared are then recreated.
 func (d *decision) forgetVanished(v view) {
-	for id := range d.state.Networks {
+	for _, id := range d.state.dockerIDs() {
 		if !v.driver[id] && !slices.ContainsFunc(v.networks, func(n Network) bool { return n.ID == id }) {
 			delete(d.state.Networks, id)
+			delete(d.state.Removing, id)
 		}
 	}
 }
@@ -208,6 +220,8 @@ func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, pr
 		}
 	}
 	switch {
+	case d.state.Removing[n.ID] && !v.keptInUse(n, own):
+		d.remove = append(d.remove, n) // An earlier request was interrupted, and Docker may still complete it.
 	case !v.driver[n.ID]:
 		// The network is left over from before this host was reset. It is unusable and blocks the creation of the
 		// shared network.
@@ -316,7 +330,7 @@ func (l *Loop) Problems() []problem.Problem {
 	if !l.Engine.HasSocket() {
 		var missing []string
 		for _, n := range shared {
-			if !n.HeldBy(l.Host) {
+			if !l.UsesPool(n.Pools[0]) {
 				missing = append(missing, quoteName(n.Shared.Name))
 			}
 		}
@@ -330,10 +344,10 @@ func (l *Loop) Problems() []problem.Problem {
 	defer l.mu.Unlock()
 	out := slices.Concat(l.problems, l.failures)
 	for _, n := range shared {
-		when, removed := l.removedAt[n.Shared.Name]
-		if _, removing := l.state.Removed[n.Shared.ID]; removed && !removing && time.Since(when) < keptNoticeTime && len(users[n.ID]) > 0 && !l.uses(n.ID) {
+		last, removed := l.userRemovals[n.Shared.Name]
+		if _, removing := l.state.Removed[n.Shared.ID]; removed && !removing && time.Since(last.at) < keptNoticeTime && len(users[n.ID]) > 0 && !l.uses(n.ID) {
 			out = append(out, problem.New(problem.NetworkKept, problem.Facts{
-				Subject: n.Shared.Name, Seen: list(users[n.ID]), Words: problem.Words{"at": when.Format(time.TimeOnly)},
+				Subject: n.Shared.Name, Seen: list(users[n.ID]), Words: problem.Words{"at": last.at.Format(time.TimeOnly)},
 			}))
 		}
 	}
@@ -408,6 +422,9 @@ func load(db *bbolt.DB) (m localState, err error) {
 	}
 	if m.Removed == nil {
 		m.Removed = map[string]removal{}
+	}
+	if m.Removing == nil {
+		m.Removing = map[string]bool{}
 	}
 	return m, nil
 }

@@ -69,6 +69,7 @@ type Config struct {
 	Gossip    Gossip
 	DriverHas func(network string) bool  // reports whether the driver knows a Docker network ID
 	HoldsPool func(cluster.PoolKey) bool // reports whether the engine has requested a pool and not released it
+	UsesPool  func(cluster.PoolKey) bool // reports whether a network of the driver uses a pool
 	Remedy    string                     // instructions for giving the plugin access to the engine's socket
 	Log       logrus.FieldLogger
 }
@@ -77,18 +78,17 @@ type Config struct {
 // use.
 type Loop struct {
 	Config
-	kick  chan struct{}
-	grace time.Duration // see graceTime
+	kick   chan struct{}
+	acting chan struct{} // held during a step and during a pause
+	grace  time.Duration // see graceTime
 
-	mu        sync.Mutex
-	state     localState           // mirrors the database
-	kept      map[string]string    // see view
-	index     uint64               // Raft index of this host's last proposal
-	removing  map[string]bool      // Docker networks that the loop itself is removing
-	paused    bool                 // this host is leaving the cluster
-	removedAt map[string]time.Time // when the user last removed a local network, by name
-	problems  []problem.Problem
-	failures  []problem.Problem // failures of the most recent actions
+	mu           sync.Mutex
+	state        localState             // mirrors the database
+	kept         map[string]string      // see view
+	index        uint64                 // Raft index of this host's last proposal
+	userRemovals map[string]userRemoval // keyed by network name
+	problems     []problem.Problem
+	failures     []problem.Problem // failures of the most recent actions
 
 	requested map[cluster.PoolKey]time.Time // when the engine last requested each pool
 	attempts  []*attempt
@@ -99,8 +99,14 @@ type Loop struct {
 func Open(c Config) (*Loop, error) {
 	m, err := load(c.DB)
 	return &Loop{
-		Config: c, kick: make(chan struct{}, 1), grace: graceTime, state: m, requested: map[cluster.PoolKey]time.Time{},
-		kept: map[string]string{}, removing: map[string]bool{}, removedAt: map[string]time.Time{},
+		Config:       c,
+		kick:         make(chan struct{}, 1),
+		acting:       make(chan struct{}, 1),
+		grace:        graceTime,
+		state:        m,
+		kept:         map[string]string{},
+		userRemovals: map[string]userRemoval{},
+		requested:    map[cluster.PoolKey]time.Time{},
 	}, err
 }
 
@@ -167,6 +173,14 @@ func (l *Loop) fingerprint() string {
 	for _, n := range r.Shared() {
 		out += " " + n.Shared.ID
 	}
+
+	// After a rebuild, some networks cannot be created until the last missing host has returned or was declared dead.
+	for _, h := range r.Hosts {
+		if h.Gen < r.Gen && (!h.Tombstone || h.MissedRebuild) {
+			return out + " incomplete"
+		}
+	}
+
 	return out
 }
 
@@ -174,26 +188,42 @@ func (l *Loop) fingerprint() string {
 // cluster.
 func (l *Loop) converge(ctx context.Context) (pending bool, err error) {
 	for ctx.Err() == nil && l.Engine.HasSocket() {
-		d, err := l.plan(ctx)
+		d, err := l.step(ctx)
 		switch {
 		case err != nil:
 			return false, err
 		case d == nil:
 			return true, nil
-		}
-		if err := l.execute(ctx, d); err != nil || d.empty() {
-			return err == nil && d.pending, err
+		case d.empty():
+			return d.pending, nil
 		}
 	}
 	return false, nil
 }
 
+// step makes one decision and executes it. It returns nil if the loop is paused or cannot decide yet.
+func (l *Loop) step(ctx context.Context) (*decision, error) {
+	select {
+	case l.acting <- struct{}{}:
+		defer func() { <-l.acting }()
+	default:
+		return nil, nil
+	}
+
+	d, err := l.plan(ctx)
+	if err != nil || d == nil {
+		return nil, err
+	}
+
+	return d, l.execute(ctx, d)
+}
+
 // plan decides on the next actions and stores the state that must be persisted before they run. It returns nil while
-// the loop is paused or the local copy of the cluster state is older than changes that this host has already seen.
+// the local copy of the cluster state is older than changes that this host has already seen.
 func (l *Loop) plan(ctx context.Context) (*decision, error) {
 	v := view{host: l.Host, registry: l.Ledger.State(), driver: map[string]bool{}}
 	l.mu.Lock()
-	old := l.paused || !l.Ledger.Fresh() || v.registry.Index < l.index
+	old := !l.Ledger.Fresh() || v.registry.Index < l.index
 	l.mu.Unlock()
 	if old {
 		return nil, nil
@@ -213,19 +243,19 @@ func (l *Loop) plan(ctx context.Context) (*decision, error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for id := range l.state.Networks {
+	for _, id := range l.state.dockerIDs() {
 		if _, listed := v.driver[id]; !listed {
 			v.driver[id] = l.DriverHas(id)
 		}
 	}
 	v.kept, v.justRemoved = l.kept, map[string]bool{}
-	for name, when := range l.removedAt {
-		v.justRemoved[name] = time.Since(when) < l.grace
+	for name, r := range l.userRemovals {
+		v.justRemoved[name] = time.Since(r.at) < l.grace
 	}
 	d := decide(v, l.state)
 	for id, own := range d.state.Networks {
 		if _, known := l.state.Networks[id]; !known {
-			delete(l.removedAt, own.Template.Name) // the user has recreated the network
+			delete(l.userRemovals, own.Template.Name) // the user has recreated the network
 		}
 	}
 	l.problems = d.problems
@@ -275,7 +305,7 @@ func (l *Loop) execute(ctx context.Context, d *decision) error {
 		note(l.share(ctx, c), "create", c.Template.Name, "on all hosts")
 	}
 	for _, n := range d.remove {
-		note(l.remove(ctx, n, false), "remove", n.Template.Name, "(removed from the cluster)")
+		note(l.remove(ctx, n, false), "remove", n.Template.Name, "from this host")
 	}
 	for _, n := range d.duplicates {
 		note(l.remove(ctx, n, true), "remove", n.Template.Name, "(a duplicate)")
@@ -330,86 +360,6 @@ func (l *Loop) create(ctx context.Context, s cluster.Shared) error {
 	return l.update(func(m localState) {
 		m.Networks[id] = localNetwork{Shared: s.ID, Template: s.Template, Committed: true, Epoch: epoch}
 	})
-}
-
-// remove removes a local Docker network unless containers use it. duplicate is true if another network has the same
-// name.
-func (l *Loop) remove(ctx context.Context, n Network, duplicate bool) error {
-	err := l.removeUnused(ctx, n, duplicate)
-	if errors.Is(err, ErrInUse) {
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		l.kept[n.ID] = l.state.Networks[n.ID].Shared // the next decision handles the kept network
-		return nil
-	}
-	if err == nil {
-		l.Log.WithField("network", n.Template.Name).Info("removed a network with everywhere=on that was removed from the cluster or duplicated on this host")
-	}
-	return err
-}
-
-// removeUnused removes a network unless containers use it, including stopped containers. The engine does not check for
-// stopped containers, which refer to the network by ID and could never start again. The check is skipped if the driver
-// does not know the network, because such a network is unusable anyway.
-func (l *Loop) removeUnused(ctx context.Context, n Network, duplicate bool) error {
-	l.setRemoving(n.ID, true)
-	defer l.setRemoving(n.ID, false)
-	if l.DriverHas(n.ID) {
-		byID, byName, err := l.Engine.NetworkUsed(ctx, n.ID, n.Template.Name)
-		if err != nil {
-			return err
-		}
-		if byID || byName && !duplicate {
-			return ErrInUse
-		}
-	}
-	return l.Engine.Remove(ctx, n.ID)
-}
-
-func (l *Loop) setRemoving(id string, is bool) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if delete(l.removing, id); is {
-		l.removing[id] = true
-	}
-}
-
-// NetworkRemoved records that a Docker network is being removed. If the user initiated the removal, the network will be
-// removed on all hosts.
-func (l *Loop) NetworkRemoved(network string) error {
-	defer notify.Send(l.kick)
-	return l.update(func(m localState) {
-		own, ok := m.Networks[network]
-		if !ok {
-			return
-		}
-		delete(m.Networks, network)
-		if !l.removing[network] {
-			m.Removed[own.Shared] = removal{Name: own.Template.Name, Docker: network, Committed: own.Committed}
-			l.removedAt[own.Template.Name] = time.Now()
-			time.AfterFunc(l.grace, func() { notify.Send(l.kick) })
-		}
-	})
-}
-
-// Withdraw removes the shared networks from this host only, in preparation for leaving the cluster. If the host ends up
-// staying, call resume to recreate them.
-func (l *Loop) Withdraw(ctx context.Context) (resume func(), err error) {
-	for id, own := range l.pause(true) {
-		l.setRemoving(id, true)
-		if failed := l.Engine.Remove(ctx, id); failed != nil {
-			err = errors.Join(err, fmt.Errorf("remove network %s: %w", quoteName(own.Template.Name), failed))
-		}
-		l.setRemoving(id, false)
-	}
-	return func() { l.pause(false); notify.Send(l.kick) }, err
-}
-
-func (l *Loop) pause(is bool) map[string]localNetwork {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.paused = is
-	return l.state.clone().Networks
 }
 
 // Check returns an error if networks with everywhere=on cannot be created.

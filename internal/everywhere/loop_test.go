@@ -168,7 +168,11 @@ func TestWithdraw(t *testing.T) {
 	}
 	w.converge(t.Context())
 	leaving := w.hosts[1]
-	stay, err := leaving.loop.Withdraw(t.Context())
+	stay, err := leaving.loop.Pause(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = leaving.loop.Withdraw(t.Context(), leaving.loop.LocalNetworks(t.Context()))
 	leaving.loop.converge(t.Context())
 	if err != nil || len(leaving.networks) > 0 || len(w.r.Shared()) != 1 {
 		t.Errorf("it has %v, all hosts %v; %v", leaving.networks, w.r.Shared(), err)
@@ -177,6 +181,47 @@ func TestWithdraw(t *testing.T) {
 	w.converge(t.Context())
 	if len(leaving.networks) != 1 {
 		t.Errorf("it stays, and has %v", leaving.networks)
+	}
+}
+
+// canceledEngine reports every removal as canceled, and leaves it to the test to complete the removal.
+type canceledEngine struct{ Engine }
+
+func (canceledEngine) Remove(context.Context, string) error { return context.Canceled }
+
+// TestInterruptedWithdrawal checks that the loop's own removal never counts as the user's, and that the user's next removal
+// does.
+func TestInterruptedWithdrawal(t *testing.T) {
+	for _, c := range []struct{ restarts, dockerCompletes bool }{{false, false}, {false, true}, {true, false}, {true, true}} {
+		w, _ := shared(t)
+		w.converge(t.Context())
+		h := w.hosts[1]
+		want := w.r.Shared()[0].Shared.ID
+		ids := h.loop.LocalNetworks(t.Context())
+
+		h.loop.Engine = canceledEngine{h}
+		if err := h.loop.Withdraw(t.Context(), ids); !errors.Is(err, context.Canceled) {
+			t.Fatal(err)
+		}
+		h.loop.Engine = h
+
+		if c.restarts {
+			h.start()
+		}
+		if c.dockerCompletes {
+			h.drop(ids[0])
+		}
+
+		w.converge(t.Context())
+		if got := w.r.Shared(); len(got) != 1 || got[0].Shared.ID != want {
+			t.Fatalf("%+v: the cluster has %v", c, got)
+		}
+
+		h.drop(h.loop.LocalNetworks(t.Context())[0])
+		w.converge(t.Context())
+		if len(w.r.Shared())+len(h.loop.state.Removing) > 0 {
+			t.Errorf("%+v: after the user's removal, %v and %v are left", c, w.r.Shared(), h.loop.state.Removing)
+		}
 	}
 }
 

@@ -118,12 +118,22 @@ func (h *host) start() {
 	log.SetOutput(io.Discard)
 	var err error
 	h.off, h.fresh, h.session = false, false, 0
-	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, DriverHas: func(id string) bool { return h.driver[id] }, Remedy: "give docker.source=", Log: log})
+	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, DriverHas: func(id string) bool { return h.driver[id] }, UsesPool: h.usesPool, Remedy: "give docker.source=", Log: log})
 	if err != nil {
 		h.w.t.Fatal(err)
 	}
 	h.loop.grace = 0
 	h.sync()
+}
+
+func (h *host) usesPool(pool cluster.PoolKey) bool {
+	for _, n := range h.networks {
+		if slices.Contains(n.Template.Pools(), pool) {
+			return true
+		}
+	}
+
+	return false
 }
 
 // sync brings the host's cluster state and gossip data up to date, unless the host is off or partitioned.

@@ -169,6 +169,10 @@ type RemoveResult struct {
 	Quarantine []cluster.Lease `json:"quarantine"` // reserved until the host confirms or is removed with --dead
 }
 
+// LeaveTimeout limits a request to leave the cluster. Each step has a shorter limit, but Docker may have to remove
+// hundreds of shared networks.
+const LeaveTimeout = 15 * time.Minute
+
 // LeaveResult is empty, because a host that has left holds no resources.
 type LeaveResult struct{}
 
