@@ -20,8 +20,8 @@ managed() {
 }
 
 say_managed() {
-	say 'this host has the managed plugin, so isthmus.service is disabled. To switch to the service, remove the networks of isthmus:latest,'
-	say 'and run: docker plugin disable isthmus && docker plugin rm isthmus && systemctl enable --now isthmus'
+	say 'this host has the managed plugin, so isthmus.service is disabled. To switch to the service, remove the containers of its networks,'
+	say 'and run: isthmus uninstall && systemctl enable --now isthmus'
 }
 
 # by_hand prints a notice if isthmus serve was started manually and is still running.

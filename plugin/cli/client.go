@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
@@ -78,10 +80,26 @@ func Connect(ctx context.Context, named string) (*Client, error) {
 		return clientOf(sockets[0]), nil
 	case len(sockets) > 1:
 		return nil, fmt.Errorf("several isthmus plugins are running (%s); run `isthmus doctor`, or select one with --socket", sockets)
+	case accessDenied(named):
+		return nil, errors.New("only root can use the socket of the plugin; put sudo before the command")
 	case named != "":
 		return nil, fmt.Errorf("%w: nothing is listening on %s", ErrNoPlugin, named)
 	}
 	return nil, noPlugin()
+}
+
+// accessDenied reports whether this user cannot tell if a plugin is listening, for lack of access to its socket.
+func accessDenied(named string) bool {
+	socket := cmp.Or(named, config.PluginSocket)
+
+	// The sockets of managed plugins are in subdirectories, which have to be listed.
+	listDenied := named == "" && errors.Is(unix.Access(filepath.Dir(socket), unix.R_OK), unix.EACCES)
+
+	return listDenied || errors.Is(unix.Access(socket, unix.W_OK), unix.EACCES)
+}
+
+func notIsthmusError(socket string) error {
+	return fmt.Errorf("the program that listens on %s is not isthmus. Check --socket", socket)
 }
 
 // listening returns the sockets on which a plugin listens. If named is not empty, it is the only candidate.
@@ -101,9 +119,11 @@ func listening(ctx context.Context, named string) (sockets []string) {
 }
 
 func clientOf(socket string) *Client {
-	return &Client{socket: socket, http: http.Client{Transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
-	}}}}
+	}
+
+	return &Client{socket: socket, http: http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}}
 }
 
 // Get fetches a report and decodes it into out.
@@ -115,7 +135,12 @@ func (c *Client) Get(ctx context.Context, name string, out any) error {
 
 // Post requests a change and decodes the result into out.
 func (c *Client) Post(ctx context.Context, name string, in, out any) error {
-	ctx, cancel := context.WithTimeout(ctx, 90*time.Second)
+	timeout := 2 * time.Minute
+	if name == "leave" {
+		timeout = report.LeaveTimeout
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return c.Await(ctx, name, in, out)
 }
@@ -135,6 +160,9 @@ func (c *Client) do(ctx context.Context, method, name string, body []byte, out a
 		return err
 	}
 	resp, err := c.http.Do(req)
+	if err != nil && method == http.MethodPost {
+		return fmt.Errorf("the request to the plugin was interrupted (%w); run the command again", errors.Unwrap(err))
+	}
 	if err != nil {
 		return fmt.Errorf("query the plugin: %w", err)
 	}
@@ -142,6 +170,9 @@ func (c *Client) do(ctx context.Context, method, name string, body []byte, out a
 	b, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return fmt.Errorf("query the plugin: %w", err)
+	}
+	if resp.StatusCode == http.StatusNotFound && !bytes.Contains(b, []byte(`"Err"`)) {
+		return notIsthmusError(c.socket)
 	}
 	if resp.StatusCode != http.StatusOK {
 		return responseError(resp.Status, b)

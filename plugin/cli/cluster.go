@@ -126,7 +126,11 @@ func backupCommand(c *console) *cobra.Command {
 				_, err := fmt.Fprintf(cmd.OutOrStdout(), "%s\n", copied)
 				return err
 			}
-			if err := disk.WriteFile(args[0], copied); err != nil {
+			target, err := backupTarget(args[0])
+			if err != nil {
+				return fmt.Errorf("write backup: %w", err)
+			}
+			if err := disk.WriteFile(target, copied); err != nil {
 				return fmt.Errorf("write backup: %w", err)
 			}
 			return nil
@@ -293,7 +297,11 @@ func resetCommand(c *console) *cobra.Command {
 		Long: "Remove everything that isthmus created on this host, and give the host a new identity.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			_, err := Connect(cmd.Context(), c.socket)
-			if !errors.Is(err, ErrNoPlugin) || c.socket != "" {
+			offline := errors.Is(err, ErrNoPlugin) && c.socket == ""
+			if err := verifyReset(state, offline); err != nil {
+				return fmt.Errorf("reset: %w. Nothing was changed", err)
+			}
+			if !offline {
 				return postAndShow(cmd, c, "reset", report.ResetRequest{Force: force}, renderReset)
 			}
 			if err := c.Reset(cmd.Context(), state); err != nil {
@@ -306,8 +314,24 @@ func resetCommand(c *console) *cobra.Command {
 		},
 	}
 	toggle(cmd.Flags(), &force, "force", "Reset even if containers are attached or the cluster needs this host's vote.")
-	cmd.Flags().StringVar(&state, "state", "/var/lib/isthmus", "If the plugin is not running, clear `DIR`, the state directory of the package or binary.")
+	cmd.Flags().StringVar(&state, "state", defaultState, "If the plugin is not running, clear `DIR`, the state directory of the package or binary.")
 	return cmd
+}
+
+// verifyReset checks the value of --state. A running plugin resets its own state, but a wrong value shows that the user
+// means something else.
+func verifyReset(state string, offline bool) error {
+	if !offline && state == defaultState {
+		return nil
+	}
+	if err := verifyStateFlag(state); err != nil {
+		return err
+	}
+	if offline {
+		return verifyStateUnused(state)
+	}
+
+	return nil
 }
 
 func renderReset(w io.Writer, r report.ResetResult) {

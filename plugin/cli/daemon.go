@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
 // Default paths of the package and the binary.
@@ -150,7 +151,7 @@ func (d *daemon) findSocket(ctx context.Context) {
 }
 
 // hasIdentity reports whether the state may belong to a member of a cluster. Leaving a cluster deletes the identity.
-func (d *daemon) hasIdentity() bool { return disk.Exists(filepath.Join(d.state, "identity")) }
+func (d *daemon) hasIdentity() bool { return disk.Exists(filepath.Join(d.state, stored.IdentityFile)) }
 
 func (d *daemon) status(ctx context.Context) (s report.Status, err error) {
 	if d.socket == "" {
@@ -201,6 +202,16 @@ func (d *daemon) terminate(ctx context.Context) error {
 	if d.process <= 0 {
 		return errors.New("the process is not visible from here; stop it yourself")
 	}
+
+	// The process may have ended since it was verified, and another process may have its ID.
+	switch doctor.Listener(d.socket) {
+	case d.process:
+	case 0:
+		return nil
+	default:
+		return fmt.Errorf("another process now listens on %s", d.socket)
+	}
+
 	if err := syscall.Kill(int(d.process), syscall.SIGTERM); err != nil && !errors.Is(err, syscall.ESRCH) {
 		return err
 	}

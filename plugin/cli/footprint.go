@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -49,11 +48,24 @@ func findFootprint(ctx context.Context, docker *engine.Client, socket, state str
 			return nil, fmt.Errorf("list Docker's plugins: %w", err)
 		}
 	}
-	if managed, _ := filepath.Match(managedSockets, socket); managed || socket == "" {
-		socket = config.PluginSocket
+
+	record := readRecord()
+	if socket, err = plainSocket(ctx, socket, record); err != nil {
+		return nil, err
 	}
-	if d := plainDaemon(ctx, socket, state); d != nil {
+
+	d, err := verifiedPlainDaemon(ctx, socket, state, record)
+	if err != nil {
+		return nil, err
+	}
+	if d != nil {
 		f.daemons = append(f.daemons, d)
+	}
+
+	for _, running := range listening(ctx, "") {
+		if !slices.ContainsFunc(f.daemons, func(d *daemon) bool { return d.socket == running }) && docker != nil {
+			return nil, fmt.Errorf("another installation is listening on %s. Stop it, or check --socket and DOCKER_HOST", running)
+		}
 	}
 
 	base := strings.TrimSuffix(socket, filepath.Ext(socket))
@@ -76,6 +88,70 @@ func findFootprint(ctx context.Context, docker *engine.Client, socket, state str
 	f.links = ownLinks(programs, links...)
 	f.sockets = []string{socket, base + "-dhcp.sock"}
 	return f, nil
+}
+
+// plainSocket returns the socket of the package or the binary, given the value of --socket. Its name is also the name
+// of the driver whose networks are removed, so the socket of another program must never be accepted.
+func plainSocket(ctx context.Context, named string, record processRecord) (string, error) {
+	socket := named
+	if named != "" {
+		socket = canonical(named)
+	}
+
+	if managed, _ := filepath.Match(managedSockets, socket); managed || socket == "" {
+		socket = cmp.Or(record.Socket, config.PluginSocket)
+	}
+
+	switch {
+	case len(listening(ctx, socket)) > 0:
+		return socket, verifyListener(ctx, socket)
+	case socket == config.PluginSocket, socket == record.Socket:
+		return socket, nil
+	}
+
+	return "", fmt.Errorf("nothing is listening on %s. Check --socket, or start isthmus on that socket", named)
+}
+
+// canonical returns an absolute path without symbolic links, such as /var/run.
+func canonical(path string) string {
+	if absolute, err := filepath.Abs(path); err == nil {
+		path = absolute
+	}
+	if resolved, err := filepath.EvalSymlinks(path); err == nil {
+		return resolved
+	}
+	if dir, err := filepath.EvalSymlinks(filepath.Dir(path)); err == nil {
+		return filepath.Join(dir, filepath.Base(path))
+	}
+
+	return path
+}
+
+// verifiedPlainDaemon is like plainDaemon, but checks the state directory and also finds a process that an earlier run
+// has stopped.
+func verifiedPlainDaemon(ctx context.Context, socket, state string, record processRecord) (*daemon, error) {
+	continues := socket == record.Socket && (state == defaultState || canonical(state) == canonical(record.State))
+	if continues {
+		state = record.State
+	} else if err := verifyStateFlag(state); err != nil {
+		return nil, err
+	}
+
+	d := plainDaemon(ctx, socket, state)
+	if d == nil {
+		return nil, nil
+	}
+	if err := checkState(d.state); err != nil || d.socket != "" {
+		return d, err
+	}
+
+	if continues {
+		d.program = record.Program
+		d.keyFile = record.KeyFile
+		d.passwordFile = record.PasswordFile
+	}
+
+	return d, verifyStateUnused(d.state)
 }
 
 // runtimeFiles returns the sockets and the link that a running plugin creates, and that a killed plugin leaves behind.
@@ -141,28 +217,6 @@ func kindOf(n engine.Network) networkKind {
 		return sharedNetwork
 	}
 	return localNetwork
-}
-
-// stateFile matches the names that isthmus creates in its state directory, including temporary files and copies.
-var stateFile = regexp.MustCompile(`^(identity|machine|former|name|underlay|events|key|rotated|bgp-passwords|wireguard|state\.db|registry\.journal|raft)` +
-	`(\.(new|next|renew|part|gone|kept|format\d+|\d+))*$`)
-
-// checkState fails if the state directory contains other files, because leaving the cluster empties the directory.
-func checkState(dir string) error {
-	entries, err := os.ReadDir(dir)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	var foreign []string
-	for _, e := range entries {
-		if !stateFile.MatchString(e.Name()) {
-			foreign = append(foreign, e.Name())
-		}
-	}
-	if len(foreign) > 0 {
-		return fmt.Errorf("the state directory %s contains files that isthmus did not create: %s. Move them elsewhere", dir, printable(strings.Join(foreign, ", ")))
-	}
-	return nil
 }
 
 // removeFiles deletes files, and the directories that isthmus creates for them if nothing else is in those directories.

@@ -305,7 +305,11 @@ func (in invitation) explain(w io.Writer, command string) {
 	}
 	fmt.Fprint(w, "Or run these commands on that host, as root:\n\n")
 	if in.KeyFile != "" {
-		fmt.Fprintf(w, "    (umask 077; cat >%s)    # paste the output of %s --key from this host, then press Enter and Ctrl+D\n", quote(in.KeyFile), command)
+		save := fmt.Sprintf("(umask 077; cat >%s)", quote(in.KeyFile))
+		if in.Plugin != "" { // Only the key that the package generates has to be replaced.
+			save = fmt.Sprintf("[ -s %s ] || %s", quote(in.KeyFile), save)
+		}
+		fmt.Fprintf(w, "    %s    # paste the output of %s --key from this host, then press Enter and Ctrl+D\n", save, command)
 	}
 	var settings []string
 	for _, s := range in.Settings {
@@ -340,7 +344,7 @@ func (in invitation) script(key string) string {
 	for _, s := range in.Settings {
 		b.WriteString(" " + quote(s))
 	}
-	return b.String() + "\n" + joinScript
+	return "{\n" + b.String() + "\n" + joinScript + "}\n"
 }
 
 // quote returns s as a single shell word, quoted if necessary.

@@ -101,6 +101,10 @@ func TestJoinScript(t *testing.T) {
 			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0\nlinked install"},
 		{name: "service", in: plain, commands: map[string]string{"isthmus": program}, files: packaged, calls: restarts},
 		{name: "service with networks", in: plain, commands: map[string]string{"isthmus": "#!/bin/sh\necho '[{}]'\n"}, files: packaged, says: "already has isthmus networks"},
+		{name: "a stopped service with another key", in: plain, commands: map[string]string{"isthmus": program},
+			files: map[string]string{"isthmus.service": "", "key": "other\n", "identity": ""}, says: "its key may belong to another cluster"},
+		{name: "a service after an interrupted invitation", in: plain, commands: map[string]string{"isthmus": program},
+			files: map[string]string{"isthmus.service": "", "key": key + "\n", "identity": "", "isthmus.conf": "#JOIN=\nNAMES=off\nJOIN=a,b\n"}, calls: restarts},
 		{name: "a plugin invites a package", in: managed, commands: map[string]string{"isthmus": program}, files: packaged, calls: restarts},
 		{name: "a cluster without a key invites a package", in: managed, noKey: true, commands: map[string]string{"isthmus": program}, files: packaged, says: "CLUSTER_KEY=none"},
 		{name: "a plugin invites a binary", in: managed, commands: map[string]string{"isthmus": program}, says: "run: JOIN=a,b GOSSIP_PORT=7000 isthmus serve --key-file /etc/isthmus.key\n"},
@@ -144,7 +148,7 @@ func TestJoinScript(t *testing.T) {
 			if c.noKey {
 				script = c.in.script("")
 			}
-			script = strings.NewReplacer("/run/docker/isthmus", "linked", "/etc/isthmus/", dir+"/", "/usr/lib/systemd/system/", dir+"/", "/run/docker/plugins/", dir+"/").Replace(script)
+			script = strings.NewReplacer("/run/docker/isthmus", "linked", "/etc/isthmus/", dir+"/", "/usr/lib/systemd/system/", dir+"/", "/run/docker/plugins/", dir+"/", "/var/lib/isthmus/", dir+"/").Replace(script)
 			sh := exec.CommandContext(t.Context(), "sh")
 			sh.Stdin, sh.Env = strings.NewReader(script), []string{"PATH=" + dir, "NOTES=" + filepath.Join(dir, "notes")}
 			var said, out bytes.Buffer
@@ -169,6 +173,25 @@ func TestJoinScript(t *testing.T) {
 				t.Errorf("settings:\n%s", conf)
 			}
 		})
+	}
+}
+
+// TestTruncatedJoinScript checks that no command runs if the connection breaks after any line, or within the last lines.
+func TestTruncatedJoinScript(t *testing.T) {
+	script := strings.TrimSpace(invitation{Plugin: "isthmus", Settings: []string{"JOIN=a"}}.script("key"))
+
+	for length := 1; length < len(script); length++ {
+		if script[length] != '\n' && len(script)-length > 40 {
+			continue
+		}
+
+		sh := exec.CommandContext(t.Context(), "sh", "-x")
+		sh.Stdin = strings.NewReader(script[:length])
+		sh.Env = []string{"PATH=" + t.TempDir()}
+
+		if out, err := sh.CombinedOutput(); err == nil || bytes.Contains(out, []byte("+ ")) {
+			t.Fatalf("after %d bytes: %v: %s", length, err, out)
+		}
 	}
 }
 

@@ -1,5 +1,5 @@
-# isthmus invite prepends the variables and arguments of the invitation to this script. Only the last line runs anything, so a
-# script that is truncated by a broken connection changes nothing.
+# isthmus invite prepends the variables and arguments of the invitation to this script, and encloses the result in braces.
+# A script that is truncated by a broken connection is therefore a syntax error, and changes nothing.
 fail() {
 	echo "isthmus: $*" >&2
 	exit 1
@@ -47,7 +47,7 @@ To use another kind of installation, run isthmus uninstall, delete the binary, a
 
 join_by_plugin() {
 	command -v docker >/dev/null || fail 'install Docker on this host first'
-	[ ! -s "$file" ] || [ "$(cat "$file")" = "$key" ] || fail "$file contains a different key. Move it away, and try again"
+	[ ! -s "$file" ] || has_key || fail "$file contains a different key. Move it away, and try again"
 	save_key
 	case $(uname -m) in
 	"$machine") ;;
@@ -59,10 +59,35 @@ join_by_plugin() {
 	/run/docker/isthmus install
 }
 
+# has_key reports whether the key file already contains the key of the cluster.
+has_key() { [ "$(cat "$file" 2>/dev/null)" = "$key" ]; }
+
+inspect() { docker plugin inspect -f "$1" "$installed"; }
+
+# resume_plugin completes an installation that an interrupted invitation has left, and refuses any other plugin. Docker
+# pulls, configures and enables a plugin in separate steps.
+resume_plugin() {
+	[ "${installed%:latest}" = "$plugin" ] && has_key || refuse_plugin "$installed"
+	if [ "$(inspect '{{.Enabled}}')" = true ]; then
+		address=$(echo "${inviter%:*}" | tr -d '[]')
+		inspect '{{range .Settings.Env}}{{println .}}{{end}}' | grep '^JOIN=' | grep -qwF "$address" || refuse_plugin "$installed"
+	else
+		state="$(docker info -f '{{.DockerRootDir}}')/plugins/$(inspect '{{.Id}}')/propagated-mount"
+		[ ! -e "$state/identity" ] || fail "the plugin $installed is disabled. Run docker plugin enable $installed, and try again"
+		docker plugin set "$installed" "$@"
+		docker plugin enable "$installed"
+	fi
+	/run/docker/isthmus install
+}
+
 join_by_service() {
-	[ "$(isthmus networks --json 2>/dev/null || echo '[]')" = '[]' ] ||
-		fail 'this host already has isthmus networks. Run isthmus members to see which cluster it belongs to'
 	file=/etc/isthmus/key
+	if networks=$(isthmus networks --json 2>/dev/null); then
+		[ "$networks" = '[]' ] || fail 'this host already has isthmus networks. Run isthmus members to see which cluster it belongs to'
+	elif [ -e /var/lib/isthmus/identity ] && [ -s "$file" ] && ! has_key; then
+		fail 'isthmus does not answer on this host, so its key may belong to another cluster. Run systemctl start isthmus,' \
+			"or move $file away, and try again"
+	fi
 	[ -n "$key" ] || [ ! -e "$file" ] || fail "the cluster has no key, but this host has one. Move $file away," \
 		'add CLUSTER_KEY=none to /etc/isthmus/isthmus.conf, and try again'
 	save_key
@@ -75,7 +100,7 @@ join_by_service() {
 	[ -z "$plugin" ] || echo "$(uname -n) has the isthmus package, so its driver is called isthmus, without a tag"
 }
 
-save_key() { [ -z "$key" ] || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file"); }
+save_key() { [ -z "$key" ] || has_key || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file"); }
 
 await_membership() {
 	tries=60
@@ -93,13 +118,15 @@ join() {
 	socket=/run/docker/plugins/isthmus.sock
 	for command in /run/docker/isthmus isthmus; do
 		if is_member "$command"; then
+			[ "$command" = isthmus ] || "$command" install >/dev/null || true # An earlier run may have ended before this step.
 			echo "$(uname -n) is already a member"
 			return
 		fi
 	done
 	installed=$(managed_plugin)
 	if [ -n "$installed" ]; then
-		refuse_plugin "$installed"
+		command=/run/docker/isthmus
+		resume_plugin "$@"
 	elif [ -e /usr/lib/systemd/system/isthmus.service ]; then
 		join_by_service "$@"
 	elif command -v isthmus >/dev/null || [ -S "$socket" ]; then

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -17,10 +18,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
-// uninstallation is one run of isthmus uninstall. It stores no progress: every step is safe to repeat, and a later run finds
-// what is left.
+// uninstallation is one run of isthmus uninstall. Every step is safe to repeat, and a later run finds what is left.
 type uninstallation struct {
 	*console
 	*footprint
@@ -30,6 +31,8 @@ type uninstallation struct {
 
 	member *daemon // the installation that has to leave a cluster, if any
 	result uninstallResult
+
+	departed []*daemon // the installations that have left their cluster, or had none
 }
 
 // uninstallResult is the result of isthmus uninstall.
@@ -125,9 +128,6 @@ func (u *uninstallation) inspect(ctx context.Context) error {
 		if d.managed() {
 			continue
 		}
-		if err := checkState(d.state); err != nil {
-			return err
-		}
 		if slices.ContainsFunc(u.keys, func(key string) bool { return sameFile(filepath.Dir(key), d.state) }) && !u.deleteKey {
 			return fmt.Errorf("the key file is in the state directory %s, which will be deleted. Copy the key if you need it, and add --delete-key", d.state)
 		}
@@ -136,6 +136,7 @@ func (u *uninstallation) inspect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	u.departed = slices.DeleteFunc(slices.Clone(u.daemons), (*daemon).hasIdentity)
 	u.member = u.findMember(ctx)
 	u.result.Plan = u.plan(ctx, networks)
 	fmt.Fprintln(u.out, "Uninstalling isthmus from this host will:")
@@ -248,6 +249,14 @@ func (u *uninstallation) remove(ctx context.Context, obstacle error) error {
 	if _, err := u.unusedNetworks(ctx); err != nil { // A container may have been attached while the user answered the questions.
 		return err
 	}
+	for _, d := range u.daemons {
+		if d.process == 0 {
+			continue
+		}
+		if err := writeRecord(d); err != nil {
+			return fmt.Errorf("record the paths of %s: %w", d, err)
+		}
+	}
 	if err := u.removeNetworks(ctx, localNetwork); err != nil {
 		return err
 	}
@@ -266,6 +275,9 @@ func (u *uninstallation) remove(ctx context.Context, obstacle error) error {
 			return err
 		}
 	}
+	if err := u.checkNotRejoined(); err != nil {
+		return err
+	}
 	// Delete the key only after the plugin is disabled, because Docker does not start if a mount source of an enabled
 	// plugin is missing.
 	if u.deleteKey {
@@ -282,6 +294,7 @@ func (u *uninstallation) remove(ctx context.Context, obstacle error) error {
 		return err
 	}
 	// The last steps delete this program, so they must not stop halfway.
+	signal.Ignore(unix.SIGHUP)
 	if err := u.removePrograms(context.WithoutCancel(ctx)); err != nil {
 		return err
 	}
@@ -352,10 +365,9 @@ func (u *uninstallation) clear(ctx context.Context) error {
 			return err
 		}
 		if !d.managed() {
-			if err := removeFiles(filepath.Join(d.state, "former")); err != nil { // A reset keeps this file.
+			if err := removeFiles(filepath.Join(d.state, stored.FormerMembersFile)); err != nil { // A reset keeps this file.
 				return err
 			}
-			_ = unix.Rmdir(d.state) // It may be a mount point or a symbolic link.
 		}
 	}
 	return nil
@@ -363,17 +375,23 @@ func (u *uninstallation) clear(ctx context.Context) error {
 
 // removePrograms deletes the links before the managed plugin, so that no dangling link can remain without a program to remove it.
 func (u *uninstallation) removePrograms(ctx context.Context) error {
+	// isthmus has stopped, so a socket that is still open belongs to another program.
+	u.sockets = slices.DeleteFunc(u.sockets, func(path string) bool { return !disk.IsStaleSocket(path) })
 	if err := removeFiles(slices.Concat(u.links, u.runtimeFiles())...); err != nil {
 		return err
 	}
+
 	for _, d := range u.daemons {
-		if d.managed() {
-			if err := u.docker.RemovePlugin(ctx, d.plugin.ID); err != nil {
-				return fmt.Errorf("remove %s: %w", d, err)
-			}
+		if !d.managed() {
+			_ = unix.Rmdir(d.state) // It may be a mount point or a symbolic link.
+			continue
+		}
+		if err := u.docker.RemovePlugin(ctx, d.plugin.ID); err != nil {
+			return fmt.Errorf("remove %s: %w", d, err)
 		}
 	}
-	return nil
+
+	return removeFiles(recordFile)
 }
 
 func (u *uninstallation) note(format string, args ...any) {

@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -104,6 +105,9 @@ func (u *uninstallation) prepareLeave(ctx context.Context) (obstacle error) {
 		if s, obstacle = d.status(ctx); obstacle == nil {
 			obstacle = leaveObstacle(s)
 		}
+		if _, left := problem.Find(s.Problems, problem.LeftCluster); left { // An interrupted run has just finished leaving.
+			obstacle = nil
+		}
 		return obstacle == nil
 	}
 	if !check() {
@@ -123,12 +127,16 @@ func (u *uninstallation) leave(ctx context.Context, obstacle error) error {
 	if obstacle == nil {
 		fmt.Fprintln(u.out, "Leaving the cluster.")
 		plugin := clientOf(u.member.socket)
-		if obstacle = u.forgetOrphans(ctx, plugin); obstacle == nil {
+		if s.Ready {
+			obstacle = u.forgetOrphans(ctx, plugin)
+		}
+		if obstacle == nil {
 			obstacle = plugin.Post(ctx, "leave", struct{}{}, new(report.LeaveResult))
 		}
 	}
 	switch {
 	case obstacle == nil || ctx.Err() != nil:
+		u.departed = append(u.departed, u.member)
 		return ctx.Err()
 	case !u.force:
 		return cannotLeave(obstacle)
@@ -142,6 +150,18 @@ func (u *uninstallation) leave(ctx context.Context, obstacle error) error {
 	// This machine may be a copy of a member that is still running, so the user has to check first.
 	u.note("If the cluster has other hosts, restore their quorum if necessary, and check there that `isthmus members` lists this host as failed. "+
 		"Only then run `isthmus node rm %s --dead --force` there to free its addresses.", quote(host))
+	return nil
+}
+
+// checkNotRejoined fails if a plugin was restarted between leaving and being stopped. Such a plugin joins the cluster
+// again under a new identity.
+func (u *uninstallation) checkNotRejoined() error {
+	for _, d := range u.departed {
+		if d.hasIdentity() && !u.force {
+			return fmt.Errorf("%s was restarted in the meantime, and may have joined the cluster again", d)
+		}
+	}
+
 	return nil
 }
 

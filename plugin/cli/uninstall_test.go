@@ -52,24 +52,6 @@ func TestRemoveFilesKeepsOtherFiles(t *testing.T) {
 	}
 }
 
-func TestCheckState(t *testing.T) {
-	dir := t.TempDir()
-	for _, name := range strings.Fields("identity identity.123456 key state.db state.db.format1 raft/log.db raft.next/log.db rotated.next registry.journal wireguard.new former") {
-		file(t, filepath.Join(dir, name))
-	}
-	if err := checkState(dir); err != nil {
-		t.Error(err)
-	}
-	if err := checkState(dir + "/missing"); err != nil {
-		t.Error(err)
-	}
-	file(t, dir+"/backup.json")
-	file(t, dir+"/key.bak")
-	if err := checkState(dir); err == nil || !strings.Contains(err.Error(), "did not create: backup.json, key.bak.") {
-		t.Errorf("with the user's files: %v", err)
-	}
-}
-
 func TestNetworkKinds(t *testing.T) {
 	for _, c := range []struct {
 		driver, scope, everywhere string
