@@ -145,10 +145,10 @@ func TestCreateNetworkRefusals(t *testing.T) {
 		err   string
 	}{
 		{"unknown option", nil, []string{"10.1.0.0/16"}, []string{"attach=ipvlan"}, "create network: option attach=ipvlan is invalid; valid values are auto, macvlan, bridge"},
-		{"foreign IPAM", nil, []string{"LocalDefault|10.1.0.0/16"}, nil, "create network: addresses in 10.1.0.0/16 come from another IPAM driver, which does not know which addresses other hosts use; add --ipam-driver isthmus:latest (or add -o ipam=foreign and make sure that no two hosts use the same address)"},
+		{"foreign IPAM", nil, []string{"LocalDefault|10.1.0.0/16"}, nil, "create network: addresses in 10.1.0.0/16 come from another IPAM driver, which does not know which addresses other hosts use; add --ipam-driver ISTHMUS_PLUGIN (or add -o ipam=foreign and make sure that no two hosts use the same address)"},
 		{"foreign but ours", nil, []string{"10.1.0.0/16"}, []string{"ipam=foreign"}, "create network: option ipam=foreign is set, but the IPAM driver is isthmus; omit the option, or choose another --ipam-driver"},
-		{"null IPAM", nil, []string{"null|0.0.0.0/0"}, nil, "create network: the network has no subnet; add --ipam-driver isthmus:latest"},
-		{"no pool", nil, nil, nil, "create network: the network has no subnet; add --ipam-driver isthmus:latest"},
+		{"null IPAM", nil, []string{"null|0.0.0.0/0"}, nil, "create network: the network has no subnet; add --ipam-driver ISTHMUS_PLUGIN"},
+		{"no pool", nil, nil, nil, "create network: the network has no subnet; add --ipam-driver ISTHMUS_PLUGIN"},
 		{"space on one side", nil, []string{"10.1.0.0/16"}, []string{"space=blue"}, "create network: pool 10.1.0.0/16 in space blue was not allocated by isthmus; pass the same NAME to --ipam-opt space=NAME and -o space=NAME, or omit both"},
 		{"mtu too large", nil, []string{"10.1.0.0/16"}, []string{"mtu=1500"}, "create network: mtu=1500 needs packets of 1550 bytes, but the underlay MTU is 1500; use -o mtu=1450 or less, or omit the option"},
 		{"Docker's mtu too large", nil, []string{"10.1.0.0/16"}, []string{"com.docker.network.driver.mtu=9000"}, "create network: mtu=8950 needs packets of 9000 bytes, but the underlay MTU is 1500; use -o mtu=1450 or less, or omit the option"},
@@ -299,7 +299,7 @@ func TestForeignIPAM(t *testing.T) {
 		t.Fatal("the pool was not attached")
 	}
 	h.gossip.announce("host2", remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
-	h.refused(h.endpoint("web", "n", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container on host2; give each host its own --ip-range, or use --ipam-driver isthmus:latest")
+	h.refused(h.endpoint("web", "n", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a container on host2; give each host its own --ip-range, or use --ipam-driver ISTHMUS_PLUGIN")
 	h.ok(h.endpoint("web", "n", "10.1.0.4/16"))
 	if lease := h.store.Intent().Endpoints["web"].Lease4; lease != 0 {
 		t.Fatalf("lease %d for an address of another IPAM", lease)

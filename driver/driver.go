@@ -25,6 +25,10 @@ const AddressSpace = "isthmus"
 // address of each container.
 const DHCPAddressSpace = "isthmus-dhcp"
 
+// NamePlaceholder represents the plugin's name in errors, for the caller to replace. Only the engine knows the name of
+// a managed plugin, and the engine may not be responding yet when the driver is opened.
+const NamePlaceholder = "ISTHMUS_PLUGIN"
+
 // Ledger provides access to the replicated cluster state. All methods are safe for concurrent use.
 type Ledger interface {
 	// Propose submits a change to the cluster state. It blocks for at most 5 s or until ctx is canceled. If the cluster
@@ -140,7 +144,7 @@ type Config struct {
 	NoFast        bool                 // disable the fast path
 	Secret        cluster.WireGuardKey // cluster secret for WireGuard; if zero, encrypted networks are rejected
 	Encrypt       bool                 // encrypt new networks by default
-	Name          string               // plugin name used in messages; defaults to "isthmus:latest"
+	Name          string               // plugin name used in messages; defaults to NamePlaceholder
 	// OnReconcile is called after every reconcile, that is, after each change and about every 10 s.
 	OnReconcile func([]Repair)
 	Log         logrus.FieldLogger
@@ -191,7 +195,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 		return nil, err
 	}
 	if cfg.Name == "" {
-		cfg.Name = "isthmus:latest"
+		cfg.Name = NamePlaceholder
 	}
 	if cfg.OnReconcile == nil {
 		cfg.OnReconcile = func([]Repair) {}

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"path/filepath"
+	"strings"
 	"time"
 
 	docker "github.com/docker/go-plugins-helpers/ipam"
@@ -36,6 +37,11 @@ func dhcpSocket(cfg config.Config) string {
 	return filepath.Join(filepath.Dir(cfg.Socket), name[:len(name)-len(filepath.Ext(name))]+"-dhcp.sock")
 }
 
+// dhcpDriverName returns the name under which Docker knows dhcpDriver, which depends on the plugin's socket.
+func dhcpDriverName(cfg config.Config) string {
+	return strings.TrimSuffix(filepath.Base(dhcpSocket(cfg)), ".sock")
+}
+
 var dhcpRoutes = []route{
 	{"IpamDriver.GetCapabilities", true, static(ipamCapabilities{RequiresMACAddress: true})},
 	{"IpamDriver.GetDefaultAddressSpaces", true, static(addressSpaces{driver.DHCPAddressSpace, driver.DHCPAddressSpace})},
@@ -49,7 +55,7 @@ var dhcpRoutes = []route{
 func (s *server) serveDHCPDriver(ctx context.Context, l net.Listener) error {
 	handler := s.protocol(`{"Implements": ["IpamDriver"]}`, dhcpRoutes)
 	if err := serveUntil(ctx, &http.Server{Handler: handler, ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
-		return fmt.Errorf("serve %s socket: %w", dhcpDriver, err)
+		return fmt.Errorf("serve %s socket: %w", dhcpDriverName(s.cfg), err)
 	}
 	return nil
 }
@@ -57,7 +63,7 @@ func (s *server) serveDHCPDriver(ctx context.Context, l net.Listener) error {
 func (n *instance) requestDHCPPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
 	if value, set := req.Options["dhcp"]; set {
 		if _, on := choice.Of(value, "on"); !on {
-			return nil, fmt.Errorf("--ipam-opt dhcp=%s: the IPAM driver %s always uses DHCP; remove the option", value, dhcpDriver)
+			return nil, fmt.Errorf("--ipam-opt dhcp=%s: the IPAM driver %s always uses DHCP; remove the option", value, dhcpDriverName(n.cfg))
 		}
 	}
 	if req.Options == nil {

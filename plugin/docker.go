@@ -62,7 +62,9 @@ func withResult[Part, Req, Resp any](part func(*instance) Part, fn func(Part, co
 		if err != nil {
 			return nil, problem.Temporary(err)
 		}
-		return fn(part(n), ctx, req)
+
+		resp, err := fn(part(n), ctx, req)
+		return resp, n.withDriverName(ctx, err)
 	}
 }
 
