@@ -23,6 +23,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -137,7 +138,7 @@ func (b *browser) checkNoErrors() {
 // TestPage checks the page of a small and a large cluster in a real browser.
 func TestPage(t *testing.T) {
 	in := chromium(t)
-	for name, test := range map[string]func(*testing.T, context.Context){"layout": testLayout, "search": testSearch, "keyboard": testKeyboard, "escaping": testEscaping, "problems": testProblemList, "labels": testLabels, "removed": testRemovedNetwork} {
+	for name, test := range map[string]func(*testing.T, context.Context){"layout": testLayout, "search": testSearch, "keyboard": testKeyboard, "escaping": testEscaping, "problems": testProblemList, "labels": testLabels, "removed": testRemovedNetwork, "wording": testWording} {
 		t.Run(name, func(t *testing.T) { test(t, in) })
 	}
 }
@@ -333,5 +334,28 @@ func testRemovedNetwork(t *testing.T, in context.Context) {
 	if got := eval[string](b, `document.querySelector('#sum').textContent`); !strings.Contains(got, fmt.Sprintf(" in %d network", before)) {
 		t.Errorf("the headline is %q, want %d networks", got, before)
 	}
+	b.checkNoErrors()
+}
+
+// testWording checks that the page claims no more than it knows. A routed network may not use BGP, and a failed member
+// may be a running host whose plugin is disabled.
+func testWording(t *testing.T, in context.Context) {
+	s := plain("one", "two")
+	s.network("direct", "10.50.0.0/24", "routed", []int{0, 1})
+	s.hosts[1].State = cluster.Failed
+	b := open(t, in, s, 1600, 1000, "light")
+
+	text := eval[string](b, `document.body.innerText`)
+	for _, claim := range []string{"BGP", "offline"} {
+		if strings.Contains(text, claim) {
+			t.Errorf("the page contains %q", claim)
+		}
+	}
+	for _, want := range []string{"routed point-to-point", "plugin unreachable"} {
+		if !strings.Contains(text, want) {
+			t.Errorf("the page lacks %q", want)
+		}
+	}
+
 	b.checkNoErrors()
 }

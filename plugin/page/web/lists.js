@@ -4,7 +4,7 @@
 /** @typedef {{ title: string, width: string, wide?: boolean }} Column A wide column is hidden on phones. */
 
 const modes = new Map([
-  ['vxlan', 'VXLAN tunnel'], ['host-gw', 'routed by hosts'], ['routed', 'routed with BGP'], ['macvlan', 'attached to the LAN'], ['ipvlan', 'attached to the LAN'],
+  ['vxlan', 'VXLAN tunnel'], ['host-gw', 'routed by hosts'], ['routed', 'routed point-to-point'], ['macvlan', 'attached to the LAN'], ['ipvlan', 'attached to the LAN'],
 ])
 const unlimitedSize = 2 ** 31 // subnets with more addresses are shown without a usage bar
 
@@ -82,7 +82,7 @@ function listContainers(overview, choose) {
     const network = networks[e.network].name || networks[e.network].subnets, host = hostLink(overview, e.host, choose)
     return [
       [e.name || h('span', { class: 'soft' }, 'no name'), e.names && h('span', { class: 'soft' }, ' ' + e.names.join(' ')),
-        overview.hosts[e.host].state !== 'alive' && h('span', { class: 'bad' }, ' host is offline'), e.waiting && h('span', { class: 'soft' }, ' not healthy yet'), h('div', { class: 'phone soft small' }, network)],
+        overview.hosts[e.host].state !== 'alive' && h('span', { class: 'bad' }, ' plugin unreachable'), e.waiting && h('span', { class: 'soft' }, ' not healthy yet'), h('div', { class: 'phone soft small' }, network)],
       [e.address ?? e.address6, h('div', { class: 'phone small' }, host.cloneNode(true))], host, network]
   })
   fill($1('#containers > p'), found > endpoints.length && `Showing the first ${endpoints.length} of ${number(found)}. Use the search to find the rest.`)

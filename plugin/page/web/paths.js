@@ -26,7 +26,7 @@ const isHealthy = code => code === 'w' || code >= '0' && code <= '9'
 function describePath(code) {
   if (code === 'w') return 'healthy'
   if (isHealthy(code)) return code === '9' ? 'over 50 ms' : `under ${rttThresholds[+code]} ms`
-  return faults.get(code) ?? (code === '?' ? 'offline' : code === '.' ? 'not measured yet' : 'no shared network')
+  return faults.get(code) ?? (code === '?' ? 'plugin unreachable' : code === '.' ? 'not measured yet' : 'no shared network')
 }
 
 /** @param {Point} p @param {Point} q @returns {Point} */
