@@ -44,15 +44,38 @@ func endpointsCommand(c *console) *cobra.Command {
 	}}
 }
 
+// These limits keep the output for a large cluster readable on a terminal. Other output is always complete.
+const (
+	maxWrappedHosts = 3  // host names in a row of a table that must be wrapped
+	maxRoutes       = 16 // routes of one network
+)
+
+// renderNetworks prints the network table. If the table is too wide for the terminal, it shows the number of hosts in
+// place of a long list of names.
 func renderNetworks(w io.Writer, networks []driver.NetworkStatus) {
+	const head = "NETWORK MODE VIA ATTACH MTU GATEWAY HOSTS LOCAL+REMOTE NAME"
+
 	var rows [][]string
 	for _, n := range networks {
-		rows = append(rows, []string{
-			report.PoolsText(n.Pools), n.Mode, viaText(n), n.Attach, fmt.Sprint(n.MTU), n.Gateway,
-			strings.Join(n.Hosts, ","), fmt.Sprintf("%d+%d", n.Local, n.Remote), dockerText(n),
-		})
+		rows = append(rows, networkRow(n, strings.Join(n.Hosts, ",")))
 	}
-	table(w, "No networks.", "NETWORK MODE VIA ATTACH MTU GATEWAY HOSTS LOCAL+REMOTE NAME", rows)
+
+	if tableWraps(w, head, rows) {
+		for i, n := range networks {
+			if len(n.Hosts) > maxWrappedHosts {
+				rows[i] = networkRow(n, fmt.Sprint(len(n.Hosts)))
+			}
+		}
+	}
+
+	table(w, "No networks.", head, rows)
+}
+
+func networkRow(n driver.NetworkStatus, hosts string) []string {
+	return []string{
+		report.PoolsText(n.Pools), n.Mode, viaText(n), n.Attach, fmt.Sprint(n.MTU), n.Gateway,
+		hosts, fmt.Sprintf("%d+%d", n.Local, n.Remote), dockerText(n),
+	}
 }
 
 // dockerText returns the Docker names of a network. If a name is unknown, it uses the short ID, as in docker network
@@ -139,13 +162,40 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		}
 	}
 	for _, n := range networks {
-		for _, path := range n.Paths {
-			paragraph(w, "", "%s on %s: %s.", path.Block, path.Host, pathText(path))
-		}
+		renderRoutes(w, n)
 	}
 	for _, n := range networks {
 		renderProblems(w, n.Problems, networks)
 	}
+}
+
+// renderRoutes prints how this host reaches the blocks of other hosts. A terminal shows at most maxRoutes of them.
+func renderRoutes(w io.Writer, n driver.NetworkStatus) {
+	shown := n.Paths
+	if columns(w) > 0 && len(shown) > maxRoutes {
+		shown = tunnelsFirst(shown)[:maxRoutes]
+	}
+
+	for _, path := range shown {
+		paragraph(w, "", "%s on %s: %s.", path.Block, path.Host, pathText(path))
+	}
+
+	if len(shown) < len(n.Paths) {
+		paragraph(w, "", "Showing %d of %d routes in %s. To list all, run `isthmus networks | cat`.", len(shown), len(n.Paths), report.PoolsText(n.Pools))
+	}
+}
+
+// tunnelsFirst returns the paths through a tunnel, followed by the direct paths.
+func tunnelsFirst(paths []driver.PathStatus) []driver.PathStatus {
+	var tunneled, direct []driver.PathStatus
+	for _, path := range paths {
+		if path.By == "native" {
+			direct = append(direct, path)
+		} else {
+			tunneled = append(tunneled, path)
+		}
+	}
+	return append(tunneled, direct...)
 }
 
 func renderForget(w io.Writer, r report.ForgetResult) {

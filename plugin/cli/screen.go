@@ -135,6 +135,16 @@ func wrapRows(rows [][]string, width int) (out [][]string) {
 	return out
 }
 
+// tableWraps reports whether w is a screen that is too narrow to print each row of a table on one line.
+func tableWraps(w io.Writer, head string, rows [][]string) bool {
+	if columns(w) == 0 {
+		return false
+	}
+
+	rows = append([][]string{strings.Fields(head)}, rows...)
+	return len(wrapRows(rows, columns(w))) > len(rows)
+}
+
 // table prints rows under the space-separated column headings in head. If there are no rows, it prints none instead.
 func table(w io.Writer, none string, head string, rows [][]string) {
 	if len(rows) == 0 {
