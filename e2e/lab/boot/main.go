@@ -16,6 +16,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// init keeps the second stage on the main thread, which only an init function can guarantee. If another thread executed
+// systemd, the kernel would first terminate the main thread, and /proc would briefly show the host's init process as a
+// zombie without namespaces. The capabilities that runSystemd drops also belong to a single thread.
+func init() {
+	if len(os.Args) > 1 && os.Args[1] == stageHost {
+		runtime.LockOSThread()
+	}
+}
+
 // Main runs the command in args and exits if the command belongs to this package. Otherwise it returns false.
 //
 //	enter CMD ARG...        run a command in the host's cgroups
