@@ -161,18 +161,48 @@ func (h *Host) PowerOff(ctx context.Context) error {
 
 // Boot powers the host off and on again, without starting its engine.
 func (h *Host) Boot(ctx context.Context) error {
+	unlock, err := lockFile(lockPath(h.lab.ID(), h.Name))
+	if err != nil {
+		return err
+	}
+	defer unlock()
+
+	return h.powerCycle(ctx)
+}
+
+// Reboot powers the host off and on again, and starts its engine. Concurrent reboots of one host run one after another.
+func (h *Host) Reboot(ctx context.Context) error {
+	unlock, err := lockFile(lockPath(h.lab.ID(), h.Name))
+	if err != nil {
+		return err
+	}
+	defer unlock()
+
+	if err := h.powerCycle(ctx); err != nil {
+		return err
+	}
+	return h.StartEngine(ctx)
+}
+
+// powerCycle powers the host off and on again. The caller must hold the host's lock file.
+func (h *Host) powerCycle(ctx context.Context) error {
+	// While the caller waited for the lock, it may have been canceled, and another process may have rebooted the host.
+	if err := ctx.Err(); err != nil {
+		return fmt.Errorf("reboot %s: %w", h.Name, err)
+	}
+	s, err := readState(h.lab.ID())
+	if err != nil {
+		return err
+	}
+
+	h.mu.Lock()
+	h.first = s.Nodes[h.Name]
+	h.mu.Unlock()
+
 	if err := h.PowerOff(ctx); err != nil {
 		return err
 	}
 	return h.powerOn(ctx)
-}
-
-// Reboot powers the host off and on again, and starts its engine.
-func (h *Host) Reboot(ctx context.Context) error {
-	if err := h.Boot(ctx); err != nil {
-		return err
-	}
-	return h.StartEngine(ctx)
 }
 
 const (

@@ -89,6 +89,7 @@ func assemble(s state) *Lab {
 	for i := 1; i <= s.Config.Hosts; i++ {
 		h := &Host{node: l.node(fmt.Sprintf("host%d", i)), Index: i, lab: l}
 		h.Name, h.systemd = h.name, s.Config.Systemd
+		h.lower = s.Tree
 		h.binds = map[string]string{"/var/lib/docker": filepath.Join(h.dir, "docker")}
 		l.hosts = append(l.hosts, h)
 	}
@@ -123,7 +124,6 @@ func (l *Lab) up(ctx context.Context) error {
 		return err
 	}
 	l.config.Progress(fmt.Sprintf("starting %d hosts and their engines", len(l.hosts)))
-	l.state.Tree = lower
 	g, gctx := errgroup.WithContext(ctx)
 	for _, h := range l.hosts {
 		h.lower = lower
@@ -143,10 +143,12 @@ func (l *Lab) up(ctx context.Context) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.state.Made = true
-	return l.state.write()
+
+	return l.update(func(s *state) error {
+		s.Tree = lower
+		s.Made = true
+		return nil
+	})
 }
 
 // Attach returns a detached lab that another process created.
@@ -164,11 +166,7 @@ func Attach(id string) (*Lab, error) {
 		return nil, fmt.Errorf("attach to lab %q: process %d is still creating the lab", id, s.Owner.Pid)
 	}
 	s.Config.Progress = func(string) {}
-	l := assemble(s)
-	for _, h := range l.hosts {
-		h.lower = s.Tree
-	}
-	return l, nil
+	return assemble(s), nil
 }
 
 // Down kills every process of the lab and removes its disks.
@@ -196,18 +194,18 @@ func (l *Lab) Host(i int) *Host { return l.hosts[i-1] }
 
 // saveNode records a node's new init process for other processes and for Sweep.
 func (l *Lab) saveNode(n *node) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.state.Nodes[n.name] = n.pid()
-	return l.state.write()
+	return l.update(func(s *state) error {
+		s.Nodes[n.name] = n.pid()
+		return nil
+	})
 }
 
 // deleteNode removes a node permanently from the lab's state.
 func (l *Lab) deleteNode(n *node) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	delete(l.state.Nodes, n.name)
-	return l.state.write()
+	return l.update(func(s *state) error {
+		delete(s.Nodes, n.name)
+		return nil
+	})
 }
 
 // Config describes a lab. The zero value is three hosts with this machine's engine, on a dual-stack underlay with an
@@ -303,6 +301,9 @@ func diskDir() string {
 func statePath(id string) string  { return filepath.Join(runDir, id, "state.json") }
 func labDir(id string) string     { return filepath.Join(diskDir(), id) }
 func cgroupPath(id string) string { return "isthmus-lab-" + id }
+
+// lockPath returns the lock file for one part of a lab: its state, or a host.
+func lockPath(id, part string) string { return filepath.Join(runDir, id, part+".lock") }
 
 // New creates a lab that is removed when the test ends or is interrupted. Progress goes to the test's log. If the test
 // fails, the last lines of the engine logs are printed. A Go crash in those logs fails the test, because the engine

@@ -54,24 +54,23 @@ func (s links) ruleset() string {
 
 // change edits the links, applies them to the switch, and saves them for other processes.
 func (l *Lab) change(edit func(*links)) error {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	s := &l.state.Links
-	if s.Loss == nil {
-		s.Loss = map[pair]int{}
-	}
-	if s.MTU == nil {
-		s.MTU = map[pair]int{}
-	}
-	edit(s)
-	cmd := l.sw.tool(ctx, "nft", "-f", "-")
-	cmd.Stdin = strings.NewReader(s.ruleset())
-	if _, err := l.sw.run(cmd, cmd.Args); err != nil {
+	return l.update(func(s *state) error {
+		if s.Links.Loss == nil {
+			s.Links.Loss = map[pair]int{}
+		}
+		if s.Links.MTU == nil {
+			s.Links.MTU = map[pair]int{}
+		}
+		edit(&s.Links)
+
+		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+		defer cancel()
+
+		cmd := l.sw.tool(ctx, "nft", "-f", "-")
+		cmd.Stdin = strings.NewReader(s.Links.ruleset())
+		_, err := l.sw.run(cmd, cmd.Args)
 		return err
-	}
-	return l.state.write()
+	})
 }
 
 // Cut drops all frames between two hosts in both directions. Both hosts still reach the other hosts and the switch.

@@ -71,15 +71,45 @@ func lock() (unlock func(), err error) {
 	if err := os.MkdirAll(runDir, 0o755); err != nil {
 		return nil, fmt.Errorf("lock labs: %w", err)
 	}
-	f, err := os.OpenFile(filepath.Join(runDir, "lock"), os.O_CREATE|os.O_RDWR, 0o600)
+	return lockFile(filepath.Join(runDir, "lock"))
+}
+
+// lockFile waits for an exclusive lock on a file, which it creates if necessary.
+func lockFile(path string) (unlock func(), err error) {
+	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
-		return nil, fmt.Errorf("lock labs: %w", err)
+		return nil, fmt.Errorf("create lock: %w", err)
 	}
+
 	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
 		f.Close()
-		return nil, fmt.Errorf("lock labs: %w", err)
+		return nil, fmt.Errorf("lock %s: %w", path, err)
 	}
 	return func() { f.Close() }, nil
+}
+
+// update applies edit to the stored state, which other processes may have changed since this process read it. If edit
+// fails, the state is unchanged.
+func (l *Lab) update(edit func(*state) error) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	unlock, err := lockFile(lockPath(l.ID(), "state"))
+	if err != nil {
+		return err
+	}
+	defer unlock()
+
+	s, err := readState(l.ID())
+	if err != nil {
+		return err
+	}
+	if err := edit(&s); err != nil {
+		return err
+	}
+
+	l.state = s
+	return s.write()
 }
 
 // Summary describes one lab in the result of List.
