@@ -174,7 +174,11 @@ func readBackup(file string) (json.RawMessage, error) {
 }
 
 func renderRemove(w io.Writer, r report.RemoveResult) {
-	fmt.Fprintf(w, "Removed %s (%s) permanently. To make that machine join again, run `isthmus reset` on it.\n", r.Name, r.Host.Short())
+	if strings.HasSuffix(r.Name, "-"+r.Host.Short()) { // The machine has already joined under a new identity.
+		fmt.Fprintf(w, "Removed the former identity %s permanently.\n", r.Name)
+	} else {
+		fmt.Fprintf(w, "Removed %s (%s) permanently. To make that machine join again, run `isthmus reset` on it.\n", r.Name, r.Host.Short())
+	}
 	if len(r.Freed) > 0 {
 		fmt.Fprintf(w, "Released address blocks: %s.\n", leasesText(r.Freed))
 	}

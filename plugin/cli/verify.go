@@ -67,7 +67,7 @@ func verifyListener(ctx context.Context, socket string) error {
 
 	var s report.Status
 	if err := clientOf(socket).Get(ctx, "status", &s); err != nil {
-		return err
+		return fmt.Errorf("%s is not the socket of the plugin, or the plugin does not answer: %w", socket, err)
 	}
 	if s.Host == "" && len(s.Problems) == 0 {
 		return notIsthmusError(socket)
