@@ -25,6 +25,16 @@ func TestReadme(t *testing.T) {
 
 	l := lab.New(t, lab.Config{Hosts: 4})
 	runQuickStart(ctx, t, l)
+	t.Run("pasted-twice", func(t *testing.T) {
+		key := sh(t, l.Host(1), "cat /etc/isthmus.key")
+
+		for _, page := range []string{"../README.md", "../docs/install.md"} {
+			createKey, _, _ := strings.Cut(block(t, page, "/dev/urandom"), "\n")
+			if now := sh(t, l.Host(1), createKey+"; cat /etc/isthmus.key"); now != key {
+				t.Errorf("the command in %s replaces the cluster key", page)
+			}
+		}
+	})
 	t.Run("manual-join", func(t *testing.T) { joinManually(t, l.Host(1), l.Host(4)) })
 }
 

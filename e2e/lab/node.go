@@ -170,7 +170,15 @@ func (n *node) disk(file string) string { return filepath.Join(n.dir, "disk", fi
 
 // DiskPath returns the path on the machine of a file that the host wrote. It also works while the host is powered off.
 // While the host is running, the file must not be modified through this path.
-func (n *node) DiskPath(file string) string { return n.disk(file) }
+func (n *node) DiskPath(file string) string {
+	for mountPoint, source := range n.binds {
+		if rest, below := strings.CutPrefix(file, mountPoint+"/"); below {
+			return filepath.Join(source, rest)
+		}
+	}
+
+	return n.disk(file)
+}
 
 // WriteFile writes a file on the host and creates its parent directories.
 func (n *node) WriteFile(file, content string, mode os.FileMode) error {
