@@ -55,6 +55,9 @@ const managedSockets = "/run/*/plugins/*/isthmus.sock"
 // ErrNoPlugin indicates that no plugin is listening on this host.
 var ErrNoPlugin = errors.New("the isthmus plugin is not running on this host")
 
+// errInterrupted indicates that a change may be incomplete.
+var errInterrupted = errors.New("the request to the plugin was interrupted")
+
 // packagedService is the unit file of the package. It exists only if the package is installed.
 const packagedService = "/usr/lib/systemd/system/isthmus.service"
 
@@ -161,7 +164,7 @@ func (c *Client) do(ctx context.Context, method, name string, body []byte, out a
 	}
 	resp, err := c.http.Do(req)
 	if err != nil && method == http.MethodPost {
-		return fmt.Errorf("the request to the plugin was interrupted (%w); run the command again", errors.Unwrap(err))
+		return fmt.Errorf("%w (%w); run the command again", errInterrupted, errors.Unwrap(err))
 	}
 	if err != nil {
 		return fmt.Errorf("query the plugin: %w", err)

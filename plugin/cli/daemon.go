@@ -150,6 +150,15 @@ func (d *daemon) findSocket(ctx context.Context) {
 	}
 }
 
+// awaitRestart waits for the socket of an enabled managed plugin. Docker restarts a plugin that was killed, and can
+// neither disable nor enable it in the meantime.
+func (d *daemon) awaitRestart(ctx context.Context) {
+	poll(ctx, leaderTimeout, func() bool {
+		d.findSocket(ctx)
+		return d.socket != "" || !d.plugin.Enabled
+	})
+}
+
 // hasIdentity reports whether the state may belong to a member of a cluster. Leaving a cluster deletes the identity.
 func (d *daemon) hasIdentity() bool { return disk.Exists(filepath.Join(d.state, stored.IdentityFile)) }
 

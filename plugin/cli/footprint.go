@@ -49,6 +49,10 @@ func findFootprint(ctx context.Context, docker *engine.Client, socket, state str
 		}
 	}
 
+	for _, d := range f.daemons {
+		d.awaitRestart(ctx)
+	}
+
 	record := readRecord()
 	if socket, err = plainSocket(ctx, socket, record); err != nil {
 		return nil, err

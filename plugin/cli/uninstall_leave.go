@@ -138,6 +138,8 @@ func (u *uninstallation) leave(ctx context.Context, obstacle error) error {
 	case obstacle == nil || ctx.Err() != nil:
 		u.departed = append(u.departed, u.member)
 		return ctx.Err()
+	case !u.force && errors.Is(obstacle, errInterrupted):
+		return errInterrupted
 	case !u.force:
 		return cannotLeave(obstacle)
 	}
