@@ -34,6 +34,7 @@ func TestEngineStarts(t *testing.T) {
 		{"password", s.password},
 		{"sockets", s.sockets},
 		{"disk", s.disk},
+		{"system-files", s.systemFiles},
 		{"mounts", s.mounts},
 	})
 }
@@ -124,6 +125,58 @@ func (s *engineStartLab) disk(t *testing.T) {
 	s.restart(t, "mount -o remount,ro /mnt/small; mount --bind /mnt/small "+s.state)
 	s.runRemedy(t, "status", problem.DiskReadOnly, "", "")
 	s.restart(t, "mount -o remount,rw /mnt/small")
+	s.awaitHealthy(t)
+}
+
+// resolvedStandIn installs a unit that manages its files as systemd-resolved does, which lab hosts lack.
+const resolvedStandIn = `cp /etc/resolv.conf /root/resolv.conf
+cat >/usr/lib/systemd/system/systemd-resolved.service <<END
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+RuntimeDirectory=systemd/resolve
+RuntimeDirectoryPreserve=yes
+ExecStart=cp /root/resolv.conf /run/systemd/resolve/resolv.conf
+ExecStart=cp /root/resolv.conf /run/systemd/resolve/stub-resolv.conf
+[Install]
+WantedBy=multi-user.target
+END`
+
+// systemFiles covers /etc/hosts and /etc/resolv.conf, which Docker mounts into the plugin on its own.
+func (s *engineStartLab) systemFiles(t *testing.T) {
+	disableResolved := func(target string) {
+		sh(t, s.h, "systemctl enable --now systemd-resolved; ln -sf ../run/systemd/resolve/"+target+" /etc/resolv.conf")
+		s.awaitHealthy(t)
+
+		sh(t, s.h, "systemctl disable systemd-resolved")
+		s.awaitHealthy(t)
+
+		sh(t, s.h, "systemctl stop systemd-resolved")
+	}
+	sh(t, s.h, resolvedStandIn)
+
+	s.h.ExpectEnginePanic()
+	disableResolved("stub-resolv.conf")
+	if err := s.h.Reboot(t.Context()); err == nil {
+		t.Fatal("Docker started although /etc/resolv.conf is dangling")
+	}
+	s.runRemedy(t, "doctor", problem.SystemFileGone, "test -e /etc/resolv.conf", "")
+	s.awaitHealthy(t)
+	sh(t, s.h, "cp /root/resolv.conf /etc/")
+
+	for _, target := range []string{"stub-resolv.conf", "resolv.conf"} {
+		disableResolved(target)
+		s.runRemedy(t, "status", problem.ResolvedDisabled, "install", "")
+		sh(t, s.h, "cmp /root/resolv.conf /etc/resolv.conf")
+	}
+
+	sh(t, s.h, "mv /etc/hosts /root/")
+	s.runRemedy(t, "status", problem.SystemFileAtRisk, "test -e /etc/hosts", "")
+	sh(t, s.h, "cp /root/hosts /etc/")
+
+	if err := s.h.Reboot(t.Context()); err != nil {
+		t.Fatal(err)
+	}
 	s.awaitHealthy(t)
 }
 

@@ -23,6 +23,8 @@ const (
 	overlay     = "10.32.0.0/16"
 	lanSubnet   = "192.168.1.0/24"
 	keyFile     = "/etc/isthmus.key"
+	resolvConf  = "/etc/resolv.conf"
+	stubResolv  = "/run/systemd/resolve/stub-resolv.conf"
 	keyCopy     = "/var/lib/docker/plugins/3f9c1e7a/propagated-mount/key"
 	enable      = Shell(" && docker plugin enable isthmus:latest")
 	grantSocket = "run `docker plugin disable -f isthmus; docker plugin set isthmus docker.source=/var/run; docker plugin enable isthmus`"
@@ -136,6 +138,8 @@ var sections = []section{
 		{KeyGone, Facts{Subject: keyFile, Words: Words{"then": enable}}},
 		{PasswordGone, Facts{Subject: "/etc/isthmus.bgp", Words: Words{"then": enable}}},
 		{MountAtRisk, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
+		{SystemFileAtRisk, Facts{Subject: resolvConf, Seen: "is missing", Words: Words{"mend": CreateCommand(resolvConf), "entries": "your DNS servers"}}},
+		{ResolvedDisabled, Facts{Subject: resolvConf, Seen: stubResolv}},
 		{FileGone, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
 		{FileOutside, Facts{Subject: keyFile, Seen: "/run/secrets/isthmus", Words: Words{"mount": "key"}}},
 		{KeyKept, Facts{}},
@@ -253,6 +257,9 @@ var sections = []section{
 			{PluginSilent, Facts{Subject: "isthmus:latest", Seen: "does not respond"}},
 			{NoAnswer, Facts{Seen: "query the plugin: unexpected status 500 Internal Server Error"}},
 			{NotGranted, Facts{Seen: "CAP_NET_ADMIN"}},
+			{SystemFileGone, Facts{Subject: resolvConf, Seen: "is a dangling symbolic link to " + stubResolv, Words: Words{
+				"mend": CreateCommand(resolvConf), "then": enable, "entries": "your DNS servers",
+			}}},
 			{MountGone, Facts{Subject: keyFile, Words: Words{
 				"mend": RestoreCommand(keyFile, keyCopy), "then": Shell(" && systemctl reset-failed docker && systemctl start docker"),
 			}}},

@@ -17,3 +17,37 @@ var (
 		More:   "isthmus continues with [its stored copy](settings.md#secret-files) of the secret. If it has no copy, it rejects the setting.",
 	})
 )
+
+// Problems with /etc/hosts and /etc/resolv.conf, which Docker mounts into a managed plugin.
+var (
+	SystemFileGone = declare(Kind{
+		Code: "system-file-gone", Level: Fault,
+		Cause:  "Docker cannot start with isthmus enabled: {subject}, which Docker mounts into the plugin, {seen}.",
+		Remedy: "Restore the file, or continue with an empty file by running {run}. Then add {entries} to the file.",
+		Run:    "{mend}{then}", On: Here,
+		More: seeSystemFiles,
+	})
+	SystemFileAtRisk = declare(Kind{
+		Code: "system-file-at-risk", Level: Warning,
+		Cause:  "Docker will fail at its next start: {subject}, which Docker mounts into the isthmus plugin, {seen}.",
+		Remedy: "Restore the file, or create it with {run} and add {entries} to it.",
+		Run:    "{mend}", On: Here,
+		More: seeSystemFiles,
+	})
+	ResolvedDisabled = declare(Kind{
+		Code: "resolved-disabled", Level: Warning,
+		Cause:  "Docker will fail to start with the isthmus plugin after a reboot: {subject} is a symbolic link to {seen}, but systemd-resolved is disabled.",
+		Remedy: "Enable systemd-resolved again. Only if it should stay disabled, replace the link with a file that lists its last DNS servers by running {run}.",
+		Run:    "install -b -m 644 /run/systemd/resolve/resolv.conf {subject}", On: Here,
+		Harm: "The host no longer follows changes to the DNS servers of systemd-resolved.",
+		More: seeSystemFiles,
+	})
+)
+
+const seeSystemFiles = "See [Docker does not start](troubleshooting.md#docker-does-not-start)."
+
+// CreateCommand returns the shell command that creates an empty file unless the file exists. It keeps a dangling
+// symbolic link as a backup.
+func CreateCommand(file string) Shell {
+	return Shell("test -e " + Quote(file) + " || install -b -m 644 /dev/null " + Quote(file))
+}

@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
+	"github.com/isthmus-net/isthmus/plugin/health"
 )
 
 // LostMount is a mount of a managed plugin whose source no longer exists. Docker cannot start such a plugin, and fails
@@ -39,11 +40,28 @@ func (h *Collector) checkMounts(f *Facts) {
 		plugins = enabledPlugins(dir)
 	}
 	f.LostMounts = lostMounts(dir, plugins)
+	f.SystemFiles = h.systemFileProblems(*f, plugins, health.HostView{Root: "/"})
 	if f.EngineErr != nil { // Docker creates these paths when it starts.
 		f.LostMounts = slices.DeleteFunc(f.LostMounts, func(m LostMount) bool {
 			return m.Name == "sandboxes" && resolveVarRun(m.Source) == "/run/docker" || m.Name == "docker" && resolveVarRun(m.Source) == resolveVarRun(h.EngineSocket)
 		})
 	}
+}
+
+// systemFileProblems checks the files that Docker mounts into a managed plugin although the manifest does not list them.
+func (h *Collector) systemFileProblems(f Facts, plugins []engine.Plugin, host health.HostView) (out []problem.Problem) {
+	for _, p := range plugins {
+		switch {
+		case !p.Enabled && (h.Packaged || f.Status != nil): // The host uses another installation.
+		case f.Status != nil && f.EngineErr == nil:
+			out = append(out, host.Warnings()...)
+		default:
+			for _, file := range host.MissingFiles() {
+				out = append(out, file.Fault(f.startCommand(p.Name, p.Enabled)))
+			}
+		}
+	}
+	return out
 }
 
 // resolveVarRun replaces a leading /var/run, which is a symbolic link, with /run.
@@ -98,22 +116,35 @@ func mounts(f Facts) (out []Finding) {
 	for _, m := range f.LostMounts {
 		out = append(out, failed(groupPlugin, m.problem(f))...)
 	}
+	for _, p := range f.SystemFiles {
+		out = append(out, failed(groupPlugin, p)...)
+	}
 	return out
 }
 
 // unmountable reports whether a lost mount prevents the plugin from starting. In that case, advising the user to start
 // the plugin or Docker would not help.
-func (f Facts) unmountable() bool { return f.Status == nil && len(f.LostMounts) > 0 }
+func (f Facts) unmountable() bool {
+	_, fileGone := problem.Find(f.SystemFiles, problem.SystemFileGone)
+	return fileGone || f.Status == nil && len(f.LostMounts) > 0
+}
+
+// startCommand returns the end of a remedy, which starts whatever a lost mount of a plugin has blocked.
+func (f Facts) startCommand(plugin string, enabled bool) problem.Shell {
+	if f.EngineErr != nil { // systemd refuses to start a unit that failed three times within a minute.
+		return " && systemctl reset-failed docker && systemctl start docker"
+	}
+
+	name := problem.Shell(problem.Quote(plugin))
+	enable := " && docker plugin enable " + name
+	if enabled {
+		return " && docker plugin disable -f " + name + enable
+	}
+	return enable
+}
 
 func (m LostMount) problem(f Facts) problem.Problem {
-	name := problem.Quote(m.Plugin)
-	then := problem.Shell(" && docker plugin enable " + name)
-	switch {
-	case f.EngineErr != nil: // systemd refuses to start a unit that failed three times within a minute.
-		then = " && systemctl reset-failed docker && systemctl start docker"
-	case m.Enabled:
-		then = problem.Shell(" && docker plugin disable -f "+name) + then
-	}
+	then := f.startCommand(m.Plugin, m.Enabled)
 	restore := problem.Shell("mkdir -p " + problem.Quote(m.Source))
 	switch {
 	case m.Copy != "":
