@@ -30,6 +30,7 @@ func TestEngineStarts(t *testing.T) {
 	s.awaitHealthy(t)
 	runParts(t, []part{
 		{"key", s.key},
+		{"key-overwritten", s.keyOverwritten},
 		{"state", s.stateAndKey},
 		{"password", s.password},
 		{"sockets", s.sockets},
@@ -77,6 +78,15 @@ func (s *engineStartLab) runRemedy(t *testing.T, report string, code problem.Cod
 func (s *engineStartLab) key(t *testing.T) {
 	s.restart(t, "rm /etc/isthmus.key")
 	s.runRemedy(t, "status", problem.FileGone, "install", "")
+	s.awaitHealthy(t)
+}
+
+// keyOverwritten generates a key for the second time, and checks that the host still has the first key after the remedy.
+func (s *engineStartLab) keyOverwritten(t *testing.T) {
+	sh(t, s.h, "head -c 32 /dev/urandom | base64 >/etc/isthmus.key")
+	s.runRemedy(t, "status", problem.KeyChanged, "install", "")
+
+	s.restart(t, "true")
 	s.awaitHealthy(t)
 }
 
@@ -185,6 +195,7 @@ func (s *engineStartLab) mounts(t *testing.T) {
 	sh(t, s.h, "ln /run/docker.sock /run/other.sock")
 	setPlugin(t, s.h, "KEY_FILE= BGP_PASSWORD_FILE= key.source=/etc/isthmus.key bgp.source=/etc/isthmus.bgp docker.source=/run/other.sock")
 	s.awaitHealthy(t)
+	s.keyOverwritten(t)
 	sh(t, s.h, "mv /etc/isthmus.key /root/")
 	s.runRemedy(t, "status", problem.MountAtRisk, "install", "")
 

@@ -140,6 +140,7 @@ var sections = []section{
 		{MountAtRisk, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
 		{SystemFileAtRisk, Facts{Subject: resolvConf, Seen: "is missing", Words: Words{"mend": CreateCommand(resolvConf), "entries": "your DNS servers"}}},
 		{ResolvedDisabled, Facts{Subject: resolvConf, Seen: stubResolv}},
+		{KeyChanged, Facts{Subject: keyFile, Words: Words{"copy": keyCopy}}},
 		{FileGone, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
 		{FileOutside, Facts{Subject: keyFile, Seen: "/run/secrets/isthmus", Words: Words{"mount": "key"}}},
 		{KeyKept, Facts{}},

@@ -218,6 +218,17 @@ var (
 		Run:    "{mend}", On: Here,
 		More: "isthmus continues with [its stored copy](settings.md#secret-files).",
 	})
+	// The command writes to the existing file, so that symbolic links and the plugin's mount stay intact.
+	KeyChanged = declare(Kind{
+		Code: "key-changed", Level: Warning,
+		Cause:  "This host will lose access to its cluster when isthmus restarts: {subject} no longer contains the cluster key that is in use.",
+		Remedy: "Only if the change was unintended, restore the key before the next restart with {run}. Otherwise, make sure that all hosts have the new key, and restart isthmus.",
+		Run:    "install -m 600 {subject} {subject}.changed && cp {copy} {subject}", On: Here,
+		Harm: "A deliberate change of the key is undone. The new key is kept in a file whose name ends in .changed.",
+		More: "The command restores the file from the copy that isthmus stored when it started. " +
+			"After a [key rotation](encryption.md#rotating-keys), the file may contain the current key or any key that it has replaced. " +
+			"isthmus does not notice if a file outside `/etc` that is mounted with `key.source` is deleted or replaced with a new file.",
+	})
 	KeyKept = declare(Kind{
 		Code: "key-kept", Level: Warning,
 		Cause:  "No cluster key is configured, which can happen after docker plugin upgrade. This host is using its stored copy of the key.",
