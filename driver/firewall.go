@@ -16,13 +16,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// firewallProblems returns problems for the traffic of the given networks that the host's firewall drops.
+// firewallProblems returns problems for the traffic of the control plane and of the given networks that the host's
+// firewall drops.
 func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogger, v plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
 	u, err := k.LinkTowards(ctx, v.VTEP)
-	if err != nil || len(segments) == 0 {
+	if err != nil {
 		return nil // a missing underlay interface is the more serious problem
 	}
-	rejected, err := k.DroppedPackets(ctx, v.FirewallPackets(segments, u.Name))
+
+	packets := append(v.FirewallPackets(segments, u.Name), v.ControlPackets(u.Name)...)
+	rejected, err := k.DroppedPackets(ctx, packets)
 	if err != nil {
 		log.WithError(err).Debug("cannot determine which packets the firewall drops")
 	}
@@ -48,7 +51,7 @@ func rejectionProblem(c kernel.Packet, underlay string) problem.Problem {
 	case c.Chain == "" && c.Asymmetric:
 		return problem.New(problem.FirewalldForged, problem.Facts{Words: problem.Words{"from": c.Src, "to": c.Dst}})
 	case c.Chain == "" && c.Out == "":
-		return problem.New(problem.FirewalldDrops, problem.Facts{Link: underlay, Port: udpPort(c.Port)})
+		return problem.New(problem.FirewalldDrops, problem.Facts{Link: underlay, Port: portText(c), Words: problem.Words{"ports": addPortArgs(c)}})
 	case c.Chain == "":
 		return problem.New(problem.FirewalldForward, problem.Facts{Words: problem.Words{"from": c.In, "to": c.Out}})
 	case forward && c.Forward, strings.HasSuffix(c.Chain, " DOCKER-USER") && !c.Pool.IsValid():
@@ -71,7 +74,30 @@ func iptables(a netip.Addr) string {
 	return "iptables"
 }
 
-func udpPort(port uint16) string { return fmt.Sprintf("%d/udp", port) }
+// portText returns the destination port of p with its protocol, as in 8475/udp.
+func portText(p kernel.Packet) string {
+	if p.TCP {
+		return fmt.Sprintf("%d/tcp", p.Port)
+	}
+	return fmt.Sprintf("%d/udp", p.Port)
+}
+
+// neededProtocols returns the protocols for which the destination port of p must be open.
+func neededProtocols(p kernel.Packet) []string {
+	if p.Control {
+		return []string{"tcp", "udp"}
+	}
+	return []string{"udp"}
+}
+
+// addPortArgs returns the arguments with which firewall-cmd opens the destination port of p.
+func addPortArgs(p kernel.Packet) problem.Shell {
+	var args []string
+	for _, protocol := range neededProtocols(p) {
+		args = append(args, fmt.Sprintf("--add-port=%d/%s", p.Port, protocol))
+	}
+	return problem.Shell(strings.Join(args, " "))
+}
 
 // chainArgs formats an nftables chain (family, table and name) as quoted shell arguments.
 func chainArgs(chain string) problem.Shell {
@@ -105,10 +131,11 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 					continue // the addresses that these packets have on this host are unknown
 				}
 				hosts[remote] = h
+				control := p.Code == problem.HostSilent
 				for _, port := range suspectPorts(w, p.Code, h.ID, peers[h.ID]) {
 					packets = append(packets,
-						kernel.Packet{In: link.Name, Src: remote, Dst: w.VTEP, Port: port, PathBroken: true},
-						kernel.Packet{Out: link.Name, Src: w.VTEP, Dst: remote, Port: port, PathBroken: true})
+						kernel.Packet{In: link.Name, Src: remote, Dst: w.VTEP, Port: port, Control: control, PathBroken: true},
+						kernel.Packet{Out: link.Name, Src: w.VTEP, Dst: remote, Port: port, Control: control, PathBroken: true})
 				}
 			}
 		}
@@ -157,7 +184,7 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 	var rules []kernel.Packet // dropped packets without the remote address
 	others := map[kernel.Packet][]netip.Addr{}
 	for _, p := range dropped {
-		rule, remote := kernel.Packet{In: p.In, Out: p.Out, Port: p.Port, Chain: p.Chain}, p.Src
+		rule, remote := kernel.Packet{In: p.In, Out: p.Out, Port: p.Port, Control: p.Control, Chain: p.Chain}, p.Src
 		if p.In == "" {
 			remote = p.Dst
 		}
@@ -178,16 +205,25 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 			about = append(about, hosts[a])
 		}
 		out = append(out, problem.New(problem.PortDropped, problem.Facts{
-			Hosts: about, Port: udpPort(rule.Port), Subject: rule.Chain, Words: problem.Words{"command": acceptCommand(rule, others[rule])},
+			Hosts: about, Port: portText(rule), Subject: rule.Chain, Words: problem.Words{"command": acceptCommands(rule, others[rule])},
 		}))
 	}
 	return out
 }
 
+// acceptCommands joins the results of acceptCommand for all protocols that the port needs.
+func acceptCommands(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
+	var commands []string
+	for _, protocol := range neededProtocols(rule) {
+		commands = append(commands, acceptCommand(rule, protocol, hosts))
+	}
+	return problem.Shell(strings.Join(commands, "; "))
+}
+
 // acceptCommand returns a command that inserts a rule at the top of a chain to accept packets from or to the given
 // hosts. It uses iptables for tables that iptables manages, because iptables may be unable to parse rules that nft adds
 // to them.
-func acceptCommand(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
+func acceptCommand(rule kernel.Packet, protocol string, hosts []netip.Addr) string {
 	list := make([]string, len(hosts))
 	for i, a := range hosts {
 		list[i] = a.String()
@@ -205,7 +241,7 @@ func acceptCommand(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
 		if table != "filter" {
 			chain += " -t " + table
 		}
-		return problem.Shell(fmt.Sprintf("%s -I %s -%s %s -p udp --dport %d -j ACCEPT", iptables(hosts[0]), chain, end, strings.Join(list, ","), rule.Port))
+		return fmt.Sprintf("%s -I %s -%s %s -p %s --dport %d -j ACCEPT", iptables(hosts[0]), chain, end, strings.Join(list, ","), protocol, rule.Port)
 	}
-	return problem.Shell(fmt.Sprintf("nft insert rule %s %s %saddr '{ %s }' udp dport %d accept", chainArgs(rule.Chain), ip, end, strings.Join(list, ", "), rule.Port))
+	return fmt.Sprintf("nft insert rule %s %s %saddr '{ %s }' %s dport %d accept", chainArgs(rule.Chain), ip, end, strings.Join(list, ", "), protocol, rule.Port)
 }

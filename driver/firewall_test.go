@@ -46,6 +46,27 @@ func TestFirewalldIsAProblem(t *testing.T) {
 	}
 }
 
+// TestFirewalldDropsControlPort checks that each protocol of the configured port is checked on a host without networks,
+// and that the remedy opens both.
+func TestFirewalldDropsControlPort(t *testing.T) {
+	const remedy = "firewall-cmd --permanent --add-port=7000/tcp --add-port=7000/udp; firewall-cmd --reload"
+
+	h := startHost(t)
+	h.gossip.announce("host2")
+	input := h.planInput()
+	input.Members[0].Address = netip.MustParseAddrPort("192.0.2.1:7000")
+	input.Index = plan.IndexOf(input.Members)
+
+	for port, tcp := range map[string]bool{"7000/tcp": true, "7000/udp": false} {
+		h.kernel.SetRejecting(func(p kernel.Packet) bool { return p.TCP == tcp })
+
+		got := firewallProblems(t.Context(), h.kernel, h.log, input, nil)
+		if len(got) != 1 || got[0].Port != port || got[0].Run != remedy {
+			t.Errorf("%s is closed: got %v", port, got)
+		}
+	}
+}
+
 // droppingKernel is a kernel in which one chain drops all container traffic.
 type droppingKernel struct {
 	kernel.Kernel
@@ -149,6 +170,10 @@ func TestAcceptCommand(t *testing.T) {
 		"ip6tables -I OUTPUT -t raw -d fd00::2 -p udp --dport 8475 -j ACCEPT":              {to("ip6 raw OUTPUT", "fd00::2")},
 		"nft insert rule inet filter input ip saddr '{ 192.0.2.2 }' udp dport 8475 accept": {from("inet filter input", "192.0.2.2")},
 		"nft insert rule ip6 own 'a;b' ip6 daddr '{ fd00::2 }' udp dport 8475 accept":      {to("ip6 own a;b", "fd00::2")},
+
+		"iptables -I INPUT -s 192.0.2.2 -p tcp --dport 7950 -j ACCEPT; iptables -I INPUT -s 192.0.2.2 -p udp --dport 7950 -j ACCEPT": {
+			{In: "eth0", Src: a("192.0.2.2"), Port: 7950, Control: true, Chain: "ip filter INPUT"},
+		},
 	} {
 		got := droppedPorts(dropped, hosts, "eth0")
 		if len(got) != 1 || got[0].Code != problem.PortDropped || got[0].Run != want || len(got[0].Hosts) != len(dropped) {

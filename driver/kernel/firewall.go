@@ -133,13 +133,16 @@ func textIf(cond bool, text string) string {
 }
 
 // Packet describes the first packet of a connection, for evaluating firewall rules. This host forwards the packet from
-// interface In to interface Out, or bridges it if the two are equal. If Out is empty, the packet is addressed to a UDP
+// interface In to interface Out, or bridges it if the two are equal. If Out is empty, the packet is addressed to a
 // port of the host itself.
 type Packet struct {
 	In, Out  string
 	Src, Dst netip.Addr
 	Pool     netip.Prefix // contains both addresses; invalid if they are in different pools or belong to hosts
 	Port     uint16
+	TCP      bool // Port is a TCP port instead of a UDP port
+	// Control indicates that Port is the port of the control plane, which needs both TCP and UDP.
+	Control bool
 	// Asymmetric indicates that the route back to Src does not use In. Only reverse-path filtering is evaluated for
 	// such a packet.
 	Asymmetric bool

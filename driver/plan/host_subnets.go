@@ -340,3 +340,23 @@ func (input Input) FirewallPackets(segments []*Segment, underlay string) (out []
 	}
 	return out
 }
+
+// ControlPackets returns the TCP and UDP packets with which other hosts contact the control plane of this host, even if
+// it has no networks. A firewall that drops them goes unnoticed for as long as it accepts the established connections.
+func (input Input) ControlPackets(underlay string) (out []kernel.Packet) {
+	port := input.Member(input.Host).Address.Port()
+	if port == 0 || cluster.Relayed(input.VTEP) { // A host behind NAT opens all connections itself.
+		return nil
+	}
+
+	vteps, _ := input.vteps()
+	for _, vtep := range slices.SortedFunc(maps.Keys(vteps), netip.Addr.Compare) {
+		if cluster.Relayed(vtep) {
+			continue // the source address of relayed packets is unknown
+		}
+		for _, tcp := range []bool{true, false} {
+			out = append(out, kernel.Packet{In: underlay, Src: vtep, Dst: input.VTEP, Port: port, TCP: tcp, Control: true})
+		}
+	}
+	return out
+}

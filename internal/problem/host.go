@@ -95,10 +95,11 @@ var (
 	})
 	FirewalldDrops = declare(Kind{
 		Code: "firewalld-drops", Level: Fault,
-		Cause:  "Local containers receive no traffic from other hosts: firewalld on this host drops port {port}.",
+		Cause:  "Traffic from other hosts is blocked: firewalld on this host drops port {port}.",
 		Remedy: "Run {run}. Add --zone=ZONE if {link} is not in the default zone.",
-		Run:    "firewall-cmd --permanent --add-port={port}; firewall-cmd --reload", On: Here,
-		More: "See [firewalld](firewall.md#firewalld).",
+		Run:    "firewall-cmd --permanent {ports}; firewall-cmd --reload", On: Here,
+		More: "If the port is `GOSSIP_PORT`, the command opens both TCP and UDP. " +
+			"Established connections can keep the cluster working until a host restarts. See [firewalld](firewall.md#firewalld).",
 	})
 	// isthmus never changes firewalld itself. The same commands are in docs/firewall.md. The policy is called to-isthmus
 	// because firewalld does not allow a policy and a zone to share a name.

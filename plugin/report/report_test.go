@@ -41,11 +41,11 @@ func TestPathProblems(t *testing.T) {
 		{"healthy", paths("vxlan", only(), nil), nil},
 		{"a low path MTU is left to the driver", paths("vxlan", rack, fault("narrow")), nil},
 		{"one host", paths("vxlan", only(3), silent), []string{
-			"Local containers cannot reach containers on host1-4: no packet from this host gets a reply. " + allow + "UDP port 7950 between 10.0.0.1 and 10.0.1.4.",
+			"Local containers cannot reach containers on host1-4: no packet from this host gets a reply. " + allow + "TCP and UDP port 7950 between 10.0.0.1 and 10.0.1.4.",
 		}},
 		{"one rack with two tunnel types", append(paths("vxlan", rack, silent), paths("wireguard", rack, silent)...), []string{
 			"Local containers cannot reach containers on host2-1, host2-2, host2-3, host2-4, host2-5 and 15 others: no packet from this host gets a reply. " +
-				allow + "UDP port 7950 between 10.0.0.1 and 10.0.2.0/27.",
+				allow + "TCP and UDP port 7950 between 10.0.0.1 and 10.0.2.0/27.",
 		}},
 		{"two hosts in different racks", paths("gre", only(1, 45), fault("cut-in")), []string{
 			"Local containers cannot reach containers on host1-2, host3-6: GRE packets sent to this host do not arrive. " + allow + "IP protocol 47 (GRE) between 10.0.0.1 and 10.0.1.2, 10.0.3.6.",

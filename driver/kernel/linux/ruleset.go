@@ -30,8 +30,8 @@ type ruleset struct {
 	err   error
 }
 
-// packet is a kernel.Packet under simulation. It is a UDP packet if Port is set, and otherwise the first packet of a
-// TCP connection.
+// packet is a kernel.Packet under simulation. It is a UDP packet if Port is set and TCP is not, and otherwise the
+// first packet of a TCP connection.
 type packet struct{ kernel.Packet }
 
 // drops reports whether a base chain drops p.
@@ -248,7 +248,7 @@ func (r *ruleset) meta(p packet, key expr.MetaKey) []byte {
 }
 
 func (p packet) protocol() []byte {
-	if p.Port != 0 {
+	if p.Port != 0 && !p.TCP {
 		return []byte{unix.IPPROTO_UDP}
 	}
 	return []byte{unix.IPPROTO_TCP}
@@ -285,7 +285,7 @@ func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 }
 
 // payload returns the header bytes that e loads, or nil if they are unknown. Only the IP protocol, the IP addresses and
-// the UDP destination port are known.
+// the destination port are known.
 func (p packet) payload(e *expr.Payload) []byte {
 	known, first, protocol := slices.Concat(p.Src.AsSlice(), p.Dst.AsSlice()), uint32(12), uint32(9)
 	if p.Src.Is6() {
