@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -34,4 +35,32 @@ func TestFirewalldControlPort(t *testing.T) {
 	}
 	s.awaitMembers(t, 2)
 	s.createNetwork(t, "second", []string{"--subnet", "10.65.0.0/24"}, peer)
+}
+
+// TestGatewayBridge checks that status, doctor and trace report a broken docker_gwbridge, and that the remedy repairs it.
+func TestGatewayBridge(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 1, Systemd: true})
+	h := s.Host(1)
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	web := run(t, h, "web", "app", "--restart", "always", "-p", "8081:80")
+
+	outbound := []string{"web", "198.51.100.1"} // The trace pings only the lab's router.
+	inbound := []string{"host1:8081"}
+	for _, fault := range []string{"ip address flush dev docker_gwbridge", "ip link set docker_gwbridge down"} {
+		sh(t, h, "systemctl reset-failed docker; "+fault)
+		awaitProblem(t, h, problem.GatewayBridgeDown, "docker_gwbridge")
+		awaitConclusion(t, h, outbound, problem.GatewayBridgeDown)
+		awaitConclusion(t, h, inbound, problem.GatewayBridgeDown)
+
+		if err := runProblemRemedy(t.Context(), h, "doctor", problem.GatewayBridgeDown, "systemctl restart docker", ""); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, time.Minute, func() error {
+			_, err := web.exec(t.Context(), "ping", "-c", "1", "-W", "1", h.IP().String())
+			return err
+		})
+		awaitConclusion(t, h, outbound)
+		awaitConclusion(t, h, inbound)
+	}
 }

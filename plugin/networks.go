@@ -38,7 +38,7 @@ func (n *instance) updateNetworkList(listed []engine.Network, driver string) {
 // list is refreshed if that interface has appeared since.
 func (n *instance) networksForHealth() []engine.Network {
 	if !slices.ContainsFunc(n.networkNames.listing(), func(net engine.Network) bool { return net.Name == health.GatewayNetwork }) {
-		if state, err := n.kernel.LinkState(health.GatewayNetwork); err == nil && state == kernel.Running && n.engine.HasSocket() {
+		if state, err := n.kernel.LinkState(health.GatewayNetwork); err == nil && state != kernel.Gone && n.engine.HasSocket() {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			defer cancel()
 			_, _ = n.networkEngine().listNetworks(ctx) // After a failure, the next health check tries again.

@@ -59,21 +59,36 @@ func (w *builder) viaDockerBridge() {
 		return
 	}
 	if w.Namespace.Via.IsValid() {
-		w.add("gateway", fmt.Sprintf("%s on %s, managed by Docker", w.Namespace.Via, w.Namespace.Dev))
+		hop := w.Problems.DockerGatewayHop(w.Namespace)
+		if w.Ping.PeerReplied { // A known problem with the bridge has just been resolved.
+			hop = Hop{Kind: hop.Kind, Text: hop.Text}
+		}
+		w.Hops = append(w.Hops, hop)
 	}
 	w.checkForwarding()
 	w.checkMasquerade()
 	w.underlay()
 }
 
+// DockerGatewayHop returns the hop for a container's gateway on a Docker bridge, with a fault if the bridge is broken.
+func (k Problems) DockerGatewayHop(ns Namespace) Hop {
+	p, _ := k.forGateway(ns.Via, problem.GatewayBridgeDown)
+	return Hop{Kind: "gateway", Text: fmt.Sprintf("%s on %s, managed by Docker", ns.Via, ns.Dev)}.WithProblem(p)
+}
+
+// forGateway returns the problem with the given code whose subnet contains gateway.
+func (k Problems) forGateway(gateway netip.Addr, code problem.Code) (problem.Problem, bool) {
+	hasGateway := func(p problem.Problem) bool {
+		subnet, err := netip.ParsePrefix(p.Address)
+		return err == nil && subnet.Contains(gateway)
+	}
+	return k.find(hasGateway, code)
+}
+
 // checkMasquerade adds a fault if Docker's masquerade rule for the container's gateway is missing, unless a ping was
 // answered.
 func (w *builder) checkMasquerade() {
-	hasGateway := func(p problem.Problem) bool {
-		subnet, err := netip.ParsePrefix(p.Address)
-		return err == nil && subnet.Contains(w.Namespace.Via)
-	}
-	if p, ok := w.Problems.find(hasGateway, problem.MasqueradeMissing); ok && !w.peerIsLocal() && !w.Ping.PeerReplied {
+	if p, ok := w.Problems.forGateway(w.Namespace.Via, problem.MasqueradeMissing); ok && !w.peerIsLocal() && !w.Ping.PeerReplied {
 		w.addFault("nat", "Docker masquerades "+p.Address, p)
 	}
 }

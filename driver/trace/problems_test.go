@@ -28,6 +28,7 @@ func TestKnownProblems(t *testing.T) {
 	unmasqueraded := func(subnet string) []problem.Problem {
 		return []problem.Problem{problem.New(problem.MasqueradeMissing, problem.Facts{Link: "docker_gwbridge", Address: subnet})}
 	}
+	bridgeDown := []problem.Problem{problem.New(problem.GatewayBridgeDown, problem.Facts{Address: "172.18.0.0/16"})}
 	lossy := func(lost int) trace.Ping {
 		return trace.Ping{Attempted: true, PeerReplied: true, HostReplied: true, Sent: 100, Lost: lost}
 	}
@@ -51,6 +52,9 @@ func TestKnownProblems(t *testing.T) {
 		{"loss that is new", peer(1), lossy(19), nil, problem.TraceLoss},
 		{"one lost echo", peer(1), lossy(1), nil, ""},
 		{"no forwarding, external address", external, silent, []problem.Problem{about(problem.ForwardOff, "")}, problem.ForwardOff},
+		{"Docker's bridge is down", external, silent, bridgeDown, problem.GatewayBridgeDown},
+		{"Docker's bridge has recovered", external, answered, bridgeDown, ""},
+		{"Docker's bridge is down, inside of an overlay", peer(1), silent, bridgeDown, ""},
 		{"no masquerade rule", external, silent, unmasqueraded("172.18.0.0/16"), problem.MasqueradeMissing},
 		{"no masquerade rule, but the router has a return route", external, answered, unmasqueraded("172.18.0.0/16"), ""},
 		{"no masquerade rule for another bridge", external, silent, unmasqueraded("172.19.0.0/16"), ""},

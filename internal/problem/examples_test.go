@@ -116,6 +116,7 @@ var sections = []section{
 	{title: "Firewall", examples: []example{
 		{ForwardDropped, Facts{Subject: "iptables"}},
 		{ForwardPolicy, Facts{Subject: "iptables-legacy"}},
+		{GatewayBridgeDown, Facts{Link: "docker_gwbridge", Seen: "has no address in 172.18.0.0/16"}},
 		{MasqueradeMissing, Facts{Link: "docker_gwbridge"}},
 		{PortDropped, Facts{Hosts: host3, Port: "8475/udp", Subject: "ip filter INPUT", Words: Words{
 			"command": Shell("iptables -I INPUT -s 192.0.2.3 -p udp --dport 8475 -j ACCEPT"),

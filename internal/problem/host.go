@@ -33,6 +33,15 @@ var (
 		More: "The usual cause is `nft flush ruleset`, which Debian's nftables service runs when it restarts. " +
 			"See [Docker's firewall rules](troubleshooting.md#dockers-firewall-rules).",
 	})
+	GatewayBridgeDown = declare(Kind{
+		Code: "gateway-bridge-down", Level: Fault,
+		Cause:  "Containers cannot reach external networks, and their published ports do not work: Docker's bridge {link} {seen}.",
+		Remedy: "Docker configures the bridge when it starts. Only if containers can be restarted now, run {run}.",
+		Run:    "systemctl restart docker", On: Here,
+		Harm: "All containers restart, unless Docker's live-restore option is enabled.",
+		More: "The usual cause is a network manager that has reset the interface, as `nmcli networking off` does. " +
+			"If the plugin has no access to the Docker socket, only `isthmus doctor` runs this check.",
+	})
 	NeighboursFull = declare(Kind{
 		Code: "neighbours-full", Level: Fault,
 		Cause:  "Local containers cannot reach some other containers: the kernel's neighbor table is full ({entries} of {most} entries).",

@@ -27,12 +27,13 @@ import (
 type Facts struct {
 	kernel.Health
 	Disk          Disk
-	Unmasqueraded Bridge // see FindUnmasqueraded
+	Unmasqueraded Bridge       // see FindUnmasqueraded
+	BrokenGateway BrokenBridge // see FindBrokenGateway
 }
 
 // Problems returns the problems that the facts indicate. s is nil if the plugin does not respond.
 func (f Facts) Problems(uplink string, s *report.Status) []problem.Problem {
-	return slices.Concat(f.forwarding(), f.firewall(), f.masquerade(), f.neighbors(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
+	return slices.Concat(f.forwarding(), f.firewall(), f.gateway(), f.masquerade(), f.neighbors(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
 }
 
 // forwarding reports that IP forwarding is disabled. Docker normally enables it at startup.
@@ -207,6 +208,7 @@ const (
 type Checker struct {
 	Kernel interface {
 		NATReader
+		LinkReader
 		CheckHealth(ctx context.Context, uplink string) (kernel.Health, error)
 	}
 	Networks func() []engine.Network // returns Docker's networks, if known
@@ -225,12 +227,17 @@ func (w *Checker) Problems(now time.Time, s *report.Status) []problem.Problem {
 	if now.Before(w.expires) {
 		return w.facts.Problems(s.Underlay.Link, s)
 	}
+
+	networks := w.Networks()
 	found, err := w.Kernel.CheckHealth(context.Background(), s.Underlay.Link)
-	unmasqueraded, natErr := FindUnmasqueraded(context.Background(), w.Kernel, w.Networks())
-	if err := errors.Join(err, natErr); err != nil {
+	unmasqueraded, natErr := FindUnmasqueraded(context.Background(), w.Kernel, networks)
+	brokenGateway, gatewayErr := FindBrokenGateway(context.Background(), w.Kernel, networks)
+	if err := errors.Join(err, natErr, gatewayErr); err != nil {
 		w.Log.WithError(err).Debug("some host checks failed")
 	}
-	w.facts, w.expires = Facts{found, CheckDisk(w.State), unmasqueraded}, now.Add(healthyTTL)
+
+	w.facts = Facts{Health: found, Disk: CheckDisk(w.State), Unmasqueraded: unmasqueraded, BrokenGateway: brokenGateway}
+	w.expires = now.Add(healthyTTL)
 	problems := w.facts.Problems(s.Underlay.Link, s)
 	if len(problems) > 0 {
 		w.expires = now.Add(unhealthyTTL)

@@ -15,6 +15,7 @@ import (
 
 type countingKernel struct {
 	natRules
+	oneLink
 	health kernel.Health
 	checks int
 }

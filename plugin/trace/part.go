@@ -288,7 +288,16 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 	if nsErr == nil {
 		defer ns.Close()
 	}
-	hops := append([]driver.TraceHop{hop}, t.inboundHops(ctx, t.Problems(), "")...)
+
+	known := driver.TraceProblems(t.Problems())
+	hops := append([]driver.TraceHop{hop}, t.inboundHops(ctx, known, "")...)
+
+	gateway := known.DockerGatewayHop(inspectNamespace(ns, nsErr, netip.Addr{}, t.Underlay()))
+	if gateway.Failed() {
+		gateway.Host = t.Name
+		hops = append(hops, gateway)
+	}
+
 	hops = append(hops, t.publishedPolicy(p.Sandbox, p.Name, req.Proto, p.Port)...)
 	return portReply{append(hops, t.listener(ns, nsErr, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
 }
