@@ -64,3 +64,28 @@ func TestGatewayBridge(t *testing.T) {
 		awaitConclusion(t, h, inbound)
 	}
 }
+
+// TestBootWithoutPlugin checks that status reports the containers that Docker could not start while the plugin was
+// disabled, but not a container that the user had stopped.
+func TestBootWithoutPlugin(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 1})
+	h := s.Host(1)
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	web := run(t, h, "web", "app", "--restart", "always")
+	run(t, h, "stopped", "app", "--restart", "unless-stopped")
+	docker(t, h, "stop", "-t", "0", "stopped")
+
+	if err := swapState(t.Context(), h, func() error { return h.Reboot(t.Context()) }); err != nil {
+		t.Fatal(err)
+	}
+	awaitProblem(t, h, problem.ContainerDown, "web")
+	if running := docker(t, h, "ps", "-q"); running != "" {
+		t.Errorf("containers were started: %s", running)
+	}
+
+	if err := runProblemRemedy(t.Context(), h, "status", problem.ContainerDown, "docker start", ""); err != nil {
+		t.Fatal(err)
+	}
+	web.must(t, "true")
+}

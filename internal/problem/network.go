@@ -176,6 +176,15 @@ var (
 		Cause:  "DHCP server {server} refuses {address}, the address of {who}, for MAC address {mac}.",
 		Remedy: "Pass the container's reserved address with --ip, or recreate the network with --ipam-driver isthmus-dhcp.",
 	})
+	ContainerDown = declare(Kind{
+		Code: "container-down", Level: Warning, Event: "container",
+		Cause:  "Container {container} has a restart policy, but is not running because a plugin was unavailable at its last start: {seen}.",
+		Remedy: "Only if the container should be running, run {run}. Otherwise, remove the container or its restart policy.",
+		Run:    "docker start {names}", On: Here,
+		Harm: "A container that was stopped deliberately runs again.",
+		More: "This happens if Docker starts while isthmus is disabled, because Docker does not retry a failed start. " +
+			"isthmus does not start the container, because it cannot tell whether you have stopped the container since.",
+	})
 	ContainerWaiting = declare(Kind{
 		Code: "container-waiting", Level: Fault, Event: "container", CausedBy: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},
 		Cause:  "Container {container} is not running because it failed to start: {seen}.",

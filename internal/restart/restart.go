@@ -6,6 +6,9 @@
 //
 // The package keeps no persistent state. The plugin appends Marker to temporary errors, and the engine stores the error
 // of each container's last start.
+//
+// Containers that failed while the plugin was unavailable are reported, but not started. The user may have stopped them
+// since, and docker stop does not clear the stored error.
 package restart
 
 import (
@@ -47,6 +50,7 @@ type Restarter struct {
 
 	mu       sync.Mutex
 	waiting  []engine.FailedContainer
+	down     []problem.Problem // see downProblems
 	starting string
 }
 
@@ -65,7 +69,7 @@ func (r *Restarter) Starting() string {
 	return r.starting
 }
 
-// Problems returns a problem for each container that is waiting for a retry.
+// Problems returns a problem for each container that is waiting for a retry, or that the user has to start.
 func (r *Restarter) Problems() (out []problem.Problem) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -76,7 +80,7 @@ func (r *Restarter) Problems() (out []problem.Problem) {
 		}
 		out = append(out, problem.New(problem.ContainerWaiting, problem.Facts{Container: c.Name, Seen: cause}))
 	}
-	return out
+	return append(out, r.down...)
 }
 
 // Run checks for failed starts at startup and after each Wake, and retries them until none remain. It returns when ctx
@@ -90,6 +94,7 @@ func (r *Restarter) Run(ctx context.Context) error {
 		pause = firstPause
 		select {
 		case <-r.wake:
+		case <-r.nextDownCheck():
 		case <-ctx.Done():
 		}
 	}
@@ -106,6 +111,7 @@ func (r *Restarter) round(ctx context.Context) (idle bool) {
 	waiting := slices.DeleteFunc(slices.Clone(failed), func(c engine.FailedContainer) bool { return !strings.Contains(c.Error, Marker) })
 	r.mu.Lock()
 	r.waiting = slices.Clone(waiting)
+	r.down = downProblems(failed)
 	r.mu.Unlock()
 	for _, c := range waiting {
 		if !r.start(ctx, c) {
@@ -113,12 +119,17 @@ func (r *Restarter) round(ctx context.Context) (idle bool) {
 		}
 		// Containers with --network container:NAME failed because that container was not running.
 		for _, other := range failed {
-			if other.NetworkContainer != "" && (other.NetworkContainer == c.Name || strings.HasPrefix(c.ID, other.NetworkContainer)) {
+			if usesNetworkOf(other, c) {
 				r.start(ctx, other)
 			}
 		}
 	}
 	return len(waiting) == 0
+}
+
+// usesNetworkOf reports whether c shares the network namespace of owner.
+func usesNetworkOf(c, owner engine.FailedContainer) bool {
+	return c.NetworkContainer != "" && (c.NetworkContainer == owner.Name || strings.HasPrefix(owner.ID, c.NetworkContainer))
 }
 
 // start starts one container and reports whether it succeeded.

@@ -81,3 +81,30 @@ func TestStopsAtPermanentError(t *testing.T) {
 		t.Errorf("started %v; the problems are %v", e.started, e.Problems())
 	}
 }
+
+// TestReportsWithoutStarting checks that a container that failed without the plugin is reported until the user acts.
+func TestReportsWithoutStarting(t *testing.T) {
+	for _, cause := range []string{
+		"plugin isthmus:latest found but disabled",
+		`failed to set up container networking: plugin "isthmus" not found`,
+		"dial unix /run/docker/plugins/3f9c/isthmus.sock: connect: no such file or directory",
+	} {
+		e := newEngine(
+			engine.FailedContainer{ID: "aa01", Name: "web", Error: cause},
+			engine.FailedContainer{ID: "bb01", Name: "sidecar", Error: "cannot join network of a non running container", NetworkContainer: "web"},
+			engine.FailedContainer{ID: "cc01", Name: "broken", Error: "executable file not found"},
+		)
+
+		e.round(t.Context())
+		got := e.Problems()
+		if len(e.started) > 0 || len(got) != 1 || got[0].Run != "docker start web sidecar" {
+			t.Errorf("%s: started %v; the problems are %v", cause, e.started, got)
+		}
+
+		e.failed = nil
+		e.round(t.Context())
+		if got := e.Problems(); len(got) > 0 {
+			t.Errorf("after the start, the problems are %v", got)
+		}
+	}
+}
