@@ -422,7 +422,7 @@ func (n *diagnosisLab) sampleFacts(code problem.Code) problem.Facts {
 		f.Subject = "1450"
 	case problem.TraceRule:
 		f.Subject = "DOCKER-USER"
-	case problem.FormerSelf:
+	case problem.FormerSelf, problem.HostReplaced:
 		f.Subject = n.Host(2).Name
 	}
 	return f

@@ -89,3 +89,27 @@ func TestBootWithoutPlugin(t *testing.T) {
 	}
 	web.must(t, "true")
 }
+
+// TestReplacedHost checks the diagnosis of a host that was reinstalled under another name, and its remedy.
+func TestReplacedHost(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 2})
+	leader := s.Host(1)
+	peer := s.Host(2)
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"}, leader)
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"}, peer)
+
+	err := swapState(t.Context(), peer, func() error {
+		docker(t, peer, "plugin", "set", driverName, "NODE_NAME=renamed")
+		return loseState(t.Context(), peer)
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	remedies := awaitCauses(t, leader, string(problem.HostReplaced))
+	if err := runRemedy(t.Context(), remedies[0], "isthmus node rm", leader); err != nil {
+		t.Fatal(err)
+	}
+	awaitCauses(t, leader)
+}

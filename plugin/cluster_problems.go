@@ -259,6 +259,8 @@ func (s clusterFacts) hostProblems(reported []problem.Problem) (out []problem.Pr
 			filtered = append(filtered, m)
 		case result.Liveness == underlay.Responding, result.Liveness == underlay.Rejected:
 			answering = append(answering, m)
+		case result.Liveness == underlay.Replaced:
+			out = append(out, replacedProblems(m)...)
 		default:
 			offline = append(offline, m)
 		}
@@ -276,6 +278,16 @@ func (s clusterFacts) hostProblems(reported []problem.Problem) (out []problem.Pr
 		out = append(out, problem.New(problem.GossipSilent, problem.Facts{Hosts: o.Hosts, Since: o.Since, Port: strconv.Itoa(int(s.port))}))
 	}
 	return out
+}
+
+// replacedProblems reports a member at whose address a different host responds. The member itself is still listed as
+// offline, as a side effect.
+func replacedProblems(m cluster.Member) []problem.Problem {
+	hosts := []problem.Host{{ID: m.ID, Name: m.Info.Name}}
+	return []problem.Problem{
+		problem.New(problem.HostReplaced, problem.Facts{Hosts: hosts, Since: m.Since, Address: m.Address.Addr().String(), Subject: m.ID.Short()}),
+		problem.New(problem.HostOff, problem.Facts{Hosts: hosts, Since: m.Since}),
+	}
 }
 
 // outageWindow is the longest gap between the times at which gossip detects hosts that failed for the same reason.

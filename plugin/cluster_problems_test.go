@@ -125,6 +125,8 @@ func TestClusterProblems(t *testing.T) {
 		{"a host is off", newScene(3).down(silent, 3), "host-off host3"},
 		{"a host is off in a cloud", newScene(3).down(underlay.AnswersARP, 3), "host-off host3"},
 		{"a host and the default gateway are down", newScene(3).down(silent, 3).with(routerDead), "host-off host3"},
+		{"a host was reinstalled", newScene(3).down(underlay.Replaced, 3), "host-replaced host3"},
+		{"a host was reinstalled while another is off", newScene(5).down(underlay.Replaced, 4).down(silent, 5), "host-replaced host4, host-off host5"},
 		{"a plugin is off", newScene(3).down(underlay.PortClosed, 3), "plugin-off host3"},
 		{"a host that gossip misses answers on its port", newScene(3).down(underlay.Responding, 3), "gossip-silent host3"},
 		{"a host that gossip misses refuses the handshake", newScene(3).down(underlay.Rejected, 3), "gossip-silent host3"},

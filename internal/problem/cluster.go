@@ -52,8 +52,18 @@ var (
 		Remedy: "Check {run} on this host. Add a route, or remove the route that blocks the destination.",
 		Run:    "ip route show to match {to}", On: Here,
 	})
+	// The remedy identifies the host by its ID, because the new installation may take over the name.
+	HostReplaced = declare(Kind{
+		Code: "host-replaced", Level: Warning, Event: "member",
+		Cause:  "Containers on {hosts} are unreachable: a host with a different identity responds at {address}, as it does after a reinstallation.",
+		Remedy: "Check `isthmus status` at {address}. Only if {hosts} was reinstalled and none of its earlier containers is running, run {run} on this host.",
+		Run:    "isthmus node rm {subject} --dead", On: Here,
+		Harm: "The addresses of running containers could be assigned to other containers.",
+		More: "Another host that has taken the address causes the same symptom. If the cluster has lost [quorum](cluster.md#voters), restore that first. " +
+			"See [reinstalled hosts](cluster.md#reinstalled-hosts).",
+	})
 	HostOff = declare(Kind{
-		Code: "host-off", Level: Warning, Event: "member", CausedBy: []Code{Alone, RouteDead, RouteMissing},
+		Code: "host-off", Level: Warning, Event: "member", CausedBy: []Code{Alone, RouteDead, RouteMissing, HostReplaced},
 		Cause:  "Containers on {hosts} are unreachable: no response since {since}.",
 		Remedy: "Check power and network connectivity on {hosts}. If the machine is running, run {run} on it.",
 		Run:    "isthmus doctor", On: There,

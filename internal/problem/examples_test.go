@@ -48,6 +48,7 @@ var sections = []section{
 	}},
 	{title: "Other hosts are unreachable", examples: []example{
 		{HostOff, Facts{Hosts: host3, Since: since}},
+		{HostReplaced, Facts{Hosts: host3, Address: "192.0.2.3", Subject: "7c2e91ab"}},
 		{PluginOff, Facts{Hosts: host3, Since: since}},
 		{HostFiltered, Facts{Hosts: host3, Since: since, Port: "7950"}},
 		{GossipSilent, Facts{Hosts: host3, Since: since, Port: "7950"}},
