@@ -113,3 +113,15 @@ func TestReplacedHost(t *testing.T) {
 	}
 	awaitCauses(t, leader)
 }
+
+// TestTraceOneDirection checks that trace does not blame the MTU if pings of all sizes fail in one direction.
+func TestTraceOneDirection(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 1})
+	h := s.Host(1)
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	run(t, h, "web", "app")
+	run(t, h, "db", "app", "--sysctl", "net.ipv4.icmp_echo_ignore_all=1")
+
+	awaitConclusion(t, h, []string{"web", "db"}, problem.TraceSomeLost)
+}

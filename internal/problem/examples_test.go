@@ -315,6 +315,7 @@ var sections = []section{
 			{TraceDenied, Facts{Container: "db", Subject: "allow_from", Words: Words{"change": "add the entry `web:5432` to"}}},
 			{TraceNoListener, Facts{}},
 			{TraceBigLost, Facts{}},
+			{TraceSomeLost, Facts{}},
 			{TraceNoEcho, Facts{}},
 			{TraceNoEchoOutside, Facts{}},
 		},

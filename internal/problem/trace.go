@@ -184,8 +184,14 @@ var (
 	})
 	TraceBigLost = declare(Kind{
 		Code: "trace-big-lost", Level: Fault,
-		Cause:  "All hops are configured correctly, but some packets are lost.",
+		Cause:  "All hops are configured correctly, but large packets are lost.",
 		Remedy: "Run {run} in 30 seconds. It reports whether the path MTU is lower than the MTU of the interfaces.",
+		Run:    "isthmus status", On: Here,
+	})
+	TraceSomeLost = declare(Kind{
+		Code: "trace-some-lost", Level: Fault,
+		Cause:  "All hops are configured correctly, but some pings get no reply, including small ones.",
+		Remedy: "Repeat the trace. If the same direction always fails, check whether a firewall or the destination drops ICMP. Otherwise, check {run} for packet loss.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceNoEcho = declare(Kind{
@@ -225,7 +231,7 @@ func OnFastPath(code Code, remedy string) string {
 		"If packets are still lost, the fast path is not the cause. "
 
 	switch code {
-	case TraceLoss, TraceBigLost, TraceNoEcho, PacketsLost, Offload:
+	case TraceLoss, TraceBigLost, TraceSomeLost, TraceNoEcho, PacketsLost, Offload:
 		return advice + remedy
 	}
 	return remedy

@@ -89,6 +89,9 @@ func anyCaller[Req, Resp any](fn func(context.Context, Req) (Resp, error)) func(
 // pingTimeout is how long a trace waits for ping replies.
 const pingTimeout = 1500 * time.Millisecond
 
+// smallPingSize is the size in bytes of the ping that fits any MTU.
+const smallPingSize = 64
+
 // The packet loss test sends lossProbes pings and waits lossTimeout for the last reply.
 const (
 	lossProbes  = 100
@@ -170,7 +173,7 @@ func (t *Tracer) ping(ctx context.Context, ns *os.File, own driver.TraceEnd, req
 	} else {
 		e.HostReplied = true // there is no remote host to ping
 	}
-	sizes := []int{64, max(64, path.MTU)}
+	sizes := []int{smallPingSize, max(smallPingSize, path.MTU)}
 	took, err := nsprobe.Ping(ctx, ns, to, sizes...)
 	host.Wait()
 	if err != nil {

@@ -68,6 +68,7 @@ func TestVerdict(t *testing.T) {
 	well, wrong := driver.TraceHop{}, driver.TraceHop{}.WithProblem(problem.New(problem.TraceMissing, problem.Facts{}))
 	old := unansweredHop(problem.Host{Name: "host2"}, fmt.Errorf("ask host host2: %w", transport.ErrNoMethod), nil)
 	answered, lost := report.TraceEcho{Millis: 1}, report.TraceEcho{}
+	largeLost := report.TraceEcho{Size: 1450}
 	for _, c := range []struct {
 		hops   []driver.TraceHop
 		echoes []report.TraceEcho
@@ -75,7 +76,9 @@ func TestVerdict(t *testing.T) {
 	}{
 		{[]driver.TraceHop{well}, nil, "true -1 "},
 		{[]driver.TraceHop{well}, []report.TraceEcho{answered, answered}, "true -1 "},
-		{[]driver.TraceHop{well}, []report.TraceEcho{answered, lost}, "false -1 trace-big-lost"},
+		{[]driver.TraceHop{well}, []report.TraceEcho{answered, largeLost}, "false -1 trace-big-lost"},
+		{[]driver.TraceHop{well}, []report.TraceEcho{{Size: 64}, answered}, "false -1 trace-some-lost"},
+		{[]driver.TraceHop{well}, []report.TraceEcho{{Size: 64}, largeLost, answered, answered}, "false -1 trace-some-lost"},
 		{[]driver.TraceHop{well}, []report.TraceEcho{lost, lost}, "false -1 trace-no-echo"},
 		{[]driver.TraceHop{well, wrong, wrong}, []report.TraceEcho{answered}, "false 1 trace-missing"},
 		{[]driver.TraceHop{old, well, wrong}, nil, "false 2 trace-missing"}, // a definite fault takes precedence
