@@ -12,7 +12,7 @@ import (
 )
 
 // Docker mounts these system files into every plugin with host networking, in addition to the mounts of the manifest
-// (moby, plugin/v2/plugin_linux.go, InitSpec). If either is missing, the plugin fails to start, and Docker panics.
+// (moby, plugin/v2/plugin_linux.go). If either is missing, the plugin fails to start, and Docker panics.
 const (
 	hostsFile  = "/etc/hosts"
 	resolvConf = "/etc/resolv.conf"
