@@ -2,8 +2,9 @@ package problem
 
 // Problems with the host's kernel settings, clock and disk.
 var (
+	// Docker enables forwarding when it starts, so the sysctl is normally 0 if Docker has not started since the boot.
 	ForwardOff = declare(Kind{
-		Code: "forward-off", Level: Fault,
+		Code: "forward-off", Level: Fault, CausedBy: []Code{SystemFileGone, MountGone, EngineOff},
 		Cause:  "Published ports do not work, and containers get no replies from external networks: {subject} is 0.",
 		Remedy: "Run {run}, and check whether a file in /etc/sysctl.d disables forwarding.",
 		Run:    "sysctl -w {subject}=1", On: Here,
