@@ -58,13 +58,30 @@ func withResult[Part, Req, Resp any](part func(*instance) Part, fn func(Part, co
 		if err != nil {
 			return nil, err
 		}
+
+		return s.callInstance(ctx, func(ctx context.Context, n *instance) (any, error) {
+			resp, err := fn(part(n), ctx, req)
+			return resp, n.withDriverName(ctx, err)
+		})
+	}
+}
+
+// callInstance waits for an instance and runs a call on it. If the call fails because that instance has stopped, as it
+// does in a key rotation, the call is repeated on the next instance.
+func (s *server) callInstance(ctx context.Context, call func(context.Context, *instance) (any, error)) (any, error) {
+	for {
 		n, err := s.gate.Wait(ctx)
 		if err != nil {
 			return nil, problem.Temporary(err)
 		}
 
-		resp, err := fn(part(n), ctx, req)
-		return resp, n.withDriverName(ctx, err)
+		callCtx, cancel := s.gate.WhileCurrent(ctx, n)
+		resp, err := call(callCtx, n)
+		cancel()
+
+		if current, _ := s.gate.Current(); err == nil || current == n || ctx.Err() != nil {
+			return resp, err
+		}
 	}
 }
 

@@ -31,6 +31,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/health"
 	"github.com/isthmus-net/isthmus/plugin/paths"
 	"github.com/isthmus-net/isthmus/plugin/paths/probe"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
@@ -251,14 +252,14 @@ func (s *server) runInstances(ctx context.Context) error {
 			s.log.Info("this host left its cluster")
 			// A host that has left must not rejoin automatically, even if its state could not be deleted.
 			reason := errLeft
-			if err := wipe(s.cfg.State); err != nil {
+			if err := stored.Erase(s.cfg.State); err != nil {
 				reason = errors.Join(errLeft, err)
 			}
 			s.gate.Block(reason)
 			<-ctx.Done()
 			return nil
 		case errors.Is(err, errReset):
-			if err = wipe(s.cfg.State); err == nil {
+			if err = stored.Erase(s.cfg.State); err == nil {
 				s.log.Info("reset complete; this host has a new identity")
 				continue
 			}
@@ -361,6 +362,24 @@ func (g *gate) Wait(ctx context.Context) (*instance, error) {
 			return nil, fmt.Errorf("isthmus is not ready: %w", reason)
 		}
 	}
+}
+
+// WhileCurrent returns a context that is canceled when n is no longer the current instance.
+func (g *gate) WhileCurrent(ctx context.Context, n *instance) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+
+	go func() {
+		defer cancel()
+
+		if current, changed, _ := g.snapshot(); current == n {
+			select {
+			case <-changed:
+			case <-ctx.Done():
+			}
+		}
+	}()
+
+	return ctx, cancel
 }
 
 // WaitNext waits until an instance other than n is available. If none becomes available, it returns the reason.

@@ -259,6 +259,34 @@ func TestGateWakesCalls(t *testing.T) {
 	}
 }
 
+// TestCallOutlivesInstance checks that a call that waits for a stopped instance is repeated on the next one, and that
+// other failures are not repeated.
+func TestCallOutlivesInstance(t *testing.T) {
+	s := newServer(config.Config{}, nil, quiet())
+	stopped := &instance{}
+	s.gate.Open(stopped)
+
+	refusal := errors.New("refused by the next instance")
+	calls := 0
+
+	_, err := s.callInstance(t.Context(), func(ctx context.Context, n *instance) (any, error) {
+		calls++
+		if n != stopped {
+			return nil, refusal
+		}
+
+		s.gate.Block(errRotated)
+		<-ctx.Done()
+		s.gate.Open(&instance{})
+
+		return nil, ctx.Err()
+	})
+
+	if !errors.Is(err, refusal) || calls != 2 {
+		t.Errorf("got %v after %d calls", err, calls)
+	}
+}
+
 // TestEngineWithAnotherSocket checks that the plugin exits only if a Docker socket that used to work has been abandoned
 // by its engine.
 func TestEngineWithAnotherSocket(t *testing.T) {
