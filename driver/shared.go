@@ -16,6 +16,19 @@ import (
 // departureTime is longer than any command that removes a host from the cluster.
 const departureTime = 2 * time.Minute
 
+// SharedNetworks returns the Docker IDs of the local copies of shared networks.
+func (d *Driver) SharedNetworks() (ids []string) {
+	state := d.cfg.Ledger.State()
+
+	for id, n := range d.store.Intent().Networks {
+		if n.Options.Everywhere && state.Networks[n.Cluster].Shared != nil {
+			ids = append(ids, id)
+		}
+	}
+
+	return ids
+}
+
 // InheritShared registers this host as a holder of the shared networks that the cluster would lose together with the
 // departing host.
 func (d *Driver) InheritShared(ctx context.Context, departing cluster.HostID) error {

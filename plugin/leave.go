@@ -99,7 +99,11 @@ func (n *instance) awaitLeader(ctx context.Context) error {
 // withdrawNetworks removes the shared networks from this host, unless the host has other networks or the cluster would
 // lose one of them.
 func (n *instance) withdrawNetworks(ctx context.Context) error {
-	shared := n.everywhere.LocalNetworks(ctx)
+	// Only the driver knows a network that Docker was creating when the plugin was killed.
+	shared := slices.Concat(n.everywhere.LocalNetworks(), n.driver.SharedNetworks())
+	slices.Sort(shared)
+	shared = slices.Compact(shared)
+
 	if err := n.checkNoNetworksExcept(shared); err != nil {
 		return err
 	}
@@ -163,8 +167,8 @@ func (n *instance) leaveClusterState(ctx context.Context) error {
 	}
 
 	return retryWhileInUse(ctx, func() error {
-		if err := n.checkNoNetworksExcept(nil); err != nil { // The user may have created a network in the meantime.
-			return err
+		if len(n.driver.HeldNetworks()) > 0 {
+			return errors.New("a network was created in the meantime; run the command again")
 		}
 		if err := n.detachNetworks(ctx); err != nil {
 			return err

@@ -54,6 +54,11 @@ func (s *server) open(ctx context.Context, k kernel.Kernel) (*instance, error) {
 	if err := os.MkdirAll(s.cfg.State, 0o700); err != nil {
 		return nil, fmt.Errorf("open state: %w", err)
 	}
+	if stored.IsDiscarded(s.cfg.State) { // A leave or reset was interrupted.
+		if err := stored.Erase(s.cfg.State); err != nil {
+			return nil, err
+		}
+	}
 	cfg, err := s.withSecrets()
 	if err != nil {
 		return nil, err

@@ -21,7 +21,6 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/metrics"
-	"github.com/isthmus-net/isthmus/plugin/stored"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -62,11 +61,6 @@ func (s *server) Run(ctx context.Context, settingsErr error) error {
 	l, err := listen(s.cfg.Socket)
 	if err != nil {
 		return err
-	}
-	if stored.IsDiscarded(s.cfg.State) {
-		if err := stored.Erase(s.cfg.State); err != nil {
-			s.log.WithError(err).Error("cannot complete an interrupted leave or reset")
-		}
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	// The instance must outlive the socket, because calls in progress still need it.

@@ -29,10 +29,6 @@ import (
 // identity returns the private key that identifies this host, and generates one for a new host. It never replaces an
 // unreadable key, because the host would lose its leases.
 func identity(dir string) (ed25519.PrivateKey, error) {
-	if stored.IsDiscarded(dir) {
-		return nil, fmt.Errorf("the previous state in %s could not be deleted; check that the disk is writable, and run: isthmus reset --force", dir)
-	}
-
 	path := filepath.Join(dir, stored.IdentityFile)
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -295,5 +291,3 @@ func fileProblems(f config.SecretFile, state, copyName string) []problem.Problem
 	}
 	return []problem.Problem{problem.New(problem.FileGone, problem.Facts{Subject: f.Name, Words: problem.Words{"mend": remedy}})}
 }
-
-func wipe(dir string) error { return stored.Erase(dir) }

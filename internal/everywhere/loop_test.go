@@ -172,7 +172,7 @@ func TestWithdraw(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	err = leaving.loop.Withdraw(t.Context(), leaving.loop.LocalNetworks(t.Context()))
+	err = leaving.loop.Withdraw(t.Context(), leaving.loop.LocalNetworks())
 	leaving.loop.converge(t.Context())
 	if err != nil || len(leaving.networks) > 0 || len(w.r.Shared()) != 1 {
 		t.Errorf("it has %v, all hosts %v; %v", leaving.networks, w.r.Shared(), err)
@@ -197,7 +197,7 @@ func TestInterruptedWithdrawal(t *testing.T) {
 		w.converge(t.Context())
 		h := w.hosts[1]
 		want := w.r.Shared()[0].Shared.ID
-		ids := h.loop.LocalNetworks(t.Context())
+		ids := h.loop.LocalNetworks()
 
 		h.loop.Engine = canceledEngine{h}
 		if err := h.loop.Withdraw(t.Context(), ids); !errors.Is(err, context.Canceled) {
@@ -217,7 +217,7 @@ func TestInterruptedWithdrawal(t *testing.T) {
 			t.Fatalf("%+v: the cluster has %v", c, got)
 		}
 
-		h.drop(h.loop.LocalNetworks(t.Context())[0])
+		h.drop(h.loop.LocalNetworks()[0])
 		w.converge(t.Context())
 		if len(w.r.Shared())+len(h.loop.state.Removing) > 0 {
 			t.Errorf("%+v: after the user's removal, %v and %v are left", c, w.r.Shared(), h.loop.state.Removing)

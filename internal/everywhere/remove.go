@@ -137,14 +137,9 @@ func (l *Loop) Pause(ctx context.Context) (resume func(), err error) {
 	}, nil
 }
 
-// LocalNetworks returns the Docker IDs of this host's shared networks, including those whose removal is incomplete. The
-// loop must be paused.
-func (l *Loop) LocalNetworks(ctx context.Context) []string {
-	// A plugin that was killed may have created a network without recording it.
-	if _, err := l.plan(ctx); err != nil {
-		l.Log.WithError(err).Debug("cannot update the list of networks with everywhere=on")
-	}
-
+// LocalNetworks returns the Docker IDs of the networks that the loop has recorded, including those whose removal is
+// incomplete.
+func (l *Loop) LocalNetworks() []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
