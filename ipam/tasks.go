@@ -226,7 +226,7 @@ func (i *IPAM) Leave(ctx context.Context) error {
 		}
 	}
 	if len(users) > 0 {
-		return fmt.Errorf("release the addresses of this host: %w (%s); remove its containers and networks first", lease.ErrInUse, strings.Join(users, "; "))
+		return fmt.Errorf("release the addresses of this host: %w (%s); remove those containers and networks first", lease.ErrInUse, strings.Join(users, "; "))
 	}
 	var errs []error
 	for _, p := range pools {

@@ -290,12 +290,12 @@ func TestLeave(t *testing.T) {
 	h := l.hosts[0]
 	four, six := must[string](t)(h.network("10.0.0.0/24", "", "")), must[string](t)(h.network("fd00:1::/64", "", ""))
 	a := must[netip.Addr](t)(h.start(four, "", "web"))
-	wantErr(t, h.Leave(t.Context()), "release the addresses of this host: in use (subnet 10.0.0.0/24 is used by a Docker network on this host; subnet fd00:1::/64 is used by a Docker network on this host); remove its containers and networks first")
+	wantErr(t, h.Leave(t.Context()), "release the addresses of this host: in use (subnet 10.0.0.0/24 is used by a Docker network on this host; subnet fd00:1::/64 is used by a Docker network on this host); remove those containers and networks first")
 	h.remove(six)
 	if err := h.release(four); err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, h.Leave(t.Context()), "release the addresses of this host: in use (subnet 10.0.0.0/24 has 10.0.0.2 (web) in use); remove its containers and networks first")
+	wantErr(t, h.Leave(t.Context()), "release the addresses of this host: in use (subnet 10.0.0.0/24 has 10.0.0.2 (web) in use); remove those containers and networks first")
 	if n := len(h.Claims()); n != 2 {
 		t.Errorf("%d blocks after a refusal", n)
 	}

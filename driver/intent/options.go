@@ -108,9 +108,9 @@ func (o Options) checkConflicts() error {
 	case IsHostGateway(o.Gateway) && o.Attach == "macvlan":
 		return fmt.Errorf("option gateway=%s does not work with attach=macvlan, because the gateway requires a bridge; omit attach", o.Gateway)
 	case o.Foreign && IsHostGateway(o.Gateway):
-		return fmt.Errorf("option ipam=foreign does not work with gateway=%s, because all hosts must agree on the gateway address; use isthmus as --ipam-driver", o.Gateway)
+		return fmt.Errorf("option ipam=foreign does not work with gateway=%s, because all hosts must agree on the gateway address; pass the same name to --ipam-driver as to -d", o.Gateway)
 	case o.Foreign && KindOf(o.Mode) == Routed:
-		return fmt.Errorf("option ipam=foreign does not work with mode %s, because hosts route the address blocks that isthmus leases to them; use isthmus as --ipam-driver", o.Mode)
+		return fmt.Errorf("option ipam=foreign does not work with mode %s, because hosts route the address blocks that isthmus leases to them; pass the same name to --ipam-driver as to -d", o.Mode)
 	case o.Encrypt == EncryptWireGuard && o.HasFallback():
 		return fmt.Errorf("option fallback=%s does not work with encrypt=wireguard, which already tunnels to all hosts; omit fallback", o.Fallback)
 	case o.MTU != 0 && o.UnderlayMTU != 0:

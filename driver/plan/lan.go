@@ -373,7 +373,7 @@ func checkHostAccess(n intent.Network, have bool) error {
 	case !n.Options.HostAccess:
 		return nil
 	case n.Options.Foreign:
-		return refuse("ipam=foreign", "the host needs a unique address in the network; use isthmus as --ipam-driver")
+		return refuse("ipam=foreign", "the host needs a unique address in the network; pass the same name to --ipam-driver as to -d")
 	case !have:
 		return errors.New("option host_access=on: this host cannot allocate an address for itself")
 	case use.Mode == "private":
