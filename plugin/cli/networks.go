@@ -28,7 +28,8 @@ func networksCommand(c *console) *cobra.Command {
 		&cobra.Command{
 			Use: "forget NETWORK", Short: "Remove a network that Docker no longer has", Example: "isthmus networks forget 10.32.0.0/16",
 			Long: "Remove a network that Docker no longer has, and release its addresses.\n" +
-				"NETWORK is the network's subnet, its VNI, or its Docker ID or a prefix of that ID.",
+				"NETWORK is the network's subnet, its VNI, or its Docker ID or a prefix of that ID.\n" +
+				"A network with everywhere=on that no host can create is removed from the cluster.",
 			ValidArgsFunction: fromPlugin(c, "ipam", heldSubnets),
 			RunE: func(cmd *cobra.Command, args []string) error {
 				return postAndShow(cmd, c, "networks/forget", report.ForgetRequest{What: args[0]}, renderForget)
