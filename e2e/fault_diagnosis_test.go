@@ -400,6 +400,8 @@ var failsIfHealthy = map[problem.Code]bool{
 	problem.KeyGone: true, problem.PasswordGone: true, // the file exists and is not overwritten
 	problem.PluginDisabled: true, // the plugin is already enabled
 	problem.NoAnswer:       true, // ls finds only one of the two paths
+
+	problem.BridgeVLANMissing: true, // eth0 is not a bridge
 }
 
 // sampleFacts returns plausible facts for a problem on host1.
