@@ -35,6 +35,9 @@ func (h *contact) active() bool { return h.alive && h.refused == nil }
 
 // Members returns all known hosts, including this host, sorted by name and then by ID.
 func (s *state) Members() []cluster.Member {
+	registered := s.ledger.State().Hosts
+	_, hasJoined := registered[s.self]
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	out := []cluster.Member{{ID: s.self, Address: s.addr, State: cluster.Alive, Since: s.started, Info: s.info}}
@@ -43,6 +46,9 @@ func (s *state) Members() []cluster.Member {
 			continue
 		}
 		m := cluster.Member{ID: id, State: h.state(), Since: h.since, Info: cluster.HostInfo{Name: h.Name, MTU: h.MTU}}
+		if _, isMember := registered[id]; hasJoined && !isMember && !h.alive {
+			m.State = cluster.Left // The host stopped before its announcement arrived.
+		}
 		if len(h.Addresses) > 0 {
 			m.Address = h.Addresses[0]
 		}

@@ -832,6 +832,20 @@ func TestLeave(t *testing.T) {
 	})
 }
 
+// TestLeaveWithoutAnnouncement checks that a stopped host counts as failed only while the cluster state lists it.
+func TestLeaveWithoutAnnouncement(t *testing.T) {
+	simulate(t, func(s *sim) {
+		s.start(0, nil, func(c *simConfig) { c.ledger.hosts = map[cluster.HostID]cluster.Host{hostID(0): {}, hostID(1): {}} })
+		s.start(1, []int{0})
+		s.start(2, []int{0})
+		s.await(time.Minute, "both have joined", func() bool { return s.hosts[0].state(1) == cluster.Alive && s.hosts[0].state(2) == cluster.Alive })
+
+		s.kill(1)
+		s.kill(2)
+		s.await(time.Minute, "only the member has failed", func() bool { return s.hosts[0].state(1) == cluster.Failed && s.hosts[0].state(2) == cluster.Left })
+	})
+}
+
 func TestHostChangesItsAddress(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)
