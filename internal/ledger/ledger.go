@@ -325,21 +325,28 @@ func (c Config) withDefaults() Config {
 }
 
 // Leave removes this host from the cluster. If the host is a Raft server, Leave first waits until another host has
-// taken over that role, or until ctx is done. It does nothing on a host without a cluster.
+// taken over that role, or until ctx is done. A host without a cluster only stops joining one.
 //
 // The caller must have detached all networks, and must delete the stored state afterwards. Until then, this host does
 // not rejoin automatically.
 func (l *Ledger) Leave(ctx context.Context) error {
-	id := l.ID()
-	if id == "" {
-		return nil
+	if l.ID() == "" {
+		if prevented, err := l.client.PreventJoin(ctx); prevented || err != nil {
+			return err
+		}
 	}
+
+	id, err := l.self.AwaitCluster(ctx)
+	if err != nil {
+		return fmt.Errorf("leave the cluster: %w", err)
+	}
+
 	for _, n := range l.State().Networks {
 		if slices.Contains(n.Holders, l.cfg.Host) {
 			return fmt.Errorf("leave the cluster: %w", cluster.Refuse(cluster.InUse, "this host still has the network on %v; remove the network from this host first", n.Pools))
 		}
 	}
-	err := l.handOver(ctx, id)
+	err = l.handOver(ctx, id)
 	if err == nil {
 		err = l.client.OpenSession(ctx, id) // Leave needs a session, which will be the last one
 	}

@@ -112,6 +112,19 @@ func (c *Client) OpenSession(ctx context.Context, id cluster.ID) error {
 	return c.hello(ctx, id)
 }
 
+// PreventJoin keeps a host without a cluster from joining one in this run. It reports false if a cluster has just
+// admitted the host.
+func (c *Client) PreventJoin(ctx context.Context) (prevented bool, err error) {
+	if err := c.lockRequests(ctx); err != nil {
+		return false, err
+	}
+	defer c.unlockRequests()
+
+	c.left = c.Session() == 0
+
+	return c.left, nil
+}
+
 // hello opens a session. All Hellos of a run use the same nonce, so retrying after a lost response does not open a
 // second session. The caller must hold requestLock.
 func (c *Client) hello(ctx context.Context, id cluster.ID) error {
