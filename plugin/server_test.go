@@ -37,7 +37,7 @@ func TestListen(t *testing.T) {
 	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("mode %v, %v; want 0600", info.Mode(), err)
 	}
-	if _, err := listen(path); err == nil || !strings.Contains(err.Error(), "another isthmus") {
+	if _, err := listen(path); err == nil || !strings.Contains(err.Error(), "another process is listening") {
 		t.Errorf("a second one on an active socket: %v", err)
 	}
 	l.(*net.UnixListener).SetUnlinkOnClose(false)
@@ -47,6 +47,13 @@ func TestListen(t *testing.T) {
 		t.Fatalf("after a crash: %v", err)
 	}
 	l.Close()
+
+	if err := os.WriteFile(path, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := listen(path); err == nil || !strings.Contains(err.Error(), "not a socket") {
+		t.Errorf("on a regular file: %v", err)
+	}
 }
 
 func TestServeStops(t *testing.T) {
