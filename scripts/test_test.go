@@ -115,6 +115,9 @@ func TestResults(t *testing.T) {
 			if (err == nil) != strings.HasSuffix(c.summary, " 0 failed") {
 				t.Errorf("the exit status does not match the counts: %v", err)
 			}
+			if c.summary == flaky && c.fault == "flaky" && !regexp.MustCompile(`\nTestModes/check: \S+ wrong result\n`).Match(out) {
+				t.Errorf("the output does not repeat the message of the failure:\n%s", out)
+			}
 			if got := read(t, runs); got != c.runs {
 				t.Errorf("ran %q, want %q", got, c.runs)
 			}
