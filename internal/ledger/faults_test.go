@@ -285,7 +285,12 @@ func TestLeaveRefuses(t *testing.T) {
 	if err := nodes[0].start().Leave(t.Context()); err != nil {
 		t.Errorf("leave without a cluster: %v", err)
 	}
-	nodes[0].fresh()
+	if err := nodes[0].client.OpenSession(t.Context(), "any"); err == nil || !strings.Contains(err.Error(), "left the cluster") {
+		t.Errorf("join after leaving: %v", err)
+	}
+
+	nodes[0].kill()
+	nodes[0].start().fresh()
 	nodes[1].start(join[0]).fresh()
 	// No other host is available to take over the log.
 	nodes[1].kill()
