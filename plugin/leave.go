@@ -160,6 +160,7 @@ func (n *instance) leaveClusterState(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 
+	n.rememberMembers()
 	n.dhcp.releaseAll(ctx)
 
 	if err := n.ipam.Leave(ctx); err != nil {
@@ -185,7 +186,6 @@ func (n *instance) retire(ctx context.Context, reason error) {
 	defer cancel()
 
 	n.log.Info("giving up the identity of this host")
-	n.rememberMembers()
 	n.bgp.withdraw()
 
 	if !isRejected(n.ledger.Status()) {

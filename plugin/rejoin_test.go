@@ -6,6 +6,7 @@ import (
 	"io"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -153,16 +154,28 @@ func TestAllReset(t *testing.T) {
 	hosts[1].cfg.Join = nil
 	hosts[1].start()
 	hosts[1].awaitUp()
+
+	// No host gets its new identity until all hosts have been removed from the cluster state.
 	var group errgroup.Group
-	for _, h := range hosts {
+	release := make(chan struct{})
+
+	for _, h := range slices.Backward(hosts) {
+		b := &breakpoint{step: "giving up the identity of this host", reached: make(chan struct{}), release: release}
+		h.breakpoint.Store(b)
+
 		group.Go(func() error {
 			_, err := runCommand(t, "--socket", h.cfg.Socket, "reset", "--force")
 			return err
 		})
+
+		h.await("the host has left the cluster state", func() bool { return h.breakpoint.Load() == nil })
 	}
+
+	close(release)
 	if err := group.Wait(); err != nil {
 		t.Fatal(err)
 	}
+
 	for i, h := range hosts {
 		h.await("a network can be made", func() bool {
 			_, err := h.create(id64("1"+string(rune('1'+i))), "10.32.0.0/16", nil, nil)

@@ -92,6 +92,7 @@ func (n *instance) reset(ctx context.Context, req report.ResetRequest) (report.R
 	}
 
 	n.log.Info("removed the kernel objects of this host")
+	n.rememberMembers()
 
 	var failures []string
 	if !isRejected(n.ledger.Status()) {

@@ -155,6 +155,9 @@ func readMachine(underlayMAC string) cluster.Machine {
 	}
 }
 
+// rememberMembers stores the addresses of the other hosts. It must be called while this host is still in the cluster
+// state. Of any two hosts that leave at the same time, the first then knows the second, so they do not bootstrap
+// separate clusters afterwards.
 func (n *instance) rememberMembers() {
 	b, err := json.Marshal(n.ledger.Members())
 	if err == nil {
