@@ -7,6 +7,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"net/netip"
+	"strings"
 
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
@@ -29,6 +30,9 @@ type bgpRoutes struct {
 // The bucket stores the kernel boot ID from the last run of the speaker. The driver decides, based on bootIdentity,
 // whether the kernel still has the routes.
 var bgpBucket, bootKey = []byte("plugin.bgp"), []byte("boot")
+
+// extendedKey stores bgp.Config.Extended in the same bucket.
+var extendedKey = []byte("extended")
 
 // routerLinks adapts the driver to the interface that the BGP speaker needs.
 type routerLinks struct{ *driver.Driver }
@@ -72,10 +76,17 @@ func openBGP(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d *
 			return err
 		}
 		c.Restarting = bytes.Equal(bucket.Get(bootKey), boot) && !d.Rebooted()
+		c.Extended = strings.Fields(string(bucket.Get(extendedKey)))
 		return bucket.Put(bootKey, boot)
 	})
 	if err != nil {
 		return nil, fmt.Errorf("store boot ID: %w", err)
+	}
+	c.OnExtended = func(routers []string) {
+		value := []byte(strings.Join(routers, " "))
+		if err := db.Update(func(tx *bbolt.Tx) error { return tx.Bucket(bgpBucket).Put(extendedKey, value) }); err != nil {
+			log.WithError(err).Warn("cannot store the capabilities of the routers")
+		}
 	}
 	c.Imported = func(imports []bgp.Import) {
 		set := map[netip.Prefix][][]netip.Addr{}

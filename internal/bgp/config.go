@@ -23,7 +23,7 @@ func (s Secret) String() string {
 func (s Secret) GoString() string             { return s.String() }
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// Config configures a Speaker. Parse sets all fields except Address, Restarting, Links and Imported. It also leaves
+// Config configures a Speaker. Parse sets all fields except Address and those from Restarting onwards. It also leaves
 // RouterID unset if the settings do not specify one.
 type Config struct {
 	AS          uint32
@@ -43,6 +43,11 @@ type Config struct {
 	// Restarting indicates that a previous process announced routes, and that the kernel still forwards according to
 	// that process's routes. It is false when a host starts for the first time.
 	Restarting bool
+
+	// Extended lists the routers that accepted IPv6 next hops for IPv4 routes in their last session, by Peer.Name.
+	// OnExtended receives the list whenever it changes, so that the next process can start with it. It may be nil.
+	Extended   []string       `json:"-"`
+	OnExtended func([]string) `json:"-"`
 
 	// Links describes the interfaces of this host. If it is nil, no router counts as a direct neighbor.
 	Links Links `json:"-"`

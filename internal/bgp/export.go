@@ -16,15 +16,21 @@ type export struct {
 // self stands for the local address of the session, which is known only after the connection is established.
 var self = netip.IPv6Unspecified()
 
-// exportTo chooses the next hops for a session. They must not depend on the router's capabilities, because the library
-// sends its first update before it reports them. It withholds IPv4 routes whose IPv6 next hop the router does not accept.
+// exportTo chooses the next hops for a session. The library sends its first update before it reports the router's
+// capabilities, so that update relies on the capabilities of the previous session. The library withholds IPv4 routes
+// whose IPv6 next hop the router does not accept.
 func (c Config) exportTo(x *session) export {
 	var e export
 	direct, internal := x.link.Name != "", x.peer.AS == c.AS
 	recursive := !direct || internal || x.peer.Multihop > 0 // the router accepts next hops outside of its subnets
+	reflected := internal && x.addr.IsLinkLocalUnicast()    // a route reflector would pass the link-local next hop on
 
 	switch onLink := x.link.subnetAddr4(c.Address); {
 	case x.addr.Is4():
+		e.ipv4 = self
+	case x.extended && direct && reflected && x.link.IPv6.IsGlobalUnicast():
+		e.ipv4 = x.link.IPv6
+	case x.extended && direct: // the router may have no IPv4 address on the link
 		e.ipv4 = self
 	case onLink.IsValid():
 		e.ipv4 = onLink
@@ -38,7 +44,7 @@ func (c Config) exportTo(x *session) export {
 	case !direct && c.Address.Is6():
 		e.ipv6 = c.Address
 	case !x.link.IPv6.IsValid():
-	case !direct, x.addr.Is4(), internal && x.addr.IsLinkLocalUnicast(): // a route reflector keeps the next hop
+	case !direct, x.addr.Is4(), reflected:
 		e.ipv6 = x.link.IPv6
 	default:
 		e.ipv6 = self

@@ -27,12 +27,14 @@ func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) (lo
 		x.noCarrier = lost
 		overLimit, dead, due := x.overLimit, x.added && (lost || x.expired), !x.added && !lost && !now.Before(x.until)
 		// A router that restarts gracefully is left alone, since a reset would delete its routes.
-		stuck := x.added && x.state == Connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > stuckTimeout
+		stuck := x.added && x.state == Connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > s.stuckTimeout
 		lookUp = lookUp || due || x.state == Established && x.families&ipv6 != 0 && !x.export.ipv6.IsValid()
 		s.sessions.mu.Unlock()
 		switch {
 		case overLimit:
 			s.closeOverLimit(ctx, lib, x)
+		case stuck && !dead && now.Before(s.restartEnd):
+			s.resetBackoff(ctx, lib, x)
 		case dead, stuck:
 			s.reset(ctx, lib, x)
 		case due:
@@ -95,6 +97,7 @@ func (s *Speaker) readSessions(ctx context.Context, lib *server.BgpServer) error
 			return
 		}
 		l := libraryState{established: p.GetState().GetSessionState() == api.PeerState_SESSION_STATE_ESTABLISHED}
+		l.idle = p.GetState().GetSessionState() == api.PeerState_SESSION_STATE_IDLE
 		l.local, _ = netip.ParseAddr(p.GetTransport().GetLocalAddress()) // invalid without a connection
 		for _, f := range p.GetAfiSafis() {
 			l.received += int(f.GetState().GetAccepted()) // excludes this host's own routes that the router sends back
@@ -187,6 +190,20 @@ func (s *Speaker) reset(ctx context.Context, lib *server.BgpServer, x *session) 
 	s.sessions.mu.Unlock()
 	if down {
 		s.logDown(x.peer.Name(), cause)
+	}
+}
+
+// resetBackoff makes the library connect to a router again soon. It replaces reset during a graceful restart, which the
+// library does not signal to a router that is added again.
+func (s *Speaker) resetBackoff(ctx context.Context, lib *server.BgpServer, x *session) {
+	s.sessions.update(x.addr, func(x *session) { x.addedAt = time.Now() })
+
+	// In any other state, the library is not waiting, and the request could close a session that has just started.
+	if !x.library.idle {
+		return
+	}
+	if err := lib.ResetPeer(ctx, &api.ResetPeerRequest{Address: x.addr.String()}); err != nil {
+		s.log.WithError(err).Error("resetting a BGP session failed")
 	}
 }
 

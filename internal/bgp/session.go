@@ -61,6 +61,7 @@ type session struct {
 // libraryState is what the library last reported about a session.
 type libraryState struct {
 	established bool
+	idle        bool
 	local       netip.Addr // this host's end of the connection
 	received    int
 	bfd         string
@@ -77,7 +78,7 @@ const (
 func newSessions(c Config, now func() time.Time) *sessions {
 	s := &sessions{now: now}
 	for _, p := range c.Peers {
-		s.all = append(s.all, &session{peer: p, addr: p.Addr, state: Waiting, since: now(), link: Link{Name: p.LinkName()}})
+		s.all = append(s.all, &session{peer: p, addr: p.Addr, state: Waiting, since: now(), link: Link{Name: p.LinkName()}, extended: slices.Contains(c.Extended, p.Name())})
 	}
 	return s
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -164,6 +165,23 @@ func TestSecretDoesNotPrint(t *testing.T) {
 		if strings.Contains(text, "hunter2") {
 			t.Errorf("%s", text)
 		}
+	}
+}
+
+// TestStatusJSON decodes and encodes the status again, as isthmus status --json does.
+func TestStatusJSON(t *testing.T) {
+	c := Config{Peers: []Peer{{Addr: addr("10.0.0.1")}, {Addr: addr("10.0.0.2"), Password: "hunter2"}}}
+	s := &Speaker{config: c, sessions: newSessions(c, time.Now)}
+
+	var decoded Status
+	text, _ := json.Marshal(s.Status())
+	if err := json.Unmarshal(text, &decoded); err != nil {
+		t.Fatal(err)
+	}
+
+	text, _ = json.Marshal(decoded)
+	if !regexp.MustCompile(`"password":"none".*"password":"set".*"announced":\[\]`).Match(text) || strings.Contains(string(text), "null") {
+		t.Errorf("%s", text)
 	}
 }
 

@@ -47,7 +47,11 @@ type Speaker struct {
 	wanted         chan struct{}
 	changed        chan struct{} // a session went up or down
 
-	exports map[netip.Addr]export // next hops in the library's export policy, by router; used only by controlLoop
+	// Only controlLoop uses these fields.
+	exports      map[netip.Addr]export // next hops in the library's export policy, by router
+	extended     []string              // see Config.Extended
+	restartEnd   time.Time             // until when sessions signal a graceful restart
+	stuckTimeout time.Duration
 
 	mu        sync.Mutex
 	announced bool // Announce has been called
@@ -63,7 +67,7 @@ func New(c Config, log logrus.FieldLogger) (*Speaker, error) {
 		return nil, err
 	}
 	return &Speaker{
-		config: c, log: log, sessions: newSessions(c, time.Now), overLimitDelay: overLimitDelay,
+		config: c, log: log, sessions: newSessions(c, time.Now), overLimitDelay: overLimitDelay, stuckTimeout: stuckTimeout, extended: c.Extended,
 		wanted: make(chan struct{}, 1), changed: make(chan struct{}, 1), want: map[netip.Prefix]Route{},
 	}, nil
 }
@@ -138,6 +142,7 @@ func (s *Speaker) controlLoop(ctx context.Context, lib *server.BgpServer) error 
 		return err
 	}
 	if s.config.Restarting && s.config.Restart > 0 {
+		s.restartEnd = time.Now().Add(s.config.Restart)
 		if err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.restartAnchor()}); err != nil {
 			return fmt.Errorf("start BGP graceful restart: %w", err)
 		}
@@ -183,6 +188,7 @@ func (s *Speaker) controlLoop(ctx context.Context, lib *server.BgpServer) error 
 				linksDue = time.Now().Add(linkInterval)
 			}
 		}
+		s.reportExtended()
 		err := s.updateExports(ctx, lib)
 		if err == nil {
 			err = s.enableSessions(ctx, lib)
@@ -264,6 +270,21 @@ func (s *Speaker) announce(lib *server.BgpServer, held, want map[netip.Prefix]Ro
 		delete(held, prefix)
 	}
 	return errors.Join(errs...)
+}
+
+// reportExtended calls Config.OnExtended if the capabilities of the routers have changed.
+func (s *Speaker) reportExtended() {
+	var names []string
+	s.sessions.each(func(x *session) {
+		if x.extended {
+			names = append(names, x.peer.Name())
+		}
+	})
+
+	if s.config.OnExtended != nil && !slices.Equal(names, s.extended) {
+		s.extended = names
+		s.config.OnExtended(names)
+	}
 }
 
 // updateExports adapts the export policy to the sessions, and resends routes to the routers that need them.

@@ -14,7 +14,7 @@ type Session struct {
 	Peer      string     `json:"peer"`
 	Address   netip.Addr `json:"address,omitzero"` // the configured address, or the one discovered on the interface
 	AS        uint32     `json:"as"`
-	Password  Secret     `json:"password"`
+	Password  string     `json:"password"` // "set" or "none"
 	State     State      `json:"state"`
 	Since     time.Time  `json:"since"`               // when State began
 	Announced int        `json:"announced"`           // prefixes sent with a next hop that the router can use
@@ -46,10 +46,10 @@ type Status struct {
 // Status reports the state of each session, and what is announced and imported. It does not wait for the library.
 func (s *Speaker) Status() Status {
 	s.mu.Lock()
-	out := Status{AS: s.config.AS, RouterID: s.config.RouterID, Withdrawn: s.withdrawn, LeftOut: s.leftOut}
+	out := Status{AS: s.config.AS, RouterID: s.config.RouterID, Withdrawn: s.withdrawn, LeftOut: s.leftOut, Announced: []Route{}}
 	want, imported := s.want, s.imported
 	s.mu.Unlock()
-	out.Imported = bestRoutes(imported)
+	out.Imported = append([]Route{}, bestRoutes(imported)...)
 
 	var all []session
 	s.sessions.each(func(x *session) { all = append(all, *x) })
@@ -93,7 +93,7 @@ const ignoredMax = 1000
 // report describes a session, except for what is announced in it.
 func (x *session) report(leftOut int) Session {
 	r := Session{
-		Peer: x.peer.Name(), Address: x.addr, AS: x.peer.AS, Password: x.peer.Password,
+		Peer: x.peer.Name(), Address: x.addr, AS: x.peer.AS, Password: x.peer.Password.String(),
 		State: x.state, Since: x.since, LastError: x.lastError, Interface: x.link.Name, NoCarrier: x.noCarrier,
 		Received: x.library.received, Accepted: x.accepted, Graceful: x.graceful,
 	}

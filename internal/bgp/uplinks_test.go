@@ -304,6 +304,55 @@ func TestConsecutiveRestarts(t *testing.T) {
 	}
 }
 
+// TestLateSessionAfterRestart restarts the speaker while the router is unreachable for longer than stuckTimeout. Only the
+// host has an IPv4 address on the link, so the router also loses the routes if any update has an IPv4 next hop.
+func TestLateSessionAfterRestart(t *testing.T) {
+	t.Parallel()
+	u := newUplink(t, "BIRD", unnumbered, 11)
+	if err := address(u.link, []string{"10.82.11.1/24"}); err != nil {
+		t.Fatal(err)
+	}
+
+	var extended []string
+	c := uplinksConfig(t, "90", u)
+	c.OnExtended = func(names []string) { extended = names }
+
+	n := start(t, c)
+	announce(t, n, manyBlocks()...)
+	u.wantBlocks(t, many, many)
+
+	lost := u.watch(t)
+	n.stop()
+
+	block := netlink.NewRule()
+	block.Family = netlink.FAMILY_V6
+	block.OifName = u.link
+	block.Type = unix.FR_ACT_PROHIBIT
+	if err := netlink.RuleAdd(block); err != nil {
+		t.Fatal(err)
+	}
+
+	const stuck = 3 * time.Second
+	c.Restarting = true
+	c.Extended = extended
+	restarted := time.Now()
+	n = start(t, c, func(s *Speaker) { s.stuckTimeout = stuck })
+	announce(t, n, append(manyBlocks(), Route{prefix("10.200.0.0/24"), netip.IPv4Unspecified()})...)
+
+	eventually(t, "the session counts as stuck", func() (is bool) {
+		n.sessions.each(func(x *session) { is = x.addedAt.Sub(restarted) > stuck })
+		return is
+	})
+	if err := netlink.RuleDel(block); err != nil {
+		t.Fatal(err)
+	}
+
+	u.wantBlocks(t, many+1, many)
+	if gone := lost(); len(gone) > 0 {
+		t.Errorf("the router lost %d routes", len(gone))
+	}
+}
+
 // TestDeadRouter checks that graceful restart retains routes only for a router that closed its connection, and only
 // for prefixes without a live path.
 func TestDeadRouter(t *testing.T) {

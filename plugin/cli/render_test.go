@@ -311,7 +311,7 @@ func TestEndpointOrder(t *testing.T) {
 func TestRenderPolicies(t *testing.T) {
 	ip, now := netip.MustParseAddr, time.Now()
 	db := &driver.PolicyStatus{From: "web:5432 backup", Unmatched: []string{"backup"}, Denied: []policy.Denial{
-		{Direction: policy.From, Peer: ip("10.32.1.3"), Protocol: "icmp", Last: now.Add(time.Second)},
+		{Direction: policy.From, Peer: ip("10.32.1.3"), Endpoint: "01", Protocol: "icmp", Last: now.Add(time.Second)},
 	}}
 	for n := range uint16(7) {
 		db.Denied = append(db.Denied, policy.Denial{Direction: policy.From, Peer: ip("10.33.0.2"), Protocol: "tcp", Port: 80 + n, Last: now.Add(-time.Minute)})
@@ -319,7 +319,7 @@ func TestRenderPolicies(t *testing.T) {
 	var b bytes.Buffer
 	renderPolicies(&b, []driver.EndpointStatus{
 		{Network: "10.32.0.0/16", Name: "db", IPv4: ip("10.32.1.2"), Policy: db},
-		{Network: "10.32.0.0/16", Name: "wiki", IPv4: ip("10.32.1.3")},
+		{Network: "10.32.0.0/16", ID: "01", Name: "wiki", IPv4: ip("10.32.1.3")},
 		{Network: "10.33.0.0/16", Name: "elsewhere", IPv4: ip("10.33.0.2")},
 	}, now)
 	const want = `
