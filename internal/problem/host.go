@@ -161,7 +161,7 @@ var (
 // Problems that prevent the plugin from starting.
 var (
 	NotReady = declare(Kind{
-		Code: "not-ready", Level: Fault, CausedBy: []Code{DiskFull, DiskReadOnly, DiskFails, PortTaken},
+		Code: "not-ready", Level: Fault, CausedBy: []Code{DiskFull, DiskReadOnly, DiskFails, PortTaken, LeftCluster},
 		Cause:  "Containers cannot join networks on this host because isthmus is not ready: {seen}.",
 		Remedy: "If this persists, fix the cause; isthmus then starts within seconds. To examine the host, run {run}.",
 		Run:    "isthmus doctor", On: Here,
