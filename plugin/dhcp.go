@@ -137,7 +137,7 @@ func (l *dhcpLeases) identify(ctx context.Context, pool cluster.PoolKey, e ipam.
 		c.Origin = dhcp.ChosenOrRandom
 		c.MAC, err = cluster.ParseMAC(e.MAC)
 	case e.Name == "":
-		c.Name = l.restarter.Starting()
+		c.Name = l.restarter.ClaimName(l.usesPool(pool))
 		mustKeep := func(s dhcp.Status) bool {
 			return s.Idle && !s.Lease.UserMAC.IsZero() && s.Lease.Hostname != "" && !s.Lease.Exact
 		}
@@ -145,7 +145,7 @@ func (l *dhcpLeases) identify(ctx context.Context, pool cluster.PoolKey, e ipam.
 			err = errUnidentified
 		}
 	case !at.Shared && l.engine.HasSocket() && !l.engine.Booting(ctx):
-		mac, known, lookup := l.engine.FirstMAC(ctx, e.Name, func(id string) bool { return l.driver.NetworkUsesPool(id, pool) })
+		mac, known, lookup := l.engine.FirstMAC(ctx, e.Name, l.usesPool(pool))
 		if lookup != nil {
 			l.log.WithError(lookup).WithField("container", e.Name).Warn("cannot ask Docker whether the container has a --mac-address")
 		}
@@ -155,6 +155,11 @@ func (l *dhcpLeases) identify(ctx context.Context, pool cluster.PoolKey, e ipam.
 		}
 	}
 	return c, err
+}
+
+// usesPool returns a function that reports whether a Docker network uses a pool.
+func (l *dhcpLeases) usesPool(pool cluster.PoolKey) func(networkID string) bool {
+	return func(id string) bool { return l.driver.NetworkUsesPool(id, pool) }
 }
 
 // Expect implements ipam.DHCP.
@@ -190,7 +195,7 @@ func (l *dhcpLeases) Attach(ctx context.Context, pool cluster.PoolKey, a netip.A
 	}
 	if at, _ := l.driver.LAN(pool); !at.Shared {
 		// Docker's own restart of another container may have used the name that the restarter announced.
-		if l.restarter.Starting() != "" && l.misassigned(pool, lease, mac) {
+		if l.restarter.IsStartingIn(l.usesPool(pool)) && l.misassigned(pool, lease, mac) {
 			return driver.DHCPOptions{}, errUnidentified
 		}
 		mac = cmp.Or(mac, dhcp.MACOf(lease.ClientID))

@@ -128,7 +128,7 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	log = log.WithField("took", took.Round(time.Millisecond))
 	if err != nil {
 		log.WithError(err).Warn("Docker API call failed")
-		encodeError(w, s.markTemporary(rt.method, err))
+		encodeError(w, s.noteFailure(r.Context(), rt.method, err))
 		return
 	}
 	log.Debug("Docker API call succeeded")
@@ -140,16 +140,21 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 // daemon/container_operations.go).
 var startCalls = []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint"}
 
-// markTemporary appends restart.Marker to a temporary error of one of the startCalls, so that the restarter retries the
-// container.
-func (s *server) markTemporary(method string, err error) error {
-	if !problem.IsTemporary(err) || !slices.Contains(startCalls, method) {
+// noteFailure notifies the restarter if a call has failed the start of a container. It appends restart.Suffix to a
+// temporary error of one of the startCalls.
+func (s *server) noteFailure(ctx context.Context, method string, err error) error {
+	if !slices.Contains(startCalls, method) {
 		return err
+	}
+
+	if problem.IsTemporary(err) {
+		err = fmt.Errorf("%w%s", err, restart.Suffix(ctx, s.engine))
 	}
 	if n, _ := s.gate.Current(); n != nil { // A new instance scans for failed starts on its own.
 		n.restarter.Wake()
 	}
-	return fmt.Errorf("%w%s", err, restart.Marker)
+
+	return err
 }
 
 // timeoutFor returns the timeout of a call, which is longer if the call may wait for a DHCP server.

@@ -282,7 +282,12 @@ func (n *instance) openIPAM(socks sockets) error {
 		return err
 	}
 	n.duplicateDetector = &underlay.DuplicateAddressDetector{Instance: underlayAdapter{n}, Log: n.componentLog("underlay")}
-	n.restarter = restart.New(n.engine, func(id string) bool { return n.driver.HasNetwork(id) }, n.componentLog("restart"))
+
+	n.restarter, err = restart.Open(n.db, n.engine, func(id string) bool { return n.driver.HasNetwork(id) }, n.componentLog("restart"))
+	if err != nil {
+		return err
+	}
+
 	n.dhcp = &dhcpLeases{
 		Keeper: keeper, host: n.id, name: n.cfg.Name, driver: &n.driverRef, engine: n.engine, restarter: n.restarter,
 		expected: map[dhcp.Key]ipam.Endpoint{}, log: n.componentLog("dhcp"),

@@ -28,6 +28,7 @@ import (
 type server struct {
 	cfg              config.Config
 	openKernel       func() (kernel.Kernel, error)
+	engine           *engine.Client // also available while there is no instance
 	gate             *gate
 	opening          sync.Mutex    // held while an instance opens, or during a reset without an instance
 	commandLock      chan struct{} // see exclusive
@@ -48,6 +49,7 @@ func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log 
 		cfg: cfg, openKernel: openKernel, gate: newGate(), callTimeout: callTimeout, underlayInterval: underlay.PollInterval, log: log, engineStarted: make(chan struct{}, 1),
 		eventLog: events.Open(filepath.Join(cfg.State, eventsFile), log), stopping: make(chan struct{}),
 		commandLock: make(chan struct{}, 1),
+		engine:      engine.New(engineSocket(cfg)),
 	}
 	s.metrics, s.web = newMetrics(s.metricsSnapshot), newWeb(cfg.Metrics, cfg.Name, log)
 	s.web.mux.Handle("/metrics", s.metrics.Handler())
@@ -62,6 +64,8 @@ func (s *server) Run(ctx context.Context, settingsErr error) error {
 	if err != nil {
 		return err
 	}
+	defer s.engine.Close()
+
 	group, ctx := errgroup.WithContext(ctx)
 	// The instance must outlive the socket, because calls in progress still need it.
 	instances, end := context.WithCancel(context.WithoutCancel(ctx))
@@ -102,14 +106,14 @@ func (s *server) Run(ctx context.Context, settingsErr error) error {
 // The plugin does not exit if the socket has been dead since the plugin started, because a restart would mount the same
 // socket again. If the socket's directory is mounted, the plugin always sees the new socket.
 func (s *server) watchEngine(ctx context.Context) error {
-	client, served := engine.New(engineSocket(s.cfg)), false
+	served := false
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-s.engineStarted:
 		}
-		left := client.SocketStale(ctx)
+		left := s.engine.SocketStale(ctx)
 		if left && served {
 			return errors.New("dockerd restarted and recreated its socket; exiting so that Docker restarts the plugin with the new socket")
 		}

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -19,6 +20,9 @@ const (
 	// startTimeout limits a request that waits for the engine to boot or for a container to start.
 	startTimeout = 10 * time.Minute
 )
+
+// ErrBooting is returned by the methods that do not wait for an engine that is booting.
+var ErrBooting = errors.New("the engine does not answer requests until it has started its containers")
 
 // ping is the outstanding request that Booting uses to watch the engine.
 type ping struct {
@@ -68,12 +72,34 @@ func (p *ping) close() {
 
 // containerSummary is an entry in the engine's container list.
 type containerSummary struct {
-	ID              string `json:"Id"`
-	State           string
-	HostConfig      struct{ NetworkMode string }
-	NetworkSettings struct {
-		Networks map[string]struct{ NetworkID, MacAddress string } // keyed by network name
+	ID         string   `json:"Id"`
+	Names      []string // includes the names of links, which contain a second slash
+	State      string
+	HostConfig struct {
+		NetworkMode   string
+		RestartPolicy struct{ Name string } // only in an inspection
 	}
+	NetworkSettings struct {
+		Networks map[string]struct{ NetworkID, EndpointID, MacAddress string } // keyed by network name
+	}
+}
+
+func (s containerSummary) networkIDs() (ids []string) {
+	for _, at := range s.NetworkSettings.Networks {
+		ids = append(ids, at.NetworkID)
+	}
+	slices.Sort(ids)
+
+	return ids
+}
+
+// networkContainer returns the NAME of --network container:NAME, or "".
+func (s containerSummary) networkContainer() string {
+	if name, shares := strings.CutPrefix(s.HostConfig.NetworkMode, "container:"); shares {
+		return name
+	}
+
+	return ""
 }
 
 // listAll returns the running and stopped containers that match the filters. Unlike an inspection, a list request does
@@ -100,8 +126,8 @@ func (c *Client) FirstMAC(ctx context.Context, name string, matches func(network
 	}
 	networks, err := c.Networks(ctx)
 	for _, n := range networks {
-		for key, at := range found[0].NetworkSettings.Networks { // The key is the name or ID prefix that the user entered.
-			if matches(n.ID) && (key == n.Name || strings.HasPrefix(n.ID, key) && len(key) >= 12) {
+		for key, at := range found[0].NetworkSettings.Networks {
+			if matches(n.ID) && n.isCalled(key) {
 				return at.MacAddress, true, nil
 			}
 		}
@@ -109,51 +135,74 @@ func (c *Client) FirstMAC(ctx context.Context, name string, matches func(network
 	return "", false, err
 }
 
-// FailedContainer is a container that has a restart policy, has run before, and failed to start the last time.
-type FailedContainer struct {
-	ID, Name         string
-	Error            string // error of the last start
-	NetworkContainer string // name or ID of the container whose network namespace it shares, if any
+// Restarting returns the short IDs of the containers that the engine is restarting because of their restart policy. It
+// works during such a start.
+func (c *Client) Restarting(ctx context.Context) (ids []string, err error) {
+	listed, err := c.listAll(ctx, map[string][]string{"status": {"restarting"}})
+	for _, l := range listed {
+		ids = append(ids, shortID(l.ID))
+	}
+
+	return ids, err
 }
 
-// FailedContainers returns the failed containers that are on a network whose ID satisfies matches, or that share the
+// Stopped returns the IDs of the stopped containers that are on a network whose ID satisfies matches, or that share the
 // network namespace of another container.
-func (c *Client) FailedContainers(ctx context.Context, matches func(networkID string) bool) ([]FailedContainer, error) {
-	stopped, err := c.listAll(ctx, map[string][]string{"status": {"created", "exited", "restarting"}})
+func (c *Client) Stopped(ctx context.Context, matches func(networkID string) bool) (ids []string, err error) {
+	listed, err := c.listAll(ctx, map[string][]string{"status": {"created", "exited", "restarting"}})
+	for _, l := range listed {
+		if l.networkContainer() != "" || slices.ContainsFunc(l.networkIDs(), matches) {
+			ids = append(ids, l.ID)
+		}
+	}
+
+	return ids, err
+}
+
+// FailedContainer is a container that has a restart policy, has run before, and failed to start the last time.
+type FailedContainer struct {
+	ID, Name          string
+	Error             string    // error of the last start
+	Started, Finished time.Time // of the last run
+	Networks          []string  // IDs, sorted
+	NetworkContainer  string    // name or ID of the container whose network namespace it shares, if any
+}
+
+// Failure inspects a container. It returns nil unless the container is a FailedContainer.
+func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, error) {
+	var in struct {
+		containerSummary
+		Name  string
+		State struct {
+			Error                 string
+			Running, Restarting   bool
+			StartedAt, FinishedAt time.Time
+		}
+	}
+
+	err := c.call(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
+	if failed, ok := errors.AsType[*Error](err); ok && failed.Status == http.StatusNotFound {
+		return nil, nil
+	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("inspect container %s: %w", shortID(id), err)
 	}
-	var out []FailedContainer
-	for _, l := range stopped {
-		shares, relevant := strings.CutPrefix(l.HostConfig.NetworkMode, "container:")
-		if !relevant {
-			shares = ""
-		}
-		for _, at := range l.NetworkSettings.Networks {
-			relevant = relevant || matches(at.NetworkID)
-		}
-		if !relevant {
-			continue
-		}
-		var in struct {
-			Name  string
-			State struct {
-				Error     string
-				StartedAt time.Time
-			}
-			HostConfig struct{ RestartPolicy struct{ Name string } }
-		}
-		err := c.call(ctx, http.MethodGet, "/containers/"+l.ID+"/json", nil, nil, &in)
-		if failed, ok := errors.AsType[*Error](err); ok && failed.Status == http.StatusNotFound {
-			continue
-		} else if err != nil {
-			return nil, fmt.Errorf("inspect container %s: %w", shortID(l.ID), err)
-		}
-		if policy := in.HostConfig.RestartPolicy.Name; policy != "" && policy != "no" && in.State.Error != "" && !in.State.StartedAt.IsZero() {
-			out = append(out, FailedContainer{l.ID, strings.TrimPrefix(in.Name, "/"), in.State.Error, shares})
-		}
+
+	policy := in.HostConfig.RestartPolicy.Name
+	isRunning := in.State.Running && !in.State.Restarting
+	if policy == "" || policy == "no" || isRunning || in.State.Error == "" || in.State.StartedAt.IsZero() {
+		return nil, nil
 	}
-	return out, nil
+
+	return &FailedContainer{
+		ID:               id,
+		Name:             strings.TrimPrefix(in.Name, "/"),
+		Error:            in.State.Error,
+		Started:          in.State.StartedAt,
+		Finished:         in.State.FinishedAt,
+		Networks:         in.networkIDs(),
+		NetworkContainer: in.networkContainer(),
+	}, nil
 }
 
 // Start starts a container. It succeeds if the container is running already.

@@ -55,8 +55,22 @@ func TestFailedContainers(t *testing.T) {
 	}
 	c, serve := clientOfBootingEngine(t, answers)
 	serve()
-	got, err := c.FailedContainers(t.Context(), func(id string) bool { return id == "ours" })
-	if want := []FailedContainer{{"late", "late", "failed", ""}, {"sidecar", "sidecar", "failed", "late"}}; err != nil || !slices.Equal(got, want) {
-		t.Errorf("got %v, %v; want %v", got, err, want)
+
+	ids, err := c.Stopped(t.Context(), func(id string) bool { return id == "ours" })
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var names []string
+	for _, id := range ids {
+		if failed, err := c.Failure(t.Context(), id); err != nil {
+			t.Error(err)
+		} else if failed != nil {
+			names = append(names, failed.Name)
+		}
+	}
+
+	if want := []string{"late", "sidecar"}; !slices.Equal(names, want) {
+		t.Errorf("got %v, want %v", names, want)
 	}
 }

@@ -178,17 +178,17 @@ var (
 	})
 	ContainerDown = declare(Kind{
 		Code: "container-down", Level: Warning, Event: "container",
-		Cause:  "Container {container} has a restart policy, but is not running because a plugin was unavailable at its last start: {seen}.",
-		Remedy: "Only if the container should be running, run {run}. Otherwise, remove the container or its restart policy.",
+		Cause:  "Container {container} has a restart policy, but is not running because its last start failed: {seen}.",
+		Remedy: "Only if the container should be running, fix the cause and run {run}. Otherwise, remove the container or its restart policy.",
 		Run:    "docker start {names}", On: Here,
 		Harm: "A container that was stopped deliberately runs again.",
-		More: "This happens if Docker starts while isthmus is disabled, because Docker does not retry a failed start. " +
-			"isthmus does not start the container, because it cannot tell whether you have stopped the container since.",
+		More: "Docker does not retry a failed start. isthmus [retries](cluster.md#starting-containers-after-a-power-failure) only the starts that Docker itself attempted " +
+			"and that failed for a temporary reason. If the plugin stopped during the start, check with `docker inspect` that the container still has all of its networks.",
 	})
 	ContainerWaiting = declare(Kind{
 		Code: "container-waiting", Level: Fault, Event: "container", CausedBy: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},
 		Cause:  "Container {container} is not running because it failed to start: {seen}.",
-		Remedy: "Fix the cause; isthmus keeps retrying as long as the container has a restart policy.",
+		Remedy: "Fix the cause; isthmus keeps retrying. To keep the container stopped, remove its restart policy, because `docker stop` has no effect now.",
 	})
 )
 

@@ -1,33 +1,21 @@
-// Package restart retries the start of containers that failed to start because of a temporary error in isthmus.
-//
-// Docker applies a restart policy when a container exits, but does not retry a failed start (moby, daemon/daemon.go,
-// restore, and daemon/monitor.go). After a power failure, a parent interface, a DHCP server or the cluster's quorum may
-// become available later than the engine.
-//
-// The package keeps no persistent state. The plugin appends Marker to temporary errors, and the engine stores the error
-// of each container's last start.
-//
-// Containers that failed while the plugin was unavailable are reported, but not started. The user may have stopped them
-// since, and docker stop does not clear the stored error.
 package restart
 
 import (
 	"context"
+	"errors"
+	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/problem"
 )
-
-// Marker is the suffix of temporary errors. The engine stores these errors, so future releases must continue to
-// recognize it.
-const Marker = " [isthmus: temporary]"
 
 // The pause between rounds doubles from firstPause to longestPause.
 const (
@@ -35,121 +23,212 @@ const (
 	longestPause = 16 * time.Second
 )
 
-// Engine is the local Docker Engine.
+// Engine is the local Docker Engine. See engine.Client for its methods.
 type Engine interface {
-	FailedContainers(ctx context.Context, matches func(networkID string) bool) ([]engine.FailedContainer, error)
+	Booting(ctx context.Context) bool
+	Restarting(ctx context.Context) ([]string, error)
+	Stopped(ctx context.Context, matches func(networkID string) bool) ([]string, error)
+	Failure(ctx context.Context, id string) (*engine.FailedContainer, error)
 	Start(ctx context.Context, id string) error
 }
 
 // Restarter retries the failed container starts on one host.
 type Restarter struct {
+	db     *bbolt.DB
 	engine Engine
 	ours   func(networkID string) bool
 	log    logrus.FieldLogger
 	wake   chan struct{}
 
-	mu       sync.Mutex
-	waiting  []engine.FailedContainer
-	down     []problem.Problem // see downProblems
-	starting string
+	mu        sync.Mutex // Only Run changes retries and failed, so it reads them without the lock.
+	retries   retries
+	failed    []engine.FailedContainer
+	starting  engine.FailedContainer // the container that Run is starting, if any
+	unclaimed []string               // its networks for which ClaimName has not returned its name
 }
 
-// New returns a Restarter for the containers on the networks for which ours returns true.
-func New(e Engine, ours func(networkID string) bool, log logrus.FieldLogger) *Restarter {
-	return &Restarter{engine: e, ours: ours, log: log, wake: make(chan struct{}, 1)}
+// Open returns a Restarter for the containers on the networks for which ours returns true.
+func Open(db *bbolt.DB, e Engine, ours func(networkID string) bool, log logrus.FieldLogger) (*Restarter, error) {
+	stored, err := load(db)
+	return &Restarter{db: db, engine: e, ours: ours, log: log, wake: make(chan struct{}, 1), retries: stored}, err
 }
 
-// Wake notifies the Restarter that a container start has failed with Marker.
+// Wake notifies the Restarter that a container start has failed.
 func (r *Restarter) Wake() { notify.Send(r.wake) }
 
-// Starting returns the name of the container that Run is starting, or "". Run starts one container at a time.
-func (r *Restarter) Starting() string {
+// IsStartingIn reports whether Run is starting a container in a network whose ID satisfies matches. Run starts one
+// container at a time.
+func (r *Restarter) IsStartingIn(matches func(networkID string) bool) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.starting
+
+	return slices.ContainsFunc(r.starting.Networks, matches)
 }
 
-// Problems returns a problem for each container that is waiting for a retry, or that the user has to start.
-func (r *Restarter) Problems() (out []problem.Problem) {
+// ClaimName returns the name of the container that Run is starting in a network whose ID satisfies matches, or "". It
+// returns the name once per network, because further requests during that start come from other containers.
+func (r *Restarter) ClaimName(matches func(networkID string) bool) string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, c := range r.waiting {
-		cause, _, _ := strings.Cut(c.Error, Marker)
-		if _, own, found := strings.Cut(cause, "Driver."); found { // Strip the engine's prefix, which ends with the name of the call.
-			_, cause, _ = strings.Cut(own, ": ")
-		}
-		out = append(out, problem.New(problem.ContainerWaiting, problem.Facts{Container: c.Name, Seen: cause}))
+
+	i := slices.IndexFunc(r.unclaimed, matches)
+	if i < 0 {
+		return ""
 	}
-	return append(out, r.down...)
+
+	r.unclaimed = slices.Delete(r.unclaimed, i, i+1)
+
+	return r.starting.Name
 }
 
-// Run checks for failed starts at startup and after each Wake, and retries them until none remain. It returns when ctx
-// is canceled.
+// Run checks for failed starts at startup, after each Wake, and for as long as it reports a container. It returns when
+// ctx is canceled.
 func (r *Restarter) Run(ctx context.Context) error {
 	for pause := firstPause; notify.Wait(ctx, nil, pause); {
-		if !r.round(ctx) {
-			pause = min(2*pause, longestPause)
+		if err := r.round(ctx); err != nil {
+			r.log.WithError(err).Debug("cannot examine all stopped containers")
+		} else if !slices.ContainsFunc(r.failed, r.retries.allows) {
+			r.awaitChange(ctx)
+			pause = firstPause
 			continue
 		}
-		pause = firstPause
-		select {
-		case <-r.wake:
-		case <-r.nextDownCheck():
-		case <-ctx.Done():
-		}
+
+		pause = min(2*pause, longestPause)
 	}
+
 	return nil
 }
 
-// round tries to start each waiting container once. It reports whether no containers were waiting.
-func (r *Restarter) round(ctx context.Context) (idle bool) {
-	failed, err := r.engine.FailedContainers(ctx, r.ours)
-	if err != nil {
-		r.log.WithError(err).Debug("cannot list stopped containers")
-		return false
+// awaitChange waits for Wake, or until the user may have started or removed a reported container.
+func (r *Restarter) awaitChange(ctx context.Context) {
+	var recheck <-chan time.Time
+	if len(r.Problems()) > 0 {
+		recheck = time.After(longestPause / 2)
 	}
-	waiting := slices.DeleteFunc(slices.Clone(failed), func(c engine.FailedContainer) bool { return !strings.Contains(c.Error, Marker) })
-	r.mu.Lock()
-	r.waiting = slices.Clone(waiting)
-	r.down = downProblems(failed)
-	r.mu.Unlock()
-	for _, c := range waiting {
-		if !r.start(ctx, c) {
-			continue
-		}
-		// Containers with --network container:NAME failed because that container was not running.
-		for _, other := range failed {
-			if usesNetworkOf(other, c) {
-				r.start(ctx, other)
+
+	select {
+	case <-r.wake:
+	case <-recheck:
+	case <-ctx.Done():
+	}
+}
+
+// round tries to start each waiting container once. An error does not affect the other containers.
+func (r *Restarter) round(ctx context.Context) error {
+	errs := []error{r.scan(ctx)}
+
+	for _, sidecars := range []bool{false, true} {
+		for _, c := range slices.Clone(r.failed) {
+			isSidecar := c.NetworkContainer != ""
+			if isSidecar == sidecars && r.retries.allows(c) && !r.waitsForOwner(c) {
+				errs = append(errs, r.start(ctx, c.ID))
 			}
 		}
 	}
-	return len(waiting) == 0
+
+	return errors.Join(errs...)
 }
 
-// usesNetworkOf reports whether c shares the network namespace of owner.
-func usesNetworkOf(c, owner engine.FailedContainer) bool {
-	return c.NetworkContainer != "" && (c.NetworkContainer == owner.Name || strings.HasPrefix(owner.ID, c.NetworkContainer))
-}
-
-// start starts one container and reports whether it succeeded.
-func (r *Restarter) start(ctx context.Context, c engine.FailedContainer) bool {
-	r.mu.Lock()
-	r.starting = c.Name
-	r.mu.Unlock()
-	err := r.engine.Start(ctx, c.ID)
-	log := r.log.WithField("container", c.Name)
-	r.mu.Lock()
-	r.starting = ""
-	if err == nil {
-		r.waiting = slices.DeleteFunc(r.waiting, func(w engine.FailedContainer) bool { return w.ID == c.ID })
+// scan finds the failed containers. A container that cannot be inspected keeps its previous state.
+func (r *Restarter) scan(ctx context.Context) error {
+	ids, err := r.engine.Stopped(ctx, r.ours)
+	if err != nil {
+		return err
 	}
-	r.mu.Unlock()
-	switch {
+
+	ids = slices.AppendSeq(ids, maps.Keys(r.retries)) // A failed start may have disconnected a container.
+	slices.Sort(ids)
+
+	var failed []engine.FailedContainer
+	var errs []error
+	unknown := retries{}
+
+	for _, id := range slices.Compact(ids) {
+		c, err := r.engine.Failure(ctx, id)
+		if c != nil {
+			failed = append(failed, *c)
+		}
+		if err == nil {
+			continue
+		}
+
+		errs = append(errs, err)
+		if i := slices.IndexFunc(r.failed, hasID(id)); i >= 0 {
+			failed = append(failed, r.failed[i])
+		} else if stored, exists := r.retries[id]; exists {
+			unknown[id] = stored
+		}
+	}
+
+	next := r.retries.update(failed)
+	maps.Copy(next, unknown)
+	r.set(failed, next)
+
+	return errors.Join(errs...)
+}
+
+func hasID(id string) func(engine.FailedContainer) bool {
+	return func(c engine.FailedContainer) bool { return c.ID == id }
+}
+
+func (r *Restarter) set(failed []engine.FailedContainer, next retries) {
+	if !maps.Equal(next, r.retries) {
+		if err := next.save(r.db); err != nil {
+			r.log.WithError(err).Warn("cannot store which containers are waiting to start")
+		}
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.failed = failed
+	r.retries = next
+}
+
+// start starts one container, unless the user has changed the container since the scan.
+func (r *Restarter) start(ctx context.Context, id string) error {
+	c, err := r.engine.Failure(ctx, id)
+	if c == nil || !r.retries.allows(*c) {
+		return err
+	}
+
+	r.setStarting(*c)
+	err = r.engine.Start(ctx, id)
+	r.setStarting(engine.FailedContainer{})
+
+	log := r.log.WithField("container", c.Name)
+	failed := slices.DeleteFunc(slices.Clone(r.failed), hasID(id))
+	next := maps.Clone(r.retries)
+
+	switch refusal, refused := errors.AsType[*engine.Error](err); {
 	case err == nil:
 		log.Info("started a container whose previous start had failed")
-	case ctx.Err() == nil && !strings.Contains(err.Error(), Marker):
+		delete(next, id)
+	case !refused || ctx.Err() != nil || isTemporary(refusal.Message):
+		return nil
+	default:
 		log.WithError(err).Warn("failed to start a container")
+		c.Error = refusal.Message
+		failed = append(failed, *c)
+		next[id] = retry{Started: next[id].Started, Abandoned: true}
 	}
-	return err == nil
+
+	r.set(failed, next)
+
+	return nil
+}
+
+// interruptedCall matches the engine's error for a call during which the plugin stopped.
+var interruptedCall = regexp.MustCompile(`Post "\S+Driver\.\w+": `)
+
+func isTemporary(text string) bool {
+	return strings.Contains(text, Marker) || interruptedCall.MatchString(text) || pluginUnavailable.MatchString(text)
+}
+
+func (r *Restarter) setStarting(c engine.FailedContainer) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.starting = c
+	r.unclaimed = slices.Clone(c.Networks)
 }

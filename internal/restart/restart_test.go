@@ -4,81 +4,209 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
+	"maps"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/engine"
 )
 
-// fakeEngine fails each start with the error in next, if it is set, and records the error as a real engine does.
+// fakeEngine records the error of each start, as a real engine does. The ID of a container is its name.
 type fakeEngine struct {
 	*Restarter
-	failed  []engine.FailedContainer
-	next    string
-	started []string // what Starting returned during each successful start
+	t *testing.T
+
+	failed     map[string]*engine.FailedContainer
+	booting    bool
+	restarting []string
+	hangs      string // a container that cannot be inspected
+	next       string // the error of the next starts
+	onStart    func()
+	started    []string
 }
 
-func (e *fakeEngine) FailedContainers(context.Context, func(string) bool) ([]engine.FailedContainer, error) {
-	return slices.Clone(e.failed), nil
+func (e *fakeEngine) Booting(context.Context) bool                 { return e.booting }
+func (e *fakeEngine) Restarting(context.Context) ([]string, error) { return e.restarting, nil }
+
+func (e *fakeEngine) Stopped(context.Context, func(string) bool) ([]string, error) {
+	return slices.Collect(maps.Keys(e.failed)), nil
+}
+
+func (e *fakeEngine) Failure(_ context.Context, id string) (*engine.FailedContainer, error) {
+	if id == e.hangs {
+		return nil, errors.New("timeout")
+	}
+	if c := e.failed[id]; c != nil {
+		return new(*c), nil
+	}
+
+	return nil, nil
 }
 
 func (e *fakeEngine) Start(_ context.Context, id string) error {
-	i := slices.IndexFunc(e.failed, func(c engine.FailedContainer) bool { return c.ID == id })
+	e.onStart()
+
 	if e.next != "" {
-		e.failed[i].Error = e.next
-		return errors.New(e.next)
+		e.failed[id].Error = e.next
+		return &engine.Error{Status: 500, Message: e.next}
 	}
-	e.failed, e.started = slices.Delete(e.failed, i, i+1), append(e.started, e.Starting())
+
+	delete(e.failed, id)
+	e.started = append(e.started, id)
+
 	return nil
 }
 
-func newEngine(failed ...engine.FailedContainer) *fakeEngine {
-	log := logrus.New()
-	log.SetOutput(io.Discard)
-	e := &fakeEngine{failed: failed}
-	e.Restarter = New(e, nil, log)
+const (
+	parentMissing = "failed to create endpoint web on network lan: NetworkDriver.CreateEndpoint: parent eth1 does not exist"
+	ownerMissing  = "cannot join network of a non running container"
+)
+
+// newEngine returns an engine that could not start the given containers while it was booting.
+func newEngine(t *testing.T, names ...string) *fakeEngine {
+	db, err := bbolt.Open(filepath.Join(t.TempDir(), "db"), 0o600, &bbolt.Options{NoSync: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { db.Close() })
+
+	e := &fakeEngine{t: t, failed: map[string]*engine.FailedContainer{}, booting: true, onStart: func() {}}
+	e.open(db)
+
+	for _, name := range names {
+		e.fail(name, parentMissing+Suffix(t.Context(), e))
+	}
+	e.booting = false
+
 	return e
 }
 
-const parentMissing = "failed to create endpoint web on network lan: NetworkDriver.Join: join: parent eth1 does not exist" + Marker
+func (e *fakeEngine) open(db *bbolt.DB) {
+	log := logrus.New()
+	log.SetOutput(e.t.Output())
 
-func TestRetriesUntilStarted(t *testing.T) {
-	e := newEngine(
-		engine.FailedContainer{ID: "aa01", Name: "web", Error: parentMissing},
-		engine.FailedContainer{ID: "bb01", Name: "by-id", Error: "cannot join network of a non running container", NetworkContainer: "aa01"},
-		engine.FailedContainer{ID: "bb02", Name: "by-name", Error: "cannot join network of a non running container", NetworkContainer: "web"},
-		engine.FailedContainer{ID: "cc01", Name: "broken", Error: "executable file not found"},
-		engine.FailedContainer{ID: "cc02", Name: "of-broken", Error: "cannot join network of a non running container", NetworkContainer: "broken"},
-	)
-	want := []string{"web", "by-id", "by-name"}
-	for n := range 100 {
-		want = append(want, fmt.Sprint("c", n))
-		e.failed = append(e.failed, engine.FailedContainer{ID: fmt.Sprint("dd", n), Name: want[len(want)-1], Error: parentMissing})
-	}
-	e.next = parentMissing
-	if e.round(t.Context()) || len(e.Problems()) != 101 || !strings.HasSuffix(e.Problems()[0].Cause, "failed to start: join: parent eth1 does not exist.") {
-		t.Fatalf("while the cause lasts, the problems are %v", e.Problems())
-	}
-	e.next = ""
-	if e.round(t.Context()); !slices.Equal(e.started, want) || len(e.Problems()) > 0 || e.Starting() != "" {
-		t.Errorf("started %v; the problems are %v", e.started, e.Problems())
-	}
-	if !e.round(t.Context()) {
-		t.Error("containers that failed for other reasons are retried")
+	var err error
+	if e.Restarter, err = Open(db, e, nil, log); err != nil {
+		e.t.Fatal(err)
 	}
 }
 
+func (e *fakeEngine) fail(name, text string) *engine.FailedContainer {
+	e.failed[name] = &engine.FailedContainer{ID: name, Name: name, Error: text, Started: time.Unix(10, 0), Finished: time.Unix(20, 0), Networks: []string{"lan"}}
+	return e.failed[name]
+}
+
+// expect runs a round in which starts fail with the given error, and checks the started containers and the problems.
+func (e *fakeEngine) expect(failure, started string, problems ...string) {
+	e.t.Helper()
+
+	e.next = failure
+	e.started = nil
+	_ = e.round(e.t.Context())
+
+	var got []string
+	for _, p := range e.Problems() {
+		got = append(got, fmt.Sprint(p.Code, " ", p.Container))
+	}
+
+	if strings.Join(e.started, " ") != started || !slices.Equal(got, problems) {
+		e.t.Fatalf("started %v with the problems %q; want [%s] and %q", e.started, got, started, problems)
+	}
+}
+
+func TestRetriesUntilStarted(t *testing.T) {
+	e := newEngine(t, "web")
+	e.fail("sidecar", ownerMissing).NetworkContainer = "web"
+	e.fail("broken", "executable file not found")
+	e.fail("of-broken", ownerMissing).NetworkContainer = "broken"
+
+	stopped := e.fail("stopped", ownerMissing)
+	stopped.NetworkContainer = "web"
+	stopped.Finished = time.Unix(5, 0)
+
+	for range 2 {
+		e.expect(parentMissing+Marker, "", "container-waiting web")
+		if cause := e.Problems()[0].Cause; !strings.HasSuffix(cause, "failed to start: parent eth1 does not exist.") {
+			t.Error(cause)
+		}
+	}
+
+	e.expect("", "web sidecar")
+	e.expect("", "")
+}
+
+func TestRetriesOnlyAutomaticStarts(t *testing.T) {
+	e := newEngine(t)
+	e.fail("manual", parentMissing+Suffix(t.Context(), e))
+
+	e.restarting = []string{"crashed"}
+	e.fail("crashed", parentMissing+Suffix(t.Context(), e))
+	e.fail("concurrent", parentMissing+Suffix(t.Context(), e))
+
+	e.expect("", "crashed", "container-down concurrent", "container-down manual")
+}
+
+func TestChangesDuringRound(t *testing.T) {
+	e := newEngine(t, "a", "ran-again", "stopped", "disconnected")
+	e.onStart = func() {
+		e.fail("ran-again", parentMissing+Marker).Started = time.Unix(30, 0)
+		e.fail("disconnected", "NetworkDriver.Join: EOF").Networks = nil
+		delete(e.failed, "stopped")
+	}
+
+	e.expect("", "a", "container-waiting disconnected", "container-waiting ran-again", "container-waiting stopped")
+	e.expect("", "", "container-down disconnected", "container-down ran-again")
+}
+
+func TestFailedInspection(t *testing.T) {
+	e := newEngine(t, "db", "web")
+	e.expect(parentMissing+Marker, "", "container-waiting db", "container-waiting web")
+
+	e.hangs = "db"
+	e.expect("", "web", "container-waiting db")
+
+	e.open(e.db)
+	e.expect("", "")
+
+	e.hangs = ""
+	e.expect("", "db")
+}
+
+func TestRestartOfPlugin(t *testing.T) {
+	e := newEngine(t, "web")
+	e.expect(`Post "http://plugin/IpamDriver.RequestAddress": EOF`, "", "container-waiting web")
+
+	e.open(e.db)
+	e.expect("", "web")
+}
+
 func TestStopsAtPermanentError(t *testing.T) {
-	e := newEngine(engine.FailedContainer{ID: "aa01", Name: "web", Error: parentMissing})
-	e.next = "address 10.0.0.5 is in use by web on host2"
-	e.round(t.Context())
-	e.next = ""
-	if !e.round(t.Context()) || len(e.started)+len(e.Problems()) > 0 {
-		t.Errorf("started %v; the problems are %v", e.started, e.Problems())
+	e := newEngine(t, "web")
+	e.expect("bind source path does not exist", "", "container-down web")
+
+	e.open(e.db)
+	e.expect("", "", "container-down web")
+}
+
+func TestClaimName(t *testing.T) {
+	e := newEngine(t, "web")
+
+	var names []string
+	e.onStart = func() {
+		for _, network := range []string{"other", "lan", "lan"} {
+			names = append(names, e.ClaimName(func(id string) bool { return id == network }))
+		}
+	}
+
+	e.expect("", "web")
+	if want := []string{"", "web", ""}; !slices.Equal(names, want) {
+		t.Errorf("got %q, want %q", names, want)
 	}
 }
 
@@ -89,22 +217,16 @@ func TestReportsWithoutStarting(t *testing.T) {
 		`failed to set up container networking: plugin "isthmus" not found`,
 		"dial unix /run/docker/plugins/3f9c/isthmus.sock: connect: no such file or directory",
 	} {
-		e := newEngine(
-			engine.FailedContainer{ID: "aa01", Name: "web", Error: cause},
-			engine.FailedContainer{ID: "bb01", Name: "sidecar", Error: "cannot join network of a non running container", NetworkContainer: "web"},
-			engine.FailedContainer{ID: "cc01", Name: "broken", Error: "executable file not found"},
-		)
+		e := newEngine(t)
+		e.fail("web", cause)
+		e.fail("sidecar", ownerMissing).NetworkContainer = "web"
 
-		e.round(t.Context())
-		got := e.Problems()
-		if len(e.started) > 0 || len(got) != 1 || got[0].Run != "docker start web sidecar" {
-			t.Errorf("%s: started %v; the problems are %v", cause, e.started, got)
+		e.expect("", "", "container-down web")
+		if run := e.Problems()[0].Run; run != "docker start web sidecar" {
+			t.Errorf("%s: the remedy is %q", cause, run)
 		}
 
-		e.failed = nil
-		e.round(t.Context())
-		if got := e.Problems(); len(got) > 0 {
-			t.Errorf("after the start, the problems are %v", got)
-		}
+		clear(e.failed)
+		e.expect("", "")
 	}
 }

@@ -1,0 +1,61 @@
+package engine
+
+import (
+	"context"
+	"slices"
+	"strings"
+)
+
+// Attachment says that a container, running or stopped, is configured to use a network.
+type Attachment struct {
+	Container, Name      string // ID and name of the container
+	Network, NetworkName string // empty in the one entry that each container has regardless of its networks
+	Endpoint             string // empty until the container has started
+}
+
+// Attachments returns the attachments of all containers. It works while the engine is starting a container, and does not
+// wait for an engine that is booting.
+func (c *Client) Attachments(ctx context.Context) (out []Attachment, err error) {
+	if c.Booting(ctx) {
+		return nil, ErrBooting
+	}
+
+	containers, err := c.listAll(ctx, map[string][]string{})
+	if err != nil {
+		return nil, err
+	}
+
+	networks, err := c.Networks(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, ctr := range containers {
+		out = append(out, Attachment{Container: ctr.ID, Name: ctr.name()})
+
+		for key, at := range ctr.NetworkSettings.Networks {
+			i := slices.IndexFunc(networks, func(n Network) bool { return n.isCalled(key) })
+			if i >= 0 {
+				out = append(out, Attachment{ctr.ID, ctr.name(), networks[i].ID, networks[i].Name, at.EndpointID})
+			}
+		}
+	}
+
+	return out, nil
+}
+
+// isCalled reports whether a key in the networks of a container refers to n. Until the container starts, the key is the
+// name or ID prefix that the user entered.
+func (n Network) isCalled(key string) bool {
+	return key == n.Name || len(key) >= 12 && strings.HasPrefix(n.ID, key)
+}
+
+func (s containerSummary) name() string {
+	for _, name := range s.Names {
+		if name = strings.TrimPrefix(name, "/"); !strings.Contains(name, "/") {
+			return name
+		}
+	}
+
+	return ""
+}
