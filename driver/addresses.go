@@ -86,6 +86,48 @@ func (d *Driver) hostAddrs(ctx context.Context, n intent.Network) ([]netip.Addr,
 	return out, nil
 }
 
+// IsHostAddr reports whether the host itself has an address in one of the networks.
+func (d *Driver) IsHostAddr(a netip.Addr) bool {
+	return d.store.Intent().Any(func(n intent.Network) bool { return slices.Contains(n.HostAddrs, a) })
+}
+
+// ReplaceHostAddr gives the host a new address in a pool, and then releases the old address.
+func (d *Driver) ReplaceHostAddr(ctx context.Context, pool cluster.PoolKey, old netip.Addr) error {
+	if !d.store.Intent().HasHostAddr(pool, old) {
+		return nil
+	}
+
+	next, err := d.cfg.Hosts.HostAddress(ctx, pool)
+	if err != nil {
+		return fmt.Errorf("allocate a host address from %s: %w", pool, err)
+	}
+	defer d.releaseHostAddrs(ctx, []cluster.PoolKey{pool}, []netip.Addr{old, next}) // keeps the address that is in use
+
+	var network uint32
+	err = d.store.Edit(func(in *intent.Intent) error {
+		for id, n := range in.Networks {
+			i := slices.Index(n.HostAddrs, old)
+			if i < 0 || !slices.Contains(n.Pools, pool) {
+				continue
+			}
+
+			n.HostAddrs = slices.Clone(n.HostAddrs)
+			n.HostAddrs[i] = next
+			in.Networks[id] = n
+			network = n.Cluster
+		}
+
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+
+	d.log.WithFields(map[string]any{"old": old.String(), "new": next.String()}).Info("replaced a host address")
+
+	return d.loop.Sync(ctx, network)
+}
+
 // releaseHostAddrs releases the given host addresses unless a network still uses them. An address that cannot be
 // released now is reclaimed later; see AddressInUse.
 func (d *Driver) releaseHostAddrs(ctx context.Context, pools []cluster.PoolKey, addrs []netip.Addr) {

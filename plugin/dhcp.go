@@ -31,6 +31,8 @@ const (
 	parentPollInterval = 20 * time.Millisecond
 	// releaseTimeout limits the time for releasing all DHCP leases of this host.
 	releaseTimeout = 3 * time.Second
+	// replaceInterval is the time between attempts to replace a host address that the server refuses.
+	replaceInterval = time.Minute
 )
 
 // dhcpLeases connects ipam and driver to the DHCP client. Its main job is to find out which container is starting.
@@ -52,6 +54,12 @@ type dhcpLeases struct {
 func groupOf(pool cluster.PoolKey) string {
 	text, _ := pool.MarshalText() // never fails
 	return string(text)
+}
+
+// poolOf is the inverse of groupOf.
+func poolOf(group string) (pool cluster.PoolKey) {
+	_ = pool.UnmarshalText([]byte(group)) // No network has the zero pool.
+	return pool
 }
 
 func keyOf(pool cluster.PoolKey, a netip.Addr) dhcp.Key {
@@ -228,7 +236,14 @@ func (l *dhcpLeases) obtainExact(ctx context.Context, pool cluster.PoolKey, c dh
 	if err != nil {
 		return err
 	}
+
 	_, err = l.obtain(ctx, pool, r, at)
+	if earlier, exists := l.identities(pool).Fallback(r); err != nil && exists {
+		if _, again := l.obtain(ctx, pool, earlier, at); again == nil {
+			return nil
+		}
+	}
+
 	if _, refused := errors.AsType[*dhcp.NAK](err); refused {
 		return fmt.Errorf("%w; give the container a --mac-address and reserve %s for that MAC address on the DHCP server, or omit --ip", err, c.Addr)
 	}
@@ -281,6 +296,26 @@ func (l *dhcpLeases) updateNames(leases []dhcp.Status, endpoints map[string]engi
 			}
 		}
 	}
+}
+
+// replaceRefusedHostAddrs gives the host another additional address when the server refuses the current one. Unlike the
+// address of a container, that address can change at any time.
+func (l *dhcpLeases) replaceRefusedHostAddrs(ctx context.Context) error {
+	for changed := l.Subscribe(); ctx.Err() == nil; notify.Wait(ctx, changed, replaceInterval) {
+		for _, s := range l.Status() {
+			pool := poolOf(s.Key.Group)
+			if !s.Refused || !bytes.Equal(s.Lease.ClientID, l.hostClientID(pool)) {
+				continue
+			}
+
+			if err := l.driver.ReplaceHostAddr(ctx, pool, s.Key.Addr); err != nil {
+				l.log.WithError(err).WithField("address", s.Key.Addr.String()).Warn("cannot replace a host address that the DHCP server refuses")
+				notify.Wait(ctx, nil, replaceInterval) // The attempt itself may have changed the leases.
+			}
+		}
+	}
+
+	return nil
 }
 
 // Held implements ipam.DHCP.

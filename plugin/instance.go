@@ -153,6 +153,7 @@ func (n *instance) Run(ctx context.Context) error {
 		"fencing":                     n.fencer.Run,
 		"LAN prober":                  n.lan.prober.Run,
 		"DHCP leases":                 n.dhcp.Run,
+		"DHCP host addresses":         n.dhcp.replaceRefusedHostAddrs,
 		"DHCP names":                  func(ctx context.Context) error { return n.dhcp.syncNames(ctx, n.names.containers) },
 		"restarter":                   n.runRestarter,
 		"events":                      n.recordEvents,

@@ -277,7 +277,24 @@ func (n ledgerAdapter) MayBeLost(voters []cluster.HostID) bool { return n.mayBeL
 // openIPAM opens address management, along with the LAN prober and the DHCP client that it uses.
 func (n *instance) openIPAM(socks sockets) error {
 	n.lan = &lanProbe{prober: lan.New(lan.Config{Open: socks.lan, Log: n.componentLog("lan")}), driver: &n.driverRef, links: map[cluster.PoolKey]string{}, log: n.componentLog("lan")}
-	keeper, err := dhcp.NewKeeper(dhcp.Config{Store: dhcp.Bolt{DB: n.db}, Client: socks.dhcp, Probe: n.lan.holder, Linger: socks.linger, Log: n.componentLog("dhcp")})
+
+	client := socks.dhcp
+	if client == nil {
+		systemName, _ := os.Hostname()
+		client = &dhcp.Client{
+			HostNames:    []string{n.cfg.Name, systemName},
+			IsAdditional: func(a netip.Addr) bool { return n.driver.IsHostAddr(a) },
+		}
+	}
+
+	keeper, err := dhcp.NewKeeper(dhcp.Config{
+		Store:  dhcp.Bolt{DB: n.db},
+		Client: client,
+		Probe:  n.lan.holder,
+		Peers:  dhcpPeers{n.hosts},
+		Linger: socks.linger,
+		Log:    n.componentLog("dhcp"),
+	})
 	if err != nil {
 		return err
 	}

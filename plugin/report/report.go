@@ -389,7 +389,7 @@ func LeaseProblems(leases []Lease) (out []problem.Problem) {
 		case "":
 			who, how = "a container", "restart the container that has "+l.Addr.String()
 		case ipam.HostEndpointName:
-			who, container, how = l.Name, "", "remove the network from this host and create it again"
+			who, container, how = l.Name, "", "exclude this address on the server; isthmus then replaces it"
 		}
 		until := "indefinitely"
 		if !l.Expires.IsZero() {

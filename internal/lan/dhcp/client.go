@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"strings"
 	"sync"
 	"time"
 
@@ -48,6 +49,12 @@ type Client struct {
 	// Random returns a number in [0, 1) for jitter, so that the clients on hosts that booted together do not stay in
 	// lockstep. The default is rand.Float64.
 	Random func() float64
+	// HostNames are the names under which a server may know this host. A client with such a name sends it with a
+	// prefix, because the server would otherwise move the name to the client's address in its DNS.
+	HostNames []string
+	// IsAdditional reports whether an address of this host was leased by this package, as opposed to the host's own DHCP
+	// client. It may be nil.
+	IsAdditional func(netip.Addr) bool
 
 	lastResponse sync.Map // interface name → time.Time; see LastResponse
 }
@@ -142,7 +149,7 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 		// A server that pings an address before offering it never offers the address of a running container. It still
 		// grants that address on request if it has no other lease for it, so the REQUEST may differ from the offer.
 		addr := cmp.Or(only, offered)
-		if w.Has(addr) {
+		if c.isPrimary(w, addr) {
 			return Lease{}, fmt.Errorf("address %s: %w", addr, ErrHostAddress)
 		}
 		l, err = c.requestLease(ctx, w, step{clientMessage: request(r, addr, offer), persist: persist && addr == offered}, Lease{})
@@ -155,6 +162,24 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 		}
 	}
 	return l, err
+}
+
+// isPrimary reports whether the host has an address that this package does not manage.
+func (c *Client) isPrimary(w lan.Wire, a netip.Addr) bool {
+	isAdditional := c.IsAdditional != nil && c.IsAdditional(a)
+	return w.Has(a) && !isAdditional
+}
+
+// sentName returns the host name that a client sends to the server.
+func (c *Client) sentName(name string) string {
+	for _, own := range c.HostNames {
+		label, _, _ := strings.Cut(own, ".")
+		if name != "" && (name == own || strings.EqualFold(hostname(name), hostname(label))) {
+			return "isthmus-" + label
+		}
+	}
+
+	return name
 }
 
 // Reboot verifies and extends a lease from an earlier run (INIT-REBOOT). Both the request and the reply are broadcast,
@@ -291,6 +316,8 @@ const (
 // minTransmissions while a server is replying to other clients, because the request is then probably waiting in the
 // server's queue. A request for an existing lease does not, because a server that has lost the lease never replies.
 func (c *Client) exchange(ctx context.Context, w lan.Wire, s step, l Lease, judge func(reply) verdict) (reply, error) {
+	s.Hostname = c.sentName(s.Hostname)
+
 	t, start := s.offerTxn, time.Now()
 	follows := t != transaction{}
 	if !follows {

@@ -116,7 +116,7 @@ func TestKeaBehindRelay(t *testing.T) {
 	// Kea does not reply to INIT-REBOOT for a lease that it has lost.
 	stop()
 	stopKea()
-	startKea(t, core)
+	stopKea = startKea(t, core)
 	restarted := time.Now()
 	k, _ = run()
 	stale := func(l dhcp.Lease) bool {
@@ -128,4 +128,20 @@ func TestKeaBehindRelay(t *testing.T) {
 			t.Fatalf("not regained: %+v", slices.DeleteFunc(leases, func(l dhcp.Lease) bool { return !stale(l) }))
 		}
 	}
+
+	// Kea offers the first address of its pool to a new client, and would block a declined address for a day.
+	stopKea()
+	startKea(t, core)
+	restarted = time.Now()
+
+	if _, err := k.Obtain(t.Context(), "lab", dhcp.Request{Interface: "eth0", ClientID: dhcp.Identity("new"), MAC: mac(200)}); err != nil {
+		t.Fatal(err)
+	}
+
+	lantest.Await(t, "reclaim the leases", func() error {
+		if i := slices.IndexFunc(leases, stale); i >= 0 {
+			return fmt.Errorf("%s was not granted again", leases[i].Addr)
+		}
+		return nil
+	})
 }

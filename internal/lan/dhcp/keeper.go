@@ -43,6 +43,8 @@ type Config struct {
 	// Probe returns the MAC address of the device that responds to ARP for an address, or "" if none does. The default
 	// always returns "".
 	Probe func(ctx context.Context, ifname string, addr netip.Addr) (holder string)
+	// Peers are the other hosts that have leases from the same servers. It may be nil.
+	Peers Peers
 	// Linger is how long an unused lease is kept in case its container restarts. The default is 30 s.
 	Linger time.Duration
 }
@@ -99,6 +101,7 @@ type Status struct {
 	Idle       bool      `json:"idle,omitempty"`       // no container uses the lease; see MarkIdle
 	Left       time.Time `json:"left,omitzero"`        // when the lease became idle
 	Lost       bool      `json:"lost,omitempty"`       // the lease has expired, or was refused or released
+	Refused    bool      `json:"-"`                    // the server refuses the address
 	MACRefused bool      `json:"macRefused,omitempty"` // the server refuses the address for Lease.UserMAC
 	Problem    string    `json:"problem,omitempty"`    // why the lease could not be renewed
 }
@@ -316,7 +319,9 @@ func (k *Keeper) Status() []Status {
 	for key, h := range k.leases {
 		s := Status{Key: key, Lease: h.Lease, Idle: h.idle(), Left: h.idleSince, Lost: h.ended(now)}
 		if !s.Idle {
-			s.Problem, s.MACRefused = h.problem, h.macRefused
+			s.Problem = h.problem
+			s.Refused = h.lost
+			s.MACRefused = h.macRefused
 		}
 		out = append(out, s)
 	}

@@ -56,6 +56,7 @@ type keeperFixture struct {
 	disk    *memStore
 	log     bytes.Buffer
 	holders map[netip.Addr]string // MAC addresses of other devices that use an address
+	peers   dhcp.Peers
 	stop    func()
 }
 
@@ -85,7 +86,7 @@ func (k *keeperFixture) run() {
 	log := logrus.New()
 	log.SetOutput(&k.log)
 	var err error
-	k.Keeper, err = dhcp.NewKeeper(dhcp.Config{Store: k.disk, Log: log, Client: &k.Client,
+	k.Keeper, err = dhcp.NewKeeper(dhcp.Config{Store: k.disk, Log: log, Client: &k.Client, Peers: k.peers,
 		Probe: func(_ context.Context, _ string, a netip.Addr) string { return k.holders[a] }})
 	if err != nil {
 		k.Fatal(err)
@@ -266,7 +267,7 @@ func TestKeeperServerOutage(t *testing.T) {
 		k.wantStatus(false, "rebind address")
 		k.advanceTo(65 * time.Minute)
 		k.wantStatus(true, "reacquire address 192.0.2.10")
-		if n := strings.Count(k.log.String(), "a container lost its DHCP lease"); n != 1 {
+		if n := strings.Count(k.log.String(), "a DHCP lease has ended"); n != 1 {
 			k.Errorf("the loss was logged %d times", n)
 		}
 		k.takeLog()
@@ -707,12 +708,83 @@ func TestKeeperRemembers(t *testing.T) {
 // interface cannot detect that conflict.
 func TestKeeperOwnContainer(t *testing.T) {
 	withKeeper(t, func(k *keeperFixture) {
-		web := k.get("web")
+		k.free = nil
+		for a := addr("192.0.2.101"); len(k.free) < 101; a = a.Next() {
+			k.free = append(k.free, a)
+		}
+		for n := range 100 {
+			k.get(fmt.Sprint("web", n))
+		}
+
+		want := maps.Clone(k.given)
 		k.do(func() { clear(k.given) })
-		if db := k.get("db"); db == web || k.disk.leases[web].Hostname != "web" {
-			k.Errorf("db has %s; on disk: %+v", db.Addr, k.disk.leases)
+		want[string(dhcp.Identity("db"))] = k.get("db").Addr
+
+		if !maps.Equal(k.given, want) || len(k.declined) > 0 || len(k.disk.leases) != 101 {
+			k.Errorf("the server has %d leases, and %v were declined", len(k.given), k.declined)
 		}
 	})
+}
+
+// peerFunc is another host that uses every address that responds to ARP.
+type peerFunc func()
+
+func (peerFunc) Use(dhcp.Key) bool                 { return true }
+func (p peerFunc) Reclaim(context.Context, string) { p() }
+
+// The address of a container on another host is declined only if that host does not reclaim it.
+func TestKeeperContainerOfPeer(t *testing.T) {
+	for _, responds := range []bool{true, false} {
+		withKeeper(t, func(k *keeperFixture) {
+			remote := k.obtain(requestFor("remote"))
+			k.holders[remote.Addr] = mac(51).String()
+			k.do(func() { clear(k.given) })
+
+			k.peers = peerFunc(func() {
+				if responds {
+					_, err := k.Reacquire(k.Context(), remote)
+					k.must(err)
+				}
+			})
+			k.restart(0)
+
+			if db := k.get("db"); db.Addr == remote.Addr || (len(k.declined) == 0) != responds {
+				k.Errorf("the peer responds: %t; db has %s, and %v were declined", responds, db.Addr, k.declined)
+			}
+		})
+	}
+}
+
+// The additional address of the host is on an interface of the host, but is not the host's own lease.
+func TestKeeperAdditionalAddress(t *testing.T) {
+	withKeeper(t, func(k *keeperFixture) {
+		key := k.get("host")
+		k.Own = append(k.Own, key.Addr)
+		k.IsAdditional = func(a netip.Addr) bool { return a == key.Addr }
+
+		k.do(func() { clear(k.given) })
+		k.restart(2 * time.Hour)
+		k.wantStatus(false, "")
+
+		k.do(func() { clear(k.given) })
+		if web := k.get("web"); web == key {
+			k.Errorf("web has the additional address %s", key.Addr)
+		}
+	})
+}
+
+func TestNameOfHostIsNotSent(t *testing.T) {
+	for name, sent := range map[string]string{"nas": "isthmus-nas", "NAS": "isthmus-nas", "nas.lan": "isthmus-nas", "nas2": "nas2"} {
+		withKeeper(t, func(k *keeperFixture) {
+			k.HostNames = []string{"node1", "nas.lan"}
+			lease := k.obtainKept(requestFor(name))
+			k.restart(0)
+
+			if log := k.takeLog() + "\n"; strings.Count(log, "called "+sent+"\n") != 3 || lease.Hostname != name {
+				k.Errorf("the lease of %s has the name %s, and the server received\n%s", name, lease.Hostname, log)
+			}
+		})
+	}
 }
 
 // A second container with the same MAC address must not decline the lease of the first container.

@@ -39,6 +39,7 @@ func (a action) String() string {
 type leaseState struct {
 	confirmed  bool      // a server has confirmed the lease, with its current name and MAC, in this run
 	lost       bool      // a server refused the lease
+	forgotten  bool      // the server has probably lost the lease; see Reclaim
 	macRefused bool      // a server refused the address for UserMAC
 	next       time.Time // time of the next attempt after a failure; zero means immediately
 	releaseAt  time.Time // when to release the unused lease; zero while it is in use
@@ -59,6 +60,8 @@ func nextAction(l Lease, c leaseState, now time.Time) (action, time.Time) {
 		return wait, c.releaseAt
 	}
 	switch {
+	case c.forgotten:
+		return reacquire, now
 	case !c.next.IsZero() && !reached(now, c.next):
 		return wait, c.next
 	case ended:
@@ -145,6 +148,7 @@ func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) 
 		return
 	}
 	h, _ := k.get(key)
+	h.forgotten = false
 	log := k.cfg.Log.WithFields(map[string]any{"address": key.Addr.String(), "interface": h.Interface})
 	if err == nil {
 		renewed := h
@@ -168,7 +172,7 @@ func (k *Keeper) maintain(ctx context.Context, key Key, old Lease, what action) 
 		h.lost = h.lost || lost
 		h.next = nextRetry(h.Lease, h.leaseState, time.Now())
 		if h.problem != err.Error() && h.ended(time.Now()) {
-			log.Error("a container lost its DHCP lease; the server may assign the address to another device")
+			log.Error("a DHCP lease has ended; the server may assign the address to another device")
 		} else if h.problem != err.Error() {
 			log.Warn("cannot renew a DHCP lease")
 		}

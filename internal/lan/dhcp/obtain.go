@@ -41,17 +41,18 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 	c := client{group, string(r.ClientID)}
 	k.addWaiting(c, 1)
 	defer k.addWaiting(c, -1)
+
+	reclaimed := false
 	for try := 1; ; try++ {
 		h, err := k.negotiate(ctx, c, r)
-		if taken, ok := errors.AsType[*conflictError](err); ok {
-			k.logUnsent(Key{group, taken.Prefix.Addr()}, k.cfg.Client.Decline(ctx, taken.Lease, "in use on this host"))
-			if try < maxDeclines {
-				continue
-			}
+		if _, taken := errors.AsType[*conflictError](err); taken && try < maxDeclines {
+			k.reclaimEverywhere(ctx, group)
+			continue
 		}
 		if err != nil {
 			return Lease{}, err
 		}
+
 		key := Key{group, h.Prefix.Addr()}
 		holder := k.cfg.Probe(ctx, r.Interface, key.Addr)
 		if holder == "" {
@@ -60,6 +61,19 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 		if holder == r.MAC.String() { // A DECLINE would end the lease of the other container.
 			return Lease{}, fmt.Errorf("MAC address %s is already in use on the LAN, with address %s; stop the other container or device, or choose another --mac-address", r.MAC, key.Addr)
 		}
+
+		// A peer gets one chance to reclaim its addresses. Its plugin may be stopped, or may be of an earlier release.
+		if !reclaimed && k.cfg.Peers != nil && k.cfg.Peers.Use(key) {
+			if err := k.Release(ctx, key); err != nil {
+				return Lease{}, err
+			}
+
+			k.reclaimEverywhere(ctx, group)
+			reclaimed = true
+			try--
+			continue
+		}
+
 		err = fmt.Errorf("DHCP server %s assigned address %s, which is in use on the LAN by %s", h.Server, key.Addr, holder)
 		if derr := k.Decline(ctx, key, "in use by "+holder); derr != nil {
 			return Lease{}, fmt.Errorf("%w; %w", err, derr)
@@ -216,6 +230,10 @@ func (k *Keeper) begin(c client, r Request) *attempt {
 			now := time.Now()
 			err = k.save(a.key, trackedLease{Lease: l, leaseState: leaseState{confirmed: true, releaseAt: now.Add(10 * k.cfg.Linger)}, idleSince: now, unclaimed: true})
 		}
+		if _, taken := errors.AsType[*conflictError](err); taken { // A DECLINE would block the address for its user.
+			k.logUnsent(a.key, k.cfg.Client.Release(ctx, l))
+		}
+
 		k.mu.Lock()
 		if k.attempts[c] == a {
 			delete(k.attempts, c)
@@ -271,5 +289,5 @@ func (k *Keeper) save(key Key, h trackedLease) error {
 type conflictError struct{ Lease }
 
 func (c *conflictError) Error() string {
-	return fmt.Sprintf("DHCP server %s assigned address %s, which is in use by another container on this host", c.Server, c.Prefix.Addr())
+	return fmt.Sprintf("DHCP server %s assigned address %s, which is already in use on this host; check the reservations on the server", c.Server, c.Prefix.Addr())
 }
