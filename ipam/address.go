@@ -282,7 +282,16 @@ func (i *IPAM) ReleaseHostAddress(ctx context.Context, key cluster.PoolKey, a ne
 	if i.NameOf(key, a) != HostEndpointName {
 		return nil
 	}
-	return i.Free(ctx, key, a)
+	if err := i.Free(ctx, key, a); err != nil {
+		return err
+	}
+
+	// Docker releases the pool before it deletes the network, so ReleasePool has skipped this address.
+	if i.cfg.DHCP != nil && !i.Holds(key) {
+		defer i.cfg.DHCP.ReleaseIdle(ctx, key)
+	}
+
+	return i.lan.release(ctx, key, a)
 }
 
 // UsesDHCP reports whether a local Docker network was created on the pool with --ipam-opt dhcp=on. IPv6 pools never use
