@@ -92,6 +92,9 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	requested := d.requestedDefinition(n, site.Input)
 	expected := n
 	expected.Def = d.registrar.expectedDefinition(n.Pools, requested)
+	if err := d.checkDHCP(n, expected.Def); err != nil {
+		return err
+	}
 	if err := mode.Check(expected, site); err != nil {
 		return err
 	}
@@ -99,9 +102,6 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 		return err
 	}
 	if err := d.checkPaths(ctx, expected, site.Input); err != nil {
-		return err
-	}
-	if err := d.checkDHCP(n, expected.Def); err != nil {
 		return err
 	}
 	if d.store.Intent().HasNetwork(n.Pools) {

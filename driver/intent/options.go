@@ -98,7 +98,7 @@ func (o Options) checkConflicts() error {
 	case o.Source != "" && o.MacvlanMode != "source":
 		return fmt.Errorf("option source requires -o macvlan_mode=source")
 	case o.HostAccess && KindOf(o.Mode) == Overlay:
-		return fmt.Errorf("option host_access=on is not yet supported in mode %s", o.Mode)
+		return fmt.Errorf("option host_access=on does not apply to mode %s; omit it, because the hosts can reach the containers if the network has gateway=distributed or gateway=host:NAME", o.Mode)
 	case o.BGP && o.Mode == ModeIPvlan && (o.IPvlanMode == "" || o.IPvlanMode == "l2"):
 		return fmt.Errorf("option bgp=on does not work with ipvlan_mode=l2, in which containers are attached directly to the LAN; use ipvlan_mode=l3 or l3s")
 	case KindOf(o.Mode) != Routed && !IsHostGateway(o.Gateway) && (o.NoNAT || o.RouteTo != ""):
