@@ -12,8 +12,9 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
-	"github.com/isthmus-net/isthmus/internal/cluster"
 	"pgregory.net/rapid"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // identities contains the keys of the test hosts, and hostIDs the corresponding IDs.
@@ -128,6 +129,8 @@ var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
 		Name:    rapid.StringN(0, 40, 200).Draw(t, "name"),
 		Names:   cluster.NamesOf(rapid.SliceOfN(rapid.StringN(0, 200, 255), 0, 8*rapid.SampledFrom([]int{1, 8}).Draw(t, "times")).Draw(t, "names")),
 		Waiting: rapid.Bool().Draw(t, "waiting"), Restricted: rapid.Bool().Draw(t, "restricted"),
+		Services:        cluster.NamesOf(rapid.SliceOfN(rapid.StringMatching(`[a-z]{1,200}`), 0, 3).Draw(t, "services")),
+		ServicesPending: rapid.Bool().Draw(t, "pending"), DefaultLists: rapid.Uint32().Draw(t, "lists"),
 		PathMTU: rapid.Uint16().Draw(t, "path"),
 	}
 	copy(r.Endpoint[:], rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "endpoint"))

@@ -291,14 +291,24 @@ func encodeRecord(r cluster.Record) string {
 	if r.PathMTU > 0 {
 		b = binary.AppendUvarint(b, uint64(r.PathMTU))
 	}
+	if r.Services != "" {
+		services, _ := r.Services.Cut(cluster.ServicesMax)
+		b = appendText(b, string(services))
+	}
+	if r.DefaultLists != 0 {
+		b = binary.AppendUvarint(b, uint64(r.DefaultLists))
+	}
 	return string(b)
 }
 
-// Flag bits of an encoded record.
+// Flag bits of an encoded record. The optional fields follow the flags in this order.
 const (
 	flagWaiting = 1 << iota
-	flagPathMTU // the flags are followed by PathMTU
+	flagPathMTU
 	flagRestricted
+	flagServices
+	flagServicesPending
+	flagDefaultLists
 )
 
 func flags(r cluster.Record) (set byte) {
@@ -310,6 +320,15 @@ func flags(r cluster.Record) (set byte) {
 	}
 	if r.PathMTU > 0 {
 		set |= flagPathMTU
+	}
+	if r.Services != "" {
+		set |= flagServices
+	}
+	if r.ServicesPending {
+		set |= flagServicesPending
+	}
+	if r.DefaultLists != 0 {
+		set |= flagDefaultLists
 	}
 	return set
 }
@@ -360,16 +379,35 @@ func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	r.Lease4 = d.uvarint()
 	r.Lease6 = d.uvarint()
 	r.Name = d.text(maxName)
-	// Releases before 0.3.0 do not send names. A record whose names cannot be decoded is still valid and provides the
-	// location of the endpoint.
-	more := d
-	if names, flags := more.text(maxNames), more.byte(); !more.failed {
-		r.Names, r.Waiting, r.Restricted = cluster.Names(names), flags&flagWaiting != 0, flags&flagRestricted != 0
-		if mtu := more.uvarint(); flags&flagPathMTU != 0 && !more.failed && mtu <= 65535 {
+	decodeExtensions(&r, d)
+	return r, !d.failed
+}
+
+// decodeExtensions decodes the fields that releases before 0.3.0 do not send. A record is valid without them, because it
+// still provides the location of the endpoint.
+func decodeExtensions(r *cluster.Record, d decoder) {
+	names := d.text(maxNames)
+	flags := d.byte()
+	if d.failed {
+		return
+	}
+
+	r.Names = cluster.Names(names)
+	r.Waiting = flags&flagWaiting != 0
+	r.Restricted = flags&flagRestricted != 0
+	r.ServicesPending = flags&flagServicesPending != 0
+
+	if flags&flagPathMTU != 0 {
+		if mtu := d.uvarint(); mtu <= 65535 {
 			r.PathMTU = uint16(mtu)
 		}
 	}
-	return r, !d.failed
+	if flags&flagServices != 0 {
+		r.Services = cluster.Names(d.text(cluster.ServicesMax))
+	}
+	if flags&flagDefaultLists != 0 {
+		r.DefaultLists = uint32(d.uvarint())
+	}
 }
 
 // viewOf returns the decoded form of a stream, decoding only the entries that changed since the previous view. It omits

@@ -24,6 +24,7 @@ const (
 	claimsMethod = "ipam.claims" // check whether the host still holds all or part of a block
 	routesMethod = "host.routes" // list the destinations in the host's routing table
 
+	aliasesMethod = "swarm.aliases"    // return the aliases of a Swarm task, if the host is a manager
 	reclaimMethod = "dhcp.reclaim"     // request the DHCP leases of a pool again
 	inheritMethod = "networks.inherit" // keep the shared networks that only the calling host has
 )
@@ -49,6 +50,9 @@ const maxRoutes = 4096
 // registerHostRPCs registers the handlers for the RPC methods above.
 func (n *instance) registerHostRPCs() {
 	transport.Handle(n.transport, inheritMethod, n.serveInherit)
+	transport.Handle(n.transport, aliasesMethod, func(ctx context.Context, _ cluster.HostID, task string) (map[string][]string, error) {
+		return n.engine.TaskAliases(ctx, task)
+	})
 	transport.Handle(n.transport, reclaimMethod, func(ctx context.Context, _ cluster.HostID, pool cluster.PoolKey) (struct{}, error) {
 		n.dhcp.Reclaim(ctx, groupOf(pool))
 		return struct{}{}, nil

@@ -30,7 +30,8 @@ type nameService struct {
 // the name publisher.
 func (n *instance) openNames() error {
 	n.names.containers = engine.NewContainers(n.engine, n.componentLog("engine"))
-	n.names.publisher = &names.Publisher{Local: namesAdapter{n}, Gossip: n.gossip}
+	aliases := names.NewAliases(swarmManagers{n.engine, n.hosts}.taskAliases, n.componentLog("names"))
+	n.names.publisher = &names.Publisher{Local: namesAdapter{n}, Gossip: n.gossip, Aliases: aliases}
 	n.names.service = names.NewService(names.Config{
 		Host: n.id, Local: namesAdapter{n}, Gossip: n.gossip, Publisher: n.names.publisher, Dir: sandbox.Dir, Log: n.componentLog("names"),
 	})
@@ -145,6 +146,7 @@ func (n *instance) runNames(ctx context.Context) error {
 		group.Go(func() error { return n.names.containers.Run(ctx) })
 	}
 	group.Go(func() error { return n.names.publisher.Run(ctx, changed) })
+	group.Go(func() error { return n.names.publisher.Aliases.Run(ctx, n.names.publisher.Republish) })
 	group.Go(func() error { return n.names.service.Run(ctx) })
 	return group.Wait()
 }

@@ -93,6 +93,13 @@ type Record struct {
 	Waiting  bool       `json:"waiting,omitempty"` // the container's health check has not passed
 	// Restricted is set if the container has the option allow_from, so that other hosts cannot rely on it to answer pings.
 	Restricted bool `json:"restricted,omitempty"`
+	// Services are the names of the container's Compose or Swarm service that a network policy matches, but that isthmus
+	// does not answer in DNS. ServicesPending is set while some of these names may be missing.
+	Services        Names `json:"services,omitempty"`
+	ServicesPending bool  `json:"servicesPending,omitempty"`
+	// DefaultLists is the policy.Lists.Digest of the network's default lists on this host, or 0 if it is unknown. It is
+	// set only in the host's own record for the network, and only while some host has such a list.
+	DefaultLists uint32 `json:"defaultLists,omitempty"`
 	// PathMTU is the lowest path MTU, in bytes, from this host to any other host of an overlay network. It is set only
 	// in the host's own record for the network. 0 means that the paths support the interface MTU.
 	PathMTU uint16 `json:"pathMTU,omitempty"`
@@ -102,6 +109,9 @@ type Record struct {
 	// Other hosts check newly granted leases against these claims.
 	Claim Claim `json:"claim,omitzero"`
 }
+
+// PolicyNames returns the names by which a network policy can refer to the container.
+func (r Record) PolicyNames() []string { return append(r.Names.List(), r.Services.List()...) }
 
 // RecordKey identifies a record within its owner's stream. The record of the WireGuard device has the zero key.
 type RecordKey struct {
@@ -153,6 +163,9 @@ const NamesMax = 64 << 10
 // HostNamesMax is the maximum total size, in bytes, of the names that a host publishes for all its endpoints. Gossip
 // sends a host's records in one message of at most 4 MiB, and the other half of that is left for addresses and blocks.
 const HostNamesMax = 2 << 20
+
+// ServicesMax is the maximum total size, in bytes, of Record.Services.
+const ServicesMax = 700
 
 // nameMax is the maximum length of a DNS name.
 const nameMax = 255

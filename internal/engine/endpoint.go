@@ -21,6 +21,8 @@ type Endpoint struct {
 	Container   string            // container ID
 	Name        string            // container name, as shown by docker ps
 	Names       []string          // DNS names on this network; the first is used for reverse lookups
+	Services    []string          // names of the container's service that are not among Names
+	Task        string            // ID of the Swarm task, if the container is one
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
 	NotHealthy  bool              // the health check status is starting or unhealthy
@@ -43,13 +45,17 @@ type inspection struct {
 		Running bool // also true while paused or restarting
 		Health  struct{ Status string }
 	}
-	Config          struct{ Hostname string }
+	Config struct {
+		Hostname string
+		Labels   map[string]string
+	}
 	NetworkSettings struct {
 		SandboxKey string
 		Networks   map[string]struct {
 			EndpointID, NetworkID    string
 			Aliases, DNSNames, Links []string
 			Gateway, IPv6Gateway     string
+			DriverOpts               map[string]string
 			GwPriority               int // Docker Engine 28 and later
 		}
 	}
@@ -93,6 +99,7 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 		ep := Endpoint{
 			ID: at.EndpointID, Network: at.NetworkID, NetworkName: network, Container: in.ID, Name: name, Names: distinct(names),
 			Sandbox: in.NetworkSettings.SandboxKey, NotHealthy: in.State.Health.Status == "starting" || in.State.Health.Status == "unhealthy",
+			Services: serviceNames(in.Config.Labels), Task: in.Config.Labels[swarmTask],
 		}
 		for _, link := range at.Links { // CONTAINER:NAME, CONTAINER, or /CONTAINER:/OWN/NAME
 			called, given, found := strings.Cut(link, ":")

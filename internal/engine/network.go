@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/netip"
 	"net/url"
 	"regexp"
 	"time"
@@ -54,6 +55,24 @@ type IPAMConfig struct {
 func (c *Client) Networks(ctx context.Context) ([]Network, error) {
 	var out []Network
 	return out, c.call(ctx, http.MethodGet, "/networks", nil, nil, &out)
+}
+
+// Subnets returns the subnets of all networks of the engine. It does not wait for an engine that is booting.
+func (c *Client) Subnets(ctx context.Context) (subnets []netip.Prefix, err error) {
+	if c.Booting(ctx) {
+		return nil, ErrBooting
+	}
+
+	networks, err := c.Networks(ctx)
+	for _, n := range networks {
+		for _, config := range n.IPAM.Config {
+			if p, err := netip.ParsePrefix(config.Subnet); err == nil {
+				subnets = append(subnets, p)
+			}
+		}
+	}
+
+	return subnets, err
 }
 
 // CreateNetwork creates a network and returns its ID. The engine rejects a name that is already in use.

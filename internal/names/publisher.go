@@ -13,8 +13,9 @@ import (
 
 // Publisher adds container names to the endpoint records from the driver, and publishes the result through gossip.
 type Publisher struct {
-	Local  Local
-	Gossip Gossip
+	Local   Local
+	Gossip  Gossip
+	Aliases *Aliases // may be nil
 
 	changed notify.List
 
@@ -43,12 +44,18 @@ func (p *Publisher) Run(ctx context.Context, containersChanged <-chan struct{}) 
 			return nil
 		case <-containersChanged:
 		}
-		p.mu.Lock()
-		if p.driver != nil { // until the driver has published, the records of the previous run remain valid
-			p.publish()
-		}
-		p.mu.Unlock()
+		p.Republish()
 		p.changed.Notify()
+	}
+}
+
+// Republish publishes the records again with the current names.
+func (p *Publisher) Republish() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.driver != nil { // until the driver has published, the records of the previous run remain valid
+		p.publish()
 	}
 }
 
@@ -77,6 +84,7 @@ func (p *Publisher) publish() {
 		}
 	}
 	p.unnamed = unnamed
+	p.addServices(records, known)
 	if cut := limitNames(records); cut != "" {
 		p.truncated = cut
 	}
@@ -89,6 +97,35 @@ func (p *Publisher) publish() {
 		p.byKey[r.Key()] = r
 	}
 	p.changed.Notify()
+}
+
+// addServices sets the names that only network policies use.
+func (p *Publisher) addServices(records []cluster.Record, known map[cluster.EndpointID]engine.Endpoint) {
+	var tasks []string
+	for _, r := range records {
+		if task := known[r.Endpoint].Task; task != "" {
+			tasks = append(tasks, task)
+		}
+	}
+
+	var aliases map[string]TaskAliases
+	if p.Aliases != nil {
+		aliases = p.Aliases.of(tasks)
+	}
+
+	for i, r := range records {
+		e := known[r.Endpoint]
+
+		names := slices.Clone(e.Services)
+		for _, alias := range aliases[e.Task][e.Network] {
+			if !slices.Contains(names, alias) {
+				names = append(names, alias)
+			}
+		}
+
+		records[i].Services, _ = cluster.NamesOf(names).Cut(cluster.ServicesMax)
+		records[i].ServicesPending = e.Task != "" && aliases[e.Task] == nil
+	}
 }
 
 // limitNames truncates the longest lists of names until the total fits within cluster.HostNamesMax. Every container
