@@ -29,6 +29,7 @@ type Enforcer struct {
 	mu      sync.Mutex
 	filters map[string]*filter // by endpoint ID
 	queues  map[string]*queues // by sandbox path
+	lifted  map[string]error   // the result of removing the tables of each endpoint that no longer has a list
 }
 
 // resyncInterval is slightly shorter than the interval of the driver's periodic reconciles, so that each of them counts.
@@ -47,14 +48,17 @@ func New(dir string, log logrus.FieldLogger) *Enforcer {
 //
 // An endpoint without a sandbox has left its container, but keeps its tables, because Docker has yet to remove its
 // interfaces. The tables are removed when a later call omits the endpoint. If an endpoint disappears without having
-// left, as it does in a reset, its tables remain in force for as long as the container runs.
+// left, as it does in a reset, its tables remain in force for as long as the container runs. The tables of
+// an endpoint without lists are removed at once.
 func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
+	lifted := map[string]error{}
 	used := map[string]bool{}
 	for id, f := range e.filters {
 		w, exists := want[id]
-		if exists && (w.Sandbox == "" || w.Sandbox == f.path) {
+		if exists && !w.IsZero() && (w.Sandbox == "" || w.Sandbox == f.path) {
 			f.left, used[f.path] = w.Sandbox == "", true
 			continue
 		}
@@ -67,6 +71,10 @@ func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 		if w.Sandbox == "" {
 			continue
 		}
+		if w.IsZero() {
+			lifted[id] = e.lift(id, w.Sandbox)
+			continue
+		}
 		if used[w.Sandbox] = true; e.queues[w.Sandbox] == nil {
 			e.queues[w.Sandbox] = &queues{}
 		}
@@ -75,12 +83,23 @@ func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 		}
 		e.filters[id].apply(w)
 	}
+	e.lifted = lifted
+
 	for path, q := range e.queues {
 		if !used[path] {
 			q.close()
 			delete(e.queues, path)
 		}
 	}
+}
+
+// lift removes the tables of an endpoint, which an earlier process may have written.
+func (e *Enforcer) lift(id, sandbox string) error {
+	if err, attempted := e.lifted[id]; attempted && err == nil {
+		return nil
+	}
+
+	return newFilter(e, id, sandbox).close(true)
 }
 
 // Close releases the sandboxes, and leaves the tables in force.
@@ -105,7 +124,14 @@ func (e *Enforcer) filter(id string) *filter {
 
 // Status returns the state of an endpoint's table without reading the kernel.
 func (e *Enforcer) Status(id string) policy.Status {
-	f := e.filter(id)
+	e.mu.Lock()
+	f := e.filters[id]
+	err, isLifted := e.lifted[id]
+	e.mu.Unlock()
+
+	if isLifted {
+		return policy.Status{Err: err}
+	}
 	if f == nil {
 		return policy.Status{Err: policy.ErrPending}
 	}

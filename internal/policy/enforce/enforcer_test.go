@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/policy"
@@ -277,6 +278,55 @@ func TestForgottenEndpoint(t *testing.T) {
 	r.Apply(nil)
 	if passed(t, unix.Sendto(socket(t, r.container, unix.AF_INET, unix.SOCK_DGRAM, 0), nil, 0, sockaddr(peer4, 9))) {
 		t.Error("the list is no longer enforced")
+	}
+}
+
+// TestLiftedLists checks that an endpoint loses its tables together with its lists, even if an earlier process wrote them.
+func TestLiftedLists(t *testing.T) {
+	for _, restart := range []bool{false, true} {
+		r := newRig(t).connect()
+		r.enforce(r.endpoint(policy.Lists{To: policy.None}, nil))
+		if restart {
+			r.restart()
+		}
+
+		r.enforce(r.endpoint(policy.Lists{}, nil))
+
+		if !passed(t, unix.Sendto(socket(t, r.container, unix.AF_INET, unix.SOCK_DGRAM, 0), nil, 0, sockaddr(peer4, 9))) {
+			t.Errorf("restart=%t: the list is still enforced", restart)
+		}
+	}
+}
+
+// TestHalfClosed checks how long the kernel waits for the response to a client that has finished sending.
+func TestHalfClosed(t *testing.T) {
+	r := newRig(t).connect()
+	r.enforce(r.endpoint(policy.Lists{From: "any:80", To: policy.None}, nil))
+
+	server := socket(t, r.container, unix.AF_INET, unix.SOCK_STREAM, 0)
+	if err := errors.Join(unix.Bind(server, sockaddr(own4, 80)), unix.Listen(server, 1)); err != nil {
+		t.Fatal(err)
+	}
+
+	client := socket(t, r.peer, unix.AF_INET, unix.SOCK_STREAM, 0)
+	if err := errors.Join(unix.SetNonblock(client, false), unix.Connect(client, sockaddr(own4, 80)), unix.Shutdown(client, unix.SHUT_WR)); err != nil {
+		t.Fatal(err)
+	}
+
+	eventually(t, "the server has acknowledged the FIN", func() bool {
+		info, err := unix.GetsockoptTCPInfo(client, unix.IPPROTO_TCP, unix.TCP_INFO)
+		return err == nil && info.State == unix.BPF_TCP_FIN_WAIT2
+	})
+
+	var flows []*netlink.ConntrackFlow
+	err := r.container.In(func() (err error) {
+		flows, err = netlink.ConntrackTableList(netlink.ConntrackTable, unix.AF_INET)
+		return err
+	})
+
+	lastsLong := func(f *netlink.ConntrackFlow) bool { return f.Forward.DstPort == 80 && f.TimeOut > 3000 }
+	if !slices.ContainsFunc(flows, lastsLong) {
+		t.Errorf("the tracked connections are %v (%v), want a timeout of an hour", flows, err)
 	}
 }
 

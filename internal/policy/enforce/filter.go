@@ -188,6 +188,11 @@ func (f *filter) write(k *kernel, resync bool) error {
 	if err != nil {
 		return fmt.Errorf("write nftables table %s: %w", f.name, err)
 	}
+	if f.verified.IsZero() { // The sysctls exist once a table uses connection tracking.
+		if err := extendHalfClosed(); err != nil {
+			f.log.WithError(err).Warn("the network policy of a container drops half-closed connections after a minute without packets")
+		}
+	}
 	f.table, f.generation = next, generation+k.commits
 	if resync {
 		f.verified = time.Now()
