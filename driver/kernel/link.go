@@ -289,6 +289,14 @@ type Interface struct {
 	Addrs   []netip.Prefix
 	Routes  []SandboxRoute
 
+	// TableRoutes are IPv4 routes in a separate routing table, which replace the corresponding Routes once the interface
+	// is up. Docker refuses to connect a container to a network that overlaps a route in its main table (moby,
+	// daemon/libnetwork/osl/interface_linux.go).
+	TableRoutes []SandboxRoute
+	// Source6, if valid, is the address from which the container sends to that address's subnet. The kernel would
+	// otherwise prefer an address from a router advertisement, which a network policy does not know.
+	Source6 netip.Prefix
+
 	MTUChanged bool // Link.MTU differs from the previous call to RestoreInterface
 }
 
@@ -299,6 +307,9 @@ func (h Interface) LowerLink() string {
 	}
 	return h.Link.Parent
 }
+
+// HasExtraRoutes reports whether the interface needs routes that Docker cannot add.
+func (h Interface) HasExtraRoutes() bool { return len(h.TableRoutes) > 0 || h.Source6.IsValid() }
 
 // HasLinkLocalGateway reports whether any route uses a gateway in 169.254.0.0/16.
 func (h Interface) HasLinkLocalGateway() bool {
@@ -323,4 +334,10 @@ type SandboxInterface struct {
 type SandboxRoute struct {
 	Dst netip.Prefix
 	Via netip.Addr
+}
+
+// StaysInMainTable reports whether a route cannot conflict with another network of an interface's container.
+func (r SandboxRoute) StaysInMainTable(addrs []netip.Prefix) bool {
+	containsRoute := func(subnet netip.Prefix) bool { return subnet.Bits() <= r.Dst.Bits() && subnet.Overlaps(r.Dst) }
+	return r.Dst.Bits() == 0 || slices.ContainsFunc(addrs, containsRoute)
 }

@@ -166,7 +166,7 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			return err
 		}
 		if l != nil && l.Attrs().Group != unfinishedGroup {
-			return k.refreshInterface(in, l, h)
+			return errors.Join(k.refreshInterface(in, l, h), addExtraRoutes(in, l, h))
 		}
 		if h.Link.Down {
 			return nil // completing the interface would bring it up
@@ -237,7 +237,7 @@ func (k *Kernel) refreshInterface(in *netlink.Handle, l netlink.Link, h kernel.I
 	if l.Attrs().RawFlags&unix.IFF_UP == 0 {
 		return nil // Reconnect adds the routes of a fenced interface
 	}
-	return addRoutes(in, l, h.Routes)
+	return addRoutes(in, l, h)
 }
 
 // inFamily returns h with only the addresses and routes of one address family.
@@ -322,26 +322,11 @@ func configure(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 	if err := in.LinkSetUp(l); err != nil {
 		return fmt.Errorf("bring interface up: %w", err)
 	}
-	if err := addRoutes(in, l, h.Routes); err != nil {
+	if err := addRoutes(in, l, h); err != nil {
 		return err
 	}
 	if err := in.LinkSetGroup(l, kernel.Group); err != nil {
 		return fmt.Errorf("set group: %w", err)
-	}
-	return nil
-}
-
-// addRoutes restores the routes of an interface, which must be up. If the container already has a route to a
-// destination, that route is kept.
-func addRoutes(in *netlink.Handle, l netlink.Link, routes []kernel.SandboxRoute) error {
-	for _, r := range routes {
-		n := netlink.Route{LinkIndex: l.Attrs().Index, Dst: ipNet(r.Dst), Scope: netlink.SCOPE_LINK}
-		if r.Via.IsValid() {
-			n.Gw, n.Scope = r.Via.AsSlice(), netlink.SCOPE_UNIVERSE
-		}
-		if err := in.RouteAdd(&n); err != nil && !errors.Is(err, unix.EEXIST) {
-			return fmt.Errorf("add route %s: %w", r.Dst, err)
-		}
 	}
 	return nil
 }
@@ -434,7 +419,7 @@ func (s sandboxes) Reconnect(ctx context.Context, h kernel.Interface) (bool, err
 		if err := in.LinkSetUp(l); err != nil {
 			return false, fmt.Errorf("bring interface up: %w", err)
 		}
-		if err := addRoutes(in, l, h.Routes); err != nil {
+		if err := addRoutes(in, l, h); err != nil {
 			return false, err
 		}
 		if err := in.LinkSetAlias(l, alias); err != nil {
