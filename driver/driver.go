@@ -185,6 +185,8 @@ type Driver struct {
 	peers     peers
 	ports     ports
 	fast      *fastPath
+	joined    chan struct{} // wakes identifyEndpoints
+	owners    addressOwners
 }
 
 // Open loads the stored intent and returns a Driver. The driver does nothing until Run is called.
@@ -209,6 +211,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 		return nil, err
 	}
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
+	d.joined = make(chan struct{}, 1)
 	d.inventory = newInventory(cfg, s, i)
 	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: loopAdapter{d}, Log: cfg.Log, Intervals: i.Intervals})
 	d.registrar = &registrar{
@@ -251,6 +254,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	g.Go(func() error { return d.loop.Watch(ctx) })
 	g.Go(func() error { return d.registrar.run(ctx) })
 	g.Go(func() error { return d.vteps.run(ctx) })
+	g.Go(func() error { return d.identifyEndpoints(ctx) })
 	g.Go(func() error { return d.fast.run(ctx) })
 	return g.Wait()
 }

@@ -34,7 +34,8 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
-	routes := d.withoutDockerSubnets(dhcp.Routes, e)
+	routes := d.initialRoutes(ctx, dhcp, e)
+	assumed := d.assumedLists(ctx, e)
 	err = d.store.Edit(func(in *intent.Intent) error {
 		n, ok := in.Networks[e.Network]
 		if !ok {
@@ -43,7 +44,8 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 		if !intent.IsKnownMode(n.Def.Mode) {
 			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
 		}
-		e.Allow = e.Allow.Or(n.Options.Allow)
+		e.Allow = e.Own.Or(assumed).Or(n.Options.Allow)
+		e.Assumed = !assumed.IsZero()
 		if err := d.checkLists(e.Allow, n.Def); err != nil {
 			return err
 		}
@@ -68,6 +70,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 			return nil
 		}
 		e.Router, e.MTU, e.Routes = dhcp.Router, dhcp.MTU, routes
+		e.AllRoutes = intent.RoutesAvoiding(dhcp.Routes, nil)
 		if !hasMAC && !n.SharesParentMAC() {
 			e.MAC = cmp.Or(dhcp.MAC, e.MAC)
 		}
@@ -194,7 +197,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC 
 				return e, hasMAC, err
 			}
 		case slices.Contains(policy.Directions, policy.Direction(key)):
-			if err := e.Allow.Set(policy.Direction(key), fmt.Sprint(r.Options[key])); err != nil {
+			if err := e.Own.Set(policy.Direction(key), fmt.Sprint(r.Options[key])); err != nil {
 				return e, hasMAC, fmt.Errorf("option %s: %w", key, err)
 			}
 		case !strings.HasPrefix(key, "com.docker."):

@@ -315,6 +315,12 @@ type fakeContainers struct {
 
 func (s *fakeContainers) Name(cluster.PoolKey, netip.Addr) string { return s.name }
 
+func (s *fakeContainers) SocketMasked() bool { return false }
+
+func (s *fakeContainers) Attachments(context.Context) ([]Attachment, error) { return nil, nil }
+
+func (s *fakeContainers) Subnets(context.Context) ([]netip.Prefix, error) { return nil, s.err }
+
 func (s *fakeContainers) PendingNetworks(context.Context, string) (bool, []string, error) {
 	return s.bridge, s.networks, s.err
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // JoinResponse extends the response type of go-plugins-helpers with the full interface name, which Docker Engine 29.8
@@ -39,6 +40,8 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	if err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}
+	notify.Send(d.joined)
+
 	answer := &JoinResponse{}
 	answer.InterfaceName.SrcName, answer.InterfaceName.DstPrefix, answer.InterfaceName.DstName = e.LinkName(), cmp.Or(e.Ifname, "eth"), e.Name
 	if n.Kind() == intent.LAN {
@@ -183,6 +186,12 @@ type Containers interface {
 	// PendingNetworks returns the IDs of all networks that a starting container will join, and reports whether one of
 	// them is a Docker bridge network with a gateway. It returns no networks for a running container.
 	PendingNetworks(ctx context.Context, name string) (bridge bool, networks []string, err error)
+	// Subnets returns the subnets of all Docker networks. It fails without delay while the engine is booting.
+	Subnets(ctx context.Context) ([]netip.Prefix, error)
+	// Attachments returns the attachments of all containers. It fails without delay while the engine is booting.
+	Attachments(ctx context.Context) ([]Attachment, error)
+	// SocketMasked reports whether the user has disabled access to the engine API.
+	SocketMasked() bool
 }
 
 const (

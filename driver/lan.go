@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -99,22 +98,31 @@ func (d *Driver) dhcpOptions(ctx context.Context, e intent.Endpoint, hasMAC, use
 	return d.cfg.DHCP.Attach(ctx, pool, e.IPv4.Addr(), e.MAC, userMAC)
 }
 
-// withoutDockerSubnets removes the subnets of this host's other Docker networks from the routes of a DHCP server. Docker
-// refuses to connect a container to a network that overlaps one of its routes (moby, daemon/libnetwork/osl/interface_linux.go).
-func (d *Driver) withoutDockerSubnets(routes []kernel.SandboxRoute, e intent.Endpoint) intent.Routes {
-	if len(routes) == 0 {
-		return ""
+// initialRoutes returns the routes from DHCP that Docker adds to the main table, so that they exist when the container
+// starts. They must not overlap another network of the container; see kernel.Interface.TableRoutes.
+func (d *Driver) initialRoutes(ctx context.Context, dhcp DHCPOptions, e intent.Endpoint) intent.Routes {
+	if len(dhcp.Routes) == 0 || d.cfg.Containers == nil {
+		return intent.RoutesAvoiding(dhcp.Routes, nil)
 	}
-	var subnets []netip.Prefix
-	for _, n := range d.store.Intent().Networks {
-		subnets = append(subnets, n.Prefixes()...)
+
+	subnets, err := d.cfg.Containers.Subnets(ctx)
+	if err == nil {
+		return intent.RoutesAvoiding(dhcp.Routes, slices.DeleteFunc(subnets, e.IPv4.Overlaps))
 	}
-	for _, dev := range d.inventory.allLinks() {
-		if dev.Kind == kernel.Bridge && (strings.HasPrefix(dev.Name, "docker") || strings.HasPrefix(dev.Name, "br-")) {
-			subnets = append(subnets, dev.Addrs...)
+
+	d.log.WithError(err).Debug("cannot query Docker for its subnets; the static routes follow just after the container's start")
+
+	var essential []kernel.SandboxRoute
+	for _, r := range dhcp.Routes {
+		switch {
+		case r.StaysInMainTable(e.Addrs()):
+			essential = append(essential, r)
+		case !r.Via.IsValid() && r.Dst.Contains(dhcp.Router):
+			essential = append(essential, kernel.SandboxRoute{Dst: netip.PrefixFrom(dhcp.Router, 32)})
 		}
 	}
-	return intent.RoutesAvoiding(routes, slices.DeleteFunc(subnets, e.IPv4.Overlaps))
+
+	return intent.RoutesAvoiding(essential, nil)
 }
 
 // LAN describes the local interface that connects to a network's LAN.

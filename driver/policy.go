@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/plan"
@@ -72,6 +73,9 @@ func (d *Driver) enforce(w plan.Input, segments []*plan.Segment) (problems []pro
 	}
 	want := w.Policies(segments, local)
 	d.cfg.Enforcer.Apply(want)
+	d.owners.update(segments, time.Now())
+
+	problems = lostListProblems(d.store.Intent())
 	unguarded := map[string][]string{} // container names, by cause
 	for _, id := range slices.Sorted(maps.Keys(want)) {
 		name := func() string { return w.ContainerName(intent.Endpoint{ID: id, Sandbox: want[id].Sandbox}) }
@@ -131,18 +135,26 @@ type PolicyStatus struct {
 // of each such endpoint.
 func (d *Driver) Policies() map[string]*PolicyStatus {
 	out := map[string]*PolicyStatus{}
-	for id, e := range d.store.Intent().Endpoints {
+	in := d.store.Intent()
+	for id, e := range in.Endpoints {
 		if e.Allow.IsZero() {
 			continue
 		}
 		s := &PolicyStatus{From: e.Allow.From, To: e.Allow.To}
-		if status := d.cfg.Enforcer.Status(id); status.Err == nil {
+		status := d.cfg.Enforcer.Status(id)
+		if status.Err == nil {
 			s.Unmatched = slices.DeleteFunc(e.Allow.Names(), func(name string) bool { return len(status.Table.Members[name]) > 0 })
 		}
 		var err error
 		if s.Denied, err = d.cfg.Enforcer.Denials(id); err != nil {
 			d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn("cannot list the connections that a network policy has denied")
 		}
+
+		s.Denied = slices.DeleteFunc(s.Denied, status.Table.AllowsNow)
+		for i, denial := range s.Denied {
+			s.Denied[i].Endpoint = d.owners.at(plan.Address{Network: in.Networks[e.Network].Cluster, IP: denial.Peer}, denial.Last)
+		}
+
 		out[cluster.EndpointIDOf(id).String()] = s
 	}
 	return out
@@ -153,6 +165,7 @@ type PolicyTable struct {
 	policy.Table
 	Network uint32 // cluster network ID
 	Pools   string
+	Own     policy.Lists // the lists that do not come from the network
 }
 
 // PolicyTables returns the tables that are in force in a sandbox, sorted by network.
@@ -162,7 +175,7 @@ func (d *Driver) PolicyTables(sandbox string) (out []PolicyTable) {
 			if e.Joined() && e.Sandbox == sandbox && !e.Allow.IsZero() {
 				t := d.cfg.Enforcer.Status(e.ID).Table
 				t.Lists = e.Allow // the table is empty until the first reconcile
-				out = append(out, PolicyTable{t, n.Cluster, intent.PoolText(n.Pools)})
+				out = append(out, PolicyTable{t, n.Cluster, intent.PoolText(n.Pools), e.Own.Or(e.Allow.Without(n.Options.Allow))})
 			}
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -70,10 +71,12 @@ type NetworkStatus struct {
 	Hosts         []string          `json:"hosts"`            // names of the hosts that have the network, including this one
 	Local         int               `json:"local"`
 	Remote        int               `json:"remote"`
-	NAT           string            `json:"nat,omitempty"`      // on or off, if this host routes for the network
-	Fallback      string            `json:"fallback,omitempty"` // fallback tunnel of a host-gw network
-	Paths         []plan.PathStatus `json:"ways,omitempty"`     // paths to other hosts' blocks, if this host routes for the network
-	Fast          string            `json:"fast,omitempty"`     // "on", or why the kernel path is used; empty for LAN networks
+	NAT           string            `json:"nat,omitempty"`       // on or off, if this host routes for the network
+	Fallback      string            `json:"fallback,omitempty"`  // fallback tunnel of a host-gw network
+	Paths         []plan.PathStatus `json:"ways,omitempty"`      // paths to other hosts' blocks, if this host routes for the network
+	Fast          string            `json:"fast,omitempty"`      // "on", or why the kernel path is used; empty for LAN networks
+	AllowFrom     policy.List       `json:"allowFrom,omitempty"` // default lists on this host
+	AllowTo       policy.List       `json:"allowTo,omitempty"`
 	Problems      []problem.Problem `json:"problems,omitempty"`
 }
 
@@ -209,6 +212,7 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.Input, problems []pro
 			Attach: s.Options.Attach, MTU: s.MTU, ARP: cmp.Or(s.Def.ARP, "suppress"), BUM: cmp.Or(s.Def.BUM, "replicate"),
 			Gateway: s.GatewayText(v.Cluster), Internal: s.Options.Internal, Foreign: s.Options.Foreign,
 			Local: len(s.Local), Fast: d.fast.status(s), Encrypt: cmp.Or(s.Def.Encrypt, "off"),
+			AllowFrom: s.Options.Allow.From, AllowTo: s.Options.Allow.To,
 		}
 		if s.Kind() == intent.LAN {
 			kin := intent.ParentUseOf(s.Def)

@@ -30,17 +30,20 @@ var (
 	endpointBucket  = []byte("driver.endpoints")
 	detachingBucket = []byte("driver.parting")
 	portsBucket     = []byte("driver.ports")
+	savedBucket     = []byte("driver.lists")
 )
 
 // openStore loads the intent from the database.
 func openStore(db *bbolt.DB) (*store, error) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Detaching: map[cluster.PoolKey]cluster.PoolKey{}, Ports: map[string]intent.Ports{}}
+	in.Saved = map[string]intent.SavedLists{}
 	err := db.Update(func(tx *bbolt.Tx) error {
 		return firstError(
 			load(tx, networkBucket, func(n intent.Network) { in.Networks[n.ID] = n }),
 			load(tx, endpointBucket, func(e intent.Endpoint) { in.Endpoints[e.ID] = e }),
 			load(tx, detachingBucket, func(p cluster.PoolKey) { in.Detaching[p] = p }),
 			load(tx, portsBucket, func(p intent.Ports) { in.Ports[p.Endpoint] = p }),
+			load(tx, savedBucket, func(s intent.SavedLists) { in.Saved[s.Key()] = s }),
 		)
 	})
 	if err != nil {
@@ -60,6 +63,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	defer s.mu.Unlock()
 	old := s.current.Load()
 	in := &intent.Intent{Networks: maps.Clone(old.Networks), Endpoints: maps.Clone(old.Endpoints), Detaching: maps.Clone(old.Detaching), Ports: maps.Clone(old.Ports)}
+	in.Saved = maps.Clone(old.Saved)
 	if err := fn(in); err != nil {
 		return err
 	}
@@ -69,6 +73,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	writes = changes(writes, endpointBucket, old.Endpoints, in.Endpoints, func(a, b intent.Endpoint) bool { return a == b })
 	writes = changes(writes, detachingBucket, old.Detaching, in.Detaching, func(a, b cluster.PoolKey) bool { return a == b })
 	writes = changes(writes, portsBucket, old.Ports, in.Ports, func(a, b intent.Ports) bool { return reflect.DeepEqual(a, b) })
+	writes = changes(writes, savedBucket, old.Saved, in.Saved, func(a, b intent.SavedLists) bool { return a == b })
 	if len(writes) == 0 {
 		return nil
 	}

@@ -346,6 +346,15 @@ func (c containerLookup) Name(pool cluster.PoolKey, a netip.Addr) string {
 	return c.ipam.NameOf(pool, a)
 }
 
+func (c containerLookup) Attachments(ctx context.Context) (out []driver.Attachment, err error) {
+	all, err := c.Client.Attachments(ctx)
+	for _, a := range all {
+		out = append(out, driver.Attachment(a))
+	}
+
+	return out, err
+}
+
 // openDriver opens the network driver and the components that depend on it: path monitoring, fencing and BGP.
 func (n *instance) openDriver() (err error) {
 	u := n.underlay.Current()

@@ -21,6 +21,8 @@ type Intent struct {
 	// Detaching contains the pools that no local network uses anymore but that are still attached in the cluster state.
 	// It applies only to pools that the driver attached itself on behalf of a third-party IPAM driver.
 	Detaching map[cluster.PoolKey]cluster.PoolKey
+	// Saved contains the lists that containers have requested, keyed by SavedLists.Key.
+	Saved map[string]SavedLists
 }
 
 // Ports lists the published ports of an endpoint.
@@ -185,15 +187,21 @@ type Endpoint struct {
 	IPv6          netip.Prefix `json:"ipv6,omitzero"`
 	Lease4        uint64       `json:"lease4,omitempty"` // IDs of the leases that cover the addresses
 	Lease6        uint64       `json:"lease6,omitempty"`
-	Name          string       `json:"name,omitempty"`    // interface name requested by the user, if any
-	Ifname        string       `json:"ifname,omitempty"`  // prefix of Name, for engines that append a number
-	Sandbox       string       `json:"sandbox,omitempty"` // netns path; empty while not joined
-	SandboxIfname string       `json:"inside,omitempty"`  // interface name in the sandbox, once observed
-	Router        netip.Addr   `json:"router,omitzero"`   // from DHCP; default gateway if the network has none
-	Routes        Routes       `json:"routes,omitempty"`  // from DHCP
-	MTU           int          `json:"mtu,omitempty"`     // from DHCP
-	Gone          bool         `json:"gone,omitempty"`    // the sandbox no longer exists
-	Allow         policy.Lists `json:"allow,omitzero"`    // the endpoint's own lists, or else those of its network
+	Name          string       `json:"name,omitempty"`      // interface name requested by the user, if any
+	Ifname        string       `json:"ifname,omitempty"`    // prefix of Name, for engines that append a number
+	Sandbox       string       `json:"sandbox,omitempty"`   // netns path; empty while not joined
+	SandboxIfname string       `json:"inside,omitempty"`    // interface name in the sandbox, once observed
+	Router        netip.Addr   `json:"router,omitzero"`     // from DHCP; default gateway if the network has none
+	Routes        Routes       `json:"routes,omitempty"`    // the part of AllRoutes that Docker adds before the container starts
+	AllRoutes     Routes       `json:"allRoutes,omitempty"` // from DHCP
+	MTU           int          `json:"mtu,omitempty"`       // from DHCP
+	Gone          bool         `json:"gone,omitempty"`      // the sandbox no longer exists
+	Allow         policy.Lists `json:"allow,omitzero"`      // the endpoint's own lists, or else those of its network
+
+	// See saved.go for these fields.
+	Own         policy.Lists `json:"own,omitzero"`          // the lists in Docker's request
+	Assumed     bool         `json:"assumed,omitempty"`     // Allow has been derived from saved lists
+	NetworkName string       `json:"networkName,omitempty"` // empty until Identify
 
 	// Discovered is true for an endpoint that is missing from the stored state and was reconstructed from an interface
 	// in a sandbox.

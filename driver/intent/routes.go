@@ -15,6 +15,10 @@ type Routes string
 // RoutesAvoiding returns the routes with the given subnets excluded from their destinations. A route that contains one
 // of the subnets is split into smaller routes.
 func RoutesAvoiding(routes []kernel.SandboxRoute, subnets []netip.Prefix) Routes {
+	// A part of a split route can equal another route. The route that was more specific takes precedence.
+	routes = slices.Clone(routes)
+	slices.SortStableFunc(routes, func(a, b kernel.SandboxRoute) int { return b.Dst.Bits() - a.Dst.Bits() })
+
 	var out []string
 	seen := map[netip.Prefix]bool{}
 	for _, r := range routes {
@@ -86,4 +90,12 @@ func (n Network) LANRoutes(e Endpoint) []kernel.SandboxRoute {
 		}
 	}
 	return out
+}
+
+// TableRoutes returns the routes from DHCP that belong in the separate routing table of the container. See
+// kernel.Interface.TableRoutes.
+func (n Network) TableRoutes(e Endpoint) []kernel.SandboxRoute {
+	e.Routes = e.AllRoutes
+
+	return slices.DeleteFunc(n.LANRoutes(e), func(r kernel.SandboxRoute) bool { return r.StaysInMainTable(e.Addrs()) })
 }

@@ -32,6 +32,15 @@ func TestRoutesAvoiding(t *testing.T) {
 	}
 }
 
+func TestSplitKeepsLongestMatch(t *testing.T) {
+	routes := Routes("10.20.0.0/14 via 192.0.2.1,10.20.0.0/16 via 192.0.2.2").List()
+	got := RoutesAvoiding(routes, []netip.Prefix{netip.MustParsePrefix("10.21.0.0/16")})
+
+	if want := Routes("10.20.0.0/16 via 192.0.2.2,10.22.0.0/15 via 192.0.2.1"); got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
 // On-link routes come first, and routes that the kernel would reject are omitted.
 func TestLANRoutes(t *testing.T) {
 	e := Endpoint{

@@ -123,11 +123,15 @@ func (plan *Plan) addLAN(s *Segment, input Input, link func(intent.Endpoint) ker
 	}
 	plan.addVTEPs(s, parent)
 	plan.guardExternalVTEPs(s, input, parent)
+	checksSources := s.checksSources()
 	for _, e := range s.Endpoints {
 		l := link(e)
 		l.Name, l.Ownership, l.Parent, l.MTU = e.LinkName(), kernel.HandedOver, parent.Link, s.mtuOf(e)
 		l.Down = s.Fenced[e.ID] || input.FenceReason != "" && !parent.Isolated
-		h := kernel.Interface{Link: l, Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: s.LANRoutes(e)}
+		h := kernel.Interface{Link: l, Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: s.LANRoutes(e), TableRoutes: s.TableRoutes(e)}
+		if checksSources {
+			h.Source6 = e.IPv6
+		}
 		plan.State.Put(h.Link)
 		plan.Devices[h.Link.Name] = s
 		plan.addInterface(e, Interface{Interface: h, Fault: parentFault, InLAN: true, InPlace: parent.hasInterface(e), ParentIndex: parent.Device.Index})

@@ -96,6 +96,7 @@ func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases L
 	}
 	ModeOf(s.Def.Mode).Plan(plan, s, input)
 	plan.Records = append(plan.Records, input.ownRecords(s)...)
+	plan.reportOtherDefaults(s, input)
 	if intent.HostGateway(s.Def) {
 		plan.reportOtherRoutes(s, input)
 	}
@@ -104,7 +105,7 @@ func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases L
 // ownRecords returns the records that this host publishes for a network. The first record says that this host has the
 // network and contains the host's own addresses in it. The others describe the endpoints that other hosts may send to.
 func (input Input) ownRecords(s *Segment) []cluster.Record {
-	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU}
+	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU, DefaultLists: s.defaultsDigest()}
 	for _, a := range s.hostAddrs {
 		if a.Is4() {
 			holds.IPv4 = a

@@ -3,13 +3,15 @@ package plan
 import (
 	"net/netip"
 	"slices"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Policies returns the endpoints that have a list, by ID. local contains the records of this
+// Policies returns the endpoints that have a list or had an assumed list, by ID. local contains the records of this
 // host's containers with their names.
 func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]cluster.Record) map[string]policy.Endpoint {
 	out := map[string]policy.Endpoint{}
@@ -17,7 +19,7 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 	for _, s := range segments {
 		var directory *policy.Directory
 		for _, e := range s.Endpoints {
-			if e.Allow.IsZero() || e.Gone {
+			if e.Allow.IsZero() && !e.Assumed || e.Gone {
 				continue
 			}
 			if directory == nil && len(e.Allow.Names()) > 0 {
@@ -37,12 +39,13 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 
 // directory returns the containers that may use their addresses in a network, including those on failed hosts.
 func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Record) *policy.Directory {
-	d := &policy.Directory{Complete: !input.GossipPending && input.FenceReason == ""}
+	d := &policy.Directory{Complete: !input.GossipPending && input.FenceReason == "", Domains: s.usedDomains()}
 	add := func(r cluster.Record, addrs []netip.Addr) {
 		// Docker gives every container at least its name and its short ID. A single name comes from a plugin request.
-		names, id := r.Names.List(), intent.ShortID(r.Endpoint.String())
+		hasAllNames := len(r.Names.List()) > 1 && !r.ServicesPending
+		names, id := r.PolicyNames(), intent.ShortID(r.Endpoint.String())
 		for _, a := range addrs {
-			d.Add(policy.Member{Addr: a, Endpoint: id}, names, len(names) > 1)
+			d.Add(policy.Member{Addr: a, Endpoint: id}, names, hasAllNames)
 		}
 	}
 	for _, r := range s.Remotes {
@@ -51,13 +54,96 @@ func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Rec
 	for _, e := range s.Endpoints {
 		r := e.Record(s.Cluster)
 		if e.Joined() && !s.Fenced[e.ID] {
-			r.Names = local[r.Key()].Names
+			named := local[r.Key()]
+			r.Names, r.Services, r.ServicesPending = named.Names, named.Services, named.ServicesPending
 		} else {
 			r.Endpoint = cluster.EndpointID{} // the address belongs to no container that could keep a name
 		}
 		add(r, e.IPs())
 	}
 	return d
+}
+
+// usedDomains returns the names of the network that local lists use in entries of the form NAME.NETWORK.
+func (s *Segment) usedDomains() (out []string) {
+	for _, e := range s.Endpoints {
+		domain := strings.ToLower(e.NetworkName)
+		isUsed := domain != "" && strings.Contains(string(e.Allow.From+e.Allow.To), "."+domain)
+
+		if isUsed && !slices.Contains(out, domain) {
+			out = append(out, domain)
+		}
+	}
+
+	return out
+}
+
+// HasLists reports whether a local endpoint has a list.
+func (s *Segment) HasLists() bool {
+	return slices.ContainsFunc(s.Endpoints, func(e intent.Endpoint) bool { return !e.Allow.IsZero() })
+}
+
+// EndpointsByAddr returns the local and remote endpoints of the network.
+func (s *Segment) EndpointsByAddr() map[netip.Addr]cluster.EndpointID {
+	out := map[netip.Addr]cluster.EndpointID{}
+
+	for _, r := range s.Remotes {
+		for _, a := range r.addrs() {
+			if !r.IsHost() {
+				out[a] = r.Endpoint
+			}
+		}
+	}
+
+	for _, e := range s.Endpoints {
+		for _, a := range e.IPs() {
+			out[a] = cluster.EndpointIDOf(e.ID)
+		}
+	}
+
+	return out
+}
+
+// checksSources reports whether a list on some host depends on the source addresses of the network's containers.
+func (s *Segment) checksSources() bool {
+	return s.HasLists() || slices.ContainsFunc(s.Remotes, func(r remote) bool { return r.Restricted })
+}
+
+// defaultsDigest returns the value of cluster.Record.DefaultLists for this host.
+func (s *Segment) defaultsDigest() uint32 {
+	if s.Options.Allow.IsZero() && len(s.hostsWithOtherDefaults()) == 0 {
+		return 0
+	}
+
+	return s.Options.Allow.Digest()
+}
+
+func (s *Segment) hostsWithOtherDefaults() (out []cluster.HostID) {
+	if len(s.DockerIDs) == 0 { // The options of an orphaned network are unknown.
+		return nil
+	}
+
+	own := s.Options.Allow.Digest()
+	for _, r := range s.Remotes {
+		if r.DefaultLists != 0 && r.DefaultLists != own {
+			out = append(out, r.Host)
+		}
+	}
+	slices.Sort(out)
+
+	return out
+}
+
+// reportOtherDefaults reports the hosts on which the network has other default lists.
+func (plan *Plan) reportOtherDefaults(s *Segment, input Input) {
+	var hosts []problem.Host
+	for _, host := range s.hostsWithOtherDefaults() {
+		hosts = append(hosts, input.ProblemHost(host)...)
+	}
+
+	if len(hosts) > 0 {
+		plan.report(s.Pools, problem.New(problem.PolicyDiffers, problem.Facts{Hosts: hosts, Seen: s.Options.Allow.Text()}))
+	}
 }
 
 // publicSubnets returns the sorted subnets and host addresses of the cluster that would otherwise count as the internet.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"net/netip"
 	"path/filepath"
 	"slices"
 	"time"
@@ -35,12 +36,14 @@ type restorer struct {
 	invisible        map[string]invisibleSandbox // keyed by endpoint ID
 	placed           map[string]placement        // configuration with which each interface was last found or created
 	recheck          map[string]time.Time        // when to check a new LAN interface a second time; zero once done
+	awaitingRoutes   bool                        // Docker may still be configuring an interface that needs extra routes
 }
 
 // placement is the configuration of an interface and, for LAN networks, the index of its parent.
 type placement struct {
 	kernel.Link
-	parent int
+	parent  int
+	source6 netip.Prefix
 }
 
 func newRestorer(l *Loop) restorer {
@@ -54,7 +57,7 @@ func (r *restorer) waiting(now time.Time) bool {
 			return true
 		}
 	}
-	return false
+	return r.awaitingRoutes
 }
 
 // restore checks and repairs all interfaces that need it, and returns the endpoints whose containers are gone. partial
@@ -67,12 +70,17 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 	}
 	gone := map[cluster.EndpointID]bool{}
 	known, unnamed, notMoved := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	r.awaitingRoutes = false
 	for _, h := range want.Interfaces {
 		id, e := h.Endpoint.ID, h.Endpoint
 		known[id], unnamed[id] = true, e.SandboxIfname == ""
 		r.sandboxesVisible = r.sandboxesVisible || e.SandboxIfname != "" // possibly observed before the plugin restarted
 		if r.recheckDue(h, now) || all || r.affected(h, a) {
 			r.pending[id] = true
+		}
+		if isNew := !r.recheck[id].IsZero(); isNew && h.HasExtraRoutes() {
+			r.pending[id] = true
+			r.awaitingRoutes = true
 		}
 		_, onHost := a.current[kernel.Link{Name: h.Link.Name}.Key()]
 		switch {
@@ -125,7 +133,7 @@ func (r *restorer) affected(h plan.Interface, a applyResult) bool {
 	}
 	was := r.placed[h.Endpoint.ID]
 	if h.InLAN {
-		return was != placement{h.Link, h.ParentIndex}
+		return was != placement{h.Link, h.ParentIndex, h.Source6}
 	}
 	if was.Down && !h.Link.Down { // the interface could not be recreated while it was down
 		return true
@@ -183,7 +191,7 @@ func (r *restorer) recreate(ctx context.Context, h plan.Interface, res *result) 
 		return false
 	}
 	delete(r.pending, h.Endpoint.ID)
-	r.placed[h.Endpoint.ID] = placement{h.Link, h.ParentIndex}
+	r.placed[h.Endpoint.ID] = placement{h.Link, h.ParentIndex, h.Source6}
 	r.sandboxesVisible = true
 	if made {
 		res.repairs = append(res.repairs, Repair{repairedInterface, "", "interface " + h.Name + " of a container was deleted; recreated by isthmus"})

@@ -309,7 +309,7 @@ func (w *builder) gatewayOverridden(e intent.Endpoint) bool {
 	}
 	routes := w.Input.ContainerRoutes(s.Network, e)
 	if s.Kind() == intent.LAN {
-		if routes = s.LANRoutes(e); !slices.ContainsFunc(routes, func(r kernel.SandboxRoute) bool { return r.Dst.Contains(w.peer.Addr) }) {
+		if routes = append(routes, s.TableRoutes(e)...); !slices.ContainsFunc(routes, func(r kernel.SandboxRoute) bool { return r.Dst.Contains(w.peer.Addr) }) {
 			return false // no route was assigned; the container may have learned one from a LAN router
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"net/netip"
 	"regexp"
 	"slices"
@@ -55,6 +56,54 @@ func (l *Lists) Set(d Direction, text string) (err error) {
 // Or returns l with the lists of defaults for the directions in which l has none.
 func (l Lists) Or(defaults Lists) Lists {
 	return Lists{cmp.Or(l.From, defaults.From), cmp.Or(l.To, defaults.To)}
+}
+
+// Without returns l without the lists that equal those of defaults.
+func (l Lists) Without(defaults Lists) Lists {
+	if l.From == defaults.From {
+		l.From = ""
+	}
+	if l.To == defaults.To {
+		l.To = ""
+	}
+
+	return l
+}
+
+// Closed returns lists that allow nothing in the directions that l restricts.
+func (l Lists) Closed() Lists {
+	if l.From != "" {
+		l.From = None
+	}
+	if l.To != "" {
+		l.To = None
+	}
+
+	return l
+}
+
+// Digest returns a number other than 0 that is equal for lists with the same entries in any order. Hosts compare their
+// digests, so future releases must compute the same number.
+func (l Lists) Digest() uint32 {
+	var text strings.Builder
+	for _, d := range Directions {
+		entries := slices.Sorted(strings.FieldsSeq(string(l.Of(d))))
+		text.WriteString(strings.Join(entries, " ") + "\n")
+	}
+
+	return max(1, crc32.ChecksumIEEE([]byte(text.String())))
+}
+
+// Text describes the lists for messages.
+func (l Lists) Text() string {
+	var parts []string
+	for _, d := range Directions {
+		if list := l.Of(d); list != "" {
+			parts = append(parts, fmt.Sprintf("%s=%q", d, list))
+		}
+	}
+
+	return cmp.Or(strings.Join(parts, " and "), "no list")
 }
 
 // Names returns the sorted container names in both lists.

@@ -152,8 +152,8 @@ func TestCheck(t *testing.T) {
 }
 
 func TestCheckExternal(t *testing.T) {
-	for list, want := range map[List]bool{"any:443": true, "internet": true, "10.0.0.0/8:400-500": true, "web": false, "any:443/udp any:80": false, None: false} {
-		if got := list.CheckExternal(Ports{TCP, 443, 443}); got.Allowed != want {
+	for list, want := range map[List]bool{"any:443": true, "internet": true, "10.0.0.0/8:400-500": true, "web": false, "10.32.0.0/16 10.32.1.1": false, "any:443/udp any:80": false, None: false} {
+		if got := list.CheckExternal(Ports{TCP, 443, 443}, []netip.Prefix{netip.MustParsePrefix("10.32.0.0/16")}); got.Allowed != want {
 			t.Errorf("%s: got %+v, want %t", list, got, want)
 		}
 	}

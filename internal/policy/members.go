@@ -15,7 +15,8 @@ type Member struct {
 
 // Directory records which container has each address of a network. The zero value is an empty, incomplete Directory.
 type Directory struct {
-	Complete bool // all containers have been added, so a missing address is unused
+	Complete bool     // all containers have been added, so a missing address is unused
+	Domains  []string // names of the network, in lower case; NAME.DOMAIN matches the containers named NAME, as in DNS
 
 	owners map[netip.Addr]owner
 
@@ -39,6 +40,11 @@ func (d *Directory) Add(m Member, names []string, allNames bool) {
 	for _, name := range names {
 		name = strings.ToLower(name)
 		d.named[name] = append(d.named[name], m)
+
+		for _, domain := range d.Domains {
+			qualified := name + "." + domain
+			d.named[qualified] = append(d.named[qualified], m)
+		}
 	}
 }
 

@@ -99,8 +99,9 @@ type Denial struct {
 	Direction Direction  `json:"list"`
 	Peer      netip.Addr `json:"peer"`
 	Protocol  string     `json:"protocol"`
-	Port      uint16     `json:"port,omitempty"` // the server's port
-	Last      time.Time  `json:"last"`           // when the last packet was dropped
+	Port      uint16     `json:"port,omitempty"`     // the server's port
+	Last      time.Time  `json:"last"`               // when the last packet was dropped
+	Endpoint  string     `json:"endpoint,omitempty"` // ID of the endpoint that had the address Peer at that time, if it still exists
 }
 
 // DenialOf decodes an element of one of the DeniedSets that was read at the time now.
@@ -110,5 +111,5 @@ func DenialOf(d Direction, e nftables.SetElement, now time.Time) (Denial, bool) 
 	if !ok {
 		return Denial{}, false
 	}
-	return Denial{d, peer, Protocol(e.Key[size]).String(), binary.BigEndian.Uint16(e.Key[size+4:]), now.Add(e.Expires - deniedTimeout)}, true
+	return Denial{d, peer, Protocol(e.Key[size]).String(), binary.BigEndian.Uint16(e.Key[size+4:]), now.Add(e.Expires - deniedTimeout), ""}, true
 }

@@ -61,14 +61,23 @@ func (t Table) Check(c Connection) Verdict {
 	return Verdict{Allowed: neighbor, Neighbor: neighbor}
 }
 
-// CheckExternal decides whether the list allows at least one client that is not a container to connect to a port.
-func (l List) CheckExternal(port Ports) Verdict {
+// CheckExternal decides whether the list allows at least one client that is not a container to connect to a port. internal
+// lists the subnets that contain only containers.
+func (l List) CheckExternal(port Ports, internal []netip.Prefix) Verdict {
 	for _, e := range l.Entries() {
-		if !e.isName() && (grant{e}).allows(Connection{Protocol: port.Protocol, Port: port.First}) {
+		onlyContainers := e.isName() || covers(internal, e.Prefix)
+		if !onlyContainers && (grant{e}).allows(Connection{Protocol: port.Protocol, Port: port.First}) {
 			return Verdict{Allowed: true, Entry: e}
 		}
 	}
 	return Verdict{}
+}
+
+// AllowsNow reports whether the table would allow a connection that it has denied, as it does once the name of a new
+// container is known.
+func (t Table) AllowsNow(d Denial) bool {
+	protocol := map[string]Protocol{TCP.String(): TCP, UDP.String(): UDP, Ping.String(): Ping}[d.Protocol]
+	return t.Check(Connection{Direction: d.Direction, Peer: d.Peer, Protocol: protocol, Port: d.Port}).Allowed
 }
 
 // grant is one kind of traffic that an entry allows. Unlike an entry, it allows nothing implicitly.
@@ -121,8 +130,11 @@ var special = func() (out []netip.Prefix) {
 }()
 
 // IsSpecial reports whether a prefix is outside the internet on every host, so that Table.Internal need not list it.
-func IsSpecial(p netip.Prefix) bool {
-	return slices.ContainsFunc(special, func(s netip.Prefix) bool { return s.Bits() <= p.Bits() && s.Contains(p.Addr()) })
+func IsSpecial(p netip.Prefix) bool { return covers(special, p) }
+
+// covers reports whether one of the prefixes contains all of p.
+func covers(prefixes []netip.Prefix, p netip.Prefix) bool {
+	return slices.ContainsFunc(prefixes, func(s netip.Prefix) bool { return s.Bits() <= p.Bits() && s.Contains(p.Addr()) })
 }
 
 // notInternet returns the sorted, disjoint prefixes that the keyword internet excludes. They include the subnets of the

@@ -158,6 +158,9 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		if n.ExternalVXLAN != "" {
 			paragraph(w, "", "Network %s may include external VTEPs. Any device that sends to its VXLAN can reach its containers.", report.PoolsText(n.Pools))
 		}
+		if defaults := (policy.Lists{From: n.AllowFrom, To: n.AllowTo}); !defaults.IsZero() {
+			paragraph(w, "", "The default network policy in %s is %s.", report.PoolsText(n.Pools), defaults.Text())
+		}
 		if len(n.Docker) > 1 {
 			paragraph(w, "", "The Docker networks %s are the same network, %s. Connect a container to only one of them.", dockerText(n), report.PoolsText(n.Pools))
 		}
@@ -252,7 +255,7 @@ func renderPolicies(w io.Writer, endpoints []driver.EndpointStatus, now time.Tim
 			line("unmatched", "no running container in this network is named "+strings.Join(e.Policy.Unmatched, " or "))
 		}
 		for _, d := range e.Policy.Denied[:min(len(e.Policy.Denied), mostDenials)] {
-			line("denied", fmt.Sprintf("%s, %s ago", denialText(d, e.Network, endpoints), max(0, now.Sub(d.Last)).Round(time.Second)))
+			line("denied", fmt.Sprintf("%s, %s ago", denialText(d, endpoints), max(0, now.Sub(d.Last)).Round(time.Second)))
 		}
 		if more := len(e.Policy.Denied) - mostDenials; more > 0 {
 			line("denied", fmt.Sprintf("%d more; see isthmus endpoints --json", more))
@@ -260,11 +263,11 @@ func renderPolicies(w io.Writer, endpoints []driver.EndpointStatus, now time.Tim
 	}
 }
 
-// denialText describes a denied connection. It names the peer if the peer is a container in the given network.
-func denialText(d policy.Denial, network string, endpoints []driver.EndpointStatus) string {
+// denialText describes a denied connection. It names the peer if the peer is a known container.
+func denialText(d policy.Denial, endpoints []driver.EndpointStatus) string {
 	peer, service := d.Peer.String(), d.Protocol
 	for _, e := range endpoints {
-		if e.Network == network && e.Name != "" && (e.IPv4 == d.Peer || e.IPv6 == d.Peer) {
+		if d.Endpoint != "" && e.ID == d.Endpoint && e.Name != "" {
 			peer = fmt.Sprintf("%s (%s)", e.Name, d.Peer)
 		}
 	}

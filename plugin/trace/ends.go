@@ -19,7 +19,7 @@ import (
 type candidate struct {
 	driver.TraceEnd
 	id    cluster.EndpointID
-	names []string // DNS names of the container
+	names []string // DNS names of the container, and the names of its service
 }
 
 // candidates returns the container addresses on all hosts, starting with the local containers.
@@ -31,13 +31,13 @@ func (t *Tracer) candidates() []candidate {
 	}
 	for end, id := range t.Driver.TraceEnds() {
 		end.Name = records[id].Name
-		local = append(local, candidate{end, id, records[id].Names.List()})
+		local = append(local, candidate{end, id, records[id].PolicyNames()})
 	}
 	for _, s := range t.Streams() {
 		for _, r := range s.Records {
 			for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
 				if r.Endpoint != (cluster.EndpointID{}) && a.IsValid() && s.Owner != t.Self {
-					remote = append(remote, candidate{driver.TraceEnd{Name: r.Name, Host: s.Owner, Network: r.Network, Addr: a}, r.Endpoint, r.Names.List()})
+					remote = append(remote, candidate{driver.TraceEnd{Name: r.Name, Host: s.Owner, Network: r.Network, Addr: a}, r.Endpoint, r.PolicyNames()})
 				}
 			}
 		}

@@ -56,8 +56,9 @@ type (
 		Hop   *driver.TraceHop `json:"hop"`
 	}
 	portRequest struct {
-		Proto string `json:"proto"`
-		Port  uint16 `json:"port"`
+		Proto  string     `json:"proto"`
+		Port   uint16     `json:"port"`
+		Client portClient `json:"client,omitzero"`
 	}
 	portReply struct {
 		Hops      []driver.TraceHop `json:"hops"`
@@ -263,7 +264,7 @@ func (t *Tracer) localPort(ctx context.Context, req portRequest) (out portReply,
 	if !port.Host.Addr().IsLoopback() {
 		path.Hops = slices.Insert(path.Hops, 1, t.inboundHops(ctx, known, path.DeliveryDev)...)
 	}
-	path.Hops = append(path.Hops, t.publishedPolicy(t.Driver.TraceSandbox(own), own.String(), req.Proto, port.To.Port())...)
+	path.Hops = append(path.Hops, t.publishedPolicy(req, portTarget{own.String(), t.Driver.TraceSandbox(own), port.To})...)
 	return portReply{append(path.Hops, t.listener(ns, nsErr, own.String(), req.Proto, port.To.Port())), own.String(), port.To.String()}, nil
 }
 
@@ -301,7 +302,12 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 		hops = append(hops, gateway)
 	}
 
-	hops = append(hops, t.publishedPolicy(p.Sandbox, p.Name, req.Proto, p.Port)...)
+	var addr netip.Addr // Docker forwards the port to the interface that has the default route.
+	if nsErr == nil {
+		addr, _ = nsprobe.Source(ns, t.Underlay())
+	}
+
+	hops = append(hops, t.publishedPolicy(req, portTarget{p.Name, p.Sandbox, netip.AddrPortFrom(addr, p.Port)})...)
 	return portReply{append(hops, t.listener(ns, nsErr, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
 }
 

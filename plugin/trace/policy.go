@@ -1,7 +1,6 @@
 package trace
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -31,6 +30,7 @@ type (
 	policyReply struct {
 		Hops       []driver.TraceHop `json:"hops"`
 		Source     netip.Addr        `json:"source,omitzero"` // the address from which Own sends to Peer
+		Client     portClient        `json:"client,omitzero"` // set if Peer is a host
 		NoPingTo   bool              `json:"noPingTo,omitempty"`
 		NoPingFrom bool              `json:"noPingFrom,omitempty"`
 	}
@@ -89,13 +89,20 @@ func (t *Tracer) checkPolicies(ctx context.Context, ends [2]traceEnd, port polic
 	}
 	from, to := ends[0], ends[1]
 	source := ask(from, to, policy.To)
-	if from.Network == 0 { // a host uses its own address in the destination's network
-		from.Addr = cmp.Or(source.Source, from.Addr)
+
+	// A host uses its own address in the destination's network, and a container may use an address without a name.
+	if source.Source.IsValid() && source.Source != from.Addr && (from.Network == 0 || from.Network == to.Network) {
+		from.Addr = source.Source
+		from.name = ""
 	}
+
 	var destination policyReply
 	if to.Network != 0 {
 		destination = ask(to, from, policy.From)
+	} else if to.Host != "" && port.Protocol != policy.Ping {
+		destination.Hops = t.publishedHops(ctx, to.Host, port, source.Client)
 	}
+
 	return policyResult{source.Hops, destination.Hops, source.NoPingTo || destination.NoPingFrom, destination.NoPingTo || source.NoPingFrom}
 }
 
@@ -107,10 +114,15 @@ func (t *Tracer) localPolicy(_ context.Context, req policyRequest) (out policyRe
 		return out, err
 	}
 	defer ns.Close()
-	if req.Own.Network == 0 {
-		out.Source, err = nsprobe.Source(ns, req.Peer.Addr)
-		return out, err
+
+	out.Source, _ = nsprobe.Source(ns, req.Peer.Addr) // The rest of the trace reports a missing route.
+	if req.Peer.Network == 0 && req.Peer.Host != "" {
+		out.Client = t.clientOf(req.Own, out.Source, req.Peer)
 	}
+	if req.Own.Network == 0 {
+		return out, nil
+	}
+
 	c := policy.Connection{Direction: req.Direction, Peer: req.Peer.Addr, Protocol: req.Protocol, Port: req.Port, Interface: interfaceToward(ns, req.Peer.Addr)}
 	tables := t.Driver.PolicyTables(t.Driver.TraceSandbox(req.Own))
 	if req.Own.Addr == req.Peer.Addr { // the packets stay on the loopback interface
@@ -147,17 +159,29 @@ func (t *Tracer) policyHop(table driver.PolicyTable, container string, d policy.
 		hop.Text = fmt.Sprintf("%s has the entry %s", list, v.Entry)
 	default:
 		hop.Text = fmt.Sprintf("%s is %q", list, table.Of(d))
-		text := "`" + entry.String() + "`"
-		if entry.Ports == (policy.Ports{}) {
-			text += " (all ports)"
-		}
-		change := "add the entry " + text + " to"
-		if table.Of(d) == policy.None {
-			change = "replace none with " + text + " in"
-		}
+		change := changeText(table, d, entry)
 		hop = hop.WithProblem(problem.New(problem.TraceDenied, problem.Facts{Container: container, Subject: string(d), Words: problem.Words{"change": change}}))
 	}
 	return hop
+}
+
+// changeText describes how to change a list so that it also has an entry.
+func changeText(table driver.PolicyTable, d policy.Direction, entry policy.Entry) string {
+	text := "`" + entry.String() + "`"
+	if entry.Ports == (policy.Ports{}) {
+		text += " (all ports)"
+	}
+
+	switch inherited := table.Own.Of(d) == ""; {
+	case inherited && table.Of(d) == policy.None:
+		return "set " + text + " as"
+	case inherited: // A container's own list replaces the default.
+		return fmt.Sprintf("set `%s %s`, which includes the network's default, as", table.Of(d), entry)
+	case table.Of(d) == policy.None:
+		return "replace none with " + text + " in"
+	}
+
+	return "add the entry " + text + " to"
 }
 
 // interfaceToward returns the name of the interface through which a namespace reaches an address, or "" if it is
@@ -177,16 +201,4 @@ func allowsPing(tables []driver.PolicyTable, d policy.Direction, c policy.Connec
 func (t *Tracer) mayPing(ns *os.File, own driver.TraceEnd, to netip.Addr) bool {
 	tables := t.Driver.PolicyTables(t.Driver.TraceSandbox(own))
 	return len(tables) == 0 || allowsPing(tables, policy.To, policy.Connection{Peer: to, Interface: interfaceToward(ns, to)})
-}
-
-// publishedPolicy returns a hop for each allow_from list of a container that publishes a port. The client is unknown, so
-// any entry for addresses counts.
-func (t *Tracer) publishedPolicy(sandbox, container, proto string, port uint16) (hops []driver.TraceHop) {
-	ports, err := policy.ParsePorts(fmt.Sprintf("%d/%s", port, proto))
-	for _, table := range t.Driver.PolicyTables(sandbox) {
-		if err == nil && table.From != "" {
-			hops = append(hops, t.policyHop(table, container, policy.From, table.From.CheckExternal(ports), policy.Entry{Who: policy.Any, Ports: ports}))
-		}
-	}
-	return hops
 }
