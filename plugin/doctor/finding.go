@@ -41,6 +41,7 @@ const (
 	groupState    = "state"
 	groupClock    = "clock"
 	groupNames    = "names"
+	groupPolicy   = "policy"
 )
 
 // Finding is the result of one check. A check that passed or could not run has no code.
@@ -69,7 +70,7 @@ type Report struct {
 func Examine(f Facts) Report {
 	var found []Finding
 	for _, check := range []func(Facts) []Finding{
-		mounts, plugin, engineHealth, machine, kernelKinds, fastPath, ports, subnets, state, names, statusProblems,
+		mounts, plugin, engineHealth, machine, kernelKinds, fastPath, ports, subnets, state, names, composePolicies, statusProblems,
 	} {
 		found = append(found, check(f)...)
 	}

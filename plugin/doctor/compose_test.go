@@ -1,0 +1,54 @@
+package doctor
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestCountLists(t *testing.T) {
+	const db = "services: {db: {networks: {app: {driver_opts: {allow_from: web, allow_to: none}}}}}"
+
+	dir := t.TempDir()
+	for name, text := range map[string]string{
+		"db":       db,
+		"windows":  "\ufeff# comment\r\n" + db + "\r\n",
+		"plain":    "# allow_from\nservices: {db: {networks: [app]}}\nnetworks: {app: {driver_opts: {allow_from: none}}}",
+		"web":      strings.Replace(db, "db", "web", 1),
+		"anchors":  "x-a: &a {allow_to: none}\nx-b: &b {networks: {one: {driver_opts: *a}, two: {driver_opts: {<<: *a}}}}\nservices: {db: {<<: *b}}",
+		"extends":  "services: {db: {extends: base}, base: {extends: {file: web, service: web}}}",
+		"include":  "include: [web, {path: [plain, db]}]",
+		"reset":    "services: {db: {networks: {app: {driver_opts: {allow_to: !reset null}}}}}",
+		"override": "services: {db: {networks: !override {app: {driver_opts: {allow_to: any}}}}}",
+		"cycle":    "include: [cycle, cycle]",
+		"invalid":  "services: [",
+	} {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	const unreadable = -1
+	for names, want := range map[string]int{
+		"db": 2, "windows": 2, "plain": 0, "web": 0, "anchors": 2, "extends": 2, "include": 2, "db db plain": 2, "db reset": 1, "db override": 1,
+		"cycle": unreadable, "invalid": unreadable, "missing": unreadable, ".": unreadable,
+	} {
+		var files []string
+		for name := range strings.FieldsSeq(names) {
+			files = append(files, filepath.Join(dir, name))
+		}
+
+		if got, err := countLists(files, "db"); got != max(want, 0) || (err != nil) != (want == unreadable) {
+			t.Errorf("%s: got %d, %v; want %d", names, got, err, want)
+		}
+	}
+}
+
+func TestDropsOptions(t *testing.T) {
+	for version, want := range map[string]bool{"2.26.1": true, "2.26.1-4": true, "v2.27.0": true, "2.27.1": false, "2.40.0": false, "5.0.0": false, "1.29.2": false, "": false} {
+		if dropsOptions(version) != want {
+			t.Errorf("%q: want %t", version, want)
+		}
+	}
+}
