@@ -49,15 +49,22 @@ const (
 	homeRouter = "10.96.0.1"
 )
 
-func testDHCP(t *testing.T, engine string, count int) {
-	l := &homeLAN{lan: &lan{site: newSite(t, lab.Config{Hosts: 3, Engine: engine})}, revealsNames: engine == "moby", dir: t.TempDir()}
+func newHomeLAN(t *testing.T, hosts int, engine string) *homeLAN {
+	l := &homeLAN{lan: &lan{site: newSite(t, lab.Config{Hosts: hosts, Engine: engine})}, revealsNames: engine == "moby", dir: t.TempDir()}
 	l.router = l.station(t, "router", homeRouter+"/24")
+
 	t.Cleanup(func() {
 		if l.stopServer(); t.Failed() {
 			log, _ := os.ReadFile(filepath.Join(l.dir, "log"))
 			t.Logf("dnsmasq:\n%s", log[max(0, len(log)-20000):])
 		}
 	})
+
+	return l
+}
+
+func testDHCP(t *testing.T, engine string, count int) {
+	l := newHomeLAN(t, 3, engine)
 	l.startServer(t)
 	runParts(t, []part{
 		{"networks", l.networks},
@@ -107,14 +114,24 @@ func TestUpgradeDHCP(t *testing.T) {
 
 func (l *homeLAN) startServer(t *testing.T) {
 	t.Helper()
+
+	options := []string{
+		"--dhcp-range=10.96.0.100,10.96.0.250",
+		"--dhcp-option=option:classless-static-route,0.0.0.0/0," + homeRouter + ",192.0.2.0/24,10.96.0.2,172.16.0.0/12,10.96.0.3,198.51.100.0/24,0.0.0.0",
+	}
+	for n := 51; n <= 54; n++ {
+		options = append(options, fmt.Sprintf("--dhcp-host=02:aa:00:00:00:%d,10.96.0.%[1]d", n))
+	}
+
+	l.startServerWith(t, options...)
+}
+
+func (l *homeLAN) startServerWith(t *testing.T, options ...string) {
+	t.Helper()
 	args := []string{"dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--user=root", "--pid-file=" + filepath.Join(l.dir, "pid"), "--no-resolv", "--no-hosts",
 		"--log-facility=" + filepath.Join(l.dir, "log"), "--interface=eth0", "--bind-interfaces", "--dhcp-leasefile=" + filepath.Join(l.dir, "leases"),
-		"--dhcp-range=10.96.0.100,10.96.0.250", "--domain=home.arpa",
-		"--dhcp-option=option:classless-static-route,0.0.0.0/0," + homeRouter + ",192.0.2.0/24,10.96.0.2,172.16.0.0/12,10.96.0.3,198.51.100.0/24,0.0.0.0"}
-	for n := 51; n <= 54; n++ {
-		args = append(args, fmt.Sprintf("--dhcp-host=02:aa:00:00:00:%d,10.96.0.%[1]d", n))
-	}
-	l.dnsmasq = l.router.Command(context.WithoutCancel(t.Context()), args...)
+		"--domain=home.arpa"}
+	l.dnsmasq = l.router.Command(context.WithoutCancel(t.Context()), append(args, options...)...)
 	if err := l.dnsmasq.Start(); err != nil {
 		t.Fatalf("%v (run scripts/install e2e)", err)
 	}
@@ -296,8 +313,8 @@ func (l *homeLAN) check(t *testing.T, within time.Duration) {
 
 func (l *homeLAN) routesAndNames(t *testing.T) {
 	for _, m := range l.clients[len(l.clients)-3:] {
-		routes := docker(t, m.host, "exec", m.name, "ip", "route")
-		for _, want := range []string{"default via " + homeRouter, "192.0.2.0/24 via 10.96.0.2", "172.24.0.0/13 via 10.96.0.3", "198.51.100.0/24 dev eth0"} {
+		routes := docker(t, m.host, "exec", m.name, "sh", "-c", "ip route; ip route show table 121")
+		for _, want := range []string{"default via " + homeRouter, "192.0.2.0/24 via 10.96.0.2", "172.16.0.0/12 via 10.96.0.3", "198.51.100.0/24 dev eth0"} {
 			if !strings.Contains(routes, want) {
 				t.Errorf("%s has no route %q:\n%s", m.name, want, routes)
 			}

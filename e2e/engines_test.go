@@ -69,6 +69,22 @@ func TestEngines(t *testing.T) {
 // TestEnginesDHCP repeats TestDHCP on engine 29, which reveals the name of a starting container.
 func TestEnginesDHCP(t *testing.T) { testDHCP(t, "moby", 100) }
 
+func TestEnginesDHCPFaults(t *testing.T) { testDHCPFaults(t, "moby") }
+
+func TestEnginesPairs(t *testing.T) { testPairs(t, "moby") }
+
+func TestEnginesPolicy(t *testing.T) { testPolicy(t, "moby") }
+
+// TestEnginesPolicyTools repeats TestPolicyTools on engine 29 with the newest Compose.
+func TestEnginesPolicyTools(t *testing.T) {
+	s := newSite(t, lab.Config{Hosts: 2, Engine: "moby"})
+	if err := s.InstallCompose(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	testPolicyTools(t, s)
+}
+
 // withEngineRules checks that the engine's own firewall rules do not block traffic that the hosts route.
 func (r *routes) withEngineRules(t *testing.T) {
 	r.networks(t)

@@ -145,7 +145,7 @@ func TestPolicyRefusals(t *testing.T) {
 		refused("closed", "Docker Engine 28 or later")
 		refused(withOptions("open", "allow_from=any:80"), "Docker Engine 28 or later")
 	}
-	previous := releases[len(releases)-1]
+	const previous = "ab21344" // the last release without network policy
 	old := must(s.PushPluginAs(ctx, must(release.Build(ctx, previous, t.TempDir())), previous))
 	change := func(ref string) {
 		t.Helper()

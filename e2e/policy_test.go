@@ -7,9 +7,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"regexp"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -35,7 +33,11 @@ var policyNetworks = []struct{ name, args string }{
 // TestPolicy tests allow_from and allow_to on two hosts.
 func TestPolicy(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}, "METRICS=127.0.0.1:7951")
+	testPolicy(t, policyEngine)
+}
+
+func testPolicy(t *testing.T, engine string) {
+	s := newSite(t, lab.Config{Hosts: 2, Engine: engine}, "METRICS=127.0.0.1:7951")
 	(&routes{site: s}).forwardIPv6(t)
 	for _, n := range policyNetworks {
 		s.createNetwork(t, n.name, strings.Fields(n.args))
@@ -47,7 +49,8 @@ func TestPolicy(t *testing.T) {
 		s.part("address-reuse", policyAfterAddressReuse),
 		s.part("diagnosis", explainsDenials),
 		s.part("invalid", refusesInvalidLists),
-		s.part("example", policyExample),
+		s.part("defaults", policyDefaults),
+		s.part("router-advertisement", policyWithAutoconfiguration),
 	})
 }
 
@@ -124,6 +127,22 @@ func checkAttempts(t *testing.T, attempts ...attempt) {
 	}
 }
 
+// checkTraces checks that isthmus trace predicts the outcome of each attempt.
+func checkTraces(t *testing.T, h *lab.Host, attempts ...attempt) {
+	t.Helper()
+
+	for _, a := range attempts {
+		to := a.to
+		if _, port, hasPort := strings.Cut(a.how, ":"); hasPort {
+			to = net.JoinHostPort(to, port)
+		} else if a.how == "udp" {
+			to = net.JoinHostPort(to, "7000/udp")
+		}
+
+		expectTrace(t, h, a.want, "", a.who, to)
+	}
+}
+
 func whoReachesWhom(t *testing.T, s *site, network string) {
 	h1, h2 := s.Host(1), s.Host(2)
 	web := restricted(t, h1, "web-1", network, []string{"alias=web", "allow_to=db:7000 db:7000/udp"})
@@ -151,6 +170,8 @@ func whoReachesWhom(t *testing.T, s *site, network string) {
 		)
 	}
 	checkAttempts(t, attempts...)
+	checkTraces(t, h1, attempts...)
+
 	var networks []struct{ Fast string }
 	if err := decode(lab.Must(t)(isthmus(t.Context(), h1, "networks", "--json")), &networks); err != nil {
 		t.Fatal(err)
@@ -171,7 +192,7 @@ func policyOfPublishedPorts(t *testing.T, s *site) {
 	for _, network := range []string{"vxlan", "host-gw"} {
 		t.Run(network, func(t *testing.T) {
 			ports := []string{"-p", "8080:80", "-p", "8070:7000", "-p", "8071:7001"}
-			restricted(t, h, "site", network, []string{"allow_from=any:80 " + outside + ":7000 web:7001"}, ports...)
+			restricted(t, h, "site", network, []string{"allow_from=any:80 " + outside + ":7000 web:7001 10.70.0.0/24:7001 10.73.0.0/24:7001"}, ports...)
 			at := h.IP().String()
 			checkAttempts(t,
 				attempt{client.Exec, "client", at, "http:8080", true}, attempt{s.Host(1).Exec, "host1", at, "http:8080", true}, attempt{h.Exec, "host2", "127.0.0.1", "http:8080", true},
@@ -179,6 +200,17 @@ func policyOfPublishedPorts(t *testing.T, s *site) {
 			)
 			expectTrace(t, h, true, "has the entry any:80", "host2:8080")
 			expectTrace(t, h, false, "add the entry `any:7001`", "host2:8071")
+
+			// Containers connect from an address of a host, whatever their names are.
+			restricted(t, h, "for-host1", network, []string{"allow_from=" + s.Host(1).IP().String()}, "-p", "8072:7000")
+			restricted(t, h, "for-gateways", network, []string{"allow_from=172.16.0.0/12 10.73.0.0/24"}, "-p", "8073:7000")
+			for _, from := range s.Hosts() {
+				web := restricted(t, from, "web-"+from.Name, network, []string{"alias=web"})
+				attempts := []attempt{web.tries(at, "http:8080", true), web.tries(at, "tcp:8070", false), web.tries(at, "tcp:8072", from != h), web.tries(at, "tcp:8073", from == h)}
+
+				checkAttempts(t, attempts...)
+				checkTraces(t, from, attempts...)
+			}
 		})
 	}
 }
@@ -290,6 +322,15 @@ func explainsDenials(t *testing.T, s *site) {
 	}
 	opened := restricted(t, h2, "opened", "host-gw", []string{"allow_from=" + strings.Join(entries, " ")})
 	checkAttempts(t, other.tries(opened.ip4, "tcp:7000", true), attempt{h1.Exec, "host1", opened.ip4, "tcp:7000", true})
+
+	// The next owner of an address is not blamed for its denials.
+	docker(t, h1, "stop", "-t", "0", other.name)
+	next := restricted(t, h1, "next", "host-gw", []string{"ip=" + other.ip4})
+	resolves(t, db, next.name, next)
+
+	if out := lab.Must(t)(isthmus(t.Context(), h2, "endpoints")); !strings.Contains(out, "tcp 7000 from "+other.ip4) || strings.Contains(out, "from shop-web-1") {
+		t.Errorf("isthmus endpoints prints:\n%s", out)
+	}
 }
 
 func refusesInvalidLists(t *testing.T, s *site) {
@@ -304,34 +345,66 @@ func refusesInvalidLists(t *testing.T, s *site) {
 	}
 }
 
-// policyExample runs examples/policy.yml with the lab's image in place of the applications.
-func policyExample(t *testing.T, s *site) {
-	h := s.Host(1)
-	const internet = "203.0.113.1" // an address of the lab's switch
-	lab.Must(t)(s.Switch().Exec(t.Context(), "ip", "addr", "add", internet+"/32", "dev", "lo"))
-	text, err := os.ReadFile("../examples/policy.yml")
-	if err != nil {
-		t.Fatal(err)
+func policyDefaults(t *testing.T, s *site) {
+	h1, h2 := s.Host(1), s.Host(2)
+	s.createNetwork(t, "front", []string{"--subnet", "10.79.0.0/24", "-o", "allow_from=proxy.front:80 admin"}, h1)
+	s.createNetwork(t, "front", []string{"--subnet", "10.79.0.0/24"}, h2)
+	awaitProblem(t, h1, problem.PolicyDiffers, "host2", "proxy.front:80")
+	awaitProblem(t, h2, problem.PolicyDiffers, "host1", "no list")
+
+	s.removeNetwork(t, "front", h2)
+	s.createNetwork(t, "front", []string{"--subnet", "10.79.0.0/24", "-o", "allow_from=admin,proxy.front:80"}, h2)
+
+	wiki := restricted(t, h1, "wiki", "front", nil)
+	proxy := restricted(t, h2, "proxy", "front", nil)
+	checkAttempts(t, proxy.tries(wiki.ip4, "http:80", true), wiki.tries(proxy.ip4, "http:80", false))
+	expectTrace(t, h1, false, "set `proxy.front:80 admin proxy:7000`", "proxy", "wiki:7000")
+	s.awaitHealthy(t)
+
+	if out := sh(t, h1, "isthmus networks"); !strings.Contains(out, `allow_from="proxy.front:80 admin"`) {
+		t.Errorf("isthmus networks does not show the default:\n%s", out)
 	}
-	text = regexp.MustCompile(`(?m)^    command: .*\n`).ReplaceAll(text, nil)
-	text = regexp.MustCompile(`image: .*`).ReplaceAll(text, []byte("image: "+lab.Image+"\n    command: box serve --echo 5432"))
-	if err := h.WriteFile("/srv/policy.yml", string(text), 0o644); err != nil {
-		t.Fatal(err)
+	if seconds := wiki.must(t, "cat", "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait"); seconds != "3600" {
+		t.Errorf("a half-closed connection expires after %s s", seconds)
 	}
-	compose := []string{"env", "DB_PASSWORD=unused", "docker", "compose", "-f", "/srv/policy.yml", "-p", "site"}
-	lab.Must(t)(h.Exec(t.Context(), slices.Concat(compose, []string{"up", "-d"})...))
-	service := func(name string) *box {
-		b := &box{host: h, name: "site-" + name + "-1", network: "site_front"}
-		if err := b.inspect(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-		return b
+}
+
+// awaitHealthy waits until isthmus status succeeds on all hosts.
+func (s *site) awaitHealthy(t *testing.T) {
+	t.Helper()
+
+	for _, h := range s.Hosts() {
+		eventually(t, time.Minute, func() error { return checkHealthy(t, h, nil) })
 	}
-	proxy, wiki, db, feeds := service("proxy"), service("wiki"), service("db"), service("feeds")
-	checkAttempts(t,
-		attempt{s.Host(2).Exec, "host2", h.IP().String(), "http:8080", true}, proxy.tries(wiki.ip4, "http:80", true), wiki.tries("db", "tcp:5432", true), feeds.tries(internet, "ping", true),
-		proxy.tries(db.ip4, "tcp:5432", false), feeds.tries(wiki.ip4, "http:80", false), db.tries(internet, "ping", false), wiki.tries(internet, "ping", false),
-		feeds.tries(s.Host(2).IP().String(), "ping", false), feeds.tries(h.IP().String(), "ping", false),
-	)
-	lab.Must(t)(h.Exec(t.Context(), slices.Concat(compose, []string{"down", "-t", "0"})...))
+}
+
+// policyWithAutoconfiguration adds a router that advertises the subnet of the macvlan network, and that is also the DNS
+// server of a container.
+func policyWithAutoconfiguration(t *testing.T, s *site) {
+	each(t, s.Hosts(), func(h *lab.Host) error {
+		_, err := h.Exec(t.Context(), "sysctl", "-w", "net.ipv6.conf.eth0.accept_ra=0")
+		return err
+	})
+
+	router := (&lan{site: s}).station(t, "router", "10.75.0.250/24", "fd75::ffff/64")
+	begin(t, router, "sh", "-c", "exec dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --leasefile-ro --address=/example.test/192.0.2.1 "+
+		"--dhcp-range=fd75::,ra-only --ra-param=eth0,4 2>&1")
+
+	early := restricted(t, s.Host(1), "early", "macvlan", []string{"alias=web"})
+	db := restricted(t, s.Host(2), "db", "macvlan", []string{"allow_from=web:7000", "allow_to=10.75.0.250:53/udp"}, "--dns", "10.75.0.250")
+	late := restricted(t, s.Host(1), "late", "macvlan", []string{"alias=web"})
+
+	for _, web := range []*box{early, late} {
+		eventually(t, time.Minute, func() error {
+			if out := web.must(t, "ip", "-6", "addr"); !strings.Contains(out, "dynamic") || strings.Contains(out, "tentative") {
+				return fmt.Errorf("%s has no autoconfigured address:\n%s", web.name, out)
+			}
+			return nil
+		})
+
+		checkAttempts(t, web.tries(db.ip6, "tcp:7000", true))
+		checkTraces(t, web.host, web.tries(db.ip6, "tcp:7000", true))
+	}
+
+	db.must(t, "nslookup", "-type=a", "example.test")
 }

@@ -396,6 +396,21 @@ func (l *Lab) InstallCompose(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	return l.installCompose(path)
+}
+
+// InstallComposeOf installs the Compose of a Debian release as the docker compose plugin on all hosts.
+func (l *Lab) InstallComposeOf(ctx context.Context, release string) error {
+	root, err := tree.Engine(ctx, release, l.config.Progress)
+	if err != nil {
+		return err
+	}
+
+	return l.installCompose(filepath.Join(root, "usr/libexec/docker/cli-plugins/docker-compose"))
+}
+
+func (l *Lab) installCompose(path string) error {
 	program, err := os.ReadFile(path)
 	for _, h := range l.hosts {
 		if err == nil {

@@ -1,0 +1,255 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// TestDHCPFaults combines DHCP with host access, other networks and retries, while the server changes or loses its state.
+func TestDHCPFaults(t *testing.T) {
+	t.Parallel()
+	testDHCPFaults(t, "")
+}
+
+func testDHCPFaults(t *testing.T, engine string) {
+	l := newHomeLAN(t, 2, engine)
+	l.resetServer(t, firstRange)
+
+	// The host's own DHCP client registers its name.
+	sh(t, l.Host(1), "busybox udhcpc -i eth0 -q -n -f -s /bin/true -x hostname:host1")
+	l.createNetwork(t, "lan", strings.Fields("--subnet "+homeSubnet+" --ipam-opt dhcp=on -o mode=macvlan -o parent=eth0 -o host_access=on"))
+
+	runAllParts(t, []part{
+		{"name-of-host", l.nameOfHost},
+		{"static-routes", l.staticRoutes},
+		{"lost-leases", l.lostLeases},
+		{"earlier-identifier", l.earlierIdentifier},
+		{"retries", l.retries},
+		{"new-range", l.newRange},
+		{"no-router", l.noRouter},
+	})
+}
+
+const firstRange = "--dhcp-range=10.96.0.100,10.96.0.150"
+
+// resetServer starts a server that has no leases, and that assigns the lowest free address without checking it.
+func (l *homeLAN) resetServer(t *testing.T, options ...string) {
+	t.Helper()
+	l.stopServer()
+
+	if err := os.RemoveAll(filepath.Join(l.dir, "leases")); err != nil {
+		t.Fatal(err)
+	}
+
+	const routes = "--dhcp-option=option:classless-static-route,0.0.0.0/0,10.96.0.1,10.0.0.0/8,10.96.0.2,10.20.0.0/16,10.96.0.3"
+	l.startServerWith(t, append(options, routes, "--no-ping", "--dhcp-sequential-ip")...)
+}
+
+// awaitLease waits until the server has a lease with a name, and returns its address.
+func (l *homeLAN) awaitLease(t *testing.T, name string) (ip string) {
+	t.Helper()
+
+	eventually(t, time.Minute, func() error {
+		leases, _ := os.ReadFile(filepath.Join(l.dir, "leases"))
+		match := regexp.MustCompile(`(\S+) ` + name + ` `).FindSubmatch(leases)
+		if match == nil {
+			return fmt.Errorf("the server has no lease for %s:\n%s", name, leases)
+		}
+
+		ip = string(match[1])
+		return nil
+	})
+
+	return ip
+}
+
+func (l *homeLAN) nameOfHost(t *testing.T) {
+	l.awaitLease(t, "isthmus-host1")
+
+	if ip := l.awaitLease(t, "host1"); ip != "10.96.0.100" {
+		t.Errorf("the name of the host has moved to %s", ip)
+	}
+}
+
+func (l *homeLAN) staticRoutes(t *testing.T) {
+	h := l.Host(1)
+	docker(t, h, "network", "create", "-d", "macvlan", "-o", "parent=eth0", "--subnet", "10.22.0.0/16", "macvlan")
+	docker(t, h, "network", "create", "-o", "com.docker.network.bridge.name=custom", "--subnet", "10.21.0.0/16", "named")
+
+	// The routes exist before the first instruction of a container.
+	if out := docker(t, h, "run", "--rm", "--network", "lan", lab.Image, "ip", "route", "get", "10.20.0.1"); !strings.Contains(out, "via 10.96.0.3") {
+		t.Errorf("the first route to 10.20.0.1 is %s", out)
+	}
+
+	b := run(t, h, "routed", "lan", "--restart", "always", "--stop-signal", "KILL")
+	defer removeBoxes(t, b)
+
+	awaitRoutes := func(want map[string]string) {
+		t.Helper()
+
+		for to, text := range want {
+			eventually(t, time.Minute, func() error {
+				if out, err := b.exec(t.Context(), "ip", "route", "get", to); !strings.Contains(out, text) {
+					return fmt.Errorf("the route is %q (%v), want %s", out, err, text)
+				}
+				return nil
+			})
+		}
+	}
+
+	awaitRoutes(map[string]string{"10.22.0.9": "via 10.96.0.2"})
+	docker(t, h, "network", "create", "--subnet", "10.23.0.0/16", "later")
+	for _, network := range []string{"macvlan", "named", "later"} {
+		docker(t, h, "network", "connect", network, b.name)
+	}
+
+	want := map[string]string{"10.9.0.1": "via 10.96.0.2", "10.20.0.1": "via 10.96.0.3", "10.21.0.9": "src 10.21.", "10.22.0.9": "src 10.22.", "10.23.0.9": "src 10.23."}
+	awaitRoutes(want)
+
+	docker(t, h, "restart", b.name)
+	awaitRoutes(want)
+
+	if err := errors.Join(h.StopEngine(t.Context()), h.StartEngine(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	awaitRoutes(want)
+}
+
+// lostLeases starts a container on each host after the server has lost its leases. One host has the lowest address, so
+// the server offers a local address once, and an address of the other host once.
+func (l *homeLAN) lostLeases(t *testing.T) {
+	l.awaitMembers(t, 2)
+	lowest := min(l.awaitLease(t, "isthmus-host1"), l.awaitLease(t, "isthmus-host2"))
+
+	var boxes []*box
+	for n := range 8 {
+		if n >= 6 {
+			l.resetServer(t, "--dhcp-range="+lowest+",10.96.0.150")
+		}
+
+		boxes = append(boxes, run(t, l.Host(1+n%2), fmt.Sprint("box", n), "lan"))
+		for _, b := range boxes {
+			if ip := l.awaitLease(t, b.name); ip != b.ip4 {
+				t.Errorf("%s has %s, and a lease for %s", b.name, b.ip4, ip)
+			}
+		}
+	}
+
+	l.awaitLease(t, "isthmus-host1")
+	l.awaitLease(t, "isthmus-host2")
+	removeBoxes(t, boxes...)
+
+	if log, err := os.ReadFile(filepath.Join(l.dir, "log")); err != nil || strings.Contains(string(log), "DHCPDECLINE") {
+		t.Errorf("an address was declined (%v)", err)
+	}
+}
+
+// earlierIdentifier reserves an address for the client identifier of release 0.4.0.
+func (l *homeLAN) earlierIdentifier(t *testing.T) {
+	h := l.Host(1)
+
+	var status struct{ Host string }
+	if err := decode(lab.Must(t)(isthmus(t.Context(), h, "status", "--json")), &status); err != nil {
+		t.Fatal(err)
+	}
+
+	who := "at 10.96.0.60"
+	if l.revealsNames {
+		who = "printer"
+	}
+
+	id := net.HardwareAddr(dhcp.Identity(status.Host, homeSubnet, who))
+	l.resetServer(t, firstRange, "--dhcp-host=id:"+id.String()+",10.96.0.60")
+
+	b := run(t, h, "printer", "lan", "--ip", "10.96.0.60", "--mac-address", "02:cc:00:00:00:01")
+	docker(t, h, "restart", "-t", "0", b.name)
+	removeBoxes(t, b)
+}
+
+// retries lets two containers fail for lack of a parent: one that Docker restarts, and one that the user stops.
+func (l *homeLAN) retries(t *testing.T) {
+	h := l.Host(1)
+	addParent := func() { sh(t, h, "ip link add usb0 up type veth peer name usb1; ip link set usb1 up") }
+
+	addParent()
+	l.createNetwork(t, "usb", strings.Fields("--subnet 10.96.1.0/24 -o mode=macvlan -o parent=usb0"), h)
+	stopped := run(t, h, "stopped", "usb", "--restart", "unless-stopped")
+	crashed := run(t, h, "crashed", "usb", "--restart", "unless-stopped")
+	defer removeBoxes(t, stopped, crashed)
+
+	docker(t, h, "stop", "-t", "0", stopped.name)
+	sh(t, h, "ip link delete usb0")
+	awaitProblem(t, h, problem.ParentMissing, "usb0")
+
+	sh(t, h, "! docker start stopped && docker stop stopped")
+	sh(t, h, "kill -9 $(docker inspect -f '{{.State.Pid}}' crashed)")
+	awaitProblem(t, h, problem.ContainerWaiting, crashed.name)
+
+	// Another error replaces the one that caused the retries.
+	docker(t, h, "plugin", "disable", "-f", driverName)
+	sh(t, h, "! docker start crashed")
+	addParent()
+	docker(t, h, "plugin", "enable", driverName)
+
+	eventually(t, time.Minute, func() error {
+		_, err := crashed.exec(t.Context(), "true")
+		return err
+	})
+
+	remedy := awaitProblem(t, h, problem.ContainerDown, stopped.name).Run
+	if state := docker(t, h, "inspect", "-f", "{{.State.Status}}", stopped.name); state != "exited" {
+		t.Errorf("the container that the user stopped is %s", state)
+	}
+
+	sh(t, h, remedy)
+	stopped.must(t, "true")
+}
+
+func (l *homeLAN) newRange(t *testing.T) {
+	h := l.Host(2)
+	l.resetServer(t, "--dhcp-range=10.96.0.200,10.96.0.250")
+	kill(t, h) // The plugin confirms its leases when it starts.
+
+	ip := l.awaitLease(t, "isthmus-host2")
+	b := run(t, h, "moved", "lan")
+	defer removeBoxes(t, b)
+
+	eventually(t, time.Minute, func() error {
+		if addrs := sh(t, h, "ip -4 -o addr show to "+homeSubnet); strings.Count(addrs, "inet ") != 1 || !strings.Contains(addrs, ip) {
+			return fmt.Errorf("the host has a lease for %s, and the addresses\n%s", ip, addrs)
+		}
+		if p, err := findProblem(t.Context(), h, problem.DHCPLost); err == nil {
+			return p
+		}
+
+		_, err := h.Exec(t.Context(), "ping", "-c", "1", "-W", "1", b.ip4)
+		return err
+	})
+}
+
+// noRouter follows the upgrade note for a server that names no router: a bridge network provides the published ports.
+func (l *homeLAN) noRouter(t *testing.T) {
+	h := l.Host(2)
+	l.stopServer()
+	l.startServerWith(t, "--dhcp-range=10.96.0.200,10.96.0.250", "--no-ping", "--dhcp-option=option:router")
+
+	b := run(t, h, "published", "lan", "-p", "8080:80")
+	defer removeBoxes(t, b)
+
+	checkAttempts(t, attempt{l.Switch().Exec, "the switch", h.IP().String(), "http:8080", false})
+	docker(t, h, "network", "connect", "bridge", b.name)
+	checkAttempts(t, attempt{l.Switch().Exec, "the switch", h.IP().String(), "http:8080", true})
+}
