@@ -29,7 +29,7 @@ func testDHCPFaults(t *testing.T, engine string) {
 	l.resetServer(t, firstRange)
 
 	// The host's own DHCP client registers its name.
-	sh(t, l.Host(1), "busybox udhcpc -i eth0 -q -n -f -s /bin/true -x hostname:host1")
+	sh(t, l.Host(1), "docker run --rm --network host "+lab.Image+" udhcpc -i eth0 -q -n -f -s /bin/true -x hostname:host1")
 	l.createNetwork(t, "lan", strings.Fields("--subnet "+homeSubnet+" --ipam-opt dhcp=on -o mode=macvlan -o parent=eth0 -o host_access=on"))
 
 	runAllParts(t, []part{
@@ -38,6 +38,7 @@ func testDHCPFaults(t *testing.T, engine string) {
 		{"lost-leases", l.lostLeases},
 		{"earlier-identifier", l.earlierIdentifier},
 		{"retries", l.retries},
+		{"during-retry", l.duringRetry},
 		{"new-range", l.newRange},
 		{"no-router", l.noRouter},
 	})
@@ -216,6 +217,52 @@ func (l *homeLAN) retries(t *testing.T) {
 
 	sh(t, h, remedy)
 	stopped.must(t, "true")
+}
+
+// duringRetry restarts a container of another network, and then kills the plugin, while a retry waits for a server.
+func (l *homeLAN) duringRetry(t *testing.T) {
+	h := l.Host(1)
+	sh(t, h, "ip link add lan0 up type veth peer name lan1; ip link set lan1 up")
+	l.createNetwork(t, "silent", strings.Fields("--subnet 10.96.2.0/24 --ipam-opt dhcp=on -o mode=macvlan -o parent=lan0"), h)
+
+	waiting := run(t, h, "waiting", "bridge", "--restart", "always")
+	sh(t, h, "docker stop -t 0 waiting && docker network connect silent waiting")
+	if err := errors.Join(h.StopEngine(t.Context()), h.StartEngine(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+
+	other := run(t, h, "other", "lan")
+	defer removeBoxes(t, other, waiting)
+	l.awaitLease(t, other.name)
+
+	awaitRetry := func() {
+		eventually(t, time.Minute, func() error { // Docker blocks the inspection of a starting container.
+			_, err := h.Exec(t.Context(), "sh", "-c", "! timeout 2 docker inspect waiting")
+			return err
+		})
+	}
+
+	awaitRetry()
+	before := other.ip4
+	docker(t, h, "restart", "-t", "0", other.name)
+
+	if err := other.inspect(t.Context()); err != nil || other.ip4 != before {
+		t.Errorf("the address of the other container changed from %s to %s (%v)", before, other.ip4, err)
+	}
+	if log, err := os.ReadFile(filepath.Join(l.dir, "log")); err != nil || strings.Contains(string(log), waiting.name) {
+		t.Errorf("the server of the other network received the name of the waiting container (%v)", err)
+	}
+
+	awaitRetry()
+	kill(t, h)
+	sh(t, h, "ip addr add 10.96.2.1/24 dev lan1")
+	docker(t, h, "run", "-d", "--network", "host", lab.Image, "sh", "-c",
+		`printf 'interface lan1\nstart 10.96.2.100\nend 10.96.2.150\noption subnet 255.255.255.0\n' >/conf; exec udhcpd -f /conf`)
+
+	eventually(t, 2*time.Minute, func() error {
+		_, err := waiting.exec(t.Context(), "ping", "-c", "1", "-W", "1", "10.96.2.1")
+		return err
+	})
 }
 
 func (l *homeLAN) newRange(t *testing.T) {

@@ -89,7 +89,7 @@ func (c *Client) ComposeContainers(ctx context.Context, matches func(networkID s
 	listed, err := c.listAll(ctx, map[string][]string{"label": {composeFiles}, "status": {"running", "paused"}})
 
 	for _, l := range listed {
-		if !slices.ContainsFunc(l.networkIDs(), matches) {
+		if !slices.ContainsFunc(l.networkIDs(nil), matches) {
 			continue
 		}
 

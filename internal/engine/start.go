@@ -84,9 +84,16 @@ type containerSummary struct {
 	}
 }
 
-func (s containerSummary) networkIDs() (ids []string) {
-	for _, at := range s.NetworkSettings.Networks {
-		ids = append(ids, at.NetworkID)
+// networkIDs returns the sorted IDs of a container's networks. The engine has no ID for a network in which the container
+// has never run, so such a network is looked up among known.
+func (s containerSummary) networkIDs(known []Network) (ids []string) {
+	for key, at := range s.NetworkSettings.Networks {
+		id := at.NetworkID
+		if i := slices.IndexFunc(known, func(n Network) bool { return n.isCalled(key) }); id == "" && i >= 0 {
+			id = known[i].ID
+		}
+
+		ids = append(ids, id)
 	}
 	slices.Sort(ids)
 
@@ -150,8 +157,13 @@ func (c *Client) Restarting(ctx context.Context) (ids []string, err error) {
 // network namespace of another container.
 func (c *Client) Stopped(ctx context.Context, matches func(networkID string) bool) (ids []string, err error) {
 	listed, err := c.listAll(ctx, map[string][]string{"status": {"created", "exited", "restarting"}})
+	if len(listed) == 0 {
+		return nil, err
+	}
+
+	networks, err := c.Networks(ctx)
 	for _, l := range listed {
-		if l.networkContainer() != "" || slices.ContainsFunc(l.networkIDs(), matches) {
+		if l.networkContainer() != "" || slices.ContainsFunc(l.networkIDs(networks), matches) {
 			ids = append(ids, l.ID)
 		}
 	}
@@ -194,13 +206,18 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 		return nil, nil
 	}
 
+	networks, err := c.Networks(ctx)
+	if err != nil {
+		return nil, err
+	}
+
 	return &FailedContainer{
 		ID:               id,
 		Name:             strings.TrimPrefix(in.Name, "/"),
 		Error:            in.State.Error,
 		Started:          in.State.StartedAt,
 		Finished:         in.State.FinishedAt,
-		Networks:         in.networkIDs(),
+		Networks:         in.networkIDs(networks),
 		NetworkContainer: in.networkContainer(),
 	}, nil
 }

@@ -41,14 +41,16 @@ func TestBooting(t *testing.T) {
 func TestFailedContainers(t *testing.T) {
 	answers := map[string]string{"/containers/json": `[
 		{"Id": "late", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
+		{"Id": "connected", "NetworkSettings": {"Networks": {"lan": {}}}},
 		{"Id": "new", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
 		{"Id": "once", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
 		{"Id": "stopped", "NetworkSettings": {"Networks": {"lan": {"NetworkID": "ours"}}}},
 		{"Id": "foreign", "NetworkSettings": {"Networks": {"bridge": {"NetworkID": "theirs"}}}},
 		{"Id": "sidecar", "HostConfig": {"NetworkMode": "container:late"}}]`}
+	answers["/networks"] = `[{"Id": "ours", "Name": "lan"}]`
 	const ran, never = "2026-01-01T00:00:00Z", "0001-01-01T00:00:00Z"
 	for id, c := range map[string][3]string{
-		"late": {"failed", ran, "always"}, "new": {"failed", never, "always"}, "once": {"failed", ran, "no"},
+		"late": {"failed", ran, "always"}, "new": {"failed", never, "always"}, "once": {"failed", ran, "no"}, "connected": {"failed", ran, "always"},
 		"stopped": {"", ran, "unless-stopped"}, "foreign": {"failed", ran, "always"}, "sidecar": {"failed", ran, "unless-stopped"},
 	} {
 		answers["/containers/"+id+"/json"] = fmt.Sprintf(`{"Name": "/%s", "State": {"Error": %q, "StartedAt": %q}, "HostConfig": {"RestartPolicy": {"Name": %q}}}`, id, c[0], c[1], c[2])
@@ -70,7 +72,7 @@ func TestFailedContainers(t *testing.T) {
 		}
 	}
 
-	if want := []string{"late", "sidecar"}; !slices.Equal(names, want) {
+	if want := []string{"late", "connected", "sidecar"}; !slices.Equal(names, want) {
 		t.Errorf("got %v, want %v", names, want)
 	}
 }
