@@ -70,7 +70,8 @@ func TestPolicyStarts(t *testing.T) {
 		return out
 	}
 
-	// Docker restarts a killed plugin with a delay that doubles unless the plugin has run for ten seconds.
+	// Docker restarts a killed plugin with a delay that doubles unless the plugin has run for ten seconds. It gives up
+	// on a plugin that dies before Docker has connected to it, which Docker tries after 0.5 s and then every 3 s.
 	ctx, stopKilling := context.WithCancel(t.Context())
 	kills := make(chan int)
 	go func() {
@@ -80,7 +81,7 @@ func TestPolicyStarts(t *testing.T) {
 			case <-ctx.Done():
 				kills <- n
 				return
-			case <-time.After(time.Second + time.Duration(random.Int64N(int64(4*time.Second)))):
+			case <-time.After(6*time.Second + time.Duration(random.Int64N(int64(4*time.Second)))):
 			}
 			if _, err := h.Exec(ctx, "sh", "-c", "kill -9 $(pidof isthmus)"); err == nil {
 				n++
