@@ -282,7 +282,7 @@ func (l *homeLAN) newRange(t *testing.T) {
 			return p
 		}
 
-		_, err := h.Exec(t.Context(), "ping", "-c", "1", "-W", "1", b.ip4)
+		_, err := h.Exec(t.Context(), "box", "tcp", "--timeout", "2s", b.ip4)
 		return err
 	})
 }
