@@ -78,7 +78,7 @@ func TestParseOptions(t *testing.T) {
 		{"encrypt", map[string]string{"encrypt": "wireguard"}, intent.Options{Mode: "vxlan", Encrypt: "wireguard"}, ""},
 		{"encrypted alone", map[string]string{"encrypted": ""}, intent.Options{Mode: "vxlan", Encrypt: "wireguard"}, ""},
 		{"encrypted=true", map[string]string{"encrypted": "true"}, intent.Options{Mode: "vxlan", Encrypt: "wireguard"}, ""},
-		{"host_access", map[string]string{"host_access": "on"}, intent.Options{}, "option host_access=on does not apply to mode vxlan"},
+		{"host_access", map[string]string{"host_access": "on"}, intent.Options{}, "option host_access=on does not apply to mode vxlan; omit it, because the hosts can reach the containers if the network has gateway=distributed or gateway=host:NAME"},
 		{"bad attach", map[string]string{"attach": "ipvlan"}, intent.Options{}, "option attach=ipvlan is invalid; valid values are auto, macvlan, bridge"},
 		{"bad arp", map[string]string{"arp": "yes"}, intent.Options{}, "option arp=yes is invalid; valid values are suppress, flood"},
 		{"bad bum", map[string]string{"bum": ""}, intent.Options{}, "option bum= has no value; specify a value, or omit the option"},
