@@ -385,10 +385,14 @@ func TestNoExtendedNextHop(t *testing.T) {
 	n := start(t, c)
 	announce(t, n, append(manyBlocks(), Route{prefix("10.200.0.0/24"), u.host6})...)
 	u.wantBlocks(t, 0, many)
-	s := n.Status()
-	if got := s.Sessions[0]; got.Announced != many || got.WithheldIPv4 != many+1 || len(s.Announced) != many || len(s.Unannounced) != many+1 {
-		t.Errorf("%d routes are listed as announced, and %d are not; session: %+v", len(s.Announced), len(s.Unannounced), got)
-	}
+
+	// The library sends the routes before it reports the session.
+	eventually(t, "the status lists the IPv6 routes as announced, and the IPv4 routes as withheld", func() bool {
+		s := n.Status()
+		got := s.Sessions[0]
+
+		return got.Announced == many && got.WithheldIPv4 == many+1 && len(s.Announced) == many && len(s.Unannounced) == many+1
+	})
 
 	// With an IPv4 subnet on the link, the same session carries IPv4.
 	u.host4 = addr("10.82.8.1")
