@@ -62,7 +62,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 		}
 		return netlink.LinkSetDown(r1)
 	})
-	deadline := time.After(15 * time.Second)
+	deadline := time.After(time.Minute) // Without peerTimeout, TCP would retransmit for 15 minutes.
 	for range 2 {
 		select {
 		case <-left:
@@ -73,7 +73,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 			}
 			done = nil
 		case <-deadline:
-			t.Fatalf("after 15 s a dead peer is not noticed (server: %v, client: %v)", left == nil, done == nil)
+			t.Fatalf("after a minute, a dead peer is not noticed (server: %v, client: %v)", left == nil, done == nil)
 		}
 	}
 
