@@ -132,6 +132,9 @@ func Open(cfg Config) (*IPAM, error) {
 	return &IPAM{holdings: h, blocks: b, lan: &lan{cfg: &cfg, holdings: h, blocks: b, taken: map[cluster.PoolKey]map[netip.Addr]string{}}}, nil
 }
 
+// SetDriver sets Config.Driver, for a driver that can be opened only after the IPAM. It must be the first call after Open.
+func (i *IPAM) SetDriver(d Driver) { i.cfg.Driver = d }
+
 // asRefusal returns the *cluster.Refusal in err's chain if it has one of the given codes.
 func asRefusal(err error, codes ...cluster.Code) (*cluster.Refusal, bool) {
 	var r *cluster.Refusal

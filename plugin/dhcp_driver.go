@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/environment"
 )
 
 // dhcpDriver is the name of a second IPAM driver. It behaves like the main IPAM driver with dhcp=on, except that it
@@ -30,10 +31,12 @@ const dhcpDriver = driver.DHCPAddressSpace
 // dhcpSocket returns where Docker discovers dhcpDriver. A managed plugin can register only one name, so this is an
 // ordinary plugin socket, which the managed plugin creates through its mount "sandboxes".
 func dhcpSocket(cfg config.Config) string {
-	if managed() {
-		return filepath.Join(filepath.Dir(binaryLink), "plugins", dhcpDriver+".sock")
+	if environment.IsManaged() {
+		return filepath.Join(filepath.Dir(environment.BinaryLink), "plugins", dhcpDriver+".sock")
 	}
+
 	name := filepath.Base(cfg.Socket)
+
 	return filepath.Join(filepath.Dir(cfg.Socket), name[:len(name)-len(filepath.Ext(name))]+"-dhcp.sock")
 }
 
@@ -57,6 +60,7 @@ func (s *server) serveDHCPDriver(ctx context.Context, l net.Listener) error {
 	if err := serveUntil(ctx, &http.Server{Handler: handler, ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
 		return fmt.Errorf("serve %s socket: %w", dhcpDriverName(s.cfg), err)
 	}
+
 	return nil
 }
 
@@ -66,9 +70,12 @@ func (n *instance) requestDHCPPool(ctx context.Context, req *docker.RequestPoolR
 			return nil, fmt.Errorf("--ipam-opt dhcp=%s: the IPAM driver %s always uses DHCP; remove the option", value, dhcpDriverName(n.cfg))
 		}
 	}
+
 	if req.Options == nil {
 		req.Options = map[string]string{}
 	}
+
 	req.Options["dhcp"] = "on"
+
 	return n.requestPool(ctx, req)
 }

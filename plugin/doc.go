@@ -7,25 +7,18 @@
 // underlay address changes, the server stops the instance and opens a new one. The kernel state is left in place in the
 // meantime.
 //
-// The main files are:
+// This package only opens the components, connects them and serves the sockets. Its subpackages make the decisions.
 //
-//	server.go            the socket and its HTTP handlers
-//	docker.go            the table that maps Docker's calls to the methods that handle them
-//	api.go               shared code for requests from the command line
-//	hosts.go             RPCs between hosts
-//	instance.go          the instance life cycle, and the gate at which calls wait for an instance
-//	state.go             the on-disk identity, machine ID and cluster key of this host
-//	rotate.go            key rotation, together with rotate_pending.go
-//	leave.go             the commands leave, reset, node rm and networks forget
-//	recover.go           the commands recover and restore
-//	status.go            status and the other reports, including the list of problems
-//	cluster_problems.go  diagnosis of lost connectivity, based on liveness checks
-//	refusals.go          diagnosis of rejected connections
-//	events.go            the event log
-//	web.go               the HTTP server for metrics and the status page
-//
-// Each remaining file connects two components. A file that is named after a package, such as underlay.go, implements
-// the interfaces that this package needs.
+//	server.go      the socket and its HTTP handlers
+//	docker.go      the table that maps Docker's calls to the methods that handle them
+//	api.go         the table of requests from the command line
+//	commands.go    the requests that stop the instance
+//	status.go      the read-only reports
+//	web.go         the HTTP server for metrics and the status page
+//	gate.go        the gate at which calls wait for an instance
+//	run.go         the sequence of instances
+//	instance.go    the components of an instance, and their background tasks
+//	open.go        opens and connects the components, together with open_admin.go and underlay.go
 //
 // # Traps
 //

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"time"
 
+	docker "github.com/docker/go-plugins-helpers/ipam"
 	dockeripam "github.com/docker/go-plugins-helpers/ipam"
 	"github.com/docker/go-plugins-helpers/network"
 	"github.com/docker/go-plugins-helpers/sdk"
@@ -21,6 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/ipam"
+	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 // callTimeout limits the duration of a call from Docker, and instanceWaitTimeout limits how long the call waits for an
@@ -47,9 +49,6 @@ type route struct {
 	handler callHandler
 }
 
-// badRequest marks an error as the caller's fault. It results in HTTP status 400.
-type badRequest struct{ error }
-
 // withResult returns a handler that decodes the request, waits for an instance, and calls fn on the component that part
 // selects.
 func withResult[Part, Req, Resp any](part func(*instance) Part, fn func(Part, context.Context, *Req) (Resp, error)) callHandler {
@@ -61,7 +60,7 @@ func withResult[Part, Req, Resp any](part func(*instance) Part, fn func(Part, co
 
 		return s.callInstance(ctx, func(ctx context.Context, n *instance) (any, error) {
 			resp, err := fn(part(n), ctx, req)
-			return resp, n.withDriverName(ctx, err)
+			return resp, n.networks.WithDriverName(ctx, err)
 		})
 	}
 }
@@ -100,8 +99,9 @@ func static(v any) callHandler {
 func decode[Req any](body []byte) (*Req, error) {
 	req := new(Req)
 	if err := json.Unmarshal(body, req); err != nil {
-		return nil, badRequest{fmt.Errorf("decode request: %w", err)}
+		return nil, report.BadRequest(fmt.Errorf("decode request: %w", err))
 	}
+
 	return req, nil
 }
 
@@ -110,27 +110,32 @@ func decode[Req any](body []byte) (*Req, error) {
 func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	start := time.Now()
 	log := s.log.WithField("call", rt.method)
+
 	body, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
 	switch {
 	case err != nil:
-		err = badRequest{fmt.Errorf("read request: %w", err)}
+		err = report.BadRequest(fmt.Errorf("read request: %w", err))
 	case len(body) > maxBody:
-		err = badRequest{fmt.Errorf("read request: more than %d bytes", maxBody)}
+		err = report.BadRequest(fmt.Errorf("read request: more than %d bytes", maxBody))
 	case len(body) == 0 && !rt.noBody:
-		err = badRequest{errors.New("read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command")}
+		err = report.BadRequest(errors.New("read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command"))
 	}
+
 	var resp any
 	if err == nil {
 		resp, err = s.runCall(rt, body, log)
 	}
+
 	took := time.Since(start)
 	s.metrics.ObserveCall(rt.method, took, err)
+
 	log = log.WithField("took", took.Round(time.Millisecond))
 	if err != nil {
 		log.WithError(err).Warn("Docker API call failed")
 		encodeError(w, s.noteFailure(r.Context(), rt.method, err))
 		return
 	}
+
 	log.Debug("Docker API call succeeded")
 	sdk.EncodeResponse(w, resp, false)
 }
@@ -168,9 +173,11 @@ func (s *server) timeoutFor(method string, body []byte) time.Duration {
 		req, err := decode[network.CreateEndpointRequest](body)
 		dhcp = err == nil && n != nil && n.driver.UsesDHCP(req.NetworkID)
 	}
+
 	if dhcp {
 		return s.callTimeout + dhcpExtraTime
 	}
+
 	return s.callTimeout
 }
 
@@ -182,10 +189,12 @@ func (s *server) runCall(rt route, body []byte, log logrus.FieldLogger) (any, er
 	// Ctrl-C.
 	timeout := s.timeoutFor(rt.method, body)
 	ctx, cancel := context.WithTimeout(context.Background(), timeout-responseMargin)
+
 	type result struct {
 		v   any
 		err error
 	}
+
 	done := make(chan result, 1)
 	go func() {
 		defer cancel()
@@ -195,9 +204,11 @@ func (s *server) runCall(rt route, body []byte, log logrus.FieldLogger) (any, er
 				done <- result{err: fmt.Errorf("handle %s: internal error: %v; see the plugin log for details", rt.method, p)}
 			}
 		}()
+
 		v, err := rt.handler(ctx, s, body)
 		done <- result{v, err}
 	}()
+
 	select {
 	case r := <-done:
 		return r.v, r.err
@@ -210,9 +221,10 @@ func (s *server) runCall(rt route, body []byte, log logrus.FieldLogger) (any, er
 // and Error for IPAM calls that respond with status 200.
 func encodeError(w http.ResponseWriter, err error) {
 	status := http.StatusInternalServerError
-	if errors.As(err, new(badRequest)) {
+	if report.IsBadRequest(err) {
 		status = http.StatusBadRequest
 	}
+
 	encodeStatus(w, status, err.Error())
 }
 
@@ -265,9 +277,11 @@ type networkCapabilities struct {
 // that the engine has started.
 func capabilities(_ context.Context, s *server, _ []byte) (any, error) {
 	notify.Send(s.engineStarted)
+
 	if n, _ := s.gate.Current(); n != nil {
-		n.names.service.EngineStarted()
+		n.names.Resolver.EngineStarted()
 	}
+
 	return networkCapabilities{network.CapabilitiesResponse{Scope: network.LocalScope, ConnectivityScope: network.GlobalScope}, true}, nil
 }
 
@@ -288,5 +302,28 @@ func gwAllocCheck(ctx context.Context, s *server, body []byte) (any, error) {
 	if n, _ := s.gate.Current(); n != nil && err == nil && req.Options["com.docker.network.enable_ipv4"] == false {
 		n.ipam.AwaitIPv6Only(ctx)
 	}
+
 	return struct{ SkipIPv4, SkipIPv6 bool }{}, err
+}
+
+// requestPool handles IpamDriver.RequestPool, which is the engine's first call for a new network, whether a user or the
+// everywhere loop creates it. If both create the network at the same time, the second request releases its pool, waits
+// for the first, and tries again.
+func (n *instance) requestPool(ctx context.Context, req *docker.RequestPoolRequest) (*docker.RequestPoolResponse, error) {
+	n.everywhere.AwaitRemovals(ctx)
+
+	for {
+		resp, err := n.ipam.RequestPool(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+
+		awaitOther := n.everywhere.PoolRequested(ipam.PoolOf(resp))
+		if awaitOther == nil {
+			return resp, nil
+		}
+		if err := errors.Join(n.ipam.ReleasePool(ctx, &docker.ReleasePoolRequest{PoolID: resp.PoolID}), awaitOther(ctx)); err != nil {
+			return nil, err
+		}
+	}
 }

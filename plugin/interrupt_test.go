@@ -17,6 +17,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/cli"
+	"github.com/isthmus-net/isthmus/plugin/disk"
+	"github.com/isthmus-net/isthmus/plugin/environment"
+	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
@@ -254,7 +257,7 @@ func TestInterruptRestore(t *testing.T) {
 
 		for _, lost := range c.hosts {
 			lost.stop()
-			if err := resetOffline(t.Context(), lost.kernel, lost.cfg.State); err != nil {
+			if err := membership.ResetOffline(t.Context(), lost.kernel, lost.cfg.State); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -308,8 +311,8 @@ func TestInterruptAdopt(t *testing.T) {
 		h := newHosts(t, 1, "")[0]
 
 		// The host first reports another machine, and then its real one.
-		original := adoption{Known: cluster.Machine{ID: "old", UUID: "old", MAC: "02:00:00:00:00:ff"}, Here: readMachine("02:00:00:00:00:01")}
-		if err := errors.Join(os.Mkdir(h.cfg.State, 0o700), storeAdoption(h.cfg.State, original)); err != nil {
+		original := map[string]cluster.Machine{"Known": {ID: "old", UUID: "old", MAC: "02:00:00:00:00:ff"}, "Here": environment.ReadMachine("02:00:00:00:00:01")}
+		if err := errors.Join(os.Mkdir(h.cfg.State, 0o700), disk.WriteJSON(filepath.Join(h.cfg.State, "machine"), original)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -319,7 +322,7 @@ func TestInterruptAdopt(t *testing.T) {
 		id := h.status().Host
 		h.stop()
 
-		if err := os.Remove(filepath.Join(h.cfg.State, adoptedFile)); err != nil {
+		if err := os.Remove(filepath.Join(h.cfg.State, "machine")); err != nil {
 			t.Fatal(err)
 		}
 

@@ -16,44 +16,6 @@ func writeKeyFile(t *testing.T, file, text string) {
 	}
 }
 
-// TestChangedKeyProblems checks that a key file is reported exactly if the next start would not use the current key.
-func TestChangedKeyProblems(t *testing.T) {
-	const (
-		first  = "the first secret of the cluster"
-		second = "the second secret of the cluster"
-		quoted = `"` + first + `"`
-	)
-	plain := clusterKey{Key: first}
-	rotated := clusterKey{Key: second, Replaced: []string{keyDigest(first)}}
-
-	for _, c := range []struct {
-		name, stored, text string
-		inUse              clusterKey
-		reported           bool
-	}{
-		{"unchanged", first, first + "\n", plain, false},
-		{"reformatted", first, "# comment\r\n" + quoted + "\r\n", plain, false},
-		{"overwritten", first, second, plain, true},
-		{"emptied", first, "", plain, true},
-		{"too short", first, "short", plain, true},
-		{"rotated", first, first, rotated, false},
-		{"rotated and updated", first, second, rotated, false},
-		{"rotated and overwritten", first, "a secret of another cluster", rotated, true},
-		{"quotes are part of the key", quoted, quoted, clusterKey{Key: quoted}, false},
-		{"those quotes were removed", quoted, first, clusterKey{Key: quoted}, true},
-	} {
-		dir := t.TempDir()
-		file := filepath.Join(dir, "isthmus.key")
-		writeKeyFile(t, file, c.text)
-		writeKeyFile(t, filepath.Join(dir, config.KeyCopy), c.stored)
-
-		got := changedKeyProblems(config.SecretFile{Name: file, Path: file}, dir, c.inUse)
-		if (len(got) > 0) != c.reported {
-			t.Errorf("%s: got %v; want a problem: %t", c.name, got, c.reported)
-		}
-	}
-}
-
 // TestKeyFileOverwritten checks that the remedy preserves both the rotated key and the new contents of the file.
 func TestKeyFileOverwritten(t *testing.T) {
 	t.Parallel()

@@ -3,7 +3,6 @@ package plugin
 import (
 	"context"
 	"fmt"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/cli"
+	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -118,51 +118,6 @@ func TestResetWithFailedVoter(t *testing.T) {
 	hosts[1].createNetwork(id64("02"), "10.33.0.0/16")
 }
 
-func TestCheckQuorumWithout(t *testing.T) {
-	for _, c := range []struct {
-		name   string
-		leader bool
-		others string // h: healthy, s: not responding, l: left, n: healthy non-voter
-		want   string
-	}{
-		{"all are healthy", true, "hh", ""},
-		{"one is down", true, "hs", "1 of 3 voters would be available (quorum is 2)"},
-		{"one was just reset", true, "hl", "the voters l"},
-		{"a non-voter does not count", true, "hsn", "1 of 3 voters would be available"},
-		{"one of five is down", true, "hhhs", ""},
-		{"two of five are down", true, "hhss", "the voters s, s"},
-		{"partitioned", false, "ss", ""},
-		{"election, and all are alive", false, "hh", ""},
-		{"election, and one is down", false, "hs", "the voters s"},
-		{"election, and two of five are down", false, "hhss", "the voters s, s"},
-		{"partitioned with one other of five", false, "hsss", ""},
-		{"no leader, and one was reset", false, "sl", "the voters l"},
-		{"one of two", false, "h", "try again"},
-	} {
-		st := ledger.Status{Reachable: c.leader, Voters: []ledger.Server{{Host: host1, Suffrage: ledger.Voting, Healthy: true}}}
-		var members []cluster.Member
-		for i, is := range c.others {
-			v := ledger.Server{Host: cluster.HostID(fmt.Sprint(i)), Name: string(is), Suffrage: ledger.Voting, Healthy: is != 's'}
-			switch is {
-			case 'n':
-				v.Suffrage = ledger.Nonvoting
-			case 'h':
-				members = append(members, cluster.Member{ID: v.Host, State: cluster.Alive})
-			case 's':
-				members = append(members, cluster.Member{ID: v.Host, State: cluster.Failed})
-			case 'l':
-				members = append(members, cluster.Member{ID: v.Host, State: cluster.Left})
-			}
-			st.Voters = append(st.Voters, v)
-		}
-		st.Quorum.Voters = len(st.Voters) - strings.Count(c.others, "n")
-		st.Quorum.Needed = st.Quorum.Voters/2 + 1
-		if err := checkQuorumWithout(host1, st, members); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%s: %v, want %q", c.name, err, c.want)
-		}
-	}
-}
-
 // TestResetWithCorruptState checks that a host reports corrupt state and can still be reset.
 func TestResetWithCorruptState(t *testing.T) {
 	t.Parallel()
@@ -206,7 +161,7 @@ func TestResetOffline(t *testing.T) {
 	h.createNetwork(id64("01"), "10.32.0.0/16")
 	h.await("has a device", func() bool { return h.kernel.String() != "" })
 	h.stop()
-	if err := resetOffline(context.Background(), h.kernel, h.cfg.State); err != nil {
+	if err := membership.ResetOffline(context.Background(), h.kernel, h.cfg.State); err != nil {
 		t.Fatal(err)
 	}
 	if text := h.kernel.String(); text != "" {
@@ -214,102 +169,6 @@ func TestResetOffline(t *testing.T) {
 	}
 	if entries, err := filepath.Glob(filepath.Join(h.cfg.State, "*")); err != nil || len(entries) != 0 {
 		t.Errorf("left on disk: %v, %v", entries, err)
-	}
-}
-
-// TestRelatedSparePools checks that forgetting any subnet of a removed network selects all of its spare pools.
-func TestRelatedSparePools(t *testing.T) {
-	of := func(subnets ...string) []cluster.PoolKey {
-		pools := []cluster.PoolKey{}
-		for _, s := range subnets {
-			pools = append(pools, pool(s))
-		}
-		return pools
-	}
-	r := &cluster.State{Networks: map[uint32]cluster.Network{
-		1: {Pools: of("10.1.0.0/24", "fd01::/64")},
-		2: {Pools: of("10.2.0.0/24", "fd02::/64")},
-	}}
-	kept := of("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd01::/64")
-	for named, want := range map[string][]cluster.PoolKey{
-		"10.1.0.0/24": of("10.1.0.0/24", "fd01::/64"),
-		"fd01::/64":   of("10.1.0.0/24", "fd01::/64"),
-		"10.2.0.0/24": of("10.2.0.0/24"), // the network's other pool is in use again
-		"10.3.0.0/24": of("10.3.0.0/24"), // no network uses this pool
-		"fd02::/64":   of(),
-	} {
-		got := relatedSparePools(kept, r, func(p cluster.PoolKey) bool { return p.Prefix.String() == named })
-		if fmt.Sprint(got) != fmt.Sprint(want) {
-			t.Errorf("forget %s: %v, want %v", named, got, want)
-		}
-	}
-}
-
-func TestFindHost(t *testing.T) {
-	host := func(id, name string, gone bool) cluster.Host {
-		return cluster.Host{ID: cluster.HostID(id), Name: name, Tombstone: gone}
-	}
-	r := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}}
-	for _, h := range []cluster.Host{
-		host("aaaaaaaa11", "web", false), host("bbbbbbbb22", "web", true), host("cccccccc33", "db", true),
-		host("dddddddd44", "old", true), host("eeeeeeee55", "old", true), host("ffffffff66", "app", false), host("gggggggg77", "app2", false),
-	} {
-		r.Hosts[h.ID] = h
-	}
-	members := []cluster.Member{ // the last member was renamed to the name of another
-		{ID: "hhhhhhhh88", State: cluster.Left, Info: cluster.HostInfo{Name: "former"}},
-		{ID: "ffffffff66", State: cluster.Alive, Address: netip.MustParseAddrPort("10.0.0.6:7950"), Info: cluster.HostInfo{Name: "app"}},
-		{ID: "gggggggg77", State: cluster.Failed, Address: netip.MustParseAddrPort("10.0.0.7:7950"), Info: cluster.HostInfo{Name: "app"}},
-	}
-	for _, c := range []struct {
-		what    string
-		dead    bool
-		id, err string
-	}{
-		{"web", false, "aaaaaaaa11", ""},
-		{"bbbbbbbb", false, "bbbbbbbb22", ""},
-		{"cccccccc33", false, "cccccccc33", ""},
-		{"db", false, "cccccccc33", ""},
-		{"old", false, "dddddddd44", ""},
-		{"old", true, "", "old is ambiguous: it matches dddddddd44 and eeeeeeee55; specify the host ID"},
-		{"former", false, "", "former has already left the cluster"},
-		{"hhhhhhhh", false, "", "hhhhhhhh has already left the cluster"},
-		{"nobody", false, "", "unknown host nobody; the cluster has these hosts: app, app2, web"},
-		{"app", false, "", "app is ambiguous: it matches ffffffff66 (10.0.0.6) and gggggggg77 (10.0.0.7); specify the host ID"},
-		{"app", true, "", "app is ambiguous: it matches ffffffff66 (10.0.0.6) and gggggggg77 (10.0.0.7); specify the host ID"},
-		{"app2", false, "gggggggg77", ""},
-		{"ffffffff", false, "ffffffff66", ""},
-		{"", false, "", "specify a host"},
-	} {
-		h, err := findHost(r, members, c.what, c.dead)
-		if string(h.ID) != c.id || (err == nil) != (c.err == "") || err != nil && !strings.Contains(err.Error(), c.err) {
-			t.Errorf("%q: %s, %v; want %s, %q", c.what, h.ID, err, c.id, c.err)
-		}
-	}
-}
-
-// TestFenceReason checks that a host is fenced if the cluster rejects it or its leases remain unconfirmed, but not
-// while it is still consulting the other hosts.
-func TestFenceReason(t *testing.T) {
-	for _, c := range []struct {
-		name    string
-		status  ledger.Status
-		boot    cluster.Boot
-		suspect string
-		barred  string
-		want    string
-	}{
-		{"well", ledger.Status{}, cluster.Boot{Settled: true}, "", "", ""},
-		{"asking", ledger.Status{}, cluster.Boot{}, "not asked yet", "", ""},
-		{"asking, and rebuilt since", ledger.Status{}, cluster.Boot{}, "rebuilt", "rebuilt", "rebuilt"},
-		{"set back", ledger.Status{}, cluster.Boot{Settled: true}, "set back", "", "set back"},
-		{"removed", ledger.Status{Refused: cluster.Forgotten, Error: "reset it"}, cluster.Boot{}, "", "removed", "reset it"},
-		{"clone", ledger.Status{Refused: cluster.Clone, Error: "a clone"}, cluster.Boot{Settled: true}, "", "", "a clone"},
-		{"name taken", ledger.Status{Refused: cluster.NameTaken, Error: "taken"}, cluster.Boot{Settled: true}, "", "", ""},
-	} {
-		if got := fenceReason(c.status, c.boot, c.suspect, c.barred); got != c.want {
-			t.Errorf("%s: %q, want %q", c.name, got, c.want)
-		}
 	}
 }
 

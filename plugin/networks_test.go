@@ -3,12 +3,8 @@ package plugin
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
-	"net"
-	"net/http"
 	"net/netip"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -16,14 +12,10 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
-	"github.com/sirupsen/logrus/hooks/test"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/bgp"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/engine"
-	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
@@ -167,124 +159,6 @@ func TestMTUMismatch(t *testing.T) {
 	creator.await("the network can be changed", func() bool { return create() == nil })
 }
 
-// TestTemplates checks that a network yields the same template regardless of the engine version and the driver name.
-func TestTemplates(t *testing.T) {
-	prefix, prefix6 := netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd01::/64")
-	pool := cluster.PoolKey{Space: "x", Prefix: prefix}
-	r := &cluster.State{Pools: map[cluster.PoolKey]cluster.Pool{pool: {Key: pool, Gateway: netip.MustParseAddr("10.1.0.1")}}}
-	details := engine.Network{
-		Name: "app", Driver: "isthmus:latest", EnableIPv6: true, Options: map[string]string{"space": "x", "parent.host1": "eth1"}, Labels: map[string]string{},
-		IPAM: engine.IPAM{Driver: "isthmus:latest", Config: []engine.IPAMConfig{
-			{Subnet: "10.1.0.0/16", IPRange: "10.1.1.0/24", AuxiliaryAddresses: map[string]string{"printer": "10.1.0.9"}},
-			{Subnet: "fd01::/64", Gateway: "fd01::7"},
-		}},
-	}
-	want := templateOf(details, "isthmus:latest", r)
-	if got := want.Pools(); len(got) != 2 || got[0] != pool || got[1] != (cluster.PoolKey{Space: "x", Prefix: prefix6}) {
-		t.Errorf("its pools are %v", got)
-	}
-	again := networkFromTemplate(want, "isthmus")
-	if again.Driver != "isthmus" || again.IPAM.Driver != "isthmus" || again.IPAM.Config[1].Gateway != "fd01::7" {
-		t.Errorf("on another host it is made from %+v", again)
-	}
-	again.EnableIPv4 = new(true)
-	again.IPAM.Config[0].Gateway = "10.1.0.1" // engine 28 and later add the gateway
-	again.IPAM.Config[1].Gateway = "fd01::7/64"
-	if got := templateOf(again, "isthmus", r); !got.Equal(want) {
-		t.Errorf("there it is %+v, not %+v", got, want)
-	}
-	if got := templateOf(details, "isthmus", r); got.IPAM != "isthmus:latest" {
-		t.Errorf("another IPAM driver is lost: %+v", got)
-	}
-}
-
-// TestCreateWithoutIPv4 checks that isthmus detects an engine that silently ignores the request to disable IPv4.
-func TestCreateWithoutIPv4(t *testing.T) {
-	enginetest.Run(t)
-	socket := filepath.Join(t.TempDir(), "docker.sock")
-	l, err := net.Listen("unix", socket)
-	if err != nil {
-		t.Fatal(err)
-	}
-	answer, removed := "", false
-	srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		switch r.Method {
-		case http.MethodPost:
-			fmt.Fprint(w, `{"Id":"77aa"}`)
-		case http.MethodDelete:
-			removed = true
-		default:
-			fmt.Fprint(w, answer)
-		}
-	})}
-	go srv.Serve(l)
-	defer srv.Close()
-	e := networkEngine{engine.New(socket), "/run/isthmus.sock", false, func() *cluster.State { return &cluster.State{} }, func([]engine.Network, string) {}, nil}
-	for _, c := range []struct {
-		answer  string
-		refused bool
-	}{{`[{"Id":"77aa","Name":"app","EnableIPv4":false}]`, false}, {`[{"Id":"77aa","Name":"app"}]`, true}} {
-		answer, removed = c.answer, false
-		if _, err := e.Create(t.Context(), cluster.Template{Name: "app", NoIPv4: true, IPv6: true}); (err != nil) != c.refused || removed != c.refused {
-			t.Errorf("%s: %v; removed: %v", c.answer, err, removed)
-		}
-	}
-}
-
-// TestAnotherEngine checks that the network list of a second engine on the same host is not used.
-func TestAnotherEngine(t *testing.T) {
-	enginetest.Run(t)
-	socket := filepath.Join(t.TempDir(), "docker.sock")
-	l, err := net.Listen("unix", socket)
-	if err != nil {
-		t.Fatal(err)
-	}
-	plugins := ""
-	srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/plugins" {
-			fmt.Fprint(w, plugins)
-			return
-		}
-		fmt.Fprint(w, `[{"Id":"77aa","Name":"bridge"}]`)
-	})}
-	go srv.Serve(l)
-	defer srv.Close()
-	var n instance
-	e := networkEngine{Client: engine.New(socket), socket: "/run/docker/plugins/isthmus.sock", managed: true, onList: n.updateNetworkList}
-	for text, ours := range map[string]bool{
-		`[]`: false,
-		`[{"Name":"other:latest","Enabled":true,"Config":{"Interface":{"Socket":"other.sock"}}}]`:     false,
-		`[{"Name":"isthmus:latest","Enabled":true,"Config":{"Interface":{"Socket":"isthmus.sock"}}}]`: true,
-	} {
-		plugins = text
-		if listed, err := e.listNetworks(t.Context()); (err == nil) != ours || len(listed) > 0 != ours {
-			t.Errorf("with the plugins %s: %v, %v", text, listed, err)
-		}
-	}
-	if got := n.networkNames.addTo([]driver.NetworkStatus{{Docker: []string{"77aa", "88bb"}}, {Docker: []string{"88bb"}}}); got[0].Names["77aa"] != "bridge" || len(got[0].Names) != 1 || got[1].Names != nil {
-		t.Errorf("the networks of a report are called %v", got)
-	}
-}
-
-// TestMissingNamesProblem checks that the remedy suggests configuring the Docker socket only if the user has disabled
-// it.
-func TestMissingNamesProblem(t *testing.T) {
-	for _, c := range []struct {
-		withheld    bool
-		err         error
-		says, helps string
-	}{
-		{true, errors.New("not listed"), "no access to the Docker socket", "docker.source="},
-		{false, errors.New("read the engine's events: EOF"), "events: EOF", ""},
-		{false, nil, "Docker does not list them", "Start any container that is missing"},
-	} {
-		p := missingNamesProblem(2, c.withheld, c.err)
-		if !strings.Contains(p.Cause, c.says) || !strings.Contains(p.Remedy, c.helps) || strings.Contains(p.Remedy, "docker.source=") != c.withheld {
-			t.Errorf("withheld %t, error %v: %+v", c.withheld, c.err, p)
-		}
-	}
-}
-
 // TestStopIsAnnounced checks that other hosts learn when a plugin stops and when it starts again.
 func TestStopIsAnnounced(t *testing.T) {
 	t.Parallel()
@@ -303,47 +177,6 @@ func TestStopIsAnnounced(t *testing.T) {
 	hosts[0].await("learns of the stop", stopped)
 	hosts[1].start()
 	hosts[0].await("learns of the start", func() bool { return !stopped() })
-}
-
-// TestMemberRoutes checks that the routes of all members are collected, including those of a member that has since
-// failed, and that an unresponsive member does not block the call.
-func TestMemberRoutes(t *testing.T) {
-	log, _ := test.NewNullLogger()
-	member := func(id string, last byte) cluster.Member {
-		return cluster.Member{ID: cluster.HostID(id), State: cluster.Alive, Address: netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, last}), 7950)}
-	}
-	members := []cluster.Member{member("self", 1), member("b", 2), member("c", 3)}
-	prefix := netip.MustParsePrefix
-	answers := map[netip.AddrPort][]netip.Prefix{
-		members[1].Address: {prefix("172.20.0.0/16"), prefix("10.0.0.0/8")},
-	}
-	a := memberRoutes{
-		localRoutes: func(context.Context) ([]netip.Prefix, error) { return []netip.Prefix{prefix("10.0.0.0/8")}, nil },
-		members:     func() []cluster.Member { return members },
-		fetch: func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error) {
-			if r, ok := answers[at]; ok {
-				return r, nil
-			}
-			<-ctx.Done()
-			return nil, ctx.Err()
-		},
-		self:    "self",
-		timeout: 20 * time.Millisecond,
-		log:     log,
-	}
-	want := []netip.Prefix{prefix("10.0.0.0/8"), prefix("172.20.0.0/16")}
-	got, err := a.Routes(t.Context())
-	if err != nil || !slices.Equal(got, want) {
-		t.Errorf("avoids %v, %v; want %v", got, err, want)
-	}
-	members[1].State, members[2].State = cluster.Failed, cluster.Failed
-	if got, err := a.Routes(t.Context()); err != nil || !slices.Equal(got, want) {
-		t.Errorf("with the member down it avoids %v, %v; want %v", got, err, want)
-	}
-	a.localRoutes = func(context.Context) ([]netip.Prefix, error) { return nil, errors.New("no netlink") }
-	if _, err := a.Routes(t.Context()); err == nil {
-		t.Error("a host that cannot read its own routes picked a pool")
-	}
 }
 
 // router is a BGP speaker on a loopback address that records the routes it receives.
@@ -442,13 +275,4 @@ func TestBGPAnnouncesBlocks(t *testing.T) {
 		t.Fatalf("reset: %v\n%s", err, out)
 	}
 	h.await("the routes are withdrawn", func() bool { return len(receivedRoutes()) == 0 })
-}
-
-func TestRouterID(t *testing.T) {
-	for vtep, want := range map[string]string{"192.0.2.1": "192.0.2.1", "::ffff:192.0.2.1": "192.0.2.1", "fd00::1": "171.205.18.255"} {
-		got, err := routerID(netip.MustParseAddr(vtep), "abcd12ff000000000000000000000000")
-		if err != nil || got != netip.MustParseAddr(want) {
-			t.Errorf("%s: %v, %v; want %s", vtep, got, err, want)
-		}
-	}
 }

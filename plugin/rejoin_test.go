@@ -256,7 +256,7 @@ func TestFenceBeforeRejoin(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		n, err := openInstance(h.cfg, h.kernel, sockets{}, u, log)
+		n, err := newServer(h.cfg, nil, log).openInstance(h.cfg, h.kernel, u)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -267,7 +267,7 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- n.driver.Run(ctx) }()
 	// A host that holds no addresses is not fenced.
-	if err := n.fencer.prepare(ctx, 1); err != nil || n.driver.Status().Fenced != "" {
+	if err := n.fencer.Prepare(ctx, 1); err != nil || n.driver.Status().Fenced != "" {
 		t.Errorf("%v, fence reason is %q", err, n.driver.Status().Fenced)
 	}
 	if err := n.ipam.Adopt(cluster.PoolKey{Prefix: netip.MustParsePrefix("10.9.0.0/24")}, netip.MustParseAddr("10.9.0.2"), "web"); err != nil {
@@ -276,11 +276,11 @@ func TestFenceBeforeRejoin(t *testing.T) {
 	h.kernel.Fail(-1, "dump", errors.New("out of memory"))
 	shortCtx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if err := n.fencer.prepare(shortCtx, 2); err == nil {
+	if err := n.fencer.Prepare(shortCtx, 2); err == nil {
 		t.Error("ready although its containers may not be fenced")
 	}
 	h.kernel.ClearFaults()
-	if err := n.fencer.prepare(ctx, 2); err != nil {
+	if err := n.fencer.Prepare(ctx, 2); err != nil {
 		t.Fatal(err)
 	}
 	if why := n.driver.Status().Fenced; !strings.HasPrefix(why, want) {

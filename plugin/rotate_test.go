@@ -1,16 +1,19 @@
 package plugin
 
 import (
+	"encoding/json"
 	"errors"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/plugin/keys"
 )
+
+// nextFile contains the key of a rotation that has not been completed.
+const nextFile = "rotated.next"
 
 func startKeyedCluster(t *testing.T, n int) []*host {
 	t.Helper()
@@ -59,51 +62,23 @@ func TestFailedRotation(t *testing.T) {
 func TestInterruptedRotation(t *testing.T) {
 	t.Parallel()
 	hosts := startKeyedCluster(t, 2)
-	first, _ := hosts[0].gate.Current()
-	second, _ := hosts[1].gate.Current()
-	next, err := first.key.next(time.Hour, time.Now())
-	if err = errors.Join(err, first.storePendingKey(next), second.storePendingKey(next), second.usePendingKey(next.version())); err != nil {
+
+	// The first host stops before it tells any host to switch. The second host switches by hand.
+	interruption{"switching to the new cluster key", true}.run(hosts[0], "key rotate")
+	hosts[1].stop()
+
+	pending := filepath.Join(hosts[1].cfg.State, nextFile)
+	text, err := os.ReadFile(pending)
+
+	var next keys.Key
+	if err := errors.Join(err, json.Unmarshal(text, &next), os.Rename(pending, strings.TrimSuffix(pending, ".next"))); err != nil {
 		t.Fatal(err)
 	}
-	if err := second.usePendingKey(next.version()); err != nil {
-		t.Errorf("a second request to use the key: %v", err)
-	}
+
+	hosts[1].start()
+	hosts[1].awaitSocket()
+
 	for _, h := range hosts {
 		h.await("it uses the new key", func() bool { return h.key() == next.Key && !h.hasPendingKey() })
-	}
-}
-
-// TestAbandonedKeyIsDeleted covers the file that a crash during a rotation leaves behind.
-func TestAbandonedKeyIsDeleted(t *testing.T) {
-	t.Parallel()
-	h := startKeyedCluster(t, 1)[0]
-	n, _ := h.gate.Current()
-	next, err := n.key.next(time.Hour, time.Now())
-	written := time.Now().Add(-2 * pendingKeyLifetime)
-	if err = errors.Join(err, n.storePendingKey(next), os.Chtimes(filepath.Join(h.cfg.State, nextFile), written, written)); err != nil {
-		t.Fatal(err)
-	}
-	h.await("the file is deleted", func() bool { return !h.hasPendingKey() })
-}
-
-func TestIsAbandoned(t *testing.T) {
-	current, next := keyVersion{1, "b"}, keyVersion{2, "a"}
-	for _, c := range []struct {
-		name    string
-		pending keyVersion
-		age     time.Duration
-		other   cluster.MemberState
-		want    bool
-	}{
-		{"the rotation may still run", next, time.Second, cluster.Alive, false},
-		{"all hosts still use the current key", next, time.Hour, cluster.Alive, true},
-		{"the other host has left", next, time.Hour, cluster.Left, true},
-		{"a failed host may have switched", next, time.Hour, cluster.Failed, false},
-		{"the key is in use already", current, time.Second, cluster.Failed, true},
-		{"a concurrent rotation won", keyVersion{1, "a"}, time.Second, cluster.Failed, true},
-	} {
-		if got := isAbandoned(c.pending, current, c.age, []cluster.Member{{State: cluster.Alive}, {State: c.other}}); got != c.want {
-			t.Errorf("%s: got %t", c.name, got)
-		}
 	}
 }

@@ -18,7 +18,9 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis"
 	"github.com/isthmus-net/isthmus/plugin/disk"
+	"github.com/isthmus-net/isthmus/plugin/environment"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/metrics"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
@@ -46,14 +48,24 @@ type server struct {
 
 func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log logrus.FieldLogger) *server {
 	s := &server{
-		cfg: cfg, openKernel: openKernel, gate: newGate(), callTimeout: callTimeout, underlayInterval: underlay.PollInterval, log: log, engineStarted: make(chan struct{}, 1),
-		eventLog: events.Open(filepath.Join(cfg.State, eventsFile), log), stopping: make(chan struct{}),
-		commandLock: make(chan struct{}, 1),
-		engine:      engine.New(engineSocket(cfg)),
+		cfg:              cfg,
+		openKernel:       openKernel,
+		gate:             newGate(),
+		callTimeout:      callTimeout,
+		underlayInterval: underlay.PollInterval,
+		log:              log,
+		engineStarted:    make(chan struct{}, 1),
+		eventLog:         events.Open(filepath.Join(cfg.State, eventsFile), log),
+		stopping:         make(chan struct{}),
+		commandLock:      make(chan struct{}, 1),
+		engine:           engine.New(environment.EngineSocket(cfg)),
 	}
-	s.metrics, s.web = newMetrics(s.metricsSnapshot), newWeb(cfg.Metrics, cfg.Name, log)
+
+	s.metrics = newMetrics(s.metricsSnapshot)
+	s.web = newWeb(cfg.Metrics, cfg.Name, log)
 	s.web.mux.Handle("/metrics", s.metrics.Handler())
 	s.web.mux.Handle("/", s.statusPage())
+
 	return s
 }
 
@@ -71,6 +83,7 @@ func (s *server) Run(ctx context.Context, settingsErr error) error {
 	instances, end := context.WithCancel(context.WithoutCancel(ctx))
 	group.Go(func() error {
 		defer end()
+
 		return s.Serve(ctx, l)
 	})
 	if l, err := listen(dhcpSocket(s.cfg)); err != nil {
@@ -80,20 +93,20 @@ func (s *server) Run(ctx context.Context, settingsErr error) error {
 	}
 	group.Go(func() error { return s.web.Run(ctx) })
 	if settingsErr != nil {
-		settingsErr = settingsProblem(settingsErr)
+		settingsErr = diagnosis.SettingsProblem(settingsErr)
 		s.log.Error(settingsErr)
-		s.gate.Block(&settingsError{settingsErr})
+		s.gate.Block(config.Invalid(settingsErr))
 	}
-	if err := notifySystemd(settingsErr); err != nil {
+	if err := environment.NotifySystemd(settingsErr); err != nil {
 		s.log.WithError(err).Warn("cannot notify systemd that the plugin socket is ready")
 	}
 	if settingsErr != nil {
 		return group.Wait()
 	}
-	s.eventLog.Add(startEvent(s.cfg.Version, s.eventLog.Newest()))
+	s.eventLog.Add(events.StartEvent(s.cfg.Version, s.eventLog.Newest()))
 	group.Go(func() error { return s.eventLog.Run(instances) })
 	group.Go(func() error { return s.runInstances(instances) })
-	if managed() {
+	if environment.IsManaged() {
 		group.Go(func() error { return s.watchEngine(ctx) })
 	}
 	return group.Wait()
@@ -113,19 +126,15 @@ func (s *server) watchEngine(ctx context.Context) error {
 			return nil
 		case <-s.engineStarted:
 		}
+
 		left := s.engine.SocketStale(ctx)
 		if left && served {
 			return errors.New("dockerd restarted and recreated its socket; exiting so that Docker restarts the plugin with the new socket")
 		}
+
 		served = served || !left
 	}
 }
-
-// settingsError is the only error for which calls fail immediately instead of waiting for an instance. A user has to
-// fix the settings or the files that they refer to.
-type settingsError struct{ error }
-
-func (r *settingsError) Unwrap() error { return r.error }
 
 // manifest is the response to Plugin.Activate, Docker's first call to a standalone installation. For a managed plugin,
 // config.json provides this information.
@@ -146,21 +155,26 @@ func (s *server) protocol(manifest string, routes []route) *http.ServeMux {
 		w.Header().Set("Content-Type", sdk.DefaultContentTypeV1_1)
 		fmt.Fprintln(w, manifest)
 	})
+
 	for _, rt := range routes {
 		mux.HandleFunc("/"+rt.method, func(w http.ResponseWriter, r *http.Request) { s.serveCall(w, r, rt) })
 	}
+
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		encodeStatus(w, http.StatusNotFound, "call "+r.URL.Path+": not implemented by isthmus")
 	})
+
 	return mux
 }
 
 // Serve serves requests on l until ctx is canceled.
 func (s *server) Serve(ctx context.Context, l net.Listener) error {
 	defer context.AfterFunc(ctx, s.closeEventStreams)()
+
 	if err := serveUntil(ctx, &http.Server{Handler: s.handler(routes), ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
 		return fmt.Errorf("serve plugin socket: %w", err)
 	}
+
 	return nil
 }
 
@@ -170,8 +184,10 @@ func serveUntil(ctx context.Context, srv *http.Server, l net.Listener) error {
 	stop := context.AfterFunc(ctx, func() {
 		grace, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 		defer cancel()
+
 		stopped <- srv.Shutdown(grace)
 	})
+
 	err := srv.Serve(l)
 	if stop() {
 		return err
@@ -179,6 +195,7 @@ func serveUntil(ctx context.Context, srv *http.Server, l net.Listener) error {
 	if err := <-stopped; err != nil {
 		return fmt.Errorf("shut down: %w", errors.Join(err, srv.Close()))
 	}
+
 	return nil
 }
 
@@ -190,14 +207,17 @@ func listen(path string) (net.Listener, error) {
 	if err := removeStaleSocket(path); err != nil {
 		return nil, fmt.Errorf("open plugin socket %s: %w", path, err)
 	}
+
 	l, err := net.Listen("unix", path)
 	if err != nil {
 		return nil, fmt.Errorf("open plugin socket: %w", err)
 	}
+
 	// Restrict the socket to root, because its API can reset the host.
 	if err := os.Chmod(path, 0o600); err != nil {
 		return nil, fmt.Errorf("open plugin socket: %w", errors.Join(err, l.Close()))
 	}
+
 	return l, nil
 }
 

@@ -11,7 +11,6 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -20,10 +19,11 @@ import (
 	"github.com/docker/go-plugins-helpers/sdk"
 	"github.com/sirupsen/logrus"
 
-	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis"
+	"github.com/isthmus-net/isthmus/plugin/keys"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -92,7 +92,7 @@ func TestCommandsWithoutInstance(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	s := newServer(config.Config{Name: "host1", Secret: config.Secret("0123456789abcdef"), State: t.TempDir()}, nil, quiet())
 	s.callTimeout = time.Second
-	s.gate.Block(&settingsError{settingsProblem(errors.New("read SCOPE"))})
+	s.gate.Block(config.Invalid(diagnosis.SettingsProblem(errors.New("read SCOPE"))))
 	done := make(chan error)
 	go func() { done <- s.Serve(ctx, l) }()
 	t.Cleanup(func() { cancel(); <-done })
@@ -260,7 +260,7 @@ func TestGateWakesCalls(t *testing.T) {
 	if n := <-got; n != want {
 		t.Errorf("got %p", n)
 	}
-	g.Block(&settingsError{errors.New("the settings are invalid")})
+	g.Block(config.Invalid(errors.New("the settings are invalid")))
 	if _, err := g.Wait(context.Background()); err == nil || err.Error() != "the settings are invalid" {
 		t.Errorf("got %v, want the refusal at once", err)
 	}
@@ -282,7 +282,7 @@ func TestCallOutlivesInstance(t *testing.T) {
 			return nil, refusal
 		}
 
-		s.gate.Block(errRotated)
+		s.gate.Block(keys.ErrRotated)
 		<-ctx.Done()
 		s.gate.Open(&instance{})
 
@@ -319,69 +319,5 @@ func TestEngineWithAnotherSocket(t *testing.T) {
 				t.Errorf("served %t: %v", served, err)
 			}
 		})
-	}
-}
-
-func TestNetworkSweeper(t *testing.T) {
-	type step struct {
-		name   string
-		listed []string // nil if the engine does not respond
-		known  []string
-		want   []string // the networks that are removed
-	}
-	steps := []step{
-		{"all there", []string{"a", "b", "x"}, []string{"a", "b"}, nil},
-		{"b missing once", []string{"a"}, []string{"a", "b"}, nil},
-		{"b was only being created", []string{"a", "b"}, []string{"a", "b"}, nil},
-		{"b missing", []string{"a"}, []string{"a", "b"}, nil},
-		{"the engine does not answer: no listing", nil, []string{"a", "b"}, nil},
-		{"b missing in the next listing", []string{"a"}, []string{"a", "b"}, []string{"b"}},
-		{"gone", []string{"a"}, []string{"a"}, nil},
-		{"all missing", []string{}, []string{"a", "c"}, nil},
-		{"a and c missing again", []string{}, []string{"a", "c"}, []string{"a", "c"}},
-	}
-	var now step
-	var forgotten []string
-	s := networkSweeper{
-		list: func(context.Context) ([]engine.Network, error) {
-			if now.listed == nil {
-				return nil, errors.New("no answer")
-			}
-			var networks []engine.Network
-			for _, id := range now.listed {
-				networks = append(networks, engine.Network{ID: id})
-			}
-			return networks, nil
-		},
-		known:  func() []string { return now.known },
-		forget: func(_ context.Context, id string) error { forgotten = append(forgotten, id); return nil },
-		log:    quiet(),
-	}
-	for _, now = range steps {
-		forgotten = nil
-		err := s.sweep(context.Background())
-		if (err != nil) != (now.listed == nil) {
-			t.Errorf("%s: %v", now.name, err)
-		}
-		if !slices.Equal(forgotten, now.want) {
-			t.Errorf("%s: forgot %v, want %v", now.name, forgotten, now.want)
-		}
-	}
-}
-
-// TestNetworkSweeperRetries checks that a failed removal is retried in the very next sweep.
-func TestNetworkSweeperRetries(t *testing.T) {
-	tries := 0
-	s := networkSweeper{
-		list:   func(context.Context) ([]engine.Network, error) { return nil, nil },
-		known:  func() []string { return []string{"a"} },
-		forget: func(context.Context, string) error { tries++; return errors.New("disk full") },
-		log:    quiet(),
-	}
-	for range 3 {
-		_ = s.sweep(context.Background())
-	}
-	if tries != 2 {
-		t.Errorf("tried %d times in three sweeps, want 2", tries)
 	}
 }

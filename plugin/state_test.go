@@ -1,18 +1,13 @@
 package plugin
 
 import (
-	"bytes"
-	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -22,128 +17,6 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/stored"
 )
-
-func TestIdentity(t *testing.T) {
-	dir := t.TempDir()
-	first, err := identity(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
-	info, err := os.Stat(filepath.Join(dir, "identity"))
-	if err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("mode %v, %v; want 0600", info.Mode(), err)
-	}
-	again, err := identity(dir)
-	if err != nil || !bytes.Equal(first, again) {
-		t.Errorf("the identity changed: %v", err)
-	}
-	if err := os.WriteFile(filepath.Join(dir, "identity"), []byte("-----BEGIN"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := identity(dir); err == nil || !strings.Contains(err.Error(), "isthmus reset") {
-		t.Errorf("a damaged identity: %v; want the remedy", err)
-	}
-	other, err := identity(t.TempDir())
-	if err != nil || bytes.Equal(first, other) {
-		t.Errorf("two hosts have one identity: %v", err)
-	}
-}
-
-// TestEffectiveMachine checks that the adopting machine keeps the adopted identity even with a new network card, and
-// that a copy of the state on a third machine does not.
-func TestEffectiveMachine(t *testing.T) {
-	was := cluster.Machine{ID: "a", UUID: "1", MAC: "02:00:00:00:00:01"}
-	for _, c := range []struct {
-		what       string
-		here, next cluster.Machine
-		want       bool
-	}{
-		{"the same machine", cluster.Machine{ID: "a", UUID: "2"}, cluster.Machine{ID: "a", UUID: "2"}, true},
-		{"another network card", cluster.Machine{ID: "a", UUID: "2", MAC: "02:00:00:00:00:02"}, cluster.Machine{ID: "a", UUID: "2", MAC: "02:00:00:00:00:03"}, true},
-		{"another mainboard", cluster.Machine{ID: "a", UUID: "2"}, cluster.Machine{ID: "a", UUID: "3"}, false},
-		{"another installation", cluster.Machine{ID: "b", UUID: "2"}, cluster.Machine{ID: "c", UUID: "2"}, false},
-		{"the network card is all that is known", cluster.Machine{MAC: "02:00:00:00:00:02"}, cluster.Machine{MAC: "02:00:00:00:00:03"}, false},
-	} {
-		dir := t.TempDir()
-		if got := effectiveMachine(dir, c.here); got != c.here {
-			t.Errorf("%s: %+v before anything was adopted", c.what, got)
-		}
-		if err := storeAdoption(dir, adoption{Known: was, Here: c.here}); err != nil {
-			t.Fatal(err)
-		}
-		want := c.next
-		if c.want {
-			want = was
-		}
-		if got := effectiveMachine(dir, c.next); got != want {
-			t.Errorf("%s: %+v, want %+v", c.what, got, want)
-		}
-	}
-}
-
-func TestLoadKey(t *testing.T) {
-	dir := t.TempDir()
-	for _, step := range []struct {
-		what  string
-		given string
-		none  bool
-		want  string
-		kept  bool
-	}{
-		{"never had one", "", false, "", false},
-		{"the first", "the first key of all", false, "the first key of all", false},
-		{"after an upgrade", "", false, "the first key of all", true},
-		{"and after another start", "", false, "the first key of all", true},
-		{"rotated", "the second key of all", false, "the second key of all", false},
-		{"the new one is kept", "", false, "the second key of all", true},
-		{"withdrawn", "", true, "", false},
-		{"and forgotten", "", false, "", false},
-		{"withdrawn twice", "", true, "", false},
-	} {
-		key, kept, err := loadKey(config.Config{State: dir, Secret: config.Secret(step.given), NoSecret: step.none})
-		if err != nil || string(key) != step.want || kept != step.kept {
-			t.Errorf("%s: %q, kept %t, %v", step.what, string(key), kept, err)
-		}
-		if info, err := os.Stat(filepath.Join(dir, storedKeyFile)); err == nil && info.Mode().Perm() != 0o600 {
-			t.Errorf("%s: mode %o", step.what, info.Mode().Perm())
-		}
-	}
-	if err := os.Mkdir(filepath.Join(dir, storedKeyFile), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	if _, _, err := loadKey(config.Config{State: dir}); err == nil {
-		t.Error("runs without a key although the kept one cannot be read")
-	}
-}
-
-// TestLegacyKey checks that a host that ran with quotes as part of its key keeps that key, like the other hosts in its
-// cluster.
-func TestLegacyKey(t *testing.T) {
-	const bare, quoted = "a secret of the cluster", `"a secret of the cluster"`
-	for name, c := range map[string]struct {
-		file map[string]string // files in the state directory
-		want string
-	}{
-		"new host":           {nil, bare},
-		"ran with them":      {map[string]string{storedKeyFile: quoted, stored.IdentityFile: ""}, quoted},
-		"kept no key":        {map[string]string{stored.IdentityFile: ""}, quoted},
-		"began without them": {map[string]string{storedKeyFile: bare, stored.IdentityFile: ""}, bare},
-		"had another":        {map[string]string{storedKeyFile: "another secret", stored.IdentityFile: ""}, bare},
-	} {
-		dir := t.TempDir()
-		for file, text := range c.file {
-			if err := os.WriteFile(filepath.Join(dir, file), []byte(text), 0o600); err != nil {
-				t.Fatal(err)
-			}
-		}
-		for range 2 { // the second round simulates a restart
-			key, _, err := loadKey(config.Config{State: dir, Secret: config.Secret(bare), LegacySecret: config.Secret(quoted)})
-			if err != nil || string(key) != c.want {
-				t.Errorf("%s: %q, %v; want %q", name, string(key), err, c.want)
-			}
-		}
-	}
-}
 
 // TestKeyOutlivesUpgrade checks that a host started without a key uses its stored copy and reports this, and that a
 // reset deletes the copy.
@@ -263,25 +136,6 @@ func TestPasswordFileMissing(t *testing.T) {
 	}
 }
 
-func TestWhyNotReady(t *testing.T) {
-	taken := &net.OpError{Op: "listen", Net: "udp", Addr: &net.UDPAddr{Port: 7950}, Err: os.NewSyscallError("bind", syscall.EADDRINUSE)}
-	for _, c := range []struct {
-		reason error
-		code   problem.Code
-		port   string
-	}{
-		{errors.New("isthmus is starting"), problem.NotReady, ""},
-		{&os.PathError{Op: "write", Path: "state.db", Err: syscall.ENOSPC}, problem.DiskFull, ""},
-		{&os.PathError{Op: "open", Path: "state.db", Err: syscall.EROFS}, problem.DiskReadOnly, ""},
-		{taken, problem.PortTaken, "7950/udp"},
-		{&settingsError{settingsProblem(errors.New("read JOIN"))}, problem.SettingsRefused, ""},
-	} {
-		if p := notReady(errors.Join(fmt.Errorf("open: %w", c.reason))); p.Code != c.code || p.Port != c.port {
-			t.Errorf("%v: %s, port %q", c.reason, p.Code, p.Port)
-		}
-	}
-}
-
 func (h *host) key() string {
 	h.t.Helper()
 	var k report.Key
@@ -363,43 +217,4 @@ func TestRotateAndRestart(t *testing.T) {
 	h.stop()
 	h.start()
 	h.await("it has new keys", func() bool { return h.kernel.Renewals() > 0 })
-}
-
-// TestRotatedKey checks the expiry and ordering of rotated keys, and which key a host uses for each configured key.
-func TestRotatedKey(t *testing.T) {
-	now, dir := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC), t.TempDir()
-	first := clusterKey{Key: "the first key of all"}
-	second, err := first.next(time.Hour, now)
-	if err != nil {
-		t.Fatal(err)
-	}
-	third, err := second.next(time.Hour, now.Add(30*time.Minute))
-	if err != nil || len(third.Former) != 2 {
-		t.Fatalf("%+v, %v", third, err)
-	}
-	late, err := third.next(time.Hour, now.Add(80*time.Minute))
-	if err != nil || len(late.Former) != 2 || late.Former[1].Key != second.Key {
-		t.Fatalf("expired keys are kept: %+v, %v", late, err)
-	}
-	if !first.version().before(second.version()) || second.version().before(first.version()) || third.version().before(third.version()) {
-		t.Error("their order is wrong")
-	}
-	if err := third.write(dir, rotatedFile); err != nil {
-		t.Fatal(err)
-	}
-	for given, want := range map[string]string{first.Key: third.Key, second.Key: third.Key, third.Key: third.Key, "another one that the user chose": "another one that the user chose"} {
-		if got, err := readClusterKey(dir, config.Secret(given)); err != nil || got.Key != want {
-			t.Errorf("with %q it has %q, %v, want %q", given, got.Key, err, want)
-		}
-	}
-}
-
-// TestKeyForWireGuard pins the derivation of the WireGuard secret, which must be the same in all releases. An empty key
-// yields the zero secret.
-func TestKeyForWireGuard(t *testing.T) {
-	for key, want := range map[string]string{"secret": "FMAgaD9C+fjwPQAMQFFulDu57UczWmDN2+RiENkpIgg=", "": cluster.WireGuardKey{}.String()} {
-		if got, err := (clusterKey{Key: key}).wireGuard(); err != nil || got.String() != want {
-			t.Errorf("of %q: %s, %v, want %s", key, got, err, want)
-		}
-	}
 }

@@ -3,67 +3,26 @@ package plugin
 import (
 	"context"
 	"errors"
-	"net"
-	"net/netip"
-	"slices"
 	"time"
 
 	"github.com/sirupsen/logrus"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/events"
+	"github.com/isthmus-net/isthmus/plugin/lanaddr"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
-// joinResolveTimeout limits the time for resolving the names in JOIN.
-const joinResolveTimeout = 2 * time.Second
-
-// underlayAdapter exposes the instance to the monitors in package underlay.
-type underlayAdapter struct{ *instance }
-
-func (n underlayAdapter) Now() kernel.UnderlayLink                       { return n.underlay.Current() }
-func (n underlayAdapter) Members() []cluster.Member                      { return n.gossip.Members() }
-func (n underlayAdapter) JoinAddrs(ctx context.Context) []netip.AddrPort { return n.joinEntries(ctx) }
-
-func (n underlayAdapter) NeedsOwnAddress() bool {
-	return slices.ContainsFunc(n.driver.HeldNetworks(), func(h driver.HeldNetwork) bool { return h.IncompatibleWithNAT })
-}
-
-func (n underlayAdapter) QueryObservedAddr(ctx context.Context, to, own netip.AddrPort) (underlay.ObservedAddr, error) {
-	return underlay.QueryObservedAddr(ctx, n.transport, to, own)
-}
-
-func (n underlayAdapter) Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool {
-	return n.transport.Reaches(ctx, from, to)
-}
-
-func (n underlayAdapter) CheckPort(ctx context.Context, at netip.AddrPort) (transport.PortState, cluster.HostID) {
-	return n.transport.CheckPort(ctx, at)
-}
-
-func (n underlayAdapter) FindDuplicate(ctx context.Context, u kernel.UnderlayLink) (cluster.MAC, error) {
-	mac, err := n.lan.prober.FindDuplicate(ctx, u.Name, u.Addr)
-	if mac == (cluster.MAC{}) || err != nil {
-		return mac, err
-	}
-	// Ignore a reply from this host itself. Linux answers ARP requests on every interface that is in the same LAN (see
-	// arp_ignore).
-	links, err := net.Interfaces()
-	if slices.ContainsFunc(links, func(l net.Interface) bool { return l.HardwareAddr.String() == mac.String() }) {
-		mac = cluster.MAC{}
-	}
-	return mac, err
-}
-
 func (n *instance) newNATDetector() *underlay.NATDetector {
 	return &underlay.NATDetector{
-		Self: n.id, Port: n.transport.Addr().Port(), Off: n.cfg.Advertise != (config.Advertise{}) || !n.key.isSet(),
-		Instance: underlayAdapter{n},
+		Self:     n.id,
+		Port:     n.transport.Addr().Port(),
+		Off:      n.cfg.Advertise != (config.Advertise{}) || !n.key.IsSet(),
+		Instance: n.underlayHost,
 		Moved: func(u kernel.UnderlayLink) {
 			n.stop(errors.Join(underlay.ChangeFromNAT(n.underlay.Current(), u), underlay.Store(n.cfg.State, u)))
 		},
@@ -73,13 +32,16 @@ func (n *instance) newNATDetector() *underlay.NATDetector {
 
 func (n *instance) newUnderlayFailover() *underlay.Failover {
 	return &underlay.Failover{
-		Kernel: n.kernel, Self: n.id, Off: n.cfg.Advertise != (config.Advertise{}),
-		Instance: underlayAdapter{n},
+		Kernel:   n.kernel,
+		Self:     n.id,
+		Off:      n.cfg.Advertise != (config.Advertise{}),
+		Instance: n.underlayHost,
 		Moved: func(m underlay.Change) {
 			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would use the old address again
 				n.log.WithError(err).WithField("address", m.To.Addr).Warn("cannot switch to the address at which other hosts can reach this host")
 				return
 			}
+
 			n.stop(m)
 		},
 	}
@@ -93,13 +55,50 @@ func recordUnderlayChange(eventLog *events.Log, log logrus.FieldLogger, m underl
 	}
 }
 
-// joinEntries resolves the entries of JOIN to addresses.
-func (n *instance) joinEntries(ctx context.Context) []netip.AddrPort {
-	ctx, cancel := context.WithTimeout(ctx, joinResolveTimeout)
-	defer cancel()
-	out, err := transport.Resolve(ctx, n.cfg.Join, n.cfg.GossipPort)
-	if err != nil {
-		n.log.WithError(err).Debug("cannot resolve a name in JOIN")
+// openUnderlay creates the components that watch the local underlay interface.
+func (n *instance) openUnderlay(u kernel.UnderlayLink, interval time.Duration, socks sockets) {
+	n.underlay = &underlay.Watcher{
+		Kernel:    n.kernel,
+		Advertise: n.cfg.Advertise,
+		State:     n.cfg.State,
+		Interval:  interval,
+		Now:       u,
+		Log:       n.log,
+		Changed: func(m underlay.Change) {
+			n.driver.SetUnderlay(m.To.Addr, m.To.MTU)
+			recordUnderlayChange(n.eventLog, n.log, m)
+		},
+		Checked: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.hostInfo(ctx, u)) },
 	}
-	return out
+
+	prober := lan.New(lan.Config{Open: socks.lan, Log: n.componentLog("lan")})
+	n.lan = &lanaddr.Probe{Prober: prober, Log: n.componentLog("lan")}
+
+	n.underlayHost = &underlay.Host{Join: n.cfg.Join, Port: n.cfg.GossipPort, Watcher: n.underlay, LAN: prober, Log: n.log}
+	n.duplicateDetector = &underlay.DuplicateAddressDetector{Instance: n.underlayHost, Log: n.componentLog("underlay")}
+	n.liveness = &underlay.LivenessMonitor{}
+}
+
+// hostInfo returns the information about this host that gossip publishes. If the IPv6 forwarding addresses cannot be
+// looked up, it keeps the previous ones, because other hosts use them as next hops. It is not safe for concurrent use.
+func (n *instance) hostInfo(ctx context.Context, u kernel.UnderlayLink) cluster.HostInfo {
+	near, far, err := n.kernel.ForwardingAddrs6(ctx, u.Name)
+	if err != nil {
+		n.log.WithError(err).Debug("cannot determine the IPv6 address at which this host receives routed traffic")
+	} else {
+		n.near6 = near
+		n.far6 = far
+	}
+
+	return cluster.HostInfo{
+		Name:        n.cfg.Name,
+		VTEP:        u.Addr,
+		MTU:         u.MTU,
+		Version:     n.cfg.Version,
+		LinkLocal6:  n.near6,
+		Global6:     n.far6,
+		Relays:      n.key.IsSet() && !u.Relayed(),
+		PrivateAddr: u.Inside,
+		Router:      u.Router,
+	}
 }

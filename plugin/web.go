@@ -55,15 +55,25 @@ func (w *web) Run(ctx context.Context) error {
 	if !w.addr.IsValid() {
 		return nil
 	}
+
 	for {
 		l, err := w.listen(ctx)
-		if w.setFailure(err); err == nil {
+		w.setFailure(err)
+
+		if err == nil {
 			err = serveUntil(ctx, &http.Server{
-				Handler: w, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second, WriteTimeout: 30 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 16 << 10,
-				ConnState: (&connLimiter{limit: maxWebConnections}).track,
+				Handler:           w,
+				ReadHeaderTimeout: 5 * time.Second,
+				ReadTimeout:       10 * time.Second,
+				WriteTimeout:      30 * time.Second,
+				IdleTimeout:       2 * time.Minute,
+				MaxHeaderBytes:    16 << 10,
+				ConnState:         (&connLimiter{limit: maxWebConnections}).track,
 			}, l)
+
 			w.setFailure(err)
 		}
+
 		if !notify.Wait(ctx, nil, webRetryInterval) {
 			return nil
 		}
@@ -71,52 +81,68 @@ func (w *web) Run(ctx context.Context) error {
 }
 
 func (w *web) listen(ctx context.Context) (net.Listener, error) {
-	network, address := "tcp", w.addr.String()
+	network := "tcp"
+	address := w.addr.String()
 	switch {
 	case w.addr.Addr() == netip.IPv6Unspecified(): // falls back to IPv4 if the host has no IPv6
 		address = fmt.Sprintf(":%d", w.addr.Port())
 	case w.addr.Addr().Is4(): // otherwise 0.0.0.0 would also listen on IPv6
 		network = "tcp4"
 	}
+
 	return new(net.ListenConfig).Listen(ctx, network, address)
 }
 
 func (w *web) setFailure(err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if err != nil && w.failure == nil {
 		w.log.WithError(err).Warn("cannot serve metrics and the status page; retrying")
 	}
+
 	w.failure = err
 }
 
 func (w *web) problems() []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if w.failure == nil {
 		return nil
 	}
-	port, why := fmt.Sprintf("%d/tcp", w.addr.Port()), w.failure
+
+	port := fmt.Sprintf("%d/tcp", w.addr.Port())
+	why := w.failure
 	if errors.Is(why, syscall.EADDRINUSE) {
 		return []problem.Problem{problem.New(problem.PagePort, problem.Facts{Port: port, Words: problem.Words{"number": w.addr.Port()}})}
 	}
+
 	if errno, ok := errors.AsType[syscall.Errno](why); ok { // the full error would repeat the address
 		why = errno
 	}
-	return []problem.Problem{problem.New(problem.PageAddress, problem.Facts{Address: w.addr.Addr().String(), Port: port, Seen: why.Error()})}
+
+	return []problem.Problem{problem.New(problem.PageAddress, problem.Facts{
+		Address: w.addr.Addr().String(),
+		Port:    port,
+		Seen:    why.Error(),
+	})}
 }
 
 func (w *web) ServeHTTP(to http.ResponseWriter, r *http.Request) {
 	to.Header().Set("X-Content-Type-Options", "nosniff") // never interpret user-chosen names as markup
+
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		to.Header().Set("Allow", "GET, HEAD")
 		http.Error(to, "only GET and HEAD are allowed", http.StatusMethodNotAllowed)
 		return
 	}
+
 	if err := checkHostHeader(r, w.name); err != nil {
 		http.Error(to, err.Error(), http.StatusMisdirectedRequest)
 		return
 	}
+
 	select {
 	case w.requests <- struct{}{}:
 		defer func() { <-w.requests }()
@@ -140,11 +166,13 @@ type connLimiter struct {
 func (cs *connLimiter) track(c net.Conn, state http.ConnState) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
+
 	if state == http.StateNew {
 		cs.evictIfFull()
 	} else if !cs.drop(c) {
 		return // already evicted
 	}
+
 	switch state {
 	case http.StateNew, http.StateIdle:
 		cs.idle = append(cs.idle, c)
@@ -157,6 +185,7 @@ func (cs *connLimiter) evictIfFull() {
 	if len(cs.idle)+len(cs.active) < cs.limit {
 		return
 	}
+
 	oldest := slices.Concat(cs.idle, cs.active)[0]
 	cs.drop(oldest)
 	_ = oldest.Close()
@@ -170,6 +199,7 @@ func (cs *connLimiter) drop(c net.Conn) bool {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -186,7 +216,9 @@ func checkHostHeader(r *http.Request, host string) error {
 	if _, err := netip.ParseAddr(name); err == nil || at == nil || name == "" || name == "localhost" || strings.HasSuffix(name, ".localhost") {
 		return nil
 	}
-	own, loopback := isOwnName(name, host), at.IP.IsLoopback()
+
+	own := isOwnName(name, host)
+	loopback := at.IP.IsLoopback()
 	switch {
 	case own && !loopback:
 		return nil
@@ -195,6 +227,7 @@ func checkHostHeader(r *http.Request, host string) error {
 	case loopback:
 		return fmt.Errorf("this address only accepts requests for localhost; open http://localhost:%d, or configure the proxy to send Host: localhost", at.Port)
 	}
+
 	return fmt.Errorf("%q is not a known name of this host; open http://%s, or configure the proxy to send Host: localhost", name, at)
 }
 
@@ -226,6 +259,7 @@ func (s pageSource) Snapshot() page.Snapshot {
 	if err != nil {
 		return page.Snapshot{Status: s.notReadyStatus(err)}
 	}
+
 	return n.snapshot()
 }
 
@@ -234,14 +268,18 @@ func (s pageSource) FetchView(ctx context.Context, host cluster.Member) (page.Vi
 	if err != nil {
 		return page.View{}, err
 	}
+
 	return transport.Call[struct{}, page.View](ctx, n.transport, host.Address, viewMethod, struct{}{})
 }
 
 // snapshot returns the local data for the status page.
 func (n *instance) snapshot() page.Snapshot {
 	return page.Snapshot{
-		Status: n.status(), Registry: n.ledger.State(), Records: append(n.gossip.Streams(), n.gossip.LocalStream()),
-		Paths: n.paths.Statuses(time.Now()), Events: n.events(),
+		Status:   n.status(),
+		Registry: n.ledger.State(),
+		Records:  append(n.gossip.Streams(), n.gossip.LocalStream()),
+		Paths:    n.paths.Statuses(time.Now()),
+		Events:   n.eventLog.Newest(),
 	}
 }
 
@@ -258,6 +296,7 @@ func newMetrics(host func() metrics.Snapshot) *metrics.Plugin {
 	for _, r := range routes {
 		methods = append(methods, r.method)
 	}
+
 	return metrics.New(host, methods)
 }
 
@@ -269,14 +308,17 @@ func (s *server) metricsSnapshot() metrics.Snapshot {
 	} else {
 		n.fillMetrics(&h)
 	}
+
 	return h
 }
 
 func (n *instance) fillMetrics(h *metrics.Snapshot) {
 	var local driver.Status
 	h.Status, local = n.quickStatus()
-	h.Converged, h.Work, h.Pools = local.Converged, n.driver.Stats(), n.ipam.Status()
+	h.Converged = local.Converged
+	h.Work = n.driver.Stats()
+	h.Pools = n.ipam.Status()
 	h.Paths = n.paths.Statuses(time.Now())
-	h.Queries.Isthmus, h.Queries.Docker = n.names.service.Queries()
+	h.Queries.Isthmus, h.Queries.Docker = n.names.Resolver.Queries()
 	h.Denied = n.enforcer.Dropped()
 }

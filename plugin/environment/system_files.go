@@ -1,0 +1,43 @@
+package environment
+
+import (
+	"os"
+	"strings"
+	"sync"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
+	"github.com/isthmus-net/isthmus/plugin/health"
+)
+
+// SystemFileProblems warns if Docker will be unable to mount the host's system files into this managed plugin.
+func SystemFileProblems() []problem.Problem {
+	if !IsManaged() || !disk.Exists("/host/etc/passwd") { // The user may have set etc.source to another directory.
+		return nil
+	}
+	return managedHostView().Warnings()
+}
+
+// managedHostView describes what this managed plugin sees of its host. By default, the mount for the Docker socket
+// shows the host's /run, without the mounts below it.
+var managedHostView = sync.OnceValue(func() health.HostView {
+	view := health.HostView{Root: "/host", OnlyEtc: true}
+
+	source, err := hostPathOf(config.DockerSocketMount)
+	if err != nil || source != "/run" {
+		return view
+	}
+	mountinfo, err := os.ReadFile("/host/proc/1/mountinfo")
+	if err != nil {
+		return view
+	}
+
+	view.Run = config.DockerSocketMount
+	for _, m := range mounts(string(mountinfo)) {
+		if strings.HasPrefix(m.mountPoint, "/run/") {
+			view.RunMounts = append(view.RunMounts, m.mountPoint)
+		}
+	}
+	return view
+})

@@ -1,0 +1,248 @@
+// Package naming supplies service discovery, package names, with what the engine and the driver know about the local
+// containers.
+package naming
+
+import (
+	"context"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/sirupsen/logrus"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/names"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
+	"github.com/isthmus-net/isthmus/plugin/environment"
+)
+
+// Driver knows the endpoints of this host.
+type Driver interface {
+	JoinedEndpoints() []driver.JoinedEndpoint
+	Endpoints() []driver.EndpointStatus
+}
+
+// Config holds the dependencies of a Service.
+type Config struct {
+	Self    cluster.HostID
+	Enabled bool // the setting NAMES
+	Engine  *engine.Client
+	Gossip  names.Gossip
+	Hosts   Hosts
+	State   func() *cluster.State
+	NameOf  func(cluster.PoolKey, netip.Addr) string // the name with which an address was requested
+	Log     logrus.FieldLogger
+}
+
+// Service publishes the names of local containers, and resolves names for them. It implements names.Local.
+type Service struct {
+	Containers *engine.Containers
+	Publisher  *names.Publisher
+	Resolver   *names.Service
+	Driver     Driver // must be set before Run
+
+	cfg Config
+}
+
+// New returns a Service.
+func New(cfg Config) *Service {
+	log := cfg.Log.WithField("part", "names")
+	managers := swarmManagers{cfg.Self, cfg.Engine, cfg.Hosts}
+
+	s := &Service{cfg: cfg}
+	s.Containers = engine.NewContainers(cfg.Engine, cfg.Log.WithField("part", "engine"))
+	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log)}
+	s.Resolver = names.NewService(names.Config{
+		Host:      cfg.Self,
+		Local:     s,
+		Gossip:    cfg.Gossip,
+		Publisher: s.Publisher,
+		Dir:       sandbox.Dir,
+		Log:       log,
+	})
+
+	return s
+}
+
+// Endpoints returns the endpoints that the engine has reported, by ID.
+func (s *Service) Endpoints() map[string]engine.Endpoint { return s.Containers.Endpoints() }
+
+// Resolves reports whether isthmus, rather than Docker, resolves a name in a sandbox.
+func (s *Service) Resolves(sandbox, name string) bool {
+	return s.cfg.Enabled && s.Resolver.Resolves(sandbox, name)
+}
+
+// ContainerIn returns the name of the container in a sandbox, or "" if the engine has not reported it.
+func (s *Service) ContainerIn(sandbox string) string {
+	for _, e := range s.Containers.Endpoints() {
+		if e.Sandbox == sandbox {
+			return e.Name
+		}
+	}
+
+	return ""
+}
+
+// NameFromRequest returns the container name that came with the request for the record's address. Only engine 29 and
+// later send it.
+func (s *Service) NameFromRequest(r cluster.Record) string {
+	for _, pool := range s.cfg.State().Networks[r.Network].Pools {
+		for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
+			if pool.Prefix.Contains(a) {
+				if name := s.cfg.NameOf(pool, a); name != "" {
+					return name
+				}
+			}
+		}
+	}
+
+	return ""
+}
+
+// Sandboxes returns the local sandboxes, combined with the engine's information about their endpoints.
+func (s *Service) Sandboxes() []names.Sandbox {
+	joined := map[string]map[string]uint32{} // cluster network IDs, by sandbox and Docker network ID
+	for _, j := range s.Driver.JoinedEndpoints() {
+		if joined[j.Sandbox] == nil {
+			joined[j.Sandbox] = map[string]uint32{}
+		}
+		joined[j.Sandbox][j.Docker] = j.Network
+	}
+
+	endpoints := s.Containers.Endpoints()
+	reported := map[string][]engine.Endpoint{} // by sandbox
+	docker := map[string]map[string]bool{}     // names on the sandboxes' non-isthmus networks, by Docker network ID
+
+	for _, e := range endpoints {
+		if at, ok := joined[e.Sandbox]; ok {
+			reported[e.Sandbox] = append(reported[e.Sandbox], e)
+			if _, ok := at[e.Network]; !ok {
+				docker[e.Network] = map[string]bool{}
+			}
+		}
+	}
+
+	for _, e := range endpoints {
+		if onNetwork := docker[e.Network]; onNetwork != nil {
+			for _, name := range e.Names {
+				onNetwork[strings.ToLower(name)] = true
+			}
+		}
+	}
+
+	networks := s.cfg.State().Networks
+	subnets := func(id uint32) (out []netip.Prefix) {
+		for _, pool := range networks[id].Pools {
+			out = append(out, pool.Prefix)
+		}
+		return out
+	}
+
+	var out []names.Sandbox
+	for path, at := range joined {
+		box := names.Sandbox{Path: path, Partial: reported[path] == nil && !s.cfg.Engine.SocketMasked()}
+		slices.SortFunc(reported[path], engine.Order)
+
+		for _, e := range reported[path] {
+			box.Networks = append(box.Networks, names.Network{
+				ID:      at[e.Network],
+				Name:    e.NetworkName,
+				Subnets: subnets(at[e.Network]),
+				Docker:  docker[e.Network],
+				Links:   e.Links,
+			})
+
+			delete(at, e.Network)
+		}
+
+		for _, id := range slices.Sorted(maps.Values(at)) { // networks that the engine has not reported yet
+			box.Networks = append(box.Networks, names.Network{ID: id, Subnets: subnets(id)})
+		}
+
+		out = append(out, box)
+	}
+
+	return out
+}
+
+// NamedEndpoints returns the endpoints in this host's networks, with the names of local containers filled in.
+func (s *Service) NamedEndpoints() []driver.EndpointStatus {
+	own := map[string]cluster.Record{}
+	for key, r := range s.Publisher.Records() {
+		own[key.Endpoint.String()] = r
+	}
+
+	out := s.Driver.Endpoints()
+	for i, e := range out {
+		if r, ok := own[e.ID]; ok {
+			out[i].Name = r.Name
+			out[i].Names = r.Names
+		}
+	}
+
+	return out
+}
+
+// Run runs service discovery unless it is disabled with NAMES=off.
+func (s *Service) Run(ctx context.Context) error {
+	if !s.cfg.Enabled {
+		<-ctx.Done()
+		return nil
+	}
+
+	changed := s.Containers.Subscribe()
+
+	group, ctx := errgroup.WithContext(ctx)
+	if !s.cfg.Engine.SocketMasked() {
+		group.Go(func() error { return s.Containers.Run(ctx) })
+	}
+
+	group.Go(func() error { return s.Publisher.Run(ctx, changed) })
+	group.Go(func() error { return s.Publisher.Aliases.Run(ctx, s.Publisher.Republish) })
+	group.Go(func() error { return s.Resolver.Run(ctx) })
+
+	return group.Wait()
+}
+
+// nameTimeout is the time within which the engine is expected to report the names of a container that it has started.
+const nameTimeout = 20 * time.Second
+
+// Problems reports containers whose names cannot be resolved, and containers that cannot resolve names.
+func (s *Service) Problems() []problem.Problem {
+	if !s.cfg.Enabled {
+		return nil
+	}
+
+	var out []problem.Problem
+	if lost := s.Publisher.Unnamed(nameTimeout); lost > 0 {
+		out = append(out, missingNamesProblem(lost, s.cfg.Engine.SocketMasked(), s.Containers.Err()))
+	}
+	if name := s.Publisher.Truncated(); name != "" {
+		out = append(out, problem.New(problem.NamesCut, problem.Facts{Container: name, Words: problem.Words{"most": cluster.NamesMax >> 10, "total": cluster.HostNamesMax >> 20}}))
+	}
+	if err := s.Resolver.Err(); err != nil {
+		out = append(out, problem.New(problem.NamesUnserved, problem.Facts{Seen: err.Error()}))
+	}
+
+	return out
+}
+
+// missingNamesProblem explains why the engine has not reported the names of some containers.
+func missingNamesProblem(lost int, withheld bool, err error) problem.Problem {
+	if withheld {
+		return problem.New(problem.NamesWithheld, problem.Facts{Words: problem.Words{"count": lost, "how": environment.SocketRemedy()}})
+	}
+
+	seen := "Docker does not list them as running"
+	if err != nil {
+		seen = err.Error()
+	}
+
+	return problem.New(problem.NamesUntold, problem.Facts{Seen: seen, Words: problem.Words{"count": lost}})
+}

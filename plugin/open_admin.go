@@ -1,0 +1,141 @@
+package plugin
+
+import (
+	"context"
+	"net/netip"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis"
+	"github.com/isthmus-net/isthmus/plugin/environment"
+	"github.com/isthmus-net/isthmus/plugin/events"
+	"github.com/isthmus-net/isthmus/plugin/health"
+	"github.com/isthmus-net/isthmus/plugin/keys"
+	"github.com/isthmus-net/isthmus/plugin/membership"
+	"github.com/isthmus-net/isthmus/plugin/networks"
+	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/trace"
+	"github.com/isthmus-net/isthmus/plugin/underlay"
+)
+
+// openDiagnosis creates the components behind isthmus status, events and trace.
+func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
+	prober := underlay.HostProber{Kernel: n.kernel, Instance: n.underlayHost, Log: n.componentLog("lookout")}
+	n.connectivity = &diagnosis.Connectivity{
+		Self:         n.id,
+		Name:         n.cfg.Name,
+		Port:         n.cfg.GossipPort,
+		KeyFile:      n.cfg.KeyFile.Name,
+		Ledger:       n.ledger,
+		Gossip:       n.gossip,
+		Underlay:     n.underlay,
+		LinkState:    n.kernel.LinkState,
+		Refusals:     n.transport.Refusals,
+		Addresses:    n.hosts.Addresses,
+		NoneResponds: n.paths.Isolated,
+		ProbeHosts:   prober.Probe,
+		Liveness:     n.liveness.Results,
+	}
+
+	checker := &health.Checker{Kernel: n.kernel, Networks: n.networks.Cached, State: n.cfg.State, Log: n.log}
+	n.collector = &diagnosis.Collector{
+		Sources: []diagnosis.Source{
+			diagnosis.Independent(n.duplicateDetector.Problems),
+			func(s diagnosis.Snapshot) []problem.Problem { return n.connectivity.Problems(*s.Status) },
+			func(s diagnosis.Snapshot) []problem.Problem { return checker.Problems(s.Now, s.Status) },
+			diagnosis.Independent(n.key.Problems),
+			func(s diagnosis.Snapshot) []problem.Problem { return n.paths.Problems(s.Now) },
+			func(s diagnosis.Snapshot) []problem.Problem { return s.Driver.Problems },
+			diagnosis.Independent(n.bgp.Problems),
+			diagnosis.Independent(n.names.Problems),
+			diagnosis.Independent(n.everywhere.Problems),
+			func(diagnosis.Snapshot) []problem.Problem { return report.LeaseProblems(n.dhcpReports()) },
+			diagnosis.Independent(webProblems),
+			diagnosis.Independent(n.restarter.Problems),
+			diagnosis.Independent(environment.SystemFileProblems),
+		},
+		Driver: n.driver,
+		Pools:  n.ipam.Status,
+		Known:  events.NewProblemTracker(n.eventLog.Newest()),
+	}
+
+	n.recorder = &events.Recorder{
+		Events:   n.eventLog,
+		Known:    n.collector.Known,
+		Repairs:  n.repairs,
+		Snapshot: n.eventSnapshot,
+		Problems: func() []problem.Problem {
+			st, _ := n.quickStatus()
+			return st.Problems
+		},
+		Log: n.log,
+	}
+
+	n.tracer = &trace.Tracer{Config: trace.Config{
+		Self:      n.id,
+		Name:      n.cfg.Name,
+		Transport: n.transport,
+		Driver:    n.driver,
+		Engine:    n.engine,
+		Kernel:    n.kernel,
+		Log:       n.log,
+		Instance: trace.Instance{
+			Registry: n.ledger.State,
+			Members:  n.gossip.Members,
+			Streams:  n.gossip.Streams,
+			Records:  n.names.Publisher.Records,
+			Address:  n.hosts.Address,
+			Underlay: func() netip.Addr { return n.underlay.Current().Addr },
+			Resolves: n.names.Resolves,
+			Problems: func() []problem.Problem { return n.status().Problems },
+		},
+	}}
+}
+
+// openAdministration creates the components that change the networks, the membership or the key of a host.
+func (n *instance) openAdministration() {
+	n.forgetter = &networks.Forgetter{Self: n.id, Driver: n.driver, IPAM: n.ipam, Ledger: n.ledger}
+	n.fencer = &membership.Fencer{Ledger: n.ledger, IPAM: n.ipam, Driver: n.driver, Log: n.log}
+
+	n.departure = &membership.Departure{
+		Self:           n.id,
+		State:          n.cfg.State,
+		Ledger:         n.ledger,
+		Gossip:         n.gossip,
+		Hosts:          n.hosts,
+		Driver:         n.driver,
+		IPAM:           n.ipam,
+		Everywhere:     n.everywhere,
+		ForgetNetwork:  n.forgetter.ForgetID,
+		NetworkNames:   n.networks.DisplayNames,
+		ReleaseDHCP:    n.dhcp.ReleaseAll,
+		WithdrawRoutes: n.bgp.Withdraw,
+		Stop:           n.stop,
+		Log:            n.log,
+	}
+
+	n.recovery = &membership.Recovery{
+		Self:          n.id,
+		Ledger:        n.ledger,
+		Connectivity:  n.connectivity,
+		Members:       n.gossip.Members,
+		InheritShared: n.driver.InheritShared,
+		Log:           n.log,
+	}
+
+	n.rotator = &keys.Rotator{
+		Self:        n.id,
+		Key:         n.key.Key,
+		State:       n.cfg.State,
+		Hosts:       n.hosts,
+		Gossip:      n.gossip,
+		IsMember:    n.ledger.Knows,
+		UnknownKeys: n.transport.UnknownKeys(),
+		RenewKeyPair: func(ctx context.Context) error {
+			defer n.driver.Wake() // The next reconcile publishes the public key.
+
+			return n.kernel.RenewWireGuardKey(ctx)
+		},
+		Stop: n.stop,
+		Log:  n.log,
+	}
+}
