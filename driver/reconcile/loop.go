@@ -72,8 +72,8 @@ type Intervals struct {
 	Announce       []time.Duration // delays after an address change at which it is announced
 }
 
-// Loop reconciles the kernel state. Apart from Join and the fast path, it is the only part of the driver that modifies
-// the kernel.
+// Loop reconciles the kernel state. Only Join, the fast path and the policy enforcer also modify the kernel. The enforcer
+// runs at the start of each reconcile, and on its own when the interfaces of a container change.
 type Loop struct {
 	cfg        Config
 	kick       chan struct{} // requests an immediate reconcile

@@ -7,32 +7,9 @@ import (
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 )
-
-// Ruleset is the content of an nftables table.
-type Ruleset struct {
-	Sets   []Set // without the elements of the sets for names, which are in Table.Members
-	Chains []Chain
-}
-
-// Set is a named set. Its Table field is not set.
-type Set struct {
-	nftables.Set
-	Elements []nftables.SetElement
-	Fixed    bool // the set never contains more than Elements
-}
-
-// Chain is a chain with its rules. Its Table field is not set.
-type Chain struct {
-	nftables.Chain
-	Rules []Rule
-}
-
-// Rule is one rule of a chain.
-type Rule struct {
-	Exprs  []expr.Any
-	Counts Reason // the reason for which the rule drops and counts packets, if it does
-}
 
 // Reason is the reason why a packet was dropped: one of the directions, or Forged.
 type Reason string
@@ -43,16 +20,10 @@ const Forged Reason = "forged"
 // Reasons lists all reasons.
 var Reasons = []Reason{Reason(From), Reason(To), Forged}
 
-func (c *Chain) add(parts ...match) { c.Rules = append(c.Rules, Rule{Exprs: slices.Concat(parts...)}) }
+func newChain(name string) ruleset.Chain { return ruleset.Chain{Chain: nftables.Chain{Name: name}} }
 
-func (c *Chain) drop(why Reason, parts ...match) {
-	c.Rules = append(c.Rules, Rule{append(slices.Concat(parts...), &expr.Counter{}, &expr.Verdict{Kind: expr.VerdictDrop}), why})
-}
-
-func newChain(name string) Chain { return Chain{Chain: nftables.Chain{Name: name}} }
-
-func baseChain(name string, hook *nftables.ChainHook, priority nftables.ChainPriority) Chain {
-	return Chain{Chain: nftables.Chain{Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority}}
+func baseChain(name string, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
+	return ruleset.Chain{Chain: nftables.Chain{Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority}}
 }
 
 // side describes the packets that arrive in the container or that leave it.
@@ -69,8 +40,8 @@ var (
 
 // Render returns the table of family inet that enforces the lists. Its hooks see packets as they are on the wire:
 // before the container's own destination NAT, and after its source NAT.
-func (t Table) Render() Ruleset {
-	return Ruleset{t.sets(), slices.Concat(
+func (t Table) Render() ruleset.Ruleset {
+	return ruleset.Ruleset{t.sets(), slices.Concat(
 		t.filter(baseChain("prerouting", nftables.ChainHookPrerouting, -150), inbound, To),
 		t.filter(baseChain("postrouting", nftables.ChainHookPostrouting, 150), outbound, From),
 		t.sourceCheck(),
@@ -79,40 +50,40 @@ func (t Table) Render() Ruleset {
 
 // filter returns the chains for one side, which sees the replies to the connections in the direction opposite. The
 // rules for allowed traffic come first, because every rule before them adds to the cost of each packet.
-func (t Table) filter(base Chain, s side, opposite Direction) (out []Chain) {
+func (t Table) filter(base ruleset.Chain, s side, opposite Direction) (out []ruleset.Chain) {
 	notEthernet := metaIsNot(s.indexType, native16(unix.ARPHRD_ETHER)...) // loopback, and tunnels inside the container
 	onReply := accept()
 	if list := t.Of(opposite); len(list.names()) > 0 { // stop the replies to an address that has lost its name
 		replies := newChain(string(opposite) + "_replies")
 		t.addEntries(&replies, opposite, s.peer, source)
-		replies.add(notEthernet, accept())
-		replies.add(isRelated(), accept())
+		replies.Add(notEthernet, accept())
+		replies.Add(isRelated(), accept())
 		for _, p := range t.Subnets {
-			replies.drop(Reason(opposite), addrIn(s.peer, p))
+			replies.Drop(string(opposite), addrIn(s.peer, p))
 		}
 		out, onReply = append(out, replies), goTo(replies.Name)
 	} else if t.Of(s.direction) == "" {
 		return nil
 	}
-	base.add(isReply(true), onReply)
+	base.Add(isReply(true), onReply)
 	if t.Of(s.direction) == "" {
 		return append(out, base)
 	}
 	t.addEntries(&base, s.direction, s.peer, destination)
-	base.add(notEthernet, accept())
+	base.Add(notEthernet, accept())
 	for _, i := range t.Interfaces {
 		for _, p := range i.Neighbors {
-			base.add(metaIs(s.index, native32(uint32(i.Index))...), addrIn(s.peer, p), familyOf(p.Addr()).addrInSet(s.peer, hostsSet, false), accept())
+			base.Add(metaIs(s.index, native32(uint32(i.Index))...), addrIn(s.peer, p), familyOf(p.Addr()).addrInSet(s.peer, hostsSet, false), accept())
 		}
 	}
-	base.add(isRelated(), accept())
-	base.add(ipv6.icmpTypes(routerSolicitation, redirect), accept())
+	base.Add(isRelated(), accept())
+	base.Add(ipv6.icmpTypes(routerSolicitation, redirect), accept())
 	multicast4, multicast6 := addrIn(destination, netip.MustParsePrefix("224.0.0.0/4")), addrIn(destination, netip.MustParsePrefix("ff00::/8"))
-	base.add(protocolIs(protoIGMP), multicast4, accept())
-	base.add(ipv6.icmpTypes(listenerQuery, listenerDone), multicast6, accept())
-	base.add(ipv6.icmpTypes(listenerReportV2, listenerReportV2), multicast6, accept())
+	base.Add(protocolIs(protoIGMP), multicast4, accept())
+	base.Add(ipv6.icmpTypes(listenerQuery, listenerDone), multicast6, accept())
+	base.Add(ipv6.icmpTypes(listenerReportV2, listenerReportV2), multicast6, accept())
 	addRecording(&base, s)
-	base.drop(Reason(s.direction))
+	base.Drop(string(s.direction))
 	return append(out, base)
 }
 
@@ -127,7 +98,7 @@ const (
 )
 
 // addEntries adds the rules that accept what a list allows. server is the field that contains the server's port.
-func (t Table) addEntries(c *Chain, d Direction, peer, server field) {
+func (t Table) addEntries(c *ruleset.Chain, d Direction, peer, server field) {
 	var grants, pings []grant
 	for _, e := range t.Of(d).Entries() {
 		for _, g := range e.grants(d) {
@@ -162,14 +133,14 @@ func (t Table) addEntries(c *Chain, d Direction, peer, server field) {
 			case g.Ports != Ports{}:
 				what = portIn(server, g.Ports)
 			}
-			c.add(what, who, accept())
+			c.Add(what, who, accept())
 		}
 	}
 }
 
 // addRecording adds the rules that note a denied connection in a set. They do nothing if the set is full, and ignore
 // packets that belong to no connection.
-func addRecording(c *Chain, s side) {
+func addRecording(c *ruleset.Chain, s side) {
 	for _, f := range families {
 		protocol := unix.NFT_REG32_00 + f.key.Bytes/4 // the register after the address
 		key := slices.Concat(isReply(false), f.load(s.peer), match{
@@ -177,39 +148,39 @@ func addRecording(c *Chain, s side) {
 			&expr.Payload{DestRegister: protocol + 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2},
 		})
 		record := match{&expr.Dynset{SrcRegKey: 1, SetName: DeniedSets(s.direction)[slices.Index(families, f)], Operation: unix.NFT_DYNSET_OP_UPDATE}}
-		c.add(protocolIs(byte(TCP)), key, record)
-		c.add(protocolIs(byte(UDP)), key, record)
-		c.add(metaIsNot(expr.MetaKeyL4PROTO, byte(TCP)), metaIsNot(expr.MetaKeyL4PROTO, byte(UDP)), key, match{mask(protocol+1, []byte{0, 0})}, record)
+		c.Add(protocolIs(byte(TCP)), key, record)
+		c.Add(protocolIs(byte(UDP)), key, record)
+		c.Add(metaIsNot(expr.MetaKeyL4PROTO, byte(TCP)), metaIsNot(expr.MetaKeyL4PROTO, byte(UDP)), key, match{mask(protocol+1, []byte{0, 0})}, record)
 	}
 }
 
 // sourceCheck returns the chains that prevent programs from using a foreign source address, and from claiming a foreign
 // address through neighbor discovery. Packets that the container forwards are not affected.
-func (t Table) sourceCheck() []Chain {
+func (t Table) sourceCheck() []ruleset.Chain {
 	output, discovery := baseChain("output", nftables.ChainHookOutput, -150), newChain("discovery")
 	own := func(f family) {
 		for _, a := range t.Addrs {
 			if familyOf(a) == f {
-				output.add(addrIs(source, a), accept()) // cheaper than the route lookup below
+				output.Add(addrIs(source, a), accept()) // cheaper than the route lookup below
 			}
 		}
 	}
 	own(ipv4)
-	output.add(ipv6.icmpTypes(routerSolicitation, redirect), fromProgram(), jump(discovery.Name))
+	output.Add(ipv6.icmpTypes(routerSolicitation, redirect), fromProgram(), jump(discovery.Name))
 	own(ipv6)
-	output.add(match{&expr.Fib{Register: 1, FlagSADDR: true, ResultADDRTYPE: true}, compare(expr.CmpOpEq, native32(unix.RTN_LOCAL)...)}, accept())
-	output.add(addrIs(source, netip.IPv4Unspecified()), protocolIs(protoIGMP), accept()) // sent while an interface has no address
-	output.add(addrIs(source, netip.IPv6Unspecified()), ipv6.icmpTypes(listenerQuery, listenerReportV2), accept())
-	output.drop(Forged)
+	output.Add(match{&expr.Fib{Register: 1, FlagSADDR: true, ResultADDRTYPE: true}, compare(expr.CmpOpEq, native32(unix.RTN_LOCAL)...)}, accept())
+	output.Add(addrIs(source, netip.IPv4Unspecified()), protocolIs(protoIGMP), accept()) // sent while an interface has no address
+	output.Add(addrIs(source, netip.IPv6Unspecified()), ipv6.icmpTypes(listenerQuery, listenerReportV2), accept())
+	output.Drop(string(Forged))
 
 	announcement := slices.Concat(ipv6.icmpTypes(neighborAdvertisement, neighborAdvertisement), addrIs(destination, netip.IPv6LinkLocalAllNodes()))
 	for _, a := range t.localAddrs(ipv6) {
 		const target = 8 // offset in the advertisement
-		discovery.add(announcement, match{payload(expr.PayloadBaseTransportHeader, target, 16), compare(expr.CmpOpEq, a.AsSlice()...)}, goBack())
+		discovery.Add(announcement, match{payload(expr.PayloadBaseTransportHeader, target, 16), compare(expr.CmpOpEq, a.AsSlice()...)}, goBack())
 	}
-	discovery.add(announcement, t.onNewInterface(), goBack())
-	discovery.drop(Forged)
-	return []Chain{discovery, output}
+	discovery.Add(announcement, t.onNewInterface(), goBack())
+	discovery.Drop(string(Forged))
+	return []ruleset.Chain{discovery, output}
 }
 
 // localAddrs returns the container's addresses in one family.

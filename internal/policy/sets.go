@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/google/nftables"
+
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 )
 
 // The name of each set ends in the digit of its address family.
@@ -40,15 +42,15 @@ const (
 	deniedTimeout = 5 * time.Minute
 )
 
-func (t Table) sets() (out []Set) {
+func (t Table) sets() (out []ruleset.Set) {
 	hasNeighbors := slices.ContainsFunc(t.Interfaces, func(i Interface) bool { return len(i.Neighbors) > 0 })
 	names := t.Names()
 	for n, f := range families {
 		for _, name := range names {
-			out = append(out, Set{Set: nftables.Set{Name: nameSet(names, name) + f.digit, KeyType: f.key}})
+			out = append(out, ruleset.Set{Set: nftables.Set{Name: nameSet(names, name) + f.digit, KeyType: f.key}})
 		}
 		if hasNeighbors {
-			hosts := Set{Set: nftables.Set{Name: hostsSet + f.digit, KeyType: f.key}, Fixed: true}
+			hosts := ruleset.Set{Set: nftables.Set{Name: hostsSet + f.digit, KeyType: f.key}, Fixed: true}
 			for _, a := range slices.Compact(slices.SortedFunc(slices.Values(t.Hosts), netip.Addr.Compare)) {
 				if familyOf(a) == f {
 					hosts.Elements = append(hosts.Elements, nftables.SetElement{Key: a.AsSlice()})
@@ -57,11 +59,11 @@ func (t Table) sets() (out []Set) {
 			out = append(out, hosts)
 		}
 		if t.UsesInternet() {
-			out = append(out, Set{nftables.Set{Name: internalSet + f.digit, KeyType: f.key, Interval: true}, intervals(t.notInternet(), f), true})
+			out = append(out, ruleset.Set{nftables.Set{Name: internalSet + f.digit, KeyType: f.key, Interval: true}, intervals(t.notInternet(), f), true})
 		}
 		for _, d := range Directions {
 			if t.Of(d) != "" {
-				out = append(out, Set{Set: nftables.Set{
+				out = append(out, ruleset.Set{Set: nftables.Set{
 					Name: DeniedSets(d)[n], KeyType: nftables.MustConcatSetType(f.key, nftables.TypeInetProto, nftables.TypeInetService),
 					Dynamic: true, HasTimeout: true, Timeout: deniedTimeout, Size: maxDenied,
 				}})

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // commentPrefix starts the comment that identifies our rules in third-party chains. It is followed by one interface
@@ -300,7 +301,7 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 	if err != nil {
 		return err
 	}
-	err = f.fw.nft.transact(func(conn *nftables.Conn) error { return f.queue(conn, c, stale, accepts) })
+	err = f.fw.nft.Transact(func(conn *nftconn.Conn) error { return f.queue(conn, c, stale, accepts) })
 	if errors.Is(err, unix.ENOENT) { // the chain was flushed concurrently; the next reconcile retries
 		return nil
 	}
@@ -308,7 +309,7 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 }
 
 // queue adds the changes for write to a transaction.
-func (f nftFilter) queue(conn *nftables.Conn, c forwardRules, stale []string, accepts []kernel.Guard) error {
+func (f nftFilter) queue(conn *nftconn.Conn, c forwardRules, stale []string, accepts []kernel.Guard) error {
 	table, chain := &nftables.Table{Name: "filter", Family: f.family}, &nftables.Chain{Name: "FORWARD"}
 	for _, r := range c.rules {
 		if r.comment == "" || !slices.Contains(stale, r.comment) {

@@ -7,10 +7,10 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/google/nftables"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -40,7 +40,7 @@ func (k *Kernel) DumpExcept(ctx context.Context, skip map[string]bool) (kernel.S
 		err = k.dumpHostRules(ctx, state)
 	}
 	if err == nil {
-		err = k.firewall.read(func(conn *nftables.Conn) error { return k.firewall.dump(conn, state) })
+		err = k.firewall.read(func(conn *nftconn.Conn) error { return k.firewall.dump(conn, state) })
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read kernel state: %w", err)
@@ -79,7 +79,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 			}
 			var others error
 			tables := sandbox.Enter(int(k.ns), func() error { // use a disposable thread, which may need to mount its own /proc
-				return k.firewall.read(func(conn *nftables.Conn) (err error) {
+				return k.firewall.read(func(conn *nftconn.Conn) (err error) {
 					err, others = k.firewall.apply(conn, ops[i:n])
 					return err
 				})

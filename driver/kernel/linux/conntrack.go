@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 )
 
 // flushPortFlows deletes the UDP and SCTP conntrack entries for published ports whose target has changed or was removed
@@ -34,7 +35,7 @@ func (fw *firewall) flushPortFlows(ports []kernel.PublishedPort) error {
 	}
 	local := map[netip.Addr]bool{}
 	for _, a := range own {
-		local[addrOf(a.IP)] = true
+		local[ipconv.Addr(a.IP)] = true
 	}
 	var errs []error
 	for _, list := range byFamily {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 )
 
 // Links implements Kernel.
@@ -48,7 +49,7 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 	}
 	held := map[int][]netip.Prefix{}
 	for _, a := range addrs {
-		if p := prefixOf(a.IPNet); p.IsValid() {
+		if p := ipconv.Prefix(a.IPNet); p.IsValid() {
 			held[a.LinkIndex] = append(held[a.LinkIndex], p)
 		}
 	}
@@ -182,7 +183,7 @@ func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 			return kernel.UnderlayLink{}, err
 		}
 		for _, a := range own {
-			if addrOf(a.IP) == to {
+			if ipconv.Addr(a.IP) == to {
 				return k.describeLink(ctx, a.LinkIndex, to, 0, to)
 			}
 		}
@@ -193,7 +194,7 @@ func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 		if len(routes) == 0 {
 			return kernel.UnderlayLink{}, unix.ENETUNREACH
 		}
-		return k.describeLink(ctx, routeIndex(routes[0]), addrOf(routes[0].Src), routes[0].MTU, to)
+		return k.describeLink(ctx, routeIndex(routes[0]), ipconv.Addr(routes[0].Src), routes[0].MTU, to)
 	}
 	return k.defaultRoute(ctx, 0)
 }
@@ -230,7 +231,7 @@ func (k *Kernel) defaultRoute(ctx context.Context, linkIndex int) (kernel.Underl
 		if family == netlink.FAMILY_V6 {
 			any = netip.IPv6Unspecified()
 		}
-		u, err := k.describeLink(ctx, routeIndex(best), addrOf(best.Src), best.MTU, any)
+		u, err := k.describeLink(ctx, routeIndex(best), ipconv.Addr(best.Src), best.MTU, any)
 		if errors.Is(err, errNoAddress) {
 			err = nil // the host's address is on lo
 		}
@@ -265,7 +266,7 @@ func (k *Kernel) describeLink(ctx context.Context, index int, src netip.Addr, mt
 	}
 	for _, a := range addrs {
 		if a.Scope == unix.RT_SCOPE_UNIVERSE && a.Flags&(unix.IFA_F_SECONDARY|unix.IFA_F_DEPRECATED) == 0 {
-			u.Addr = addrOf(a.IP)
+			u.Addr = ipconv.Addr(a.IP)
 			return u, nil
 		}
 	}

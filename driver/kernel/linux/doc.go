@@ -1,5 +1,5 @@
-// Package linux implements kernel.Kernel for Linux. It is the only package that changes interfaces, routes, sysctls,
-// sandboxes and the firewall.
+// Package linux implements kernel.Kernel for Linux. It makes all changes to interfaces, routes, and the sysctls and firewall
+// of the host. The nftables tables inside containers belong to packages enforce and intercept.
 //
 // apply.go applies operations, and firewall.go reads and writes our nftables tables. Interfaces, neighbor entries and
 // routes each have their own file. interface.go creates container interfaces, and sandbox.go finds them again after a
@@ -10,8 +10,6 @@
 //
 //   - A thread that has entered a sandbox is discarded afterward. The main thread never enters one, because /proc/self
 //     reflects the namespaces of that thread.
-//   - The nftables library waits forever for replies that the kernel may never send. Open its connections only through
-//     nftconn.go, which sets a deadline.
 //   - Kernels before 6.2 reject a request to change an interface that is up if the request includes the interface's
 //     name, which the netlink library always does. linux.go builds requests that avoid this.
 //   - A VXLAN device is not bound to a lower device. If it were, it would be deleted with that device and limited by

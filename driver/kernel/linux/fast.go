@@ -22,6 +22,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/fastpath"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -316,7 +317,7 @@ func setUpTestHost(programs *fastpath.Programs, container, remote int) error {
 // enableConntrack activates connection tracking by adding a rule that reads the connection state. The kernel tracks
 // connections only if a rule needs it.
 func enableConntrack() error {
-	return nftDialer{timeout: nftTimeout}.transact(func(c *nftables.Conn) error {
+	return nftconn.Dialer{Timeout: nftTimeout}.Transact(func(c *nftconn.Conn) error {
 		table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
 		chain := c.AddChain(&nftables.Chain{Table: table, Name: "check"})
 		c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1}}})

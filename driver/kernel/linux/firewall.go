@@ -8,47 +8,36 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/google/nftables"
 	"github.com/vishvananda/netns"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // dumpTables adds the objects in our nftables tables to state.
-func (fw *firewall) dumpTables(conn *nftables.Conn, state kernel.State) error {
-	read, err := readConsistent(fw.generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
+func (fw *firewall) dumpTables(conn *nftconn.Conn, state kernel.State) error {
+	read, err := nftconn.ReadConsistent(fw.querier().Generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
 	if err != nil {
 		return err
 	}
+
 	maps.Copy(state, nft.Read(read))
 	maps.Copy(state, fw.omitted.guards)
+
 	return nil
 }
 
-// readConsistent calls read repeatedly until nftables does not change during the call. A concurrent change can cause a
-// dump to miss entries. The kernel flags such dumps (NLM_F_DUMP_INTR), but the library does not expose the flag. If
-// nftables keeps changing, readConsistent eventually returns the latest result.
-func readConsistent[T any](generation func() (uint32, error), read func() (T, error)) (T, error) {
-	for n := 0; ; n++ {
-		before, err := generation()
-		found, failed := read()
-		if err != nil || n == 20 {
-			return found, errors.Join(err, failed)
-		}
-		if after, err := generation(); err == nil && after == before {
-			return found, failed
-		}
-	}
-}
-
-func (fw *firewall) readTables(conn *nftables.Conn) (map[nftables.TableFamily]nft.Contents, error) {
+func (fw *firewall) readTables(conn *nftconn.Conn) (map[nftables.TableFamily]nft.Contents, error) {
 	tables, err := conn.ListTables()
 	if err != nil {
 		return nil, err
 	}
+
 	read := map[nftables.TableFamily]nft.Contents{}
 	for _, t := range tables {
 		if t.Name != nft.TableName || t.Family != nftables.TableFamilyINet && t.Family != nftables.TableFamilyARP {
@@ -58,40 +47,50 @@ func (fw *firewall) readTables(conn *nftables.Conn) (map[nftables.TableFamily]nf
 			return nil, fmt.Errorf("table %s: %w", t.Name, err)
 		}
 	}
+
 	return read, nil
 }
 
-func (fw *firewall) readTable(conn *nftables.Conn, t *nftables.Table) (nft.Contents, error) {
+func (fw *firewall) readTable(conn *nftconn.Conn, t *nftables.Table) (nft.Contents, error) {
 	c := nft.Contents{Elements: map[string][]nftables.SetElement{}, Comments: map[string][]string{}}
 	sets, err := conn.GetSets(t)
 	if err != nil {
 		return c, err
 	}
+
 	for _, s := range sets {
 		if c.Elements[s.Name], err = conn.GetSetElements(&nftables.Set{Table: t, Name: s.Name}); err != nil {
 			return c, fmt.Errorf("set %s: %w", s.Name, err)
 		}
 	}
+
 	chains, err := conn.ListChainsOfTableFamily(t.Family)
 	if err != nil {
 		return c, err
 	}
+
 	for _, chain := range chains {
 		if chain.Table.Name == t.Name {
 			c.Comments[chain.Name] = nil
 		}
 	}
+
 	rules, err := fw.rules(t, "")
 	for _, r := range rules {
 		c.Comments[r.chain] = append(c.Comments[r.chain], r.comment)
 	}
+
 	return c, err
 }
+
+// nftTimeout limits the use of one nftables socket. It is longer than the timeout of other netlink requests because it
+// covers a whole transaction or dump, which can have many thousands of messages.
+const nftTimeout = 20 * time.Second
 
 // firewall manages our nftables tables, our rules in Docker's FORWARD chain, and the sysctls that they depend on.
 type firewall struct {
 	*access
-	nft       nftDialer
+	nft       nftconn.Dialer
 	accepted  map[kernel.Guard]bool // applied AcceptForward guards, even those without a rule; guarded by Kernel.mu; see accept.go
 	perPacket perPacketCache
 	omitted   omittedResets
@@ -103,43 +102,50 @@ type firewall struct {
 // Creating a thread or a socket costs more than most reads, so fn shares one of each. In the plugin, whose threads are
 // already in that namespace, no thread is created. Writes use a separate socket, because a failed write can leave
 // unread replies in it.
-func (fw *firewall) read(fn func(conn *nftables.Conn) error) error {
+func (fw *firewall) read(fn func(conn *nftconn.Conn) error) error {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
+
 	here, err := netns.Get()
 	if err != nil {
 		return fmt.Errorf("open network namespace: %w", err)
 	}
 	defer here.Close()
+
 	if !here.Equal(fw.ns) {
 		return sandbox.Enter(int(fw.ns), func() error { return fw.read(fn) })
 	}
-	conn, err := fw.nft.reader()
+
+	conn, err := fw.nft.Dial()
 	if err != nil {
-		return fmt.Errorf("open nftables: %w", err)
+		return err
 	}
-	defer func() { _ = conn.CloseLasting() }()
+	defer conn.Close()
+
 	return fn(conn)
 }
 
 // apply performs a batch of firewall operations. It replaces our tables in a single transaction, so the host is never
 // without them. tables is the error from reading or writing the tables. others holds the errors for invalid objects and
 // for settings outside the tables.
-func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others error) {
+func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others error) {
 	have := kernel.State{}
 	if err := fw.dumpTables(conn, have); err != nil {
 		return fmt.Errorf("read nftables: %w", err), nil
 	}
+
 	want := kernel.State{}
 	for _, o := range have {
 		if o != nft.Damaged {
 			want.Put(kernel.Repaired(o))
 		}
 	}
+
 	var accepts []kernel.Op
 	var names []string
 	for _, op := range ops {
 		names = append(names, fmt.Sprintf("%s %s", op.Action, op.Object.Key()))
+
 		switch g, ok := op.Object.(kernel.Guard); {
 		case ok && g.Rule == kernel.AcceptForward:
 			accepts = append(accepts, op)
@@ -149,6 +155,7 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 			want.Put(kernel.Repaired(op.Object))
 		}
 	}
+
 	var errs []error
 	for _, key := range slices.SortedFunc(maps.Keys(want), kernel.CompareKeys) {
 		if err := nft.Check(want[key], want); err != nil {
@@ -156,10 +163,12 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 			delete(want, key)
 		}
 	}
+
 	if !maps.Equal(have, want) {
 		write := func(tables kernel.State) error {
-			return fw.nft.transact(func(c *nftables.Conn) error { return nft.Replace(c, tables) })
+			return fw.nft.Transact(func(c *nftconn.Conn) error { return nft.Replace(c, tables) })
 		}
+
 		if err := fw.omitted.write(fw.log, want, write); err != nil {
 			if limit := 20; len(names) > limit { // keep the error message readable
 				names = append(names[:limit], fmt.Sprintf("and %d more", len(names)-limit))
@@ -169,16 +178,18 @@ func (fw *firewall) apply(conn *nftables.Conn, ops []kernel.Op) (tables, others 
 			errs = append(errs, fmt.Errorf("delete conntrack entries of containers: %w", err))
 		}
 	}
+
 	if err := fw.applySettings(ops, have); err != nil {
 		errs = append(errs, err)
 	}
 	if err := fw.acceptForward(accepts); err != nil {
 		errs = append(errs, kernel.Failed(err, keysOf(accepts)...))
 	}
+
 	return tables, errors.Join(errs...)
 }
 
-func (fw *firewall) dump(conn *nftables.Conn, state kernel.State) error {
+func (fw *firewall) dump(conn *nftconn.Conn, state kernel.State) error {
 	if err := fw.dumpTables(conn, state); err != nil {
 		return fmt.Errorf("nftables: %w", err)
 	}
@@ -188,6 +199,7 @@ func (fw *firewall) dump(conn *nftables.Conn, state kernel.State) error {
 	if err := fw.dumpAccepts(state); err != nil {
 		return fmt.Errorf("read FORWARD chains: %w", err)
 	}
+
 	return nil
 }
 
@@ -215,13 +227,16 @@ func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 			}
 			moved = append(moved, o)
 		}
+
 		if err != nil {
 			errs = append(errs, kernel.Failed(fmt.Errorf("%s %s: %w", op.Action, op.Object.Key(), err), op.Object.Key()))
 		}
 	}
+
 	if err := fw.flushPortFlows(moved); err != nil {
 		errs = append(errs, fmt.Errorf("delete conntrack entries of published ports: %w", err))
 	}
+
 	return errors.Join(errs...)
 }
 
@@ -242,17 +257,21 @@ func (fw *firewall) checkSettings(state kernel.State) error {
 			uplinks = append(uplinks, o)
 		}
 	}
+
 	missing, err := fw.needHairpin(gateways)
 	if err != nil {
 		return err
 	}
+
 	for _, g := range gateways {
 		g.Broken = !forwards(g.Dev, g.IPv6) || readConf("ipv4", g.Dev, "route_localnet") != "1" || acceptsRA(g.Dev) || len(missing[g.Dev]) > 0
 		state.Put(g)
 	}
+
 	for _, u := range uplinks {
 		u.Broken = !forwards(u.Dev, u.IPv6) || u.Loose && fw.isStrict(u.Dev, u.Dev)
 		state.Put(u)
 	}
+
 	return nil
 }

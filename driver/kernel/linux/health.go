@@ -17,6 +17,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/portmap"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -113,7 +114,7 @@ func parseNeighborStats(text string) (t kernel.NeighborTable) {
 
 // ForwardChains lists the iptables FORWARD chains in both nftables and iptables-legacy.
 func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, err error) {
-	err = fw.read(func(conn *nftables.Conn) error {
+	err = fw.read(func(conn *nftconn.Conn) error {
 		chains, err := conn.ListChains()
 		if err != nil {
 			return fmt.Errorf("list nftables chains: %w", err)

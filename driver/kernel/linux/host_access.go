@@ -6,6 +6,7 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 )
 
 // announceOwnAddrs makes an interface use its own address as the sender of ARP requests. By default, the kernel uses
@@ -54,7 +55,7 @@ func (fw *firewall) announceAddrs(index int) error {
 	}
 	var list []kernel.Announcement
 	for _, a := range addrs {
-		list = append(list, kernel.Announcement{Dev: l.Attrs().Name, IP: addrOf(a.IP)})
+		list = append(list, kernel.Announcement{Dev: l.Attrs().Name, IP: ipconv.Addr(a.IP)})
 	}
 	return fw.Announce(ctx, list)
 }

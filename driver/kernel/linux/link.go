@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -91,8 +92,8 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 		o.VNI = uint32(l.VxlanId)
 		o.Port = uint16(l.Port)
 		o.Proxy = l.Proxy
-		o.Local = addrOf(l.SrcAddr)
-		o.Learning, o.Group, o.Parent = l.Learning, addrOf(l.Group), names[l.VtepDevIndex]
+		o.Local = ipconv.Addr(l.SrcAddr)
+		o.Learning, o.Group, o.Parent = l.Learning, ipconv.Addr(l.Group), names[l.VtepDevIndex]
 	case *netlink.Bridge:
 		o.Kind = kernel.Bridge
 	case *netlink.Macvlan:
@@ -112,11 +113,11 @@ func linkOf(l netlink.Link, names map[int]string) (kernel.Link, bool) {
 	case *netlink.Dummy:
 		o.Kind = kernel.Dummy
 	case *netlink.Iptun:
-		o.Kind, o.Local, o.Remote, o.MAC = kernel.IPIP, addrOf(l.Local), addrOf(l.Remote), cluster.MAC{}
+		o.Kind, o.Local, o.Remote, o.MAC = kernel.IPIP, ipconv.Addr(l.Local), ipconv.Addr(l.Remote), cluster.MAC{}
 	case *netlink.Ip6tnl:
-		o.Kind, o.Local, o.Remote, o.MAC = kernel.IPIP, addrOf(l.Local), addrOf(l.Remote), cluster.MAC{}
+		o.Kind, o.Local, o.Remote, o.MAC = kernel.IPIP, ipconv.Addr(l.Local), ipconv.Addr(l.Remote), cluster.MAC{}
 	case *netlink.Gretun:
-		o.Kind, o.Local, o.Remote, o.MAC = kernel.GRE, addrOf(l.Local), addrOf(l.Remote), cluster.MAC{}
+		o.Kind, o.Local, o.Remote, o.MAC = kernel.GRE, ipconv.Addr(l.Local), ipconv.Addr(l.Remote), cluster.MAC{}
 	case *netlink.Wireguard, *netlink.Tuntap:
 		o.Kind, o.MAC = kernel.WireGuard, cluster.MAC{}
 	case *netlink.Veth:

@@ -7,7 +7,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"runtime"
 	"strings"
@@ -24,6 +23,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -76,7 +76,7 @@ func Open(c Config) (*Kernel, error) {
 	defer runtime.UnlockOSThread()
 	a := &access{log: c.Log, ns: netns.None(), sockets: map[int]*nl.SocketHandle{}, packetSocket: -1}
 	k := &Kernel{
-		access: a, firewall: &firewall{access: a, nft: nftDialer{timeout: nftTimeout}, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
+		access: a, firewall: &firewall{access: a, nft: nftconn.Dialer{Timeout: nftTimeout}, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
 		fastLinks: fastLinks{access: a},
 		wg:        wireGuardState{access: a, file: c.Keys, observer: c.Observer},
 	}
@@ -139,11 +139,6 @@ func (k *Kernel) Close() {
 func isNotFound(err error) bool {
 	var missing netlink.LinkNotFoundError
 	return errors.As(err, &missing) || errors.Is(err, unix.ENODEV)
-}
-
-func addrOf(ip net.IP) netip.Addr {
-	a, _ := netip.AddrFromSlice(ip)
-	return a.Unmap()
 }
 
 // namesOf maps the given interface indexes to names. Indexes that do not exist in this network namespace are omitted.
@@ -224,36 +219,13 @@ func (k *Kernel) setLocal(index int, local netip.Addr) error {
 	return err
 }
 
-// generation returns the nftables generation ID, which changes with every transaction.
-func (fw *firewall) generation() (uint32, error) {
-	req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETGEN, 0)
-	req.AddData(&nl.Nfgenmsg{Version: nl.NFNETLINK_V0})
-	msgs, err := req.Execute(unix.NETLINK_NETFILTER, 0)
-	if err != nil {
-		return 0, fmt.Errorf("read nftables generation: %w", err)
-	}
-	for _, m := range msgs {
-		attrs, err := nl.ParseRouteAttr(m[nl.SizeofNfgenmsg:])
-		if err != nil {
-			return 0, err
-		}
-		for _, a := range attrs {
-			if a.Attr.Type == unix.NFTA_GEN_ID {
-				return binary.BigEndian.Uint32(a.Value), nil
-			}
-		}
-	}
-	return 0, errors.New("nftables did not report its generation")
-}
+// querier reads nftables through the shared sockets of the host's network namespace.
+func (fw *firewall) querier() nftconn.Querier { return nftconn.Querier{Sockets: fw.sockets} }
 
 // hasChain reports whether a chain exists. It queries that chain directly, because a list of all chains can be
 // incomplete if nftables changes concurrently.
 func (fw *firewall) hasChain(table *nftables.Table, chain string) (bool, error) {
-	req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETCHAIN, 0)
-	req.AddData(&nl.Nfgenmsg{NfgenFamily: uint8(table.Family), Version: nl.NFNETLINK_V0})
-	req.AddData(nl.NewRtAttr(unix.NFTA_CHAIN_TABLE, nl.ZeroTerminated(table.Name)))
-	req.AddData(nl.NewRtAttr(unix.NFTA_CHAIN_NAME, nl.ZeroTerminated(chain)))
-	_, err := req.Execute(unix.NETLINK_NETFILTER, 0)
+	_, err := fw.querier().Query(unix.NFT_MSG_GETCHAIN, 0, byte(table.Family), table.Name, chain)
 	if errors.Is(err, unix.ENOENT) {
 		return false, nil
 	}
@@ -264,13 +236,7 @@ func (fw *firewall) hasChain(table *nftables.Table, chain string) (bool, error) 
 // the chain does not exist.
 func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error) {
 	msgs, err := retry(context.Background(), func() ([][]byte, error) { // any change to nftables interrupts the dump
-		req := fw.request(unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_GETRULE, unix.NLM_F_DUMP)
-		req.AddData(&nl.Nfgenmsg{NfgenFamily: uint8(table.Family), Version: nl.NFNETLINK_V0})
-		req.AddData(nl.NewRtAttr(unix.NFTA_RULE_TABLE, nl.ZeroTerminated(table.Name)))
-		if chain != "" {
-			req.AddData(nl.NewRtAttr(unix.NFTA_RULE_CHAIN, nl.ZeroTerminated(chain)))
-		}
-		return req.Execute(unix.NETLINK_NETFILTER, unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_NEWRULE)
+		return fw.querier().Query(unix.NFT_MSG_GETRULE, unix.NLM_F_DUMP, byte(table.Family), table.Name, chain)
 	})
 	if err != nil {
 		return nil, err

@@ -9,6 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/netfilter"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -46,7 +47,7 @@ func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error
 		}); err != nil {
 			return err
 		}
-		translated, err = readConsistent(fw.generation, func() (bool, error) {
+		translated, err = nftconn.ReadConsistent(fw.querier().Generation, func() (bool, error) {
 			var nftables netfilter.Nftables
 			found := netfilter.MayTranslate(append(nftables.NATChains(nft.TableName), legacy...), flows)
 			return found, nftables.Err

@@ -18,6 +18,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 )
 
 // clockTick is the unit of the times in struct nda_cacheinfo (USER_HZ).
@@ -59,7 +60,7 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links link
 		}
 		for _, n := range list {
 			dev, ok := on[n.LinkIndex]
-			ip := addrOf(n.IP)
+			ip := ipconv.Addr(n.IP)
 			// Skip entries that we do not manage. A VXLAN device reports entries without a destination, and its bridge
 			// reports its own entries for the same device. The entry for a device's multicast group is created and
 			// deleted with the device.

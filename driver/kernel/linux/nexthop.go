@@ -4,22 +4,20 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/vishvananda/netlink"
-	"golang.org/x/net/icmp"
-	"golang.org/x/net/ipv4"
-	"golang.org/x/net/ipv6"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
+	"github.com/isthmus-net/isthmus/internal/sandbox/echo"
 )
 
 // This file determines the routes to other hosts and tests whether those hosts are reachable.
@@ -60,10 +58,10 @@ func (k *Kernel) ForwardingAddrs6(ctx context.Context, dev string) (linkLocal, g
 			continue
 		}
 		best := &global
-		if addrOf(a.IP).IsLinkLocalUnicast() {
+		if ipconv.Addr(a.IP).IsLinkLocalUnicast() {
 			best = &linkLocal
 		}
-		if ip := addrOf(a.IP); !best.IsValid() || ip.Less(*best) {
+		if ip := ipconv.Addr(a.IP); !best.IsValid() || ip.Less(*best) {
 			*best = ip
 		}
 	}
@@ -74,15 +72,15 @@ func (k *Kernel) ForwardingAddrs6(ctx context.Context, dev string) (linkLocal, g
 func (k *Kernel) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	out := make([]bool, len(echoes))
 	g, ctx := errgroup.WithContext(ctx)
-	for _, f := range []echoFamily{echo4, echo6} {
+	for _, is4 := range []bool{true, false} {
 		var indexes []int
 		for i, p := range echoes {
-			if p.Dst.Is4() == f.v4 {
+			if p.Dst.Is4() == is4 {
 				indexes = append(indexes, i)
 			}
 		}
 		if len(indexes) > 0 {
-			g.Go(func() error { return k.ping(ctx, f, echoes, indexes, out) })
+			g.Go(func() error { return k.ping(ctx, echoes, indexes, out) })
 		}
 	}
 	if err := g.Wait(); err != nil {
@@ -91,111 +89,31 @@ func (k *Kernel) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error)
 	return out, nil
 }
 
-// echoFamily holds the parameters that differ between ICMP and ICMPv6.
-type echoFamily struct {
-	v4             bool
-	network, any   string
-	protocol       int
-	request, reply icmp.Type
-}
+// ping sends the echo requests at the given indexes of echoes, and records the replies in answered.
+func (k *Kernel) ping(ctx context.Context, echoes []kernel.Echo, indexes []int, answered []bool) error {
+	var requests []echo.Request
+	for _, i := range indexes {
+		requests = append(requests, echo.Request{Src: echoes[i].Src, Dst: echoes[i].Dst, Data: []byte("isthmus")})
+	}
 
-var (
-	echo4 = echoFamily{true, "ip4:icmp", "0.0.0.0", 1, ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply}
-	echo6 = echoFamily{false, "ip6:ipv6-icmp", "::", 58, ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply}
-)
-
-// growBuffer enlarges the receive buffer to hold the given number of replies. Replies arrive while requests are still
-// being sent, and the kernel would drop those that do not fit. The kernel charges up to one page per reply. If the host
-// itself runs in a container, the buffer is limited to net.core.rmem_max.
-func growBuffer(conn *net.IPConn, answers int) error {
-	raw, err := conn.SyscallConn()
+	session, err := echo.Open(int(k.ns), requests)
 	if err != nil {
 		return err
 	}
-	return raw.Control(func(fd uintptr) {
-		size := max(answers, 64) * 4096
-		if unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, size) != nil {
-			_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVBUF, size)
-		}
-	})
-}
+	defer session.Close()
+	defer context.AfterFunc(ctx, func() { _ = session.Close() })()
 
-// ping sends the echo requests at the given indexes of echoes, and records the replies in answered. All requests share
-// one ICMP identifier, and the sequence number of each is its position in indexes.
-func (k *Kernel) ping(ctx context.Context, f echoFamily, echoes []kernel.Echo, indexes []int, answered []bool) error {
-	var conn net.PacketConn
-	err := sandbox.Enter(int(k.ns), func() (err error) {
-		conn, err = net.ListenPacket(f.network, f.any)
-		return err
-	})
-	if err != nil {
-		return err
+	wait := timeout
+	if deadline, ok := ctx.Deadline(); ok {
+		wait = time.Until(deadline)
 	}
-	defer conn.Close()
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		deadline = time.Now().Add(timeout)
-	}
-	if err := conn.SetDeadline(deadline); err != nil {
-		return err
-	}
-	stop := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Now()) })
-	defer stop()
-	p4, p6 := ipv4.NewPacketConn(conn), ipv6.NewPacketConn(conn)
-	if f.v4 {
-		var only ipv4.ICMPFilter
-		only.SetAll(true)
-		only.Accept(ipv4.ICMPTypeEchoReply)
-		err = p4.SetICMPFilter(&only)
-	} else {
-		var only ipv6.ICMPFilter
-		only.SetAll(true)
-		only.Accept(ipv6.ICMPTypeEchoReply)
-		err = p6.SetICMPFilter(&only)
-	}
-	if err != nil {
-		return err
-	}
-	if err := growBuffer(conn.(*net.IPConn), len(indexes)); err != nil {
-		return err
-	}
-	id := rand.IntN(1 << 16)
+
+	session.Exchange(0, len(requests), wait)
+
 	for n, i := range indexes {
-		m := icmp.Message{Type: f.request, Body: &icmp.Echo{ID: id, Seq: n, Data: []byte("isthmus")}}
-		b, err := m.Marshal(nil) // the kernel computes the ICMPv6 checksum
-		if err != nil {
-			return err
-		}
-		to, src := &net.IPAddr{IP: echoes[i].Dst.AsSlice()}, net.IP(echoes[i].Src.AsSlice())
-		if f.v4 {
-			_, _ = p4.WriteTo(b, &ipv4.ControlMessage{Src: src}, to) // a request that cannot be sent counts as unanswered
-		} else {
-			_, _ = p6.WriteTo(b, &ipv6.ControlMessage{Src: src}, to)
-		}
+		answered[i] = session.Took[n] != 0
 	}
-	b := make([]byte, 1500)
-	for left := len(indexes); left > 0; {
-		n, from, err := conn.ReadFrom(b)
-		if errors.Is(err, unix.EHOSTUNREACH) || errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.ECONNREFUSED) {
-			continue // the error concerns only one destination
-		}
-		if err != nil {
-			return nil // the deadline has passed
-		}
-		m, err := icmp.ParseMessage(f.protocol, b[:n])
-		if err != nil {
-			continue
-		}
-		e, ok := m.Body.(*icmp.Echo)
-		if !ok || m.Type != f.reply || e.ID != id || e.Seq >= len(indexes) {
-			continue
-		}
-		i := indexes[e.Seq]
-		if ip, ok := from.(*net.IPAddr); ok && addrOf(ip.IP) == echoes[i].Dst && !answered[i] {
-			answered[i] = true
-			left--
-		}
-	}
+
 	return nil
 }
 
@@ -304,7 +222,7 @@ func (k *Kernel) entriesOf(ctx context.Context, indexes map[kernel.NeighborAddr]
 			}
 			tables[family] = table
 		}
-		if i := slices.IndexFunc(tables[family], func(e netlink.Neigh) bool { return e.LinkIndex == index && addrOf(e.IP) == n.IP }); i >= 0 {
+		if i := slices.IndexFunc(tables[family], func(e netlink.Neigh) bool { return e.LinkIndex == index && ipconv.Addr(e.IP) == n.IP }); i >= 0 {
 			out[n] = tables[family][i]
 		}
 	}

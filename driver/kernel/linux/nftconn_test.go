@@ -18,6 +18,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // dropReplies returns a socket option that makes the kernel discard the replies for which a filter returns 0.
@@ -43,11 +44,11 @@ var dropAcks = dropReplies(
 // kernel sends when it runs out of memory.
 func TestLinuxBatchWithOneReply(t *testing.T) {
 	t.Parallel()
-	dialer := nftDialer{timeout: 2 * time.Second, options: []nftables.SockOption{dropAcks}}
+	dialer := nftconn.Dialer{Timeout: 2 * time.Second, Options: []nftables.SockOption{dropAcks}}
 	space := lantest.NewNamespace(t)
 	lantest.Await(t, "the transaction fails with the kernel's error", func() error {
 		err := space.In(func() error {
-			return dialer.transact(func(conn *nftables.Conn) error {
+			return dialer.Transact(func(conn *nftconn.Conn) error {
 				table := conn.AddTable(&nftables.Table{Name: "test", Family: nftables.TableFamilyINet})
 				for i := range 999 {
 					conn.AddChain(&nftables.Chain{Table: table, Name: fmt.Sprint("chain", i)})
@@ -76,11 +77,11 @@ func TestLinuxMissingReplies(t *testing.T) {
 	want.Put(kernel.Guard{Dev: "is-v1", Rule: kernel.DropInput})
 	ops, healthy := kernel.Diff(kernel.State{}, want, kernel.Options{}), k.nft
 
-	k.nft = nftDialer{timeout: 500 * time.Millisecond, options: []nftables.SockOption{dropAcks}}
+	k.nft = nftconn.Dialer{Timeout: 500 * time.Millisecond, Options: []nftables.SockOption{dropAcks}}
 	if err := k.Do(t.Context(), ops); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("Do without acknowledgements: got %v, want a timeout", err)
 	}
-	k.nft.options = []nftables.SockOption{dropReplies(bpf.RetConstant{Val: 0})}
+	k.nft.Options = []nftables.SockOption{dropReplies(bpf.RetConstant{Val: 0})}
 	if _, err := k.Dump(t.Context()); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("Dump without replies: got %v, want a timeout", err)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // This file determines which packets third-party rules drop. Our rules cannot prevent that, because an accept in one
@@ -23,8 +24,8 @@ func (fw *firewall) DroppedPackets(_ context.Context, packets []kernel.Packet) (
 	if len(packets) == 0 {
 		return nil, nil
 	}
-	err = fw.read(func(conn *nftables.Conn) error {
-		out, err = readConsistent(fw.generation, func() ([]kernel.Packet, error) {
+	err = fw.read(func(conn *nftconn.Conn) error {
+		out, err = nftconn.ReadConsistent(fw.querier().Generation, func() ([]kernel.Packet, error) {
 			chains, err := conn.ListChains()
 			if err != nil {
 				return nil, fmt.Errorf("list nftables chains: %w", err)
@@ -36,7 +37,7 @@ func (fw *firewall) DroppedPackets(_ context.Context, packets []kernel.Packet) (
 	return out, err
 }
 
-func (fw *firewall) droppedPackets(conn *nftables.Conn, chains []*nftables.Chain, packets []kernel.Packet) (out []kernel.Packet, err error) {
+func (fw *firewall) droppedPackets(conn *nftconn.Conn, chains []*nftables.Chain, packets []kernel.Packet) (out []kernel.Packet, err error) {
 	tables, seen := map[string]*ruleset{}, map[kernel.Packet]bool{} // old versions of firewalld have several chains
 	for _, p := range packets {
 		if p.In == p.Out && !bridgeFiltered(p.Src.Is6()) {

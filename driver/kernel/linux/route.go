@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -28,7 +28,7 @@ func (k *Kernel) dumpAddrs(ctx context.Context, state kernel.State, links map[in
 	for _, a := range list {
 		dev, ok := links[a.LinkIndex]
 		bits, _ := a.Mask.Size()
-		if ip := addrOf(a.IP); ok && ip.IsValid() && (!ip.IsLinkLocalUnicast() || isLinkGateway(ip)) {
+		if ip := ipconv.Addr(a.IP); ok && ip.IsValid() && (!ip.IsLinkLocalUnicast() || isLinkGateway(ip)) {
 			state.Put(kernel.Addr{Dev: dev, Prefix: netip.PrefixFrom(ip, bits)})
 		}
 	}
@@ -54,7 +54,7 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 			return fmt.Errorf("list routes of address family %d: %w", family, err)
 		}
 		for _, r := range list {
-			dst := prefixOf(r.Dst)
+			dst := ipconv.Prefix(r.Dst)
 			if r.Priority != kernel.Metric || !dst.IsValid() || r.Table != unix.RT_TABLE_MAIN && r.Table != hostTable {
 				continue
 			}
@@ -63,7 +63,7 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 				state.Put(kernel.Route{Dst: dst, Blackhole: r.Type == unix.RTN_BLACKHOLE})
 			case unix.RTN_UNICAST:
 				state.Put(kernel.Route{
-					Dst: dst, Src: addrOf(r.Src), MTU: r.MTU,
+					Dst: dst, Src: ipconv.Addr(r.Src), MTU: r.MTU,
 					Onlink: r.Flags&int(netlink.FLAG_ONLINK) != 0, HostOnly: r.Table == hostTable,
 				}.WithHops(hopsOf(r, names)))
 			}
@@ -157,7 +157,7 @@ func (k *Kernel) multipathRoute(op kernel.Op, r netlink.Route, hops []kernel.Nex
 			return fmt.Errorf("find interface %s: %w", h.Dev, err)
 		}
 		hop := &netlink.NexthopInfo{LinkIndex: l.Attrs().Index}
-		if h.Via.Is4() == addrOf(r.Dst.IP).Is4() {
+		if h.Via.Is4() == ipconv.Addr(r.Dst.IP).Is4() {
 			hop.Gw = h.Via.AsSlice()
 		} else {
 			hop.Via = &netlink.Via{AddrFamily: unix.AF_INET6, Addr: h.Via.AsSlice()}
@@ -203,7 +203,7 @@ func (k *Kernel) Destinations(ctx context.Context) ([]netip.Prefix, error) {
 				if isDefault(r) || r.Type != unix.RTN_UNICAST && r.Type != unix.RTN_LOCAL {
 					continue
 				}
-				if p := prefixOf(r.Dst); p.IsValid() && !p.Addr().IsLinkLocalUnicast() {
+				if p := ipconv.Prefix(r.Dst); p.IsValid() && !p.Addr().IsLinkLocalUnicast() {
 					out = append(out, p)
 				}
 			}
@@ -230,7 +230,7 @@ func (k *Kernel) OtherRoutes(ctx context.Context) ([]kernel.OtherRoute, error) {
 			return nil, fmt.Errorf("list routes: %w", err)
 		}
 		for _, r := range routes {
-			dst := prefixOf(r.Dst)
+			dst := ipconv.Prefix(r.Dst)
 			if r.Protocol == kernel.Protocol || isDefault(r) || !dst.IsValid() || dst.Addr().IsLinkLocalUnicast() || dst.Addr().IsMulticast() {
 				continue
 			}
@@ -250,24 +250,16 @@ func (k *Kernel) routes(ctx context.Context, family, table int) ([]netlink.Route
 }
 
 func isDefault(r netlink.Route) bool {
-	p := prefixOf(r.Dst)
+	p := ipconv.Prefix(r.Dst)
 	return p.IsValid() && p.Bits() == 0
-}
-
-func prefixOf(n *net.IPNet) netip.Prefix {
-	if n == nil {
-		return netip.Prefix{}
-	}
-	bits, _ := n.Mask.Size()
-	return netip.PrefixFrom(addrOf(n.IP), bits)
 }
 
 // viaOf returns the gateway of a route, which can be in a different address family than the route.
 func viaOf(r netlink.Route) netip.Addr {
 	if via, ok := r.Via.(*netlink.Via); ok && via != nil {
-		return addrOf(via.Addr)
+		return ipconv.Addr(via.Addr)
 	}
-	return addrOf(r.Gw)
+	return ipconv.Addr(r.Gw)
 }
 
 func routeIndex(r netlink.Route) int {

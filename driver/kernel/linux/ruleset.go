@@ -15,13 +15,14 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // ruleset simulates how an nftables table handles a packet. Simulation is necessary because chain names reveal little,
 // and an operator can allow traffic in many ways. If a rule depends on an unknown property of the packet, such as its
 // mark, the simulation assumes the outcome that lets the packet pass.
 type ruleset struct {
-	conn  *nftables.Conn
+	conn  *nftconn.Conn
 	table *nftables.Table
 	index func(link string) int
 
@@ -272,8 +273,8 @@ func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 		return true, true
 	}
 	if u, is := m.Info.(*xt.Udp); is && p.Port != 0 {
-		userspace := u.DstPorts[0] <= p.Port && p.Port <= u.DstPorts[1]
-		matches = userspace == (u.InvFlags&xt.UdpInvDestPorts == 0)
+		isInRange := u.DstPorts[0] <= p.Port && p.Port <= u.DstPorts[1]
+		matches = isInRange == (u.InvFlags&xt.UdpInvDestPorts == 0)
 		return matches, !matches || u.SrcPorts == [2]uint16{0, math.MaxUint16} && u.InvFlags&xt.UdpInvSrcPorts == 0
 	}
 	const translated = 1 << 7 // XT_CONNTRACK_STATE_DNAT

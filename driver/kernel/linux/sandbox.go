@@ -16,6 +16,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
@@ -52,7 +53,7 @@ func (s sandboxes) ScopeLinkLocal(ctx context.Context, h kernel.Interface) (bool
 		}
 		addrs, err := retry(ctx, func() ([]netlink.Addr, error) { return in.AddrList(l, netlink.FAMILY_V4) })
 		addrs = slices.DeleteFunc(addrs, func(a netlink.Addr) bool {
-			own := slices.ContainsFunc(h.Addrs, func(p netip.Prefix) bool { return p.Addr() == addrOf(a.IP) })
+			own := slices.ContainsFunc(h.Addrs, func(p netip.Prefix) bool { return p.Addr() == ipconv.Addr(a.IP) })
 			return own || !a.IP.IsLinkLocalUnicast() || a.Scope != unix.RT_SCOPE_UNIVERSE
 		})
 		for _, a := range slices.Backward(addrs) { // delete all first: a scope cannot be changed, and must be the same within a subnet
@@ -241,7 +242,7 @@ func (s sandboxes) interfacesOf(ctx context.Context, sandbox string, hostLinks m
 				continue // the container got it from a router advertisement or DHCP; isthmus did not lease it
 			}
 			bits, _ := p.Mask.Size()
-			if ip := addrOf(p.IP); ip.IsValid() && !ip.IsLinkLocalUnicast() {
+			if ip := ipconv.Addr(p.IP); ip.IsValid() && !ip.IsLinkLocalUnicast() {
 				t.Addrs = append(t.Addrs, netip.PrefixFrom(ip, bits))
 			}
 		}
@@ -262,7 +263,7 @@ func subnets(ctx context.Context, in *netlink.Handle, l netlink.Link) (out []net
 			return nil, err
 		}
 		for _, r := range routes {
-			if dst := prefixOf(r.Dst); dst.IsValid() && dst.Bits() > 0 && !dst.IsSingleIP() && !dst.Addr().IsLinkLocalUnicast() {
+			if dst := ipconv.Prefix(r.Dst); dst.IsValid() && dst.Bits() > 0 && !dst.IsSingleIP() && !dst.Addr().IsLinkLocalUnicast() {
 				out = append(out, dst)
 			}
 		}

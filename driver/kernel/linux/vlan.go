@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 )
 
 // A host can have only one interface for each VLAN of a parent. Unlike our other interfaces, a VLAN interface that
@@ -66,7 +67,7 @@ func (k *Kernel) otherAddress(ctx context.Context, l netlink.Link) (string, erro
 	}
 
 	for _, a := range addrs {
-		if ip := addrOf(a.IP); ip.Is4() || !ip.IsLinkLocalUnicast() {
+		if ip := ipconv.Addr(a.IP); ip.Is4() || !ip.IsLinkLocalUnicast() {
 			return "address " + ip.String(), nil
 		}
 	}
@@ -82,7 +83,7 @@ func (k *Kernel) otherRoute(ctx context.Context, l netlink.Link) (string, error)
 
 	for _, r := range routes {
 		if routeIndex(r) == l.Attrs().Index && r.Protocol != kernel.Protocol && r.Protocol != unix.RTPROT_KERNEL {
-			return "route " + prefixOf(r.Dst).String(), nil
+			return "route " + ipconv.Prefix(r.Dst).String(), nil
 		}
 	}
 	return "", nil

@@ -17,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/netfilter"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -315,7 +316,7 @@ func (fw *firewall) PerPacketRules(_ context.Context, flows []kernel.Flows) (map
 	c.Lock()
 	defer c.Unlock()
 	err := sandbox.Enter(int(fw.ns), func() error {
-		generation, err := fw.generation()
+		generation, err := fw.querier().Generation()
 		if err != nil {
 			return err
 		}
@@ -323,7 +324,7 @@ func (fw *firewall) PerPacketRules(_ context.Context, flows []kernel.Flows) (map
 		if err != nil || c.generation == generation && slices.Equal(c.flows, flows) && reflect.DeepEqual(c.legacy, legacy) {
 			return err
 		}
-		found, err := readConsistent(fw.generation, func() (map[kernel.Flows]string, error) { return findPerPacketRules(legacy, flows) })
+		found, err := nftconn.ReadConsistent(fw.querier().Generation, func() (map[kernel.Flows]string, error) { return findPerPacketRules(legacy, flows) })
 		if err == nil {
 			c.generation, c.legacy, c.flows, c.found = generation, legacy, flows, found
 		}

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // testChain specifies a chain for a test. Each rule is "-j CHAIN", "comment TEXT", "ACCEPT", or "count", which continues
@@ -216,7 +217,7 @@ func FuzzXtables(f *testing.F) {
 	})
 }
 
-// readConsistent repeats a read during which nftables changed.
+// nftconn.ReadConsistent repeats a read during which nftables changed.
 func TestReadConsistent(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -224,7 +225,7 @@ func TestReadConsistent(t *testing.T) {
 		want    int // number of the read whose result is returned
 	}{{"quiet", 0, 1}, {"a change", 1, 2}, {"three changes", 3, 4}, {"without end", 1000, 21}} {
 		number, looks := uint32(7), 0
-		got, err := readConsistent(func() (uint32, error) { return number, nil }, func() (int, error) {
+		got, err := nftconn.ReadConsistent(func() (uint32, error) { return number, nil }, func() (int, error) {
 			if looks++; looks <= c.changes {
 				number++
 				if looks < c.want {

@@ -10,6 +10,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // Nftables reads the rules in the calling thread's network namespace on demand, because a packet visits only a few of
@@ -47,15 +49,9 @@ func (n *Nftables) baseChains(exclude string, nat bool) (chains []Chain) {
 	return chains
 }
 
-// request sends an nftables request and returns the replies. names are the table name and the name of an object in the
-// table, which are attributes 1 and 2 of every such request.
+// request is like nftconn.Querier.Query, but records the error.
 func (n *Nftables) request(message, flags int, family byte, names ...string) [][]byte {
-	r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_NFTABLES<<8|message, flags)
-	r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
-	for i, name := range names {
-		r.AddData(nl.NewRtAttr(1+i, nl.ZeroTerminated(name)))
-	}
-	replies, err := r.Execute(unix.NETLINK_NETFILTER, 0)
+	replies, err := nftconn.Querier{}.Query(message, flags, family, names...)
 	if err != nil && n.Err == nil {
 		n.Err = fmt.Errorf("read nftables %q: %w", names, err)
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/google/nftables/userdata"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // This file defines the model of our tables, which can print itself in nft syntax. sets.go generates the sets,
@@ -313,11 +314,10 @@ func checkDev(dev string) error {
 
 // Replace queues the commands on conn that replace our tables with tables that implement want. A table that would be
 // empty is deleted. Nothing changes until the caller flushes conn.
-func Replace(conn *nftables.Conn, want kernel.State) error {
+func Replace(conn *nftconn.Conn, want kernel.State) error {
 	for _, r := range render(want) {
 		t := &nftables.Table{Name: TableName, Family: r.family}
-		conn.AddTable(t) // deleting a missing table would fail
-		conn.DelTable(t)
+		conn.RemoveTable(t)
 		if r.empty() {
 			continue
 		}
@@ -330,7 +330,7 @@ func Replace(conn *nftables.Conn, want kernel.State) error {
 }
 
 // write adds the contents of r to the new table t. Chains are added first, because set elements and rules jump to them.
-func (r ruleset) write(conn *nftables.Conn, t *nftables.Table) error {
+func (r ruleset) write(conn *nftconn.Conn, t *nftables.Table) error {
 	chains := map[string]*nftables.Chain{}
 	policy := nftables.ChainPolicyAccept
 	for _, c := range r.chains {
@@ -341,13 +341,9 @@ func (r ruleset) write(conn *nftables.Conn, t *nftables.Table) error {
 		chains[c.name] = conn.AddChain(made)
 	}
 	ids := map[string]uint32{}
-	for i, s := range r.sets {
+	for _, s := range r.sets {
 		made, err := s.describe(t)
 		if err != nil {
-			return fmt.Errorf("set %s: %w", s.name, err)
-		}
-		made.ID = uint32(t.Family)<<8 + uint32(i) // must be unique within the transaction
-		if err := conn.AddSet(made, nil); err != nil {
 			return fmt.Errorf("set %s: %w", s.name, err)
 		}
 		var elements []nftables.SetElement
@@ -358,10 +354,8 @@ func (r ruleset) write(conn *nftables.Conn, t *nftables.Table) error {
 			}
 			elements = append(elements, one)
 		}
-		for part := range slices.Chunk(elements, 400) { // a netlink attribute holds at most 64 kB
-			if err := conn.SetAddElements(made, part); err != nil {
-				return fmt.Errorf("set %s: %w", s.name, err)
-			}
+		if err := conn.AddSet(made, elements); err != nil {
+			return fmt.Errorf("set %s: %w", s.name, err)
 		}
 		ids[s.name] = made.ID
 	}

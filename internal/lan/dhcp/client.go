@@ -134,7 +134,7 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 	for range offerTries {
 		var offer reply
 		offer, err = c.exchange(ctx, w, step{clientMessage: discover(r), persist: persist}, Lease{}, func(a reply) verdict {
-			switch addr := addrOf(a.YourIPAddr); {
+			switch addr := unicastAddr(a.YourIPAddr); {
 			case a.MessageType() != dhcpv4.MessageTypeOffer || !addr.IsValid() || !a.server().IsValid():
 				return ignore
 			case only.IsValid() && addr != only:
@@ -145,7 +145,7 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 		if err != nil {
 			return Lease{}, err
 		}
-		offered := addrOf(offer.YourIPAddr)
+		offered := unicastAddr(offer.YourIPAddr)
 		// A server that pings an address before offering it never offers the address of a running container. It still
 		// grants that address on request if it has no other lease for it, so the REQUEST may differ from the offer.
 		addr := cmp.Or(only, offered)

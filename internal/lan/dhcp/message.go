@@ -13,6 +13,7 @@ import (
 	"golang.org/x/net/bpf"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
 )
@@ -156,7 +157,7 @@ func (n *NAK) Error() string {
 
 // server returns the server identifier of a reply, or its source address if it has none.
 func (a reply) server() netip.Addr {
-	if s := addrOf(a.ServerIdentifier()); s.IsValid() {
+	if s := unicastAddr(a.ServerIdentifier()); s.IsValid() {
 		return s
 	}
 	return a.from
@@ -166,7 +167,7 @@ func (a reply) server() netip.Addr {
 // first sent (RFC 2131 section 4.4.1).
 func (a reply) lease(r Request, asked time.Time) (Lease, error) {
 	l := Lease{Request: r, Server: a.server(), ServerMAC: a.fromMAC, Granted: asked, Domain: a.DomainName()}
-	l.Addr = addrOf(a.YourIPAddr)
+	l.Addr = unicastAddr(a.YourIPAddr)
 	if !l.Addr.IsValid() {
 		return l, errors.New("the DHCP reply contains no address")
 	}
@@ -178,7 +179,7 @@ func (a reply) lease(r Request, asked time.Time) (Lease, error) {
 	}
 	l.Prefix = netip.PrefixFrom(l.Addr, bits)
 	l.Router, l.Routes = a.routes()
-	l.DNS = addrsOf(a.DHCPv4.DNS())
+	l.DNS = unicastAddrs(a.DHCPv4.DNS())
 	if b := a.GetOneOption(dhcpv4.OptionInterfaceMTU); len(b) == 2 {
 		if mtu := int(b[0])<<8 | int(b[1]); mtu >= 68 { // RFC 2132 section 5.1
 			l.MTU = mtu
@@ -206,33 +207,33 @@ func (a reply) lease(r Request, asked time.Time) (Lease, error) {
 // routes returns the default gateway and the other routes. A valid option 121 replaces the router option (RFC 3442).
 func (a reply) routes() (router netip.Addr, routes []Route) {
 	classless := a.ClasslessStaticRoute()
-	if routers := addrsOf(a.DHCPv4.Router()); len(classless) == 0 && len(routers) > 0 {
+	if routers := unicastAddrs(a.DHCPv4.Router()); len(classless) == 0 && len(routers) > 0 {
 		return routers[0], nil
 	}
 	for _, r := range classless {
 		ip, _ := netip.AddrFromSlice(r.Dest.IP)
 		bits, _ := r.Dest.Mask.Size()
 		if bits > 0 {
-			routes = append(routes, Route{netip.PrefixFrom(ip.Unmap(), bits).Masked(), addrOf(r.Router)})
+			routes = append(routes, Route{netip.PrefixFrom(ip.Unmap(), bits).Masked(), unicastAddr(r.Router)})
 		} else if !router.IsValid() {
-			router = addrOf(r.Router)
+			router = unicastAddr(r.Router)
 		}
 	}
 	return router, routes
 }
 
-func addrOf(ip net.IP) netip.Addr {
-	a, ok := netip.AddrFromSlice(ip)
-	if a = a.Unmap(); !ok || !a.Is4() || a.IsUnspecified() || a == broadcastIP || a.IsMulticast() {
+func unicastAddr(ip net.IP) netip.Addr {
+	a := ipconv.Addr(ip)
+	if !a.Is4() || a.IsUnspecified() || a == broadcastIP || a.IsMulticast() {
 		return netip.Addr{}
 	}
 	return a
 }
 
-func addrsOf(ips []net.IP) []netip.Addr {
+func unicastAddrs(ips []net.IP) []netip.Addr {
 	var out []netip.Addr
 	for _, ip := range ips {
-		if a := addrOf(ip); a.IsValid() {
+		if a := unicastAddr(ip); a.IsValid() {
 			out = append(out, a)
 		}
 	}

@@ -10,16 +10,16 @@ import (
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
-	"github.com/mdlayher/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // rules is the fallback for kernels without sk_lookup. It is an nftables table in one sandbox that rewrites the
 // destination address after Docker's NAT.
 type rules struct {
-	conn   *nftables.Conn
-	socket *netlink.Conn // the socket of conn
-	ports  Ports
+	conn  *nftconn.Conn
+	ports Ports
 	// stop stops keepAlive. It is set only on kernels that cannot delete the table when this process dies.
 	stop    chan struct{}
 	renewal sync.WaitGroup
@@ -28,42 +28,45 @@ type rules struct {
 var table = &nftables.Table{Name: "isthmus", Family: nftables.TableFamilyIPv4}
 
 // createTable is a variable so that tests can simulate older kernels.
-var createTable = createOwned
+var createTable = (*nftconn.Conn).CreateOwnedTable
 
 // openRules creates the table in the network namespace of the calling thread.
 func openRules(docker Ports) (*rules, error) {
-	var socket *netlink.Conn
-	conn, err := nftables.New(nftables.AsLasting(), nftables.WithSockOptions(func(c *netlink.Conn) error { socket = c; return nil }))
+	conn, err := nftconn.Dialer{Timeout: replyTimeout}.Dial()
 	if err != nil {
 		return nil, err
 	}
-	r := &rules{conn: conn, socket: socket, ports: docker}
-	var alive []expr.Any
-	_ = socket.SetDeadline(time.Now().Add(replyTimeout)) // fails only on a closed socket
-	if err = createTable(socket); errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EOPNOTSUPP) {
-		r.stop = make(chan struct{})
-		alive, err = r.createExpiring()
-	}
-	if err == nil {
-		r.add(alive)
-		err = r.flush()
-	}
-	if err != nil {
+
+	r := &rules{conn: conn, ports: docker}
+	if err := r.create(); err != nil {
 		return nil, errors.Join(fmt.Errorf("create nftables table: %w", err), r.Close())
 	}
+
 	if r.stop != nil {
 		r.renewal.Go(r.keepAlive)
 	}
+
 	return r, nil
 }
 
-// replyTimeout limits the wait for netlink replies. Some never arrive, because a kernel that is out of memory answers a
-// whole batch with a single error.
+// replyTimeout limits the wait for nftables.
 const replyTimeout = 5 * time.Second
 
-// flush sends the queued changes.
-func (r *rules) flush() error {
-	return errors.Join(r.socket.SetDeadline(time.Now().Add(replyTimeout)), r.conn.Flush())
+func (r *rules) create() error {
+	var alive []expr.Any
+
+	err := createTable(r.conn, table)
+	if errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EOPNOTSUPP) {
+		r.stop = make(chan struct{})
+		alive, err = r.createExpiring()
+	}
+	if err != nil {
+		return err
+	}
+
+	r.add(alive)
+
+	return r.conn.Flush()
 }
 
 // Close deletes the table immediately. The kernel would otherwise delete it shortly after the socket is closed.
@@ -72,12 +75,15 @@ func (r *rules) Close() error {
 		close(r.stop)
 		r.renewal.Wait()
 	}
+
 	r.conn.DelTable(table)
-	err := r.flush()
+
+	err := r.conn.Flush()
 	if errors.Is(err, unix.ENOENT) {
 		err = nil
 	}
-	return errors.Join(err, r.conn.CloseLasting())
+
+	return errors.Join(err, r.conn.Close())
 }
 
 // add adds the chains. Queries are rewritten after all of the container's rules have seen them, and TCP replies are
@@ -85,25 +91,44 @@ func (r *rules) Close() error {
 // contains the expressions that match the port in register 1 only while this process is running.
 func (r *rules) add(alive []expr.Any) {
 	chain := func(name string, hook *nftables.ChainHook, priority nftables.ChainPriority) *nftables.Chain {
-		return r.conn.AddChain(&nftables.Chain{Name: name, Table: table, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority})
+		return r.conn.AddChain(&nftables.Chain{
+			Name:     name,
+			Table:    table,
+			Type:     nftables.ChainTypeFilter,
+			Hooknum:  hook,
+			Priority: &priority,
+		})
 	}
+
 	const (
 		source, destination = 12, 16 // offsets in the IP header
 		from, to            = 0, 2   // offsets of the ports in the UDP and TCP headers
 	)
-	queries, answers := chain("queries", nftables.ChainHookInput, 300), chain("answers", nftables.ChainHookOutput, -350)
+
+	queries := chain("queries", nftables.ChainHookInput, 300)
+	answers := chain("answers", nftables.ChainHookOutput, -350)
+
 	for _, p := range []struct {
 		protocol byte
 		port     uint16
 	}{{unix.IPPROTO_UDP, r.ports.UDP}, {unix.IPPROTO_TCP, r.ports.TCP}} {
-		r.conn.AddRule(&nftables.Rule{Table: table, Chain: queries, Exprs: slices.Concat(
-			ip(source), []expr.Any{&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: pluginIP[:]}},
-			ip(destination), equals(dockerIP[:]), port(p.protocol, to, p.port), alive, rewrite(destination, pluginIP),
-		)})
+		r.conn.AddRule(&nftables.Rule{
+			Table: table,
+			Chain: queries,
+			Exprs: slices.Concat(
+				ip(source), []expr.Any{&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: pluginIP[:]}},
+				ip(destination), equals(dockerIP[:]), port(p.protocol, to, p.port), alive, rewrite(destination, pluginIP),
+			),
+		})
 	}
-	r.conn.AddRule(&nftables.Rule{Table: table, Chain: answers, Exprs: slices.Concat(
-		ip(source), equals(pluginIP[:]), port(unix.IPPROTO_TCP, from, r.ports.TCP), rewrite(source, dockerIP),
-	)})
+
+	r.conn.AddRule(&nftables.Rule{
+		Table: table,
+		Chain: answers,
+		Exprs: slices.Concat(
+			ip(source), equals(pluginIP[:]), port(unix.IPPROTO_TCP, from, r.ports.TCP), rewrite(source, dockerIP),
+		),
+	})
 }
 
 // ip loads an address of the IP header into register 1.
@@ -127,37 +152,20 @@ func port(protocol byte, offset uint32, port uint16) []expr.Any {
 // rewrite writes an address into the IP header, and updates the IP checksum and the UDP or TCP checksum.
 func rewrite(offset uint32, address [4]byte) []expr.Any {
 	const checksum, ofPayload = 10, 1 // NFT_PAYLOAD_L4CSUM_PSEUDOHDR
+
 	return []expr.Any{
 		&expr.Immediate{Register: 1, Data: address[:]},
-		&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: 4,
-			CsumType: expr.CsumTypeInet, CsumOffset: checksum, CsumFlags: ofPayload},
-	}
-}
-
-// createOwned creates a table that the kernel deletes when the netlink socket is closed (NFT_TABLE_F_OWNER, Linux 5.12
-// or later). It builds the message itself, because the nftables library does not send table flags.
-func createOwned(socket *netlink.Conn) error {
-	const owner = 2
-	attrs, err := netlink.MarshalAttributes([]netlink.Attribute{
-		{Type: unix.NFTA_TABLE_NAME, Data: []byte(table.Name + "\x00")},
-		{Type: unix.NFTA_TABLE_FLAGS, Data: binary.BigEndian.AppendUint32(nil, owner)},
-	})
-	if err != nil {
-		return err
-	}
-	border := []byte{unix.AF_UNSPEC, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES}
-	_, err = socket.SendMessages([]netlink.Message{
-		{Header: netlink.Header{Type: unix.NFNL_MSG_BATCH_BEGIN, Flags: netlink.Request}, Data: border},
-		{
-			Header: netlink.Header{Type: unix.NFNL_SUBSYS_NFTABLES<<8 | unix.NFT_MSG_NEWTABLE, Flags: netlink.Request | netlink.Acknowledge | netlink.Create | netlink.Excl},
-			Data:   append([]byte{byte(table.Family), unix.NFNETLINK_V0, 0, 0}, attrs...),
+		&expr.Payload{
+			OperationType:  expr.PayloadWrite,
+			SourceRegister: 1,
+			Base:           expr.PayloadBaseNetworkHeader,
+			Offset:         offset,
+			Len:            4,
+			CsumType:       expr.CsumTypeInet,
+			CsumOffset:     checksum,
+			CsumFlags:      ofPayload,
 		},
-		{Header: netlink.Header{Type: unix.NFNL_MSG_BATCH_END, Flags: netlink.Request}, Data: border},
-	})
-	if err == nil {
-		_, err = socket.Receive()
 	}
-	return err
 }
 
 // On kernels before 5.12, the table remains if this process crashes. The rules there match Docker's ports through a set
@@ -170,13 +178,13 @@ const (
 // createExpiring creates the table, replacing any leftover one, and returns the expressions that match a port in the
 // expiring set.
 func (r *rules) createExpiring() ([]expr.Any, error) {
-	r.conn.AddTable(table)
-	r.conn.DelTable(table)
-	r.conn.AddTable(table)
+	r.conn.RecreateTable(table)
+
 	set := expiring()
 	if err := r.conn.AddSet(set, r.alive()); err != nil {
 		return nil, err
 	}
+
 	return []expr.Any{&expr.Lookup{SourceRegister: 1, SetName: set.Name, SetID: set.ID}}, nil
 }
 
@@ -187,9 +195,11 @@ func expiring() *nftables.Set {
 func (r *rules) alive() (out []nftables.SetElement) {
 	ports := []uint16{r.ports.UDP, r.ports.TCP}
 	slices.Sort(ports)
+
 	for _, p := range slices.Compact(ports) {
 		out = append(out, nftables.SetElement{Key: binary.BigEndian.AppendUint16(nil, p), Timeout: lifetime})
 	}
+
 	return out
 }
 
@@ -198,14 +208,16 @@ func (r *rules) alive() (out []nftables.SetElement) {
 func (r *rules) keepAlive() {
 	tick := time.NewTicker(renewEvery)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-r.stop:
 			return
 		case <-tick.C:
 		}
+
 		r.conn.FlushSet(expiring())
 		_ = r.conn.SetAddElements(expiring(), r.alive()) // fails only for elements of the wrong type
-		_ = r.flush()                                    // retried at the next tick
+		_ = r.conn.Flush()                               // retried at the next tick
 	}
 }

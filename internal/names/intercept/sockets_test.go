@@ -18,10 +18,11 @@ import (
 	"time"
 
 	"github.com/cilium/ebpf/link"
-	"github.com/mdlayher/netlink"
+	"github.com/google/nftables"
 	vishvananda "github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -37,11 +38,11 @@ func TestIntercept(t *testing.T) {
 		{"rules of an owned table", useRules, 2 * time.Second},
 		{"rules that expire", func() {
 			useRules()
-			createTable = func(*netlink.Conn) error { return unix.EINVAL }
+			createTable = func(*nftconn.Conn, *nftables.Table) error { return unix.EINVAL }
 		}, lifetime + 2*time.Second},
 	} {
 		t.Run(way.name, func(t *testing.T) {
-			t.Cleanup(func() { attach, createTable = attachProgram, createOwned })
+			t.Cleanup(func() { attach, createTable = attachProgram, (*nftconn.Conn).CreateOwnedTable })
 			way.use()
 			t.Run("ends", func(t *testing.T) { testShutdown(t, way.left) })
 			t.Run("firewall", firewall)
@@ -84,7 +85,7 @@ func testShutdown(t *testing.T, left time.Duration) {
 					close(r.stop)
 					r.renewal.Wait()
 				}
-				r.conn.CloseLasting()
+				r.conn.Close()
 				s.redirect = nil
 			}
 			return s.Close()

@@ -8,13 +8,13 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
 
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
@@ -32,16 +32,21 @@ type Enforcer struct {
 	lifted  map[string]error   // the result of removing the tables of each endpoint that no longer has a list
 }
 
-// resyncInterval is slightly shorter than the interval of the driver's periodic reconciles, so that each of them counts.
-const resyncInterval = 9 * time.Second
-
 // New returns an Enforcer for the sandboxes in dir. The caller must close it.
 func New(dir string, log logrus.FieldLogger) *Enforcer {
 	dropped := map[policy.Reason]*atomic.Uint64{}
 	for _, reason := range policy.Reasons {
 		dropped[reason] = new(atomic.Uint64)
 	}
-	return &Enforcer{dir: dir, log: log, resync: resyncInterval, dropped: dropped, filters: map[string]*filter{}, queues: map[string]*queues{}}
+
+	return &Enforcer{
+		dir:     dir,
+		log:     log,
+		resync:  nftconn.ResyncInterval,
+		dropped: dropped,
+		filters: map[string]*filter{},
+		queues:  map[string]*queues{},
+	}
 }
 
 // Apply enforces the lists of the given endpoints, which are keyed by ID. Status reports the result for each endpoint.
@@ -58,29 +63,37 @@ func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 	used := map[string]bool{}
 	for id, f := range e.filters {
 		w, exists := want[id]
-		if exists && !w.IsZero() && (w.Sandbox == "" || w.Sandbox == f.path) {
-			f.left, used[f.path] = w.Sandbox == "", true
+		if exists && !w.IsZero() && (w.Sandbox == "" || w.Sandbox == f.sandbox.Path) {
+			f.left = w.Sandbox == ""
+			used[f.sandbox.Path] = true
 			continue
 		}
+
 		if err := f.close(f.left); err != nil {
 			f.log.WithError(err).Warn("cannot remove the network policy from a container; it remains in force until the container stops")
 		}
+
 		delete(e.filters, id)
 	}
 	for id, w := range want {
 		if w.Sandbox == "" {
 			continue
 		}
+
 		if w.IsZero() {
 			lifted[id] = e.lift(id, w.Sandbox)
 			continue
 		}
-		if used[w.Sandbox] = true; e.queues[w.Sandbox] == nil {
+
+		used[w.Sandbox] = true
+
+		if e.queues[w.Sandbox] == nil {
 			e.queues[w.Sandbox] = &queues{}
 		}
 		if e.filters[id] == nil {
 			e.filters[id] = newFilter(e, id, w.Sandbox)
 		}
+
 		e.filters[id].apply(w)
 	}
 	e.lifted = lifted
@@ -106,12 +119,15 @@ func (e *Enforcer) lift(id, sandbox string) error {
 func (e *Enforcer) Close() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	for _, f := range e.filters {
 		_ = f.close(false) // only removing the tables can fail
 	}
+
 	for _, q := range e.queues {
 		q.close()
 	}
+
 	clear(e.filters)
 	clear(e.queues)
 }
@@ -119,6 +135,7 @@ func (e *Enforcer) Close() {
 func (e *Enforcer) filter(id string) *filter {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+
 	return e.filters[id]
 }
 
@@ -146,10 +163,12 @@ func (e *Enforcer) Denials(id string) ([]policy.Denial, error) {
 	if f == nil {
 		return nil, nil
 	}
+
 	denials, err := f.denials()
 	if err != nil {
 		return nil, fmt.Errorf("read denied connections: %w", err)
 	}
+
 	return denials, nil
 }
 
@@ -158,17 +177,15 @@ func (e *Enforcer) Dropped() map[policy.Reason]uint64 {
 	e.mu.Lock()
 	filters := maps.Clone(e.filters)
 	e.mu.Unlock() // entering many sandboxes takes long, and must not delay Apply
+
 	for _, f := range filters {
 		f.count()
 	}
+
 	total := map[policy.Reason]uint64{}
 	for reason, n := range e.dropped {
 		total[reason] = n.Load()
 	}
-	return total
-}
 
-func addrOf(b []byte) netip.Addr {
-	a, _ := netip.AddrFromSlice(b)
-	return a.Unmap()
+	return total
 }

@@ -8,11 +8,12 @@ import (
 	"reflect"
 	"slices"
 	"sync"
-	"time"
 
+	"github.com/google/nftables"
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
@@ -20,13 +21,13 @@ import (
 // filter maintains the tables of one endpoint.
 type filter struct {
 	enforcer *Enforcer
-	path     string // of the sandbox
 	name     string // of the tables
 	queues   *queues
 	log      logrus.FieldLogger
 	left     bool // the endpoint has left the container; guarded by Enforcer.mu
 
 	mu        sync.Mutex
+	sandbox   nftconn.Sandbox
 	want      policy.Endpoint
 	events    *os.File     // notifications about the sandbox's interfaces; nil until the sandbox has been entered
 	table     policy.Table // the table in the kernel, unless err is set
@@ -35,8 +36,6 @@ type filter struct {
 
 	interfaces []policy.Observed
 	host       policy.Host
-	verified   time.Time // when the kernel was last compared with table
-	generation uint32    // of nftables in the sandbox at that time
 
 	counters map[counter]uint64 // the values of the current rules that are included in Enforcer.dropped
 }
@@ -46,9 +45,15 @@ const tablePrefix = "isthmus_allow_"
 
 func newFilter(e *Enforcer, id, path string) *filter {
 	id = id[:min(len(id), 12)]
+
 	return &filter{
-		enforcer: e, path: path, name: tablePrefix + id, queues: e.queues[path], log: e.log.WithField("endpoint", id),
-		err: policy.ErrPending, counters: map[counter]uint64{},
+		enforcer: e,
+		sandbox:  nftconn.Sandbox{Path: path, Dir: e.dir},
+		name:     tablePrefix + id,
+		queues:   e.queues[path],
+		log:      e.log.WithField("endpoint", id),
+		err:      policy.ErrPending,
+		counters: map[counter]uint64{},
 	}
 }
 
@@ -56,8 +61,10 @@ func newFilter(e *Enforcer, id, path string) *filter {
 func (f *filter) apply(want policy.Endpoint) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	f.want = want
-	if f.err != nil || time.Since(f.verified) >= f.enforcer.resync {
+
+	if f.sandbox.NeedsResync(f.enforcer.resync) {
 		f.update(true)
 	} else if next := f.next(f.table.Members); !sameRules(next, f.table) || !maps.EqualFunc(next.Members, f.table.Members, slices.Equal) {
 		f.update(false)
@@ -71,55 +78,53 @@ func (f *filter) next(before map[string][]policy.Member) policy.Table {
 	for _, name := range t.Names() {
 		t.Members[name] = f.want.Directory.Members(name, before[name])
 	}
+
 	return t
 }
 
 func sameRules(a, b policy.Table) bool {
-	a.Members, b.Members = nil, nil
+	a.Members = nil
+	b.Members = nil
 	return reflect.DeepEqual(a, b)
 }
 
 // update writes the tables and records the result. If resync is set, it first reads the interfaces again, and checks
 // whether another program has changed nftables.
 func (f *filter) update(resync bool) {
-	attempt := func(k *kernel) error {
+	attempt := func(c *nftconn.Conn, untouched bool) error {
 		if resync {
 			if err := f.observe(); err != nil {
 				return err
 			}
 		}
-		return f.write(k, resync)
+
+		return f.write(f.kernel(c), resync, untouched)
 	}
-	err := f.enter(attempt)
+
+	err := f.sandbox.Update(resync, attempt)
 	for n := 0; n < 3 && errors.Is(err, unix.ENOENT); n++ { // Docker has just renamed or removed an interface
-		err = f.enter(attempt)
+		err = f.sandbox.Update(resync, attempt)
 	}
-	if err != nil && !errors.Is(err, policy.ErrNoSandbox) && (f.err == nil || f.err.Error() != err.Error()) {
-		f.log.WithError(err).Warn("cannot update the network policy of a container; retrying")
-	}
-	if f.err = err; errors.Is(err, policy.ErrNoSandbox) {
+
+	if errors.Is(err, sandbox.ErrNone) {
+		f.err = policy.ErrNoSandbox
 		f.stopWatching() // the sockets would keep the namespace alive
 		f.queues.close()
+
+		return
 	}
+
+	isNewError := err != nil && (f.err == nil || f.err.Error() != err.Error())
+	if isNewError {
+		f.log.WithError(err).Warn("cannot update the network policy of a container; retrying")
+	}
+
+	f.err = err
 }
 
-// enter runs fn on a thread in the sandbox.
-func (f *filter) enter(fn func(*kernel) error) error {
-	ns, err := sandbox.Open(f.path, f.enforcer.dir)
-	if errors.Is(err, sandbox.ErrNone) {
-		return policy.ErrNoSandbox
-	} else if err != nil {
-		return err
-	}
-	defer ns.Close()
-	return sandbox.Enter(int(ns.Fd()), func() error {
-		k := &kernel{name: f.name, support: &f.enforcer.support}
-		if err := k.open(); err != nil {
-			return err
-		}
-		defer k.close()
-		return fn(k)
-	})
+// kernel returns the tables of the endpoint on a connection.
+func (f *filter) kernel(c *nftconn.Conn) *kernel {
+	return &kernel{name: f.name, support: &f.enforcer.support, conn: c}
 }
 
 // observe reads the interfaces of the sandbox and then those of the host. In this order, the host always has the bridge
@@ -131,12 +136,14 @@ func (f *filter) observe() (err error) {
 		}
 		go f.watch(f.events)
 	}
+
 	if f.interfaces, err = readInterfaces(); err != nil {
 		return fmt.Errorf("list the container's interfaces: %w", err)
 	}
 	if f.host, err = readHost(); err != nil {
 		return fmt.Errorf("list the host's addresses: %w", err)
 	}
+
 	return nil
 }
 
@@ -152,51 +159,53 @@ func (f *filter) watch(events *os.File) {
 }
 
 // write makes the kernel's tables equal to the desired ones. It must run in the sandbox. It reads the tables only if
-// nftables has changed since the last call, which its generation number reveals.
-func (f *filter) write(k *kernel, resync bool) error {
-	generation, err := k.generation()
-	if err != nil {
-		return err
-	}
-	have, known := f.table.Members, f.err == nil && generation == f.generation
-	if !known {
+// nftables has changed since the last call.
+func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
+	have := f.table.Members
+	if !untouched {
 		if have, err = k.members(f.want.Lists); err != nil {
 			return err
 		}
 	}
+
 	before := f.table.Members
 	if before == nil { // the kernel's members count only at startup, because another program may have added some later
 		before = have
 	}
+
 	next := f.next(before)
+
 	if resync {
 		f.queues.reserve()
 	}
-	intact := known && sameRules(next, f.table)
+
+	intact := untouched && sameRules(next, f.table)
 	if !intact {
 		f.readCounters(k)
 		if err := f.writeGuard(k, next); err != nil {
 			return err
 		}
-		intact = k.has(inet, next.Render())
+		intact = k.conn.Has(k.table(inet), next.Render())
 	}
+
 	if intact {
 		err = k.updateMembers(next, have)
 	} else if err = k.replace(next); err == nil {
 		f.resetCounters(inet)
 	}
+
 	if err != nil {
 		return fmt.Errorf("write nftables table %s: %w", f.name, err)
 	}
-	if f.verified.IsZero() { // The sysctls exist once a table uses connection tracking.
+
+	if isFirst := f.table.Members == nil; isFirst { // The sysctls exist once a table uses connection tracking.
 		if err := extendHalfClosed(); err != nil {
 			f.log.WithError(err).Warn("the network policy of a container drops half-closed connections after a minute without packets")
 		}
 	}
-	f.table, f.generation = next, generation+k.commits
-	if resync {
-		f.verified = time.Now()
-	}
+
+	f.table = next
+
 	return nil
 }
 
@@ -206,12 +215,17 @@ func (f *filter) writeGuard(k *kernel, t policy.Table) error {
 	if written {
 		f.resetCounters(netdev)
 	}
-	if f.unguarded = nil; errors.Is(err, errNoEgress) {
-		f.unguarded, err = err, nil
+
+	f.unguarded = nil
+	if errors.Is(err, errNoEgress) {
+		f.unguarded = err
+		err = nil
 	}
+
 	if err != nil {
 		return fmt.Errorf("write nftables table netdev %s: %w", f.name, err)
 	}
+
 	return nil
 }
 
@@ -234,32 +248,52 @@ func (f *filter) resetCounters(family family) {
 func (f *filter) count() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	_ = f.enter(func(k *kernel) error { f.readCounters(k); return nil }) // Status reports a sandbox that cannot be entered
+
+	// Status reports a sandbox that cannot be entered.
+	_ = f.sandbox.Enter(func(c *nftconn.Conn) error {
+		f.readCounters(f.kernel(c))
+		return nil
+	})
 }
 
 func (f *filter) denials() (out []policy.Denial, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if f.err != nil {
 		return nil, nil
 	}
-	err = f.enter(func(k *kernel) (err error) { out, err = k.denials(f.table.Lists); return err })
+
+	err = f.sandbox.Enter(func(c *nftconn.Conn) (err error) {
+		out, err = f.kernel(c).denials(f.table.Lists)
+		return err
+	})
+
 	slices.SortFunc(out, func(a, b policy.Denial) int { return b.Last.Compare(a.Last) })
+
 	return out, err
 }
 
 // close releases the sandbox, and deletes the tables if remove is set.
 func (f *filter) close(remove bool) error {
+	if remove {
+		f.count()
+	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.stopWatching(); !remove {
+
+	f.stopWatching()
+	if !remove {
 		return nil
 	}
-	err := f.enter(func(k *kernel) error { f.readCounters(k); return k.remove() })
-	if errors.Is(err, policy.ErrNoSandbox) {
-		return nil
+
+	tables := []*nftables.Table{{Name: f.name, Family: inet}}
+	if !f.enforcer.support.noEgress.Load() {
+		tables = append(tables, &nftables.Table{Name: f.name, Family: netdev})
 	}
-	return err
+
+	return f.sandbox.Remove(tables...)
 }
 
 func (f *filter) stopWatching() {

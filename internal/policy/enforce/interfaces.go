@@ -3,12 +3,12 @@ package enforce
 import (
 	"errors"
 	"net"
-	"net/netip"
 	"os"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
@@ -56,11 +56,6 @@ func dump[T any](read func() ([]T, error)) (out []T, err error) {
 
 func allAddrs() ([]netlink.Addr, error) { return netlink.AddrList(nil, netlink.FAMILY_ALL) }
 
-func prefixOf(a netlink.Addr) netip.Prefix {
-	bits, _ := a.Mask.Size()
-	return netip.PrefixFrom(addrOf(a.IP), bits)
-}
-
 // readInterfaces returns the Ethernet interfaces that are up in the network namespace of the calling thread. Docker
 // brings an interface up after it has assigned the addresses, so reading the addresses last finds all of them.
 func readInterfaces() (out []policy.Observed, err error) {
@@ -79,7 +74,7 @@ func readInterfaces() (out []policy.Observed, err error) {
 		}
 		i := policy.Observed{Interface: policy.Interface{Index: a.Index, Name: a.Name, MAC: [6]byte(a.HardwareAddr)}}
 		for _, addr := range addrs {
-			p := prefixOf(addr)
+			p := ipconv.Prefix(addr.IPNet)
 			if addr.LinkIndex != a.Index || p.Addr().Is6() && p.Addr().IsLinkLocalUnicast() {
 				continue
 			}
@@ -108,7 +103,7 @@ func readHost() (host policy.Host, err error) {
 			return
 		}
 		for _, a := range addrs {
-			p := prefixOf(a)
+			p := ipconv.Prefix(a.IPNet)
 			if p.Addr().Is6() && p.Addr().IsLinkLocalUnicast() {
 				continue
 			}

@@ -12,6 +12,8 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // queues reserves the queues of a sandbox's interfaces. A program with the capability NET_RAW could otherwise bind an
@@ -74,7 +76,7 @@ func (q *queues) reserve() {
 func (q *queues) err() error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if time.Since(q.since) < 3*resyncInterval {
+	if time.Since(q.since) < 3*nftconn.ResyncInterval {
 		return nil
 	}
 	return q.failed

@@ -3,25 +3,22 @@ package nsprobe
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/miekg/dns"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/net/icmp"
-	"golang.org/x/net/ipv4"
-	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
+	"github.com/isthmus-net/isthmus/internal/sandbox/echo"
 )
 
 // View describes the interfaces and the route that a namespace uses for packets from one of its addresses to a
@@ -55,7 +52,7 @@ func Inspect(ns *os.File, from, to netip.Addr) (v View, err error) {
 				return err
 			}
 			for _, a := range addrs {
-				if addrOf(a.IP) == from {
+				if ipconv.Addr(a.IP) == from {
 					v.Name, v.Up, v.MTU = l.Attrs().Name, l.Attrs().Flags&net.FlagUp != 0, l.Attrs().MTU
 				}
 			}
@@ -63,7 +60,7 @@ func Inspect(ns *os.File, from, to netip.Addr) (v View, err error) {
 		routes, err := in.RouteGet(to.AsSlice())
 		if err == nil && len(routes) > 0 { // an error means that there is no route
 			dev := byIndex[routes[0].LinkIndex]
-			v.Dev, v.DevMTU, v.Via = dev.Name, dev.MTU, addrOf(routes[0].Gw)
+			v.Dev, v.DevMTU, v.Via = dev.Name, dev.MTU, ipconv.Addr(routes[0].Gw)
 		}
 		return nil
 	})
@@ -78,16 +75,11 @@ func Source(ns *os.File, to netip.Addr) (from netip.Addr, err error) {
 	err = sandbox.Enter(int(ns.Fd()), func() error {
 		routes, err := netlink.RouteGet(to.AsSlice())
 		if err == nil && len(routes) > 0 {
-			from = addrOf(routes[0].Src)
+			from = ipconv.Addr(routes[0].Src)
 		}
 		return err
 	})
 	return from, err
-}
-
-func addrOf(ip net.IP) netip.Addr {
-	a, _ := netip.AddrFromSlice(ip)
-	return a.Unmap()
 }
 
 // retryInterval is how long Ping waits for a reply before it resends a request.
@@ -96,128 +88,50 @@ const retryInterval = 500 * time.Millisecond
 // Ping sends ICMP echo requests to an address, one for each of the given IP packet sizes, with fragmentation disabled.
 // It returns the round-trip time for each size, or 0 if no reply arrived in time. ctx must have a deadline.
 func Ping(ctx context.Context, ns *os.File, to netip.Addr, sizes ...int) ([]time.Duration, error) {
-	took := make([]time.Duration, len(sizes))
-	family := familyOf(to)
-	conn, err := family.open(ctx, ns)
+	session, err := openEcho(ns, to, sizes)
 	if err != nil {
-		return took, fmt.Errorf("ping %s: %w", to, err)
+		return make([]time.Duration, len(sizes)), err
 	}
-	defer conn.Close()
-	defer context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Now()) })()
-	id, sent := rand.IntN(1<<16), time.Now()
-	for round := 0; ctx.Err() == nil && round < 3; round++ {
-		for i, size := range sizes {
-			if took[i] == 0 {
-				family.send(conn, to, id, i, size)
-			}
-		}
-		if family.receive(conn, to, id, sent, time.Now().Add(retryInterval), took) {
-			break
-		}
+	defer session.Close()
+	defer context.AfterFunc(ctx, func() { _ = session.Close() })()
+
+	for range 3 {
+		session.Exchange(0, len(sizes), retryInterval)
 	}
-	return took, nil
+
+	return session.Took, nil
+}
+
+func openEcho(ns *os.File, to netip.Addr, sizes []int) (*echo.Session, error) {
+	var requests []echo.Request
+	for _, size := range sizes {
+		requests = append(requests, echo.Request{Dst: to, Data: echo.Padding(to, size)})
+	}
+
+	session, err := echo.Open(int(ns.Fd()), requests)
+	if err != nil {
+		return nil, fmt.Errorf("ping %s: %w", to, err)
+	}
+
+	return session, nil
 }
 
 // CountLost sends n small echo requests to an address without retries, and returns how many of them are still
 // unanswered after wait.
 func CountLost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time.Duration) (lost int, err error) {
-	family := familyOf(to)
-	conn, err := family.open(ctx, ns)
+	session, err := openEcho(ns, to, slices.Repeat([]int{64}, n))
 	if err != nil {
-		return 0, fmt.Errorf("ping %s: %w", to, err)
+		return 0, err
 	}
-	defer conn.Close()
-	const atOnce, pause = 10, 20 * time.Millisecond // pace the requests so that no queue overflows, including the socket's
-	id, sent, took := rand.IntN(1<<16), time.Now(), make([]time.Duration, n)
-	for i := 0; i < n && ctx.Err() == nil; i++ {
-		family.send(conn, to, id, i, 64)
-		if (i+1)%atOnce == 0 {
-			family.receive(conn, to, id, sent, time.Now().Add(pause), took[:i+1])
-		}
-	}
-	family.receive(conn, to, id, sent, time.Now().Add(wait), took)
-	for _, t := range took {
-		if t == 0 {
-			lost++
-		}
-	}
-	return lost, ctx.Err()
-}
+	defer session.Close()
+	defer context.AfterFunc(ctx, func() { _ = session.Close() })()
 
-// open opens an ICMP socket in namespace ns.
-func (f family) open(ctx context.Context, ns *os.File) (conn net.PacketConn, err error) {
-	err = sandbox.Enter(int(ns.Fd()), func() (err error) {
-		conn, err = (&net.ListenConfig{Control: f.control}).ListenPacket(ctx, f.network, f.any)
-		return err
-	})
-	return conn, err
-}
-
-// send sends an echo request in an IP packet of the given size. Errors are ignored, so a request that cannot be sent
-// counts as lost.
-func (f family) send(conn net.PacketConn, to netip.Addr, id, seq, size int) {
-	m := icmp.Message{Type: f.request, Body: &icmp.Echo{ID: id, Seq: seq, Data: make([]byte, max(0, size-f.headers))}}
-	if b, err := m.Marshal(nil); err == nil { // the kernel computes the ICMPv6 checksum
-		_, _ = conn.WriteTo(b, &net.IPAddr{IP: to.AsSlice()})
+	const atOnce, pause = 10, 20 * time.Millisecond // pace the requests so that no queue overflows
+	for first := 0; first < n; first += atOnce {
+		session.Exchange(first, min(first+atOnce, n), pause)
 	}
-}
 
-// family holds the parameters that differ between ICMP and ICMPv6.
-type family struct {
-	network, any   string
-	protocol       int
-	headers        int // combined size of the IP and ICMP headers in bytes
-	request, reply icmp.Type
-	control        func(_, _ string, c syscall.RawConn) error
-}
-
-func familyOf(a netip.Addr) family {
-	if a.Is4() {
-		return family{"ip4:icmp", "0.0.0.0", 1, 20 + 8, ipv4.ICMPTypeEcho, ipv4.ICMPTypeEchoReply, dontFragment(unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)}
-	}
-	return family{"ip6:ipv6-icmp", "::", 58, 40 + 8, ipv6.ICMPTypeEchoRequest, ipv6.ICMPTypeEchoReply, dontFragment(unix.IPPROTO_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)}
-}
-
-// dontFragment returns a socket control function that sets the given option to disable fragmentation.
-func dontFragment(level, option, value int) func(_, _ string, c syscall.RawConn) error {
-	return func(_, _ string, c syscall.RawConn) error {
-		var failed error
-		err := c.Control(func(fd uintptr) { failed = unix.SetsockoptInt(int(fd), level, option, value) })
-		return errors.Join(err, failed)
-	}
-}
-
-// receive records the round-trip times of replies in took until all replies have arrived or the deadline until has
-// passed. It reports whether all replies arrived.
-func (f family) receive(conn net.PacketConn, to netip.Addr, id int, sent, until time.Time, took []time.Duration) (all bool) {
-	_ = conn.SetReadDeadline(until)
-	b := make([]byte, 1<<16)
-	for {
-		left := 0
-		for _, t := range took {
-			if t == 0 {
-				left++
-			}
-		}
-		if left == 0 {
-			return true
-		}
-		n, from, err := conn.ReadFrom(b)
-		if errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, net.ErrClosed) {
-			return false
-		}
-		if err != nil {
-			continue // the error concerns a single request, such as "message too long"
-		}
-		m, err := icmp.ParseMessage(f.protocol, b[:n])
-		if err != nil || m.Type != f.reply {
-			continue
-		}
-		e, ok := m.Body.(*icmp.Echo)
-		if ip, is := from.(*net.IPAddr); ok && is && e.ID == id && e.Seq < len(took) && addrOf(ip.IP) == to && took[e.Seq] == 0 {
-			took[e.Seq] = max(1, time.Since(sent))
-		}
-	}
+	return session.Exchange(n, n, wait), ctx.Err()
 }
 
 // Listens reports whether a program in namespace ns listens on a TCP or UDP port. Sockets that are bound only to the
@@ -291,9 +205,9 @@ func Resolve(ctx context.Context, ns *os.File, name string, v6 bool) (out []neti
 	for _, r := range answer.Answer {
 		switch r := r.(type) {
 		case *dns.A:
-			out = append(out, addrOf(r.A))
+			out = append(out, ipconv.Addr(r.A))
 		case *dns.AAAA:
-			out = append(out, addrOf(r.AAAA))
+			out = append(out, ipconv.Addr(r.AAAA))
 		}
 	}
 	return out, nil

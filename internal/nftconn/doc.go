@@ -1,0 +1,9 @@
+// Package nftconn sends all requests of isthmus to nftables. Other packages use github.com/google/nftables only to describe
+// tables and rules.
+//
+//	conn.go     connections and transactions, with the workarounds for that library
+//	raw.go      changes that the library cannot express
+//	query.go    reads that the library cannot perform, or would falsify
+//	tables.go   writes a ruleset.Ruleset, and compares it with the kernel
+//	sandbox.go  keeps tables in the network namespace of a container
+package nftconn

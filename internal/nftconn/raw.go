@@ -1,0 +1,110 @@
+package nftconn
+
+import (
+	"encoding/binary"
+	"errors"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/mdlayher/netlink"
+	"golang.org/x/sys/unix"
+)
+
+func request(kind int, f nftables.TableFamily, flags netlink.HeaderFlags, attributes []byte) netlink.Message {
+	return netlink.Message{
+		Header: netlink.Header{Type: netlink.HeaderType(unix.NFNL_SUBSYS_NFTABLES<<8 | kind), Flags: netlink.Request | flags},
+		Data:   append([]byte{byte(f), unix.NFNETLINK_V0, 0, 0}, attributes...),
+	}
+}
+
+// transactRaw sends a transaction in which only the last message requests an acknowledgement.
+func (c *Conn) transactRaw(messages ...netlink.Message) error {
+	border := func(kind netlink.HeaderType) []netlink.Message {
+		return []netlink.Message{{
+			Header: netlink.Header{Type: kind, Flags: netlink.Request},
+			Data:   []byte{unix.AF_UNSPEC, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES},
+		}}
+	}
+
+	batch := slices.Concat(border(unix.NFNL_MSG_BATCH_BEGIN), messages, border(unix.NFNL_MSG_BATCH_END))
+	if _, err := c.socket.SendMessages(batch); err != nil {
+		return err
+	}
+	if _, err := c.socket.Receive(); err != nil {
+		return err
+	}
+
+	c.commits++
+
+	return nil
+}
+
+// CreateOwnedTable creates a table that the kernel deletes when the connection is closed (Linux 5.12 or later). The library
+// does not send table flags.
+func (c *Conn) CreateOwnedTable(t *nftables.Table) error {
+	const owner = 2 // NFT_TABLE_F_OWNER
+
+	attrs, err := netlink.MarshalAttributes([]netlink.Attribute{
+		{Type: unix.NFTA_TABLE_NAME, Data: []byte(t.Name + "\x00")},
+		{Type: unix.NFTA_TABLE_FLAGS, Data: binary.BigEndian.AppendUint32(nil, owner)},
+	})
+	if err != nil {
+		return err
+	}
+
+	return c.transactRaw(request(unix.NFT_MSG_NEWTABLE, t.Family, netlink.Acknowledge|netlink.Create|netlink.Excl, attrs))
+}
+
+// ErrNoWildcard means that the kernel is older than Linux 6.17.
+var ErrNoWildcard = errors.New("the kernel does not support wildcard hooks")
+
+// CreateWildcardChain replaces a netdev table with a table whose only chain hooks the egress of all present and future
+// interfaces. The library can only name one interface.
+func (c *Conn) CreateWildcardChain(t *nftables.Table, name string) error {
+	table, err := netlink.MarshalAttributes([]netlink.Attribute{{Type: unix.NFTA_TABLE_NAME, Data: []byte(t.Name + "\x00")}})
+	if err != nil {
+		return err
+	}
+
+	chain, err := wildcardChain(t.Name, name)
+	if err != nil {
+		return err
+	}
+
+	err = c.transactRaw(
+		request(unix.NFT_MSG_NEWTABLE, t.Family, netlink.Create, table),
+		request(unix.NFT_MSG_DELTABLE, t.Family, 0, table),
+		request(unix.NFT_MSG_NEWTABLE, t.Family, netlink.Create, table),
+		request(unix.NFT_MSG_NEWCHAIN, t.Family, netlink.Create|netlink.Acknowledge, chain),
+	)
+	if errors.Is(err, unix.EINVAL) {
+		return ErrNoWildcard
+	}
+
+	return err
+}
+
+// wildcardChain encodes a chain that selects its interfaces by the empty name prefix.
+func wildcardChain(table, name string) ([]byte, error) {
+	const hookDevices, devicePrefix = 4, 2 // NFTA_HOOK_DEVS, NFTA_DEVICE_PREFIX
+
+	chain := netlink.NewAttributeEncoder()
+	chain.ByteOrder = binary.BigEndian
+	chain.String(unix.NFTA_CHAIN_TABLE, table)
+	chain.String(unix.NFTA_CHAIN_NAME, name)
+	chain.String(unix.NFTA_CHAIN_TYPE, string(nftables.ChainTypeFilter))
+
+	chain.Nested(unix.NFTA_CHAIN_HOOK, func(hook *netlink.AttributeEncoder) error {
+		hook.Uint32(unix.NFTA_HOOK_HOOKNUM, uint32(*nftables.ChainHookEgress))
+		hook.Uint32(unix.NFTA_HOOK_PRIORITY, 0)
+
+		hook.Nested(hookDevices, func(devices *netlink.AttributeEncoder) error {
+			devices.String(devicePrefix, "")
+			return nil
+		})
+
+		return nil
+	})
+
+	return chain.Encode()
+}

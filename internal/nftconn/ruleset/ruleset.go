@@ -1,0 +1,45 @@
+// Package ruleset describes the content of an nftables table as values, which package nftconn writes.
+package ruleset
+
+import (
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+)
+
+// Ruleset is the content of an nftables table.
+type Ruleset struct {
+	Sets   []Set
+	Chains []Chain
+}
+
+// Set is a named set. Its Table field is not set.
+type Set struct {
+	nftables.Set
+	Elements []nftables.SetElement
+	Fixed    bool // the set never contains more than Elements
+}
+
+// Chain is a chain with its rules. Its Table field is not set.
+type Chain struct {
+	nftables.Chain
+	Rules []Rule
+}
+
+// Rule is one rule of a chain.
+type Rule struct {
+	Exprs  []expr.Any
+	Counts string // the label under which the rule's counter is reported, if it has one
+}
+
+// Add appends a rule that consists of the given parts.
+func (c *Chain) Add(parts ...[]expr.Any) {
+	c.Rules = append(c.Rules, Rule{Exprs: slices.Concat(parts...)})
+}
+
+// Drop appends a rule that counts the matching packets under a label, and drops them.
+func (c *Chain) Drop(label string, parts ...[]expr.Any) {
+	exprs := append(slices.Concat(parts...), &expr.Counter{}, &expr.Verdict{Kind: expr.VerdictDrop})
+	c.Rules = append(c.Rules, Rule{exprs, label})
+}
