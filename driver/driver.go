@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -108,31 +109,46 @@ type Prober interface {
 	DropsSize(ctx context.Context, to netip.AddrPort, size int) bool
 }
 
-// Config holds the dependencies and settings of a Driver. DB, Host, Kernel, Ledger, Gossip, Publisher, Addresses, VTEP,
-// Port and Log are required.
+// Kernel combines what the driver and its components use of kernel.Kernel.
+type Kernel interface {
+	reconcile.Kernel
+	monitor.Kernel
+	inventoryKernel
+	routerKernel
+	fastKernel
+	firewallKernel
+
+	CreateInterface(ctx context.Context, i kernel.Interface) error
+	Supports(ctx context.Context, kind kernel.Kind) (bool, error)
+	DefaultRouteElsewhere(ctx context.Context, i kernel.Interface) (four, six bool, err error)
+	FastPackets() (out, in uint64)
+	LastSent() map[netip.Addr]time.Time
+}
+
+// Config holds the dependencies and settings of a Driver. A dependency is required unless its comment says otherwise.
 type Config struct {
 	DB         *bbolt.DB
 	Host       cluster.HostID
 	Boot       string // boot ID of the machine; empty if unknown
-	Kernel     kernel.Kernel
+	Kernel     Kernel
 	Ledger     Ledger
 	Gossip     Gossip
 	Publisher  Publisher
 	Addresses  Addresses
-	Hosts      HostAddresses // if nil, host_access=on is rejected
-	DHCP       DHCP          // if nil, no pool uses DHCP
-	Prober     Prober        // if nil, path MTUs are not checked when a network is created
-	Everywhere Everywhere    // if nil, everywhere=on is rejected
-	Containers Containers    // if nil, the engine is not queried about containers
-	Enforcer   Enforcer      // if nil, allow_from and allow_to are rejected
-	Names      Names         // if nil, names in allow_from and allow_to are rejected
+	Hosts      HostAddresses
+	DHCP       DHCP
+	Prober     Prober
+	Everywhere Everywhere
+	Containers Containers
+	Enforcer   Enforcer
+	Names      Names // if nil, names in allow_from and allow_to are rejected
 	// MarkPolicy is called in each transaction that changes whether the stored intent has a network policy. It may be nil.
 	MarkPolicy func(tx *bbolt.Tx, has bool) error
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
 	ContainerName func(sandbox string) string
 	// Resolve resolves host names to addresses. If some names fail to resolve, it returns the remaining addresses
-	// together with an error. If Resolve is nil, the vteps option is rejected.
+	// together with an error.
 	Resolve       func(ctx context.Context, names []string) ([]netip.Addr, error)
 	VTEP          netip.Addr           // underlay address of this host
 	MTU           int                  // underlay MTU in bytes; if 0, this host's gossip metadata is used
@@ -145,14 +161,16 @@ type Config struct {
 	Secret        cluster.WireGuardKey // cluster secret for WireGuard; if zero, encrypted networks are rejected
 	Encrypt       bool                 // encrypt new networks by default
 	Name          string               // plugin name used in messages; defaults to NamePlaceholder
-	// OnReconcile is called after every reconcile, that is, after each change and about every 10 s.
+	// OnReconcile is called after every reconcile, that is, after each change and about every 10 s. It may be nil.
 	OnReconcile func([]Repair)
 	Log         logrus.FieldLogger
 }
 
 func (c Config) check() error {
+	required := []any{c.Kernel, c.Ledger, c.Gossip, c.Publisher, c.Addresses, c.Hosts, c.DHCP, c.Prober, c.Everywhere, c.Containers, c.Enforcer, c.Log}
+
 	switch {
-	case c.DB == nil || c.Kernel == nil || c.Ledger == nil || c.Gossip == nil || c.Publisher == nil || c.Addresses == nil || c.Log == nil:
+	case c.DB == nil, c.Resolve == nil, slices.Contains(required, nil):
 		return fmt.Errorf("open driver: incomplete configuration")
 	case c.Host == "":
 		return fmt.Errorf("open driver: no host identity")

@@ -410,3 +410,19 @@ func (f *fakeHosts) fail(err error) {
 	defer f.mu.Unlock()
 	f.err = err
 }
+
+// absent stands in for the dependencies of the driver that a test does not need. Their other methods panic.
+type absent struct {
+	DHCP
+	Everywhere
+	Containers
+}
+
+func (absent) Serves(cluster.PoolKey) bool                         { return false }
+func (absent) SocketMasked() bool                                  { return true }
+func (absent) DropsSize(context.Context, netip.AddrPort, int) bool { return false }
+func (absent) resolve(context.Context, []string) ([]netip.Addr, error) {
+	return nil, errors.ErrUnsupported
+}
+func (absent) Name(cluster.PoolKey, netip.Addr) string         { return "" }
+func (absent) Subnets(context.Context) ([]netip.Prefix, error) { return nil, nil }

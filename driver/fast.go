@@ -16,10 +16,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
+// fastKernel controls the fast path.
+type fastKernel interface {
+	PerPacketRules(ctx context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error)
+	SetFastLinks(ctx context.Context, links []kernel.FastLink) ([]kernel.FastLink, error)
+}
+
 // fastPath selects the interfaces on which packets may bypass the host's network stack. The fast path is only an
 // optimization. If it is unavailable, the status shows the reason and packets use the kernel path.
 type fastPath struct {
-	kernel  kernel.Kernel
+	kernel  fastKernel
 	changed chan struct{} // signaled after each reconcile
 	log     logrus.FieldLogger
 
@@ -105,10 +111,7 @@ func (f *fastPath) run(ctx context.Context) error {
 		}
 		f.apply(ctx)
 
-		select {
-		case <-ctx.Done():
-		case <-time.After(fastApplyInterval):
-		}
+		notify.Wait(ctx, nil, fastApplyInterval)
 	}
 }
 

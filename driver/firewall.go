@@ -16,9 +16,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
+// firewallKernel evaluates third-party firewall rules.
+type firewallKernel interface {
+	DroppedPackets(ctx context.Context, packets []kernel.Packet) ([]kernel.Packet, error)
+	LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error)
+}
+
 // firewallProblems returns problems for the traffic of the control plane and of the given networks that the host's
 // firewall drops.
-func firewallProblems(ctx context.Context, k kernel.Kernel, log logrus.FieldLogger, v plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
+func firewallProblems(ctx context.Context, k firewallKernel, log logrus.FieldLogger, v plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
 	u, err := k.LinkTowards(ctx, v.VTEP)
 	if err != nil {
 		return nil // a missing underlay interface is the more serious problem

@@ -19,7 +19,15 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
+
+// inventoryKernel lists the interfaces of the host and of its containers.
+type inventoryKernel interface {
+	Links(ctx context.Context) ([]kernel.Device, error)
+	SandboxChildren(ctx context.Context) (map[int][]kernel.Child, error)
+	SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error)
+}
 
 // inventory tracks what exists on this host: its interfaces, and the interfaces inside sandboxes that are attached to
 // isthmus devices. An interface that is missing from the stored state, because the state was lost or rolled back, is
@@ -27,7 +35,7 @@ import (
 //
 // Scanning the sandboxes costs one thread and one socket per sandbox, so scans are infrequent.
 type inventory struct {
-	kernel    kernel.Kernel
+	kernel    inventoryKernel
 	store     *store
 	ledger    Ledger
 	addresses Addresses
@@ -136,11 +144,7 @@ func (i *inventory) hasAddress(pool cluster.PoolKey, addr netip.Addr) bool {
 // checkFree returns an error if an orphan has one of the endpoint's addresses. It first waits for the sandbox scan that
 // follows the first reconcile.
 func (i *inventory) checkFree(ctx context.Context, n intent.Network, e intent.Endpoint) error {
-	select {
-	case <-i.schedule.complete:
-	case <-ctx.Done():
-	case <-time.After(scanTimeout):
-	}
+	notify.Wait(ctx, i.schedule.complete, scanTimeout)
 	taken := func() (netip.Addr, bool) {
 		for a, pool := range n.PoolsOf(e) {
 			if pool.Prefix.IsValid() && i.hasAddress(pool, a) {

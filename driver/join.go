@@ -203,7 +203,7 @@ const (
 // gateway from another network. While the engine boots, it starts containers but does not answer API requests. In that
 // case, the result from the container's previous start is used.
 func (d *Driver) getsOtherGateway(ctx context.Context, e intent.Endpoint, n intent.Network) bool {
-	if e.Name == "" || !n.UsesDockerGateway() || d.cfg.Containers == nil {
+	if e.Name == "" || !n.UsesDockerGateway() {
 		return false
 	}
 	pool, _ := n.PoolOf(e.IPs()[0])

@@ -34,7 +34,7 @@ type DHCPOptions struct {
 
 // usesDHCP reports whether any of the pools gets its addresses from a DHCP server.
 func (d *Driver) usesDHCP(pools []cluster.PoolKey) bool {
-	return d.cfg.DHCP != nil && slices.ContainsFunc(pools, d.cfg.DHCP.Serves)
+	return slices.ContainsFunc(pools, d.cfg.DHCP.Serves)
 }
 
 // checkDHCP rejects a network that requests DHCP but cannot reach a DHCP server.
@@ -101,8 +101,8 @@ func (d *Driver) dhcpOptions(ctx context.Context, e intent.Endpoint, hasMAC, use
 // initialRoutes returns the routes from DHCP that Docker adds to the main table, so that they exist when the container
 // starts. They must not overlap another network of the container; see kernel.Interface.TableRoutes.
 func (d *Driver) initialRoutes(ctx context.Context, dhcp DHCPOptions, e intent.Endpoint) intent.Routes {
-	if len(dhcp.Routes) == 0 || d.cfg.Containers == nil {
-		return intent.RoutesAvoiding(dhcp.Routes, nil)
+	if len(dhcp.Routes) == 0 {
+		return ""
 	}
 
 	subnets, err := d.cfg.Containers.Subnets(ctx)

@@ -60,9 +60,6 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 		return errors.New("option bgp=on requires a BGP peer, but none is configured; set the plugin's BGP_PEERS and BGP_AS on this host")
 	}
 	if n.Options.Everywhere {
-		if d.cfg.Everywhere == nil {
-			return errors.New("option everywhere=on is not available on this host")
-		}
 		if err := d.cfg.Everywhere.Check(ctx); err != nil {
 			return fmt.Errorf("option everywhere=on: %w", err)
 		}
@@ -125,7 +122,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 
 // site collects the information about this host that a mode needs to validate a network.
 func (d *Driver) site(ctx context.Context, n intent.Network) (plan.CheckInput, error) {
-	s := plan.CheckInput{Input: d.planInput(), Networks: d.store.Intent().Merged(), HostAddrs: d.cfg.Hosts != nil, Supports: d.linkSupport(ctx)}
+	s := plan.CheckInput{Input: d.planInput(), Networks: d.store.Intent().Merged(), Supports: d.linkSupport(ctx)}
 	var err error
 	if intent.KindOf(n.Options.Mode) == intent.LAN {
 		s.Links, _, err = d.inventory.linksWithChildren(ctx, sandboxChildren{}, 0)
@@ -219,7 +216,7 @@ func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequ
 	if !ok {
 		return nil
 	}
-	if n.Options.Everywhere && d.cfg.Everywhere != nil {
+	if n.Options.Everywhere {
 		if err := d.cfg.Everywhere.NetworkRemoved(n.ID); err != nil {
 			return fmt.Errorf("delete network: %w", err)
 		}

@@ -445,7 +445,7 @@ func TestDHCPOptions(t *testing.T) {
 			h.contains(c.is)
 			h.check(c.mac == "" || h.mac("web") == c.mac, "the MAC is "+h.mac("web"))
 			// A restart does not contact the server.
-			h.dhcp = nil
+			h.dhcp = absent{}
 			h.restart(fastIntervals)
 			joined, err = h.callJoin("web")
 			h.ok(err)

@@ -34,8 +34,6 @@ type Names interface {
 func (d *Driver) checkLists(lists policy.Lists, def cluster.Definition) error {
 	switch names := lists.Names(); {
 	case lists.IsZero():
-	case d.cfg.Enforcer == nil:
-		return errors.New("options allow_from and allow_to are not available on this host")
 	case bypassesPolicy(def):
 		return errors.New("options allow_from and allow_to do not work with ipvlan_mode=l3s, in which packets bypass the container's firewall; use ipvlan_mode=l3 or l2")
 	case len(names) > 0 && d.cfg.Names == nil:
@@ -64,9 +62,6 @@ func checkPolicyBypass(in *intent.Intent, e intent.Endpoint, sandbox string) err
 // enforce updates the rules in the sandboxes. It runs before the plan is applied, so an address loses its rights before
 // this host learns the path to the address's next owner.
 func (d *Driver) enforce(w plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
-	if d.cfg.Enforcer == nil {
-		return nil
-	}
 	var local map[cluster.RecordKey]cluster.Record
 	if d.cfg.Names != nil {
 		local = d.cfg.Names.Records()

@@ -16,11 +16,18 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
+// routerKernel describes the links to routers.
+type routerKernel interface {
+	NextHop(ctx context.Context, to netip.Addr) (kernel.NextHop, error)
+	LinkState(name string) (kernel.LinkState, error)
+	ForwardingAddrs6(ctx context.Context, dev string) (local, global netip.Addr, err error)
+}
+
 // routers holds the routes that this host announces to its BGP peers and imports from them.
 type routers struct {
 	enabled    bool     // BGP peers are configured
 	unnumbered []string // interfaces with link-local sessions
-	kernel     kernel.Kernel
+	kernel     routerKernel
 	inventory  *inventory
 	loop       *reconcile.Loop
 

@@ -26,7 +26,7 @@ const (
 // assumedLists returns the lists for a new endpoint whose container may have lost its own lists.
 func (d *Driver) assumedLists(ctx context.Context, e intent.Endpoint) policy.Lists {
 	in := d.store.Intent()
-	if !e.Own.IsZero() || d.cfg.Containers == nil || !in.MayLackLists(e.Network) {
+	if !e.Own.IsZero() || !in.MayLackLists(e.Network) {
 		return policy.Lists{}
 	}
 
@@ -46,7 +46,7 @@ func (d *Driver) assumedLists(ctx context.Context, e intent.Endpoint) policy.Lis
 
 // identifyEndpoints finds the container of each endpoint after its Join, until ctx is canceled.
 func (d *Driver) identifyEndpoints(ctx context.Context) error {
-	if d.cfg.Containers == nil || d.cfg.Containers.SocketMasked() {
+	if d.cfg.Containers.SocketMasked() {
 		return nil
 	}
 

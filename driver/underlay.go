@@ -2,7 +2,6 @@ package driver
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -80,7 +79,7 @@ func (u *underlay) addTo(w *plan.Input) {
 // side.
 func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.Input) error {
 	size, remedy := w.RequiredPathMTU(n)
-	if size == 0 || d.cfg.Prober == nil || cluster.Relayed(w.VTEP) {
+	if size == 0 || cluster.Relayed(w.VTEP) {
 		return nil
 	}
 	const few = 3
@@ -124,11 +123,8 @@ type vtepResolver struct {
 
 // lookup resolves the VTEP names in a network's options. On error, it also returns the addresses that did resolve.
 func (v *vtepResolver) lookup(ctx context.Context, o intent.Options) ([]netip.Addr, error) {
-	switch {
-	case o.VTEPs == "":
+	if o.VTEPs == "" {
 		return nil, nil
-	case v.resolve == nil:
-		return nil, errors.New("option vteps is not available because no name resolver is configured")
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()

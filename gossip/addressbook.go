@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // addressesKept is the number of addresses that are stored per host, because a host may return to a previous address.
@@ -224,7 +225,7 @@ func (c *Cluster) runAddressBook(ctx context.Context) error {
 		case <-c.saveBook:
 		}
 		c.storeAddressBook()
-		sleep(ctx, time.Second) // Batch further changes into one write.
+		notify.Wait(ctx, nil, time.Second) // Batch further changes into one write.
 	}
 }
 

@@ -234,18 +234,6 @@ func (r *random) jitter(t time.Duration) time.Duration {
 	return t*3/4 + time.Duration(r.rand.Int64N(int64(t)/2))
 }
 
-// sleep waits for t. It returns false if ctx is done first.
-func sleep(ctx context.Context, t time.Duration) bool {
-	timer := time.NewTimer(t)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
-
 const (
 	logInterval = time.Minute // minimum time between two messages of the same class
 	logClasses  = 256

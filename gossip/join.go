@@ -32,7 +32,7 @@ const (
 func (c *Cluster) joinLoop(m *membership) error {
 	c.joinAll(m)
 	wait := firstRedial
-	for sleep(m.ctx, c.random.jitter(wait)) {
+	for notify.Wait(m.ctx, nil, c.random.jitter(wait)) {
 		wait = min(2*wait, redialInterval)
 		c.mu.Lock()
 		leaving := c.leaving

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -114,7 +115,7 @@ func (s *state) setMember(m *membership) {
 var errMoved = errors.New("this host now belongs to another cluster")
 
 func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
-	for sleep(ctx, c.random.jitter(5*time.Second)) {
+	for notify.Wait(ctx, nil, c.random.jitter(5*time.Second)) {
 		id, err := c.cfg.Ledger.Cluster(ctx)
 		if err != nil {
 			return err
@@ -130,7 +131,7 @@ func (c *Cluster) watchCluster(ctx context.Context, current cluster.ID) error {
 // expireKeys removes previous cluster keys from memberlist when they expire. It never adds new keys, because a key
 // rotation creates a new Cluster.
 func (c *Cluster) expireKeys(ctx context.Context, ring *memberlist.Keyring) error {
-	for ring != nil && len(ring.GetKeys()) > 1 && sleep(ctx, keyExpiryInterval) {
+	for ring != nil && len(ring.GetKeys()) > 1 && notify.Wait(ctx, nil, keyExpiryInterval) {
 		held, valid := ring.GetKeys(), c.net.GossipKeys()
 		if len(valid) >= len(held) {
 			continue

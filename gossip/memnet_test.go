@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -150,11 +151,11 @@ func (n *memNode) Dial(ctx context.Context, to netip.AddrPort, p transport.Proto
 		return nil, err
 	}
 	for n.net.isPartitioned(n.addr, to) || n.net.isPartitioned(to, n.addr) {
-		if !sleep(ctx, time.Second) {
+		if !notify.Wait(ctx, nil, time.Second) {
 			return nil, ctx.Err()
 		}
 	}
-	if !sleep(ctx, 4*n.net.delay) {
+	if !notify.Wait(ctx, nil, 4*n.net.delay) {
 		return nil, ctx.Err()
 	}
 	n.net.mu.Lock()

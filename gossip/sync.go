@@ -48,7 +48,7 @@ func (c *Cluster) syncLoop(m *membership, g *errgroup.Group) error {
 		case <-m.ctx.Done():
 		case <-c.syncSoon:
 			requested = true
-			sleep(m.ctx, minInterval-time.Since(last))
+			notify.Wait(m.ctx, nil, minInterval-time.Since(last))
 		case <-timer.C:
 		}
 		timer.Stop()
@@ -290,7 +290,7 @@ func (c *Cluster) sendUpdates(m *membership) error {
 		case <-c.published:
 			c.sendUpdate(m, true)
 			repeat.Reset(repeatTime)
-			sleep(m.ctx, batchTime)
+			notify.Wait(m.ctx, nil, batchTime)
 		case <-repeat.C:
 			c.sendUpdate(m, false)
 		}

@@ -175,9 +175,9 @@ func (h *host) rollBack() {
 }
 
 // witness returns what an up-to-date peer would report about a host.
-func (l *lab) witness(h *host) cluster.Witness {
+func (l *lab) witness(h *host) cluster.PeerReport {
 	r := l.log.State()
-	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[h.ID()]}
+	w := cluster.PeerReport{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[h.ID()]}
 	for _, lease := range r.Leases.All() {
 		if lease.Holder == h.ID() {
 			w.Leases = append(w.Leases, lease)

@@ -262,7 +262,7 @@ func TestSimulation(t *testing.T) {
 				s.docker[h] = &engine{}
 				h.crashAt = func(cluster.Command) (bool, bool) { return s.chance(2), s.chance(2) }
 				h.lag = func() bool { return s.chance(80) }
-				h.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Witness: s.witness(h)} }
+				h.boot = func() cluster.Boot { return cluster.Boot{Settled: true, PeerReport: s.witness(h)} }
 				h.claimSource = s.claimed(h)
 			}
 			for range steps {

@@ -105,7 +105,7 @@ func TestDiskRollback(t *testing.T) {
 	must[netip.Addr](t)(h2.start(id, "10.0.0.3", "db"))
 	h1.SetReachable(false)
 	h1.rollBack()
-	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, Witness: l.witness(h1)} }
+	h1.boot = func() cluster.Boot { return cluster.Boot{Settled: true, PeerReport: l.witness(h1)} }
 	h1.reboot()
 	if why := h1.UntrustedReason(); !strings.Contains(why, "10.0.0.3") {
 		t.Fatalf("suspect: %q", why)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis"
@@ -71,10 +72,7 @@ func (s *server) runInstances(ctx context.Context) error {
 			s.log.WithError(err).Error("not ready")
 		}
 
-		select {
-		case <-ctx.Done():
-		case <-time.After(retryInterval):
-		}
+		notify.Wait(ctx, nil, retryInterval)
 	}
 
 	return nil

@@ -96,7 +96,7 @@ func dropUnwatched[V any](known map[cluster.HostID]V, watch map[cluster.HostID]n
 
 // Config holds the dependencies of the monitors. All fields are required.
 type Config struct {
-	Kernel  kernel.Kernel
+	Kernel  Kernel
 	Members Members
 	Driver  Driver
 	Log     logrus.FieldLogger

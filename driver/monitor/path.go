@@ -174,7 +174,7 @@ func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []previousRo
 // nextHop returns the next hop to a host's containers for one address family. IPv4 packets can use an IPv6 next hop
 // (RFC 5549, RFC 8950), but not vice versa, so a host with an IPv4 underlay address announces a separate next hop for
 // IPv6. The previous path, last, is kept until that announcement has been received.
-func nextHop(ctx context.Context, k kernel.Kernel, to plan.Target, v plan.Input, last plan.Path) plan.Path {
+func nextHop(ctx context.Context, k Kernel, to plan.Target, v plan.Input, last plan.Path) plan.Path {
 	vtep, info := v.VtepOf(to.Host), v.Member(to.Host).Info
 	if !vtep.IsValid() {
 		return plan.Path{Why: "the host has not announced its underlay address"}

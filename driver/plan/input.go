@@ -275,10 +275,9 @@ func (c Cluster) notAdmitted(host cluster.HostID, tunnel bool) problem.Problem {
 // CheckInput describes this host for the checks that run when a network is created.
 type CheckInput struct {
 	Input
-	Networks  []intent.Merged                 // networks that already exist on this host
-	HostAddrs bool                            // whether the host can get addresses of its own in a network
-	Creator   string                          // the host that defined the network; empty if the current request defines it
-	Supports  func(kernel.Kind) (bool, error) // reports whether the kernel can create interfaces of a kind
+	Networks []intent.Merged                 // networks that already exist on this host
+	Creator  string                          // the host that defined the network; empty if the current request defines it
+	Supports func(kernel.Kind) (bool, error) // reports whether the kernel can create interfaces of a kind
 }
 
 // hasNetwork reports whether the same cluster network already exists on this host as another Docker network.
@@ -318,9 +317,6 @@ func (s CheckInput) checkHostGateway(n intent.Network) error {
 	what := "mode " + n.Def.Mode
 	if n.Kind() != intent.Routed {
 		what = "gateway=" + n.Def.Gateway
-	}
-	if !s.HostAddrs {
-		return fmt.Errorf("%s: this host cannot allocate an address for itself", what)
 	}
 	if err := cmp.Or(s.checkSubnets(n), s.checkGatewayName(n)); err != nil {
 		return err

@@ -2,7 +2,6 @@ package plan
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -43,7 +42,7 @@ func checkLAN(n intent.Network, s CheckInput) error {
 	if f := checkVTEPs(n, parent); f != nil {
 		return f
 	}
-	if err := cmp.Or(checkHostAccess(n, s.HostAddrs), s.checkSubnets(n)); err != nil {
+	if err := cmp.Or(checkHostAccess(n), s.checkSubnets(n)); err != nil {
 		return err
 	}
 	who, drop := "", "omit the option"
@@ -368,7 +367,7 @@ func (plan *Plan) forwardToHostLinks(here []RoutedNetwork) {
 
 // checkHostAccess returns an error if host_access=on cannot work, for example in a mode in which the kernel isolates
 // the host from its containers.
-func checkHostAccess(n intent.Network, have bool) error {
+func checkHostAccess(n intent.Network) error {
 	use := intent.ParentUseOf(n.Def)
 	refuse := func(word, why string) error {
 		return fmt.Errorf("option host_access=on does not work with %s: %s", word, why)
@@ -378,8 +377,6 @@ func checkHostAccess(n intent.Network, have bool) error {
 		return nil
 	case n.Options.Foreign:
 		return refuse("ipam=foreign", "the host needs a unique address in the network; pass the same name to --ipam-driver as to -d")
-	case !have:
-		return errors.New("option host_access=on: this host cannot allocate an address for itself")
 	case use.Mode == "private":
 		return refuse("macvlan_mode=private", "this mode isolates containers from all other interfaces on the parent, including the host's; use macvlan_mode=bridge")
 	case use.Mode == "vepa":

@@ -13,7 +13,6 @@ import (
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
-	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
@@ -22,7 +21,7 @@ import (
 
 // Config holds the dependencies of a Loop. All fields are required.
 type Config struct {
-	Kernel kernel.Kernel
+	Kernel Kernel
 	Store  Store
 	Driver Driver
 	Log    logrus.FieldLogger
@@ -194,10 +193,8 @@ func (l *Loop) Watch(ctx context.Context) error {
 			return nil
 		}
 		l.cfg.Log.WithError(err).Warn("failed to watch the kernel for changes; falling back to polling")
-		select {
-		case <-ctx.Done():
+		if !notify.Wait(ctx, nil, l.cfg.Resync) {
 			return nil
-		case <-time.After(l.cfg.Resync):
 		}
 	}
 }

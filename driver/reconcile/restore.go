@@ -28,15 +28,26 @@ type restorer struct {
 	cfg  *Config
 	loop *Loop
 
-	pending          map[string]bool             // IDs of the endpoints that need checking
-	awaitingName     map[string]time.Time        // since when a joined endpoint has not appeared in its sandbox
-	idle             map[string]time.Time        // since when an endpoint has had no container
-	lastScan         time.Time                   // time of the last scan of all sandboxes
-	sandboxesVisible bool                        // this process has been able to enter at least one sandbox
-	invisible        map[string]invisibleSandbox // keyed by endpoint ID
-	placed           map[string]placement        // configuration with which each interface was last found or created
-	recheck          map[string]time.Time        // when to check a new LAN interface a second time; zero once done
-	awaitingRoutes   bool                        // Docker may still be configuring an interface that needs extra routes
+	interfaces map[string]*tracked  // the interfaces in the plan, by endpoint ID
+	idle       map[string]time.Time // since when an endpoint, which need not be in the plan, has had no container
+
+	lastScan         time.Time // time of the last scan of all sandboxes
+	sandboxesVisible bool      // this process has been able to enter at least one sandbox
+	awaitingRoutes   bool      // Docker may still be configuring an interface that needs extra routes
+}
+
+// tracked is what the restorer remembers about one interface.
+type tracked struct {
+	pending bool      // the interface needs checking
+	placed  placement // configuration with which the interface was last found or created
+
+	// These fields are set until the interface has appeared in its sandbox.
+	unnamedSince time.Time
+	invisible    invisibleSandbox
+
+	// See recheckDue.
+	recheckAt time.Time
+	rechecked bool
 }
 
 // placement is the configuration of an interface and, for LAN networks, the index of its parent.
@@ -47,16 +58,17 @@ type placement struct {
 }
 
 func newRestorer(l *Loop) restorer {
-	return restorer{cfg: &l.cfg, loop: l, pending: map[string]bool{}, awaitingName: map[string]time.Time{}, idle: map[string]time.Time{}, placed: map[string]placement{}, invisible: map[string]invisibleSandbox{}, recheck: map[string]time.Time{}}
+	return restorer{cfg: &l.cfg, loop: l, idle: map[string]time.Time{}}
 }
 
 // waiting reports whether Docker is expected to move an interface into a sandbox shortly.
 func (r *restorer) waiting(now time.Time) bool {
-	for _, since := range r.awaitingName {
-		if now.Sub(since) < 100*r.cfg.InterfacePoll {
+	for _, state := range r.interfaces {
+		if !state.unnamedSince.IsZero() && now.Sub(state.unnamedSince) < 100*r.cfg.InterfacePoll {
 			return true
 		}
 	}
+
 	return r.awaitingRoutes
 }
 
@@ -68,44 +80,52 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 	if all {
 		r.lastScan = now
 	}
+
 	gone := map[cluster.EndpointID]bool{}
-	known, unnamed, notMoved := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	notMoved := map[string]bool{}
+
+	r.track(want.Interfaces, now)
 	r.awaitingRoutes = false
+
 	for _, h := range want.Interfaces {
-		id, e := h.Endpoint.ID, h.Endpoint
-		known[id], unnamed[id] = true, e.SandboxIfname == ""
+		e := h.Endpoint
+		id := e.ID
+		state := r.interfaces[id]
 		r.sandboxesVisible = r.sandboxesVisible || e.SandboxIfname != "" // possibly observed before the plugin restarted
+
 		if r.recheckDue(h, now) || all || r.affected(h, a) {
-			r.pending[id] = true
+			state.pending = true
 		}
-		if isNew := !r.recheck[id].IsZero(); isNew && h.HasExtraRoutes() {
-			r.pending[id] = true
+
+		if isNew := !state.recheckAt.IsZero() && !state.rechecked; isNew && h.HasExtraRoutes() {
+			state.pending = true
 			r.awaitingRoutes = true
 		}
+
 		_, onHost := a.current[kernel.Link{Name: h.Link.Name}.Key()]
 		switch {
 		case onHost && e.SandboxIfname == "":
 			notMoved[id] = true
 		case onHost: // Docker moved the interface back, but its Leave call was lost
-			r.edit(e, func(e *intent.Endpoint) { e.Sandbox, e.SandboxIfname, e.Gone = "", "", false })
+			r.edit(e, func(e *intent.Endpoint) {
+				e.Sandbox = ""
+				e.SandboxIfname = ""
+				e.Gone = false
+			})
 		case e.Gone && !all:
 		case e.SandboxIfname == "" && !r.observe(ctx, h):
 			notMoved[id] = r.sandboxesVisible
 		case h.Fault != nil || partial && h.Incomplete():
 			// The endpoint stays pending until its interface can be created and the necessary data from other hosts has
 			// arrived.
-		case r.pending[id]:
+		case state.pending:
 			if r.recreate(ctx, h, res) {
 				gone[cluster.EndpointIDOf(id)] = true
 			}
 		}
 	}
-	maps.DeleteFunc(r.pending, func(id string, _ bool) bool { return !known[id] })
-	maps.DeleteFunc(r.placed, func(id string, _ placement) bool { return !known[id] })
-	maps.DeleteFunc(r.recheck, func(id string, _ time.Time) bool { return !known[id] })
-	maps.DeleteFunc(r.invisible, func(id string, _ invisibleSandbox) bool { return !unnamed[id] })
+
 	res.problems = append(res.problems, r.invisibleProblems(now)...)
-	trackSince(r.awaitingName, unnamed, now)
 	r.dropStale(notMoved, now)
 	return gone
 }
@@ -114,16 +134,39 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 // container runtime applies --sysctl after Docker has moved the interface, so the first check may miss sysctls that
 // RestoreInterface has to remember.
 func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
-	id := h.Endpoint.ID
-	switch at, scheduled := r.recheck[id]; {
-	case !h.InLAN || h.Endpoint.SandboxIfname == "":
-	case !scheduled:
-		r.recheck[id] = now.Add(10 * r.cfg.InterfacePoll)
-	case !at.IsZero() && now.After(at):
-		r.recheck[id] = time.Time{}
+	switch state := r.interfaces[h.Endpoint.ID]; {
+	case !h.InLAN || h.Endpoint.SandboxIfname == "" || state.rechecked:
+	case state.recheckAt.IsZero():
+		state.recheckAt = now.Add(10 * r.cfg.InterfacePoll)
+	case now.After(state.recheckAt):
+		state.rechecked = true
 		return true
 	}
+
 	return false
+}
+
+// track starts tracking the new interfaces of a plan, and forgets those that it no longer contains.
+func (r *restorer) track(planned []plan.Interface, now time.Time) {
+	next := make(map[string]*tracked, len(planned))
+
+	for _, h := range planned {
+		state := r.interfaces[h.Endpoint.ID]
+		if state == nil {
+			state = &tracked{}
+		}
+
+		if h.Endpoint.SandboxIfname != "" {
+			state.unnamedSince = time.Time{}
+			state.invisible = invisibleSandbox{}
+		} else if state.unnamedSince.IsZero() {
+			state.unnamedSince = now
+		}
+
+		next[h.Endpoint.ID] = state
+	}
+
+	r.interfaces = next
 }
 
 // affected reports whether an interface may have been deleted or needs to be updated.
@@ -131,14 +174,17 @@ func (r *restorer) affected(h plan.Interface, a applyResult) bool {
 	if a.changedLinks[h.LowerLink()] {
 		return true
 	}
-	was := r.placed[h.Endpoint.ID]
+
+	was := r.interfaces[h.Endpoint.ID].placed
 	if h.InLAN {
 		return was != placement{h.Link, h.ParentIndex, h.Source6}
 	}
 	if was.Down && !h.Link.Down { // the interface could not be recreated while it was down
 		return true
 	}
+
 	_, below := a.current[kernel.Link{Name: h.LowerLink()}.Key()]
+
 	return !below
 }
 
@@ -150,13 +196,18 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 		r.noteInvisible(h.Endpoint.ID, h.Endpoint.Sandbox, err)
 		return false
 	}
+
 	r.sandboxesVisible = true
-	delete(r.invisible, h.Endpoint.ID)
+	state := r.interfaces[h.Endpoint.ID]
+	state.invisible = invisibleSandbox{}
+
 	// If there is no name, Docker is still moving the interface, or the interface was deleted before it was observed.
-	r.pending[h.Endpoint.ID] = err == nil && name == ""
+	state.pending = err == nil && name == ""
+
 	if name != "" && r.fixLinkLocalScope(ctx, h) {
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.SandboxIfname = name })
 	}
+
 	return true
 }
 
@@ -166,32 +217,37 @@ func (r *restorer) fixLinkLocalScope(ctx context.Context, h plan.Interface) bool
 	if !h.HasLinkLocalGateway() {
 		return true
 	}
+
 	done, err := r.cfg.Kernel.ScopeLinkLocal(ctx, h.Interface)
 	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
 		r.cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(h.Endpoint.ID)).Warn("failed to adjust the scope of a container's link-local address; the container may use it as the source address and get no replies")
 	}
+
 	return done || err != nil
 }
 
 // recreate recreates the interface if it is missing. It reports whether the sandbox is gone.
 func (r *restorer) recreate(ctx context.Context, h plan.Interface, res *result) (gone bool) {
-	was, placed := r.placed[h.Endpoint.ID]
-	h.MTUChanged = placed && was.MTU != h.Link.MTU
+	state := r.interfaces[h.Endpoint.ID]
+	h.MTUChanged = state.placed != placement{} && state.placed.MTU != h.Link.MTU
 
 	made, err := r.cfg.Kernel.RestoreInterface(ctx, h.Interface)
 	switch {
 	case errors.Is(err, kernel.ErrNoSandbox):
-		delete(r.pending, h.Endpoint.ID)
+		state.pending = false
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Gone = true })
 		return true
 	case err != nil:
 		res.err = errors.Join(res.err, problem.New(problem.InterfaceLost, problem.Facts{
-			Container: r.cfg.Driver.ContainerName(h.Endpoint), Link: cmp.Or(h.Name, h.Link.Name), Seen: err.Error(),
+			Container: r.cfg.Driver.ContainerName(h.Endpoint),
+			Link:      cmp.Or(h.Name, h.Link.Name),
+			Seen:      err.Error(),
 		}))
+
 		return false
 	}
-	delete(r.pending, h.Endpoint.ID)
-	r.placed[h.Endpoint.ID] = placement{h.Link, h.ParentIndex, h.Source6}
+	state.pending = false
+	state.placed = placement{h.Link, h.ParentIndex, h.Source6}
 	r.sandboxesVisible = true
 	if made {
 		res.repairs = append(res.repairs, Repair{repairedInterface, "", "interface " + h.Name + " of a container was deleted; recreated by isthmus"})
@@ -212,13 +268,17 @@ func (r *restorer) dropStale(notMoved map[string]bool, now time.Time) {
 	for id, e := range in.Endpoints {
 		idle[id] = !e.Joined() || notMoved[id]
 	}
+
 	trackSince(r.idle, idle, now)
+
 	for id, begin := range r.idle {
 		limit := r.cfg.EndpointExpiry
 		if notMoved[id] {
 			limit *= 5
 		}
-		if now.Sub(begin) >= limit && !r.invisible[id].unmounted {
+
+		mayBeRunning := r.interfaces[id] != nil && r.interfaces[id].invisible.unmounted
+		if now.Sub(begin) >= limit && !mayBeRunning {
 			r.cfg.Log.WithField("endpoint", intent.ShortID(id)).Info("removing an endpoint whose container no longer exists")
 			r.edit(in.Endpoints[id], nil)
 		}
@@ -228,6 +288,7 @@ func (r *restorer) dropStale(notMoved map[string]bool, now time.Time) {
 // trackSince updates times so that it records, for each member of set, when the member was first seen in the set.
 func trackSince(times map[string]time.Time, set map[string]bool, now time.Time) {
 	maps.DeleteFunc(times, func(id string, _ time.Time) bool { return !set[id] })
+
 	for id, in := range set {
 		if _, ok := times[id]; in && !ok {
 			times[id] = now
@@ -255,19 +316,25 @@ type invisibleSandbox struct {
 
 // noteInvisible records why the sandbox of an endpoint cannot be entered.
 func (r *restorer) noteInvisible(id, path string, why error) {
-	u := r.invisible[id]
+	u := r.interfaces[id].invisible
 	if u.path != path {
 		u = invisibleSandbox{path: path, since: time.Now()}
 	}
+
 	u.unmounted = errors.Is(why, kernel.ErrUnmounted)
-	r.invisible[id] = u
+	r.interfaces[id].invisible = u
 }
 
 // invisibleProblems reports that the engine's sandboxes are not visible to the plugin. A missing sandbox file counts as
 // evidence only if no sandbox has ever been visible, because the container may simply be gone.
 func (r *restorer) invisibleProblems(now time.Time) (out []problem.Problem) {
 	found := map[string]problem.Problem{}
-	for _, u := range r.invisible {
+	for _, state := range r.interfaces {
+		u := state.invisible
+		if u.since.IsZero() {
+			continue
+		}
+
 		root := filepath.Dir(filepath.Dir(u.path)) // the engine's --exec-root
 		var p problem.Problem
 		switch {
@@ -278,11 +345,14 @@ func (r *restorer) invisibleProblems(now time.Time) (out []problem.Problem) {
 		default: // a managed plugin sees only the directory that its settings specify
 			p = problem.New(problem.SandboxesElsewhere, problem.Facts{Subject: root})
 		}
+
 		found[p.Key()] = p
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(found)) {
 		out = append(out, found[key])
 	}
+
 	return out
 }
 
@@ -309,12 +379,15 @@ func newFencer(cfg *Config) fencer {
 // again. found contains the interfaces that a sandbox scan found fenced.
 func (d *fencer) update(ctx context.Context, want plan.Plan, found map[string]bool, r *result) {
 	maps.Copy(d.maybeFenced, found)
+
 	fenced := map[string]bool{}
 	for _, h := range want.Fenced {
 		fenced[h.Identity()] = true
 		d.fence(ctx, h, r)
 	}
+
 	maps.DeleteFunc(d.confirmed, func(identity string, _ fenceRecord) bool { return !fenced[identity] })
+
 	for _, identity := range slices.Sorted(maps.Keys(d.maybeFenced)) {
 		if h, ok := want.LeasedInterface(identity, d.cfg.Driver.LeaseOf); ok && !fenced[identity] {
 			d.unfence(ctx, h, r)
@@ -323,10 +396,14 @@ func (d *fencer) update(ctx context.Context, want plan.Plan, found map[string]bo
 }
 
 func (d *fencer) fence(ctx context.Context, h plan.Interface, r *result) {
-	e, identity, now := h.Endpoint, h.Identity(), time.Now()
+	e := h.Endpoint
+	identity := h.Identity()
+
+	now := time.Now()
 	if at, ok := d.confirmed[identity]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Resync {
 		return // each check requires entering the sandbox
 	}
+
 	changed, err := d.cfg.Kernel.Fence(ctx, h.Interface)
 	switch {
 	case errors.Is(err, kernel.ErrNoSandbox):
@@ -335,7 +412,9 @@ func (d *fencer) fence(ctx context.Context, h plan.Interface, r *result) {
 		r.err = errors.Join(r.err, problem.New(problem.ContainerUncut, problem.Facts{Container: d.cfg.Driver.ContainerName(e), Seen: err.Error()}))
 		return
 	}
+
 	d.maybeFenced[identity] = true
+
 	if e.SandboxIfname != "" { // otherwise Docker may still be moving the interface, and it is not fenced yet
 		d.confirmed[identity] = fenceRecord{e.Sandbox, now}
 	}
@@ -350,7 +429,9 @@ func (d *fencer) unfence(ctx context.Context, h plan.Interface, r *result) {
 		r.err = errors.Join(r.err, err)
 		return
 	}
+
 	delete(d.maybeFenced, h.Identity())
+
 	if changed {
 		d.log(h.Endpoint).Info("unfenced a container because its address is leased to this host")
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
+	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
@@ -33,21 +34,21 @@ type plugin struct {
 // startPlugin connects both drivers to the ledger and gossip of a host, and runs them until the process ends.
 func startPlugin(h *host) (*plugin, error) {
 	p, self := &plugin{view: &clusterView{host: h}}, h.transport.Host()
-	later := &struct{ *driver.Driver }{}
 	var err error
 	if p.ipam, err = ipam.Open(ipam.Config{
-		DB: h.db, Host: self, Ledger: h.ledger, Peers: otherHosts{p.view}, Driver: later, LAN: noLAN{}, Log: discardLogger(),
+		DB: h.db, Host: self, Ledger: h.ledger, Peers: otherHosts{p.view}, LAN: noLAN{}, Log: discardLogger(),
 	}); err != nil {
 		return nil, err
 	}
 	if p.driver, err = driver.Open(driver.Config{
 		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.New(), entries: map[string]kernel.State{}},
 		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip,
+		DHCP: absent{}, Prober: absent{}, Everywhere: absent{}, Containers: absent{}, Enforcer: absent{}, Resolve: absent{}.resolve,
 		Addresses: p.ipam, Hosts: p.ipam, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Port: 4789, Log: discardLogger(),
 	}); err != nil {
 		return nil, err
 	}
-	later.Driver = p.driver
+	p.ipam.SetDriver(p.driver)
 	for _, run := range []func(context.Context) error{p.ipam.Run, p.driver.Run} {
 		go func() { check(run(context.Background())) }()
 	}
@@ -164,3 +165,19 @@ func (k *fakeKernel) Do(ctx context.Context, ops []kernel.Op) error {
 		return key.IsEntry()
 	}))
 }
+
+// absent stands in for the dependencies of the driver that the simulation does not need. Their other methods panic.
+type absent struct {
+	driver.DHCP
+	driver.Everywhere
+	driver.Containers
+	driver.Enforcer
+}
+
+func (absent) Serves(cluster.PoolKey) bool                         { return false }
+func (absent) SocketMasked() bool                                  { return true }
+func (absent) DropsSize(context.Context, netip.AddrPort, int) bool { return false }
+func (absent) resolve(context.Context, []string) ([]netip.Addr, error) {
+	return nil, errors.ErrUnsupported
+}
+func (absent) Apply(map[string]policy.Endpoint) {}

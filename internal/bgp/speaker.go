@@ -228,10 +228,8 @@ func (s *Speaker) open(ctx context.Context, lib *server.BgpServer) bool {
 		if time.Now().After(settleBy) {
 			s.deliver([]Import{}, 0) // the routes that a previous process imported are now out of date
 		}
-		select {
-		case <-ctx.Done():
+		if !notify.Wait(ctx, nil, listenRetry) {
 			return false
-		case <-time.After(listenRetry):
 		}
 	}
 }

@@ -104,9 +104,9 @@ type Member struct {
 	Info    HostInfo       `json:"info"`
 }
 
-// Witness is one host's report about another host whose disk may have been rolled back. It contains the position of the
+// PeerReport is one host's report about another host whose disk may have been rolled back. It contains the position of the
 // reporting host's copy of the cluster state, and what that copy records about the other host.
-type Witness struct {
+type PeerReport struct {
 	Cluster ID      `json:"cluster,omitempty"`
 	Gen     uint64  `json:"gen"`
 	Index   uint64  `json:"index"`
@@ -119,8 +119,8 @@ type Witness struct {
 
 // Boot reports whether a host can trust its stored state after a start.
 type Boot struct {
-	Settled bool    // reachable hosts have responded or timed out, or the cluster has confirmed this run
-	Suspect string  // why stored blocks must not be used until the cluster confirms them; "" if they may be
-	Refused bool    // the cluster rejects this host; Suspect contains the remedy
-	Witness Witness // the newest report; zero if there is none
+	Settled    bool       // reachable hosts have responded or timed out, or the cluster has confirmed this run
+	Suspect    string     // why stored blocks must not be used until the cluster confirms them; "" if they may be
+	Refused    bool       // the cluster rejects this host; Suspect contains the remedy
+	PeerReport PeerReport // the newest report; zero if there is none
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 const (
@@ -165,17 +166,10 @@ func (p *rateLimiter) wait(ctx context.Context) error {
 	p.next = p.next.Add(each)
 	delay := p.next.Sub(now) - burst*each
 	p.mu.Unlock()
-	if delay <= 0 {
-		return ctx.Err()
+	if delay > 0 {
+		notify.Wait(ctx, nil, delay)
 	}
-	timer := time.NewTimer(delay)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-timer.C:
-		return nil
-	}
+	return ctx.Err()
 }
 
 // Conflicting addresses are probed again every recheckInterval, plus or minus recheckJitter. The jitter is needed

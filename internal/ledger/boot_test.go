@@ -87,7 +87,7 @@ func TestBootSettlesWithoutResponses(t *testing.T) {
 	if d := time.Since(began); d < identity.QueryTimeout || d > 3*identity.QueryTimeout {
 		t.Errorf("settled after %v", d)
 	}
-	if b := n.Boot(); b.Suspect != "" || b.Witness.Gen != 0 {
+	if b := n.Boot(); b.Suspect != "" || b.PeerReport.Gen != 0 {
 		t.Errorf("%+v", b)
 	}
 }
@@ -112,7 +112,7 @@ func TestBootDetectsRolledBackDisk(t *testing.T) {
 	firstHost.kill()
 
 	// The current disk raises no suspicion.
-	host.start(join[0]).await("a witness responds", func() bool { return host.Boot().Witness.Gen != 0 && host.Boot().Settled })
+	host.start(join[0]).await("a witness responds", func() bool { return host.Boot().PeerReport.Gen != 0 && host.Boot().Settled })
 	if b := host.Boot(); b.Suspect != "" || host.Fresh() {
 		t.Errorf("a current disk: %+v", b)
 	}
@@ -121,7 +121,7 @@ func TestBootDetectsRolledBackDisk(t *testing.T) {
 	host.dir = old
 	host.start(join[0]).await("it doubts its disk", func() bool { return strings.Contains(host.Boot().Suspect, "the disk was rolled back") })
 	b := host.Boot()
-	if !strings.Contains(b.Suspect, "host3 has seen session") || b.Witness.Host.ID != host.id() || len(b.Witness.Leases) != 1 || !b.Witness.Leases[0].Equal(kept) {
+	if !strings.Contains(b.Suspect, "host3 has seen session") || b.PeerReport.Host.ID != host.id() || len(b.PeerReport.Leases) != 1 || !b.PeerReport.Leases[0].Equal(kept) {
 		t.Errorf("%+v", b)
 	}
 	firstHost.start()

@@ -73,7 +73,7 @@ type run struct {
 	copy          *cluster.State
 	queried       []bool           // machines that have acted as a witness
 	witnessStates []*cluster.State // the cluster state that each witness reported from
-	witness       cluster.Witness
+	witness       cluster.PeerReport
 	suspect       string
 	session       uint64
 	distrusted    bool
@@ -225,7 +225,7 @@ func (b *machine) queryWitness(from *machine) bool {
 		return true
 	}
 	c := o.copy
-	w := cluster.Witness{Cluster: c.Cluster, Gen: c.Gen, Index: c.Index, Host: c.Hosts[b.id]}
+	w := cluster.PeerReport{Cluster: c.Cluster, Gen: c.Gen, Index: c.Index, Host: c.Hosts[b.id]}
 	for _, l := range c.Leases.All() {
 		if l.Holder == b.id {
 			w.Leases = append(w.Leases, l)
@@ -260,7 +260,7 @@ func (b *machine) finishStartupCheck() bool {
 	if b.staleDisk && b.sim.mutation != "witness" && !b.rollbackDetectable() {
 		return false
 	}
-	r.keeper.ApplyBoot(cluster.Boot{Settled: true, Suspect: r.suspect, Witness: r.witness})
+	r.keeper.ApplyBoot(cluster.Boot{Settled: true, Suspect: r.suspect, PeerReport: r.witness})
 	b.updateTrust()
 	return true
 }
@@ -316,7 +316,7 @@ func (b *machine) updateTrust() {
 	if h, ok := r.copy.Hosts[b.id]; ok && h.Tombstone || r.refused == cluster.Forgotten {
 		b.disk.forgotten = true
 	}
-	r.keeper.ApplyBoot(cluster.Boot{Settled: r.keeper.BootChecked, Suspect: r.suspect, Witness: r.witness})
+	r.keeper.ApplyBoot(cluster.Boot{Settled: r.keeper.BootChecked, Suspect: r.suspect, PeerReport: r.witness})
 	if r.keeper.DistrustReason != "" && !r.distrusted {
 		r.distrusted = true
 		b.sim.tally["doubt"]++

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/relay"
 )
 
@@ -259,12 +260,7 @@ func (t *Transport) waitToRetry(ctx context.Context, what string, err error) boo
 		return false
 	}
 	t.log.WithError(err).Warn(what)
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(retryDelay):
-		return true
-	}
+	return notify.Wait(ctx, nil, retryDelay)
 }
 
 const (

@@ -297,8 +297,8 @@ func TestTrust(t *testing.T) {
 		done(t, k)(k.Drain(pool, 8))
 		return k.Disk()
 	}
-	witness := func(index uint64, leases ...cluster.Lease) cluster.Witness {
-		return cluster.Witness{Cluster: "c", Index: index, Leases: leases}
+	witness := func(index uint64, leases ...cluster.Lease) cluster.PeerReport {
+		return cluster.PeerReport{Cluster: "c", Index: index, Leases: leases}
 	}
 	held := leaseOf(7, "10.0.0.0/29", me)
 	for _, c := range []struct {
@@ -311,14 +311,14 @@ func TestTrust(t *testing.T) {
 		{"strict", cluster.Boot{Settled: true, Suspect: "STRICT_BOOT is on"}, "STRICT_BOOT is on"},
 		{"strict, and nobody asked yet", cluster.Boot{Suspect: "STRICT_BOOT is on"}, "STRICT_BOOT is on"},
 		{"refused", cluster.Boot{Settled: true, Suspect: "run `isthmus reset`", Refused: true}, "run `isthmus reset`"},
-		{"a witness that agrees", cluster.Boot{Settled: true, Witness: witness(9, held)}, ""},
-		{"a witness with a block more", cluster.Boot{Settled: true, Witness: witness(12, held, leaseOf(11, "10.0.0.64/29", me))}, ""},
-		{"a witness that is older", cluster.Boot{Settled: true, Witness: witness(6)}, ""},
-		{"a witness without the block", cluster.Boot{Settled: true, Witness: witness(9)},
+		{"a witness that agrees", cluster.Boot{Settled: true, PeerReport: witness(9, held)}, ""},
+		{"a witness with a block more", cluster.Boot{Settled: true, PeerReport: witness(12, held, leaseOf(11, "10.0.0.64/29", me))}, ""},
+		{"a witness that is older", cluster.Boot{Settled: true, PeerReport: witness(6)}, ""},
+		{"a witness without the block", cluster.Boot{Settled: true, PeerReport: witness(9)},
 			"the disk was rolled back: block 10.0.0.0/29 of subnet 10.0.0.0/24 is stored on this host, but another host reports that it was released"},
-		{"a witness of a rebuilt registry", cluster.Boot{Settled: true, Witness: cluster.Witness{Cluster: "c", Gen: 2, Index: 9}},
+		{"a witness of a rebuilt registry", cluster.Boot{Settled: true, PeerReport: cluster.PeerReport{Cluster: "c", Gen: 2, Index: 9}},
 			"block 10.0.0.0/29 of subnet 10.0.0.0/24 is stored on this host, but the cluster state has no such lease; either the disk was rolled back or the cluster state was rebuilt while this host was offline"},
-		{"a witness of a hole", cluster.Boot{Settled: true, Witness: witness(9, leaseOf(7, "10.0.0.0/29", me, "10.0.0.4"))},
+		{"a witness of a hole", cluster.Boot{Settled: true, PeerReport: witness(9, leaseOf(7, "10.0.0.0/29", me, "10.0.0.4"))},
 			"the disk was rolled back: address 10.0.0.4 of subnet 10.0.0.0/24 is stored as leased to this host, but another host reports that it was released"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

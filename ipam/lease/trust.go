@@ -20,7 +20,7 @@ func (k *Keeper) ApplyBoot(b cluster.Boot) {
 		k.DistrustReason, k.Refused = b.Suspect, b.Refused // The latest reason is the actionable one.
 	}
 	if k.DistrustReason == "" {
-		k.DistrustReason = k.findRollback(b.Witness)
+		k.DistrustReason = k.findRollback(b.PeerReport)
 	}
 }
 
@@ -28,7 +28,7 @@ func (k *Keeper) ApplyBoot(b cluster.Boot) {
 // description of the evidence or "". Evidence is an active block whose lease has ended, or a block that still contains
 // a released address. A lease that is missing locally proves nothing, because the response to its request may have been
 // lost.
-func (k *Keeper) findRollback(w cluster.Witness) string {
+func (k *Keeper) findRollback(w cluster.PeerReport) string {
 	held := map[uint64]cluster.Lease{}
 	for _, l := range w.Leases {
 		held[l.ID] = l

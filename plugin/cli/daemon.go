@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/doctor"
@@ -246,10 +247,8 @@ func poll(ctx context.Context, timeout time.Duration, done func() bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for !done() {
-		select {
-		case <-ctx.Done():
+		if !notify.Wait(ctx, nil, 200*time.Millisecond) {
 			return false
-		case <-time.After(200 * time.Millisecond):
 		}
 	}
 	return true

@@ -75,13 +75,13 @@ func renderNetworks(w io.Writer, networks []driver.NetworkStatus) {
 func networkRow(n driver.NetworkStatus, hosts string) []string {
 	return []string{
 		report.PoolsText(n.Pools), n.Mode, viaText(n), n.Attach, fmt.Sprint(n.MTU), n.Gateway,
-		hosts, fmt.Sprintf("%d+%d", n.Local, n.Remote), dockerText(n),
+		hosts, fmt.Sprintf("%d+%d", n.Local, n.Remote), networkNames(n),
 	}
 }
 
-// dockerText returns the Docker names of a network. If a name is unknown, it uses the short ID, as in docker network
+// networkNames returns the Docker names of a network. If a name is unknown, it uses the short ID, as in docker network
 // ls.
-func dockerText(n driver.NetworkStatus) string {
+func networkNames(n driver.NetworkStatus) string {
 	var out []string
 	for _, id := range n.Docker {
 		out = append(out, cmp.Or(n.Names[id], report.DockerText([]string{id})))
@@ -95,7 +95,7 @@ func isEncrypted(n driver.NetworkStatus) bool { return n.Encrypt != "off" && n.E
 func encryptedText(networks []driver.NetworkStatus) string {
 	var encrypted, readable []string
 	for _, n := range networks {
-		name := cmp.Or(printable(dockerText(n)), report.PoolsText(n.Pools))
+		name := cmp.Or(printable(networkNames(n)), report.PoolsText(n.Pools))
 		if isEncrypted(n) {
 			encrypted = append(encrypted, name)
 		} else {
@@ -162,7 +162,7 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 			paragraph(w, "", "The default network policy in %s is %s.", report.PoolsText(n.Pools), defaults.Text())
 		}
 		if len(n.Docker) > 1 {
-			paragraph(w, "", "The Docker networks %s are the same network, %s. Connect a container to only one of them.", dockerText(n), report.PoolsText(n.Pools))
+			paragraph(w, "", "The Docker networks %s are the same network, %s. Connect a container to only one of them.", networkNames(n), report.PoolsText(n.Pools))
 		}
 	}
 	for _, n := range networks {

@@ -80,7 +80,7 @@ func networksSummary(networks []driver.NetworkStatus) string {
 	}
 	var names []string
 	for _, n := range networks {
-		names = append(names, cmp.Or(printable(dockerText(n)), report.PoolsText(n.Pools)))
+		names = append(names, cmp.Or(printable(networkNames(n)), report.PoolsText(n.Pools)))
 	}
 	return cluster.FormatList(names) + "; see `isthmus networks`"
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -97,10 +98,8 @@ func (c *console) watch(ctx context.Context, from url.Values, out, notes io.Writ
 			waiting = true
 			fmt.Fprintln(notes, "The plugin is not responding. Waiting for it to return.")
 		}
-		select {
-		case <-ctx.Done():
+		if !notify.Wait(ctx, nil, reconnectDelay) {
 			return nil
-		case <-time.After(reconnectDelay):
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 const (
@@ -33,10 +34,8 @@ type Sweeper struct {
 func (s *Sweeper) Run(ctx context.Context) error {
 	wait := firstSweepDelay
 	for {
-		select {
-		case <-ctx.Done():
+		if !notify.Wait(ctx, nil, wait) {
 			return nil
-		case <-time.After(wait):
 		}
 
 		wait = sweepInterval

@@ -164,7 +164,7 @@ func (p *Monitor) recordRoundTrip(to *path, kind string, trip time.Duration, tol
 func (p *Monitor) probeOffload(ctx context.Context, to path, by probe.Route) {
 	ctx, cancel := context.WithTimeout(ctx, measureTimeout)
 	defer cancel()
-	arrived, err := p.Prober.SendSegments(ctx, by, driver.OverlayDevice(by.VNI), to.size-maxVXLANOverhead)
+	arrived, err := p.Prober.ProbeOffload(ctx, by, driver.OverlayDevice(by.VNI), to.size-maxVXLANOverhead)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	to.offloadProbed = time.Now()

@@ -91,7 +91,7 @@ const (
 // host, and the other address does. A lack of replies alone is no reason to switch, because the other hosts may be
 // down. Working gossip is no reason to stay, because other hosts also connect to this host's former addresses.
 type Failover struct {
-	Kernel kernel.Kernel
+	Kernel LinkFinder
 	Self   cluster.HostID
 	Off    bool // disabled because ADVERTISE is set
 	Instance

@@ -31,9 +31,16 @@ type link struct {
 	addrs    []netip.Prefix // in the kernel's order
 }
 
+// LinkFinder finds the interfaces that can serve as the underlay.
+type LinkFinder interface {
+	Links(ctx context.Context) ([]kernel.Device, error)
+	LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error)
+	DefaultRouteVia(ctx context.Context, link string) (kernel.UnderlayLink, error)
+}
+
 // Find returns the underlay address and its interface. was is the underlay that is currently in use, and is preferred
 // if several addresses qualify.
-func Find(ctx context.Context, k kernel.Kernel, advertise config.Advertise, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
+func Find(ctx context.Context, k LinkFinder, advertise config.Advertise, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	current := was.Addr
 	if was.Relayed() {
 		direct := was
@@ -179,7 +186,7 @@ func Store(dir string, u kernel.UnderlayLink) error {
 // unadvertised finds the underlay if ADVERTISE is not set. The default route selects the address at the first start,
 // and again if that address disappears. Otherwise, changes of the default route are ignored, because a VPN or a
 // tethered phone may take over the default route without leading to the other hosts. See also Failover.
-func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
+func unadvertised(ctx context.Context, k LinkFinder, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	u, err := defaultRouteLink(ctx, k, was)
 	if was.Addr.IsValid() && !was.Addr.IsLoopback() && (err != nil || u.Addr != was.Addr) {
 		links, failed := k.Links(ctx)
@@ -213,7 +220,7 @@ func unadvertised(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink)
 
 // defaultRouteLink returns an interface with a default route. It prefers the interface that is in use, and otherwise
 // returns the interface of the best default route.
-func defaultRouteLink(ctx context.Context, k kernel.Kernel, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
+func defaultRouteLink(ctx context.Context, k LinkFinder, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	best, err := k.LinkTowards(ctx, netip.Addr{})
 	if err != nil || was.Name == "" || best.Name == was.Name {
 		return best, err
@@ -288,7 +295,7 @@ const changeConfirmations = 2
 // Watcher tracks the address and the interface that tunnels use. If the address changes, Run returns a Change, which
 // stops the plugin instance. While the host has no address at all, the last one stays in use.
 type Watcher struct {
-	Kernel    kernel.Kernel
+	Kernel    LinkFinder
 	Advertise config.Advertise
 	State     string                                     // state directory
 	Interval  time.Duration                              // interval between checks

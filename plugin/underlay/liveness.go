@@ -155,10 +155,18 @@ type ProbeResults struct {
 	Router kernel.NeighborAddr // the default router, if neither it nor some host responds
 }
 
+// NeighborProber probes other hosts and the routers toward them.
+type NeighborProber interface {
+	NextHop(ctx context.Context, to netip.Addr) (kernel.NextHop, error)
+	DefaultRouter(ctx context.Context, link string, like netip.Addr) (netip.Addr, error)
+	Solicit(ctx context.Context, who []kernel.NeighborAddr) (map[kernel.NeighborAddr]bool, error)
+	Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error)
+}
+
 // HostProber determines at which layer unresponsive hosts still answer, and whether this host is the one that has lost
 // connectivity.
 type HostProber struct {
-	Kernel kernel.Kernel
+	Kernel NeighborProber
 	Instance
 	Log logrus.FieldLogger
 }

@@ -215,6 +215,11 @@ const (
 	registerInterval = 5 * time.Second
 )
 
+// WireGuard describes the local WireGuard device.
+type WireGuard interface {
+	WireGuardKey() (key cluster.WireGuardKey, userspace bool)
+}
+
 // Relays tracks the relays through which each relayed host is reached. If this host is relayed itself, Relays also
 // maintains its uplinks.
 type Relays struct {
@@ -223,7 +228,7 @@ type Relays struct {
 	Transport *transport.Transport
 	Gossip    *gossip.Cluster
 	Instance  Instance
-	Kernel    kernel.Kernel
+	Kernel    WireGuard
 	Tunnel    uint16 // WireGuard UDP port
 	Log       logrus.FieldLogger
 
@@ -322,7 +327,7 @@ func (r *Relays) Run(ctx context.Context) error {
 				if uplinks[to] == nil {
 					one, stop := context.WithCancel(ctx)
 					uplinks[to] = stop
-					kept.Go(func() { r.holdUplink(one, to) })
+					kept.Go(func() { r.stayConnected(one, to) })
 				}
 			}
 		}
@@ -375,8 +380,8 @@ func (r *Relays) wanted(ctx context.Context) (out []netip.AddrPort) {
 	return out
 }
 
-// holdUplink maintains one uplink until ctx is canceled, reconnecting as needed.
-func (r *Relays) holdUplink(ctx context.Context, to netip.AddrPort) {
+// stayConnected maintains the connection to one relay until ctx is canceled, reconnecting as needed.
+func (r *Relays) stayConnected(ctx context.Context, to netip.AddrPort) {
 	for ctx.Err() == nil {
 		err := r.Transport.KeepUplink(ctx, to, func() {
 			r.set(to, true)
@@ -386,9 +391,6 @@ func (r *Relays) holdUplink(ctx context.Context, to netip.AddrPort) {
 		if ctx.Err() == nil {
 			r.Log.WithField("relay", to).WithError(err).Warn("a relay is unreachable")
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(uplinkRetry):
-		}
+		notify.Wait(ctx, nil, uplinkRetry)
 	}
 }

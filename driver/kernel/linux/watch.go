@@ -71,10 +71,8 @@ func (w *watcher) Watch(ctx context.Context, changed chan<- struct{}) error {
 			continue
 		}
 		w.log.WithError(err).Warn("cannot receive kernel notifications; subscribing again")
-		select {
-		case <-ctx.Done():
+		if !notify.Wait(ctx, nil, time.Second) {
 			return nil
-		case <-time.After(time.Second):
 		}
 	}
 }

@@ -42,9 +42,9 @@ type Checker struct {
 	machineChange string  // why this may be a clone on another machine
 
 	mu       sync.Mutex
-	settled  bool            // all hosts have been queried once
-	evidence string          // why the disk may be stale or cloned
-	witness  cluster.Witness // newest report from another host
+	settled  bool               // all hosts have been queried once
+	evidence string             // why the disk may be stale or cloned
+	report   cluster.PeerReport // newest report from another host
 }
 
 // New loads the stored session and returns a Checker. If the stored state shows that this host was removed from the
@@ -104,7 +104,7 @@ func (c *Checker) Boot() cluster.Boot {
 	refused := c.Self.Refusal()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	out := cluster.Boot{Settled: settled || c.settled, Witness: c.witness}
+	out := cluster.Boot{Settled: settled || c.settled, PeerReport: c.report}
 	if confirmed {
 		return out
 	}
@@ -260,9 +260,9 @@ func (c *Checker) handleRecord(at netip.AddrPort, record rpc.HostRecord) {
 		later = leasedLater(c.Self.Claims(), record.Claims)
 	}
 	c.mu.Lock()
-	w, was := record.Witness, c.initial
-	if w.Gen > c.witness.Gen || w.Gen == c.witness.Gen && w.Index > c.witness.Index {
-		c.witness = w
+	w, was := record.PeerReport, c.initial
+	if w.Gen > c.report.Gen || w.Gen == c.report.Gen && w.Index > c.report.Index {
+		c.report = w
 	}
 	switch {
 	case record.From == c.Self.Host:
@@ -297,9 +297,9 @@ func (c *Checker) Handle(t *transport.Transport) { rpc.LookupHost.Handle(t, c.se
 func (c *Checker) serveLookup(_ context.Context, _ cluster.HostID, req rpc.LookupHostRequest) (rpc.HostRecord, error) {
 	claims := c.Self.Claims() // read first, so that a lease released between the two reads is not missed
 	r := c.Cache.State()
-	w := cluster.Witness{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[req.Host], Claims: claims}
+	w := cluster.PeerReport{Cluster: r.Cluster, Gen: r.Gen, Index: r.Index, Host: r.Hosts[req.Host], Claims: claims}
 	w.Leases = slices.Collect(r.Leases.OfHost(req.Host))
-	return rpc.HostRecord{Witness: w, From: c.Self.Host, Nonce: c.Self.Hello.Nonce}, nil
+	return rpc.HostRecord{PeerReport: w, From: c.Self.Host, Nonce: c.Self.Hello.Nonce}, nil
 }
 
 // cloneCheckTimeout limits the query for another run of a host.

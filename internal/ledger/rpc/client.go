@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -89,12 +90,7 @@ func (c *Client) bindToPath(ctx context.Context, to netip.AddrPort) (context.Con
 	}
 	path := c.Path(to)
 	if path.Err() != nil {
-		timer := time.NewTimer(dialTime)
-		defer timer.Stop()
-		select {
-		case <-ctx.Done():
-		case <-timer.C:
-		}
+		notify.Wait(ctx, nil, dialTime)
 		return nil, nil, fmt.Errorf("dial %s: %w", to, context.DeadlineExceeded)
 	}
 	ctx, cancel := context.WithCancel(ctx)

@@ -190,7 +190,7 @@ type LookupHostRequest struct {
 
 // HostRecord is one host's record of another host, together with the identity of the responding host.
 type HostRecord struct {
-	cluster.Witness
+	cluster.PeerReport
 	From  cluster.HostID `json:"by"`
 	Nonce uint64         `json:"run"` // nonce of the current run of From
 }

@@ -74,7 +74,7 @@ func (s *Server) beginServing(ctx context.Context, r *replica.Replica, id cluste
 		if !s.Identity.AwaitSettled(ctx) {
 			return ctx.Err()
 		}
-		seen := s.Identity.Boot().Witness
+		seen := s.Identity.Boot().PeerReport
 		if why := s.Identity.CheckSelf(ctx, r.State(), seen.Host.Address); why != nil {
 			s.Self.SetRefusal(why)
 			return why

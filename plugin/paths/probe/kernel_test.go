@@ -234,7 +234,7 @@ func TestOverlay(t *testing.T) {
 			}
 			segments := func() (arrived bool, err error) {
 				err = s.Near.In(func() (err error) {
-					arrived, err = near.SendSegments(context.Background(), near.fake.back(""), "vxlan", 9000)
+					arrived, err = near.ProbeOffload(context.Background(), near.fake.back(""), "vxlan", 9000)
 					return err
 				})
 				return arrived, err

@@ -35,7 +35,7 @@ const (
 	probeAnswer  = 'A'
 	probeTunnel  = 't' // arrives in an overlay frame, and gets no reply
 	probeCount   = 'c' // part of a series; the reply takes the same route as the probe
-	probeListen  = 'l' // announces an offload probe on the same overlay; see SendSegments
+	probeListen  = 'l' // announces an offload probe on the same overlay; see ProbeOffload
 	probeReceipt = 'g' // reply to probeCount and probeListen
 	probeReport  = 'T' // the result of a series
 	probeHead    = 4 + 1 + 2 + 8

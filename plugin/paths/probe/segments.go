@@ -8,10 +8,13 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	lanframe "github.com/isthmus-net/isthmus/internal/lan/frame"
 )
 
 // Containers pass large TCP packets without checksums to the kernel (GSO packets). The NIC splits them into segments
@@ -35,9 +38,9 @@ const (
 	csumNotReady  = 1 << 3                 // TP_STATUS_CSUMNOTREADY: the packet passed no NIC that would have added the checksum
 )
 
-// SendSegments sends an offload probe through the named VXLAN device, and reports whether its TCP segments arrived
+// ProbeOffload sends an offload probe through the named VXLAN device, and reports whether its TCP segments arrived
 // intact. No segment is larger than mtu. An error means that the result is unknown.
-func (pr *Prober) SendSegments(ctx context.Context, by Route, device string, mtu int) (bool, error) {
+func (pr *Prober) ProbeOffload(ctx context.Context, by Route, device string, mtu int) (bool, error) {
 	arrived, err := pr.sendSegments(ctx, by, device, mtu)
 	if err != nil {
 		return false, fmt.Errorf("send TCP segments to %s via %s: %w", by.To.Addr(), device, err)
@@ -119,10 +122,10 @@ func gsoPacket(mtu int, from []byte, nonce [8]byte) []byte {
 	copy(ip, emptyPacket)
 	ip[9], ip[10], ip[11] = unix.IPPROTO_TCP, 0, 0
 	binary.BigEndian.PutUint16(ip[2:], uint16(40+segments*each))
-	binary.BigEndian.PutUint16(ip[10:], ^fold(sum(ip[:20])))
+	binary.BigEndian.PutUint16(ip[10:], lanframe.Checksum(ip[:20]))
 	binary.BigEndian.PutUint32(tcp[8:], uint32(segments*each))
 	tcp[12], tcp[13] = 5<<4, 1<<4 // data offset and the ACK flag
-	binary.BigEndian.PutUint16(tcp[16:], fold(sum(ip[12:20])+unix.IPPROTO_TCP+uint32(20+segments*each)))
+	binary.BigEndian.PutUint16(tcp[16:], ^lanframe.Checksum(pseudoHeader(ip, 20+segments*each)))
 	for range segments * each / 8 {
 		b = append(b, nonce[:]...)
 	}
@@ -231,28 +234,15 @@ func segmentOf(ip []byte, nonce [8]byte, csumPending bool) (length, data int) {
 	if size > len(ip) || size < 48 {
 		return 0, 0
 	}
-	if tcp := ip[20:size]; !csumPending && fold(sum(ip[12:20])+unix.IPPROTO_TCP+uint32(len(tcp))+sum(tcp)) != 0xffff {
+	if tcp := ip[20:size]; !csumPending && lanframe.Checksum(append(pseudoHeader(ip, len(tcp)), tcp...)) != 0 {
 		return 0, 0
 	}
 	return int(binary.BigEndian.Uint32(ip[28:])), size - 40
 }
 
-// sum adds up the 16-bit words of b for the Internet checksum (RFC 1071). b must not exceed 64 kB.
-func sum(b []byte) (s uint32) {
-	for ; len(b) > 1; b = b[2:] {
-		s += uint32(binary.BigEndian.Uint16(b))
-	}
-	if len(b) > 0 {
-		s += uint32(b[0]) << 8
-	}
-	return s
-}
-
-func fold(s uint32) uint16 {
-	for s > 0xffff {
-		s = s>>16 + s&0xffff
-	}
-	return uint16(s)
+// pseudoHeader returns the part of an IPv4 header that the checksum of a TCP segment covers.
+func pseudoHeader(ip []byte, length int) []byte {
+	return slices.Concat(ip[12:20], []byte{0, unix.IPPROTO_TCP, byte(length >> 8), byte(length)})
 }
 
 func networkOrder(v uint16) uint16 {

@@ -1,0 +1,25 @@
+package reconcile
+
+import (
+	"context"
+
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// Kernel is the part of kernel.Kernel that the loop uses.
+type Kernel interface {
+	DumpExcept(ctx context.Context, links map[string]bool) (kernel.State, error)
+	Do(ctx context.Context, ops []kernel.Op) error
+	Links(ctx context.Context) ([]kernel.Device, error)
+	Watch(ctx context.Context, changed chan<- struct{}) error
+	WatchLinks(names ...string)
+	ChangedLinks() (links map[string]bool, known bool)
+	Announce(ctx context.Context, a []kernel.Announcement) error
+	WireGuardKey() (key cluster.WireGuardKey, userspace bool)
+	InterfaceName(ctx context.Context, i kernel.Interface) (string, error)
+	RestoreInterface(ctx context.Context, i kernel.Interface) (bool, error)
+	ScopeLinkLocal(ctx context.Context, i kernel.Interface) (done bool, err error)
+	Fence(ctx context.Context, i kernel.Interface) (bool, error)
+	Reconnect(ctx context.Context, i kernel.Interface) (bool, error)
+}
