@@ -179,11 +179,11 @@ func (d *Driver) remoteOwner(pool cluster.PoolKey, addr netip.Addr) string {
 			networks[id] = true
 		}
 	}
-	v := d.planInput()
-	for _, s := range v.Streams {
+	input := d.planInput()
+	for _, s := range input.Streams {
 		for _, r := range s.Records {
-			if v.Admits(s.Owner) && networks[r.Network] && (r.IPv4 == addr || r.IPv6 == addr) {
-				return v.HostName(s.Owner)
+			if input.Admits(s.Owner) && networks[r.Network] && (r.IPv4 == addr || r.IPv6 == addr) {
+				return input.HostName(s.Owner)
 			}
 		}
 	}

@@ -24,18 +24,21 @@ import (
 // other fields, because Docker treats it as an error if the driver returns a field that Docker has already set.
 func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRequest) (*network.CreateEndpointResponse, error) {
 	e, hasMAC, err := parseEndpoint(r)
-	if err == nil {
-		err = d.checkAddresses(ctx, e)
-	}
-	var dhcp DHCPOptions
-	if err == nil {
-		dhcp, err = d.dhcpOptions(ctx, e, hasMAC, r.Options[macKey] != nil)
-	}
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
+	if err := d.checkAddresses(ctx, e); err != nil {
+		return nil, fmt.Errorf("create endpoint: %w", err)
+	}
+
+	dhcp, err := d.dhcpOptions(ctx, e, hasMAC, r.Options[macKey] != nil)
+	if err != nil {
+		return nil, fmt.Errorf("create endpoint: %w", err)
+	}
+
 	routes := d.initialRoutes(ctx, dhcp, e)
 	assumed := d.assumedLists(ctx, e)
+
 	err = d.store.Edit(func(in *intent.Intent) error {
 		n, ok := in.Networks[e.Network]
 		if !ok {
@@ -44,17 +47,21 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 		if !intent.IsKnownMode(n.Def.Mode) {
 			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
 		}
+
 		e.Allow = e.Own.Or(assumed).Or(n.Options.Allow)
 		e.Assumed = !assumed.IsZero()
+
 		if err := d.checkLists(e.Allow, n.Def); err != nil {
 			return err
 		}
+
 		if n.SharesParentMAC() {
 			if hasMAC {
 				if err := d.planInput().CheckMAC(n, e.MAC); err != nil {
 					return err
 				}
 			}
+
 			e.MAC = cluster.MAC{}
 		} else if !hasMAC && n.Kind() == intent.LAN {
 			// Derive the MAC address from the IP address, so that the next container with this IP address gets the same
@@ -62,23 +69,34 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 			// interface would not.
 			e.MAC = intent.DeriveMAC(d.cfg.Host, "container "+n.Pools[0].String()+" "+e.IPs()[0].String())
 		}
+
 		if old, ok := in.Endpoints[e.ID]; ok {
-			if old.IPv4 != e.IPv4 || old.IPv6 != e.IPv6 || hasMAC && old.MAC != e.MAC {
+			hasOtherMAC := hasMAC && old.MAC != e.MAC
+			if old.IPv4 != e.IPv4 || old.IPv6 != e.IPv6 || hasOtherMAC {
 				return fmt.Errorf("endpoint %s already exists with different addresses", intent.ShortID(e.ID))
 			}
+
 			e = old
+
 			return nil
 		}
-		e.Router, e.MTU, e.Routes = dhcp.Router, dhcp.MTU, routes
+
+		e.Router = dhcp.Router
+		e.MTU = dhcp.MTU
+		e.Routes = routes
 		e.AllRoutes = intent.RoutesAvoiding(dhcp.Routes, nil)
+
 		if !hasMAC && !n.SharesParentMAC() {
 			e.MAC = cmp.Or(dhcp.MAC, e.MAC)
 		}
+
 		if err := d.admitEndpoint(in, n, e); err != nil {
 			return err
 		}
+
 		e = d.withLeases(n, e)
 		in.Endpoints[e.ID] = e
+
 		return nil
 	})
 	if err != nil {
@@ -90,6 +108,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if !hasMAC && !e.MAC.IsZero() {
 		response.Interface.MacAddress = e.MAC.String()
 	}
+
 	return response, nil
 }
 
@@ -98,6 +117,7 @@ func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 	if err := d.awaitUnfenced(ctx, d.intervals.unfenceWait); err != nil {
 		return err
 	}
+
 	n := d.store.Intent().Networks[e.Network]
 	if err := d.checkParent(ctx, n); err != nil {
 		return err
@@ -108,6 +128,7 @@ func (d *Driver) checkAddresses(ctx context.Context, e intent.Endpoint) error {
 	if err := d.markUsed(n, e); err != nil {
 		return err
 	}
+
 	return d.checkLeased(n, e)
 }
 
@@ -120,12 +141,14 @@ func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
 	if n.Options.Foreign {
 		return nil
 	}
+
 	unleased := d.cfg.Addresses.Unleased()
 	for a, pool := range n.PoolsOf(e) {
 		if _, is := unleased[pool][a]; is {
 			return fmt.Errorf("address %s is no longer leased to this host; start the container again to get a new address", a)
 		}
 	}
+
 	return nil
 }
 
@@ -140,6 +163,7 @@ func (d *Driver) markUsed(n intent.Network, e intent.Endpoint) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -148,6 +172,7 @@ func (d *Driver) withLeases(n intent.Network, e intent.Endpoint) intent.Endpoint
 	if n.Options.Foreign {
 		return e
 	}
+
 	for a, pool := range n.PoolsOf(e) {
 		if lease := d.cfg.Addresses.LeaseOf(pool, a); a.Is4() {
 			e.Lease4 = lease
@@ -155,6 +180,7 @@ func (d *Driver) withLeases(n intent.Network, e intent.Endpoint) intent.Endpoint
 			e.Lease6 = lease
 		}
 	}
+
 	return e
 }
 
@@ -164,6 +190,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC 
 	if e.ID == "" || r.Interface == nil {
 		return e, false, fmt.Errorf("the request has no endpoint ID or no interface")
 	}
+
 	for _, a := range []struct {
 		text string
 		to   *netip.Prefix
@@ -175,9 +202,11 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC 
 			return e, false, fmt.Errorf("parse address: %w", err)
 		}
 	}
+
 	if !e.IPv4.IsValid() && !e.IPv6.IsValid() {
 		return e, false, fmt.Errorf("the endpoint has no IP address")
 	}
+
 	hasMAC = r.Interface.MacAddress != ""
 	if hasMAC {
 		if e.MAC, err = cluster.ParseMAC(r.Interface.MacAddress); err != nil {
@@ -190,6 +219,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC 
 		rand.Read(e.MAC[:])
 		e.MAC = intent.LocalMAC(e.MAC)
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(r.Options)) {
 		switch {
 		case key == ifnameKey:
@@ -204,6 +234,7 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC 
 			return e, hasMAC, fmt.Errorf("unknown endpoint option %s; the supported options are allow_from, allow_to and Docker's own endpoint options", key)
 		}
 	}
+
 	return e, hasMAC, nil
 }
 
@@ -220,14 +251,19 @@ const maxIfnameLen = 15
 func parseIfname(name string) (whole, prefix string, err error) {
 	const longestPrefix = maxIfnameLen - 3
 	prefix = strings.TrimRight(name, "0123456789")
+
+	isMalformed := !validIfname.MatchString(name) || name == "." || name == ".."
+	isTooLong := len(name) > maxIfnameLen && (prefix == "" || len(prefix) > longestPrefix)
+
 	switch {
-	case !validIfname.MatchString(name) || name == "." || name == ".." || len(name) > maxIfnameLen && (prefix == "" || len(prefix) > longestPrefix):
+	case isMalformed, isTooLong:
 		return "", "", fmt.Errorf("invalid interface name %q; use up to %d letters, digits or punctuation characters other than '/', ':' and '%%'", name, maxIfnameLen)
 	case strings.HasPrefix(name, kernel.Prefix):
 		return "", "", fmt.Errorf("interface name %q starts with %q, which is reserved for the interfaces of isthmus; choose another name", name, kernel.Prefix)
 	case len(name) > maxIfnameLen:
 		return "", prefix, nil
 	}
+
 	return name, prefix[:min(len(prefix), longestPrefix)], nil
 }
 
@@ -239,11 +275,13 @@ func (d *Driver) admitEndpoint(in *intent.Intent, n intent.Network, e intent.End
 			return fmt.Errorf("address %s is outside the network's subnets (%s)", a.Addr(), intent.PoolText(n.Pools))
 		}
 	}
+
 	same := func(a, b cluster.MAC) bool { return a == b && !a.IsZero() }
 	for id, other := range in.Endpoints {
 		if in.Networks[other.Network].Cluster != n.Cluster {
 			continue
 		}
+
 		i := slices.IndexFunc(e.IPs(), func(a netip.Addr) bool { return slices.Contains(other.IPs(), a) })
 		switch {
 		case i < 0 && !same(other.MAC, e.MAC):
@@ -255,9 +293,11 @@ func (d *Driver) admitEndpoint(in *intent.Intent, n intent.Network, e intent.End
 			return fmt.Errorf("MAC address %s is in use by another container on this host (endpoint %s); choose another --mac-address", e.MAC, intent.ShortID(id))
 		}
 	}
+
 	if err := plan.CheckExclusive(in, n, e); err != nil {
 		return err
 	}
+
 	if n.Options.Foreign {
 		for a, pool := range n.PoolsOf(e) {
 			if host := d.remoteOwner(pool, a); host != "" {
@@ -265,6 +305,7 @@ func (d *Driver) admitEndpoint(in *intent.Intent, n intent.Network, e intent.End
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -275,6 +316,7 @@ func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 	if !ok {
 		return e, intent.Network{}, fmt.Errorf("endpoint %s is unknown to the plugin; start the container again", intent.ShortID(id))
 	}
+
 	return e, in.Networks[e.Network], nil
 }
 
@@ -283,8 +325,11 @@ func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	return d.remove(ctx, "leave", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) {
-		e.Sandbox, e.SandboxIfname, e.Gone = "", "", false
+		e.Sandbox = ""
+		e.SandboxIfname = ""
+		e.Gone = false
 		in.Endpoints[e.ID] = e
 	})
 }
@@ -293,12 +338,14 @@ func (d *Driver) Leave(ctx context.Context, r *network.LeaveRequest) error {
 func (d *Driver) DeleteEndpoint(ctx context.Context, r *network.DeleteEndpointRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	// A network policy ends only after its endpoint has left, and Docker sends no Leave after a failed Join.
 	if !d.store.Intent().Endpoints[r.EndpointID].Allow.IsZero() {
 		if err := d.Leave(ctx, &network.LeaveRequest{NetworkID: r.NetworkID, EndpointID: r.EndpointID}); err != nil {
 			return err
 		}
 	}
+
 	return d.remove(ctx, "delete endpoint", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) {
 		delete(in.Endpoints, e.ID)
 	})
@@ -314,6 +361,7 @@ func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *in
 			network = in.Networks[e.Network].Cluster
 			change(in, e)
 		}
+
 		return nil
 	})
 	if err != nil {
@@ -322,10 +370,12 @@ func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *in
 	if network == 0 {
 		return nil
 	}
+
 	if err := d.loop.Sync(ctx, network); err != nil {
 		// Docker continues regardless of the response, and the loop keeps retrying.
 		d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn(verb + " failed; retrying in the background")
 	}
+
 	return nil
 }
 
@@ -334,12 +384,14 @@ func (d *Driver) EndpointOperInfo(_ context.Context, r *network.InfoRequest) (*n
 	info := &network.InfoResponse{Value: map[string]string{}}
 	if e, n, err := d.endpoint(r.EndpointID); err == nil {
 		info.Value["mac"] = e.MAC.String()
+
 		if n.Kind() != intent.LAN {
 			info.Value["vni"] = fmt.Sprint(n.Def.VNI)
 		} else {
 			info.Value["parent"] = n.Options.Parent
 		}
 	}
+
 	return info, nil
 }
 
@@ -360,12 +412,21 @@ func (d *Driver) JoinedEndpoints() []JoinedEndpoint {
 	var out []JoinedEndpoint
 	for _, e := range in.Endpoints {
 		if e.Joined() {
-			j := JoinedEndpoint{Network: in.Networks[e.Network].Cluster, Docker: e.Network, Sandbox: e.Sandbox, Endpoint: cluster.EndpointIDOf(e.ID), Addr: e.IPv4.Addr(), MAC: e.MAC}
+			j := JoinedEndpoint{
+				Network:  in.Networks[e.Network].Cluster,
+				Docker:   e.Network,
+				Sandbox:  e.Sandbox,
+				Endpoint: cluster.EndpointIDOf(e.ID),
+				Addr:     e.IPv4.Addr(),
+				MAC:      e.MAC,
+			}
 			if !j.Addr.IsValid() {
 				j.Addr = e.IPv6.Addr()
 			}
+
 			out = append(out, j)
 		}
 	}
+
 	return out
 }

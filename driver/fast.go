@@ -41,14 +41,14 @@ type fastPath struct {
 
 // plan selects the fast path interfaces for the given networks. A network stays on the kernel path if a firewall rule
 // must see each of its packets.
-func (f *fastPath) plan(ctx context.Context, w plan.Input, segments []*plan.Segment) {
+func (f *fastPath) plan(ctx context.Context, input plan.Input, segments []*plan.Segment) {
 	selected, reasons := map[uint32][]kernel.FastLink{}, map[uint32]string{}
-	uplinks, whyNoUplinks := w.FastUplinks()
+	uplinks, whyNoUplinks := input.FastUplinks()
 	f.mu.Lock()
 	off := f.off
 	f.mu.Unlock()
 	for _, s := range segments {
-		links, why := w.FastLinks(s, segments)
+		links, why := input.FastLinks(s, segments)
 		switch {
 		case off:
 			why = "FAST=off on this host"
@@ -61,7 +61,7 @@ func (f *fastPath) plan(ctx context.Context, w plan.Input, segments []*plan.Segm
 			selected[s.Cluster] = links
 		}
 	}
-	f.excludeFiltered(ctx, w, segments, uplinks, selected, reasons)
+	f.excludeFiltered(ctx, input, segments, uplinks, selected, reasons)
 	for _, s := range segments {
 		if len(selected[s.Cluster]) > 0 && !intent.Encrypted(s.Def) {
 			selected[s.Cluster] = append(selected[s.Cluster], uplinks...)
@@ -74,14 +74,14 @@ func (f *fastPath) plan(ctx context.Context, w plan.Input, segments []*plan.Segm
 
 // excludeFiltered removes from links the networks that have, or may have, a firewall rule that must see every packet,
 // and records why in reasons.
-func (f *fastPath) excludeFiltered(ctx context.Context, w plan.Input, segments []*plan.Segment, uplinks []kernel.FastLink, links map[uint32][]kernel.FastLink, reasons map[uint32]string) {
+func (f *fastPath) excludeFiltered(ctx context.Context, input plan.Input, segments []*plan.Segment, uplinks []kernel.FastLink, links map[uint32][]kernel.FastLink, reasons map[uint32]string) {
 	fast := slices.DeleteFunc(slices.Clone(segments), func(s *plan.Segment) bool { return links[s.Cluster] == nil })
-	chains, err := f.kernel.PerPacketRules(ctx, w.FastFlows(uplinks, fast...))
+	chains, err := f.kernel.PerPacketRules(ctx, input.FastFlows(uplinks, fast...))
 	if err == nil && len(chains) == 0 {
 		return
 	}
 	for _, s := range fast {
-		for _, flow := range w.FastFlows(uplinks, s) {
+		for _, flow := range input.FastFlows(uplinks, s) {
 			why := "a firewall rule in chain " + chains[flow] + " must see every packet"
 			if err != nil {
 				why = "cannot check whether a firewall rule must see every packet: " + err.Error()

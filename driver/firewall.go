@@ -24,13 +24,13 @@ type firewallKernel interface {
 
 // firewallProblems returns problems for the traffic of the control plane and of the given networks that the host's
 // firewall drops.
-func firewallProblems(ctx context.Context, k firewallKernel, log logrus.FieldLogger, v plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
-	u, err := k.LinkTowards(ctx, v.VTEP)
+func firewallProblems(ctx context.Context, k firewallKernel, log logrus.FieldLogger, input plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
+	u, err := k.LinkTowards(ctx, input.VTEP)
 	if err != nil {
 		return nil // a missing underlay interface is the more serious problem
 	}
 
-	packets := append(v.FirewallPackets(segments, u.Name), v.ControlPackets(u.Name)...)
+	packets := append(input.FirewallPackets(segments, u.Name), input.ControlPackets(u.Name)...)
 	rejected, err := k.DroppedPackets(ctx, packets)
 	if err != nil {
 		log.WithError(err).Debug("cannot determine which packets the firewall drops")
@@ -121,9 +121,9 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	if _, cut := problem.Find(found, problem.TunnelCut, problem.HostSilent); !cut {
 		return nil
 	}
-	w := d.planInput()
-	w.Index = plan.IndexOf(w.Members)
-	link, err := d.cfg.Kernel.LinkTowards(ctx, w.VTEP)
+	input := d.planInput()
+	input.Index = plan.IndexOf(input.Members)
+	link, err := d.cfg.Kernel.LinkTowards(ctx, input.VTEP)
 	if err != nil {
 		return nil // a missing underlay interface is the more serious problem
 	}
@@ -132,16 +132,16 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 		var packets []kernel.Packet
 		for _, p := range found {
 			for _, h := range p.Hosts {
-				remote := w.VtepOf(h.ID)
-				if !remote.IsValid() || cluster.Relayed(remote) || w.BehindNAT {
+				remote := input.VtepOf(h.ID)
+				if !remote.IsValid() || cluster.Relayed(remote) || input.BehindNAT {
 					continue // the addresses that these packets have on this host are unknown
 				}
 				hosts[remote] = h
 				control := p.Code == problem.HostSilent
-				for _, port := range suspectPorts(w, p.Code, h.ID, peers[h.ID]) {
+				for _, port := range suspectPorts(input, p.Code, h.ID, peers[h.ID]) {
 					packets = append(packets,
-						kernel.Packet{In: link.Name, Src: remote, Dst: w.VTEP, Port: port, Control: control, PathBroken: true},
-						kernel.Packet{Out: link.Name, Src: w.VTEP, Dst: remote, Port: port, Control: control, PathBroken: true})
+						kernel.Packet{In: link.Name, Src: remote, Dst: input.VTEP, Port: port, Control: control, PathBroken: true},
+						kernel.Packet{Out: link.Name, Src: input.VTEP, Dst: remote, Port: port, Control: control, PathBroken: true})
 				}
 			}
 		}
@@ -161,7 +161,7 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	for i := range wide {
 		wide[i].Hosts = nil
 		for _, id := range slices.Sorted(maps.Keys(peers)) {
-			wide[i].Hosts = append(wide[i].Hosts, problem.Host{ID: id, Name: w.HostName(id)})
+			wide[i].Hosts = append(wide[i].Hosts, problem.Host{ID: id, Name: input.HostName(id)})
 		}
 	}
 	alike := slices.DeleteFunc(dropped(wide), func(p kernel.Packet) bool {
@@ -171,15 +171,15 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 }
 
 // suspectPorts returns the UDP ports whose blocking could cause the given problem with a host.
-func suspectPorts(w plan.Input, code problem.Code, host cluster.HostID, peer PeerPaths) (ports []uint16) {
+func suspectPorts(input plan.Input, code problem.Code, host cluster.HostID, peer PeerPaths) (ports []uint16) {
 	if code == problem.HostSilent {
-		return []uint16{w.Member(host).Address.Port()}
+		return []uint16{input.Member(host).Address.Port()}
 	}
 	if code == problem.TunnelCut && peer.Tunnels["vxlan"] {
-		ports = append(ports, w.Port)
+		ports = append(ports, input.Port)
 	}
 	if code == problem.TunnelCut && peer.WireGuard != 0 {
-		ports = append(ports, plan.WireGuardPort(w.Port))
+		ports = append(ports, plan.WireGuardPort(input.Port))
 	}
 	return ports
 }

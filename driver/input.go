@@ -23,7 +23,8 @@ func (d *Driver) planInput() plan.Input {
 	// contain that newer state.
 	w := plan.Input{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, LookupName: d.cfg.ContainerName}
 	w.FenceReason, _ = d.hostFence.state()
-	w.BehindNAT, w.WireGuard.Secret = d.cfg.PortForwarded, d.cfg.Secret
+	w.BehindNAT = d.cfg.PortForwarded
+	w.WireGuard.Secret = d.cfg.Secret
 	w.WireGuard.Key, _ = d.cfg.Kernel.WireGuardKey()
 	w.Paths, w.OtherRoutes = d.paths.Snapshot()
 	w.DeadGateways = d.gateways.Dead()
@@ -31,16 +32,20 @@ func (d *Driver) planInput() plan.Input {
 	d.inventory.addTo(&w)
 	d.routers.addTo(&w)
 	w.GossipPending = !d.cfg.Gossip.Converged() // read first: after convergence, a missing host is known not to be alive
-	w.Members, w.Streams, w.ClusterState = d.cfg.Gossip.Members(), d.cfg.Gossip.Streams(), d.cfg.Ledger.State()
+	w.Members = d.cfg.Gossip.Members()
+	w.Streams = d.cfg.Gossip.Streams()
+	w.ClusterState = d.cfg.Ledger.State()
+
 	return w
 }
 
 // planInputWithLeases is like planInput but includes the data from IPAM. The caller must not hold any locks, because
 // IPAM may be calling the driver at the same time.
 func (d *Driver) planInputWithLeases() plan.Input {
-	w := d.planInput()
-	w.Claims, w.Unleased = d.cfg.Addresses.Claims(), d.cfg.Addresses.Unleased()
-	return w
+	input := d.planInput()
+	input.Claims = d.cfg.Addresses.Claims()
+	input.Unleased = d.cfg.Addresses.Unleased()
+	return input
 }
 
 // hostName returns the display name of a host.
@@ -52,18 +57,24 @@ type loopAdapter struct{ *Driver }
 // Gather collects the input for a reconcile.
 func (d loopAdapter) Gather(ctx context.Context) (reconcile.Input, error) {
 	d.inventory.rescan(ctx)
+
 	if err := d.inventory.refreshLinks(ctx, d.intervals.SandboxScan); err != nil {
 		return reconcile.Input{}, err
 	}
+
 	var problems []problem.Problem
 	if len(d.store.Intent().BGPPools()) > 0 {
 		problems = d.routers.resolve(ctx, d.inventory.allLinks())
 	}
+
 	lost, more := d.ports.rebind()
-	w := d.planInputWithLeases()
+	input := d.planInputWithLeases()
+
 	return reconcile.Input{
-		Intent: d.store.Intent().WithoutPorts(lost), PlanInput: w, // read in this order, so that the intent is the newer of the two
-		Problems: slices.Concat(problems, more, d.vteps.problems()), Fenced: d.inventory.takeFenced(),
+		Intent:    d.store.Intent().WithoutPorts(lost),
+		PlanInput: input, // read in this order, so that the intent is the newer of the two
+		Problems:  slices.Concat(problems, more, d.vteps.problems()),
+		Fenced:    d.inventory.takeFenced(),
 	}, nil
 }
 
@@ -89,6 +100,7 @@ func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struc
 			return nil
 		case <-changed:
 		}
+
 		if r := d.cfg.Ledger.State(); d.inventory.mayHaveOrphans() || !r.OnlyOtherPoolsChanged(noticed, d.cfg.Host, d.store.Intent().UsesPool) {
 			noticed = r
 			d.loop.NotifyChange()
@@ -98,21 +110,24 @@ func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struc
 
 // Planned passes a new plan to the monitors, the BGP state, the fast path and the network policy. It returns problems
 // for the planned traffic that the host's firewall rejects, and for policies that are not fully enforced.
-func (d loopAdapter) Planned(ctx context.Context, w plan.Input, p plan.Plan) []problem.Problem {
+func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
-	d.routers.announce(p.BGP, w.Member(w.Host).Info.Global6)
-	d.fast.plan(ctx, w, p.Segments)
-	return append(d.enforce(w, p.Segments), firewallProblems(ctx, d.cfg.Kernel, d.log, w, p.Segments)...)
+	d.routers.announce(p.BGP, input.Member(input.Host).Info.Global6)
+	d.fast.plan(ctx, input, p.Segments)
+
+	return append(d.enforce(input, p.Segments), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments)...)
 }
 
 // Reconciled notifies the inventory, the fast path and Config.OnReconcile that a reconcile has finished.
 func (d loopAdapter) Reconciled(repairs []Repair) {
 	d.inventory.reconciled()
 	d.fast.reconciled()
+
 	if d.routers.takeRerouted() {
 		d.paths.Reroute()
 	}
+
 	d.cfg.OnReconcile(repairs)
 }
 
@@ -156,14 +171,17 @@ type hostFence struct {
 func (c *hostFence) SetFenced(reason string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.reason == reason {
 		return
 	}
+
 	if reason != "" {
 		c.log.WithField("reason", reason).Warn("local containers are fenced off from other hosts")
 	} else {
 		c.log.Info("local containers are no longer fenced")
 	}
+
 	c.reason = reason
 	close(c.changed)
 	c.changed = make(chan struct{})
@@ -173,6 +191,7 @@ func (c *hostFence) SetFenced(reason string) {
 func (c *hostFence) state() (reason string, changed <-chan struct{}) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	return c.reason, c.changed
 }
 
@@ -181,11 +200,13 @@ func (c *hostFence) state() (reason string, changed <-chan struct{}) {
 func (c *hostFence) awaitUnfenced(ctx context.Context, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+
 	for {
 		reason, changed := c.state()
 		if reason == "" {
 			return nil
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():

@@ -63,12 +63,12 @@ func newInventory(cfg Config, s *store, i intervals) *inventory {
 }
 
 // addTo adds the inventory to the plan input.
-func (i *inventory) addTo(w *plan.Input) {
+func (i *inventory) addTo(input *plan.Input) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	w.Links = i.links
+	input.Links = i.links
 	if !i.resetting {
-		w.Orphans, w.SandboxScanPending = i.orphans, !i.scanned
+		input.Orphans, input.SandboxScanPending = i.orphans, !i.scanned
 	}
 }
 
@@ -335,8 +335,8 @@ func (i *inventory) scan(ctx context.Context) error {
 }
 
 // withLeases returns f with the IDs of the leases that cover its addresses.
-func (i *inventory) withLeases(f plan.FoundInterface, w plan.Input, networks []intent.Merged) plan.FoundInterface {
-	n, _ := w.NetworkOf(f, networks)
+func (i *inventory) withLeases(f plan.FoundInterface, input plan.Input, networks []intent.Merged) plan.FoundInterface {
+	n, _ := input.NetworkOf(f, networks)
 	for _, p := range f.Addrs {
 		pool, ok := n.PoolOf(p.Addr())
 		if !ok {
@@ -352,9 +352,9 @@ func (i *inventory) withLeases(f plan.FoundInterface, w plan.Input, networks []i
 }
 
 // adoptAddresses marks the addresses of the given interfaces as in use in IPAM.
-func (i *inventory) adoptAddresses(found []plan.FoundInterface, w plan.Input, networks []intent.Merged) {
+func (i *inventory) adoptAddresses(found []plan.FoundInterface, input plan.Input, networks []intent.Merged) {
 	for _, f := range found {
-		n, _ := w.NetworkOf(f, networks)
+		n, _ := input.NetworkOf(f, networks)
 		for _, p := range f.Addrs {
 			pool, ok := n.PoolOf(p.Addr())
 			if !ok { // the network is unknown

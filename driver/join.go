@@ -30,41 +30,52 @@ type JoinResponse struct {
 func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	e, n, err := d.endpoint(r.EndpointID)
-	if err == nil {
-		err = d.checkJoin(ctx, e, n, r.SandboxKey)
-	}
-	if err == nil {
-		err = d.join(ctx, e, n, r.SandboxKey)
-	}
 	if err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}
-	notify.Send(d.joined)
+	if err := d.checkJoin(ctx, e, n, r.SandboxKey); err != nil {
+		return nil, fmt.Errorf("join: %w", err)
+	}
+	if err := d.join(ctx, e, n, r.SandboxKey); err != nil {
+		return nil, fmt.Errorf("join: %w", err)
+	}
 
+	notify.Send(d.joined)
 	answer := &JoinResponse{}
-	answer.InterfaceName.SrcName, answer.InterfaceName.DstPrefix, answer.InterfaceName.DstName = e.LinkName(), cmp.Or(e.Ifname, "eth"), e.Name
+	answer.InterfaceName.SrcName = e.LinkName()
+	answer.InterfaceName.DstPrefix = cmp.Or(e.Ifname, "eth")
+	answer.InterfaceName.DstName = e.Name
+
 	if n.Kind() == intent.LAN {
 		// A LAN whose DHCP server names no router must not get a default route through docker_gwbridge.
 		answer.DisableGatewayService = n.Options.Internal || n.L3() || d.usesDHCP(n.Pools)
 	} else {
 		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsOtherGateway(ctx, e, n)
 	}
+
 	v := d.planInput()
 	elsewhere := v.RoutesOfOtherInterfaces(d.store.Intent(), r.SandboxKey, e.ID)
 	routes := slices.DeleteFunc(v.ContainerRoutes(n, e), func(r kernel.SandboxRoute) bool { return elsewhere[r.Dst] })
+
 	for _, r := range routes {
 		switch {
 		case !r.Via.IsValid():
 			answer.StaticRoutes = append(answer.StaticRoutes, &network.StaticRoute{Destination: r.Dst.String(), RouteType: connected})
 		case r.Dst.Bits() > 0:
-			answer.StaticRoutes = append(answer.StaticRoutes, &network.StaticRoute{Destination: r.Dst.String(), RouteType: nextHop, NextHop: r.Via.String()})
+			answer.StaticRoutes = append(answer.StaticRoutes, &network.StaticRoute{
+				Destination: r.Dst.String(),
+				RouteType:   nextHop,
+				NextHop:     r.Via.String(),
+			})
 		case r.Via.Is4():
 			answer.Gateway = r.Via.String()
 		default:
 			answer.GatewayIPv6 = r.Via.String()
 		}
 	}
+
 	return answer, nil
 }
 
@@ -88,6 +99,7 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 	if err := checkPolicyBypass(d.store.Intent(), e, sandbox); err != nil {
 		return err
 	}
+
 	return d.planInput().CheckJoinedNetworks(d.store.Intent(), n, sandbox)
 }
 
@@ -105,22 +117,28 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 			}
 		}
 	}
+
 	inSandbox := func(sandbox string) error {
 		return d.store.Edit(func(in *intent.Intent) error {
 			now, ok := in.Endpoints[e.ID]
 			if !ok {
 				return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
 			}
+
 			if now.Sandbox != sandbox {
-				now.Sandbox, now.SandboxIfname, now.Gone = sandbox, "", false
+				now.Sandbox = sandbox
+				now.SandboxIfname = ""
+				now.Gone = false
 				in.Endpoints[e.ID] = now
 			}
+
 			return nil
 		})
 	}
 	if err := inSandbox(sandbox); err != nil {
 		return err
 	}
+
 	if err := cmp.Or(d.loop.Sync(ctx, n.Cluster), d.checkEnforced(e)); err != nil {
 		if undo := inSandbox(""); undo != nil {
 			d.log.WithError(undo).Warn("failed to roll back a join")
@@ -128,6 +146,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		d.loop.Wake()
 		return err
 	}
+
 	return nil
 }
 
@@ -150,6 +169,7 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 		return err
 	}
 	defer d.loop.Unlock()
+
 	in := d.store.Intent().OnlyNetworkOf(id)
 	if n := in.Networks[in.Endpoints[id].Network]; intent.ParentUseOf(n.Def).Kind == kernel.IPvlan {
 		// Creating an ipvlan interface in a different mode would change the mode of all other ipvlan interfaces on the
@@ -158,17 +178,20 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 			return err
 		}
 	}
-	v := d.planInput()
+
+	input := d.planInput()
 	if n := in.Networks[in.Endpoints[id].Network]; n.Def.Submode != "source" {
-		v.Streams = v.PathMTUStreams(n.Cluster) // remote endpoints are irrelevant here and can be numerous
+		input.Streams = input.PathMTUStreams(n.Cluster) // remote endpoints are irrelevant here and can be numerous
 	}
-	h, ok := plan.Make(in, v).ByEndpoint[id]
+
+	h, ok := plan.Make(in, input).ByEndpoint[id]
 	switch {
 	case !ok:
 		return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(id))
 	case h.Fault != nil:
 		return h.Fault
 	}
+
 	return d.cfg.Kernel.CreateInterface(ctx, h.Interface)
 }
 
@@ -206,38 +229,48 @@ func (d *Driver) getsOtherGateway(ctx context.Context, e intent.Endpoint, n inte
 	if e.Name == "" || !n.UsesDockerGateway() {
 		return false
 	}
+
 	pool, _ := n.PoolOf(e.IPs()[0])
 	name := d.cfg.Containers.Name(pool, e.IPs()[0])
 	if name == "" {
 		return false
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
 	defer cancel()
-	gets, networks, err := d.cfg.Containers.PendingNetworks(ctx, name)
+
+	hasGateway, networks, err := d.cfg.Containers.PendingNetworks(ctx, name)
 	if err != nil {
 		d.log.WithError(err).WithField("container", name).Debug("cannot query Docker for the networks of a container")
 		return slices.Contains(n.NoGwbridge, name)
 	}
+
 	for _, id := range networks {
 		other, ours := d.store.Intent().Networks[id]
-		gets = gets || ours && !other.Options.Internal && len(other.Gateways) > 0 && !other.L3()
+		if ours && other.ProvidesGateway() {
+			hasGateway = true
+		}
 	}
-	if gets != slices.Contains(n.NoGwbridge, name) {
-		d.rememberGateway(n.ID, name, gets)
+
+	if hasGateway != slices.Contains(n.NoGwbridge, name) {
+		d.rememberGateway(n.ID, name, hasGateway)
 	}
-	return gets
+
+	return hasGateway
 }
 
-func (d *Driver) rememberGateway(network, container string, gets bool) {
+func (d *Driver) rememberGateway(network, container string, hasGateway bool) {
 	err := d.store.Edit(func(in *intent.Intent) error {
 		if n, ok := in.Networks[network]; ok {
 			names := slices.DeleteFunc(slices.Clone(n.NoGwbridge), func(name string) bool { return name == container })
-			if gets {
+			if hasGateway {
 				names = append(names, container)
 			}
+
 			n.NoGwbridge = names[max(0, len(names)-maxNoGwbridge):]
 			in.Networks[network] = n
 		}
+
 		return nil
 	})
 	if err != nil {

@@ -60,8 +60,8 @@ func (d *Driver) checkDHCP(n intent.Network, def cluster.Definition) error {
 // container's configuration.
 func (d *Driver) checkParent(ctx context.Context, n intent.Network) error {
 	check := func() error {
-		if w := d.planInput(); n.Kind() == intent.LAN {
-			if fault := w.ParentConflict(n, w.ParentOf(n), nil, false); fault != nil {
+		if input := d.planInput(); n.Kind() == intent.LAN {
+			if fault := input.ParentConflict(n, input.ParentOf(n), nil, false); fault != nil {
 				return fault
 			}
 		}

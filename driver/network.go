@@ -25,16 +25,22 @@ import (
 func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	n, err := d.parseNetwork(r)
 	d.cfg.Addresses.FinishRequests(n.Pools)
-	if err == nil {
-		n.Options.Attach, err = plan.Attach(n.Options, d.linkSupport(ctx))
-	}
+
 	if err != nil {
 		return fmt.Errorf("create network: %w", err)
 	}
+
+	n.Options.Attach, err = plan.Attach(n.Options, d.linkSupport(ctx))
+	if err != nil {
+		return fmt.Errorf("create network: %w", err)
+	}
+
 	if old, ok := d.store.Intent().Networks[n.ID]; ok {
 		old.Options.Encrypt = cmp.Or(old.Options.Encrypt, n.Options.Encrypt) // older releases did not store encrypt=off
+
 		if !slices.Equal(old.Pools, n.Pools) || old.Options != n.Options {
 			return fmt.Errorf("create network: %s already exists with different subnets or options; remove it first", intent.ShortID(n.ID))
 		}
@@ -44,11 +50,14 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 		if _, err := d.assignHostAddrs(ctx, old); err != nil {
 			return fmt.Errorf("create network: %w", err)
 		}
+
 		return nil
 	}
+
 	if err := d.createNetwork(ctx, n); err != nil {
 		return fmt.Errorf("create network: %w", err)
 	}
+
 	return nil
 }
 
@@ -59,11 +68,13 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if n.Options.BGP && !d.cfg.BGP {
 		return errors.New("option bgp=on requires a BGP peer, but none is configured; set the plugin's BGP_PEERS and BGP_AS on this host")
 	}
+
 	if n.Options.Everywhere {
 		if err := d.cfg.Everywhere.Check(ctx); err != nil {
 			return fmt.Errorf("option everywhere=on: %w", err)
 		}
 	}
+
 	if !n.Options.Foreign {
 		for _, pool := range n.Pools {
 			if !d.cfg.Addresses.Holds(pool) {
@@ -71,13 +82,16 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 			}
 		}
 	}
+
 	if err := d.registrar.checkExternalVXLAN(n); err != nil {
 		return err
 	}
+
 	var err error
 	if n.VTEPs, err = d.vteps.lookup(ctx, n.Options); err != nil {
 		return err
 	}
+
 	site, err := d.site(ctx, n)
 	if err != nil {
 		return err
@@ -85,9 +99,11 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if d.encryptsByDefault(n, site.Input) && n.Options.HasFallback() {
 		return fmt.Errorf("option fallback=%s conflicts with this host's setting ENCRYPT=on; omit fallback, or add -o encrypt=off", n.Options.Fallback)
 	}
+
 	mode := plan.ModeOf(n.Options.Mode)
 	requested := d.requestedDefinition(n, site.Input)
 	expected := n
+
 	expected.Def = d.registrar.expectedDefinition(n.Pools, requested)
 	if err := d.checkDHCP(n, expected.Def); err != nil {
 		return err
@@ -98,26 +114,38 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if err := d.checkLists(n.Options.Allow, expected.Def); err != nil {
 		return err
 	}
+
 	if err := d.checkPaths(ctx, expected, site.Input); err != nil {
 		return err
 	}
+
 	if d.store.Intent().HasNetwork(n.Pools) {
 		d.log.WithFields(logrus.Fields{"network": intent.ShortID(n.ID), "subnets": intent.PoolText(n.Pools)}).
 			Info("another Docker network on this host has the same subnets; both are treated as one network, and a container can join only one of them")
 	}
+
 	done := d.registrar.suspend(n.Pools)
 	defer done()
-	n, err = d.storeNetwork(ctx, n, requested, site)
-	if err == nil {
-		err = d.loop.Sync(ctx, n.Cluster)
-	}
-	if err == nil {
-		n, err = d.assignHostAddrs(ctx, n)
-	}
+
+	n, err = d.establish(ctx, n, requested, site)
 	if err != nil {
 		d.undoNetwork(ctx, n)
 	}
+
 	return err
+}
+
+// establish stores a network and creates it in the kernel. After an error, the result shows what has to be undone.
+func (d *Driver) establish(ctx context.Context, n intent.Network, requested cluster.Definition, site plan.CheckInput) (intent.Network, error) {
+	n, err := d.storeNetwork(ctx, n, requested, site)
+	if err != nil {
+		return n, err
+	}
+	if err := d.loop.Sync(ctx, n.Cluster); err != nil {
+		return n, err
+	}
+
+	return d.assignHostAddrs(ctx, n)
 }
 
 // site collects the information about this host that a mode needs to validate a network.
@@ -129,9 +157,13 @@ func (d *Driver) site(ctx context.Context, n intent.Network) (plan.CheckInput, e
 	} else {
 		s.Links, err = d.cfg.Kernel.Links(ctx)
 	}
-	if err == nil {
-		s.OtherRoutes, err = d.cfg.Kernel.OtherRoutes(ctx)
+
+	if err != nil {
+		return s, err
 	}
+
+	s.OtherRoutes, err = d.cfg.Kernel.OtherRoutes(ctx)
+
 	return s, err
 }
 
@@ -144,17 +176,17 @@ func (d *Driver) definitionWithoutVLAN(n intent.Network) cluster.Definition {
 }
 
 // requestedDefinition returns the definition that the network's options request, including the VLAN.
-func (d *Driver) requestedDefinition(n intent.Network, w plan.Input) cluster.Definition {
-	if d.encryptsByDefault(n, w) && !n.Options.HasFallback() {
+func (d *Driver) requestedDefinition(n intent.Network, input plan.Input) cluster.Definition {
+	if d.encryptsByDefault(n, input) && !n.Options.HasFallback() {
 		n.Options.Encrypt = intent.EncryptWireGuard
 	}
-	return plan.ModeOf(n.Options.Mode).Define(n, w)
+	return plan.ModeOf(n.Options.Mode).Define(n, input)
 }
 
 // encryptsByDefault reports whether this host's ENCRYPT setting enables encryption for the network. The setting applies
 // only to networks that no other host has yet.
-func (d *Driver) encryptsByDefault(n intent.Network, w plan.Input) bool {
-	agreed, _ := w.ClusterState.NetworkOf(n.Pools)
+func (d *Driver) encryptsByDefault(n intent.Network, input plan.Input) bool {
+	agreed, _ := input.ClusterState.NetworkOf(n.Pools)
 	others := d.registrar.neededByOthers(agreed)
 	return d.cfg.Encrypt && !others && n.Options.Encrypt == "" && intent.KindOf(n.Options.Mode) != intent.LAN
 }
@@ -169,25 +201,32 @@ func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, requested c
 	if err != nil {
 		return n, err
 	}
-	n.Cluster, n.Def = agreed.ID, agreed.Def
+
+	n.Cluster = agreed.ID
+	n.Def = agreed.Def
 	site.Creator = d.cfg.Ledger.State().HostName(agreed.Creator)
 	site.Networks = d.store.Intent().Merged() // a concurrent call may have stored another network
+
 	if err := plan.CheckAgreed(n, requested, site.Creator); err != nil {
 		return n, err
 	}
 	if err := plan.ModeOf(n.Def.Mode).Check(n, site); err != nil {
 		return n, err
 	}
+
 	if !n.Options.Foreign {
 		if err := d.cfg.Addresses.Prepare(ctx, n.Pools); err != nil {
 			return n, err
 		}
 	}
+
 	return n, d.store.Edit(func(in *intent.Intent) error {
 		for _, pool := range n.Pools {
 			delete(in.Detaching, pool)
 		}
+
 		in.Networks[n.ID] = n
+
 		return in.Conflict(n)
 	})
 }
@@ -197,13 +236,16 @@ func (d *Driver) undoNetwork(ctx context.Context, n intent.Network) {
 	if err := d.dropNetwork(n); err != nil {
 		d.log.WithError(err).Error("failed to roll back the creation of a network")
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
 	defer cancel()
+
 	if n.Cluster != 0 { // otherwise the cluster rejected the network, and the kernel has nothing to clean up
 		if err := d.loop.Sync(ctx, n.Cluster); err != nil {
 			d.log.WithError(err).Warn("failed to roll back the creation of a network; retrying in the background")
 		}
 	}
+
 	d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 }
 
@@ -212,22 +254,27 @@ func (d *Driver) undoNetwork(ctx context.Context, n intent.Network) {
 func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	n, ok := d.store.Intent().Networks[r.NetworkID]
 	if !ok {
 		return nil
 	}
+
 	if n.Options.Everywhere {
 		if err := d.cfg.Everywhere.NetworkRemoved(n.ID); err != nil {
 			return fmt.Errorf("delete network: %w", err)
 		}
 	}
+
 	if err := d.dropNetwork(n); err != nil {
 		return fmt.Errorf("delete network: %w", err)
 	}
 	if err := d.loop.Sync(ctx, n.Cluster); err != nil {
 		return fmt.Errorf("delete network: %w", err)
 	}
+
 	d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
+
 	return nil
 }
 
@@ -241,18 +288,22 @@ func (d *Driver) HasNetwork(network string) bool {
 // network uses the pools.
 func (d *Driver) dropNetwork(n intent.Network) error {
 	defer d.registrar.wake()
+
 	return d.store.Edit(func(in *intent.Intent) error {
 		delete(in.Networks, n.ID)
+
 		for id, e := range in.Endpoints {
 			if e.Network == n.ID {
 				delete(in.Endpoints, id)
 			}
 		}
+
 		for _, pool := range n.Pools {
 			if n.Options.Foreign && !in.UsesPool(pool) {
 				in.Detaching[pool] = pool
 			}
 		}
+
 		return nil
 	})
 }
@@ -278,6 +329,7 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 	if n.ID == "" {
 		return n, errors.New("the request has no network ID")
 	}
+
 	texts := map[string]string{}
 	switch generic := r.Options[genericKey].(type) {
 	case map[string]any:
@@ -287,28 +339,36 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 	case map[string]string:
 		texts = generic
 	}
-	w := d.planInput()
-	own := w.HostName(d.cfg.Host)
+
+	input := d.planInput()
+	own := input.HostName(d.cfg.Host)
+
 	var err error
 	if n.Options, err = intent.ParseOptions(texts, own); err != nil {
 		return n, err
 	}
+
 	if key := "parent." + own; texts[key] != "" {
-		if err := w.CheckHostName(key, own); err != nil {
+		if err := input.CheckHostName(key, own); err != nil {
 			return n, err
 		}
 	}
+
 	n.Options.Internal, _ = r.Options[internalKey].(bool)
+
 	for _, data := range slices.Concat(r.IPv4Data, r.IPv6Data) {
 		if err := d.parsePool(&n, data); err != nil {
 			return n, err
 		}
 	}
+
 	if len(n.Pools) == 0 {
 		return n, fmt.Errorf("the network has no subnet; add --ipam-driver %s", d.cfg.Name)
 	}
+
 	n.Pools = cluster.PoolSet(n.Pools)
 	slices.SortFunc(n.Gateways, netip.Addr.Compare)
+
 	return n, nil
 }
 
@@ -329,21 +389,27 @@ func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
 	case !ours && !n.Options.Foreign:
 		return fmt.Errorf("addresses in %s come from another IPAM driver, which does not know which addresses other hosts use; add --ipam-driver %s (or add -o ipam=foreign and make sure that no two hosts use the same address)", prefix, d.cfg.Name)
 	}
+
 	if err := n.Options.CheckSubnet(prefix.Masked()); err != nil {
 		return err
 	}
+
 	n.Pools = append(n.Pools, cluster.PoolKey{Space: n.Options.Space, Prefix: prefix.Masked()})
+
 	text, _, _ := strings.Cut(data.Gateway, "/")
 	if text == "" || intent.KindOf(n.Options.Mode) == intent.Overlay && !intent.IsHostGateway(n.Options.Gateway) {
 		return nil
 	}
+
 	gateway, err := netip.ParseAddr(text)
 	if err != nil {
 		return fmt.Errorf("parse gateway: %w", err)
 	}
+
 	if gateway != prefix.Masked().Addr() { // Docker sends the subnet address if there is no gateway
 		n.Gateways = append(n.Gateways, gateway)
 	}
+
 	return nil
 }
 
@@ -374,25 +440,32 @@ func (d *Driver) Forget(ctx context.Context, selector string) ([]cluster.PoolKey
 	in := d.store.Intent()
 	var found []intent.Network
 	clusters := map[uint32]bool{}
+
 	for _, id := range slices.Sorted(maps.Keys(in.Networks)) {
 		n := in.Networks[id]
-		named := slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool { return p.String() == selector || p.Prefix.String() == selector })
-		if named || n.Def.VNI != 0 && fmt.Sprint(n.Def.VNI) == selector || len(selector) >= 4 && strings.HasPrefix(id, selector) {
+		hasSubnet := slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool { return p.String() == selector || p.Prefix.String() == selector })
+		hasVNI := n.Def.VNI != 0 && fmt.Sprint(n.Def.VNI) == selector
+		hasID := len(selector) >= 4 && strings.HasPrefix(id, selector)
+
+		if hasSubnet || hasVNI || hasID {
 			found = append(found, n)
 			clusters[n.Cluster] = true
 		}
 	}
+
 	switch {
 	case len(found) == 0:
 		return nil, fmt.Errorf("forget network %s: %w", selector, ErrNoNetwork)
 	case len(clusters) > 1:
 		return nil, fmt.Errorf("forget network %s: %d networks match; specify one by its VNI or subnet", selector, len(clusters))
 	}
+
 	for _, e := range in.Endpoints {
 		if e.Joined() && slices.ContainsFunc(found, func(n intent.Network) bool { return n.ID == e.Network }) {
 			return nil, fmt.Errorf("forget network %s: a container is still connected (endpoint %s); stop it first", selector, intent.ShortID(e.ID))
 		}
 	}
+
 	var pools []cluster.PoolKey
 	for _, n := range found {
 		if err := d.dropNetwork(n); err != nil {
@@ -400,11 +473,14 @@ func (d *Driver) Forget(ctx context.Context, selector string) ([]cluster.PoolKey
 		}
 		pools = append(pools, n.Pools...)
 	}
+
 	pools = slices.DeleteFunc(cluster.PoolSet(pools), d.UsesPool)
 	err := d.loop.Sync(ctx, found[0].Cluster)
+
 	for _, n := range found {
 		d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 	}
+
 	return pools, err
 }
 
@@ -417,16 +493,22 @@ func (d *Driver) Reset(ctx context.Context) error {
 			return fmt.Errorf("reset: %w", err)
 		}
 	}
+
 	if err := d.store.Edit(func(in *intent.Intent) error { clear(in.Endpoints); return nil }); err != nil {
 		return fmt.Errorf("reset: %w", err)
 	}
+
 	d.inventory.reset()
+
 	if err := d.loop.Sync(ctx, 0); err != nil {
 		return fmt.Errorf("reset: %w", err)
 	}
+
 	d.fast.stop(ctx)
+
 	for _, n := range networks {
 		d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 	}
+
 	return nil
 }

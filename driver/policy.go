@@ -61,19 +61,19 @@ func checkPolicyBypass(in *intent.Intent, e intent.Endpoint, sandbox string) err
 
 // enforce updates the rules in the sandboxes. It runs before the plan is applied, so an address loses its rights before
 // this host learns the path to the address's next owner.
-func (d *Driver) enforce(w plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
+func (d *Driver) enforce(input plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
 	var local map[cluster.RecordKey]cluster.Record
 	if d.cfg.Names != nil {
 		local = d.cfg.Names.Records()
 	}
-	want := w.Policies(segments, local)
+	want := input.Policies(segments, local)
 	d.cfg.Enforcer.Apply(want)
 	d.owners.update(segments, time.Now())
 
 	problems = lostListProblems(d.store.Intent())
 	unguarded := map[string][]string{} // container names, by cause
 	for _, id := range slices.Sorted(maps.Keys(want)) {
-		name := func() string { return w.ContainerName(intent.Endpoint{ID: id, Sandbox: want[id].Sandbox}) }
+		name := func() string { return input.ContainerName(intent.Endpoint{ID: id, Sandbox: want[id].Sandbox}) }
 		switch s := d.cfg.Enforcer.Status(id); {
 		case want[id].Sandbox == "", errors.Is(s.Err, policy.ErrNoSandbox): // the container is not running, or Join is about to fail
 		case s.Err != nil:

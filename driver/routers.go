@@ -76,11 +76,11 @@ func (r *routers) Import(routes map[netip.Prefix][][]netip.Addr) {
 	r.loop.Wake()
 }
 
-func (r *routers) addTo(w *plan.Input) {
+func (r *routers) addTo(input *plan.Input) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	w.Imported, w.BGPRoutesPending = r.imported, r.enabled && !r.resolved
-	w.RouterLinks = slices.Concat(r.unnumbered, r.links)
+	input.Imported, input.BGPRoutesPending = r.imported, r.enabled && !r.resolved
+	input.RouterLinks = slices.Concat(r.unnumbered, r.links)
 }
 
 // resolve selects the next hops of the imported routes. It picks the best next hops that are directly connected on an

@@ -143,12 +143,12 @@ func (d *Driver) HeldNetworks() []HeldNetwork {
 
 // Report returns the results of both Status and Networks, computed from a single plan so that they are consistent.
 func (d *Driver) Report() (Status, []NetworkStatus) {
-	in, v := d.store.Intent(), d.planInputWithLeases()
-	p := plan.Make(in, v)
+	in, input := d.store.Intent(), d.planInputWithLeases()
+	p := plan.Make(in, input)
 	made, err := d.loop.Last()
 	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made)
 	s := Status{
-		VTEP: v.VTEP, Port: v.Port, MTU: v.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: v.FenceReason,
+		VTEP: input.VTEP, Port: input.Port, MTU: input.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: input.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
 	}
 	if err != nil {
@@ -161,10 +161,10 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 		s.WireGuard = "kernel"
 	}
 	for host, by := range p.Relayed {
-		s.Relayed = append(s.Relayed, Relayed{v.HostName(host), v.HostName(by)})
+		s.Relayed = append(s.Relayed, Relayed{input.HostName(host), input.HostName(by)})
 	}
 	slices.SortFunc(s.Relayed, func(a, b Relayed) int { return cmp.Compare(a.Host, b.Host) })
-	return s, d.describe(p.Segments, v, problems)
+	return s, d.describe(p.Segments, input, problems)
 }
 
 // CachedStatus returns the part of Status that is available from the last reconcile. It is meant for frequent callers,
@@ -204,13 +204,13 @@ func WireGuardOverhead(vtep netip.Addr) int { return plan.WireGuardOverhead(vtep
 // address.
 func TunnelDevice(kind string, vtep netip.Addr) string { return plan.TunnelDevice(kind, vtep.Unmap()) }
 
-func (d *Driver) describe(segments []*plan.Segment, v plan.Input, problems []problem.Problem) []NetworkStatus {
+func (d *Driver) describe(segments []*plan.Segment, input plan.Input, problems []problem.Problem) []NetworkStatus {
 	out := make([]NetworkStatus, 0, len(segments))
 	for _, s := range segments {
 		n := NetworkStatus{
 			ID: s.Cluster, Docker: s.DockerIDs, Pools: s.Pools, Mode: s.Def.Mode, VNI: s.Def.VNI, Device: s.Device,
 			Attach: s.Options.Attach, MTU: s.MTU, ARP: cmp.Or(s.Def.ARP, "suppress"), BUM: cmp.Or(s.Def.BUM, "replicate"),
-			Gateway: s.GatewayText(v.Cluster), Internal: s.Options.Internal, Foreign: s.Options.Foreign,
+			Gateway: s.GatewayText(input.Cluster), Internal: s.Options.Internal, Foreign: s.Options.Foreign,
 			Local: len(s.Local), Fast: d.fast.status(s), Encrypt: cmp.Or(s.Def.Encrypt, "off"),
 			AllowFrom: s.Options.Allow.From, AllowTo: s.Options.Allow.To,
 		}
@@ -235,9 +235,9 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.Input, problems []pro
 			n.Attach, n.ARP, n.BUM, n.Gateway = "veth", "", "", ""
 			n.Fallback, n.Paths = s.Def.Fallback, s.Paths
 		}
-		hosts := map[string]bool{v.HostName(v.Host): true}
+		hosts := map[string]bool{input.HostName(input.Host): true}
 		for _, r := range s.Remotes {
-			hosts[v.HostName(r.Host)] = true
+			hosts[input.HostName(r.Host)] = true
 			if !r.IsHost() {
 				n.Remote++
 			}
@@ -258,14 +258,14 @@ func (d *Driver) describe(segments []*plan.Segment, v plan.Input, problems []pro
 // Endpoints returns the endpoints of all networks on this host, local endpoints first. It returns them as recorded, so
 // the list may contain duplicates.
 func (d *Driver) Endpoints() []EndpointStatus {
-	v := d.planInputWithLeases()
+	input := d.planInputWithLeases()
 	in := d.store.Intent()
 	scratch := &plan.Plan{KeepLinks: map[string]bool{}} // collects problems, which are discarded
-	networks := scratch.AddOrphans(v, in.Merged())
-	remotes := scratch.Remotes(v, networks)
+	networks := scratch.AddOrphans(input, in.Merged())
+	remotes := scratch.Remotes(input, networks)
 	out := []EndpointStatus{}
 	for _, n := range networks {
-		lost := scratch.FindFenced(v, n, plan.Leases{})
+		lost := scratch.FindFenced(input, n, plan.Leases{})
 		for _, e := range n.Endpoints {
 			state := e.State()
 			if lost[e.ID] {
@@ -278,7 +278,7 @@ func (d *Driver) Endpoints() []EndpointStatus {
 				}
 			}
 			out = append(out, EndpointStatus{
-				Network: intent.PoolText(n.Pools), VNI: n.Def.VNI, ID: cluster.EndpointIDOf(e.ID).String(), Host: v.HostName(v.Host), VTEP: v.VTEP,
+				Network: intent.PoolText(n.Pools), VNI: n.Def.VNI, ID: cluster.EndpointIDOf(e.ID).String(), Host: input.HostName(input.Host), VTEP: input.VTEP,
 				MAC: e.MAC, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), State: state, SandboxIfname: e.SandboxIfname, Sandbox: e.Sandbox, Ports: ports,
 			})
 		}
@@ -290,8 +290,8 @@ func (d *Driver) Endpoints() []EndpointStatus {
 				continue
 			}
 			out = append(out, EndpointStatus{
-				Network: intent.PoolText(n.Pools), VNI: n.Def.VNI, ID: p.Endpoint.String(), Host: v.HostName(p.Host), VTEP: p.Vtep,
-				MAC: p.MAC, IPv4: p.IPv4, IPv6: p.IPv6, Name: p.Name, Names: p.Names, State: string(v.StateOf(p.Host)),
+				Network: intent.PoolText(n.Pools), VNI: n.Def.VNI, ID: p.Endpoint.String(), Host: input.HostName(p.Host), VTEP: p.Vtep,
+				MAC: p.MAC, IPv4: p.IPv4, IPv6: p.IPv6, Name: p.Name, Names: p.Names, State: string(input.StateOf(p.Host)),
 			})
 		}
 	}

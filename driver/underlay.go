@@ -68,29 +68,29 @@ func (u *underlay) SetPathMTU(host cluster.HostID, mtu int) {
 	u.loop.Wake()
 }
 
-func (u *underlay) addTo(w *plan.Input) {
+func (u *underlay) addTo(input *plan.Input) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	w.VTEP, w.MTU, w.PathMTU = u.vtep, u.mtu, maps.Clone(u.pathMTU)
+	input.VTEP, input.MTU, input.PathMTU = u.vtep, u.mtu, maps.Clone(u.pathMTU)
 }
 
 // checkPaths rejects a network if the path MTU to the hosts that already have it is smaller than the network requires.
 // It probes only a few hosts. If any of them is reachable with large packets, the bottleneck is not on this host's
 // side.
-func (d *Driver) checkPaths(ctx context.Context, n intent.Network, w plan.Input) error {
-	size, remedy := w.RequiredPathMTU(n)
-	if size == 0 || cluster.Relayed(w.VTEP) {
+func (d *Driver) checkPaths(ctx context.Context, n intent.Network, input plan.Input) error {
+	size, remedy := input.RequiredPathMTU(n)
+	if size == 0 || cluster.Relayed(input.VTEP) {
 		return nil
 	}
 	const few = 3
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	agreed, _ := w.ClusterState.NetworkOf(n.Pools)
+	agreed, _ := input.ClusterState.NetworkOf(n.Pools)
 	var names []string
 	loses := make(chan bool, few)
 	for _, host := range agreed.Holders {
-		if m := w.Member(host); len(names) < few && host != w.Host && m.State == cluster.Alive && m.Address.IsValid() && !cluster.Relayed(m.Address.Addr()) {
-			names = append(names, w.HostName(host))
+		if m := input.Member(host); len(names) < few && host != input.Host && m.State == cluster.Alive && m.Address.IsValid() && !cluster.Relayed(m.Address.Addr()) {
+			names = append(names, input.HostName(host))
 			go func() { loses <- d.cfg.Prober.DropsSize(ctx, m.Address, size) }()
 		}
 	}

@@ -71,7 +71,11 @@ type missingVersion struct {
 
 func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *state {
 	s := &state{
-		self: cfg.ID, addr: addr, ledger: cfg.Ledger, log: cfg.Log, started: time.Now(),
+		self:      cfg.ID,
+		addr:      addr,
+		ledger:    cfg.Ledger,
+		log:       cfg.Log,
+		started:   time.Now(),
 		published: make(chan struct{}, 1),
 		syncSoon:  make(chan struct{}, 1),
 		saveBook:  make(chan struct{}, 1),
@@ -82,7 +86,9 @@ func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *sta
 		syncWith:  map[cluster.HostID]bool{},
 		rejected:  map[cluster.HostID]time.Time{},
 	}
+
 	s.alive.Store(1)
+
 	return s
 }
 
@@ -92,6 +98,7 @@ func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *sta
 func (s *state) Publish(records []cluster.Record) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.records = slices.Clone(records)
 	s.hasPublished = true
 	s.updateOwnStream()
@@ -101,19 +108,24 @@ func (s *state) Publish(records []cluster.Record) {
 func (s *state) SetInfo(info cluster.HostInfo) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.info == info {
 		return
 	}
+
 	s.info = info
+
 	if s.hasPublished {
 		s.updateOwnStream()
 	}
+
 	s.changed.Notify()
 }
 
 func (s *state) currentInfo() cluster.HostInfo {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	return s.info
 }
 
@@ -121,10 +133,12 @@ func (s *state) currentInfo() cluster.HostInfo {
 func (s *state) updateOwnStream() {
 	info := s.info
 	info.Stopped = s.stopping
+
 	entries := entriesOf(info, s.records)
 	if s.leaving {
 		entries = append(entriesOf(s.info, nil), entry{leftKey, "1"})
 	}
+
 	entries = append(entries, entry{addressKey, s.addr.String()})
 	if s.table.publish(sorted(entries)) {
 		notify.Send(s.published)
@@ -136,13 +150,16 @@ func (s *state) updateOwnStream() {
 func (s *state) Streams() []cluster.Stream {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	out := make([]cluster.Stream, 0, len(s.table.streams))
 	for owner, stream := range s.table.streams {
 		if owner != s.self && s.updateAdmission(owner) == nil {
 			out = append(out, stream.view)
 		}
 	}
+
 	slices.SortFunc(out, func(a, b cluster.Stream) int { return cmp.Compare(a.Owner, b.Owner) })
+
 	return out
 }
 
@@ -150,10 +167,12 @@ func (s *state) Streams() []cluster.Stream {
 func (s *state) LocalStream() cluster.Stream {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	out := cluster.Stream{Owner: s.self, Info: s.info, Records: make(map[cluster.RecordKey]cluster.Record, len(s.records))}
 	for _, r := range s.records {
 		out.Records[r.Key()] = r
 	}
+
 	return out
 }
 
@@ -163,6 +182,7 @@ func (s *state) LocalStream() cluster.Stream {
 func (s *state) Converged() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	return s.converged
 }
 
@@ -176,6 +196,7 @@ type Diagnostics struct {
 func (s *state) Diagnostics() Diagnostics {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	return Diagnostics{JoinError: s.joinError, Refused: s.rejections()}
 }
 
@@ -186,11 +207,13 @@ func (s *state) Subscribe() <-chan struct{} { return s.changed.Subscribe() }
 // forgetOthers removes all other hosts and their streams. The caller must hold s.mu.
 func (s *state) forgetOthers() {
 	s.book.clear()
+
 	for owner := range s.table.streams {
 		if owner != s.self {
 			s.table.drop(owner)
 		}
 	}
+
 	clear(s.outdated)
 	s.convergence = convergence{}
 	s.countAlive()
@@ -212,6 +235,7 @@ func (s *state) checkConverged() {
 	if s.converged || s.firstExchange.IsZero() {
 		return
 	}
+
 	incomplete := slices.ContainsFunc(s.book.list((*contact).expected), func(id cluster.HostID) bool { return s.table.streams[id] == nil })
 	if s.peerConverged || !incomplete || time.Since(s.firstExchange) > convergeTimeout {
 		s.converged = true
@@ -225,18 +249,21 @@ var _ replica = (*state)(nil)
 func (s *state) root() [32]byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	return s.table.root()
 }
 
 func (s *state) digest() []summary {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	return s.table.digest()
 }
 
 func (s *state) compare(remote []summary) (wants, offers []summary) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	wants, offers = s.table.compare(remote)
 	return slices.DeleteFunc(wants, func(w summary) bool { return s.updateAdmission(w.owner) != nil }), offers
 }
@@ -244,23 +271,29 @@ func (s *state) compare(remote []summary) (wants, offers []summary) {
 func (s *state) updateSince(have summary) (update, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	return s.table.updateSince(have)
 }
 
 func (s *state) merge(u update) (bool, error) {
 	owner := u.owner()
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.updateAdmission(owner) != nil {
 		return false, nil
 	}
+
 	changed, err := s.table.merge(u)
+
 	if s.table.needsNewEpoch() {
 		notify.Send(s.syncSoon)
 	}
 	if changed {
 		s.streamChanged(owner)
 	}
+
 	return changed, err
 }
 
@@ -271,16 +304,20 @@ func (s *state) mergeBroadcast(u update) bool {
 	if !errors.Is(err, errGap) && !errors.Is(err, errDiverged) {
 		return changed
 	}
+
 	// The signature is valid, and the version is newer than the local one.
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	owner := u.owner()
 	last, ok := s.outdated[owner]
 	if ok && u.version.compare(last.version) <= 0 {
 		return false
 	}
+
 	s.outdated[owner] = missingVersion{u.version, time.Now()}
 	s.requestSync(owner)
+
 	return true
 }
 
@@ -290,6 +327,7 @@ func (s *state) streamChanged(owner cluster.HostID) {
 	if o, ok := s.outdated[owner]; ok && stream.compare(o.version) >= 0 {
 		delete(s.outdated, owner)
 	}
+
 	s.recordAddress(owner, stream)
 	s.changed.Notify()
 }
@@ -297,18 +335,26 @@ func (s *state) streamChanged(owner cluster.HostID) {
 // recordAddress copies the address in a stream to the address book, because memberlist may never have seen the owner or
 // may have forgotten it. The caller must hold s.mu.
 func (s *state) recordAddress(owner cluster.HostID, stream *stream) {
-	left, info := stream.get(leftKey) != "", stream.view.Info
+	left := stream.get(leftKey) != ""
+	info := stream.view.Info
 	addr, err := netip.ParseAddrPort(stream.get(addressKey))
 	h := s.book.hosts[owner]
+
 	moved := err == nil && (h == nil || !h.alive && !h.isAt(addr))
-	if h != nil && h.Left == left && h.Name == info.Name && h.MTU == info.MTU && !moved {
+	isKnown := h != nil && h.Left == left && h.Name == info.Name && h.MTU == info.MTU
+	if isKnown && !moved {
 		return
 	}
+
 	h = s.book.edit(owner)
-	h.Left, h.Name, h.MTU = left, info.Name, info.MTU
+	h.Left = left
+	h.Name = info.Name
+	h.MTU = info.MTU
+
 	if moved {
 		h.setAddress(addr)
 	}
+
 	notify.Send(s.saveBook)
 }
 

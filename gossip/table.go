@@ -142,6 +142,7 @@ func (t *table) drop(owner cluster.HostID) bool {
 	delete(t.streams, owner)
 	delete(t.forked, owner)
 	t.stale = true
+
 	return ok
 }
 
@@ -151,6 +152,7 @@ func (t *table) publish(entries []entry) bool {
 	own := t.streams[t.self]
 	next := &stream{entries: entries, floor: 1}
 	next.seq = 1
+
 	if own != nil && own.epoch == t.epoch {
 		ops := difference(own.entries, entries)
 		if len(ops) == 0 {
@@ -158,11 +160,13 @@ func (t *table) publish(entries []entry) bool {
 		}
 		next = own.withChanges(ops)
 	}
+
 	next.epoch = t.epoch
 	next.hash = hashOf(next.entries)
 	next.key = t.identity.Public().(ed25519.PublicKey)
 	next.sig = ed25519.Sign(t.identity, next.signedBytes())
 	t.put(t.self, next)
+
 	return true
 }
 
@@ -180,9 +184,11 @@ func difference(from, to []entry) (ops []entry) {
 			if from[0].value != to[0].value {
 				ops = append(ops, to[0])
 			}
-			from, to = from[1:], to[1:]
+			from = from[1:]
+			to = to[1:]
 		}
 	}
+
 	return ops
 }
 
@@ -190,12 +196,15 @@ func difference(from, to []entry) (ops []entry) {
 func (s *stream) withChanges(ops []entry) *stream {
 	next := &stream{floor: s.floor, log: append(slices.Clip(s.log), ops...)}
 	next.seq = s.seq + uint64(len(ops))
+
 	next.entries = patch(s.entries, ops)
+
 	// Trim the log, because a delta that is longer than a snapshot is useless.
 	if extra := len(next.log) - min(logSize, max(64, len(next.entries))); extra > 0 {
 		next.log = slices.Clone(next.log[extra:])
 		next.floor += uint64(extra)
 	}
+
 	return next
 }
 
@@ -207,6 +216,7 @@ func patch(entries, ops []entry) []entry {
 			out = append(out, entries[0])
 			entries = entries[1:]
 		}
+
 		if len(entries) > 0 && entries[0].key == o.key {
 			entries = entries[1:]
 		}
@@ -214,6 +224,7 @@ func patch(entries, ops []entry) []entry {
 			out = append(out, o)
 		}
 	}
+
 	return append(out, entries...)
 }
 
@@ -221,12 +232,15 @@ func hashOf(entries []entry) [32]byte {
 	h := sha256.New()
 	b := make([]byte, 0, 8192)
 	for _, e := range entries {
-		if b = appendText(appendText(b, e.key), e.value); len(b) > 4096 {
+		b = appendText(appendText(b, e.key), e.value)
+		if len(b) > 4096 {
 			h.Write(b)
 			b = b[:0]
 		}
 	}
+
 	h.Write(b)
+
 	return [32]byte(h.Sum(nil))
 }
 
@@ -241,31 +255,42 @@ func (t *table) merge(u update) (bool, error) {
 	if !u.verify() {
 		return false, errForged
 	}
+
 	if owner == t.self {
 		if u.epoch >= t.epoch {
 			t.seenEpoch = max(t.seenEpoch, u.epoch)
 		}
 		return false, nil
 	}
+
 	next := &stream{entries: u.ops, floor: u.seq}
 	var previous cluster.Stream
 	changes := u.ops
+
 	if !u.full {
-		if have == nil || have.epoch != u.epoch || have.seq < u.from || u.seq-u.from != uint64(len(u.ops)) {
+		continuesStream := have != nil && have.epoch == u.epoch && have.seq >= u.from
+		isComplete := u.seq-u.from == uint64(len(u.ops))
+		if !continuesStream || !isComplete {
 			return false, errGap
 		}
-		previous, changes = have.view, u.ops[have.seq-u.from:]
+
+		previous = have.view
+		changes = u.ops[have.seq-u.from:]
 		next = have.withChanges(changes)
 	} else if !slices.IsSortedFunc(u.ops, byKey) {
 		return false, errDiverged
 	}
+
 	next.head = u.head
+
 	if hashOf(next.entries) != u.hash {
 		t.forked[owner] = true
 		return false, errDiverged
 	}
+
 	next.view = viewOf(owner, next, previous, changes)
 	t.put(owner, next)
+
 	return true, nil
 }
 
@@ -276,9 +301,11 @@ func (t *table) needsNewEpoch() bool { return t.seenEpoch >= t.epoch }
 func (t *table) beginEpoch(epoch uint32) {
 	own := t.streams[t.self]
 	t.epoch = epoch
+
 	if own == nil {
 		return
 	}
+
 	t.publish(own.entries)
 }
 
@@ -288,6 +315,7 @@ func (t *table) root() [32]byte {
 		t.hash = sha256.Sum256(appendSummaries(nil, t.summaries()))
 		t.stale = false
 	}
+
 	return t.hash
 }
 
@@ -300,6 +328,7 @@ func (t *table) digest() []summary {
 			list[i] = summary{owner: s.owner}
 		}
 	}
+
 	return list
 }
 
@@ -308,7 +337,9 @@ func (t *table) summaries() []summary {
 	for owner, s := range t.streams {
 		list = append(list, s.summary(owner))
 	}
+
 	slices.SortFunc(list, func(a, b summary) int { return cmp.Compare(a.owner, b.owner) })
+
 	return list
 }
 
@@ -318,12 +349,14 @@ func (t *table) compare(remote []summary) (wants, offers []summary) {
 	known := make(map[cluster.HostID]bool, len(remote))
 	for _, peer := range remote {
 		known[peer.owner] = true
+
 		local := summary{owner: peer.owner}
 		if s := t.streams[peer.owner]; s != nil {
 			local = s.summary(peer.owner)
 		} else if peer.owner == t.self && peer.epoch < t.epoch {
 			continue // published by this host before it restarted
 		}
+
 		switch local.compare(peer) {
 		case -1:
 			if t.forked[peer.owner] {
@@ -334,11 +367,13 @@ func (t *table) compare(remote []summary) (wants, offers []summary) {
 			offers = append(offers, peer)
 		}
 	}
+
 	for owner := range t.streams {
 		if !known[owner] {
 			offers = append(offers, summary{owner: owner})
 		}
 	}
+
 	return wants, offers
 }
 
@@ -352,6 +387,7 @@ func (t *table) updateSince(have summary) (update, bool) {
 	if have.epoch == s.epoch && have.seq >= s.floor && have.seq < s.seq {
 		return update{head: s.head, from: have.seq, ops: s.log[have.seq-s.floor:]}, true
 	}
+
 	return update{head: s.head, full: true, ops: s.entries}, true
 }
 
@@ -362,19 +398,24 @@ func (t *table) latestUpdate(owner cluster.HostID, limit int) (update, bool) {
 	if s == nil {
 		return update{}, false
 	}
+
 	const overhead = 32 + 5 + 10 + 32 + 64 + 1 + 10 + 5
 	fits := func(list []entry) (n int) {
 		for size := overhead; n < len(list); n++ {
 			e := list[len(list)-1-n]
-			if size += 4 + len(e.key) + len(e.value); size > limit {
+			size += 4 + len(e.key) + len(e.value)
+			if size > limit {
 				break
 			}
 		}
+
 		return n
 	}
 	if fits(s.entries) == len(s.entries) {
 		return update{head: s.head, full: true, ops: s.entries}, true
 	}
+
 	n := fits(s.log)
+
 	return update{head: s.head, from: s.seq - uint64(n), ops: s.log[len(s.log)-n:]}, true
 }

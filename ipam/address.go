@@ -21,33 +21,41 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	if err != nil {
 		return nil, err
 	}
+
 	limit := callTimeout
 	if WaitsForDHCP(req) {
 		limit = dhcpCallTimeout
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+
 	p, creating, err := i.poolInUse(id)
 	if err != nil {
 		return nil, err
 	}
+
 	var requested netip.Addr
 	if req.Address != "" {
 		if requested, err = parseAddress(p.key.Prefix, req.Address); requested.IsValid() && err != nil {
 			for _, q := range i.otherSubnets(p) { // The address may be from another subnet if p was full.
 				if q.key.Prefix.Contains(requested) {
-					p, err = q, nil
+					p = q
+					err = nil
 				}
 			}
 		}
+
 		if err != nil {
 			return nil, err
 		}
 	}
+
 	name := req.Options[endpointName]
 	result := netip.PrefixFrom(requested, p.key.Prefix.Bits())
 	isGateway := req.Options[requestType] == gatewayType
 	isAuxiliary := requested.IsValid() && creating && name == ""
+
 	switch {
 	case isGateway:
 		var gateway netip.Addr
@@ -62,15 +70,18 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 	default:
 		result, err = i.lan.allocateProbed(ctx, p, requested, func() (netip.Prefix, error) { return i.allocateInAny(ctx, p, id.within, name) })
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	if (isGateway || isAuxiliary) && p.key.Prefix.Addr().Is4() {
 		i.creation.begin(ctx, p.key)
 	}
 	if !isGateway && i.cfg.Driver.Routed(p.key) {
 		result = netip.PrefixFrom(result.Addr(), result.Addr().BitLen())
 	}
+
 	return &docker.RequestAddressResponse{Address: result.String(), Data: map[string]string{}}, nil
 }
 
@@ -87,10 +98,12 @@ func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressReq
 	if err != nil {
 		return nil
 	}
+
 	a, err := netip.ParseAddr(req.Address)
 	if err != nil {
 		return nil
 	}
+
 	a = a.Unmap().WithZone("")
 	key := i.poolOf(id.key, a)
 	if a.Is6() && i.cfg.Driver.HasEndpoint(key, a) {
@@ -99,10 +112,12 @@ func (i *IPAM) ReleaseAddress(ctx context.Context, req *docker.ReleaseAddressReq
 		// endpoint is gone.
 		return nil
 	}
+
 	err = i.Free(ctx, key, a)
 	if err == nil && id.dhcp {
 		err = i.lan.release(ctx, key, a) // Do not defer this: a restarting container requests the address next.
 	}
+
 	return err
 }
 
@@ -115,11 +130,13 @@ func (i *IPAM) allocateExact(ctx context.Context, p *pool, a netip.Addr, name st
 	if err := i.allocateExactLocal(p, a, name); !errors.Is(err, lease.ErrUncovered) {
 		return err
 	}
+
 	done, err := i.blocks.lockProposals(ctx, p)
 	if err != nil {
 		return err
 	}
 	defer done()
+
 	for range 3 {
 		// Another host may request the same address and recall it before it is allocated here, so retry.
 		if err := i.blocks.leaseExact(ctx, p, a); err != nil && !errors.Is(err, lease.ErrReleased) {
@@ -129,6 +146,7 @@ func (i *IPAM) allocateExact(ctx context.Context, p *pool, a netip.Addr, name st
 			return err
 		}
 	}
+
 	return fmt.Errorf("address %s: another host reclaimed the address before this host could assign it; try again", a)
 }
 
@@ -140,9 +158,12 @@ func (i *IPAM) allocateExactLocal(p *pool, a netip.Addr, name string) error {
 		if !errors.Is(err, lease.ErrInUse) {
 			return err
 		}
-		if i.isLive(p, a) || !i.pastGracePeriod(user) && name != "" && user.Name != "" && name != user.Name {
+
+		isOtherContainer := name != "" && user.Name != "" && name != user.Name
+		if i.isLive(p, a) || isOtherContainer && !i.pastGracePeriod(user) {
 			return i.errInUse(p, a, user.Name)
 		}
+
 		// Either Docker repeated the request, or the allocation is left over from an unclean shutdown.
 		if err := p.reassign(a, user.Seq, name); !isContended(err) {
 			return err
@@ -161,12 +182,15 @@ func (i *IPAM) errInUse(p *pool, a netip.Addr, name string) error {
 	if name == HostEndpointName {
 		return fmt.Errorf("address %s of subnet %s is this host's own address in the network; choose another address", a, p.key)
 	}
+
 	who := i.cfg.Driver.AddressOwner(p.key, a)
 	if who == "" {
-		if who = "this host"; name != "" {
+		who = "this host"
+		if name != "" {
 			who = name + " on this host"
 		}
 	}
+
 	return errUsedBy(p, a, who)
 }
 
@@ -197,23 +221,28 @@ const HostEndpointName = "this host"
 func (i *IPAM) HostAddress(ctx context.Context, key cluster.PoolKey) (netip.Addr, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	p, ok := i.find(key)
 	if !ok || !i.Holds(key) {
 		return netip.Addr{}, fmt.Errorf("pool %s is not used by any network on this host", key)
 	}
+
 	full := (*poolFullError)(nil)
 	var result netip.Prefix
 	var err error
+
 	for _, id := range locked(p, (*poolState).networks) {
 		if id.dhcp {
 			result, err = i.lan.obtain(ctx, p, Endpoint{Name: HostEndpointName}, i.allocateExact)
 		} else {
 			result, err = i.lan.allocateProbed(ctx, p, netip.Addr{}, func() (netip.Prefix, error) { return i.allocateForHost(ctx, p, id.within) })
 		}
+
 		if err == nil || !errors.As(err, &full) {
 			break
 		}
 	}
+
 	return result.Addr(), err
 }
 
@@ -223,6 +252,7 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return netip.Prefix{}, err
 	}
+
 	a, ok, err := i.reuseByName(p, HostEndpointName)
 	if ok || err != nil {
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), err
@@ -230,7 +260,9 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 	if a, err = i.allocateHighest(ctx, p, within); err == nil {
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), nil
 	}
+
 	i.cfg.Log.WithField("pool", p.key.String()).WithError(err).Info("cannot lease a host address from the top of the range; allocating from this host's blocks instead")
+
 	return i.allocateInAny(ctx, p, within, HostEndpointName)
 }
 
@@ -239,6 +271,7 @@ func (i *IPAM) allocateForHost(ctx context.Context, p *pool, within netip.Prefix
 func (i *IPAM) allocateHighest(ctx context.Context, p *pool, within netip.Prefix) (netip.Addr, error) {
 	ctx, cancel := context.WithTimeout(ctx, taskTimeout)
 	defer cancel()
+
 	const maxCandidates = 4096
 	lost := map[netip.Addr]bool{}
 	for candidates := 1; ; candidates = min(4*candidates, maxCandidates) {
@@ -246,6 +279,7 @@ func (i *IPAM) allocateHighest(ctx context.Context, p *pool, within netip.Prefix
 		if len(free) == 0 {
 			return netip.Addr{}, errors.New("all free addresses are leased to other hosts")
 		}
+
 		a := free[rand.IntN(len(free))]
 		_, err := p.allocateExact(a, HostEndpointName)
 		if errors.Is(err, lease.ErrUncovered) {
@@ -253,9 +287,11 @@ func (i *IPAM) allocateHighest(ctx context.Context, p *pool, within netip.Prefix
 				_, err = p.allocateExact(a, HostEndpointName)
 			}
 		}
+
 		if _, held := asRefusal(err, cluster.Held); !held && !isContended(err) {
 			return a, err
 		}
+
 		lost[a] = true
 	}
 }
@@ -265,15 +301,21 @@ func (i *IPAM) allocateHighest(ctx context.Context, p *pool, within netip.Prefix
 func (p *pool) hostCandidates(within netip.Prefix, n int, lost map[netip.Addr]bool) []netip.Addr {
 	r := p.holdings.cfg.Ledger.State()
 	foreign := slices.DeleteFunc(r.LeasesOf(p.key, ""), func(l cluster.Lease) bool { return l.Holder == p.holdings.cfg.Host })
+
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
+
 	s := p.scope(r, within)
 	taken := func(a netip.Addr) bool { return lost[a] || p.Taken(a) }
 	for _, b := range p.Active(true) {
-		if a := b.Prefix.Addr(); b.Exact && p.Freed[a].Name == HostEndpointName && s.Within.Contains(a) && s.Usable(a) && !taken(a) {
+		a := b.Prefix.Addr()
+		wasHostAddr := b.Exact && p.Freed[a].Name == HostEndpointName
+
+		if wasHostAddr && s.Within.Contains(a) && s.Usable(a) && !taken(a) {
 			return []netip.Addr{a}
 		}
 	}
+
 	return s.HighestOutside(foreign, n, taken)
 }
 
@@ -299,6 +341,7 @@ func (i *IPAM) ReleaseHostAddress(ctx context.Context, key cluster.PoolKey, a ne
 func (h *holdings) UsesDHCP(key cluster.PoolKey) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	p, ok := h.pools[key]
 	return ok && (p.wantsDHCP || slices.ContainsFunc(p.networks(), func(id poolID) bool { return id.dhcp }))
 }

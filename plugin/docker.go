@@ -105,26 +105,12 @@ func decode[Req any](body []byte) (*Req, error) {
 	return req, nil
 }
 
-// serveCall handles one HTTP request from Docker. It rejects an empty body, which the engine may send when it retries a
-// call.
+// serveCall handles one HTTP request from Docker.
 func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 	start := time.Now()
 	log := s.log.WithField("call", rt.method)
 
-	body, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
-	switch {
-	case err != nil:
-		err = report.BadRequest(fmt.Errorf("read request: %w", err))
-	case len(body) > maxBody:
-		err = report.BadRequest(fmt.Errorf("read request: more than %d bytes", maxBody))
-	case len(body) == 0 && !rt.noBody:
-		err = report.BadRequest(errors.New("read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command"))
-	}
-
-	var resp any
-	if err == nil {
-		resp, err = s.runCall(rt, body, log)
-	}
+	resp, err := s.readAndRun(r, rt, log)
 
 	took := time.Since(start)
 	s.metrics.ObserveCall(rt.method, took, err)
@@ -138,6 +124,21 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 
 	log.Debug("Docker API call succeeded")
 	sdk.EncodeResponse(w, resp, false)
+}
+
+// readAndRun runs a call with a valid body. The engine may send an empty body when it retries a call.
+func (s *server) readAndRun(r *http.Request, rt route, log logrus.FieldLogger) (any, error) {
+	body, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
+	switch {
+	case err != nil:
+		return nil, report.BadRequest(fmt.Errorf("read request: %w", err))
+	case len(body) > maxBody:
+		return nil, report.BadRequest(fmt.Errorf("read request: more than %d bytes", maxBody))
+	case len(body) == 0 && !rt.noBody:
+		return nil, report.BadRequest(errors.New("read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command"))
+	}
+
+	return s.runCall(rt, body, log)
 }
 
 // startCalls lists the calls after whose failure it is safe to retry starting the container. Join is excluded because,

@@ -50,7 +50,8 @@ func Serve(ctx context.Context, cfg config.Config, settingsErr error) error {
 			log.WithError(err).Warnf("cannot create the symbolic link %s to the isthmus binary", environment.BinaryLink)
 		}
 
-		cfg.KeyFile, cfg.PasswordFile = environment.ResolveMountSource(cfg.KeyFile), environment.ResolveMountSource(cfg.PasswordFile)
+		cfg.KeyFile = environment.ResolveMountSource(cfg.KeyFile)
+		cfg.PasswordFile = environment.ResolveMountSource(cfg.PasswordFile)
 	}
 
 	return newServer(cfg, func() (kernel.Kernel, error) {

@@ -49,21 +49,26 @@ func (in *Intent) Merged() []Merged {
 			m = &Merged{Network: n}
 			byID[n.Cluster] = m
 		}
+
 		if len(m.HostAddrs) == 0 {
 			m.HostAddrs = n.HostAddrs
 		}
+
 		m.DockerIDs = append(m.DockerIDs, id)
 	}
+
 	for _, id := range slices.Sorted(maps.Keys(in.Endpoints)) {
 		e := in.Endpoints[id]
 		if n, ok := in.Networks[e.Network]; ok {
 			byID[n.Cluster].Endpoints = append(byID[n.Cluster].Endpoints, e)
 		}
 	}
+
 	out := make([]Merged, 0, len(byID))
 	for _, id := range slices.Sorted(maps.Keys(byID)) {
 		out = append(out, *byID[id])
 	}
+
 	return out
 }
 
@@ -77,6 +82,7 @@ func (in *Intent) OnlyNetworkOf(endpoint string) *Intent {
 			out.Endpoints[id] = e
 		}
 	}
+
 	return out
 }
 
@@ -112,6 +118,7 @@ func (in *Intent) HasPolicy() bool {
 			return true
 		}
 	}
+
 	return in.Any(func(n Network) bool { return !n.Options.Allow.IsZero() })
 }
 
@@ -122,6 +129,7 @@ func (in *Intent) Any(match func(Network) bool) bool {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -133,6 +141,7 @@ func (in *Intent) BGPPools() map[uint32][]netip.Prefix {
 			out[n.Cluster] = n.Prefixes()
 		}
 	}
+
 	return out
 }
 
@@ -143,6 +152,7 @@ func (in *Intent) Conflict(n Network) error {
 		if id == n.ID || !slices.Equal(other.Pools, n.Pools) {
 			continue
 		}
+
 		existing := other.Options.localSettings()
 		for i, requested := range n.Options.localSettings() {
 			if requested != existing[i] {
@@ -150,11 +160,13 @@ func (in *Intent) Conflict(n Network) error {
 				if requested.key == "parent" {
 					remedy += ". If the parent interfaces are in separate LANs, add --ipam-opt space=NAME -o space=NAME"
 				}
+
 				return fmt.Errorf("networks %s and %s on this host have the same subnets (%s) and are therefore one network, but the first has %s=%s and the second has %s=%s; %s",
 					ShortID(id), ShortID(n.ID), PoolText(n.Pools), existing[i].key, existing[i].value, requested.key, requested.value, remedy)
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -174,6 +186,7 @@ func (in *Intent) WithoutPorts(lost map[kernel.PublishedPort]bool) *Intent {
 		p.Published = slices.DeleteFunc(slices.Clone(p.Published), func(g kernel.PublishedPort) bool { return lost[g] })
 		out.Ports[id] = p
 	}
+
 	return &out
 }
 
@@ -221,6 +234,7 @@ func (e Endpoint) State() string {
 	case e.Sandbox != "":
 		return "joined"
 	}
+
 	return "created"
 }
 
@@ -232,6 +246,7 @@ func (e Endpoint) Addrs() []netip.Prefix {
 			out = append(out, p)
 		}
 	}
+
 	return out
 }
 
@@ -241,6 +256,7 @@ func (e Endpoint) IPs() []netip.Addr {
 	for _, p := range e.Addrs() {
 		out = append(out, p.Addr())
 	}
+
 	return out
 }
 
@@ -262,8 +278,14 @@ func (e Endpoint) PeerName() string { return "is-p" + cluster.EndpointIDOf(e.ID)
 // Record returns the gossip record that announces the endpoint to other hosts.
 func (e Endpoint) Record(network uint32) cluster.Record {
 	return cluster.Record{
-		Network: network, Endpoint: cluster.EndpointIDOf(e.ID), MAC: e.MAC,
-		IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), Lease4: e.Lease4, Lease6: e.Lease6, Restricted: e.Allow.From != "",
+		Network:    network,
+		Endpoint:   cluster.EndpointIDOf(e.ID),
+		MAC:        e.MAC,
+		IPv4:       e.IPv4.Addr(),
+		IPv6:       e.IPv6.Addr(),
+		Lease4:     e.Lease4,
+		Lease6:     e.Lease6,
+		Restricted: e.Allow.From != "",
 	}
 }
 
@@ -282,5 +304,16 @@ func LocalMAC(m cluster.MAC) cluster.MAC {
 
 // LinkLocal returns the IPv6 link-local address that the kernel derives from a MAC address (RFC 4291, appendix A).
 func LinkLocal(m cluster.MAC) netip.Addr {
-	return netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 8: m[0] ^ 0x02, 9: m[1], 10: m[2], 11: 0xff, 12: 0xfe, 13: m[3], 14: m[4], 15: m[5]})
+	return netip.AddrFrom16([16]byte{
+		0:  0xfe,
+		1:  0x80,
+		8:  m[0] ^ 0x02,
+		9:  m[1],
+		10: m[2],
+		11: 0xff,
+		12: 0xfe,
+		13: m[3],
+		14: m[4],
+		15: m[5],
+	})
 }

@@ -42,9 +42,11 @@ const encryptedPrefix = "encrypted "
 // MarshalJSON encodes the network in its on-disk format. See encryptedPrefix.
 func (n Network) MarshalJSON() ([]byte, error) {
 	type stored Network
+
 	if Encrypted(n.Def) {
 		n.Def.Mode = encryptedPrefix + n.Def.Mode
 	}
+
 	return json.Marshal(stored(n))
 }
 
@@ -68,6 +70,9 @@ func (n Network) L3() bool {
 
 // HasHostRoutes reports whether this host has routes to the network's remote containers or to its entire subnets.
 func (n Network) HasHostRoutes() bool { return HostGateway(n.Def) || n.L3() && !n.Options.Internal }
+
+// ProvidesGateway reports whether Docker regards the network as having a gateway.
+func (n Network) ProvidesGateway() bool { return !n.Options.Internal && len(n.Gateways) > 0 && !n.L3() }
 
 // UsesDockerGateway reports whether the network's containers reach external networks through docker_gwbridge.
 func (n Network) UsesDockerGateway() bool {
@@ -119,6 +124,7 @@ func (n Network) PoolOf(a netip.Addr) (cluster.PoolKey, bool) {
 			return p, true
 		}
 	}
+
 	return cluster.PoolKey{}, false
 }
 
@@ -128,12 +134,14 @@ func (n Network) GatewayOf(a netip.Addr) netip.Addr {
 	if n.Def.Mode == ModeRouted {
 		return n.LinkGateway(a.Is4())
 	}
+
 	pool, _ := n.PoolOf(a)
 	for _, g := range n.Gateways {
 		if pool.Prefix.IsValid() && pool.Prefix.Contains(g) {
 			return g
 		}
 	}
+
 	return netip.Addr{}
 }
 
@@ -144,6 +152,7 @@ func (n Network) LinkGateways() (out []netip.Addr) {
 			out = append(out, n.LinkGateway(v4))
 		}
 	}
+
 	return out
 }
 
@@ -155,6 +164,7 @@ func (n Network) LinkGateway(v4 bool) netip.Addr {
 	if v4 {
 		return netip.AddrFrom4([4]byte{169, 254, 1 + sum[0]%100, 1 + sum[1]%254}) // cloud providers use higher addresses for their services
 	}
+
 	return netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 12: 0x69, 13: 0x73, 14: sum[2], 15: sum[3]})
 }
 
@@ -168,10 +178,12 @@ func (n Network) RouterText() string {
 	case len(n.Gateways) == 0:
 		return "docker"
 	}
+
 	var names []string
 	for _, g := range n.Gateways {
 		names = append(names, g.String())
 	}
+
 	return strings.Join(names, ",")
 }
 
@@ -181,6 +193,7 @@ func PoolText(pools []cluster.PoolKey) string {
 	for i, p := range pools {
 		names[i] = p.String()
 	}
+
 	return strings.Join(names, " + ")
 }
 
@@ -234,6 +247,7 @@ func KindOf(mode string) Kind {
 			return m.kind
 		}
 	}
+
 	return Overlay
 }
 
@@ -244,6 +258,7 @@ func Modes(kinds ...Kind) (names []string) {
 			names = append(names, m.name)
 		}
 	}
+
 	return names
 }
 
@@ -257,6 +272,7 @@ func linkKindOf(mode string) kernel.Kind {
 			return m.link
 		}
 	}
+
 	return ""
 }
 
@@ -286,6 +302,7 @@ func GatewayHost(def cluster.Definition) string {
 	if !ok {
 		return ""
 	}
+
 	return name
 }
 
@@ -318,14 +335,18 @@ func Differences(want, have cluster.Definition) []cluster.Difference {
 func Complete(requested, before cluster.Definition) cluster.Definition {
 	requested = requested.WithDefaults()
 	if KindOf(requested.Mode) == LAN {
-		requested.Encrypt, requested.Underlay = cmp.Or(requested.Encrypt, before.Encrypt), before.Underlay // both are irrelevant in a LAN
+		requested.Encrypt = cmp.Or(requested.Encrypt, before.Encrypt)
+		requested.Underlay = before.Underlay // both are irrelevant in a LAN
 		return requested
 	}
+
 	requested.Encrypt = cmp.Or(requested.Encrypt, "off")
+
 	requested.VNI = cmp.Or(requested.VNI, before.VNI)
 	if !UsesVXLAN(requested) {
 		requested.VNI = 0
 	}
+
 	return requested
 }
 
@@ -350,6 +371,7 @@ func (u ParentUse) String() string {
 	if u.Flag != "" && u.Flag != "bridge" {
 		text += ", flag " + u.Flag
 	}
+
 	return text
 }
 
@@ -367,15 +389,20 @@ func (o Options) CheckSubnet(p netip.Prefix) error {
 			return fmt.Errorf("subnet %s overlaps the %s range %s; choose another --subnet", p, s.name, r)
 		}
 	}
-	maxBits, reserved := 30, "the gateway"
+
+	maxBits := 30
+	reserved := "the gateway"
 	switch {
 	case p.Addr().Is6():
 		maxBits = 126
 	case o.HostAccess || KindOf(o.Mode) == Routed || IsHostGateway(o.Gateway):
-		maxBits, reserved = 29, "the gateway and this host"
+		maxBits = 29
+		reserved = "the gateway and this host"
 	}
+
 	if p.Bits() > maxBits {
 		return fmt.Errorf("subnet %s has no address left for a container after reserving addresses for %s; choose a --subnet of /%d or larger", p, reserved, maxBits)
 	}
+
 	return nil
 }

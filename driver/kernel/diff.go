@@ -78,6 +78,7 @@ func Diff(have, want State, o Options) []Op {
 				continue
 			}
 		}
+
 		if ok {
 			add.append(Op{Set, w})
 		} else {
@@ -91,6 +92,7 @@ func Diff(have, want State, o Options) []Op {
 		if on := owningLink(h); on != "" && hasLink(base, on) && !hasLink(want, on) {
 			continue // the kernel removes it together with its interface
 		}
+
 		remove.append(Op{Remove, h})
 	}
 	return slices.Concat(add.sorted(1), remove.sorted(-1))
@@ -103,11 +105,13 @@ func awaitsVeth(base, want State, o Object) bool {
 	if f, ok := o.(Route); ok {
 		dev = f.Dev
 	}
+
 	switch o.(type) {
 	case Addr, Route, Neighbor, Gateway:
 		l, ok := want[linkKey(dev)].(Link)
 		return ok && l.Ownership == Adopted && !hasLink(base, dev)
 	}
+
 	return false
 }
 
@@ -126,6 +130,7 @@ func owningLink(o Object) string {
 	case Route:
 		return o.Dev
 	}
+
 	return ""
 }
 
@@ -136,10 +141,12 @@ func withKept(have, want State, keep func(Object) Object) State {
 		if _, ok := want[k]; ok {
 			continue
 		}
+
 		if o := keep(h); o != nil {
 			out[k] = o
 		}
 	}
+
 	return out
 }
 
@@ -151,7 +158,10 @@ func withKept(have, want State, keep func(Object) Object) State {
 //   - routes via other hosts, except routes on our interfaces that are being removed
 func withRemote(have, want State, stale func(Object) bool) State {
 	out := maps.Clone(want)
-	tunnels, routed, wanted := false, false, map[uint32]bool{}
+	tunnels := false
+	routed := false
+	wanted := map[uint32]bool{}
+
 	for _, w := range want {
 		switch w := w.(type) {
 		case Guard:
@@ -162,12 +172,16 @@ func withRemote(have, want State, stale func(Object) bool) State {
 			wanted[w.Network] = true
 		}
 	}
+
 	for k, h := range have {
 		if _, ok := out[k]; ok {
 			continue
 		}
+
 		l, on := want[linkKey(k.Dev)].(Link)
-		keep, subject := false, h
+		keep := false
+		subject := h
+
 		switch o := h.(type) {
 		case Guard:
 			keep = tunnels && o.Rule == AllowVTEP
@@ -177,7 +191,8 @@ func withRemote(have, want State, stale func(Object) bool) State {
 			keep = routed && o.Remote.IsValid()
 		case Route:
 			if t, ok := have[linkKey(o.Dev)].(Link); ok && t.Remote.IsValid() && routed {
-				keep, subject = true, t // the route is kept or removed together with its tunnel
+				keep = true
+				subject = t // the route is kept or removed together with its tunnel
 			} else {
 				keep = o.Via.IsValid() && (!hasLink(have, o.Dev) || hasLink(want, o.Dev))
 			}
@@ -188,10 +203,12 @@ func withRemote(have, want State, stale func(Object) bool) State {
 		case Neighbor:
 			keep = on && !l.Down // an interface that is down has no neighbor entries
 		}
+
 		if keep && (stale == nil || !stale(subject)) {
 			out[k] = Repaired(h)
 		}
 	}
+
 	return out
 }
 
@@ -203,26 +220,35 @@ func removedFirst(have, want State) []Link {
 		port uint16
 		v4   bool
 	}
+
 	type macOnParent struct {
 		parent string
 		mac    cluster.MAC
 	}
+
 	type tag struct {
 		parent, proto string
 		vid           uint16
 	}
+
 	type parentUse struct { // how the desired state uses a parent
 		parent string
 		kind   Kind
 		alone  bool
 	}
-	vnis, tags, ports := map[vni]bool{}, map[tag]bool{}, map[string]bool{}
-	macs, uses := map[macOnParent]bool{}, map[parentUse]bool{}
+
+	vnis := map[vni]bool{}
+	tags := map[tag]bool{}
+	ports := map[string]bool{}
+	macs := map[macOnParent]bool{}
+	uses := map[parentUse]bool{}
+
 	for _, w := range want {
 		l, ok := w.(Link)
 		if !ok || l.Ownership != Owned {
 			continue
 		}
+
 		l = l.Normalize()
 		switch l.Kind {
 		case VXLAN:
@@ -233,10 +259,12 @@ func removedFirst(have, want State) []Link {
 			macs[macOnParent{l.Parent, l.MAC}] = true
 			uses[parentUse{l.Parent, l.Kind, l.exclusive()}] = true
 		}
+
 		if l.Master != "" {
 			ports[l.Name] = true
 		}
 	}
+
 	// The kernel rejects a second VXLAN device with the same VNI, a second VLAN device with the same tag, a second
 	// macvlan interface with the same MAC address, macvlan and ipvlan interfaces on the same parent, and any sibling of
 	// a passthru interface. It also refuses to attach the parent of macvlan or ipvlan interfaces to a bridge.
@@ -252,18 +280,24 @@ func removedFirst(have, want State) []Link {
 			if l.Kind == IPvlan {
 				other = Macvlan
 			}
-			return ports[l.Parent] || !l.MAC.IsZero() && macs[macOnParent{l.Parent, l.MAC}] ||
-				uses[parentUse{l.Parent, other, false}] || uses[parentUse{l.Parent, other, true}] ||
-				uses[parentUse{l.Parent, l.Kind, true}] || l.exclusive() && uses[parentUse{l.Parent, l.Kind, false}]
+
+			macIsTaken := !l.MAC.IsZero() && macs[macOnParent{l.Parent, l.MAC}]
+			hasOtherKind := uses[parentUse{l.Parent, other, false}] || uses[parentUse{l.Parent, other, true}]
+			cannotShare := uses[parentUse{l.Parent, l.Kind, true}] || l.exclusive() && uses[parentUse{l.Parent, l.Kind, false}]
+
+			return ports[l.Parent] || macIsTaken || hasOtherKind || cannotShare
 		}
+
 		return false
 	}
+
 	var out []Link
 	for k, h := range have {
 		l, ok := h.(Link)
 		if !ok {
 			continue
 		}
+
 		w, wanted := want[k].(Link)
 		switch {
 		case wanted && w.Ownership == HandedOver:
@@ -271,48 +305,62 @@ func removedFirst(have, want State) []Link {
 			out = append(out, l)
 		}
 	}
+
 	slices.SortFunc(out, func(a, b Link) int { return -compareLinks(a, b) })
+
 	return out
 }
 
 // afterLinkChanges predicts what remains of have after the given interfaces are deleted, and after the kernel has
 // flushed the interfaces that want takes down or assigns a new MAC address.
 func afterLinkChanges(have, want State, links []Link) State {
-	gone, flushed, downed := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	gone := map[string]bool{}
+	flushed := map[string]bool{}
+	downed := map[string]bool{}
+
 	for _, l := range links {
 		gone[l.Name] = true
 	}
+
 	for found := len(gone) > 0; found; {
 		found = false
 		for _, h := range have {
 			if l, ok := h.(Link); ok && gone[l.Parent] && !gone[l.Name] {
-				gone[l.Name], found = true, true
+				gone[l.Name] = true
+				found = true
 			}
 		}
 	}
+
 	for k, h := range have {
 		l, ok := h.(Link)
 		if !ok {
 			continue
 		}
+
 		if w, ok := want[k].(Link); ok && w.Ownership != HandedOver {
 			if w.Down && !l.Down {
-				downed[l.Name], flushed[l.Name] = true, true
+				downed[l.Name] = true
+				flushed[l.Name] = true
 			}
+
 			if !w.MAC.IsZero() && w.MAC != l.MAC {
 				flushed[l.Name] = true
 			}
 		}
 	}
+
 	if len(gone)+len(flushed) == 0 {
 		return have
 	}
+
 	base := make(State, len(have))
 	for k, h := range have {
 		on := owningLink(h)
 		if gone[on] {
 			continue
 		}
+
 		switch o := h.(type) {
 		case Neighbor:
 			if flushed[on] {
@@ -330,13 +378,16 @@ func afterLinkChanges(have, want State, links []Link) State {
 			if gone[o.Name] {
 				continue
 			}
+
 			if gone[o.Master] {
 				o.Master = ""
 				h = o
 			}
 		}
+
 		base[k] = h
 	}
+
 	return base
 }
 
@@ -349,19 +400,31 @@ func (l Link) exclusive() bool { return l.Mode == "passthru" }
 // address (within its family) can be changed in place. The VNI, port, proxy and learning settings, group and address
 // family of a VXLAN device, the tag of a VLAN, and the parent cannot.
 func Changeable(l, w Link) bool {
-	l, w = l.Normalize(), w.Normalize()
-	return l.Kind == w.Kind && l.Parent == w.Parent && l.exclusive() == w.exclusive() && l.VID == w.VID && l.Proto == w.Proto &&
-		l.VNI == w.VNI && l.Port == w.Port && l.Proxy == w.Proxy && l.Learning == w.Learning && l.Group == w.Group && l.Local.Is4() == w.Local.Is4() &&
-		l.Remote == w.Remote && (!l.Remote.IsValid() || l.Local == w.Local)
+	l = l.Normalize()
+	w = w.Normalize()
+
+	sameKind := l.Kind == w.Kind && l.Parent == w.Parent && l.exclusive() == w.exclusive()
+	sameVLAN := l.VID == w.VID && l.Proto == w.Proto
+	sameVXLAN := l.VNI == w.VNI && l.Port == w.Port && l.Proxy == w.Proxy && l.Learning == w.Learning && l.Group == w.Group
+	sameFamily := l.Local.Is4() == w.Local.Is4()
+	sameEnds := l.Remote == w.Remote && (!l.Remote.IsValid() || l.Local == w.Local)
+
+	return sameKind && sameVLAN && sameVXLAN && sameFamily && sameEnds
 }
 
 // sameLink reports whether the actual interface l already matches the desired interface w. Changeable(l, w) must be
 // true. A zero MAC or MTU in w matches any value.
 func sameLink(l, w Link) bool {
-	l, w = l.Normalize(), w.Normalize()
-	return (w.MAC.IsZero() || l.MAC == w.MAC) && (w.MTU == 0 || l.MTU == w.MTU) &&
-		l.Master == w.Master && l.BlockingFlags == w.BlockingFlags && l.Local == w.Local && l.Down == w.Down &&
-		l.Mode == w.Mode && l.Flag == w.Flag && l.BCQueue == w.BCQueue && (w.Mode != "source" || l.Sources == w.Sources)
+	l = l.Normalize()
+	w = w.Normalize()
+
+	sameMAC := w.MAC.IsZero() || l.MAC == w.MAC
+	sameMTU := w.MTU == 0 || l.MTU == w.MTU
+	samePort := l.Master == w.Master && l.BlockingFlags == w.BlockingFlags
+	sameMode := l.Mode == w.Mode && l.Flag == w.Flag && l.BCQueue == w.BCQueue
+	sameSources := w.Mode != "source" || l.Sources == w.Sources
+
+	return sameMAC && sameMTU && samePort && sameMode && sameSources && l.Local == w.Local && l.Down == w.Down
 }
 
 // ops groups operations by the type of their object.
@@ -393,17 +456,21 @@ func (o *ops) sorted(direction int) []Op {
 	for direction > 0 && early < len(o.links) && o.links[early].Action == Remove {
 		early++
 	}
+
 	slices.SortFunc(o.links[early:], func(a, b Op) int {
 		return direction * compareLinks(a.Object.(Link), b.Object.(Link))
 	})
+
 	for _, list := range [][]Op{o.guards, o.addrs, o.gateways, o.fdb, o.neigh, o.fib} {
 		slices.SortFunc(list, func(a, b Op) int {
 			return direction * CompareKeys(a.Object.Key(), b.Object.Key())
 		})
 	}
+
 	if direction < 0 {
 		return slices.Concat(o.fib, o.neigh, o.fdb, o.gateways, o.addrs, o.links, o.guards)
 	}
+
 	return slices.Concat(o.guards, o.links, o.addrs, o.gateways, o.fdb, o.neigh, o.fib)
 }
 
@@ -413,5 +480,6 @@ func compareLinks(a, b Link) int {
 	rank := func(l Link) int {
 		return slices.Index([]Kind{WireGuard, Bridge, VXLAN, IPIP, GRE, Veth, Dummy, VLAN, Macvlan, IPvlan}, l.Kind)
 	}
+
 	return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Name, b.Name))
 }

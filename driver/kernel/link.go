@@ -42,6 +42,7 @@ func (k Kind) Over(vtep netip.Addr) Kind {
 	case vtep.Is6() && k == GRE:
 		return "ip6gre"
 	}
+
 	return k
 }
 
@@ -57,6 +58,7 @@ func (k Kind) Module() string {
 	case "ip6gre":
 		return "ip6_gre"
 	}
+
 	return string(k)
 }
 
@@ -138,7 +140,9 @@ func JoinMACs(macs []cluster.MAC) string {
 	for i, m := range macs {
 		texts[i] = m.String()
 	}
+
 	slices.Sort(texts)
+
 	return strings.Join(slices.Compact(texts), ",")
 }
 
@@ -148,6 +152,7 @@ func (l Link) Normalize() Link {
 	case l.Kind == Macvlan && l.Mode == "bridge", l.Kind == IPvlan && l.Mode == "l2":
 		l.Mode = ""
 	}
+
 	if l.Flag == "bridge" {
 		l.Flag = ""
 	}
@@ -157,6 +162,7 @@ func (l Link) Normalize() Link {
 	if l.Proto == "802.1q" {
 		l.Proto = ""
 	}
+
 	return l
 }
 
@@ -167,11 +173,14 @@ const DefaultBCQueue = 1000
 func (l Link) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "link %s type %s", l.Name, l.Kind)
+
 	if l.Parent != "" {
 		fmt.Fprintf(&b, " link %s", l.Parent)
 	}
+
 	if l.Kind == VXLAN {
 		fmt.Fprintf(&b, " id %d local %s dstport %d", l.VNI, l.Local, l.Port)
+
 		if l.Proxy {
 			b.WriteString(" proxy")
 		}
@@ -182,6 +191,7 @@ func (l Link) String() string {
 			fmt.Fprintf(&b, " group %s", l.Group)
 		}
 	}
+
 	switch n := l.Normalize(); l.Kind {
 	case WireGuard:
 		fmt.Fprintf(&b, " listen-port %d", l.Port)
@@ -202,6 +212,7 @@ func (l Link) String() string {
 			fmt.Fprintf(&b, " sources %s", n.Sources)
 		}
 	}
+
 	if l.Master != "" {
 		fmt.Fprintf(&b, " master %s", l.Master)
 	}
@@ -214,15 +225,18 @@ func (l Link) String() string {
 	if l.MTU != 0 {
 		fmt.Fprintf(&b, " mtu %d", l.MTU)
 	}
+
 	switch l.Ownership {
 	case Adopted:
 		b.WriteString(" (adopted)")
 	case HandedOver:
 		b.WriteString(" (handed over)")
 	}
+
 	if l.Down {
 		b.WriteString(" down")
 	}
+
 	return b.String()
 }
 

@@ -136,10 +136,14 @@ type Route struct {
 func (f Route) WithHops(hops []NextHop) Route {
 	hops = slices.SortedFunc(slices.Values(hops), func(a, b NextHop) int { return cmp.Or(cmp.Compare(a.Dev, b.Dev), a.Via.Compare(b.Via)) })
 	hops = slices.Compact(hops)
-	f.Via, f.Dev, f.ExtraHops = hops[0].Via, hops[0].Dev, ""
+	f.Via = hops[0].Via
+	f.Dev = hops[0].Dev
+
+	f.ExtraHops = ""
 	for _, h := range hops[1:] {
 		f.ExtraHops += " via " + h.Via.String() + " dev " + h.Dev
 	}
+
 	return f
 }
 
@@ -150,6 +154,7 @@ func (f Route) Hops() []NextHop {
 		via, _ := netip.ParseAddr(words[1]) // WithHops formatted the address, so it is valid
 		hops = append(hops, NextHop{Via: via, Dev: words[3]})
 	}
+
 	return hops
 }
 
@@ -170,9 +175,11 @@ func (f Route) String() string {
 	if f.Dev == "" {
 		return text + " unreachable" + textIf(f.Blackhole, " blackhole")
 	}
+
 	if f.Via.IsValid() {
 		text += " via " + f.Via.String()
 	}
+
 	text += " dev " + f.Dev + textIf(f.Onlink, " onlink") + f.ExtraHops
 	if f.Src.IsValid() {
 		text += " src " + f.Src.String()
@@ -180,6 +187,7 @@ func (f Route) String() string {
 	if f.MTU != 0 {
 		text += fmt.Sprintf(" mtu %d", f.MTU)
 	}
+
 	return text
 }
 
@@ -222,12 +230,15 @@ func (Secret) String() string { return "set" }
 func (p Peer) Key() Key { return Key{"peer", WireGuardLink, p.Public.String()} }
 
 func (p Peer) String() string {
-	at, keep := "", ""
+	at := ""
+	keep := ""
+
 	if p.Endpoint.IsValid() {
 		at = " endpoint " + p.Endpoint.String()
 	}
 	if p.KeepAlive {
 		keep = " keepalive"
 	}
+
 	return fmt.Sprintf("peer %s dev %s%s%s allowed-ips %s", p.Public, WireGuardLink, at, keep, p.Allowed)
 }

@@ -94,17 +94,17 @@ func (m *Paths) Refresh(ctx context.Context) {
 		return
 	}
 	converged := m.cfg.Members.Converged() // read before PlanInput, so that a host missing from the input is known to be new
-	v := m.cfg.Driver.PlanInput()
-	v.Index = plan.IndexOf(v.Members)
+	input := m.cfg.Driver.PlanInput()
+	input.Index = plan.IndexOf(input.Members)
 	paths, otherRoutes := m.Snapshot()
 	now := time.Now()
 	all := now.Sub(m.lastFullRefresh) >= m.cfg.Resync
-	previous, byBGP := m.previousRoutes(ctx, v.ClusterState, converged), map[uint32][]previousRoute{}
+	previous, byBGP := m.previousRoutes(ctx, input.ClusterState, converged), map[uint32][]previousRoute{}
 	for network, pools := range in.BGPPools() {
 		byBGP[network] = inPools(previous, pools)
 	}
 	found := map[plan.Target]plan.Path{}
-	for _, host := range v.OtherHosts() {
+	for _, host := range input.OtherHosts() {
 		for _, v4 := range []bool{true, false} {
 			to := plan.Target{Host: host, V4: v4}
 			path := paths[to]
@@ -114,7 +114,7 @@ func (m *Paths) Refresh(ctx context.Context) {
 				if !path.Via.IsValid() {
 					path = previousPath(previous, to)
 				}
-				path = nextHop(ctx, m.cfg.Kernel, to, v, path)
+				path = nextHop(ctx, m.cfg.Kernel, to, input, path)
 			}
 			if !path.Routed {
 				found[to] = m.withHealth(to, path, previous)
@@ -174,8 +174,8 @@ func (m *Paths) withHealth(to plan.Target, path plan.Path, previous []previousRo
 // nextHop returns the next hop to a host's containers for one address family. IPv4 packets can use an IPv6 next hop
 // (RFC 5549, RFC 8950), but not vice versa, so a host with an IPv4 underlay address announces a separate next hop for
 // IPv6. The previous path, last, is kept until that announcement has been received.
-func nextHop(ctx context.Context, k Kernel, to plan.Target, v plan.Input, last plan.Path) plan.Path {
-	vtep, info := v.VtepOf(to.Host), v.Member(to.Host).Info
+func nextHop(ctx context.Context, k Kernel, to plan.Target, input plan.Input, last plan.Path) plan.Path {
+	vtep, info := input.VtepOf(to.Host), input.Member(to.Host).Info
 	if !vtep.IsValid() {
 		return plan.Path{Why: "the host has not announced its underlay address"}
 	}

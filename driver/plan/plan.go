@@ -22,9 +22,18 @@ func Make(in *intent.Intent, input Input) Plan { return (*Planner)(nil).Make(in,
 
 func newPlan(input Input, objects int) *Plan {
 	return &Plan{
-		State: make(kernel.State, objects), ByEndpoint: map[string]Interface{}, Devices: map[string]*Segment{}, Owners: map[Address]cluster.MAC{}, BGP: map[netip.Prefix]netip.Addr{},
-		Echoes: map[Target]Echo{}, GatewayHosts: map[cluster.HostID]netip.Addr{}, Relayed: map[cluster.HostID]cluster.HostID{}, KeepLinks: map[string]bool{}, sandboxScanPending: input.SandboxScanPending,
-		UnchangedLinks: map[string]bool{}, lowPathMTU: map[cluster.HostID]bool{},
+		State:              make(kernel.State, objects),
+		ByEndpoint:         map[string]Interface{},
+		Devices:            map[string]*Segment{},
+		Owners:             map[Address]cluster.MAC{},
+		BGP:                map[netip.Prefix]netip.Addr{},
+		Echoes:             map[Target]Echo{},
+		GatewayHosts:       map[cluster.HostID]netip.Addr{},
+		Relayed:            map[cluster.HostID]cluster.HostID{},
+		KeepLinks:          map[string]bool{},
+		sandboxScanPending: input.SandboxScanPending,
+		UnchangedLinks:     map[string]bool{},
+		lowPathMTU:         map[cluster.HostID]bool{},
 	}
 }
 
@@ -34,51 +43,64 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	input.Index = IndexOf(input.Members)
 	uplinks, _ := Uplinks(input.Links, input.VTEP)
 	input.reserved = indexSubnets(input.hostSubnets(uplinks))
-	plan, leases := newPlan(input, 0), input.Leases()
+	plan := newPlan(input, 0)
+	leases := input.Leases()
 	networks := plan.AddOrphans(input, plan.skipUnknownModes(input, in.Merged()))
 	_, plan.RefusedVTEPs = input.vteps()
+
 	fenced := make([]map[string]bool, len(networks))
 	for i, n := range networks {
 		plan.reportOverlap(input, n)
 		fenced[i] = plan.FindFenced(input, n, leases)
 	}
+
 	records := allRecords
 	var cacheable map[uint32]bool
 	if p != nil {
 		cacheable = p.invalidateChanged(input, networks, fenced)
 		records = p.recordsToPlan(networks)
 	}
+
 	var remotes map[uint32][]remote
 	if input.FenceReason == "" {
 		remotes = plan.remotes(input, networks, records)
 	} else {
 		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: input.FenceReason}))
 	}
+
 	for i, n := range networks {
 		s := newSegment(n, fenced[i])
-		if s.earlier = networks[:i]; cacheable[n.Cluster] {
+		s.earlier = networks[:i]
+
+		if cacheable[n.Cluster] {
 			s = p.planNetwork(s, remotes[n.Cluster], input, plan)
 		} else {
 			plan.addSegment(s, input, remotes[n.Cluster], leases)
 		}
+
 		plan.Segments = append(plan.Segments, s)
 	}
+
 	plan.reportLowPathMTU(input)
 	plan.addWireGuard(input)
 	plan.addFirewall(input, in)
 	plan.excludeReserved(input)
 	plan.preventLeaks(input)
 	plan.addBGP(input)
+
 	if input.FenceReason == "" {
 		for _, c := range input.Claims {
 			plan.Records = append(plan.Records, cluster.Record{Claim: c})
 		}
 	}
+
 	if slices.ContainsFunc(networks, func(n intent.Merged) bool { return usesPlaintextTunnels(n.Def) }) || plan.keepsVXLAN() {
 		plan.guardTunnels(input)
 	}
+
 	plan.omitIPv6()
 	plan.sort()
+
 	return *plan
 }
 
@@ -88,15 +110,18 @@ func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases L
 	plan.checkLocal(s, input, leases)
 	s.Remotes = plan.resolveDuplicates(s, input, plan.dropUnleased(s, input.Cluster, leases, remotes))
 	s.remoteVTEPs = s.findRemoteVTEPs()
+
 	if s.Kind() != intent.LAN {
 		plan.chooseMTU(s, input)
 		if input.BehindNAT && !intent.Encrypted(s.Def) {
 			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{}))
 		}
 	}
+
 	ModeOf(s.Def.Mode).Plan(plan, s, input)
 	plan.Records = append(plan.Records, input.ownRecords(s)...)
 	plan.reportOtherDefaults(s, input)
+
 	if intent.HostGateway(s.Def) {
 		plan.reportOtherRoutes(s, input)
 	}
@@ -113,12 +138,14 @@ func (input Input) ownRecords(s *Segment) []cluster.Record {
 			holds.IPv6 = a
 		}
 	}
+
 	out := []cluster.Record{holds}
 	for _, e := range s.Endpoints {
 		if e.Joined() && !s.Fenced[e.ID] && input.FenceReason == "" {
 			out = append(out, e.Record(s.Cluster))
 		}
 	}
+
 	return out
 }
 
@@ -129,6 +156,7 @@ func (plan *Plan) keepsVXLAN() bool {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -201,15 +229,18 @@ func (plan *Plan) addRoute(s *Segment, r kernel.Route) {
 		plan.report(s.Pools, problem.New(problem.RouteTwice, problem.Facts{Address: r.Dst.String()}))
 		return
 	}
+
 	plan.State.Put(r)
 }
 
 func (plan *Plan) sort() {
 	slices.Sort(plan.WatchLinks)
 	plan.WatchLinks = slices.Compact(plan.WatchLinks)
+
 	slices.SortFunc(plan.Problems, func(a, b problem.Problem) int {
 		return cmp.Or(strings.Compare(a.Network, b.Network), strings.Compare(a.Key(), b.Key()), strings.Compare(a.Cause, b.Cause))
 	})
+
 	plan.Problems = slices.CompactFunc(plan.Problems, problem.Problem.Same)
 }
 
@@ -217,13 +248,13 @@ func (plan *Plan) sort() {
 type Mode struct {
 	Name string // one of the intent.Mode constants
 	// Define returns the definition of the network that all hosts must agree on.
-	Define func(n intent.Network, w Input) cluster.Definition
+	Define func(n intent.Network, input Input) cluster.Definition
 	// Check returns an error if the network, as defined, cannot work on this host.
 	Check func(n intent.Network, s CheckInput) error
 	// Plan adds the network's interfaces to the plan, along with everything that its local and remote endpoints need.
 	// It also sets the segment's Device and Announcer. The implementations are addVXLAN, addMacvlan and so on, each in
 	// the file that declares its mode.
-	Plan func(plan *Plan, s *Segment, w Input)
+	Plan func(plan *Plan, s *Segment, input Input)
 }
 
 // modes lists all modes. The first is the default.
@@ -237,6 +268,7 @@ func ModeOf(name string) Mode {
 			return m
 		}
 	}
+
 	return modes[0]
 }
 
@@ -296,7 +328,9 @@ func (c Cluster) problemHosts(hosts []cluster.HostID) (out []problem.Host) {
 	for _, host := range hosts {
 		out = append(out, c.ProblemHost(host)...)
 	}
+
 	slices.SortFunc(out, func(a, b problem.Host) int { return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID)) })
+
 	return out
 }
 
@@ -305,6 +339,7 @@ func hostNames(hosts []problem.Host) string {
 	for i, h := range hosts {
 		names[i] = h.Name
 	}
+
 	return cluster.FormatList(names)
 }
 
@@ -316,9 +351,11 @@ func (input Input) ContainerName(e intent.Endpoint) string {
 			return name
 		}
 	}
+
 	if e.Discovered {
 		return path.Base(e.Sandbox)
 	}
+
 	return intent.ShortID(e.ID)
 }
 

@@ -31,7 +31,14 @@ func defineRouted(n intent.Network, _ Input) cluster.Definition {
 	if o.Encrypt == intent.EncryptWireGuard && o.Mode == intent.ModeHostGW {
 		o.Fallback = "none" // no fallback is needed, because WireGuard reaches all hosts
 	}
-	return cluster.Definition{Mode: o.Mode, MTU: cmp.Or(o.MTU, o.UnderlayMTU), Encrypt: o.Encrypt, Fallback: o.Fallback, RouteTo: o.RouteTo}
+
+	return cluster.Definition{
+		Mode:     o.Mode,
+		MTU:      cmp.Or(o.MTU, o.UnderlayMTU),
+		Encrypt:  o.Encrypt,
+		Fallback: o.Fallback,
+		RouteTo:  o.RouteTo,
+	}
 }
 
 func checkRouted(n intent.Network, s CheckInput) error {
@@ -52,9 +59,11 @@ func (plan *Plan) addRouted(s *Segment, input Input) {
 		for _, a := range list {
 			plan.addAddress(dev, a)
 		}
+
 		if six := s.LinkGateway(false); s.HasFamily(false) && !slices.Contains(list, six) {
 			plan.addAddress(dev, six) // the kernel sends neighbor solicitations from a link-local address
 		}
+
 		s.GatewayLinks = append(s.GatewayLinks, dev)
 	}
 	if input.FenceReason == "" {
@@ -73,6 +82,7 @@ func (plan *Plan) addRouted(s *Segment, input Input) {
 			plan.addRoute(s, kernel.Route{Dst: pool.Prefix})
 			plan.State.Put(kernel.Guard{Rule: kernel.ResetUnused, Subnet: pool.Prefix})
 		}
+
 		for _, c := range input.Claims {
 			if slices.Contains(s.Pools, c.Pool) {
 				plan.addRoute(s, kernel.Route{Dst: c.Block})
@@ -83,20 +93,43 @@ func (plan *Plan) addRouted(s *Segment, input Input) {
 	for _, e := range s.Endpoints {
 		down := s.Fenced[e.ID] || input.FenceReason != ""
 		h := kernel.Interface{
-			Link:    kernel.Link{Name: e.LinkName(), Kind: kernel.Veth, Ownership: kernel.HandedOver, Peer: e.PeerName(), MAC: e.MAC, MTU: s.MTU, Down: down && e.Sandbox == ""},
-			Host:    kernel.Link{Name: e.PeerName(), Kind: kernel.Veth, Ownership: kernel.Adopted, Peer: e.LinkName(), MTU: s.hostEndMTU(e), Down: down},
-			Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
+			Link: kernel.Link{
+				Name:      e.LinkName(),
+				Kind:      kernel.Veth,
+				Ownership: kernel.HandedOver,
+				Peer:      e.PeerName(),
+				MAC:       e.MAC,
+				MTU:       s.MTU,
+				Down:      down && e.Sandbox == "",
+			},
+			Host: kernel.Link{
+				Name:      e.PeerName(),
+				Kind:      kernel.Veth,
+				Ownership: kernel.Adopted,
+				Peer:      e.LinkName(),
+				MTU:       s.hostEndMTU(e),
+				Down:      down,
+			},
+			Sandbox: e.Sandbox,
+			Name:    e.SandboxIfname,
+			Addrs:   e.Addrs(),
+			Routes:  input.ContainerRoutes(s.Network, e),
 		}
+
 		at := e.PeerName()
 		if s.Def.Mode == intent.ModeHostGW {
-			h.Host.Master, at = bridge.Name, bridge.Name
+			h.Host.Master = bridge.Name
+			at = bridge.Name
 		} else {
 			h.Host.MAC = intent.DeriveMAC(input.Host, at)
 			gateways(at, s.LinkGateways()...)
 		}
+
 		plan.addInterface(e, Interface{Interface: h})
 		plan.State.Put(h.Link, h.Host)
-		plan.Devices[h.Link.Name], plan.Devices[h.Host.Name] = s, s
+		plan.Devices[h.Link.Name] = s
+		plan.Devices[h.Host.Name] = s
+
 		for _, p := range e.Addrs() {
 			s.Sources[at] = append(s.Sources[at], p.Addr())
 			if !down && e.Joined() {
@@ -125,13 +158,17 @@ func (plan *Plan) addPaths(s *Segment, input Input) {
 	if input.ClusterState == nil {
 		return
 	}
+
 	if intent.Encrypted(s.Def) {
 		plan.addEncryptedPaths(s, input)
 	} else {
 		plan.addUnencryptedPaths(s, input)
 	}
+
 	slices.Sort(s.Tunnels)
+
 	s.Tunnels = slices.Compact(s.Tunnels)
+
 	// The other host may still send IPv4 through a tunnel after this host has switched to the direct path. A tunnel
 	// device without an IPv4 address would drop those packets; see kernel.Uplink.
 	for _, own := range s.hostAddrs {
@@ -152,36 +189,51 @@ func (s *Segment) remoteBlocks(input Input) (out []cluster.Lease) {
 	for _, host := range agreed.Holders {
 		present[host] = true
 	}
+
 	for _, pool := range s.Pools {
 		for _, l := range input.ClusterState.LeasesOf(pool, "") {
-			if l.Holder != input.Host && input.Admits(l.Holder) && (present[l.Holder] || !known) {
+			mayBePresent := present[l.Holder] || !known
+			if l.Holder != input.Host && input.Admits(l.Holder) && mayBePresent {
 				out = append(out, l)
 			}
 		}
 	}
+
 	return out
 }
 
 // addUnencryptedPaths routes the blocks of other hosts either directly or through the fallback tunnel.
 func (plan *Plan) addUnencryptedPaths(s *Segment, input Input) {
-	hosts, containers, holders := s.remoteHostAddrs(), s.remoteContainers(), s.holders()
+	hosts := s.remoteHostAddrs()
+	containers := s.remoteContainers()
+	holders := s.holders()
 	reasons := map[cluster.HostID][]string{} // why each host is unreachable; IPv4 and IPv6 may have different reasons
+
 	for _, l := range s.remoteBlocks(input) {
 		plan.addTunnel(s, input, l.Holder)
 		to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
+
 		why := plan.routeBlock(s, input, l, hosts[to], containers[to])
 		if why != "" && holders[l.Holder] && !slices.Contains(reasons[l.Holder], why) {
 			reasons[l.Holder] = append(reasons[l.Holder], why)
 		}
 	}
+
 	for host, why := range reasons {
 		plan.reportUnreachable(s, input.Cluster, host, strings.Join(why, "; "))
 	}
+
 	if s.fallback() == "vxlan" {
 		plan.State.Put(kernel.Link{
-			Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU - vxlanOverhead(input.VTEP), MAC: fallbackMAC(input.Host, s.Def.VNI),
-			VNI: s.Def.VNI, Local: input.VTEP, Port: input.Port,
+			Name:  VXLANDevice(s.Def.VNI),
+			Kind:  kernel.VXLAN,
+			MTU:   s.MTU - vxlanOverhead(input.VTEP),
+			MAC:   fallbackMAC(input.Host, s.Def.VNI),
+			VNI:   s.Def.VNI,
+			Local: input.VTEP,
+			Port:  input.Port,
 		})
+
 		plan.Devices[VXLANDevice(s.Def.VNI)] = s
 		s.Tunnels = append(s.Tunnels, VXLANDevice(s.Def.VNI))
 	}
@@ -202,6 +254,7 @@ func (plan *Plan) routeBlock(s *Segment, input Input, l cluster.Lease, remoteAdd
 			path = asked
 		}
 	}
+
 	fits := path.Via.IsValid() && (!path.Routed || s.UsesBGP())
 	native := fits && (path.Native || s.fallback() == "none")
 	if own := s.hostAddr(remoteAddr); fits && remoteAddr.IsValid() && own.IsValid() {
@@ -209,13 +262,23 @@ func (plan *Plan) routeBlock(s *Segment, input Input, l cluster.Lease, remoteAdd
 		if container.IsValid() && s.fallback() == "none" {
 			echo.Container = kernel.Echo{Src: own, Dst: container}
 		}
+
 		plan.Echoes[at] = echo
+
 		if !native || path.OwnTable && !at.V4 {
 			// Pings always take the direct path, because they test it. The containers' replies to that host must not
 			// take an untested path, so the route may need a separate table (Path.OwnTable). Without a fallback, only
 			// IPv6 needs the separate table.
-			direct := kernel.Route{Dst: netip.PrefixFrom(remoteAddr, remoteAddr.BitLen()), Via: path.Via, Dev: path.Dev, Src: own, HostOnly: path.OwnTable}
+			direct := kernel.Route{
+				Dst:      netip.PrefixFrom(remoteAddr, remoteAddr.BitLen()),
+				Via:      path.Via,
+				Dev:      path.Dev,
+				Src:      own,
+				HostOnly: path.OwnTable,
+			}
+
 			plan.State.Put(direct)
+
 			if path.OwnTable {
 				plan.State.Put(kernel.HostRule{IPv4: at.V4})
 			} else if direct.Dst == l.Block {
@@ -223,32 +286,41 @@ func (plan *Plan) routeBlock(s *Segment, input Input, l cluster.Lease, remoteAdd
 			}
 		}
 	}
+
 	direct := kernel.Route{Dst: l.Block, Via: path.Via, Dev: path.Dev, Src: s.hostAddr(l.Block.Addr())}
 	if mtuLimit := input.pathMTU(l.Holder); mtuLimit < s.MTU {
 		direct.MTU = mtuLimit // makes this host notify containers whose packets are too large
 	}
+
 	if native {
 		plan.replaceUnreachable(s, direct)
 		s.Paths = append(s.Paths, PathStatus{Host: input.HostName(l.Holder), Block: l.Block, By: "native", Via: path.Via, Dev: path.Dev})
+
 		if path.Native || !container.IsValid() {
 			return ""
 		}
+
 		return path.Why
 	}
+
 	why = path.Why
 	if path.Routed && !s.UsesBGP() {
 		why = fmt.Sprintf("the host is behind router %s", path.Via)
 	}
+
 	if s.fallback() == "none" {
 		if path.Via.IsValid() { // routers may have a route to the block even without BGP
 			plan.replaceUnreachable(s, direct)
 		}
 		return cmp.Or(why, notProbed)
 	}
+
 	if err := plan.routeByTunnel(s, input, l, remoteAddr); err != nil {
 		return fmt.Sprintf("%s, and the %s fallback cannot be used: %v", cmp.Or(why, notProbed), s.fallback(), err)
 	}
+
 	s.Paths = append(s.Paths, PathStatus{Host: input.HostName(l.Holder), Block: l.Block, By: s.fallback(), Why: why})
+
 	return ""
 }
 
@@ -260,15 +332,22 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 	if len(s.DockerIDs) == 0 {
 		return
 	}
+
 	if s.fallback() != "none" {
 		plan.report(s.Pools, problem.New(problem.FallbackFails, problem.Facts{Hosts: c.ProblemHost(host), Seen: why}))
 		return
 	}
+
 	options := "-o fallback=vxlan"
 	if s.Def.Mode == intent.ModeRouted {
 		options = "-o bgp=on or -o mode=host-gw"
 	}
-	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{Hosts: c.ProblemHost(host), Seen: why, Words: problem.Words{"options": options}}))
+
+	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{
+		Hosts: c.ProblemHost(host),
+		Seen:  why,
+		Words: problem.Words{"options": options},
+	}))
 }
 
 // reportOtherRoutes reports third-party routes into the network's subnets. isthmus never modifies these routes, and
@@ -287,13 +366,29 @@ func (plan *Plan) reportOtherRoutes(s *Segment, input Input) {
 // addTunnel adds the local end of an IPIP or GRE tunnel. The tunnel exists even if this host does not send through it,
 // because the other host might.
 func (plan *Plan) addTunnel(s *Segment, input Input, host cluster.HostID) {
-	kind, vtep := s.fallback(), input.VtepOf(host)
-	if kind != "ipip" && kind != "gre" || !vtep.IsValid() || intent.Family(vtep) != intent.Family(input.VTEP) || vtep == input.VTEP {
+	kind := s.fallback()
+	vtep := input.VtepOf(host)
+	isPointToPoint := kind == "ipip" || kind == "gre"
+	isPeer := vtep.IsValid() && intent.Family(vtep) == intent.Family(input.VTEP) && vtep != input.VTEP
+	if !isPointToPoint || !isPeer {
 		return
 	}
-	l := kernel.Link{Name: TunnelDevice(kind, vtep), Kind: kernel.Kind(kind), MTU: input.UnderlayMTU(host) - tunnelOverhead(kind, input.VTEP), Local: input.VTEP, Remote: vtep}
+
+	l := kernel.Link{
+		Name:   TunnelDevice(kind, vtep),
+		Kind:   kernel.Kind(kind),
+		MTU:    input.UnderlayMTU(host) - tunnelOverhead(kind, input.VTEP),
+		Local:  input.VTEP,
+		Remote: vtep,
+	}
+
 	// The kernel delivers only packets from that host to the tunnel device.
-	plan.State.Put(l, kernel.Guard{Rule: kernel.NoTrack, Kind: l.Kind, Tunnel: netip.AddrPortFrom(input.VTEP, 0)}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+	plan.State.Put(l, kernel.Guard{
+		Rule:   kernel.NoTrack,
+		Kind:   l.Kind,
+		Tunnel: netip.AddrPortFrom(input.VTEP, 0),
+	}, kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+
 	plan.Devices[l.Name] = s
 	s.Tunnels = append(s.Tunnels, l.Name)
 }
@@ -305,26 +400,39 @@ func (plan *Plan) routeByTunnel(s *Segment, input Input, l cluster.Lease, remote
 	if !vtep.IsValid() || intent.Family(vtep) != intent.Family(input.VTEP) || vtep == input.VTEP {
 		return fmt.Errorf("its underlay address is %s, while this host's is %s", addrText(vtep), input.VTEP)
 	}
+
 	kind := s.fallback()
 	mtuLimit := map[bool]int{true: s.MTU, false: input.UnderlayMTU(l.Holder)}[kind == "vxlan"] - input.FallbackOverhead(kind)
 	if l.Block.Addr().Is6() && mtuLimit < minIPv6MTU {
 		return fmt.Errorf("the tunnel MTU is %d, but IPv6 needs %d", mtuLimit, minIPv6MTU)
 	}
-	to := kernel.Route{Dst: l.Block, Src: s.hostAddr(l.Block.Addr()), MTU: min(s.MTU, input.pathMTU(l.Holder)) - input.FallbackOverhead(kind)}
+
+	to := kernel.Route{
+		Dst: l.Block,
+		Src: s.hostAddr(l.Block.Addr()),
+		MTU: min(s.MTU, input.pathMTU(l.Holder)) - input.FallbackOverhead(kind),
+	}
+
 	if kind == "vxlan" {
 		mac := fallbackMAC(l.Holder, s.Def.VNI)
-		to.Dev, to.Via = VXLANDevice(s.Def.VNI), intent.LinkLocal(mac)
+		to.Dev = VXLANDevice(s.Def.VNI)
+
+		to.Via = intent.LinkLocal(mac)
 		if l.Block.Addr().Is4() { // kernels before 5.2 need an IPv4 next hop for an IPv4 route
 			if !remoteAddr.IsValid() {
 				return errors.New("the remote host has not published its address in the network")
 			}
-			to.Via, to.Onlink = remoteAddr, true
+			to.Via = remoteAddr
+			to.Onlink = true
 		}
+
 		plan.State.Put(kernel.FDB{Dev: to.Dev, MAC: mac, Dst: vtep}, kernel.Neighbor{Dev: to.Dev, IP: to.Via, MAC: mac})
 	} else {
 		to.Dev = TunnelDevice(kind, vtep)
 	}
+
 	plan.replaceUnreachable(s, to)
+
 	return nil
 }
 
@@ -336,11 +444,14 @@ func (plan *Plan) addBGP(input Input) {
 		if !s.UsesBGP() {
 			continue
 		}
+
 		any = true
+
 		for _, c := range input.Claims {
 			if input.FenceReason != "" || !slices.Contains(s.Pools, c.Pool) {
 				continue
 			}
+
 			if via, lacks := input.nextHop(s.Network, c.Block.Addr()); via.IsValid() {
 				plan.BGP[c.Block] = via
 			} else {
@@ -348,10 +459,13 @@ func (plan *Plan) addBGP(input Input) {
 			}
 		}
 	}
+
 	if !any {
 		return
 	}
+
 	plan.WatchLinks = append(plan.WatchLinks, input.RouterLinks...)
+
 	for _, r := range input.Imported {
 		if _, taken := plan.State[r.Key()]; !taken && !plan.Covers(r.Dst) {
 			plan.State.Put(r)
@@ -368,6 +482,7 @@ func (input Input) nextHop(n intent.Network, like netip.Addr) (via netip.Addr, l
 	case like.Is4():
 		return netip.IPv4Unspecified(), lacks
 	}
+
 	return netip.IPv6Unspecified(), lacks
 }
 
@@ -380,20 +495,24 @@ func (input Input) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Add
 			own = append(own, a)
 		}
 	}
+
 	for _, known := range []netip.Addr{input.VTEP, input.Member(input.Host).Info.Global6} {
 		if slices.Contains(own, known) {
 			return known, lacks
 		}
 	}
+
 	if len(own) > 0 {
 		return own[0], lacks
 	}
 	if slices.ContainsFunc(dev.Addrs, func(p netip.Prefix) bool { return like.Is4() && p.Addr() == input.VTEP }) {
 		return input.VTEP, lacks // IPv4 route with an IPv6 next hop (RFC 8950)
 	}
+
 	family := "IPv4"
 	if like.Is6() {
 		family = "IPv6"
 	}
+
 	return netip.Addr{}, problem.New(problem.BlocksWithoutHop, problem.Facts{Link: dev.Name, Subject: family})
 }

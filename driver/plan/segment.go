@@ -58,16 +58,20 @@ func newSegment(n intent.Merged, fenced map[string]bool) *Segment {
 		if fenced[e.ID] {
 			continue
 		}
+
 		if !e.MAC.IsZero() {
 			s.localMAC[e.MAC] = e
 		}
+
 		for _, a := range e.Addrs() {
 			s.LocalIP[a.Addr()] = e
 		}
+
 		if e.Joined() {
 			s.Local = append(s.Local, e.MAC)
 		}
 	}
+
 	return s
 }
 
@@ -78,6 +82,7 @@ func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 			out = append(out, in.Ports[e.ID].Published...)
 		}
 	}
+
 	return out
 }
 
@@ -87,14 +92,17 @@ func (plan *Plan) leasedHostAddrs(s *Segment, input Input) (out []netip.Addr) {
 	if input.FenceReason != "" && s.Options.Parent != "" {
 		return nil
 	}
+
 	for _, a := range s.HostAddrs {
 		pool, _ := s.PoolOf(a)
 		if _, unleased := input.Unleased[pool][a]; !unleased {
 			out = append(out, a)
 			continue
 		}
+
 		plan.report(s.Pools, problem.New(problem.OwnAddressLost, problem.Facts{Address: a.String()}))
 	}
+
 	return out
 }
 
@@ -105,6 +113,7 @@ func (s *Segment) hostAddr(a netip.Addr) netip.Addr {
 			return own
 		}
 	}
+
 	return netip.Addr{}
 }
 
@@ -122,9 +131,11 @@ func (s *Segment) mtuOf(e intent.Endpoint) int {
 	if e.IPv6.IsValid() {
 		least = minIPv6MTU
 	}
+
 	if e.MTU >= least && e.MTU < s.MTU {
 		return e.MTU
 	}
+
 	return s.MTU
 }
 
@@ -148,6 +159,7 @@ func (s *Segment) holders() map[cluster.HostID]bool {
 	for _, p := range s.Remotes {
 		out[p.Host] = true
 	}
+
 	return out
 }
 
@@ -158,10 +170,12 @@ func (s *Segment) remoteHostAddrs() map[Target]netip.Addr {
 		if !p.IsHost() {
 			continue
 		}
+
 		for _, a := range p.addrs() {
 			out[Target{Host: p.Host, V4: a.Is4()}] = a
 		}
 	}
+
 	return out
 }
 
@@ -172,11 +186,14 @@ func (s *Segment) remoteContainers() map[Target]netip.Addr {
 	for _, p := range s.Remotes {
 		for _, a := range p.addrs() {
 			to := Target{Host: p.Host, V4: a.Is4()}
-			if have := out[to]; !p.IsHost() && !p.Restricted && (!have.IsValid() || a.Less(have)) {
+			answersPing := !p.IsHost() && !p.Restricted
+			isLowest := !out[to].IsValid() || a.Less(out[to])
+			if answersPing && isLowest {
 				out[to] = a
 			}
 		}
 	}
+
 	return out
 }
 
@@ -192,6 +209,7 @@ func AddressesOf(network uint32, e intent.Endpoint) []Address {
 	for _, a := range e.Addrs() {
 		out = append(out, Address{network, a.Addr()})
 	}
+
 	return out
 }
 
@@ -211,6 +229,7 @@ type Interface struct {
 func (plan *Plan) addInterface(e intent.Endpoint, h Interface) {
 	h.Endpoint = e
 	plan.ByEndpoint[e.ID] = h
+
 	if h.Link.Down && e.Sandbox != "" {
 		plan.Fenced = append(plan.Fenced, h)
 	}
@@ -245,14 +264,17 @@ func (plan *Plan) LeasedInterface(who string, leaseOf func(cluster.PoolKey, neti
 			if e.Sandbox == "" || Identity(h.Link.MAC, h.Link.Name) != who {
 				continue
 			}
+
 			for a, pool := range s.PoolsOf(e) {
 				if !s.Options.Foreign && leaseOf(pool, a) == 0 {
 					return h, false
 				}
 			}
+
 			return h, true
 		}
 	}
+
 	return Interface{}, false
 }
 
@@ -269,11 +291,13 @@ func (input Input) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []k
 	if n.Kind() == intent.LAN {
 		return n.LANRoutes(e)
 	}
+
 	for _, p := range e.Addrs() {
 		var via netip.Addr
 		if intent.HostGateway(n.Def) {
 			via = n.GatewayOf(p.Addr())
 		}
+
 		var beyond []netip.Prefix
 		for _, own := range n.Prefixes() {
 			switch {
@@ -284,23 +308,28 @@ func (input Input) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []k
 				out = append(out, kernel.SandboxRoute{Dst: own})
 			}
 		}
+
 		if !via.IsValid() {
 			continue
 		}
+
 		if n.Kind() == intent.Routed {
 			out = append(out, kernel.SandboxRoute{Dst: netip.PrefixFrom(via, via.BitLen())})
 		}
+
 		if n.Options.Internal {
 			beyond = append(beyond, input.joinedSubnets(n)...)
 		} else {
 			beyond = append(beyond, netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0))
 		}
+
 		for _, dst := range beyond {
 			if dst.Addr().Is4() == via.Is4() {
 				out = append(out, kernel.SandboxRoute{Dst: dst, Via: via})
 			}
 		}
 	}
+
 	return out
 }
 
@@ -315,5 +344,6 @@ func (input Input) RoutesOfOtherInterfaces(in *intent.Intent, sandbox, except st
 			}
 		}
 	}
+
 	return out
 }

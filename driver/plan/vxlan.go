@@ -25,8 +25,15 @@ var vxlan = Mode{Name: intent.ModeVXLAN, Define: defineVXLAN, Check: checkVXLAN,
 func defineVXLAN(n intent.Network, input Input) cluster.Definition {
 	o := n.Options
 	def := cluster.Definition{
-		Mode: o.Mode, VNI: o.VNI, MTU: o.MTU, ARP: o.ARP, BUM: o.BUM, Encrypt: o.Encrypt, Underlay: intent.Family(input.VTEP),
-		Gateway: intent.GatewayDocker, RouteTo: o.RouteTo,
+		Mode:     o.Mode,
+		VNI:      o.VNI,
+		MTU:      o.MTU,
+		ARP:      o.ARP,
+		BUM:      o.BUM,
+		Encrypt:  o.Encrypt,
+		Underlay: intent.Family(input.VTEP),
+		Gateway:  intent.GatewayDocker,
+		RouteTo:  o.RouteTo,
 	}
 	if intent.IsHostGateway(o.Gateway) {
 		def.Gateway = o.Gateway
@@ -34,6 +41,7 @@ func defineVXLAN(n intent.Network, input Input) cluster.Definition {
 	if o.UnderlayMTU != 0 && o.MTU == 0 {
 		def.MTU = o.UnderlayMTU - overhead(def, input.VTEP)
 	}
+
 	return def
 }
 
@@ -45,13 +53,20 @@ func checkVXLAN(n intent.Network, s CheckInput) error {
 	case intent.HostGateway(n.Def):
 		return s.checkHostGateway(n)
 	}
+
 	return s.checkShadowed(n)
 }
 
 func (plan *Plan) addVXLAN(s *Segment, input Input) {
 	device := kernel.Link{
-		Name: VXLANDevice(s.Def.VNI), Kind: kernel.VXLAN, MTU: s.MTU,
-		VNI: s.Def.VNI, Local: s.vtep(input.Host, input.VTEP), Port: input.Port, Proxy: s.Def.ARP != "flood", Down: input.FenceReason != "",
+		Name:  VXLANDevice(s.Def.VNI),
+		Kind:  kernel.VXLAN,
+		MTU:   s.MTU,
+		VNI:   s.Def.VNI,
+		Local: s.vtep(input.Host, input.VTEP),
+		Port:  input.Port,
+		Proxy: s.Def.ARP != "flood",
+		Down:  input.FenceReason != "",
 	}
 	if intent.Encrypted(s.Def) {
 		device.Port = encryptedPort(input.Port)
@@ -66,26 +81,31 @@ func (plan *Plan) addVXLAN(s *Segment, input Input) {
 	if s.Options.Attach == "bridge" {
 		announcer = kernel.Link{Name: bridgeDevice(s.Def.VNI), Kind: kernel.Bridge, MTU: device.MTU}
 		device.Master = announcer.Name
+
 		guards = []kernel.Object{kernel.Guard{Dev: announcer.Name, Rule: kernel.AcceptForward}}
 		if !intent.HostGateway(s.Def) {
 			guards = append(guards, kernel.Guard{Dev: announcer.Name, Rule: kernel.DropBridgeInput})
 		}
 	}
-	device.MAC, announcer.MAC = intent.DeriveMAC(input.Host, device.Name), intent.DeriveMAC(input.Host, announcer.Name)
+	device.MAC = intent.DeriveMAC(input.Host, device.Name)
+	announcer.MAC = intent.DeriveMAC(input.Host, announcer.Name)
 	if intent.HostGateway(s.Def) {
 		plan.addGateway(s, input, device, &announcer)
 	}
 	plan.State.Put(device, announcer)
 	plan.State.Put(guards...)
-	plan.Devices[device.Name], plan.Devices[announcer.Name] = s, s
+	plan.Devices[device.Name] = s
+	plan.Devices[announcer.Name] = s
 
-	s.Device, s.Announcer = device.Name, announcer.Name
+	s.Device = device.Name
+	s.Announcer = announcer.Name
 
 	for _, e := range s.Endpoints {
 		h := s.vxlanInterface(e, input)
 		plan.addInterface(e, Interface{Interface: h})
 		plan.State.Put(h.Link)
 		plan.Devices[h.Link.Name] = s
+
 		if h.Host.Name != "" {
 			plan.State.Put(h.Host)
 			plan.Devices[h.Host.Name] = s
@@ -96,13 +116,17 @@ func (plan *Plan) addVXLAN(s *Segment, input Input) {
 		if s.Def.BUM != "none" {
 			plan.State.Put(kernel.FDB{Dev: device.Name, Dst: vtep})
 		}
+
 		if p.MAC.IsZero() {
 			continue
 		}
+
 		plan.State.Put(kernel.FDB{Dev: device.Name, MAC: p.MAC, Dst: vtep})
+
 		if !device.Proxy {
 			continue
 		}
+
 		for _, a := range append(p.addrs(), intent.LinkLocal(p.MAC)) {
 			plan.addNeighbor(device.Name, a, p.MAC)
 		}
@@ -114,18 +138,37 @@ func (plan *Plan) addVXLAN(s *Segment, input Input) {
 func (s *Segment) vxlanInterface(e intent.Endpoint, input Input) kernel.Interface {
 	h := kernel.Interface{
 		Link: kernel.Link{
-			Name: e.LinkName(), Kind: kernel.Macvlan, Ownership: kernel.HandedOver,
-			Parent: VXLANDevice(s.Def.VNI), MAC: e.MAC, MTU: s.MTU, Down: s.Fenced[e.ID],
+			Name:      e.LinkName(),
+			Kind:      kernel.Macvlan,
+			Ownership: kernel.HandedOver,
+			Parent:    VXLANDevice(s.Def.VNI),
+			MAC:       e.MAC,
+			MTU:       s.MTU,
+			Down:      s.Fenced[e.ID],
 		},
-		Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: input.ContainerRoutes(s.Network, e),
+		Sandbox: e.Sandbox,
+		Name:    e.SandboxIfname,
+		Addrs:   e.Addrs(),
+		Routes:  input.ContainerRoutes(s.Network, e),
 	}
+
 	if s.Options.Attach == "bridge" {
-		h.Link.Kind, h.Link.Parent, h.Link.Peer, h.Link.Down = kernel.Veth, "", e.PeerName(), false
+		h.Link.Kind = kernel.Veth
+		h.Link.Parent = ""
+		h.Link.Peer = e.PeerName()
+		h.Link.Down = false
+
 		h.Host = kernel.Link{
-			Name: e.PeerName(), Kind: kernel.Veth, Ownership: kernel.Adopted,
-			Peer: e.LinkName(), MTU: s.hostEndMTU(e), Master: bridgeDevice(s.Def.VNI), Down: s.Fenced[e.ID],
+			Name:      e.PeerName(),
+			Kind:      kernel.Veth,
+			Ownership: kernel.Adopted,
+			Peer:      e.LinkName(),
+			MTU:       s.hostEndMTU(e),
+			Master:    bridgeDevice(s.Def.VNI),
+			Down:      s.Fenced[e.ID],
 		}
 	}
+
 	return h
 }
 
@@ -136,11 +179,13 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 	for _, a := range s.hostAddrs {
 		plan.addAddress(bridge.Name, a)
 	}
+
 	here := true
 	mac := intent.DeriveMAC("", "gateway "+intent.PoolText(s.Pools))
 	if intent.GatewayHost(s.Def) != "" {
 		s.GatewayHost = plan.chooseGateway(s, input)
 		here = s.GatewayHost == input.Host
+
 		// All hosts use the same MAC for the gateway, so that containers keep working when another host takes over.
 		if vtep := s.vtep(s.GatewayHost, input.VtepOf(s.GatewayHost)); here {
 			bridge.MAC = mac
@@ -148,6 +193,7 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 			plan.addRemoteHost(device, bridge.Name, mac, vtep, s.Gateways...)
 		}
 	}
+
 	src := s.hostAddrs // preferred as route sources, because they are unique to this host
 	if here {
 		src = append(slices.Clone(src), s.Gateways...)
@@ -155,10 +201,13 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 			plan.addAddress(bridge.Name, g)
 		}
 	}
+
 	if six := s.LinkGateway(false); s.HasFamily(false) { // the kernel sends neighbor solicitations from a link-local address
 		plan.addAddress(bridge.Name, six)
 	}
+
 	s.GatewayLinks = []string{bridge.Name}
+
 	for _, e := range s.Endpoints {
 		for _, a := range e.Addrs() {
 			if e.Joined() && !s.Fenced[e.ID] {
@@ -166,6 +215,7 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 			}
 		}
 	}
+
 	for _, p := range s.Remotes {
 		vtep := s.vtep(p.Host, p.Vtep)
 		switch {
@@ -179,6 +229,7 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 			plan.addRemoteHost(device, bridge.Name, intent.DeriveMAC(p.Host, bridge.Name), vtep, p.addrs()...)
 		}
 	}
+
 	for _, p := range s.Prefixes() {
 		r := kernel.Route{Dst: p, Dev: bridge.Name}
 		for _, a := range src {
@@ -187,6 +238,7 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 				break
 			}
 		}
+
 		plan.addRoute(s, r)
 	}
 }
@@ -196,10 +248,12 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 // the same choice as long as they agree on which hosts are alive.
 func (plan *Plan) chooseGateway(s *Segment, input Input) cluster.HostID {
 	name := intent.GatewayHost(s.Def)
+
 	hosts := map[cluster.HostID]bool{input.Host: input.FenceReason == ""}
 	for _, p := range s.Remotes {
 		hosts[p.Host] = p.alive && !input.DeadGateways[p.Host]
 	}
+
 	if input.GossipPending && input.ClusterState != nil { // do not take over from a host just because gossip has not reported it yet
 		for _, h := range input.ClusterState.Networks[s.Cluster].Holders {
 			if _, heard := hosts[h]; !heard {
@@ -207,11 +261,13 @@ func (plan *Plan) chooseGateway(s *Segment, input Input) cluster.HostID {
 			}
 		}
 	}
+
 	watch := func(host cluster.HostID) {
 		if vtep := input.VtepOf(host); host != input.Host && vtep.IsValid() {
 			plan.GatewayHosts[host] = vtep
 		}
 	}
+
 	var offline, substitute cluster.HostID
 	isNamed := input.isNamed(name)
 	for _, h := range slices.Sorted(maps.Keys(hosts)) {
@@ -219,6 +275,7 @@ func (plan *Plan) chooseGateway(s *Segment, input Input) cluster.HostID {
 		if named || input.DeadGateways[h] { // keep pinging a dead gateway, or it would count as alive again
 			watch(h)
 		}
+
 		switch {
 		case named && hosts[h]:
 			return h
@@ -228,11 +285,13 @@ func (plan *Plan) chooseGateway(s *Segment, input Input) cluster.HostID {
 			substitute = h
 		}
 	}
+
 	other := "no host"
 	if substitute != "" {
 		watch(substitute)
 		other = input.HostName(substitute)
 	}
+
 	if offline != "" && offline != input.Host {
 		plan.report(s.Pools, problem.New(problem.GatewayOff, problem.Facts{Hosts: input.ProblemHost(offline), Words: problem.Words{"standin": other}}))
 	} else if offline == "" { // otherwise the named host is this one, which already reports that it is fenced
@@ -242,6 +301,7 @@ func (plan *Plan) chooseGateway(s *Segment, input Input) cluster.HostID {
 		}
 		plan.report(s.Pools, problem.New(problem.GatewayAbsent, problem.Facts{Hosts: []problem.Host{usual}, Words: problem.Words{"standin": other}}))
 	}
+
 	return substitute
 }
 
@@ -263,8 +323,10 @@ func (s *Segment) GatewayText(c Cluster) string {
 	if s.Options.Gateway == "none" {
 		usual = "none"
 	}
+
 	if name := intent.GatewayHost(s.Def); name != "" && s.GatewayHost != "" && c.HostName(s.GatewayHost) != name {
 		return usual + ", now " + c.HostName(s.GatewayHost)
 	}
+
 	return usual
 }

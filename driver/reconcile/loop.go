@@ -114,11 +114,19 @@ type result struct {
 // New returns a Loop. The loop does nothing until Run is called.
 func New(cfg Config) *Loop {
 	l := &Loop{
-		cfg: cfg, kick: make(chan struct{}, 1), changed: make(chan struct{}, 1), kernelLock: make(chan struct{}, 1),
-		done: make(chan struct{}), networks: map[string]uint32{},
-		stats: Stats{Repairs: zeroRepairCounts()},
+		cfg:        cfg,
+		kick:       make(chan struct{}, 1),
+		changed:    make(chan struct{}, 1),
+		kernelLock: make(chan struct{}, 1),
+		done:       make(chan struct{}),
+		networks:   map[string]uint32{},
+		stats:      Stats{Repairs: zeroRepairCounts()},
 	}
-	l.restorer, l.fencer, l.announcements = newRestorer(l), newFencer(&l.cfg), newAnnouncements(cfg.Announce)
+
+	l.restorer = newRestorer(l)
+	l.fencer = newFencer(&l.cfg)
+	l.announcements = newAnnouncements(cfg.Announce)
+
 	return l
 }
 
@@ -138,17 +146,22 @@ func (l *Loop) Sync(ctx context.Context, network uint32) error {
 	l.lastTicket++
 	ticket := l.lastTicket
 	l.mu.Unlock()
+
 	l.Wake()
+
 	for {
 		l.mu.Lock()
-		r, done := l.last, l.done
+		r := l.last
+		done := l.done
 		l.mu.Unlock()
+
 		if r.ticket >= ticket {
 			if network == 0 {
 				return r.err
 			}
 			return errors.Join(r.globalErr, r.networkErrs[network])
 		}
+
 		select {
 		case <-done:
 		case <-ctx.Done():
@@ -162,6 +175,7 @@ func (l *Loop) Sync(ctx context.Context, network uint32) error {
 func (l *Loop) Last() ([]problem.Problem, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	return l.last.problems, l.last.err
 }
 
@@ -169,6 +183,7 @@ func (l *Loop) Last() ([]problem.Problem, error) {
 func (l *Loop) Problems() []problem.Problem {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	return slices.Concat(l.last.planProblems, l.last.problems)
 }
 
@@ -189,10 +204,13 @@ func (l *Loop) Unlock() { <-l.kernelLock }
 func (l *Loop) Watch(ctx context.Context) error {
 	for {
 		err := l.cfg.Kernel.Watch(ctx, l.changed)
+
 		if ctx.Err() != nil {
 			return nil
 		}
+
 		l.cfg.Log.WithError(err).Warn("failed to watch the kernel for changes; falling back to polling")
+
 		if !notify.Wait(ctx, nil, l.cfg.Resync) {
 			return nil
 		}
@@ -203,6 +221,7 @@ func (l *Loop) Watch(ctx context.Context) error {
 func (l *Loop) Run(ctx context.Context) error {
 	timer := time.NewTimer(0) // the first reconcile runs immediately
 	defer timer.Stop()
+
 	var due, notBefore, nextResync time.Time // next reconcile, end of the rate limit, next full resync
 	for {
 		select {
@@ -214,25 +233,33 @@ func (l *Loop) Run(ctx context.Context) error {
 			due = earlier(due, notBefore)
 		case <-timer.C:
 		}
+
 		if now := time.Now(); !now.Before(due) {
 			r := l.reconcile(ctx, !now.Before(nextResync))
+
 			if ctx.Err() != nil {
 				return nil
 			}
+
 			l.logError(r.err)
 			end := time.Now()
+
 			interval := l.resyncInterval(end.Sub(now), r.objects)
 			if r.full || r.planning == 0 {
 				nextResync = end.Add(interval)
 			}
-			notBefore, due = end.Add(l.rateLimit(end.Sub(now))), earlier(nextResync, end.Add(l.nextDelay(end, interval)))
+
+			notBefore = end.Add(l.rateLimit(end.Sub(now)))
+			due = earlier(nextResync, end.Add(l.nextDelay(end, interval)))
 			l.finish(r)
 			l.cfg.Driver.Reconciled(r.repairs)
 		}
+
 		next := due
 		if at := l.announce(ctx, time.Now()); !at.IsZero() {
 			next = earlier(next, at)
 		}
+
 		timer.Reset(time.Until(next))
 	}
 }
@@ -259,6 +286,7 @@ func (l *Loop) nextDelay(now time.Time, wait time.Duration) time.Duration {
 	if l.restorer.waiting(now) {
 		wait = min(wait, l.cfg.InterfacePoll)
 	}
+
 	return wait
 }
 
@@ -278,10 +306,15 @@ func (l *Loop) logError(err error) {
 		if l.failures > 0 {
 			l.cfg.Log.WithField("attempts", l.failures+1).Info("reconciled the kernel state after earlier failures")
 		}
-		l.failures, l.lastLogged = 0, ""
+
+		l.failures = 0
+		l.lastLogged = ""
+
 		return
 	}
+
 	l.failures++
+
 	if text := err.Error(); text != l.lastLogged {
 		l.lastLogged = text
 		l.cfg.Log.WithError(err).Warn("failed to reconcile the kernel state; retrying")
@@ -290,8 +323,10 @@ func (l *Loop) logError(err error) {
 
 func (l *Loop) finish(r result) {
 	r.problems = append(r.problems, problemsOf(r.err)...)
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	l.last = r
 	l.stats.add(r)
 	close(l.done)
@@ -324,8 +359,10 @@ type RepairKind struct {
 func zeroRepairCounts() map[RepairKind]uint64 {
 	all := map[RepairKind]uint64{repairedInterface: 0}
 	for _, object := range []string{"address", "firewall", "link", "peer", "route"} {
-		all[RepairKind{object, "changed"}], all[RepairKind{object, "deleted"}] = 0, 0
+		all[RepairKind{object, "changed"}] = 0
+		all[RepairKind{object, "deleted"}] = 0
 	}
+
 	return all
 }
 
@@ -338,9 +375,11 @@ func (w *Stats) add(r result) {
 	if r.planning == 0 {
 		return // the reconcile failed before planning
 	}
+
 	w.Reconciles++
 	w.Planning += r.planning
 	w.Applying += r.applying
+
 	kinds := map[RepairKind]bool{}
 	for _, repair := range r.repairs {
 		if kind := repair.Kind; kind.Object != "" && !kinds[kind] {
@@ -354,7 +393,9 @@ func (w *Stats) add(r result) {
 func (l *Loop) Stats() Stats {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	w := l.stats
 	w.Repairs = maps.Clone(w.Repairs)
+
 	return w
 }

@@ -31,7 +31,8 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 	began := time.Now()
 	in, err := l.cfg.Driver.Gather(ctx)
 	if err != nil {
-		r.err, r.globalErr = err, err
+		r.err = err
+		r.globalErr = err
 		return r
 	}
 	changed, known := l.cfg.Kernel.ChangedLinks()
@@ -41,8 +42,10 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 		l.planner.Invalidate(changed)
 	}
 	want := l.planner.Make(in.Intent, in.PlanInput)
-	r.full, r.objects = len(want.UnchangedLinks) == 0, len(want.State)
-	r.planProblems, r.planning = want.Problems, time.Since(began)
+	r.full = len(want.UnchangedLinks) == 0
+	r.objects = len(want.State)
+	r.planProblems = want.Problems
+	r.planning = time.Since(began)
 	r.problems = append(in.Problems, l.cfg.Driver.Planned(ctx, in.PlanInput, want)...)
 	l.cfg.Kernel.WatchLinks(want.WatchLinks...)
 	for dev, s := range want.Devices {
@@ -91,10 +94,11 @@ type applyResult struct {
 // apply compares the kernel state with the plan and applies the difference. If it changed any interfaces, it compares a
 // second time, because the kernel flushes their neighbor entries. Entries for remote endpoints are removed only after
 // gossip has converged.
-func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.Input, r *result) applyResult {
+func (l *Loop) apply(ctx context.Context, want plan.Plan, input plan.Input, r *result) applyResult {
 	a := applyResult{changedLinks: map[string]bool{}}
-	rules := kernel.Options{KeepRemote: w.GossipPending, Keep: want.Keep(w)}
+	rules := kernel.Options{KeepRemote: input.GossipPending, Keep: want.Keep(input)}
 	var failed error
+
 	for attempt := 0; attempt < 2; attempt++ {
 		have, err := l.cfg.Kernel.DumpExcept(ctx, want.UnchangedLinks)
 		if err != nil {
@@ -102,23 +106,33 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.Input, r *resul
 			r.globalErr = r.err
 			return a
 		}
+
 		rules.Stale = want.Stale(have)
+
 		ops := kernel.Diff(have, want.State, rules)
-		if err := l.checkRenames(ctx, w.Links, ops); err != nil {
-			r.err, r.globalErr = err, err
+		if err := l.checkRenames(ctx, input.Links, ops); err != nil {
+			r.err = err
+			r.globalErr = err
 			return a
 		}
+
 		if a.before == nil {
-			a.before, a.repairs = have, l.drift.find(have, want, ops)
+			a.before = have
+			a.repairs = l.drift.find(have, want, ops)
 		}
+
 		a.current = have
+
 		if len(ops) == 0 {
 			return a
 		}
+
 		for _, op := range ops {
 			l.cfg.Log.WithField("op", op.String()).Debug("applying kernel change")
 		}
+
 		failed = l.cfg.Kernel.Do(ctx, ops)
+
 		for _, op := range ops {
 			if o, ok := op.Object.(kernel.Link); ok && op.Action != kernel.Remove {
 				a.changedLinks[o.Name] = true
@@ -128,14 +142,17 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, w plan.Input, r *resul
 				}
 			}
 		}
+
 		if failed == nil && !touchesLinks(ops) {
 			return a
 		}
 	}
+
 	if failed != nil {
 		a.incomplete = true
 		a.repairs = withoutObjects(a.repairs, l.attributeError(ctx, want, rules, failed, r))
 	}
+
 	return a
 }
 
@@ -149,22 +166,27 @@ func (l *Loop) checkRenames(ctx context.Context, planned []kernel.Device, ops []
 			parents[link.Parent] = true
 		}
 	}
+
 	if len(parents) == 0 {
 		return nil
 	}
+
 	current, err := l.cfg.Kernel.Links(ctx)
 	if err != nil {
 		return fmt.Errorf("list interfaces: %w", err)
 	}
+
 	names := map[int]string{}
 	for _, d := range planned {
 		names[d.Index] = d.Name
 	}
+
 	for _, d := range current {
 		if old, ok := names[d.Index]; ok && old != d.Name && parents[d.Name] {
 			return fmt.Errorf("interface %s was renamed to %s while its network was being updated; isthmus retries automatically", old, d.Name)
 		}
 	}
+
 	return nil
 }
 
@@ -177,22 +199,28 @@ func touchesLinks(ops []kernel.Op) bool {
 // outstanding, and uses the error only as the explanation. It returns those operations.
 func (l *Loop) attributeError(ctx context.Context, want plan.Plan, rules kernel.Options, failed error, r *result) []kernel.Op {
 	r.err = failed
+
 	have, err := l.cfg.Kernel.DumpExcept(ctx, want.UnchangedLinks)
 	if err != nil {
 		r.globalErr = failed
 		return nil
 	}
+
 	rules.Stale = want.Stale(have)
+
 	ops := kernel.Diff(have, want.State, rules)
 	if len(ops) > 0 && !slices.ContainsFunc(ops, func(op kernel.Op) bool { return !needsUserAction(op) }) {
-		r.err, r.problems = nil, append(r.problems, problemsOf(failed)...)
+		r.err = nil
+		r.problems = append(r.problems, problemsOf(failed)...)
 		return ops
 	}
+
 	for _, op := range ops {
 		networks := l.networksOf(want, op)
 		if len(networks) == 0 {
 			continue
 		}
+
 		cause := fmt.Errorf("%s: %w", op, failed)
 		for _, one := range split(failed) {
 			if e, ok := errors.AsType[*kernel.ObjectError](one); ok && e.Explains(op.Object.Key()) {
@@ -200,12 +228,14 @@ func (l *Loop) attributeError(ctx context.Context, want plan.Plan, rules kernel.
 				break
 			}
 		}
+
 		for _, network := range networks {
 			if !errors.Is(r.networkErrs[network], cause) { // one failed transaction can explain many operations
 				r.networkErrs[network] = errors.Join(r.networkErrs[network], cause)
 			}
 		}
 	}
+
 	return ops
 }
 
@@ -216,6 +246,7 @@ func needsUserAction(op kernel.Op) bool {
 	case kernel.Gateway, kernel.Uplink:
 		return op.Action == kernel.Set
 	}
+
 	return false
 }
 
@@ -230,6 +261,7 @@ func (l *Loop) networksOf(want plan.Plan, op kernel.Op) (networks []uint32) {
 	} else if network, ok := l.networkOf(want, op); ok {
 		networks = append(networks, network)
 	}
+
 	return networks
 }
 
@@ -252,6 +284,7 @@ func (l *Loop) networkOf(want plan.Plan, op kernel.Op) (network uint32, ok bool)
 			return want.Segments[i].Cluster, true
 		}
 	}
+
 	return 0, false
 }
 
@@ -260,6 +293,7 @@ func problemsOf(err error) []problem.Problem {
 	if err == nil {
 		return nil
 	}
+
 	var out []problem.Problem
 	var others []string
 	for _, one := range split(err) {
@@ -269,9 +303,11 @@ func problemsOf(err error) []problem.Problem {
 			others = append(others, strings.ReplaceAll(one.Error(), "\n", "; "))
 		}
 	}
+
 	if len(others) > 0 {
 		out = append(out, problem.New(problem.KernelRefuses, problem.Facts{Seen: strings.Join(others, "; ")}))
 	}
+
 	return out
 }
 
@@ -285,6 +321,7 @@ func problemsIn(err error) (out []problem.Problem) {
 			out = append(out, problemsIn(inner)...)
 		}
 	}
+
 	return out
 }
 
@@ -294,10 +331,12 @@ func split(err error) []error {
 	if !ok {
 		return []error{err}
 	}
+
 	var out []error
 	for _, e := range joined.Unwrap() {
 		out = append(out, split(e)...)
 	}
+
 	return out
 }
 
@@ -336,6 +375,7 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 			}
 		}
 	}
+
 	var changed []plan.Address
 	for addr, mac := range want.Owners {
 		if old, ok := a.owners[addr]; ok && old != mac {
@@ -343,9 +383,11 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 		}
 		a.owners[addr] = mac
 	}
+
 	joined := map[string]bool{}
 	before := a.segments
 	a.segments = make(map[uint32]*plan.Segment, len(want.Segments))
+
 	for _, s := range want.Segments {
 		a.segments[s.Cluster] = s
 		previous := before[s.Cluster]
@@ -363,20 +405,25 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 			}
 		}
 	}
+
 	a.joined = joined
+
 	for network := range before {
 		if a.segments[network] == nil {
 			maps.DeleteFunc(a.owners, func(addr plan.Address, _ cluster.MAC) bool { return addr.Network == network })
 		}
 	}
+
 	slices.SortFunc(changed, func(a, b plan.Address) int {
 		return cmp.Or(cmp.Compare(a.Network, b.Network), a.IP.Compare(b.IP))
 	})
+
 	for _, addr := range slices.Compact(changed) {
 		for _, wait := range a.delays {
 			a.queue = append(a.queue, announcement{now.Add(wait), addr})
 		}
 	}
+
 	slices.SortStableFunc(a.queue, func(a, b announcement) int { return a.at.Compare(b.at) })
 }
 
@@ -388,9 +435,11 @@ func (l *Loop) announce(ctx context.Context, now time.Time) time.Time {
 			l.cfg.Log.WithError(err).Warn("failed to announce an address change to local containers")
 		}
 	}
+
 	if len(l.announcements.queue) == 0 {
 		return time.Time{}
 	}
+
 	return l.announcements.queue[0].at
 }
 
@@ -399,7 +448,9 @@ func (a *announcements) takeDue(now time.Time) (out []kernel.Announcement) {
 	for len(a.queue) > 0 && !a.queue[0].at.After(now) {
 		addr := a.queue[0].Address
 		a.queue = a.queue[1:]
-		s, mac := a.segments[addr.Network], a.owners[addr]
+		s := a.segments[addr.Network]
+		mac := a.owners[addr]
+
 		switch {
 		case s == nil || s.Announcer == "":
 		case s.Kind() == intent.LAN:
@@ -414,5 +465,6 @@ func (a *announcements) takeDue(now time.Time) (out []kernel.Announcement) {
 			}
 		}
 	}
+
 	return out
 }

@@ -19,6 +19,7 @@ func ParseMAC(s string) (MAC, error) {
 	if err != nil || len(hw) != 6 {
 		return MAC{}, fmt.Errorf("parse MAC address %q: need six hexadecimal pairs", s)
 	}
+
 	return MAC(hw), nil
 }
 
@@ -40,8 +41,10 @@ func (m *MAC) UnmarshalText(b []byte) error {
 		*m = MAC{}
 		return nil
 	}
+
 	v, err := ParseMAC(string(b))
 	*m = v
+
 	return err
 }
 
@@ -58,7 +61,9 @@ func EndpointIDOf(s string) EndpointID {
 			return id
 		}
 	}
+
 	copy(id[:], s)
+
 	return id
 }
 
@@ -68,7 +73,9 @@ func (e *EndpointID) UnmarshalText(b []byte) error {
 	if len(b) != 32 {
 		return fmt.Errorf("parse endpoint id %q: need 32 hexadecimal digits", b)
 	}
+
 	_, err := hex.Decode(e[:], b)
+
 	return err
 }
 
@@ -144,6 +151,7 @@ func ClaimsOfOthers(streams []Stream, r *State, self HostID) iter.Seq2[HostID, C
 			if s.Owner == self || r.Hosts[s.Owner].Tombstone {
 				continue
 			}
+
 			for _, record := range s.Records {
 				if record.Claim.Lease != 0 && !yield(s.Owner, record.Claim) {
 					return
@@ -174,14 +182,18 @@ const nameMax = 255
 func NamesOf(list []string) Names {
 	var joined strings.Builder
 	for _, name := range list {
-		if name == "" || len(name) > nameMax || strings.Contains(name, "\x00") || joined.Len()+1+len(name) > NamesMax {
+		isValid := name != "" && len(name) <= nameMax && !strings.Contains(name, "\x00")
+		if !isValid || joined.Len()+1+len(name) > NamesMax {
 			continue
 		}
+
 		if joined.Len() > 0 {
 			joined.WriteByte(0)
 		}
+
 		joined.WriteString(name)
 	}
+
 	return Names(joined.String())
 }
 
@@ -191,7 +203,9 @@ func (n Names) Cut(size int) (first, rest Names) {
 	if len(n) <= size {
 		return n, ""
 	}
+
 	end := strings.LastIndexByte(string(n[:size+1]), 0)
+
 	return n[:end], n[end+1:]
 }
 
@@ -220,5 +234,6 @@ func FormatList(names []string) string {
 	if more := len(names) - most; more > 1 {
 		return fmt.Sprintf("%s and %d others", strings.Join(names[:most], ", "), more)
 	}
+
 	return strings.Join(names, ", ")
 }

@@ -36,8 +36,10 @@ func (k *PoolKey) UnmarshalText(b []byte) error {
 	if !named {
 		space, prefix = "", space
 	}
+
 	p, err := netip.ParsePrefix(prefix)
 	*k = PoolKey{Space: space, Prefix: p}
+
 	return err
 }
 
@@ -105,6 +107,7 @@ func (l Lease) Claim() Claim {
 			c.Without |= 1 << i
 		}
 	}
+
 	return c
 }
 
@@ -131,6 +134,7 @@ func (c Claim) ReleasedAddrs() []netip.Addr {
 			out = append(out, a)
 		}
 	}
+
 	return out
 }
 
@@ -147,15 +151,18 @@ func (c Claim) Overlaps(o Claim) bool {
 	if c.Without == 0 && o.Without == 0 {
 		return true
 	}
+
 	within := c.Block
 	if o.Block.Bits() > within.Bits() {
 		within = o.Block
 	}
+
 	for i, a := 0, within.Addr(); i < BlockMax && within.Contains(a); i, a = i+1, a.Next() {
 		if c.Covers(a) && o.Covers(a) {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -228,6 +235,7 @@ func (r *State) NetworkOf(pools []PoolKey) (Network, bool) {
 			return n, true
 		}
 	}
+
 	return Network{}, false
 }
 
@@ -239,7 +247,9 @@ func (r *State) Shared() []Network {
 			out = append(out, n)
 		}
 	}
+
 	slices.SortFunc(out, func(a, b Network) int { return strings.Compare(a.Shared.Name, b.Shared.Name) })
+
 	return out
 }
 
@@ -270,6 +280,7 @@ func (r *State) LeasesOf(pool PoolKey, host HostID) []Lease {
 			out = append(out, l)
 		}
 	}
+
 	return out
 }
 
@@ -295,12 +306,16 @@ func (r *State) HostsByCurrentName(name string, members []Member) []Host {
 			now[m.ID] = m.Info.Name
 		}
 	}
+
 	var out []Host
 	for id, h := range r.Hosts {
-		if h.Name == name || string(id) == name || id.Short() == name || name != "" && now[id] == name {
+		hasName := h.Name == name || name != "" && now[id] == name
+		hasID := string(id) == name || id.Short() == name
+		if hasName || hasID {
 			out = append(out, h)
 		}
 	}
+
 	slices.SortFunc(out, func(a, b Host) int {
 		if a.Tombstone != b.Tombstone {
 			if b.Tombstone {
@@ -308,7 +323,9 @@ func (r *State) HostsByCurrentName(name string, members []Member) []Host {
 			}
 			return 1
 		}
+
 		return cmp.Compare(a.ID, b.ID)
 	})
+
 	return out
 }

@@ -29,7 +29,7 @@ const (
 	stoppedGrace = 10 * time.Minute
 )
 
-// Local provides information about this host's containers. It is implemented in plugin/names.go.
+// Local provides information about this host's containers. It is implemented in plugin/naming.
 type Local interface {
 	// Endpoints returns the endpoints that the engine has reported, by ID.
 	Endpoints() map[string]engine.Endpoint

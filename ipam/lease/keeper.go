@@ -101,15 +101,18 @@ func Load(host cluster.HostID, d Disk) *Keeper {
 		Unconfirmed:   map[uint64]bool{},
 		ReleasedHoles: map[Hole]uint64{},
 	}
+
 	for key, s := range d.Pools {
 		k.Pools[key] = newPool(s)
 		for id := range s.Blocks {
 			k.Unconfirmed[id] = true
 		}
 	}
+
 	if k.Generation.pending() {
 		k.distrustBlocks()
 	}
+
 	return k
 }
 
@@ -128,6 +131,7 @@ func (k *Keeper) disk() *Disk {
 	for key, p := range k.Pools {
 		d.Pools[key] = p.StoredPool
 	}
+
 	return d
 }
 
@@ -138,6 +142,7 @@ func (k *Keeper) Pool(key cluster.PoolKey) *Pool {
 		p = newPool(newStoredPool())
 		k.Pools[key] = p
 	}
+
 	return p
 }
 
@@ -151,15 +156,18 @@ func (k *Keeper) Done(s Step, err error) {
 			}
 			continue
 		}
+
 		p := k.Pool(w.Pool)
 		if w.Lease == 0 {
 			delete(p.busy, w.Addr)
 		} else {
 			delete(p.changing, w.Lease)
 		}
+
 		if err != nil {
 			continue
 		}
+
 		switch {
 		case w.Lease != 0 && w.Block != nil:
 			p.Blocks[w.Lease] = *w.Block
@@ -172,8 +180,12 @@ func (k *Keeper) Done(s Step, err error) {
 			set(p.Freed, w.Addr, w.Freed)
 		}
 	}
+
 	if s.confirms && err == nil && !k.Generation.pending() {
-		k.Confirmed, k.BootChecked, k.DistrustReason, k.Refused = true, true, "", false
+		k.Confirmed = true
+		k.BootChecked = true
+		k.DistrustReason = ""
+		k.Refused = false
 	}
 }
 
@@ -200,7 +212,9 @@ func (k *Keeper) HandleResponse(request uint64, res cluster.Result, conflict *Cl
 	if !ok {
 		return Step{}, ErrStale
 	}
+
 	delete(k.Outstanding, request)
+
 	switch {
 	case c.Release != nil:
 		if res.Refused != nil && res.Refused.Code != cluster.NotHeld {
@@ -214,6 +228,7 @@ func (k *Keeper) HandleResponse(request uint64, res cluster.Result, conflict *Cl
 	case c.GrantExact != nil:
 		return k.handleGrant(c.GrantExact.Pool, res.Lease, true, conflict)
 	}
+
 	return Step{}, nil
 }
 
@@ -223,6 +238,7 @@ func (k *Keeper) find(lease uint64) (Block, bool) {
 			return b, true
 		}
 	}
+
 	return Block{}, false
 }
 
@@ -238,9 +254,11 @@ func (p *Pool) Sorted() []Block {
 	for _, b := range p.Blocks {
 		out = append(out, b)
 	}
+
 	slices.SortFunc(out, func(a, b Block) int {
 		return cmp.Or(a.Prefix.Addr().Compare(b.Prefix.Addr()), cmp.Compare(a.Lease, b.Lease))
 	})
+
 	return out
 }
 
@@ -252,6 +270,7 @@ func (p *Pool) Covering(a netip.Addr) (Block, bool) {
 			return b, true
 		}
 	}
+
 	return Block{}, false
 }
 
@@ -268,6 +287,7 @@ func (p *Pool) Empty(b Block) bool {
 			return false
 		}
 	}
+
 	return true
 }
 
@@ -386,6 +406,7 @@ func (d *Disk) Pool(key cluster.PoolKey) *StoredPool {
 		s = newStoredPool()
 		d.Pools[key] = s
 	}
+
 	return s
 }
 
@@ -421,5 +442,6 @@ func (d *Disk) Clone() Disk {
 	for key, s := range d.Pools {
 		out.Pools[key] = &StoredPool{Blocks: maps.Clone(s.Blocks), Used: maps.Clone(s.Used), Freed: maps.Clone(s.Freed)}
 	}
+
 	return out
 }

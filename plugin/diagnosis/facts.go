@@ -90,7 +90,8 @@ func (s clusterFacts) unresponsiveRouter() kernel.NeighborAddr {
 	routers := map[kernel.NeighborAddr]bool{}
 	for _, m := range s.expected {
 		result, probed := s.livenessOf(m)
-		if result.Liveness != underlay.NoResponse || !probed && m.State == cluster.Alive && !s.noneResponds {
+		isPresumedAlive := !probed && m.State == cluster.Alive && !s.noneResponds
+		if result.Liveness != underlay.NoResponse || isPresumedAlive {
 			return kernel.NeighborAddr{}
 		}
 
@@ -321,7 +322,9 @@ func (s clusterFacts) missingVoters() (missing, lost []problem.Host) {
 		h := problem.Host{ID: v.Host, Name: v.Name}
 		missing = append(missing, h)
 
-		if result, probed := s.liveness.Hosts[v.Host]; probed && !result.Unroutable() && result.Liveness != underlay.Responding && result.Liveness != underlay.Rejected {
+		result, probed := s.liveness.Hosts[v.Host]
+		responds := result.Liveness == underlay.Responding || result.Liveness == underlay.Rejected
+		if probed && !result.Unroutable() && !responds {
 			lost = append(lost, h)
 		}
 	}

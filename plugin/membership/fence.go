@@ -123,12 +123,7 @@ func (f *Fencer) Prepare(ctx context.Context, gen uint64) error {
 // confirm reports to the cluster, which has removed this host, that the local containers are fenced, so that other
 // hosts can reuse their addresses. It reports whether it succeeded.
 func (f *Fencer) confirm(ctx context.Context) bool {
-	err := f.Driver.Sync(ctx, 0)
-	if err == nil {
-		_, err = f.Ledger.Propose(ctx, cluster.Command{Confirm: &cluster.Confirm{}})
-	}
-
-	if err != nil {
+	if err := f.syncAndConfirm(ctx); err != nil {
 		f.Log.WithError(err).Debug("cannot yet confirm to the cluster that local containers are fenced")
 		return false
 	}
@@ -136,4 +131,14 @@ func (f *Fencer) confirm(ctx context.Context) bool {
 	f.Log.Info("confirmed to the cluster that local containers are fenced; other hosts can now use the addresses of this host")
 
 	return true
+}
+
+func (f *Fencer) syncAndConfirm(ctx context.Context) error {
+	if err := f.Driver.Sync(ctx, 0); err != nil {
+		return err
+	}
+
+	_, err := f.Ledger.Propose(ctx, cluster.Command{Confirm: &cluster.Confirm{}})
+
+	return err
 }

@@ -190,7 +190,8 @@ func (d *Departure) releaseResources(ctx context.Context, hadLeader bool) (failu
 			timeout = leaveTimeout
 		}
 
-		if refused && why.Code != cluster.InUse || time.Since(start) >= timeout || !notify.Wait(ctx, nil, leaveRetryInterval) {
+		isFinal := refused && why.Code != cluster.InUse
+		if isFinal || time.Since(start) >= timeout || !notify.Wait(ctx, nil, leaveRetryInterval) {
 			return append(failures, err.Error())
 		}
 	}

@@ -23,7 +23,7 @@ const (
 	suspectDuration     = 20 * time.Second
 )
 
-// MissingHosts selects and probes the hosts for a LivenessMonitor. It is implemented in plugin/cluster_problems.go.
+// MissingHosts selects and probes the hosts for a LivenessMonitor. It is implemented in plugin/diagnosis.
 type MissingHosts interface {
 	// Unresponsive returns the hosts to probe, with their addresses. suspected lists the hosts that were recently
 	// passed to LivenessMonitor.Suspect.

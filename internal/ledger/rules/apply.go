@@ -37,24 +37,28 @@ func Decode(b []byte) (*cluster.State, error) {
 	if err := json.Unmarshal(b, r); err != nil {
 		return nil, fmt.Errorf("decode cluster state: %w", err)
 	}
+
 	return withMaps(r), nil
 }
 
 // withMaps returns a shallow copy of r in which no map is nil.
 func withMaps(r *cluster.State) *cluster.State {
-	next, empty := *r, New()
+	next := *r
+	empty := New()
 	if next.Hosts == nil {
 		next.Hosts = empty.Hosts
 	}
 	if next.Pools == nil {
 		next.Pools = empty.Pools
 	}
+
 	if next.Networks == nil {
 		next.Networks = empty.Networks
 	}
 	if next.Requests == nil {
 		next.Requests = empty.Requests
 	}
+
 	return &next
 }
 
@@ -68,21 +72,28 @@ func Apply(r *cluster.State, c cluster.Command, index uint64) (*cluster.State, c
 	if r == nil {
 		r = New()
 	}
+
 	d := edit(r, index)
 	res, remember := d.run(c)
 	if res.Refused != nil {
 		d = edit(r, index) // discard any changes of a rejected command
 		res = cluster.Result{Index: res.Index, Refused: res.Refused}
 	}
+
 	d.Version = max(d.Version, c.Version)
+
 	if res.Index == 0 {
 		res.Index = d.Index
 	}
+
 	if _, stays := d.Hosts[c.Host]; remember && stays {
 		kept := res // omit the holder lists, which would otherwise be stored once per host
-		kept.Pool.Holders, kept.Network.Holders, kept.Network.Shared = nil, nil, nil
+		kept.Pool.Holders = nil
+		kept.Network.Holders = nil
+		kept.Network.Shared = nil
 		d.requests()[c.Host] = &cluster.LastRequest{Request: c.Request, Result: kept}
 	}
+
 	return d.State, res
 }
 
@@ -91,6 +102,7 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	if why := Validate(c); why != nil {
 		return cluster.Result{Refused: why}, false
 	}
+
 	why := d.admit(c)
 	last := d.LastRequest(c.Host)
 	switch {
@@ -115,6 +127,7 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 	case c.Request < last.Request:
 		return refused(cluster.StaleSession, "request %d of host %s arrived late: request %d was already answered", c.Request, d.nameOf(c.Host), last.Request), false
 	}
+
 	return d.dispatch(c), true
 }
 
@@ -122,7 +135,8 @@ func (d *draft) run(c cluster.Command) (cluster.Result, bool) {
 // state.
 func (d *draft) replay(res cluster.Result) cluster.Result {
 	res.Pool.Holders = d.Pools[res.Pool.Key].Holders
-	res.Network.Holders, res.Network.Shared = d.Networks[res.Network.ID].Holders, d.Networks[res.Network.ID].Shared
+	res.Network.Holders = d.Networks[res.Network.ID].Holders
+	res.Network.Shared = d.Networks[res.Network.ID].Shared
 	return res
 }
 
@@ -142,6 +156,7 @@ func (d *draft) admit(c cluster.Command) *cluster.Refusal {
 	case c.Session == 0 || c.Session != h.Session:
 		return cluster.Refuse(cluster.StaleSession, "session %d of host %s has ended; the current session is %d", c.Session, h.Name, h.Session)
 	}
+
 	return nil
 }
 
@@ -178,6 +193,7 @@ func (d *draft) dispatch(c cluster.Command) cluster.Result {
 	case c.Unshare != nil:
 		return d.unshare(*c.Unshare)
 	}
+
 	return refused(cluster.Invalid, "the command is empty or unknown to this version: upgrade isthmus on all hosts")
 }
 
@@ -202,8 +218,10 @@ func edit(r *cluster.State, index uint64) *draft {
 
 func writable[K comparable, V any](m *map[K]V, own *bool) map[K]V {
 	if !*own {
-		*m, *own = maps.Clone(*m), true
+		*m = maps.Clone(*m)
+		*own = true
 	}
+
 	return *m
 }
 
@@ -232,10 +250,13 @@ func (e Entry) Apply(r *cluster.State, version uint64) (*cluster.State, cluster.
 	if err := json.Unmarshal(e.Command, &c); err != nil {
 		c = cluster.Command{}
 	}
+
 	if c.Version > version || countOperations(c) == 0 && e.isLater(version) {
 		return r, cluster.Result{}, ErrLaterRelease
 	}
+
 	next, res := Apply(r, c, e.Index)
+
 	return next, res, nil
 }
 
@@ -245,12 +266,15 @@ func (e Entry) isLater(version uint64) bool {
 	if json.Unmarshal(e.Command, &fields) != nil {
 		return false
 	}
+
 	for name := range fields {
 		if !commandFields[name] {
 			return true
 		}
 	}
+
 	var of uint64
+
 	return json.Unmarshal(fields["version"], &of) == nil && of > version
 }
 
@@ -261,6 +285,7 @@ var commandFields = func() map[string]bool {
 		name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
 		known[name] = true
 	}
+
 	return known
 }()
 
@@ -290,23 +315,30 @@ func Sum(r *cluster.State) uint64 {
 	h := xxhash.New()
 	write := func(v any, holders []cluster.HostID) {
 		_ = json.NewEncoder(h).Encode(v) // encoding a state cannot fail
-		for _, id := range holders {     // hashed directly, because holders are as numerous as leases
+
+		for _, id := range holders { // hashed directly, because holders are as numerous as leases
 			_, _ = h.WriteString(string(id))
 		}
 	}
+
 	head := *withMaps(r)
-	head.Pools, head.Networks, head.Leases = nil, nil, cluster.Leases{}
+	head.Pools = nil
+	head.Networks = nil
+	head.Leases = cluster.Leases{}
 	write(&head, nil)
+
 	for _, key := range poolsByKey(r) {
 		p := r.Pools[key]
 		p.Holders = nil
 		write([]any{p, r.Leases.Sum(key)}, r.Pools[key].Holders)
 	}
+
 	for _, id := range slices.Sorted(maps.Keys(r.Networks)) {
 		n := r.Networks[id]
 		n.Holders = nil
 		write(n, r.Networks[id].Holders)
 	}
+
 	return h.Sum64()
 }
 
@@ -317,9 +349,11 @@ func Size(r *cluster.State) int {
 	for _, p := range r.Pools {
 		size += holder * len(p.Holders)
 	}
+
 	for _, n := range r.Networks {
 		size += holder * len(n.Holders)
 	}
+
 	return size
 }
 
@@ -342,9 +376,11 @@ func (l *Recent) Add(e Entry, before, after *cluster.State) {
 		*l = RecentAfter(after)
 		return
 	}
+
 	if old := len(l.entries) - RetainedEntries(after); old >= RetainedEntries(after) {
 		*l = Recent{l.entries[old-1].Index + after.Offset, slices.Clone(l.entries[old:])}
 	}
+
 	l.entries = append(l.entries, e)
 }
 
@@ -354,6 +390,8 @@ func (l *Recent) Since(now *cluster.State, gen, index uint64) ([]Entry, bool) {
 	if gen != now.Gen || index < l.begin || index > now.Index {
 		return nil, false
 	}
+
 	first := sort.Search(len(l.entries), func(i int) bool { return l.entries[i].Index+now.Offset > index })
+
 	return slices.Clip(l.entries[first:]), true
 }

@@ -26,6 +26,7 @@ func (d *draft) grant(host cluster.HostID, c cluster.Grant) cluster.Result {
 	if !ok {
 		return unknownPool(c.Pool)
 	}
+
 	in := p.Key.Prefix
 	if c.Range.IsValid() {
 		in = c.Range.Masked()
@@ -33,27 +34,36 @@ func (d *draft) grant(host cluster.HostID, c cluster.Grant) cluster.Result {
 			return refused(cluster.OutOfRange, "the range %s is not inside pool %s: choose an --ip-range inside of the --subnet", c.Range, p.Key)
 		}
 	}
+
 	if why := d.checkAwaitingHello(p.Key); why != nil {
 		return cluster.Result{Refused: why}
 	}
+
 	width := in.Addr().BitLen()
 	whole := spanOf(in)
-	taken, excluded := d.covered(p.Key, nil), unusable(p)
+	taken := d.covered(p.Key, nil)
+	excluded := unusable(p)
+
 	for k := min(blockSize(p, c.Want), width-in.Bits()); k >= 0; k-- {
 		at, ok := nextFit(whole, p.Cursor, k, taken, excluded)
 		if !ok {
 			continue
 		}
+
 		l := cluster.Lease{ID: d.Index, Pool: p.Key, Block: at.prefix(width, k), Holder: host}
 		d.Leases = d.Leases.With(l)
+
 		if next, ok := at.last.after(); ok && spanOf(p.Key.Prefix).contains(next) {
 			p.Cursor = next.addr(width)
 		} else {
 			p.Cursor = p.Key.Prefix.Addr()
 		}
+
 		d.pools()[p.Key] = p
+
 		return cluster.Result{Pool: p, Lease: l}
 	}
+
 	return d.poolFull(p, whole, in)
 }
 
@@ -64,8 +74,10 @@ func blockSize(p cluster.Pool, want int) int {
 	if want > 0 {
 		k = min(bits.Len(uint(want-1)), maxBlock)
 	}
+
 	size := p.Key.Prefix.Addr().BitLen() - p.Key.Prefix.Bits()
 	share := size - bits.Len(uint(2*max(1, len(p.Holders))-1)) // log2(size / (2 * holders)), rounded down
+
 	return max(0, min(k, share))
 }
 
@@ -75,28 +87,34 @@ func (d *draft) poolFull(p cluster.Pool, in span, asked netip.Prefix) cluster.Re
 	excluded := unusable(p)
 	held := map[cluster.HostID]int{}
 	total := 0
+
 	for l := range d.Leases.InPool(p.Key) {
 		if n := countUsable(coveredSpans(l), in, excluded); n > 0 {
 			held[l.Holder] += n
 			total += n
 		}
 	}
+
 	where := "pool " + p.Key.String()
 	if asked != p.Key.Prefix {
 		where = fmt.Sprintf("range %s of pool %s", asked, p.Key)
 	}
+
 	if total == 0 {
 		return refused(cluster.Full, "%s has no address for containers at all: use a larger --subnet or --ip-range", where)
 	}
+
 	ids := slices.Sorted(maps.Keys(held))
 	var counts []string
 	for _, id := range ids {
 		counts = append(counts, fmt.Sprintf("%s %d", d.nameOf(id), held[id]))
 	}
+
 	slices.Sort(counts)
 	res := refused(cluster.Full, "%s has no free address left: all %d are leased (%s): stop containers there, or use a larger --subnet%s",
 		where, total, strings.Join(counts, ", "), d.remedies(ids))
 	res.Refused.Holders = ids
+
 	return res
 }
 
@@ -108,6 +126,7 @@ func (d *draft) grantExact(host cluster.HostID, c cluster.GrantExact) cluster.Re
 	if why := d.checkAssignable(p, c.Addr, host); why != nil {
 		return cluster.Result{Refused: why}
 	}
+
 	l, ok := d.Leases.Covering(p.Key, c.Addr)
 	if !ok {
 		if why := d.checkAwaitingHello(p.Key); why != nil {
@@ -116,6 +135,7 @@ func (d *draft) grantExact(host cluster.HostID, c cluster.GrantExact) cluster.Re
 		l = cluster.Lease{ID: d.Index, Pool: p.Key, Block: netip.PrefixFrom(c.Addr, c.Addr.BitLen()), Holder: host}
 		d.Leases = d.Leases.With(l)
 	}
+
 	return cluster.Result{Pool: p, Lease: l}
 }
 
@@ -124,16 +144,20 @@ func (d *draft) release(host cluster.HostID, c cluster.Release) cluster.Result {
 	if l.ID == 0 {
 		return cluster.Result{}
 	}
+
 	if l.Holder != host {
 		res := refused(cluster.NotHeld, "the block %s of pool %s belongs to host %s: only that host can give it back", l.Block, l.Pool, d.nameOf(l.Holder))
 		res.Refused.Holders = []cluster.HostID{l.Holder}
 		return res
 	}
+
 	if c.Addr.IsValid() {
 		return d.releaseAddress(l, c.Addr)
 	}
+
 	d.Leases = d.Leases.Without(l.ID)
 	d.dropUnused(l.Pool)
+
 	return cluster.Result{Lease: l}
 }
 
@@ -145,9 +169,11 @@ func (d *draft) releaseAddress(l cluster.Lease, a netip.Addr) cluster.Result {
 	if !l.Covers(a) {
 		return cluster.Result{Lease: l}
 	}
+
 	l = without(l, a)
 	d.storeShrunk(l)
 	d.dropUnused(l.Pool)
+
 	return cluster.Result{Lease: l}
 }
 
@@ -159,6 +185,7 @@ func without(l cluster.Lease, gone ...netip.Addr) cluster.Lease {
 			l.Without = slices.Insert(l.Without, at, a)
 		}
 	}
+
 	return l
 }
 
@@ -178,19 +205,25 @@ func (d *draft) storeShrunk(l cluster.Lease) {
 func coveredSpans(l cluster.Lease) []span {
 	block := spanOf(l.Block)
 	var out []span
-	from, ok := block.first, true
+	from := block.first
+	ok := true
+
 	for _, a := range l.Without {
 		n := toUint128(a)
 		if from.compare(n) < 0 {
 			out = append(out, span{from, n.before()})
 		}
-		if from, ok = n.after(); !ok {
+
+		from, ok = n.after()
+		if !ok {
 			return out
 		}
 	}
+
 	if from.compare(block.last) <= 0 {
 		out = append(out, span{from, block.last})
 	}
+
 	return out
 }
 
@@ -207,6 +240,7 @@ func (d *draft) covered(key cluster.PoolKey, which func(cluster.Lease) bool) []s
 			out = append(out, coveredSpans(l)...)
 		}
 	}
+
 	return disjoint(out)
 }
 
@@ -215,9 +249,11 @@ func (d *draft) covered(key cluster.PoolKey, which func(cluster.Lease) bool) []s
 func countUsable(spans []span, within span, excluded []uint128) int {
 	n := 0
 	for _, s := range spans {
-		if s = s.within(within); s.first.compare(s.last) > 0 {
+		s = s.within(within)
+		if s.first.compare(s.last) > 0 {
 			continue
 		}
+
 		n += int(s.last.lo-s.first.lo) + 1
 		for _, a := range excluded {
 			if s.contains(a) {
@@ -225,6 +261,7 @@ func countUsable(spans []span, within span, excluded []uint128) int {
 			}
 		}
 	}
+
 	return n
 }
 
@@ -240,6 +277,7 @@ func intersect(a, b []span) bool {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -250,6 +288,7 @@ func nextFit(in span, cursor netip.Addr, k int, taken []span, excluded []uint128
 	if cursor.IsValid() && in.contains(toUint128(cursor)) {
 		starts = []uint128{toUint128(cursor), in.first}
 	}
+
 	for _, from := range starts {
 		for {
 			at, ok := in.firstFree(from, k, taken)
@@ -259,11 +298,14 @@ func nextFit(in span, cursor netip.Addr, k int, taken []span, excluded []uint128
 			if usable(at, k, excluded) {
 				return at, true
 			}
-			if from, ok = at.last.after(); !ok {
+
+			from, ok = at.last.after()
+			if !ok {
 				break
 			}
 		}
 	}
+
 	return span{}, false
 }
 
@@ -275,6 +317,7 @@ func usable(block span, k int, excluded []uint128) bool {
 			n++
 		}
 	}
+
 	return k >= 16 || n < 1<<k
 }
 
@@ -286,7 +329,9 @@ func toUint128(a netip.Addr) uint128 {
 		b := a.As4()
 		return uint128{0, uint64(binary.BigEndian.Uint32(b[:]))}
 	}
+
 	b := a.As16()
+
 	return uint128{binary.BigEndian.Uint64(b[:8]), binary.BigEndian.Uint64(b[8:])}
 }
 
@@ -294,7 +339,9 @@ func (n uint128) addr(width int) netip.Addr {
 	if width == 32 {
 		return netip.AddrFrom4([4]byte(binary.BigEndian.AppendUint32(nil, uint32(n.lo))))
 	}
+
 	b := binary.BigEndian.AppendUint64(nil, n.hi)
+
 	return netip.AddrFrom16([16]byte(binary.BigEndian.AppendUint64(b, n.lo)))
 }
 
@@ -336,7 +383,8 @@ func (n uint128) alignUp(k int) (uint128, bool) {
 type span struct{ first, last uint128 }
 
 func spanOf(p netip.Prefix) span {
-	first, m := toUint128(p.Masked().Addr()), mask(p.Addr().BitLen()-p.Bits())
+	first := toUint128(p.Masked().Addr())
+	m := mask(p.Addr().BitLen() - p.Bits())
 	return span{first, uint128{first.hi | m.hi, first.lo | m.lo}}
 }
 
@@ -352,12 +400,14 @@ func (s span) within(o span) span {
 	if o.last.compare(s.last) < 0 {
 		s.last = o.last
 	}
+
 	return s
 }
 
 // disjoint sorts spans and merges overlapping spans in place.
 func disjoint(spans []span) []span {
 	slices.SortFunc(spans, func(a, b span) int { return a.first.compare(b.first) })
+
 	out := spans[:0]
 	for _, s := range spans {
 		if n := len(out); n > 0 && s.first.compare(out[n-1].last) <= 0 {
@@ -366,8 +416,10 @@ func disjoint(spans []span) []span {
 			}
 			continue
 		}
+
 		out = append(out, s)
 	}
+
 	return out
 }
 
@@ -378,6 +430,7 @@ func (s span) firstFree(from uint128, k int, taken []span) (span, bool) {
 	if from.compare(s.first) < 0 {
 		from = s.first
 	}
+
 	at, ok := from.alignUp(k)
 	for i := 0; ok; i++ {
 		m := mask(k)
@@ -385,16 +438,21 @@ func (s span) firstFree(from uint128, k int, taken []span) (span, bool) {
 		if block.last.compare(s.last) > 0 {
 			return span{}, false
 		}
+
 		for i < len(taken) && taken[i].last.compare(block.first) < 0 {
 			i++
 		}
+
 		if i == len(taken) || taken[i].first.compare(block.last) > 0 {
 			return block, true
 		}
-		if at, ok = taken[i].last.after(); ok {
+
+		at, ok = taken[i].last.after()
+		if ok {
 			at, ok = at.alignUp(k)
 		}
 	}
+
 	return span{}, false
 }
 
