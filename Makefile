@@ -1,5 +1,5 @@
 # Each target is one line that calls a script.
-.PHONY: help build plugin release push licenses install lint test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-links test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly bench bench-scale demo demo-down lab clean
+.PHONY: help build plugin release push licenses install lint test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-links test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly fuzz bench bench-scale demo demo-down lab clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 14
@@ -75,6 +75,9 @@ soak: ## inject faults on five hosts for ten minutes, and compare the fast path 
 
 nightly: ## run the long simulation and Raft fault tests
 	@scripts/test nightly
+
+fuzz: ## run each fuzz target for ten seconds, or for a given time: make fuzz TIME=2m
+	@scripts/fuzz $(TIME)
 
 bench: ## compare isthmus with host networking and Docker's own drivers
 	@scripts/bench
