@@ -378,6 +378,10 @@ func TestJoinRecreatesMissingDevice(t *testing.T) {
 	h.app()
 	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
 	h.kernel.Delete(kernel.Link{Name: "is-v4097"}.Key())
+
+	// The loop may recreate the device before Join runs, so the first attempt is made to fail in any case.
+	h.kernel.Fail(1, "make is-e7765620000", errors.New("no such device"))
+
 	_, err := h.callJoin("web")
 	h.ok(err)
 	h.contains("link is-v4097")

@@ -102,7 +102,7 @@ func (d deployment) run(t *testing.T, h *lab.Host, name string, options []string
 // well below the 60 s for which nginx waits for a connection.
 func curlCommand(urls ...string) []string {
 	command := []string{"curl", "--silent", "--parallel", "--parallel-immediate", "--parallel-max", "300", "--write-out", `exit=%{exitcode}\n`}
-	command = append(command, "--max-time", fmt.Sprint(min(scaled(20*time.Second), 50*time.Second).Seconds()))
+	command = append(command, "--max-time", "50")
 	for _, url := range urls {
 		command = append(command, fmt.Sprintf("%s/?[1-%d]", url, concurrent))
 	}

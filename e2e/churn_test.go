@@ -21,7 +21,7 @@ import (
 )
 
 // churn starts many containers on all hosts concurrently and then removes them. No address may be allocated twice, and
-// every endpoint must appear in the FDB of the other hosts within 1 s of its Join.
+// every endpoint must appear in the FDB of the other hosts right after its Join.
 func churn(t *testing.T, s *site) {
 	starts := shortOrLong(12, 50)
 	// The network is internal so that Docker emits the connect event as soon as Join returns. Otherwise Docker would
@@ -208,11 +208,11 @@ func engineRequest(ctx context.Context, h *lab.Host, method, path string, reques
 	return decode(string(answer), response)
 }
 
-// checkPropagation checks that each container appeared in the FDB of every other host within 1 s of its Join. Time in
+// checkPropagation checks that each container appeared in the FDB of every other host right after its Join. Time in
 // which either host waited for a CPU or the disk is excluded, because it reflects other load on the test machine.
 func checkPropagation(t *testing.T, r recorder, boxes []*box, joined map[string]time.Time) {
 	t.Helper()
-	limit := scaled(time.Second)
+	const limit = 5 * time.Second // The periodic resync, every 10 s, would exceed this limit for half of the containers.
 	var made, done []lag
 	eventually(t, 5*time.Second, func() (err error) {
 		made, done, err = r.lags(boxes, joined)
@@ -263,7 +263,7 @@ func addressMoves(t *testing.T, s *site) {
 					for {
 						_, err := watchers[h.Index-1].exec(t.Context(), "sh", "-ec", "ping -c 1 -W 1 "+b.ip4+"; ping -c 1 -W 1 "+b.ip6)
 						took[h.Index-1] = time.Since(started).Round(time.Millisecond)
-						if err == nil || took[h.Index-1] > scaled(2*time.Second) {
+						if err == nil || took[h.Index-1] > 10*time.Second { // A stale neighbor entry lasts at least 15 s.
 							return err
 						}
 					}

@@ -80,7 +80,7 @@ func TestEncrypted(t *testing.T) {
 			if err == nil {
 				err = json.Unmarshal([]byte(out), &f)
 			}
-			if gap := time.Duration(f.Lost) * interval; err != nil || gap > scaled(2*time.Second) {
+			if gap := time.Duration(f.Lost) * interval; err != nil || gap > 6*time.Second { // WireGuard itself would reconnect only after the stream.
 				t.Errorf("%v lost: %s, %v", gap, out, err)
 			}
 			reach(t)
@@ -98,7 +98,7 @@ func TestEncrypted(t *testing.T) {
 			if err == nil {
 				err = json.Unmarshal([]byte(out), &f)
 			}
-			if err != nil || f.Lost != 0 || f.Broken != "" || f.MaxGapMillis > float64(scaled(time.Second).Milliseconds()) {
+			if err != nil || f.Lost != 0 || f.Broken != "" || f.MaxGapMillis > 4500 { // WireGuard repeats a lost handshake after 5 s.
 				t.Errorf("a connection over the change of keys: %s, %v", out, err)
 			}
 			t.Logf("longest gap %.0f ms", f.MaxGapMillis)
@@ -315,7 +315,7 @@ func TestNoPlaintext(t *testing.T) {
 func (s *plaintextLab) startFlows(t *testing.T) {
 	(&routes{site: s.site}).forwardIPv6(t)
 	s.wire = begin(t, s.Switch(), "box", "sniff", "--again=200ms", "--subnet=10.48.0.0/16,fd48::/16,fd69:7374:686d:7573::/64")
-	pause := "--pause=" + scaled(60*time.Millisecond).String() // faster than the hosts can encrypt would only fill queues
+	pause := "--pause=200ms" // faster than the hosts can encrypt would only fill queues
 	beat := writeTargets(t, s.Host(1), "beat", []target{{Label: heartbeat, To: echoAt("10.99.0.254"), Kinds: []string{"sendto"}}})
 	docker(t, s.Host(1), "run", "-d", withTargets, lab.Image, "box", "spray", pause, beat)
 	for _, h := range s.Hosts() {

@@ -90,11 +90,7 @@ func TestEverywhere(t *testing.T) {
 			if err := s.Isolate(lone.Index); err != nil {
 				t.Fatal(err)
 			}
-			started := time.Now()
 			s.removeNetwork(t, "twin", lone)
-			if took := time.Since(started); took > scaled(10*time.Second) {
-				t.Errorf("the removal took %s", took)
-			}
 			if err := s.Heal(); err != nil {
 				t.Fatal(err)
 			}

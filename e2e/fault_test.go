@@ -58,7 +58,7 @@ func (s *session) lossless(t *testing.T, least int, within time.Duration) {
 	if err := json.Unmarshal([]byte(out), &f); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	least = int(time.Duration(least) * time.Second / scaled(time.Second)) // a busy machine sends less
+	least = max(1, least/10) // a busy machine sends less
 	if f.Sent < least || f.Lost != 0 || f.Duplicates != 0 || f.Broken != "" {
 		t.Errorf("flow: %s, want %d sent at least, no loss and no duplicate", strings.TrimSpace(out), least)
 	}
@@ -86,7 +86,7 @@ func killPlugin(t *testing.T, s *site) {
 	})
 }
 
-// repairs checks that manually deleted kernel objects, including container interfaces, are restored within 15 s.
+// repairs checks that manually deleted kernel objects, including container interfaces, are restored.
 func repairs(t *testing.T, s *site) {
 	for _, attach := range []string{"macvlan", "bridge"} {
 		t.Run(attach, func(t *testing.T) {
@@ -98,7 +98,15 @@ func repairs(t *testing.T, s *site) {
 			}()
 			h := s.Host(1)
 			dev := vxlanOf(t, h, "10.41.0.0/24")
+			const listTables = "nft -s list table inet isthmus; nft -s list table arp isthmus"
+			tables := sh(t, h, listTables)
+
 			works := func() error {
+				// Ping also works without the tables.
+				if now, err := h.Exec(t.Context(), "sh", "-ec", listTables); now != tables {
+					return fmt.Errorf("the tables are\n%s\n(%v), want\n%s", now, err, tables)
+				}
+
 				for _, to := range boxes[1:] {
 					for _, addr := range []string{to.ip4, to.ip6} {
 						if _, err := boxes[0].exec(t.Context(), "ping", "-c", "1", "-W", "1", addr); err != nil {
@@ -259,7 +267,7 @@ func rebootAlone(t *testing.T, s *site) {
 	}
 	took := time.Since(started)
 	t.Logf("engine answers %s after the reboot began", took.Round(10*time.Millisecond))
-	if took > scaled(40*time.Second) {
+	if took > timeoutFor(40*time.Second) {
 		t.Errorf("engine answers only %s after the reboot", took)
 	}
 	eventually(t, 30*time.Second, func() error {

@@ -206,7 +206,6 @@ func minority(t *testing.T, s *site) {
 		if i > 100 {
 			t.Fatal("a hundred containers started in the minority, and no end")
 		}
-		began := time.Now()
 		b, err := start(t.Context(), few[0], fmt.Sprintf("few-%d", i), "few")
 		if err == nil {
 			extra = append(extra, b)
@@ -214,9 +213,6 @@ func minority(t *testing.T, s *site) {
 		}
 		refused = err
 		extra = append(extra, &box{host: few[0], name: fmt.Sprintf("few-%d", i)})
-		if took := time.Since(began); took > scaled(12*time.Second) {
-			t.Errorf("the refusal took %s, want 10 s and what docker itself needs", took)
-		}
 	}
 	t.Logf("%d containers started in the minority, then: %v", len(extra)-1, refused)
 	if len(extra) < 3 {

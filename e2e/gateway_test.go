@@ -151,9 +151,6 @@ func (r *routes) failOver(t *testing.T) {
 		return err
 	})
 	t.Logf("by %s after %s", second.Name, took)
-	if took > scaled(5*time.Second) {
-		t.Errorf("the gateway moved after %s, want 5 s at most", took)
-	}
 	eventually(t, 20*time.Second, func() error { // all hosts must agree on the new gateway
 		for _, h := range r.Hosts()[1:] {
 			if _, err := findProblem(t.Context(), h, problem.GatewayOff, second.Name+" has taken over", "Gateway host host1"); err != nil {

@@ -267,7 +267,7 @@ func checkIsolation(t *testing.T, s *site, all []probeBox, fast bool) {
 			r.addTunnelTargets(t, all, to, s.Host(3-to.host.Index))
 		}
 	}
-	spray := fmt.Sprintf("box spray --rounds %d --pause %s ", shortOrLong(5, 100), min(scaled(100*time.Millisecond), 250*time.Millisecond))
+	spray := fmt.Sprintf("box spray --rounds %d --pause %s ", shortOrLong(5, 100), 250*time.Millisecond)
 	scripts := map[*lab.Host]string{}
 	for _, from := range all {
 		scripts[from.host] += fmt.Sprintf("docker exec %s %s & all=\"$all $!\"\n", from.name, spray+writeTargets(t, from.host, from.name, r.targets[from.name]))

@@ -36,8 +36,10 @@ func TestMachinePolicy(t *testing.T) {
 				lab.Must(t)(web.host.Exec(t.Context(), "ip", "route", "add", db.ip6, "via", db.host.IP6().String()))
 				lab.Must(t)(db.host.Exec(t.Context(), "ip", "route", "add", web.ip6, "via", web.host.IP6().String()))
 			}
-			checkAttempts(t, web.tries(db.ip4, "tcp:7000", true), web.tries(db.ip6, "tcp:7000", true), web.tries(near.ip4, "udp", true),
-				web.tries(db.ip4, "udp", false), near.tries(db.ip6, "tcp:7000", false), db.tries(near.ip4, "udp", false))
+			checkAttempts(t, allowed(web, db.ip4, "tcp:7000"), allowed(web, db.ip6, "tcp:7000"), allowed(web, near.ip4, "udp"),
+				denied(web, db.ip4, "udp"),
+				denied(near, db.ip6, "tcp:7000"),
+				denied(db, near.ip4, "udp"))
 		})
 	}
 }

@@ -239,7 +239,7 @@ func (x *transfers) checkTransfers(t *testing.T, w mtuSetup) {
 			}
 		}
 		for _, a := range addrs {
-			if _, err := from.exec(t.Context(), "box", "tcp", "--size", "3000000", "--timeout", scaled(20*time.Second).String(), a); err != nil {
+			if _, err := from.exec(t.Context(), "box", "tcp", "--size", "3000000", "--timeout", timeoutFor(20*time.Second).String(), a); err != nil {
 				out, _ := isthmus(t.Context(), from.host, "status")
 				t.Fatalf("%v\n%s", err, out)
 			}
@@ -324,5 +324,5 @@ func TestMTURemedy(t *testing.T) {
 	for _, h := range s.Hosts() {
 		awaitStatusText(t, h, true, []string{"All is well."})
 	}
-	boxes[0].must(t, "box", "tcp", "--size", "3000000", "--timeout", scaled(20*time.Second).String(), boxes[1].ip4)
+	boxes[0].must(t, "box", "tcp", "--size", "3000000", "--timeout", timeoutFor(20*time.Second).String(), boxes[1].ip4)
 }

@@ -276,7 +276,7 @@ func (c dnsScenario) compare(t *testing.T, alone, isthmus *lab.Host) {
 			if err != nil || !compared || out == want {
 				return err
 			}
-			if !strings.HasPrefix(line, "ask ") || time.Since(started) > scaled(nameTime) {
+			if !strings.HasPrefix(line, "ask ") || time.Since(started) > timeoutFor(nameTime) {
 				t.Errorf("%s\n%s\nwith Docker alone:\n%s", line, out, want)
 				return nil
 			}

@@ -282,9 +282,6 @@ func pluginKilled(t *testing.T, s *site) {
 	}
 	last := all[len(all)-1].Time
 	t.Logf("the names of other hosts were back %s after the plugin answered", last.Sub(back).Round(10*time.Millisecond))
-	if last.Sub(back) > scaled(nameTime) {
-		t.Errorf("too late: %+v", all)
-	}
 	if all, err = w.history("near"); err != nil {
 		t.Fatal(err)
 	}

@@ -161,7 +161,7 @@ func TestNAT(t *testing.T) {
 			if err == nil {
 				err = json.Unmarshal([]byte(out), &f)
 			}
-			if gap := time.Duration(f.Lost) * interval; err != nil || gap > scaled(4*time.Second) {
+			if gap := time.Duration(f.Lost) * interval; err != nil || gap > 7*time.Second { // WireGuard itself would reconnect only after the stream.
 				t.Errorf("%v lost: %s, %v", gap, out, err)
 			}
 			s.awaitMembers(t, 3)

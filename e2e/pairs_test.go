@@ -236,13 +236,13 @@ func (c combination) attempts(s *site, boxes []*box) (out []attempt) {
 		hasSecond := number == 2
 
 		out = append(out,
-			b.tries(peer.name, "tcp:7000", true),
-			peer.tries(b.ip4, "tcp:7000", true),
+			allowed(b, peer.name, "tcp:7000"),
+			allowed(peer, b.ip4, "tcp:7000"),
 			peer.tries(b.ip4, "udp", !c.has("policy")),
 			b.tries(internet4, "ping", hasGateway || hasSecond))
 
 		if c.has("ipv6") {
-			out = append(out, peer.tries(b.ip6, "tcp:7000", true), peer.tries(b.ip6, "udp", !c.has("policy")))
+			out = append(out, allowed(peer, b.ip6, "tcp:7000"), peer.tries(b.ip6, "udp", !c.has("policy")))
 		}
 		if usesGwbridge := c.has("vxlan") && !c.has("distributed", "one-gateway"); c.has("ipv6") && !usesGwbridge {
 			out = append(out, b.tries(internet6, "ping", hasGateway))
@@ -255,7 +255,7 @@ func (c combination) attempts(s *site, boxes []*box) (out []attempt) {
 			out = append(out, attempt{s.Switch().Exec, "the switch", b.host.IP().String(), fmt.Sprint("http:808", number), isPublished})
 		}
 		if hasSecond {
-			out = append(out, b.tries("neighbor", "udp", true))
+			out = append(out, allowed(b, "neighbor", "udp"))
 		}
 	}
 

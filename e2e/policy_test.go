@@ -87,7 +87,19 @@ type attempt struct {
 	want bool
 }
 
+func allowed(from *box, to, how string) attempt { return from.tries(to, how, true) }
+func denied(from *box, to, how string) attempt  { return from.tries(to, how, false) }
+
 func (b *box) tries(to, how string, want bool) attempt { return attempt{b.exec, b.name, to, how, want} }
+
+// unanswered matches the errors of a client that has run, and whose packets got no answer. docker-proxy accepts the
+// connection first, and a host refuses a port that is not published.
+var unanswered = regexp.MustCompile(`100% packet loss|ping: sendto: |box: .*(i/o timeout|deadline exceeded|received 0 of|not permitted|connection re(set|fused)|unreachable|no route|EOF)`)
+
+// isDenial reports whether the network, and not the test setup or DNS, has made an attempt fail.
+func isDenial(err error) bool {
+	return err != nil && unanswered.MatchString(err.Error()) && !strings.Contains(err.Error(), "lookup ")
+}
 
 func (a attempt) run(ctx context.Context) error {
 	args := []string{"ping", "-c", "2", "-i", "0.5", "-W", "1", a.to}
@@ -99,8 +111,11 @@ func (a attempt) run(ctx context.Context) error {
 	case "http":
 		args = []string{"box", "get", "--timeout", "1500ms", "http://" + net.JoinHostPort(a.to, port)}
 	}
-	_, err := a.from(ctx, args...)
-	return err
+	if out, err := a.from(ctx, args...); err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+
+	return nil
 }
 
 // checkAttempts waits until all allowed attempts succeed, which shows that the names have spread. It then checks that
@@ -118,7 +133,7 @@ func checkAttempts(t *testing.T, attempts ...attempt) {
 				if want && err != nil {
 					err = retry(30*time.Second, 100*time.Millisecond, func() error { return a.run(t.Context()) })
 				}
-				if (err == nil) != want {
+				if want && err != nil || !want && !isDenial(err) {
 					t.Errorf("%s to %s by %s: got %v, want success: %t", a.who, a.to, a.how, err, want)
 				}
 			})
@@ -157,16 +172,32 @@ func whoReachesWhom(t *testing.T, s *site, network string) {
 		"allow_to=none",
 	})
 	locked := restricted(t, h2, "locked", network, []string{"allow_from=admin"})
-	attempts := []attempt{web.tries("db", "tcp:7000", true)}
+	attempts := []attempt{allowed(web, "db", "tcp:7000")}
 	for _, ip := range []func(*box) string{ip4, ip6} {
 		attempts = append(attempts,
-			web.tries(ip(db), "tcp:7000", true), web.tries(ip(db), "udp", true), web.tries(ip(db), "ping", true), // by name
-			near.tries(ip(db), "tcp:7000", true), near.tries(ip(db), "http:80", false), other.tries(ip(db), "tcp:7000", false),
-			admin.tries(ip(db), "http:80", true), admin.tries(ip(db), "tcp:7000", false), other.tries(ip(db), "http:80", false), // by address
-			other.tries(ip(db), "udp", true), // by prefix
-			admin.tries(ip(locked), "udp", true), other.tries(ip(locked), "udp", false), other.tries(ip(locked), "ping", false),
-			db.tries(ip(other), "tcp:7000", false), db.tries(ip(near), "ping", false), web.tries(ip(other), "udp", false), // allow_to
-			other.tries(ip(web), "tcp:7000", true), locked.tries(ip(other), "tcp:7000", true), // no list in that direction
+			// by name
+			allowed(web, ip(db), "tcp:7000"),
+			allowed(web, ip(db), "udp"),
+			allowed(web, ip(db), "ping"),
+			allowed(near, ip(db), "tcp:7000"),
+			denied(near, ip(db), "http:80"),
+			denied(other, ip(db), "tcp:7000"),
+			// by address
+			allowed(admin, ip(db), "http:80"),
+			denied(admin, ip(db), "tcp:7000"),
+			denied(other, ip(db), "http:80"),
+			// by prefix
+			allowed(other, ip(db), "udp"),
+			allowed(admin, ip(locked), "udp"),
+			denied(other, ip(locked), "udp"),
+			denied(other, ip(locked), "ping"),
+			// allow_to
+			denied(db, ip(other), "tcp:7000"),
+			denied(db, ip(near), "ping"),
+			denied(web, ip(other), "udp"),
+			// no list in that direction
+			allowed(other, ip(web), "tcp:7000"),
+			allowed(locked, ip(other), "tcp:7000"),
 		)
 	}
 	checkAttempts(t, attempts...)
@@ -195,8 +226,12 @@ func policyOfPublishedPorts(t *testing.T, s *site) {
 			restricted(t, h, "site", network, []string{"allow_from=any:80 " + outside + ":7000 web:7001 10.70.0.0/24:7001 10.73.0.0/24:7001"}, ports...)
 			at := h.IP().String()
 			checkAttempts(t,
-				attempt{client.Exec, "client", at, "http:8080", true}, attempt{s.Host(1).Exec, "host1", at, "http:8080", true}, attempt{h.Exec, "host2", "127.0.0.1", "http:8080", true},
-				attempt{client.Exec, "client", at, "tcp:8070", true}, attempt{s.Host(1).Exec, "host1", at, "tcp:8070", false}, attempt{h.Exec, "host2", "127.0.0.1", "tcp:8070", false},
+				attempt{client.Exec, "client", at, "http:8080", true},
+				attempt{s.Host(1).Exec, "host1", at, "http:8080", true},
+				attempt{h.Exec, "host2", "127.0.0.1", "http:8080", true},
+				attempt{client.Exec, "client", at, "tcp:8070", true},
+				attempt{s.Host(1).Exec, "host1", at, "tcp:8070", false},
+				attempt{h.Exec, "host2", "127.0.0.1", "tcp:8070", false},
 			)
 			expectTrace(t, h, true, "has the entry any:80", "host2:8080")
 			expectTrace(t, h, false, "add the entry `any:7001`", "host2:8071")
@@ -206,7 +241,7 @@ func policyOfPublishedPorts(t *testing.T, s *site) {
 			restricted(t, h, "for-gateways", network, []string{"allow_from=172.16.0.0/12 10.73.0.0/24"}, "-p", "8073:7000")
 			for _, from := range s.Hosts() {
 				web := restricted(t, from, "web-"+from.Name, network, []string{"alias=web"})
-				attempts := []attempt{web.tries(at, "http:8080", true), web.tries(at, "tcp:8070", false), web.tries(at, "tcp:8072", from != h), web.tries(at, "tcp:8073", from == h)}
+				attempts := []attempt{allowed(web, at, "http:8080"), denied(web, at, "tcp:8070"), web.tries(at, "tcp:8072", from != h), web.tries(at, "tcp:8073", from == h)}
 
 				checkAttempts(t, attempts...)
 				checkTraces(t, from, attempts...)
@@ -224,16 +259,22 @@ func policyInTwoNetworks(t *testing.T, s *site) {
 		return docker(t, h, "inspect", "-f", fmt.Sprintf("{{(index .NetworkSettings.Networks %q).IPAddress}}", network), both.name)
 	}
 	checkAttempts(t,
-		inVXLAN.tries(both.ip4, "tcp:7000", true), inVXLAN.tries(both.ip4, "http:80", false), both.tries(inVXLAN.ip4, "udp", false),
-		inBridge.tries(ipIn("local"), "http:80", true), both.tries(inBridge.ip4, "udp", true),
-		inRouted.tries(ipIn("routed"), "http:80", true), both.tries(inRouted.ip6, "udp", true),
-		attempt{h.Exec, "host1", ipIn("local"), "http:80", false}, attempt{h.Exec, "host1", ipIn("routed"), "http:80", false}, both.tries(s.Host(2).IP().String(), "ping", false),
+		allowed(inVXLAN, both.ip4, "tcp:7000"),
+		denied(inVXLAN, both.ip4, "http:80"),
+		denied(both, inVXLAN.ip4, "udp"),
+		allowed(inBridge, ipIn("local"), "http:80"),
+		allowed(both, inBridge.ip4, "udp"),
+		allowed(inRouted, ipIn("routed"), "http:80"),
+		allowed(both, inRouted.ip6, "udp"),
+		attempt{h.Exec, "host1", ipIn("local"), "http:80", false},
+		attempt{h.Exec, "host1", ipIn("routed"), "http:80", false},
+		denied(both, s.Host(2).IP().String(), "ping"),
 	)
 	docker(t, h, "network", "disconnect", "routed", both.name)
 	docker(t, h, "network", "connect", "--driver-opt", "allow_from=in-routed:80", "routed", both.name)
-	checkAttempts(t, inRouted.tries(ipIn("routed"), "http:80", true), inRouted.tries(ipIn("routed"), "tcp:7000", false), inVXLAN.tries(both.ip4, "tcp:7000", true))
+	checkAttempts(t, allowed(inRouted, ipIn("routed"), "http:80"), denied(inRouted, ipIn("routed"), "tcp:7000"), allowed(inVXLAN, both.ip4, "tcp:7000"))
 	docker(t, h, "network", "disconnect", "vxlan", both.name)
-	checkAttempts(t, both.tries(s.Host(2).IP().String(), "ping", true), inRouted.tries(ipIn("routed"), "tcp:7000", false))
+	checkAttempts(t, allowed(both, s.Host(2).IP().String(), "ping"), denied(inRouted, ipIn("routed"), "tcp:7000"))
 }
 
 // policyAfterAddressReuse also checks that restarts of both plugins neither open nor interrupt anything.
@@ -241,24 +282,24 @@ func policyAfterAddressReuse(t *testing.T, s *site) {
 	db := restricted(t, s.Host(2), "db", "vxlan", []string{"allow_from=web:7000/udp"})
 	for _, h := range s.Hosts() {
 		web := run(t, h, "web", "vxlan", "--hostname", "box") // the host name is also a DNS name
-		checkAttempts(t, web.tries(db.ip4, "udp", true))
+		checkAttempts(t, allowed(web, db.ip4, "udp"))
 		stream := web.begin(t, "box", "stream", "--over", "udp", "--for", "8s", "--interval", "5ms", db.ip4)
 		kill(t, s.Host(1))
 		kill(t, s.Host(2))
 		stream.lossless(t, 200, 40*time.Second)
 		docker(t, h, "rename", "web", "renamed")
 		eventually(t, 20*time.Second, func() error {
-			if web.name = "renamed"; web.tries(db.ip4, "udp", false).run(t.Context()) == nil {
+			if web.name = "renamed"; denied(web, db.ip4, "udp").run(t.Context()) == nil {
 				return fmt.Errorf("the container on %s keeps its rights after a rename", h.Name)
 			}
 			return nil
 		})
 		docker(t, h, "rename", "renamed", "web")
 		web.name = "web"
-		checkAttempts(t, web.tries(db.ip4, "udp", true))
+		checkAttempts(t, allowed(web, db.ip4, "udp"))
 		removeBoxes(t, web)
 		successor, witness := run(t, h, "successor", "vxlan", "--ip", web.ip4), run(t, s.Host(2), "witness", "vxlan")
-		checkAttempts(t, successor.tries(witness.ip4, "udp", true), successor.tries(db.ip4, "udp", false))
+		checkAttempts(t, allowed(successor, witness.ip4, "udp"), denied(successor, db.ip4, "udp"))
 		removeBoxes(t, successor, witness)
 	}
 	// An idle socket of the plugin occupies each interface, also after a restart, so that the container cannot use AF_XDP.
@@ -285,12 +326,12 @@ func explainsDenials(t *testing.T, s *site) {
 	h1, h2 := s.Host(1), s.Host(2)
 	web, other := restricted(t, h1, "shop-web-1", "host-gw", []string{"alias=web"}), restricted(t, h1, "other", "host-gw", nil)
 	db := restricted(t, h2, "db", "host-gw", []string{"allow_from=web:7000 typo", "allow_to=none"})
-	checkAttempts(t, web.tries(db.ip4, "tcp:7000", true))
+	checkAttempts(t, allowed(web, db.ip4, "tcp:7000"))
 	counter := regexp.MustCompile(`(?m)^isthmus_policy_denied_packets_total\{reason="allow_from"\} (\S+)$`)
-	denied := func() string {
+	dropped := func() string {
 		return counter.FindStringSubmatch(lab.Must(t)(h2.Exec(t.Context(), "box", "get", "http://127.0.0.1:7951/metrics")))[1]
 	}
-	before := denied()
+	before := dropped()
 	for _, h := range s.Hosts() {
 		expectTrace(t, h, true, "has the entry web:7000", "web", "db:7000")
 		expectTrace(t, h, true, "has the entry web:7000", "-6", "web", "db")
@@ -298,17 +339,17 @@ func explainsDenials(t *testing.T, s *site) {
 		expectTrace(t, h, false, "replace none with `other:80` in allow_to of db", "db", "other:80")
 		expectTrace(t, h, false, "replace none with `203.0.113.1:443`", "db", "203.0.113.1:443")
 	}
-	if now := denied(); now != before {
+	if now := dropped(); now != before {
 		t.Errorf("the probes of isthmus raised the metric from %s to %s", before, now)
 	}
-	checkAttempts(t, other.tries(db.ip4, "tcp:7000", false), db.tries(other.ip6, "ping", false))
+	checkAttempts(t, denied(other, db.ip4, "tcp:7000"), denied(db, other.ip6, "ping"))
 	out := lab.Must(t)(isthmus(t.Context(), h2, "endpoints"))
 	for _, want := range []string{"allow_from  web:7000 typo", "allow_to    none", "is named typo", "tcp 7000 from other (" + other.ip4 + ")", "icmp to other (" + other.ip6 + ")"} {
 		if !strings.Contains(out, want) {
 			t.Errorf("isthmus endpoints lacks %q:\n%s", want, out)
 		}
 	}
-	if denied() == before {
+	if dropped() == before {
 		t.Errorf("the metric remains at %s", before)
 	}
 	// The entries that the traces recommend allow the connections.
@@ -321,7 +362,7 @@ func explainsDenials(t *testing.T, s *site) {
 		entries = append(entries, entry[1])
 	}
 	opened := restricted(t, h2, "opened", "host-gw", []string{"allow_from=" + strings.Join(entries, " ")})
-	checkAttempts(t, other.tries(opened.ip4, "tcp:7000", true), attempt{h1.Exec, "host1", opened.ip4, "tcp:7000", true})
+	checkAttempts(t, allowed(other, opened.ip4, "tcp:7000"), attempt{h1.Exec, "host1", opened.ip4, "tcp:7000", true})
 
 	// The next owner of an address is not blamed for its denials.
 	docker(t, h1, "stop", "-t", "0", other.name)
@@ -357,7 +398,7 @@ func policyDefaults(t *testing.T, s *site) {
 
 	wiki := restricted(t, h1, "wiki", "front", nil)
 	proxy := restricted(t, h2, "proxy", "front", nil)
-	checkAttempts(t, proxy.tries(wiki.ip4, "http:80", true), wiki.tries(proxy.ip4, "http:80", false))
+	checkAttempts(t, allowed(proxy, wiki.ip4, "http:80"), denied(wiki, proxy.ip4, "http:80"))
 	expectTrace(t, h1, false, "set `proxy.front:80 admin proxy:7000`", "proxy", "wiki:7000")
 	s.awaitHealthy(t)
 
@@ -402,8 +443,8 @@ func policyWithAutoconfiguration(t *testing.T, s *site) {
 			return nil
 		})
 
-		checkAttempts(t, web.tries(db.ip6, "tcp:7000", true))
-		checkTraces(t, web.host, web.tries(db.ip6, "tcp:7000", true))
+		checkAttempts(t, allowed(web, db.ip6, "tcp:7000"))
+		checkTraces(t, web.host, allowed(web, db.ip6, "tcp:7000"))
 	}
 
 	db.must(t, "nslookup", "-type=a", "example.test")

@@ -89,10 +89,16 @@ func policyExample(t *testing.T, s *site) {
 	proxy, wiki, db, feeds := p.service("proxy"), p.service("wiki"), p.service("db"), p.service("feeds")
 	checkAttempts(t,
 		attempt{s.Host(2).Exec, "host2", h.IP().String(), "http:8080", true},
-		proxy.tries("wiki", "http:80", true), proxy.tries("feeds", "http:80", true), proxy.tries(db.ip4, "tcp:3306", false),
-		wiki.tries("db", "tcp:3306", true), wiki.tries(internet, "ping", false), db.tries(internet, "ping", false),
-		feeds.tries(internet, "ping", true), feeds.tries(wiki.ip4, "http:80", false),
-		feeds.tries(s.Host(2).IP().String(), "ping", false), feeds.tries(h.IP().String(), "ping", false),
+		allowed(proxy, "wiki", "http:80"),
+		allowed(proxy, "feeds", "http:80"),
+		denied(proxy, db.ip4, "tcp:3306"),
+		allowed(wiki, "db", "tcp:3306"),
+		denied(wiki, internet, "ping"),
+		denied(db, internet, "ping"),
+		allowed(feeds, internet, "ping"),
+		denied(feeds, wiki.ip4, "http:80"),
+		denied(feeds, s.Host(2).IP().String(), "ping"),
+		denied(feeds, h.IP().String(), "ping"),
 	)
 
 	if dropped := droppedPolicies(t, h); dropped != 0 {
@@ -110,7 +116,7 @@ func policyOfOneOff(t *testing.T, s *site) {
 	migrate := &box{host: p.host, name: "migrate"}
 	defer removeBoxes(t, migrate)
 
-	checkAttempts(t, migrate.tries("db", "tcp:5432", true))
+	checkAttempts(t, allowed(migrate, "db", "tcp:5432"))
 	resolves(t, p.service("db"), "web", p.service("web"))
 }
 
@@ -130,7 +136,8 @@ func policyInEditedNetwork(t *testing.T, s *site) {
 
 		web, db := p.service("web"), p.service("db")
 		checkAttempts(t,
-			web.tries(db.ip4, "tcp:5432", true), web.tries(h.IP().String(), "ping", true),
+			allowed(web, db.ip4, "tcp:5432"),
+			allowed(web, h.IP().String(), "ping"),
 			web.tries(db.ip4, "http:80", open), db.tries(web.ip4, "http:80", open))
 
 		if log := docker(t, h, "logs", db.name); strings.Contains(log, "bytes from") || !strings.Contains(log, "PING") {
@@ -253,8 +260,10 @@ func policyOfSwarmServices(t *testing.T, s *site) {
 	for _, db := range dbs {
 		for i := range s.Hosts() {
 			attempts = append(attempts,
-				webs[i].tries(db.ip4, "tcp:7000", true), webs[i].tries(db.ip4, "http:80", false),
-				workers[i].tries(db.ip4, "http:80", true), workers[i].tries(db.ip4, "tcp:7000", false))
+				allowed(webs[i], db.ip4, "tcp:7000"),
+				denied(webs[i], db.ip4, "http:80"),
+				allowed(workers[i], db.ip4, "http:80"),
+				denied(workers[i], db.ip4, "tcp:7000"))
 		}
 	}
 

@@ -11,7 +11,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -132,7 +131,7 @@ func membersOf(ctx context.Context, h *lab.Host) ([]member, error) {
 // isthmus runs the CLI on a host. A nonzero exit status is not an error if the command printed something, because
 // reports exit that way when they contain problems.
 func isthmus(ctx context.Context, h *lab.Host, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, scaled(20*time.Second))
+	ctx, cancel := context.WithTimeout(ctx, timeoutFor(20*time.Second))
 	defer cancel()
 	cmd := h.Command(ctx, append([]string{"isthmus"}, args...)...)
 	var stderr bytes.Buffer
@@ -157,7 +156,7 @@ func (s *site) createNetwork(t *testing.T, name string, args []string, hosts ...
 	each(t, s.orAll(hosts), func(h *lab.Host) error {
 		for started := time.Now(); ; {
 			_, err := createNetwork(t.Context(), h, name, args...)
-			if err == nil || time.Since(started) > scaled(2*time.Minute) || !mayRetry(err) {
+			if err == nil || time.Since(started) > timeoutFor(2*time.Minute) || !mayRetry(err) {
 				return err
 			}
 		}
@@ -194,7 +193,7 @@ func removeNetwork(h *lab.Host, name string) error {
 		if err == nil || !strings.Contains(err.Error(), "has active endpoints") {
 			return err
 		}
-		if time.Since(started) < scaled(20*time.Second) {
+		if time.Since(started) < timeoutFor(20*time.Second) {
 			continue
 		}
 		left, _ := h.Docker(ctx, "network", "inspect", "-f", "{{json .Containers}}", name)
@@ -337,7 +336,7 @@ func begin(t *testing.T, h commander, args ...string) *session {
 	t.Cleanup(cancel)
 	select {
 	case <-first:
-	case <-time.After(scaled(20 * time.Second)):
+	case <-time.After(timeoutFor(20 * time.Second)):
 		t.Fatalf("%v printed nothing: %s", s.cmd.Args, s.stderr.String())
 	}
 	return s
@@ -359,10 +358,10 @@ func (s *session) lines() ([]string, error) {
 func (s *session) wait(within time.Duration) (string, error) {
 	select {
 	case <-s.done:
-	case <-time.After(scaled(within)):
+	case <-time.After(timeoutFor(within)):
 		s.cancel()
 		<-s.done
-		return "", fmt.Errorf("%v does not end within %s", s.cmd.Args, within)
+		return "", fmt.Errorf("%v does not end within %s", s.cmd.Args, timeoutFor(within))
 	}
 	err := s.cmd.Wait()
 	s.mu.Lock()
@@ -426,7 +425,7 @@ func eventually(t *testing.T, within time.Duration, check func() error) time.Dur
 	t.Helper()
 	started := time.Now()
 	if err := retry(within, 50*time.Millisecond, check); err != nil {
-		t.Fatalf("not within %s: %v", within, err)
+		t.Fatalf("not within %s: %v", timeoutFor(within), err)
 	}
 	return time.Since(started)
 }
@@ -434,18 +433,14 @@ func eventually(t *testing.T, within time.Duration, check func() error) time.Dur
 // retry calls check until it succeeds. On timeout, it returns the last error.
 func retry(within, every time.Duration, check func() error) error {
 	for started := time.Now(); ; time.Sleep(every) {
-		if err := check(); err == nil || time.Since(started) > scaled(within) {
+		if err := check(); err == nil || time.Since(started) > timeoutFor(within) {
 			return err
 		}
 	}
 }
 
-// scaled extends a time limit for the current load of the test machine. With three runnable tasks per CPU, the limit is
-// tripled.
-func scaled(limit time.Duration) time.Duration {
-	var tasks float64 // one-minute load average
-	if load, err := os.ReadFile("/proc/loadavg"); err == nil {
-		fmt.Sscan(string(load), &tasks)
-	}
-	return time.Duration(float64(limit) * max(1, tasks/float64(runtime.NumCPU())))
+// timeoutFor returns how long to wait for something that takes at most expected on an idle machine. The timeout only ends a
+// test that has failed. It proves nothing about speed, which e2e/bench measures.
+func timeoutFor(expected time.Duration) time.Duration {
+	return expected + min(3*expected, 5*time.Minute) + 20*time.Second
 }

@@ -358,7 +358,7 @@ func (c trafficPairs) works() error {
 }
 
 func sendTraffic(pair [2]*box) error {
-	one := fmt.Sprintf("box tcp --size %d --timeout %s %s\n", trafficBytes, scaled(5*time.Second), pair[1].ip4)
+	one := fmt.Sprintf("box tcp --size %d --timeout %s %s\n", trafficBytes, timeoutFor(5*time.Second), pair[1].ip4)
 	_, err := pair[0].exec(uncanceled, "sh", "-ec", strings.Repeat(one, trafficConnections))
 	return err
 }

@@ -95,7 +95,7 @@ func (w *twins) pair(network string, six bool) twin.Pair {
 	end := func(b *box) twin.End {
 		return twin.End{Sandbox: b.host.Path(w.sandboxes[b]), IP: netip.MustParseAddr(map[bool]string{false: b.ip4, true: b.ip6}[six])}
 	}
-	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Timeout: scaled(15 * time.Second), Simple: w.simple}
+	return twin.Pair{A: end(w.boxes[network][0]), B: end(w.boxes[network][1]), Timeout: timeoutFor(15 * time.Second), Simple: w.simple}
 }
 
 // runOn runs commands on a host, or on both hosts if host is 0.
@@ -299,8 +299,8 @@ func (r twinRound) agree(t *testing.T, when string, times int, within time.Durat
 	t.Helper()
 	seen, agreed := make([]twin.Sample, len(r.streams)), make([]int, len(twinModes))
 	for started, looks := time.Now(), 0; slices.Min(agreed) < times; looks++ {
-		// Allow more samples on a busy machine, but not so many that twins match by chance.
-		late := time.Since(started) > within && looks >= int(min(scaled(within), 4*within)/time.Second)
+		// Allow enough samples for a busy machine, but not so many that twins match by chance.
+		late := time.Since(started) > within && looks >= int(3*within/time.Second)
 		var all sync.WaitGroup
 		for i, s := range r.streams {
 			all.Go(func() { seen[i] = s.Sample() })

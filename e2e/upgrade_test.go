@@ -154,7 +154,7 @@ func (m *mixed) work(t *testing.T, h *lab.Host) {
 	m.removeNetwork(t, name)
 	delete(m.boxes, name)
 	each(t, m.Hosts(), func(h *lab.Host) error {
-		return retry(scaled(30*time.Second), time.Second, func() error {
+		return retry(30*time.Second, time.Second, func() error {
 			if out, err := h.Exec(t.Context(), "isthmus", "status"); err != nil {
 				return fmt.Errorf("status of %s: %w: %s", h.Name, err, out)
 			}

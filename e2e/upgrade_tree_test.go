@@ -144,9 +144,15 @@ func upgradesRelayTree(t *testing.T, source string) {
 	allReceive := func(stage string) {
 		t.Helper()
 		index, began := change(), time.Now()
-		for _, h := range hosts { // The limit is below the 10 s timeout of an idle stream.
+		for _, h := range hosts {
 			h.await("status", "it has the change", 5*time.Second, func(r ledgerReply) bool { return r.Status.Index >= index })
 		}
+
+		// A host whose stream delivers nothing reconnects after 10 s, and then gets the change anyway.
+		if took := time.Since(began); took > 8*time.Second {
+			t.Errorf("%s: the change arrived after %v, possibly only because an idle stream timed out", stage, took)
+		}
+
 		t.Logf("%s: %d hosts had the change after %v", stage, len(hosts), time.Since(began).Round(time.Millisecond))
 	}
 	find := func(match func(ledgerReply) bool) []*ledgerHost {

@@ -336,7 +336,7 @@ func (u *uplinkLab) bothUplinks(t *testing.T) {
 
 func (u *uplinkLab) carrierLoss(t *testing.T) {
 	for _, r := range u.routers {
-		u.outage(t, scaled(2*time.Second), func() {
+		u.outage(t, uplinkHold*2/3, func() { // The hold timer expires no earlier.
 			r.sh(t, "ip link set h1 down; ip link set h2 down")
 			u.awaitImports(t, fmt.Sprint("eth", 3-r.n))
 		})
@@ -351,7 +351,7 @@ func (u *uplinkLab) carrierLoss(t *testing.T) {
 // silentRouter makes a router drop all packets while its interfaces keep their carrier.
 func (u *uplinkLab) silentRouter(t *testing.T) {
 	for _, r := range u.routers {
-		u.outage(t, uplinkHold+scaled(time.Second), func() {
+		u.outage(t, 2*uplinkHold, func() {
 			r.sh(t, `nft 'add table inet dead
 				add chain inet dead in { type filter hook prerouting priority 0; policy drop; }
 				add chain inet dead out { type filter hook output priority 0; policy drop; }'`)
