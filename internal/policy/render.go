@@ -41,7 +41,7 @@ var (
 // Render returns the table of family inet that enforces the lists. Its hooks see packets as they are on the wire:
 // before the container's own destination NAT, and after its source NAT.
 func (t Table) Render() ruleset.Ruleset {
-	return ruleset.Ruleset{t.sets(), slices.Concat(
+	return ruleset.Ruleset{Sets: t.sets(), Chains: slices.Concat(
 		t.filter(baseChain("prerouting", nftables.ChainHookPrerouting, -150), inbound, To),
 		t.filter(baseChain("postrouting", nftables.ChainHookPostrouting, 150), outbound, From),
 		t.sourceCheck(),

@@ -59,7 +59,11 @@ func (t Table) sets() (out []ruleset.Set) {
 			out = append(out, hosts)
 		}
 		if t.UsesInternet() {
-			out = append(out, ruleset.Set{nftables.Set{Name: internalSet + f.digit, KeyType: f.key, Interval: true}, intervals(t.notInternet(), f), true})
+			out = append(out, ruleset.Set{
+				Set:      nftables.Set{Name: internalSet + f.digit, KeyType: f.key, Interval: true},
+				Elements: intervals(t.notInternet(), f),
+				Fixed:    true,
+			})
 		}
 		for _, d := range Directions {
 			if t.Of(d) != "" {
