@@ -63,7 +63,11 @@ func isolatedError(p problem.Problem) error {
 }
 
 // GossipAliveError rejects a recovery when gossip is the only source that still reports the hosts as alive.
-type GossipAliveError struct{ error }
+type GossipAliveError struct{ Hosts []string }
+
+func (e GossipAliveError) Error() string {
+	return fmt.Sprintf("gossip still reports %s as alive; restore connectivity, or try again in a minute", cluster.FormatList(e.Hosts))
+}
 
 var livenessDescriptions = map[underlay.Liveness]string{
 	underlay.AnswersARP:  "its address responds on the LAN",
@@ -99,7 +103,7 @@ func (s clusterFacts) verifyLost(hosts []ledger.Server) error {
 	}
 
 	if len(aliveInGossip) > 0 {
-		return GossipAliveError{fmt.Errorf("gossip still reports %s as alive; restore connectivity, or try again in a minute", cluster.FormatList(aliveInGossip))}
+		return GossipAliveError{Hosts: aliveInGossip}
 	}
 
 	return nil

@@ -34,14 +34,7 @@ func (p *Probe) Probe(ctx context.Context, pool cluster.PoolKey, a netip.Addr) (
 		return "", false
 	}
 
-	p.mu.Lock()
-
-	if p.links == nil {
-		p.links = map[cluster.PoolKey]string{}
-	}
-
-	p.links[pool] = at.Link
-	p.mu.Unlock()
+	p.remember(pool, at.Link)
 
 	mac, taken := p.probe(ctx, at.Link, a)
 	switch host := p.Driver.AddressOwner(pool, a); {
@@ -95,6 +88,18 @@ func (p *Probe) Conflicts(pool cluster.PoolKey) []netip.Addr {
 	}
 
 	return out
+}
+
+// remember records the interface on which a pool is probed.
+func (p *Probe) remember(pool cluster.PoolKey, link string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.links == nil {
+		p.links = map[cluster.PoolKey]string{}
+	}
+
+	p.links[pool] = link
 }
 
 // forget drops the entry for a pool, and stops probing on its interface if no other pool uses that interface.

@@ -203,8 +203,10 @@ func (d *Departure) rememberMembers() {
 
 // FormerMembers returns the addresses in stored.FormerMembersFile, or nil if this host has not left a cluster.
 func FormerMembers(state string) (out []netip.AddrPort) {
-	if b, err := os.ReadFile(filepath.Join(state, stored.FormerMembersFile)); err != nil || json.Unmarshal(b, &out) != nil {
+	b, err := os.ReadFile(filepath.Join(state, stored.FormerMembersFile))
+	if err != nil || json.Unmarshal(b, &out) != nil {
 		return nil
 	}
+
 	return out
 }

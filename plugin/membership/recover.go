@@ -123,7 +123,10 @@ func safetyError(why error, harm string) error {
 func retryWhileGossipAlive(ctx context.Context, try func() error) error {
 	for start := time.Now(); ; {
 		err := try()
-		if !errors.As(err, new(diagnosis.GossipAliveError)) || time.Since(start) > gossipWaitTimeout || !notify.Wait(ctx, nil, time.Second) {
+		if !errors.As(err, new(diagnosis.GossipAliveError)) {
+			return err
+		}
+		if time.Since(start) > gossipWaitTimeout || !notify.Wait(ctx, nil, time.Second) {
 			return err
 		}
 	}

@@ -71,10 +71,17 @@ func findHost(state *cluster.State, members []cluster.Member, what string, dead 
 	}
 
 	found := state.HostsByCurrentName(what, members)
-	switch {
-	case len(found) == 1, len(found) > 1 && found[0].Tombstone != found[1].Tombstone, len(found) > 1 && found[0].Tombstone && !dead:
+	if len(found) == 1 {
 		return found[0], nil
-	case len(found) > 1:
+	}
+
+	if len(found) > 1 {
+		hasOneMember := found[0].Tombstone != found[1].Tombstone
+		hasNoEffect := found[0].Tombstone && !dead
+		if hasOneMember || hasNoEffect {
+			return found[0], nil
+		}
+
 		return cluster.Host{}, fmt.Errorf("%s is ambiguous: it matches %s and %s; specify the host ID", what, describeHost(found[0], members), describeHost(found[1], members))
 	}
 

@@ -24,6 +24,7 @@ func (d *Departure) Reset(ctx context.Context, req report.ResetRequest) (report.
 			return report.ResetResult{}, err
 		}
 	}
+
 	hadLeader := d.Ledger.Status().Reachable // check first: resigning leaves a voter briefly without a leader
 	if err := d.resign(ctx); err != nil && !req.Force {
 		return report.ResetResult{}, err
