@@ -451,7 +451,7 @@ func TestThreeHosts(t *testing.T) {
 	hosts[2].awaitSocket()
 	start := time.Now()
 	alone := hosts[2].startContainer(network(2), poolID, id64("ef"))
-	if took := time.Since(start); took > 8*time.Second {
+	if took := time.Since(start); took >= instanceWaitTimeout {
 		t.Errorf("a container start took %s with all other hosts down", took)
 	}
 	if addrs[alone.addr] {

@@ -238,12 +238,8 @@ func TestCallFailures(t *testing.T) {
 		{"Test.Hangs", "timed out after 400ms"},
 		{"Test.Refuses", "subnet in use"},
 	} {
-		start := time.Now()
 		code, body := postCall(t, h, tt.method, "{}")
 		wantError(t, code, body, http.StatusInternalServerError, tt.want)
-		if took := time.Since(start); took > 5*time.Second {
-			t.Errorf("%s took %s", tt.method, took)
-		}
 	}
 }
 

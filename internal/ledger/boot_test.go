@@ -84,7 +84,7 @@ func TestBootSettlesWithoutResponses(t *testing.T) {
 		t.Error("settled before anybody was asked")
 	}
 	n.await("it is settled", func() bool { return n.Boot().Settled })
-	if d := time.Since(began); d < identity.QueryTimeout || d > 3*identity.QueryTimeout {
+	if d := time.Since(began); d < identity.QueryTimeout || d > callTimeout {
 		t.Errorf("settled after %v", d)
 	}
 	if b := n.Boot(); b.Suspect != "" || b.PeerReport.Gen != 0 {

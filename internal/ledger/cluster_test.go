@@ -206,6 +206,9 @@ func (n *node) kill() {
 // waitTimeout is how long a test waits for something that takes a second on an idle machine.
 const waitTimeout = 2 * time.Minute
 
+// callTimeout is the time after which the plugin fails a call from Docker. A proposal must give its reason earlier.
+const callTimeout = 10 * time.Second
+
 // ended waits until Ledger.Run returns without being canceled, and returns its error.
 func (n *node) ended() error {
 	n.t.Helper()

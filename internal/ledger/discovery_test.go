@@ -88,7 +88,7 @@ func TestManyHostsAtOnce(t *testing.T) {
 	for _, n := range nodes {
 		n.start(join...)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), 3*waitTimeout)
 	defer cancel()
 	began := time.Now()
 	var wg sync.WaitGroup

@@ -133,7 +133,7 @@ func TestOnlyFirstHostBootstraps(t *testing.T) {
 	})
 	began := time.Now()
 	_, err := nodes[1].Propose(t.Context(), attach("10.1.0.0/16"))
-	if err == nil || !strings.Contains(err.Error(), join[0]+" is the first host in JOIN") || time.Since(began) > 6*time.Second {
+	if err == nil || !strings.Contains(err.Error(), join[0]+" is the first host in JOIN") || time.Since(began) > callTimeout {
 		t.Errorf("propose without the first host: %v after %v", err, time.Since(began))
 	}
 	if nodes[1].ID() != "" || nodes[2].ID() != "" {

@@ -196,7 +196,7 @@ func TestQuorumLost(t *testing.T) {
 	}
 	began := time.Now()
 	_, err := lead.Propose(t.Context(), attach("10.1.0.0/16"))
-	if took := time.Since(began); took > 6*time.Second {
+	if took := time.Since(began); took > callTimeout {
 		t.Errorf("it took %v", took)
 	}
 	var away *Unreachable

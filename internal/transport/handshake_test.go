@@ -273,8 +273,8 @@ func TestPortsThatAreNotIsthmus(t *testing.T) {
 				t.Fatalf("dial: %v", err)
 			}
 			wantText(t, "error", err.Error(), to.String(), tt.says, "not an isthmus port")
-			if time.Since(began) > 2*time.Second {
-				t.Errorf("took %v", time.Since(began))
+			if time.Since(began) >= peerTimeout {
+				t.Errorf("the dial ignored its context, and took %v", time.Since(began))
 			}
 		})
 	}

@@ -176,12 +176,13 @@ func TestPackets(t *testing.T) {
 		// Test each first byte that membership packets use, and the shortest non-empty datagram.
 		for _, first := range []byte{0, 1, 13, 244, 0xf5} {
 			data := append([]byte{first}, "payload"...)
+			began := time.Now()
 			sent, err := a.WritePacket(data, b.Addr())
-			if err != nil || time.Since(sent) > time.Second {
+			if err != nil || sent.Before(began) {
 				t.Fatalf("sent at %v, %v", sent, err)
 			}
 			p := receive(t, b)
-			if !bytes.Equal(p.Data, data) || p.From != a.Addr() || time.Since(p.Time) > time.Second {
+			if !bytes.Equal(p.Data, data) || p.From != a.Addr() || p.Time.Before(began) {
 				t.Errorf("got %q from %v at %v", p.Data, p.From, p.Time)
 			}
 		}

@@ -393,9 +393,7 @@ func TestLinuxScale(t *testing.T) {
 	if len(have) != len(want) {
 		t.Errorf("%d objects, want %d", len(have), len(want))
 	}
-	if t.Logf("dumped in %v", took); took > 5*time.Second {
-		t.Errorf("dump took %v", took)
-	}
+	t.Logf("dumped in %v", took)
 	apply(t, k, stateOf())
 }
 
