@@ -12,7 +12,6 @@ import (
 	"time"
 
 	docker "github.com/docker/go-plugins-helpers/ipam"
-	dockeripam "github.com/docker/go-plugins-helpers/ipam"
 	"github.com/docker/go-plugins-helpers/network"
 	"github.com/docker/go-plugins-helpers/sdk"
 	"github.com/sirupsen/logrus"
@@ -168,7 +167,7 @@ func (s *server) timeoutFor(method string, body []byte) time.Duration {
 	var dhcp bool
 	switch n, _ := s.gate.Current(); method {
 	case "IpamDriver.RequestAddress":
-		req, err := decode[dockeripam.RequestAddressRequest](body)
+		req, err := decode[docker.RequestAddressRequest](body)
 		dhcp = err == nil && ipam.WaitsForDHCP(req)
 	case "NetworkDriver.CreateEndpoint":
 		req, err := decode[network.CreateEndpointRequest](body)

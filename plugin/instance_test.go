@@ -348,11 +348,6 @@ func runCommand(t *testing.T, args ...string) (string, error) {
 	return out.String(), err
 }
 
-const (
-	host1 = cluster.HostID("aaaaaaaa000000000000000000000000")
-	host2 = cluster.HostID("bbbbbbbb000000000000000000000000")
-)
-
 func pool(s string) cluster.PoolKey { return cluster.PoolKey{Prefix: netip.MustParsePrefix(s)} }
 
 func id64(prefix string) string { return (prefix + strings.Repeat("0", 64))[:64] }
