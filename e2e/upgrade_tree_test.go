@@ -143,17 +143,22 @@ func upgradesRelayTree(t *testing.T, source string) {
 	}
 	allReceive := func(stage string) {
 		t.Helper()
-		index, began := change(), time.Now()
-		for _, h := range hosts {
-			h.await("status", "it has the change", 5*time.Second, func(r ledgerReply) bool { return r.Status.Index >= index })
-		}
 
-		// A host whose stream delivers nothing reconnects after 10 s, and then gets the change anyway.
-		if took := time.Since(began); took > 8*time.Second {
-			t.Errorf("%s: the change arrived after %v, possibly only because an idle stream timed out", stage, took)
-		}
+		// A host whose stream delivers nothing reconnects after 10 s, and then gets the change anyway. That timer may be about
+		// to expire at the first change, but not at the second.
+		for range 2 {
+			index, began := change(), time.Now()
+			for _, h := range hosts {
+				h.await("status", "it has the change", 5*time.Second, func(r ledgerReply) bool { return r.Status.Index >= index })
+			}
 
-		t.Logf("%s: %d hosts had the change after %v", stage, len(hosts), time.Since(began).Round(time.Millisecond))
+			took := time.Since(began).Round(time.Millisecond)
+			if took > 8*time.Second {
+				t.Errorf("%s: the change may have arrived only because an idle stream timed out", stage)
+			}
+
+			t.Logf("%s: %d hosts had the change after %v", stage, len(hosts), took)
+		}
 	}
 	find := func(match func(ledgerReply) bool) []*ledgerHost {
 		return slices.DeleteFunc(slices.Clone(hosts), func(h *ledgerHost) bool { return !match(h.ask("status")) })
