@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -12,7 +13,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // proxy forwards TCP connections to a host after a delay, and counts the connections.
@@ -77,18 +77,18 @@ func TestIdleHostBacksOff(t *testing.T) {
 	}
 }
 
-// TestManyHostsAtOnce starts 48 hosts that all list each other in JOIN and all need a cluster. The test is
-// CPU-intensive, so it is not parallel.
+// TestManyHostsAtOnce starts hosts that all list each other in JOIN and all need a cluster. Their TLS handshakes share the CPU
+// and must finish within rpc.Timeout, so the test is not parallel, and its full size requires an idle machine.
 func TestManyHostsAtOnce(t *testing.T) {
-	count := 48
-	if race.Enabled {
-		count = 12
+	count := 12
+	if os.Getenv("ISTHMUS_NIGHTLY") != "" {
+		count = 48
 	}
 	nodes, join := hosts(t, count)
 	for _, n := range nodes {
 		n.start(join...)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 3*waitTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
 	began := time.Now()
 	var wg sync.WaitGroup
