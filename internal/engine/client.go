@@ -167,7 +167,8 @@ const eventOverlap = time.Second
 // containerEvents is the filter for container events. It excludes exec events, because health checks generate more of
 // them than all other events combined.
 const containerEvents = `{"type": {"container": true, "network": true},
-	"event": {"start": true, "die": true, "rename": true, "health_status": true, "connect": true, "disconnect": true}}`
+	"event": {"start": true, "die": true, "rename": true, "health_status": true, "connect": true, "disconnect": true,
+		"kill": true, "pause": true, "unpause": true}}`
 
 // event contains the fields of an engine event that identify the affected container.
 type event struct {
@@ -177,6 +178,7 @@ type event struct {
 		ID         string // container or network ID
 		Attributes struct {
 			Container string // ID of the container in a network event
+			Signal    string // number of the signal in a kill event
 		}
 	}
 }

@@ -57,6 +57,9 @@ type container struct {
 	stale     bool  // an event arrived after the last inspection started
 	busy      bool  // a goroutine is inspecting the container until it is no longer stale
 	err       error // why endpoints may be out of date
+
+	stopping  string      // sandbox of the run that has received its stop signal; each start creates a new sandbox
+	stopTimer *time.Timer // clears stopping
 }
 
 // NewContainers returns an empty Containers. Call Run to populate it.
@@ -82,6 +85,9 @@ func (c *Containers) collect() {
 	c.endpoints = make(map[string]Endpoint, len(c.endpoints))
 	for _, ctr := range c.running {
 		for _, ep := range ctr.endpoints {
+			if ctr.stopping != "" && ctr.stopping == ep.Sandbox {
+				ep.Draining = true
+			}
 			c.endpoints[ep.ID] = ep
 		}
 	}
@@ -239,7 +245,13 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 		c.running[id] = ctr
 	case ctr == nil: // the container's start event will follow
 		return
+	case e.Action == "kill":
+		if !old {
+			c.signaled(ctr, e.Actor.Attributes.Signal)
+		}
+		return
 	case e.Action == "die" && !old:
+		ctr.clearStopping()
 		delete(c.running, id)
 		if len(ctr.endpoints) > 0 {
 			c.markChanged()

@@ -26,8 +26,10 @@ type Endpoint struct {
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
 	NotHealthy  bool              // the health check status is starting or unhealthy
+	Draining    bool              // the container is stopping or paused
 
 	rank [4]int // sort key among the container's endpoints; see Order
+	stop stopConfig
 }
 
 // Order compares two endpoints of a container in the order in which Docker searches their networks for a name (moby,
@@ -43,9 +45,11 @@ type inspection struct {
 	Name  string
 	State struct {
 		Running bool // also true while paused or restarting
+		Paused  bool
 		Health  struct{ Status string }
 	}
 	Config struct {
+		stopConfig
 		Hostname string
 		Labels   map[string]string
 	}
@@ -100,6 +104,7 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 			ID: at.EndpointID, Network: at.NetworkID, NetworkName: network, Container: in.ID, Name: name, Names: distinct(names),
 			Sandbox: in.NetworkSettings.SandboxKey, NotHealthy: in.State.Health.Status == "starting" || in.State.Health.Status == "unhealthy",
 			Services: serviceNames(in.Config.Labels), Task: in.Config.Labels[swarmTask],
+			Draining: in.State.Paused, stop: in.Config.stopConfig,
 		}
 		for _, link := range at.Links { // CONTAINER:NAME, CONTAINER, or /CONTAINER:/OWN/NAME
 			called, given, found := strings.Cut(link, ":")

@@ -155,11 +155,11 @@ func (f *fake) is(what func() bool) bool {
 }
 
 // emit sends events. Each event consists of the type, the action, the actor ID and, for network events, the container
-// ID.
+// ID or, for kill events, the signal.
 func (f *fake) emit(events ...[4]string) {
 	f.do(func() {
 		for _, e := range events {
-			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"name":"x"}},"timeNano":%d}`+"\n",
+			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"signal":%[4]q,"name":"x"}},"timeNano":%d}`+"\n",
 				e[0], e[1], e[2], e[3], time.Now().UnixNano())
 			for s := range f.streams {
 				if !f.frozen {
