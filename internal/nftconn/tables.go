@@ -25,27 +25,67 @@ func (c *Conn) Replace(table *nftables.Table, content ruleset.Ruleset) error {
 		}
 	}
 
-	c.addChains(table, content.Chains)
-
-	return nil
-}
-
-func (c *Conn) addChains(table *nftables.Table, chains []ruleset.Chain) {
-	for _, chain := range chains { // a chain must exist before a rule jumps to it
+	for _, chain := range content.Chains { // a chain must exist before a rule jumps to it
 		chain.Table = table
 		c.AddChain(&chain.Chain)
 	}
 
-	c.AddRules(table, chains)
+	return c.AddRules(table, content.Chains)
+}
+
+// Refill queues the commands that replace the rules of existing chains.
+func (c *Conn) Refill(table *nftables.Table, chains []ruleset.Chain) error {
+	for _, chain := range chains {
+		chain.Table = table
+		c.FlushChain(&chain.Chain)
+	}
+
+	return c.AddRules(table, chains)
 }
 
 // AddRules queues the rules of chains that already exist.
-func (c *Conn) AddRules(table *nftables.Table, chains []ruleset.Chain) {
+func (c *Conn) AddRules(table *nftables.Table, chains []ruleset.Chain) error {
 	for _, chain := range chains {
 		for _, r := range chain.Rules {
-			c.AddRule(&nftables.Rule{Table: table, Chain: &chain.Chain, Exprs: r.Exprs, UserData: comment(table.Family, r)})
+			exprs, err := c.bindMap(table, r)
+			if err != nil {
+				return err
+			}
+
+			c.AddRule(&nftables.Rule{Table: table, Chain: &chain.Chain, Exprs: exprs, UserData: comment(table.Family, r)})
 		}
 	}
+
+	return nil
+}
+
+// bindMap queues the anonymous map of a rule, and returns the rule's expressions with a reference to that map.
+func (c *Conn) bindMap(table *nftables.Table, r ruleset.Rule) ([]expr.Any, error) {
+	if r.Map == nil {
+		return r.Exprs, nil
+	}
+
+	set := r.Map.Set
+	set.Table = table
+
+	setIDs.Lock()
+	defer setIDs.Unlock()
+
+	if err := c.Conn.AddSet(&set, r.Map.Elements); err != nil {
+		return nil, err
+	}
+
+	exprs := slices.Clone(r.Exprs)
+	for i, e := range exprs {
+		if lookup, ok := e.(*expr.Lookup); ok && lookup.SetName == "" {
+			bound := *lookup
+			bound.SetName = set.Name
+			bound.SetID = set.ID
+			exprs[i] = &bound
+		}
+	}
+
+	return exprs, nil
 }
 
 // comment returns the comment of a rule: a checksum by which Has recognizes the rule, and the label of its counter.
@@ -54,6 +94,13 @@ func comment(f nftables.TableFamily, r ruleset.Rule) []byte {
 	for _, e := range r.Exprs {
 		b, _ := expr.Marshal(byte(f), e) // AddRule reports the same error
 		sum.Write(b)
+	}
+
+	if r.Map != nil {
+		for _, e := range r.Map.Elements {
+			sum.Write(e.Key)
+			sum.Write(e.Val)
+		}
 	}
 
 	return userdata.AppendString(nil, userdata.TypeComment, strings.TrimSpace(fmt.Sprintf("%x %s", sum.Sum(nil)[:6], r.Counts)))
@@ -91,11 +138,13 @@ func (c *Conn) Has(table *nftables.Table, want ruleset.Ruleset) bool {
 	return true
 }
 
-// SetNames returns the names of the sets in a table, or nil if the table does not exist.
+// SetNames returns the names of the named sets in a table, or nil if the table does not exist.
 func (c *Conn) SetNames(table *nftables.Table) (out []string) {
 	sets, _ := c.GetSets(table)
 	for _, s := range sets {
-		out = append(out, s.Name)
+		if !s.Anonymous {
+			out = append(out, s.Name)
+		}
 	}
 
 	return out
@@ -141,12 +190,12 @@ func keys(elements []nftables.SetElement) (out []string) {
 	return out
 }
 
-// Counters returns the number of packets that the rules of a table have counted, by ruleset.Rule.Counts. It omits rules that
+// Counters returns the number of packets that the rules of some chains have counted, by ruleset.Rule.Counts. It omits rules that
 // cannot be read.
-func (c *Conn) Counters(table *nftables.Table) map[string]uint64 {
+func (c *Conn) Counters(table *nftables.Table, chains ...*nftables.Chain) map[string]uint64 {
 	out := map[string]uint64{}
 
-	for _, chain := range c.Chains(table) {
+	for _, chain := range chains {
 		rules, _ := c.GetRules(table, chain)
 		for _, r := range rules {
 			text, _ := userdata.GetString(r.UserData, userdata.TypeComment)

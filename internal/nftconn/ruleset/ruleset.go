@@ -14,7 +14,7 @@ type Ruleset struct {
 	Chains []Chain
 }
 
-// Set is a named set. Its Table field is not set.
+// Set is a set or a map. Its Table field is not set.
 type Set struct {
 	nftables.Set
 	Elements []nftables.SetElement
@@ -31,6 +31,7 @@ type Chain struct {
 type Rule struct {
 	Exprs  []expr.Any
 	Counts string // the label under which the rule's counter is reported, if it has one
+	Map    *Set   // an anonymous map, to which the lookup without a set name refers
 }
 
 // Add appends a rule that consists of the given parts.
@@ -41,5 +42,5 @@ func (c *Chain) Add(parts ...[]expr.Any) {
 // Drop appends a rule that counts the matching packets under a label, and drops them.
 func (c *Chain) Drop(label string, parts ...[]expr.Any) {
 	exprs := append(slices.Concat(parts...), &expr.Counter{}, &expr.Verdict{Kind: expr.VerdictDrop})
-	c.Rules = append(c.Rules, Rule{exprs, label})
+	c.Rules = append(c.Rules, Rule{Exprs: exprs, Counts: label})
 }

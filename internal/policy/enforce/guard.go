@@ -86,7 +86,10 @@ func (k *kernel) guardAll(chains []ruleset.Chain) (written bool, err error) {
 		k.conn.AddChain(&c.Chain)
 	}
 
-	k.conn.AddRules(table, chains)
+	if err := k.conn.AddRules(table, chains); err != nil {
+		return false, err
+	}
+
 	err = k.conn.Flush()
 
 	return err == nil, err

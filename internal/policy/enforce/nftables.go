@@ -111,7 +111,8 @@ type counter struct {
 func (k *kernel) counters() map[counter]uint64 {
 	out := map[counter]uint64{}
 	for _, f := range []family{inet, netdev} {
-		for label, packets := range k.conn.Counters(k.table(f)) {
+		table := k.table(f)
+		for label, packets := range k.conn.Counters(table, k.conn.Chains(table)...) {
 			if reason := policy.Reason(label); slices.Contains(policy.Reasons, reason) {
 				out[counter{f, reason}] = packets
 			}

@@ -1,0 +1,112 @@
+// Package conntrack deletes connection tracking entries in the network namespace of the calling thread.
+package conntrack
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+)
+
+// Flow holds the relevant fields of a conntrack entry. Source and Dest are those of the first packet.
+type Flow struct {
+	Protocol    byte
+	Source      netip.Addr
+	Dest        netip.AddrPort
+	ReplySource netip.AddrPort
+	IsAnswered  bool // a reply has arrived
+}
+
+const seenReply = 1 << 1 // IPS_SEEN_REPLY
+
+// Delete deletes the matching conntrack entries of an address family, or of all families for AF_UNSPEC. It does not use
+// netlink.ConntrackDeleteFilters, which parses ports only for TCP and UDP.
+func Delete(family uint8, match func(Flow) bool) error {
+	request := func(kind, flags int, family uint8) *nl.NetlinkRequest {
+		r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_CTNETLINK<<8|kind, flags)
+		r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
+		return r
+	}
+
+	list, err := request(nl.IPCTNL_MSG_CT_GET, unix.NLM_F_DUMP, family).Execute(unix.NETLINK_NETFILTER, 0)
+	if err != nil {
+		return fmt.Errorf("list conntrack entries: %w", err)
+	}
+
+	var errs []error
+	for _, message := range list {
+		attributes := message[min(nl.SizeofNfgenmsg, len(message)):]
+		f, err := readFlow(attributes)
+		if err == nil && !match(f) {
+			continue
+		}
+		if err == nil {
+			r := request(nl.IPCTNL_MSG_CT_DELETE, unix.NLM_F_ACK, message[0])
+			r.AddRawData(attributes)
+			_, err = r.Execute(unix.NETLINK_NETFILTER, 0)
+		}
+		if err != nil && !errors.Is(err, unix.ENOENT) { // the entry may have expired in the meantime
+			errs = append(errs, fmt.Errorf("delete conntrack entry: %w", err))
+		}
+	}
+
+	return errors.Join(errs...)
+}
+
+// readFlow parses a conntrack entry. It ignores the attributes from linux/netfilter/nfnetlink_conntrack.h that Flow
+// does not need.
+func readFlow(attributes []byte) (f Flow, err error) {
+	err = eachAttribute(attributes, func(kind uint16, tuple []byte) error {
+		if kind == nl.CTA_STATUS && len(tuple) == 4 {
+			f.IsAnswered = binary.BigEndian.Uint32(tuple)&seenReply != 0
+		}
+		if kind != nl.CTA_TUPLE_ORIG && kind != nl.CTA_TUPLE_REPLY {
+			return nil
+		}
+
+		var src, dst netip.Addr
+		var from, to uint16
+		err := eachAttribute(tuple, func(part uint16, fields []byte) error {
+			return eachAttribute(fields, func(field uint16, value []byte) error {
+				switch {
+				case part == nl.CTA_TUPLE_IP && (field == nl.CTA_IP_V4_SRC || field == nl.CTA_IP_V6_SRC):
+					src, _ = netip.AddrFromSlice(value)
+				case part == nl.CTA_TUPLE_IP && (field == nl.CTA_IP_V4_DST || field == nl.CTA_IP_V6_DST):
+					dst, _ = netip.AddrFromSlice(value)
+				case part == nl.CTA_TUPLE_PROTO && field == nl.CTA_PROTO_NUM && len(value) == 1:
+					f.Protocol = value[0]
+				case part == nl.CTA_TUPLE_PROTO && field == nl.CTA_PROTO_SRC_PORT && len(value) == 2:
+					from = binary.BigEndian.Uint16(value)
+				case part == nl.CTA_TUPLE_PROTO && field == nl.CTA_PROTO_DST_PORT && len(value) == 2:
+					to = binary.BigEndian.Uint16(value)
+				}
+				return nil
+			})
+		})
+		if kind == nl.CTA_TUPLE_ORIG {
+			f.Source = src
+			f.Dest = netip.AddrPortFrom(dst, to)
+		} else {
+			f.ReplySource = netip.AddrPortFrom(src, from)
+		}
+		return err
+	})
+	return f, err
+}
+
+// eachAttribute calls do with the type and value of each netlink attribute in b.
+func eachAttribute(b []byte, do func(kind uint16, value []byte) error) error {
+	list, err := nl.ParseRouteAttr(b)
+	if err != nil {
+		return fmt.Errorf("parse netlink attributes: %w", err)
+	}
+	for _, a := range list {
+		if err := do(a.Attr.Type&nl.NLA_TYPE_MASK, a.Value); err != nil {
+			return err
+		}
+	}
+	return nil
+}
