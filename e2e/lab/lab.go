@@ -114,7 +114,7 @@ func (l *Lab) up(ctx context.Context) error {
 	}
 	lower, err := tree.Engine(ctx, l.config.Engine, l.config.Progress)
 	if l.config.Systemd {
-		lower, err = tree.Systemd(ctx, "trixie", l.config.Progress)
+		lower, err = tree.Systemd(ctx, "trixie", l.config.Packages, l.config.Progress)
 	}
 	if err != nil {
 		return err
@@ -234,6 +234,8 @@ type Config struct {
 	Remapped int `json:"remapped,omitempty"`
 	// Systemd makes each host boot Debian trixie with systemd, which runs the engine as a service.
 	Systemd bool `json:"systemd,omitempty"`
+	// Packages are additional Debian packages for hosts with systemd.
+	Packages []string `json:"packages,omitempty"`
 	// Detached keeps the lab running after the process that created it exits.
 	Detached bool `json:"detached,omitempty"`
 	// Progress is called before each slow step. It may be nil.

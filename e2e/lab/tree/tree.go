@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -164,11 +165,14 @@ func mobyTree(ctx context.Context, dir string) error {
 	return nil
 }
 
-// Systemd returns a directory with a Debian release that boots with systemd and runs the engine as a service.
-func Systemd(ctx context.Context, release string, progress func(string)) (string, error) {
-	return Cached(release+"-systemd", func(dir string) error {
+// Systemd returns a directory with a Debian release that boots with systemd and runs the engine as a service. Each list
+// of additional packages has its own directory.
+func Systemd(ctx context.Context, release string, packages []string, progress func(string)) (string, error) {
+	name := strings.Join(append([]string{release, "systemd"}, packages...), "-")
+
+	return Cached(name, func(dir string) error {
 		progress("fetching Debian " + release + " with systemd")
-		return Debian(ctx, release, append(HostPackages(release), "systemd-sysv", "dbus"), dir)
+		return Debian(ctx, release, slices.Concat(HostPackages(release), []string{"systemd-sysv", "dbus"}, packages), dir)
 	})
 }
 
