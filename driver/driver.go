@@ -141,9 +141,11 @@ type Config struct {
 	Everywhere Everywhere
 	Containers Containers
 	Enforcer   Enforcer
-	Names      Names // if nil, names in allow_from and allow_to are rejected
-	// MarkPolicy is called in each transaction that changes whether the stored intent has a network policy. It may be nil.
-	MarkPolicy func(tx *bbolt.Tx, has bool) error
+	Names      Names    // if nil, names in allow_from and allow_to are rejected
+	Services   Services // if nil, service addresses are rejected
+	// MarkFeatures is called in each transaction that changes whether the stored intent has a network policy or a service
+	// address. It may be nil.
+	MarkFeatures func(tx *bbolt.Tx, hasPolicy, hasServices bool) error
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
 	ContainerName func(sandbox string) string
@@ -222,7 +224,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	}
 	s, err := openStore(cfg.DB)
 	if err == nil {
-		s.markPolicy = cfg.MarkPolicy
+		s.markFeatures = cfg.MarkFeatures
 		err = s.noteBoot(cfg.Boot)
 	}
 	if err != nil {

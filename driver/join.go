@@ -42,6 +42,10 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		return nil, fmt.Errorf("join: %w", err)
 	}
 
+	if n.Options.Services != "" && d.cfg.Services != nil {
+		d.cfg.Services.PrepareClient(r.SandboxKey)
+	}
+
 	notify.Send(d.joined)
 	answer := &JoinResponse{}
 	answer.InterfaceName.SrcName = e.LinkName()

@@ -47,6 +47,9 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 		if err := d.loop.Sync(ctx, old.Cluster); err != nil {
 			return err
 		}
+		if err := d.reserveServices(ctx, old); err != nil {
+			return fmt.Errorf("create network: %w", err)
+		}
 		if _, err := d.assignHostAddrs(ctx, old); err != nil {
 			return fmt.Errorf("create network: %w", err)
 		}
@@ -114,6 +117,9 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if err := d.checkLists(n.Options.Allow, expected.Def); err != nil {
 		return err
 	}
+	if err := d.checkServices(expected); err != nil {
+		return err
+	}
 
 	if err := d.checkPaths(ctx, expected, site.Input); err != nil {
 		return err
@@ -142,6 +148,9 @@ func (d *Driver) establish(ctx context.Context, n intent.Network, requested clus
 		return n, err
 	}
 	if err := d.loop.Sync(ctx, n.Cluster); err != nil {
+		return n, err
+	}
+	if err := d.reserveServices(ctx, n); err != nil {
 		return n, err
 	}
 
@@ -395,6 +404,10 @@ func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
 	}
 
 	n.Pools = append(n.Pools, cluster.PoolKey{Space: n.Options.Space, Prefix: prefix.Masked()})
+
+	if err := checkAuxiliary(n.Options.Services, data.AuxAddresses); err != nil {
+		return err
+	}
 
 	text, _, _ := strings.Cut(data.Gateway, "/")
 	if text == "" || intent.KindOf(n.Options.Mode) == intent.Overlay && !intent.IsHostGateway(n.Options.Gateway) {

@@ -17,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 // Status summarizes the state of the driver.
@@ -77,6 +78,7 @@ type NetworkStatus struct {
 	Fast          string            `json:"fast,omitempty"`      // "on", or why the kernel path is used; empty for LAN networks
 	AllowFrom     policy.List       `json:"allowFrom,omitempty"` // default lists on this host
 	AllowTo       policy.List       `json:"allowTo,omitempty"`
+	Services      []vip.Service     `json:"services,omitempty"` // added by package naming
 	Problems      []problem.Problem `json:"problems,omitempty"`
 }
 

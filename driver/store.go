@@ -21,8 +21,8 @@ type store struct {
 	mu      sync.Mutex // serializes edits
 	current atomic.Pointer[intent.Intent]
 
-	rebooted   bool                        // see noteBoot
-	markPolicy func(*bbolt.Tx, bool) error // see Config.MarkPolicy
+	rebooted     bool                                                  // see noteBoot
+	markFeatures func(tx *bbolt.Tx, hasPolicy, hasServices bool) error // see Config.MarkFeatures
 }
 
 var (
@@ -83,8 +83,9 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 				return err
 			}
 		}
-		if has := in.HasPolicy(); has != old.HasPolicy() && s.markPolicy != nil {
-			return s.markPolicy(tx, has)
+		hasChanged := in.HasPolicy() != old.HasPolicy() || in.HasServices() != old.HasServices()
+		if hasChanged && s.markFeatures != nil {
+			return s.markFeatures(tx, in.HasPolicy(), in.HasServices())
 		}
 		return nil
 	})

@@ -128,7 +128,7 @@ func (p *poolState) checkAssignable(r *cluster.State, a netip.Addr) error {
 	case a == def.Gateway:
 		return fmt.Errorf("address %s is the gateway of subnet %s; choose another address", a, p.key)
 	case slices.Contains(def.Reserved, a):
-		return fmt.Errorf("address %s is reserved by --aux-address in subnet %s; choose another address", a, p.key)
+		return fmt.Errorf("address %s is reserved by --aux-address or vip.NAME in subnet %s; choose another address", a, p.key)
 	case p.Pinned[a]:
 		return fmt.Errorf("address %s is about to be reserved in subnet %s; choose another address", a, p.key)
 	}
@@ -305,9 +305,9 @@ func (i *IPAM) setGateway(ctx context.Context, p *pool, requested netip.Addr) (n
 	}
 }
 
-// reserve excludes an auxiliary address from allocation on all hosts.
-func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr) error {
-	if done, err := p.isReserved(a); done || err != nil {
+// reserve excludes an address from allocation on all hosts. role describes the address in errors.
+func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr, role string) error {
+	if done, err := p.isReserved(a, role); done || err != nil {
 		return err
 	}
 	done, err := i.blocks.lockProposals(ctx, p)
@@ -315,10 +315,10 @@ func (i *IPAM) reserve(ctx context.Context, p *pool, a netip.Addr) error {
 		return err
 	}
 	defer done()
-	if done, err := p.isReserved(a); done || err != nil {
+	if done, err := p.isReserved(a, role); done || err != nil {
 		return err
 	}
-	if err := locked(p, func(s *poolState) error { return s.pin(a, "--aux-address") }); err != nil {
+	if err := locked(p, func(s *poolState) error { return s.pin(a, role) }); err != nil {
 		return err
 	}
 	res, err := i.blocks.proposeIn(ctx, p, cluster.Command{Reserve: &cluster.Reserve{Pool: p.key, Addr: a}})
@@ -357,16 +357,25 @@ func (p *pool) pinGateway(requested netip.Addr, tried []netip.Addr) (netip.Addr,
 	return addr, p.pin(addr, "--gateway")
 }
 
-// pin excludes an address from allocation while it is being proposed as a gateway or an auxiliary address.
-func (p *poolState) pin(a netip.Addr, flag string) error {
+// pin excludes an address from allocation while it is being proposed as a gateway or a reserved address.
+func (p *poolState) pin(a netip.Addr, role string) error {
+	if err := p.checkUnused(a, role); err != nil {
+		return err
+	}
+
+	p.Pinned[a] = true
+
+	return nil
+}
+
+func (p *poolState) checkUnused(a netip.Addr, role string) error {
 	if u, ok := p.Used[a]; ok {
 		who := "an endpoint on this host"
 		if u.Name != "" {
 			who = u.Name + " on this host"
 		}
-		return fmt.Errorf("%s %s is in use by %s; choose another address or release this one first", flag, a, who)
+		return fmt.Errorf("%s %s is in use by %s; choose another address or release this one first", role, a, who)
 	}
-	p.Pinned[a] = true
 	return nil
 }
 
@@ -382,7 +391,7 @@ func (p *pool) unpin(a netip.Addr, res cluster.Result, err error) error {
 }
 
 // isReserved reports whether an address is already excluded from allocation.
-func (p *pool) isReserved(a netip.Addr) (bool, error) {
+func (p *pool) isReserved(a netip.Addr, role string) (bool, error) {
 	r := p.holdings.cfg.Ledger.State()
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
@@ -392,7 +401,7 @@ func (p *pool) isReserved(a netip.Addr) (bool, error) {
 	case slices.Contains(def.Reserved, a):
 		return true, nil
 	case a == def.Gateway:
-		return false, fmt.Errorf("--aux-address %s is the gateway of subnet %s; choose another address", a, p.key)
+		return false, fmt.Errorf("%s %s is the gateway of subnet %s; choose another address", role, a, p.key)
 	case lease.IsSubnetAddress(p.key.Prefix, a):
 		return true, nil // never assigned to an endpoint anyway
 	}

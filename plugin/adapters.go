@@ -8,11 +8,13 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis"
 	"github.com/isthmus-net/isthmus/plugin/membership"
+	"github.com/isthmus-net/isthmus/plugin/naming"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -88,4 +90,11 @@ func (a *ledgerAdapter) Prepare(ctx context.Context, gen uint64) error {
 
 func (a *ledgerAdapter) MayBeLost(voters []cluster.HostID) bool {
 	return a.connectivity.MayBeLost(voters)
+}
+
+// serviceAddresses implements driver.Services with one method of each component.
+type serviceAddresses struct {
+	*lan.Prober
+	*ipam.IPAM
+	*naming.Service
 }

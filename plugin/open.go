@@ -266,6 +266,7 @@ func (n *instance) openEngineClients() (err error) {
 	n.names = naming.New(naming.Config{
 		Self:    n.id,
 		Enabled: n.cfg.Names,
+		Listen:  n.cfg.DNSListen,
 		Engine:  n.engine,
 		Gossip:  n.gossip,
 		Hosts:   n.hosts,
@@ -314,9 +315,15 @@ func (n *instance) openDriver() (err error) {
 	// With service discovery, the records of the driver get their names before they are published.
 	var publisher driver.Publisher = n.gossip
 	var names driver.Names
+	var services driver.Services
 	if n.cfg.Names {
 		publisher = n.names.Publisher
 		names = n.names.Publisher
+		services = serviceAddresses{n.lan.Prober, n.ipam, n.names}
+	}
+
+	markFeatures := func(tx *bbolt.Tx, hasPolicy, hasServices bool) error {
+		return stored.MarkFeatures(tx, n.cfg.Version, hasPolicy, hasServices)
 	}
 
 	n.driver, err = driver.Open(driver.Config{
@@ -335,7 +342,8 @@ func (n *instance) openDriver() (err error) {
 		ContainerName: n.names.ContainerIn,
 		Enforcer:      n.enforcer,
 		Names:         names,
-		MarkPolicy:    func(tx *bbolt.Tx, has bool) error { return stored.MarkPolicy(tx, n.cfg.Version, has) },
+		Services:      services,
+		MarkFeatures:  markFeatures,
 		Prober:        n.prober,
 		Resolve:       resolve,
 		VTEP:          u.Addr,

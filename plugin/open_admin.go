@@ -79,14 +79,15 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 		Kernel:    n.kernel,
 		Log:       n.log,
 		Instance: trace.Instance{
-			Registry: n.ledger.State,
-			Members:  n.gossip.Members,
-			Streams:  n.gossip.Streams,
-			Records:  n.names.Publisher.Records,
-			Address:  n.hosts.Address,
-			Underlay: func() netip.Addr { return n.underlay.Current().Addr },
-			Resolves: n.names.Resolves,
-			Problems: func() []problem.Problem { return n.status().Problems },
+			Registry:  n.ledger.State,
+			Members:   n.gossip.Members,
+			Streams:   n.gossip.Streams,
+			Records:   n.names.Publisher.Records,
+			Address:   n.hosts.Address,
+			Underlay:  func() netip.Addr { return n.underlay.Current().Addr },
+			Resolves:  n.names.Resolves,
+			ServiceAt: n.names.ServiceAt,
+			Problems:  func() []problem.Problem { return n.status().Problems },
 		},
 	}}
 }

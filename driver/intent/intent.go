@@ -111,6 +111,11 @@ func (in *Intent) HasHostAddr(pool cluster.PoolKey, a netip.Addr) bool {
 	return in.Any(func(n Network) bool { return slices.Contains(n.HostAddrs, a) && slices.Contains(n.Pools, pool) })
 }
 
+// HasServices reports whether a local network has a service address.
+func (in *Intent) HasServices() bool {
+	return in.Any(func(n Network) bool { return n.Options.Services != "" })
+}
+
 // HasPolicy reports whether a local network or endpoint has a list.
 func (in *Intent) HasPolicy() bool {
 	for _, e := range in.Endpoints {

@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 // Options holds the network options that the user set with -o and --internal. Fields that the user did not set have
@@ -36,7 +37,8 @@ type Options struct {
 	Everywhere bool   `json:"everywhere,omitempty"` // the network is created on all hosts
 	NoFast     bool   `json:"noFast,omitempty"`     // the fast path is disabled
 
-	Allow policy.Lists `json:"allow,omitzero"` // default lists for the containers
+	Allow    policy.Lists `json:"allow,omitzero"` // default lists for the containers
+	Services vip.Options  `json:"services,omitempty"`
 
 	// Options for a VXLAN with external VTEPs.
 	multicast       bool       // as requested; cleared by resolveExternalVXLAN
@@ -109,6 +111,8 @@ func (o Options) checkConflicts() error {
 		return fmt.Errorf("option gateway=%s does not work with attach=macvlan, because the gateway requires a bridge; omit attach", o.Gateway)
 	case o.Foreign && IsHostGateway(o.Gateway):
 		return fmt.Errorf("option ipam=foreign does not work with gateway=%s, because all hosts must agree on the gateway address; pass the same name to --ipam-driver as to -d", o.Gateway)
+	case o.Foreign && o.Services != "":
+		return fmt.Errorf("option vip.NAME does not work with ipam=foreign, because isthmus must reserve the address; pass the same name to --ipam-driver as to -d")
 	case o.Foreign && KindOf(o.Mode) == Routed:
 		return fmt.Errorf("option ipam=foreign does not work with mode %s, because hosts route the address blocks that isthmus leases to them; pass the same name to --ipam-driver as to -d", o.Mode)
 	case o.Encrypt == EncryptWireGuard && o.HasFallback():
@@ -120,7 +124,15 @@ func (o Options) checkConflicts() error {
 }
 
 func (o *Options) parse(key, value string) error {
-	name, _, _ := strings.Cut(key, ".") // parent.HOST is parsed like parent
+	name, suffix, _ := strings.Cut(key, ".") // as in parent.HOST and vip.NAME
+	if name == "vip" {
+		if err := o.Services.Add(suffix, value); err != nil {
+			return fmt.Errorf("option %s=%s: %w", key, value, err)
+		}
+
+		return nil
+	}
+
 	all := slices.Concat(OptionKeys, dockerKeys)
 	i := slices.IndexFunc(all, func(p option) bool { return p.Key == key || p.Key == name && name == "parent" })
 	switch {
@@ -165,7 +177,7 @@ func keysOf(mode string) string {
 			keys = append(keys, p.Key)
 		}
 	}
-	return strings.Join(append(keys, dockerMTU), ", ")
+	return strings.Join(append(keys, "vip.NAME", dockerMTU), ", ")
 }
 
 // localSettings returns the options that must match between two Docker networks with the same pools on one host. All of

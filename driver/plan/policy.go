@@ -41,8 +41,7 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Record) *policy.Directory {
 	d := &policy.Directory{Complete: !input.GossipPending && input.FenceReason == "", Domains: s.usedDomains()}
 	add := func(r cluster.Record, addrs []netip.Addr) {
-		// Docker gives every container at least its name and its short ID. A single name comes from a plugin request.
-		hasAllNames := len(r.Names.List()) > 1 && !r.ServicesPending
+		hasAllNames := r.HasAllNames()
 		names, id := r.PolicyNames(), intent.ShortID(r.Endpoint.String())
 		for _, a := range addrs {
 			d.Add(policy.Member{Addr: a, Endpoint: id}, names, hasAllNames)

@@ -97,7 +97,7 @@ type Record struct {
 	Lease6   uint64     `json:"lease6"`
 	Name     string     `json:"name,omitempty"`    // container name, if the engine reports it
 	Names    Names      `json:"names,omitempty"`   // DNS names within the network; the first is used for reverse lookups
-	Waiting  bool       `json:"waiting,omitempty"` // the container's health check has not passed
+	Waiting  bool       `json:"waiting,omitempty"` // the container is not healthy, or is stopping or paused
 	// Restricted is set if the container has the option allow_from, so that other hosts cannot rely on it to answer pings.
 	Restricted bool `json:"restricted,omitempty"`
 	// Services are the names of the container's Compose or Swarm service that a network policy matches, but that isthmus
@@ -119,6 +119,10 @@ type Record struct {
 
 // PolicyNames returns the names by which a network policy can refer to the container.
 func (r Record) PolicyNames() []string { return append(r.Names.List(), r.Services.List()...) }
+
+// HasAllNames reports whether the host has learned all names of the container. Docker gives every container at least its
+// name and its short ID. A single name comes from a plugin request.
+func (r Record) HasAllNames() bool { return len(r.Names.List()) > 1 && !r.ServicesPending }
 
 // RecordKey identifies a record within its owner's stream. The record of the WireGuard device has the zero key.
 type RecordKey struct {

@@ -60,7 +60,7 @@ func New(cfg Config) *Prober {
 // Probe normally takes 350 ms. It returns earlier if all addresses are in use, and takes longer if many probes are
 // being rate limited. The only deadline is that of ctx.
 func (p *Prober) Probe(ctx context.Context, ifname string, ips ...netip.Addr) (map[netip.Addr]cluster.MAC, error) {
-	held, err := p.probe(ctx, ifname, ips, true)
+	held, err := p.probe(ctx, ifname, ips, probeOptions{includeLocal: true})
 	if err != nil {
 		return nil, fmt.Errorf("probe addresses on %s: %w", ifname, err)
 	}
@@ -71,16 +71,24 @@ func (p *Prober) Probe(ctx context.Context, ifname string, ips ...netip.Addr) (m
 // FindDuplicate checks whether another device uses one of this host's addresses. It returns the MAC address of that
 // device, or zero if there is none.
 func (p *Prober) FindDuplicate(ctx context.Context, ifname string, own netip.Addr) (cluster.MAC, error) {
-	held, err := p.probe(ctx, ifname, []netip.Addr{own}, false)
+	held, err := p.probe(ctx, ifname, []netip.Addr{own}, probeOptions{})
 	if err != nil {
 		return cluster.MAC{}, fmt.Errorf("probe on %s for duplicates of %s: %w", ifname, own, err)
 	}
 	return held[own], nil
 }
 
-// probe implements Probe and FindDuplicate. If includeLocal is set, an address of this host is reported as in use
-// without being probed. Otherwise it is probed like any other address.
-func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, includeLocal bool) (map[netip.Addr]cluster.MAC, error) {
+// FindOwners is like Probe for addresses that several hosts may check at the same time. It records no conflicts.
+func (p *Prober) FindOwners(ctx context.Context, ifname string, ips []netip.Addr) (map[netip.Addr]cluster.MAC, error) {
+	return p.probe(ctx, ifname, ips, probeOptions{includeLocal: true, ignoreProbes: true})
+}
+
+type probeOptions struct {
+	includeLocal bool // an address of this host is reported as in use without being probed
+	ignoreProbes bool // another device's probe for an address is not a claim
+}
+
+func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, o probeOptions) (map[netip.Addr]cluster.MAC, error) {
 	var groups []cluster.MAC
 	for _, ip := range ips {
 		switch {
@@ -99,7 +107,7 @@ func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, inc
 	held := map[netip.Addr]cluster.MAC{}
 	open := map[netip.Addr]bool{}
 	for _, ip := range ips {
-		if includeLocal && w.Has(ip) {
+		if o.includeLocal && w.Has(ip) {
 			held[ip] = w.MAC()
 		} else {
 			open[ip] = true
@@ -121,7 +129,7 @@ func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, inc
 		if round == probeRounds-1 {
 			wait = finalWait
 		}
-		if err := listen(ctx, w, wait, open, held); err != nil {
+		if err := o.listen(ctx, w, wait, open, held); err != nil {
 			return nil, err
 		}
 	}
@@ -130,7 +138,7 @@ func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, inc
 
 // listen receives frames and moves each address that a device claims from open to held. It returns after wait, or as
 // soon as open is empty.
-func listen(ctx context.Context, w Wire, wait time.Duration, open map[netip.Addr]bool, held map[netip.Addr]cluster.MAC) error {
+func (o probeOptions) listen(ctx context.Context, w Wire, wait time.Duration, open map[netip.Addr]bool, held map[netip.Addr]cluster.MAC) error {
 	within, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	for len(open) > 0 {
@@ -141,7 +149,7 @@ func listen(ctx context.Context, w Wire, wait time.Duration, open map[netip.Addr
 			}
 			return err
 		}
-		if ip, mac, ok := parseClaim(frame, w.MAC()); ok && open[ip] {
+		if ip, mac, ok := parseClaim(frame, w.MAC()); ok && open[ip] && !(o.ignoreProbes && isProbe(frame)) {
 			held[ip] = mac
 			delete(open, ip)
 		}
@@ -337,4 +345,14 @@ func parseClaim(b []byte, own cluster.MAC) (ip netip.Addr, mac cluster.MAC, ok b
 		}
 	}
 	return ip, mac, false
+}
+
+// isProbe reports whether a frame that parseClaim has accepted only asks whether the address is free.
+func isProbe(b []byte) bool {
+	body := b[14:]
+	if binary.BigEndian.Uint16(b[12:]) == frame.ARP {
+		return [4]byte(body[14:18]) == [4]byte{}
+	}
+
+	return body[40] == frame.Solicit
 }

@@ -1,7 +1,6 @@
 package names
 
 import (
-	"cmp"
 	"net/netip"
 	"slices"
 	"strings"
@@ -10,6 +9,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 // Directory indexes the containers of a set of networks by name and by address. The zero Directory contains no
@@ -25,39 +25,51 @@ type records = map[cluster.RecordKey]cluster.Record
 // network is the index of one network's containers.
 type network struct {
 	byName map[string][]container     // keyed by lowercase name
-	byAddr map[netip.Addr][]addrOwner // several entries only while the records of two hosts conflict
+	tasks  map[string][]container     // Swarm tasks, by the lowercase names of their services
+	byAddr map[netip.Addr][]container // several entries only while the records of two hosts conflict
 }
 
-// addrOwner is an entry in the index by address.
-type addrOwner struct {
-	container
-	name string // the container's first name; empty if its host has published none
-}
-
-// container is an entry in the index by name.
+// container is an entry in the indexes.
 type container struct {
 	endpoint cluster.EndpointID
 	ipv4     netip.Addr
 	ipv6     netip.Addr
-	waiting  bool // its health check has not passed
+	name     string // the container's first name; empty if its host has published none
+	waiting  bool   // see cluster.Record.Waiting
 }
 
 // SetNetworks sets the networks that the directory indexes.
 func (d *Directory) SetNetworks(networks []uint32) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	kept := map[uint32]*network{}
+	for _, id := range networks {
+		kept[id] = d.networks[id]
+	}
+
+	d.networks = kept
+	d.index(networks...)
+}
+
+// index builds the indexes of the networks that have none. The caller must hold d.mu.
+func (d *Directory) index(networks ...uint32) {
+	if d.networks == nil {
+		d.networks = map[uint32]*network{}
+	}
+
 	added := map[uint32]*network{}
 	for _, id := range networks {
-		if kept[id] = d.networks[id]; kept[id] == nil {
-			kept[id] = &network{byName: map[string][]container{}, byAddr: map[netip.Addr][]addrOwner{}}
-			added[id] = kept[id]
+		if d.networks[id] == nil {
+			added[id] = &network{byName: map[string][]container{}, tasks: map[string][]container{}, byAddr: map[netip.Addr][]container{}}
+			d.networks[id] = added[id]
 		}
 	}
-	d.networks = kept
+
 	if len(added) == 0 {
 		return
 	}
+
 	for _, published := range d.hosts {
 		for _, r := range published {
 			added[r.Network].add(r)
@@ -101,7 +113,7 @@ func (d *Directory) find(id uint32, name string) []container {
 }
 
 // ownersOf returns the containers with the given address in a network.
-func (d *Directory) ownersOf(id uint32, addr netip.Addr) []addrOwner {
+func (d *Directory) ownersOf(id uint32, addr netip.Addr) []container {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if n := d.networks[id]; n != nil {
@@ -115,15 +127,22 @@ func (n *network) add(r cluster.Record) {
 	if n == nil || r.Endpoint == (cluster.EndpointID{}) {
 		return
 	}
-	o := addrOwner{container: container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, waiting: r.Waiting}}
-	for _, name := range r.Names.List() {
-		key := strings.ToLower(name)
-		n.byName[key] = append(n.byName[key], o.container)
-		o.name = cmp.Or(o.name, name)
+
+	names := r.Names.List()
+	c := container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, waiting: r.Waiting}
+	if len(names) > 0 {
+		c.name = names[0]
+	}
+
+	for _, name := range names {
+		addEntry(n.byName, strings.ToLower(name), c)
+	}
+	for _, name := range taskNames(r) {
+		addEntry(n.tasks, name, c)
 	}
 	for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
 		if a.IsValid() {
-			n.byAddr[a] = append(n.byAddr[a], o)
+			addEntry(n.byAddr, a, c)
 		}
 	}
 }
@@ -132,18 +151,26 @@ func (n *network) remove(r cluster.Record) {
 	if n == nil {
 		return
 	}
+
 	for _, name := range r.Names.List() {
-		key := strings.ToLower(name)
-		left := slices.DeleteFunc(n.byName[key], func(b container) bool { return b.endpoint == r.Endpoint })
-		if n.byName[key] = left; len(left) == 0 {
-			delete(n.byName, key)
-		}
+		removeEntry(n.byName, strings.ToLower(name), r.Endpoint)
 	}
-	for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
-		left := slices.DeleteFunc(n.byAddr[a], func(o addrOwner) bool { return o.endpoint == r.Endpoint })
-		if n.byAddr[a] = left; len(left) == 0 {
-			delete(n.byAddr, a)
-		}
+	for _, name := range taskNames(r) {
+		removeEntry(n.tasks, name, r.Endpoint)
+	}
+
+	removeEntry(n.byAddr, r.IPv4, r.Endpoint)
+	removeEntry(n.byAddr, r.IPv6, r.Endpoint)
+}
+
+func addEntry[K comparable](index map[K][]container, key K, c container) {
+	index[key] = append(index[key], c)
+}
+
+func removeEntry[K comparable](index map[K][]container, key K, endpoint cluster.EndpointID) {
+	index[key] = slices.DeleteFunc(index[key], func(c container) bool { return c.endpoint == endpoint })
+	if len(index[key]) == 0 {
+		delete(index, key)
 	}
 }
 
@@ -159,6 +186,8 @@ type Network struct {
 	// Links maps the aliases that the container defined for other containers (docker run --link) to the names of those
 	// containers.
 	Links map[string]string
+	// Services are the names that resolve to service addresses.
+	Services []vip.Service
 }
 
 // View is the part of a directory that is visible to the containers in one sandbox.
@@ -172,10 +201,7 @@ type View struct {
 // that has a match. If some of the containers are healthy, the others are omitted. known is true if the name exists,
 // even without an address of the requested family. If it is false, Docker's resolver must answer.
 func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
-	found := v.find(name)
-	if slices.ContainsFunc(found, func(b container) bool { return !b.waiting }) {
-		found = slices.DeleteFunc(found, func(b container) bool { return b.waiting })
-	}
+	found := preferReady(v.find(name))
 	for _, b := range found {
 		a := b.ipv4
 		if v6 {
@@ -211,7 +237,7 @@ func (v View) find(name string) []container {
 				if n.Docker[called] {
 					return nil
 				}
-				if found := v.Directory.find(n.ID, called); len(found) > 0 {
+				if found := v.findIn(n, called); len(found) > 0 {
 					return found
 				}
 			}

@@ -267,17 +267,21 @@ type local struct {
 func (l local) Endpoints() map[string]engine.Endpoint { return l.endpoints }
 func (l local) NameFromRequest(cluster.Record) string { return l.called }
 func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
+func (local) BackendNetworks() []uint32               { return nil }
+func (local) Updated()                                {}
 
 // fakeGossip is a fake implementation of Gossip.
 type fakeGossip struct {
 	published []cluster.Record
 	streams   []cluster.Stream
 	members   []cluster.Member
+	converged bool
 }
 
 func (h *fakeGossip) Publish(records []cluster.Record) { h.published = records }
 func (h *fakeGossip) Streams() []cluster.Stream        { return h.streams }
 func (h *fakeGossip) Members() []cluster.Member        { return h.members }
+func (h *fakeGossip) Converged() bool                  { return h.converged }
 func (h *fakeGossip) Subscribe() <-chan struct{}       { return nil }
 
 // TestStoppedPlugin checks that the containers of a host whose plugin announced a stop still resolve for a while,

@@ -25,6 +25,8 @@ type Publisher struct {
 	byKey     records                          // published, indexed by key
 	unnamed   map[cluster.EndpointID]time.Time // endpoints whose container name is unknown, and since when
 	truncated string                           // a container whose names were not all published
+
+	hasPublished bool // the driver has called Publish
 }
 
 // Publish replaces all records of this host.
@@ -32,6 +34,7 @@ func (p *Publisher) Publish(driver []cluster.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.driver = driver
+	p.hasPublished = true
 	p.publish()
 }
 
@@ -71,12 +74,15 @@ func (p *Publisher) publish() {
 			continue
 		}
 		if e, ok := known[r.Endpoint]; ok {
-			records[i].Name, records[i].Names, records[i].Waiting = e.Name, cluster.NamesOf(e.Names), e.NotHealthy
+			records[i].Name = e.Name
+			records[i].Names = cluster.NamesOf(e.Names)
+			records[i].Waiting = e.NotHealthy || e.Draining
 			if len(records[i].Names.List()) < len(e.Names) {
 				p.truncated = e.Name
 			}
 		} else if name := p.Local.NameFromRequest(r); name != "" {
 			records[i].Name, records[i].Names = name, cluster.NamesOf([]string{name})
+			records[i].Waiting = p.byKey[r.Key()].Waiting // A drained container that has exited must not return to the answers.
 		} else if since, ok := p.unnamed[r.Endpoint]; ok {
 			unnamed[r.Endpoint] = since
 		} else {
@@ -147,6 +153,16 @@ func namesSize(records []cluster.Record) (size int) {
 		size += len(r.Names)
 	}
 	return size
+}
+
+// hasAllNames reports whether the published records contain all local containers with all their names.
+func (p *Publisher) hasAllNames() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	lacksNames := func(r cluster.Record) bool { return r.Endpoint != (cluster.EndpointID{}) && !r.HasAllNames() }
+
+	return p.hasPublished && !slices.ContainsFunc(p.published, lacksNames)
 }
 
 // Unnamed returns the number of containers whose name has been unknown for longer than d.

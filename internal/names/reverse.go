@@ -79,7 +79,7 @@ func (v View) findByAddress(name string) []container {
 	}
 	for _, n := range v.Networks {
 		if owners := v.Directory.ownersOf(n.ID, addr); len(owners) > 0 && (network == "" || network == n.Name) {
-			return []container{owners[0].container}
+			return owners[:1]
 		}
 	}
 	return nil

@@ -24,9 +24,6 @@ const (
 	debounce           = 10 * time.Millisecond // delay after a change, to batch bursts of changes
 	retryDelay         = 5 * time.Second
 	blockedRetryDelay  = time.Minute // delay before retrying a container whose firewall blocked the plugin
-	// stoppedGrace is how long a host's names stay resolvable after its plugin has announced that it is stopping. After
-	// that, the machine has probably been shut down.
-	stoppedGrace = 10 * time.Minute
 )
 
 // Local provides information about this host's containers. It is implemented in plugin/naming.
@@ -37,6 +34,10 @@ type Local interface {
 	// in a plugin request.
 	NameFromRequest(cluster.Record) string
 	Sandboxes() []Sandbox
+	// BackendNetworks returns the networks for which Service.Backends is called.
+	BackendNetworks() []uint32
+	// Updated is called whenever the sandboxes or the backends may have changed.
+	Updated()
 }
 
 // Gossip publishes this host's records and provides the records of other hosts.
@@ -44,6 +45,7 @@ type Gossip interface {
 	Publish([]cluster.Record)
 	Streams() []cluster.Stream
 	Members() []cluster.Member
+	Converged() bool
 	Subscribe() <-chan struct{}
 }
 
@@ -66,13 +68,15 @@ type Config struct {
 
 // Service answers DNS queries in all sandboxes of this host.
 type Service struct {
-	cfg       Config
-	directory Directory
-	seen      map[cluster.HostID]version // the version of each host's records in the directory
-	servers   map[string]*servedSandbox  // by sandbox path
-	running   sync.WaitGroup
-	slots     chan struct{}
-	engine    chan struct{} // see EngineStarted
+	cfg        Config
+	directory  Directory
+	remotes    map[cluster.HostID]*remoteHost // the other hosts whose records are in the directory
+	started    time.Time
+	isComplete atomic.Bool
+	servers    map[string]*servedSandbox // by sandbox path
+	running    sync.WaitGroup
+	slots      chan struct{}
+	engine     chan struct{} // see EngineStarted
 
 	served  atomic.Int32 // number of sandboxes whose queries are being intercepted
 	queries resolver.Queries
@@ -81,15 +85,16 @@ type Service struct {
 	failed map[string]error // errors of the sandboxes that cannot be served, by path
 }
 
-type version struct {
-	epoch   uint32
-	seq     uint64
-	stopped bool // the host's plugin is stopped
-}
-
 // NewService returns a Service. Call Run to start it.
 func NewService(cfg Config) *Service {
-	return &Service{cfg: cfg, seen: map[cluster.HostID]version{}, servers: map[string]*servedSandbox{}, failed: map[string]error{}, slots: make(chan struct{}, maxConcurrentOpens), engine: make(chan struct{}, 1)}
+	return &Service{
+		cfg:     cfg,
+		started: time.Now(),
+		servers: map[string]*servedSandbox{},
+		failed:  map[string]error{},
+		slots:   make(chan struct{}, maxConcurrentOpens),
+		engine:  make(chan struct{}, 1),
+	}
 }
 
 // EngineStarted notifies the service that the engine has restarted. With live-restore, Docker's resolvers in running
@@ -101,11 +106,20 @@ func (s *Service) Run(ctx context.Context) error {
 	defer s.running.Wait()
 	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.Subscribe()
 	for {
+		isComplete := s.sourcesAreComplete() // Check first, so that the directory is at least as new.
+
 		var expired <-chan time.Time
 		if until := s.syncDirectory(); !until.IsZero() {
 			expired = time.After(time.Until(until))
 		}
+		if !isComplete {
+			expired = time.After(completePoll)
+		}
+
+		s.isComplete.Store(isComplete)
 		s.serveSandboxes(ctx)
+		s.cfg.Local.Updated()
+
 		select {
 		case <-expired:
 		case <-ctx.Done():
@@ -143,60 +157,6 @@ func (s *Service) setFailed(path string, err error) {
 	}
 }
 
-// syncDirectory updates the directory. It returns the time at which it must be called again, or zero if there is no
-// such deadline.
-//
-// The containers of a failed host do not resolve until the host returns. If only the host's plugin was stopped, its
-// containers still resolve for stoppedGrace, but only where no other container has the same name. They are still
-// running, but their host does not know about containers that started after the plugin stopped.
-func (s *Service) syncDirectory() (until time.Time) {
-	failed := map[cluster.HostID]time.Time{}
-	for _, m := range s.cfg.Gossip.Members() {
-		if m.State == cluster.Failed {
-			failed[m.ID] = m.Since
-		}
-	}
-	now := map[cluster.HostID]version{}
-	for _, stream := range s.cfg.Gossip.Streams() {
-		since, away := failed[stream.Owner]
-		if end := since.Add(stoppedGrace); away && (!stream.Info.Stopped || !time.Now().Before(end)) {
-			continue
-		} else if away && (until.IsZero() || end.Before(until)) {
-			until = end
-		}
-		v := version{stream.Epoch, stream.Seq, away}
-		if now[stream.Owner] = v; s.seen[stream.Owner] == v {
-			continue
-		}
-		published := stream.Records
-		if away {
-			published = deprioritize(published)
-		}
-		s.directory.Set(stream.Owner, published)
-	}
-	for host := range s.seen {
-		if _, there := now[host]; !there {
-			s.directory.Set(host, nil)
-		}
-	}
-	s.seen = now
-	// Docker's resolver knows the names of local containers before the engine reports them.
-	local := maps.Clone(s.cfg.Publisher.Records())
-	maps.DeleteFunc(local, func(_ cluster.RecordKey, r cluster.Record) bool { return r.Names == "" })
-	s.directory.Set(s.cfg.Host, local)
-	return until
-}
-
-// deprioritize returns a copy of the records in which every container is treated as if its health check had not passed.
-func deprioritize(published records) records {
-	out := make(records, len(published))
-	for key, r := range published {
-		r.Waiting = true
-		out[key] = r
-	}
-	return out
-}
-
 // serveSandboxes starts a server in each current sandbox, and stops the servers of all others.
 func (s *Service) serveSandboxes(ctx context.Context) {
 	wanted, networks := map[string]Sandbox{}, map[uint32]bool{}
@@ -206,7 +166,7 @@ func (s *Service) serveSandboxes(ctx context.Context) {
 			networks[n.ID] = true
 		}
 	}
-	s.directory.SetNetworks(slices.Collect(maps.Keys(networks)))
+	s.directory.SetNetworks(slices.AppendSeq(s.cfg.Local.BackendNetworks(), maps.Keys(networks)))
 	for path, srv := range s.servers {
 		if _, ok := wanted[path]; !ok {
 			srv.stop()

@@ -161,6 +161,7 @@ type emptyGossip struct{}
 func (emptyGossip) Publish([]cluster.Record)   {}
 func (emptyGossip) Streams() []cluster.Stream  { return nil }
 func (emptyGossip) Members() []cluster.Member  { return nil }
+func (emptyGossip) Converged() bool            { return true }
 func (emptyGossip) Subscribe() <-chan struct{} { return nil }
 
 // BenchmarkSandboxes serves a thousand idle sandboxes. It reports the memory per sandbox, excluding kernel memory, and

@@ -159,6 +159,10 @@ var sections = []section{
 		{OwnAddressMissing, Facts{Network: lanSubnet}},
 	}},
 	{title: "Network policy", examples: []example{
+		{ServiceStale, Facts{Seen: "too many open files", Words: Words{"containers": "proxy"}}},
+		{ServiceNamesOff, Facts{}},
+		{DNSListen, Facts{Address: "127.0.0.1:7953", Seen: "address already in use"}},
+		{DNSNoNetworks, Facts{Seen: "Docker is not running"}},
 		{PolicyLost, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyDropped, Facts{Container: "shop-db-1", Subject: "/srv/shop/compose.yml", Seen: "2.26.1"}},
 		{PolicyDiffers, Facts{Network: "10.32.0.0/16", Hosts: []Host{{Name: "host2"}}, Seen: "no list"}},
@@ -316,6 +320,7 @@ var sections = []section{
 			{TraceUnpublished, Facts{}},
 			{TraceUnforwarded, Facts{Subject: "inet filter forward", Words: Words{"chain": Shell("inet filter forward")}}},
 			{TraceDenied, Facts{Container: "db", Subject: "allow_from", Words: Words{"change": "add the entry `web:5432` to"}}},
+			{TraceNoBackend, Facts{Subject: "web", Address: "10.32.0.200"}},
 			{TraceNoListener, Facts{}},
 			{TraceBigLost, Facts{}},
 			{TraceSomeLost, Facts{}},

@@ -145,7 +145,7 @@ func pathText(w driver.PathStatus) string {
 }
 
 // renderNetworkDetails prints the network table, followed by notes on encryption, this host's addresses, external
-// VTEPs, networks with several names, paths to other hosts, and problems.
+// VTEPs, networks with several names, services, paths to other hosts, and problems.
 func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 	renderNetworks(w, networks)
 	if len(networks) > 0 {
@@ -166,10 +166,30 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		}
 	}
 	for _, n := range networks {
+		renderServices(w, n)
+	}
+	for _, n := range networks {
 		renderRoutes(w, n)
 	}
 	for _, n := range networks {
 		renderProblems(w, n.Problems, networks)
+	}
+}
+
+// renderServices prints the service addresses of a network. A terminal shows only the first backends.
+func renderServices(w io.Writer, n driver.NetworkStatus) {
+	for _, s := range n.Services {
+		var backends []string
+		for _, b := range s.Backends {
+			backends = append(backends, fmt.Sprintf("%s (%s)", printable(b.Name), cmp.Or(b.IPv4, b.IPv6)))
+		}
+
+		list := strings.Join(backends, ", ")
+		if columns(w) > 0 {
+			list = cluster.FormatList(backends)
+		}
+
+		paragraph(w, "", "Service %s has %s. Backends: %s.", s.Name, addrsText(s.Addrs), cmp.Or(list, "none"))
 	}
 }
 

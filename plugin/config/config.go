@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"unicode"
@@ -37,7 +38,8 @@ type Config struct {
 	LogLevel       logrus.Level
 	LogJSON        bool
 	DockerSocket   string
-	Names          bool // containers can resolve the names of containers on other hosts
+	Names          bool           // containers can resolve the names of containers on other hosts
+	DNSListen      netip.AddrPort // zero if the DNS listener of the host is disabled
 	Socket         string
 	State          string
 	Forward        bool
@@ -121,6 +123,8 @@ func (s Settings) Check() (Config, error) {
 	}
 	check(s.bgp(&c))
 	c.Metrics, err = parseMetrics(s.Metrics, c)
+	check(err)
+	c.DNSListen, err = parseDNSListen(s.DNSListen, c)
 	check(err)
 	check(s.key(&c))
 	return c, errors.Join(errs...)
@@ -208,6 +212,32 @@ func ParseAdvertise(s string) (Advertise, error) {
 		return Advertise{}, fmt.Errorf("read ADVERTISE: %q is not an IP address, an interface name or a prefix", s)
 	}
 	return Advertise{Interface: s}, nil
+}
+
+// parseDNSListen parses the DNS_LISTEN setting. It requires one specific address, so that the names are not exposed by
+// accident, and replies come from the address that was queried.
+func parseDNSListen(s string, c Config) (netip.AddrPort, error) {
+	if s == "" || strings.EqualFold(s, "off") {
+		return netip.AddrPort{}, nil
+	}
+	if port, ok := strings.CutPrefix(strings.ToLower(s), "localhost:"); ok {
+		s = "127.0.0.1:" + port
+	}
+
+	at, err := netip.ParseAddrPort(s)
+	addr := at.Addr().Unmap()
+	ownPorts := []uint16{c.GossipPort, c.VXLANPort, c.VXLANPort + 1, c.VXLANPort + 2, c.Metrics.Port(), c.BGP.Listen.Port()}
+
+	switch {
+	case err != nil || at.Port() == 0 || addr.IsUnspecified() || addr.IsMulticast():
+		return netip.AddrPort{}, fmt.Errorf("read DNS_LISTEN: %q is invalid; specify one address of this host and a port, as in 127.0.0.1:7953 or [::1]:7953", s)
+	case slices.Contains(ownPorts, at.Port()):
+		return netip.AddrPort{}, fmt.Errorf("read DNS_LISTEN: isthmus uses port %d for another purpose; choose a different port", at.Port())
+	case !c.Names:
+		return netip.AddrPort{}, errors.New("read DNS_LISTEN: the listener needs service discovery; set NAMES=on, or clear DNS_LISTEN")
+	}
+
+	return netip.AddrPortFrom(addr, at.Port()), nil
 }
 
 // parseMetrics parses the METRICS setting, which is a port with an optional local address. Without an address, the

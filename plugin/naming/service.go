@@ -1,13 +1,15 @@
 // Package naming supplies service discovery, package names, with what the engine and the driver know about the local
-// containers.
+// containers. It also connects the names to service addresses, and to the DNS listener of the host.
 package naming
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -19,6 +21,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/names"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
+	"github.com/isthmus-net/isthmus/internal/vip"
+	"github.com/isthmus-net/isthmus/internal/vip/balancer"
 	"github.com/isthmus-net/isthmus/plugin/environment"
 )
 
@@ -26,12 +30,14 @@ import (
 type Driver interface {
 	JoinedEndpoints() []driver.JoinedEndpoint
 	Endpoints() []driver.EndpointStatus
+	DockerNetworks() []driver.DockerNetwork
 }
 
 // Config holds the dependencies of a Service.
 type Config struct {
 	Self    cluster.HostID
-	Enabled bool // the setting NAMES
+	Enabled bool           // the setting NAMES
+	Listen  netip.AddrPort // the setting DNS_LISTEN
 	Engine  *engine.Client
 	Gossip  names.Gossip
 	Hosts   Hosts
@@ -47,7 +53,10 @@ type Service struct {
 	Resolver   *names.Service
 	Driver     Driver // must be set before Run
 
-	cfg Config
+	cfg      Config
+	listener listener
+	balancer *balancer.Balancer
+	updating sync.Mutex // prevents older backends from replacing newer backends
 }
 
 // New returns a Service.
@@ -56,6 +65,8 @@ func New(cfg Config) *Service {
 	managers := swarmManagers{cfg.Self, cfg.Engine, cfg.Hosts}
 
 	s := &Service{cfg: cfg}
+	s.listener.service = s
+	s.balancer = balancer.New(sandbox.Dir, log)
 	s.Containers = engine.NewContainers(cfg.Engine, cfg.Log.WithField("part", "engine"))
 	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log)}
 	s.Resolver = names.NewService(names.Config{
@@ -144,6 +155,11 @@ func (s *Service) Sandboxes() []names.Sandbox {
 		return out
 	}
 
+	services := map[string][]vip.Service{}
+	for _, n := range s.Driver.DockerNetworks() {
+		services[n.ID] = n.Services.Services()
+	}
+
 	var out []names.Sandbox
 	for path, at := range joined {
 		box := names.Sandbox{Path: path, Partial: reported[path] == nil && !s.cfg.Engine.SocketMasked()}
@@ -151,18 +167,20 @@ func (s *Service) Sandboxes() []names.Sandbox {
 
 		for _, e := range reported[path] {
 			box.Networks = append(box.Networks, names.Network{
-				ID:      at[e.Network],
-				Name:    e.NetworkName,
-				Subnets: subnets(at[e.Network]),
-				Docker:  docker[e.Network],
-				Links:   e.Links,
+				ID:       at[e.Network],
+				Name:     e.NetworkName,
+				Subnets:  subnets(at[e.Network]),
+				Docker:   docker[e.Network],
+				Links:    e.Links,
+				Services: services[e.Network],
 			})
 
 			delete(at, e.Network)
 		}
 
-		for _, id := range slices.Sorted(maps.Values(at)) { // networks that the engine has not reported yet
-			box.Networks = append(box.Networks, names.Network{ID: id, Subnets: subnets(id)})
+		unreported := slices.SortedFunc(maps.Keys(at), func(a, b string) int { return cmp.Compare(at[a], at[b]) })
+		for _, id := range unreported {
+			box.Networks = append(box.Networks, names.Network{ID: at[id], Subnets: subnets(at[id]), Services: services[id]})
 		}
 
 		out = append(out, box)
@@ -191,6 +209,8 @@ func (s *Service) NamedEndpoints() []driver.EndpointStatus {
 
 // Run runs service discovery unless it is disabled with NAMES=off.
 func (s *Service) Run(ctx context.Context) error {
+	defer s.balancer.Close()
+
 	if !s.cfg.Enabled {
 		<-ctx.Done()
 		return nil
@@ -207,6 +227,11 @@ func (s *Service) Run(ctx context.Context) error {
 	group.Go(func() error { return s.Publisher.Aliases.Run(ctx, s.Publisher.Republish) })
 	group.Go(func() error { return s.Resolver.Run(ctx) })
 
+	if s.cfg.Listen.IsValid() {
+		group.Go(func() error { return s.listener.run(ctx) })
+		group.Go(func() error { return s.listener.followNetworks(ctx) })
+	}
+
 	return group.Wait()
 }
 
@@ -215,11 +240,11 @@ const nameTimeout = 20 * time.Second
 
 // Problems reports containers whose names cannot be resolved, and containers that cannot resolve names.
 func (s *Service) Problems() []problem.Problem {
+	out := append(s.serviceProblems(), s.listener.problems()...)
 	if !s.cfg.Enabled {
-		return nil
+		return out
 	}
 
-	var out []problem.Problem
 	if lost := s.Publisher.Unnamed(nameTimeout); lost > 0 {
 		out = append(out, missingNamesProblem(lost, s.cfg.Engine.SocketMasked(), s.Containers.Err()))
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/vip"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -102,6 +103,7 @@ func networksOf(r *cluster.State, local []driver.NetworkStatus) ([]Network, map[
 		net.Subnets = strings.Join(subnets, " + ")
 		if k := slices.IndexFunc(local, func(s driver.NetworkStatus) bool { return s.ID == n.ID }); k >= 0 {
 			net.MTU = local[k].MTU
+			net.Services = local[k].Services
 			for _, id := range local[k].Docker {
 				net.Name = cmp.Or(local[k].Names[id], net.Name)
 			}
@@ -258,6 +260,8 @@ type Network struct {
 
 	Encrypted bool `json:"encrypted"`         // container traffic between hosts is encrypted
 	Removed   bool `json:"removed,omitempty"` // no host has the network, but its addresses are still reserved
+
+	Services []vip.Service `json:"services,omitempty"` // as defined on this host
 }
 
 // Endpoint describes a container's attachment to a network.
@@ -268,7 +272,7 @@ type Endpoint struct {
 	Address6 netip.Addr    `json:"address6,omitzero"`
 	Host     int           `json:"host"`
 	Network  int           `json:"network"`
-	Waiting  bool          `json:"waiting,omitempty"` // the container's health check has not passed yet
+	Waiting  bool          `json:"waiting,omitempty"` // the container is not healthy, or is stopping or paused
 }
 
 const (

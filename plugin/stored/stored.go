@@ -25,17 +25,25 @@ type migration func(*bbolt.Tx) error
 // does not require a new format, which keeps downgrades possible.
 var migrations []migration
 
-// policyFormat is format 1 with a network policy. Earlier releases would ignore the policy and start containers without
-// it, but they refuse to open a database of this format. The database returns to format 1 when the last policy is
-// removed, so that a downgrade is possible again. The first migration must therefore accept both formats.
-const policyFormat = 2
+// These formats are format 1 with a feature that earlier releases would ignore. Those releases refuse to open the database
+// instead. The format decreases when the feature is no longer used, so that a downgrade is possible again. The first
+// migration must therefore accept all of these formats.
+const (
+	policyFormat   = 2
+	servicesFormat = 3
+)
 
-// MarkPolicy records whether the database contains a network policy.
-func MarkPolicy(tx *bbolt.Tx, release string, has bool) error {
-	if has {
-		return writeFormat(tx, formatInfo{policyFormat, release})
+// MarkFeatures records whether the database contains a network policy or a service address.
+func MarkFeatures(tx *bbolt.Tx, release string, hasPolicy, hasServices bool) error {
+	format := 1
+	switch {
+	case hasServices:
+		format = servicesFormat
+	case hasPolicy:
+		format = policyFormat
 	}
-	return writeFormat(tx, formatInfo{1, release})
+
+	return writeFormat(tx, formatInfo{format, release})
 }
 
 // formatInfo records the format of a database. A database without this record has format 1.
@@ -112,8 +120,8 @@ func migrate(db *bbolt.DB, path string, target formatInfo, steps []migration) er
 	switch {
 	case err != nil:
 		return err
-	case current.Format > max(target.Format, policyFormat):
-		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, max(target.Format, policyFormat), current.Release)
+	case current.Format > max(target.Format, servicesFormat):
+		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, max(target.Format, servicesFormat), current.Release)
 	case current.Format >= target.Format:
 		return nil
 	case empty:

@@ -165,19 +165,23 @@ func TestMigration(t *testing.T) {
 	}
 }
 
-// TestNewDatabase checks that a new database starts at the latest format, without a backup file.
-// TestPolicyFormat checks that the database has a format that earlier releases refuse only while it has a policy.
-func TestPolicyFormat(t *testing.T) {
+// TestFeatureFormats checks that the database has a format that earlier releases refuse only while it needs that format.
+func TestFeatureFormats(t *testing.T) {
 	dir := firstRelease(t)
 	for _, c := range []struct {
-		has  bool
-		want string
-	}{{true, `{"format":2,"release":"1.0.0"}`}, {false, `{"format":1,"release":"1.0.0"}`}} {
+		hasPolicy, hasServices bool
+		want                   string
+	}{
+		{false, true, `{"format":3,"release":"1.0.0"}`},
+		{true, true, `{"format":3,"release":"1.0.0"}`},
+		{true, false, `{"format":2,"release":"1.0.0"}`},
+		{false, false, `{"format":1,"release":"1.0.0"}`},
+	} {
 		db, err := Open(dir, "1.0.0")
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return MarkPolicy(tx, "1.0.0", c.has) }), db.Close()); err != nil {
+		if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return MarkFeatures(tx, "1.0.0", c.hasPolicy, c.hasServices) }), db.Close()); err != nil {
 			t.Fatal(err)
 		}
 		db, err = Open(dir, "1.0.1")
@@ -187,6 +191,7 @@ func TestPolicyFormat(t *testing.T) {
 	}
 }
 
+// TestNewDatabase checks that a new database starts at the latest format, without a backup file.
 func TestNewDatabase(t *testing.T) {
 	dir := t.TempDir()
 	db, err := open(dir, "v2", []migration{renameBucket("driver.networks", "networks")})

@@ -25,11 +25,12 @@ import (
 
 // RPC methods that hosts call on each other during a trace.
 const (
-	partMethod   = "trace.part"   // trace the local part of a path
-	nameMethod   = "trace.name"   // resolve a name from inside a container
-	portMethod   = "trace.port"   // trace a published port
-	findMethod   = "trace.find"   // look up a container in the engine
-	policyMethod = "trace.policy" // check a connection against the network policy of a container
+	partMethod    = "trace.part"    // trace the local part of a path
+	nameMethod    = "trace.name"    // resolve a name from inside a container
+	portMethod    = "trace.port"    // trace a published port
+	findMethod    = "trace.find"    // look up a container in the engine
+	policyMethod  = "trace.policy"  // check a connection against the network policy of a container
+	serviceMethod = "trace.service" // list the backends of a service address in a container
 )
 
 type (
@@ -80,6 +81,7 @@ func (t *Tracer) RegisterHandlers() {
 	transport.Handle(t.Transport, portMethod, anyCaller(t.localPort))
 	transport.Handle(t.Transport, findMethod, anyCaller(t.localFind))
 	transport.Handle(t.Transport, policyMethod, anyCaller(t.localPolicy))
+	transport.Handle(t.Transport, serviceMethod, anyCaller(t.localService))
 }
 
 // anyCaller adapts fn to an RPC handler that ignores the identity of the calling host.

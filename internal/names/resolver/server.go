@@ -34,7 +34,7 @@ type Names interface {
 	Covers(addr netip.Addr) bool
 }
 
-// Config configures the server for one sandbox. New takes ownership of the sockets.
+// Config configures a server. New takes ownership of the sockets.
 type Config struct {
 	UDP *net.UDPConn
 	TCP *net.TCPListener
@@ -48,9 +48,19 @@ type Config struct {
 	Names      Names
 	Queries    *Queries // query counters; may be nil
 	Log        logrus.FieldLogger
+	// Zone makes the server authoritative for Domain. Such a server forwards nothing, and needs neither Docker nor Names.
+	Zone Zone
 }
 
-// Server is the DNS server of one sandbox.
+func (c Config) answer(message []byte, tcp bool) (reply []byte, forward bool) {
+	if c.Zone != nil {
+		return c.Zone.answer(message, tcp), false
+	}
+
+	return answer(c.Names, message, tcp)
+}
+
+// Server is the DNS server of one sandbox, or of the host.
 type Server struct {
 	cfg       Config
 	forwarder forwarder
@@ -99,7 +109,9 @@ func (s *Server) Run(ctx context.Context) error {
 	var tcpErr error
 	running.Go(func() { tcpErr = s.runProtocol(s.serveTCP) })
 	udpErr := s.runProtocol(s.serveUDP)
-	s.forwarder.shutdown()
+	if s.cfg.Zone == nil {
+		s.forwarder.shutdown()
+	}
 	running.Wait()
 	s.close()
 	return errors.Join(udpErr, tcpErr)
@@ -148,7 +160,7 @@ func (s *Server) receive() error {
 	if err != nil {
 		return fmt.Errorf("read DNS query: %w", err)
 	}
-	reply, forward := answer(s.cfg.Names, buffer[:n], false)
+	reply, forward := s.cfg.answer(buffer[:n], false)
 	s.cfg.Queries.count(reply, forward)
 	if forward {
 		err := s.forwarder.forward(buffer[:n], client)
@@ -211,17 +223,22 @@ func answer(names Names, message []byte, tcp bool) (reply []byte, forward bool) 
 	if opt != nil && opt.Version() != 0 {
 		return pack(respond(&query, dns.RcodeBadVers), message), false
 	}
-	size := dns.MinMsgSize
-	switch {
-	case tcp:
-		size = dns.MaxMsgSize
-	case opt != nil:
-		size = min(int(opt.UDPSize()), maxUDP)
-	}
 	response := respond(&query, dns.RcodeSuccess)
 	response.Answer = records
-	response.Truncate(size)
+	response.Truncate(replySize(opt, tcp, maxUDP))
 	return pack(response, message), false
+}
+
+// replySize returns the size of the largest reply that a client may get.
+func replySize(opt *dns.OPT, tcp bool, udpLimit int) int {
+	switch {
+	case tcp:
+		return dns.MaxMsgSize
+	case opt != nil:
+		return min(int(opt.UDPSize()), udpLimit)
+	}
+
+	return dns.MinMsgSize
 }
 
 // serverFailure returns a SERVFAIL reply for a query that could not be forwarded.

@@ -147,7 +147,7 @@ func (c *client) serveQuery(ctx context.Context) error {
 		return err
 	}
 	c.lastQuery.Store(time.Now().UnixNano())
-	reply, forward := answer(c.cfg.Names, message, true)
+	reply, forward := c.cfg.answer(message, true)
 	c.cfg.Queries.count(reply, forward)
 	if forward {
 		if err := c.connect(ctx); err == nil {

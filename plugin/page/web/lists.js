@@ -1,5 +1,5 @@
 'use strict'
-// The tables of hosts, networks, containers and events.
+// The tables of hosts, networks, services, containers and events.
 
 /** @typedef {{ title: string, width: string, wide?: boolean }} Column A wide column is hidden on phones. */
 
@@ -75,6 +75,20 @@ function listNetworks(overview, shown) {
   })
 }
 
+/** @param {(Service & { network: string })[]} services */
+function listServices(services) {
+  const most = 5
+  const note = (/** @type {string} */ text) => h('div', { class: 'soft small' }, text)
+
+  table('services', [{ title: 'Service', width: '45%' }, { title: 'Backends', width: '55%' }], services, 8, s => {
+    const backends = s.backends.slice(0, most).map(b => h('div', {}, b.name, ' ', h('span', { class: 'soft small' }, b.ipv4 ?? b.ipv6)))
+    if (s.backends.length > most) backends.push(note(`and ${number(s.backends.length - most)} more`))
+    if (s.backends.length === 0) backends.push(note('none'))
+
+    return [[h('b', {}, s.name), note([...s.addresses, s.network].join(' · '))], backends]
+  })
+}
+
 /** @param {Overview} overview @param {(host: number) => void} choose */
 function listContainers(overview, choose) {
   const { endpoints, found, networks } = overview
@@ -82,7 +96,7 @@ function listContainers(overview, choose) {
     const network = networks[e.network].name || networks[e.network].subnets, host = hostLink(overview, e.host, choose)
     return [
       [e.name || h('span', { class: 'soft' }, 'no name'), e.names && h('span', { class: 'soft' }, ' ' + e.names.join(' ')),
-        overview.hosts[e.host].state !== 'alive' && h('span', { class: 'bad' }, ' plugin unreachable'), e.waiting && h('span', { class: 'soft' }, ' not healthy yet'), h('div', { class: 'phone soft small' }, network)],
+        overview.hosts[e.host].state !== 'alive' && h('span', { class: 'bad' }, ' plugin unreachable'), e.waiting && h('span', { class: 'soft' }, ' not ready'), h('div', { class: 'phone soft small' }, network)],
       [e.address ?? e.address6, h('div', { class: 'phone small' }, host.cloneNode(true))], host, network]
   })
   fill($1('#containers > p'), found > endpoints.length && `Showing the first ${endpoints.length} of ${number(found)}. Use the search to find the rest.`)

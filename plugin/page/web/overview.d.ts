@@ -30,7 +30,15 @@ interface Host {
 
 interface Network {
   name?: string, subnets: string, mode: string, mtu?: number, hosts: number, size: number, leased: number, used: number, encrypted: boolean
-  removed?: boolean
+  removed?: boolean, services?: Service[]
+}
+
+interface Service {
+  name: string, addresses: string[], backends: Backend[]
+}
+
+interface Backend {
+  name: string, ipv4?: string, ipv6?: string
 }
 
 interface Endpoint {

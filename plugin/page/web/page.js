@@ -70,12 +70,15 @@ function render() {
   }
   const shownNetworks = networks.map((n, i) => /** @type {[Network, number]} */ ([n, i])).filter(([n]) => matches(n.name, n.subnets, n.mode))
   listNetworks(overview, shownNetworks.sort(([a], [b]) => b.used / b.size - a.used / a.size))
+  const services = networks.flatMap(n => (n.services ?? []).map(s => ({ ...s, network: n.name || n.subnets })))
+  const shownServices = services.filter(s => matches(s.name, s.network, ...s.addresses, ...s.backends.map(b => b.name)))
+  listServices(shownServices)
   fill($1('#containers h2'), self < 0 ? 'Containers' : `Containers on ${hosts[self].name}`)
   listContainers(overview, choose)
   const shownEvents = events.filter(e => matches(e.text, e.host, e.by, e.network))
   listEvents(shownEvents)
 
-  const found = { problems: shownProblems.length, hosts: shownHosts.length, networks: shownNetworks.length, containers: overview.endpoints.length, events: shownEvents.length }
+  const found = { problems: shownProblems.length, hosts: shownHosts.length, networks: shownNetworks.length, services: shownServices.length, containers: overview.endpoints.length, events: shownEvents.length }
   for (const [id, count] of Object.entries(found)) $(id).hidden = count === 0
   $('nothing').hidden = Object.values(found).some(Boolean)
   fill($('nothing'), `No results for “${find.value}”.`)

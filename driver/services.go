@@ -1,0 +1,103 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/vip"
+)
+
+// Services implements the option vip.NAME.
+type Services interface {
+	// FindOwners returns the devices that answer for the addresses on the LAN of an interface.
+	FindOwners(ctx context.Context, link string, addrs []netip.Addr) (map[netip.Addr]cluster.MAC, error)
+	// ReserveServices excludes addresses from allocation on all hosts.
+	ReserveServices(ctx context.Context, addrs map[netip.Addr]cluster.PoolKey) error
+	// PrepareClient makes the service addresses work in a sandbox, as soon as the sandbox exists.
+	PrepareClient(sandbox string)
+}
+
+// checkServices rejects service addresses that cannot work in a network.
+func (d *Driver) checkServices(n intent.Network) error {
+	switch {
+	case n.Options.Services == "":
+		return nil
+	case d.cfg.Services == nil:
+		return errors.New("option vip.NAME finds its backends by name, but this host has the setting NAMES=off; set NAMES=on")
+	case bypassesPolicy(n.Def):
+		return errors.New("option vip.NAME does not work with ipvlan_mode=l3s, in which replies bypass the container's address translation; use ipvlan_mode=l3 or l2")
+	}
+
+	for _, a := range n.Options.Services.Addrs() {
+		if _, ok := n.PoolOf(a); !ok {
+			return fmt.Errorf("service address %s is outside the network's subnets (%s); choose another address, or specify --subnet", a, intent.PoolText(n.Pools))
+		}
+	}
+
+	return nil
+}
+
+// checkAuxiliary rejects a service address that the request also declares as the address of a device.
+func checkAuxiliary(services vip.Options, auxiliary map[string]any) error {
+	for name, value := range auxiliary {
+		p, _ := netip.ParsePrefix(fmt.Sprint(value))
+		if slices.Contains(services.Addrs(), p.Addr()) {
+			return fmt.Errorf("service address %s is also --aux-address %s; choose another address, or omit --aux-address", p.Addr(), name)
+		}
+	}
+
+	return nil
+}
+
+// reserveServices reserves the service addresses of a stored network. The cluster state cannot release a reservation,
+// so this step follows all checks of the network.
+func (d *Driver) reserveServices(ctx context.Context, n intent.Network) error {
+	addrs := n.Options.Services.Addrs()
+	if len(addrs) == 0 || d.cfg.Services == nil {
+		return nil
+	}
+
+	var owners map[netip.Addr]cluster.MAC
+	if lan, ok := d.LAN(n.Pools[0]); ok {
+		var err error
+		if owners, err = d.cfg.Services.FindOwners(ctx, lan.Link, addrs); err != nil {
+			d.log.WithError(err).WithField("interface", lan.Link).Warn("cannot probe the LAN to check whether the service addresses are free")
+		}
+	}
+
+	pools := map[netip.Addr]cluster.PoolKey{}
+	for _, a := range addrs {
+		if mac, ok := owners[a]; ok {
+			return fmt.Errorf("service address %s is in use on the LAN by %s; choose another address", a, mac)
+		}
+
+		pools[a], _ = n.PoolOf(a)
+	}
+
+	return d.cfg.Services.ReserveServices(ctx, pools)
+}
+
+// DockerNetwork describes a local Docker network for service discovery.
+type DockerNetwork struct {
+	ID       string
+	Cluster  uint32
+	Internal bool
+	Services vip.Options
+}
+
+// DockerNetworks returns the local Docker networks, sorted by ID.
+func (d *Driver) DockerNetworks() (out []DockerNetwork) {
+	networks := d.store.Intent().Networks
+	for _, id := range slices.Sorted(maps.Keys(networks)) {
+		n := networks[id]
+		out = append(out, DockerNetwork{ID: id, Cluster: n.Cluster, Internal: n.Options.Internal, Services: n.Options.Services})
+	}
+
+	return out
+}

@@ -1,0 +1,36 @@
+package problem
+
+// Problems with service addresses, and with the setting DNS_LISTEN.
+var (
+	ServiceStale = declare(Kind{
+		Code: "service-stale", Level: Fault,
+		Cause:  "The service addresses in {containers} cannot be updated, so connections to them may fail: {seen}.",
+		Remedy: "Wait 15 seconds for isthmus to retry. If the problem persists, check that the kernel has the modules nft_nat, nft_numgen, nft_redir, nft_ct and nf_conntrack_netlink.",
+		More:   "See [service addresses](services.md).",
+	})
+	ServiceNamesOff = declare(Kind{
+		Code: "service-names-off", Level: Fault,
+		Cause:  "A network has service addresses, which do not work because this host has the setting NAMES=off.",
+		Remedy: "Set NAMES=on.",
+		More:   "To change `NAMES`, see [settings](settings.md#settings).",
+	})
+	TraceNoBackend = declare(Kind{
+		Code: "trace-no-backend", Level: Fault,
+		Cause:  "Service {subject} has no backend, so connections to {address} are refused.",
+		Remedy: "Start a container with the name or alias {subject} in this network. If one is running, check the status of its host.",
+		More:   "See [service addresses](services.md).",
+	})
+	DNSListen = declare(Kind{
+		Code: "dns-listen", Level: Warning,
+		Cause:  "Names in isthmus.internal do not resolve, because isthmus cannot listen on {address}: {seen}.",
+		Remedy: "Set DNS_LISTEN to an address of this host and a free port.",
+		More:   "isthmus starts listening as soon as the address and the port are available. See [names on the host](dns.md#names-on-the-host).",
+	})
+	DNSNoNetworks = declare(Kind{
+		Code: "dns-no-networks", Level: Warning,
+		Cause:  "Some names in isthmus.internal do not resolve, because Docker does not list its networks: {seen}.",
+		Remedy: "If this persists for a minute, run {run}.",
+		Run:    "isthmus doctor", On: Here,
+		More: "`DNS_LISTEN` needs the Docker socket. See [names on the host](dns.md#names-on-the-host).",
+	})
+)

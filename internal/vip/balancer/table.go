@@ -1,0 +1,148 @@
+package balancer
+
+import (
+	"fmt"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+
+	"github.com/google/nftables"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/conntrack"
+	"github.com/isthmus-net/isthmus/internal/nftconn"
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
+	"github.com/isthmus-net/isthmus/internal/vip"
+)
+
+var nftTable = &nftables.Table{Name: "isthmus_services", Family: nftables.TableFamilyINet}
+
+// table is the nftables table of one sandbox, with the conntrack entries that depend on it.
+type table struct {
+	sandbox nftconn.Sandbox
+	written vip.Table // nil until this process has written or verified the table
+
+	stale     map[netip.Addr]bool // service addresses whose flows may lead to something other than a backend
+	uncounted map[netip.Addr]bool // service addresses that may have flows which the current rules have not counted
+}
+
+func newTable(path, dir string) table {
+	return table{sandbox: nftconn.Sandbox{Path: path, Dir: dir}, stale: map[netip.Addr]bool{}, uncounted: map[netip.Addr]bool{}}
+}
+
+// write makes the kernel's table equal to want.
+func (t *table) write(want vip.Table, isComplete bool) error {
+	if len(want) == 0 {
+		t.written = nil
+		clear(t.stale)
+
+		return t.sandbox.Remove(nftTable)
+	}
+
+	err := t.sandbox.Update(true, func(c *nftconn.Conn, untouched bool) error {
+		if t.written == nil && !isComplete && len(c.Chains(nftTable)) == len(want.Render().Chains) {
+			return nil
+		}
+
+		hasSameAddrs := maps.EqualFunc(t.written, want, func(_, _ []netip.Addr) bool { return true })
+		if hasSameAddrs && (untouched || c.Has(nftTable, t.written.Render())) {
+			return t.changeBackends(c, want)
+		}
+
+		return t.replace(c, want)
+	})
+	if err != nil {
+		return fmt.Errorf("write nftables table %s: %w", nftTable.Name, err)
+	}
+
+	return nil
+}
+
+// replace writes the whole table, unless an earlier process has left the same table.
+func (t *table) replace(c *nftconn.Conn, want vip.Table) error {
+	if content := want.Render(); !c.Has(nftTable, content) {
+		if err := c.Replace(nftTable, content); err != nil {
+			return err
+		}
+		if err := c.Flush(); err != nil {
+			return err
+		}
+	}
+
+	for addr := range want {
+		t.stale[addr] = true
+		t.uncounted[addr] = true
+	}
+	t.written = want
+
+	return nil
+}
+
+// changeBackends rewrites only the chains that differ, which preserves the counters and the retried connections.
+func (t *table) changeBackends(c *nftconn.Conn, want vip.Table) error {
+	if maps.EqualFunc(t.written, want, slices.Equal) {
+		return nil
+	}
+
+	var changed []ruleset.Chain
+	before := t.written.Render().Chains
+	for i, chain := range want.Render().Chains {
+		if !reflect.DeepEqual(chain, before[i]) {
+			changed = append(changed, chain)
+		}
+	}
+
+	if err := c.Refill(nftTable, changed); err != nil {
+		return err
+	}
+	if err := c.Flush(); err != nil {
+		return err
+	}
+
+	for addr, backends := range t.written {
+		wasRefused := len(backends) == 0 && len(want[addr]) > 0
+		isRemoved := func(b netip.Addr) bool { return !slices.Contains(want[addr], b) }
+
+		if wasRefused || slices.ContainsFunc(backends, isRemoved) {
+			t.stale[addr] = true
+		}
+	}
+	t.written = want
+
+	return nil
+}
+
+// deleteStaleFlows makes the next packet of each stale flow select a backend. Established connections keep their backend.
+func (t *table) deleteStaleFlows() error {
+	return t.sandbox.Enter(func(c *nftconn.Conn) error {
+		// Reading the flows takes about 10 ms even in an idle sandbox, and most clients use few of the services.
+		counters := c.Counters(nftTable, &nftables.Chain{Name: vip.OutputChain})
+		maps.DeleteFunc(t.stale, func(addr netip.Addr, _ bool) bool { return counters[addr.String()] == 0 && !t.uncounted[addr] })
+
+		if len(t.stale) == 0 {
+			return nil
+		}
+
+		used := map[netip.Addr]bool{}
+		err := conntrack.Delete(unix.AF_UNSPEC, func(f conntrack.Flow) bool {
+			backends, isService := t.written[f.Dest.Addr()]
+			if !isService {
+				return false
+			}
+
+			used[f.Dest.Addr()] = true
+			isEstablished := f.IsAnswered && (f.Protocol == unix.IPPROTO_TCP || f.Protocol == unix.IPPROTO_SCTP)
+
+			return !isEstablished && !slices.Contains(backends, f.ReplySource.Addr())
+		})
+		if err != nil {
+			return err
+		}
+
+		t.uncounted = used
+		clear(t.stale)
+
+		return nil
+	})
+}

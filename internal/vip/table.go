@@ -1,0 +1,178 @@
+package vip
+
+import (
+	"encoding/binary"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
+)
+
+// MaxBackends is the number of backends that a service uses at most. Its map must fit into one netlink attribute.
+const MaxBackends = 1000
+
+// Table maps the service addresses of a client to the addresses of their backends.
+type Table map[netip.Addr][]netip.Addr
+
+// TableOf returns the table for some services.
+func TableOf(services []Service) Table {
+	t := Table{}
+
+	for _, s := range services {
+		for _, addr := range s.Addrs {
+			t[addr] = nil
+
+			for _, b := range s.Backends {
+				if to := b.AddrFor(addr); to.IsValid() {
+					t[addr] = append(t[addr], to)
+				}
+			}
+		}
+	}
+
+	return t
+}
+
+// OutputChain counts the connections to each service address, with the address as the label. Its rules do not depend on
+// the backends.
+const OutputChain = "output"
+
+// The set retriedSet contains the local ports of the connections that were refused within retryMemory.
+const (
+	retriedSet  = "retried"
+	retryMemory = 3 * time.Second
+)
+
+// Render returns the content of an nftables table of family inet. The list of chains depends only on the service
+// addresses.
+func (t Table) Render() ruleset.Ruleset {
+	// The first hook precedes Docker's own NAT rules. The second hook follows the reverse translation.
+	output := baseChain(OutputChain, nftables.ChainTypeNAT, nftables.ChainHookOutput, -110)
+	input := baseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, 110)
+
+	retry := ruleset.Chain{Chain: nftables.Chain{Name: "retry"}}
+	input.Add(isRefusal(), goTo(retry))
+
+	var chains []ruleset.Chain
+	for _, addr := range slices.SortedFunc(maps.Keys(t), netip.Addr.Compare) {
+		chain := ruleset.Chain{Chain: nftables.Chain{Name: "to_" + strings.ReplaceAll(addr.String(), ":", "_")}}
+		f := familyOf(addr)
+
+		if backends := t[addr]; len(backends) > 0 {
+			chain.Rules = []ruleset.Rule{f.translate(backends)}
+			retry.Add(f.addrIs(f.source, addr), dropOnce())
+		} else {
+			refuse(&chain)
+		}
+
+		dispatch := slices.Concat(f.addrIs(f.destination, addr), exprs{&expr.Counter{}}, goTo(chain))
+		output.Rules = append(output.Rules, ruleset.Rule{Exprs: dispatch, Counts: addr.String()})
+		chains = append(chains, chain)
+	}
+
+	retried := nftables.Set{Name: retriedSet, KeyType: nftables.TypeInetService, Dynamic: true, HasTimeout: true, Timeout: retryMemory}
+
+	return ruleset.Ruleset{Sets: []ruleset.Set{{Set: retried}}, Chains: append(chains, retry, input, output)}
+}
+
+// translate returns the rule that selects a random backend. The map is anonymous, so that a packet never sees the
+// modulus of one version with the elements of another.
+func (f family) translate(backends []netip.Addr) ruleset.Rule {
+	choices := &ruleset.Set{Set: nftables.Set{Anonymous: true, Constant: true, IsMap: true, KeyType: nftables.TypeInteger, DataType: f.addrType}}
+	for i, b := range backends {
+		choices.Elements = append(choices.Elements, nftables.SetElement{Key: native32(uint32(i)), Val: b.AsSlice()})
+	}
+
+	return ruleset.Rule{Map: choices, Exprs: exprs{
+		&expr.Numgen{Register: 1, Type: unix.NFT_NG_RANDOM, Modulus: uint32(len(backends))},
+		&expr.Lookup{SourceRegister: 1, DestRegister: 1, IsDestRegSet: true},
+		&expr.NAT{Type: expr.NATTypeDestNAT, Family: uint32(f.number), RegAddrMin: 1},
+	}}
+}
+
+// refuse redirects connections to the client's own port 0, on which nothing can listen. A reject rule would not work: a
+// network policy drops its reset as forged, and established connections break if the table has no NAT rule.
+func refuse(chain *ruleset.Chain) {
+	toPortZero := exprs{&expr.Immediate{Register: 1, Data: []byte{0, 0}}, &expr.Redir{RegisterProtoMin: 1}}
+
+	chain.Add(metaIs(expr.MetaKeyL4PROTO, unix.IPPROTO_TCP), toPortZero)
+	chain.Add(metaIs(expr.MetaKeyL4PROTO, unix.IPPROTO_UDP), toPortZero)
+	chain.Add(exprs{&expr.Verdict{Kind: expr.VerdictDrop}})
+}
+
+// isRefusal matches a TCP reset for a connection that was never established.
+func isRefusal() exprs {
+	const (
+		flagsOffset = 13
+		reset       = 1 << 2
+		assured     = 1 << 2 // IPS_ASSURED
+	)
+
+	return slices.Concat(
+		metaIs(expr.MetaKeyL4PROTO, unix.IPPROTO_TCP),
+		exprs{load(expr.PayloadBaseTransportHeader, flagsOffset, 1), mask(reset), equals(reset)},
+		exprs{&expr.Ct{Key: expr.CtKeySTATUS, Register: 1}, mask(native32(assured)...), equals(native32(0)...)},
+	)
+}
+
+// dropOnce drops the first refusal of a connection. The refusal has deleted the conntrack entry, so the retransmitted SYN
+// selects a backend again. This covers the time between the stop signal of a backend and the update of the table.
+func dropOnce() exprs {
+	localPort := load(expr.PayloadBaseTransportHeader, 2, 2)
+
+	return exprs{
+		localPort,
+		&expr.Lookup{SourceRegister: 1, SetName: retriedSet, Invert: true},
+		localPort,
+		&expr.Dynset{SrcRegKey: 1, SetName: retriedSet, Operation: unix.NFT_DYNSET_OP_ADD},
+		&expr.Verdict{Kind: expr.VerdictDrop},
+	}
+}
+
+type exprs = []expr.Any
+
+// family contains the parameters that differ between IPv4 and IPv6.
+type family struct {
+	number              byte
+	addrType            nftables.SetDatatype
+	source, destination uint32 // offsets in the header
+}
+
+func familyOf(a netip.Addr) family {
+	if a.Is4() {
+		return family{unix.NFPROTO_IPV4, nftables.TypeIPAddr, 12, 16}
+	}
+
+	return family{unix.NFPROTO_IPV6, nftables.TypeIP6Addr, 8, 24}
+}
+
+func (f family) addrIs(offset uint32, a netip.Addr) exprs {
+	return append(metaIs(expr.MetaKeyNFPROTO, f.number), load(expr.PayloadBaseNetworkHeader, offset, f.addrType.Bytes), equals(a.AsSlice()...))
+}
+
+func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
+	return ruleset.Chain{Chain: nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: &priority}}
+}
+
+func metaIs(key expr.MetaKey, value byte) exprs {
+	return exprs{&expr.Meta{Key: key, Register: 1}, equals(value)}
+}
+
+func load(base expr.PayloadBase, offset, size uint32) expr.Any {
+	return &expr.Payload{DestRegister: 1, Base: base, Offset: offset, Len: size}
+}
+
+func mask(bits ...byte) expr.Any {
+	return &expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: uint32(len(bits)), Mask: bits, Xor: make([]byte, len(bits))}
+}
+
+func equals(value ...byte) expr.Any { return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: value} }
+func goTo(c ruleset.Chain) exprs    { return exprs{&expr.Verdict{Kind: expr.VerdictGoto, Chain: c.Name}} }
+func native32(n uint32) []byte      { return binary.NativeEndian.AppendUint32(nil, n) }

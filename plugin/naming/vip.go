@@ -1,0 +1,119 @@
+package naming
+
+import (
+	"cmp"
+	"maps"
+	"net/netip"
+	"path/filepath"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/vip"
+)
+
+// BackendNetworks returns the networks that have service addresses, or that the listener serves.
+func (s *Service) BackendNetworks() (out []uint32) {
+	for _, n := range s.Driver.DockerNetworks() {
+		if n.Services != "" || s.cfg.Listen.IsValid() {
+			out = append(out, n.Cluster)
+		}
+	}
+
+	return out
+}
+
+// services returns the services with their current backends, by Docker network ID.
+func (s *Service) services() map[string][]vip.Service {
+	out := map[string][]vip.Service{}
+
+	for _, n := range s.Driver.DockerNetworks() {
+		for _, service := range n.Services.Services() {
+			service.Backends = s.Resolver.Backends(n.Cluster, service.Name)
+			out[n.ID] = append(out[n.ID], service)
+		}
+	}
+
+	return out
+}
+
+// Updated passes the current clients and backends to the balancer.
+func (s *Service) Updated() {
+	s.updating.Lock()
+	defer s.updating.Unlock()
+
+	isComplete := s.Resolver.IsComplete()
+	bySandbox := map[string]vip.Table{}
+
+	for network, services := range s.services() {
+		table := vip.TableOf(services)
+
+		for _, e := range s.Driver.JoinedEndpoints() {
+			if e.Docker == network {
+				merged := maps.Clone(table)
+				maps.Copy(merged, bySandbox[e.Sandbox])
+				bySandbox[e.Sandbox] = merged
+			}
+		}
+	}
+
+	s.balancer.Apply(bySandbox, isComplete)
+}
+
+// PrepareClient writes the table of a container that is joining a network.
+func (s *Service) PrepareClient(sandbox string) {
+	s.Updated()
+	s.balancer.Sync(sandbox)
+}
+
+// AddServices adds the services to a report.
+func (s *Service) AddServices(networks []driver.NetworkStatus) []driver.NetworkStatus {
+	services := s.services()
+
+	for i, n := range networks {
+		for _, id := range n.Docker {
+			networks[i].Services = append(networks[i].Services, services[id]...)
+		}
+	}
+
+	return networks
+}
+
+// ServiceAt returns the service that an address stands for in a sandbox, or nil. The error is the reason why the
+// sandbox may have other backends.
+func (s *Service) ServiceAt(sandbox string, addr netip.Addr) (*vip.Service, error) {
+	services := s.services()
+
+	for _, e := range s.Driver.JoinedEndpoints() {
+		for _, service := range services[e.Docker] {
+			if e.Sandbox == sandbox && slices.Contains(service.Addrs, addr) {
+				return &service, s.balancer.Errors()[sandbox]
+			}
+		}
+	}
+
+	return nil, nil
+}
+
+// serviceProblems reports the containers whose service addresses are not updated.
+func (s *Service) serviceProblems() []problem.Problem {
+	if !s.cfg.Enabled && len(s.services()) > 0 {
+		return []problem.Problem{problem.New(problem.ServiceNamesOff, problem.Facts{})}
+	}
+
+	errs := s.balancer.Errors()
+	sandboxes := slices.Sorted(maps.Keys(errs))
+	if len(sandboxes) == 0 {
+		return nil
+	}
+
+	var containers []string
+	for _, path := range sandboxes {
+		containers = append(containers, cmp.Or(s.ContainerIn(path), "sandbox "+filepath.Base(path)))
+	}
+
+	facts := problem.Facts{Seen: errs[sandboxes[0]].Error(), Words: problem.Words{"containers": cluster.FormatList(containers)}}
+
+	return []problem.Problem{problem.New(problem.ServiceStale, facts)}
+}
