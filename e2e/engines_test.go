@@ -73,6 +73,17 @@ func TestEnginesDHCPFaults(t *testing.T) { testDHCPFaults(t, "moby") }
 
 func TestEnginesPairs(t *testing.T) { testPairs(t, "moby") }
 
+func TestEnginesServices(t *testing.T) { testServices(t, "moby") }
+
+func TestEnginesRollingUpdate(t *testing.T) {
+	s := newSite(t, lab.Config{Hosts: 2, Engine: "moby"})
+	if err := s.InstallCompose(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	testRollingUpdate(t, s)
+}
+
 func TestEnginesPolicy(t *testing.T) { testPolicy(t, "moby") }
 
 // TestEnginesPolicyTools repeats TestPolicyTools on engine 29 with the newest Compose.

@@ -38,26 +38,27 @@ var features = []feature{
 	{"everywhere", "", "-o everywhere=on"},
 	{"internal", "", "--internal"},
 	{"second", "", ""},
+	{"vip", "", ""},
 }
 
 // A combination is a network with several features. If it has a refusal, it contains only the features that conflict.
 type combination struct{ features, refusal string }
 
 var combinations = []combination{
-	{"vxlan ipv6 encrypt policy ports everywhere second", ""},
-	{"vxlan distributed ipv6 encrypt policy ports everywhere second", ""},
-	{"vxlan one-gateway ipv6 encrypt policy ports everywhere second", ""},
-	{"vxlan no-gateway ipv6 encrypt policy ports everywhere second", ""},
-	{"host-gw ipv6 encrypt host-access policy ports everywhere second", ""},
-	{"routed ipv6 encrypt host-access policy ports everywhere second", ""},
-	{"macvlan ipv6 host-access dhcp policy ports everywhere second", ""},
-	{"ipvlan ipv6 host-access dhcp policy ports everywhere second", ""},
+	{"vxlan ipv6 encrypt policy ports everywhere second vip", ""},
+	{"vxlan distributed ipv6 encrypt policy ports everywhere second vip", ""},
+	{"vxlan one-gateway ipv6 encrypt policy ports everywhere second vip", ""},
+	{"vxlan no-gateway ipv6 encrypt policy ports everywhere second vip", ""},
+	{"host-gw ipv6 encrypt host-access policy ports everywhere second vip", ""},
+	{"routed ipv6 encrypt host-access policy ports everywhere second vip", ""},
+	{"macvlan ipv6 host-access dhcp policy ports everywhere second vip", ""},
+	{"ipvlan ipv6 host-access dhcp policy ports everywhere second vip", ""},
 
 	{"vxlan internal distributed ports second", ""},
-	{"vxlan internal one-gateway ipv6 policy", ""},
+	{"vxlan internal one-gateway ipv6 policy vip", ""},
 	{"vxlan internal no-gateway", ""},
 	{"host-gw internal ipv6 encrypt ports everywhere", ""},
-	{"routed internal policy ports second", ""},
+	{"routed internal policy ports second vip", ""},
 	{"macvlan internal host-access dhcp ports second", ""},
 	{"ipvlan internal host-access dhcp", ""},
 
@@ -114,6 +115,8 @@ func TestPairs(t *testing.T) {
 
 // The lab's switch and the LAN's router both have these addresses.
 const internet4, internet6 = "203.0.113.1", "2001:db8::1"
+
+const pairService4, pairService6 = "10.96.0.240", "fd96::240"
 
 func testPairs(t *testing.T, engine string) {
 	l := newHomeLAN(t, 2, engine)
@@ -175,6 +178,13 @@ func (c combination) arguments() []string {
 		}
 	}
 
+	switch {
+	case c.has("vip") && c.has("ipv6"):
+		args = append(args, "-o", "vip.peer="+pairService4+","+pairService6)
+	case c.has("vip"):
+		args = append(args, "-o", "vip.peer="+pairService4)
+	}
+
 	return args
 }
 
@@ -207,6 +217,9 @@ func (c combination) works(t *testing.T, s *site) {
 		}
 
 		checkAttempts(t, c.attempts(s, boxes)...)
+		if c.has("vip") {
+			awaitBackends(t, boxes[len(boxes)-1], "peer", boxes...)
+		}
 
 		for _, h := range s.Hosts() {
 			docker(t, h, "plugin", "disable", "-f", driverName)
@@ -246,6 +259,12 @@ func (c combination) attempts(s *site, boxes []*box) (out []attempt) {
 		}
 		if usesGwbridge := c.has("vxlan") && !c.has("distributed", "one-gateway"); c.has("ipv6") && !usesGwbridge {
 			out = append(out, b.tries(internet6, "ping", hasGateway))
+		}
+		if c.has("vip") {
+			out = append(out, allowed(b, pairService4, "tcp:7000"))
+		}
+		if c.has("vip") && c.has("ipv6") {
+			out = append(out, allowed(b, pairService6, "tcp:7000"))
 		}
 		if c.has("host-access") {
 			out = append(out, attempt{b.host.Exec, b.host.Name, b.ip4, "http:80", true})

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,8 +21,9 @@ import (
 
 // An end is one end of a path: a network namespace and an address in it.
 type end struct {
-	netns string // path of the namespace file
-	addr  netip.Addr
+	netns   string // path of the namespace file
+	addr    netip.Addr
+	service netip.Addr // if valid, costs connects to this service address instead of addr
 }
 
 // packets is the number of packets per direction in one batch.
@@ -80,7 +82,7 @@ const costPort = 7777
 // connected opens a UDP socket at each end and connects the two.
 func connected(ends [2]end) (pair [2]int, err error) {
 	pair = [2]int{-1, -1}
-	at := func(e end) *unix.SockaddrInet4 { return &unix.SockaddrInet4{Port: costPort, Addr: e.addr.As4()} }
+	at := func(a netip.Addr) *unix.SockaddrInet4 { return &unix.SockaddrInet4{Port: costPort, Addr: a.As4()} }
 	for i, e := range ends {
 		if err := enter(e); err != nil {
 			return pair, err
@@ -88,7 +90,8 @@ func connected(ends [2]end) (pair [2]int, err error) {
 		if pair[i], err = unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0); err != nil {
 			return pair, err
 		}
-		if err := errors.Join(unix.Bind(pair[i], at(e)), unix.Connect(pair[i], at(ends[1-i]))); err != nil {
+		peer := cmp.Or(ends[1-i].service, ends[1-i].addr)
+		if err := errors.Join(unix.Bind(pair[i], at(e.addr)), unix.Connect(pair[i], at(peer))); err != nil {
 			return pair, fmt.Errorf("connect %s: %w", e.addr, err)
 		}
 	}

@@ -65,7 +65,7 @@ func main() {
 	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "number of idle hosts for each plugin version")
 	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit to compare with in the idle benchmark")
 	flag.DurationVar(&o.idle, "idle", time.Minute, "duration of the idle benchmark, which compares with an earlier release; 0 skips it")
-	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or encrypted for encrypted networks, or density for the CPU time of the plugin with 100 containers, or guarantees for the times of repairs and refusals")
+	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or services for service addresses, or encrypted for encrypted networks, or density for the CPU time of the plugin with 100 containers, or guarantees for the times of repairs and refusals")
 	flag.BoolVar(&o.inPlugin, "in-plugin", false, "with -machine and -paths encrypted: encrypt in user space, as on a kernel without WireGuard")
 	flag.BoolVar(&o.segmenting, "segmenting", false, "measure the paths over links that segment packets, verify their checksums and merge them again")
 	flag.StringVar(&o.only, "only", "", "regular expression that selects the paths to measure in addition to the baseline; empty selects all")
@@ -103,6 +103,8 @@ func (o options) run(ctx context.Context, release string) error {
 		return density(ctx, o)
 	case o.paths == "guarantees":
 		return guarantees(ctx, o)
+	case o.paths == "services":
+		return services(ctx, o)
 	case o.paths == "policy":
 		return policies(ctx, o)
 	case o.paths == "encrypted" && release == "":

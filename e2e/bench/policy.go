@@ -52,29 +52,46 @@ func policies(ctx context.Context, o options) (err error) {
 		}
 		paths = append(paths, p)
 	}
-	var ends [][2]end
-	var rows []ratio
-	for _, p := range paths {
-		ends, rows = append(ends, p.ends), append(rows, ratio{p.name, p, paths[0]})
-	}
-	if err := awaitNames(ends); err != nil {
+	if err := awaitNames(endsOf(paths)); err != nil {
 		return err
 	}
 	if err := addMembers(ctx, l.Host(1), paths[len(paths)-1].serverSandbox, 10000); err != nil {
 		return err
 	}
+
+	return printCosts(ctx, o, l, "Network policy", paths)
+}
+
+// printCosts measures the CPU time per round trip, as ratios to the first path.
+func printCosts(ctx context.Context, o options, l *lab.Lab, title string, paths []*path) error {
 	for range o.rounds {
-		spent, err := costs(ends, batchesPerRound)
+		spent, err := costs(endsOf(paths), batchesPerRound)
 		if err != nil {
 			return err
 		}
+
 		for i, p := range paths {
 			p.record(cpuPerRoundTrip, spent[i])
 		}
 	}
+
+	var rows []ratio
+	for _, p := range paths[1:] {
+		rows = append(rows, ratio{p.name, p, paths[0]})
+	}
+
 	machine, err := describe(ctx, l)
-	fmt.Printf("\nNetwork policy\n%s\nMedians of %d interleaved rounds. %s.\n", table(paths[0], rows[1:], o.streams), o.rounds, machine)
+	fmt.Printf("\n%s\n%s\nMedians of %d interleaved rounds. %s.\n", title, table(paths[0], rows, o.streams), o.rounds, machine)
+
 	return err
+}
+
+func endsOf(paths []*path) (out [][2]end) {
+	for _, p := range paths {
+		out = append(out, p.ends)
+	}
+
+	return out
 }
 
 // awaitNames waits until every path carries the measured packets, which requires that the server's host has learned the

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"net/netip"
 	"strings"
@@ -17,6 +18,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/lan"
+	"github.com/isthmus-net/isthmus/internal/lan/frame"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 	"github.com/isthmus-net/isthmus/internal/race"
 )
@@ -257,3 +259,21 @@ func TestConflicts(t *testing.T) {
 }
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// TestFindOwners checks the most service addresses that a network can have, while another host checks the same addresses.
+func TestFindOwners(t *testing.T) {
+	bubble(t, func(b *fixture) {
+		var ips []netip.Addr
+		for n := range 64 {
+			ips = append(ips, addr(fmt.Sprint("192.0.2.", 100+n)), addr(fmt.Sprint("2001:db8::", 100+n)))
+		}
+
+		b.Join(holder(ips[126], mac(9), 1, always))
+		b.Join(func([]byte) [][]byte { return [][]byte{frame.Probe(mac(2), ips[0]), frame.Probe(mac(2), ips[1])} })
+
+		got, err := b.FindOwners(b.Context(), "eth0", ips)
+		if want := (map[netip.Addr]cluster.MAC{ips[126]: mac(9)}); err != nil || !maps.Equal(got, want) {
+			b.Errorf("got %v, %v; want %v", got, err, want)
+		}
+	})
+}

@@ -1,0 +1,114 @@
+package names
+
+import (
+	"fmt"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/vip"
+)
+
+func TestServiceNames(t *testing.T) {
+	task := containerRecord(1, 4, false, "shop_web.1.abc")
+	task.Name = "shop_web.1.abc"
+	task.Services = cluster.NamesOf([]string{"shop_web", "Web"})
+
+	oneOff := containerRecord(1, 5, false, "shop-web-run-1")
+	oneOff.Name = "shop-web-run-1"
+	oneOff.Services = cluster.NamesOf([]string{"web"})
+
+	var d Directory
+	d.SetNetworks([]uint32{1})
+	d.Set("host1", recordsOf(containerRecord(1, 2, false, "web"), containerRecord(1, 3, true, "old", "web"), task, oneOff))
+
+	services := vip.Options("idle=10.1.0.201 web=10.1.0.200").Services()
+	v := View{Directory: &d, Networks: []Network{{ID: 1, Name: "app", Services: services}}}
+
+	for name, want := range map[string]string{
+		"web":           "[10.1.0.200] true",
+		"WEB.app":       "[10.1.0.200] true",
+		"idle":          "[10.1.0.201] true",
+		"tasks.web":     "[10.1.0.2 10.1.0.4] true",
+		"tasks.web.app": "[10.1.0.2 10.1.0.4] true",
+		"tasks.old":     "[] false",
+	} {
+		if got := fmt.Sprint(v.Lookup(name, false)); got != want {
+			t.Errorf("%s: got %s, want %s", name, got, want)
+		}
+	}
+
+	if got := fmt.Sprint(v.Lookup("web", true)); got != "[] true" {
+		t.Errorf("a service without an IPv6 address resolves to %s", got)
+	}
+	if got := v.Reverse(netip.MustParseAddr("10.1.0.2")); got != "10-1-0-2.app" {
+		t.Errorf("the reverse name of container web is %s, which does not resolve to it", got)
+	}
+}
+
+func TestMaxBackends(t *testing.T) {
+	s := NewService(Config{})
+	for n := range vip.MaxBackends + 100 {
+		r := containerRecord(1, 0, n < 50, "web")
+		r.IPv4 = netip.AddrFrom4([4]byte{10, 1, byte(n >> 8), byte(n)})
+		s.directory.Set(cluster.HostID(fmt.Sprint(n)), recordsOf(r))
+	}
+
+	if got := s.Backends(1, "web"); len(got) != vip.MaxBackends || got[0].IPv4.String() != "10.1.0.50" {
+		t.Errorf("got %d backends, starting with %v", len(got), got[0])
+	}
+}
+
+// TestRestartedPlugin checks that backends remain while their plugin learns their names again.
+func TestRestartedPlugin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := &fakeGossip{}
+		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}})
+
+		check := func(when string, epoch uint32, want int, list ...cluster.Record) time.Time {
+			g.streams = []cluster.Stream{{Owner: "other", Epoch: epoch, Seq: 1, Records: recordsOf(list...)}}
+			until := s.syncDirectory()
+
+			if got := s.Backends(1, "web"); len(got) != want {
+				t.Errorf("%s: got %v, want %d backends", when, got, want)
+			}
+
+			return until
+		}
+
+		unnamed := containerRecord(1, 2, false)
+		check("before the restart", 1, 2, containerRecord(1, 2, false, "a", "web"), containerRecord(1, 3, false, "b", "web"))
+		time.Sleep(time.Until(check("after the restart", 2, 1, unnamed)))
+		check("if the names never arrive", 2, 0, unnamed)
+	})
+}
+
+func TestComplete(t *testing.T) {
+	g := &fakeGossip{converged: true}
+	p := &Publisher{Local: local{}, Gossip: g}
+	s := NewService(Config{Gossip: g, Publisher: p})
+
+	check := func(when string, want bool) {
+		if s.sourcesAreComplete() != want {
+			t.Errorf("%s: want complete %t", when, want)
+		}
+	}
+
+	check("before the first reconcile", false)
+
+	p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointIDOf("web")}})
+	check("before Docker lists the containers", false)
+
+	p.Local = local{endpoints: map[string]engine.Endpoint{"web": {Names: []string{"web", "a1b2"}}}}
+	p.Republish()
+	check("with all names", true)
+
+	g.converged = false
+	check("before gossip converges", false)
+
+	s.started = s.started.Add(-startGrace)
+	check("if no other host responds", true)
+}
