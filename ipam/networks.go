@@ -29,7 +29,10 @@ func (p *pool) addNetworkLocked(id poolID) (bool, error) {
 	if p.checkAttached() != nil {
 		return false, nil
 	}
-	if err := p.setRecord(p.rec.withUses(id, +1)); err != nil {
+
+	rec := p.rec.withUses(id, +1)
+	rec.Requested = p.holdings.cfg.Now()
+	if err := p.setRecord(rec); err != nil {
 		return false, err
 	}
 	p.creations++
@@ -102,10 +105,19 @@ func (h *holdings) poolInUse(id poolID) (p *pool, creating bool, err error) {
 }
 
 // finishCreation records that the network driver has created the pending networks on the pool.
-func (p *pool) finishCreation() {
+func (p *pool) finishCreation() error {
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
+
 	p.creations = 0
+	if p.rec == nil || p.rec.Requested.IsZero() {
+		return nil
+	}
+
+	rec := *p.rec
+	rec.Requested = time.Time{}
+
+	return p.setRecord(rec)
 }
 
 // release counts one Docker network less on the pool.
@@ -116,6 +128,7 @@ func (p *pool) release(id poolID) error {
 		return nil
 	}
 	rec := p.rec.withUses(id, -1)
+	rec.Requested = time.Time{}
 	if rec.networks() == 0 {
 		rec.UnusedSince = p.holdings.cfg.Now()
 	}

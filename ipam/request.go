@@ -308,7 +308,9 @@ func (i *IPAM) Prepare(ctx context.Context, pools []cluster.PoolKey) error {
 
 func (i *IPAM) prepare(ctx context.Context, p *pool) error {
 	defer i.wake()
-	p.finishCreation()
+	if err := p.finishCreation(); err != nil {
+		return err
+	}
 	if len(p.rangesWithoutBlock()) == 0 {
 		return nil
 	}

@@ -38,6 +38,9 @@ type record struct {
 	Auto        bool           `json:"auto,omitempty"`
 	Uses        map[string]int `json:"uses,omitempty"`  // number of Docker networks by PoolID
 	UnusedSince time.Time      `json:"parked,omitzero"` // when Uses became empty; zero means long ago
+	// Requested is when Docker began to create a network that is not complete yet. It lets a plugin that has restarted
+	// recognize the requests for auxiliary addresses.
+	Requested time.Time `json:"requested,omitzero"`
 }
 
 func (r record) networks() int {
@@ -272,7 +275,13 @@ func openHoldings(cfg *Config) (*holdings, error) {
 		h.pool(key)
 	}
 	for key, rec := range records {
-		h.pool(key).rec = &rec
+		p := h.pool(key)
+		p.rec = &rec
+
+		if !p.unused() && cfg.Now().Sub(rec.Requested).Abs() < creationWindow {
+			p.creations = 1
+			p.lastCreation = rec.Requested
+		}
 	}
 	// A stored copy of the cluster state does not prove that its generation has confirmed the blocks.
 	r := cfg.Ledger.State()
