@@ -120,7 +120,9 @@ func (r *registrar) sync(ctx context.Context) error {
 	agreed := map[uint32]bool{}
 	for _, m := range in.Merged() {
 		if agreed[m.Cluster] = r.inSync(reg, in, m); agreed[m.Cluster] {
-			r.noteRefusal(m.Cluster, nil)
+			err := r.restoreServices(ctx, reg, in, m)
+			r.noteRefusal(m.Cluster, err)
+			errs = append(errs, err)
 		} else {
 			errs = append(errs, r.addHolder(ctx, reg, m))
 		}

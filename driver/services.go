@@ -83,6 +83,29 @@ func (d *Driver) reserveServices(ctx context.Context, n intent.Network) error {
 	return d.cfg.Services.ReserveServices(ctx, pools)
 }
 
+// restoreServices reserves the service addresses that the cluster state lacks, as it can after a backup was restored.
+func (r *registrar) restoreServices(ctx context.Context, state *cluster.State, in *intent.Intent, m intent.Merged) error {
+	missing := map[netip.Addr]cluster.PoolKey{}
+	for _, id := range m.DockerIDs {
+		for _, a := range in.Networks[id].Options.Services.Addrs() {
+			if pool, _ := m.PoolOf(a); !slices.Contains(state.Pools[pool].Reserved, a) {
+				missing[a] = pool
+			}
+		}
+	}
+
+	if len(missing) == 0 || r.driver.cfg.Services == nil {
+		return nil
+	}
+
+	// A network whose creation has just failed must not reserve anything.
+	allExist := func(*intent.Intent) bool {
+		return !slices.ContainsFunc(m.DockerIDs, func(id string) bool { return !r.driver.HasNetwork(id) })
+	}
+
+	return r.inBackground(ctx, m.Pools, allExist, func(ctx context.Context) error { return r.driver.cfg.Services.ReserveServices(ctx, missing) })
+}
+
 // DockerNetwork describes a local Docker network for service discovery.
 type DockerNetwork struct {
 	ID       string
