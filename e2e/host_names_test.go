@@ -20,7 +20,7 @@ func TestHostNames(t *testing.T) {
 	h := s.Host(1)
 	lookup := func(name, server string, texts ...string) {
 		t.Helper()
-		awaitOutput(t, h, "docker run --rm --network host "+lab.Image+" nslookup -type=a "+name+" "+server, texts...)
+		awaitPrints(t, h, "docker run --rm --network host "+lab.Image+" nslookup -type=a "+name+" "+server, texts...)
 	}
 
 	restartWith(t, h, "DNS_LISTEN=127.0.0.1:7953")
@@ -48,7 +48,7 @@ func TestHostNames(t *testing.T) {
 
 	resolvesBoth := func() {
 		t.Helper()
-		awaitOutput(t, h, "resolvectl query -4 --cache=no "+name+" example.com", web.ip4, "example.com: 192.0.2.1")
+		awaitPrints(t, h, "resolvectl query -4 --cache=no "+name+" example.com", web.ip4, "example.com: 192.0.2.1")
 	}
 
 	// systemd-resolved takes a global server from a resolv.conf that it does not manage.
@@ -58,7 +58,7 @@ func TestHostNames(t *testing.T) {
 	follow(t, "dns.md", "systemd-resolved with a global server", func(*manualStep) {
 		restartWith(t, h, "DNS_LISTEN=192.168.255.53:7953")
 		awaitProblem(t, h, problem.DNSListen)
-		awaitOutput(t, h, "resolvectl query -4 --cache=no example.com", "192.0.2.1")
+		awaitPrints(t, h, "resolvectl query -4 --cache=no example.com", "192.0.2.1")
 
 		sh(t, h, `printf '[Resolve]\nDNS=`+upstream+`\n' >/etc/systemd/resolved.conf.d/isthmus.conf; systemctl restart systemd-resolved`)
 	}, runStep)

@@ -40,7 +40,7 @@ func testRollingUpdate(t *testing.T, s *site) {
 		var streams []func() []string
 		for _, h := range s.Hosts() {
 			url := "http://" + h.IP().String() + ":8080"
-			awaitOutput(t, h, "box get "+url, "status=0")
+			awaitPrints(t, h, "box get "+url, "status=0")
 			streams = append(streams, requestStream(t, run(t, h, "visitor", "host"), url))
 		}
 
@@ -59,13 +59,15 @@ func testRollingUpdate(t *testing.T, s *site) {
 	t.Run("add-service", func(t *testing.T) {
 		changed := strings.Replace(string(example), "{vip.web:", "{vip.proxy: 10.48.0.201, vip.web:", 1)
 
-		for _, h := range s.Hosts() {
+		for i, command := range []string{"docker compose down && docker compose up -d --wait", "docker compose up -d --wait"} {
+			h := s.Host(i + 1)
 			other := s.Host(3 - h.Index)
 			stop := requestStream(t, &box{host: other, name: "visitor"}, "http://"+other.IP().String()+":8080")
 
 			lab.Must(t)("", h.WriteFile("/srv/rolling.yml", changed, 0o644))
-			sh(t, h, "export COMPOSE_FILE=/srv/rolling.yml; docker compose down && docker compose up -d --wait")
-			awaitOutput(t, h, "docker exec rolling-web-1 box get http://10.48.0.201", "status=0")
+			sh(t, h, "export COMPOSE_FILE=/srv/rolling.yml; "+command)
+			awaitPrints(t, h, "docker exec rolling-web-1 box get http://10.48.0.201", "status=0")
+			awaitPrints(t, other, `isthmus networks | grep -o rolling-web-1 | wc -l`, "2\n")
 			stop()
 		}
 

@@ -85,8 +85,8 @@ func awaitBackends(t *testing.T, client *box, service string, backends ...*box) 
 	eventually(t, 20*time.Second, func() error { return checkBackends(t, client, service, backends...) })
 }
 
-// awaitOutput waits until a shell command on a host prints all of the texts, whatever its exit status is.
-func awaitOutput(t *testing.T, h *lab.Host, command string, texts ...string) {
+// awaitPrints waits until a shell command on a host prints all of the texts, whatever its exit status is.
+func awaitPrints(t *testing.T, h *lab.Host, command string, texts ...string) {
 	t.Helper()
 
 	eventually(t, 20*time.Second, func() error {
@@ -120,7 +120,7 @@ func balances(t *testing.T, s *site, number int, options string) {
 	client := restricted(t, s.Host(1), "client", "mode", nil)
 	resolves(t, client, "web", &box{ip4: addrs[0]})
 	for _, addr := range addrs {
-		awaitOutput(t, client.host, "docker exec client box tcp "+addr, "connection refused")
+		awaitPrints(t, client.host, "docker exec client box tcp "+addr, "connection refused")
 	}
 
 	near := backend(t, s.Host(1), "near", "mode")
@@ -181,7 +181,7 @@ func drainsBackends(t *testing.T, s *site) {
 
 func servesNewClients(t *testing.T, s *site) {
 	web := backend(t, s.Host(2), "far", "app")
-	awaitOutput(t, s.Host(1), "isthmus networks", web.ip4+")")
+	awaitPrints(t, s.Host(1), "isthmus networks", web.ip4+")")
 
 	for range 5 {
 		docker(t, s.Host(1), "run", "--rm", "--network", "app", lab.Image, "box", "tcp", "--timeout", "30s", webAddr)
@@ -213,27 +213,27 @@ func servicesInTwoNetworks(t *testing.T, s *site) {
 	awaitBackends(t, second, "web", back)
 
 	docker(t, client.host, "network", "disconnect", "back", client.name)
-	awaitOutput(t, client.host, client.inSandbox()+"nft list table inet isthmus_services", "No such file")
+	awaitPrints(t, client.host, client.inSandbox()+"nft list table inet isthmus_services", "No such file")
 }
 
 func showsServices(t *testing.T, s *site) {
 	h := s.Host(1)
 	client := restricted(t, h, "client", "app", nil)
 
-	awaitOutput(t, h, "isthmus networks", "Service web has "+webAddr+". Backends: none.", "status=0")
-	awaitOutput(t, h, "isthmus trace --json client web", string(problem.TraceNoBackend))
+	awaitPrints(t, h, "isthmus networks", "Service web has "+webAddr+". Backends: none.", "status=0")
+	awaitPrints(t, h, "isthmus trace --json client web", string(problem.TraceNoBackend))
 
 	far := backend(t, s.Host(2), "far", "app")
-	awaitOutput(t, h, "isthmus networks --json", `"backends"`, `"far"`)
+	awaitPrints(t, h, "isthmus networks --json", `"backends"`, `"far"`)
 	for _, to := range []string{"web", "web:80", webAddr} {
-		awaitOutput(t, s.Host(2), "isthmus trace client "+to, "backends: far ("+far.ip4+")", "status=0")
+		awaitPrints(t, s.Host(2), "isthmus trace client "+to, "backends: far ("+far.ip4+")", "status=0")
 	}
 
 	// No other process can change a table with the flag owner.
 	const own = "delete table inet isthmus_services; add table inet isthmus_services { flags owner; }"
 	begin(t, h, "sh", "-c", "echo ready; (echo '"+own+"'; until [ -e /run/release ]; do sleep 0.1; done) | "+client.inSandbox()+"nft -i")
 	awaitProblem(t, h, problem.ServiceStale, "client")
-	awaitOutput(t, h, "isthmus trace --json client web", string(problem.ServiceStale))
+	awaitPrints(t, h, "isthmus trace --json client web", string(problem.ServiceStale))
 
 	sh(t, h, "touch /run/release")
 	s.awaitHealthy(t)
@@ -274,7 +274,7 @@ func refusesServices(t *testing.T, s *site) {
 	}
 
 	restricted(t, h, "unreserved", "app", nil, "--ip", free)
-	awaitOutput(t, h, "docker run --rm --network app --ip "+webAddr+" "+lab.Image+" true", "is reserved")
+	awaitPrints(t, h, "docker run --rm --network app --ip "+webAddr+" "+lab.Image+" true", "is reserved")
 
 	lan := "--subnet 10.50.0.0/24 --ipv6 --subnet fd50::/64 -o mode=macvlan -o parent=eth0"
 	refused(lan+" -o vip.web=10.50.0.9", "in use on the LAN")
@@ -404,7 +404,7 @@ func TestUpgradeServices(t *testing.T) {
 	awaitBackends(t, client, "web", web)
 
 	lab.Must(t)("", replacePlugin(t.Context(), h, m.release))
-	awaitOutput(t, h, "isthmus status", "format 3")
+	awaitPrints(t, h, "isthmus status", "format 3")
 
 	lab.Must(t)("", replacePlugin(t.Context(), h, m.current))
 	awaitBackends(t, client, "web", web)

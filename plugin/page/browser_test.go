@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"net/http/httptest"
+	"net/netip"
 	"os"
 	"slices"
 	"strings"
@@ -23,8 +24,10 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
+	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/vip"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -138,7 +141,7 @@ func (b *browser) checkNoErrors() {
 // TestPage checks the page of a small and a large cluster in a real browser.
 func TestPage(t *testing.T) {
 	in := chromium(t)
-	for name, test := range map[string]func(*testing.T, context.Context){"layout": testLayout, "search": testSearch, "keyboard": testKeyboard, "escaping": testEscaping, "problems": testProblemList, "labels": testLabels, "removed": testRemovedNetwork, "wording": testWording} {
+	for name, test := range map[string]func(*testing.T, context.Context){"layout": testLayout, "search": testSearch, "keyboard": testKeyboard, "escaping": testEscaping, "problems": testProblemList, "labels": testLabels, "removed": testRemovedNetwork, "wording": testWording, "services": testServices} {
 		t.Run(name, func(t *testing.T) { test(t, in) })
 	}
 }
@@ -335,6 +338,30 @@ func testRemovedNetwork(t *testing.T, in context.Context) {
 		t.Errorf("the headline is %q, want %d networks", got, before)
 	}
 	b.checkNoErrors()
+}
+
+func testServices(t *testing.T, in context.Context) {
+	services := vip.Options("db=10.32.0.201 web=10.32.0.200,fd00:32::200").Services()
+	services[0].Backends = []vip.Backend{}
+	for n := range byte(50) {
+		services[1].Backends = append(services[1].Backends, vip.Backend{Name: fmt.Sprint("<b>shop-web-", n), IPv4: netip.AddrFrom4([4]byte{10, 32, 1, n})})
+	}
+
+	s := plain("one", "two")
+	s.local = []driver.NetworkStatus{{ID: 1, Services: services}}
+	b := open(t, in, s, 360, 640, "light")
+
+	got := eval[string](b, `document.querySelector('#services').innerText`)
+	for _, want := range []string{"none", "10.32.0.200 · fd00:32::200 · app", "<b>shop-web-4 10.32.1.4", "and 45 more"} {
+		if !strings.Contains(got, want) {
+			t.Errorf("the services lack %q:\n%s", want, got)
+		}
+	}
+
+	b.checkNoErrors()
+	if dir := os.Getenv("ISTHMUS_PICTURES"); dir != "" {
+		b.picture(dir + "/services.png")
+	}
 }
 
 // testWording checks that the page claims no more than it knows. A routed network may not use BGP, and a failed member

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -23,6 +24,7 @@ type sample struct {
 	views    []View
 	paths    []report.PathStatus
 	events   []report.Event
+	local    []driver.NetworkStatus  // the networks of the first host
 	noView   map[cluster.HostID]bool // hosts that run an older release and return no view
 }
 
@@ -146,6 +148,7 @@ func (s *sample) Snapshot() Snapshot {
 		Status: report.Status{
 			Version: self.Info.Version, Ready: true, Host: self.ID, Name: self.Info.Name, Cluster: "4c1f20aa97d3e601", HasKey: true, Members: s.hosts,
 			Ledger: ledger.Status{Quorum: ledger.Quorum{Voters: 3, Needed: 2, Reachable: 3}}, Problems: s.views[0].Problems,
+			Networks: s.local,
 		},
 		Registry: s.registry, Paths: s.paths, Events: s.events,
 	}

@@ -129,7 +129,7 @@ func TestMigration(t *testing.T) {
 		t.Error("a migration that failed has changed something")
 	}
 
-	steps := []migration{renameBucket("driver.networks", "networks"), renameBucket("networks", "driver.nets")}
+	steps := []migration{renameBucket("driver.networks", "networks"), renameBucket("networks", "nets"), renameBucket("nets", "driver.nets")}
 	db, err = open(dir, "v3", steps)
 	got := values(t, db, err)
 	networks := 0
