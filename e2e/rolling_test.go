@@ -59,7 +59,7 @@ func testRollingUpdate(t *testing.T, s *site) {
 	t.Run("add-service", func(t *testing.T) {
 		changed := strings.Replace(string(example), "{vip.web:", "{vip.proxy: 10.48.0.201, vip.web:", 1)
 
-		for i, command := range []string{"docker compose down && docker compose up -d --wait", "docker compose up -d --wait"} {
+		for i, command := range []string{"docker compose up -d --wait --force-recreate", "docker compose up -d --wait"} {
 			h := s.Host(i + 1)
 			other := s.Host(3 - h.Index)
 			stop := requestStream(t, &box{host: other, name: "visitor"}, "http://"+other.IP().String()+":8080")

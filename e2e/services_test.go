@@ -170,6 +170,10 @@ func drainsBackends(t *testing.T, s *site) {
 	docker(t, old.host, "kill", "--signal", "WINCH", old.name)
 	expect(next)
 
+	db := restricted(t, s.Host(1), "db", "bridge", nil)
+	docker(t, db.host, "network", "connect", "--driver-opt", "allow_from=web:7000", "app", db.name)
+	checkAttempts(t, allowed(old, "db", "tcp:7000"), denied(client, "db", "tcp:7000"))
+
 	client.must(t, "touch", "/go")
 	if last, err := connection.wait(20 * time.Second); last != "second" {
 		t.Errorf("the connection to the draining backend returned %q, %v", last, err)

@@ -195,7 +195,7 @@ func hostPath(ctx context.Context, hosts []*lab.Host) (*path, error) {
 	}
 	p := &path{name: baselineName, client: hosts[1]}
 	for i, h := range []*lab.Host{hosts[1], hosts[0]} {
-		p.ends[i] = end{h.Path("/proc/1/ns/net"), h.IP()}
+		p.ends[i] = end{netns: h.Path("/proc/1/ns/net"), addr: h.IP()}
 	}
 	return p, nil
 }

@@ -76,8 +76,11 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 	if err != nil || !in.State.Running {
 		return nil, false, err
 	}
+
+	// Network details are needed only to order the endpoints, and to restore an alias.
 	var networks []Network
-	if len(in.NetworkSettings.Networks) > 1 { // network details are needed only to order the endpoints
+	lacksAlias := func(e Endpoint) bool { return missingAlias(in.Config.Labels, e.Names) != "" }
+	if len(in.NetworkSettings.Networks) > 1 || slices.ContainsFunc(in.endpoints(nil), lacksAlias) {
 		networks, err = c.Networks(ctx)
 	}
 	return in.endpoints(networks), true, err
@@ -116,7 +119,12 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 			}
 			ep.Links[given[strings.LastIndexByte(given, '/')+1:]] = strings.TrimPrefix(called, "/")
 		}
+
 		n := known[at.NetworkID]
+		if alias := missingAlias(in.Config.Labels, ep.Names); alias != "" && n.hasServiceAddress(in.Config.Labels[composeProject], alias) {
+			ep.Names = append(ep.Names, alias) // Otherwise, adding a service address would leave the service without backends.
+		}
+
 		ep.rank = [4]int{-count(n.Scope == "swarm"), -at.GwPriority, count(n.Internal), -count(at.Gateway != "", at.IPv6Gateway != "")}
 		out = append(out, ep)
 	}

@@ -12,6 +12,7 @@ import (
 // Labels that Compose and Swarm put on their containers.
 const (
 	composeService = "com.docker.compose.service"
+	composeProject = "com.docker.compose.project"
 	composeOneOff  = "com.docker.compose.oneoff"
 	composeVersion = "com.docker.compose.version"
 	composeFiles   = "com.docker.compose.project.config_files"
@@ -31,6 +32,28 @@ func serviceNames(labels map[string]string) []string {
 	}
 
 	return nil
+}
+
+// missingAlias returns the name of a container's Compose service if names lacks it. When Compose recreates an edited
+// network, it connects the existing containers without their aliases (pkg/compose/executor_ops.go).
+func missingAlias(labels map[string]string, names []string) string {
+	service := labels[composeService]
+	if labels[composeOneOff] != "False" || slices.ContainsFunc(names, func(name string) bool { return strings.EqualFold(name, service) }) {
+		return ""
+	}
+
+	return service
+}
+
+// hasServiceAddress reports whether the network belongs to a Compose project, and has an address for one of its services.
+func (n Network) hasServiceAddress(project, service string) bool {
+	for key := range n.Options {
+		if strings.EqualFold(key, "vip."+service) {
+			return n.Labels[composeProject] == project
+		}
+	}
+
+	return false
 }
 
 // TaskAliases returns the aliases of a Swarm task by network ID. Only the engine of a manager knows them.
