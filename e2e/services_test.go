@@ -23,7 +23,7 @@ func TestServices(t *testing.T) {
 }
 
 func testServices(t *testing.T, engine string) {
-	s := newSite(t, lab.Config{Hosts: 2, Engine: engine}, "FORWARD=on")
+	s := newSite(t, lab.Config{Hosts: 2, Engine: engine}, "FORWARD=on", "METRICS=127.0.0.1:7951")
 
 	for i, options := range []string{"mode=vxlan", "mode=host-gw", "mode=routed", "mode=macvlan -o parent=eth0", "encrypt=on"} {
 		t.Run(options, func(t *testing.T) { balances(t, s, 40+i, options) })
@@ -229,6 +229,8 @@ func showsServices(t *testing.T, s *site) {
 
 	far := backend(t, s.Host(2), "far", "app")
 	awaitPrints(t, h, "isthmus networks --json", `"backends"`, `"far"`)
+	awaitPrints(t, h, "box get http://127.0.0.1:7951/status.json", `"backends":[{"name":"far"`)
+
 	for _, to := range []string{"web", "web:80", webAddr} {
 		awaitPrints(t, s.Host(2), "isthmus trace client "+to, "backends: far ("+far.ip4+")", "status=0")
 	}

@@ -87,11 +87,13 @@ func (t Table) Render() ruleset.Ruleset {
 func (f family) translate(backends []netip.Addr) ruleset.Rule {
 	choices := &ruleset.Set{Set: nftables.Set{Anonymous: true, Constant: true, IsMap: true, KeyType: nftables.TypeInteger, DataType: f.addrType}}
 	for i, b := range backends {
-		choices.Elements = append(choices.Elements, nftables.SetElement{Key: native32(uint32(i)), Val: b.AsSlice()})
+		choices.Elements = append(choices.Elements, nftables.SetElement{Key: binary.BigEndian.AppendUint32(nil, uint32(i)), Val: b.AsSlice()})
 	}
 
 	return ruleset.Rule{Map: choices, Exprs: exprs{
 		&expr.Numgen{Register: 1, Type: unix.NFT_NG_RANDOM, Modulus: uint32(len(backends))},
+		// The library declares the keys as big-endian. With any other order, nft would save and restore them wrongly.
+		&expr.Byteorder{SourceRegister: 1, DestRegister: 1, Op: expr.ByteorderHton, Len: 4, Size: 4},
 		&expr.Lookup{SourceRegister: 1, DestRegister: 1, IsDestRegSet: true},
 		&expr.NAT{Type: expr.NATTypeDestNAT, Family: uint32(f.number), RegAddrMin: 1},
 	}}

@@ -289,3 +289,16 @@ func TestRestartAndRepair(t *testing.T) {
 		r.awaitCommand("! " + list)
 	})
 }
+
+// TestSavedRuleset checks a container that saves and restores its own firewall. The restored rules keep their checksums.
+func TestSavedRuleset(t *testing.T) {
+	bothFamilies(t, func(t *testing.T, r *rig) {
+		r.use(r.a, r.a, r.a, r.a)
+		r.Close()
+		r.client.Sh(`saved=$(nft list ruleset); echo "flush ruleset; $saved" | nft -f -`)
+
+		for range 20 {
+			r.reaches(r.connect("tcp"), r.a)
+		}
+	})
+}
