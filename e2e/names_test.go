@@ -416,6 +416,10 @@ func nameChanges(t *testing.T, s *site) {
 		}
 	}
 	t.Logf("longest until all hosts knew: %v", c.longest)
+
+	// The sequence may end during a partition.
+	lab.Must(t)("", s.Heal())
+	s.awaitMembers(t, 3)
 }
 
 var (
