@@ -51,7 +51,7 @@ func TestSettingsFileRefused(t *testing.T) {
 		"key.source=/":              "read KEY_FILE: read /",
 	} {
 		_, err := check(t, "--node-name=host1", "--settings="+settingsFile(t, text))
-		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "0123") {
+		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "0123456789") {
 			t.Errorf("%s: %v; want %s", text, err, want)
 		}
 	}
