@@ -33,7 +33,7 @@ type Settings struct {
 	StrictBoot string `env:"STRICT_BOOT" default:"off" placeholder:"off|on" help:"After a reboot, do not use stored address blocks until the cluster has confirmed them."`
 	Found      string `env:"FOUND" default:"auto" placeholder:"auto|force" help:"Set to force to bootstrap a cluster even if hosts in JOIN do not respond."`
 	Names      string `env:"NAMES" default:"on" placeholder:"on|off" help:"Let containers resolve the names of containers on other hosts through DNS."`
-	DNSListen  string `env:"DNS_LISTEN" placeholder:"ADDRESS:PORT" help:"Listen address of a DNS server that answers NAME.NETWORK.isthmus.internal for programs outside containers. Disabled if empty."`
+	DNSListen  string `env:"DNS_LISTEN" placeholder:"ADDRESS:PORT" help:"Listen address of a DNS server with which the host can resolve container names. Disabled if empty."`
 	Scope      string `env:"SCOPE" default:"local" placeholder:"local|global" help:"Has no effect: Swarm services use config-only networks."`
 	Metrics    string `env:"METRICS" placeholder:"ADDRESS:PORT" help:"Listen address for Prometheus metrics and the status page. Disabled if empty."`
 	LogLevel   string `env:"LOG_LEVEL" default:"info" placeholder:"trace|debug|info|warn|error" help:"Log level."`
