@@ -242,7 +242,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: map[cluster.HostID]int{}}
 	d.hostFence = hostFence{loop: d.loop, log: cfg.Log, changed: make(chan struct{})}
 	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, inventory: d.inventory, enabled: cfg.BGP, unnumbered: cfg.Unnumbered, changed: make(chan struct{}, 1)}
-	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), log: cfg.Log}
+	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), applying: make(chan struct{}, 1), log: cfg.Log}
 	d.vteps = &vtepResolver{resolve: cfg.Resolve, store: s, loop: d.loop, log: cfg.Log}
 	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Gossip, Driver: monitorAdapter{d}, Log: cfg.Log, Interval: i.ping, Resync: i.Resync}
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)

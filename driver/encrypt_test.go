@@ -114,6 +114,19 @@ func TestFastPathEncrypted(t *testing.T) {
 	h.await("the fast path by "+want, func() bool { return fmt.Sprint(h.kernel.FastLinks()) == want })
 }
 
+// The fast path ends before Docker learns that the last network is removed.
+func TestFastPathEndsWithLastNetwork(t *testing.T) {
+	h := startHost(t)
+	h.ok(h.create("only", []string{"10.1.0.0/16"}))
+	h.await("the fast path", func() bool { return len(h.kernel.FastLinks()) > 0 })
+
+	h.ok(h.delete("only"))
+
+	if links := h.kernel.FastLinks(); len(links) > 0 {
+		t.Errorf("programs remain on %v", links)
+	}
+}
+
 // The driver passes the fast path interfaces to the kernel, and the status explains why other networks use the kernel
 // path.
 func TestFastPath(t *testing.T) {

@@ -29,7 +29,7 @@ type fastPath struct {
 	changed chan struct{} // signaled after each reconcile
 	log     logrus.FieldLogger
 
-	applying sync.Mutex // acquired before mu
+	applying chan struct{} // a lock that is acquired before mu
 
 	mu            sync.Mutex
 	off           bool                         // the fast path is disabled on this host
@@ -116,8 +116,13 @@ func (f *fastPath) run(ctx context.Context) error {
 }
 
 func (f *fastPath) apply(ctx context.Context) {
-	f.applying.Lock()
-	defer f.applying.Unlock()
+	select {
+	case f.applying <- struct{}{}:
+		defer func() { <-f.applying }()
+	case <-ctx.Done():
+		return
+	}
+
 	f.mu.Lock()
 	links := slices.Concat(slices.Collect(maps.Values(f.links))...)
 	f.mu.Unlock()

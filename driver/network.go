@@ -284,6 +284,11 @@ func (d *Driver) DeleteNetwork(ctx context.Context, r *network.DeleteNetworkRequ
 
 	d.releaseHostAddrs(ctx, n.Pools, n.HostAddrs)
 
+	// The plugin may be stopped before the next update of the fast path, which would leave programs on the uplinks.
+	if len(d.store.Intent().Networks) == 0 {
+		d.fast.apply(ctx)
+	}
+
 	return nil
 }
 

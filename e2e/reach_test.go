@@ -237,7 +237,7 @@ func hostStack(t *testing.T, s *site) {
 			good := run(t, s.Host(2), "good", "stack")
 			defer removeBoxes(t, good)
 			victim := s.Host(2)
-			before := withoutGateway(snapshot(t, victim))
+			before := withoutGateway(settledSnapshot(t, victim))
 			vxlan := vxlanOf(t, victim, "10.36.0.0/24")
 
 			// Send a router advertisement that any host on the segment would normally accept.

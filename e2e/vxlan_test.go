@@ -86,6 +86,32 @@ func snapshot(t *testing.T, h *lab.Host) []string {
 	return lines
 }
 
+// settledSnapshot returns the kernel state once it has stopped changing. It is for hosts whose networks or containers have
+// just changed, because the plugin updates the fast path in the background.
+func settledSnapshot(t *testing.T, h *lab.Host) []string {
+	t.Helper()
+
+	lines := snapshot(t, h)
+	since := time.Now()
+
+	eventually(t, 30*time.Second, func() error {
+		if err := unchanged(t.Context(), h, lines); err != nil {
+			lines = snapshot(t, h)
+			since = time.Now()
+
+			return err
+		}
+
+		if time.Since(since) < 2*time.Second {
+			return fmt.Errorf("the kernel state of %s has just changed", h.Name)
+		}
+
+		return nil
+	})
+
+	return lines
+}
+
 // mixedAttach checks that the hosts of one network can use different attach options.
 func mixedAttach(t *testing.T, s *site) {
 	for i, attach := range []string{"macvlan", "bridge", "auto"} {
