@@ -43,7 +43,7 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	}
 
 	if n.Options.Services != "" && d.cfg.Services != nil {
-		d.cfg.Services.PrepareClient(r.SandboxKey)
+		d.cfg.Services.PrepareClient(ctx, r.SandboxKey)
 	}
 
 	notify.Send(d.joined)

@@ -20,7 +20,7 @@ type Services interface {
 	// ReserveServices excludes addresses from allocation on all hosts.
 	ReserveServices(ctx context.Context, addrs map[netip.Addr]cluster.PoolKey) error
 	// PrepareClient makes the service addresses work in a sandbox, as soon as the sandbox exists.
-	PrepareClient(sandbox string)
+	PrepareClient(ctx context.Context, sandbox string)
 }
 
 // checkServices rejects service addresses that cannot work in a network.

@@ -30,7 +30,7 @@ func (f *fakeServices) ReserveServices(context.Context, map[netip.Addr]cluster.P
 	return nil
 }
 
-func (f *fakeServices) PrepareClient(string) { f.prepared.Add(1) }
+func (f *fakeServices) PrepareClient(context.Context, string) { f.prepared.Add(1) }
 
 func TestJoinPreparesOnlyClients(t *testing.T) {
 	h := startHost(t)

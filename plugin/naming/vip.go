@@ -2,6 +2,7 @@ package naming
 
 import (
 	"cmp"
+	"context"
 	"maps"
 	"net/netip"
 	"path/filepath"
@@ -62,9 +63,9 @@ func (s *Service) Updated() {
 }
 
 // PrepareClient writes the table of a container that is joining a network.
-func (s *Service) PrepareClient(sandbox string) {
+func (s *Service) PrepareClient(ctx context.Context, sandbox string) {
 	s.Updated()
-	s.balancer.Sync(sandbox)
+	s.balancer.Sync(ctx, sandbox)
 }
 
 // AddServices adds the services to a report.

@@ -105,14 +105,22 @@ func (b *Balancer) Apply(want map[string]vip.Table, isComplete bool) {
 	b.isComplete = isComplete
 }
 
-// Sync writes the table of a sandbox before it returns, if that is possible.
-func (b *Balancer) Sync(path string) {
+// Sync writes the table of a sandbox, and waits until the write ends or ctx is done.
+func (b *Balancer) Sync(ctx context.Context, path string) {
 	b.mu.Lock()
 	c := b.clients[path]
 	b.mu.Unlock()
 
-	if c != nil {
-		_ = b.write(c) // The goroutine of the client retries, and reports the error.
+	if c == nil {
+		return
+	}
+
+	written := make(chan error, 1)
+	go func() { written <- b.write(c) }()
+
+	select {
+	case <-written: // The goroutine of the client retries a failed write, and reports the error.
+	case <-ctx.Done():
 	}
 }
 

@@ -4,6 +4,7 @@ package balancer
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -95,7 +96,7 @@ func (r *rig) start() {
 
 func (r *rig) apply(isComplete bool, table vip.Table) {
 	r.Apply(map[string]vip.Table{r.client.Path(): table}, isComplete)
-	r.Sync(r.client.Path())
+	r.Sync(r.t.Context(), r.client.Path())
 }
 
 func (r *rig) use(backends ...netip.Addr) { r.apply(true, vip.Table{r.service: backends}) }
@@ -300,5 +301,29 @@ func TestSavedRuleset(t *testing.T) {
 		for range 20 {
 			r.reaches(r.connect("tcp"), r.a)
 		}
+	})
+}
+
+// Docker's Join request must be answered even if the kernel blocks all writes.
+func TestSyncDeadline(t *testing.T) {
+	r := newRig(t, "10.201.0.%d/24")
+	for range maxConcurrentWrites {
+		r.writes <- struct{}{}
+	}
+
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+	defer cancel()
+
+	r.Apply(map[string]vip.Table{r.client.Path(): {r.service: {r.a}}}, true)
+	r.Sync(ctx, r.client.Path())
+
+	if ctx.Err() == nil {
+		t.Error("Sync did not wait for the write")
+	}
+
+	<-r.writes
+	lantest.Await(t, "the delayed write", func() error {
+		_, err := r.client.Try("nft list ruleset | grep -qF %s", r.service)
+		return err
 	})
 }
