@@ -311,7 +311,7 @@ func TestAutomaticSubnets(t *testing.T) {
 	for _, c := range []struct{ pool, want string }{
 		{"0.0.0.0/8", "a /8 subnet is too large to allocate from 10.64.0.0/10; request /10 or a longer prefix, or specify the subnet with --subnet"},
 		{"::/40", "a /40 subnet is too large to allocate from " + default6(h.State().Cluster).String() + "; request /48 or a longer prefix, or specify the subnet with --subnet"},
-		{"0.0.0.0/10", "no free subnet of length /10 is left to choose from (9 pools exist): name one with --subnet, or remove a network"},
+		{"0.0.0.0/10", "no free subnet of length /10 is left to choose from (9 pools exist): specify --subnet, or remove a network"},
 		{"::/0", "--subnet ::/0: the prefix length must not be 0; specify an actual subnet or omit --subnet"},
 		{"0.0.0.0/31", ""},
 	} {

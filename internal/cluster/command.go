@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"crypto/ed25519"
-	"fmt"
 	"net/netip"
 )
 
@@ -228,19 +227,3 @@ const (
 	OtherGen      Code = "other-generation" // the cluster state was rebuilt; see Refusal.Gen
 	AwaitingHello Code = "unheard"          // a host has not sent Hello since the state was rebuilt
 )
-
-// Refusal is the error for a rejected command. Every host computes the same Refusal for a command. Text states the
-// cause and the remedy, and Holders lists the hosts that block the request.
-type Refusal struct {
-	Code    Code     `json:"code"`
-	Text    string   `json:"text"`
-	Holders []HostID `json:"holders,omitempty"`
-	Gen     uint64   `json:"gen,omitempty"` // generation of the cluster state; set with OtherGen
-}
-
-func (r *Refusal) Error() string { return r.Text }
-
-// Refuse returns a Refusal with the given code and formatted text.
-func Refuse(code Code, format string, args ...any) *Refusal {
-	return &Refusal{Code: code, Text: fmt.Sprintf(format, args...)}
-}

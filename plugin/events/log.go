@@ -59,9 +59,15 @@ func Open(path string, log logrus.FieldLogger) *Log {
 	}
 	for line := range bytes.Lines(b) {
 		var e report.Event
-		if json.Unmarshal(line, &e) == nil && !e.Time.IsZero() {
-			l.append(e)
+		if json.Unmarshal(line, &e) != nil || e.Time.IsZero() {
+			continue
 		}
+
+		if e.Text == storedStopText {
+			e.Text = StopText
+		}
+
+		l.append(e)
 	}
 	if l.stored = l.next; bytes.HasSuffix(b, []byte("\n")) { // otherwise a power loss has truncated the file
 		l.fileSize = len(b)
@@ -175,6 +181,10 @@ func encode(events ...report.Event) []byte {
 	var b bytes.Buffer
 	lines := json.NewEncoder(&b)
 	for _, e := range events {
+		if e.Text == StopText {
+			e.Text = storedStopText
+		}
+
 		e.Text = strings.ToValidUTF8(e.Text, "?")
 		_ = lines.Encode(e) // encoding plain fields into memory cannot fail
 	}

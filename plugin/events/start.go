@@ -37,6 +37,9 @@ func StartEvent(version string, log []report.Event) report.Event {
 
 var startText = regexp.MustCompile(`^isthmus (\S*) started`)
 
-// StopText is the text of the stop event. It must not change, because every release looks for it in the stored event log to
-// detect an unclean shutdown.
-const StopText = "isthmus stops; packets of containers go on"
+// StopText is the text of the stop event.
+const StopText = "isthmus stopped; container traffic continues"
+
+// storedStopText replaces StopText in the file. It must not change, because every release looks for it there to detect
+// an unclean shutdown.
+const storedStopText = "isthmus stops; packets of containers go on"

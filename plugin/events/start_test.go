@@ -1,7 +1,12 @@
 package events
 
 import (
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
+
+	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -23,5 +28,22 @@ func TestStartEvent(t *testing.T) {
 		if got := StartEvent("v2", tt.log); got.Text != tt.want {
 			t.Errorf("%q, want %q", got.Text, tt.want)
 		}
+	}
+}
+
+// An earlier release must recognize a clean shutdown in the file, although users see another text.
+func TestStoredStopText(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "events")
+	l := Open(path, logrus.New())
+	l.Add(report.Event{Kind: "plugin", Text: StopText})
+	l.store()
+
+	file, err := os.ReadFile(path)
+	if err != nil || !strings.Contains(string(file), `"isthmus stops; packets of containers go on"`) {
+		t.Errorf("the file contains %s: %v", file, err)
+	}
+
+	if events := Open(path, logrus.New()).Newest(); len(events) != 1 || events[0].Text != StopText {
+		t.Errorf("the loaded events are %v", events)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -109,8 +110,14 @@ func (l *log) refused(name string, c cluster.Command, code cluster.Code, words .
 			l.t.Errorf("%q does not say %q", res.Refused.Text, w)
 		}
 	}
+	if phrase := storedOnly.FindString(res.Refused.Error()); phrase != "" {
+		l.t.Errorf("users see the phrase %q in %q", phrase, res.Refused.Error())
+	}
 	return res.Refused
 }
+
+// storedOnly matches phrases of stored refusals that must be reworded for display.
+var storedOnly = regexp.MustCompile(`registry|heard|for good|knows|nothing new|anew|stands for|inside of|another one|this one|leave [^,]* out`)
 
 func pool(s string) cluster.PoolKey { return cluster.PoolKey{Prefix: netip.MustParsePrefix(s)} }
 

@@ -15,7 +15,8 @@
 //
 // This also applies to the text of refusals that draft.dispatch returns. They are stored in State.Requests, so their
 // text is part of the checksum ([Sum]) that hosts of different releases compare. Refusals from [Validate], from the
-// session checks and from commands that need no session are not stored, and may be reworded.
+// session checks and from commands that need no session are not stored, and may be reworded. To change how a stored
+// refusal is displayed, edit cluster.Refusal.Error.
 //
 // # Leases
 //

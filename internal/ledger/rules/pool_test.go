@@ -350,7 +350,7 @@ func TestContradictions(t *testing.T) {
 			res := l.do(host, cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{{Prefix: pool}}, Def: def}})
 			fmt.Fprintf(&said, "%s %+v\n", host, def)
 			if res.Refused != nil {
-				fmt.Fprintf(&said, "    %s\n", res.Refused)
+				fmt.Fprintf(&said, "    %s\n", res.Refused.Text)
 			}
 		}
 		attach("host1", draw())
