@@ -71,7 +71,7 @@ func TestLinuxLAN(t *testing.T) {
 	wire.Switch(append(spaces, far)...)
 	far.Sh("ip addr add 10.0.0.1/24 dev eth0; ip addr add 10.0.0.70/24 dev eth0; ip addr add 10.1.0.2/24 dev eth0")
 	leases := filepath.Join(t.TempDir(), "leases")
-	server := exec.Command("dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--no-ping", "--log-facility=-",
+	server := exec.Command(lantest.Program(t, "dnsmasq"), "--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--no-ping", "--log-facility=-",
 		"--interface=eth0", "--bind-interfaces", "--dhcp-leasefile="+leases, "--dhcp-range=10.0.0.70,10.0.0.73,255.255.255.0,1h")
 	if err := far.In(server.Start); err != nil {
 		t.Fatalf("%v (run scripts/install kernel)", err)

@@ -237,7 +237,7 @@ func (r *router) frrWith(t *testing.T, conf string, more ...string) {
 	r.write(t, "bgpd.conf", conf)
 	for _, name := range append([]string{"zebra", "bgpd"}, more...) {
 		line := []string{
-			"/usr/lib/frr/" + name, "-f", filepath.Join(r.dir, name+".conf"), "-i", filepath.Join(r.dir, name+".pid"),
+			lantest.Program(t, "/usr/lib/frr/"+name), "-f", filepath.Join(r.dir, name+".conf"), "-i", filepath.Join(r.dir, name+".pid"),
 			"-z", filepath.Join(r.dir, "zserv.api"), "--vty_socket", r.dir, "--log", "stdout",
 		}
 		if name == "bfdd" {

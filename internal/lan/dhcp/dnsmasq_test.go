@@ -102,7 +102,7 @@ func (s *site) serve(options ...string) {
 	args := append([]string{"--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--log-facility=-",
 		"--interface=eth0", "--bind-interfaces", "--dhcp-leasefile=" + s.leases(),
 		"--dhcp-option=option:mtu,1400", "--dhcp-option=option:dns-server,192.0.2.2,192.0.2.3", "--domain=example.org"}, options...)
-	s.cmd = exec.Command("dnsmasq", args...)
+	s.cmd = exec.Command(lantest.Program(s, "dnsmasq"), args...)
 	s.cmd.Stdout, s.cmd.Stderr = &s.log, &s.log
 	before := strings.Count(s.log.String(), "DHCP, IP range")
 	if err := s.far.In(s.cmd.Start); err != nil {

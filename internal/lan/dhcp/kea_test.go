@@ -42,11 +42,11 @@ func startKea(t *testing.T, in *lantest.Namespace) func() {
 		t.Fatal(err)
 	}
 	log := new(safeBuffer)
-	cmd := exec.Command("kea-dhcp4", "-c", config)
+	cmd := exec.Command(lantest.Program(t, "kea-dhcp4"), "-c", config)
 	cmd.Env = append(os.Environ(), "KEA_PIDFILE_DIR="+dir, "KEA_LOCKFILE_DIR="+dir, "KEA_LOGGER_DESTINATION=stdout")
 	cmd.Stdout, cmd.Stderr = log, log
 	if err := in.In(cmd.Start); err != nil {
-		t.Fatalf("%v (run scripts/install kernel)", err)
+		t.Fatal(err)
 	}
 	stop := sync.OnceFunc(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	t.Cleanup(stop)
@@ -68,7 +68,7 @@ func TestKeaBehindRelay(t *testing.T) {
 	s.far.Sh("ip link add core0 type veth peer name core0 netns %s; ip addr add 198.51.100.1/24 dev core0; ip link set core0 up; sysctl -qw net.ipv4.ip_forward=1", core.Path())
 	core.Sh("ip addr add 198.51.100.2/24 dev core0; ip link set core0 up; ip route add default via 198.51.100.1")
 	lantest.Await(t, "carrier", func() error { _, err := core.Try("ip link show core0 | grep -q 'state UP'"); return err })
-	relay := exec.Command("dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--log-facility=/dev/null", "--dhcp-relay=192.0.2.1,198.51.100.2")
+	relay := exec.Command(lantest.Program(t, "dnsmasq"), "--keep-in-foreground", "--conf-file=/dev/null", "--port=0", "--user=root", "--pid-file", "--log-facility=/dev/null", "--dhcp-relay=192.0.2.1,198.51.100.2")
 	if err := s.far.In(relay.Start); err != nil {
 		t.Fatal(err)
 	}
