@@ -1,5 +1,5 @@
 # Each target is one line that calls a script.
-.PHONY: help build plugin release push licenses install lint test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-links test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly fuzz bench bench-scale demo demo-down lab clean
+.PHONY: help build plugin release push licenses install lint vulncheck test test-all test-unit test-race test-kernel test-page test-e2e test-modes test-links test-stock test-machine test-engines test-kernels test-release test-upgrade soak nightly fuzz bench bench-scale demo demo-down lab clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 14
@@ -24,6 +24,9 @@ install: ## install the Debian packages for the demo and the lab; each test tier
 
 lint: ## check formatting, vet, staticcheck and the import rules
 	@scripts/lint
+
+vulncheck: ## check the code of the binary against the Go vulnerability database; needs internet access
+	@scripts/vulncheck
 
 test: ## run unit, race and kernel tests, and each mode on real engines; ALSO='TIER...' adds tiers; needs root
 	@scripts/test default $(ALSO)

@@ -81,6 +81,9 @@ func TestPackageFiles(t *testing.T) {
 		must, last := lab.Must(t), ""
 		for _, version := range []string{"ed9528f", "v0.1.0-rc.1", "v0.1.0", "v0.1.0-3-g0123456-dirty"} {
 			deb, rpm := makePackages(t, version, "arm", "LICENSE")
+			if strings.Contains(filepath.Base(deb)+filepath.Base(rpm), "~") {
+				t.Errorf("GitHub would rename %s or %s", deb, rpm)
+			}
 			this := must(runLocal(t, "dpkg-deb", "-f", deb, "Version"))
 			if last != "" {
 				must(runLocal(t, "dpkg", "--compare-versions", last, "lt", this))

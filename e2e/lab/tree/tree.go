@@ -93,9 +93,10 @@ func Debian(ctx context.Context, release string, packages []string, dir string) 
 	return nil
 }
 
-// aptMirror returns the Debian mirror that this machine uses.
+// aptMirror returns the Debian mirror that this machine uses. On another distribution, such as Ubuntu, it returns "",
+// which selects the default of debootstrap.
 func aptMirror(ctx context.Context) (string, error) {
-	out, err := exec.CommandContext(ctx, "apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages").Output()
+	out, err := exec.CommandContext(ctx, "apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages", "Origin: Debian").Output()
 	if err != nil {
 		return "", fmt.Errorf("find Debian mirror: %w", err)
 	}
@@ -105,7 +106,7 @@ func aptMirror(ctx context.Context) (string, error) {
 			return uri, nil
 		}
 	}
-	return "", fmt.Errorf("find Debian mirror: none is configured; add one to apt's sources")
+	return "", nil
 }
 
 // tail returns the last n lines of a text.
