@@ -391,7 +391,7 @@ func policyDefaults(t *testing.T, s *site) {
 	s.createNetwork(t, "front", []string{"--subnet", "10.79.0.0/24", "-o", "allow_from=proxy.front:80 admin"}, h1)
 	s.createNetwork(t, "front", []string{"--subnet", "10.79.0.0/24"}, h2)
 	awaitProblem(t, h1, problem.PolicyDiffers, "host2", "proxy.front:80")
-	awaitProblem(t, h2, problem.PolicyDiffers, "host1", "no list")
+	awaitProblem(t, h2, problem.PolicyDiffers, "host1", "no allow list")
 
 	s.removeNetwork(t, "front", h2)
 	s.createNetwork(t, "front", []string{"--subnet", "10.79.0.0/24", "-o", "allow_from=admin,proxy.front:80"}, h2)

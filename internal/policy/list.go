@@ -103,7 +103,7 @@ func (l Lists) Text() string {
 		}
 	}
 
-	return cmp.Or(strings.Join(parts, " and "), "no list")
+	return cmp.Or(strings.Join(parts, " and "), "no allow list")
 }
 
 // Names returns the sorted container names in both lists.

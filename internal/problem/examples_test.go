@@ -165,7 +165,7 @@ var sections = []section{
 		{DNSNoNetworks, Facts{Seen: "Docker is not running"}},
 		{PolicyLost, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyDropped, Facts{Container: "shop-db-1", Subject: "/srv/shop/compose.yml", Seen: "2.26.1"}},
-		{PolicyDiffers, Facts{Network: "10.32.0.0/16", Hosts: []Host{{Name: "host2"}}, Seen: "no list"}},
+		{PolicyDiffers, Facts{Network: "10.32.0.0/16", Hosts: []Host{{Name: "host2"}}, Seen: "no allow list"}},
 		{PolicyStale, Facts{Container: "db", Seen: "too many open files"}},
 		{PolicyUnguarded, Facts{Subject: "the kernel has no nftables egress hook (Linux 5.16)", Words: Words{"containers": "db, web"}}},
 	}},

@@ -17,16 +17,16 @@ var (
 	})
 	PolicyLost = declare(Kind{
 		Code: "policy-lost", Level: Warning,
-		Cause:  "Container {container} returned to the recreated network {subject} without its lists, so isthmus applies the previous ones: {seen}.",
+		Cause:  "Container {container} returned to the recreated network {subject} without its allow lists, so isthmus applies the previous ones: {seen}.",
 		Remedy: "Only if its data is in volumes, recreate the container. With Compose, run `docker compose up -d --force-recreate` in the directory of the project.",
 		Harm:   "The containers of the project restart, and lose the files outside their volumes.",
 		More:   "See [Compose and network policy](policy.md#compose).",
 	})
 	PolicyDropped = declare(Kind{
 		Code: "policy-dropped", Level: Fault,
-		Cause:  "Container {container}, which Compose {seen} created, lacks a list that its Compose file {subject} contains.",
+		Cause:  "Container {container}, which Compose {seen} created, lacks an allow list that its Compose file {subject} contains.",
 		Remedy: "Install Compose 2.27.1 or later. Only if the project's data is in volumes, run `docker compose up -d --force-recreate` in its directory.",
-		Harm:   "The containers of the project restart, and lose the files outside their volumes. Before Docker Engine 28, containers with a list do not start.",
+		Harm:   "The containers of the project restart, and lose the files outside their volumes. Before Docker Engine 28, containers with an allow list do not start.",
 		More:   "Only `isthmus doctor` reports this problem. See [Compose and network policy](policy.md#compose).",
 	})
 	PolicyDiffers = declare(Kind{
@@ -34,7 +34,7 @@ var (
 		Cause:  "The default network policy differs on {hosts}, so a container's protection depends on its host; this host has {seen}.",
 		Remedy: "Compare the output of `isthmus networks` on these hosts. Only if a host's default is wrong, create the network again there with the right options.",
 		Harm:   "The containers of the network must stop on that host.",
-		More:   "A host with release 0.5.0 or earlier is not compared. See [network policy](policy.md#setting-a-list).",
+		More:   "A host with release 0.5.0 or earlier is not compared. See [network policy](policy.md#setting-an-allow-list).",
 	})
 	TraceDenied = declare(Kind{
 		Code: "trace-denied", Level: Fault,
