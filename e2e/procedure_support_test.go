@@ -27,7 +27,7 @@ type manualStep struct {
 
 var (
 	stepStart   = regexp.MustCompile(`(?m)^\d\. `)
-	stepCommand = regexp.MustCompile(`(?m)^ {7}\S.*\n`)
+	stepCommand = regexp.MustCompile(`(?m)^ {7,}\S.*\n`)
 )
 
 // follow performs the procedure under a heading of the manual, with one function for each numbered step. It fails if

@@ -1,0 +1,122 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// ansibleSite is a site whose first host is also Ansible's control node.
+type ansibleSite struct {
+	*site
+	command string // the manual's command that runs the playbook
+}
+
+// TestAnsible follows the manual with examples/ansible.yml, over SSH.
+func TestAnsible(t *testing.T) {
+	t.Parallel()
+
+	config := lab.Config{Hosts: 3, Systemd: true, Packages: []string{"ansible-core", "openssh-server", "python3-apt", "sudo", "xz-utils"}}
+	s := &ansibleSite{site: &site{Lab: lab.New(t, config)}}
+	control := s.Host(1)
+
+	key := sh(t, control, "ssh-keygen -qN '' -f ~/.ssh/id_ed25519; echo StrictHostKeyChecking accept-new >~/.ssh/config; cat ~/.ssh/id_ed25519.pub")
+	each(t, s.Hosts(), func(h *lab.Host) error { return h.WriteFile("/root/.ssh/authorized_keys", key, 0o600) })
+	lab.Must(t)("", control.CopyDir("../examples", "/srv/my clone/examples"))
+
+	follow(t, "install.md", "Ansible",
+		func(step *manualStep) { step.run(control) },
+		func(step *manualStep) { s.command = strings.TrimSpace(step.script()) },
+	)
+
+	runParts(t, []part{
+		{"install", s.firstRun},
+		{"second-run", s.secondRun},
+		{"unhealthy", s.stopsAtFailedHost},
+		{"upgrade", s.upgrade},
+	})
+}
+
+// release replaces the package that the playbook installs.
+func (s *ansibleSite) release(t *testing.T, version string) {
+	deb, _ := makePackages(t, version, "amd64", program(t))
+	content, err := os.ReadFile(deb)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	lab.Must(t)("", s.Host(1).WriteFile("/srv/my clone/build/release/isthmus_any_amd64.deb", string(content), 0o644))
+}
+
+func (s *ansibleSite) play(t *testing.T, args string) (string, error) {
+	out, err := s.Host(1).Command(t.Context(), "sh", "-c", "cd '/srv/my clone'; LC_ALL=C.UTF-8 "+s.command+" "+args).CombinedOutput()
+	if err != nil {
+		err = fmt.Errorf("run the playbook: %w\n%s", err, out)
+	}
+
+	return string(out), err
+}
+
+func (s *ansibleSite) wantVersions(t *testing.T, versions ...string) {
+	t.Helper()
+
+	for i, h := range s.Hosts() {
+		if got := sh(t, h, "dpkg-query -Wf '${Version}' isthmus"); got != versions[i]+"-1" {
+			t.Errorf("%s has version %s, want %s", h.Name, got, versions[i])
+		}
+	}
+}
+
+func (s *ansibleSite) firstRun(t *testing.T) {
+	s.release(t, "v1.2.0")
+
+	out := lab.Must(t)(s.play(t, "--diff -v"))
+	if strings.Contains(out, sh(t, s.Host(1), "cat ~/isthmus.key")) {
+		t.Error("the output contains the cluster key")
+	}
+
+	sh(t, s.Host(1), "docker network create -d isthmus --ipam-driver isthmus -o everywhere=on app")
+	s.awaitEverywhere(t, "app")
+}
+
+// secondRun also checks that the playbook keeps the key of a member.
+func (s *ansibleSite) secondRun(t *testing.T) {
+	sh(t, s.Host(1), "echo the key of another cluster >~/isthmus.key")
+
+	out := lab.Must(t)(s.play(t, ""))
+	if unchanged := regexp.MustCompile(`ok=\d+ +changed=0 `).FindAllString(out, -1); len(unchanged) != len(s.Hosts()) {
+		t.Errorf("the second run changes hosts:\n%s", out)
+	}
+}
+
+// stopsAtFailedHost checks that no further host is upgraded after the service of host2 has restarted with a problem.
+func (s *ansibleSite) stopsAtFailedHost(t *testing.T) {
+	s.release(t, "v1.3.0")
+	sh(t, s.Host(2), "echo UNKNOWN=on >>/etc/isthmus/isthmus.conf")
+
+	if out, err := s.play(t, "-e isthmus_retries=15"); err == nil || !strings.Contains(out, "unknown setting") {
+		t.Errorf("the playbook does not report the failed host:\n%s", out)
+	}
+	s.wantVersions(t, "1.3.0", "1.3.0", "1.2.0")
+
+	sh(t, s.Host(2), "sed -i /UNKNOWN/d /etc/isthmus/isthmus.conf; systemctl restart isthmus")
+	s.awaitHealthy(t)
+}
+
+func (s *ansibleSite) upgrade(t *testing.T) {
+	s.release(t, "v1.4.0")
+
+	boxes := s.oneOnEach(t, "app")
+	stop := requestStream(t, boxes[0], "http://"+boxes[2].ip4)
+
+	lab.Must(t)(s.play(t, ""))
+	stop()
+
+	s.wantVersions(t, "1.4.0", "1.4.0", "1.4.0")
+}
