@@ -25,6 +25,7 @@ func TestReadme(t *testing.T) {
 
 	l := lab.New(t, lab.Config{Hosts: 4})
 	runQuickStart(ctx, t, l)
+	t.Run("output", func(t *testing.T) { checkShownStatus(t, l.Host(2)) })
 	t.Run("pasted-twice", func(t *testing.T) {
 		key := sh(t, l.Host(1), "cat /etc/isthmus.key")
 
@@ -34,6 +35,10 @@ func TestReadme(t *testing.T) {
 				t.Errorf("the command in %s replaces the cluster key", page)
 			}
 		}
+	})
+	t.Run("host-access", func(t *testing.T) {
+		sh(t, l.Host(1), block(t, "../docs/host-access.md", "gateway=distributed"))
+		awaitPrints(t, l.Host(1), block(t, "../docs/host-access.md", "isthmus trace"), "status=0")
 	})
 	t.Run("manual-join", func(t *testing.T) { joinManually(t, l.Host(1), l.Host(4)) })
 }
@@ -86,6 +91,18 @@ func runQuickStart(ctx context.Context, t *testing.T, l *lab.Lab) {
 			t.Error("that is not the container on the other host")
 		}
 	}
+}
+
+// checkShownStatus compares isthmus status with the excerpt in the README, in which "…" replaces omitted text.
+func checkShownStatus(t *testing.T, h *lab.Host) {
+	page, err := os.ReadFile("../README.md")
+	_, shown, found := strings.Cut(string(page), "```text\n")
+	if !found {
+		t.Fatalf("the README shows no output: %v", err)
+	}
+
+	shown, _, _ = strings.Cut(shown, "```")
+	awaitPrints(t, h, "isthmus status", strings.Split(shown, "…")...)
 }
 
 // joinManually adds a host with the commands that isthmus invite prints in a terminal.
@@ -181,9 +198,7 @@ func TestManualUpgrade(t *testing.T) {
 	})
 	t.Run("archive", func(t *testing.T) {
 		h := l.Host(2)
-		if err := h.CopyDir(pluginDir(t), "/root/isthmus-plugin"); err != nil {
-			t.Fatal(err)
-		}
+		lab.Must(t)(runLocal(t, "../scripts/pluginarchive", filepath.Join(pluginDir(t), "rootfs", "isthmus"), h.Path("/root/isthmus-plugin_OLD_linux_amd64.tar.gz")))
 		if err := h.WriteFile("/etc/isthmus.key", clusterKey, 0o600); err != nil {
 			t.Fatal(err)
 		}

@@ -273,8 +273,9 @@ func watchOwner() error {
 }
 
 // systemd sets up what systemd expects in a container: a private /dev, read-only sysctls except for the network, and
-// cgroup2 without version 1 hierarchies.
+// cgroup2 without version 1 hierarchies. The read-only /sys keeps udev from starting and from configuring the machine's devices.
 func (m *mounter) systemd() {
+	m.mount("", "/sys", "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, "")
 	m.mount("/proc/sys", "/proc/sys", "", unix.MS_BIND, "")
 	m.mount("", "/proc/sys", "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, "")
 	m.mount("/proc/sys/net", "/proc/sys/net", "", unix.MS_BIND, "")
