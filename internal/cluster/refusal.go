@@ -58,7 +58,7 @@ var displayedPhrases = strings.NewReplacer(
 	"stands for the pool", "is already used for the pool",
 	" already, as the first host chose it:", ", which the first host chose:",
 	"stands for any router of pool", "is the subnet-router anycast address of pool",
-	"is reserved by --aux-address:", "is reserved by --aux-address or as a service address:",
+	"is reserved by --aux-address", "is reserved by --aux-address or as a service address",
 	": choose another one", ": choose another address",
 	", so that it is attached first", "",
 
