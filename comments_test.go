@@ -14,7 +14,7 @@ import (
 
 // externalNames are identifiers of other projects that comments may mention.
 var externalNames = []string{
-	"BuildKit", "BusyBox", "GitHub", "JavaScript", "TypeScript", "eBGP", "iBGP", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
+	"AppArmor", "BuildKit", "BusyBox", "GitHub", "JavaScript", "TypeScript", "eBGP", "iBGP", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
 	"ResolveName", "SetStopped", "allocateNetwork", "assignAddressVersion", "exprsFromBytes", "failedRemote", "ipamAllocate", "requestPoolHelper", "serveDNS",
 }
 

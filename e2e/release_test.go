@@ -130,6 +130,10 @@ func TestReleaseInstalls(t *testing.T) {
 	}
 
 	plugin := filepath.Base(artifact(t, "isthmus-plugin_*_linux_amd64.tar.gz"))
+	t.Run("binary", func(t *testing.T) {
+		unpack, _, _ := strings.Cut(block(t, "../docs/install.md", "isthmus serve"), "\n")
+		sh(t, h, "cd "+dir+"; "+unpack+"; isthmus version; rm /usr/local/bin/isthmus")
+	})
 	t.Run("unpacked", func(t *testing.T) {
 		must := lab.Must(t)
 		must(h.Exec(t.Context(), "tar", "-C", dir, "-xf", dir+"/"+plugin))
