@@ -23,6 +23,8 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
 // These tests peer with Debian's builds of FRR and BIRD. Each router runs in its own network namespace and installs the

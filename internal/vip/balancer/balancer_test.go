@@ -323,7 +323,7 @@ func TestSyncDeadline(t *testing.T) {
 
 	<-r.writes
 	lantest.Await(t, "the delayed write", func() error {
-		_, err := r.client.Try("nft list ruleset | grep -qF %s", r.service)
+		_, err := r.client.Try("nft list ruleset | grep -qF " + r.service.String())
 		return err
 	})
 }
