@@ -333,9 +333,9 @@ func testLifeCycle(t *testing.T, r *router, at, host, host6 string) {
 	announce(t, n, blocks...)
 	r.wantRoutes(t, via...)
 	n.wantImports(t, fallback)
-	if got := n.session(); got.State != Established || got.Received != 2 || got.Accepted != 1 || got.Announced != 3 || !got.Graceful || got.Problem != "" {
-		t.Errorf("session: %+v", got)
-	}
+	n.wantSession(t, "the session is healthy and counts its routes", func(s Session) bool {
+		return s.State == Established && s.Received == 2 && s.Accepted == 1 && s.Announced == 3 && s.Graceful && s.Problem == ""
+	})
 	r.wantCommunities(t)
 
 	// Withdraw one block and announce another.
@@ -427,9 +427,7 @@ router bgp 65000
 		return netlink.AddrDel(l, own) // the interface keeps its carrier
 	})
 	n.wantState(t, Connecting)
-	if log := n.log.String(); !strings.Contains(log, "BFD receives no packets from the router") {
-		t.Errorf("log:\n%s", log)
-	}
+	n.wantLog(t, "BFD receives no packets from the router")
 	n.stop()
 
 	// The router expects BFD packets from the address of source=.
@@ -514,9 +512,9 @@ router bgp 65000
 	announce(t, n, Route{prefix("10.32.0.0/24"), netip.IPv4Unspecified()})
 	first.wantRoutes(t, "10.32.0.0/24 via 10.81.1.2")
 	second.wantRoutes(t, "10.32.0.0/24 via 10.81.2.2")
-	if got := n.Status().Announced; len(got) != 1 || got[0].NextHop != addr("10.81.2.2") {
-		t.Errorf("the status tells %v", got)
-	}
+	n.wantStatus(t, "the status shows the next hop of the first configured router", func(s Status) bool {
+		return len(s.Announced) == 1 && s.Announced[0].NextHop == addr("10.81.2.2")
+	})
 }
 
 // linkLocal returns the link-local address of a link.

@@ -138,9 +138,36 @@ func eventually(t *testing.T, what string, ok func() bool) {
 
 func (n *node) session() Session { return n.Status().Sessions[0] }
 
+// wantStatus waits until the status satisfies ok. The library exchanges routes before it reports a session, and the speaker
+// polls its counters, so the status can lag behind the routes.
+func (n *node) wantStatus(t *testing.T, what string, ok func(Status) bool) {
+	t.Helper()
+
+	var got Status
+	var isMet bool
+	defer func() {
+		if !isMet {
+			t.Logf("the last status of AS %d was %+v", n.config.AS, got)
+		}
+	}()
+
+	eventually(t, what, func() bool {
+		got = n.Status()
+		isMet = ok(got)
+
+		return isMet
+	})
+}
+
+// wantSession waits until the first session satisfies ok.
+func (n *node) wantSession(t *testing.T, what string, ok func(Session) bool) {
+	t.Helper()
+	n.wantStatus(t, what, func(s Status) bool { return ok(s.Sessions[0]) })
+}
+
 func (n *node) wantState(t *testing.T, state State) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("AS %d is %s", n.config.AS, state), func() bool { return n.session().State == state })
+	n.wantSession(t, fmt.Sprintf("AS %d is %s", n.config.AS, state), func(s Session) bool { return s.State == state })
 }
 
 // wantImports waits until the most recently delivered imports equal want.
@@ -154,16 +181,14 @@ func (n *node) wantImports(t *testing.T, want []Route) {
 
 func (n *node) wantProblem(t *testing.T, parts ...string) {
 	t.Helper()
-	var got Session
-	t.Cleanup(func() {
-		if t.Failed() {
-			t.Logf("asked for the problem %q, the last status was %+v", parts, got)
-		}
+	n.wantSession(t, fmt.Sprintf("AS %d reports %q", n.config.AS, parts), func(s Session) bool {
+		return !slices.ContainsFunc(parts, func(p string) bool { return !strings.Contains(s.Problem, p) })
 	})
-	eventually(t, fmt.Sprintf("AS %d reports %q", n.config.AS, parts), func() bool {
-		got = n.session()
-		return !slices.ContainsFunc(parts, func(p string) bool { return !strings.Contains(got.Problem, p) })
-	})
+}
+
+func (n *node) wantLog(t *testing.T, text string) {
+	t.Helper()
+	eventually(t, fmt.Sprintf("AS %d logs %q", n.config.AS, text), func() bool { return strings.Contains(n.log.String(), text) })
 }
 
 func announce(t *testing.T, n *node, routes ...Route) {
@@ -205,13 +230,10 @@ func TestAnnounceAndWithdraw(t *testing.T) {
 	announce(t, host, append(ignored, first...)...)
 	router.wantImports(t, first)
 
-	got := host.session()
-	if got.State != Established || got.Problem != "" || got.Announced != 5 || !got.Graceful || got.Since.IsZero() {
-		t.Errorf("the host's session: %+v", got)
-	}
-	if got := router.session(); got.Received != 5 || got.Accepted != 3 {
-		t.Errorf("the router's session: %+v", got)
-	}
+	host.wantSession(t, "the host reports five announced routes", func(s Session) bool {
+		return s.State == Established && s.Problem == "" && s.Announced == 5 && s.Graceful && !s.Since.IsZero()
+	})
+	router.wantSession(t, "the router accepts three of five routes", func(s Session) bool { return s.Received == 5 && s.Accepted == 3 })
 
 	// Change one next hop, add one prefix and remove two.
 	second := []Route{
@@ -267,14 +289,10 @@ func TestNoTransit(t *testing.T) {
 	announce(t, host, routes("192.0.2.9", "172.16.0.0/16")...)
 	host.wantImports(t, numbered(2))
 	right.wantImports(t, routes("192.0.2.9", "172.16.0.0/16"))
-	for _, s := range host.Status().Sessions {
-		if s.Announced != 1 {
-			t.Errorf("announced to %s: %d", s.Peer, s.Announced)
-		}
-	}
-	if got := right.session(); got.Received != 1 {
-		t.Errorf("the host passed on: %+v", got)
-	}
+	host.wantStatus(t, "the host announces one route to each router", func(s Status) bool {
+		return s.Sessions[0].Announced == 1 && s.Sessions[1].Announced == 1
+	})
+	right.wantSession(t, "the second router has only the route of the host", func(s Session) bool { return s.Received == 1 })
 }
 
 func TestImportIsBounded(t *testing.T) {
@@ -311,9 +329,7 @@ func TestReceiveLimitClosesSession(t *testing.T) {
 	router.wantState(t, OverLimit)
 	router.wantProblem(t, "sends more than 20 routes", "filter the routes that the router sends", "next attempt at")
 	host.wantProblem(t, "closed the session", "announces more prefixes than the router allows")
-	if got := router.session(); got.Received != 0 {
-		t.Errorf("the cut session holds %d routes", got.Received)
-	}
+	router.wantSession(t, "the closed session has no routes", func(s Session) bool { return s.State == OverLimit && s.Received == 0 })
 
 	announce(t, host, numbered(5)...)
 	router.wantState(t, Established)
@@ -438,9 +454,7 @@ func TestPassword(t *testing.T) {
 			t.Errorf("status: %s", js)
 		}
 	}
-	if !strings.Contains(host.log.String(), "gobgp: ") {
-		t.Error("the library's log does not arrive")
-	}
+	host.wantLog(t, "gobgp: ")
 }
 
 func TestWrongPassword(t *testing.T) {

@@ -264,10 +264,14 @@ func TestCarrierLoss(t *testing.T) {
 	}
 	setLinks(netlink.LinkSetDown)
 	n.wantPaths(t, uplinks[2:]...)
-	for i, s := range n.Status().Sessions {
-		if lost := i < 2; s.NoCarrier != lost || (s.State == Established) == lost || strings.Contains(s.Problem, uplinks[i].link+" has no carrier") != lost {
-			t.Errorf("session on %s: %+v", uplinks[i].link, s)
-		}
+
+	for i, u := range uplinks {
+		n.wantStatus(t, "the status shows the carrier of "+u.link, func(status Status) bool {
+			s := status.Sessions[i]
+			isLost := i < 2
+
+			return s.NoCarrier == isLost && (s.State == Established) != isLost && strings.Contains(s.Problem, u.link+" has no carrier") == isLost
+		})
 	}
 }
 
@@ -371,9 +375,7 @@ func TestDeadRouter(t *testing.T) {
 	if took := time.Since(began); took > time.Minute || !n.hasImport(restarting.only) { // the restart time is two minutes
 		t.Errorf("after %v, the prefix of the restarting router is imported: %v", took, n.hasImport(restarting.only))
 	}
-	if log := n.log.String(); !strings.Contains(log, "the hold timer expired") {
-		t.Errorf("the log does not name the hold time:\n%s", log)
-	}
+	n.wantLog(t, "the hold timer expired")
 }
 
 // TestNoExtendedNextHop checks that IPv4 routes are neither sent nor listed without a next hop that the router accepts.
@@ -386,9 +388,7 @@ func TestNoExtendedNextHop(t *testing.T) {
 	announce(t, n, append(manyBlocks(), Route{prefix("10.200.0.0/24"), u.host6})...)
 	u.wantBlocks(t, 0, many)
 
-	// The library sends the routes before it reports the session.
-	eventually(t, "the status lists the IPv6 routes as announced, and the IPv4 routes as withheld", func() bool {
-		s := n.Status()
+	n.wantStatus(t, "the status lists the IPv6 routes as announced, and the IPv4 routes as withheld", func(s Status) bool {
 		got := s.Sessions[0]
 
 		return got.Announced == many && got.WithheldIPv4 == many+1 && len(s.Announced) == many && len(s.Unannounced) == many+1
