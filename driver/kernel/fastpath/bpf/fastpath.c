@@ -137,6 +137,7 @@ struct tunnel {
 	__u32 length; /* like length in struct flow, for the inner packet */
 	struct outer outer;
 	__u16 id; /* outer IP ID of the next packet; the receiver's GRO merges only packets with consecutive IDs */
+	__u32 pad;
 };
 
 /* The VXLAN device that receives the frames of a sender. */
