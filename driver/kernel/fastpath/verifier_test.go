@@ -4,6 +4,7 @@ package fastpath
 
 import (
 	"bytes"
+	"errors"
 	"runtime"
 	"strings"
 	"testing"
@@ -37,11 +38,13 @@ func TestProgramsInitializeTheirStack(t *testing.T) {
 		single.Programs = map[string]*ebpf.ProgramSpec{name: program}
 
 		collection, err := ebpf.NewCollection(single)
+		_, isRejected := errors.AsType[*ebpf.VerifierError](err)
+
 		switch {
 		case err == nil:
 			collection.Close()
-		case strings.Contains(err.Error(), "pointer comparison prohibited"):
-			t.Logf("%s is not checked, because this kernel needs the privilege for bounds checks: %v", name, err)
+		case isRejected && !strings.Contains(err.Error(), "read from stack"): // Linux 6.1 also restricts the use of pointers.
+			t.Logf("%s is only partly checked, because this kernel needs the privilege for another instruction: %v", name, err)
 		default:
 			t.Error(err)
 		}
