@@ -30,6 +30,9 @@ type contact struct {
 	Ongoing bool `json:"ongoing,omitempty"`
 	Left    bool `json:"left,omitempty"` // the host left the cluster and is not dialed
 	MTU     int  `json:"mtu,omitempty"`  // underlay MTU, stored so that networks keep their MTU across a restart
+	// Stream is the encoded stream of a host that cannot send it again, because its plugin is stopped or does not respond.
+	// The containers of such a host must stay reachable even if all other plugins restart.
+	Stream []byte `json:"stream,omitempty"`
 
 	alive   bool      // according to memberlist
 	since   time.Time // when the host entered its current state
@@ -231,6 +234,7 @@ func (c *Cluster) runAddressBook(ctx context.Context) error {
 
 func (c *Cluster) storeAddressBook() {
 	c.mu.Lock()
+	c.encodeOfflineStreams()
 	changes := c.book.takeDirty()
 	c.mu.Unlock()
 	if err := storeHosts(c.cfg.DB, changes); err != nil {
@@ -240,5 +244,41 @@ func (c *Cluster) storeAddressBook() {
 			c.book.dirty[id] = true
 		}
 		c.mu.Unlock()
+	}
+}
+
+// isOffline reports whether the stream of a host belongs in the address book.
+func (h *contact) isOffline(s *stream) bool {
+	return s != nil && h.expected() && (!h.alive || s.view.Info.Stopped)
+}
+
+// encodeOfflineStreams updates the streams of the entries that are about to be written. The caller must hold s.mu.
+func (s *state) encodeOfflineStreams() {
+	for id := range s.book.dirty {
+		h := s.book.hosts[id]
+		if h == nil {
+			continue
+		}
+
+		h.Stream = nil
+		if stream := s.table.streams[id]; h.isOffline(stream) {
+			h.Stream = appendUpdate(nil, update{head: stream.head, full: true, ops: stream.entries})
+		}
+	}
+}
+
+// loadOfflineStreams adds the stored streams to the table.
+func (s *state) loadOfflineStreams() {
+	for id, h := range s.book.hosts {
+		d := decoder{b: h.Stream}
+
+		u := d.update()
+		if d.failed {
+			continue
+		}
+
+		if _, err := s.table.merge(u); err != nil {
+			s.log.WithError(err).WithField("host", s.nameOf(id)).Warn("ignoring the stored records of a host")
+		}
 	}
 }

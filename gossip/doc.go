@@ -9,8 +9,8 @@
 // convergence; broadcasts only speed it up.
 //
 // memberlist does not recover from a partition on its own. This package therefore keeps an address book on disk and
-// redials unresponsive hosts indefinitely. The records of a failed host are retained, because its containers may still
-// be running.
+// redials unresponsive hosts indefinitely. The records of a failed host are retained, also on disk, because its
+// containers may still be running.
 //
 // Cluster (cluster.go) runs the loops in join.go and sync.go. The loops share the state in state.go, which is built on
 // the pure data structure in table.go. The file members.go determines whether a host is alive, has failed, has left or

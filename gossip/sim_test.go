@@ -482,6 +482,38 @@ func TestRecordsOfFailedHostAreRetained(t *testing.T) {
 	})
 }
 
+func TestRecordsOfOfflineHostOutliveRestarts(t *testing.T) {
+	simulate(t, func(s *sim) {
+		restart := func() *simHost {
+			s.kill(0)
+			return s.start(0, nil)
+		}
+
+		s.startAll(2)
+		s.kill(1)
+		s.await(30*time.Second, "failure is noticed", func() bool { return s.hosts[0].state(1) == cluster.Failed })
+
+		for range 2 {
+			if h := restart(); !h.holds(1, record(1, 1)) || h.Converged() {
+				s.Fatalf("after a restart, the streams are %v, and convergence is %t", h.Streams(), h.Converged())
+			}
+		}
+
+		s.start(1, []int{0}).Publish(recordsOf(1, 70, 71))
+		s.await(30*time.Second, "the host returns", func() bool {
+			return s.hosts[0].state(1) == cluster.Alive && s.hosts[0].holds(1, record(1, 70))
+		})
+
+		s.hosts[1].Stop()
+		s.await(5*time.Second, "the stop is announced", func() bool { return s.hosts[0].Streams()[0].Info.Stopped })
+		s.kill(1)
+
+		if h := restart(); !h.holds(1, record(1, 70)) || h.holds(1, record(1, 1)) {
+			s.Errorf("after a restart before failure detection, the streams are %v", h.Streams())
+		}
+	})
+}
+
 func TestRestartBeginsNewEpoch(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)

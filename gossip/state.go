@@ -88,6 +88,7 @@ func newState(cfg Config, addr netip.AddrPort, t *table, book *addressBook) *sta
 	}
 
 	s.alive.Store(1)
+	s.loadOfflineStreams()
 
 	return s
 }
@@ -333,7 +334,7 @@ func (s *state) streamChanged(owner cluster.HostID) {
 }
 
 // recordAddress copies the address in a stream to the address book, because memberlist may never have seen the owner or
-// may have forgotten it. The caller must hold s.mu.
+// may have forgotten it. It also schedules the update of a stored stream. The caller must hold s.mu.
 func (s *state) recordAddress(owner cluster.HostID, stream *stream) {
 	left := stream.get(leftKey) != ""
 	info := stream.view.Info
@@ -342,7 +343,8 @@ func (s *state) recordAddress(owner cluster.HostID, stream *stream) {
 
 	moved := err == nil && (h == nil || !h.alive && !h.isAt(addr))
 	isKnown := h != nil && h.Left == left && h.Name == info.Name && h.MTU == info.MTU
-	if isKnown && !moved {
+	isStored := h != nil && (h.Stream != nil || h.isOffline(stream))
+	if isKnown && !moved && !isStored {
 		return
 	}
 

@@ -123,11 +123,12 @@ var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
 		}}
 	}
 	r := cluster.Record{
-		Network: rapid.Uint32().Draw(t, "network"),
-		Lease4:  rapid.Uint64().Draw(t, "lease4"),
-		Lease6:  rapid.Uint64().Draw(t, "lease6"),
-		Name:    rapid.StringN(0, 40, 200).Draw(t, "name"),
-		Names:   cluster.NamesOf(rapid.SliceOfN(rapid.StringN(0, 200, 255), 0, 8*rapid.SampledFrom([]int{1, 8}).Draw(t, "times")).Draw(t, "names")),
+		Network:  rapid.Uint32().Draw(t, "network"),
+		Lease4:   rapid.Uint64().Draw(t, "lease4"),
+		Lease6:   rapid.Uint64().Draw(t, "lease6"),
+		Name:     rapid.StringN(0, 40, 200).Draw(t, "name"),
+		Names:    cluster.NamesOf(rapid.SliceOfN(rapid.StringN(0, 200, 255), 0, 8*rapid.SampledFrom([]int{1, 8}).Draw(t, "times")).Draw(t, "names")),
+		Draining: rapid.Bool().Draw(t, "draining"), Gateway: cluster.GatewayRole(rapid.IntRange(0, 2).Draw(t, "gateway")),
 		Waiting: rapid.Bool().Draw(t, "waiting"), Restricted: rapid.Bool().Draw(t, "restricted"),
 		Services:        cluster.NamesOf(rapid.SliceOfN(rapid.StringMatching(`[a-z]{1,200}`), 0, 3).Draw(t, "services")),
 		ServicesPending: rapid.Bool().Draw(t, "pending"), DefaultLists: rapid.Uint32().Draw(t, "lists"),

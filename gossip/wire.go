@@ -298,6 +298,9 @@ func encodeRecord(r cluster.Record) string {
 	if r.DefaultLists != 0 {
 		b = binary.AppendUvarint(b, uint64(r.DefaultLists))
 	}
+	if r.Gateway != cluster.GatewayUnknown {
+		b = append(b, byte(r.Gateway))
+	}
 	return string(b)
 }
 
@@ -309,6 +312,8 @@ const (
 	flagServices
 	flagServicesPending
 	flagDefaultLists
+	flagDraining
+	flagGateway
 )
 
 func flags(r cluster.Record) (set byte) {
@@ -329,6 +334,12 @@ func flags(r cluster.Record) (set byte) {
 	}
 	if r.DefaultLists != 0 {
 		set |= flagDefaultLists
+	}
+	if r.Draining {
+		set |= flagDraining
+	}
+	if r.Gateway != cluster.GatewayUnknown {
+		set |= flagGateway
 	}
 	return set
 }
@@ -394,6 +405,7 @@ func decodeExtensions(r *cluster.Record, d decoder) {
 
 	r.Names = cluster.Names(names)
 	r.Waiting = flags&flagWaiting != 0
+	r.Draining = flags&flagDraining != 0
 	r.Restricted = flags&flagRestricted != 0
 	r.ServicesPending = flags&flagServicesPending != 0
 
@@ -407,6 +419,9 @@ func decodeExtensions(r *cluster.Record, d decoder) {
 	}
 	if flags&flagDefaultLists != 0 {
 		r.DefaultLists = uint32(d.uvarint())
+	}
+	if flags&flagGateway != 0 {
+		r.Gateway = cluster.GatewayRole(d.byte())
 	}
 }
 

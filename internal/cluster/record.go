@@ -98,6 +98,8 @@ type Record struct {
 	Name     string     `json:"name,omitempty"`    // container name, if the engine reports it
 	Names    Names      `json:"names,omitempty"`   // DNS names within the network; the first is used for reverse lookups
 	Waiting  bool       `json:"waiting,omitempty"` // the container is not healthy, or is stopping or paused
+	// Draining is set in addition to Waiting if the container has received its stop signal, but is otherwise healthy.
+	Draining bool `json:"draining,omitempty"`
 	// Restricted is set if the container has the option allow_from, so that other hosts cannot rely on it to answer pings.
 	Restricted bool `json:"restricted,omitempty"`
 	// Services are the names of the container's Compose or Swarm service that a network policy matches, but that isthmus
@@ -110,12 +112,24 @@ type Record struct {
 	// PathMTU is the lowest path MTU, in bytes, from this host to any other host of an overlay network. It is set only
 	// in the host's own record for the network. 0 means that the paths support the interface MTU.
 	PathMTU uint16 `json:"pathMTU,omitempty"`
+	// Gateway is set only in the host's own record for a network with gateway=host:NAME.
+	Gateway GatewayRole `json:"gateway,omitempty"`
 	// Tunnel is set in the record that describes the host's WireGuard device. All other fields of that record are zero.
 	Tunnel TunnelEnd `json:"tunnel,omitzero"`
 	// Claim is set in a record that describes an address block of the host. All other fields of that record are zero.
 	// Other hosts check newly granted leases against these claims.
 	Claim Claim `json:"claim,omitzero"`
 }
+
+// GatewayRole states whether a host is the single gateway of a network. Releases up to 0.6.0 publish no role.
+type GatewayRole uint8
+
+// The roles of a host. Their values are part of the gossip protocol.
+const (
+	GatewayUnknown GatewayRole = iota
+	GatewayStandby
+	GatewayActive
+)
 
 // PolicyNames returns the names by which a network policy can refer to the container.
 func (r Record) PolicyNames() []string { return append(r.Names.List(), r.Services.List()...) }
