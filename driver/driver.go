@@ -188,7 +188,7 @@ func (c Config) check() error {
 //
 // The driver's state is divided among its components, each of which has its own lock. planInput combines their state.
 type Driver struct {
-	underlay  // provides SetUnderlay and SetPathMTU
+	underlay  // provides SetUnderlay
 	hostFence // provides SetFenced
 	routers   // provides Announced, AnnouncedChanged, Import and LinkTo
 
@@ -201,6 +201,7 @@ type Driver struct {
 	inventory *inventory
 	paths     *monitor.Paths
 	gateways  *monitor.Gateways
+	hosts     *monitor.Hosts
 	vteps     *vtepResolver
 	peers     peers
 	ports     ports
@@ -230,6 +231,10 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	if err != nil {
 		return nil, err
 	}
+	pathMTU, err := loadPathMTUs(cfg.DB)
+	if err != nil {
+		return nil, err
+	}
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
 	d.joined = make(chan struct{}, 1)
 	d.inventory = newInventory(cfg, s, i)
@@ -239,13 +244,14 @@ func open(cfg Config, i intervals) (*Driver, error) {
 		log: cfg.Log, retry: i.Retry, kick: make(chan struct{}, 1), creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 	}
 	d.inventory.registrar, d.inventory.loop = d.registrar, d.loop
-	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: map[cluster.HostID]int{}}
+	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: pathMTU}
 	d.hostFence = hostFence{loop: d.loop, log: cfg.Log, changed: make(chan struct{})}
 	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, inventory: d.inventory, enabled: cfg.BGP, unnumbered: cfg.Unnumbered, changed: make(chan struct{}, 1)}
 	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), applying: make(chan struct{}, 1), log: cfg.Log}
 	d.vteps = &vtepResolver{resolve: cfg.Resolve, store: s, loop: d.loop, log: cfg.Log}
 	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Gossip, Driver: monitorAdapter{d}, Log: cfg.Log, Interval: i.ping, Resync: i.Resync}
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)
+	d.hosts = monitor.NewHosts(monitors)
 	return d, nil
 }
 
@@ -257,7 +263,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	// Refresh the paths and subscribe before the first reconcile. That reconcile removes routes that are not in the
 	// plan, and no update after it may be missed.
 	d.paths.Refresh(ctx)
-	sources := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe()}
+	sources := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe(), d.hosts.Subscribe()}
 	clusterChanged := d.cfg.Ledger.Subscribe()
 	g, ctx := errgroup.WithContext(ctx)
 	for _, changed := range sources {
@@ -270,6 +276,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	g.Go(func() error { return d.forwardClusterChanges(ctx, clusterChanged) })
 	g.Go(func() error { return d.paths.Run(ctx) })
 	g.Go(func() error { return d.gateways.Run(ctx) })
+	g.Go(func() error { return d.hosts.Run(ctx) })
 	g.Go(func() error { return d.loop.Run(ctx) })
 	g.Go(func() error { return d.loop.Watch(ctx) })
 	g.Go(func() error { return d.registrar.run(ctx) })
@@ -284,6 +291,16 @@ func (d *Driver) Sync(ctx context.Context, network uint32) error { return d.loop
 
 // Wake requests a reconcile. Use it for changes that cause no kernel notification.
 func (d *Driver) Wake() { d.loop.Wake() }
+
+// IsHostDown reports whether probes have shown that a host whose plugin does not respond has failed entirely.
+func (d *Driver) IsHostDown(host cluster.HostID) bool {
+	forwards, isProbed := d.hosts.Forwarding()[plan.HostCheck{Host: host}]
+
+	return isProbed && !forwards
+}
+
+// SubscribeHosts returns a new channel that is signaled when a result of IsHostDown may have changed.
+func (d *Driver) SubscribeHosts() <-chan struct{} { return d.hosts.Subscribe() }
 
 // intervals holds the driver's timing parameters. Tests use shorter values.
 type intervals struct {

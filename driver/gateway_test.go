@@ -161,7 +161,7 @@ func TestBackupGatewayFailover(t *testing.T) {
 	h.contains("addr 10.1.0.1/32 dev is-b4097")
 }
 
-// TestGatewayHostUnreachableAtStartup checks that if no other host responds after a restart, this host waits a while
+// TestGatewayHostUnreachableAtStartup checks that if no other host responds after a boot, this host waits a while
 // for the gateway host and then takes over.
 func TestGatewayHostUnreachableAtStartup(t *testing.T) {
 	h := newHost(t, t.TempDir())
@@ -181,6 +181,9 @@ func TestGatewayHostUnreachableAtStartup(t *testing.T) {
 			reg.Networks[id] = n
 		}
 	})
+	h.stop()
+	h.kernel.Delete(kernel.Link{Name: "is-v4097"}.Key(), kernel.Link{Name: "is-b4097"}.Key())
+	h.start(fastIntervals)
 	h.awaitHas("neigh 10.1.0.1 dev is-v4097")
 	h.awaitHas("addr 10.1.0.1/32 dev is-b4097")
 }

@@ -28,6 +28,7 @@ func (d *Driver) planInput() plan.Input {
 	w.WireGuard.Key, _ = d.cfg.Kernel.WireGuardKey()
 	w.Paths, w.OtherRoutes = d.paths.Snapshot()
 	w.DeadGateways = d.gateways.Dead()
+	w.Forwarding = d.hosts.Forwarding()
 	d.underlay.addTo(&w)
 	d.inventory.addTo(&w)
 	d.routers.addTo(&w)
@@ -113,6 +114,7 @@ func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struc
 func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan) []problem.Problem {
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
+	d.hosts.Watch(input.HostProbes(p.Segments))
 	d.routers.announce(p.BGP, input.Member(input.Host).Info.Global6)
 	d.fast.plan(ctx, input, p.Segments)
 

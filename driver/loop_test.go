@@ -461,6 +461,9 @@ func TestPathMTU(t *testing.T) {
 	}
 	h.awaitHas("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
 	h.awaitHas("mtu 1350")
+	h.restart(fastIntervals)
+	h.ok(h.Sync(anyContext, 1))
+	h.contains("mtu 1350")
 	h.ok(h.SetUnderlay(netip.Addr{}, 1400))
 	h.check(len(h.Status().Problems) == 0, "the remedy does not end it")
 	h.ok(h.SetUnderlay(netip.Addr{}, 1500))

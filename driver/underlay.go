@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/plan"
@@ -54,18 +55,56 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 // SetPathMTU records the measured path MTU to a host, which is the size in bytes of the largest IP packet that arrives
 // unfragmented. A value of 0 means that the path supports the full interface MTU. The path MTU is set on the routes to
 // that host, and overlays lower their MTU to match.
-func (u *underlay) SetPathMTU(host cluster.HostID, mtu int) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.pathMTU[host] == mtu {
+func (d *Driver) SetPathMTU(host cluster.HostID, mtu int) {
+	if !d.underlay.changePathMTU(host, mtu) {
 		return
 	}
+
+	d.loop.Wake()
+
+	w := write{bucket: pathMTUBucket, key: string(host)}
+	if mtu > 0 {
+		w.value = storedPathMTU{Host: host, MTU: mtu}
+	}
+
+	if err := d.cfg.DB.Update(w.do); err != nil {
+		d.log.WithError(err).Warn("cannot store a path MTU; it is measured again after a restart")
+	}
+}
+
+func (u *underlay) changePathMTU(host cluster.HostID, mtu int) (hasChanged bool) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	hasChanged = u.pathMTU[host] != mtu
 	if mtu > 0 {
 		u.pathMTU[host] = mtu
 	} else {
 		delete(u.pathMTU, host)
 	}
-	u.loop.Wake()
+
+	return hasChanged
+}
+
+var pathMTUBucket = []byte("driver.pathmtu")
+
+// storedPathMTU is a low path MTU. Without it, a restarted plugin would lose large packets until the next measurement.
+type storedPathMTU struct {
+	Host cluster.HostID `json:"host"`
+	MTU  int            `json:"mtu"`
+}
+
+func loadPathMTUs(db *bbolt.DB) (map[cluster.HostID]int, error) {
+	out := map[cluster.HostID]int{}
+
+	err := db.Update(func(tx *bbolt.Tx) error {
+		return load(tx, pathMTUBucket, func(p storedPathMTU) { out[p.Host] = p.MTU })
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read path MTUs: %w", err)
+	}
+
+	return out, nil
 }
 
 func (u *underlay) addTo(input *plan.Input) {

@@ -16,7 +16,8 @@ type Options struct {
 	//   - FDB entries, neighbor entries and WireGuard peers, if their interface is in the desired state
 	//   - allowed VTEPs, if the desired state has tunnels
 	//   - pools of networks that are not in the desired state, if this host routes any network
-	//   - routes via other hosts
+	//   - routes via other hosts and to WireGuard peers, and the rules that select the routes for pings
+	//   - the guards that keep containers from reaching the VTEPs of other hosts
 	//
 	// An interface that is not in the desired state is still removed, because the user, not the cluster, decides which
 	// networks exist on this host.
@@ -150,22 +151,22 @@ func withKept(have, want State, keep func(Object) Object) State {
 	return out
 }
 
-// withRemote returns want plus the objects from have that Options.KeepRemote protects, except for stale ones:
-//
-//   - entries on desired interfaces, except FDB entries whose VTEP is not in the interface's desired address family
-//   - allowed VTEPs, if want has tunnels
-//   - pools of other networks, if want has a gateway
-//   - routes via other hosts, except routes on our interfaces that are being removed
+// withRemote returns want plus the objects from have that Options.KeepRemote protects, except for stale ones,
+// routes on interfaces that are being removed, and FDB entries in another address family than their interface.
 func withRemote(have, want State, stale func(Object) bool) State {
 	out := maps.Clone(want)
 	tunnels := false
 	routed := false
 	wanted := map[uint32]bool{}
+	guardedPorts := map[uint16]bool{}
 
 	for _, w := range want {
 		switch w := w.(type) {
 		case Guard:
 			tunnels = tunnels || w.Rule == DropUnknownVTEPs || w.Rule == NoTrack
+			if w.Rule == NoContainers {
+				guardedPorts[w.Tunnel.Port()] = true
+			}
 		case Gateway:
 			routed = true
 		case Pool:
@@ -184,7 +185,9 @@ func withRemote(have, want State, stale func(Object) bool) State {
 
 		switch o := h.(type) {
 		case Guard:
-			keep = tunnels && o.Rule == AllowVTEP
+			keep = tunnels && o.Rule == AllowVTEP || o.Rule == NoContainers && guardedPorts[o.Tunnel.Port()]
+		case HostRule:
+			keep = len(wanted) > 0
 		case Pool:
 			keep = routed && !wanted[o.Network]
 		case Link:
@@ -194,7 +197,8 @@ func withRemote(have, want State, stale func(Object) bool) State {
 				keep = true
 				subject = t // the route is kept or removed together with its tunnel
 			} else {
-				keep = o.Via.IsValid() && (!hasLink(have, o.Dev) || hasLink(want, o.Dev))
+				toPeer := o.Dev == WireGuardLink && cluster.WireGuardNet.Overlaps(o.Dst)
+				keep = (o.Via.IsValid() || toPeer) && (!hasLink(have, o.Dev) || hasLink(want, o.Dev))
 			}
 		case FDB:
 			keep = on && (!l.Local.IsValid() || o.Dst.Is4() == l.Local.Is4())

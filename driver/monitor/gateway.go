@@ -90,8 +90,8 @@ func (m *Gateways) probe(ctx context.Context) {
 }
 
 // dropUnwatched deletes the entries for hosts that are no longer watched.
-func dropUnwatched[V any](known map[cluster.HostID]V, watch map[cluster.HostID]netip.Addr) {
-	maps.DeleteFunc(known, func(host cluster.HostID, _ V) bool { _, ok := watch[host]; return !ok })
+func dropUnwatched[K comparable, V, W any](known map[K]V, watch map[K]W) {
+	maps.DeleteFunc(known, func(key K, _ V) bool { _, ok := watch[key]; return !ok })
 }
 
 // Config holds the dependencies of the monitors. All fields are required.
@@ -119,9 +119,12 @@ type Members interface {
 	Converged() bool // reports whether gossip has converged
 }
 
-// ping sends the echo requests and reports which of them were answered. Its timeout is shorter than the ping interval.
+// timeout returns how long a host may take to answer, which is less than the interval between two probes.
+func (c Config) timeout() time.Duration { return c.Interval * 8 / 10 }
+
+// ping sends the echo requests and reports which of them were answered.
 func (c Config) ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.Interval*8/10)
+	ctx, cancel := context.WithTimeout(ctx, c.timeout())
 	defer cancel()
 	return c.Kernel.Ping(ctx, echoes)
 }

@@ -13,4 +13,5 @@ type Kernel interface {
 	NextHop(ctx context.Context, to netip.Addr) (kernel.NextHop, error)
 	OtherRoutes(ctx context.Context) ([]kernel.OtherRoute, error)
 	Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error)
+	ProbePorts(ctx context.Context, probes []kernel.PortProbe) ([]kernel.PortState, error)
 }

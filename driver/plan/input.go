@@ -33,6 +33,9 @@ type Input struct {
 	Streams       []cluster.Stream // records that other hosts publish
 	GossipPending bool             // gossip has not converged yet
 
+	// Forwarding reports which hosts still forward packets without their plugins. It lacks the checks that have no result yet.
+	Forwarding map[HostCheck]bool
+
 	// Local containers and their addresses.
 	Claims             []cluster.Claim                           // blocks that this host leases
 	Unleased           map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, mapped to container names
@@ -49,7 +52,8 @@ type Input struct {
 	RouterLinks      []string                // interfaces of unnumbered BGP sessions and of imported next hops
 	BGPRoutesPending bool                    // routers have not sent their routes yet
 
-	reserved subnetIndex // subnets that the host itself must keep reaching; set by Make
+	reserved subnetIndex             // subnets that the host itself must keep reaching; set by Make
+	overlays map[uint32]overlayState // by network ID; set by Make
 }
 
 // Path describes how this host reaches the containers of another host without a tunnel.

@@ -65,6 +65,9 @@ func (plan *Plan) chooseMTU(s *Segment, input Input) {
 		if s.Def.MTU > 0 && s.Def.MTU <= link-over {
 			required = input.wireSize(s.Def, s.Def.MTU)
 		}
+		if before := input.overlays[s.Cluster].mtu; before > 0 && input.GossipPending && s.Def.MTU == 0 {
+			s.MTU = min(s.MTU, before) // The path MTUs of other hosts are not known yet.
+		}
 	}
 	if s.HasFamily(false) { // a lower MTU would permanently remove IPv6 from running containers
 		s.MTU = max(s.MTU, minIPv6MTU)
@@ -144,12 +147,12 @@ func (input Input) RequiredPathMTU(n intent.Network) (size int, why string) {
 func (input Input) minPathMTU(s *Segment, hosts []cluster.HostID, link int) int {
 	least := link
 	for _, host := range hosts {
-		if mtuLimit := input.PathMTU[host]; mtuLimit > 0 && mtuLimit < least && input.StateOf(host) == cluster.Alive {
+		if mtuLimit := input.PathMTU[host]; mtuLimit > 0 && mtuLimit < least && !input.hasFailed(host) {
 			least, s.pathMTU = mtuLimit, uint16(mtuLimit)
 		}
 	}
 	for _, r := range s.Remotes {
-		if r.alive && r.PathMTU >= minIPv4MTU {
+		if r.PathMTU >= minIPv4MTU && !input.hasFailed(r.Host) {
 			least = min(least, int(r.PathMTU))
 		}
 	}

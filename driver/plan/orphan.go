@@ -333,6 +333,9 @@ func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
 		case kernel.Peer:
 			return plan.RefusedVTEPs[o.Endpoint.Addr()]
 		case kernel.Route:
+			if o.Dev == kernel.WireGuardLink && cluster.WireGuardNet.Overlaps(o.Dst) {
+				return plan.RefusedVTEPs[o.Dst.Addr()]
+			}
 			return plan.RefusedVTEPs[o.Via] || !plan.sandboxScanPending && !plan.KeepAll && !plan.routes(o.Dst)
 		}
 		return false

@@ -46,6 +46,7 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	plan := newPlan(input, 0)
 	leases := input.Leases()
 	networks := plan.AddOrphans(input, plan.skipUnknownModes(input, in.Merged()))
+	input.overlays = input.overlayStates(networks)
 	_, plan.RefusedVTEPs = input.vteps()
 
 	fenced := make([]map[string]bool, len(networks))
@@ -130,7 +131,7 @@ func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases L
 // ownRecords returns the records that this host publishes for a network. The first record says that this host has the
 // network and contains the host's own addresses in it. The others describe the endpoints that other hosts may send to.
 func (input Input) ownRecords(s *Segment) []cluster.Record {
-	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU, DefaultLists: s.defaultsDigest()}
+	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU, DefaultLists: s.defaultsDigest(), Gateway: s.gatewayRole(input.Host)}
 	for _, a := range s.hostAddrs {
 		if a.Is4() {
 			holds.IPv4 = a

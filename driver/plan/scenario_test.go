@@ -58,6 +58,8 @@ func section(a *txtar.Archive, name string) string {
 //	network gw pool 10.1.0.0/16 id 1 mode host-gw fallback vxlan vni 4097 gateway 10.1.0.1 host 10.1.0.2 nat off bgp on
 //	network app pool 10.3.0.0/16 id 2 vni 4098 attach bridge router host:host2 gateway 10.3.0.1 host 10.3.0.2 route_to 10.1.0.0/16
 //	deadgateway host2
+//	probed host2 gateway 2 forwards yes
+//	record host2 network 2 ip 10.3.0.9 role active
 //	published web tcp 0.0.0.0:80 to 10.1.0.3:8080
 //	path host2 via 192.0.2.2 dev eth0 native yes routed yes why REASON for ipv6
 //	otherroute 10.1.9.0/24 via 192.0.2.9 dev eth0
@@ -77,6 +79,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.Input) {
 	t.Helper()
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Ports: map[string]intent.Ports{}}
 	v := plan.Input{Port: 8475, PathMTU: map[cluster.HostID]int{}, Paths: map[plan.Target]plan.Path{}, DeadGateways: map[cluster.HostID]bool{}}
+	v.Forwarding = map[plan.HostCheck]bool{}
 	streams := map[string]*cluster.Stream{}
 	reg := &cluster.State{Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
 	v.ClusterState = reg
@@ -184,6 +187,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.Input) {
 			if get("inside") != "" {
 				info.VTEP, info.PrivateAddr, info.Router = cluster.RelayedAddr(cluster.HostID(name)), netip.MustParseAddr(get("inside")), netip.MustParseAddr(get("router"))
 			}
+			info.Stopped = get("stopped") != ""
 			info.Relays = get("relays") != ""
 			v.Members = append(v.Members, cluster.Member{
 				ID: cluster.HostID(name), State: cluster.MemberState(cmp.Or(get("state"), "alive")), Info: info, Address: netip.AddrPortFrom(info.VTEP, 7950),
@@ -203,6 +207,8 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.Input) {
 				v4 = family == "ipv4"
 			}
 			v.Paths[plan.Target{Host: cluster.HostID(name), V4: v4, Network: uint32(num("of"))}] = input
+		case "probed":
+			v.Forwarding[plan.HostCheck{Host: cluster.HostID(name), Gateway: uint32(num("gateway"))}] = get("forwards") == "yes"
 		case "deadgateway":
 			v.DeadGateways[cluster.HostID(name)] = true
 		case "otherroute":
@@ -243,6 +249,7 @@ func parseScenario(t *testing.T, text string) (*intent.Intent, plan.Input) {
 			in.Endpoints[name] = e
 		case "record":
 			r := cluster.Record{Network: uint32(num("network")), Lease4: uint64(num("lease")), Lease6: uint64(num("lease6"))}
+			r.Gateway = map[string]cluster.GatewayRole{"standby": cluster.GatewayStandby, "active": cluster.GatewayActive}[get("role")]
 			r.PathMTU = uint16(num("pathmtu"))
 			if get("endpoint") != "" {
 				r.Endpoint, r.MAC = cluster.EndpointIDOf(get("endpoint")), mac()

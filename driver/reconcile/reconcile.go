@@ -364,16 +364,11 @@ func newAnnouncements(delays []time.Duration) announcements {
 }
 
 // queueChanges schedules announcements for addresses whose MAC address changed since the last reconcile, for
-// endpoints that just joined, and for the endpoints of a LAN network whose plan.Attachment changed. On the first
-// reconcile, it uses the kernel's neighbor entries to determine what containers may have cached.
+// endpoints that just joined, and for the endpoints of a LAN network whose plan.Attachment changed.
 func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now time.Time) {
 	begin := a.joined == nil
 	if begin {
-		for _, o := range first {
-			if n, ok := o.(kernel.Neighbor); ok && want.Devices[n.Dev] != nil {
-				a.owners[plan.Address{Network: want.Devices[n.Dev].Cluster, IP: n.IP}] = n.MAC
-			}
-		}
+		a.readOwners(want, first)
 	}
 
 	var changed []plan.Address
@@ -425,6 +420,24 @@ func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now tim
 	}
 
 	slices.SortStableFunc(a.queue, func(a, b announcement) int { return a.at.Compare(b.at) })
+}
+
+// readOwners determines from the kernel's state before the first reconcile which MAC addresses containers may have cached.
+func (a *announcements) readOwners(want plan.Plan, first kernel.State) {
+	for key, o := range first {
+		s := want.Devices[key.Dev]
+		if s == nil {
+			continue
+		}
+
+		switch o := o.(type) {
+		case kernel.Neighbor:
+			a.owners[plan.Address{Network: s.Cluster, IP: o.IP}] = o.MAC
+		case kernel.Addr:
+			link, _ := first[kernel.Link{Name: o.Dev}.Key()].(kernel.Link)
+			a.owners[plan.Address{Network: s.Cluster, IP: o.Prefix.Addr()}] = link.MAC
+		}
+	}
 }
 
 // announce sends the announcements that are due. It returns the time of the next announcement, or the zero time if the

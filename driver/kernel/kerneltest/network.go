@@ -112,6 +112,11 @@ func (f *Fake) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	return out, nil
 }
 
+// ProbePorts implements kernel.Kernel. No port answers.
+func (f *Fake) ProbePorts(_ context.Context, probes []kernel.PortProbe) ([]kernel.PortState, error) {
+	return make([]kernel.PortState, len(probes)), nil
+}
+
 // routedDirectly reports whether this host's route to an address uses a third-party interface rather than one of ours.
 func (f *Fake) routedDirectly(to netip.Addr) bool {
 	var best kernel.Route
