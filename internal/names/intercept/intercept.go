@@ -9,7 +9,8 @@
 //
 // The redirection uses a BPF sk_lookup program, which is invisible inside the container. On kernels before 5.9, or if
 // the kernel rejects the program, an nftables table that runs after Docker's rules is used instead. Either mechanism
-// stops when this process exits, even if it crashes. Queries then reach Docker's resolver directly again.
+// stops when this process exits, even if it crashes. Queries then reach Docker's resolver directly again. The program
+// also stops while this process is stalled (watchdog.go).
 package intercept
 
 import (
@@ -21,6 +22,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -238,6 +240,10 @@ var attach = attachProgram
 // and is detached when this process exits. The returned link holds the program and the map. The caller must keep a
 // reference to it, because the library closes links when they are garbage collected.
 func attachProgram(s *Sockets) (link.Link, error) {
+	stalls, err := watchdog()
+	if err != nil {
+		return nil, err
+	}
 	sockets, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.SockMap, KeySize: 4, ValueSize: 8, MaxEntries: socketCount})
 	if err != nil {
 		return nil, fmt.Errorf("create socket map: %w", err)
@@ -246,7 +252,7 @@ func attachProgram(s *Sockets) (link.Link, error) {
 	if err := errors.Join(put(sockets, udpSocket, s.UDP), put(sockets, tcpSocket, s.TCP)); err != nil {
 		return nil, fmt.Errorf("add sockets to socket map: %w", err)
 	}
-	code, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SkLookup, AttachType: ebpf.AttachSkLookup, License: "GPL", Instructions: lookupProgram(sockets.FD(), s.Ports)})
+	code, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.SkLookup, AttachType: ebpf.AttachSkLookup, License: "GPL", Instructions: lookupProgram(sockets.FD(), stalls.FD(), s.Ports)})
 	if err != nil {
 		return nil, fmt.Errorf("load sk_lookup program: %w", err)
 	}
@@ -272,14 +278,14 @@ func put(sockets *ebpf.Map, key uint32, socket syscall.Conn) error {
 //
 //	if (ctx->local_ip4 == dockerIP && ctx->remote_ip4 != pluginIP) {
 //		if (ctx->protocol == IPPROTO_UDP ? ctx->local_port == udp : ctx->local_port == tcp)
-//			assign the socket of the protocol, if it is still open
+//			assign the socket of the protocol, if it is still open and this process has not stalled
 //	}
 //	return SK_PASS;
-func lookupProgram(sockets int, docker Ports) asm.Instructions {
+func lookupProgram(sockets, watchdog int, docker Ports) asm.Instructions {
 	const protocol, remoteIP4, localIP4, localPort = 12, 16, 40, 60 // offsets in struct bpf_sk_lookup
 	const key = -4                                                  // stack offset
 	ip := func(a [4]byte) int32 { return int32(binary.NativeEndian.Uint32(a[:])) }
-	return asm.Instructions{
+	match := asm.Instructions{
 		asm.Mov.Reg(asm.R6, asm.R1),
 		asm.LoadMem(asm.R2, asm.R6, localIP4, asm.Word),
 		asm.JNE.Imm(asm.R2, ip(dockerIP), "pass"),
@@ -293,7 +299,9 @@ func lookupProgram(sockets int, docker Ports) asm.Instructions {
 		asm.Ja.Label("pass"),
 		asm.StoreImm(asm.R10, key, tcpSocket, asm.Word).WithSymbol("tcp"),
 		asm.JNE.Imm(asm.R2, int32(docker.TCP), "pass"),
-		asm.LoadMapPtr(asm.R1, sockets).WithSymbol("ours"),
+	}
+	assign := asm.Instructions{
+		asm.LoadMapPtr(asm.R1, sockets).WithSymbol("assign"),
 		asm.Mov.Reg(asm.R2, asm.R10),
 		asm.Add.Imm(asm.R2, key),
 		asm.FnMapLookupElem.Call(),
@@ -308,4 +316,5 @@ func lookupProgram(sockets int, docker Ports) asm.Instructions {
 		asm.Mov.Imm(asm.R0, 1).WithSymbol("pass"),
 		asm.Return(),
 	}
+	return slices.Concat(match, passIfStalled(watchdog), assign)
 }
