@@ -312,7 +312,9 @@ func liveRestore(t *testing.T, s *site) {
 		}
 	}
 	restart() // activates live-restore
-	steady := run(t, h, "steady", "app")
+	steady := run(t, h, "former", "app", "--hostname", "unchanged")
+	steady.name = "steady"
+	docker(t, h, "rename", "former", steady.name)
 	asker := run(t, s.Host(1), "asker", "app")
 	restart()
 	late := run(t, h, "late", "app")
@@ -323,6 +325,7 @@ func liveRestore(t *testing.T, s *site) {
 	}()
 	eventually(t, 30*time.Second, func() error { _, err := membersOf(t.Context(), h); return err })
 	asker.awaitLookup(t, "steady", steady.ip4, steady.ip6)
+	asker.awaitLookup(t, "former")
 	asker.awaitLookup(t, "late", late.ip4, late.ip6)
 	late.awaitLookup(t, "asker", asker.ip4, asker.ip6)
 	steady.awaitLookup(t, "asker", asker.ip4, asker.ip6)

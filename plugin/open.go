@@ -267,6 +267,7 @@ func (n *instance) openEngineClients() (err error) {
 		Self:    n.id,
 		Enabled: n.cfg.Names,
 		Listen:  n.cfg.DNSListen,
+		DB:      n.db,
 		Engine:  n.engine,
 		Gossip:  n.gossip,
 		Hosts:   n.hosts,

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
@@ -38,14 +39,17 @@ var (
 // would block, because the engine holds a container's lock while it starts the container or tears down its networks.
 type Containers struct {
 	client         *Client
+	db             *bbolt.DB
 	log            logrus.FieldLogger
 	streamLifetime time.Duration
 	changed        notify.List
 	slots          chan struct{}  // semaphore that limits concurrent inspections
+	unsaved        chan struct{}  // signals must be stored
 	work           sync.WaitGroup // goroutines started for the current event stream
 
 	mu        sync.Mutex
 	running   map[string]*container // keyed by container ID
+	signals   map[string]signals    // keyed by container ID
 	endpoints map[string]Endpoint   // endpoints of the running containers
 	outdated  bool                  // endpoints must be rebuilt from running
 	err       error                 // why running may be incomplete
@@ -57,14 +61,20 @@ type container struct {
 	stale     bool  // an event arrived after the last inspection started
 	busy      bool  // a goroutine is inspecting the container until it is no longer stale
 	err       error // why endpoints may be out of date
-
-	stopping  string      // sandbox of the run that has received its stop signal; each start creates a new sandbox
-	stopTimer *time.Timer // clears stopping
 }
 
 // NewContainers returns an empty Containers. Call Run to populate it.
-func NewContainers(client *Client, log logrus.FieldLogger) *Containers {
-	return &Containers{client: client, log: log, streamLifetime: streamLifetime, slots: make(chan struct{}, maxInspections), err: errNotListed}
+func NewContainers(client *Client, db *bbolt.DB, log logrus.FieldLogger) *Containers {
+	return &Containers{
+		client:         client,
+		db:             db,
+		log:            log,
+		streamLifetime: streamLifetime,
+		slots:          make(chan struct{}, maxInspections),
+		unsaved:        make(chan struct{}, 1),
+		signals:        map[string]signals{},
+		err:            errNotListed,
+	}
 }
 
 // Endpoints returns the endpoints of all running containers, keyed by endpoint ID. The caller must not modify the
@@ -85,9 +95,7 @@ func (c *Containers) collect() {
 	c.endpoints = make(map[string]Endpoint, len(c.endpoints))
 	for _, ctr := range c.running {
 		for _, ep := range ctr.endpoints {
-			if ctr.stopping != "" && ctr.stopping == ep.Sandbox {
-				ep.Draining = true
-			}
+			ep.Draining = c.signals[ctr.id].stops(ep)
 			c.endpoints[ep.ID] = ep
 		}
 	}
@@ -114,6 +122,14 @@ func (c *Containers) Err() error {
 
 // Run keeps the endpoints up to date until ctx is canceled. It tolerates an engine that is stopped, restarting or slow.
 func (c *Containers) Run(ctx context.Context) error {
+	if err := c.loadSignals(); err != nil {
+		c.log.WithError(err).Warn("cannot read which containers were stopping before the restart")
+	}
+
+	var saving sync.WaitGroup
+	defer saving.Wait()
+	saving.Go(func() { c.keepSignalsSaved(ctx) })
+
 	for all := true; c.client.detector.await(ctx); {
 		err := c.follow(ctx, all)
 		if all = err != nil; all && ctx.Err() == nil {
@@ -132,7 +148,11 @@ func (c *Containers) follow(ctx context.Context, all bool) error {
 	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
 	defer c.work.Wait()
 	defer cancel()
-	stream, err := c.client.events(ctx, containerEvents, until)
+	since := time.Now().Add(-eventOverlap)
+	if all {
+		since = time.Unix(1, 0) // Only the engine's buffered events show the signals that were sent in the meantime.
+	}
+	stream, err := c.client.events(ctx, containerEvents, since, until)
 	if err != nil {
 		return fmt.Errorf("subscribe to Docker events: %w", err)
 	}
@@ -195,6 +215,7 @@ func (c *Containers) list(ctx context.Context, all bool) error {
 			c.inspectSoon(ctx, ctr, inspected.Done)
 		}
 	}
+	c.dropOldSignals()
 	for id := range before {
 		if c.running[id] == nil {
 			c.markChanged()
@@ -246,12 +267,10 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 	case ctr == nil: // the container's start event will follow
 		return
 	case e.Action == "kill":
-		if !old {
-			c.signaled(ctr, e.Actor.Attributes.Signal)
-		}
+		c.signaled(id, e)
 		return
 	case e.Action == "die" && !old:
-		ctr.clearStopping()
+		delete(c.signals, id)
 		delete(c.running, id)
 		if len(ctr.endpoints) > 0 {
 			c.markChanged()

@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 )
 
 // Endpoint is the engine's view of a container's connection to a network.
@@ -25,11 +26,12 @@ type Endpoint struct {
 	Task        string            // ID of the Swarm task, if the container is one
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
-	NotHealthy  bool              // the health check status is starting or unhealthy
-	Draining    bool              // the container is stopping or paused
+	NotHealthy  bool              // the health check status is starting or unhealthy, or the container is paused
+	Draining    bool              // the container has received its stop signal
 
-	rank [4]int // sort key among the container's endpoints; see Order
-	stop stopConfig
+	rank       [4]int // sort key among the container's endpoints; see Order
+	stopSignal string
+	started    time.Time
 }
 
 // Order compares two endpoints of a container in the order in which Docker searches their networks for a name (moby,
@@ -44,14 +46,15 @@ type inspection struct {
 	ID    string `json:"Id"`
 	Name  string
 	State struct {
-		Running bool // also true while paused or restarting
-		Paused  bool
-		Health  struct{ Status string }
+		Running   bool // also true while paused or restarting
+		Paused    bool
+		StartedAt time.Time
+		Health    struct{ Status string }
 	}
 	Config struct {
-		stopConfig
-		Hostname string
-		Labels   map[string]string
+		StopSignal string
+		Hostname   string
+		Labels     map[string]string
 	}
 	NetworkSettings struct {
 		SandboxKey string
@@ -99,15 +102,26 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 		if at.EndpointID == "" || network == "bridge" || network == "host" || network == "none" {
 			continue
 		}
+
+		// Engines before 25 report no DNSNames. After a restart with live-restore, a renamed container has its old DNSNames.
 		names := at.DNSNames
-		if len(names) == 0 { // before Docker Engine 25
+		if len(names) == 0 || names[0] != name {
 			names = slices.Concat([]string{name}, at.Aliases, []string{shortID(in.ID), in.Config.Hostname})
 		}
+
 		ep := Endpoint{
-			ID: at.EndpointID, Network: at.NetworkID, NetworkName: network, Container: in.ID, Name: name, Names: distinct(names),
-			Sandbox: in.NetworkSettings.SandboxKey, NotHealthy: in.State.Health.Status == "starting" || in.State.Health.Status == "unhealthy",
-			Services: serviceNames(in.Config.Labels), Task: in.Config.Labels[swarmTask],
-			Draining: in.State.Paused, stop: in.Config.stopConfig,
+			ID:          at.EndpointID,
+			Network:     at.NetworkID,
+			NetworkName: network,
+			Container:   in.ID,
+			Name:        name,
+			Names:       distinct(names),
+			Sandbox:     in.NetworkSettings.SandboxKey,
+			NotHealthy:  in.State.Paused || in.State.Health.Status == "starting" || in.State.Health.Status == "unhealthy",
+			Services:    serviceNames(in.Config.Labels),
+			Task:        in.Config.Labels[swarmTask],
+			stopSignal:  in.Config.StopSignal,
+			started:     in.State.StartedAt,
 		}
 		for _, link := range at.Links { // CONTAINER:NAME, CONTAINER, or /CONTAINER:/OWN/NAME
 			called, given, found := strings.Cut(link, ":")

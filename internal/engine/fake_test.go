@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/race"
@@ -32,6 +33,7 @@ type fake struct {
 	broken    map[string]bool          // containers whose inspections fail
 	lists     int                      // number of list requests
 	streams   map[chan string]bool     // open event streams
+	buffered  []string                 // earlier events, for streams that start at the beginning
 	frozen    bool                     // event streams neither deliver events nor end
 
 	idleTimeout time.Duration // idle timeout for used connections; 0 means none
@@ -120,9 +122,13 @@ func (f *fake) stream(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	events := make(chan string, 1000)
-	f.do(func() { f.streams[events] = true })
+	f.do(func() {
+		f.streams[events] = true
+		if strings.HasPrefix(r.URL.Query().Get("since"), "1.") {
+			fmt.Fprint(w, strings.Join(f.buffered, ""))
+		}
+	})
 	defer f.do(func() { delete(f.streams, events) })
-	w.WriteHeader(http.StatusOK)
 	w.(http.Flusher).Flush()
 	end := time.After(time.Until(time.Unix(until+1, 0)))
 	for {
@@ -161,6 +167,7 @@ func (f *fake) emit(events ...[4]string) {
 		for _, e := range events {
 			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"signal":%[4]q,"name":"x"}},"timeNano":%d}`+"\n",
 				e[0], e[1], e[2], e[3], time.Now().UnixNano())
+			f.buffered = append(f.buffered, text)
 			for s := range f.streams {
 				if !f.frozen {
 					s <- text
@@ -217,6 +224,7 @@ type fixture struct {
 	server        *http.Server
 	socket        net.Listener
 	off           func() // stops the engine; on starts it again
+	stop          func() // stops list
 	listChanged   <-chan struct{}
 	engineChanged <-chan struct{} // signaled when the engine receives a request or changes
 }
@@ -235,20 +243,19 @@ func bubble(t *testing.T, prepare func(*fake), f func(*fixture)) {
 			return connect(ctx)
 		})
 		defer client.Close()
-		b := &fixture{T: t, engine: engine, list: NewContainers(client, log), listen: listen}
-		b.listChanged, b.engineChanged = b.list.Subscribe(), b.engine.changed.Subscribe()
+
+		db, err := bbolt.Open(filepath.Join(t.TempDir(), "state.db"), 0o600, &bbolt.Options{NoSync: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+
+		b := &fixture{T: t, engine: engine, listen: listen, engineChanged: engine.changed.Subscribe()}
 		prepare(b.engine)
 		b.on()
-		ctx, cancel := context.WithCancel(t.Context())
-		var ran sync.WaitGroup
-		ran.Go(func() {
-			if err := b.list.Run(ctx); err != nil {
-				t.Error(err)
-			}
-		})
+		b.run(NewContainers(client, db, log))
 		defer func() {
-			cancel()
-			ran.Wait()
+			b.stop()
 			b.off()
 		}()
 		f(b)
@@ -278,6 +285,25 @@ func bubble(t *testing.T, prepare func(*fake), f func(*fixture)) {
 		}
 		run(t, connect, func() net.Listener { return &pipes{conns: conns, closed: make(chan struct{})} })
 	})
+}
+
+// run runs list until b.stop is called.
+func (b *fixture) run(list *Containers) {
+	b.list = list
+	b.listChanged = list.Subscribe()
+	ctx, cancel := context.WithCancel(b.Context())
+
+	var ran sync.WaitGroup
+	ran.Go(func() {
+		if err := list.Run(ctx); err != nil {
+			b.Error(err)
+		}
+	})
+
+	b.stop = func() {
+		cancel()
+		ran.Wait()
+	}
 }
 
 func (b *fixture) on() {

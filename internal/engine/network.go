@@ -165,7 +165,7 @@ func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
 	until := time.Now().Add(streamLifetime)
 	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
 	defer cancel()
-	stream, err := c.events(ctx, networkEvents, until)
+	stream, err := c.events(ctx, networkEvents, time.Now().Add(-eventOverlap), until)
 	if err != nil {
 		return fmt.Errorf("subscribe to Docker events: %w", err)
 	}

@@ -9,10 +9,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
-// Backends returns the containers that should receive new connections for a lowercase name, sorted by address.
-func (s *Service) Backends(network uint32, name string) []vip.Backend {
-	found := preferReady(s.directory.backends(network, name))
+// Backends returns the containers that should receive new connections for a lowercase name, and the other containers that
+// should keep their flows. Both lists are sorted by address.
+func (s *Service) Backends(network uint32, name string) (preferred, retained []vip.Backend) {
+	best, others := s.directory.preferReady(s.directory.backends(network, name))
 
+	return toBackends(best), toBackends(others)
+}
+
+func toBackends(found []container) []vip.Backend {
 	out := []vip.Backend{}
 	for _, c := range found[:min(len(found), vip.MaxBackends)] {
 		out = append(out, vip.Backend{Name: c.name, IPv4: c.ipv4, IPv6: c.ipv6})
@@ -46,15 +51,6 @@ func taskNames(r cluster.Record) []string {
 	}
 
 	return services
-}
-
-// preferReady removes the containers that are unhealthy or draining, unless no container would remain.
-func preferReady(found []container) []container {
-	if slices.ContainsFunc(found, func(c container) bool { return !c.waiting }) {
-		return slices.DeleteFunc(found, func(c container) bool { return c.waiting })
-	}
-
-	return found
 }
 
 // findIn resolves a lowercase name in one network. A service counts as one container that has the service addresses.

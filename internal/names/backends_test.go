@@ -3,6 +3,7 @@ package names
 import (
 	"fmt"
 	"net/netip"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -57,7 +58,7 @@ func TestMaxBackends(t *testing.T) {
 		s.directory.Set(cluster.HostID(fmt.Sprint(n)), recordsOf(r))
 	}
 
-	if got := s.Backends(1, "web"); len(got) != vip.MaxBackends || got[0].IPv4.String() != "10.1.0.50" {
+	if got, _ := s.Backends(1, "web"); len(got) != vip.MaxBackends || got[0].IPv4.String() != "10.1.0.50" {
 		t.Errorf("got %d backends, starting with %v", len(got), got[0])
 	}
 }
@@ -72,7 +73,7 @@ func TestRestartedPlugin(t *testing.T) {
 			g.streams = []cluster.Stream{{Owner: "other", Epoch: epoch, Seq: 1, Records: recordsOf(list...)}}
 			until := s.syncDirectory()
 
-			if got := s.Backends(1, "web"); len(got) != want {
+			if got, _ := s.Backends(1, "web"); len(got) != want {
 				t.Errorf("%s: got %v, want %d backends", when, got, want)
 			}
 
@@ -89,7 +90,7 @@ func TestRestartedPlugin(t *testing.T) {
 func TestComplete(t *testing.T) {
 	g := &fakeGossip{converged: true}
 	p := &Publisher{Local: local{}, Gossip: g}
-	s := NewService(Config{Gossip: g, Publisher: p})
+	s := NewService(Config{Gossip: g, Publisher: p, Local: local{networks: []uint32{1}}})
 
 	check := func(when string, want bool) {
 		if s.sourcesAreComplete() != want {
@@ -106,9 +107,71 @@ func TestComplete(t *testing.T) {
 	p.Republish()
 	check("with all names", true)
 
+	g.streams = []cluster.Stream{{Owner: "other", Records: recordsOf(containerRecord(1, 2, false))}}
+	check("while another plugin learns the names of backends", false)
+
+	g.streams = []cluster.Stream{{Owner: "other", Records: recordsOf(containerRecord(2, 2, false))}}
+	check("while another plugin learns other names", true)
+
 	g.converged = false
 	check("before gossip converges", false)
 
 	s.started = s.started.Add(-startGrace)
 	check("if no other host responds", true)
+}
+
+// TestReadiness runs one container per host. Its name describes its own state, and whether its plugin is stopped or its
+// host has failed.
+func TestReadiness(t *testing.T) {
+	for _, c := range []struct{ containers, preferred, retained string }{
+		{"healthy healthy-stopped healthy-failed draining unhealthy unhealthy-stopped", "healthy", "healthy-stopped"},
+		{"healthy-stopped healthy-failed draining unhealthy", "healthy-stopped", ""},
+		{"healthy-stopped unhealthy-stopped", "healthy-stopped", ""},
+		{"healthy-failed draining draining-stopped unhealthy", "draining draining-stopped", ""},
+		{"healthy-failed unhealthy unhealthy-stopped", "unhealthy unhealthy-stopped", ""},
+		{"healthy-failed", "", ""},
+	} {
+		g := &fakeGossip{}
+		down := map[cluster.HostID]bool{}
+
+		for i, name := range strings.Fields(c.containers) {
+			health, fault, _ := strings.Cut(name, "-")
+			e := engine.Endpoint{Names: []string{name, "web"}, NotHealthy: health == "unhealthy", Draining: health == "draining"}
+			r := containerRecord(1, byte(i+1), false)
+
+			p := Publisher{Local: local{endpoints: map[string]engine.Endpoint{r.Endpoint.String(): e}}, Gossip: g}
+			p.Publish([]cluster.Record{r})
+
+			m := cluster.Member{ID: cluster.HostID(name), State: cluster.Alive}
+			if fault != "" {
+				m.State = cluster.Failed
+			}
+
+			down[m.ID] = fault == "failed"
+			g.members = append(g.members, m)
+			g.streams = append(g.streams, cluster.Stream{Owner: m.ID, Seq: 1, Records: p.Records()})
+		}
+
+		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}, Local: local{down: down}})
+		s.syncDirectory()
+
+		preferred, retained := s.Backends(1, "web")
+		if namesOf(preferred) != c.preferred || namesOf(retained) != c.retained {
+			t.Errorf("%s: preferred %q and retained %q, want %q and %q", c.containers, namesOf(preferred), namesOf(retained), c.preferred, c.retained)
+		}
+
+		addrs, _ := View{Directory: &s.directory, Networks: []Network{{ID: 1}}}.Lookup("web", false)
+		if len(addrs) != len(preferred) {
+			t.Errorf("%s: DNS returns %v, but the backends are %v", c.containers, addrs, preferred)
+		}
+	}
+}
+
+func namesOf(backends []vip.Backend) string {
+	var names []string
+	for _, b := range backends {
+		names = append(names, b.Name)
+	}
+
+	return strings.Join(names, " ")
 }

@@ -18,6 +18,7 @@ type Directory struct {
 	mu       sync.RWMutex
 	networks map[uint32]*network
 	hosts    map[cluster.HostID]records
+	stopped  map[cluster.HostID]bool // hosts whose plugins do not respond
 }
 
 type records = map[cluster.RecordKey]cluster.Record
@@ -31,11 +32,12 @@ type network struct {
 
 // container is an entry in the indexes.
 type container struct {
-	endpoint cluster.EndpointID
-	ipv4     netip.Addr
-	ipv6     netip.Addr
-	name     string // the container's first name; empty if its host has published none
-	waiting  bool   // see cluster.Record.Waiting
+	endpoint  cluster.EndpointID
+	ipv4      netip.Addr
+	ipv6      netip.Addr
+	name      string // the container's first name; empty if its host has published none
+	host      cluster.HostID
+	readiness readiness // as published by the host
 }
 
 // SetNetworks sets the networks that the directory indexes.
@@ -70,9 +72,9 @@ func (d *Directory) index(networks ...uint32) {
 		return
 	}
 
-	for _, published := range d.hosts {
+	for host, published := range d.hosts {
 		for _, r := range published {
-			added[r.Network].add(r)
+			added[r.Network].add(host, r)
 		}
 	}
 }
@@ -90,7 +92,7 @@ func (d *Directory) Set(host cluster.HostID, published records) {
 	}
 	for key, r := range published {
 		if old, ok := before[key]; !ok || old != r {
-			d.networks[r.Network].add(r)
+			d.networks[r.Network].add(host, r)
 		}
 	}
 	if d.hosts == nil {
@@ -123,13 +125,13 @@ func (d *Directory) ownersOf(id uint32, addr netip.Addr) []container {
 }
 
 // add adds a container to the index. It does nothing if n is nil.
-func (n *network) add(r cluster.Record) {
+func (n *network) add(host cluster.HostID, r cluster.Record) {
 	if n == nil || r.Endpoint == (cluster.EndpointID{}) {
 		return
 	}
 
 	names := r.Names.List()
-	c := container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, waiting: r.Waiting}
+	c := container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, host: host, readiness: readinessOf(r)}
 	if len(names) > 0 {
 		c.name = names[0]
 	}
@@ -198,10 +200,10 @@ type View struct {
 }
 
 // Lookup resolves NAME or NAME.NETWORK to the IPv4 or IPv6 addresses of the matching containers in the first network
-// that has a match. If some of the containers are healthy, the others are omitted. known is true if the name exists,
+// that has a match. Only the containers with the best readiness are included. known is true if the name exists,
 // even without an address of the requested family. If it is false, Docker's resolver must answer.
 func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
-	found := preferReady(v.find(name))
+	found, _ := v.Directory.preferReady(v.find(name))
 	for _, b := range found {
 		a := b.ipv4
 		if v6 {

@@ -262,12 +262,16 @@ type local struct {
 	endpoints map[string]engine.Endpoint
 	called    string
 	sandboxes []Sandbox
+	networks  []uint32
+	down      map[cluster.HostID]bool
 }
 
 func (l local) Endpoints() map[string]engine.Endpoint { return l.endpoints }
 func (l local) NameFromRequest(cluster.Record) string { return l.called }
 func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
-func (local) BackendNetworks() []uint32               { return nil }
+func (l local) BackendNetworks() []uint32             { return l.networks }
+func (l local) IsHostDown(host cluster.HostID) bool   { return l.down[host] }
+func (local) SubscribeHosts() <-chan struct{}         { return nil }
 func (local) Updated()                                {}
 
 // fakeGossip is a fake implementation of Gossip.
@@ -283,35 +287,3 @@ func (h *fakeGossip) Streams() []cluster.Stream        { return h.streams }
 func (h *fakeGossip) Members() []cluster.Member        { return h.members }
 func (h *fakeGossip) Converged() bool                  { return h.converged }
 func (h *fakeGossip) Subscribe() <-chan struct{}       { return nil }
-
-// TestStoppedPlugin checks that the containers of a host whose plugin announced a stop still resolve for a while,
-// unless other containers have the same names. The containers of a host that simply stopped responding do not resolve.
-func TestStoppedPlugin(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		g := &fakeGossip{}
-		for i, host := range []string{"alive", "stopped", "silent"} {
-			r := cluster.Record{Network: 1, Endpoint: cluster.EndpointID{byte(i + 1)}, Names: cluster.NamesOf([]string{host, "web"}), IPv4: netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)})}
-			g.streams = append(g.streams, cluster.Stream{Owner: cluster.HostID(host), Seq: 1, Info: cluster.HostInfo{Stopped: host == "stopped"}, Records: records{r.Key(): r}})
-			g.members = append(g.members, cluster.Member{ID: cluster.HostID(host), State: cluster.Alive, Since: time.Now()})
-		}
-		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}})
-		s.directory.SetNetworks([]uint32{1})
-		finds := func(when, want string) (until time.Time) {
-			until, got := s.syncDirectory(), ""
-			for _, name := range []string{"stopped", "silent", "web"} {
-				addrs, _ := View{Directory: &s.directory, Networks: []Network{{ID: 1}}}.Lookup(name, false)
-				got += fmt.Sprint(addrs)
-			}
-			if got != want {
-				t.Errorf("%s: found %s, want %s", when, got, want)
-			}
-			return until
-		}
-		finds("all answer", "[10.0.0.2][10.0.0.3][10.0.0.1 10.0.0.2 10.0.0.3]")
-		g.members[1].State, g.members[2].State = cluster.Failed, cluster.Failed
-		time.Sleep(time.Until(finds("two do not answer", "[10.0.0.2][][10.0.0.1]")))
-		finds("much later", "[][][10.0.0.1]")
-		g.members[1].State = cluster.Alive
-		finds("one is back", "[10.0.0.2][][10.0.0.1 10.0.0.2]")
-	})
-}

@@ -77,6 +77,7 @@ func (p *Publisher) publish() {
 			records[i].Name = e.Name
 			records[i].Names = cluster.NamesOf(e.Names)
 			records[i].Waiting = e.NotHealthy || e.Draining
+			records[i].Draining = e.Draining && !e.NotHealthy
 			if len(records[i].Names.List()) < len(e.Names) {
 				p.truncated = e.Name
 			}
@@ -160,9 +161,11 @@ func (p *Publisher) hasAllNames() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	lacksNames := func(r cluster.Record) bool { return r.Endpoint != (cluster.EndpointID{}) && !r.HasAllNames() }
-
 	return p.hasPublished && !slices.ContainsFunc(p.published, lacksNames)
+}
+
+func lacksNames(r cluster.Record) bool {
+	return r.Endpoint != (cluster.EndpointID{}) && !r.HasAllNames()
 }
 
 // Unnamed returns the number of containers whose name has been unknown for longer than d.

@@ -26,7 +26,7 @@ const (
 	blockedRetryDelay  = time.Minute // delay before retrying a container whose firewall blocked the plugin
 )
 
-// Local provides information about this host's containers. It is implemented in plugin/naming.
+// Local provides information about this host's containers, and about the hosts that they can reach. It is implemented in plugin/naming.
 type Local interface {
 	// Endpoints returns the endpoints that the engine has reported, by ID.
 	Endpoints() map[string]engine.Endpoint
@@ -38,6 +38,10 @@ type Local interface {
 	BackendNetworks() []uint32
 	// Updated is called whenever the sandboxes or the backends may have changed.
 	Updated()
+	// IsHostDown reports whether the containers of a host whose plugin does not respond are known to be unreachable.
+	// The channel from SubscribeHosts signals changes.
+	IsHostDown(cluster.HostID) bool
+	SubscribeHosts() <-chan struct{}
 }
 
 // Gossip publishes this host's records and provides the records of other hosts.
@@ -105,6 +109,7 @@ func (s *Service) EngineStarted() { notify.Send(s.engine) }
 func (s *Service) Run(ctx context.Context) error {
 	defer s.running.Wait()
 	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.Subscribe()
+	hosts := s.cfg.Local.SubscribeHosts()
 	for {
 		isComplete := s.sourcesAreComplete() // Check first, so that the directory is at least as new.
 
@@ -126,6 +131,7 @@ func (s *Service) Run(ctx context.Context) error {
 			return nil
 		case <-gossip:
 		case <-own:
+		case <-hosts:
 		case <-s.engine:
 			s.followResolvers(slices.Collect(maps.Values(s.servers)), time.Now())
 		}

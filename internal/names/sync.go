@@ -2,16 +2,13 @@ package names
 
 import (
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 const (
-	// stoppedGrace is how long a host's names stay resolvable after its plugin has announced that it is stopping. After
-	// that, the machine has probably been shut down.
-	stoppedGrace = 10 * time.Minute
-
 	// startGrace is how long a plugin that has started may take to learn the names of the containers. Earlier knowledge
 	// is used until then.
 	startGrace   = 30 * time.Second
@@ -26,15 +23,30 @@ func (s *Service) sourcesAreComplete() bool {
 		return true
 	}
 
-	return s.cfg.Gossip.Converged() && s.cfg.Publisher.hasAllNames()
+	return s.cfg.Gossip.Converged() && s.cfg.Publisher.hasAllNames() && !s.awaitsRemoteNames()
+}
+
+// awaitsRemoteNames reports whether another plugin is still learning the names of possible backends. In a key rotation,
+// all plugins restart at once, so that none has earlier records to inherit.
+func (s *Service) awaitsRemoteNames() bool {
+	networks := s.cfg.Local.BackendNetworks()
+
+	for _, stream := range s.cfg.Gossip.Streams() {
+		for _, r := range stream.Records {
+			if lacksNames(r) && slices.Contains(networks, r.Network) && !s.cfg.Local.IsHostDown(stream.Owner) {
+				return true
+			}
+		}
+	}
+
+	return false
 }
 
 // syncDirectory updates the directory. It returns the time at which it must be called again, or zero if there is no
 // such deadline.
 //
-// The containers of a failed host do not resolve until the host returns. If only the host's plugin was stopped, its
-// containers still resolve for stoppedGrace, but only where no other container has the same name. They are still
-// running, but their host does not know about containers that started after the plugin stopped.
+// The containers of a failed host do not resolve until the host returns. If only the host's plugin is stopped, its
+// containers still resolve; see readiness.
 func (s *Service) syncDirectory() (until time.Time) {
 	callAgainAt := func(t time.Time) {
 		if until.IsZero() || t.Before(until) {
@@ -42,23 +54,17 @@ func (s *Service) syncDirectory() (until time.Time) {
 		}
 	}
 
-	failed := map[cluster.HostID]time.Time{}
+	unresponsive := map[cluster.HostID]bool{}
 	for _, m := range s.cfg.Gossip.Members() {
 		if m.State == cluster.Failed {
-			failed[m.ID] = m.Since
+			unresponsive[m.ID] = true
 		}
 	}
 
 	remotes := map[cluster.HostID]*remoteHost{}
 	for _, stream := range s.cfg.Gossip.Streams() {
-		since, hasFailed := failed[stream.Owner]
-		if hasFailed {
-			end := since.Add(stoppedGrace)
-			if !stream.Info.Stopped || !time.Now().Before(end) {
-				continue
-			}
-
-			callAgainAt(end)
+		if unresponsive[stream.Owner] && s.cfg.Local.IsHostDown(stream.Owner) {
+			continue
 		}
 
 		h := s.remotes[stream.Owner]
@@ -67,8 +73,8 @@ func (s *Service) syncDirectory() (until time.Time) {
 		}
 		remotes[stream.Owner] = h
 
-		if h.update(stream, hasFailed) {
-			s.directory.Set(stream.Owner, h.resolvable())
+		if h.update(stream) {
+			s.directory.Set(stream.Owner, h.records)
 		}
 		if len(h.inherited) > 0 {
 			callAgainAt(h.inheritUntil)
@@ -81,6 +87,7 @@ func (s *Service) syncDirectory() (until time.Time) {
 		}
 	}
 	s.remotes = remotes
+	s.directory.SetStopped(unresponsive)
 
 	// Docker's resolver knows the names of local containers before the engine reports them.
 	local := maps.Clone(s.cfg.Publisher.Records())
@@ -103,14 +110,13 @@ type remoteHost struct {
 }
 
 type version struct {
-	epoch   uint32
-	seq     uint64
-	stopped bool // the host's plugin is stopped
+	epoch uint32
+	seq   uint64
 }
 
 // update applies the latest stream, and reports whether anything has changed.
-func (h *remoteHost) update(stream cluster.Stream, isStopped bool) bool {
-	next := version{stream.Epoch, stream.Seq, isStopped}
+func (h *remoteHost) update(stream cluster.Stream) bool {
+	next := version{stream.Epoch, stream.Seq}
 
 	switch {
 	case next.epoch != h.version.epoch:
@@ -137,19 +143,4 @@ func (h *remoteHost) update(stream cluster.Stream, isStopped bool) bool {
 	}
 
 	return true
-}
-
-// resolvable returns the records for the directory. The containers of a stopped plugin count as unhealthy.
-func (h *remoteHost) resolvable() records {
-	if !h.version.stopped {
-		return h.records
-	}
-
-	out := make(records, len(h.records))
-	for key, r := range h.records {
-		r.Waiting = true
-		out[key] = r
-	}
-
-	return out
 }

@@ -24,6 +24,7 @@ type Service struct {
 	Name     string       `json:"name"`
 	Addrs    []netip.Addr `json:"addresses"`
 	Backends []Backend    `json:"backends"` // the containers that receive new connections
+	Retained []Backend    `json:"-"`        // containers that only keep their flows, because their plugins are stopped
 }
 
 // Backend is a container that has the name of a service.

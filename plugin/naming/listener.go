@@ -125,7 +125,8 @@ func (l *listener) lookup(query string) (addrs []netip.Addr, exists bool, err er
 		exists = exists || strings.HasSuffix(domain, "."+query)
 
 		if name, ok := strings.CutSuffix(query, domain); ok && len(addrs) == 0 {
-			for _, b := range l.service.Resolver.Backends(n.Cluster, name) {
+			backends, _ := l.service.Resolver.Backends(n.Cluster, name)
+			for _, b := range backends {
 				addrs = append(addrs, b.IPv4, b.IPv6)
 			}
 		}

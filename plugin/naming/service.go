@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/driver"
@@ -26,11 +27,13 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/environment"
 )
 
-// Driver knows the endpoints of this host.
+// Driver knows the endpoints of this host, and which other hosts have failed.
 type Driver interface {
 	JoinedEndpoints() []driver.JoinedEndpoint
 	Endpoints() []driver.EndpointStatus
 	DockerNetworks() []driver.DockerNetwork
+	IsHostDown(cluster.HostID) bool
+	SubscribeHosts() <-chan struct{}
 }
 
 // Config holds the dependencies of a Service.
@@ -38,6 +41,7 @@ type Config struct {
 	Self    cluster.HostID
 	Enabled bool           // the setting NAMES
 	Listen  netip.AddrPort // the setting DNS_LISTEN
+	DB      *bbolt.DB
 	Engine  *engine.Client
 	Gossip  names.Gossip
 	Hosts   Hosts
@@ -67,7 +71,7 @@ func New(cfg Config) *Service {
 	s := &Service{cfg: cfg}
 	s.listener.service = s
 	s.balancer = balancer.New(sandbox.Dir, log)
-	s.Containers = engine.NewContainers(cfg.Engine, cfg.Log.WithField("part", "engine"))
+	s.Containers = engine.NewContainers(cfg.Engine, cfg.DB, cfg.Log.WithField("part", "engine"))
 	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log)}
 	s.Resolver = names.NewService(names.Config{
 		Host:      cfg.Self,
@@ -83,6 +87,10 @@ func New(cfg Config) *Service {
 
 // Endpoints returns the endpoints that the engine has reported, by ID.
 func (s *Service) Endpoints() map[string]engine.Endpoint { return s.Containers.Endpoints() }
+
+// IsHostDown and SubscribeHosts pass on the results of the driver's probes.
+func (s *Service) IsHostDown(host cluster.HostID) bool { return s.Driver.IsHostDown(host) }
+func (s *Service) SubscribeHosts() <-chan struct{}     { return s.Driver.SubscribeHosts() }
 
 // Resolves reports whether isthmus, rather than Docker, resolves a name in a sandbox.
 func (s *Service) Resolves(sandbox, name string) bool {
