@@ -160,6 +160,34 @@ func (c *Conn) Elements(table *nftables.Table, set string) ([]nftables.SetElemen
 	return elements, nil
 }
 
+// MapElements returns the elements of the maps that the rules of a chain use, sorted by key.
+func (c *Conn) MapElements(table *nftables.Table, chain *nftables.Chain) (out []nftables.SetElement, err error) {
+	rules, err := c.GetRules(table, chain)
+	if err != nil {
+		return nil, fmt.Errorf("read chain %s: %w", chain.Name, err)
+	}
+
+	for _, r := range rules {
+		for _, e := range r.Exprs {
+			lookup, ok := e.(*expr.Lookup)
+			if !ok || !lookup.IsDestRegSet {
+				continue
+			}
+
+			elements, err := c.Elements(table, lookup.SetName)
+			if err != nil {
+				return nil, err
+			}
+
+			out = append(out, elements...)
+		}
+	}
+
+	slices.SortFunc(out, func(a, b nftables.SetElement) int { return bytes.Compare(a.Key, b.Key) })
+
+	return out, nil
+}
+
 // Chains returns the chains of a table, or nil if the table is missing, dormant or unreadable.
 func (c *Conn) Chains(table *nftables.Table) []*nftables.Chain {
 	tables, _ := c.ListTablesOfFamily(table.Family)

@@ -18,6 +18,9 @@ import (
 // MaxBackends is the number of backends that a service uses at most. Its map must fit into one netlink attribute.
 const MaxBackends = 1000
 
+// TableName is the name of the nftables table in each client.
+const TableName = "isthmus_services"
+
 // Table maps the service addresses of a client to the addresses of their backends.
 type Table map[netip.Addr][]netip.Addr
 
@@ -44,6 +47,9 @@ func TableOf(services []Service) Table {
 // the backends.
 const OutputChain = "output"
 
+// ChainOf returns the name of the chain whose map contains the backends of a service address.
+func ChainOf(addr netip.Addr) string { return "to_" + strings.ReplaceAll(addr.String(), ":", "_") }
+
 // The set retriedSet contains the local ports of the connections that were refused within retryMemory.
 const (
 	retriedSet  = "retried"
@@ -62,7 +68,7 @@ func (t Table) Render() ruleset.Ruleset {
 
 	var chains []ruleset.Chain
 	for _, addr := range slices.SortedFunc(maps.Keys(t), netip.Addr.Compare) {
-		chain := ruleset.Chain{Chain: nftables.Chain{Name: "to_" + strings.ReplaceAll(addr.String(), ":", "_")}}
+		chain := ruleset.Chain{Chain: nftables.Chain{Name: ChainOf(addr)}}
 		f := familyOf(addr)
 
 		if backends := t[addr]; len(backends) > 0 {

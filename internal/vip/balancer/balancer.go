@@ -81,8 +81,8 @@ func (b *Balancer) Close() {
 	b.running.Wait()
 }
 
-// Apply sets the desired tables by sandbox path, and returns without waiting. Until the backends are complete, the tables
-// of an earlier process are kept.
+// Apply sets the desired tables by sandbox path, and returns without waiting. Until the backends are complete, each service
+// keeps the backends that an earlier process has written.
 func (b *Balancer) Apply(want map[string]vip.Table, isComplete bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -288,6 +289,37 @@ func TestRestartAndRepair(t *testing.T) {
 
 		r.Apply(nil, true)
 		r.awaitCommand("! " + list)
+	})
+}
+
+// TestNetworkChangeAfterRestart checks a client that joins or leaves a second network before the backends are known.
+func TestNetworkChangeAfterRestart(t *testing.T) {
+	bothFamilies(t, func(t *testing.T, r *rig) {
+		second, third := r.service.Next(), r.service.Prev()
+
+		write := func(want vip.Table, isComplete bool) {
+			table := newTable(r.client.Path(), "")
+			if err := errors.Join(table.write(want, isComplete), table.deleteStaleFlows()); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		write(vip.Table{r.service: {r.a}}, true)
+		udp := r.connect("udp")
+		r.reaches(udp, r.a)
+
+		for _, incomplete := range []vip.Table{{r.service: {r.b}, second: {r.b}}, {r.service: nil, third: nil}, {r.service: nil}} {
+			write(incomplete, false)
+			r.reaches(udp, r.a)
+			r.reaches(r.connect("tcp"), r.a)
+
+			rules := r.client.Sh("nft list chain inet isthmus_services output")
+			for _, addr := range []netip.Addr{second, third} {
+				if _, want := incomplete[addr]; strings.Contains(rules, addr.String()) != want {
+					t.Errorf("the rules for %v are:\n%s", incomplete, rules)
+				}
+			}
+		}
 	})
 }
 

@@ -16,12 +16,13 @@ import (
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
-var nftTable = &nftables.Table{Name: "isthmus_services", Family: nftables.TableFamilyINet}
+var nftTable = &nftables.Table{Name: vip.TableName, Family: nftables.TableFamilyINet}
 
 // table is the nftables table of one sandbox, with the conntrack entries that depend on it.
 type table struct {
 	sandbox nftconn.Sandbox
-	written vip.Table // nil until this process has written or verified the table
+	written vip.Table               // nil until this process has written or verified the table
+	earlier map[string][]netip.Addr // the backends that an earlier process has written, by chain
 
 	stale     map[netip.Addr]bool // service addresses whose flows may lead to something other than a backend
 	uncounted map[netip.Addr]bool // service addresses that may have flows which the current rules have not counted
@@ -35,14 +36,17 @@ func newTable(path, dir string) table {
 func (t *table) write(want vip.Table, isComplete bool) error {
 	if len(want) == 0 {
 		t.written = nil
+		t.earlier = nil
 		clear(t.stale)
 
 		return t.sandbox.Remove(nftTable)
 	}
 
-	err := t.sandbox.Update(true, func(c *nftconn.Conn, untouched bool) error {
-		if t.written == nil && !isComplete && len(c.Chains(nftTable)) == len(want.Render().Chains) {
-			return nil
+	err := t.sandbox.Update(true, func(c *nftconn.Conn, untouched bool) (err error) {
+		if isComplete {
+			t.earlier = nil
+		} else if want, err = t.withEarlierBackends(c, want); err != nil {
+			return err
 		}
 
 		hasSameAddrs := maps.EqualFunc(t.written, want, func(_, _ []netip.Addr) bool { return true })
@@ -57,6 +61,44 @@ func (t *table) write(want vip.Table, isComplete bool) error {
 	}
 
 	return nil
+}
+
+// withEarlierBackends returns a copy of want in which each service keeps the backends from an earlier process, if it had any.
+func (t *table) withEarlierBackends(c *nftconn.Conn, want vip.Table) (out vip.Table, err error) {
+	if t.earlier == nil {
+		if t.earlier, err = readBackends(c); err != nil {
+			return nil, err
+		}
+	}
+
+	out = maps.Clone(want)
+	for addr := range want {
+		if backends := t.earlier[vip.ChainOf(addr)]; len(backends) > 0 {
+			out[addr] = backends
+		}
+	}
+
+	return out, nil
+}
+
+// readBackends returns the backends in the kernel's table, by chain.
+func readBackends(c *nftconn.Conn) (map[string][]netip.Addr, error) {
+	out := map[string][]netip.Addr{}
+
+	for _, chain := range c.Chains(nftTable) {
+		elements, err := c.MapElements(nftTable, chain)
+		if err != nil {
+			return nil, err
+		}
+
+		for _, e := range elements {
+			if backend, ok := netip.AddrFromSlice(e.Val); ok {
+				out[chain.Name] = append(out[chain.Name], backend)
+			}
+		}
+	}
+
+	return out, nil
 }
 
 // replace writes the whole table, unless an earlier process has left the same table.
