@@ -28,7 +28,15 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 			if internal == nil && e.Allow.UsesInternet() {
 				internal = input.publicSubnets()
 			}
-			out[e.ID] = policy.Endpoint{Lists: e.Allow, Sandbox: e.Sandbox, Addrs: e.IPs(), Subnets: s.Prefixes(), Directory: directory, Internal: internal}
+			out[e.ID] = policy.Endpoint{
+				Lists:        e.Allow,
+				Sandbox:      e.Sandbox,
+				Addrs:        e.IPs(),
+				Subnets:      s.Prefixes(),
+				Directory:    directory,
+				Internal:     internal,
+				HostsPending: !input.hasAllRecords(),
+			}
 		}
 	}
 	if len(out) > 0 {
@@ -37,9 +45,12 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 	return out
 }
 
+// hasAllRecords reports whether a record that this host lacks can be assumed not to exist.
+func (input Input) hasAllRecords() bool { return !input.GossipPending && input.FenceReason == "" }
+
 // directory returns the containers that may use their addresses in a network, including those on failed hosts.
 func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Record) *policy.Directory {
-	d := &policy.Directory{Complete: !input.GossipPending && input.FenceReason == "", Domains: s.usedDomains()}
+	d := &policy.Directory{Complete: input.hasAllRecords(), Domains: s.usedDomains()}
 	add := func(r cluster.Record, addrs []netip.Addr) {
 		hasAllNames := r.HasAllNames()
 		names, id := r.PolicyNames(), intent.ShortID(r.Endpoint.String())

@@ -17,6 +17,8 @@ type Endpoint struct {
 	Others   map[netip.Addr][]netip.Prefix // subnets of the container's other isthmus networks, by its address in them
 	Hosts    []netip.Addr                  // addresses of gateways and other hosts in those networks
 	Internal []netip.Prefix                // subnets of the cluster, and addresses of its hosts
+
+	HostsPending bool // Hosts and Internal may lack addresses of other hosts
 }
 
 // Host describes the interfaces of the container's host.

@@ -84,20 +84,72 @@ func intervals(prefixes []netip.Prefix, f family) (out []nftables.SetElement) {
 		if familyOf(p.Addr()) != f {
 			continue
 		}
-		first, last := p.Addr().AsSlice(), p.Addr().AsSlice()
-		for i, bits := range net.CIDRMask(p.Bits(), p.Addr().BitLen()) {
-			last[i] |= ^bits
-		}
+		first := p.Addr().AsSlice()
 		if n := len(out) - 1; n >= 0 && slices.Equal(out[n].Key, first) {
 			out = out[:n] // continue the previous interval
 		} else {
 			out = append(out, nftables.SetElement{Key: first})
 		}
-		if end, _ := netip.AddrFromSlice(last); end.Next().IsValid() {
+		if end := lastAddr(p); end.Next().IsValid() {
 			out = append(out, nftables.SetElement{Key: end.Next().AsSlice(), IntervalEnd: true})
 		}
 	}
 	return out
+}
+
+func lastAddr(p netip.Prefix) netip.Addr {
+	octets := p.Addr().AsSlice()
+	for i, bits := range net.CIDRMask(p.Bits(), p.Addr().BitLen()) {
+		octets[i] |= ^bits
+	}
+
+	last, _ := netip.AddrFromSlice(octets)
+
+	return last
+}
+
+// prefixesOf is the inverse of intervals. The elements may be in any order.
+func prefixesOf(elements []nftables.SetElement) (out []netip.Prefix) {
+	slices.SortFunc(elements, func(a, b nftables.SetElement) int { return slices.Compare(a.Key, b.Key) })
+
+	for i, e := range elements {
+		first, ok := netip.AddrFromSlice(e.Key)
+		if !ok || e.IntervalEnd {
+			continue
+		}
+
+		last := lastAddr(netip.PrefixFrom(first, 0))
+		if i+1 < len(elements) {
+			end, _ := netip.AddrFromSlice(elements[i+1].Key)
+			last = end.Prev()
+		}
+
+		for first.IsValid() && !last.Less(first) {
+			p := netip.PrefixFrom(first, 0)
+			for p != p.Masked() || last.Less(lastAddr(p)) {
+				p = netip.PrefixFrom(first, p.Bits()+1)
+			}
+
+			out = append(out, p)
+			first = lastAddr(p).Next()
+		}
+	}
+
+	return out
+}
+
+// ReadExcluded recovers Table.Hosts and Table.Internal from the sets of a rendered table.
+func ReadExcluded(read func(set string) []nftables.SetElement) (hosts []netip.Addr, internal []netip.Prefix) {
+	for _, f := range families {
+		for _, e := range read(hostsSet + f.digit) {
+			a, _ := netip.AddrFromSlice(e.Key)
+			hosts = append(hosts, a)
+		}
+
+		internal = append(internal, prefixesOf(read(internalSet+f.digit))...)
+	}
+
+	return hosts, internal
 }
 
 // Denial is a connection that a list has denied recently.

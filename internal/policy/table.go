@@ -5,6 +5,12 @@ import (
 	"slices"
 )
 
+// TablePrefix is the start of every result of TableName.
+const TablePrefix = "isthmus_allow_"
+
+// TableName returns the name of the nftables tables of an endpoint.
+func TableName(endpoint string) string { return TablePrefix + endpoint[:min(len(endpoint), 12)] }
+
 // Table contains everything that determines the rules for one endpoint.
 type Table struct {
 	Lists

@@ -1,7 +1,8 @@
 // Package enforce keeps the nftables tables of package policy in the network namespaces of containers.
 //
 // The tables belong to the namespaces, so they remain in force while the plugin is stopped. They also store the only
-// state that must survive a restart: each address in the set for a name has its endpoint as a comment.
+// state that must survive a restart: the addresses of other hosts, and the members of each name. Each member has its
+// endpoint as a comment.
 package enforce
 
 import (
@@ -53,7 +54,7 @@ func New(dir string, log logrus.FieldLogger) *Enforcer {
 //
 // An endpoint without a sandbox has left its container, but keeps its tables, because Docker has yet to remove its
 // interfaces. The tables are removed when a later call omits the endpoint. If an endpoint disappears without having
-// left, as it does in a reset, its tables remain in force for as long as the container runs. The tables of
+// left, as it does in a reset, its tables remain in force, and the driver decides when they end. The tables of
 // an endpoint without lists are removed at once.
 func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 	e.mu.Lock()
@@ -70,7 +71,7 @@ func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 		}
 
 		if err := f.close(f.left); err != nil {
-			f.log.WithError(err).Warn("cannot remove the network policy from a container; it remains in force until the container stops")
+			f.log.WithError(err).Warn("cannot remove the network policy from a container; retrying within a minute")
 		}
 
 		delete(e.filters, id)

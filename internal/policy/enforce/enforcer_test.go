@@ -187,6 +187,38 @@ func TestRevocation(t *testing.T) {
 	}
 }
 
+// TestHostsAfterRestart checks that other hosts count as neither neighbors nor the internet before gossip has converged.
+func TestHostsAfterRestart(t *testing.T) {
+	r := newRig(t).connect()
+	neighbor, public4, public6 := addr("10.202.0.3"), addr("198.51.100.7"), addr("2001:db8::7")
+
+	check := func(when string, e policy.Endpoint, want bool) {
+		t.Helper()
+		r.enforce(e)
+
+		for to, want := range map[netip.Addr]bool{neighbor: want, public4: want, public6: want, public4.Next(): true, public6.Prev(): true} {
+			fd := socket(t, r.container, domainOf(to), unix.SOCK_DGRAM, 0)
+			if got := passed(t, unix.Sendto(fd, nil, 0, sockaddr(to, 9))); got != want {
+				t.Errorf("%s: a packet to %s passes: %t", when, to, got)
+			}
+		}
+	}
+
+	e := r.endpoint(policy.Lists{To: policy.Internet}, nil)
+	known := e
+	known.Hosts = []netip.Addr{neighbor}
+	known.Internal = []netip.Prefix{netip.PrefixFrom(public4, 32), netip.PrefixFrom(public6, 128)}
+	check("at first", known, false)
+
+	r.restart()
+	e.HostsPending = true
+	check("after a restart", e, false)
+	check("in the next reconcile", e, false)
+
+	e.HostsPending = false
+	check("after the hosts have left", e, true)
+}
+
 // TestResync checks that a resync undoes each change to the tables, and leaves intact tables alone.
 func TestResync(t *testing.T) {
 	r := newRig(t).connect()
@@ -199,7 +231,7 @@ func TestResync(t *testing.T) {
 	}
 	e := r.endpoint(policy.Lists{From: "web:80", To: "internet"}, named("web", "1", many...))
 	r.enforce(e)
-	const table = tablePrefix + "0123456789ab"
+	const table = policy.TablePrefix + "0123456789ab"
 	want := r.container.Sh("nft -s list table inet %[1]s; nft -s list chain netdev %[1]s programs", table)
 	if n := strings.Count(want, `comment "1"`); n != len(many) {
 		t.Fatalf("the table has %d members, want %d", n, len(many))

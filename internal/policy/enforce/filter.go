@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/netip"
 	"os"
 	"reflect"
 	"slices"
@@ -37,11 +38,12 @@ type filter struct {
 	interfaces []policy.Observed
 	host       policy.Host
 
+	// These addresses come from the table of an earlier process, and apply while want.HostsPending is set.
+	earlierHosts    []netip.Addr
+	earlierInternal []netip.Prefix
+
 	counters map[counter]uint64 // the values of the current rules that are included in Enforcer.dropped
 }
-
-// tablePrefix is the start of the name of each table. The start of the endpoint ID follows it.
-const tablePrefix = "isthmus_allow_"
 
 func newFilter(e *Enforcer, id, path string) *filter {
 	id = id[:min(len(id), 12)]
@@ -49,7 +51,7 @@ func newFilter(e *Enforcer, id, path string) *filter {
 	return &filter{
 		enforcer: e,
 		sandbox:  nftconn.Sandbox{Path: path, Dir: e.dir},
-		name:     tablePrefix + id,
+		name:     policy.TableName(id),
 		queues:   e.queues[path],
 		log:      e.log.WithField("endpoint", id),
 		err:      policy.ErrPending,
@@ -73,7 +75,13 @@ func (f *filter) apply(want policy.Endpoint) {
 
 // next returns the desired table. before contains the members that the kernel has.
 func (f *filter) next(before map[string][]policy.Member) policy.Table {
-	t := f.want.Table(f.interfaces, f.host)
+	want := f.want
+	if want.HostsPending {
+		want.Hosts = slices.Concat(want.Hosts, f.earlierHosts)
+		want.Internal = slices.Concat(want.Internal, f.earlierInternal)
+	}
+
+	t := want.Table(f.interfaces, f.host)
 	t.Members = map[string][]policy.Member{}
 	for _, name := range t.Names() {
 		t.Members[name] = f.want.Directory.Members(name, before[name])
@@ -171,6 +179,10 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 	before := f.table.Members
 	if before == nil { // the kernel's members count only at startup, because another program may have added some later
 		before = have
+
+		if f.earlierHosts, f.earlierInternal, err = k.excluded(); err != nil {
+			return err
+		}
 	}
 
 	next := f.next(before)

@@ -2,6 +2,7 @@ package enforce
 
 import (
 	"errors"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -99,6 +100,24 @@ func (k *kernel) members(lists policy.Lists) (map[string][]policy.Member, error)
 	}
 
 	return out, nil
+}
+
+// excluded reads the addresses that count as neither neighbors nor the internet. A missing set is empty.
+func (k *kernel) excluded() (hosts []netip.Addr, internal []netip.Prefix, err error) {
+	sets := k.conn.SetNames(k.table(inet))
+
+	hosts, internal = policy.ReadExcluded(func(set string) []nftables.SetElement {
+		if !slices.Contains(sets, set) {
+			return nil
+		}
+
+		elements, failed := k.conn.Elements(k.table(inet), set)
+		err = errors.Join(err, failed)
+
+		return elements
+	})
+
+	return hosts, internal, err
 }
 
 // counter identifies the rules of one table that count the same reason.
