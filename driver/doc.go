@@ -13,6 +13,7 @@
 //	routers.go                routes announced and imported via BGP
 //	lan.go                    LAN networks and DHCP
 //	policy.go                 the options allow_from and allow_to
+//	leftovers.go              removes the tables of networks that containers have left
 //	plan                      pure function from intent and plan input to desired state
 //	reconcile                 control loop that applies plans
 //	monitor                   probes that determine how other hosts are reachable

@@ -114,6 +114,7 @@ type Kernel interface {
 	reconcile.Kernel
 	monitor.Kernel
 	inventoryKernel
+	leftoverKernel
 	routerKernel
 	fastKernel
 	firewallKernel
@@ -199,6 +200,7 @@ type Driver struct {
 	loop      *reconcile.Loop
 	registrar *registrar
 	inventory *inventory
+	leftovers *leftovers
 	paths     *monitor.Paths
 	gateways  *monitor.Gateways
 	hosts     *monitor.Hosts
@@ -238,6 +240,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
 	d.joined = make(chan struct{}, 1)
 	d.inventory = newInventory(cfg, s, i)
+	d.leftovers = newLeftovers(d)
 	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: loopAdapter{d}, Log: cfg.Log, Intervals: i.Intervals})
 	d.registrar = &registrar{
 		host: cfg.Host, ledger: cfg.Ledger, store: s, driver: d, inventory: d.inventory, loop: d.loop, addresses: cfg.Addresses,
@@ -282,6 +285,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	g.Go(func() error { return d.registrar.run(ctx) })
 	g.Go(func() error { return d.vteps.run(ctx) })
 	g.Go(func() error { return d.identifyEndpoints(ctx) })
+	g.Go(func() error { return d.leftovers.run(ctx) })
 	g.Go(func() error { return d.fast.run(ctx) })
 	return g.Wait()
 }

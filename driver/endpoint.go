@@ -339,9 +339,20 @@ func (d *Driver) DeleteEndpoint(ctx context.Context, r *network.DeleteEndpointRe
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
+	d.leftovers.noteLeft(r.EndpointID)
+
 	// A network policy ends only after its endpoint has left, and Docker sends no Leave after a failed Join.
 	if !d.store.Intent().Endpoints[r.EndpointID].Allow.IsZero() {
 		if err := d.Leave(ctx, &network.LeaveRequest{NetworkID: r.NetworkID, EndpointID: r.EndpointID}); err != nil {
+			return err
+		}
+
+		// End the policy while the endpoint is still stored, so that the next process can finish after a crash.
+		err := d.remove(ctx, "end network policy", r.EndpointID, func(in *intent.Intent, e intent.Endpoint) {
+			e.Allow = policy.Lists{}
+			in.Endpoints[e.ID] = e
+		})
+		if err != nil {
 			return err
 		}
 	}

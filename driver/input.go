@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -74,7 +75,7 @@ func (d loopAdapter) Gather(ctx context.Context) (reconcile.Input, error) {
 	return reconcile.Input{
 		Intent:    d.store.Intent().WithoutPorts(lost),
 		PlanInput: input, // read in this order, so that the intent is the newer of the two
-		Problems:  slices.Concat(problems, more, d.vteps.problems()),
+		Problems:  slices.Concat(problems, more, d.vteps.problems(), d.leftovers.problems()),
 		Fenced:    d.inventory.takeFenced(),
 	}, nil
 }
@@ -121,10 +122,11 @@ func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan)
 	return append(d.enforce(input, p.Segments), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments)...)
 }
 
-// Reconciled notifies the inventory, the fast path and Config.OnReconcile that a reconcile has finished.
+// Reconciled notifies the components and Config.OnReconcile that a reconcile has finished.
 func (d loopAdapter) Reconciled(repairs []Repair) {
 	d.inventory.reconciled()
 	d.fast.reconciled()
+	notify.Send(d.leftovers.wake)
 
 	if d.routers.takeRerouted() {
 		d.paths.Reroute()

@@ -294,13 +294,7 @@ func (i *inventory) hasOrphanWithoutAddress() bool {
 // addresses as in use. If the scan fails, the orphans from the last complete scan are kept.
 func (i *inventory) scan(ctx context.Context) error {
 	before := i.store.Intent()
-	dirs := map[string]bool{}
-	for _, e := range before.Endpoints {
-		if e.Sandbox != "" {
-			dirs[filepath.Dir(e.Sandbox)] = true
-		}
-	}
-	interfaces, err := i.kernel.SandboxInterfaces(ctx, slices.Sorted(maps.Keys(dirs))...)
+	interfaces, err := i.kernel.SandboxInterfaces(ctx, sandboxDirs(before)...)
 	now := i.store.Intent() // endpoints may have been added or removed during the scan
 	w, networks := plan.Input{Cluster: plan.Cluster{ClusterState: i.ledger.State()}}, now.Merged()
 	found, fenced := make([]plan.FoundInterface, 0, len(interfaces)), map[string]bool{}
@@ -332,6 +326,18 @@ func (i *inventory) scan(ctx context.Context) error {
 	}
 	i.orphans, i.scanned = orphans, err == nil
 	return err
+}
+
+// sandboxDirs returns the directories that contain the sandboxes of the endpoints.
+func sandboxDirs(in *intent.Intent) []string {
+	dirs := map[string]bool{}
+	for _, e := range in.Endpoints {
+		if e.Sandbox != "" {
+			dirs[filepath.Dir(e.Sandbox)] = true
+		}
+	}
+
+	return slices.Sorted(maps.Keys(dirs))
 }
 
 // withLeases returns f with the IDs of the leases that cover its addresses.

@@ -1,0 +1,228 @@
+package driver
+
+import (
+	"context"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/vip"
+)
+
+// leftoverKernel lists and removes the nftables tables of containers.
+type leftoverKernel interface {
+	SandboxTables(ctx context.Context, dirs ...string) ([]kernel.SandboxTable, error)
+	RemoveSandboxTable(ctx context.Context, t kernel.SandboxTable) error
+}
+
+// leftovers removes the policy tables and service tables that a container keeps if it leaves a network while the plugin
+// is stopped. The enforcer and the balancer know only the tables that this process has written.
+//
+// An endpoint is also missing from the intent after the state was lost or reset, and its policy must then stay in force.
+// A policy table is therefore removed only if Docker has confirmed the end of its endpoint.
+type leftovers struct {
+	driver *Driver
+	wake   chan struct{}
+
+	// Only run uses these fields.
+	tables  []kernel.SandboxTable
+	scanned time.Time
+
+	mu       sync.Mutex
+	left     map[string]time.Time // when endpoints were known to have left, by the name of their policy tables
+	failures []problem.Problem
+}
+
+func newLeftovers(d *Driver) *leftovers {
+	return &leftovers{driver: d, wake: make(chan struct{}, 1), left: map[string]time.Time{}}
+}
+
+// run checks the tables after each reconcile, until ctx is canceled.
+func (l *leftovers) run(ctx context.Context) error {
+	intervals := l.driver.intervals
+
+	for notify.Wait(ctx, l.wake, intervals.SandboxScan) {
+		if time.Since(l.scanned) >= intervals.SandboxScan {
+			l.scan(ctx)
+		}
+
+		l.sweep(ctx)
+		notify.Wait(ctx, nil, intervals.Retry) // limits the rate of requests to the engine
+	}
+
+	return nil
+}
+
+// noteLeft records that Docker has removed an endpoint from its container.
+func (l *leftovers) noteLeft(endpoint string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	l.left[policy.TableName(endpoint)] = time.Now()
+}
+
+func isPolicyTable(t kernel.SandboxTable) bool { return strings.HasPrefix(t.Name, policy.TablePrefix) }
+
+// scan finds the tables in all sandboxes, including those that are in no isthmus network.
+func (l *leftovers) scan(ctx context.Context) {
+	l.scanned = time.Now()
+
+	all, err := l.driver.cfg.Kernel.SandboxTables(ctx, sandboxDirs(l.driver.store.Intent())...)
+	if err != nil && ctx.Err() == nil {
+		l.driver.log.WithError(err).Warn("cannot check all containers for outdated nftables tables; retrying")
+	}
+
+	l.tables = slices.DeleteFunc(all, func(t kernel.SandboxTable) bool { return !isPolicyTable(t) && t.Name != vip.TableName })
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	maps.DeleteFunc(l.left, func(name string, at time.Time) bool {
+		hasTable := slices.ContainsFunc(l.tables, func(t kernel.SandboxTable) bool { return t.Name == name })
+		return !hasTable && at.Before(l.scanned)
+	})
+}
+
+// sweep removes the tables that no longer apply.
+func (l *leftovers) sweep(ctx context.Context) {
+	attachments := sync.OnceValues(func() ([]Attachment, error) {
+		ctx, cancel := context.WithTimeout(ctx, attachmentsTimeout)
+		defer cancel()
+
+		return l.driver.cfg.Containers.Attachments(ctx)
+	})
+
+	var failures []problem.Problem
+	for _, t := range l.unused(l.tables...) {
+		if isPolicyTable(t) && !l.hasEnded(t.Name, attachments) {
+			continue
+		}
+
+		if err := l.remove(ctx, t); err != nil {
+			failures = append(failures, l.problemOf(t, err))
+		}
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	l.failures = failures
+}
+
+// unused returns the tables that no endpoint in a container needs. An orphan may need the service table of its sandbox.
+func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxTable) {
+	if len(tables) == 0 {
+		return nil
+	}
+
+	policies := map[string]bool{} // by table name
+	clients := map[string]bool{}  // by the file name of the sandbox
+
+	in := l.driver.store.Intent()
+	for id, e := range in.Endpoints {
+		policies[policy.TableName(id)] = e.Sandbox != ""
+
+		if in.Networks[e.Network].Options.Services != "" {
+			clients[filepath.Base(e.Sandbox)] = true
+		}
+	}
+
+	var found plan.Input
+	l.driver.inventory.addTo(&found)
+
+	for _, orphan := range found.Orphans {
+		clients[filepath.Base(orphan.Sandbox)] = true
+	}
+
+	for _, t := range tables {
+		isUsed := policies[t.Name]
+		if !isPolicyTable(t) {
+			isUsed = found.SandboxScanPending || clients[filepath.Base(t.Sandbox)]
+		}
+
+		if !isUsed {
+			out = append(out, t)
+		}
+	}
+
+	return out
+}
+
+// hasEnded reports whether Docker has finished disconnecting the endpoint of an unused policy table.
+func (l *leftovers) hasEnded(table string, attachments func() ([]Attachment, error)) bool {
+	canAsk := !l.driver.cfg.Containers.SocketMasked()
+
+	isStored := false
+	for id := range l.driver.store.Intent().Endpoints {
+		if policy.TableName(id) != table {
+			continue
+		}
+
+		isStored = true
+		if !canAsk { // If DeleteEndpoint was lost, the table ends when the endpoint expires.
+			l.noteLeft(id)
+		}
+	}
+
+	l.mu.Lock()
+	_, hasLeft := l.left[table]
+	l.mu.Unlock()
+
+	if hasLeft && !isStored {
+		return true
+	}
+	if !canAsk {
+		return false
+	}
+
+	listed, err := attachments()
+	isListed := slices.ContainsFunc(listed, func(a Attachment) bool { return policy.TableName(a.Endpoint) == table })
+
+	return err == nil && !isListed
+}
+
+// remove removes a table if it is still unused. It holds the kernel lock, so that a concurrent Join writes its tables
+// afterwards.
+func (l *leftovers) remove(ctx context.Context, t kernel.SandboxTable) error {
+	if err := l.driver.loop.Lock(ctx); err != nil {
+		return err
+	}
+	defer l.driver.loop.Unlock()
+
+	if len(l.unused(t)) == 0 {
+		return nil
+	}
+	if err := l.driver.cfg.Kernel.RemoveSandboxTable(ctx, t); err != nil {
+		return err
+	}
+
+	l.tables = slices.DeleteFunc(l.tables, func(other kernel.SandboxTable) bool { return other == t })
+
+	return nil
+}
+
+func (l *leftovers) problemOf(t kernel.SandboxTable, err error) problem.Problem {
+	container := loopAdapter{l.driver}.ContainerName(intent.Endpoint{Sandbox: t.Sandbox, Discovered: true})
+	if isPolicyTable(t) {
+		return problem.New(problem.PolicyStale, problem.Facts{Container: container, Seen: err.Error()})
+	}
+
+	return problem.New(problem.ServiceStale, problem.Facts{Seen: err.Error(), Words: problem.Words{"containers": container}})
+}
+
+// problems reports the tables that could not be removed.
+func (l *leftovers) problems() []problem.Problem {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return l.failures
+}
