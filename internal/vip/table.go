@@ -26,13 +26,22 @@ type Table map[netip.Addr][]netip.Addr
 
 // TableOf returns the table for some services.
 func TableOf(services []Service) Table {
+	return tableOf(services, func(s Service) []Backend { return s.Backends })
+}
+
+// RetainedOf is like TableOf for the backends that only keep their flows.
+func RetainedOf(services []Service) Table {
+	return tableOf(services, func(s Service) []Backend { return s.Retained })
+}
+
+func tableOf(services []Service, backends func(Service) []Backend) Table {
 	t := Table{}
 
 	for _, s := range services {
 		for _, addr := range s.Addrs {
 			t[addr] = nil
 
-			for _, b := range s.Backends {
+			for _, b := range backends(s) {
 				if to := b.AddrFor(addr); to.IsValid() {
 					t[addr] = append(t[addr], to)
 				}

@@ -45,21 +45,28 @@ func (s *Service) Updated() {
 	defer s.updating.Unlock()
 
 	isComplete := s.Resolver.IsComplete()
-	bySandbox := map[string]vip.Table{}
+	services := s.services()
 
-	for network, services := range s.services() {
-		table := vip.TableOf(services)
+	s.balancer.Apply(s.bySandbox(services, vip.TableOf), s.bySandbox(services, vip.RetainedOf), isComplete)
+}
+
+// bySandbox merges the tables of each client's networks.
+func (s *Service) bySandbox(services map[string][]vip.Service, tableOf func([]vip.Service) vip.Table) map[string]vip.Table {
+	out := map[string]vip.Table{}
+
+	for network, list := range services {
+		table := tableOf(list)
 
 		for _, e := range s.Driver.JoinedEndpoints() {
 			if e.Docker == network {
 				merged := maps.Clone(table)
-				maps.Copy(merged, bySandbox[e.Sandbox])
-				bySandbox[e.Sandbox] = merged
+				maps.Copy(merged, out[e.Sandbox])
+				out[e.Sandbox] = merged
 			}
 		}
 	}
 
-	s.balancer.Apply(bySandbox, isComplete)
+	return out
 }
 
 // PrepareClient writes the table of a container that is joining a network.

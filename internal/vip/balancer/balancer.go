@@ -50,8 +50,9 @@ type client struct {
 	wake chan struct{}
 
 	// These fields are guarded by Balancer.mu.
-	want vip.Table
-	err  error
+	want     vip.Table
+	retained vip.Table
+	err      error
 
 	mu    sync.Mutex
 	table table
@@ -82,8 +83,8 @@ func (b *Balancer) Close() {
 }
 
 // Apply sets the desired tables by sandbox path, and returns without waiting. Until the backends are complete, each service
-// keeps the backends that an earlier process has written.
-func (b *Balancer) Apply(want map[string]vip.Table, isComplete bool) {
+// keeps the backends that an earlier process has written. The retained backends get no new connections, but keep their flows.
+func (b *Balancer) Apply(want, retained map[string]vip.Table, isComplete bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
@@ -96,8 +97,11 @@ func (b *Balancer) Apply(want map[string]vip.Table, isComplete bool) {
 	}
 
 	for path, c := range b.clients {
-		if isComplete != b.isComplete || !maps.EqualFunc(c.want, want[path], slices.Equal) {
+		isSame := maps.EqualFunc(c.want, want[path], slices.Equal) && maps.EqualFunc(c.retained, retained[path], slices.Equal)
+
+		if isComplete != b.isComplete || !isSame {
 			c.want = want[path]
+			c.retained = retained[path]
 			notify.Send(c.wake)
 		}
 	}
@@ -173,8 +177,11 @@ func (b *Balancer) write(c *client) error {
 
 	b.mu.Lock()
 	want := c.want
+	retained := c.retained
 	isComplete := b.isComplete
 	b.mu.Unlock()
+
+	c.table.retain(retained)
 
 	return c.table.write(want, isComplete)
 }

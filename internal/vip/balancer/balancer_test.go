@@ -96,7 +96,7 @@ func (r *rig) start() {
 }
 
 func (r *rig) apply(isComplete bool, table vip.Table) {
-	r.Apply(map[string]vip.Table{r.client.Path(): table}, isComplete)
+	r.Apply(map[string]vip.Table{r.client.Path(): table}, nil, isComplete)
 	r.Sync(r.t.Context(), r.client.Path())
 }
 
@@ -287,7 +287,7 @@ func TestRestartAndRepair(t *testing.T) {
 			r.reaches(r.connect("tcp"), r.b)
 		}
 
-		r.Apply(nil, true)
+		r.Apply(nil, nil, true)
 		r.awaitCommand("! " + list)
 	})
 }
@@ -323,6 +323,36 @@ func TestNetworkChangeAfterRestart(t *testing.T) {
 	})
 }
 
+// TestRetainedBackend checks a UDP flow to a backend whose plugin stops, and whose host fails later.
+func TestRetainedBackend(t *testing.T) {
+	bothFamilies(t, func(t *testing.T, r *rig) {
+		table := newTable(r.client.Path(), "")
+
+		write := func(isComplete bool, backend netip.Addr, retained ...netip.Addr) {
+			table.retain(vip.Table{r.service: retained})
+			if err := errors.Join(table.write(vip.Table{r.service: {backend}}, isComplete), table.deleteStaleFlows()); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		write(true, r.a)
+		udp := r.connect("udp")
+		r.reaches(udp, r.a)
+
+		write(true, r.b, r.a)
+		r.reaches(udp, r.a)
+		r.reaches(r.connect("udp"), r.b)
+
+		table = newTable(r.client.Path(), "") // The client's plugin restarts.
+		write(false, r.b)
+		write(true, r.b, r.a)
+		r.reaches(udp, r.a)
+
+		write(true, r.b)
+		r.reaches(udp, r.b)
+	})
+}
+
 // TestSavedRuleset checks a container that saves and restores its own firewall. The restored rules keep their checksums.
 func TestSavedRuleset(t *testing.T) {
 	bothFamilies(t, func(t *testing.T, r *rig) {
@@ -346,7 +376,7 @@ func TestSyncDeadline(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
 
-	r.Apply(map[string]vip.Table{r.client.Path(): {r.service: {r.a}}}, true)
+	r.Apply(map[string]vip.Table{r.client.Path(): {r.service: {r.a}}}, nil, true)
 	r.Sync(ctx, r.client.Path())
 
 	if ctx.Err() == nil {

@@ -20,9 +20,10 @@ var nftTable = &nftables.Table{Name: vip.TableName, Family: nftables.TableFamily
 
 // table is the nftables table of one sandbox, with the conntrack entries that depend on it.
 type table struct {
-	sandbox nftconn.Sandbox
-	written vip.Table               // nil until this process has written or verified the table
-	earlier map[string][]netip.Addr // the backends that an earlier process has written, by chain
+	sandbox  nftconn.Sandbox
+	written  vip.Table               // nil until this process has written or verified the table
+	earlier  map[string][]netip.Addr // the backends that an earlier process has written, by chain
+	retained vip.Table               // see Balancer.Apply
 
 	stale     map[netip.Addr]bool // service addresses whose flows may lead to something other than a backend
 	uncounted map[netip.Addr]bool // service addresses that may have flows which the current rules have not counted
@@ -44,7 +45,7 @@ func (t *table) write(want vip.Table, isComplete bool) error {
 
 	err := t.sandbox.Update(true, func(c *nftconn.Conn, untouched bool) (err error) {
 		if isComplete {
-			t.earlier = nil
+			t.forgetEarlier()
 		} else if want, err = t.withEarlierBackends(c, want); err != nil {
 			return err
 		}
@@ -61,6 +62,31 @@ func (t *table) write(want vip.Table, isComplete bool) error {
 	}
 
 	return nil
+}
+
+// retain sets the backends that keep their flows although they are not in the table.
+func (t *table) retain(retained vip.Table) {
+	for addr, backends := range t.retained {
+		if !slices.Equal(backends, retained[addr]) {
+			t.stale[addr] = true
+		}
+	}
+
+	t.retained = retained
+}
+
+// usesEarlier reports whether a service still has the backends from an earlier process. All of its flows are then kept,
+// because the kernel's table does not show which backends that process retained.
+func (t *table) usesEarlier(addr netip.Addr) bool { return len(t.earlier[vip.ChainOf(addr)]) > 0 }
+
+func (t *table) forgetEarlier() {
+	for addr := range t.written {
+		if t.usesEarlier(addr) {
+			t.stale[addr] = true
+		}
+	}
+
+	t.earlier = nil
 }
 
 // withEarlierBackends returns a copy of want in which each service keeps the backends from an earlier process, if it had any.
@@ -175,8 +201,9 @@ func (t *table) deleteStaleFlows() error {
 
 			used[f.Dest.Addr()] = true
 			isEstablished := f.IsAnswered && (f.Protocol == unix.IPPROTO_TCP || f.Protocol == unix.IPPROTO_SCTP)
+			isRetained := slices.Contains(t.retained[f.Dest.Addr()], f.ReplySource.Addr()) || t.usesEarlier(f.Dest.Addr())
 
-			return !isEstablished && !slices.Contains(backends, f.ReplySource.Addr())
+			return !isEstablished && !isRetained && !slices.Contains(backends, f.ReplySource.Addr())
 		})
 		if err != nil {
 			return err
