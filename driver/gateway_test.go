@@ -170,7 +170,7 @@ func TestGatewayHostUnreachableAtStartup(t *testing.T) {
 	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
 	h.gossip.change(func() { h.gossip.converged = false })
 	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
-	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", VTEP: netip.MustParseAddr("192.0.2.2")})
+	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", Session: 1, VTEP: netip.MustParseAddr("192.0.2.2")})
 	r := request("app", []string{"10.1.0.0/16"}, "gateway=host:host2")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))

@@ -1,6 +1,6 @@
 //go:build kernel
 
-package linux
+package linux_test
 
 import (
 	"context"
@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
-	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 func TestLinuxProbePorts(t *testing.T) {
@@ -21,11 +20,11 @@ func TestLinuxProbePorts(t *testing.T) {
 			t.Parallel()
 
 			a, b := newPeers(t, addrs)
-			b.sh("ip link add tunnel up type vxlan id 1 dstport 8475 local " + addrs[1])
+			b.sh("ip link add tunnel up type vxlan id 1 dstport 8475 local %s", addrs[1])
 
 			// The listener accepts nothing, like a stalled plugin.
 			var stalled net.Listener
-			err := sandbox.Enter(int(b.k.ns), func() (err error) {
+			err := b.in(func() (err error) {
 				stalled, err = net.Listen("tcp", net.JoinHostPort(addrs[1], "7950"))
 				return err
 			})
