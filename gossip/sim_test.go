@@ -514,6 +514,25 @@ func TestRecordsOfOfflineHostOutliveRestarts(t *testing.T) {
 	})
 }
 
+// TestSlowHostDelaysConvergence restarts two hosts, of which one needs a minute to publish its records.
+func TestSlowHostDelaysConvergence(t *testing.T) {
+	simulate(t, func(s *sim) {
+		s.startAll(2)
+		s.kill(0)
+		s.kill(1)
+		s.start(0, nil).Publish(nil)
+		slow := s.start(1, []int{0})
+
+		time.Sleep(time.Minute)
+		if s.hosts[0].Converged() {
+			s.Error("gossip has converged without the records of a running host")
+		}
+
+		slow.Publish(nil)
+		s.await(15*time.Second, "gossip converges", s.hosts[0].Converged)
+	})
+}
+
 func TestRestartBeginsNewEpoch(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)

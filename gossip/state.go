@@ -56,6 +56,10 @@ type state struct {
 // peer has converged, because all hosts restarted at once, and some hosts are not responding.
 const convergeTimeout = 30 * time.Second
 
+// publishTimeout replaces convergeTimeout while a host responds but has not published its records, because its first
+// reconcile is slow.
+const publishTimeout = 5 * time.Minute
+
 // convergence tracks this host's progress in catching up with the other hosts.
 type convergence struct {
 	converged     bool
@@ -237,8 +241,15 @@ func (s *state) checkConverged() {
 		return
 	}
 
-	incomplete := slices.ContainsFunc(s.book.list((*contact).expected), func(id cluster.HostID) bool { return s.table.streams[id] == nil })
-	if s.peerConverged || !incomplete || time.Since(s.firstExchange) > convergeTimeout {
+	lacksStream := func(id cluster.HostID) bool { return s.table.streams[id] == nil }
+
+	timeout := convergeTimeout
+	if slices.ContainsFunc(s.alivePeers(), lacksStream) {
+		timeout = publishTimeout
+	}
+
+	incomplete := slices.ContainsFunc(s.book.list((*contact).expected), lacksStream)
+	if s.peerConverged || !incomplete || time.Since(s.firstExchange) > timeout {
 		s.converged = true
 		s.changed.Notify()
 	}

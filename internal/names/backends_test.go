@@ -88,9 +88,9 @@ func TestRestartedPlugin(t *testing.T) {
 }
 
 func TestComplete(t *testing.T) {
-	g := &fakeGossip{converged: true}
+	g := &fakeGossip{converged: true, members: []cluster.Member{{ID: "own", State: cluster.Alive}}}
 	p := &Publisher{Local: local{}, Gossip: g}
-	s := NewService(Config{Gossip: g, Publisher: p, Local: local{networks: []uint32{1}}})
+	s := NewService(Config{Host: "own", Gossip: g, Publisher: p, Local: local{networks: []uint32{1}}})
 
 	check := func(when string, want bool) {
 		if s.sourcesAreComplete() != want {
@@ -98,7 +98,8 @@ func TestComplete(t *testing.T) {
 		}
 	}
 
-	check("before the first reconcile", false)
+	s.graceStart = s.graceStart.Add(-startGrace)
+	check("during a slow first reconcile", false)
 
 	p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointIDOf("web")}})
 	check("before Docker lists the containers", false)
@@ -116,8 +117,15 @@ func TestComplete(t *testing.T) {
 	g.converged = false
 	check("before gossip converges", false)
 
-	s.started = s.started.Add(-startGrace)
+	s.graceStart = s.graceStart.Add(-startGrace)
 	check("if no other host responds", true)
+
+	g.members = append(g.members, cluster.Member{ID: "slow", State: cluster.Alive})
+	check("during the first reconcile of another host", false)
+
+	s.started = s.started.Add(-publishGrace)
+	s.graceStart = s.graceStart.Add(-startGrace)
+	check("if that host never publishes", true)
 }
 
 // TestReadiness runs one container per host. Its name describes its own state, and whether its plugin is stopped or its

@@ -156,6 +156,14 @@ func namesSize(records []cluster.Record) (size int) {
 	return size
 }
 
+// hasEndpoints reports whether the driver has provided the endpoints of this host.
+func (p *Publisher) hasEndpoints() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	return p.hasPublished
+}
+
 // hasAllNames reports whether the published records contain all local containers with all their names.
 func (p *Publisher) hasAllNames() bool {
 	p.mu.Lock()

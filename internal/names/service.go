@@ -76,6 +76,7 @@ type Service struct {
 	directory  Directory
 	remotes    map[cluster.HostID]*remoteHost // the other hosts whose records are in the directory
 	started    time.Time
+	graceStart time.Time // see startGrace
 	isComplete atomic.Bool
 	servers    map[string]*servedSandbox // by sandbox path
 	running    sync.WaitGroup
@@ -92,12 +93,13 @@ type Service struct {
 // NewService returns a Service. Call Run to start it.
 func NewService(cfg Config) *Service {
 	return &Service{
-		cfg:     cfg,
-		started: time.Now(),
-		servers: map[string]*servedSandbox{},
-		failed:  map[string]error{},
-		slots:   make(chan struct{}, maxConcurrentOpens),
-		engine:  make(chan struct{}, 1),
+		cfg:        cfg,
+		started:    time.Now(),
+		graceStart: time.Now(),
+		servers:    map[string]*servedSandbox{},
+		failed:     map[string]error{},
+		slots:      make(chan struct{}, maxConcurrentOpens),
+		engine:     make(chan struct{}, 1),
 	}
 }
 

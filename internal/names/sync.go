@@ -9,8 +9,9 @@ import (
 )
 
 const (
-	// startGrace is how long a plugin that has started may take to learn the names of the containers. Earlier knowledge
-	// is used until then.
+	// A plugin that has started may take publishGrace to publish its endpoints, and then startGrace to learn their names.
+	// Earlier knowledge is used until then.
+	publishGrace = 5 * time.Minute
 	startGrace   = 30 * time.Second
 	completePoll = 200 * time.Millisecond
 )
@@ -19,11 +20,29 @@ const (
 func (s *Service) IsComplete() bool { return s.isComplete.Load() }
 
 func (s *Service) sourcesAreComplete() bool {
-	if s.IsComplete() || time.Since(s.started) >= startGrace {
+	if s.IsComplete() {
+		return true
+	}
+
+	if time.Since(s.started) < publishGrace && s.awaitsEndpoints() {
+		s.graceStart = time.Now()
+		return false
+	}
+	if time.Since(s.graceStart) >= startGrace {
 		return true
 	}
 
 	return s.cfg.Gossip.Converged() && s.cfg.Publisher.hasAllNames() && !s.awaitsRemoteNames()
+}
+
+// awaitsEndpoints reports whether a running plugin has not finished its first reconcile, which is slow on an overloaded host.
+func (s *Service) awaitsEndpoints() bool {
+	hasPublished := map[cluster.HostID]bool{s.cfg.Host: s.cfg.Publisher.hasEndpoints()}
+	for _, stream := range s.cfg.Gossip.Streams() {
+		hasPublished[stream.Owner] = true
+	}
+
+	return slices.ContainsFunc(s.cfg.Gossip.Members(), func(m cluster.Member) bool { return m.State == cluster.Alive && !hasPublished[m.ID] })
 }
 
 // awaitsRemoteNames reports whether another plugin is still learning the names of possible backends. In a key rotation,
