@@ -50,6 +50,8 @@ func main() {
 		command("send ADDR PAYLOAD", "Send datagrams to an address, a broadcast address or a multicast group", new(sender)),
 		command("meet NAME [ADDR]...", "Exchange packets with other box meet processes until the input is closed, and print what arrives", new(meeting)),
 		command("stream ADDR", "Send a numbered stream to an echo server, and report loss, duplicates and gaps at the end", new(stream)),
+		program.Command("identify", "Run TCP and UDP servers that reply with the host name and the client's address", identify),
+		command("flows JSON", "Keep traffic to identify servers running, and print every disruption", new(flows)),
 		command("throughput ADDR", "Measure TCP throughput to the sink of serve", new(throughput)),
 		command("connections ADDR", "Measure TCP connections per second to the echo server", new(connections)),
 		command("datagrams ADDR", "Measure small datagrams per second returned by the echo server", new(datagrams)),
