@@ -27,7 +27,7 @@ var (
 		Code: "gateway-off", Level: Warning, CausedBy: []Code{HostSilent, HostFiltered},
 		Cause:  "Gateway host {hosts} is not responding, and {standin} has taken over the network's outbound traffic.",
 		Remedy: "Start {hosts}.",
-		More:   "The configured gateway takes over again as soon as it responds. See [overlay gateways](gateways.md#gateways-of-an-overlay).",
+		More:   "The configured gateway takes over again as soon as its plugin responds. See [overlay gateways](gateways.md#gateways-of-an-overlay).",
 	})
 	GatewayAbsent = declare(Kind{
 		Code: "gateway-absent", Level: Warning, CausedBy: []Code{HostOff, PluginOff, HostFiltered, GossipSilent, HostCut},
