@@ -131,7 +131,7 @@ func (l *stoppedLab) rebootWhileStopped(t *testing.T) {
 		awaitServiceBackends(t, b.host, "db1", l.peers["draining"][1:]...)
 		awaitProblem(t, b.host, problem.GatewayOff, "Gateway host host1")
 		awaitPrints(t, b.host, fmt.Sprintf("docker exec %s ping -c 1 -W 1 %s", b.name, outside), "status=0")
-		awaitPrints(t, b.host, "ping -c 1 -W 1 "+b.ip4, "status=0")
+		awaitPrints(t, b.host, "timeout 2 bash -c '</dev/tcp/"+b.ip4+"/7002'", "status=0")
 	}
 
 	t.Logf("the host was replaced %s after its boot", time.Since(booted).Round(100*time.Millisecond))
