@@ -98,35 +98,51 @@ func (l *homeLAN) staticRoutes(t *testing.T) {
 	b := run(t, h, "routed", "lan", "--restart", "always", "--stop-signal", "KILL")
 	defer removeBoxes(t, b)
 
-	awaitRoutes := func(want map[string]string) {
-		t.Helper()
-
-		for to, text := range want {
-			eventually(t, time.Minute, func() error {
-				if out, err := b.exec(t.Context(), "ip", "route", "get", to); !strings.Contains(out, text) {
-					return fmt.Errorf("the route is %q (%v), want %s", out, err, text)
-				}
-				return nil
-			})
-		}
-	}
-
-	awaitRoutes(map[string]string{"10.22.0.9": "via 10.96.0.2"})
+	awaitNextHops(t, b, map[string]string{"10.22.0.9": "via 10.96.0.2"})
 	docker(t, h, "network", "create", "--subnet", "10.23.0.0/16", "later")
 	for _, network := range []string{"macvlan", "named", "later"} {
 		docker(t, h, "network", "connect", network, b.name)
 	}
 
 	want := map[string]string{"10.9.0.1": "via 10.96.0.2", "10.20.0.1": "via 10.96.0.3", "10.21.0.9": "src 10.21.", "10.22.0.9": "src 10.22.", "10.23.0.9": "src 10.23."}
-	awaitRoutes(want)
+	awaitNextHops(t, b, want)
+
+	startVPN(t, b)
+	awaitNextHops(t, b, want)
 
 	docker(t, h, "restart", b.name)
-	awaitRoutes(want)
+	awaitNextHops(t, b, want)
 
 	if err := errors.Join(h.StopEngine(t.Context()), h.StartEngine(t.Context())); err != nil {
 		t.Fatal(err)
 	}
-	awaitRoutes(want)
+	awaitNextHops(t, b, want)
+}
+
+// awaitNextHops waits until the route of a container to each address contains a text.
+func awaitNextHops(t *testing.T, b *box, want map[string]string) {
+	t.Helper()
+
+	for to, text := range want {
+		eventually(t, time.Minute, func() error {
+			if out, err := b.exec(t.Context(), "ip", "route", "get", to); !strings.Contains(out, text) {
+				return fmt.Errorf("the route is %q (%v), want %s", out, err, text)
+			}
+			return nil
+		})
+	}
+}
+
+// startVPN gives a container a wide route, as OpenVPN does, and the rules of wg-quick.
+func startVPN(t *testing.T, b *box) {
+	t.Helper()
+
+	sh(t, b.host, "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' "+b.name+`) sh -ec '
+		ip link add vpn up type bridge
+		ip route add 10.16.0.0/12 dev vpn
+		ip route add default dev vpn table 51820
+		ip rule add not fwmark 51820 table 51820
+		ip rule add table main suppress_prefixlength 0'`)
 }
 
 // lostLeases starts a container on each host after the server has lost its leases. One host has the lowest address, so

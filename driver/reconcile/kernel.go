@@ -20,6 +20,7 @@ type Kernel interface {
 	InterfaceName(ctx context.Context, i kernel.Interface) (string, error)
 	RestoreInterface(ctx context.Context, i kernel.Interface) (bool, error)
 	ScopeLinkLocal(ctx context.Context, i kernel.Interface) (done bool, err error)
+	RankTableRoutes(sandboxes ...string) error
 	Fence(ctx context.Context, i kernel.Interface) (bool, error)
 	Reconnect(ctx context.Context, i kernel.Interface) (bool, error)
 }

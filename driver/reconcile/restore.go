@@ -126,8 +126,23 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 	}
 
 	res.problems = append(res.problems, r.invisibleProblems(now)...)
+	r.rankTableRoutes(want.Interfaces)
 	r.dropStale(notMoved, now)
 	return gone
+}
+
+// rankTableRoutes passes the sandboxes that have static routes from DHCP to the kernel.
+func (r *restorer) rankTableRoutes(planned []plan.Interface) {
+	var sandboxes []string
+	for _, h := range planned {
+		if len(h.TableRoutes) > 0 && !h.Endpoint.Gone {
+			sandboxes = append(sandboxes, h.Sandbox)
+		}
+	}
+
+	if err := r.cfg.Kernel.RankTableRoutes(sandboxes...); err != nil {
+		r.cfg.Log.WithError(err).Warn("a VPN client may override the static routes of a container; retrying in the next reconcile")
+	}
 }
 
 // recheckDue returns true once for each LAN interface, shortly after the interface appeared in its sandbox. The

@@ -307,6 +307,9 @@ func (f *Fake) InterfaceName(ctx context.Context, h kernel.Interface) (string, e
 // ScopeLinkLocal implements kernel.Kernel. It does nothing, because simulated containers have no link-local addresses.
 func (f *Fake) ScopeLinkLocal(context.Context, kernel.Interface) (bool, error) { return true, nil }
 
+// RankTableRoutes implements kernel.Kernel. It does nothing, because simulated containers have no routing rules.
+func (f *Fake) RankTableRoutes(...string) error { return nil }
+
 func (f *Fake) DefaultRouteElsewhere(ctx context.Context, h kernel.Interface) (four, six bool, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

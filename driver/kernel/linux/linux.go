@@ -50,6 +50,8 @@ type Kernel struct {
 	wg        wireGuardState
 	autoconf  autoconf
 
+	ruleWatchers ruleWatchers
+
 	sent atomic.Pointer[map[netip.Addr]time.Time] // see LastSent
 
 	// mu serializes Dump and Do, so that a dump never sees a partly applied Do and two calls never create an interface
@@ -81,6 +83,7 @@ func Open(c Config) (*Kernel, error) {
 		wg:        wireGuardState{access: a, file: c.Keys, observer: c.Observer},
 	}
 	k.autoconf.saved = map[autoconfKey]map[string]string{}
+	k.ruleWatchers.stop = map[string]func(){}
 	k.fastLinks.blocks = k.encryptedBlocks
 	if err := k.open(); err != nil {
 		k.Close()
@@ -119,6 +122,7 @@ func (k *Kernel) open() (err error) {
 
 // Close releases the sockets. It leaves the kernel configuration unchanged.
 func (k *Kernel) Close() {
+	_ = k.RankTableRoutes() // Stopping the watchers cannot fail.
 	k.fastLinks.close()
 	_ = k.wg.close(false) // keep the stored keys
 	if k.handle != nil {

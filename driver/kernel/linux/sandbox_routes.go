@@ -105,6 +105,7 @@ func moveToTable(in *netlink.Handle, l netlink.Link, h kernel.Interface) error {
 }
 
 // addTableRules gives sandboxTable precedence over the default route, but not over the other routes of the main table.
+// RankTableRoutes refines this order.
 func addTableRules(in *netlink.Handle) error {
 	specific := netlink.NewRule()
 	specific.Priority = mainRulePriority - 2
