@@ -266,7 +266,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	// Refresh the paths and subscribe before the first reconcile. That reconcile removes routes that are not in the
 	// plan, and no update after it may be missed.
 	d.paths.Refresh(ctx)
-	sources := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe(), d.hosts.Subscribe()}
+	sources := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe(), d.cfg.DHCP.Subscribe(), d.hosts.Subscribe()}
 	clusterChanged := d.cfg.Ledger.Subscribe()
 	g, ctx := errgroup.WithContext(ctx)
 	for _, changed := range sources {

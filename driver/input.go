@@ -47,6 +47,7 @@ func (d *Driver) planInputWithLeases() plan.Input {
 	input := d.planInput()
 	input.Claims = d.cfg.Addresses.Claims()
 	input.Unleased = d.cfg.Addresses.Unleased()
+	input.EndedHostLeases = d.cfg.DHCP.EndedHostLeases()
 	return input
 }
 

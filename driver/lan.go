@@ -22,6 +22,10 @@ type DHCP interface {
 	// chosen is true if the user specified that MAC address. Attach returns the options of the DHCP lease, which are
 	// zero if the address did not come from a DHCP server. It may block while waiting for the server.
 	Attach(ctx context.Context, pool cluster.PoolKey, a netip.Addr, mac cluster.MAC, chosen bool) (DHCPOptions, error)
+	// EndedHostLeases returns the host's own addresses whose DHCP leases have expired or were refused.
+	EndedHostLeases() map[cluster.PoolKey]netip.Addr
+	// Subscribe returns a channel that receives a value when leases change.
+	Subscribe() <-chan struct{}
 }
 
 // DHCPOptions holds the settings that come with a DHCP lease. Fields that the server did not send are zero.

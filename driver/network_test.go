@@ -168,7 +168,7 @@ func TestUnknownGatewayHost(t *testing.T) {
 
 // dhcpHook runs a function after a network has been validated and before it is registered in the cluster state.
 type dhcpHook struct {
-	DHCP
+	absent
 	do func()
 }
 

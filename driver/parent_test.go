@@ -354,6 +354,7 @@ func TestBlocksOfARenamedParent(t *testing.T) {
 
 // fakeDHCP serves the listed pools and returns the same options for every lease.
 type fakeDHCP struct {
+	absent
 	pools   map[string]bool
 	terms   DHCPOptions
 	userMAC cluster.MAC
@@ -383,6 +384,51 @@ func TestDHCPAndMACAddress(t *testing.T) {
 	})
 	h.ok(err)
 	h.check(f.userMAC == cluster.MAC{2, 0, 0, 0, 0, 0x77} && h.mac("web") == "02:00:00:00:00:77", "the server was told of "+f.userMAC.String())
+}
+
+// expiringDHCP is a DHCP client whose lease for the host's address can end.
+type expiringDHCP struct {
+	absent
+	ended   atomic.Bool
+	changed chan struct{}
+}
+
+func (f *expiringDHCP) Subscribe() <-chan struct{} { return f.changed }
+
+func (f *expiringDHCP) EndedHostLeases() map[cluster.PoolKey]netip.Addr {
+	if !f.ended.Load() {
+		return nil
+	}
+
+	return map[cluster.PoolKey]netip.Addr{pools("10.1.0.0/16")[0]: netip.MustParseAddr("10.1.0.9")}
+}
+
+// TestEndedHostLease checks that the host does not start to use an address without a DHCP lease, and that a restart of
+// the plugin does not remove an address that is in use.
+func TestEndedHostLease(t *testing.T) {
+	const address = "addr 10.1.0.9/32"
+
+	f := &expiringDHCP{changed: make(chan struct{}, 1)}
+	f.ended.Store(true)
+
+	h := newHost(t, t.TempDir())
+	h.dhcp = f
+	h.start(fastIntervals)
+	defer func() { h.stop() }()
+
+	h.lan("mode=macvlan", "host_access=on")
+	h.contains("addr fd01::9/128")
+	h.lacks(address)
+
+	f.ended.Store(false)
+	f.changed <- struct{}{}
+	h.awaitHas(address)
+
+	h.stop()
+	f.ended.Store(true)
+	h.start(fastIntervals)
+	h.ok(h.loop.Sync(anyContext, 0))
+	h.contains(address)
 }
 
 // TestDHCPIsRefused checks that networks that cannot reach a DHCP server are rejected at creation, with a suggested

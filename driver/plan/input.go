@@ -39,6 +39,7 @@ type Input struct {
 	// Local containers and their addresses.
 	Claims             []cluster.Claim                           // blocks that this host leases
 	Unleased           map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, mapped to container names
+	EndedHostLeases    map[cluster.PoolKey]netip.Addr            // the host's own addresses whose DHCP leases have ended
 	Orphans            []FoundInterface                          // interfaces in sandboxes that are not in the intent
 	LookupName         func(sandbox string) string               // returns a local container's name for problems, or ""; may be nil
 	SandboxScanPending bool                                      // the sandboxes have not been scanned yet

@@ -300,6 +300,7 @@ func (plan *Plan) addHostAccess(s *Segment, input Input, parent Parent, link fun
 		return
 	}
 	own := plan.leasedHostAddrs(s, input)
+	own = slices.DeleteFunc(own, func(a netip.Addr) bool { return input.awaitsDHCP(s, a) })
 	for _, a := range own {
 		plan.addAddress(host.Name, a)
 		for _, p := range s.Prefixes() {
@@ -322,6 +323,17 @@ func (plan *Plan) addHostAccess(s *Segment, input Input, parent Parent, link fun
 			}
 		}
 	}
+}
+
+// awaitsDHCP reports whether the host must not start to use its address, because the DHCP lease has ended. Like a
+// running container, the host keeps an address that it already uses, so that connections continue.
+func (input Input) awaitsDHCP(s *Segment, a netip.Addr) bool {
+	pool, _ := s.PoolOf(a)
+	hasAddress := func(d kernel.Device) bool {
+		return d.Name == HostLink(s.Pools) && slices.Contains(d.Addrs, netip.PrefixFrom(a, a.BitLen()))
+	}
+
+	return input.EndedHostLeases[pool] == a && !slices.ContainsFunc(input.Links, hasAddress)
 }
 
 // guardHostAccess restricts the host's interface to the local containers, so that other machines reach

@@ -175,6 +175,8 @@ type absent struct {
 }
 
 func (absent) Serves(cluster.PoolKey) bool                         { return false }
+func (absent) EndedHostLeases() map[cluster.PoolKey]netip.Addr     { return nil }
+func (absent) Subscribe() <-chan struct{}                          { return nil }
 func (absent) SocketMasked() bool                                  { return true }
 func (absent) DropsSize(context.Context, netip.AddrPort, int) bool { return false }
 func (absent) resolve(context.Context, []string) ([]netip.Addr, error) {

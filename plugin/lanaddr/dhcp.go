@@ -275,6 +275,25 @@ func (d *DHCP) ReplaceRefusedHostAddrs(ctx context.Context) error {
 	return nil
 }
 
+// EndedHostLeases implements driver.DHCP.
+func (d *DHCP) EndedHostLeases() map[cluster.PoolKey]netip.Addr {
+	out := map[cluster.PoolKey]netip.Addr{}
+	for _, s := range d.Keeper.Status() {
+		if !s.Lost || s.Idle {
+			continue
+		}
+
+		if pool := poolOf(s.Key.Group); bytes.Equal(s.Lease.ClientID, d.hostClientID(pool)) {
+			out[pool] = s.Key.Addr
+		}
+	}
+
+	return out
+}
+
+// Subscribe implements driver.DHCP.
+func (d *DHCP) Subscribe() <-chan struct{} { return d.Keeper.Subscribe() }
+
 // Held implements ipam.DHCP.
 func (d *DHCP) Held() map[cluster.PoolKey][]netip.Addr {
 	out := map[cluster.PoolKey][]netip.Addr{}

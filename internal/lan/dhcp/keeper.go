@@ -166,7 +166,7 @@ func (k *Keeper) replace(key Key, h *trackedLease) {
 	}
 	k.mu.Unlock()
 	notify.Send(k.wake)
-	if old == nil || h == nil || !sameTerms(old.Lease, h.Lease) || old.problem != h.problem {
+	if old == nil || h == nil || !sameTerms(old.Lease, h.Lease) || old.problem != h.problem || old.Expired(time.Now()) {
 		k.changed.Notify()
 	}
 }
@@ -346,5 +346,5 @@ func newestFirst(leases []Status) []Status {
 }
 
 // Subscribe returns a channel that receives a value when leases change. Changes that affect only their timestamps are
-// not signaled.
+// not signaled, unless the lease had expired.
 func (k *Keeper) Subscribe() <-chan struct{} { return k.changed.Subscribe() }

@@ -797,3 +797,31 @@ func TestKeeperDuplicateMAC(t *testing.T) {
 		}
 	})
 }
+
+// A lease that expires while the plugin is stopped counts as lost until the server grants the same address again.
+func TestKeeperStoppedBeyondExpiry(t *testing.T) {
+	withKeeper(t, func(k *keeperFixture) {
+		key := k.get("web")
+		k.takeLog()
+
+		k.stop()
+		time.Sleep(2 * time.Hour)
+		k.wantReceived()
+
+		var err error
+		k.Keeper, err = dhcp.NewKeeper(dhcp.Config{Store: k.disk, Log: &logrus.Logger{}, Client: &k.Client})
+		k.must(err)
+		k.stop = func() {}
+		k.wantStatus(true, "")
+
+		changed := k.Subscribe()
+		ctx, cancel := context.WithTimeout(k.Context(), 10*time.Second)
+		defer cancel()
+		k.must(k.Keeper.Run(ctx))
+
+		k.wantStatus(false, "")
+		if _, held := k.Keeper.Lease(key); !held || len(changed) == 0 {
+			k.Errorf("the address is held: %t; notifications: %d", held, len(changed))
+		}
+	})
+}
