@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/bbolt"
+
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -40,6 +42,7 @@ func testDHCPFaults(t *testing.T, engine string) {
 		{"retries", l.retries},
 		{"during-retry", l.duringRetry},
 		{"new-range", l.newRange},
+		{"expired-leases", l.expiredLeases},
 		{"no-router", l.noRouter},
 	})
 }
@@ -133,7 +136,7 @@ func awaitNextHops(t *testing.T, b *box, want map[string]string) {
 	}
 }
 
-// startVPN gives a container a wide route, as OpenVPN does, and the rules of wg-quick.
+// startVPN gives a container a wide route into a tunnel, and the rules of wg-quick.
 func startVPN(t *testing.T, b *box) {
 	t.Helper()
 
@@ -301,6 +304,60 @@ func (l *homeLAN) newRange(t *testing.T) {
 		_, err := h.Exec(t.Context(), "box", "tcp", "--timeout", "2s", b.ip4)
 		return err
 	})
+}
+
+// expiredLeases lets all leases expire while the plugin and the server are stopped. Addresses that are in use remain, but
+// the host does not configure its address again, as it would after a reboot, until the server grants it.
+func (l *homeLAN) expiredLeases(t *testing.T) {
+	h := l.Host(2)
+	b := run(t, h, "expired", "lan")
+	defer removeBoxes(t, b)
+
+	const showAddress = "ip -4 -br address show to " + homeSubnet
+	link, _, _ := strings.Cut(sh(t, h, showAddress), "@")
+
+	l.stopServer()
+	docker(t, h, "plugin", "disable", "-f", driverName)
+	expireLeases(t, h)
+	docker(t, h, "plugin", "enable", driverName)
+	awaitProblem(t, h, problem.DHCPLost)
+	sh(t, h, "box tcp "+b.ip4)
+
+	sh(t, h, "ip link delete "+link)
+	awaitPrints(t, h, "ip link show "+link, ",UP")
+	b.must(t, "ping", "-c", "1", "-w", "10", homeRouter)
+	if out := sh(t, h, showAddress); out != "" {
+		t.Errorf("the host uses an expired lease: %s", out)
+	}
+
+	l.resetServer(t, firstRange, "--dhcp-range=10.96.0.200,10.96.0.250")
+	kill(t, h) // The plugin requests the addresses when it starts, instead of a minute later.
+
+	awaitPrints(t, h, showAddress, l.awaitLease(t, "isthmus-host2"))
+	if ip := l.awaitLease(t, b.name); ip != b.ip4 {
+		t.Errorf("the container has %s, and a lease for %s", b.ip4, ip)
+	}
+}
+
+// expireLeases ends the stored DHCP leases of a stopped plugin, because dnsmasq grants at least two minutes.
+func expireLeases(t *testing.T, h *lab.Host) {
+	dir := lab.Must(t)(stateDir(t.Context(), h))
+
+	db, err := bbolt.Open(h.Path(dir+"/state.db"), 0o600, &bbolt.Options{Timeout: time.Minute})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+
+	store := dhcp.Bolt{DB: db}
+	leases, err := store.Load()
+	for key, lease := range leases {
+		lease.Expires = time.Now()
+		err = errors.Join(err, store.Put(key, lease))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
 }
 
 // noRouter follows the upgrade note for a server that names no router: a bridge network provides the published ports.
