@@ -389,7 +389,8 @@ func servicesOfSwarm(t *testing.T, s *site) {
 	}
 }
 
-// TestUpgradeServices uses service addresses while one host runs the last release, and downgrades the other host.
+// TestUpgradeServices uses service addresses while one host runs release 0.5.0, and downgrades another host as
+// docs/compatibility.md describes.
 func TestUpgradeServices(t *testing.T) {
 	t.Parallel()
 
@@ -414,9 +415,6 @@ func TestUpgradeServices(t *testing.T) {
 
 	lab.Must(t)("", replacePlugin(t.Context(), h, m.current))
 	awaitBackends(t, client, "web", web)
-	removeBoxes(t, client)
-	m.removeNetwork(t, "app", h)
 
-	lab.Must(t)("", replacePlugin(t.Context(), h, m.release))
-	m.awaitHealthy(t)
+	m.downgradeWithServices(t, h)
 }

@@ -188,6 +188,58 @@ func (m *mixed) reach(t *testing.T) {
 	})
 }
 
+// downgradeWithServices follows the manual on a host that has service addresses in the ordinary network "app", and in a
+// shared network that another host keeps using.
+func (m *mixed) downgradeWithServices(t *testing.T, h *lab.Host) {
+	must := lab.Must(t)
+	other := m.Host(3)
+	must("", replacePlugin(t.Context(), m.Host(2), m.current))
+	must("", replacePlugin(t.Context(), other, m.current))
+	m.awaitHealthy(t)
+
+	subnets := map[string]string{"app": "10.48.0.0/24", "shared": "10.49.0.0/24"}
+	m.createNetwork(t, "shared", []string{"--subnet", subnets["shared"], "-o", "vip.web=10.49.0.200", "-o", "everywhere=on"}, other)
+	client := run(t, other, "client", "shared")
+	awaitPrints(t, h, "docker network inspect shared", "vip.web")
+	awaitBackends(t, client, "web", backend(t, h, "before", "shared"))
+
+	var list *manualStep
+	var listed string
+
+	follow(t, "compatibility.md", "Removing service addresses before a downgrade",
+		func(step *manualStep) {
+			list = step
+			listed = step.run(h)
+		},
+		func(*manualStep) { removeContainers(t, h) },
+		func(step *manualStep) {
+			for line := range strings.Lines(listed) {
+				name := strings.Fields(line)[0]
+				step.run(h, "NETWORK", name, "FLAGS", fmt.Sprintf("-d %[1]s --ipam-driver %[1]s --subnet %s", driverName, subnets[name]))
+			}
+		},
+		func(*manualStep) {
+			time.Sleep(10 * time.Second) // The manual prescribes this time, in which a shared network would return.
+
+			if out := list.run(h); out != "" {
+				t.Fatalf("service addresses remain:\n%s", out)
+			}
+		},
+		func(*manualStep) { must("", replacePlugin(t.Context(), h, m.release)) },
+	)
+
+	m.awaitHealthy(t)
+	after := backend(t, h, "after", "shared")
+	awaitBackends(t, client, "web", after)
+	resolves(t, client, "web", &box{ip4: "10.49.0.200"})
+	resolves(t, after, "web", after)
+
+	must("", replacePlugin(t.Context(), h, m.current))
+	removeBoxes(t, after)
+	docker(t, h, "network", "rm", "shared")
+	awaitPrints(t, h, "docker network inspect shared", "vip.web")
+}
+
 // keepsSettings checks that the plugin requests the same mounts as the release and no additional privileges, and has all
 // of its settings with the same defaults.
 func keepsSettings(t *testing.T, old, present string) {
