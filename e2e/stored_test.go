@@ -32,7 +32,9 @@ var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344", "8217bac"}
 // just before that. The hosts had all modes, address spaces, named pools and published ports, and a third host was
 // removed with node rm. 0.2.0 (4f32766) adds everywhere=on. 0.3.0 (8a99f6a) adds encryption, external VTEPs and a
 // rotated key. 0.4.0 (ab21344) adds KEY_FILE, an IPv6 subnet that the cluster chose, and a cluster state that is large
-// enough for a journal. 0.5.0 (8217bac) adds network policies, which need state format 2, and DHCP leases.
+// enough for a journal. 0.5.0 (8217bac) adds network policies, which need state format 2, and DHCP leases. 0.6.0
+// (2c40db0) adds service addresses, which need state format 3, and the features in checkAdditions. The engines lack the
+// archived containers, so the unit tests of driver and internal/restart check the saved lists and the retries.
 //
 // A host's state is bound to its machine: host N has the machine ID N, the MAC address
 // 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
@@ -58,7 +60,26 @@ func TestStoredState(t *testing.T) {
 			}
 			s.awaitGeneration(t, generation, s.Hosts()...)
 			s.awaitAnswers(t, "networks", "endpoints", "ipam")
+
+			if commit == "2c40db0" {
+				s.checkAdditions(t)
+			}
 		})
+	}
+}
+
+// checkAdditions checks the features that the state of release 0.6.0 adds.
+func (s *storedSite) checkAdditions(t *testing.T) {
+	awaitPrints(t, s.Host(1), "ip -4 address", "10.97.0.130/32") // from DHCP, for host_access=on
+
+	const inSandboxes = "for ns in /run/docker/netns/*; do nsenter --net=$ns %s; done"
+	for _, h := range s.Hosts() {
+		awaitPrints(t, h, fmt.Sprintf(inSandboxes, "ip route get 198.51.100.1"), "via 10.97.0.2 dev eth0 table 121")
+		awaitPrints(t, h, fmt.Sprintf(inSandboxes, "nft list table inet isthmus_services"), "10.99.0.200", "fd00:99::200", "10.100.0.200")
+
+		// Only the removed host had this shared network.
+		docker(t, h, "network", "rm", "inherited")
+		awaitPrints(t, h, "docker network inspect inherited", "10.103.0.0/24")
 	}
 }
 
@@ -85,7 +106,7 @@ func (s *storedSite) enable(t *testing.T) {
 			if err := linkBinary(t.Context(), h); err != nil {
 				return err
 			}
-			_, err := h.Exec(t.Context(), "isthmus", "networks")
+			_, err := isthmus(t.Context(), h, "networks") // The archived state may have problems.
 			return err
 		})
 	}
@@ -177,6 +198,12 @@ func (s *storedSite) restore(t *testing.T, h *lab.Host, archive string) error {
 	if err := h.InstallPlugin(t.Context(), s.ref, "--disable", "key.source=/etc/isthmus.key", "JOIN=10.213.13.1,10.213.13.2", "ADVERTISE=10.213.13.0/24", fmt.Sprintf("NODE_NAME=dah%d", h.Index)); err != nil {
 		return err
 	}
+
+	// In the archive of 0.6.0, a network has the subnet of the lab, and a bridge network has the name of a shared network.
+	if _, err := h.Exec(t.Context(), "sh", "-ec", "ip address delete "+h.IP().String()+"/24 dev eth0; docker network create inherited"); err != nil {
+		return err
+	}
+
 	unpacked := t.TempDir()
 	if out, err := exec.CommandContext(t.Context(), "tar", "-xzf", archive+".tar.gz", "-C", unpacked).CombinedOutput(); err != nil {
 		return fmt.Errorf("unpack %s.tar.gz: %w: %s", archive, err, out)
@@ -208,8 +235,8 @@ func flat(path string, v any) []string {
 }
 
 // fromEngine matches the fields that come from the engine, which has none of the archived containers and networks.
-// The unmatched names of a network policy depend on the names of the containers.
-var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched)`)
+// The unmatched names of a network policy and the backends of a service depend on the names of the containers.
+var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched|services\[\d+\]\.backends)`)
 
 // permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
 // the archives are older than that: pools without a network, single addresses that are unused on this host, and the
@@ -225,6 +252,7 @@ func permanentPools(pools any, networks string) map[string]any {
 				blocks[text] = block
 			}
 		}
+		delete(blocks, "10.102.0.0/29") // In the archive of 0.6.0, this empty block is surplus, so host1 releases it.
 		delete(pool, "shares")
 		if pool["blocks"] = blocks; strings.Contains(networks, name) {
 			out[name] = pool

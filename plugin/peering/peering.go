@@ -46,6 +46,8 @@ var bgpBucket, bootKey = []byte("plugin.bgp"), []byte("boot")
 // extendedKey stores bgp.Config.Extended in the same bucket.
 var extendedKey = []byte("extended")
 
+func extendedRouters(b *bbolt.Bucket) []string { return strings.Fields(string(b.Get(extendedKey))) }
+
 // routerLinks adapts the driver to the interface that the BGP speaker needs.
 type routerLinks struct{ Driver }
 
@@ -95,7 +97,7 @@ func Open(c bgp.Config, db *bbolt.DB, vtep netip.Addr, id cluster.HostID, d Driv
 		}
 
 		c.Restarting = bytes.Equal(bucket.Get(bootKey), boot) && !d.Rebooted()
-		c.Extended = strings.Fields(string(bucket.Get(extendedKey)))
+		c.Extended = extendedRouters(bucket)
 
 		return bucket.Put(bootKey, boot)
 	})

@@ -2,7 +2,10 @@ package peering
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
+
+	"github.com/isthmus-net/isthmus/plugin/stored/storedtest"
 )
 
 func TestRouterID(t *testing.T) {
@@ -11,5 +14,18 @@ func TestRouterID(t *testing.T) {
 		if err != nil || got != netip.MustParseAddr(want) {
 			t.Errorf("%s: %v, %v; want %s", vtep, got, err, want)
 		}
+	}
+}
+
+// TestStoredCapabilities reads the routers that accepted IPv6 next hops for IPv4 routes under release 0.6.0.
+func TestStoredCapabilities(t *testing.T) {
+	tx, err := storedtest.Open(t, "../../e2e/testdata/2c40db0/host2.tar.gz").Begin(false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer tx.Rollback()
+
+	if got := extendedRouters(tx.Bucket(bgpBucket)); !slices.Equal(got, []string{"fd00:13::fe"}) {
+		t.Errorf("the routers are %q", got)
 	}
 }

@@ -1,12 +1,9 @@
 package stored
 
 import (
-	"archive/tar"
 	"bytes"
-	"compress/gzip"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"os"
 	"path/filepath"
@@ -14,35 +11,14 @@ import (
 	"testing"
 
 	"go.etcd.io/bbolt"
+
+	"github.com/isthmus-net/isthmus/plugin/stored/storedtest"
 )
 
 // firstRelease extracts a database written by release 0.1.0 into a temporary directory.
 func firstRelease(t *testing.T) (dir string) {
 	t.Helper()
-	f, err := os.Open("../../e2e/testdata/9081024/host1.tar.gz")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	z, err := gzip.NewReader(f)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for files := tar.NewReader(z); ; {
-		h, err := files.Next()
-		if err != nil {
-			t.Fatal(err)
-		}
-		if filepath.Base(h.Name) != "state.db" {
-			continue
-		}
-		b, err := io.ReadAll(files)
-		dir = t.TempDir()
-		if err = errors.Join(err, os.WriteFile(filepath.Join(dir, "state.db"), b, 0o600)); err != nil {
-			t.Fatal(err)
-		}
-		return dir
-	}
+	return storedtest.Extract(t, "../../e2e/testdata/9081024/host1.tar.gz")
 }
 
 func content(t *testing.T, file string) []byte {
@@ -98,18 +74,26 @@ func renameBucket(from, to string) migration {
 	}
 }
 
-// TestFormatOfTheFirstRelease checks that opening a database of release 0.1.0 does not change it, so that a downgrade
-// remains possible.
-func TestFormatOfTheFirstRelease(t *testing.T) {
-	dir := firstRelease(t)
-	file := filepath.Join(dir, "state.db")
-	before := content(t, file)
-	db, err := Open(dir, "this")
-	if got := values(t, db, err); len(got) == 0 {
-		t.Fatal("it is empty")
+// TestFormatsOfReleases checks that opening the database of a release does not change it, so that a downgrade remains
+// possible.
+func TestFormatsOfReleases(t *testing.T) {
+	archives, err := filepath.Glob("../../e2e/testdata/*/host?.tar.gz")
+	if err != nil || len(archives) == 0 {
+		t.Fatalf("found no archives: %v", err)
 	}
-	if !bytes.Equal(content(t, file), before) {
-		t.Error("the database changed")
+
+	for _, archive := range archives {
+		dir := storedtest.Extract(t, archive)
+		file := filepath.Join(dir, "state.db")
+		before := content(t, file)
+
+		db, err := Open(dir, "this")
+		if got := values(t, db, err); len(got) == 0 {
+			t.Errorf("the database of %s is empty", archive)
+		}
+		if !bytes.Equal(content(t, file), before) {
+			t.Errorf("the database of %s changed", archive)
+		}
 	}
 }
 
