@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -162,47 +161,4 @@ func TestPolicyRefusals(t *testing.T) {
 	change(old)
 	docker(t, h, "run", "--rm", "--network", "open", lab.Image, "true")
 	refused(withOptions("open", "allow_from=any:80"), "allow_from")
-}
-
-// TestMissedDisconnect disconnects containers while the plugin is stopped. It is slow, because Docker retries each request.
-func TestMissedDisconnect(t *testing.T) {
-	t.Parallel()
-	s := newSite(t, lab.Config{Hosts: 1, Engine: policyEngine})
-	h := s.Host(1)
-	s.createNetwork(t, "app", strings.Fields("--subnet 10.76.0.0/24 -o vip.web=10.76.0.200"))
-
-	web := run(t, h, "web", "app")
-	lists := []string{"allow_from=web:80"}
-	changed := restricted(t, h, "changed", "app", lists)
-	left := restricted(t, h, "left", "app", lists)
-	stays := restricted(t, h, "stays", "app", lists)
-	checkAttempts(t, allowed(web, stays.ip4, "http:80"), denied(web, changed.ip4, "tcp:7000"))
-
-	docker(t, h, "plugin", "disable", "-f", driverName)
-	sh(t, h, "docker network disconnect app changed & docker network disconnect app left && wait $!")
-	docker(t, h, "plugin", "enable", driverName)
-
-	docker(t, h, "network", "connect", "--driver-opt", "allow_from=web:7000", "app", changed.name)
-	if err := changed.inspect(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-
-	checkAttempts(t,
-		allowed(web, changed.ip4, "tcp:7000"),
-		denied(web, changed.ip4, "http:80"),
-		allowed(changed, "10.76.0.200", "tcp:7000"),
-		allowed(web, stays.ip4, "http:80"),
-		denied(web, stays.ip4, "tcp:7000"),
-	)
-
-	eventually(t, 30*time.Second, func() error {
-		pid := docker(t, h, "inspect", "-f", "{{.State.Pid}}", left.name)
-		out := sh(t, h, "nsenter -n -t "+pid+" sh -ec 'nft list tables; ss -Hlntu src 127.0.0.12; grep ^XDP /proc/net/protocols || true'")
-		if regexp.MustCompile(`isthmus|127\.0\.0\.12|XDP +\d+ +[1-9]`).MatchString(out) {
-			return fmt.Errorf("the container that has left its last network still has:\n%s", out)
-		}
-
-		return nil
-	})
-	s.awaitHealthy(t)
 }

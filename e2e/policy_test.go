@@ -51,6 +51,7 @@ func testPolicy(t *testing.T, engine string) {
 		s.part("invalid", refusesInvalidLists),
 		s.part("defaults", policyDefaults),
 		s.part("router-advertisement", policyWithAutoconfiguration),
+		s.part("killed-during-disconnect", killedDuringDisconnect),
 	})
 }
 
@@ -310,6 +311,36 @@ func policyAfterAddressReuse(t *testing.T, s *site) {
 		}
 		return err
 	})
+}
+
+// killedDuringDisconnect kills the plugin between Leave and DeleteEndpoint, when Docker returns the interface to the host.
+func killedDuringDisconnect(t *testing.T, s *site) {
+	h := s.Host(1)
+	s.createNetwork(t, "back", strings.Fields("--subnet 10.69.0.0/24 -o vip.client=10.69.0.200"), h)
+
+	client := restricted(t, h, "client", "back", nil)
+	server := restricted(t, h, "server", "back", []string{"allow_from=client:80"})
+	checkAttempts(t, allowed(client, server.ip4, "http:80"))
+
+	sh(t, h, `docker network disconnect back server &
+		while kill -0 $! && ! grep -q is-e /proc/net/dev; do :; done
+		kill -9 `+pluginPID(t, h)+`; wait $!`)
+
+	pid := docker(t, h, "inspect", "-f", "{{.State.Pid}}", server.name)
+	eventually(t, 30*time.Second, func() error {
+		if out := sh(t, h, "nsenter -n -t "+pid+" nft list tables"); strings.Contains(out, "isthmus") {
+			return fmt.Errorf("a container without networks has these tables:\n%s", out)
+		}
+
+		return nil
+	})
+
+	docker(t, h, "network", "connect", "--driver-opt", "allow_from=client:7000", "back", server.name)
+	if err := server.inspect(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	checkAttempts(t, allowed(client, server.ip4, "tcp:7000"), denied(client, server.ip4, "http:80"), allowed(server, "10.69.0.200", "tcp:7000"))
 }
 
 // expectTrace runs isthmus trace, and checks its exit status and that its output contains a text.
