@@ -5,6 +5,7 @@
 //	join.go, ports.go         and waits for a reconcile that includes the edit
 //	register.go               registers a new network in the cluster state
 //	registrar.go              keeps this host's networks in the cluster state up to date
+//	protection.go             keeps networks that an older cluster state would weaken
 //	addresses.go              addresses that containers and the host may use
 //	store.go                  persistence of the intent
 //	inventory.go              interfaces found on this host and in its sandboxes

@@ -177,8 +177,12 @@ func (d *Driver) site(ctx context.Context, n intent.Network) (plan.CheckInput, e
 }
 
 // definitionWithoutVLAN returns the definition that the network's options request, with the VLAN left empty so that it
-// matches any VLAN.
+// matches any VLAN. An encrypted network requests encryption even if it has only inherited the option.
 func (d *Driver) definitionWithoutVLAN(n intent.Network) cluster.Definition {
+	if intent.Encrypted(n.Def) {
+		n.Options.Encrypt = n.Def.Encrypt
+	}
+
 	def := d.requestedDefinition(n, d.planInput())
 	def.VLAN = ""
 	return def

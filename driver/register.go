@@ -42,6 +42,15 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 		r.awaitRemoval(ctx, n, requested)
 	}
 	agreed, known := r.ledger.State().NetworkOf(n.Pools)
+	for _, local := range r.store.Intent().Networks {
+		if !slices.Equal(local.Pools, agreed.Pools) {
+			continue
+		}
+		if err := checkProtection(local, agreed.Def, local.Options); err != nil {
+			return agreed, fmt.Errorf("network %s has the same subnets, and %w; use that network, or choose other subnets", intent.ShortID(local.ID), err)
+		}
+	}
+
 	others := r.neededByOthers(agreed)
 	switch {
 	case !known:

@@ -149,19 +149,29 @@ func (r *registrar) inSync(reg *cluster.State, in *intent.Intent, m intent.Merge
 	})
 }
 
-// addHolder registers this host as a holder of a network and adopts the cluster's definition of it.
+// addHolder registers this host as a holder of a network and adopts the cluster's definition of it, unless that
+// definition is weaker.
 func (r *registrar) addHolder(ctx context.Context, reg *cluster.State, m intent.Merged) error {
 	needed := func(in *intent.Intent) bool { return in.Defines(m.Pools, m.Def) }
 	return r.inBackground(ctx, m.Pools, needed, func(ctx context.Context) error {
-		n, ok := reg.NetworkOf(m.Pools)
-		var err error
-		if !ok || !n.HeldBy(r.host) {
-			n, err = r.attach(ctx, m.Network, m.Def, r.driver.definitionWithoutVLAN(m.Network))
+		n, _ := reg.NetworkOf(m.Pools)
+
+		isWeaker := len(n.Holders) > 0 && checkProtection(m.Network, n.Def, m.Options) != nil
+		if !n.HeldBy(r.host) && !isWeaker {
+			var err error
+			if n, err = r.attach(ctx, m.Network, m.Def, r.driver.definitionWithoutVLAN(m.Network)); err != nil {
+				r.noteRefusal(m.Cluster, err)
+				return err
+			}
 		}
-		r.noteRefusal(m.Cluster, err)
-		if err != nil {
-			return err
+
+		disagreement := checkProtection(m.Network, n.Def, m.Options)
+		r.noteRefusal(n.ID, disagreement)
+
+		if disagreement != nil {
+			return r.keepDefinition(ctx, m.Def, n)
 		}
+
 		return r.adopt(n)
 	})
 }
@@ -266,15 +276,20 @@ func (r *registrar) adopt(n cluster.Network) error {
 	err := r.store.Edit(func(in *intent.Intent) error {
 		for id, local := range in.Networks {
 			if slices.Equal(local.Pools, n.Pools) && (local.Cluster != n.ID || local.Def != n.Def) {
-				local.Cluster, local.Def, changed = n.ID, n.Def, true
+				swapNumbers(in, local, n)
+
+				local.Cluster = n.ID
+				local.Def = n.Def
+				changed = true
 				in.Networks[id] = local
 			}
 		}
 		return nil
 	})
 	if changed && err == nil {
-		r.log.WithField("network", intent.PoolText(n.Pools)).Info("adopted the cluster's definition of a network")
+		r.log.WithField("network", intent.PoolText(n.Pools)).Info("updated a network from the cluster state")
 		r.loop.Wake()
+		r.wake()
 	}
 	return err
 }

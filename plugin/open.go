@@ -297,6 +297,8 @@ func (n *instance) openEngineClients() (err error) {
 		UsesPool:  func(pool cluster.PoolKey) bool { return n.driver.UsesPool(pool) },
 		Remedy:    environment.SocketRemedy(),
 		Log:       n.componentLog("everywhere"),
+
+		CheckProtection: func(network string, by cluster.Network) error { return n.driver.CheckProtection(network, by) },
 	})
 
 	return err

@@ -247,6 +247,7 @@ func (plan *Plan) joinedNetworks(input Input) (out [][2]uint32) {
 			to, known := input.subnet(cluster.PoolKey{Space: from.Pools[0].Space, Prefix: p})
 			a, b := here[from.ID], here[to.ID]
 			switch {
+			case a != nil && !slices.Contains(intent.SplitPrefixes(a.Def.RouteTo), p): // this host has kept its own definition
 			case !known && a != nil:
 				plan.report(a.Pools, problem.New(problem.RouteToUnknown, problem.Facts{Address: p.String()}))
 			case !known:

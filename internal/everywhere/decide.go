@@ -81,6 +81,8 @@ type view struct {
 	kept      map[string]string // Shared.ID of each Docker network that was kept because containers use it
 
 	justRemoved map[string]bool // names of the networks that the user removed less than graceTime ago
+
+	checkProtection func(network string, by cluster.Network) error // see Config
 }
 
 // keptInUse reports whether removing the network failed because containers use it, while it was linked to the same
@@ -247,8 +249,18 @@ func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, pr
 
 // replace removes a local network in favor of the shared network with the same name. If hosts concurrently create a
 // network without specifying a subnet, they get different subnets, and the network that is shared first wins.
+//
+// A less secure network wins only if a user has removed the local network from the cluster.
 func (d *decision) replace(v view, n Network, by cluster.Network) {
-	if !v.keptInUse(n, d.state.Networks[n.ID]) {
+	own := d.state.Networks[n.ID]
+
+	wasRemoved := own.Committed && own.Epoch == epochOf(v.registry)
+	if err := v.checkProtection(n.ID, by); err != nil && !wasRemoved {
+		d.problems = append(d.problems, unagreedNetwork(n, err))
+		return
+	}
+
+	if !v.keptInUse(n, own) {
 		d.remove = append(d.remove, n)
 		return
 	}
@@ -266,6 +278,10 @@ func (d *decision) shareNetwork(v view, n Network, own localNetwork) {
 		d.problems = append(d.problems, problem.New(problem.NetworkLocal, problem.Facts{
 			Subject: n.Template.Name, Address: prefixes(at), Words: problem.Words{"other": at.Shared.Name},
 		}))
+		return
+	}
+	if v.checkProtection(n.ID, at) != nil { // The driver cannot replace the definition of a shared network.
+		d.pending = true
 		return
 	}
 	if own.Shared == "" || own.Committed {
@@ -395,6 +411,17 @@ func otherNetwork(r *cluster.State, shared cluster.Network) problem.Problem {
 	return problem.New(problem.NetworkOther, problem.Facts{
 		Subject: shared.Shared.Name, Address: prefixes(shared), Words: problem.Words{"by": r.HostName(shared.Shared.Host)},
 	})
+}
+
+// unagreedNetwork returns the problem for a network that is more secure than the shared network of the same name. It
+// names the network as the driver does, so that the status shows the problem only once.
+func unagreedNetwork(n Network, why error) problem.Problem {
+	var pools []string
+	for _, p := range n.Template.Pools() {
+		pools = append(pools, p.String())
+	}
+
+	return problem.New(problem.NetworkUnagreed, problem.Facts{Network: strings.Join(pools, " + "), Seen: why.Error()})
 }
 
 func list(names []string) string {

@@ -72,6 +72,10 @@ type Config struct {
 	UsesPool  func(cluster.PoolKey) bool // reports whether a network of the driver uses a pool
 	Remedy    string                     // instructions for giving the plugin access to the engine's socket
 	Log       logrus.FieldLogger
+
+	// CheckProtection returns an error if a Docker network could lose encryption or isolation by being replaced with a
+	// network of the cluster. It must not block.
+	CheckProtection func(network string, by cluster.Network) error
 }
 
 // Loop keeps the local Docker networks in sync with the cluster's shared networks. Its methods are safe for concurrent
@@ -221,7 +225,7 @@ func (l *Loop) step(ctx context.Context) (*decision, error) {
 // plan decides on the next actions and stores the state that must be persisted before they run. It returns nil while
 // the local copy of the cluster state is older than changes that this host has already seen.
 func (l *Loop) plan(ctx context.Context) (*decision, error) {
-	v := view{host: l.Host, registry: l.Ledger.State(), driver: map[string]bool{}}
+	v := view{host: l.Host, registry: l.Ledger.State(), driver: map[string]bool{}, checkProtection: l.CheckProtection}
 	l.mu.Lock()
 	old := !l.Ledger.Fresh() || v.registry.Index < l.index
 	l.mu.Unlock()

@@ -16,6 +16,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 func newFaultFreeSim(t *testing.T) *sim {
@@ -269,6 +270,48 @@ func TestStaleClusterState(t *testing.T) {
 	h.loop.converge(t.Context())
 	if len(h.networks) != 1 {
 		t.Errorf("it has %v", h.networks)
+	}
+}
+
+// TestLessSecureNetwork checks that a user can end the encryption of an unused network, but a restored backup cannot.
+func TestLessSecureNetwork(t *testing.T) {
+	for _, isRestored := range []bool{false, true} {
+		w, h := shared(t)
+		w.converge(t.Context())
+		backup := w.r
+
+		step := func(h *host) {
+			h.sync()
+			h.loop.converge(t.Context())
+		}
+		recreate := func(options ...string) {
+			user := w.hosts[0]
+			user.drop(user.loop.LocalNetworks()[0])
+			step(user)
+			user.add(app(options...))
+			step(user)
+		}
+
+		recreate("everywhere", "encrypt")
+		w.converge(t.Context())
+		encrypted := h.loop.LocalNetworks()[0]
+
+		if isRestored {
+			w.rebuild(backup)
+		} else {
+			recreate("everywhere")
+		}
+
+		for range 2 {
+			h.start()
+			step(h)
+
+			_, isKept := h.networks[encrypted]
+			_, isReported := problem.Find(h.loop.Problems(), problem.NetworkUnagreed)
+			if isKept != isRestored || isReported != isRestored {
+				t.Errorf("restored: %t, kept: %t, reported: %t", isRestored, isKept, isReported)
+			}
+		}
 	}
 }
 

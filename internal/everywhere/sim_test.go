@@ -123,7 +123,16 @@ func (h *host) start() {
 		h.w.t.Fatal(err)
 	}
 	h.loop.grace = 0
+	h.loop.CheckProtection = h.checkProtection
 	h.sync()
+}
+
+func (h *host) checkProtection(id string, by cluster.Network) error {
+	if by.Shared != nil && by.Shared.Options["encrypt"] == "" && h.networks[id].Template.Options["encrypt"] != "" {
+		return errors.New("encrypt differs")
+	}
+
+	return nil
 }
 
 func (h *host) usesPool(pool cluster.PoolKey) bool {

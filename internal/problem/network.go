@@ -63,9 +63,10 @@ var (
 	NetworkUnagreed = declare(Kind{
 		Code: "network-unagreed", Level: Warning, CausedBy: []Code{VotersAway, RegistryAway},
 		Cause:  "The network works locally, but this host could not register it with the cluster: {seen}.",
-		Remedy: "If this persists although {run} shows all voters as alive, recreate the network with the same subnets and options as on the other hosts.",
+		Remedy: "If this persists although {run} shows all voters as alive, recreate the network where its options are wrong. Keep its encryption and allow lists.",
 		Run:    "isthmus members", On: Here,
-		More: "Hosts [must agree](settings.md#options-that-must-match-on-all-hosts) on the subnets and options of a network.",
+		More: "Hosts [must agree](settings.md#options-that-must-match-on-all-hosts) on the subnets and options of a network. " +
+			"After a restore, see [networks that are newer than the backup](backup.md#networks-that-are-newer-than-the-backup).",
 	})
 	ModeUnknown = declare(Kind{
 		Code: "mode-unknown", Level: Fault,

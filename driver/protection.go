@@ -1,0 +1,80 @@
+package driver
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// A cluster state that was restored or recovered can be older than the networks of this host. The host then keeps each
+// network that the cluster's definition could make less secure.
+
+// checkProtection returns an error if a definition or options could weaken a local network.
+func checkProtection(local intent.Network, def cluster.Definition, options intent.Options) error {
+	weakened := local.WeakenedBy(def, options)
+	if len(weakened) == 0 {
+		return nil
+	}
+
+	return fmt.Errorf("the cluster's definition differs in %s and may be less secure, so this host keeps its own", cluster.FormatList(weakened))
+}
+
+// CheckProtection returns an error if replacing a Docker network with a network of the cluster could weaken it.
+func (d *Driver) CheckProtection(network string, by cluster.Network) error {
+	local, ok := d.store.Intent().Networks[network]
+	if !ok {
+		return nil
+	}
+	if by.Shared == nil {
+		return checkProtection(local, by.Def, local.Options)
+	}
+
+	options, err := intent.ParseOptions(by.Shared.Options, d.cfg.Ledger.State().HostName(d.cfg.Host))
+	if err != nil {
+		return fmt.Errorf("compare the network with the cluster's definition: %w", err)
+	}
+	options.Internal = by.Shared.Internal
+
+	return checkProtection(local, by.Def, options)
+}
+
+// keepDefinition keeps the local definition of a network instead of the weaker definition in n.
+func (r *registrar) keepDefinition(ctx context.Context, own cluster.Definition, n cluster.Network) error {
+	// Take the cluster's ID and VNI, because the cluster may assign the local values to another network.
+	if own.VNI != 0 && n.Def.VNI != 0 {
+		own.VNI = n.Def.VNI
+	}
+	n.Def = own
+
+	if err := r.adopt(n); err != nil {
+		return err
+	}
+	if n.Shared != nil || !n.HeldBy(r.host) {
+		return nil
+	}
+
+	// Once the weaker definition has no holders, addHolder replaces it.
+	return r.detach(ctx, cluster.Command{DetachNetwork: &cluster.DetachNetwork{Network: n.ID}})
+}
+
+// swapNumbers gives the previous ID and VNI of a network to the other local networks that still have its new values.
+// Until they are registered again, those networks would otherwise share its definition or its VXLAN device.
+func swapNumbers(in *intent.Intent, before intent.Network, now cluster.Network) {
+	for id, other := range in.Networks {
+		if slices.Equal(other.Pools, now.Pools) {
+			continue
+		}
+
+		if other.Cluster == now.ID {
+			other.Cluster = before.Cluster
+		}
+		if other.Def.VNI == now.Def.VNI && now.Def.VNI != 0 && before.Def.VNI != 0 {
+			other.Def.VNI = before.Def.VNI
+		}
+
+		in.Networks[id] = other
+	}
+}
