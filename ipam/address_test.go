@@ -136,9 +136,9 @@ func TestStaticAddresses(t *testing.T) {
 		}
 		wantErr(t, err, c.want)
 	}
-	h2.holders[addr("10.0.0.200")] = "far on h1"
+	h2.holders[addr("10.0.0.200")] = "h1"
 	_, err := h2.start(id, "10.0.0.200", "new")
-	wantErr(t, err, "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by far on h1; choose another address or release this one first")
+	wantErr(t, err, "address 10.0.0.200 of subnet 10.0.0.0/24 is in use by host h1 or one of its containers; choose another address")
 	delete(h2.holders, addr("10.0.0.200"))
 
 	// Once the address is free, it can move to the other host and back.

@@ -168,12 +168,19 @@ func (b *blockManager) leaseExact(ctx context.Context, p *pool, a netip.Addr) er
 	}
 	c := cluster.Command{GrantExact: &cluster.GrantExact{Pool: p.key, Addr: a}}
 	err := b.acquire(ctx, p, c)
-	if held, ok := asRefusal(err, cluster.Held); ok && len(held.Holders) > 0 {
+
+	for range recallRounds {
+		held, ok := asRefusal(err, cluster.Held)
+		if !ok || len(held.Holders) == 0 {
+			break
+		}
 		if err := b.recallExact(ctx, p, a, held.Holders[0]); err != nil {
 			return err
 		}
+
 		err = b.acquire(ctx, p, c)
 	}
+
 	if isRefusal(err) {
 		return err
 	}
@@ -426,5 +433,9 @@ func (p *pool) drainRecalled(a netip.Addr) error {
 	case p.Taken(a):
 		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is being assigned to a container or a gateway on %s; choose another address", a, p.key, r.HostName(host)))
 	}
+
+	// Leasing ahead could take the address back before the other host leases it.
+	p.leaseAheadAfter = p.holdings.cfg.Now().Add(leaseAheadPause)
+
 	return p.drainAddress(r, a)
 }

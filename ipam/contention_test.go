@@ -332,3 +332,34 @@ func BenchmarkRecall(b *testing.B) {
 	}
 	took.report(b)
 }
+
+// TestRecallInSmallSubnet checks that --ip gets a free address from a host that is short of addresses itself.
+func TestRecallInSmallSubnet(t *testing.T) {
+	for _, grantInFlight := range []bool{false, true} {
+		l := newLab(t, "h1", "h2")
+		holder, h := l.hosts[0], l.hosts[1]
+		id := must[string](t)(holder.network("10.0.0.0/29", "", ""))
+
+		var last netip.Addr
+		for range 5 {
+			last = must[netip.Addr](t)(holder.start(id, "", ""))
+		}
+
+		must[string](t)(h.network("10.0.0.0/29", "", ""))
+		l.advance(leaseAheadPause)
+		holder.stop(id, last)
+
+		holder.afterRecall = func() {
+			if grantInFlight {
+				grantInFlight = false
+				_ = holder.blocks.lease(t.Context(), holder.get(keyOf(id)), netip.Prefix{}, 1)
+			}
+
+			holder.runBackground()
+		}
+
+		if _, err := h.start(id, last.String(), "web"); err != nil {
+			t.Error(err)
+		}
+	}
+}

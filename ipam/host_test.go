@@ -34,6 +34,8 @@ type lab struct {
 // host is one host of a lab. It also simulates the parts of Docker and of the network driver that the IPAM interacts
 // with.
 type host struct {
+	afterRecall func() // runs after the host has handled a recall, if set
+
 	*IPAM
 	*ledgertest.Host
 	lab  *lab
@@ -217,6 +219,10 @@ func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey
 			<-ctx.Done()
 			return ctx.Err()
 		default:
+			if h.afterRecall != nil {
+				defer h.afterRecall()
+			}
+
 			return h.HandleRecall(ctx, key, a)
 		}
 	}

@@ -70,8 +70,8 @@ type Driver interface {
 	AddressInUse(cluster.PoolKey, netip.Addr) bool
 	// HasEndpoint is like Live, but considers only endpoints that Docker created.
 	HasEndpoint(cluster.PoolKey, netip.Addr) bool
-	// AddressOwner describes the user of an address anywhere in the cluster, such as "web on host2". It returns "" if no
-	// user is known.
+	// AddressOwner returns the name of the host that uses an address, for itself or for a container. It returns "" if no
+	// such host is known.
 	AddressOwner(cluster.PoolKey, netip.Addr) string
 }
 

@@ -111,8 +111,8 @@ func (b *blockManager) recallUntilOne(ctx context.Context, key cluster.PoolKey, 
 // recallExact asks the host whose block contains an address to release that address. An error names the user of the
 // address, or the host that did not respond.
 func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
-	if who := b.cfg.Driver.AddressOwner(p.key, a); who != "" {
-		return errUsedBy(p, a, who)
+	if host := b.cfg.Driver.AddressOwner(p.key, a); host != "" {
+		return fmt.Errorf("address %s of subnet %s is in use by host %s or one of its containers; choose another address", a, p.key, host)
 	}
 	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
 	defer cancel()
