@@ -26,6 +26,7 @@ func (i *IPAM) allocateInAny(ctx context.Context, p *pool, within netip.Prefix, 
 		return netip.PrefixFrom(a, p.key.Prefix.Bits()), err
 	}
 	text := full.text
+	temporary := problem.IsTemporary(err)
 	for _, q := range i.otherSubnets(p) {
 		for _, within := range locked(q, (*poolState).ranges) {
 			a, err := i.allocate(ctx, q, within, name)
@@ -36,7 +37,11 @@ func (i *IPAM) allocateInAny(ctx context.Context, p *pool, within netip.Prefix, 
 				return netip.Prefix{}, err
 			}
 			text += "; " + full.text
+			temporary = temporary || problem.IsTemporary(err)
 		}
+	}
+	if temporary {
+		return netip.Prefix{}, problem.Temporary(&poolFullError{text, false})
 	}
 	return netip.Prefix{}, &poolFullError{text, false}
 }
@@ -177,6 +182,8 @@ func (p *pool) fullError(within netip.Prefix, unresponsive []cluster.HostID) err
 			verb, possessive = "are", "their"
 		}
 		text += fmt.Sprintf(" (%s %s not responding, so %s unused addresses cannot be reclaimed now; `isthmus node rm` releases the addresses of a host that is permanently gone)", strings.Join(names, ", "), verb, possessive)
+
+		return problem.Temporary(&poolFullError{text, false})
 	}
 	return &poolFullError{text, false}
 }
@@ -266,7 +273,8 @@ func (p *pool) commitAllocation(a netip.Addr, s lease.Step) error {
 	b, ok := p.Covering(a)
 	p.holdings.mu.Unlock()
 	if !ok || b.Draining {
-		return errors.Join(fmt.Errorf("address %s: this host lost the lease on the block during the allocation; try again", a), p.free(a))
+		lost := fmt.Errorf("address %s: this host lost the lease on the block during the allocation; try again", a)
+		return errors.Join(problem.Temporary(lost), p.free(a))
 	}
 	return nil
 }

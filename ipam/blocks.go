@@ -40,7 +40,7 @@ func (b *blockManager) lockProposals(ctx context.Context, p *pool) (done func(),
 		if why := locked(p, func(s *poolState) string { return s.problem }); why != "" {
 			err = errors.New(why)
 		}
-		return nil, fmt.Errorf("wait for an earlier request on pool %s: %w", p.key, err)
+		return nil, problem.Temporary(fmt.Errorf("wait for an earlier request on pool %s: %w", p.key, err))
 	}
 }
 
@@ -181,6 +181,9 @@ func (b *blockManager) leaseExact(ctx context.Context, p *pool, a netip.Addr) er
 		err = b.acquire(ctx, p, c)
 	}
 
+	if _, ok := asRefusal(err, cluster.AwaitingHello); ok {
+		return problem.Temporary(err)
+	}
 	if isRefusal(err) {
 		return err
 	}

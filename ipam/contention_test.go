@@ -14,6 +14,7 @@ import (
 
 	"go.etcd.io/bbolt"
 
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
@@ -362,4 +363,26 @@ func TestRecallInSmallSubnet(t *testing.T) {
 			t.Error(err)
 		}
 	}
+}
+
+// TestUnresponsiveHolder checks that a start is retried if it needs an address from a host that is still booting.
+func TestUnresponsiveHolder(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		l := newLab(t, "h1", "h2")
+		holder, h := l.hosts[0], l.hosts[1]
+
+		id := must[string](t)(holder.network("10.0.0.0/30", "", ""))
+		only := must[netip.Addr](t)(holder.start(id, "", ""))
+		id = must[string](t)(h.network("10.0.0.0/30", "", ""))
+
+		for _, down := range []bool{false, true} {
+			holder.down = down
+
+			for _, address := range []string{"", only.String()} {
+				if _, err := h.start(id, address, "web"); err == nil || problem.IsTemporary(err) != down {
+					t.Errorf("holder down: %t; temporary: %t: %v", down, problem.IsTemporary(err), err)
+				}
+			}
+		}
+	})
 }

@@ -211,8 +211,9 @@ func (l *lan) obtain(ctx context.Context, p *pool, e Endpoint, take func(context
 			return netip.Prefix{}, err
 		}
 		// A temporary error, such as a lost quorum, does not mean that the address is unusable. Do not decline the
-		// address, because the next attempt needs the DHCP lease.
-		if problem.IsTemporary(err) || try == dhcpTries || !p.key.Prefix.Contains(a) {
+		// address, because the next attempt needs the DHCP lease. A host that does not respond may be using the address.
+		mayBeUsable := problem.IsTemporary(err) && !errors.Is(err, errNotResponding)
+		if mayBeUsable || try == dhcpTries || !p.key.Prefix.Contains(a) {
 			return netip.Prefix{}, errors.Join(err, l.release(ctx, p.key, a))
 		}
 		if derr := l.cfg.DHCP.Decline(ctx, p.key, a, "not free in the cluster"); derr != nil {

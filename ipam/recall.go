@@ -20,6 +20,9 @@ import (
 
 const recallTimeout = 2 * time.Second
 
+// errNotResponding is part of the error of a recall that got no response.
+var errNotResponding = errors.New("not responding")
+
 // otherHolders returns the other hosts that hold a lease in a range, in descending order of their number of addresses.
 // Removed hosts are omitted because they cannot be contacted.
 func (p *pool) otherHolders(within netip.Prefix) []cluster.HostID {
@@ -121,8 +124,8 @@ func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, h
 		return err
 	}
 	name := b.cfg.Ledger.State().HostName(holder)
-	return fmt.Errorf("address %s of subnet %s is in a block of host %s, which is not responding (%w); choose another address or bring %s back online; if the host is permanently gone, `isthmus node rm %s --dead` releases its addresses",
-		a, p.key, name, err, name, name)
+	return problem.Temporary(fmt.Errorf("address %s of subnet %s is in a block of host %s, which is %w (%w); choose another address or bring %s back online; if the host is permanently gone, `isthmus node rm %s --dead` releases its addresses",
+		a, p.key, name, errNotResponding, err, name, name))
 }
 
 // HandleRecall handles a request from another host that needs addresses. If a is valid, it releases that address.
