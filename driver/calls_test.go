@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 var anyContext = context.Background()
@@ -358,6 +359,7 @@ func TestJoinFails(t *testing.T) {
 	h.kernel.Fail(-1, "make", errors.New("no memory"))
 	_, err := h.callJoin("web")
 	h.refused(err, "join: no memory")
+	h.check(problem.IsTemporary(err), "a kernel error is permanent")
 	h.kernel.ClearFaults()
 	h.kernel.Fail(-1, "link is-v4097", errors.New("no memory"))
 	h.kernel.Delete(kernel.Link{Name: "is-v4097"}.Key())
@@ -465,4 +467,15 @@ func TestIfname(t *testing.T) {
 			t.Errorf("ifname(%q) = %q, %q, %v; want %+v", c.in, whole, prefix, err, c)
 		}
 	}
+}
+
+// TestJoinOutlastsTimeouts checks that Join succeeds although requests to the kernel time out, as they do in a stall.
+func TestJoinOutlastsTimeouts(t *testing.T) {
+	h := startHost(t)
+	h.app()
+	h.ok(h.endpoint("web", "app", "10.1.0.2/16"))
+	h.kernel.Fail(3, "make", context.DeadlineExceeded)
+
+	_, err := h.callJoin("web")
+	h.ok(err)
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // CreateEndpoint stores the endpoint. The response contains a MAC address only if Docker did not supply one, and no
@@ -145,7 +146,7 @@ func (d *Driver) checkLeased(n intent.Network, e intent.Endpoint) error {
 	unleased := d.cfg.Addresses.Unleased()
 	for a, pool := range n.PoolsOf(e) {
 		if _, is := unleased[pool][a]; is {
-			return fmt.Errorf("address %s is no longer leased to this host; start the container again to get a new address", a)
+			return problem.Temporary(fmt.Errorf("address %s is no longer leased to this host; start the container again to get a new address", a))
 		}
 	}
 
@@ -314,7 +315,7 @@ func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 	in := d.store.Intent()
 	e, ok := in.Endpoints[id]
 	if !ok {
-		return e, intent.Network{}, fmt.Errorf("endpoint %s is unknown to the plugin; start the container again", intent.ShortID(id))
+		return e, intent.Network{}, problem.Temporary(fmt.Errorf("endpoint %s is unknown to the plugin; start the container again", intent.ShortID(id)))
 	}
 
 	return e, in.Networks[e.Network], nil

@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // JoinResponse extends the response type of go-plugins-helpers with the full interface name, which Docker Engine 29.8
@@ -28,7 +29,7 @@ type JoinResponse struct {
 // Join creates the interface that Docker will move into the container. It returns once the endpoint has been handed to
 // gossip, which may be before other hosts have received it.
 func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, JoinTimeout)
 	defer cancel()
 
 	e, n, err := d.endpoint(r.EndpointID)
@@ -38,12 +39,14 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	if err := d.checkJoin(ctx, e, n, r.SandboxKey); err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}
-	if err := d.join(ctx, e, n, r.SandboxKey); err != nil {
+	if err := retryTimeouts(ctx, func() error { return d.join(ctx, e, n, r.SandboxKey) }); err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}
 
 	if n.Options.Services != "" && d.cfg.Services != nil {
-		d.cfg.Services.PrepareClient(ctx, r.SandboxKey)
+		prepareCtx, cancel := context.WithTimeout(ctx, callTimeout)
+		d.cfg.Services.PrepareClient(prepareCtx, r.SandboxKey)
+		cancel()
 	}
 
 	notify.Send(d.joined)
@@ -83,6 +86,18 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	return answer, nil
 }
 
+// retryTimeouts repeats step while it fails because a request to the kernel timed out, until ctx ends.
+func retryTimeouts(ctx context.Context, step func() error) error {
+	const pause = 250 * time.Millisecond
+
+	for {
+		err := step()
+		if !problem.IsTimeout(err) || !notify.Wait(ctx, nil, pause) {
+			return err
+		}
+	}
+}
+
 // Route types as defined in libnetwork/types: via a gateway, or directly connected.
 const (
 	nextHop   = 0
@@ -114,10 +129,10 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		if err := d.createInterface(ctx, e.ID); err != nil {
 			// The underlying device may have just been deleted. Reconcile to recreate it, and try again.
 			if sync := d.loop.Sync(ctx, n.Cluster); sync != nil {
-				return sync
+				return problem.Temporary(sync)
 			}
 			if err := d.createInterface(ctx, e.ID); err != nil {
-				return err
+				return problem.Temporary(err)
 			}
 		}
 	}
@@ -143,7 +158,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		return err
 	}
 
-	if err := cmp.Or(d.loop.Sync(ctx, n.Cluster), d.checkEnforced(e)); err != nil {
+	if err := cmp.Or(problem.Temporary(d.loop.Sync(ctx, n.Cluster)), d.checkEnforced(e)); err != nil {
 		if undo := inSandbox(""); undo != nil {
 			d.log.WithError(undo).Warn("failed to roll back a join")
 		}

@@ -74,6 +74,10 @@ func (d *Driver) checkParent(ctx context.Context, n intent.Network) error {
 	if check() == nil {
 		return nil
 	}
+
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
 	_ = d.loop.Sync(ctx, n.Cluster) // The parent may have just appeared. If not, check returns the more useful error.
 	return problem.Temporary(check())
 }

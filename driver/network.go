@@ -333,6 +333,11 @@ const (
 	undoTimeout = time.Second
 )
 
+// JoinTimeout limits the calls that connect an endpoint to its container. It is long enough for an overloaded host, because
+// a failure cannot be retried: Docker Engine 29 then removes the network from the container's configuration (moby,
+// daemon/container_operations.go).
+const JoinTimeout = 2 * time.Minute
+
 // Keys of Docker's own options.
 const (
 	genericKey  = intent.DockerPrefix + "generic"

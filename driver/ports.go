@@ -21,7 +21,7 @@ import (
 // endpoint. If the container uses docker_gwbridge, Docker publishes the ports instead. Docker Engine 29 and later may
 // repeat the call without revoking first, in which case the new ports replace the old ones.
 func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.ProgramExternalConnectivityRequest) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, JoinTimeout)
 	defer cancel()
 	requests, err := portmap.ParseRequests(r.Options)
 	e, n, unknown := d.endpoint(r.EndpointID)
@@ -36,7 +36,7 @@ func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.Pro
 		err = d.ports.publish(e, requests, addrs)
 	}
 	if err == nil {
-		err = d.loop.Sync(ctx, n.Cluster)
+		err = retryTimeouts(ctx, func() error { return problem.Temporary(d.loop.Sync(ctx, n.Cluster)) })
 	}
 	if err != nil {
 		return fmt.Errorf("publish ports: %w", err)

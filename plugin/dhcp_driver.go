@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"path/filepath"
 	"strings"
-	"time"
 
 	docker "github.com/docker/go-plugins-helpers/ipam"
 
@@ -57,7 +56,7 @@ var dhcpRoutes = []route{
 // serveDHCPDriver serves the dhcpDriver protocol on l until ctx is canceled.
 func (s *server) serveDHCPDriver(ctx context.Context, l net.Listener) error {
 	handler := s.protocol(`{"Implements": ["IpamDriver"]}`, dhcpRoutes)
-	if err := serveUntil(ctx, &http.Server{Handler: handler, ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
+	if err := serveUntil(ctx, &http.Server{Handler: handler}, l); err != nil {
 		return fmt.Errorf("serve %s socket: %w", dhcpDriverName(s.cfg), err)
 	}
 

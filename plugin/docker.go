@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"runtime/debug"
 	"slices"
+	"syscall"
 	"time"
 
 	docker "github.com/docker/go-plugins-helpers/ipam"
@@ -123,7 +124,15 @@ func (s *server) serveCall(w http.ResponseWriter, r *http.Request, rt route) {
 
 	log.Debug("Docker API call succeeded")
 	sdk.EncodeResponse(w, resp, false)
+
+	if err := http.NewResponseController(w).Flush(); err != nil {
+		log.WithError(err).Warn("Docker stopped waiting for the response to a call")
+		s.wakeRestarter()
+	}
 }
+
+var errEmptyBody = problem.Temporary(report.BadRequest(errors.New(
+	"read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command")))
 
 // readAndRun runs a call with a valid body. The engine may send an empty body when it retries a call.
 func (s *server) readAndRun(r *http.Request, rt route, log logrus.FieldLogger) (any, error) {
@@ -134,48 +143,51 @@ func (s *server) readAndRun(r *http.Request, rt route, log logrus.FieldLogger) (
 	case len(body) > maxBody:
 		return nil, report.BadRequest(fmt.Errorf("read request: more than %d bytes", maxBody))
 	case len(body) == 0 && !rt.noBody:
-		return nil, report.BadRequest(errors.New("read request: empty body, which Docker sends when it retries a call after losing the connection; repeat the command"))
+		return nil, errEmptyBody
 	}
 
 	return s.runCall(rt, body, log)
 }
 
-// startCalls lists the calls after whose failure it is safe to retry starting the container. Join is excluded because,
-// if Join fails, engine 29 removes the network from the container's configuration (moby,
-// daemon/container_operations.go).
-var startCalls = []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint"}
+// startCalls lists the calls whose failure fails the start of a container.
+var startCalls = []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint", "NetworkDriver.Join", "NetworkDriver.ProgramExternalConnectivity"}
 
-// noteFailure notifies the restarter if a call has failed the start of a container. It appends restart.Suffix to a
-// temporary error of one of the startCalls.
+// noteFailure notifies the restarter if a call has failed the start of a container. It appends restart.Suffix to the
+// error of such a call.
 func (s *server) noteFailure(ctx context.Context, method string, err error) error {
 	if !slices.Contains(startCalls, method) {
 		return err
 	}
+	defer s.wakeRestarter()
 
-	if problem.IsTemporary(err) {
-		err = fmt.Errorf("%w%s", err, restart.Suffix(ctx, s.engine))
-	}
+	wasInterrupted := problem.IsTimeout(err) || errors.Is(err, context.Canceled)
+	isTemporary := problem.IsTemporary(err) || wasInterrupted || errors.Is(err, syscall.ENOSPC)
+
+	return fmt.Errorf("%w%s", err, restart.Suffix(ctx, s.engine, isTemporary))
+}
+
+func (s *server) wakeRestarter() {
 	if n, _ := s.gate.Current(); n != nil { // A new instance scans for failed starts on its own.
 		n.restarter.Wake()
 	}
-
-	return err
 }
 
-// timeoutFor returns the timeout of a call, which is longer if the call may wait for a DHCP server.
+// timeoutFor returns the timeout of a call.
 func (s *server) timeoutFor(method string, body []byte) time.Duration {
-	var dhcp bool
 	switch n, _ := s.gate.Current(); method {
 	case "IpamDriver.RequestAddress":
-		req, err := decode[docker.RequestAddressRequest](body)
-		dhcp = err == nil && ipam.WaitsForDHCP(req)
+		if req, err := decode[docker.RequestAddressRequest](body); err == nil && ipam.WaitsForDHCP(req) {
+			return s.callTimeout + dhcpExtraTime
+		}
 	case "NetworkDriver.CreateEndpoint":
 		req, err := decode[network.CreateEndpointRequest](body)
-		dhcp = err == nil && n != nil && n.driver.UsesDHCP(req.NetworkID)
-	}
+		if mayUseDHCP := err == nil && (n == nil || n.driver.UsesDHCP(req.NetworkID)); mayUseDHCP {
+			return s.callTimeout + dhcpExtraTime
+		}
 
-	if dhcp {
-		return s.callTimeout + dhcpExtraTime
+		return s.joinTimeout // An endpoint that is stored after its call has failed would conflict with the next attempt.
+	case "NetworkDriver.Join", "NetworkDriver.ProgramExternalConnectivity":
+		return s.joinTimeout
 	}
 
 	return s.callTimeout

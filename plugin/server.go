@@ -15,6 +15,7 @@ import (
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/config"
@@ -35,6 +36,7 @@ type server struct {
 	opening          sync.Mutex    // held while an instance opens, or during a reset without an instance
 	commandLock      chan struct{} // see exclusive
 	callTimeout      time.Duration // timeout of one call from Docker
+	joinTimeout      time.Duration // replaces callTimeout for the calls that create and connect an endpoint
 	underlayInterval time.Duration // how often the underlay is checked for changes
 	sockets          sockets       // passed to each instance
 	metrics          *metrics.Plugin
@@ -52,6 +54,7 @@ func newServer(cfg config.Config, openKernel func() (kernel.Kernel, error), log 
 		openKernel:       openKernel,
 		gate:             newGate(),
 		callTimeout:      callTimeout,
+		joinTimeout:      driver.JoinTimeout + time.Second,
 		underlayInterval: underlay.PollInterval,
 		log:              log,
 		engineStarted:    make(chan struct{}, 1),
@@ -168,10 +171,12 @@ func (s *server) protocol(manifest string, routes []route) *http.ServeMux {
 }
 
 // Serve serves requests on l until ctx is canceled.
+//
+// Reading a request has no timeout, because it would fail the calls that arrive just before the process stalls.
 func (s *server) Serve(ctx context.Context, l net.Listener) error {
 	defer context.AfterFunc(ctx, s.closeEventStreams)()
 
-	if err := serveUntil(ctx, &http.Server{Handler: s.handler(routes), ReadHeaderTimeout: 5 * time.Second}, l); err != nil {
+	if err := serveUntil(ctx, &http.Server{Handler: s.handler(routes)}, l); err != nil {
 		return fmt.Errorf("serve plugin socket: %w", err)
 	}
 

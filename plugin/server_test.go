@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -12,6 +13,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -19,7 +21,9 @@ import (
 	"github.com/docker/go-plugins-helpers/sdk"
 	"github.com/sirupsen/logrus"
 
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis"
@@ -126,6 +130,7 @@ func testServer(t *testing.T, bound time.Duration, extra ...route) *httptest.Ser
 	t.Helper()
 	s := newServer(config.Config{}, nil, quiet())
 	s.callTimeout = bound
+	s.joinTimeout = bound
 	h := httptest.NewServer(s.handler(append(extra, routes...)))
 	t.Cleanup(h.Close)
 	return h
@@ -315,5 +320,35 @@ func TestEngineWithAnotherSocket(t *testing.T) {
 				t.Errorf("served %t: %v", served, err)
 			}
 		})
+	}
+}
+
+// TestTemporaryStartErrors checks which errors allow a retry, for each call that can fail the start of a container.
+func TestTemporaryStartErrors(t *testing.T) {
+	s := newServer(config.Config{}, nil, quiet())
+	s.engine = engine.New(filepath.Join(t.TempDir(), "missing.sock"))
+
+	for _, method := range []string{"IpamDriver.RequestAddress", "NetworkDriver.CreateEndpoint", "NetworkDriver.Join", "NetworkDriver.ProgramExternalConnectivity"} {
+		for _, tt := range []struct {
+			body      string
+			err       error
+			temporary bool
+		}{
+			{"", nil, true},
+			{"{}", context.DeadlineExceeded, true},
+			{"{}", context.Canceled, true},
+			{"{}", os.ErrDeadlineExceeded, true},
+			{"{}", syscall.EAGAIN, true},
+			{"{}", syscall.ENOSPC, true},
+			{"{}", syscall.EADDRINUSE, false},
+		} {
+			fail := func(context.Context, *server, []byte) (any, error) { return nil, fmt.Errorf("step: %w", tt.err) }
+			w := httptest.NewRecorder()
+			s.serveCall(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(tt.body)), route{method, false, fail})
+
+			if strings.Contains(w.Body.String(), restart.Marker) != tt.temporary {
+				t.Errorf("%s: want temporary=%t, got %s", method, tt.temporary, w.Body)
+			}
+		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -153,19 +154,12 @@ func (c *Client) Restarting(ctx context.Context) (ids []string, err error) {
 	return ids, err
 }
 
-// Stopped returns the IDs of the stopped containers that are on a network whose ID satisfies matches, or that share the
-// network namespace of another container.
-func (c *Client) Stopped(ctx context.Context, matches func(networkID string) bool) (ids []string, err error) {
+// Stopped returns the IDs of all stopped containers. Their networks are no criterion, because a failed start may have
+// disconnected them.
+func (c *Client) Stopped(ctx context.Context) (ids []string, err error) {
 	listed, err := c.listAll(ctx, map[string][]string{"status": {"created", "exited", "restarting"}})
-	if len(listed) == 0 {
-		return nil, err
-	}
-
-	networks, err := c.Networks(ctx)
 	for _, l := range listed {
-		if l.networkContainer() != "" || slices.ContainsFunc(l.networkIDs(networks), matches) {
-			ids = append(ids, l.ID)
-		}
+		ids = append(ids, l.ID)
 	}
 
 	return ids, err
@@ -178,6 +172,29 @@ type FailedContainer struct {
 	Started, Finished time.Time // of the last run
 	Networks          []string  // IDs, sorted
 	NetworkContainer  string    // name or ID of the container whose network namespace it shares, if any
+	Disconnected      bool      // the failed start removed a network from its configuration
+}
+
+// joinFailure matches the errors that occur while a container joins the network of a plugin.
+var joinFailure = regexp.MustCompile(`NetworkDriver\.(Join|\w+ExternalConnectivity)|failed to add interface is-`)
+
+// disconnects reports whether a start that failed with the given error has removed a network from its container. Engine
+// 29 and later do that if the container cannot join the network (moby, daemon/container_operations.go).
+func (c *Client) disconnects(ctx context.Context, failure string) (bool, error) {
+	if !joinFailure.MatchString(failure) {
+		return false, nil
+	}
+
+	info, err := c.Info(ctx)
+	if err != nil {
+		return false, err
+	}
+
+	text, _, _ := strings.Cut(info.ServerVersion, ".")
+	major, err := strconv.Atoi(text)
+	isKnownToKeep := err == nil && major >= 20 && major < 29
+
+	return !isKnownToKeep, nil
 }
 
 // Failure inspects a container. It returns nil unless the container is a FailedContainer.
@@ -211,6 +228,11 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 		return nil, err
 	}
 
+	disconnected, err := c.disconnects(ctx, in.State.Error)
+	if err != nil {
+		return nil, err
+	}
+
 	return &FailedContainer{
 		ID:               id,
 		Name:             strings.TrimPrefix(in.Name, "/"),
@@ -219,6 +241,7 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 		Finished:         in.State.FinishedAt,
 		Networks:         in.networkIDs(networks),
 		NetworkContainer: in.networkContainer(),
+		Disconnected:     disconnected,
 	}, nil
 }
 

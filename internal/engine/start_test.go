@@ -58,7 +58,7 @@ func TestFailedContainers(t *testing.T) {
 	c, serve := clientOfBootingEngine(t, answers)
 	serve()
 
-	ids, err := c.Stopped(t.Context(), func(id string) bool { return id == "ours" })
+	ids, err := c.Stopped(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -72,7 +72,34 @@ func TestFailedContainers(t *testing.T) {
 		}
 	}
 
-	if want := []string{"late", "connected", "sidecar"}; !slices.Equal(names, want) {
+	if want := []string{"late", "connected", "foreign", "sidecar"}; !slices.Equal(names, want) {
 		t.Errorf("got %v, want %v", names, want)
+	}
+}
+
+func TestDisconnectedByFailedStart(t *testing.T) {
+	for _, tt := range []struct {
+		version, call string
+		want          bool
+	}{
+		{"20.10.24+dfsg1", "Join", false},
+		{"28.5.2", "Join", false},
+		{"29.1.0", "CreateEndpoint", false},
+		{"29.1.0", "Join", true},
+		{"29.1.0", "ProgramExternalConnectivity", true},
+		{"dev", "Join", true},
+	} {
+		c, serve := clientOfBootingEngine(t, map[string]string{
+			"/info":     fmt.Sprintf(`{"ServerVersion": %q}`, tt.version),
+			"/networks": `[{"Id": "ours", "Name": "lan"}]`,
+			"/containers/web/json": fmt.Sprintf(`{"State": {"Error": "NetworkDriver.%s: EOF", "StartedAt": "2026-01-01T00:00:00Z"},
+				"HostConfig": {"RestartPolicy": {"Name": "always"}}, "NetworkSettings": {"Networks": {"lan": {}}}}`, tt.call),
+		})
+		serve()
+
+		got, err := c.Failure(t.Context(), "web")
+		if err != nil || got.Disconnected != tt.want || !slices.Equal(got.Networks, []string{"ours"}) {
+			t.Errorf("%+v: got %+v, %v", tt, got, err)
+		}
 	}
 }

@@ -232,6 +232,7 @@ var sections = []section{
 		{DHCPMACRefused, Facts{Address: "192.168.1.50", Words: Words{"who": "container web", "server": "192.168.1.1", "mac": "02:42:c0:a8:01:0a"}}},
 	}},
 	{title: "Containers", examples: []example{
+		{ContainerDisconnected, Facts{Container: "web", Seen: "isthmus is not ready: isthmus is starting"}},
 		{ContainerDown, Facts{Container: "web", Seen: "plugin isthmus:latest found but disabled", Words: Words{"names": "web"}}},
 		{ContainerWaiting, Facts{Container: "web", Seen: "no DHCP server responded on eth1; check the server and the cable, and start the container again"}},
 		{ContainerTwice, Facts{Network: overlay, Container: "db", Address: "10.32.1.5", Words: Words{"host": "host3", "other": "web on host1"}}},

@@ -184,7 +184,14 @@ var (
 		Run:    "docker start {names}", On: Here,
 		Harm: "A container that was stopped deliberately runs again.",
 		More: "Docker does not retry a failed start. isthmus [retries](cluster.md#starting-containers-after-a-power-failure) only the starts that Docker itself attempted " +
-			"and that failed for a temporary reason. If the plugin stopped during the start, check with `docker inspect` that the container still has all of its networks.",
+			"and that failed for a temporary reason.",
+	})
+	ContainerDisconnected = declare(Kind{
+		Code: "container-disconnected", Level: Warning, Event: "container",
+		Cause:  "Container {container} has a restart policy, but is not running, and Docker disconnected it from a network when its last start failed: {seen}.",
+		Remedy: "Only if the container should be running, connect it to that network again with its original options, and then start it. Otherwise, remove the container or its restart policy.",
+		More: "If a start fails while the container joins a network, Docker Engine 29 and later remove that network from the container, together with its address, aliases and " +
+			"allow lists. isthmus does not start such a container, because it would run without the network. With Compose, recreate the container.",
 	})
 	ContainerWaiting = declare(Kind{
 		Code: "container-waiting", Level: Fault, Event: "container", CausedBy: []Code{ParentMissing, ParentDown, ParentUnplugged, LinkDown},

@@ -1,6 +1,11 @@
 package problem
 
-import "errors"
+import (
+	"context"
+	"errors"
+	"os"
+	"syscall"
+)
 
 // temporary marks an error whose cause is expected to end, such as a server that is still booting.
 type temporary struct{ error }
@@ -18,3 +23,8 @@ func Temporary(err error) error {
 
 // IsTemporary reports whether Temporary has marked err or one of its causes.
 func IsTemporary(err error) bool { return errors.As(err, new(temporary)) }
+
+// IsTimeout reports whether err or one of its causes is a timeout. A netlink socket reports its timeout as EAGAIN.
+func IsTimeout(err error) bool {
+	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, syscall.EAGAIN)
+}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -24,18 +25,26 @@ func (r *Restarter) Problems() (out []problem.Problem) {
 
 	for _, c := range r.failed {
 		_, wasRetried := r.retries[c.ID]
-		failedInPlugin := callPrefix.MatchString(c.Error) || pluginUnavailable.MatchString(c.Error)
 
 		switch {
 		case r.waitsForOwner(c):
 		case r.retries.allows(c):
 			out = append(out, problem.New(problem.ContainerWaiting, problem.Facts{Container: c.Name, Seen: causeOf(c)}))
-		case wasRetried, failedInPlugin:
+		case !wasRetried && !needsAttention(c):
+		case c.Disconnected:
+			out = append(out, problem.New(problem.ContainerDisconnected, problem.Facts{Container: c.Name, Seen: causeOf(c)}))
+		default:
 			out = append(out, downProblem(c, sidecarsOf(c, r.failed)))
 		}
 	}
 
 	return out
+}
+
+// needsAttention reports whether a container may be down because of isthmus, and against the user's intention. A command
+// that isthmus rejected for a lasting reason does not count: the user saw the error, which Docker stores indefinitely.
+func needsAttention(c engine.FailedContainer) bool {
+	return isTemporary(c.Error) || wasAutomatic(c) || slices.Contains(listedIn(c), unknownContainers)
 }
 
 // waitsForOwner reports whether c shares the network namespace of another failed container.
@@ -55,7 +64,8 @@ func downProblem(c engine.FailedContainer, sidecars []engine.FailedContainer) pr
 // causeOf returns the part of a container's error that describes the cause.
 func causeOf(c engine.FailedContainer) string {
 	text := callPrefix.ReplaceAllString(c.Error, "")
-	text = suffix.Split(text, 2)[0]
+	text = restartingList.Split(text, 2)[0]
+	text, _, _ = strings.Cut(text, Marker)
 
 	return cmp.Or(pluginUnavailable.FindString(c.Error), text)
 }

@@ -23,11 +23,14 @@ const (
 	longestPause = 16 * time.Second
 )
 
+// idlePause is the time between scans without a known failure. A call that never reaches the plugin causes no Wake.
+const idlePause = 5 * time.Minute
+
 // Engine is the local Docker Engine. See engine.Client for its methods.
 type Engine interface {
 	Booting(ctx context.Context) bool
 	Restarting(ctx context.Context) ([]string, error)
-	Stopped(ctx context.Context, matches func(networkID string) bool) ([]string, error)
+	Stopped(ctx context.Context) ([]string, error)
 	Failure(ctx context.Context, id string) (*engine.FailedContainer, error)
 	Start(ctx context.Context, id string) error
 }
@@ -81,8 +84,7 @@ func (r *Restarter) ClaimName(matches func(networkID string) bool) string {
 	return r.starting.Name
 }
 
-// Run checks for failed starts at startup, after each Wake, and for as long as it reports a container. It returns when
-// ctx is canceled.
+// Run checks for failed starts at startup, after each Wake, and periodically. It returns when ctx is canceled.
 func (r *Restarter) Run(ctx context.Context) error {
 	for pause := firstPause; notify.Wait(ctx, nil, pause); {
 		if err := r.round(ctx); err != nil {
@@ -94,6 +96,9 @@ func (r *Restarter) Run(ctx context.Context) error {
 		}
 
 		pause = min(2*pause, longestPause)
+		if r.engine.Booting(ctx) { // Find the failed containers as soon as the engine responds.
+			pause = firstPause
+		}
 	}
 
 	return nil
@@ -101,14 +106,14 @@ func (r *Restarter) Run(ctx context.Context) error {
 
 // awaitChange waits for Wake, or until the user may have started or removed a reported container.
 func (r *Restarter) awaitChange(ctx context.Context) {
-	var recheck <-chan time.Time
+	pause := idlePause
 	if len(r.Problems()) > 0 {
-		recheck = time.After(longestPause / 2)
+		pause = longestPause / 2
 	}
 
 	select {
 	case <-r.wake:
-	case <-recheck:
+	case <-time.After(pause):
 	case <-ctx.Done():
 	}
 }
@@ -131,12 +136,12 @@ func (r *Restarter) round(ctx context.Context) error {
 
 // scan finds the failed containers. A container that cannot be inspected keeps its previous state.
 func (r *Restarter) scan(ctx context.Context) error {
-	ids, err := r.engine.Stopped(ctx, r.ours)
+	ids, err := r.engine.Stopped(ctx)
 	if err != nil {
 		return err
 	}
 
-	ids = slices.AppendSeq(ids, maps.Keys(r.retries)) // A failed start may have disconnected a container.
+	ids = slices.AppendSeq(ids, maps.Keys(r.retries))
 	slices.Sort(ids)
 
 	var failed []engine.FailedContainer
@@ -145,7 +150,7 @@ func (r *Restarter) scan(ctx context.Context) error {
 
 	for _, id := range slices.Compact(ids) {
 		c, err := r.engine.Failure(ctx, id)
-		if c != nil {
+		if c != nil && r.isRelevant(*c) {
 			failed = append(failed, *c)
 		}
 		if err == nil {
@@ -165,6 +170,12 @@ func (r *Restarter) scan(ctx context.Context) error {
 	r.set(failed, next)
 
 	return errors.Join(errs...)
+}
+
+// isRelevant reports whether a container may depend on a network of isthmus.
+func (r *Restarter) isRelevant(c engine.FailedContainer) bool {
+	_, wasRetried := r.retries[c.ID]
+	return wasRetried || c.Disconnected || c.NetworkContainer != "" || slices.ContainsFunc(c.Networks, r.ours)
 }
 
 func hasID(id string) func(engine.FailedContainer) bool {
@@ -218,8 +229,12 @@ func (r *Restarter) start(ctx context.Context, id string) error {
 	return nil
 }
 
-// interruptedCall matches the engine's error for a call during which the plugin stopped.
-var interruptedCall = regexp.MustCompile(`Post "\S+Driver\.\w+": `)
+// interruptedCall matches the temporary errors that have no Marker.
+var interruptedCall = regexp.MustCompile(strings.Join([]string{
+	`Post "\S+(Driver\.\w+|Plugin\.Activate)": `,              // The plugin stopped, or Docker stopped waiting for it.
+	`failed to add interface is-.*Link not found`,             // The interface disappeared after Join.
+	`Driver\.\w+: .*(deadline exceeded|timed out|empty body)`, // Releases up to 0.6.0 did not mark these errors.
+}, "|"))
 
 func isTemporary(text string) bool {
 	return strings.Contains(text, Marker) || interruptedCall.MatchString(text) || pluginUnavailable.MatchString(text)

@@ -34,7 +34,7 @@ type fakeEngine struct {
 func (e *fakeEngine) Booting(context.Context) bool                 { return e.booting }
 func (e *fakeEngine) Restarting(context.Context) ([]string, error) { return e.restarting, nil }
 
-func (e *fakeEngine) Stopped(context.Context, func(string) bool) ([]string, error) {
+func (e *fakeEngine) Stopped(context.Context) ([]string, error) {
 	return slices.Collect(maps.Keys(e.failed)), nil
 }
 
@@ -65,6 +65,7 @@ func (e *fakeEngine) Start(_ context.Context, id string) error {
 
 const (
 	parentMissing = "failed to create endpoint web on network lan: NetworkDriver.CreateEndpoint: parent eth1 does not exist"
+	addressInUse  = "IpamDriver.RequestAddress: address 10.0.0.2 of subnet 10.0.0.0/24 is in use by host1"
 	ownerMissing  = "cannot join network of a non running container"
 )
 
@@ -80,7 +81,7 @@ func newEngine(t *testing.T, names ...string) *fakeEngine {
 	e.open(db)
 
 	for _, name := range names {
-		e.fail(name, parentMissing+Suffix(t.Context(), e))
+		e.fail(name, parentMissing+Suffix(t.Context(), e, true))
 	}
 	e.booting = false
 
@@ -92,7 +93,7 @@ func (e *fakeEngine) open(db *bbolt.DB) {
 	log.SetOutput(e.t.Output())
 
 	var err error
-	if e.Restarter, err = Open(db, e, nil, log); err != nil {
+	if e.Restarter, err = Open(db, e, func(id string) bool { return id == "lan" }, log); err != nil {
 		e.t.Fatal(err)
 	}
 }
@@ -143,11 +144,11 @@ func TestRetriesUntilStarted(t *testing.T) {
 
 func TestRetriesOnlyAutomaticStarts(t *testing.T) {
 	e := newEngine(t)
-	e.fail("manual", parentMissing+Suffix(t.Context(), e))
+	e.fail("manual", parentMissing+Suffix(t.Context(), e, true))
 
 	e.restarting = []string{"crashed"}
-	e.fail("crashed", parentMissing+Suffix(t.Context(), e))
-	e.fail("concurrent", parentMissing+Suffix(t.Context(), e))
+	e.fail("crashed", parentMissing+Suffix(t.Context(), e, true))
+	e.fail("concurrent", parentMissing+Suffix(t.Context(), e, true))
 
 	e.expect("", "crashed", "container-down concurrent", "container-down manual")
 }
@@ -216,6 +217,10 @@ func TestReportsWithoutStarting(t *testing.T) {
 		"plugin isthmus:latest found but disabled",
 		`failed to set up container networking: plugin "isthmus" not found`,
 		"dial unix /run/docker/plugins/3f9c/isthmus.sock: connect: no such file or directory",
+		`Post "http://plugin.moby.localhost/NetworkDriver.Join": context deadline exceeded (Client.Timeout exceeded while awaiting headers)`,
+		`legacy plugin: Post "http://plugin.moby.localhost/Plugin.Activate": EOF`,
+		"failed to add interface is-3f9c to sandbox: Link not found",
+		"NetworkDriver.Join: join: apply network: timed out waiting for the kernel to be updated: context deadline exceeded",
 	} {
 		e := newEngine(t)
 		e.fail("web", cause)
@@ -229,4 +234,28 @@ func TestReportsWithoutStarting(t *testing.T) {
 		clear(e.failed)
 		e.expect("", "")
 	}
+}
+
+// TestIgnoresRejectedCommand checks that a container is not reported if the plugin rejected a user's docker start, as it
+// does when another container has taken over the address.
+func TestIgnoresRejectedCommand(t *testing.T) {
+	e := newEngine(t)
+	e.fail("replaced", addressInUse)
+	e.fail("unknown", addressInUse+" [restarting: unknown]")
+
+	e.restarting = []string{"crashed"}
+	e.fail("crashed", addressInUse+Suffix(t.Context(), e, false))
+	e.fail("concurrent", addressInUse+Suffix(t.Context(), e, false))
+
+	e.expect("", "", "container-down crashed", "container-down unknown")
+}
+
+// TestDisconnected checks that a container that has lost a network is reported, but not started.
+func TestDisconnected(t *testing.T) {
+	e := newEngine(t, "web", "foreign")
+	e.failed["foreign"].Networks = []string{"bridge"}
+	e.failed["web"].Networks = []string{"bridge"}
+	e.failed["web"].Disconnected = true
+
+	e.expect("", "", "container-disconnected web")
 }

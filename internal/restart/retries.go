@@ -26,7 +26,9 @@ func newRetry(c engine.FailedContainer) retry {
 
 // allows reports whether a container may be started. It must still have all of its networks, because engine 29
 // disconnects a container from a network if Join fails (moby, daemon/container_operations.go).
-func (r retries) allows(c engine.FailedContainer) bool { return r[c.ID] == newRetry(c) }
+func (r retries) allows(c engine.FailedContainer) bool {
+	return !c.Disconnected && r[c.ID] == newRetry(c)
+}
 
 // update returns the retries for the containers that have currently failed.
 func (r retries) update(failed []engine.FailedContainer) retries {
@@ -38,7 +40,7 @@ func (r retries) update(failed []engine.FailedContainer) retries {
 	}
 
 	for _, c := range failed {
-		if !wasAutomatic(c) || r.allows(c) {
+		if !wasAutomatic(c) || !strings.Contains(c.Error, Marker) || r.allows(c) {
 			continue
 		}
 
