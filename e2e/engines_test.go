@@ -261,3 +261,6 @@ func files(t *testing.T, dir string) map[string]string {
 	}
 	return all
 }
+
+// TestEnginesOverloadedBoot repeats TestOverloadedBoot on engine 29, on which a failed Join cannot be retried.
+func TestEnginesOverloadedBoot(t *testing.T) { testOverloadedBoot(t, "moby") }
