@@ -264,3 +264,6 @@ func files(t *testing.T, dir string) map[string]string {
 
 // TestEnginesOverloadedBoot repeats TestOverloadedBoot on engine 29, on which a failed Join cannot be retried.
 func TestEnginesOverloadedBoot(t *testing.T) { testOverloadedBoot(t, "moby") }
+
+// TestEnginesPluginKilledDuringBoot repeats TestPluginKilledDuringBoot on engine 29.
+func TestEnginesPluginKilledDuringBoot(t *testing.T) { testPluginKilledDuringBoot(t, "moby") }

@@ -87,7 +87,7 @@ func TestStartWithStalledPlugin(t *testing.T) {
 	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
 
 	docker(t, h, "plugin", "disable", "-f", driverName)
-	docker(t, h, "plugin", "enable", "--timeout", "5", driverName)
+	docker(t, h, "plugin", "enable", driverName) // From now on, Docker waits 30 s for a response.
 	web := run(t, h, "web", "app", "--restart", "always")
 	docker(t, h, "stop", "-t", "0", web.name)
 
@@ -95,4 +95,40 @@ func TestStartWithStalledPlugin(t *testing.T) {
 
 	sh(t, h, awaitProblem(t, h, problem.ContainerDown, web.name).Run)
 	web.must(t, "true")
+}
+
+// TestPluginKilledDuringBoot checks that every container runs again if the plugin is killed during its start, unless Docker
+// has disconnected the container, which status must then report.
+func TestPluginKilledDuringBoot(t *testing.T) { testPluginKilledDuringBoot(t, "") }
+
+func testPluginKilledDuringBoot(t *testing.T, engine string) {
+	t.Parallel()
+	s := newSite(t, lab.Config{Hosts: 1, Engine: engine})
+	h := s.Host(1)
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+
+	var boxes []*box
+	for i := range 10 {
+		boxes = append(boxes, run(t, h, fmt.Sprint("web", i), "app", "--restart", "always", "--ip", fmt.Sprint("10.64.0.", 10+i)))
+	}
+
+	if err := errors.Join(h.Boot(t.Context()), h.StartEngineAsync(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	sh(t, h, `timeout 120 ip monitor link | { grep -q ': is-'; pid=$(pidof isthmus); grep -q ': is-e'; kill -KILL $pid; }`)
+
+	for _, b := range boxes {
+		eventually(t, 30*time.Second, func() error {
+			if err := b.inspect(t.Context()); err != nil || b.ip4 != "" {
+				return err
+			}
+
+			p, err := findProblem(t.Context(), h, problem.ContainerDisconnected, b.name)
+			if err == nil {
+				t.Log(p)
+			}
+
+			return err
+		})
+	}
 }
