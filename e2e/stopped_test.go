@@ -47,7 +47,12 @@ func TestStoppedPlugin(t *testing.T) {
 		}
 	}
 
-	runParts(t, append(parts, part{"all-restarted", l.restartAll}, part{"reboot", l.rebootWhileStopped}, part{"power-off", l.powerOffWhileStopped}))
+	runParts(t, append(parts, []part{
+		{"all-restarted", l.restartAll},
+		{"key-rotation", l.rotateKey},
+		{"reboot", l.rebootWhileStopped},
+		{"power-off", l.powerOffWhileStopped},
+	}...))
 }
 
 func (l *stoppedLab) outagePart(h *lab.Host, outage pluginOutage) part {
@@ -107,6 +112,13 @@ func (l *stoppedLab) restartAll(t *testing.T) {
 	l.checkTraffic(t, true)
 
 	sh(t, l.Host(1), disabled.resume)
+	l.awaitRecovery(t)
+}
+
+// rotateKey makes all plugins restart their components at the same time.
+func (l *stoppedLab) rotateKey(t *testing.T) {
+	sh(t, l.Host(1), "isthmus key rotate")
+	l.checkTraffic(t, false)
 	l.awaitRecovery(t)
 }
 
