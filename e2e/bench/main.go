@@ -272,7 +272,7 @@ func load() (string, error) {
 // inMachine runs this program with the given flags in an emulated machine with the kernel of a Debian release. Only the
 // ratios are meaningful under emulation. The jobs in before run first.
 func inMachine(ctx context.Context, release, plugin string, args []string, before ...machine.Job) (err error) {
-	disk, err := machine.DiskOf(ctx, release, progress)
+	disk, err := machine.DiskOf(ctx, machine.Spec{Release: release}, progress)
 	if err != nil {
 		return err
 	}

@@ -2,91 +2,146 @@ package machine
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
-	"path"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 )
 
-// Disk is the set of read-only files from which a machine boots.
-type Disk struct {
-	Release string // name of the Debian release
-	Kernel  string // path of the kernel image
-	Initrd  string // path of the initrd, which mounts the disk
-	Image   string // path of the ext4 file system with everything else
+// Spec describes a machine.
+type Spec struct {
+	Release       string // Debian release of the engine and all other programs
+	KernelRelease string // Debian release of the kernel; the default is Release
+	Architecture  string // amd64, which is the default, arm64 or armv7
+	BootOptions   string // additions to the kernel command line
 }
 
-// kernelPackage is Debian's kernel without drivers for physical hardware. It has all network modules.
-const kernelPackage = "linux-image-cloud-amd64"
+// Disk is the set of read-only files from which a machine boots.
+type Disk struct {
+	Spec
+	Kernel string // path of the kernel image
+	Initrd string // path of the initrd, which mounts the disk
+	Image  string // path of the ext4 file system with everything else
+
+	arch architecture
+}
 
 // packages lists what hosts, labs and their tests need inside a machine. Compose is
 // left out, because it would double the size and does not depend on the kernel.
 func packages(release string) []string {
 	list := slices.DeleteFunc(tree.HostPackages(release), func(p string) bool { return p == "docker-compose" })
-	return append(list, kernelPackage, "docker-registry", "busybox-static", "tcpdump", "ethtool", "dnsmasq-base", "iputils-ping", "frr", "bird2")
+	return append(list, "docker-registry", "busybox-static", "tcpdump", "ethtool", "dnsmasq-base", "iputils-ping", "conntrack", "frr", "bird2")
 }
 
-// DiskOf returns the disk for a Debian release, such as bookworm with Linux 6.1 or trixie with 6.12. If the disk is not
-// cached, DiskOf builds it, which takes minutes.
-func DiskOf(ctx context.Context, release string, progress func(string)) (Disk, error) {
-	made := sha256.Sum256(fmt.Append(nil, packages(release), initrdModules, initrdScript, payloadDir))
-	dir, err := tree.Cached(fmt.Sprintf("machine-%s-%x", release, made[:4]), func(dir string) error {
-		progress("fetching the kernel and the engine of Debian " + release)
-		return makeDisk(ctx, release, dir)
+// cacheName returns a name in the cache that changes with the inputs.
+func cacheName(prefix string, inputs ...any) string {
+	sum := sha256.Sum256(fmt.Append(nil, inputs...))
+	return fmt.Sprintf("%s-%x", prefix, sum[:4])
+}
+
+// DiskOf returns the disk for a machine. If the disk is not cached, DiskOf builds it, which takes minutes.
+func DiskOf(ctx context.Context, spec Spec, progress func(string)) (Disk, error) {
+	spec.KernelRelease = cmp.Or(spec.KernelRelease, spec.Release)
+	spec.Architecture = cmp.Or(spec.Architecture, "amd64")
+
+	arch, ok := architectures[spec.Architecture]
+	if !ok {
+		return Disk{}, fmt.Errorf("create machine: unknown architecture %q; use amd64, arm64 or armv7", spec.Architecture)
+	}
+
+	name := cacheName("kernel-"+spec.KernelRelease+"-"+arch.debian, initrdModules, initrdScript)
+	kernel, err := tree.Cached(name, func(dir string) error {
+		progress("fetching the kernel of Debian " + spec.KernelRelease)
+		return makeKernel(ctx, spec.KernelRelease, arch, dir)
 	})
-	in := func(file string) string { return filepath.Join(dir, file) }
-	return Disk{Release: release, Kernel: in("vmlinuz"), Initrd: in("initrd"), Image: in("disk")}, err
+	if err != nil {
+		return Disk{}, err
+	}
+
+	name = cacheName("root-"+spec.Release+"-"+arch.debian, packages(spec.Release))
+	root, err := tree.Cached(name, func(dir string) error {
+		progress("fetching the engine of Debian " + spec.Release)
+		return makeRoot(ctx, spec.Release, arch, dir)
+	})
+	if err != nil {
+		return Disk{}, err
+	}
+
+	disk, err := tree.Cached(cacheName("machine", kernel, root), func(dir string) error { return makeDisk(ctx, kernel, root, dir) })
+	if err != nil {
+		return Disk{}, err
+	}
+
+	return Disk{
+		Spec:   spec,
+		Kernel: filepath.Join(kernel, "vmlinuz"),
+		Initrd: filepath.Join(kernel, "initrd"),
+		Image:  filepath.Join(disk, "disk"),
+		arch:   arch,
+	}, nil
 }
 
-func makeDisk(ctx context.Context, release, dir string) error {
-	root := filepath.Join(dir, "root")
+// makeRoot installs the programs of a machine in dir.
+func makeRoot(ctx context.Context, release string, arch architecture, dir string) error {
+	if arch.isNative() {
+		return tree.Debian(ctx, release, packages(release), dir)
+	}
+
+	if err := tree.Extract(ctx, release, arch.debian, append(packages(release), "?essential", "mount", "mawk"), dir); err != nil {
+		return err
+	}
+
+	return runScript(ctx, configureUnpacked, dir)
+}
+
+// configureUnpacked does the part of the packages' own scripts that a lab depends on.
+const configureUnpacked = `
+	cp usr/share/base-passwd/passwd.master etc/passwd
+	cp usr/share/base-passwd/group.master etc/group
+	ln -s mawk usr/bin/awk
+	for program in iptables ip6tables; do
+		for suffix in "" -save -restore; do ln -s "$program-nft$suffix" "usr/sbin/$program$suffix"; done
+	done
+	rm -rf var/run var/lock var/cache/apt
+	ln -s /run var/run
+	ln -s /run/lock var/lock`
+
+// makeDisk creates the file disk in dir from a root file system and the modules of a kernel.
+func makeDisk(ctx context.Context, kernel, root, dir string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	if err := tree.Debian(ctx, release, packages(release), root); err != nil {
+
+	const combine = `cp -al "$1" root; cp -al "$2/lib/modules" root/lib/; mkdir root` + payloadDir
+	if err := runScript(ctx, combine, dir, root, kernel); err != nil {
 		return err
 	}
-	version, err := kernelOf(root)
-	if err != nil {
+
+	combined := filepath.Join(dir, "root")
+	if err := makeFileSystem(ctx, combined, filepath.Join(dir, "disk"), 16<<30); err != nil {
 		return err
 	}
-	if err := os.Rename(filepath.Join(root, "boot/vmlinuz-"+version), filepath.Join(dir, "vmlinuz")); err != nil {
-		return err
-	}
-	initrd, err := makeInitrd(ctx, root, version)
-	if err != nil {
-		return err
-	}
-	if err := os.WriteFile(filepath.Join(dir, "initrd"), initrd, 0o644); err != nil {
-		return err
-	}
-	if err := os.RemoveAll(filepath.Join(root, "boot")); err != nil { // contains Debian's initrd, which is unused
-		return err
-	}
-	if err := os.MkdirAll(filepath.Join(root, payloadDir), 0o755); err != nil {
-		return err
-	}
-	if err := makeFileSystem(ctx, root, filepath.Join(dir, "disk"), 16<<30); err != nil {
-		return err
-	}
-	return os.RemoveAll(root)
+
+	return os.RemoveAll(combined)
 }
 
-// kernelOf returns the version of the only kernel in a tree.
-func kernelOf(root string) (string, error) {
-	found, err := filepath.Glob(filepath.Join(root, "lib/modules/*/modules.dep"))
-	if err != nil || len(found) != 1 {
-		return "", errors.Join(fmt.Errorf("find kernel in %s: found %d kernels with modules, want 1", root, len(found)), err)
+// runScript runs shell commands in dir.
+func runScript(ctx context.Context, script, dir string, args ...string) error {
+	cmd := exec.CommandContext(ctx, "sh", append([]string{"-ec", script, "sh"}, args...)...)
+	cmd.Dir = dir
+
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("prepare %s: %w: %s", dir, err, bytes.TrimSpace(out))
 	}
-	return filepath.Base(filepath.Dir(found[0])), nil
+
+	return nil
 }
 
 // makeFileSystem creates a sparse ext4 image of size bytes from a directory, without mounting anything.
@@ -104,116 +159,4 @@ func makeFileSystem(ctx context.Context, dir, image string, size int64) error {
 		return fmt.Errorf("create file system from %s: %w: %s", dir, err, bytes.TrimSpace(out))
 	}
 	return nil
-}
-
-// modules returns the files of the named kernel modules and their dependencies, in load order.
-func modules(ctx context.Context, root, version string, names []string) ([]string, error) {
-	args := append([]string{"--show-depends", "--dirname", root, "--set-version", version, "--all"}, names...)
-	out, err := exec.CommandContext(ctx, "modprobe", args...).CombinedOutput()
-	if err != nil {
-		return nil, fmt.Errorf("find modules of Linux %s: %w: %s", version, err, bytes.TrimSpace(out))
-	}
-	var files []string
-	seen := map[string]bool{}
-	for line := range strings.Lines(string(out)) {
-		f := strings.Fields(line)
-		if len(f) >= 2 && f[0] == "insmod" && !seen[f[1]] { // other lines are built-in modules
-			seen[f[1]] = true
-			files = append(files, f[1])
-		}
-	}
-	return files, nil
-}
-
-const payloadDir = "/isthmus" // mount point of the second disk in the machine
-
-// initrdModules are the modules needed for the disks and the serial port.
-var initrdModules = []string{"virtio_pci", "virtio_blk", "virtio_console", "ext4"}
-
-const initrdScript = `#!/bin/busybox sh
-die() { echo "initrd: $*"; exec /bin/busybox reboot -f; }
-/bin/busybox mount -t devtmpfs dev /dev || die "no /dev"
-while read -r module; do
-	/bin/busybox insmod "/modules/$module" || die "load $module"
-done </modules/list
-/bin/busybox mount -t ext4 -o noatime /dev/vda /root || die "no disk"
-/bin/busybox mount -t ext4 -o ro /dev/vdb /root` + payloadDir + ` || die "no payload"
-/bin/busybox mount -o move /dev /root/dev
-exec /bin/busybox switch_root /root /bin/sh ` + payloadDir + `/` + initFile + `
-die "nothing to start"
-`
-
-// makeInitrd returns an initrd for the kernel in a tree.
-func makeInitrd(ctx context.Context, root, version string) ([]byte, error) {
-	var a archive
-	for _, dir := range []string{"bin", "dev", "modules", "root"} {
-		a.add(dir, 0o40755, nil)
-	}
-	a.device("dev/console", 0o20600, 5, 1) // needed for the output of init
-	busybox, err := os.ReadFile(filepath.Join(root, "bin/busybox"))
-	if err != nil {
-		return nil, fmt.Errorf("create initrd: %w", err)
-	}
-	a.add("bin/busybox", 0o100755, busybox)
-	files, err := modules(ctx, root, version, initrdModules)
-	if err != nil {
-		return nil, fmt.Errorf("create initrd: %w", err)
-	}
-	var list strings.Builder
-	for _, file := range files {
-		content, err := uncompressed(ctx, file)
-		if err != nil {
-			return nil, fmt.Errorf("create initrd: %w", err)
-		}
-		name := strings.TrimSuffix(path.Base(file), ".xz")
-		a.add("modules/"+name, 0o100644, content)
-		fmt.Fprintln(&list, name)
-	}
-	a.add("modules/list", 0o100644, []byte(list.String()))
-	a.add("init", 0o100755, []byte(initrdScript))
-	a.add("TRAILER!!!", 0, nil)
-	return a.Bytes(), nil
-}
-
-// uncompressed reads and decompresses a module. Newer releases compress modules, and BusyBox cannot load compressed
-// ones.
-func uncompressed(ctx context.Context, file string) ([]byte, error) {
-	if !strings.HasSuffix(file, ".xz") {
-		return os.ReadFile(file)
-	}
-	content, err := exec.CommandContext(ctx, "xz", "-dc", file).Output()
-	if err != nil {
-		return nil, fmt.Errorf("uncompress %s: %w", file, err)
-	}
-	return content, nil
-}
-
-// archive is a cpio archive in the format of the kernel's Documentation/driver-api/early-userspace/buffer-format.rst.
-type archive struct {
-	bytes.Buffer
-	files int
-}
-
-func (a *archive) add(name string, mode int, content []byte) {
-	a.entry(name, mode, content, 0, 0)
-}
-
-func (a *archive) device(name string, mode, major, minor int) {
-	a.entry(name, mode, nil, major, minor)
-}
-
-func (a *archive) entry(name string, mode int, content []byte, major, minor int) {
-	a.files++
-	fmt.Fprintf(a, "070701%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x%08x",
-		a.files, mode, 0, 0, 1, 0, len(content), 0, 0, major, minor, len(name)+1, 0)
-	a.WriteString(name + "\x00")
-	a.pad()
-	a.Write(content)
-	a.pad()
-}
-
-func (a *archive) pad() {
-	for a.Len()%4 != 0 {
-		a.WriteByte(0)
-	}
 }

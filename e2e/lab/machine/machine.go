@@ -21,7 +21,6 @@ import (
 )
 
 const (
-	program   = "qemu-system-x86_64"
 	memoryMiB = 3072
 	cores     = 2
 	// bootLimit is generous. Booting takes ten seconds on an idle machine.
@@ -124,19 +123,19 @@ type qemu struct {
 
 func startQEMU(ctx context.Context, d Disk, payload, port, console string) (*qemu, error) {
 	accel := "tcg,thread=multi"
-	if hasKVM() {
+	if d.arch.isNative() && hasKVM() {
 		accel = "kvm"
 	}
 	drive := func(id, file string, more string) []string {
-		return []string{"-drive", "id=" + id + ",if=none,format=raw,file=" + file + more, "-device", "virtio-blk-pci,drive=" + id}
+		return []string{"-drive", "id=" + id + ",if=none,format=raw,file=" + file + more, "-device", "virtio-blk-pci,romfile=,drive=" + id}
 	}
 	q := &qemu{ended: make(chan struct{})}
-	q.cmd = exec.CommandContext(ctx, program, "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot",
-		"-machine", "q35", "-accel", accel, "-cpu", "max", "-m", strconv.Itoa(memoryMiB), "-smp", strconv.Itoa(cores),
+	q.cmd = exec.CommandContext(ctx, d.arch.qemu, "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot",
+		"-machine", d.arch.board, "-accel", accel, "-cpu", d.arch.cpu, "-m", strconv.Itoa(memoryMiB), "-smp", strconv.Itoa(cores),
 		"-kernel", d.Kernel, "-initrd", d.Initrd,
 		// Exit immediately on a kernel panic, and disable hardening features, which only cost time here. With
 		// random addresses, qemu would translate the code of a program again for each process.
-		"-append", "console=ttyS0 loglevel=4 panic=-1 mitigations=off nokaslr norandmaps init_on_alloc=0 nowatchdog",
+		"-append", "console="+d.arch.console+" loglevel=4 panic=-1 mitigations=off nokaslr norandmaps init_on_alloc=0 nowatchdog "+d.BootOptions,
 		"-serial", "file:"+console,
 		"-device", "virtio-serial-pci", "-chardev", "socket,id=port,abstract=on,path="+port, "-device", "virtserialport,chardev=port,nr=1")
 	q.cmd.Args = append(q.cmd.Args, drive("disk", d.Image, ",snapshot=on")...)
@@ -190,7 +189,7 @@ func (q *qemu) powerOff(orderly bool) error {
 		return errors.New("the machine did not power off")
 	}
 	if q.err != nil {
-		return fmt.Errorf("%s: %w: %s", program, q.err, strings.TrimSpace(q.stderr.String()))
+		return fmt.Errorf("qemu: %w: %s", q.err, strings.TrimSpace(q.stderr.String()))
 	}
 	return nil
 }
@@ -204,7 +203,7 @@ func (q *qemu) follow(port net.Listener, mark string, jobs int, r Reader, up fun
 	conn, err := port.Accept()
 	if err != nil {
 		<-q.ended
-		return fmt.Errorf("%s exited: %w: %s", program, q.err, strings.TrimSpace(q.stderr.String()))
+		return fmt.Errorf("qemu exited: %w: %s", q.err, strings.TrimSpace(q.stderr.String()))
 	}
 	defer conn.Close()
 	if err := conn.SetReadDeadline(time.Now().Add(bootLimit)); err != nil {

@@ -46,7 +46,7 @@ func Test(ctx context.Context, d Disk, s Suite, w io.Writer, progress func(strin
 	}
 	defer os.RemoveAll(payload)
 	progress("building the tests that run in the machine")
-	names, jobs, err := s.fill(ctx, payload)
+	names, jobs, err := s.fill(ctx, d.arch, payload)
 	if err != nil {
 		return fmt.Errorf("build tests for the machine: %w", err)
 	}
@@ -59,12 +59,12 @@ func Test(ctx context.Context, d Disk, s Suite, w io.Writer, progress func(strin
 }
 
 // fill writes the machine's payload to dir, with the layout of the repository.
-func (s Suite) fill(ctx context.Context, dir string) (names []string, jobs []Job, err error) {
+func (s Suite) fill(ctx context.Context, arch architecture, dir string) (names []string, jobs []Job, err error) {
 	list, err := s.packages(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := build(ctx, "go", "build", "-trimpath", "-ldflags", "-s -w", "-o", filepath.Join(dir, toolFile), toolPackage); err != nil {
+	if err := build(ctx, arch, "go", "build", "-trimpath", "-ldflags", "-s -w", "-o", filepath.Join(dir, toolFile), toolPackage); err != nil {
 		return nil, nil, err
 	}
 	for _, p := range list {
@@ -73,7 +73,7 @@ func (s Suite) fill(ctx context.Context, dir string) (names []string, jobs []Job
 			return nil, nil, err
 		}
 		const binary = "tests"
-		if err := build(ctx, "go", "test", "-c", "-trimpath", "-ldflags", "-s -w", "-tags", s.Tags, "-o", filepath.Join(to, binary), p.ImportPath); err != nil {
+		if err := build(ctx, arch, "go", "test", "-c", "-trimpath", "-ldflags", "-s -w", "-tags", s.Tags, "-o", filepath.Join(to, binary), p.ImportPath); err != nil {
 			return nil, nil, err
 		}
 		if err := copyIfThere(filepath.Join(p.Dir, "testdata"), filepath.Join(to, "testdata")); err != nil {
@@ -99,9 +99,9 @@ func copyReadme(repository, payload string) error {
 	return os.WriteFile(filepath.Join(payload, "README.md"), text, 0o644)
 }
 
-func build(ctx context.Context, args ...string) error {
+func build(ctx context.Context, arch architecture, args ...string) error {
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0") // the machine has a different C library
+	cmd.Env = append(os.Environ(), arch.goEnv()...)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w\n%s", strings.Join(args, " "), err, out)
 	}

@@ -24,8 +24,8 @@ func cacheDir() string {
 	return "/var/cache/isthmus-lab"
 }
 
-// Cached returns a directory in the cache, and calls fill to create it if it is missing. Only one process runs fill at
-// a time. If fill fails, its partial result is removed.
+// Cached returns a directory in the cache, and calls fill to create it if it is missing. Only one process runs fill for
+// a name. If fill fails, its partial result is removed.
 func Cached(name string, fill func(dir string) error) (string, error) {
 	dir := filepath.Join(cacheDir(), name)
 	if _, err := os.Stat(dir); err == nil {
@@ -34,7 +34,7 @@ func Cached(name string, fill func(dir string) error) (string, error) {
 	if err := os.MkdirAll(cacheDir(), 0o755); err != nil {
 		return "", fmt.Errorf("create tree %s: %w", name, err)
 	}
-	f, err := os.OpenFile(filepath.Join(cacheDir(), "lock"), os.O_CREATE|os.O_RDWR, 0o600)
+	f, err := os.OpenFile(dir+".lock", os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return "", fmt.Errorf("create tree %s: %w", name, err)
 	}
@@ -93,6 +93,27 @@ func Debian(ctx context.Context, release string, packages []string, dir string) 
 	return nil
 }
 
+// Extract unpacks packages and their dependencies into dir. It runs none of their programs, so it works for any
+// architecture, but nothing is configured.
+func Extract(ctx context.Context, release, architecture string, packages []string, dir string) error {
+	mirror, err := aptMirror(ctx)
+	if err != nil {
+		return err
+	}
+
+	args := []string{"--variant=extract", "--architectures=" + architecture, "--include=" + strings.Join(packages, ","),
+		"--aptopt=Acquire::Check-Valid-Until false", release, dir}
+	if mirror != "" {
+		args = append(args, mirror)
+	}
+
+	if out, err := exec.CommandContext(ctx, "mmdebstrap", args...).CombinedOutput(); err != nil {
+		return fmt.Errorf("unpack Debian %s for %s: %w: %s", release, architecture, err, tail(string(out), 5))
+	}
+
+	return nil
+}
+
 // aptMirror returns the Debian mirror that this machine uses. On another distribution, such as Ubuntu, it returns "",
 // which selects the default of debootstrap.
 func aptMirror(ctx context.Context) (string, error) {
@@ -126,7 +147,7 @@ const (
 // HostPackages returns the packages that a host needs in addition to the base system of a Debian release.
 func HostPackages(release string) []string {
 	list := []string{"docker.io", "docker-compose", "iptables", "nftables", "iproute2", "procps", "kmod", "ca-certificates", "curl"}
-	if release != "bookworm" { // bookworm includes the CLI in docker.io
+	if release != "bullseye" && release != "bookworm" { // These include the CLI in docker.io.
 		list = append(list, "docker-cli")
 	}
 	return list

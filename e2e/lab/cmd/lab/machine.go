@@ -14,9 +14,10 @@ import (
 )
 
 func machineCommand() *cobra.Command {
-	var release, console string
+	var console string
+	var spec machine.Spec
 	var suite machine.Suite
-	disk := func(ctx context.Context) (machine.Disk, error) { return machine.DiskOf(ctx, release, progress) }
+	disk := func(ctx context.Context) (machine.Disk, error) { return machine.DiskOf(ctx, spec, progress) }
 	test := program.Command("test PACKAGE...", "Run tests in a virtual machine, with the output format of go test -json", func(ctx context.Context, packages []string) error {
 		d, err := disk(ctx)
 		if err != nil {
@@ -38,8 +39,11 @@ func machineCommand() *cobra.Command {
 	})
 	run.Flags().SetInterspersed(false)
 	cmd := program.Group("machine", "Run tests or a command on another kernel, in a qemu virtual machine", test, run)
-	cmd.PersistentFlags().StringVar(&release, "release", "bookworm",
-		"Debian release whose kernel and engine to run: bookworm has Linux 6.1, trixie 6.12.")
+	cmd.PersistentFlags().StringVar(&spec.Release, "release", "bookworm",
+		"Debian release whose kernel and engine to run: bullseye has Linux 5.10, bookworm 6.1, trixie 6.12.")
+	cmd.PersistentFlags().StringVar(&spec.KernelRelease, "kernel", "", "Take the kernel from this Debian release instead.")
+	cmd.PersistentFlags().StringVar(&spec.Architecture, "arch", "amd64", "Architecture of the machine: amd64, arm64 or armv7.")
+	cmd.PersistentFlags().StringVar(&spec.BootOptions, "boot-options", "", "Additions to the kernel command line.")
 	cmd.PersistentFlags().StringVar(&console, "console", "build/console", "File for the kernel's console output.")
 	return cmd
 }
