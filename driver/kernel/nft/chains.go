@@ -17,7 +17,11 @@ func newRule(statements ...statement) rule { return rule{statements: statements}
 // prerouting returns the rules for incoming packets, which apply before the host decides whether to deliver or forward
 // them. Frames that go to a macvlan child or a bridge port do not reach this chain, unless br_netfilter passes them to
 // it.
+//
+// All checks of the reverse path are here, because Linux 5.10 and 5.15 accept them in no other hook (nft_fib_validate in
+// net/netfilter/nft_fib.c). They come first, because the verdict for an interface may end the chain.
 func (s objects) prerouting() (out []rule) {
+	out = slices.Concat(s.tunnelPrerouting(), s.dropBridgedFromOthers())
 	for _, f := range families {
 		if len(s.untrackedPairs(f)) > 0 {
 			out = append(out, newRule(f.saddrIn("joined"+f.digit, true), jump("joined")))
@@ -138,22 +142,40 @@ func (s objects) dropUnencrypted(forwards bool) (out []rule) {
 }
 
 // onlyInOverlay returns the equivalent of dropUnencrypted for the subnet of an overlay.
-//
-// A socket that was opened before its container had an interface in the overlay keeps the source address of another
-// interface. Replies to that address would leave via the default route, especially because Docker masquerades such
-// frames when br_netfilter passes them to the firewall.
 func (s objects) onlyInOverlay(g kernel.Guard, forwards bool) (out []rule) {
 	f, outside := familyOf(g.Subnet.Addr()), oifnameNotPrefix(kernel.OverlayBridge)
-	routed := slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Prefix.Overlaps(g.Subnet) })
+	routed := s.isRouted(g.Subnet)
 	if forwards || routed {
 		out = append(out, rule{[]statement{f.daddr(g.Subnet, true), outside, drop()}, g.Comment()})
 	}
 	if forwards && !routed {
 		out = append(out, newRule(f.saddr(g.Subnet, true), outside, drop()))
-		if len(s.dropBridges) > 0 {
-			out = append(out, newRule(f.daddr(g.Subnet, true), f.saddr(g.Subnet, false), reverseRouteVia("others"), drop()))
+	}
+	return out
+}
+
+// isRouted reports whether a subnet belongs to a network that has a host as its gateway.
+func (s objects) isRouted(subnet netip.Prefix) bool {
+	return slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Prefix.Overlaps(subnet) })
+}
+
+// dropBridgedFromOthers drops frames in encrypted overlays that have a source address from a third-party bridge.
+//
+// A socket that was opened before its container had an interface in the overlay keeps the source address of another
+// interface. Replies to that address would leave via the default route, especially because Docker masquerades such
+// frames when br_netfilter passes them to the firewall.
+func (s objects) dropBridgedFromOthers() (out []rule) {
+	if len(s.dropBridges) == 0 {
+		return nil
+	}
+
+	onBridge := iifnamePrefix([]string{kernel.OverlayBridge})
+	for _, g := range s.overlays {
+		if f := familyOf(g.Subnet.Addr()); !s.isRouted(g.Subnet) {
+			out = append(out, newRule(onBridge, f.daddr(g.Subnet, true), f.saddr(g.Subnet, false), reverseRouteVia("others"), drop()))
 		}
 	}
+
 	return out
 }
 
