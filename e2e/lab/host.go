@@ -148,7 +148,10 @@ func (h *Host) powerOn(ctx context.Context) error {
 	if err := h.lab.saveNode(h.node); err != nil {
 		return err
 	}
-	return h.lab.plugIn(ctx, h)
+	if err := h.lab.plugIn(ctx, h); err != nil || !h.lab.config.Hardened {
+		return err
+	}
+	return h.harden(ctx)
 }
 
 // PowerOff simulates a power cut by killing all processes on the host at once. The disk is preserved.

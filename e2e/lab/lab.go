@@ -90,6 +90,9 @@ func assemble(s state) *Lab {
 		h := &Host{node: l.node(fmt.Sprintf("host%d", i)), Index: i, lab: l}
 		h.Name, h.systemd = h.name, s.Config.Systemd
 		h.lower = s.Tree
+		if s.Config.Hardened {
+			h.umask = hardenedUmask
+		}
 		h.binds = map[string]string{"/var/lib/docker": filepath.Join(h.dir, "docker")}
 		l.hosts = append(l.hosts, h)
 	}
@@ -232,6 +235,8 @@ type Config struct {
 	Legacy int `json:"legacy,omitempty"`
 	// Remapped is the number of the host whose engine uses userns-remap, or 0 for none.
 	Remapped int `json:"remapped,omitempty"`
+	// Hardened gives each host the sysctls, mount options and umask of common hardening guides.
+	Hardened bool `json:"hardened,omitempty"`
 	// Systemd makes each host boot Debian trixie with systemd, which runs the engine as a service.
 	Systemd bool `json:"systemd,omitempty"`
 	// Packages are additional Debian packages for hosts with systemd.

@@ -28,6 +28,7 @@ type node struct {
 	binds  map[string]string
 
 	systemd bool
+	umask   string // of commands, in octal; empty for that of this process
 
 	mu    sync.RWMutex
 	first process
@@ -120,6 +121,9 @@ func (n *node) enter(ctx context.Context, namespaces, args []string) *exec.Cmd {
 		cmd.Err = errors.New("the host is powered off")
 	}
 	cmd.Env = boot.Environ()
+	if n.umask != "" {
+		cmd.Env = append(cmd.Env, boot.UmaskVariable+"="+n.umask)
+	}
 	// nsenter forks to enter a PID namespace, so only a signal to the process group reaches the child.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
@@ -258,7 +262,7 @@ func (l *Lab) startSwitch(ctx context.Context) error {
 func (l *Lab) addressLines(dev string, index int) []string {
 	var lines []string
 	for _, p := range []netip.Prefix{underlay4, underlay6} {
-		if p == underlay4 && l.config.IPv6Underlay {
+		if p == underlay4 && l.config.IPv6Underlay || p == underlay6 && !HasIPv6() {
 			continue
 		}
 		option := ""
@@ -279,7 +283,9 @@ func (l *Lab) plugIn(ctx context.Context, h *Host) error {
 	if !l.config.IPv6Underlay {
 		lines = append(lines, "route add default via "+address(underlay4, switchIndex).String())
 	}
-	lines = append(lines, "route add default via "+address(underlay6, switchIndex).String())
+	if HasIPv6() {
+		lines = append(lines, "route add default via "+address(underlay6, switchIndex).String())
+	}
 	return h.batch(ctx, lines...)
 }
 

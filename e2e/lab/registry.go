@@ -56,8 +56,13 @@ func (l *Lab) startRegistry(ctx context.Context) error {
 
 // listens reports whether a node has a TCP socket listening on the port on all addresses, according to proc_net_tcp(5).
 func (n *node) listens(port int) bool {
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/tcp6", n.pid().Pid))
-	return err == nil && strings.Contains(string(b), fmt.Sprintf("%032d:%04X %032d:0000 0A", 0, port, 0))
+	file, anyAddr := "tcp6", strings.Repeat("0", 32)
+	if !HasIPv6() {
+		file, anyAddr = "tcp", strings.Repeat("0", 8)
+	}
+
+	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/net/%s", n.pid().Pid, file))
+	return err == nil && strings.Contains(string(b), fmt.Sprintf("%s:%04X %[1]s:0000 0A", anyAddr, port))
 }
 
 // PushPlugin creates a managed plugin from dir, which contains config.json and rootfs, and pushes it to the lab's

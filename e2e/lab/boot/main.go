@@ -124,6 +124,9 @@ type Config struct {
 	Systemd  bool              `json:"systemd"` // execute the systemd in Lower as the init process
 }
 
+// UmaskVariable is the environment variable with the octal umask for a command that enters a host.
+const UmaskVariable = "ISTHMUS_LAB_UMASK"
+
 // Tool is the path of this program on a host.
 const Tool = "/usr/local/bin/box"
 

@@ -226,6 +226,9 @@ func enter(args []string) error {
 			return err
 		}
 	}
+	if mask, err := strconv.ParseUint(os.Getenv(UmaskVariable), 8, 9); err == nil {
+		unix.Umask(int(mask))
+	}
 	if len(args) > 2 && args[0] == "-log" {
 		return background(args[1], args[2:])
 	}

@@ -44,6 +44,7 @@ func upCommand() *cobra.Command {
 	cmd.Flags().IntVar(&config.Hosts, "hosts", 3, "Number of hosts.")
 	cmd.Flags().StringVar(&config.Engine, "engine", "", "Debian release to take Docker Engine from; the default is this machine's docker.io.")
 	cmd.Flags().BoolVar(&config.Systemd, "systemd", false, "Boot Debian trixie with systemd as PID 1.")
+	cmd.Flags().BoolVar(&config.Hardened, "hardened", false, "Apply the sysctls, mount options and umask of common hardening guides.")
 	cmd.Flags().IntVar(&config.MTU, "mtu", 1500, "MTU of the underlay in bytes.")
 	cmd.Flags().BoolVar(&config.Segmenting, "segmenting", false, "Segment packets, verify their checksums and merge them again, as physical links do (needs ethtool).")
 	cmd.Flags().BoolVar(&config.IPv6Underlay, "ipv6-underlay", false, "Use an IPv6-only underlay.")

@@ -1,0 +1,153 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// This file runs each mode and feature once on the first two hosts of a lab. The tests for old kernels, other
+// architectures and hardened hosts share it.
+
+// A featureRow is one network with one container on each host. The containers always connect to each other by name.
+type featureRow struct {
+	name    string
+	args    string // of docker network create; the default subnet is 10.70.0.0/24
+	traffic string // further checks; see featureRow.attempts
+}
+
+const (
+	featureService = "10.70.0.200"
+	featureLAN     = "--subnet " + lanSubnet4 + " --gateway " + router4 + " --ip-range 10.99.0.128/26"
+	featureIPv6    = " --ipv6 --subnet fd70::/64"
+)
+
+// featureRows work on any kernel.
+var featureRows = []featureRow{
+	{"vxlan", "-o vip.peer=" + featureService, "external published service"},
+	{"subnets", "--subnet 10.70.0.0/24 --subnet 10.71.0.0/24 -o attach=bridge -o arp=flood", "subnets"},
+	{"distributed", "-o gateway=distributed", "external published host"},
+	{"one-gateway", "-o gateway=host:host1", "external published host"},
+	{"host-gw", "-o mode=host-gw -o vip.peer=" + featureService, "external published host service"},
+	{"routed", "-o mode=routed", "external published host"},
+	{"macvlan", featureLAN + " -o mode=macvlan -o parent=eth0 -o host_access=on", "external host"},
+	{"vteps", "-o vni=100 -o port=4789 -o vteps=10.99.0.1,10.99.0.2 -o host_access=on", "host"},
+	{"policy", "-o allow_from=peer:7000 -o allow_to=peer", "denied"},
+	{"encrypted", "-o encrypt=wireguard", "external"},
+	{"encrypted-bridge", "-o encrypt=wireguard -o attach=bridge", ""},
+	{"encrypted-gw", "-o encrypt=wireguard -o mode=host-gw", "external"},
+	{"vxlan-ipv6", featureIPv6, "ipv6"},
+}
+
+// stockRows need modules that the test machine's own kernel may lack.
+var stockRows = []featureRow{
+	{"ipvlan", featureLAN + " -o mode=ipvlan -o parent=eth0 -o host_access=on", "external host"},
+	{"vlan", "-o mode=macvlan -o parent=eth0.50", ""},
+}
+
+// everyFeature runs featureRows, which need Docker Engine 28 or later.
+func everyFeature(t *testing.T, s *site) { runFeatures(t, s, featureRows) }
+
+func runFeatures(t *testing.T, s *site, rows []featureRow) {
+	for _, row := range rows {
+		t.Run(row.name, func(t *testing.T) {
+			boxes := row.start(t, s)
+
+			checkAttempts(t, row.attempts(s, boxes)...)
+			s.awaitHealthy(t)
+		})
+	}
+}
+
+// selectRows returns the rows of featureRows and stockRows that have the given names.
+func selectRows(names ...string) []featureRow {
+	return slices.DeleteFunc(slices.Concat(featureRows, stockRows), func(row featureRow) bool { return !slices.Contains(names, row.name) })
+}
+
+func (row featureRow) has(feature string) bool {
+	return slices.Contains(strings.Fields(row.traffic), feature)
+}
+
+func (row featureRow) arguments() []string {
+	if strings.Contains(row.args, "--subnet 10.") {
+		return strings.Fields(row.args)
+	}
+
+	return strings.Fields("--subnet 10.70.0.0/24 " + row.args)
+}
+
+// start creates the network and its containers, which exist until the test ends.
+func (row featureRow) start(t *testing.T, s *site) []*box {
+	hosts := s.Hosts()[:2]
+
+	s.createNetwork(t, row.name, row.arguments(), hosts...)
+	t.Cleanup(func() { s.removeNetwork(t, row.name, hosts...) })
+
+	boxes := make([]*box, len(hosts))
+	t.Cleanup(func() { removeBoxes(t, slices.DeleteFunc(boxes, func(b *box) bool { return b == nil })...) })
+
+	each(t, hosts, func(h *lab.Host) (err error) {
+		args := append(s.InheritedSysctls(), "--network-alias", "peer")
+		if row.has("published") {
+			args = append(args, "-p", "8080:80")
+		}
+		if row.has("subnets") {
+			args = append(args, "--ip", fmt.Sprintf("10.%d.0.9", 69+h.Index))
+		}
+
+		boxes[h.Index-1], err = start(t.Context(), h, "box-"+h.Name, row.name, args...)
+
+		return err
+	})
+
+	return boxes
+}
+
+func (row featureRow) attempts(s *site, boxes []*box) (out []attempt) {
+	for i, b := range boxes {
+		peer := boxes[1-i]
+		out = append(out, allowed(b, peer.name, "tcp:7000"))
+
+		if row.has("ipv6") {
+			out = append(out, allowed(b, peer.ip6, "tcp:7000"))
+		}
+		if row.has("external") {
+			out = append(out, allowed(b, router4, "ping"))
+		}
+		if row.has("service") {
+			out = append(out, allowed(b, featureService, "tcp:7000"))
+		}
+		if row.has("denied") {
+			out = append(out, denied(b, peer.ip4, "udp"), denied(b, router4, "ping"))
+		}
+		if row.has("published") {
+			out = append(out, attempt{s.Switch().Exec, "the switch", b.host.IP().String(), "http:8080", true})
+		}
+		if row.has("host") {
+			out = append(out, attempt{b.host.Exec, b.host.Name, b.ip4, "http:80", true})
+		}
+	}
+
+	return out
+}
+
+// quickStartSite starts three hosts, and forms their cluster with the commands of the README. It then removes the
+// container and the network of the quick start.
+func quickStartSite(t *testing.T, c lab.Config) *site {
+	c.Hosts = 3
+	s := &site{Lab: lab.New(t, c)}
+
+	runQuickStart(t.Context(), t, s.Lab)
+	s.awaitHealthy(t)
+
+	docker(t, s.Host(1), "rm", "-f", "web")
+	s.removeNetwork(t, "app", s.Host(1))
+	s.awaitNowhere(t, "app")
+
+	return s
+}
