@@ -32,6 +32,9 @@ func Delete(family uint8, match func(Flow) bool) error {
 	}
 
 	list, err := request(nl.IPCTNL_MSG_CT_GET, unix.NLM_F_DUMP, family).Execute(unix.NETLINK_NETFILTER, 0)
+	if errors.Is(err, unix.EINVAL) { // nfnetlink_rcv_msg in net/netfilter/nfnetlink.c
+		return fmt.Errorf("list conntrack entries: the kernel lacks the module nf_conntrack_netlink; run `modprobe nf_conntrack_netlink`, or boot a kernel that includes the module (%w)", err)
+	}
 	if err != nil {
 		return fmt.Errorf("list conntrack entries: %w", err)
 	}

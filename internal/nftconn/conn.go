@@ -32,6 +32,7 @@ type Conn struct {
 
 	dialer  Dialer
 	socket  *netlink.Conn
+	queued  queued
 	commits uint32 // successful transactions, each of which has incremented the generation
 }
 
@@ -69,7 +70,7 @@ func (c *Conn) open() (err error) {
 
 	c.Conn, err = nftables.New(nftables.AsLasting(), nftables.WithSockOptions(options...))
 	if err != nil {
-		return fmt.Errorf("connect to nftables: %w", err)
+		return fmt.Errorf("connect to nftables: %w", explainNoTables(err))
 	}
 
 	return nil
@@ -90,12 +91,15 @@ func (c *Conn) Reopen() error {
 
 // Flush sends the queued changes, of which there must be at least one, as a transaction.
 func (c *Conn) Flush() error {
+	sent := c.queued
+	c.queued = queued{}
+
 	err := errors.Join(c.renewDeadline(), c.Conn.Flush())
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return fmt.Errorf("the kernel did not acknowledge the whole transaction within %s: %w", c.dialer.Timeout, firstCause(err))
 	}
 	if err != nil {
-		return firstCause(err)
+		return c.dialer.explain(firstCause(err), sent)
 	}
 
 	c.commits++

@@ -65,7 +65,7 @@ func generationIn(replies [][]byte, err error) (uint32, error) {
 		}
 	}
 
-	return 0, fmt.Errorf("read the generation of nftables: %w", cmp.Or(err, errors.ErrUnsupported))
+	return 0, fmt.Errorf("read the generation of nftables: %w", cmp.Or(explainNoTables(err), errors.ErrUnsupported))
 }
 
 // ReadConsistent calls read repeatedly until nftables does not change during the call. A concurrent change can cause a

@@ -17,16 +17,17 @@ func request(kind int, f nftables.TableFamily, flags netlink.HeaderFlags, attrib
 	}
 }
 
+// batchBorder returns the message that begins or ends a transaction.
+func batchBorder(kind netlink.HeaderType) []netlink.Message {
+	return []netlink.Message{{
+		Header: netlink.Header{Type: kind, Flags: netlink.Request},
+		Data:   []byte{unix.AF_UNSPEC, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES},
+	}}
+}
+
 // transactRaw sends a transaction in which only the last message requests an acknowledgement.
 func (c *Conn) transactRaw(messages ...netlink.Message) error {
-	border := func(kind netlink.HeaderType) []netlink.Message {
-		return []netlink.Message{{
-			Header: netlink.Header{Type: kind, Flags: netlink.Request},
-			Data:   []byte{unix.AF_UNSPEC, unix.NFNETLINK_V0, 0, unix.NFNL_SUBSYS_NFTABLES},
-		}}
-	}
-
-	batch := slices.Concat(border(unix.NFNL_MSG_BATCH_BEGIN), messages, border(unix.NFNL_MSG_BATCH_END))
+	batch := slices.Concat(batchBorder(unix.NFNL_MSG_BATCH_BEGIN), messages, batchBorder(unix.NFNL_MSG_BATCH_END))
 	if _, err := c.socket.SendMessages(batch); err != nil {
 		return err
 	}
