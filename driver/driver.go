@@ -122,6 +122,7 @@ type Kernel interface {
 	CreateInterface(ctx context.Context, i kernel.Interface) error
 	Supports(ctx context.Context, kind kernel.Kind) (bool, error)
 	DefaultRouteElsewhere(ctx context.Context, i kernel.Interface) (four, six bool, err error)
+	HasIPv6() bool
 	FastPackets() (out, in uint64)
 	LastSent() map[netip.Addr]time.Time
 }

@@ -111,6 +111,9 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if err := d.checkDHCP(n, expected.Def); err != nil {
 		return err
 	}
+	if p, isMissing := site.CheckIPv6(expected); isMissing {
+		return p
+	}
 	if err := mode.Check(expected, site); err != nil {
 		return err
 	}

@@ -325,6 +325,13 @@ func (h Interface) LowerLink() string {
 // HasExtraRoutes reports whether the interface needs routes that Docker cannot add.
 func (h Interface) HasExtraRoutes() bool { return len(h.TableRoutes) > 0 || h.Source6.IsValid() }
 
+// SpansSubnets reports whether the interface reaches IPv4 subnets other than its own without a gateway.
+func (h Interface) SpansSubnets() bool {
+	return slices.ContainsFunc(h.Routes, func(r SandboxRoute) bool {
+		return r.Dst.Addr().Is4() && !r.Via.IsValid() && r.Dst.Bits() > 0 && !r.Dst.IsSingleIP()
+	})
+}
+
 // HasLinkLocalGateway reports whether any route uses a gateway in 169.254.0.0/16.
 func (h Interface) HasLinkLocalGateway() bool {
 	return slices.ContainsFunc(h.Routes, func(r SandboxRoute) bool { return r.Via.Is4() && r.Via.IsLinkLocalUnicast() })

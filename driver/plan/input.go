@@ -25,6 +25,7 @@ type Input struct {
 	MTU         int    // MTU of the underlay interface; if 0, it is taken from Members
 	Forward     bool   // whether to enable forwarding on uplinks
 	BehindNAT   bool   // the VTEP address is not on this host, but is forwarded to it
+	NoIPv6      bool   // the kernel was booted without IPv6
 	WireGuard   WireGuard
 	Links       []kernel.Device // sorted by name; empty while this host has no network
 	FenceReason string          // why all local containers are fenced; empty if they are not

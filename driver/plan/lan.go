@@ -302,12 +302,7 @@ func (plan *Plan) addHostAccess(s *Segment, input Input, parent Parent, link fun
 	own := plan.leasedHostAddrs(s, input)
 	own = slices.DeleteFunc(own, func(a netip.Addr) bool { return input.awaitsDHCP(s, a) })
 	for _, a := range own {
-		plan.addAddress(host.Name, a)
-		for _, p := range s.Prefixes() {
-			if s.Options.HasExternalVTEPs() && p.Contains(a) { // the host has no other route into a VXLAN, unlike a physical LAN
-				plan.addRoute(s, kernel.Route{Dst: p, Dev: host.Name, Src: a})
-			}
-		}
+		plan.addHostLinkAddress(s, host.Name, a)
 	}
 	for _, e := range s.Endpoints {
 		for _, p := range e.Addrs() {
@@ -325,12 +320,28 @@ func (plan *Plan) addHostAccess(s *Segment, input Input, parent Parent, link fun
 	}
 }
 
+// addHostLinkAddress assigns the host's own address in a LAN network. In a physical LAN, the subnet belongs to the parent.
+// In a VXLAN with external VTEPs, the host has no other route to the subnet, and with arp_ignore=2, it answers ARP
+// requests only if its address has the prefix length of the subnet.
+func (plan *Plan) addHostLinkAddress(s *Segment, dev string, a netip.Addr) {
+	bits := a.BitLen()
+
+	if pool, ok := s.PoolOf(a); ok && s.Options.HasExternalVTEPs() {
+		plan.addRoute(s, kernel.Route{Dst: pool.Prefix, Dev: dev, Src: a})
+		if a.Is4() {
+			bits = pool.Prefix.Bits()
+		}
+	}
+
+	plan.State.Put(kernel.Addr{Dev: dev, Prefix: netip.PrefixFrom(a, bits)})
+}
+
 // awaitsDHCP reports whether the host must not start to use its address, because the DHCP lease has ended. Like a
 // running container, the host keeps an address that it already uses, so that connections continue.
 func (input Input) awaitsDHCP(s *Segment, a netip.Addr) bool {
 	pool, _ := s.PoolOf(a)
 	hasAddress := func(d kernel.Device) bool {
-		return d.Name == HostLink(s.Pools) && slices.Contains(d.Addrs, netip.PrefixFrom(a, a.BitLen()))
+		return d.Name == HostLink(s.Pools) && hasAddr(d, a)
 	}
 
 	return input.EndedHostLeases[pool] == a && !slices.ContainsFunc(input.Links, hasAddress)

@@ -3,7 +3,6 @@ package plan
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"math"
 	"net/netip"
 	"slices"
@@ -169,32 +168,6 @@ func (input Input) PathMTUStreams(network uint32) (out []cluster.Stream) {
 		}
 	}
 	return out
-}
-
-// omitIPv6 removes the IPv6 addresses, neighbors and routes from planned interfaces whose MTU is too small for IPv6.
-// The kernel does not support them on such an interface (ipv6_add_dev in net/ipv6/addrconf.c).
-func (plan *Plan) omitIPv6() {
-	small := func(dev string) bool {
-		l, ok := plan.State[kernel.Link{Name: dev}.Key()].(kernel.Link)
-		return ok && l.MTU > 0 && l.MTU < minIPv6MTU
-	}
-	maps.DeleteFunc(plan.State, func(_ kernel.Key, o kernel.Object) bool {
-		switch o := o.(type) {
-		case kernel.Addr:
-			return o.Prefix.Addr().Is6() && small(o.Dev)
-		case kernel.Neighbor:
-			return o.IP.Is6() && small(o.Dev)
-		case kernel.Route:
-			return o.Dst.Addr().Is6() && small(o.Dev)
-		}
-		return false
-	})
-	for _, o := range plan.State {
-		if up, ok := o.(kernel.Uplink); ok && up.IPv6 && small(up.Dev) {
-			up.IPv6 = false
-			plan.State.Put(up)
-		}
-	}
 }
 
 // FallbackOverhead returns the encapsulation overhead of a fallback tunnel in bytes.

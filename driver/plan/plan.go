@@ -99,7 +99,7 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 		plan.guardTunnels(input)
 	}
 
-	plan.omitIPv6()
+	plan.omitIPv6(input)
 	plan.sort()
 
 	return *plan
@@ -117,6 +117,10 @@ func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases L
 		if input.BehindNAT && !intent.Encrypted(s.Def) {
 			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{}))
 		}
+	}
+
+	if p, isMissing := input.CheckIPv6(s.Network); isMissing {
+		plan.report(s.Pools, p)
 	}
 
 	ModeOf(s.Def.Mode).Plan(plan, s, input)

@@ -97,7 +97,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 			state.pending = true
 		}
 
-		if isNew := !state.recheckAt.IsZero() && !state.rechecked; isNew && h.HasExtraRoutes() {
+		if isNew := !state.recheckAt.IsZero() && !state.rechecked; isNew && (h.HasExtraRoutes() || h.SpansSubnets()) {
 			state.pending = true
 			r.awaitingRoutes = true
 		}
@@ -145,12 +145,12 @@ func (r *restorer) rankTableRoutes(planned []plan.Interface) {
 	}
 }
 
-// recheckDue returns true once for each LAN interface, shortly after the interface appeared in its sandbox. The
-// container runtime applies --sysctl after Docker has moved the interface, so the first check may miss sysctls that
-// RestoreInterface has to remember.
+// recheckDue returns true once for each interface in a LAN or in several subnets, shortly after the interface appeared in
+// its sandbox. The container runtime applies --sysctl after Docker has moved the interface, so the first check may miss
+// sysctls that RestoreInterface has to remember or correct.
 func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 	switch state := r.interfaces[h.Endpoint.ID]; {
-	case !h.InLAN || h.Endpoint.SandboxIfname == "" || state.rechecked:
+	case !h.InLAN && !h.SpansSubnets() || h.Endpoint.SandboxIfname == "" || state.rechecked:
 	case state.recheckAt.IsZero():
 		state.recheckAt = now.Add(10 * r.cfg.InterfacePoll)
 	case now.After(state.recheckAt):

@@ -9,6 +9,18 @@ var (
 		Remedy: "Run {run}, and check whether a file in /etc/sysctl.d disables forwarding.",
 		Run:    "sysctl -w {subject}=1", On: Here,
 	})
+	ARPIgnored = declare(Kind{
+		Code: "arp-ignored", Level: Fault,
+		Cause:  "Local containers cannot reach this host or use it as their gateway: with net.ipv4.conf.all.arp_ignore=8, it answers no ARP requests.",
+		Remedy: "Set arp_ignore=8 only for the interfaces that need it, and then set net.ipv4.conf.all.arp_ignore=2.",
+		More:   "The value for all interfaces overrides lower values of single interfaces. It also affects Docker's own bridges.",
+	})
+	IPv6Missing = declare(Kind{
+		Code: "ipv6-missing", Level: Fault,
+		Cause:  "This host cannot use the network: {subject} needs IPv6, but the kernel was booted with ipv6.disable=1 or built without IPv6.",
+		Remedy: "Replace ipv6.disable=1 on the kernel command line with ipv6.disable_ipv6=1, and reboot when containers can be stopped.",
+		More:   "With that option, IPv6 stays off on the host's own interfaces, and isthmus enables it only on the interfaces that it creates.",
+	})
 	ForwardDropped = declare(Kind{
 		Code: "forward-dropped", Level: Fault,
 		Cause:  "Published ports do not work: Docker's rules are missing from the FORWARD chain of {subject}.",

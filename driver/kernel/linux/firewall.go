@@ -247,7 +247,7 @@ func (fw *firewall) checkSettings(state kernel.State) error {
 	for _, o := range state {
 		switch o := o.(type) {
 		case kernel.Guard:
-			if o.Rule == kernel.HostAccess && announcesOtherAddrs(o.Dev) {
+			if o.Rule == kernel.HostAccess && (announcesOtherAddrs(o.Dev) || ignoresARP(o.Dev)) {
 				o.Broken = true
 				state.Put(o)
 			}
@@ -264,7 +264,7 @@ func (fw *firewall) checkSettings(state kernel.State) error {
 	}
 
 	for _, g := range gateways {
-		g.Broken = !forwards(g.Dev, g.IPv6) || readConf("ipv4", g.Dev, "route_localnet") != "1" || acceptsRA(g.Dev) || len(missing[g.Dev]) > 0
+		g.Broken = !forwards(g.Dev, g.IPv6) || readConf("ipv4", g.Dev, "route_localnet") != "1" || acceptsRA(g.Dev) || ignoresARP(g.Dev) || len(missing[g.Dev]) > 0
 		state.Put(g)
 	}
 

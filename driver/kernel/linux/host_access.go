@@ -34,6 +34,9 @@ func (fw *firewall) repairHostLink(dev string) error {
 	if err := announceOwnAddrs(dev); err != nil {
 		return err
 	}
+	if err := answerARP(dev); err != nil { // the guard keeps the answers for other addresses from the LAN
+		return err
+	}
 	if l.Type() == string(kernel.Macvlan) { // ipvlan uses the parent's MAC
 		if err := fw.announceAddrs(l.Attrs().ParentIndex); err != nil { // the parent may be down
 			fw.log.WithError(err).WithField("interface", dev).Debug("cannot announce the addresses of the parent")

@@ -213,6 +213,12 @@ func (k *Kernel) refreshInterface(in *netlink.Handle, l netlink.Link, h kernel.I
 		k.autoconf.save(h, name, k.sandboxes.dir)
 	}
 
+	if h.SpansSubnets() { // A container inherits arp_ignore from the host.
+		if err := answerARP(name); err != nil {
+			k.log.WithError(err).WithField("sandbox", h.Sandbox).Debug("a container ignores ARP requests from other subnets")
+		}
+	}
+
 	ipv6MTU, _ := strconv.Atoi(readConf("ipv6", name, "mtu"))
 	lostIPv6 := ipv6MTU == 0 && readConf("ipv6", "default", "mtu") != ""
 	regainsIPv6 := lostIPv6 && h.Link.MTU >= minIPv6MTU

@@ -359,6 +359,9 @@ func (k *Kernel) Supports(_ context.Context, kind kernel.Kind) (bool, error) {
 	return k.canCreate(kind)
 }
 
+// HasIPv6 implements Kernel.
+func (k *Kernel) HasIPv6() bool { return readConf("ipv6", "default", "disable_ipv6") != "" }
+
 func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 	switch kind {
 	case kernel.Bridge, kernel.Veth:

@@ -1,0 +1,60 @@
+package plan
+
+import (
+	"maps"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// CheckIPv6 returns a problem if a network needs IPv6 and the kernel has none. Encryption needs IPv6 for the addresses of
+// the hosts inside the tunnels, whichever addresses the containers and the underlay use.
+func (input Input) CheckIPv6(n intent.Network) (p problem.Problem, isMissing bool) {
+	var user string
+
+	switch {
+	case !input.NoIPv6:
+		return p, false
+	case n.HasFamily(false):
+		user = "its IPv6 subnet"
+	case intent.Encrypted(n.Def):
+		user = "encryption"
+	default:
+		return p, false
+	}
+
+	return problem.New(problem.IPv6Missing, problem.Facts{Subject: user}), true
+}
+
+// omitIPv6 removes the IPv6 objects that the kernel would reject: all of them if it has no IPv6, and otherwise those on
+// interfaces whose MTU is too small for IPv6 (ipv6_add_dev in net/ipv6/addrconf.c).
+func (plan *Plan) omitIPv6(input Input) {
+	lacksIPv6 := func(dev string) bool {
+		l, ok := plan.State[kernel.Link{Name: dev}.Key()].(kernel.Link)
+		return input.NoIPv6 || ok && l.MTU > 0 && l.MTU < minIPv6MTU
+	}
+
+	maps.DeleteFunc(plan.State, func(_ kernel.Key, o kernel.Object) bool {
+		switch o := o.(type) {
+		case kernel.Addr:
+			return o.Prefix.Addr().Is6() && lacksIPv6(o.Dev)
+		case kernel.Neighbor:
+			return o.IP.Is6() && lacksIPv6(o.Dev)
+		case kernel.Route:
+			return o.Dst.Addr().Is6() && lacksIPv6(o.Dev)
+		}
+		return false
+	})
+
+	for _, o := range plan.State {
+		switch o := o.(type) {
+		case kernel.Uplink:
+			o.IPv6 = o.IPv6 && !lacksIPv6(o.Dev)
+			plan.State.Put(o)
+		case kernel.Gateway:
+			o.IPv6 = o.IPv6 && !input.NoIPv6
+			plan.State.Put(o)
+		}
+	}
+}
