@@ -13,7 +13,7 @@ var (
 		Code: "policy-unguarded", Level: Warning,
 		Cause:  "A program with the capability NET_RAW can bypass the network policy of {containers}: {subject}.",
 		Remedy: "Make sure that these containers have `cap_drop: [NET_RAW]`. This warning remains, because isthmus does not check capabilities.",
-		More:   "See [the limits of network policy](policy.md#limits).",
+		More:   "See [the limits of network policy](policy.md#limits), and [locked memory](kernel-objects.md#locked-memory) if the message names that limit.",
 	})
 	PolicyLost = declare(Kind{
 		Code: "policy-lost", Level: Warning,

@@ -13,6 +13,8 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/confinement"
 )
 
 //go:embed bpf/fastpath.o
@@ -35,6 +37,8 @@ type Programs struct {
 // Load loads the programs into the kernel. They have no effect until they are attached to interfaces, which must be in
 // the calling thread's network namespace.
 func Load(log logrus.FieldLogger) (*Programs, error) {
+	confinement.RaiseMemlock()
+
 	err := probeDecapGSO()
 	if err != nil {
 		log.WithError(err).Debug("the fast path leaves GSO packets to the VXLAN device")
@@ -167,13 +171,16 @@ func memory() uint64 {
 
 // explainLoadError adds the likely cause to an error from loading the programs.
 func explainLoadError(err error) error {
+	err = confinement.ExplainBPF(err)
+
 	var verifierErr *ebpf.VerifierError
 	switch {
-	case errors.Is(err, unix.EPERM):
-		return errors.New("the kernel is locked down, or this process lacks permission: " + err.Error())
+	case errors.As(err, new(confinement.MemlockError)): // Only kernels before 5.11 apply the limit, so raising it is not enough.
+		return fmt.Errorf("%w, and the fast path needs Linux 5.13 or later", err)
 	case errors.As(err, &verifierErr):
 		return fmt.Errorf("the kernel lacks BPF features that are available from Linux 5.13 on: %w", verifierErr)
 	}
+
 	return err
 }
 

@@ -33,6 +33,7 @@ import (
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/confinement"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -96,7 +97,7 @@ func (s *Sockets) open() (err error) {
 	}
 	rules, failed := openRules(s.Ports)
 	if failed != nil {
-		return errors.Join(err, failed)
+		return fmt.Errorf("%w; %w", confinement.ExplainBPF(err), failed)
 	}
 	s.redirect = rules
 	return nil
@@ -240,6 +241,8 @@ var attach = attachProgram
 // and is detached when this process exits. The returned link holds the program and the map. The caller must keep a
 // reference to it, because the library closes links when they are garbage collected.
 func attachProgram(s *Sockets) (link.Link, error) {
+	confinement.RaiseMemlock()
+
 	stalls, err := watchdog()
 	if err != nil {
 		return nil, err

@@ -13,6 +13,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/confinement"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
@@ -93,6 +94,8 @@ func (q *queues) close() {
 
 // reserve binds the smallest possible AF_XDP socket to a queue.
 func reserve(q queue) (*reservation, error) {
+	confinement.RaiseMemlock()
+
 	fd, err := unix.Socket(unix.AF_XDP, unix.SOCK_RAW|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return nil, err
@@ -111,9 +114,15 @@ func (r *reservation) bind(q queue) (err error) {
 		return err
 	}
 	region := unix.XDPUmemReg{Addr: uint64(uintptr(unsafe.Pointer(&r.memory[0]))), Len: uint64(size), Size: uint32(size)}
-	if err := unix.SetsockoptString(r.socket, unix.SOL_XDP, unix.XDP_UMEM_REG, unsafe.String((*byte)(unsafe.Pointer(&region)), unsafe.Sizeof(region))); err != nil {
+
+	err = unix.SetsockoptString(r.socket, unix.SOL_XDP, unix.XDP_UMEM_REG, unsafe.String((*byte)(unsafe.Pointer(&region)), unsafe.Sizeof(region)))
+	if errors.Is(err, unix.ENOBUFS) { // The page counts as locked memory (xdp_umem_account_pages in the kernel).
+		return confinement.MemlockExceeded()
+	}
+	if err != nil {
 		return err
 	}
+
 	for _, ring := range []int{unix.XDP_UMEM_FILL_RING, unix.XDP_UMEM_COMPLETION_RING, unix.XDP_TX_RING} {
 		if err := unix.SetsockoptInt(r.socket, unix.SOL_XDP, ring, 1); err != nil {
 			return err
