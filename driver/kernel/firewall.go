@@ -11,7 +11,8 @@ import (
 //
 // Forwarding is enabled on it, regardless of the settings of other interfaces. Connections from the host's loopback
 // addresses to published ports can be routed to it (route_localnet), but packets that arrive on it cannot reach those
-// addresses. The TCP maximum segment size is clamped to the MTU of the route.
+// addresses. The TCP maximum segment size is clamped to the MTU of the route. It answers ARP requests from any subnet,
+// even if the host has arp_ignore=2.
 type Gateway struct {
 	Dev    string
 	IPv6   bool // also route IPv6

@@ -9,6 +9,8 @@ import (
 
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Flow holds the relevant fields of a conntrack entry. Source and Dest are those of the first packet.
@@ -33,7 +35,7 @@ func Delete(family uint8, match func(Flow) bool) error {
 
 	list, err := request(nl.IPCTNL_MSG_CT_GET, unix.NLM_F_DUMP, family).Execute(unix.NETLINK_NETFILTER, 0)
 	if errors.Is(err, unix.EINVAL) { // nfnetlink_rcv_msg in net/netfilter/nfnetlink.c
-		return fmt.Errorf("list conntrack entries: the kernel lacks the module nf_conntrack_netlink; run `modprobe nf_conntrack_netlink`, or boot a kernel that includes the module (%w)", err)
+		err = problem.LacksModules(err, "nf_conntrack_netlink")
 	}
 	if err != nil {
 		return fmt.Errorf("list conntrack entries: %w", err)

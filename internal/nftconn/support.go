@@ -10,6 +10,8 @@ import (
 	"github.com/google/nftables/expr"
 	"github.com/mdlayher/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // The kernel rejects a transaction with ENOENT or EOPNOTSUPP if it lacks a function, but does not say which. This file
@@ -33,21 +35,10 @@ func (c *Conn) AddRule(r *nftables.Rule) *nftables.Rule {
 	return c.Conn.AddRule(r)
 }
 
-// lacksModules wraps an error with the modules whose absence caused it.
-func lacksModules(err error, modules ...string) error {
-	noun := "module"
-	if len(modules) > 1 {
-		noun = "modules"
-	}
-
-	return fmt.Errorf("the kernel lacks the %s %s; run `modprobe -a %s`, or boot a kernel that includes the %[1]s (%[4]w)",
-		noun, strings.Join(modules, ", "), strings.Join(modules, " "), err)
-}
-
 // explainNoTables explains the errors with which a kernel without nftables answers any request.
 func explainNoTables(err error) error {
 	if errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EPROTONOSUPPORT) {
-		return lacksModules(err, "nf_tables")
+		return problem.LacksModules(err, "nf_tables")
 	}
 
 	return err
@@ -71,7 +62,7 @@ func (d Dialer) explain(err error, q queued) error {
 			strings.ToLower(missing), missing, err)
 	}
 	if missing := c.missingModules(q); len(missing) > 0 {
-		return lacksModules(err, missing...)
+		return problem.LacksModules(err, missing...)
 	}
 	if errors.Is(err, unix.EOPNOTSUPP) {
 		return fmt.Errorf("the kernel does not support a hook of these rules, or a statement in that hook; boot a newer kernel (%w)", err)

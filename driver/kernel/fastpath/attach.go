@@ -11,6 +11,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Kind is the role of an interface, which determines the programs that are attached to it.
@@ -242,12 +244,21 @@ func attachProgram(index int, h hook, tcx bool, program *ebpf.Program, name stri
 	}
 	err := netlink.QdiscAdd(clsact(index))
 	if err != nil && !errors.Is(err, unix.EEXIST) {
-		return fmt.Errorf("add clsact qdisc: %w", err)
+		return fmt.Errorf("add clsact qdisc: %w", explainNoModule(err, "sch_ingress"))
 	}
-	return netlink.FilterAdd(&netlink.BpfFilter{
+	err = netlink.FilterAdd(&netlink.BpfFilter{
 		FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: h.tc, Priority: priority, Protocol: unix.ETH_P_ALL},
 		Fd:          program.FD(), Name: name, DirectAction: true,
 	})
+	return explainNoModule(err, "cls_bpf")
+}
+
+// explainNoModule explains ENOENT, with which the kernel rejects an unknown kind of qdisc or filter.
+func explainNoModule(err error, module string) error {
+	if errors.Is(err, unix.ENOENT) {
+		return problem.LacksModules(err, module)
+	}
+	return err
 }
 
 // removeEmptyClsact deletes the interface's clsact qdisc if no filters are left on it.

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // legacyFilter is the filter table of iptables-legacy. The kernel reads and replaces this table only as a whole, and
@@ -76,7 +77,7 @@ func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {
 			case errors.Is(err, unix.EAGAIN) && try < xtTries:
 				continue
 			case errors.Is(err, unix.ENOENT):
-				return fmt.Errorf("the kernel does not support the iptables comment match; load the module xt_comment (modprobe xt_comment): %w", err)
+				return problem.LacksModules(err, "xt_comment")
 			}
 			return err
 		}

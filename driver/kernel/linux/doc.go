@@ -22,7 +22,7 @@
 //     The kernel rejects IPv6 neighbor entries on an interface that has IPv6 disabled or an MTU below 1280.
 //   - Forwarding is a setting of the interface on which a packet arrives. isthmus enables it per interface, never
 //     globally; see forwarding.go.
-//   - udev resets the reverse-path filter (rp_filter) when an interface appears.
+//   - udev resets the reverse-path filter (rp_filter) when an interface appears, and arp_ignore if a pattern sets it.
 //   - Existing connections keep their NAT mapping when the tables are replaced, so the conntrack entries for published
 //     ports whose target changed must be deleted; see conntrack.go.
 //   - Third-party rules are parsed only as far as their comment, because the libraries fail on matches that they do not

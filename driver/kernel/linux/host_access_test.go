@@ -14,13 +14,14 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/kernel/linux"
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
 )
 
 // sharedLAN is a LAN with a host (10.9.0.1), its macvlan container (10.9.0.7), and an external device (10.9.0.2).
 type sharedLAN struct {
 	host, machine, container *space
-	kernel                   kernel.Kernel
+	kernel                   *linux.Kernel
 	unguarded, guarded       kernel.State // the host's interface, with the address 10.9.0.9
 }
 
@@ -59,11 +60,12 @@ func arpSenders(frames [][]byte) (out []string) {
 // the host's address.
 func TestHostLinkHidesHostAddress(t *testing.T) {
 	t.Parallel()
-	for rpFilter := range 3 {
-		t.Run(fmt.Sprint("rp_filter=", rpFilter), func(t *testing.T) {
+	for _, setting := range []string{"rp_filter=0", "rp_filter=1", "rp_filter=2", "arp_ignore=2"} {
+		t.Run(setting, func(t *testing.T) {
 			t.Parallel()
 			l := newSharedLAN(t)
-			l.host.sh("for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo %d >$f; done", rpFilter)
+			name, value, _ := strings.Cut(setting, "=")
+			l.host.sh("for f in /proc/sys/net/ipv4/conf/*/%s; do echo %s >$f; done", name, value)
 			stop := l.machine.capture("u0")
 			probe := frame.Probe(mac(0x02), addr("10.9.0.1"))
 			request := slices.Clone(probe)
@@ -80,7 +82,10 @@ func TestHostLinkHidesHostAddress(t *testing.T) {
 			})
 			for range 5 {
 				apply(t, l.kernel, stateOf())
-				apply(t, l.kernel, l.guarded)
+				if err := do(l.kernel, t, l.guarded); err != nil {
+					t.Fatal(err)
+				}
+				apply(t, l.kernel, l.guarded) // A reconcile also compares again after it has added an interface.
 			}
 			cancel()
 			asking.Wait()

@@ -307,7 +307,15 @@ func (k *Kernel) hostRule(op kernel.Op, r kernel.HostRule) error {
 		return nil
 	}
 	if err := k.handle.RuleAdd(ruleOf(r)); !errors.Is(err, unix.EEXIST) {
-		return err
+		return explainRuleError(err)
 	}
 	return nil
+}
+
+// explainRuleError explains the error with which a kernel without routing rules rejects a new rule.
+func explainRuleError(err error) error {
+	if isNoFamily(err) {
+		return fmt.Errorf("the kernel lacks routing rules; boot a kernel that has CONFIG_IP_MULTIPLE_TABLES and CONFIG_IPV6_MULTIPLE_TABLES (%w)", err)
+	}
+	return err
 }

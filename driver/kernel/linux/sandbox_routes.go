@@ -118,7 +118,7 @@ func addTableRules(in *netlink.Handle) error {
 
 	for _, rule := range []*netlink.Rule{specific, static} {
 		if err := in.RuleAdd(rule); err != nil && !errors.Is(err, unix.EEXIST) {
-			return fmt.Errorf("add the rule for table %d: %w", rule.Table, err)
+			return fmt.Errorf("add the rule for table %d: %w", rule.Table, explainRuleError(err))
 		}
 	}
 

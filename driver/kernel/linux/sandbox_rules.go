@@ -147,7 +147,7 @@ func updateRules(ctx context.Context, in *netlink.Handle) error {
 
 	for _, r := range want {
 		if err := in.RuleAdd(&r); err != nil {
-			return fmt.Errorf("add a rule for %s: %w", r.Dst, err)
+			return fmt.Errorf("add a rule for %s: %w", r.Dst, explainRuleError(err))
 		}
 	}
 

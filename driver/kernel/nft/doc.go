@@ -22,6 +22,7 @@
 //   - A VXLAN device receives packets on all addresses of the host. Packets from unknown VTEPs are therefore dropped by
 //     port and source address, as are packets to any address other than the local VTEP. This happens in chain input,
 //     after fragments have been reassembled.
+//   - Linux 5.10 and 5.15 accept a route lookup that yields an interface only in prerouting.
 //   - With br_netfilter, the chains also see frames that are only bridged.
 //   - A masqueraded flow must not get a tunnel's port as its source port, or its replies would be mistaken for tunnel
 //     packets.

@@ -3,6 +3,8 @@ package nft_test
 import (
 	"flag"
 	"os"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -32,6 +34,34 @@ func TestRender(t *testing.T) {
 	}
 	if got := nft.Render(nil); got != "" {
 		t.Errorf("for nothing:\n%s", got)
+	}
+}
+
+// Linux 5.10 accepts a route lookup that yields an interface only in chains that no hook other than prerouting can reach.
+func TestRouteLookupsOnlyInPrerouting(t *testing.T) {
+	chains := map[string]string{}
+	table, _, _ := strings.Cut(nft.Render(kerneltest.TypicalHost()), "table arp")
+	for _, m := range regexp.MustCompile(`(?s)\t(?:chain|map) (\w+) \{\n(.*?)\n\t\}`).FindAllStringSubmatch(table, -1) {
+		chains[m[1]] = m[2]
+	}
+
+	lookup := regexp.MustCompile(`fib [a-z. ]+ oif`)
+	reference := regexp.MustCompile(`(?:jump |goto |vmap @)(\w+)`)
+
+	var reachesLookup func(chain string) bool
+	reachesLookup = func(chain string) bool {
+		next := reference.FindAllStringSubmatch(chains[chain], -1)
+		return lookup.MatchString(chains[chain]) || slices.ContainsFunc(next, func(m []string) bool { return reachesLookup(m[1]) })
+	}
+
+	for name, body := range chains {
+		if isBase := strings.Contains(body, " hook "); isBase && !strings.Contains(body, " hook prerouting ") && reachesLookup(name) {
+			t.Errorf("chain %s reaches a route lookup", name)
+		}
+	}
+
+	if !reachesLookup("prerouting") {
+		t.Error("chain prerouting has no route lookup, so the test does not recognize them")
 	}
 }
 
