@@ -22,8 +22,9 @@ type featureRow struct {
 }
 
 const (
+	switchAddr     = "10.99.0.254"
 	featureService = "10.70.0.200"
-	featureLAN     = "--subnet " + lanSubnet4 + " --gateway " + router4 + " --ip-range 10.99.0.128/26"
+	featureLAN     = "--subnet " + lanSubnet4 + " --gateway " + switchAddr + " --ip-range 10.99.0.128/26"
 	featureIPv6    = " --ipv6 --subnet fd70::/64"
 )
 
@@ -117,13 +118,13 @@ func (row featureRow) attempts(s *site, boxes []*box) (out []attempt) {
 			out = append(out, allowed(b, peer.ip6, "tcp:7000"))
 		}
 		if row.has("external") {
-			out = append(out, allowed(b, router4, "ping"))
+			out = append(out, allowed(b, switchAddr, "ping"))
 		}
 		if row.has("service") {
 			out = append(out, allowed(b, featureService, "tcp:7000"))
 		}
 		if row.has("denied") {
-			out = append(out, denied(b, peer.ip4, "udp"), denied(b, router4, "ping"))
+			out = append(out, denied(b, peer.ip4, "udp"), denied(b, switchAddr, "ping"))
 		}
 		if row.has("published") {
 			out = append(out, attempt{s.Switch().Exec, "the switch", b.host.IP().String(), "http:8080", true})

@@ -5,6 +5,7 @@ package e2e
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -79,9 +80,9 @@ func runQuickStart(ctx context.Context, t *testing.T, l *lab.Lab) {
 			return err
 		}
 		err := do()
-		if h != l.Host(1) && err != nil { // a network takes a moment to appear on all hosts
-			eventually(t, 10*time.Second, do)
-			err = nil
+		// A network takes a moment to appear on all hosts, and an emulated machine loads its modules slowly.
+		if err != nil && (h != l.Host(1) || testing.Short() && mayRetry(errors.New(out))) {
+			err = retry(10*time.Second, 50*time.Millisecond, do)
 		}
 		t.Logf("%s# %s\n%s", h.Name, command, out)
 		if err != nil {
@@ -133,6 +134,7 @@ func installStandIns(t *testing.T, h *lab.Host) {
 	docker(t, h, "tag", lab.Image, "alpine")
 	docker(t, h, "create", "--name", "original", lab.Image, "box", "serve")
 	docker(t, h, "commit", "--change", `CMD ["box", "serve"]`, "original", "nginx")
+	docker(t, h, "cp", "original:/bin/busybox", "/usr/local/bin/busybox") // The trees of other engines lack it.
 	docker(t, h, "rm", "original")
 	if err := h.WriteFile("/usr/local/bin/ssh", "#!/bin/sh\n(cat; echo exit) | busybox nc \"${1#*@}\" 22\n", 0o755); err != nil {
 		t.Fatal(err)
