@@ -99,7 +99,7 @@ func (d *Driver) checkEnforced(e intent.Endpoint) error {
 		return errors.New("options allow_from and allow_to require Docker Engine 28 or later, because earlier versions create the container's network namespace too late; " +
 			"upgrade Docker, or run isthmus doctor if this host already has such a version")
 	case err != nil:
-		return fmt.Errorf("cannot enforce allow_from and allow_to: %w; check that the kernel has the modules nf_tables, nft_ct and nft_fib_inet", err)
+		return fmt.Errorf("cannot enforce allow_from and allow_to: %w", err)
 	}
 	return nil
 }

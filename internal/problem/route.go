@@ -145,7 +145,7 @@ var (
 			"All [required ports](firewall.md#ports-and-protocols) must be open.",
 	})
 	TunnelCut = declare(Kind{
-		Code: "tunnel-cut", Level: Fault, Event: "path", CausedBy: []Code{HostSilent, FirewalldDrops},
+		Code: "tunnel-cut", Level: Fault, Event: "path", CausedBy: []Code{HostSilent, FirewalldDrops, IPv6Missing},
 		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
 		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
 		Run:    listFirewallDrops, On: Both,

@@ -5,7 +5,7 @@ var (
 	ServiceStale = declare(Kind{
 		Code: "service-stale", Level: Fault,
 		Cause:  "The service addresses in {containers} cannot be updated, so connections to them may fail: {seen}.",
-		Remedy: "Wait 15 seconds for isthmus to retry. If the problem persists, check that the kernel has the modules nft_nat, nft_numgen, nft_redir, nft_ct and nf_conntrack_netlink.",
+		Remedy: "If the message names a kernel module, load that module. isthmus retries within 15 seconds.",
 		More:   "See [service addresses](services.md).",
 	})
 	ServiceNamesOff = declare(Kind{
