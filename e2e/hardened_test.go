@@ -3,7 +3,6 @@
 package e2e
 
 import (
-	"slices"
 	"testing"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
@@ -24,7 +23,7 @@ func testHardened(t *testing.T, c lab.Config, rows []featureRow) {
 	s := quickStartSite(t, c)
 	before := sh(t, s.Host(1), hostSettings)
 
-	runFeatures(t, s, slices.DeleteFunc(slices.Clone(rows), func(row featureRow) bool { return row.name == "host-gw" }))
+	runFeatures(t, s, withoutRow(rows, "host-gw"))
 	t.Run("changed-while-running", func(t *testing.T) { changeARPIgnore(t, s) })
 
 	if after := sh(t, s.Host(1), hostSettings); after != before {

@@ -70,6 +70,10 @@ func selectRows(names ...string) []featureRow {
 	return slices.DeleteFunc(slices.Concat(featureRows, stockRows), func(row featureRow) bool { return !slices.Contains(names, row.name) })
 }
 
+func withoutRow(rows []featureRow, name string) []featureRow {
+	return slices.DeleteFunc(slices.Clone(rows), func(row featureRow) bool { return row.name == name })
+}
+
 func (row featureRow) has(feature string) bool {
 	return slices.Contains(strings.Fields(row.traffic), feature)
 }

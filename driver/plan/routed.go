@@ -418,7 +418,7 @@ func (plan *Plan) routeByTunnel(s *Segment, input Input, l cluster.Lease, remote
 		to.Dev = VXLANDevice(s.Def.VNI)
 
 		to.Via = intent.LinkLocal(mac)
-		if l.Block.Addr().Is4() { // kernels before 5.2 need an IPv4 next hop for an IPv4 route
+		if l.Block.Addr().Is4() { // an IPv4 next hop also works on a kernel without IPv6
 			if !remoteAddr.IsValid() {
 				return errors.New("the remote host has not published its address in the network")
 			}
