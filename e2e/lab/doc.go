@@ -18,6 +18,9 @@
 // With Config.Systemd, a host runs Debian with systemd, which starts the engine and other services. Packages then
 // behave as they do on a real machine.
 //
+// With Config.LXC, lxc-start runs each host as an unprivileged container, with LXC's ID map, seccomp profile, /dev, /proc
+// and /sys. Write its files with [Host.WriteFile] or [Host.CopyDir], because the machine's root is not its root.
+//
 // Hosts are numbered from 1, as are their names (host1) and addresses (10.99.0.1).
 //
 // # Traps

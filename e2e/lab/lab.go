@@ -89,6 +89,7 @@ func assemble(s state) *Lab {
 	for i := 1; i <= s.Config.Hosts; i++ {
 		h := &Host{node: l.node(fmt.Sprintf("host%d", i)), Index: i, lab: l}
 		h.Name, h.systemd = h.name, s.Config.Systemd
+		h.lxc = s.Config.LXC
 		h.lower = s.Tree
 		if s.Config.Hardened {
 			h.umask = hardenedUmask
@@ -227,6 +228,8 @@ type Config struct {
 	// checksums, as the sender's network card would. The receiver verifies the checksums, and merges the frames with
 	// GRO. Otherwise, a veth pair passes GSO packets whole, and no checksum is computed.
 	Segmenting bool `json:"segmenting,omitempty"`
+	// LXC makes each host an unprivileged LXC container with nesting, as on Proxmox. It needs Linux 5.19 or later.
+	LXC bool `json:"lxc,omitempty"`
 	// Engine selects the Docker Engine: empty for the docker.io package installed on the machine, a Debian release such
 	// as trixie or sid, or moby for the newest version, built from source.
 	Engine string `json:"engine,omitempty"`
@@ -270,6 +273,8 @@ func (c Config) checked() (Config, error) {
 		return c, fmt.Errorf("create lab: invalid engine %q; use the name of a Debian release, or moby", c.Engine)
 	case c.Systemd && c.Engine != "":
 		return c, errors.New("create lab: hosts with systemd always use the engine of Debian trixie; omit the engine")
+	case c.LXC && (c.Systemd || c.Remapped != 0):
+		return c, errors.New("create lab: LXC hosts support neither systemd nor userns-remap")
 	case os.Geteuid() != 0:
 		return c, errors.New("create lab: root privileges are required for namespaces and mounts")
 	}

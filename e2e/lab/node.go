@@ -29,6 +29,7 @@ type node struct {
 
 	systemd bool
 	umask   string // of commands, in octal; empty for that of this process
+	lxc     bool
 
 	mu    sync.RWMutex
 	first process
@@ -47,7 +48,7 @@ func (n *node) boot(tool string, detached bool) error {
 		return err
 	}
 	defer console.Close()
-	p, err := boot.Start(tool, n.cgroup, console, boot.Config{
+	p, pid, err := n.startInit(tool, console, boot.Config{
 		Name: n.name, Lower: n.lower, Binds: n.binds, Detached: detached,
 		Disk: filepath.Join(n.dir, "disk"), Work: filepath.Join(n.dir, "work"), Root: filepath.Join(n.dir, "root"),
 		Systemd: n.systemd,
@@ -55,7 +56,7 @@ func (n *node) boot(tool string, detached bool) error {
 	if err != nil {
 		return err
 	}
-	first, err := processOf(p.Process.Pid)
+	first, err := processOf(pid)
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -104,6 +105,10 @@ func removeCgroups(ctx context.Context, path string) error {
 // Command returns a command that runs on the host, with the host's files, processes, network and environment. Canceling
 // ctx kills the command and its children.
 func (n *node) Command(ctx context.Context, args ...string) *exec.Cmd {
+	if n.lxc {
+		return n.attach(ctx, args)
+	}
+
 	return n.enter(ctx, []string{"-m", "-u", "-i", "-n", "-p", "-C", "-r", "-w"}, append([]string{boot.Tool, "enter"}, args...))
 }
 
@@ -196,7 +201,7 @@ func (n *node) WriteFile(file, content string, mode os.FileMode) error {
 	if err := os.WriteFile(path, []byte(content), mode); err != nil {
 		return fmt.Errorf("write %s on %s: %w", file, n.name, err)
 	}
-	return os.Chmod(path, mode)
+	return errors.Join(n.handOver(file), os.Chmod(path, mode))
 }
 
 // CopyDir copies a directory from the machine to the host, preserving modes and links.
@@ -208,7 +213,7 @@ func (n *node) CopyDir(from, to string) error {
 	if out, err := exec.Command("cp", "-a", from+"/.", target).CombinedOutput(); err != nil {
 		return fmt.Errorf("copy %s to %s: %w: %s", from, n.name, err, out)
 	}
-	return nil
+	return n.handOver(to)
 }
 
 const bridge = "br0"

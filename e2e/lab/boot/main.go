@@ -39,6 +39,10 @@ func Main(args []string) bool {
 		err = bootCgroup(args[1])
 	case stageHost:
 		err = bootHost()
+	case stageMonitor:
+		err = runMonitor(args[1], args[2])
+	case stageLXC:
+		err = bootLXC(args[1] == "true")
 	case stageEnter:
 		err = enter(args[1:])
 	case stageKeep:
@@ -80,6 +84,12 @@ func bootHost() error {
 	if err := unix.Sethostname([]byte(c.Name)); err != nil {
 		return fmt.Errorf("set host name: %w", err)
 	}
+
+	return runInit(c)
+}
+
+// runInit reports that the host is ready, and then performs the duties of its init process.
+func runInit(c Config) error {
 	// Docker sets the FORWARD policy to DROP only if it enables forwarding itself, and a new namespace may inherit
 	// enabled forwarding.
 	if err := os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0); err != nil {

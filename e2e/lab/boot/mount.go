@@ -90,24 +90,30 @@ func (m *mounter) mount(source, target, kind string, flags uintptr, data string)
 	}
 }
 
-// cgroups mounts the same hierarchies as the machine. The host's cgroup namespace shows only the host's subtree. In
-// cgroup2, a group with processes cannot enable controllers for its children, so the host's processes first move into a
-// child group.
+// cgroups mounts the same hierarchies as the machine. The host's cgroup namespace shows only the host's subtree.
 func (m *mounter) cgroups(list []cgroupMount) {
 	for i, c := range list {
 		if i == 0 && c.dir != cgroupRoot {
 			m.mount("tmpfs", cgroupRoot, "tmpfs", 0, "mode=755")
 		}
 		m.mount(c.kind, c.dir, c.kind, 0, c.options)
-		if c.kind != "cgroup2" || m.err != nil {
-			continue
-		}
-		m.mkdir(filepath.Join(c.dir, hostGroup))
-		if m.err == nil {
-			m.err = os.WriteFile(filepath.Join(c.dir, hostGroup, "cgroup.procs"), []byte("0"), 0)
-		}
-		enableControllers(c.dir)
+		m.leaveRootGroup(c)
 	}
+}
+
+// leaveRootGroup moves this process into a child group. In cgroup2, a group with processes cannot enable controllers for its
+// children.
+func (m *mounter) leaveRootGroup(c cgroupMount) {
+	if c.kind != "cgroup2" || m.err != nil {
+		return
+	}
+
+	m.mkdir(filepath.Join(c.dir, hostGroup))
+	if m.err == nil {
+		m.err = join(filepath.Join(c.dir, hostGroup))
+	}
+
+	enableControllers(c.dir)
 }
 
 // cgroupMounts returns the mounted cgroup hierarchies.
