@@ -40,22 +40,6 @@ func (c *Conn) transactRaw(messages ...netlink.Message) error {
 	return nil
 }
 
-// CreateOwnedTable creates a table that the kernel deletes when the connection is closed (Linux 5.12 or later). The library
-// does not send table flags.
-func (c *Conn) CreateOwnedTable(t *nftables.Table) error {
-	const owner = 2 // NFT_TABLE_F_OWNER
-
-	attrs, err := netlink.MarshalAttributes([]netlink.Attribute{
-		{Type: unix.NFTA_TABLE_NAME, Data: []byte(t.Name + "\x00")},
-		{Type: unix.NFTA_TABLE_FLAGS, Data: binary.BigEndian.AppendUint32(nil, owner)},
-	})
-	if err != nil {
-		return err
-	}
-
-	return c.transactRaw(request(unix.NFT_MSG_NEWTABLE, t.Family, netlink.Acknowledge|netlink.Create|netlink.Excl, attrs))
-}
-
 // ErrNoWildcard means that the kernel is older than Linux 6.17.
 var ErrNoWildcard = errors.New("the kernel does not support wildcard hooks")
 

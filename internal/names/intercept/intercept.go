@@ -7,10 +7,10 @@
 //	client ── 127.0.0.11:53 ── rules, Docker's NAT ── 127.0.0.11:PORT ──► 127.0.0.12:PORT, the plugin
 //	                            Docker's resolver, 127.0.0.11:PORT ◄── from 127.0.0.12: forwarded queries
 //
-// The redirection uses a BPF sk_lookup program, which is invisible inside the container. On kernels before 5.9, or if
-// the kernel rejects the program, an nftables table that runs after Docker's rules is used instead. Either mechanism
-// stops when this process exits, even if it crashes. Queries then reach Docker's resolver directly again. The program
-// also stops while this process is stalled (watchdog.go).
+// The redirection uses a BPF sk_lookup program, which is invisible inside the container. If the kernel rejects the
+// program, as it does before Linux 5.9 and in a user namespace, an nftables table selects the socket instead
+// (fallback.go). Either mechanism stops when this process exits, even if it crashes, and while this process is stalled
+// (watchdog.go). Queries then reach Docker's resolver directly again.
 package intercept
 
 import (
@@ -95,11 +95,11 @@ func (s *Sockets) open() (err error) {
 		s.redirect = program
 		return nil
 	}
-	rules, failed := openRules(s.Ports)
+	redirect, failed := openFallback(s)
 	if failed != nil {
 		return fmt.Errorf("%w; %w", confinement.ExplainBPF(err), failed)
 	}
-	s.redirect = rules
+	s.redirect = redirect
 	return nil
 }
 
@@ -268,12 +268,17 @@ func attachProgram(s *Sockets) (link.Link, error) {
 }
 
 func put(sockets *ebpf.Map, key uint32, socket syscall.Conn) error {
+	return control(socket, func(fd uintptr) error { return sockets.Put(key, uint64(fd)) })
+}
+
+// control calls fn with the file descriptor of a socket.
+func control(socket syscall.Conn, fn func(fd uintptr) error) error {
 	raw, err := socket.SyscallConn()
 	if err != nil {
 		return err
 	}
 	var failed error
-	err = raw.Control(func(fd uintptr) { failed = sockets.Put(key, uint64(fd)) })
+	err = raw.Control(func(fd uintptr) { failed = fn(fd) })
 	return errors.Join(err, failed)
 }
 

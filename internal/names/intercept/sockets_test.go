@@ -18,59 +18,60 @@ import (
 	"time"
 
 	"github.com/cilium/ebpf/link"
-	"github.com/google/nftables"
 	vishvananda "github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // TestIntercept checks that queries from every client and socket are intercepted, and that they reach Docker's resolver
 // again as soon as the plugin is gone.
 func TestIntercept(t *testing.T) {
-	for _, way := range []struct {
-		name string
-		use  func()
-		left time.Duration // how long the interception may outlast a killed plugin
-	}{
-		{"program", func() {}, 2 * time.Second},
-		{"rules of an owned table", useRules, 2 * time.Second},
-		{"rules that expire", func() {
-			useRules()
-			createTable = func(*nftconn.Conn, *nftables.Table) error { return unix.EINVAL }
-		}, lifetime + 2*time.Second},
-	} {
-		t.Run(way.name, func(t *testing.T) {
-			t.Cleanup(func() { attach, createTable = attachProgram, (*nftconn.Conn).CreateOwnedTable })
-			way.use()
-			t.Run("ends", func(t *testing.T) { testShutdown(t, way.left) })
-			t.Run("firewall", firewall)
-		})
-	}
+	eachMechanism(t, func(t *testing.T) {
+		t.Run("ends", testShutdown)
+		t.Run("firewall", firewall)
+	})
 }
 
-func useRules() {
+// eachMechanism runs a test with the program, and with the fallback.
+func eachMechanism(t *testing.T, test func(*testing.T)) {
+	t.Run("program", test)
+
+	t.Run("fallback", func(t *testing.T) {
+		useFallback(t)
+		test(t)
+	})
+}
+
+func useFallback(t *testing.T) {
 	attach = func(*Sockets) (link.Link, error) { return nil, errors.New("an old kernel") }
+	t.Cleanup(func() { attach = attachProgram })
+}
+
+// awaitAnswers waits until who answers a client that keeps its socket, a new UDP client and a new TCP client.
+func awaitAnswers(t *testing.T, ns *os.File, steady net.Conn, who string, within time.Duration) {
+	t.Helper()
+
+	for deadline := time.Now().Add(within); ; time.Sleep(10 * time.Millisecond) {
+		got := []string{ask(steady), ask(dial(t, ns, "udp")), ask(dial(t, ns, "tcp"))}
+		if slices.Equal(got, []string{who, who, who}) {
+			return
+		}
+
+		if time.Now().After(deadline) {
+			t.Fatalf("answered by %q, want %s", got, who)
+		}
+	}
 }
 
 // testShutdown stops the interception in every possible way. One client keeps its socket open, as c-ares does, so that
 // its conntrack entry persists.
-func testShutdown(t *testing.T, left time.Duration) {
+func testShutdown(t *testing.T) {
 	ns := dockerSandbox(t)
 	steady := dial(t, ns, "udp")
 	wants := func(who string, within time.Duration) {
 		t.Helper()
-		deadline := time.Now().Add(within)
-		for {
-			got := []string{ask(steady), ask(dial(t, ns, "udp")), ask(dial(t, ns, "tcp"))}
-			if got[0] == who && got[1] == who && got[2] == who {
-				return
-			}
-			if time.Now().After(deadline) {
-				t.Fatalf("answered by %q, want %s", got, who)
-			}
-		}
+		awaitAnswers(t, ns, steady, who, within)
 	}
 	wants("docker", 0)
 	for _, end := range []struct {
@@ -80,16 +81,12 @@ func testShutdown(t *testing.T, left time.Duration) {
 	}{
 		{"closed", (*Sockets).Close, 0},
 		{"killed", func(s *Sockets) error { // close only what the kernel closes when a process dies
-			if r, ok := s.redirect.(*rules); ok {
-				if r.stop != nil {
-					close(r.stop)
-					r.renewal.Wait()
-				}
-				r.conn.Close()
+			if _, ok := s.redirect.(*fallback); ok {
+				stall(s)
 				s.redirect = nil
 			}
 			return s.Close()
-		}, left},
+		}, 2 * time.Second},
 		{"closed after that", (*Sockets).Close, 0},
 	} {
 		s := open(t, ns)
@@ -112,10 +109,6 @@ func testShutdown(t *testing.T, left time.Duration) {
 		if err != nil {
 			t.Errorf("the container cannot use port 53: %v", err)
 		}
-		if r, ok := s.redirect.(*rules); ok && r.stop != nil {
-			time.Sleep(lifetime + renewEvery) // long enough for the rules to expire without renewal
-			wants("isthmus", 0)
-		}
 		if err := end.do(s); err != nil {
 			t.Errorf("%s: %v", end.name, err)
 		}
@@ -130,6 +123,7 @@ func firewall(t *testing.T) {
 		"by state out":         "chain out { type filter hook output priority 0; " + byState + " }",
 		"by state in":          "chain in { type filter hook input priority 0; " + byState + " }",
 		"untracked is dropped": "chain out { type filter hook output priority 0; ct state invalid,untracked drop; }",
+		"untracked on arrival": "chain pre { type filter hook prerouting priority 0; ct state invalid,untracked drop; ip daddr 127.0.0.12 ct state new drop; }",
 		"to Docker's resolver": "chain out { type filter hook output priority 0; ct state established accept; ip daddr 127.0.0.11 accept; drop; }",
 	} {
 		ns := dockerSandbox(t)
@@ -166,7 +160,9 @@ func firewall(t *testing.T) {
 
 // TestUserNamespace checks interception with userns-remap. The container's network namespace then belongs to another
 // user namespace, in which the kernel rejects rules that modify packets.
-func TestUserNamespace(t *testing.T) {
+func TestUserNamespace(t *testing.T) { eachMechanism(t, testUserNamespace) }
+
+func testUserNamespace(t *testing.T) {
 	c := exec.Command("sleep", "infinity")
 	root := []syscall.SysProcIDMap{{ContainerID: 0, HostID: 100000, Size: 1}}
 	c.SysProcAttr = &syscall.SysProcAttr{Cloneflags: unix.CLONE_NEWUSER | unix.CLONE_NEWNET, UidMappings: root, GidMappings: root}

@@ -11,7 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// stallLimit is how long the programs redirect queries to a stalled process. It is shorter than the 5 s after which glibc
+// stallLimit is how long queries are redirected to a stalled process. It is shorter than the 5 s after which glibc
 // repeats a query.
 const stallLimit = 4 * time.Second
 
