@@ -45,6 +45,11 @@ var ErrNoWildcard = errors.New("the kernel does not support wildcard hooks")
 
 // CreateWildcardChain replaces a netdev table with a table whose only chain hooks the egress of all present and future
 // interfaces. The library can only name one interface.
+//
+// A libnftnl without wildcard hooks omits this chain from its results. nft then finds rules without a chain, assumes a
+// concurrent change, and starts again forever (rule_init_cache in its src/cache.c). No encoding avoids that, because the
+// kernel reports every prefix with the attribute that such a library rejects. A list of interface names would be readable,
+// but would miss the names that users choose. docs/policy.md has commands that work.
 func (c *Conn) CreateWildcardChain(t *nftables.Table, name string) error {
 	table, err := netlink.MarshalAttributes([]netlink.Attribute{{Type: unix.NFTA_TABLE_NAME, Data: []byte(t.Name + "\x00")}})
 	if err != nil {
