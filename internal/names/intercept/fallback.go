@@ -34,11 +34,7 @@ func openFallback(s *Sockets) (*fallback, error) {
 
 	f := &fallback{sockets: s, stop: make(chan struct{})}
 
-	err := f.writeTable()
-	if errors.Is(err, unix.ENOENT) {
-		return nil, fmt.Errorf("create nftables table: the kernel module nft_tproxy is not available: %w", err)
-	}
-	if err != nil {
+	if err := f.writeTable(); err != nil {
 		return nil, fmt.Errorf("create nftables table: %w", err)
 	}
 
