@@ -19,6 +19,7 @@ import (
 	"golang.zx2c4.com/wireguard/tun"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/confinement"
 )
 
 // userspaceDevice is a Device that encrypts packets in this process.
@@ -309,6 +310,9 @@ func openTUN(name string) (int, error) {
 	return fd, nil
 }
 
+var errNoTUNInContainer = errors.New("the kernel has no WireGuard, and the plugin cannot open /dev/net/tun because this host is an " +
+	"unprivileged container; run `modprobe wireguard` on the machine that runs the container")
+
 // openCloneDevice opens /dev/net/tun, through which TUN devices are created. A managed plugin has its own /dev without
 // that file, so the fallback is a new mount of the kernel's devtmpfs.
 func openCloneDevice() (int, error) {
@@ -317,6 +321,11 @@ func openCloneDevice() (int, error) {
 	if err == nil {
 		return fd, nil
 	}
+
+	if confinement.InUserNamespace() { // The kernel does not allow mounting devtmpfs there.
+		return -1, errNoTUNInContainer
+	}
+
 	missing := fmt.Errorf("the kernel supports neither WireGuard nor TUN devices; load the module wireguard (modprobe wireguard) or the module tun: %w", err)
 	fsContext, err := unix.Fsopen("devtmpfs", unix.FSOPEN_CLOEXEC)
 	if err != nil {
