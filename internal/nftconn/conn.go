@@ -99,7 +99,7 @@ func (c *Conn) Flush() error {
 		return fmt.Errorf("the kernel did not acknowledge the whole transaction within %s: %w", c.dialer.Timeout, firstCause(err))
 	}
 	if err != nil {
-		return c.dialer.explain(firstCause(err), sent)
+		return c.dialer.explain(explainBuffers(firstCause(err)), sent)
 	}
 
 	c.commits++

@@ -20,7 +20,8 @@ const (
 // Sandbox keeps the tables of one owner in the network namespace of a container. The owner calls Update when its tables
 // should change, and when NeedsResync is true. A Sandbox holds nothing open, and is not safe for concurrent use.
 type Sandbox struct {
-	Path, Dir string // see sandbox.Open
+	Path, Dir string                // see sandbox.Open
+	Options   []nftables.SockOption // for tests
 
 	isCurrent  bool      // the last Update succeeded
 	generation uint32    // of nftables after that Update
@@ -36,7 +37,7 @@ func (s *Sandbox) Enter(fn func(*Conn) error) error {
 	defer ns.Close()
 
 	return sandbox.Enter(int(ns.Fd()), func() error {
-		c, err := Dialer{Timeout: sandboxTimeout}.Dial()
+		c, err := Dialer{Timeout: sandboxTimeout, Options: s.Options}.Dial()
 		if err != nil {
 			return err
 		}

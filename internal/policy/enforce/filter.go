@@ -110,7 +110,7 @@ func (f *filter) update(resync bool) {
 	}
 
 	err := f.sandbox.Update(resync, attempt)
-	for n := 0; n < 3 && errors.Is(err, unix.ENOENT); n++ { // Docker has just renamed or removed an interface
+	for n := 0; n < 3 && isTemporary(err); n++ {
 		err = f.sandbox.Update(resync, attempt)
 	}
 
@@ -129,6 +129,10 @@ func (f *filter) update(resync bool) {
 
 	f.err = err
 }
+
+// isTemporary reports whether an update is worth repeating at once. After ENOENT, Docker has just renamed or removed an
+// interface. After ENOBUFS, only the kernel's replies are lost, so the next attempt usually finds the tables written.
+func isTemporary(err error) bool { return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENOBUFS) }
 
 // kernel returns the tables of the endpoint on a connection.
 func (f *filter) kernel(c *nftconn.Conn) *kernel {
