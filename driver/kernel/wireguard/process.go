@@ -326,7 +326,7 @@ func openCloneDevice() (int, error) {
 		return -1, errNoTUNInContainer
 	}
 
-	missing := fmt.Errorf("the kernel supports neither WireGuard nor TUN devices; load the module wireguard (modprobe wireguard) or the module tun: %w", err)
+	missing := fmt.Errorf("the kernel supports neither WireGuard nor TUN devices; run `modprobe wireguard`, or `modprobe tun` to encrypt in user space (%w)", err)
 	fsContext, err := unix.Fsopen("devtmpfs", unix.FSOPEN_CLOEXEC)
 	if err != nil {
 		return -1, missing

@@ -8,7 +8,7 @@
 //	                            Docker's resolver, 127.0.0.11:PORT ◄── from 127.0.0.12: forwarded queries
 //
 // The redirection uses a BPF sk_lookup program, which is invisible inside the container. If the kernel rejects the
-// program, as it does before Linux 5.9 and in a user namespace, an nftables table selects the socket instead
+// program, as it does in a user namespace or with a low MEMLOCK, an nftables table selects the socket instead
 // (fallback.go). Either mechanism stops when this process exits, even if it crashes, and while this process is stalled
 // (watchdog.go). Queries then reach Docker's resolver directly again.
 package intercept
