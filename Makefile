@@ -10,8 +10,8 @@ build: ## build the static binary, build/isthmus
 plugin: ## build the managed plugin in build/plugin, for docker plugin create
 	@scripts/plugin
 
-release: ## build the archives and packages for each architecture in build/release
-	@scripts/release
+release: ## build the archives and packages in build/release; ARCHS=amd64 selects architectures
+	@scripts/release $(ARCHS)
 
 push: ## build the plugins and push them to a registry: make push REF=REGISTRY/isthmus
 	@scripts/push "$(REF)"
