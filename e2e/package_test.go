@@ -306,7 +306,9 @@ func (p *packaged) remove(t *testing.T) {
 func (p *packaged) purge(t *testing.T) {
 	h := p.Host(2)
 	was := sh(t, h, "cat /etc/isthmus/key /var/lib/isthmus/identity")
-	p.apt(t, h, "purge isthmus")
+	if out := p.apt(t, h, "purge isthmus"); !strings.Contains(out, "/var/lib/isthmus was kept, and may contain the cluster key") {
+		t.Errorf("the purge does not mention the key that it keeps: %s", out)
+	}
 	gone(t, h, "/etc/isthmus")
 	p.apt(t, h, "install "+p.current)
 	if sh(t, h, "cat /etc/isthmus/key /var/lib/isthmus/identity") != was {
