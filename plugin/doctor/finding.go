@@ -143,9 +143,6 @@ var kinds = []struct {
 // kernelKinds checks which interface types the kernel supports. Only missing VXLAN support is a fault. For the other
 // types, the user gets an error when creating a network that needs them.
 func kernelKinds(f Facts) []Finding {
-	if f.KernelErr != nil {
-		return unchecked(f, groupKernel, "kernel features", f.KernelErr.Error())
-	}
 	var out []Finding
 	var missing []string
 	for _, k := range kinds {
@@ -160,9 +157,16 @@ func kernelKinds(f Facts) []Finding {
 	if f.DumpErr != nil {
 		out = append(out, failed(groupKernel, problem.New(problem.KernelUnread, problem.Facts{Seen: f.DumpErr.Error()}))...)
 	}
+	_, vxlanKnown := f.Kinds[kernel.VXLAN]
 	switch {
 	case len(out) > 0:
 		return out
+	case f.KernelErr != nil:
+		return unchecked(f, groupKernel, "kernel features", f.KernelErr.Error())
+	case !vxlanKnown:
+		return unchecked(f, groupKernel, "kernel features", "The module vxlan is not loaded, and /lib/modules does not list the modules of the running kernel.")
+	case len(f.Kinds) < len(kinds):
+		return passed(groupKernel, "The kernel has the required features.")
 	case len(missing) > 0:
 		return passed(groupKernel, "The kernel has the required features. It does not support "+strings.Join(missing, ", ")+".")
 	}
@@ -210,7 +214,10 @@ func uplink(f Facts) []Finding {
 		stack = append(stack, fmt.Sprintf("%s %d", link.Name, link.MTU))
 	}
 	if len(stack) == 0 {
-		const none = "This host has no default route."
+		none := "This host has no default route."
+		if f.KernelErr != nil {
+			none = f.KernelErr.Error()
+		}
 		return slices.Concat(unchecked(f, groupKernel, "IP forwarding", none), unchecked(f, groupLinks, "interface MTUs", none))
 	}
 	return slices.Concat(

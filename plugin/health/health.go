@@ -191,9 +191,10 @@ func testWrite(dir string) error {
 	if err != nil {
 		return err
 	}
-	defer os.Remove(file.Name())
+
+	removeErr := os.Remove(file.Name()) // Nothing remains if the process is interrupted while it waits for the disk.
 	_, err = file.Write(make([]byte, 64<<10))
-	return errors.Join(err, file.Sync(), file.Close())
+	return errors.Join(removeErr, err, file.Sync(), file.Close())
 }
 
 // How long the results of a check are cached. The time is short while there are problems, so that a user who applies a

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -60,7 +61,7 @@ func Open(dir, release string) (*bbolt.DB, error) { return open(dir, release, mi
 // Check returns the error that would prevent Open from reading the database in dir. It changes nothing, and succeeds if
 // the database does not exist yet.
 func Check(dir string) error {
-	if !disk.Exists(filepath.Join(dir, file)) {
+	if info, err := os.Stat(filepath.Join(dir, file)); err != nil || info.Size() == 0 { // Opening an empty file would initialize it.
 		return nil
 	}
 	db, err := read(dir)

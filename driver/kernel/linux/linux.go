@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/netip"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -307,13 +308,15 @@ const (
 
 // wireless returns the indexes of all wireless interfaces. The result is empty if no wireless driver is loaded.
 func (k *Kernel) wireless() (map[int]bool, error) {
-	family, err := k.handle.GenlFamilyGet("nl80211")
-	if errors.Is(err, unix.ENOENT) {
-		return nil, nil
-	}
+	families, err := k.handle.GenlFamilyList() // Asking for the family by name would load the module cfg80211.
 	if err != nil {
 		return nil, fmt.Errorf("find netlink family nl80211: %w", err)
 	}
+	i := slices.IndexFunc(families, func(f *netlink.GenlFamily) bool { return f.Name == "nl80211" })
+	if i < 0 {
+		return nil, nil
+	}
+	family := families[i]
 	req := k.request(int(family.ID), unix.NLM_F_DUMP)
 	req.AddData(&nl.Genlmsg{Command: nl80211GetInterface})
 	msgs, err := req.Execute(unix.NETLINK_GENERIC, family.ID)
