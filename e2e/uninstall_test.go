@@ -18,7 +18,7 @@ import (
 // describeHost lists the files and Docker objects that an installation could change. It leaves out what Docker itself creates
 // for its first plugin or container, and the files of the tests.
 const describeHost = `
-	for dir in /etc /root/.docker /usr/local/bin /usr/local/lib/docker /srv /run/docker /var/lib/isthmus /var/lib/docker/plugins; do
+	for dir in /etc /root/.docker /usr/local/bin /usr/local/lib/docker /usr/local/lib/isthmus /srv /run/docker /var/lib/isthmus /var/lib/docker/plugins; do
 		[ ! -e $dir ] || find $dir -path /run/docker/containerd -prune -o -path /var/lib/docker/plugins/storage -prune -o -printf 'file %p %y %l\n'
 	done | grep -vE '^file (/run/docker/(netns|runtime-runc|plugins/runtime-root)|/run/docker/plugins d|/etc/[^ ]*(ld.so.cache|\.pwd\.lock))'
 	docker info 2>&1 | grep -iE 'isthmus|warning|network:'

@@ -144,6 +144,7 @@ var sections = []section{
 		{MountAtRisk, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
 		{SystemFileAtRisk, Facts{Subject: resolvConf, Seen: "is missing", Words: Words{"mend": CreateCommand(resolvConf), "entries": "your DNS servers"}}},
 		{ResolvedDisabled, Facts{Subject: resolvConf, Seen: stubResolv}},
+		{PluginNoexecAtRisk, Facts{Subject: "/var/lib/docker/plugins", Words: Words{"mend": AllowExecCommand("/var/lib/docker/plugins")}}},
 		{KeyChanged, Facts{Subject: keyFile, Words: Words{"copy": keyCopy}}},
 		{FileGone, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
 		{FileOutside, Facts{Subject: keyFile, Seen: "/run/secrets/isthmus", Words: Words{"mount": "key"}}},
@@ -274,6 +275,7 @@ var sections = []section{
 			{SystemFileGone, Facts{Subject: resolvConf, Seen: "is a dangling symbolic link to " + stubResolv, Words: Words{
 				"mend": CreateCommand(resolvConf), "then": enable, "entries": "your DNS servers",
 			}}},
+			{PluginNoexec, Facts{Subject: "/var/lib/docker/plugins", Words: Words{"mend": AllowExecCommand("/var/lib/docker/plugins"), "then": enable}}},
 			{MountGone, Facts{Subject: keyFile, Words: Words{
 				"mend": RestoreCommand(keyFile, keyCopy), "then": Shell(" && systemctl reset-failed docker && systemctl start docker"),
 			}}},

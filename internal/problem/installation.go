@@ -44,6 +44,45 @@ var (
 	})
 )
 
+// Problems with the mount options of the directory from which Docker runs managed plugins.
+var (
+	PluginNoexec = declare(Kind{
+		Code: "plugin-noexec", Level: Fault,
+		Cause:  "Docker cannot start with isthmus enabled: {subject} is mounted noexec, so the plugin cannot run.",
+		Remedy: "Use the package instead of the managed plugin. Only if programs may run from that one directory, run {run}.",
+		Run:    "{mend}{then}", On: Here,
+		Harm: allowsPlugins,
+		More: seeNoexec,
+	})
+	PluginNoexecAtRisk = declare(Kind{
+		Code: "plugin-noexec-at-risk", Level: Warning,
+		Cause:  "Docker will fail at its next start: {subject} is mounted noexec, so the isthmus plugin cannot start again.",
+		Remedy: "Use the package instead of the managed plugin. Only if programs may run from that one directory, run {run}.",
+		Run:    "{mend}", On: Here,
+		Harm: allowsPlugins,
+		More: seeNoexec,
+	})
+)
+
+const (
+	allowsPlugins = "All managed plugins of Docker can run. The rest of the file system stays noexec."
+	seeNoexec     = "See [Data directory mounted noexec](troubleshooting.md#data-directory-mounted-noexec)."
+)
+
+// AllowExecCommand returns the shell command that permanently allows programs to run from Docker's plugin directory.
+//
+// An entry in /etc/fstab would not work, because Docker unmounts the directory whenever it stops. A failed mount does not
+// fail the service. Older versions of mount ignore exec on a bind mount unless it has another option, such as nosuid.
+func AllowExecCommand(dir string) Shell {
+	const dropIns = "/etc/systemd/system/docker.service.d"
+
+	mount := "mount -o rbind,exec,nosuid,nodev " + Quote(dir) + " " + Quote(dir)
+	setting := `[Service]\nExec%s=-/bin/sh -c "mountpoint -q ` + Quote(dir) + " || " + mount + `"\n`
+	save := "printf " + Quote(setting) + " StartPre StopPost >" + dropIns + "/plugins-exec.conf"
+
+	return Shell("mkdir -p " + dropIns + " && " + save + " && systemctl daemon-reload && " + mount)
+}
+
 const seeSystemFiles = "See [Docker does not start](troubleshooting.md#docker-does-not-start)."
 
 // CreateCommand returns the shell command that creates an empty file unless the file exists. It keeps a dangling

@@ -51,6 +51,7 @@ func installCommand(c *console) *cobra.Command {
 				return fmt.Errorf("find the Docker CLI plugin directory: %w", err)
 			}
 			i := installation{Program: program}
+			i.addLauncher(launcherDir)
 			if err := i.install(commandDir, append([]string{dir}, dockerPluginDirs...)); err != nil {
 				return fmt.Errorf("install: %w", err)
 			}
@@ -81,17 +82,37 @@ type installation struct {
 	Program string `json:"program"`
 	Command string `json:"command"`
 	Docker  string `json:"docker"`
+
+	launcher string // if not empty, Command links to this script instead of Program
+}
+
+// addLauncher writes a launcher below dir if the program belongs to a managed plugin. If dir is read-only or noexec, the
+// command links to the program itself.
+func (i *installation) addLauncher(dir string) {
+	if !managedProgram.MatchString(i.Program) {
+		return
+	}
+
+	if launcher, err := writeLauncher(dir, i.Program); err == nil {
+		i.launcher = launcher
+	}
 }
 
 // install creates a link in bin unless the program is already on PATH. It also creates a link in the first of
 // dockerDirs unless one of those directories already contains the program.
 func (i *installation) install(bin string, dockerDirs []string) error {
-	if i.Command, _ = exec.LookPath("isthmus"); !sameFile(i.Command, i.Program) {
-		i.Command = filepath.Join(bin, "isthmus")
-		if err := link(i.Program, i.Command); err != nil {
+	own := filepath.Join(bin, "isthmus")
+	i.Command, _ = exec.LookPath("isthmus")
+
+	target, _ := os.Readlink(own)
+	bypassesLauncher := i.launcher != "" && target == i.Program // as earlier releases install the command
+	if bypassesLauncher || !sameFile(i.Command, i.Program) {
+		i.Command = own
+		if err := link(cmp.Or(i.launcher, i.Program), own); err != nil {
 			return err
 		}
 	}
+
 	for _, dir := range dockerDirs {
 		if i.Docker = filepath.Join(dir, dockerName); sameFile(i.Docker, i.Program) {
 			return nil
@@ -110,7 +131,7 @@ func (i *installation) checkPath() error {
 	switch found, _ := exec.LookPath("isthmus"); {
 	case found == "":
 		return fmt.Errorf("%s is not on root's PATH; add it to PATH, or run %s", filepath.Dir(i.Command), i.Command)
-	case !sameFile(found, i.Program):
+	case !sameFile(found, i.Program) && !sameFile(found, i.launcher):
 		return fmt.Errorf("a different isthmus comes first on PATH; remove %s", found)
 	}
 	return nil
@@ -125,7 +146,7 @@ func sameFile(a, b string) bool {
 	return err == nil && os.SameFile(first, second)
 }
 
-// managedProgram matches the path of a managed plugin's executable, even if the plugin has been removed.
+// managedProgram matches the path of a managed plugin's executable or launcher, even if the plugin has been removed.
 var managedProgram = regexp.MustCompile(`/plugins/[0-9a-f]{64}/rootfs/isthmus$`)
 
 // link creates a symbolic link at path. It replaces an existing link only if that link is dangling or points to a

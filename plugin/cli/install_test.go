@@ -110,6 +110,9 @@ func TestJoinScript(t *testing.T) {
 		{name: "a plugin invites a binary", in: managed, commands: map[string]string{"isthmus": program}, says: "run: JOIN=a,b GOSSIP_PORT=7000 isthmus serve --key-file /etc/isthmus.key\n"},
 		{name: "a package invites a binary", in: plain, commands: map[string]string{"isthmus": program}, says: "has the isthmus binary"},
 		{name: "a package invites a plugin", in: plain, commands: map[string]string{"isthmus": program, "docker": hasPlugin}, says: "already has the plugin net:latest"},
+		{name: "a noexec data directory", in: managed, says: "/data/plugins is mounted noexec", commands: map[string]string{
+			"docker": "#!/bin/sh\n[ \"$1\" = info ] && echo /data\n", "findmnt": "#!/bin/sh\necho rw,nosuid,noexec\n",
+		}},
 		{name: "a package invites an empty host", in: plain, says: "install the isthmus package"},
 		{name: "the host does not join", in: plain, commands: map[string]string{"isthmus": "#!/bin/sh\nexit 1\n", "sleep": "#!/bin/sh\n"}, files: packaged,
 			calls: restarts, says: "has not joined"},
@@ -124,7 +127,7 @@ func TestJoinScript(t *testing.T) {
 				commands[name] = text
 			}
 			// PATH contains only these tools, because this machine may have isthmus installed.
-			for _, tool := range []string{"basename", "cat", "grep", "head", "mkdir", "sed", "sleep", "tr", "uname"} {
+			for _, tool := range []string{"basename", "cat", "grep", "head", "mkdir", "readlink", "sed", "tail", "sleep", "tr", "uname"} {
 				if path, err := exec.LookPath(tool); err == nil && commands[tool] == "" {
 					symlink(t, path, filepath.Join(dir, tool))
 				}

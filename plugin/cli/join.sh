@@ -34,6 +34,22 @@ refuse_plugin() {
 		'run isthmus uninstall on this host, and try again'
 }
 
+# has_binary reports whether the isthmus command exists and is not the launcher of a plugin that was removed.
+has_binary() {
+	path=$(command -v isthmus) || return
+	case $(readlink "$path") in */rootfs/isthmus) return 1 ;; esac
+}
+
+# explain_failed_start ends the script after Docker has failed to install or enable the plugin. Docker's own error does
+# not mention the mount option noexec.
+explain_failed_start() {
+	status=$?
+	plugins=$(docker info -f '{{.DockerRootDir}}')/plugins
+	findmnt -no VFS-OPTIONS -T "$plugins" 2>/dev/null | tail -n 1 | grep -qw noexec || exit "$status"
+	fail "$plugins is mounted noexec, so the managed plugin cannot run on this host. Install the isthmus package instead," \
+		'or see "Data directory mounted noexec" in docs/troubleshooting.md. Then try again'
+}
+
 refuse_binary() {
 	start="$(join_settings "$@" | tr '\n' ' ')isthmus serve" save=
 	if [ -n "$key" ]; then
@@ -55,7 +71,7 @@ join_by_plugin() {
 	aarch64) reference=$arm64 ;;
 	armv7l | armv8l) reference=$armv7 ;;
 	esac
-	docker plugin install --grant-all-permissions --alias "$plugin" "$reference" "$@"
+	docker plugin install --grant-all-permissions --alias "$plugin" "$reference" "$@" || explain_failed_start
 	/run/docker/isthmus install
 }
 
@@ -75,7 +91,7 @@ resume_plugin() {
 		state="$(docker info -f '{{.DockerRootDir}}')/plugins/$(inspect '{{.Id}}')/propagated-mount"
 		[ ! -e "$state/identity" ] || fail "the plugin $installed is disabled. Run docker plugin enable $installed, and try again"
 		docker plugin set "$installed" "$@"
-		docker plugin enable "$installed"
+		docker plugin enable "$installed" || explain_failed_start
 	fi
 	/run/docker/isthmus install
 }
@@ -129,7 +145,7 @@ join() {
 		resume_plugin "$@"
 	elif [ -e /usr/lib/systemd/system/isthmus.service ]; then
 		join_by_service "$@"
-	elif command -v isthmus >/dev/null || [ -S "$socket" ]; then
+	elif has_binary || [ -S "$socket" ]; then
 		refuse_binary "$@"
 	elif [ -n "$plugin" ]; then
 		command=/run/docker/isthmus

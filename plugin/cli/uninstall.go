@@ -204,7 +204,7 @@ func (u *uninstallation) plan(ctx context.Context, networks []engine.Network) (s
 			add("delete the state in %s", d.state)
 		}
 	}
-	for _, file := range slices.Concat(u.links, u.runtimeFiles()) {
+	for _, file := range slices.Concat(u.links, launchers(launcherDir), u.runtimeFiles()) {
 		add("delete %s", file)
 	}
 	for _, key := range u.keys {
@@ -378,6 +378,9 @@ func (u *uninstallation) removePrograms(ctx context.Context) error {
 	// isthmus has stopped, so a socket that is still open belongs to another program.
 	u.sockets = slices.DeleteFunc(u.sockets, func(path string) bool { return !disk.IsStaleSocket(path) })
 	if err := removeFiles(slices.Concat(u.links, u.runtimeFiles())...); err != nil {
+		return err
+	}
+	if err := removeLaunchers(launcherDir); err != nil {
 		return err
 	}
 

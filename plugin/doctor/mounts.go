@@ -36,11 +36,12 @@ func (h *Collector) checkMounts(f *Facts) {
 	dir, plugins := filepath.Join(f.Engine.DockerRootDir, "plugins"), f.Plugins
 	if f.EngineErr != nil {
 		program, _ := os.Executable()
-		dir = pluginsDir(program)
+		dir = pluginsDir(engineConfig, program)
 		plugins = enabledPlugins(dir)
 	}
 	f.LostMounts = lostMounts(dir, plugins)
 	f.SystemFiles = h.systemFileProblems(*f, plugins, health.HostView{Root: "/"})
+	f.Noexec = h.noexecProblems(*f, dir, plugins, mountedNoexec)
 	if f.EngineErr != nil { // Docker creates these paths when it starts.
 		f.LostMounts = slices.DeleteFunc(f.LostMounts, func(m LostMount) bool {
 			return m.Name == "sandboxes" && resolveVarRun(m.Source) == "/run/docker" || m.Name == "docker" && resolveVarRun(m.Source) == resolveVarRun(h.EngineSocket)
@@ -72,9 +73,21 @@ func resolveVarRun(path string) string {
 	return path
 }
 
-// pluginsDir returns the directory in which Docker stores its plugins. It derives the directory from program, which is
-// usually the executable of a managed plugin, and otherwise returns the default.
-func pluginsDir(program string) string {
+const engineConfig = "/etc/docker/daemon.json"
+
+// pluginsDir returns the directory in which Docker stores its plugins. Unless Docker's configuration file names a data
+// directory, it derives the directory from program, which is usually the executable of a managed plugin, and otherwise
+// returns the default.
+func pluginsDir(configFile, program string) string {
+	var configured struct {
+		Root string `json:"data-root"`
+	}
+
+	b, _ := os.ReadFile(configFile)
+	if json.Unmarshal(b, &configured) == nil && disk.Exists(configured.Root) {
+		return filepath.Join(configured.Root, "plugins")
+	}
+
 	if own, ok := strings.CutSuffix(program, "/rootfs/isthmus"); ok {
 		return filepath.Dir(own)
 	}
@@ -116,17 +129,18 @@ func mounts(f Facts) (out []Finding) {
 	for _, m := range f.LostMounts {
 		out = append(out, failed(groupPlugin, m.problem(f))...)
 	}
-	for _, p := range f.SystemFiles {
+	for _, p := range slices.Concat(f.SystemFiles, f.Noexec) {
 		out = append(out, failed(groupPlugin, p)...)
 	}
 	return out
 }
 
-// unmountable reports whether a lost mount prevents the plugin from starting. In that case, advising the user to start
-// the plugin or Docker would not help.
+// unmountable reports whether a lost mount or a mount option prevents the plugin from starting. In that case, advising
+// the user to start the plugin or Docker would not help.
 func (f Facts) unmountable() bool {
 	_, fileGone := problem.Find(f.SystemFiles, problem.SystemFileGone)
-	return fileGone || f.Status == nil && len(f.LostMounts) > 0
+	_, noexec := problem.Find(f.Noexec, problem.PluginNoexec)
+	return fileGone || noexec || f.Status == nil && len(f.LostMounts) > 0
 }
 
 // startCommand returns the end of a remedy, which starts whatever a lost mount of a plugin has blocked.

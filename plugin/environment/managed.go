@@ -48,7 +48,7 @@ const BinaryLink = "/var/run/docker/isthmus"
 // LinkBinary creates a symbolic link to the binary of this managed plugin. The link stays valid after an upgrade,
 // because an upgrade keeps the plugin ID (moby, daemon/pkg/plugin/manager_linux.go).
 func LinkBinary(link string) error {
-	root, err := hostPathOf("/")
+	root, _, err := rootOnHost()
 	if err != nil {
 		return err
 	}

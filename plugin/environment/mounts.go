@@ -45,52 +45,80 @@ func StateOnHost(state string) string {
 
 // hostPathOf returns the path on the host that corresponds to a mount point of this managed plugin.
 func hostPathOf(point string) (string, error) {
-	own, err := os.ReadFile("/proc/self/mountinfo")
+	paths, _, err := hostPathsOf(point)
 	if err != nil {
 		return "", err
 	}
 
-	host, err := os.ReadFile("/host/proc/1/mountinfo")
-	if err != nil {
-		return "", err
-	}
-
-	source, ok := mountOnHost(point, string(own), string(host))
-	if !ok {
-		return "", fmt.Errorf("no mount on the host contains the plugin's %s", point)
-	}
-
-	return source, nil
+	return paths[0], nil
 }
 
-// mountOnHost implements hostPathOf, given the mountinfo of the plugin and of the host (see proc_pid_mountinfo(5)).
-func mountOnHost(point, own, host string) (string, bool) {
+// hostPathsOf is like hostPathOf, but also returns the other paths that bind mounts provide, and the host's mounts.
+func hostPathsOf(point string) (paths []string, host []mount, err error) {
+	own, err := os.ReadFile("/proc/self/mountinfo")
+	if err != nil {
+		return nil, nil, err
+	}
+
+	mountinfo, err := os.ReadFile("/host/proc/1/mountinfo")
+	if err != nil {
+		return nil, nil, err
+	}
+
+	host = mounts(string(mountinfo))
+	paths = mountOnHost(point, mounts(string(own)), host)
+	if len(paths) == 0 {
+		return nil, nil, fmt.Errorf("no mount on the host contains the plugin's %s", point)
+	}
+
+	return paths, host, nil
+}
+
+// mountOnHost implements hostPathsOf, given the mounts of the plugin and of the host.
+func mountOnHost(point string, own, host []mount) (paths []string) {
 	var root mount
-	for _, m := range mounts(own) {
+	for _, m := range own {
 		if m.mountPoint == point {
 			root = m // the last mount hides earlier ones
 		}
 	}
 
-	for _, m := range mounts(host) {
-		below, ok := strings.CutPrefix(root.dir, strings.TrimSuffix(m.dir, "/"))
-		if ok && m.device == root.device && (below == "" || below[0] == '/') {
-			return path.Join(m.mountPoint, below), true
+	for _, m := range host {
+		if rest, ok := below(m.dir, root.dir); ok && m.device == root.device {
+			paths = append(paths, path.Join(m.mountPoint, rest))
 		}
 	}
 
-	return "", false
+	return paths
 }
 
-// mount is a mountinfo entry: a directory of a device, and where it is mounted.
-type mount struct{ device, dir, mountPoint string }
+// below returns the part of name that follows dir, and whether name is dir or is inside it.
+func below(dir, name string) (rest string, ok bool) {
+	rest, ok = strings.CutPrefix(name, strings.TrimSuffix(dir, "/"))
+	return rest, ok && (rest == "" || rest[0] == '/')
+}
+
+// mount is a mountinfo entry: a directory of a device, and where it is mounted (see proc_pid_mountinfo(5)).
+type mount struct {
+	id, parent              string
+	device, dir, mountPoint string
+	noexec                  bool
+}
 
 func mounts(mountinfo string) []mount {
+	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
+
 	var all []mount
 	for line := range strings.Lines(mountinfo) {
-		if f := strings.Fields(line); len(f) > 4 {
-			unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
-			all = append(all, mount{device: f[2], dir: unescape.Replace(f[3]), mountPoint: unescape.Replace(f[4])})
+		if f := strings.Fields(line); len(f) > 5 {
+			all = append(all, mount{
+				id:         f[0],
+				parent:     f[1],
+				device:     f[2],
+				dir:        unescape.Replace(f[3]),
+				mountPoint: unescape.Replace(f[4]),
+				noexec:     strings.Contains(f[5], "noexec"),
+			})
 		}
 	}
 

@@ -1,6 +1,9 @@
 package environment
 
-import "testing"
+import (
+	"strings"
+	"testing"
+)
 
 func TestMountOnHost(t *testing.T) {
 	own := func(device, dir string) string {
@@ -13,8 +16,37 @@ func TestMountOnHost(t *testing.T) {
 		"not on this host":      {own("8:1", "/var/lib/docker/plugins/ab/rootfs"), "20 1 8:2 / / rw - ext4 /dev/sda2 rw\n", ""},
 		"nothing":               {"", "", ""},
 	} {
-		if got, ok := mountOnHost("/", tt.own, tt.host); got != tt.want || ok != (tt.want != "") {
-			t.Errorf("%s: %q, %v; want %q", name, got, ok, tt.want)
+		if got := mountOnHost("/", mounts(tt.own), mounts(tt.host)); strings.Join(got, ",") != tt.want {
+			t.Errorf("%s: %q, want %q", name, got, tt.want)
+		}
+	}
+}
+
+func TestPreferExecutable(t *testing.T) {
+	const (
+		own    = "600 500 8:17 /lib/docker/plugins/ab/rootfs / rw - ext4 /dev/sdb1 rw\n"
+		system = "20 1 8:1 / / rw - ext4 /dev/sda1 rw\n"
+		noexec = system + "30 20 8:17 / /var rw,nosuid,noexec - ext4 /dev/sdb1 rw\n"
+		usual  = "/var/lib/docker/plugins/ab/rootfs"
+	)
+
+	for name, tt := range map[string]struct {
+		host, want string
+		executable bool
+	}{
+		"nosuid and nodev":           {system + "30 20 8:17 / /var rw,nosuid,nodev - ext4 /dev/sdb1 rw\n", usual, true},
+		"noexec":                     {noexec, usual, false},
+		"the remedy":                 {noexec + "40 30 8:17 /lib/docker/plugins /var/lib/docker/plugins rw - ext4 /dev/sdb1 rw\n", usual, true},
+		"a similar name":             {noexec + "40 30 8:33 / /var/lib/dock rw - ext4 /dev/sdc1 rw\n", usual, false},
+		"a later mount at one point": {noexec + "40 30 8:17 / /var rw - ext4 /dev/sdb1 rw\n", usual, true},
+		"a hidden mount":             {noexec + "40 30 8:17 / /var rw - ext4 /dev/sdb1 rw\n41 30 8:17 /lib /var/lib rw,noexec - ext4 /dev/sdb1 rw\n", usual, true},
+		"a bind mount elsewhere":     {noexec + "40 20 8:17 /lib/docker /docker rw - ext4 /dev/sdb1 rw\n", "/docker/plugins/ab/rootfs", true},
+	} {
+		host := mounts(tt.host)
+
+		got, executable := preferExecutable(mountOnHost("/", mounts(own), host), host)
+		if got != tt.want || executable != tt.executable {
+			t.Errorf("%s: %s, %t; want %s, %t", name, got, executable, tt.want, tt.executable)
 		}
 	}
 }

@@ -212,12 +212,14 @@ type Checker struct {
 		LinkReader
 		CheckHealth(ctx context.Context, uplink string) (kernel.Health, error)
 	}
-	Networks func() []engine.Network // returns Docker's networks, if known
-	State    string                  // path of the state directory
+	Networks func() []engine.Network  // returns Docker's networks, if known
+	Mounts   func() []problem.Problem // returns the problems with the host's mounts, which are expensive to list
+	State    string                   // path of the state directory
 	Log      logrus.FieldLogger
 
 	mu      sync.Mutex
 	facts   Facts
+	mounts  []problem.Problem
 	expires time.Time
 }
 
@@ -226,7 +228,7 @@ func (w *Checker) Problems(now time.Time, s *report.Status) []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if now.Before(w.expires) {
-		return w.facts.Problems(s.Underlay.Link, s)
+		return append(w.facts.Problems(s.Underlay.Link, s), w.mounts...)
 	}
 
 	networks := w.Networks()
@@ -238,8 +240,9 @@ func (w *Checker) Problems(now time.Time, s *report.Status) []problem.Problem {
 	}
 
 	w.facts = Facts{Health: found, Disk: CheckDisk(w.State), Unmasqueraded: unmasqueraded, BrokenGateway: brokenGateway}
+	w.mounts = w.Mounts()
 	w.expires = now.Add(healthyTTL)
-	problems := w.facts.Problems(s.Underlay.Link, s)
+	problems := append(w.facts.Problems(s.Underlay.Link, s), w.mounts...)
 	if len(problems) > 0 {
 		w.expires = now.Add(unhealthyTTL)
 	}

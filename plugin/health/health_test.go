@@ -8,6 +8,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -29,7 +30,7 @@ func (c *countingKernel) CheckHealth(context.Context, string) (kernel.Health, er
 // that it clears within one second.
 func TestCheckerCachesResults(t *testing.T) {
 	k, now := &countingKernel{}, time.Unix(0, 0)
-	w := Checker{Kernel: k, Networks: func() []engine.Network { return nil }, State: t.TempDir()}
+	w := Checker{Kernel: k, Networks: func() []engine.Network { return nil }, Mounts: func() []problem.Problem { return nil }, State: t.TempDir()}
 	for i, step := range []struct {
 		after            time.Duration
 		off              string

@@ -1,0 +1,80 @@
+package environment
+
+import (
+	"path"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// NoexecProblems warns if Docker will be unable to start this managed plugin because its directory is mounted noexec.
+// The plugin keeps running in that case, because its own mounts keep the options that they had at its start.
+func NoexecProblems() []problem.Problem {
+	if !IsManaged() {
+		return nil
+	}
+
+	root, executable, err := rootOnHost()
+	if err != nil || executable {
+		return nil
+	}
+
+	plugins := path.Dir(path.Dir(root))
+	return []problem.Problem{problem.New(problem.PluginNoexecAtRisk, problem.Facts{
+		Subject: plugins,
+		Words:   problem.Words{"mend": problem.AllowExecCommand(plugins)},
+	})}
+}
+
+// rootOnHost returns the host's path of this managed plugin's root directory, and whether programs can run from there.
+func rootOnHost() (root string, executable bool, err error) {
+	paths, host, err := hostPathsOf("/")
+	if err != nil {
+		return "", false, err
+	}
+
+	root, executable = preferExecutable(paths, host)
+	return root, executable, nil
+}
+
+// preferExecutable returns the first of the paths from which programs can run, or else the first path. Docker's data
+// directory can be a bind mount that allows programs, although its source does not.
+func preferExecutable(paths []string, host []mount) (path string, executable bool) {
+	for _, path := range paths {
+		if !mountAt(path, host).noexec {
+			return path, true
+		}
+	}
+
+	return paths[0], false
+}
+
+// mountAt returns the mount that contains a path. It descends from the root as the kernel does, because the list also
+// contains mounts that others hide.
+func mountAt(path string, all []mount) (found mount) {
+	if root := slices.IndexFunc(all, func(m mount) bool { return m.mountPoint == "/" }); root >= 0 {
+		found = all[root]
+	}
+
+	for {
+		child, ok := childTowards(path, found, all)
+		if !ok {
+			return found
+		}
+		found = child
+	}
+}
+
+// childTowards returns the first child of a mount that a lookup of path reaches.
+func childTowards(path string, parent mount, all []mount) (child mount, ok bool) {
+	for _, m := range all {
+		_, contains := below(m.mountPoint, path)
+		isChild := m.parent == parent.id && m.id != parent.id
+
+		if contains && isChild && (!ok || len(m.mountPoint) < len(child.mountPoint)) {
+			child, ok = m, true
+		}
+	}
+
+	return child, ok
+}
