@@ -94,6 +94,7 @@ type Loop struct {
 	fencer        fencer
 	announcements announcements
 	drift         driftDetector
+	foreign       foreignAddresses
 }
 
 // result is the outcome of one reconcile.
@@ -120,6 +121,7 @@ func New(cfg Config) *Loop {
 		kernelLock: make(chan struct{}, 1),
 		done:       make(chan struct{}),
 		networks:   map[string]uint32{},
+		foreign:    foreignAddresses{},
 		stats:      Stats{Repairs: zeroRepairCounts()},
 	}
 

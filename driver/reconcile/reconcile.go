@@ -57,6 +57,7 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 			a.changedLinks[parent] = true
 		}
 	}
+	r.problems = append(r.problems, l.foreign.problems()...)
 	r.repairs = describeRepairs(a.repairs, a.before, want.Devices)
 	for _, repair := range r.repairs {
 		l.cfg.Log.WithField("network", repair.Network).Info(repair.Text)
@@ -118,6 +119,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, input plan.Input, r *r
 
 		if a.before == nil {
 			a.before = have
+			l.foreign.observe(time.Now(), l.drift.last.planned, ops)
 			a.repairs = l.drift.find(have, want, ops)
 		}
 

@@ -145,6 +145,7 @@ var sections = []section{
 		{SystemFileAtRisk, Facts{Subject: resolvConf, Seen: "is missing", Words: Words{"mend": CreateCommand(resolvConf), "entries": "your DNS servers"}}},
 		{ResolvedDisabled, Facts{Subject: resolvConf, Seen: stubResolv}},
 		{PluginNoexecAtRisk, Facts{Subject: "/var/lib/docker/plugins", Words: Words{"mend": AllowExecCommand("/var/lib/docker/plugins")}}},
+		{ForeignAddresses, Facts{Seen: "is-v4096"}},
 		{KeyChanged, Facts{Subject: keyFile, Words: Words{"copy": keyCopy}}},
 		{FileGone, Facts{Subject: keyFile, Words: Words{"mend": RestoreCommand(keyFile, keyCopy)}}},
 		{FileOutside, Facts{Subject: keyFile, Seen: "/run/secrets/isthmus", Words: Words{"mount": "key"}}},
