@@ -3,11 +3,13 @@
 package e2e
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -36,10 +38,14 @@ func TestAnsible(t *testing.T) {
 	)
 
 	runParts(t, []part{
+		{"check", s.checkOnNewHosts},
 		{"install", s.firstRun},
+		{"only-a-new-host", s.onlyNewHost},
+		{"add-after-rotation", s.addAfterRotation},
 		{"second-run", s.secondRun},
 		{"unhealthy", s.stopsAtFailedHost},
 		{"upgrade", s.upgrade},
+		{"downgrade", s.downgrade},
 	})
 }
 
@@ -54,8 +60,16 @@ func (s *ansibleSite) release(t *testing.T, version string) {
 	lab.Must(t)("", s.Host(1).WriteFile("/srv/my clone/build/release/isthmus_any_amd64.deb", string(content), 0o644))
 }
 
+const wholeInventory = "host1,host2,host3"
+
 func (s *ansibleSite) play(t *testing.T, args string) (string, error) {
-	out, err := s.Host(1).Command(t.Context(), "sh", "-c", "cd '/srv/my clone'; LC_ALL=C.UTF-8 "+s.command+" "+args).CombinedOutput()
+	return s.playOn(t, wholeInventory, args)
+}
+
+func (s *ansibleSite) playOn(t *testing.T, inventory, args string) (string, error) {
+	command := strings.Replace(s.command, wholeInventory, inventory, 1)
+
+	out, err := s.Host(1).Command(t.Context(), "sh", "-c", "cd '/srv/my clone'; LC_ALL=C.UTF-8 "+command+" "+args).CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("run the playbook: %w\n%s", err, out)
 	}
@@ -73,15 +87,54 @@ func (s *ansibleSite) wantVersions(t *testing.T, versions ...string) {
 	}
 }
 
-func (s *ansibleSite) firstRun(t *testing.T) {
+func (s *ansibleSite) checkOnNewHosts(t *testing.T) {
 	s.release(t, "v1.2.0")
 
-	out := lab.Must(t)(s.play(t, "--diff -v"))
+	lab.Must(t)(s.play(t, "--check"))
+	gone(t, s.Host(2), "/etc/isthmus", "/var/cache/isthmus.deb")
+}
+
+func (s *ansibleSite) firstRun(t *testing.T) {
+	out := lab.Must(t)(s.playOn(t, "host1,host2", "--diff -v"))
+	if !strings.Contains(out, "Not waiting for response to prompt") {
+		t.Errorf("the playbook does not try to confirm the new cluster:\n%s", out)
+	}
 	if strings.Contains(out, sh(t, s.Host(1), "cat ~/isthmus.key")) {
 		t.Error("the output contains the cluster key")
 	}
 
 	sh(t, s.Host(1), "docker network create -d isthmus --ipam-driver isthmus -o everywhere=on app")
+	s.awaitMembers(t, 2, s.Host(1), s.Host(2))
+}
+
+func (s *ansibleSite) onlyNewHost(t *testing.T) {
+	if out, err := s.playOn(t, "host3,", ""); err == nil || !strings.Contains(out, "host3 would form a new cluster") {
+		t.Errorf("the playbook does not refuse a second cluster:\n%s", out)
+	}
+	gone(t, s.Host(3), "/etc/isthmus", "/usr/bin/isthmus")
+
+	lab.Must(t)(s.playOn(t, "host3,", "--check -e isthmus_new_cluster=true"))
+}
+
+// addAfterRotation adds a host that comes first in the inventory, while the key on the control node is outdated.
+func (s *ansibleSite) addAfterRotation(t *testing.T) {
+	previous := sh(t, s.Host(1), "isthmus key rotate >/dev/null; cat ~/isthmus.key")
+	eventually(t, time.Minute, func() error {
+		key, err := isthmus(t.Context(), s.Host(1), "invite", "--key")
+		if err == nil && strings.TrimSpace(key) == previous {
+			err = errors.New("the host still uses the previous key")
+		}
+
+		return err
+	})
+	s.awaitMembers(t, 2, s.Host(1), s.Host(2))
+
+	out := lab.Must(t)(s.playOn(t, "host3,host1,host2", "--limit host3 --diff -vvv"))
+	if strings.Contains(out, sh(t, s.Host(1), "isthmus invite --key")) {
+		t.Error("the output contains the cluster key")
+	}
+
+	sh(t, s.Host(3), "grep -x JOIN=host1,host2,host3 /etc/isthmus/isthmus.conf")
 	s.awaitEverywhere(t, "app")
 }
 
@@ -119,4 +172,14 @@ func (s *ansibleSite) upgrade(t *testing.T) {
 	stop()
 
 	s.wantVersions(t, "1.4.0", "1.4.0", "1.4.0")
+}
+
+func (s *ansibleSite) downgrade(t *testing.T) {
+	s.release(t, "v1.3.0")
+
+	lab.Must(t)(s.play(t, "--check"))
+	s.wantVersions(t, "1.4.0", "1.4.0", "1.4.0")
+
+	lab.Must(t)(s.play(t, ""))
+	s.wantVersions(t, "1.3.0", "1.3.0", "1.3.0")
 }
