@@ -21,9 +21,8 @@ func TestMachineDoctor(t *testing.T) {
 	}
 	lab.Must(t)("", h.WriteFile("/root/isthmus", string(binary), 0o755))
 
-	// Earlier tests may have loaded the modules that doctor must not load.
-	const modules = "ipip ip_gre cfg80211"
-	lab.Must(t)(runLocal(t, "sh", "-c", "modprobe -ra "+modules))
+	// Earlier tests may have loaded the modules that doctor must not load. Kernels for clouds have no cfg80211.
+	lab.Must(t)(runLocal(t, "sh", "-c", "modprobe -qr cfg80211; modprobe -ra ipip ip_gre"))
 
 	// With a bridge as the uplink, doctor lists all interfaces, and checks which of them are wireless.
 	sh(t, h, "ip link add br9 up type bridge; ip route replace default dev br9")
