@@ -49,6 +49,7 @@ func TestBootMissingModules(t *testing.T) {
 	}
 
 	s := newSite(t, lab.Config{Hosts: 2})
+	awaitPrints(t, s.Host(1), "isthmus doctor", "modprobe vxlan", "modprobe nft_fib_inet")
 
 	for _, step := range moduleSteps {
 		t.Run(step.modules, func(t *testing.T) {

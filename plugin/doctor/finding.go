@@ -131,16 +131,17 @@ var kinds = []struct {
 	kind  kernel.Kind
 	lacks string
 }{
-	{kernel.VXLAN, ""}, // required for nearly everything
+	{kernel.VXLAN, ""},   // required for nearly everything
+	{"nft_fib_inet", ""}, // not an interface type, but the firewall rules of all tunnels need it
 	{kernel.Macvlan, "mode=macvlan"},
 	{kernel.IPvlan, "mode=ipvlan"},
 	{kernel.VLAN, "VLANs on a parent interface"},
 	{kernel.IPIP, "fallback=ipip"},
 	{kernel.GRE, "fallback=gre"},
-	{kernel.WireGuard, "in-kernel encryption, which falls back to user space"},
+	{kernel.WireGuard, "encryption in the kernel"},
 }
 
-// kernelKinds checks which interface types the kernel supports. Only missing VXLAN support is a fault. For the other
+// kernelKinds checks which interface types the kernel supports. Only what VXLAN needs is required. For the other
 // types, the user gets an error when creating a network that needs them.
 func kernelKinds(f Facts) []Finding {
 	var out []Finding

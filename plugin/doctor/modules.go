@@ -3,6 +3,7 @@ package doctor
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/plugin/disk"
@@ -59,6 +60,13 @@ func listsModule(index, name string) bool { return strings.Contains(index, "/"+n
 func (m modules) blocked(name string) bool {
 	if strings.TrimSpace(m.read("proc/sys/kernel/modules_disabled")) == "1" {
 		return true
+	}
+
+	for option := range strings.FieldsSeq(m.read("proc/cmdline")) {
+		key, list, _ := strings.Cut(option, "=")
+		if (key == "module_blacklist" || key == "modprobe.blacklist") && slices.Contains(strings.Split(list, ","), name) {
+			return true
+		}
 	}
 
 	for _, dir := range []string{"etc", "run", "lib"} {

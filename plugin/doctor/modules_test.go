@@ -45,6 +45,7 @@ func TestModuleAvailable(t *testing.T) {
 		"replaced":         {files{loadableIndex: vxlanFile, config: "install vxlan /bin/false\n"}, false, true},
 		"others blocked":   {files{loadableIndex: vxlanFile, config: "# blacklist vxlan\ninstall sctp /bin/true\n"}, true, true},
 		"loading disabled": {files{loadableIndex: vxlanFile, "proc/sys/kernel/modules_disabled": "1\n"}, false, true},
+		"boot option":      {files{loadableIndex: vxlanFile, "proc/cmdline": "ro module_blacklist=sctp,vxlan\n"}, false, true},
 		"no index":         {nil, false, false},
 	} {
 		available, known := modulesOf(t, tt.files).available("vxlan")
