@@ -41,12 +41,12 @@ func TestBootOldestKernel(t *testing.T) {
 	t.Run("locked-memory", func(t *testing.T) { testLockedMemory(t, s) })
 }
 
-// testLockedMemory checks that the kernel's default limit keeps DNS from using eBPF, and that a higher limit allows it.
+// testLockedMemory checks that DNS uses nftables without locked memory, and eBPF as far as the hard limit allows it.
 func testLockedMemory(t *testing.T, s *site) {
-	for _, limit := range []string{"65536", "unlimited"} {
+	for _, limit := range []string{"0", "unlimited"} {
 		t.Run(limit, func(t *testing.T) {
 			h := s.Host(1)
-			sh(t, h, "prlimit --pid $(pidof containerd) --memlock=65536:"+limit+"; docker plugin disable -f isthmus; docker plugin enable isthmus")
+			sh(t, h, "prlimit --pid $(pidof containerd) --memlock=0:"+limit+"; docker plugin disable -f isthmus; docker plugin enable isthmus")
 
 			row := selectRows("vxlan")[0]
 			boxes := row.start(t, s)
@@ -58,7 +58,7 @@ func testLockedMemory(t *testing.T, s *site) {
 				t.Errorf("the container has these tables:\n%s", tables)
 			}
 
-			awaitPrints(t, h, "isthmus networks", "Linux 5.13")
+			awaitPrints(t, h, "isthmus status", "kernel path", "Linux 5.13")
 		})
 	}
 }
