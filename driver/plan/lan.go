@@ -293,6 +293,7 @@ func (plan *Plan) addHostAccess(s *Segment, input Input, parent Parent, link fun
 	name := HostLink(s.Pools)
 	host := link(intent.Endpoint{MAC: intent.DeriveMAC(input.Host, name)})
 	host.Name, host.Parent, host.MTU, host.Down = name, parent.Link, s.MTU, !parent.Device.Up
+	host.BCQueue = 0 // The containers' interfaces set it for the parent. Linux 5.10 ignores it, so it would never match.
 	plan.State.Put(host)
 	plan.Devices[host.Name] = s
 	plan.guardHostAccess(s)

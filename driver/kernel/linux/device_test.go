@@ -117,6 +117,7 @@ func TestLinuxVLAN(t *testing.T) {
 		}
 		contains(t, err.Error(), text)
 	}
+	box.sh("ip link del eth0") // A VLAN stays while an interface outside Docker's sandboxes uses it.
 	apply(t, k, stateOf())
 	if err := k.Do(ctx, []kernel.Op{{Action: kernel.Remove, Object: kernel.Link{Name: "eth0.60"}}}); err != nil {
 		t.Error(err)

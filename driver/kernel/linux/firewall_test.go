@@ -669,7 +669,7 @@ func TestLinuxRoutingReadsBack(t *testing.T) {
 	for _, part := range []string{"10.2.0.0/16 : jump into_2", "iifname . ip saddr @sources4 goto sent", "\"is-v9\" : goto refused", "\"is-p0123456789a\" : goto checked", "iifname vmap @links", "dnat ip to ip daddr . meta l4proto . th dport map @ports4",
 		"fib daddr type local dnat ip6 to meta l4proto . th dport map @every6", "tcp . 21499 : 10.1.0.2 . 21499", "127.0.0.1 . sctp . 3868 : 10.1.0.4 . 3868",
 		`"is-p0123456789a" . 10.3.0.7`, "meta pkttype != host return", "255.255.0.0/16 : goto from_5", "iifname @others oifname != @others jump across",
-		"ct state invalid,new,untracked ip daddr @pools4", "iifname @others fib saddr . iif oif 0", `ip daddr 10.8.0.0/16 oifname != "is-b*"`} {
+		"ct state invalid,new,untracked ip daddr @pools4", "iifname @others ip saddr @admitted4 fib saddr . iif oif 0", `ip daddr 10.8.0.0/16 oifname != "is-b*"`} {
 		contains(t, table, part)
 	}
 	delete(want, kernel.Source{Dev: "is-p0123456789a", IP: addr("10.3.0.7")}.Key())

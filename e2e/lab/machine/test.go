@@ -84,14 +84,18 @@ func (s Suite) fill(ctx context.Context, arch architecture, dir string) (names [
 			"-test.short", "-test.run=" + s.Run, "-test.timeout=" + s.Limit.String()}})
 	}
 
-	if err := copyReadme(list[0].Module.Dir, dir); err != nil {
+	if err := copyManual(list[0].Module.Dir, dir); err != nil {
 		return nil, nil, err
 	}
 	return names, jobs, copyIfThere(s.Plugin, filepath.Join(dir, "build/plugin"))
 }
 
-// copyReadme copies the README, whose commands a test runs.
-func copyReadme(repository, payload string) error {
+// copyManual copies the README and the manual, whose commands tests run.
+func copyManual(repository, payload string) error {
+	if err := copyIfThere(filepath.Join(repository, "docs"), filepath.Join(payload, "docs")); err != nil {
+		return err
+	}
+
 	text, err := os.ReadFile(filepath.Join(repository, "README.md"))
 	if err != nil {
 		return err
