@@ -25,13 +25,13 @@ const (
 	switchAddr     = "10.99.0.254"
 	featureService = "10.70.0.200"
 	featureLAN     = "--subnet " + lanSubnet4 + " --gateway " + switchAddr + " --ip-range 10.99.0.128/26"
-	featureIPv6    = " --ipv6 --subnet fd70::/64"
 )
 
-// featureRows work on any kernel.
+// featureRows work on any kernel. Rows with several subnets have their own, because replacing a network whose subnets only
+// overlap can time out in an emulated machine.
 var featureRows = []featureRow{
 	{"vxlan", "-o vip.peer=" + featureService, "external published service"},
-	{"subnets", "--subnet 10.70.0.0/24 --subnet 10.71.0.0/24 -o attach=bridge -o arp=flood", "subnets"},
+	{"subnets", "--subnet 10.71.0.0/24 --subnet 10.72.0.0/24 -o attach=bridge -o arp=flood", "subnets"},
 	{"distributed", "-o gateway=distributed", "external published host"},
 	{"one-gateway", "-o gateway=host:host1", "external published host"},
 	{"host-gw", "-o mode=host-gw -o vip.peer=" + featureService, "external published host service"},
@@ -42,7 +42,7 @@ var featureRows = []featureRow{
 	{"encrypted", "-o encrypt=wireguard", "external"},
 	{"encrypted-bridge", "-o encrypt=wireguard -o attach=bridge", ""},
 	{"encrypted-gw", "-o encrypt=wireguard -o mode=host-gw", "external"},
-	{"vxlan-ipv6", featureIPv6, "ipv6"},
+	{"vxlan-ipv6", "--subnet 10.73.0.0/24 --ipv6 --subnet fd73::/64", "ipv6"},
 }
 
 // stockRows need modules that the test machine's own kernel may lack.
@@ -102,7 +102,7 @@ func (row featureRow) start(t *testing.T, s *site) []*box {
 			args = append(args, "-p", "8080:80")
 		}
 		if row.has("subnets") {
-			args = append(args, "--ip", fmt.Sprintf("10.%d.0.9", 69+h.Index))
+			args = append(args, "--ip", fmt.Sprintf("10.%d.0.9", 70+h.Index))
 		}
 
 		boxes[h.Index-1], err = start(t.Context(), h, "box-"+h.Name, row.name, args...)

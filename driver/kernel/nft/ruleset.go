@@ -19,8 +19,8 @@ import (
 )
 
 // This file defines the model of our tables, which can print itself in nft syntax. sets.go generates the sets,
-// chains.go and tunnels.go generate the rules, statement.go defines the statements that rules consist of, and read.go parses existing
-// tables.
+// chains.go and tunnels.go generate the rules, statement.go defines the statements that rules consist of, and read.go
+// parses existing tables.
 
 // TableName is the name of our nftables tables, in the families inet and arp.
 const TableName = "isthmus"
