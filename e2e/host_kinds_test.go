@@ -94,18 +94,24 @@ func (row featureRow) start(t *testing.T, s *site) []*box {
 	t.Cleanup(func() { s.removeNetwork(t, row.name, hosts...) })
 
 	boxes := make([]*box, len(hosts))
-	t.Cleanup(func() { removeBoxes(t, slices.DeleteFunc(boxes, func(b *box) bool { return b == nil })...) })
+	for i, h := range hosts { // A container that fails to start must also be removed.
+		boxes[i] = &box{host: h, name: "box-" + h.Name}
+	}
+	t.Cleanup(func() { removeBoxes(t, boxes...) })
 
-	each(t, hosts, func(h *lab.Host) (err error) {
+	each(t, hosts, func(h *lab.Host) error {
 		args := append(s.InheritedSysctls(), "--network-alias", "peer")
 		if row.has("published") {
 			args = append(args, "-p", "8080:80")
 		}
 		if row.has("subnets") {
-			args = append(args, "--ip", fmt.Sprintf("10.%d.0.9", 70+h.Index))
+			args = append(args, "--ip", fmt.Sprintf("10.%d.0.100", 70+h.Index)) // in a block that no host leases yet
 		}
 
-		boxes[h.Index-1], err = start(t.Context(), h, "box-"+h.Name, row.name, args...)
+		started, err := start(t.Context(), h, boxes[h.Index-1].name, row.name, args...)
+		if err == nil {
+			boxes[h.Index-1] = started
+		}
 
 		return err
 	})
