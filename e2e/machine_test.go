@@ -304,7 +304,8 @@ func TestMachineClock(t *testing.T) {
 		t.Run(jump.String(), func(t *testing.T) {
 			started := time.Now()
 			set := func(at time.Time) {
-				if err := unix.Settimeofday(&unix.Timeval{Sec: at.Unix()}); err != nil {
+				now := unix.NsecToTimeval(at.UnixNano())
+				if err := unix.Settimeofday(&now); err != nil {
 					t.Fatal(err)
 				}
 			}
