@@ -80,7 +80,7 @@ func TestPolicyFailsClosed(t *testing.T) {
 	h.check(!h.enforcer.marked.Load(), "the state is marked although it has no list")
 	h.ok(h.restrictedEndpoint("db", "10.32.0.2/16", map[string]any{"allow_to": "none"}))
 	h.check(h.enforcer.marked.Load(), "the state is not marked")
-	for err, want := range map[error]string{policy.ErrNoSandbox: "Docker Engine 28 or later", errors.New("not supported"): "not supported; check that the kernel"} {
+	for err, want := range map[error]string{policy.ErrNoSandbox: "Docker Engine 28 or later", errors.New("not supported"): "allow_to: not supported"} {
 		h.enforcer.fail(err, nil)
 		_, err := h.callJoin("db")
 		h.check(strings.Contains(errorText(err), want), "Join returned: "+errorText(err))
