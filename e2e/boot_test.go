@@ -72,14 +72,14 @@ func TestBootARM(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 2})
 
 	for _, row := range selectRows("vxlan", "host-gw", "routed", "encrypted") {
-		for _, fast := range []string{"on", "off"} {
+		for _, fast := range []string{"auto", "off"} {
 			row := featureRow{row.name, row.args + " -o fast=" + fast, row.traffic}
 
 			t.Run(row.name+"/fast="+fast, func(t *testing.T) {
 				boxes := row.start(t, s)
 
 				checkAttempts(t, row.attempts(s, boxes)...)
-				awaitBulkTransfer(t, boxes[0], boxes[1], fast == "on")
+				awaitBulkTransfer(t, boxes[0], boxes[1], fast == "auto")
 				s.awaitHealthy(t)
 			})
 		}

@@ -36,7 +36,7 @@ var featureRows = []featureRow{
 	{"one-gateway", "-o gateway=host:host1", "external published host"},
 	{"host-gw", "-o mode=host-gw -o vip.peer=" + featureService, "external published host service"},
 	{"routed", "-o mode=routed", "external published host"},
-	{"macvlan", featureLAN + " -o mode=macvlan -o parent=eth0 -o host_access=on -o bcqueue=2000", "external host"},
+	{"macvlan", featureLAN + " -o mode=macvlan -o parent=eth0 -o host_access=on", "external host"},
 	{"vteps", "-o vni=100 -o port=4789 -o vteps=10.99.0.1,10.99.0.2 -o host_access=on", "host"},
 	{"policy", "-o allow_from=peer:7000 -o allow_to=peer", "denied"},
 	{"encrypted", "-o encrypt=wireguard", "external"},
