@@ -21,6 +21,7 @@ func TestLXC(t *testing.T) {
 		s.part("diagnosis", diagnosisInLXC),
 		s.part("outages", namesDuringOutages),
 		s.part("logs", noBareRefusals),
+		s.part("bcqueue", broadcastQueueInLXC),
 	})
 }
 
@@ -79,6 +80,17 @@ func namesDuringOutages(t *testing.T, s *site) {
 
 		local.awaitLookup(t, "peer", featureService)
 		local.awaitLookup(t, remote.name, remote.ip4)
+	}
+}
+
+// broadcastQueueInLXC checks that a container with the option bcqueue either starts or fails with the cause. Only some kernels
+// reserve that option for root of the machine.
+func broadcastQueueInLXC(t *testing.T, s *site) {
+	h := s.Host(1)
+	s.createNetwork(t, "queue", strings.Fields(featureLAN+" -o mode=macvlan -o parent=eth0 -o bcqueue=2000"), h)
+
+	if _, err := start(t.Context(), h, "queued", "queue"); err != nil && !strings.Contains(err.Error(), "does not allow the option bcqueue") {
+		t.Error(err)
 	}
 }
 

@@ -396,6 +396,8 @@ func (k *Kernel) explainCreateError(l kernel.Link, err error) error {
 			return fmt.Errorf("%w (%w)", kernel.Unsupported(kind), err)
 		}
 	case l.Parent == "":
+	case errors.Is(err, unix.EPERM) && l.BCQueue != 0:
+		return fmt.Errorf("the kernel does not allow the option bcqueue in an unprivileged container; create the network without it (%w)", err)
 	case errors.Is(err, unix.EBUSY):
 		return fmt.Errorf("%s is busy: it is a port of a bridge or bond, or it would have both macvlan and ipvlan interfaces; use the bridge or bond as the parent, or choose another parent: %w", l.Parent, err)
 	case errors.Is(err, unix.EINVAL) && l.Kind == kernel.Macvlan:
