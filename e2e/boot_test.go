@@ -90,8 +90,10 @@ func TestBootARM(t *testing.T) {
 
 // awaitBulkTransfer waits until a transfer arrives intact, and both hosts have used the expected path for it.
 func awaitBulkTransfer(t *testing.T, from, to *box, wantFast bool) {
+	hosts := []*lab.Host{from.host, to.host}
+
 	fastPackets := func() (sent [2]int) {
-		for i, h := range []*lab.Host{from.host, to.host} {
+		for i, h := range hosts {
 			var status struct{ Fast struct{ Out int } }
 
 			out, err := isthmus(t.Context(), h, "status", "--json")
@@ -105,13 +107,14 @@ func awaitBulkTransfer(t *testing.T, from, to *box, wantFast bool) {
 		return sent
 	}
 
-	eventually(t, time.Minute, func() error {
+	eventually(t, 10*time.Second, func() error {
 		before := fastPackets()
 		from.must(t, "box", "tcp", to.ip4, "--size", "1000000")
 
 		for i, after := range fastPackets() {
 			if isFast := after > before[i]; isFast != wantFast {
-				return fmt.Errorf("%d packets of host%d took the fast path", after-before[i], i+1)
+				status, _ := isthmus(t.Context(), hosts[i], "status")
+				return fmt.Errorf("%d packets took the fast path:\n%s", after-before[i], status)
 			}
 		}
 
