@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -209,8 +210,10 @@ type Driver struct {
 	peers     peers
 	ports     ports
 	fast      *fastPath
-	joined    chan struct{} // wakes identifyEndpoints
 	owners    addressOwners
+
+	unidentified chan struct{} // wakes identifyEndpoints
+	identifying  sync.Mutex    // keeps an older list of containers from removing the saved lists of a new container
 }
 
 // Open loads the stored intent and returns a Driver. The driver does nothing until Run is called.
@@ -239,7 +242,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 		return nil, err
 	}
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
-	d.joined = make(chan struct{}, 1)
+	d.unidentified = make(chan struct{}, 1)
 	d.inventory = newInventory(cfg, s, i)
 	d.leftovers = newLeftovers(d)
 	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: loopAdapter{d}, Log: cfg.Log, Intervals: i.Intervals})
@@ -286,6 +289,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	g.Go(func() error { return d.registrar.run(ctx) })
 	g.Go(func() error { return d.vteps.run(ctx) })
 	g.Go(func() error { return d.identifyEndpoints(ctx) })
+	g.Go(func() error { return d.followComposeLists(ctx) })
 	g.Go(func() error { return d.leftovers.run(ctx) })
 	g.Go(func() error { return d.fast.run(ctx) })
 	return g.Wait()

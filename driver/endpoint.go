@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/docker/go-plugins-helpers/network"
 
@@ -35,6 +36,10 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	dhcp, err := d.dhcpOptions(ctx, e, hasMAC, r.Options[macKey] != nil)
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
+	}
+
+	if isUnnamed(d.store.Intent().Networks[e.Network]) {
+		d.nameNetworks(ctx)
 	}
 
 	routes := d.initialRoutes(ctx, dhcp, e)
@@ -392,9 +397,11 @@ func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *in
 }
 
 // EndpointOperInfo returns endpoint details that docker network inspect may display.
-func (d *Driver) EndpointOperInfo(_ context.Context, r *network.InfoRequest) (*network.InfoResponse, error) {
+func (d *Driver) EndpointOperInfo(ctx context.Context, r *network.InfoRequest) (*network.InfoResponse, error) {
 	info := &network.InfoResponse{Value: map[string]string{}}
 	if e, n, err := d.endpoint(r.EndpointID); err == nil {
+		d.awaitResolver(ctx, e, n)
+
 		info.Value["mac"] = e.MAC.String()
 
 		if n.Kind() != intent.LAN {
@@ -405,6 +412,23 @@ func (d *Driver) EndpointOperInfo(_ context.Context, r *network.InfoRequest) (*n
 	}
 
 	return info, nil
+}
+
+// resolverTimeout limits the time for which a starting container waits for service discovery.
+const resolverTimeout = 3 * time.Second
+
+// awaitResolver keeps a container's first query from reaching Docker's resolver, which knows neither remote containers nor
+// service addresses. Engine 28 and later call EndpointOperInfo after they have started that resolver, and before they start
+// the container (moby, daemon/container_operations.go).
+func (d *Driver) awaitResolver(ctx context.Context, e intent.Endpoint, n intent.Network) {
+	if d.cfg.Services == nil || !e.Joined() {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, resolverTimeout)
+	defer cancel()
+
+	d.cfg.Services.AwaitResolver(ctx, e.Sandbox, n.Cluster)
 }
 
 // JoinedEndpoint describes the connection of a local container to a network.

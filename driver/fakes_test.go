@@ -428,3 +428,9 @@ func (absent) resolve(context.Context, []string) ([]netip.Addr, error) {
 }
 func (absent) Name(cluster.PoolKey, netip.Addr) string         { return "" }
 func (absent) Subnets(context.Context) ([]netip.Prefix, error) { return nil, nil }
+
+func (absent) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) { return nil, nil }
+
+func (absent) FollowComposeOptions(context.Context, func([]EndpointOptions) error) error {
+	return errors.ErrUnsupported
+}

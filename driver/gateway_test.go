@@ -310,6 +310,7 @@ func TestHostReachesOneOfTwo(t *testing.T) {
 
 // fakeContainers is an engine that is starting one container.
 type fakeContainers struct {
+	absent
 	name     string
 	bridge   bool
 	networks []string

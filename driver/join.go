@@ -49,7 +49,7 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		cancel()
 	}
 
-	notify.Send(d.joined)
+	notify.Send(d.unidentified)
 	answer := &JoinResponse{}
 	answer.InterfaceName.SrcName = e.LinkName()
 	answer.InterfaceName.DstPrefix = cmp.Or(e.Ifname, "eth")
@@ -232,6 +232,10 @@ type Containers interface {
 	Subnets(ctx context.Context) ([]netip.Prefix, error)
 	// Attachments returns the attachments of all containers. It fails without delay while the engine is booting.
 	Attachments(ctx context.Context) ([]Attachment, error)
+	// NetworkIdentities describes all Docker networks, by ID. It fails without delay while the engine is booting.
+	NetworkIdentities(ctx context.Context) (map[string]NetworkIdentity, error)
+	// FollowComposeOptions passes the options of all existing and new Compose containers to handle, until it fails.
+	FollowComposeOptions(ctx context.Context, handle func([]EndpointOptions) error) error
 	// SocketMasked reports whether the user has disabled access to the engine API.
 	SocketMasked() bool
 }

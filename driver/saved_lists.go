@@ -1,12 +1,14 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -15,6 +17,12 @@ import (
 
 // Attachment says that a container is configured to use a network.
 type Attachment = intent.Attachment
+
+// EndpointOptions are the driver options with which a container is configured for a network.
+type EndpointOptions struct {
+	Container, NetworkName string
+	Options                map[string]string
+}
 
 const (
 	attachmentsTimeout = 3 * time.Second
@@ -26,7 +34,7 @@ const (
 // assumedLists returns the lists for a new endpoint whose container may have lost its own lists.
 func (d *Driver) assumedLists(ctx context.Context, e intent.Endpoint) policy.Lists {
 	in := d.store.Intent()
-	if !e.Own.IsZero() || !in.MayLackLists(e.Network) {
+	if !e.Own.IsZero() || !in.MayLackLists() {
 		return policy.Lists{}
 	}
 
@@ -44,7 +52,7 @@ func (d *Driver) assumedLists(ctx context.Context, e intent.Endpoint) policy.Lis
 	return in.AssumeLists(e.Network, d.cfg.Containers.Name(pool, addr), attachments)
 }
 
-// identifyEndpoints finds the container of each endpoint after its Join, until ctx is canceled.
+// identifyEndpoints finds the container of each endpoint after its Join, and the name of each new network, until ctx is canceled.
 func (d *Driver) identifyEndpoints(ctx context.Context) error {
 	if d.cfg.Containers.SocketMasked() {
 		return nil
@@ -52,26 +60,85 @@ func (d *Driver) identifyEndpoints(ctx context.Context) error {
 
 	for pause := firstIdentifyPause; ; {
 		var due <-chan time.Time
-		if d.store.Intent().NeedsIdentification() {
+		if in := d.store.Intent(); in.NeedsIdentification() || in.Any(isUnnamed) {
 			due = time.After(pause)
 		}
 
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-d.joined:
+		case <-d.unidentified:
 			pause = firstIdentifyPause
 		case <-due:
 			pause = min(pause*3/2, longestIdentifyPause)
 
-			if err := d.identify(ctx); err != nil {
+			d.nameNetworks(ctx)
+
+			if !d.store.Intent().NeedsIdentification() {
+				continue
+			}
+			if err := d.identify(ctx, nil); err != nil {
 				d.log.WithError(err).Debug("cannot identify the containers of new endpoints")
 			}
 		}
 	}
 }
 
-func (d *Driver) identify(ctx context.Context) error {
+// followComposeLists saves the lists of each container that Compose creates, until ctx is canceled. Compose can drop the
+// lists before the container's first start.
+func (d *Driver) followComposeLists(ctx context.Context) error {
+	if d.cfg.Containers.SocketMasked() {
+		return nil
+	}
+
+	save := func(endpoints []EndpointOptions) error {
+		configured := configuredLists(endpoints)
+		if len(configured) == 0 && len(d.store.Intent().Saved) == 0 {
+			return nil
+		}
+
+		return d.identify(ctx, configured)
+	}
+
+	for {
+		err := d.cfg.Containers.FollowComposeOptions(ctx, save)
+		if !notify.Wait(ctx, nil, longestIdentifyPause) {
+			return nil
+		}
+
+		d.log.WithError(err).Debug("cannot save the allow lists of new Compose containers; retrying")
+	}
+}
+
+// configuredLists returns the lists among the options, by intent.SavedLists.Key. An invalid list allows nothing.
+func configuredLists(endpoints []EndpointOptions) map[string]policy.Lists {
+	out := map[string]policy.Lists{}
+
+	for _, e := range endpoints {
+		parse := func(d policy.Direction) policy.List {
+			text, exists := e.Options[string(d)]
+			if !exists {
+				return ""
+			}
+
+			list, _ := policy.Parse(text)
+
+			return cmp.Or(list, policy.None)
+		}
+
+		lists := policy.Lists{From: parse(policy.From), To: parse(policy.To)}
+		if !lists.IsZero() {
+			out[intent.SavedLists{Container: e.Container, NetworkName: e.NetworkName}.Key()] = lists
+		}
+	}
+
+	return out
+}
+
+func (d *Driver) identify(ctx context.Context, configured map[string]policy.Lists) error {
+	d.identifying.Lock()
+	defer d.identifying.Unlock()
+
 	attachments, err := d.cfg.Containers.Attachments(ctx)
 	if err != nil {
 		return err
@@ -79,7 +146,7 @@ func (d *Driver) identify(ctx context.Context) error {
 
 	before := d.store.Intent()
 	err = d.store.Edit(func(in *intent.Intent) error {
-		in.Identify(attachments)
+		in.Identify(attachments, configured)
 		return nil
 	})
 	if d.store.Intent() != before {

@@ -21,6 +21,8 @@ type Services interface {
 	ReserveServices(ctx context.Context, addrs map[netip.Addr]cluster.PoolKey) error
 	// PrepareClient makes the service addresses work in a sandbox, as soon as the sandbox exists.
 	PrepareClient(ctx context.Context, sandbox string)
+	// AwaitResolver waits until isthmus answers the DNS queries of a sandbox for a cluster network.
+	AwaitResolver(ctx context.Context, sandbox string, network uint32)
 }
 
 // checkServices rejects service addresses that cannot work in a network.
@@ -109,6 +111,7 @@ func (r *registrar) restoreServices(ctx context.Context, state *cluster.State, i
 // DockerNetwork describes a local Docker network for service discovery.
 type DockerNetwork struct {
 	ID       string
+	Name     string // empty until the engine has listed the network
 	Cluster  uint32
 	Internal bool
 	Services vip.Options
@@ -119,7 +122,7 @@ func (d *Driver) DockerNetworks() (out []DockerNetwork) {
 	networks := d.store.Intent().Networks
 	for _, id := range slices.Sorted(maps.Keys(networks)) {
 		n := networks[id]
-		out = append(out, DockerNetwork{ID: id, Cluster: n.Cluster, Internal: n.Options.Internal, Services: n.Options.Services})
+		out = append(out, DockerNetwork{ID: id, Name: n.Name, Cluster: n.Cluster, Internal: n.Options.Internal, Services: n.Options.Services})
 	}
 
 	return out

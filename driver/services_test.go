@@ -32,6 +32,8 @@ func (f *fakeServices) ReserveServices(context.Context, map[netip.Addr]cluster.P
 
 func (f *fakeServices) PrepareClient(context.Context, string) { f.prepared.Add(1) }
 
+func (f *fakeServices) AwaitResolver(context.Context, string, uint32) {}
+
 func TestJoinPreparesOnlyClients(t *testing.T) {
 	h := startHost(t)
 	h.app("vip.web=10.1.0.200")

@@ -75,6 +75,32 @@ func (c containerLookup) Attachments(ctx context.Context) (out []driver.Attachme
 	return out, err
 }
 
+func (c containerLookup) NetworkIdentities(ctx context.Context) (map[string]driver.NetworkIdentity, error) {
+	if c.Booting(ctx) {
+		return nil, engine.ErrBooting
+	}
+
+	listed, err := c.Networks(ctx)
+
+	out := map[string]driver.NetworkIdentity{}
+	for _, n := range listed {
+		out[n.ID] = driver.NetworkIdentity{Name: n.Name, ComposeKey: n.ComposeKey()}
+	}
+
+	return out, err
+}
+
+func (c containerLookup) FollowComposeOptions(ctx context.Context, handle func([]driver.EndpointOptions) error) error {
+	return c.Client.FollowComposeOptions(ctx, func(found []engine.EndpointOptions) error {
+		var converted []driver.EndpointOptions
+		for _, e := range found {
+			converted = append(converted, driver.EndpointOptions(e))
+		}
+
+		return handle(converted)
+	})
+}
+
 // ledgerAdapter gives the ledger access to components that are opened after it.
 type ledgerAdapter struct {
 	ipam         *ipam.IPAM

@@ -33,6 +33,9 @@ type Network struct {
 	// NoGwbridge lists the names of the containers that did not need docker_gwbridge at their last start, because
 	// another network provided a gateway.
 	NoGwbridge []string `json:"ownGateway,omitempty"`
+	// Name and ComposeKey are empty until the engine has listed the network. See engine.Network.
+	Name       string `json:"name,omitempty"`
+	ComposeKey string `json:"composeKey,omitempty"`
 }
 
 // encryptedPrefix is prepended to the mode of an encrypted network on disk. Releases without encryption support do not

@@ -1,15 +1,19 @@
 package intent
 
 import (
+	"cmp"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
-// When the definition of a network changes, Compose recreates the network and connects the existing containers to it
-// without their driver options. The lists of each container are therefore saved, and apply again if the container returns
-// to a new network of the same name without any list.
+// Docker keeps a container's lists with its connection to a network, so a tool that connects the container again can drop
+// them. Compose does so whenever the definition of a network changes. The lists of each container are therefore saved.
+//
+// A container of Compose keeps its lists however Docker has lost them. Any other container keeps its lists if it returns to a
+// new network of the same name. The user drops the lists by reconnecting the container while it runs.
 //
 // Docker reveals the container of an endpoint only after its start. Until then, the endpoint has the lists from AssumeLists.
 
@@ -17,33 +21,136 @@ import (
 type SavedLists struct {
 	Container   string       `json:"container"` // Docker container ID
 	NetworkName string       `json:"networkName"`
+	ComposeKey  string       `json:"composeKey,omitempty"` // of the network
 	Lists       policy.Lists `json:"lists"`
 	Lost        bool         `json:"lost,omitempty"` // Docker no longer has the lists
+
+	// Known contains the networks of a Compose container, one per line. Any other network may replace the network of the
+	// lists. Known is empty once the container has run without that network.
+	Known string `json:"known,omitempty"`
 
 	// These fields describe the container's most recent endpoint.
 	Name    string `json:"name"`
 	Network string `json:"network"` // Docker network ID
-	Sandbox string `json:"sandbox"`
+	Sandbox string `json:"sandbox"` // empty if the container has not run
 }
 
 // Key returns the key of the lists in Intent.Saved.
 func (s SavedLists) Key() string { return s.Container + " " + s.NetworkName }
+
+// belongsTo reports whether an attachment of the container is to the network of the lists, or to its evident successor.
+func (s SavedLists) belongsTo(a Attachment) bool {
+	if s.ComposeKey != "" && s.ComposeKey == a.ComposeKey {
+		return true
+	}
+
+	// Two networks of a project can exchange their names.
+	project, _, _ := strings.Cut(s.ComposeKey, "/")
+	isSibling := s.Known != "" && strings.HasPrefix(a.ComposeKey, project+"/")
+
+	return s.NetworkName == a.NetworkName && !isSibling
+}
 
 // Attachment says that a container, running or stopped, is configured to use a network. See engine.Attachment.
 type Attachment struct {
 	Container, Name      string
 	Network, NetworkName string
 	Endpoint             string
+	ComposeKey           string
+	IsCompose            bool
+	IsNew                bool
 }
 
-func (a Attachment) key() string {
-	return SavedLists{Container: a.Container, NetworkName: a.NetworkName}.Key()
+// place identifies the network in SavedLists.Known.
+func (a Attachment) place() string { return cmp.Or(a.ComposeKey, a.NetworkName) }
+
+// container is what the engine and the intent know about one container.
+type container struct {
+	attachments []Attachment
+	saved       []SavedLists
 }
 
-// MayLackLists reports whether a container may be about to start in a network without its saved lists.
-func (in *Intent) MayLackLists(network string) bool {
+// containers groups the attachments and the saved lists by container ID.
+func (in *Intent) containers(attachments []Attachment) map[string]*container {
+	out := map[string]*container{}
+
+	for _, a := range attachments {
+		if out[a.Container] == nil {
+			out[a.Container] = &container{}
+		}
+		if a.Network != "" {
+			out[a.Container].attachments = append(out[a.Container].attachments, a)
+		}
+	}
+
+	for _, key := range slices.Sorted(maps.Keys(in.Saved)) {
+		if c := out[in.Saved[key].Container]; c != nil {
+			c.saved = append(c.saved, in.Saved[key])
+		}
+	}
+
+	return out
+}
+
+// lostLists returns the lists for an attachment whose endpoint has none. sandbox is empty for a container that is starting.
+func (c *container) lostLists(a Attachment, sandbox string) (lists policy.Lists) {
+	for _, s := range c.saved {
+		isSameRun := sandbox != "" && sandbox == s.Sandbox
+		isNewPlace := s.Known != "" && !slices.Contains(strings.Split(s.Known, "\n"), a.place())
+
+		switch {
+		case s.belongsTo(a):
+			if s.Network != a.Network || !isSameRun && (s.Lost || a.IsCompose) {
+				return s.Lists
+			}
+
+			return policy.Lists{}
+
+		case isNewPlace && !isSameRun && !slices.ContainsFunc(c.attachments, s.belongsTo):
+			// The entries were written for another network, and could allow more than this network's default.
+			lists = lists.Or(s.Lists.Closed())
+		}
+	}
+
+	return lists
+}
+
+// hasOwnLists reports whether Docker still has the lists of a stopped container, as far as its container list shows.
+func (c *container) hasOwnLists(a Attachment) bool {
+	return slices.ContainsFunc(c.saved, func(s SavedLists) bool {
+		wasReconnected := a.IsNew && s.Sandbox != ""
+
+		return s.Network == a.Network && !s.Lost && !wasReconnected
+	})
+}
+
+// save returns the entry for the lists of an attachment.
+func (c *container) save(a Attachment, lists policy.Lists) SavedLists {
+	s := SavedLists{Container: a.Container, Name: a.Name, Lists: lists, Network: a.Network, NetworkName: a.NetworkName, ComposeKey: a.ComposeKey}
+	if !a.IsCompose {
+		return s
+	}
+
+	var places []string
+	for _, other := range c.attachments {
+		places = append(places, other.place())
+	}
+
+	slices.Sort(places)
+	s.Known = strings.Join(places, "\n")
+
+	return s
+}
+
+// MayLackLists reports whether a container may be about to start without its saved lists.
+func (in *Intent) MayLackLists() bool {
+	running := map[string]bool{}
+	for _, e := range in.Endpoints {
+		running[e.Network+e.Sandbox] = e.Joined()
+	}
+
 	for _, s := range in.Saved {
-		if _, exists := in.Networks[s.Network]; !exists || s.Lost && s.Network == network {
+		if s.Lost || !running[s.Network+s.Sandbox] {
 			return true
 		}
 	}
@@ -51,10 +158,20 @@ func (in *Intent) MayLackLists(network string) bool {
 	return false
 }
 
-// LastAttachments substitutes for the attachments of the engine while the engine does not respond.
+// LastAttachments substitutes for the attachments of the engine while the engine does not respond. It assumes that each
+// container is in the networks to which its lists belong.
 func (in *Intent) LastAttachments() (out []Attachment) {
 	for _, s := range in.Saved {
-		out = append(out, Attachment{Container: s.Container, Name: s.Name, Network: s.Network, NetworkName: s.NetworkName})
+		for _, n := range in.Networks {
+			a := Attachment{Container: s.Container, Name: s.Name, Network: n.ID, NetworkName: n.Name, ComposeKey: n.ComposeKey, IsCompose: s.Known != ""}
+			if n.ID == s.Network {
+				a.NetworkName = s.NetworkName // The network has no stored name directly after an upgrade.
+			}
+
+			if s.belongsTo(a) {
+				out = append(out, a)
+			}
+		}
 	}
 
 	return out
@@ -63,16 +180,17 @@ func (in *Intent) LastAttachments() (out []Attachment) {
 // AssumeLists returns the lists for a new endpoint that has none of its own. name is the name of its container, which
 // engines before 29 do not reveal. Without a name, every direction is closed in which a stopped container has lost a list.
 func (in *Intent) AssumeLists(network, name string, attachments []Attachment) (lists policy.Lists) {
+	containers := in.containers(attachments)
+
 	for _, a := range attachments {
-		saved, exists := in.Saved[a.key()]
-		hasLost := exists && a.Network == network && (saved.Lost || saved.Network != network)
+		c := containers[a.Container]
 
 		switch {
-		case !hasLost || in.Endpoints[a.Endpoint].Joined():
-		case name == "":
-			lists = lists.Or(saved.Lists.Closed())
-		case a.Name == name:
-			return saved.Lists
+		case a.Network != network || in.Endpoints[a.Endpoint].Joined():
+		case name == "" && !c.hasOwnLists(a):
+			lists = lists.Or(c.lostLists(a, "").Closed())
+		case name != "" && a.Name == name:
+			lists = lists.Or(c.lostLists(a, ""))
 		}
 	}
 
@@ -95,46 +213,84 @@ func (in *Intent) isUnidentified(e Endpoint) bool {
 }
 
 // Identify saves or restores the lists of the endpoints whose containers have started, and forgets the lists of removed
-// containers.
-func (in *Intent) Identify(attachments []Attachment) {
-	for _, a := range attachments {
-		if e := in.Endpoints[a.Endpoint]; in.isUnidentified(e) {
-			in.identify(e, a)
+// containers. configured contains lists from Docker's configuration of containers, by SavedLists.Key.
+func (in *Intent) Identify(attachments []Attachment, configured map[string]policy.Lists) {
+	saved := map[string]SavedLists{}
+
+	for _, c := range in.containers(attachments) {
+		for _, s := range in.identifyContainer(c, configured) {
+			saved[s.Key()] = s
 		}
 	}
 
-	maps.DeleteFunc(in.Saved, func(_ string, s SavedLists) bool {
-		return !slices.ContainsFunc(attachments, func(a Attachment) bool { return a.Container == s.Container })
-	})
+	in.Saved = saved
 }
 
-func (in *Intent) identify(e Endpoint, a Attachment) {
-	defaults := in.Networks[e.Network].Options.Allow
-	before, wasSaved := in.Saved[a.key()]
-	now := SavedLists{Container: a.Container, NetworkName: a.NetworkName, Lists: e.Own, Name: a.Name, Network: e.Network, Sandbox: e.Sandbox}
+// identifyContainer returns the new saved lists of a container.
+func (in *Intent) identifyContainer(c *container, configured map[string]policy.Lists) []SavedLists {
+	kept := c.currentSaved()
+	var added []SavedLists
 
-	if !e.Assumed { // Release 0.5.0 did not store Own.
-		now.Lists = now.Lists.Or(e.Allow.Without(defaults))
+	for _, a := range c.attachments {
+		belongs := func(s SavedLists) bool { return s.belongsTo(a) }
+
+		if e := in.Endpoints[a.Endpoint]; in.isUnidentified(e) {
+			kept = slices.DeleteFunc(kept, belongs)
+			added = append(added, in.identifyEndpoint(e, a, c))
+		} else if !slices.ContainsFunc(kept, belongs) {
+			key := SavedLists{Container: a.Container, NetworkName: a.NetworkName}.Key()
+			added = append(added, c.save(a, configured[key]))
+		}
 	}
 
-	// In all other cases, the user has reconnected the container without lists.
-	networkIsNew := wasSaved && before.Network != e.Network
-	hasRestarted := before.Lost && before.Sandbox != e.Sandbox
-	if now.Lists.IsZero() && (networkIsNew || hasRestarted) {
-		now.Lists = before.Lists
-		now.Lost = true
+	return slices.DeleteFunc(append(kept, added...), func(s SavedLists) bool { return s.Lists.IsZero() })
+}
+
+// currentSaved returns the saved lists with the networks in which the container now runs. It also completes the entries of
+// release 0.6.0.
+func (c *container) currentSaved() (out []SavedLists) {
+	isRunning := slices.ContainsFunc(c.attachments, func(a Attachment) bool { return a.Endpoint != "" })
+
+	for _, s := range c.saved {
+		i := slices.IndexFunc(c.attachments, s.belongsTo)
+
+		switch {
+		case i >= 0 && (isRunning || s.Known == ""):
+			now := c.save(c.attachments[i], s.Lists)
+			s.ComposeKey = now.ComposeKey
+			s.Known = now.Known
+		case isRunning:
+			s.Known = ""
+		}
+
+		out = append(out, s)
+	}
+
+	return out
+}
+
+// identifyEndpoint gives an endpoint its final lists, and returns the entry for them.
+func (in *Intent) identifyEndpoint(e Endpoint, a Attachment, c *container) SavedLists {
+	defaults := in.Networks[e.Network].Options.Allow
+
+	s := c.save(a, e.Own)
+	s.Sandbox = e.Sandbox
+
+	if !e.Assumed { // Release 0.5.0 did not store Own.
+		s.Lists = s.Lists.Or(e.Allow.Without(defaults))
+	}
+
+	if lost := c.lostLists(a, e.Sandbox); s.Lists.IsZero() && !lost.IsZero() {
+		s.Lists = lost
+		s.Lost = true
 		e.Assumed = true
 	}
 
-	if now.Lists.IsZero() {
-		delete(in.Saved, now.Key())
-	} else {
-		in.Saved[now.Key()] = now
-	}
-
-	e.Allow = now.Lists.Or(defaults)
+	e.Allow = s.Lists.Or(defaults)
 	e.NetworkName = a.NetworkName
 	in.Endpoints[e.ID] = e
+
+	return s
 }
 
 // RestoredLists returns the saved lists that are in force in an endpoint although Docker has lost them.

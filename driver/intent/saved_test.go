@@ -37,7 +37,7 @@ func TestSavedLists(t *testing.T) {
 		isLost := step.want != step.requested
 
 		for name, want := range map[string]policy.Lists{"db": own, "web": none, "": {From: policy.None}} {
-			if got := in.AssumeLists(step.network, name, attachments); isLost && (got != want || !in.MayLackLists(step.network)) {
+			if got := in.AssumeLists(step.network, name, attachments); isLost && (got != want || !in.MayLackLists()) {
 				t.Errorf("%s: the container %q starts with %s", step.what, name, got.Text())
 			}
 		}
@@ -50,7 +50,7 @@ func TestSavedLists(t *testing.T) {
 
 		in.Endpoints[e.ID] = e
 		attachments[0].Endpoint = e.ID
-		in.Identify(attachments)
+		in.Identify(attachments, nil)
 
 		e = in.Endpoints[e.ID]
 		if _, restored := in.RestoredLists(e); e.Allow != step.want || restored != isLost || in.NeedsIdentification() {
@@ -75,7 +75,7 @@ func TestSavedListsOfEarlierRelease(t *testing.T) {
 	}
 	before := in.Endpoints["e"].Allow
 
-	in.Identify([]Attachment{{Container: "c", Network: "n", NetworkName: "app", Endpoint: "e"}})
+	in.Identify([]Attachment{{Container: "c", Network: "n", NetworkName: "app", Endpoint: "e"}}, nil)
 
 	if got := in.Saved["c app"].Lists; got != (policy.Lists{From: "web"}) || in.Endpoints["e"].Allow != before {
 		t.Errorf("saved %s; the endpoint has %s", got.Text(), in.Endpoints["e"].Allow.Text())

@@ -1,12 +1,14 @@
 package plan
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/identity"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -51,9 +53,12 @@ func (input Input) hasAllRecords() bool { return !input.GossipPending && input.F
 // directory returns the containers that may use their addresses in a network, including those on failed hosts.
 func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Record) *policy.Directory {
 	d := &policy.Directory{Complete: input.hasAllRecords(), Domains: s.usedDomains()}
+	services := s.Options.Services.Services()
+
 	add := func(r cluster.Record, addrs []netip.Addr) {
 		hasAllNames := r.HasAllNames()
-		names, id := r.PolicyNames(), intent.ShortID(r.Endpoint.String())
+		names := identity.PolicyNames(r, services)
+		id := intent.ShortID(r.Endpoint.String())
 		for _, a := range addrs {
 			d.Add(policy.Member{Addr: a, Endpoint: id}, names, hasAllNames)
 		}
@@ -65,7 +70,10 @@ func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Rec
 		r := e.Record(s.Cluster)
 		if e.Joined() && !s.Fenced[e.ID] {
 			named := local[r.Key()]
-			r.Names, r.Services, r.ServicesPending = named.Names, named.Services, named.ServicesPending
+			r.Name = named.Name
+			r.Names = named.Names
+			r.Services = named.Services
+			r.ServicesPending = named.ServicesPending
 		} else {
 			r.Endpoint = cluster.EndpointID{} // the address belongs to no container that could keep a name
 		}
@@ -77,7 +85,7 @@ func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Rec
 // usedDomains returns the names of the network that local lists use in entries of the form NAME.NETWORK.
 func (s *Segment) usedDomains() (out []string) {
 	for _, e := range s.Endpoints {
-		domain := strings.ToLower(e.NetworkName)
+		domain := strings.ToLower(cmp.Or(e.NetworkName, s.Name))
 		isUsed := domain != "" && strings.Contains(string(e.Allow.From+e.Allow.To), "."+domain)
 
 		if isUsed && !slices.Contains(out, domain) {

@@ -131,9 +131,6 @@ const (
 	GatewayActive
 )
 
-// PolicyNames returns the names by which a network policy can refer to the container.
-func (r Record) PolicyNames() []string { return append(r.Names.List(), r.Services.List()...) }
-
 // HasAllNames reports whether the host has learned all names of the container. Docker gives every container at least its
 // name and its short ID. A single name comes from a plugin request.
 func (r Record) HasAllNames() bool { return len(r.Names.List()) > 1 && !r.ServicesPending }

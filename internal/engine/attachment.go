@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 	"strings"
+
+	"github.com/isthmus-net/isthmus/internal/identity"
 )
 
 // Attachment says that a container, running or stopped, is configured to use a network.
@@ -11,6 +13,9 @@ type Attachment struct {
 	Container, Name      string // ID and name of the container
 	Network, NetworkName string // empty in the one entry that each container has regardless of its networks
 	Endpoint             string // empty until the container has started
+	ComposeKey           string // of the network
+	IsCompose            bool   // the container has the labels of a Compose service
+	IsNew                bool   // the container has not run since it was connected to the network
 }
 
 // Attachments returns the attachments of all containers. It works while the engine is starting a container, and does not
@@ -35,9 +40,20 @@ func (c *Client) Attachments(ctx context.Context) (out []Attachment, err error) 
 
 		for key, at := range ctr.NetworkSettings.Networks {
 			i := slices.IndexFunc(networks, func(n Network) bool { return n.isCalled(key) })
-			if i >= 0 {
-				out = append(out, Attachment{ctr.ID, ctr.name(), networks[i].ID, networks[i].Name, at.EndpointID})
+			if i < 0 {
+				continue
 			}
+
+			out = append(out, Attachment{
+				Container:   ctr.ID,
+				Name:        ctr.name(),
+				Network:     networks[i].ID,
+				NetworkName: networks[i].Name,
+				Endpoint:    at.EndpointID,
+				ComposeKey:  networks[i].ComposeKey(),
+				IsCompose:   ctr.Labels[identity.ComposeHash] != "",
+				IsNew:       at.NetworkID == "",
+			})
 		}
 	}
 

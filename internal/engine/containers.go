@@ -14,6 +14,7 @@ import (
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 
+	"github.com/isthmus-net/isthmus/internal/identity"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
@@ -95,7 +96,7 @@ func (c *Containers) collect() {
 	c.endpoints = make(map[string]Endpoint, len(c.endpoints))
 	for _, ctr := range c.running {
 		for _, ep := range ctr.endpoints {
-			ep.Draining = c.signals[ctr.id].stops(ep)
+			ep.Signals = c.signals[ctr.id].since(ep.started)
 			c.endpoints[ep.ID] = ep
 		}
 	}
@@ -114,7 +115,7 @@ func (c *Containers) Err() error {
 	}
 	for _, ctr := range c.running {
 		if ctr.err != nil {
-			return fmt.Errorf("inspect container %s: %w", shortID(ctr.id), ctr.err)
+			return fmt.Errorf("inspect container %s: %w", identity.ShortID(ctr.id), ctr.err)
 		}
 	}
 	return nil
@@ -385,7 +386,7 @@ func (c *Containers) failed(ctx context.Context, ctr *container, err error) {
 		return
 	}
 	if ctr.err == nil || ctr.err == errNotInspected {
-		c.log.WithError(err).WithField("container", shortID(ctr.id)).Warn("cannot inspect a container; retrying")
+		c.log.WithError(err).WithField("container", identity.ShortID(ctr.id)).Warn("cannot inspect a container; retrying")
 		c.markChanged()
 	}
 	ctr.err = err

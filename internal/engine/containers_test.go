@@ -14,6 +14,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/isthmus-net/isthmus/internal/identity"
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
@@ -40,11 +41,12 @@ func TestContainersFollowEvents(t *testing.T) {
 		for _, health := range []string{"unhealthy", "healthy"} {
 			b.engine.set("c1", "www", health, "back")
 			b.engine.emit([4]string{"container", "health_status: " + health, "c1"})
-			b.await(health, func() bool { return b.list.Endpoints()["c1 on back"].NotHealthy == (health == "unhealthy") })
+			b.await(health, func() bool { return b.list.Endpoints()["c1 on back"].Health == health })
 		}
 		b.engine.stop("c2")
 		b.names("www on back")
-		want := Endpoint{ID: "c1 on back", Network: "id of back", NetworkName: "back", Container: "c1", Name: "www", Sandbox: "/run/docker/netns/c1"}
+		want := Endpoint{ID: "c1 on back", Network: "id of back", NetworkName: "back", Sandbox: "/run/docker/netns/c1"}
+		want.Report = identity.Report{Container: "c1", Name: "www", Health: "healthy"}
 		got := b.list.Endpoints()["c1 on back"]
 		if !slices.Equal(got.Names, []string{"www", "c1"}) {
 			t.Errorf("names are %q", got.Names)
@@ -218,7 +220,7 @@ func TestNames(t *testing.T) {
 			if err := json.Unmarshal([]byte(at), &in.NetworkSettings.Networks); err != nil {
 				t.Fatal(err)
 			}
-			got := in.endpoints(nil)
+			got := in.endpoints(nil, nil)
 			if len(got) != 1 || got[0].ID != "e1" {
 				t.Fatalf("got %+v", got)
 			}
@@ -244,7 +246,7 @@ func TestOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	endpoints := in.endpoints([]Network{{ID: "i", Internal: true}, {ID: "s", Scope: "swarm"}})
+	endpoints := in.endpoints([]Network{{ID: "i", Internal: true}, {ID: "s", Scope: "swarm"}}, nil)
 	slices.SortFunc(endpoints, Order)
 	var got string
 	for _, ep := range endpoints {

@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/identity"
 )
 
 // Endpoint is the engine's view of a container's connection to a network.
@@ -19,19 +21,12 @@ type Endpoint struct {
 	ID          string            // Docker endpoint ID
 	Network     string            // Docker network ID
 	NetworkName string            // as shown by docker network ls
-	Container   string            // container ID
-	Name        string            // container name, as shown by docker ps
-	Names       []string          // DNS names on this network; the first is used for reverse lookups
-	Services    []string          // names of the container's service that are not among Names
-	Task        string            // ID of the Swarm task, if the container is one
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
-	NotHealthy  bool              // the health check status is starting or unhealthy, or the container is paused
-	Draining    bool              // the container has received its stop signal
+	identity.Report
 
-	rank       [4]int // sort key among the container's endpoints; see Order
-	stopSignal string
-	started    time.Time
+	rank    [4]int // sort key among the container's endpoints; see Order
+	started time.Time
 }
 
 // Order compares two endpoints of a container in the order in which Docker searches their networks for a name (moby,
@@ -45,6 +40,7 @@ func Order(a, b Endpoint) int {
 type inspection struct {
 	ID    string `json:"Id"`
 	Name  string
+	Image string
 	State struct {
 		Running   bool // also true while paused or restarting
 		Paused    bool
@@ -56,6 +52,7 @@ type inspection struct {
 		Hostname   string
 		Labels     map[string]string
 	}
+	HostConfig      struct{ VolumesFrom []string }
 	NetworkSettings struct {
 		SandboxKey string
 		Networks   map[string]struct {
@@ -72,26 +69,63 @@ type inspection struct {
 func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, error) {
 	var in inspection
 	err := c.do(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
-	var failed *Error
-	if errors.As(err, &failed) && failed.Status == http.StatusNotFound {
+	if isNotFound(err) {
 		return nil, false, nil
 	}
 	if err != nil || !in.State.Running {
 		return nil, false, err
 	}
 
-	// Network details are needed only to order the endpoints, and to restore an alias.
+	dependsOnLabels := slices.ContainsFunc(in.endpoints(nil, nil), func(e Endpoint) bool { return e.DependsOnLabels() })
+	needsOrder := len(in.NetworkSettings.Networks) > 1
+
 	var networks []Network
-	lacksAlias := func(e Endpoint) bool { return missingAlias(in.Config.Labels, e.Names) != "" }
-	if len(in.NetworkSettings.Networks) > 1 || slices.ContainsFunc(in.endpoints(nil), lacksAlias) {
-		networks, err = c.Networks(ctx)
+	if dependsOnLabels || needsOrder {
+		if networks, err = c.Networks(ctx); err != nil {
+			return nil, true, err
+		}
 	}
-	return in.endpoints(networks), true, err
+
+	var imageLabels map[string]string
+	if dependsOnLabels {
+		if imageLabels, err = c.imageLabels(ctx, in.Image); err != nil {
+			return nil, true, err
+		}
+	}
+
+	return in.endpoints(networks, imageLabels), true, nil
+}
+
+func isNotFound(err error) bool {
+	failed, ok := errors.AsType[*Error](err)
+
+	return ok && failed.Status == http.StatusNotFound
+}
+
+// imageLabels returns the labels of an image, or nil if the engine cannot read the image. With the containerd image store,
+// a running container can outlive its image.
+func (c *Client) imageLabels(ctx context.Context, id string) (map[string]string, error) {
+	var image struct {
+		Config struct{ Labels map[string]string }
+	}
+
+	err := c.do(ctx, http.MethodGet, "/images/"+id+"/json", nil, nil, &image)
+	if _, isRefusal := errors.AsType[*Error](err); isRefusal {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("inspect image %s: %w", id, err)
+	}
+	if image.Config.Labels == nil {
+		return map[string]string{}, nil
+	}
+
+	return image.Config.Labels, nil
 }
 
 // endpoints returns the container's endpoints, sorted by ID. It omits Docker's predefined networks bridge, host and
 // none, because they have no name resolution. No other network can have these names.
-func (in *inspection) endpoints(networks []Network) []Endpoint {
+func (in *inspection) endpoints(networks []Network, imageLabels map[string]string) []Endpoint {
 	var out []Endpoint
 	known := map[string]Network{}
 	for _, n := range networks {
@@ -106,23 +140,32 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 		// Engines before 25 report no DNSNames. After a restart with live-restore, a renamed container has its old DNSNames.
 		names := at.DNSNames
 		if len(names) == 0 || names[0] != name {
-			names = slices.Concat([]string{name}, at.Aliases, []string{shortID(in.ID), in.Config.Hostname})
+			names = slices.Concat([]string{name}, at.Aliases, []string{identity.ShortID(in.ID), in.Config.Hostname})
 		}
 
+		n := known[at.NetworkID]
 		ep := Endpoint{
 			ID:          at.EndpointID,
 			Network:     at.NetworkID,
 			NetworkName: network,
-			Container:   in.ID,
-			Name:        name,
-			Names:       distinct(names),
 			Sandbox:     in.NetworkSettings.SandboxKey,
-			NotHealthy:  in.State.Paused || in.State.Health.Status == "starting" || in.State.Health.Status == "unhealthy",
-			Services:    serviceNames(in.Config.Labels),
-			Task:        in.Config.Labels[swarmTask],
-			stopSignal:  in.Config.StopSignal,
 			started:     in.State.StartedAt,
+			Report: identity.Report{
+				Container:      in.ID,
+				Name:           name,
+				Names:          identity.Distinct(names),
+				Aliases:        at.Aliases,
+				VolumesFrom:    in.HostConfig.VolumesFrom,
+				Labels:         in.Config.Labels,
+				ImageLabels:    imageLabels,
+				NetworkLabels:  n.Labels,
+				NetworkOptions: n.Options,
+				Health:         in.State.Health.Status,
+				Paused:         in.State.Paused,
+				StopSignal:     in.Config.StopSignal,
+			},
 		}
+
 		for _, link := range at.Links { // CONTAINER:NAME, CONTAINER, or /CONTAINER:/OWN/NAME
 			called, given, found := strings.Cut(link, ":")
 			if !found {
@@ -132,11 +175,6 @@ func (in *inspection) endpoints(networks []Network) []Endpoint {
 				ep.Links = map[string]string{}
 			}
 			ep.Links[given[strings.LastIndexByte(given, '/')+1:]] = strings.TrimPrefix(called, "/")
-		}
-
-		n := known[at.NetworkID]
-		if alias := missingAlias(in.Config.Labels, ep.Names); alias != "" && n.hasServiceAddress(in.Config.Labels[composeProject], alias) {
-			ep.Names = append(ep.Names, alias) // Otherwise, adding a service address would leave the service without backends.
 		}
 
 		ep.rank = [4]int{-count(n.Scope == "swarm"), -at.GwPriority, count(n.Internal), -count(at.Gateway != "", at.IPv6Gateway != "")}
@@ -156,20 +194,6 @@ func count(facts ...bool) (n int) {
 	return n
 }
 
-// distinct removes case-insensitive duplicates from names. It also removes the empty name and "localhost", which always
-// refers to the querying container itself.
-func distinct(names []string) []string {
-	var out []string
-	seen := map[string]bool{"": true, "localhost": true}
-	for _, name := range names {
-		if key := strings.ToLower(name); !seen[key] {
-			seen[key] = true
-			out = append(out, name)
-		}
-	}
-	return out
-}
-
 // without returns the endpoints that are not on the given network.
 func without(endpoints []Endpoint, network string) []Endpoint {
 	var out []Endpoint
@@ -180,9 +204,6 @@ func without(endpoints []Endpoint, network string) []Endpoint {
 	}
 	return out
 }
-
-// shortID truncates a container ID to the 12 characters that the Docker CLI shows.
-func shortID(id string) string { return id[:min(12, len(id))] }
 
 // containerName matches valid container names (moby, daemon/names/names.go), which include container IDs.
 var containerName = regexp.MustCompile(`^[a-zA-Z0-9][a-zA-Z0-9_.-]*$`)
@@ -195,8 +216,7 @@ func (c *Client) IsRunning(ctx context.Context, name string) (running, ok bool, 
 	}
 	var in inspection
 	err = c.call(ctx, http.MethodGet, "/containers/"+name+"/json", nil, nil, &in)
-	var failed *Error
-	if errors.As(err, &failed) && failed.Status == http.StatusNotFound {
+	if isNotFound(err) {
 		return false, false, nil
 	}
 	return in.State.Running, err == nil, err

@@ -17,7 +17,7 @@ func TestRenamedContainer(t *testing.T) {
 	}
 
 	want := []string{"new", "web", "0123456789ab", "own"}
-	if got := in.endpoints(nil)[0].Names; !slices.Equal(got, want) {
+	if got := in.endpoints(nil, nil)[0].Names; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -161,21 +161,38 @@ const networkEvents = `{"type": {"network": true}, "event": {"create": true, "de
 // subscription is active, and again whenever a network is created or removed. It periodically returns nil and should
 // then be called again, because that is the only way to distinguish a dead connection from an idle engine.
 func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
+	return c.watch(ctx, networkEvents, func(string) error {
+		changed()
+		return nil
+	})
+}
+
+// watch follows one event stream. It calls handle with "" when the subscription is active, and then with the ID of the
+// object of each event.
+func (c *Client) watch(ctx context.Context, filters string, handle func(id string) error) error {
 	c.detector.await(ctx)
+
 	until := time.Now().Add(streamLifetime)
 	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
 	defer cancel()
-	stream, err := c.events(ctx, networkEvents, time.Now().Add(-eventOverlap), until)
+
+	stream, err := c.events(ctx, filters, time.Now().Add(-eventOverlap), until)
 	if err != nil {
 		return fmt.Errorf("subscribe to Docker events: %w", err)
 	}
 	defer stream.Close()
-	changed()
-	for events := json.NewDecoder(stream); ; changed() {
-		var e event
-		if err := events.Decode(&e); err == io.EOF && time.Until(until) < inspectDelay {
+
+	var e event
+	for events := json.NewDecoder(stream); ; {
+		if err := handle(e.Actor.ID); err != nil {
+			return err
+		}
+
+		err := events.Decode(&e)
+		if err == io.EOF && time.Until(until) < inspectDelay {
 			return nil
-		} else if err != nil {
+		}
+		if err != nil {
 			return fmt.Errorf("read Docker events: %w", err)
 		}
 	}

@@ -13,6 +13,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/identity"
 )
 
 const (
@@ -76,6 +78,7 @@ type containerSummary struct {
 	ID         string   `json:"Id"`
 	Names      []string // includes the names of links, which contain a second slash
 	State      string
+	Labels     map[string]string
 	HostConfig struct {
 		NetworkMode   string
 		RestartPolicy struct{ Name string } // only in an inspection
@@ -148,7 +151,7 @@ func (c *Client) FirstMAC(ctx context.Context, name string, matches func(network
 func (c *Client) Restarting(ctx context.Context) (ids []string, err error) {
 	listed, err := c.listAll(ctx, map[string][]string{"status": {"restarting"}})
 	for _, l := range listed {
-		ids = append(ids, shortID(l.ID))
+		ids = append(ids, identity.ShortID(l.ID))
 	}
 
 	return ids, err
@@ -210,11 +213,11 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 	}
 
 	err := c.call(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
-	if failed, ok := errors.AsType[*Error](err); ok && failed.Status == http.StatusNotFound {
+	if isNotFound(err) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("inspect container %s: %w", shortID(id), err)
+		return nil, fmt.Errorf("inspect container %s: %w", identity.ShortID(id), err)
 	}
 
 	policy := in.HostConfig.RestartPolicy.Name

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"maps"
 	"strconv"
-	"strings"
 	"time"
 
 	"go.etcd.io/bbolt"
@@ -24,30 +23,15 @@ var (
 // signals records when a container last received each signal, by signal number.
 type signals map[int]time.Time
 
-// stops reports whether one of the signals is meant to end the current run of a container. Other signals, such as a request
-// to reload, cause the same event.
-func (s signals) stops(e Endpoint) bool {
-	return s[int(unix.SIGKILL)].After(e.started) || s[signalNumber(e.stopSignal)].After(e.started)
-}
-
-// signalNumber parses the forms that Docker accepts for a stop signal, such as 3, quit and SIGRTMIN+3.
-func signalNumber(name string) int {
-	if name == "" {
-		return int(unix.SIGTERM)
-	}
-	if number, err := strconv.Atoi(name); err == nil {
-		return number
-	}
-
-	name = strings.TrimPrefix(strings.ToUpper(name), "SIG")
-	for prefix, base := range map[string]int{"RTMIN": 34, "RTMAX": 64} {
-		if rest, ok := strings.CutPrefix(name, prefix); ok {
-			offset, _ := strconv.Atoi(rest)
-			return base + offset
+// since returns the signals that were sent after a time.
+func (s signals) since(start time.Time) (numbers []int) {
+	for number, sent := range s {
+		if sent.After(start) {
+			numbers = append(numbers, number)
 		}
 	}
 
-	return int(unix.SignalNum("SIG" + name))
+	return numbers
 }
 
 // signaled records a kill event. The caller must hold c.mu.

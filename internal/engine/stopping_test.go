@@ -1,33 +1,18 @@
 package engine
 
 import (
-	"strconv"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/identity"
 )
 
-func TestStopSignals(t *testing.T) {
-	for _, c := range []struct {
-		configured, sent string
-		want             bool
-	}{
-		{"", "15", true},
-		{"", "9", true},
-		{"", "1", false},
-		{"", "", false},
-		{"SIGQUIT", "3", true},
-		{"quit", "3", true},
-		{"3", "3", true},
-		{"SIGQUIT", "15", false},
-		{"SIGRTMIN+3", "37", true},
-		{"RTMAX-1", "63", true},
-	} {
-		number, _ := strconv.Atoi(c.sent)
-		if got := (signals{number: time.Now()}).stops(Endpoint{stopSignal: c.configured}); got != c.want {
-			t.Errorf("stop signal %q, signal %q: got %t, want %t", c.configured, c.sent, got, c.want)
-		}
-	}
+func readinessOf(e Endpoint) identity.Readiness {
+	r, _ := identity.Describe(cluster.Record{}, identity.Facts{Report: &e.Report})
+
+	return identity.ReadinessOf(r)
 }
 
 func TestDraining(t *testing.T) {
@@ -40,8 +25,8 @@ func TestDraining(t *testing.T) {
 		f.set("c2", "db", "", "app")
 		edit(f, "{", `{"Config":{"StopSignal":"SIGQUIT"},`)
 	}, func(b *fixture) {
-		drains := func() bool { return b.list.Endpoints()["c1 on app"].Draining }
-		isUnready := func() bool { return b.list.Endpoints()["c1 on app"].NotHealthy }
+		drains := func() bool { return readinessOf(b.list.Endpoints()["c1 on app"]) == identity.Draining }
+		isUnready := func() bool { return readinessOf(b.list.Endpoints()["c1 on app"]) == identity.Unready }
 		restart := func(meanwhile func()) {
 			b.stop()
 			meanwhile()
@@ -52,7 +37,7 @@ func TestDraining(t *testing.T) {
 
 		b.engine.emit([4]string{"container", "kill", "c2", "1"}, [4]string{"container", "kill", "c1", "3"})
 		b.await("the stop signal drains", drains)
-		if b.list.Endpoints()["c2 on app"].Draining {
+		if readinessOf(b.list.Endpoints()["c2 on app"]) == identity.Draining {
 			b.Error("SIGHUP drains a container")
 		}
 
@@ -65,7 +50,7 @@ func TestDraining(t *testing.T) {
 			edit(b.engine, `"Running"`, `"StartedAt":"`+time.Now().Format(time.RFC3339Nano)+`","Running"`)
 			b.engine.emit([4]string{"container", "kill", "c2", "15"})
 		})
-		b.await("a signal drains although the plugin was stopped", func() bool { return b.list.Endpoints()["c2 on app"].Draining })
+		b.await("a signal drains although the plugin was stopped", func() bool { return readinessOf(b.list.Endpoints()["c2 on app"]) == identity.Draining })
 		if drains() {
 			b.Error("the signal of an earlier run drains a container")
 		}

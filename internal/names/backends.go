@@ -2,25 +2,47 @@ package names
 
 import (
 	"cmp"
+	"net/netip"
 	"slices"
 	"strings"
 
-	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/identity"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
-// Backends returns the containers that should receive new connections for a lowercase name, and the other containers that
-// should keep their flows. Both lists are sorted by address.
-func (s *Service) Backends(network uint32, name string) (preferred, retained []vip.Backend) {
-	best, others := s.directory.preferReady(s.directory.backends(network, name))
+// WithBackends returns a service with its current containers.
+func (s *Service) WithBackends(network uint32, service vip.Service) vip.Service {
+	preferred, omitted := s.directory.preferReady(s.directory.backends(network, service.Name))
+	service.Backends = toBackends(preferred)
+	service.Omitted = toBackends(omitted)
 
-	return toBackends(best), toBackends(others)
+	losesFlows := func(c container) bool { return c.readiness != identity.Unmonitored }
+	service.Retained = toBackends(slices.DeleteFunc(omitted, losesFlows))
+
+	return service
+}
+
+// LookupForHost resolves a lowercase name for programs outside containers, which cannot use service addresses. A name also
+// exists if only names below it have addresses (RFC 8020).
+func (s *Service) LookupForHost(network uint32, name string) (addrs []netip.Addr, exists bool) {
+	found := s.directory.backends(network, name)
+	if len(found) == 0 {
+		found = s.directory.backends(network, strings.TrimPrefix(name, vip.TasksPrefix))
+	}
+
+	preferred, _ := s.directory.preferReady(found)
+	for _, b := range toBackends(preferred) {
+		addrs = append(addrs, b.IPv4, b.IPv6)
+	}
+	addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool { return !a.IsValid() })
+
+	return addrs, len(found) > 0 || s.directory.hasNamesBelow(network, name)
 }
 
 func toBackends(found []container) []vip.Backend {
 	out := []vip.Backend{}
 	for _, c := range found[:min(len(found), vip.MaxBackends)] {
-		out = append(out, vip.Backend{Name: c.name, IPv4: c.ipv4, IPv6: c.ipv6})
+		out = append(out, vip.Backend{Name: c.name, IPv4: c.ipv4, IPv6: c.ipv6, State: c.readiness.String()})
 	}
 
 	return out
@@ -38,21 +60,6 @@ func (d *Directory) backends(id uint32, name string) []container {
 	return slices.Compact(found)
 }
 
-// taskNames returns the lowercase service names of a Swarm task, whose container is named SERVICE.SLOT.ID. A container of
-// docker compose run also has a service name, but must not receive the connections of that service.
-func taskNames(r cluster.Record) []string {
-	services := r.Services.List()
-	if len(services) == 0 || !strings.HasPrefix(r.Name, services[0]+".") {
-		return nil
-	}
-
-	for i, name := range services {
-		services[i] = strings.ToLower(name)
-	}
-
-	return services
-}
-
 // findIn resolves a lowercase name in one network. A service counts as one container that has the service addresses.
 func (v View) findIn(n Network, name string) []container {
 	service, wantsBackends := strings.CutPrefix(name, vip.TasksPrefix)
@@ -65,7 +72,7 @@ func (v View) findIn(n Network, name string) []container {
 		return v.Directory.backends(n.ID, service)
 	}
 
-	var c container
+	c := container{name: service}
 	for _, a := range n.Services[i].Addrs {
 		if a.Is4() {
 			c.ipv4 = a

@@ -14,8 +14,8 @@ import (
 )
 
 func TestServiceNames(t *testing.T) {
-	task := containerRecord(1, 4, false, "shop_web.1.abc")
-	task.Name = "shop_web.1.abc"
+	task := containerRecord(1, 4, false, "shop_web.1.k3lh0nb0y5k9x1l2c7w4a8d6e")
+	task.Name = "shop_web.1.k3lh0nb0y5k9x1l2c7w4a8d6e"
 	task.Services = cluster.NamesOf([]string{"shop_web", "Web"})
 
 	oneOff := containerRecord(1, 5, false, "shop-web-run-1")
@@ -48,6 +48,51 @@ func TestServiceNames(t *testing.T) {
 	if got := v.Reverse(netip.MustParseAddr("10.1.0.2")); got != "10-1-0-2.app" {
 		t.Errorf("the reverse name of container web is %s, which does not resolve to it", got)
 	}
+	if got := v.Reverse(netip.MustParseAddr("10.1.0.200")); got != "web.app" {
+		t.Errorf("the reverse name of the service is %q", got)
+	}
+}
+
+func TestLookupForHost(t *testing.T) {
+	s := NewService(Config{})
+	s.directory.Set("host1", recordsOf(containerRecord(1, 2, false, "web", "www.shop.example"), containerRecord(1, 3, true, "web")))
+
+	for name, want := range map[string]string{
+		"web":           "[10.1.0.2 fd01::2] true",
+		"tasks.web":     "[10.1.0.2 fd01::2] true",
+		"shop.example":  "[] true",
+		"example":       "[] true",
+		"ample":         "[] false",
+		"tasks.example": "[] false",
+	} {
+		if got := fmt.Sprint(s.LookupForHost(1, name)); got != want {
+			t.Errorf("%s: got %s, want %s", name, got, want)
+		}
+	}
+}
+
+// TestUnreportedContainer checks a container whose name is known only from Docker's request.
+func TestUnreportedContainer(t *testing.T) {
+	p := &Publisher{Local: local{called: "web"}, Gossip: &fakeGossip{}}
+	p.Publish([]cluster.Record{containerRecord(1, 2, false)})
+
+	var d Directory
+	d.SetNetworks([]uint32{1})
+	d.Set("host1", p.Records())
+	v := View{Directory: &d, Networks: []Network{{ID: 1}}}
+
+	if got := fmt.Sprint(v.Lookup("web", false)); got != "[10.1.0.2] true" {
+		t.Errorf("the only container resolves to %s", got)
+	}
+
+	d.Set("host2", recordsOf(containerRecord(1, 3, false, "web")))
+	if got := fmt.Sprint(v.Lookup("web", false)); got != "[10.1.0.3] true" {
+		t.Errorf("beside a ready container, the answer is %s", got)
+	}
+
+	if p.Unnamed(-time.Second) != 1 {
+		t.Error("the status would not show that the report is missing")
+	}
 }
 
 func TestMaxBackends(t *testing.T) {
@@ -58,7 +103,7 @@ func TestMaxBackends(t *testing.T) {
 		s.directory.Set(cluster.HostID(fmt.Sprint(n)), recordsOf(r))
 	}
 
-	if got, _ := s.Backends(1, "web"); len(got) != vip.MaxBackends || got[0].IPv4.String() != "10.1.0.50" {
+	if got := s.WithBackends(1, vip.Service{Name: "web"}).Backends; len(got) != vip.MaxBackends || got[0].IPv4.String() != "10.1.0.50" {
 		t.Errorf("got %d backends, starting with %v", len(got), got[0])
 	}
 }
@@ -73,7 +118,7 @@ func TestRestartedPlugin(t *testing.T) {
 			g.streams = []cluster.Stream{{Owner: "other", Epoch: epoch, Seq: 1, Records: recordsOf(list...)}}
 			until := s.syncDirectory()
 
-			if got, _ := s.Backends(1, "web"); len(got) != want {
+			if got := s.WithBackends(1, vip.Service{Name: "web"}).Backends; len(got) != want {
 				t.Errorf("%s: got %v, want %d backends", when, got, want)
 			}
 
@@ -104,7 +149,7 @@ func TestComplete(t *testing.T) {
 	p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointIDOf("web")}})
 	check("before Docker lists the containers", false)
 
-	p.Local = local{endpoints: map[string]engine.Endpoint{"web": {Names: []string{"web", "a1b2"}}}}
+	p.Local = local{endpoints: map[string]engine.Endpoint{"web": reported("web", "a1b2")}}
 	p.Republish()
 	check("with all names", true)
 
@@ -144,7 +189,13 @@ func TestReadiness(t *testing.T) {
 
 		for i, name := range strings.Fields(c.containers) {
 			health, fault, _ := strings.Cut(name, "-")
-			e := engine.Endpoint{Names: []string{name, "web"}, NotHealthy: health == "unhealthy", Draining: health == "draining"}
+			e := reported(name, "web")
+			if health == "draining" {
+				e.Signals = []int{15}
+			} else {
+				e.Health = health
+			}
+
 			r := containerRecord(1, byte(i+1), false)
 
 			p := Publisher{Local: local{endpoints: map[string]engine.Endpoint{r.Endpoint.String(): e}}, Gossip: g}
@@ -163,7 +214,8 @@ func TestReadiness(t *testing.T) {
 		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}, Local: local{down: down}})
 		s.syncDirectory()
 
-		preferred, retained := s.Backends(1, "web")
+		web := s.WithBackends(1, vip.Service{Name: "web"})
+		preferred, retained := web.Backends, web.Retained
 		if namesOf(preferred) != c.preferred || namesOf(retained) != c.retained {
 			t.Errorf("%s: preferred %q and retained %q, want %q and %q", c.containers, namesOf(preferred), namesOf(retained), c.preferred, c.retained)
 		}

@@ -14,6 +14,8 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 func containerRecord(network uint32, n byte, waiting bool, names ...string) cluster.Record {
@@ -21,6 +23,10 @@ func containerRecord(network uint32, n byte, waiting bool, names ...string) clus
 		Network: network, Endpoint: cluster.EndpointID{byte(network), n}, Names: cluster.NamesOf(names), Waiting: waiting,
 		IPv4: netip.AddrFrom4([4]byte{10, byte(network), 0, n}), IPv6: netip.AddrFrom16([16]byte{0xfd, byte(network), 15: n}),
 	}
+}
+
+func reported(name string, aliases ...string) engine.Endpoint {
+	return engine.Endpoint{ID: name, Report: identity.Report{Name: name, Names: append([]string{name}, aliases...)}}
 }
 
 func recordsOf(list ...cluster.Record) records {
@@ -144,6 +150,15 @@ func TestPartialView(t *testing.T) {
 		s.set(partial)
 		ask(s, "[10.1.0.2]", partialViewTimeout)
 		ask(s, "[10.1.0.2]", partialViewTimeout)
+
+		// Only the engine knows that a name is a link to a service.
+		app := Network{ID: 3, Services: vip.Options("sql=10.3.0.200").Services()}
+		s, start = newLiveView(), time.Now()
+		s.set(View{Directory: &d, Networks: []Network{app}, Partial: true})
+
+		app.Links = map[string]string{"db": "sql"}
+		time.AfterFunc(50*time.Millisecond, func() { s.set(View{Directory: &d, Networks: []Network{app}}) })
+		ask(s, "[10.3.0.200]", 50*time.Millisecond)
 	})
 }
 
@@ -203,6 +218,9 @@ func sizes(n *network) map[string]int {
 		for name, bearers := range n.byName {
 			out[name] = len(bearers)
 		}
+		for domain, count := range n.below {
+			out["."+domain] = count
+		}
 	}
 	return out
 }
@@ -244,7 +262,7 @@ func TestManyAliases(t *testing.T) {
 		aliases int
 		cut     string
 	}{{2000, ""}, {20000, "proxy"}} {
-		proxy := engine.Endpoint{ID: "proxy", Name: "proxy", Names: []string{"proxy"}}
+		proxy := reported("proxy")
 		for n := range tc.aliases {
 			proxy.Names = append(proxy.Names, fmt.Sprintf("shop-%d.example.com", n))
 		}
@@ -272,6 +290,7 @@ func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
 func (l local) BackendNetworks() []uint32             { return l.networks }
 func (l local) IsHostDown(host cluster.HostID) bool   { return l.down[host] }
 func (local) SubscribeHosts() <-chan struct{}         { return nil }
+func (local) SocketMasked() bool                      { return false }
 func (local) Updated()                                {}
 
 // fakeGossip is a fake implementation of Gossip.

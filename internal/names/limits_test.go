@@ -16,11 +16,11 @@ func TestNamesOfOneHostAreBounded(t *testing.T) {
 	for n := range 300 {
 		aliases = append(aliases, fmt.Sprintf("%0200d", n))
 	}
-	endpoints := map[string]engine.Endpoint{"db": {ID: "db", Name: "db", Names: []string{"db", "postgres"}}}
+	endpoints := map[string]engine.Endpoint{"db": reported("db", "postgres")}
 	records := []cluster.Record{{Network: 1, Endpoint: cluster.EndpointIDOf("db")}}
 	for n := range 10 * cluster.HostNamesMax / len(cluster.NamesOf(aliases)) {
 		name := fmt.Sprint("proxy-", n)
-		endpoints[name] = engine.Endpoint{ID: name, Name: name, Names: append([]string{name}, aliases...)}
+		endpoints[name] = reported(name, aliases...)
 		records = append(records, cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf(name)})
 	}
 	slices.Reverse(records)

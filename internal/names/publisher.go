@@ -1,6 +1,7 @@
 package names
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/identity"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
@@ -23,7 +25,7 @@ type Publisher struct {
 	driver    []cluster.Record // the driver's records, without names
 	published []cluster.Record
 	byKey     records                          // published, indexed by key
-	unnamed   map[cluster.EndpointID]time.Time // endpoints whose container name is unknown, and since when
+	unnamed   map[cluster.EndpointID]time.Time // endpoints that lack a report from the engine, and since when
 	truncated string                           // a container whose names were not all published
 
 	hasPublished bool // the driver has called Publish
@@ -63,35 +65,7 @@ func (p *Publisher) Republish() {
 }
 
 func (p *Publisher) publish() {
-	known := map[cluster.EndpointID]engine.Endpoint{}
-	for id, e := range p.Local.Endpoints() {
-		known[cluster.EndpointIDOf(id)] = e
-	}
-	records, unnamed := slices.Clone(p.driver), map[cluster.EndpointID]time.Time{}
-	p.truncated = ""
-	for i, r := range records {
-		if r.Endpoint == (cluster.EndpointID{}) {
-			continue
-		}
-		if e, ok := known[r.Endpoint]; ok {
-			records[i].Name = e.Name
-			records[i].Names = cluster.NamesOf(e.Names)
-			records[i].Waiting = e.NotHealthy || e.Draining
-			records[i].Draining = e.Draining && !e.NotHealthy
-			if len(records[i].Names.List()) < len(e.Names) {
-				p.truncated = e.Name
-			}
-		} else if name := p.Local.NameFromRequest(r); name != "" {
-			records[i].Name, records[i].Names = name, cluster.NamesOf([]string{name})
-			records[i].Waiting = p.byKey[r.Key()].Waiting // A drained container that has exited must not return to the answers.
-		} else if since, ok := p.unnamed[r.Endpoint]; ok {
-			unnamed[r.Endpoint] = since
-		} else {
-			unnamed[r.Endpoint] = time.Now()
-		}
-	}
-	p.unnamed = unnamed
-	p.addServices(records, known)
+	records := p.describe()
 	if cut := limitNames(records); cut != "" {
 		p.truncated = cut
 	}
@@ -106,33 +80,60 @@ func (p *Publisher) publish() {
 	p.changed.Notify()
 }
 
-// addServices sets the names that only network policies use.
-func (p *Publisher) addServices(records []cluster.Record, known map[cluster.EndpointID]engine.Endpoint) {
-	var tasks []string
-	for _, r := range records {
-		if task := known[r.Endpoint].Task; task != "" {
-			tasks = append(tasks, task)
-		}
+// describe returns the driver's records with the identities of their containers.
+func (p *Publisher) describe() []cluster.Record {
+	known := map[cluster.EndpointID]*engine.Endpoint{}
+	for id, e := range p.Local.Endpoints() {
+		known[cluster.EndpointIDOf(id)] = &e
 	}
 
-	var aliases map[string]TaskAliases
-	if p.Aliases != nil {
-		aliases = p.Aliases.of(tasks)
-	}
+	aliases := p.taskAliases(known)
+	records := slices.Clone(p.driver)
+	unnamed := map[cluster.EndpointID]time.Time{}
+	p.truncated = ""
 
 	for i, r := range records {
-		e := known[r.Endpoint]
-
-		names := slices.Clone(e.Services)
-		for _, alias := range aliases[e.Task][e.Network] {
-			if !slices.Contains(names, alias) {
-				names = append(names, alias)
-			}
+		if r.Endpoint == (cluster.EndpointID{}) {
+			continue
 		}
 
-		records[i].Services, _ = cluster.NamesOf(names).Cut(cluster.ServicesMax)
-		records[i].ServicesPending = e.Task != "" && aliases[e.Task] == nil
+		var facts identity.Facts
+		if e := known[r.Endpoint]; e != nil {
+			byNetwork := aliases[e.Task()]
+			facts = identity.Facts{Report: &e.Report, TaskAliases: byNetwork[e.Network], ManagerHasAnswered: byNetwork != nil}
+		} else {
+			facts = identity.Facts{RequestedName: p.Local.NameFromRequest(r), SocketMasked: p.Local.SocketMasked()}
+		}
+
+		r, isCut := identity.Describe(r, facts)
+		if isCut {
+			p.truncated = r.Name
+		}
+		if facts.Report == nil && (r.Names == "" || r.Waiting) {
+			unnamed[r.Endpoint] = cmp.Or(p.unnamed[r.Endpoint], time.Now())
+		}
+
+		records[i] = r
 	}
+	p.unnamed = unnamed
+
+	return records
+}
+
+// taskAliases returns the known aliases of the Swarm tasks in the driver's networks, and requests the missing aliases.
+func (p *Publisher) taskAliases(known map[cluster.EndpointID]*engine.Endpoint) map[string]TaskAliases {
+	if p.Aliases == nil {
+		return nil
+	}
+
+	var tasks []string
+	for _, r := range p.driver {
+		if e := known[r.Endpoint]; e != nil && e.Task() != "" {
+			tasks = append(tasks, e.Task())
+		}
+	}
+
+	return p.Aliases.of(tasks)
 }
 
 // limitNames truncates the longest lists of names until the total fits within cluster.HostNamesMax. Every container
@@ -176,7 +177,7 @@ func lacksNames(r cluster.Record) bool {
 	return r.Endpoint != (cluster.EndpointID{}) && !r.HasAllNames()
 }
 
-// Unnamed returns the number of containers whose name has been unknown for longer than d.
+// Unnamed returns the number of containers whose names or health have been unknown for longer than d.
 func (p *Publisher) Unnamed(d time.Duration) (n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

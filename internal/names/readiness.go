@@ -1,29 +1,11 @@
 package names
 
-import "github.com/isthmus-net/isthmus/internal/cluster"
+import (
+	"slices"
 
-// readiness ranks the containers that share a name. New connections go only to those with the lowest value.
-type readiness uint8
-
-const (
-	healthy readiness = iota
-	// An unmonitored container was healthy when its plugin stopped. Its health may have changed since, and its host cannot
-	// reply to clients that started later.
-	unmonitored
-	draining
-	unready // starting, unhealthy or paused
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/identity"
 )
-
-func readinessOf(r cluster.Record) readiness {
-	switch {
-	case r.Draining:
-		return draining
-	case r.Waiting:
-		return unready
-	}
-
-	return healthy
-}
 
 // SetStopped sets the hosts whose plugins do not respond. The directory retains the map.
 func (d *Directory) SetStopped(hosts map[cluster.HostID]bool) {
@@ -33,28 +15,23 @@ func (d *Directory) SetStopped(hosts map[cluster.HostID]bool) {
 	d.stopped = hosts
 }
 
-// preferReady selects the containers that receive new connections. It also returns the containers that are omitted only
-// because their plugins are stopped.
-func (d *Directory) preferReady(found []container) (preferred, retained []container) {
+// preferReady divides containers into those that receive new connections and the others. The results have their current
+// readiness.
+func (d *Directory) preferReady(found []container) (preferred, omitted []container) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 
-	var ranked [unready + 1][]container
-	best := unready
+	var ranked [identity.Unready + 1][]container
+	best := identity.Unready
 
 	for _, c := range found {
-		rank := c.readiness
-		if rank == healthy && d.stopped[c.host] {
-			rank = unmonitored
+		if d.stopped[c.host] {
+			c.readiness = c.readiness.WithoutPlugin()
 		}
 
-		ranked[rank] = append(ranked[rank], c)
-		best = min(best, rank)
+		ranked[c.readiness] = append(ranked[c.readiness], c)
+		best = min(best, c.readiness)
 	}
 
-	if best == healthy {
-		retained = ranked[unmonitored]
-	}
-
-	return ranked[best], retained
+	return ranked[best], slices.Concat(ranked[best+1:]...)
 }

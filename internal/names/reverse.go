@@ -8,14 +8,14 @@ import (
 	"github.com/miekg/dns"
 )
 
-// Reverse returns the name for the PTR record of a container's address, or "" if the directory has no such container.
+// Reverse returns the name for the PTR record of a container or a service, or "" if the address is unknown.
 //
 // Servers such as PostgreSQL look the name up again, and refuse the client unless the answer contains its address. The result is
 // therefore NAME.NETWORK, as with Docker's resolver, only if that check succeeds. It can fail because containers on different
 // hosts may have the same name, and the answer omits those that are not healthy. The result is then ADDRESS.NETWORK.
 func (v View) Reverse(addr netip.Addr) string {
 	for _, n := range v.Networks {
-		owners := v.Directory.ownersOf(n.ID, addr)
+		owners := v.ownersIn(n, addr)
 		if len(owners) == 0 {
 			continue
 		}
@@ -36,6 +36,17 @@ func (v View) Reverse(addr netip.Addr) string {
 		return addressLabel(addr) // The name of the network is not valid in DNS.
 	}
 	return ""
+}
+
+// ownersIn returns the service or the containers that have an address in a network.
+func (v View) ownersIn(n Network, addr netip.Addr) []container {
+	for _, s := range n.Services {
+		if slices.Contains(s.Addrs, addr) {
+			return v.findIn(n, s.Name)
+		}
+	}
+
+	return v.Directory.ownersOf(n.ID, addr)
 }
 
 // confirms reports whether every client finds the address under the name. The answer must fit into a plain UDP message, because
@@ -78,7 +89,7 @@ func (v View) findByAddress(name string) []container {
 		return nil
 	}
 	for _, n := range v.Networks {
-		if owners := v.Directory.ownersOf(n.ID, addr); len(owners) > 0 && (network == "" || network == n.Name) {
+		if owners := v.ownersIn(n, addr); len(owners) > 0 && (network == "" || network == n.Name) {
 			return owners[:1]
 		}
 	}

@@ -33,8 +33,10 @@ type Local interface {
 	// NameFromRequest returns the name of a container that the engine has not reported yet, if Docker included the name
 	// in a plugin request.
 	NameFromRequest(cluster.Record) string
+	// SocketMasked reports whether the user has disabled access to the engine API.
+	SocketMasked() bool
 	Sandboxes() []Sandbox
-	// BackendNetworks returns the networks for which Service.Backends is called.
+	// BackendNetworks returns the networks for which Service.WithBackends or Service.LookupForHost is called.
 	BackendNetworks() []uint32
 	// Updated is called whenever the sandboxes or the backends may have changed.
 	Updated()
@@ -83,11 +85,11 @@ type Service struct {
 	slots      chan struct{}
 	engine     chan struct{} // see EngineStarted
 
-	served  atomic.Int32 // number of sandboxes whose queries are being intercepted
 	queries resolver.Queries
 
 	mu     sync.Mutex
-	failed map[string]error // errors of the sandboxes that cannot be served, by path
+	served map[string]*liveView // the sandboxes whose queries are being intercepted, by path
+	failed map[string]error     // errors of the sandboxes that cannot be served, by path
 }
 
 // NewService returns a Service. Call Run to start it.
@@ -97,6 +99,7 @@ func NewService(cfg Config) *Service {
 		started:    time.Now(),
 		graceStart: time.Now(),
 		servers:    map[string]*servedSandbox{},
+		served:     map[string]*liveView{},
 		failed:     map[string]error{},
 		slots:      make(chan struct{}, maxConcurrentOpens),
 		engine:     make(chan struct{}, 1),
@@ -163,6 +166,44 @@ func (s *Service) setFailed(path string, err error) {
 	if s.failed[path] = err; err == nil {
 		delete(s.failed, path)
 	}
+}
+
+func (s *Service) setServed(path string, view *liveView) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if view == nil {
+		delete(s.served, path)
+	} else {
+		s.served[path] = view
+	}
+}
+
+// AwaitServing waits until the service answers a sandbox's queries for a network, has failed to do so, or ctx is done. It
+// does not wait for a sandbox that has no resolver yet.
+func (s *Service) AwaitServing(ctx context.Context, path string, network uint32) {
+	if !s.isPending(path, network) {
+		return
+	}
+	if _, err := s.findResolver(path); err != nil {
+		return
+	}
+
+	for start := time.Now(); s.isPending(path, network) && ctx.Err() == nil; {
+		notify.Wait(ctx, nil, pollDelay(start))
+	}
+}
+
+func (s *Service) isPending(path string, network uint32) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	live := s.served[path]
+	if live == nil {
+		return s.failed[path] == nil
+	}
+
+	return !slices.ContainsFunc(live.view.Load().Networks, func(n Network) bool { return n.ID == network })
 }
 
 // serveSandboxes starts a server in each current sandbox, and stops the servers of all others.
@@ -307,8 +348,8 @@ func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 		return err
 	}
 	s.setFailed(srv.path, nil)
-	s.served.Add(1)
-	defer s.served.Add(-1)
+	s.setServed(srv.path, srv.liveView)
+	defer s.setServed(srv.path, nil)
 	ctx, leave := context.WithCancel(ctx)
 	defer leave()
 	srv.interception.Store(&interception{sockets.Ports, leave})

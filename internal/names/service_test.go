@@ -12,6 +12,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -30,6 +31,8 @@ type dockerSandbox struct {
 	ns   *os.File
 	addr string // address of the resolver
 	stop func()
+
+	lookups atomic.Int32 // queries for web that the resolver has received
 }
 
 func newDockerSandbox(t testing.TB) *dockerSandbox {
@@ -71,6 +74,10 @@ func (d *dockerSandbox) enter(t testing.TB, fn func() error) {
 func (d *dockerSandbox) start(t testing.TB) {
 	t.Helper()
 	server := &dns.Server{PacketConn: d.listen(t), Handler: dns.HandlerFunc(func(w dns.ResponseWriter, m *dns.Msg) {
+		if m.Question[0].Name == "web." {
+			d.lookups.Add(1)
+		}
+
 		_ = w.WriteMsg(new(dns.Msg).SetRcode(m, dns.RcodeNameError))
 	})}
 	go func() { _ = server.ActivateAndServe() }()
@@ -130,8 +137,15 @@ func TestService(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- s.Run(t.Context()) }()
 
+	s.AwaitServing(t.Context(), d.path, 1) // returns because the sandbox has no resolver
+
 	d.start(t)
+	s.AwaitServing(t.Context(), d.path, 1)
 	d.finds(t, "web.", "NOERROR 10.0.0.2")
+	if d.lookups.Load() > 0 {
+		t.Error("the first query has reached Docker's resolver")
+	}
+
 	d.finds(t, "example.com.", "NXDOMAIN")
 	d.stop()
 	s.EngineStarted() // the engine's resolvers start later
@@ -183,10 +197,11 @@ func BenchmarkSandboxes(b *testing.B) {
 			Publisher: &Publisher{},
 		})
 		go s.Run(b.Context())
-		for start := time.Now(); s.served.Load() < count; time.Sleep(10 * time.Millisecond) {
-			if s.Err() != nil || time.Since(start) > 5*time.Minute {
-				b.Fatalf("%d of %d sandboxes are served: %v", s.served.Load(), count, s.Err())
-			}
+		for _, box := range sandboxes {
+			s.AwaitServing(b.Context(), box.Path, 1)
+		}
+		if err := s.Err(); err != nil {
+			b.Fatal(err)
 		}
 		b.ReportMetric(float64(resident(b)-before)/count, "kB/sandbox")
 		spent, start := cpuTime(b), time.Now()

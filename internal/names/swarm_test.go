@@ -15,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/identity"
 )
 
 // TestTaskAliases publishes a Swarm task whose manager is unreachable at first, and whose aliases exceed the limit.
@@ -31,7 +32,13 @@ func TestTaskAliases(t *testing.T) {
 			return TaskAliases{"app": append([]string{"web", "www"}, long...), "other": {"admin"}}, nil
 		}
 
-		task := engine.Endpoint{ID: "e", Network: "app", Names: []string{"web.1"}, Services: []string{"web"}, Task: "t"}
+		task := engine.Endpoint{ID: "e", Network: "app"}
+		task.Report = identity.Report{
+			Names:       []string{"web.1"},
+			Labels:      map[string]string{"com.docker.swarm.service.name": "web", "com.docker.swarm.task.id": "t"},
+			ImageLabels: map[string]string{},
+		}
+
 		g := &fakeGossip{}
 		p := Publisher{
 			Local:   local{endpoints: map[string]engine.Endpoint{task.ID: task}},

@@ -17,7 +17,7 @@ var (
 	})
 	PolicyLost = declare(Kind{
 		Code: "policy-lost", Level: Warning,
-		Cause:  "Container {container} returned to the recreated network {subject} without its allow lists, so isthmus applies the previous ones: {seen}.",
+		Cause:  "Container {container} was connected to the network {subject} without its allow lists, so isthmus applies {seen}.",
 		Remedy: "Only if its data is in volumes, recreate the container. With Compose, run `docker compose up -d --force-recreate` in the directory of the project.",
 		Harm:   "The containers of the project restart, and lose the files outside their volumes.",
 		More:   "See [Compose and network policy](policy.md#compose).",

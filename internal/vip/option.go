@@ -23,15 +23,29 @@ const TasksPrefix = "tasks."
 type Service struct {
 	Name     string       `json:"name"`
 	Addrs    []netip.Addr `json:"addresses"`
-	Backends []Backend    `json:"backends"` // the containers that receive new connections
-	Retained []Backend    `json:"-"`        // containers that only keep their flows, because their plugins are stopped
+	Backends []Backend    `json:"backends"`          // the containers that receive new connections
+	Omitted  []Backend    `json:"omitted,omitempty"` // the containers that are less ready than Backends
+	Retained []Backend    `json:"-"`                 // the omitted containers that keep their flows, because their plugins are stopped
 }
 
 // Backend is a container that has the name of a service.
 type Backend struct {
-	Name string     `json:"name"`
-	IPv4 netip.Addr `json:"ipv4,omitzero"`
-	IPv6 netip.Addr `json:"ipv6,omitzero"`
+	Name  string     `json:"name"`
+	IPv4  netip.Addr `json:"ipv4,omitzero"`
+	IPv6  netip.Addr `json:"ipv6,omitzero"`
+	State string     `json:"state,omitempty"` // see identity.Readiness
+}
+
+// StateReady is the State of a backend that is healthy and is not stopping.
+const StateReady = "ready"
+
+// Text describes the backend with one of its addresses, and with its state unless it is ready.
+func (b Backend) Text(addr netip.Addr) string {
+	if b.State == "" || b.State == StateReady {
+		return fmt.Sprintf("%s (%s)", b.Name, addr)
+	}
+
+	return fmt.Sprintf("%s (%s, %s)", b.Name, addr, b.State)
 }
 
 // AddrFor returns the address to which a service address is translated. It is zero if the backend lacks that family.

@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/vip"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -179,18 +180,25 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 // renderServices prints the service addresses of a network. A terminal shows only the first backends.
 func renderServices(w io.Writer, n driver.NetworkStatus) {
 	for _, s := range n.Services {
-		var backends []string
-		for _, b := range s.Backends {
-			backends = append(backends, fmt.Sprintf("%s (%s)", printable(b.Name), cmp.Or(b.IPv4, b.IPv6)))
-		}
+		paragraph(w, "", "Service %s has %s. Backends: %s.", s.Name, addrsText(s.Addrs), cmp.Or(backendsText(w, s.Backends), "none"))
 
-		list := strings.Join(backends, ", ")
-		if columns(w) > 0 {
-			list = cluster.FormatList(backends)
+		if len(s.Omitted) > 0 {
+			paragraph(w, "", "Service %s sends no new connections to %s.", s.Name, backendsText(w, s.Omitted))
 		}
-
-		paragraph(w, "", "Service %s has %s. Backends: %s.", s.Name, addrsText(s.Addrs), cmp.Or(list, "none"))
 	}
+}
+
+func backendsText(w io.Writer, backends []vip.Backend) string {
+	var texts []string
+	for _, b := range backends {
+		texts = append(texts, printable(b.Text(cmp.Or(b.IPv4, b.IPv6))))
+	}
+
+	if columns(w) > 0 {
+		return cluster.FormatList(texts)
+	}
+
+	return strings.Join(texts, ", ")
 }
 
 // renderRoutes prints how this host reaches the blocks of other hosts. A terminal shows at most maxRoutes of them.

@@ -125,16 +125,13 @@ func (l *listener) lookup(query string) (addrs []netip.Addr, exists bool, err er
 		exists = exists || strings.HasSuffix(domain, "."+query)
 
 		if name, ok := strings.CutSuffix(query, domain); ok && len(addrs) == 0 {
-			backends, _ := l.service.Resolver.Backends(n.Cluster, name)
-			for _, b := range backends {
-				addrs = append(addrs, b.IPv4, b.IPv6)
-			}
+			found, isKnown := l.service.Resolver.LookupForHost(n.Cluster, name)
+			addrs = found
+			exists = exists || isKnown
 		}
 	}
 
-	addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool { return !a.IsValid() })
-
-	return addrs, exists || len(addrs) > 0, nil
+	return addrs, exists, nil
 }
 
 func (l *listener) problems() (out []problem.Problem) {

@@ -88,6 +88,9 @@ func New(cfg Config) *Service {
 // Endpoints returns the endpoints that the engine has reported, by ID.
 func (s *Service) Endpoints() map[string]engine.Endpoint { return s.Containers.Endpoints() }
 
+// SocketMasked reports whether the user has disabled access to the engine API.
+func (s *Service) SocketMasked() bool { return s.cfg.Engine.SocketMasked() }
+
 // IsHostDown and SubscribeHosts pass on the results of the driver's probes.
 func (s *Service) IsHostDown(host cluster.HostID) bool { return s.Driver.IsHostDown(host) }
 func (s *Service) SubscribeHosts() <-chan struct{}     { return s.Driver.SubscribeHosts() }
@@ -95,6 +98,11 @@ func (s *Service) SubscribeHosts() <-chan struct{}     { return s.Driver.Subscri
 // Resolves reports whether isthmus, rather than Docker, resolves a name in a sandbox.
 func (s *Service) Resolves(sandbox, name string) bool {
 	return s.cfg.Enabled && s.Resolver.Resolves(sandbox, name)
+}
+
+// AwaitResolver waits until isthmus answers the DNS queries of a container that has joined a network.
+func (s *Service) AwaitResolver(ctx context.Context, sandbox string, network uint32) {
+	s.Resolver.AwaitServing(ctx, sandbox, network)
 }
 
 // ContainerIn returns the name of the container in a sandbox, or "" if the engine has not reported it.
@@ -164,8 +172,10 @@ func (s *Service) Sandboxes() []names.Sandbox {
 	}
 
 	services := map[string][]vip.Service{}
+	storedNames := map[string]string{}
 	for _, n := range s.Driver.DockerNetworks() {
 		services[n.ID] = n.Services.Services()
+		storedNames[n.ID] = n.Name
 	}
 
 	var out []names.Sandbox
@@ -186,9 +196,11 @@ func (s *Service) Sandboxes() []names.Sandbox {
 			delete(at, e.Network)
 		}
 
-		unreported := slices.SortedFunc(maps.Keys(at), func(a, b string) int { return cmp.Compare(at[a], at[b]) })
+		unreported := slices.SortedFunc(maps.Keys(at), func(a, b string) int {
+			return cmp.Or(cmp.Compare(storedNames[a], storedNames[b]), cmp.Compare(at[a], at[b]))
+		})
 		for _, id := range unreported {
-			box.Networks = append(box.Networks, names.Network{ID: at[id], Subnets: subnets(at[id]), Services: services[id]})
+			box.Networks = append(box.Networks, names.Network{ID: at[id], Name: storedNames[id], Subnets: subnets(at[id]), Services: services[id]})
 		}
 
 		out = append(out, box)

@@ -31,8 +31,7 @@ func (s *Service) services() map[string][]vip.Service {
 
 	for _, n := range s.Driver.DockerNetworks() {
 		for _, service := range n.Services.Services() {
-			service.Backends, service.Retained = s.Resolver.Backends(n.Cluster, service.Name)
-			out[n.ID] = append(out[n.ID], service)
+			out[n.ID] = append(out[n.ID], s.Resolver.WithBackends(n.Cluster, service))
 		}
 	}
 

@@ -52,7 +52,7 @@ func (t *Tracer) localService(_ context.Context, req serviceRequest) (serviceRep
 			continue
 		}
 
-		backends = append(backends, fmt.Sprintf("%s (%s)", b.Name, addr))
+		backends = append(backends, b.Text(addr))
 		if !reply.Backend.IsValid() || reply.Backend == req.Own.Addr {
 			reply.Backend = addr
 		}

@@ -79,9 +79,10 @@ function listNetworks(overview, shown) {
 function listServices(services) {
   const most = 5
   const note = (/** @type {string} */ text) => h('div', { class: 'soft small' }, text)
+  const details = (/** @type {Backend} */ b) => (b.ipv4 ?? b.ipv6) + (b.state && b.state !== 'ready' ? ` · ${b.state}` : '')
 
   table('services', [{ title: 'Service', width: '45%' }, { title: 'Backends', width: '55%' }], services, 8, s => {
-    const backends = s.backends.slice(0, most).map(b => h('div', {}, b.name, ' ', h('span', { class: 'soft small' }, b.ipv4 ?? b.ipv6)))
+    const backends = s.backends.slice(0, most).map(b => h('div', {}, b.name, ' ', h('span', { class: 'soft small' }, details(b))))
     if (s.backends.length > most) backends.push(note(`and ${number(s.backends.length - most)} more`))
     if (s.backends.length === 0) backends.push(note('none'))
 

@@ -34,11 +34,11 @@ interface Network {
 }
 
 interface Service {
-  name: string, addresses: string[], backends: Backend[]
+  name: string, addresses: string[], backends: Backend[], omitted?: Backend[]
 }
 
 interface Backend {
-  name: string, ipv4?: string, ipv6?: string
+  name: string, ipv4?: string, ipv6?: string, state?: string
 }
 
 interface Endpoint {
