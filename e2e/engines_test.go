@@ -67,15 +67,34 @@ func TestEngines(t *testing.T) {
 }
 
 // TestEnginesDHCP repeats TestDHCP on engine 29, which reveals the name of a starting container.
-func TestEnginesDHCP(t *testing.T) { testDHCP(t, "moby", 100) }
+func TestEnginesDHCP(t *testing.T) {
+	t.Parallel()
+	testDHCP(t, "moby", 100)
+}
 
-func TestEnginesDHCPFaults(t *testing.T) { testDHCPFaults(t, "moby") }
+func TestEnginesDHCPFaults(t *testing.T) {
+	t.Parallel()
+	testDHCPFaults(t, "moby")
+}
 
-func TestEnginesPairs(t *testing.T) { testPairs(t, "moby") }
+func TestEnginesPairs(t *testing.T) {
+	t.Parallel()
+	testPairs(t, "moby")
+}
 
-func TestEnginesServices(t *testing.T) { testServices(t, "moby") }
+func TestEnginesServices(t *testing.T) {
+	t.Parallel()
+	testServices(t, "moby")
+}
+
+func TestEnginesIdentity(t *testing.T) {
+	t.Parallel()
+	testIdentity(t, "moby")
+}
 
 func TestEnginesRollingUpdate(t *testing.T) {
+	t.Parallel()
+
 	s := newSite(t, lab.Config{Hosts: 2, Engine: "moby"})
 	if err := s.InstallCompose(t.Context()); err != nil {
 		t.Fatal(err)
@@ -84,10 +103,15 @@ func TestEnginesRollingUpdate(t *testing.T) {
 	testRollingUpdate(t, s)
 }
 
-func TestEnginesPolicy(t *testing.T) { testPolicy(t, "moby") }
+func TestEnginesPolicy(t *testing.T) {
+	t.Parallel()
+	testPolicy(t, "moby")
+}
 
 // TestEnginesPolicyTools repeats TestPolicyTools on engine 29 with the newest Compose.
 func TestEnginesPolicyTools(t *testing.T) {
+	t.Parallel()
+
 	s := newSite(t, lab.Config{Hosts: 2, Engine: "moby"})
 	if err := s.InstallCompose(t.Context()); err != nil {
 		t.Fatal(err)

@@ -25,6 +25,7 @@ func testPolicyTools(t *testing.T, s *site) {
 		s.part("example", policyExample),
 		s.part("one-off", policyOfOneOff),
 		s.part("edited-network", policyInEditedNetwork),
+		s.part("edits", policyAfterCommonEdits),
 		s.part("old-compose", policyWithOldCompose),
 		s.part("swarm", policyOfSwarmServices),
 	})

@@ -1,0 +1,156 @@
+//go:build e2e && engines
+
+package e2e
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// withNewestCompose runs a test on engines 28 and 29.
+func withNewestCompose(t *testing.T, hosts int, test func(*testing.T, *site)) {
+	for _, engine := range []string{policyEngine, "moby"} {
+		t.Run(engine, func(t *testing.T) {
+			t.Parallel()
+
+			s := newSite(t, lab.Config{Hosts: hosts, Engine: engine})
+			lab.Must(t)("", s.InstallCompose(t.Context()))
+			test(t, s)
+		})
+	}
+}
+
+// TestEnginesComposeEdits checks that no edit of a Compose file opens a service that has allow lists.
+func TestEnginesComposeEdits(t *testing.T) {
+	const (
+		plain     = "up; edit; up"
+		bystander = "docker run -d --network site_back " + lab.Image + " box serve"
+		external  = "docker network create -d isthmus:latest --ipam-driver isthmus:latest --subnet 10.63.0.0/24 site_external"
+	)
+
+	toExternal := []string{"  back:\n    #back", "  back: {external: true, name: site_external}\n  unused:"}
+
+	edits := append([]composeEdit{
+		{name: "subnet", changes: []string{"10.61.", "10.63."}, script: plain},
+		{name: "ipv6", changes: []string{"#back", "enable_ipv6: true"}, script: plain},
+		{name: "mode", changes: []string{"#back", "driver_opts: {mode: host-gw}", "10.61.", "10.64."}, script: plain},
+		{name: "key", changes: []string{"back:", "data:"}, script: plain},
+		{name: "external", changes: toExternal, script: external + "; " + plain},
+		{name: "other-network", changes: []string{"#front", "name: site_public"}, script: plain},
+		{name: "both-renamed", changes: []string{"#back", "name: site_z", "#front", "name: site_a"}, script: plain},
+		{name: "renamed-with-subnet", changes: []string{"#back", "name: site_z", "10.61.", "10.63."}, script: plain},
+		{name: "renamed-twice", changes: renameBack, script: plain + "; sed -i s/renamed/again/ compose.yml; up"},
+		{name: "renamed-in-use", changes: renameBack, script: "up; " + bystander + "; edit; up"},
+		{name: "renamed-while-stopped", changes: renameBack, script: "up; docker compose stop; edit; up"},
+		{name: "renamed-before-first-start", changes: renameBack, script: "up --no-start; edit; up"},
+		{name: "renamed-before-reboot", changes: renameBack, script: "up; edit; up --no-start", reboot: true},
+		{name: "no-recreate", changes: renameBack, script: "up; edit; up --no-recreate"},
+		{name: "from-bridge", script: "sed -i /isthmus/d compose.yml; " + plain},
+		{name: "reconnected", script: "up; docker compose stop; for verb in disconnect connect; do docker network $verb site_back site-db-1; done; up"},
+	}, commonEdits...)
+
+	withNewestCompose(t, 1, func(t *testing.T, s *site) { policyAfterEdits(t, s, edits) })
+}
+
+// The variations of examples/rolling.yml, as pairs of a text and its replacement.
+var (
+	// The proxy starts when Docker's resolver already knows a backend.
+	withSpellings = []string{
+		`    ports:`, `    depends_on: [web]
+    ports:`,
+		`        location / {`, `        location /qualified { proxy_pass http://web.rolling_app; }
+        location /absolute { proxy_pass http://WEB.rolling_app.; }
+        location / {`,
+	}
+
+	// The hook needs the rights of its service, and runs long enough to become a backend.
+	withHook = []string{
+		"    stop_signal:", `    depends_on: [db]
+    pre_start:
+      - command: sh -c 'box tcp --timeout 30s db && sleep 5'
+    stop_signal:`,
+		"\nservices:", `
+services:
+  db:
+    image: ` + lab.Image + `
+    command: box serve
+    networks: {app: {driver_opts: {allow_from: web}}}`,
+	}
+
+	// The backend closes its port after 3 s, and then finishes responses that take 35 s.
+	withSlowStop = []string{
+		"    healthcheck:", `    stop_grace_period: 90s
+    configs: [{source: web, target: /etc/nginx/conf.d/default.conf}]
+    healthcheck:`,
+		"interval: 2s", "interval: 2s\n      retries: 100",
+		"nginx -s quit;", "nginx -s quit; sleep 30;",
+		"\nconfigs:", `
+configs:
+  web:
+    content: |
+      server {
+        listen 80;
+        location / { return 200 "$$hostname\n"; }
+        location /slow { limit_rate 100; return 200 "` + strings.Repeat("x", 3500) + `\n"; }
+      }`,
+	}
+)
+
+// TestEnginesRollingVariations follows the rolling update of the manual with all variations at once.
+func TestEnginesRollingVariations(t *testing.T) {
+	content, err := os.ReadFile("../examples/rolling.yml")
+	example := lab.Must(t)(string(content), err)
+
+	for change := range slices.Chunk(slices.Concat(withSpellings, withHook, withSlowStop), 2) {
+		if strings.Count(example, change[0]) != 1 {
+			t.Fatalf("the example does not contain %q exactly once", change[0])
+		}
+
+		example = strings.Replace(example, change[0], change[1], 1)
+	}
+
+	withNewestCompose(t, 2, func(t *testing.T, s *site) {
+		follow(t, "services.md", "Rolling update", func(step *manualStep) {
+			for _, h := range s.Hosts() {
+				buildNginx(t, h)
+				lab.Must(t)("", h.WriteFile("/srv/rolling.yml", example, 0o644))
+				step.run(h, "rolling.yml", "/srv/rolling.yml")
+			}
+		}, func(step *manualStep) { updateSlowBackends(t, s, step) })
+
+		s.awaitHealthy(t)
+	})
+}
+
+func updateSlowBackends(t *testing.T, s *site, step *manualStep) {
+	const proxy = "http://127.0.0.1:8080/"
+
+	var streams []func() []string
+	for _, h := range s.Hosts() {
+		awaitPrints(t, h, "box get "+proxy, "status=0")
+
+		for _, path := range []string{"short", "qualified", "absolute"} {
+			streams = append(streams, requestStream(t, run(t, h, path, "host"), proxy+path))
+		}
+	}
+
+	for _, h := range s.Hosts() {
+		slow := begin(t, h, "sh", "-c", "echo ready; for i in $(seq 12); do curl -s -o /dev/null -w '%{size_download}\n' "+proxy+"slow & done | grep -cx 3501")
+		step.run(h, "rolling.yml", "/srv/rolling.yml")
+
+		if complete, err := slow.wait(time.Minute); complete != "12" {
+			t.Errorf("%s of 12 slow responses were complete: %v", complete, err)
+		}
+	}
+
+	for _, stop := range streams {
+		if backends := slices.Compact(slices.Sorted(slices.Values(stop()))); len(backends) < 3 {
+			t.Errorf("only the backends %v have answered", backends)
+		}
+	}
+}
