@@ -156,11 +156,17 @@ func (d *Driver) identify(ctx context.Context, configured map[string]policy.List
 	return err
 }
 
-// lostListProblems reports the containers whose lists are in force only because they were saved.
+// lostListProblems reports the containers whose lists are in force only because they were saved, or not at all.
 func lostListProblems(in *intent.Intent) (out []problem.Problem) {
 	for _, e := range in.Endpoints {
 		if saved, is := in.RestoredLists(e); is {
 			out = append(out, problem.New(problem.PolicyLost, problem.Facts{Container: saved.Name, Subject: saved.NetworkName, Seen: saved.Lists.Text()}))
+		}
+	}
+
+	for _, saved := range in.Saved {
+		if saved.Unenforced {
+			out = append(out, problem.New(problem.PolicyUnenforced, problem.Facts{Container: saved.Name, Subject: saved.NetworkName, Seen: saved.Lists.Text()}))
 		}
 	}
 

@@ -35,17 +35,24 @@ func TestEnginesComposeEdits(t *testing.T) {
 
 	toExternal := []string{"  back:\n    #back", "  back: {external: true, name: site_external}\n  unused:"}
 
+	isStoppedOrClosed := func(t *testing.T, s *site) {
+		if docker(t, s.Host(1), "inspect", "-f", "{{.State.Status}}", "site-db-1") != "exited" {
+			checkEditedDatabase(t, s.Host(1))
+		}
+	}
+
 	edits := append([]composeEdit{
 		{name: "subnet", changes: []string{"10.61.", "10.63."}, script: plain},
 		{name: "ipv6", changes: []string{"#back", "enable_ipv6: true"}, script: plain},
 		{name: "mode", changes: []string{"#back", "driver_opts: {mode: host-gw}", "10.61.", "10.64."}, script: plain},
 		{name: "key", changes: []string{"back:", "data:"}, script: plain},
 		{name: "external", changes: toExternal, script: external + "; " + plain},
-		{name: "other-network", changes: []string{"#front", "name: site_public"}, script: plain},
-		{name: "both-renamed", changes: []string{"#back", "name: site_z", "#front", "name: site_a"}, script: plain},
+		{name: "other-network", changes: []string{"#front", "labels: {a: b}"}, script: plain},
+		{name: "both-networks", changes: []string{"#back", "name: site_z", "#front", "labels: {a: b}"}, script: plain},
+		{name: "only-network-renamed", changes: renameBack, script: "sed -i /priority/d *.yml; up; edit; up || true", check: isStoppedOrClosed},
 		{name: "renamed-with-subnet", changes: []string{"#back", "name: site_z", "10.61.", "10.63."}, script: plain},
 		{name: "renamed-twice", changes: renameBack, script: plain + "; sed -i s/renamed/again/ compose.yml; up"},
-		{name: "renamed-in-use", changes: renameBack, script: "up; " + bystander + "; edit; up"},
+		{name: "failed-edit", script: "up; " + bystander + "; sed -i 's/#back/labels: {a: b}/' compose.yml; up || docker compose start", check: reportsUnenforcedLists},
 		{name: "renamed-while-stopped", changes: renameBack, script: "up; docker compose stop; edit; up"},
 		{name: "renamed-before-first-start", changes: renameBack, script: "up --no-start; edit; up"},
 		{name: "renamed-before-reboot", changes: renameBack, script: "up; edit; up --no-start", reboot: true},

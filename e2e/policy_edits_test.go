@@ -11,7 +11,7 @@ import (
 )
 
 // editedProject has no default list, so a lost list would open the database. The database tries to reach its host with its
-// first instruction.
+// first instruction. Its primary network is front, because Docker does not start a container whose primary network is gone.
 const editedProject = `
 services:
   db:
@@ -22,7 +22,7 @@ services:
     networks:
       back:
         driver_opts: {allow_from: "visitor:5432", allow_to: none}
-      front:
+      front: {priority: 1}
 networks:
   back:
     #back
@@ -40,6 +40,7 @@ type composeEdit struct {
 	changes []string // pairs of a text and its replacement
 	script  string
 	reboot  bool
+	check   func(*testing.T, *site) // replaces the usual check
 }
 
 var renameBack = []string{"#back", "name: site_renamed"}
@@ -48,6 +49,7 @@ var renameBack = []string{"#back", "name: site_renamed"}
 var commonEdits = []composeEdit{
 	{name: "renamed", changes: renameBack, script: "up; edit; up"},
 	{name: "before-first-start", changes: []string{"#back", "labels: {a: b}"}, script: "docker compose create; edit; up"},
+	{name: "other-driver", script: "up; sed -i /isthmus/d compose.yml; up", check: reportsUnenforcedLists},
 }
 
 func policyAfterCommonEdits(t *testing.T, s *site) { policyAfterEdits(t, s, commonEdits) }
@@ -69,7 +71,9 @@ func policyAfterEdits(t *testing.T, s *site, edits []composeEdit) {
 				lab.Must(t)("", h.Reboot(t.Context()))
 			}
 
-			if hasLostLists := checkEditedDatabase(t, h); hasLostLists {
+			if edit.check != nil {
+				edit.check(t, s)
+			} else if hasLostLists := checkEditedDatabase(t, h); hasLostLists {
 				t.Log("Compose has dropped the lists")
 				awaitProblem(t, h, problem.PolicyLost, "site-db-1")
 			} else {
@@ -77,6 +81,16 @@ func policyAfterEdits(t *testing.T, s *site, edits []composeEdit) {
 			}
 		})
 	}
+}
+
+// reportsUnenforcedLists also runs the remedy, with the original file.
+func reportsUnenforcedLists(t *testing.T, s *site) {
+	h := s.Host(1)
+	p := awaitProblem(t, h, problem.PolicyUnenforced, "site-db-1")
+
+	sh(t, h, "cd /srv/site; cp edited.yml compose.yml; "+strings.Split(p.Remedy, "`")[1])
+	checkEditedDatabase(t, h)
+	s.awaitHealthy(t)
 }
 
 // checkEditedDatabase checks that the database has its lists in all networks except front, where it must stay open.
@@ -87,7 +101,7 @@ func checkEditedDatabase(t *testing.T, h *lab.Host) (hasLostLists bool) {
 		IPAddress  string
 		DriverOpts map[string]string
 	}
-	if err := decode(docker(t, h, "inspect", "-f", "{{json .NetworkSettings.Networks}}", "site-db-1"), &networks); err != nil || len(networks) < 2 {
+	if err := decode(docker(t, h, "inspect", "-f", "{{json .NetworkSettings.Networks}}", "site-db-1"), &networks); err != nil || len(networks) == 0 {
 		t.Fatalf("the database has the networks %v, %v", networks, err)
 	}
 

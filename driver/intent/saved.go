@@ -25,6 +25,9 @@ type SavedLists struct {
 	Lists       policy.Lists `json:"lists"`
 	Lost        bool         `json:"lost,omitempty"` // Docker no longer has the lists
 
+	// Unenforced is set if a Compose container has run without the network of the lists, or with another driver for it.
+	Unenforced bool `json:"unenforced,omitempty"`
+
 	// Known contains the networks of a Compose container, one per line. Any other network may replace the network of the
 	// lists. Known is empty once the container has run without that network.
 	Known string `json:"known,omitempty"`
@@ -228,7 +231,7 @@ func (in *Intent) Identify(attachments []Attachment, configured map[string]polic
 
 // identifyContainer returns the new saved lists of a container.
 func (in *Intent) identifyContainer(c *container, configured map[string]policy.Lists) []SavedLists {
-	kept := c.currentSaved()
+	kept := in.currentSaved(c)
 	var added []SavedLists
 
 	for _, a := range c.attachments {
@@ -248,11 +251,16 @@ func (in *Intent) identifyContainer(c *container, configured map[string]policy.L
 
 // currentSaved returns the saved lists with the networks in which the container now runs. It also completes the entries of
 // release 0.6.0.
-func (c *container) currentSaved() (out []SavedLists) {
+func (in *Intent) currentSaved(c *container) (out []SavedLists) {
 	isRunning := slices.ContainsFunc(c.attachments, func(a Attachment) bool { return a.Endpoint != "" })
 
 	for _, s := range c.saved {
 		i := slices.IndexFunc(c.attachments, s.belongsTo)
+
+		isEnforced := i >= 0 && in.Networks[c.attachments[i].Network].ID != ""
+		if isRunning && !isEnforced && s.Known != "" && s.Sandbox != "" {
+			s.Unenforced = true
+		}
 
 		switch {
 		case i >= 0 && (isRunning || s.Known == ""):

@@ -136,6 +136,12 @@ func TestComposeContainerReconnectedByUser(t *testing.T) {
 		if got := h.start(policy.Lists{}); got != step.want {
 			t.Errorf("%s: got %q, want %q", step.networks, got, step.want)
 		}
+
+		for _, s := range h.in.Saved {
+			if s.Unenforced == strings.Contains(step.want, "web") {
+				t.Errorf("%s: the saved lists are %+v", step.networks, s)
+			}
+		}
 	}
 }
 

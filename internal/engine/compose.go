@@ -68,8 +68,9 @@ func (c *Client) ComposeContainers(ctx context.Context, matches func(networkID s
 	return out, err
 }
 
-// composeEvents is the filter for the containers that Compose creates.
-const composeEvents = `{"type": {"container": true}, "event": {"create": true}, "label": {"` + identity.ComposeHash + `": true}}`
+// composeEvents is the filter for the containers of Compose.
+const composeEvents = `{"type": {"container": true}, "event": {"create": true, "start": true, "destroy": true},
+	"label": {"` + identity.ComposeHash + `": true}}`
 
 // EndpointOptions are the driver options with which a container is configured for a network.
 type EndpointOptions struct {
@@ -78,17 +79,18 @@ type EndpointOptions struct {
 }
 
 // FollowComposeOptions passes the options of all Compose containers to handle, and then those of each new container. A driver
-// receives these options only if the container starts. FollowComposeOptions runs until it fails or ctx is canceled.
+// receives these options only if the container starts. handle is also called, without options, when such a container starts
+// or is removed. FollowComposeOptions runs until it fails or ctx is canceled.
 func (c *Client) FollowComposeOptions(ctx context.Context, handle func([]EndpointOptions) error) error {
 	hasListed := false
 
 	for {
-		err := c.watch(ctx, composeEvents, func(id string) error {
-			if id != "" {
-				return c.handleOptions(ctx, []containerSummary{{ID: id}}, handle)
+		err := c.watch(ctx, composeEvents, func(e event) error {
+			if e.Action == "create" {
+				return c.handleOptions(ctx, []containerSummary{{ID: e.Actor.ID}}, handle)
 			}
 			if hasListed {
-				return nil
+				return handle(nil)
 			}
 
 			listed, err := c.listAll(ctx, map[string][]string{"label": {identity.ComposeHash}})

@@ -161,15 +161,14 @@ const networkEvents = `{"type": {"network": true}, "event": {"create": true, "de
 // subscription is active, and again whenever a network is created or removed. It periodically returns nil and should
 // then be called again, because that is the only way to distinguish a dead connection from an idle engine.
 func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
-	return c.watch(ctx, networkEvents, func(string) error {
+	return c.watch(ctx, networkEvents, func(event) error {
 		changed()
 		return nil
 	})
 }
 
-// watch follows one event stream. It calls handle with "" when the subscription is active, and then with the ID of the
-// object of each event.
-func (c *Client) watch(ctx context.Context, filters string, handle func(id string) error) error {
+// watch follows one event stream. It calls handle with the zero event when the subscription is active, and then with each event.
+func (c *Client) watch(ctx context.Context, filters string, handle func(event) error) error {
 	c.detector.await(ctx)
 
 	until := time.Now().Add(streamLifetime)
@@ -184,7 +183,7 @@ func (c *Client) watch(ctx context.Context, filters string, handle func(id strin
 
 	var e event
 	for events := json.NewDecoder(stream); ; {
-		if err := handle(e.Actor.ID); err != nil {
+		if err := handle(e); err != nil {
 			return err
 		}
 

@@ -168,6 +168,7 @@ var sections = []section{
 		{DNSListen, Facts{Address: "127.0.0.1:7953", Seen: "address already in use"}},
 		{DNSNoNetworks, Facts{Seen: "Docker is not running"}},
 		{PolicyLost, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
+		{PolicyUnenforced, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyDropped, Facts{Container: "shop-db-1", Subject: "/srv/shop/compose.yml", Seen: "2.26.1"}},
 		{PolicyDiffers, Facts{Network: "10.32.0.0/16", Hosts: []Host{{Name: "host2"}}, Seen: "no allow list"}},
 		{PolicyStale, Facts{Container: "db", Seen: "too many open files"}},

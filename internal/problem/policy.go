@@ -22,6 +22,13 @@ var (
 		Harm:   "The containers of the project restart, and lose the files outside their volumes.",
 		More:   "See [Compose and network policy](policy.md#compose).",
 	})
+	PolicyUnenforced = declare(Kind{
+		Code: "policy-unenforced", Level: Warning,
+		Cause:  "Container {container} is no longer in the isthmus network {subject}, so nothing enforces {seen}.",
+		Remedy: "Check the network's driver in the Compose file. Only if the project's data is in volumes, run `docker compose up -d --force-recreate` in its directory.",
+		Harm:   "The containers of the project restart, and lose the files outside their volumes.",
+		More:   "See [Compose and network policy](policy.md#compose).",
+	})
 	PolicyDropped = declare(Kind{
 		Code: "policy-dropped", Level: Fault,
 		Cause:  "Container {container}, which Compose {seen} created, lacks an allow list that its Compose file {subject} contains.",

@@ -46,7 +46,9 @@ func composePolicies(f Facts) (out []Finding) {
 	var unknown []string
 
 	for _, s := range f.Compose {
-		isReported := func(p problem.Problem) bool { return p.Code == problem.PolicyLost && p.Container == s.Name }
+		isReported := func(p problem.Problem) bool {
+			return (p.Code == problem.PolicyLost || p.Code == problem.PolicyUnenforced) && p.Container == s.Name
+		}
 
 		switch {
 		case slices.ContainsFunc(f.Status.Problems, isReported):
