@@ -273,33 +273,71 @@ func (b *blockManager) proposeTracked(ctx context.Context, c cluster.Command) (u
 	return msg.Request, res, err
 }
 
-// send proposes releases one at a time and applies the responses.
+// send proposes releases and applies the responses.
 func (b *blockManager) send(ctx context.Context, releases []cluster.Command) error {
 	var errs []error
-	for _, c := range releases {
-		msg := b.holdings.beginRequest(c)
-		res, err := b.propose(ctx, msg.Command)
-		refusal, isRefused := asRefusal(err, cluster.NotHeld)
-		if isRefused {
-			res.Refused, err = refusal, nil
+	for len(releases) > 0 {
+		accepted, err := b.sendBatch(ctx, releases)
+		releases = releases[accepted:]
+
+		if err == nil {
+			continue
 		}
-		if err != nil {
-			b.holdings.abandonRequest(msg.Request)
-		} else {
-			err = b.holdings.handleRelease(msg.Request, res)
+
+		errs = append(errs, err)
+		if !isRefusal(err) {
+			break // the cluster is unreachable, so the next proposal would time out as well
 		}
-		if err != nil {
-			errs = append(errs, err)
-			if !isRefusal(err) {
-				break // the cluster is unreachable, so the next proposal would time out as well
-			}
-		}
+
+		releases = releases[1:]
 	}
+
 	return errors.Join(errs...)
 }
 
-// releaseDrained sends all releases of a pool that may not have reached the cluster yet.
+// sendBatch proposes releases together, and returns how many leading releases are complete.
+func (b *blockManager) sendBatch(ctx context.Context, releases []cluster.Command) (int, error) {
+	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
+	defer cancel()
+
+	var requests []uint64
+	for _, c := range releases {
+		request := b.holdings.beginRequest(c).Request
+		requests = append(requests, request)
+
+		defer b.holdings.abandonRequest(request) // This has no effect after a response.
+	}
+
+	accepted, latest, err := b.cfg.Ledger.ProposeAll(ctx, releases)
+	if _, isNotHeld := asRefusal(err, cluster.NotHeld); isNotHeld { // This host has nothing left to release.
+		latest.Index = max(latest.Index, b.cfg.Ledger.State().Index)
+		accepted++
+		err = nil
+	}
+
+	for n, request := range requests[:accepted] {
+		if err := b.holdings.handleRelease(request, cluster.Result{Index: latest.Index}); err != nil {
+			return n, err
+		}
+	}
+
+	return accepted, err
+}
+
+// releaseDrained sends all releases of a pool that may not have reached the cluster yet. Calls run one at a time, because
+// Run would otherwise repeat the releases that a recall is sending.
 func (b *blockManager) releaseDrained(ctx context.Context, p *pool) error {
+	if len(p.releases()) == 0 {
+		return nil
+	}
+
+	select {
+	case p.releaseLock <- struct{}{}:
+		defer func() { <-p.releaseLock }()
+	case <-ctx.Done():
+		return fmt.Errorf("wait for an earlier release in pool %s: %w", p.key, ctx.Err())
+	}
+
 	return b.send(ctx, p.releases())
 }
 
@@ -376,9 +414,9 @@ func (p *pool) drain(leases []uint64) error {
 	return p.holdings.commit(s)
 }
 
-// drainAddress starts releasing one address of a block. The caller must hold holdings.mu.
-func (p *pool) drainAddress(r *cluster.State, a netip.Addr) error {
-	s, err := p.holdings.keeper.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a)
+// drainAddress starts releasing addresses of one block. The caller must hold holdings.mu.
+func (p *pool) drainAddress(r *cluster.State, a netip.Addr, more ...netip.Addr) error {
+	s, err := p.holdings.keeper.DrainAddress(p.key, p.scope(r, netip.Prefix{}), a, more...)
 	if err != nil {
 		return err
 	}
@@ -415,16 +453,44 @@ func (p *pool) drainSpare() (bool, error) {
 	return true, p.drainAddress(r, spare)
 }
 
-// drainRecalled starts releasing an address that another host has recalled. It returns a refusal if the address is in
-// use.
-func (p *pool) drainRecalled(a netip.Addr) error {
-	r, host := p.holdings.cfg.Ledger.State(), p.holdings.cfg.Host
+// drainRecalled starts releasing addresses that another host has recalled, with one write for each block. It returns a
+// refusal if an address is in use.
+func (p *pool) drainRecalled(addrs []netip.Addr) error {
+	r := p.holdings.cfg.Ledger.State()
+
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
-	u, used := p.Used[a]
-	switch b, ok := p.Covering(a); {
-	case !ok || b.Draining:
-		return nil // the release may already be in progress
+
+	byLease := map[uint64][]netip.Addr{}
+	for _, a := range addrs {
+		b, ok := p.Covering(a)
+		if !ok || b.Draining {
+			continue // the release may already be in progress
+		}
+		if err := p.checkRecallable(r, a); err != nil {
+			return err
+		}
+
+		byLease[b.Lease] = append(byLease[b.Lease], a)
+	}
+
+	for _, inBlock := range byLease {
+		// Leasing ahead could take the addresses back before the other host leases them.
+		p.leaseAheadAfter = p.holdings.cfg.Now().Add(leaseAheadPause)
+
+		if err := p.drainAddress(r, inBlock[0], inBlock[1:]...); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// checkRecallable returns a refusal that names the user of an address, if it has one. The caller must hold holdings.mu.
+func (p *pool) checkRecallable(r *cluster.State, a netip.Addr) error {
+	host := p.holdings.cfg.Host
+
+	switch u, used := p.Used[a]; {
 	case used && u.Name == HostEndpointName:
 		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is the address of host %s in the network; choose another address", a, p.key, r.HostName(host)))
 	case used:
@@ -437,8 +503,5 @@ func (p *pool) drainRecalled(a netip.Addr) error {
 		return refuseRecall(host, fmt.Errorf("address %s of subnet %s is being assigned to a container or a gateway on %s; choose another address", a, p.key, r.HostName(host)))
 	}
 
-	// Leasing ahead could take the address back before the other host leases it.
-	p.leaseAheadAfter = p.holdings.cfg.Now().Add(leaseAheadPause)
-
-	return p.drainAddress(r, a)
+	return nil
 }

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -26,6 +27,8 @@ type lab struct {
 	t     testing.TB
 	log   *ledgertest.Cluster
 	hosts []*host
+
+	batches atomic.Int32 // number of calls of ProposeAll and RecallBatch
 
 	mu  sync.Mutex
 	now time.Time
@@ -108,6 +111,21 @@ func (a fakeEnv) Routes(context.Context) ([]netip.Prefix, error) { return a.h.ro
 
 func (a fakeEnv) Recall(ctx context.Context, host cluster.HostID, key cluster.PoolKey, at netip.Addr) error {
 	return a.h.lab.recall(ctx, host, key, at)
+}
+
+func (a fakeEnv) RecallBatch(ctx context.Context, host cluster.HostID, key cluster.PoolKey, addrs []netip.Addr) error {
+	a.h.lab.batches.Add(1)
+	return a.h.lab.recall(ctx, host, key, addrs...)
+}
+
+func (a fakeEnv) IsAlive(id cluster.HostID) bool {
+	for _, h := range a.h.lab.hosts {
+		if h.ID() == id {
+			return !h.down
+		}
+	}
+
+	return false
 }
 
 func (a fakeEnv) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
@@ -211,7 +229,7 @@ type remoteClaim struct {
 
 var errDown = errors.New("connection refused")
 
-func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey, a netip.Addr) error {
+func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey, addrs ...netip.Addr) error {
 	for _, h := range l.hosts {
 		switch {
 		case h.ID() != id || h.down || !h.Host.Fresh():
@@ -223,7 +241,11 @@ func (l *lab) recall(ctx context.Context, id cluster.HostID, key cluster.PoolKey
 				defer h.afterRecall()
 			}
 
-			return h.HandleRecall(ctx, key, a)
+			if len(addrs) > 1 {
+				return h.HandleRecallBatch(ctx, key, addrs)
+			}
+
+			return h.HandleRecall(ctx, key, addrs[0])
 		}
 	}
 	return errDown
@@ -264,6 +286,21 @@ func (c faultyLedger) Propose(ctx context.Context, cmd cluster.Command) (cluster
 		return cluster.Result{}, errCrash
 	}
 	return res, err
+}
+
+func (c faultyLedger) ProposeAll(ctx context.Context, cmds []cluster.Command) (accepted int, latest cluster.Result, err error) {
+	c.h.lab.batches.Add(1)
+
+	for n, cmd := range cmds {
+		res, err := c.Propose(ctx, cmd)
+		if err != nil {
+			return n, latest, err
+		}
+
+		latest = res
+	}
+
+	return len(cmds), latest, nil
 }
 
 func (c faultyLedger) State() *cluster.State {

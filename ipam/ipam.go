@@ -28,6 +28,9 @@ type Ledger interface {
 	// Propose blocks until the command is applied or rejected, for at most 5 s or until ctx is done. A rejection is
 	// returned as a *cluster.Refusal. After any other error, the command may still be applied later.
 	Propose(ctx context.Context, c cluster.Command) (cluster.Result, error)
+	// ProposeAll proposes Reserve and Release commands together. It returns how many leading commands have succeeded, the
+	// latest successful result, and the error of the next command. The remaining commands may also be applied.
+	ProposeAll(ctx context.Context, cmds []cluster.Command) (accepted int, latest cluster.Result, err error)
 	// State returns the latest local copy of the cluster state. The result is never nil and is never modified.
 	State() *cluster.State
 	// Fresh reports whether the local copy includes the Hello command that this host proposed in the current run. If it
@@ -51,6 +54,10 @@ type Peers interface {
 	// use. The remote host handles the request in IPAM.HandleRecall. The error is a *cluster.Refusal if the host
 	// rejects the request; any other error means that the host did not respond.
 	Recall(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addr netip.Addr) error
+	// RecallBatch is like Recall for several addresses. The remote host handles it in IPAM.HandleRecallBatch.
+	RecallBatch(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addrs []netip.Addr) error
+	// IsAlive reports whether gossip considers a host to be running.
+	IsAlive(host cluster.HostID) bool
 	// Claims yields the block claims of all other admitted hosts, as received through gossip.
 	Claims() iter.Seq2[cluster.HostID, cluster.Claim]
 	// StillClaims asks a host whether it still claims any address of a block that was granted to this host. The remote

@@ -20,6 +20,7 @@ type pool struct {
 	poolState
 	holdings     *holdings
 	proposalLock chan struct{} // semaphore of size one; see blockManager.lockProposals
+	releaseLock  chan struct{} // semaphore of size one; see blockManager.releaseDrained
 }
 
 // poolState is the part of a pool that holdings.mu guards. Callers of its methods must hold that lock, and pass in the
@@ -384,10 +385,17 @@ func (p *pool) unpin(a netip.Addr, res cluster.Result, err error) error {
 	if err == nil {
 		err = p.setResult(res)
 	}
+
+	p.dropPin(a)
+
+	return err
+}
+
+func (p *pool) dropPin(a netip.Addr) {
 	p.holdings.mu.Lock()
 	defer p.holdings.mu.Unlock()
+
 	delete(p.Pinned, a)
-	return err
 }
 
 // isReserved reports whether an address is already excluded from allocation.

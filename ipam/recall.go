@@ -114,18 +114,53 @@ func (b *blockManager) recallUntilOne(ctx context.Context, key cluster.PoolKey, 
 // recallExact asks the host whose block contains an address to release that address. An error names the user of the
 // address, or the host that did not respond.
 func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
+	if err := b.checkNoOwner(p, a); err != nil {
+		return err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
+	defer cancel()
+
+	return b.explainRecall(p, a, holder, b.cfg.Peers.Recall(ctx, holder, p.key, a))
+}
+
+// recallBatch is like recallExact for several addresses. The holder gets as much time as a proposal may take.
+func (b *blockManager) recallBatch(ctx context.Context, p *pool, addrs []netip.Addr, holder cluster.HostID) error {
+	for _, a := range addrs {
+		if err := b.checkNoOwner(p, a); err != nil {
+			return err
+		}
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
+	defer cancel()
+
+	return b.explainRecall(p, addrs[0], holder, b.cfg.Peers.RecallBatch(ctx, holder, p.key, addrs))
+}
+
+// checkNoOwner returns an error if gossip shows that an address is in use.
+func (b *blockManager) checkNoOwner(p *pool, a netip.Addr) error {
 	if host := b.cfg.Driver.AddressOwner(p.key, a); host != "" {
 		return fmt.Errorf("address %s of subnet %s is in use by host %s or one of its containers; choose another address", a, p.key, host)
 	}
-	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
-	defer cancel()
-	err := b.cfg.Peers.Recall(ctx, holder, p.key, a)
+
+	return nil
+}
+
+// explainRecall adds a remedy to the error of a recall that got no response. A timeout alone does not show that the
+// holder has failed, because either host may be overloaded.
+func (b *blockManager) explainRecall(p *pool, a netip.Addr, holder cluster.HostID, err error) error {
 	if err == nil || isRefusal(err) {
 		return err
 	}
+
 	name := b.cfg.Ledger.State().HostName(holder)
-	return problem.Temporary(fmt.Errorf("address %s of subnet %s is in a block of host %s, which is %w (%w); choose another address or bring %s back online; if the host is permanently gone, `isthmus node rm %s --dead` releases its addresses",
-		a, p.key, name, errNotResponding, err, name, name))
+	remedy := "one of the hosts may be overloaded, so try again, and run `isthmus status` if the error persists"
+	if !b.cfg.Peers.IsAlive(holder) {
+		remedy = fmt.Sprintf("choose another address or bring %s back online; if the host is permanently gone, `isthmus node rm %s --dead` releases its addresses", name, name)
+	}
+
+	return problem.Temporary(fmt.Errorf("address %s of subnet %s is in a block of host %s, which is %w (%w); %s", a, p.key, name, errNotResponding, err, remedy))
 }
 
 // HandleRecall handles a request from another host that needs addresses. If a is valid, it releases that address.
@@ -133,16 +168,25 @@ func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, h
 // empty blocks, or one free address. Addresses in use are never released; in that case the error is a *cluster.Refusal
 // that names the user.
 func (i *IPAM) HandleRecall(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
+	if !a.IsValid() {
+		return i.HandleRecallBatch(ctx, key, nil)
+	}
+
+	return i.HandleRecallBatch(ctx, key, []netip.Addr{a})
+}
+
+// HandleRecallBatch is like HandleRecall for any number of addresses. If one of them is in use, it releases none.
+func (i *IPAM) HandleRecallBatch(ctx context.Context, key cluster.PoolKey, addrs []netip.Addr) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	err := i.releaseForRecall(ctx, key, a)
+	err := i.releaseForRecall(ctx, key, addrs)
 	if err == nil || isRefusal(err) {
 		return err
 	}
 	return refuseRecall(i.cfg.Host, err) // The caller would treat any other error as no response.
 }
 
-func (i *IPAM) releaseForRecall(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
+func (i *IPAM) releaseForRecall(ctx context.Context, key cluster.PoolKey, addrs []netip.Addr) error {
 	if err := i.blocks.awaitTrusted(ctx); err != nil {
 		return err
 	}
@@ -150,8 +194,8 @@ func (i *IPAM) releaseForRecall(ctx context.Context, key cluster.PoolKey, a neti
 	if !ok {
 		return nil
 	}
-	if a.IsValid() {
-		if err := p.drainRecalled(a); err != nil {
+	if len(addrs) > 0 {
+		if err := p.drainRecalled(addrs); err != nil {
 			return err
 		}
 		return i.blocks.releaseDrained(ctx, p)

@@ -1,12 +1,15 @@
 package ipam
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
@@ -22,7 +25,7 @@ const (
 	servicePause    = 250 * time.Millisecond
 )
 
-// ReserveServices excludes service addresses from allocation on all hosts. A reservation lasts as long as its pool, so the
+// ReserveServices excludes service addresses from allocation on all hosts. Only a user can end a reservation, so the
 // first address is reserved only after all addresses were found to be free. Existing reservations need no quorum.
 func (i *IPAM) ReserveServices(ctx context.Context, addrs map[netip.Addr]cluster.PoolKey) error {
 	for attempt := 1; ; attempt++ {
@@ -34,38 +37,88 @@ func (i *IPAM) ReserveServices(ctx context.Context, addrs map[netip.Addr]cluster
 }
 
 func (i *IPAM) reserveServices(ctx context.Context, addrs map[netip.Addr]cluster.PoolKey) error {
-	sorted := slices.SortedFunc(maps.Keys(addrs), netip.Addr.Compare)
+	missing := map[*pool][]netip.Addr{}
+	for _, a := range slices.SortedFunc(maps.Keys(addrs), netip.Addr.Compare) {
+		p := i.get(addrs[a])
 
-	for _, a := range sorted {
-		if err := i.vacate(ctx, i.get(addrs[a]), a); err != nil {
+		isReserved, err := p.checkService(a)
+		if err != nil {
 			return err
+		}
+		if !isReserved {
+			missing[p] = append(missing[p], a)
 		}
 	}
 
-	for _, a := range sorted {
-		if err := i.reserve(ctx, i.get(addrs[a]), a, serviceRole); err != nil {
-			return fmt.Errorf("reserve service address %s: %w", a, err)
+	if err := i.vacate(ctx, missing); err != nil {
+		return err
+	}
+
+	for p, inPool := range missing {
+		if err := i.reserveBatch(ctx, p, inPool); err != nil {
+			return fmt.Errorf("reserve the service addresses in subnet %s: %w", p.key, err)
 		}
 	}
 
 	return nil
 }
 
-// vacate checks that an address can be reserved, and recalls it if it is in the block of another host.
-func (i *IPAM) vacate(ctx context.Context, p *pool, a netip.Addr) error {
+// checkService checks that an address can be a service address, and reports whether it is already reserved.
+func (p *pool) checkService(a netip.Addr) (bool, error) {
 	if lease.IsSubnetAddress(p.key.Prefix, a) {
-		return fmt.Errorf("service address %s is the network or broadcast address of subnet %s; choose another address", a, p.key)
-	}
-	if done, err := p.isReserved(a, serviceRole); done || err != nil {
-		return err
+		return false, fmt.Errorf("service address %s is the network or broadcast address of subnet %s; choose another address", a, p.key)
 	}
 	if err := locked(p, func(s *poolState) error { return s.checkUnused(a, serviceRole) }); err != nil {
+		return false, err
+	}
+
+	return p.isReserved(a, serviceRole)
+}
+
+// vacate recalls the addresses that are in the blocks of other hosts, from all of those hosts at once.
+func (i *IPAM) vacate(ctx context.Context, addrs map[*pool][]netip.Addr) error {
+	state := i.cfg.Ledger.State()
+	recalls, ctx := errgroup.WithContext(ctx)
+
+	for p, inPool := range addrs {
+		byHolder := map[cluster.HostID][]netip.Addr{}
+		for _, a := range inPool {
+			if l, ok := state.Leases.Covering(p.key, a); ok && l.Holder != i.cfg.Host {
+				byHolder[l.Holder] = append(byHolder[l.Holder], a)
+			}
+		}
+
+		for holder, held := range byHolder {
+			recalls.Go(func() error { return i.blocks.recallBatch(ctx, p, held, holder) })
+		}
+	}
+
+	return recalls.Wait()
+}
+
+// reserveBatch reserves service addresses of one pool together.
+func (i *IPAM) reserveBatch(ctx context.Context, p *pool, addrs []netip.Addr) error {
+	done, err := i.blocks.lockProposals(ctx, p)
+	if err != nil {
 		return err
 	}
+	defer done()
 
-	if l, ok := i.cfg.Ledger.State().Leases.Covering(p.key, a); ok && l.Holder != i.cfg.Host {
-		return i.blocks.recallExact(ctx, p, a, l.Holder)
+	var cmds []cluster.Command
+	for _, a := range addrs {
+		if err := locked(p, func(s *poolState) error { return s.pin(a, serviceRole) }); err != nil {
+			return err
+		}
+		defer p.dropPin(a)
+
+		cmds = append(cmds, cluster.Command{Reserve: &cluster.Reserve{Pool: p.key, Addr: a}})
 	}
 
-	return nil
+	latest, err := i.blocks.inAttachedPool(ctx, p, func() (cluster.Result, error) {
+		_, latest, err := i.cfg.Ledger.ProposeAll(ctx, cmds)
+		return latest, err
+	})
+
+	// Even after an error, the successful reservations must be stored before their pins are dropped.
+	return cmp.Or(err, p.setResult(latest))
 }

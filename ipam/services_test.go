@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -58,6 +59,50 @@ func TestReserveServices(t *testing.T) {
 			t.Errorf("a container got the service address %s", a)
 		}
 	}
+}
+
+func TestReserveServicesTogether(t *testing.T) {
+	l := newLab(t, "h1", "h2")
+	h1, h2 := l.hosts[0], l.hosts[1]
+
+	id := must[string](t)(h1.network("10.0.0.0/22", "", ""))
+	must[string](t)(h2.network("10.0.0.0/22", "", ""))
+
+	var services []netip.Addr
+	for range 64 {
+		services = append(services, must[netip.Addr](t)(h1.start(id, "", "")))
+	}
+	for _, a := range services {
+		h1.stop(id, a)
+	}
+
+	if err := reserveServices(h2, id, services...); err != nil {
+		t.Fatal(err)
+	}
+	if got := l.batches.Load(); got != 3 {
+		t.Errorf("got %d batches, want one each for the recall, the releases and the reservations", got)
+	}
+	if got := l.log.State().Pools[keyOf(id)].Reserved; !slices.Equal(got, services) {
+		t.Errorf("the reserved addresses are %v, want %v", got, services)
+	}
+}
+
+func TestSlowHolderIsNotDeclaredDead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLab(t, "h1", "h2")
+		h1, h2 := l.hosts[0], l.hosts[1]
+
+		id := must[string](t)(h1.network("10.0.0.0/24", "", ""))
+		must[string](t)(h2.network("10.0.0.0/24", "", ""))
+		h1.unresponsive = true
+
+		_, startErr := h2.start(id, "10.0.0.5", "")
+		for _, err := range []error{startErr, reserveServices(h2, id, addr("10.0.0.5"))} {
+			if err == nil || !strings.Contains(err.Error(), "try again") || strings.Contains(err.Error(), "node rm") {
+				t.Errorf("got %v, want only the advice to try again", err)
+			}
+		}
+	})
 }
 
 // TestAuxiliaryAfterRestart restarts the plugin while Docker creates a network, as a key rotation can.

@@ -297,7 +297,7 @@ func openHoldings(cfg *Config) (*holdings, error) {
 func (h *holdings) pool(key cluster.PoolKey) *pool {
 	p, ok := h.pools[key]
 	if !ok {
-		p = &pool{holdings: h, proposalLock: make(chan struct{}, 1), poolState: poolState{
+		p = &pool{holdings: h, proposalLock: make(chan struct{}, 1), releaseLock: make(chan struct{}, 1), poolState: poolState{
 			key: key, Pool: h.keeper.Pool(key), unconfirmed: map[netip.Addr]bool{}, alarms: map[string]alarm{},
 		}}
 		h.pools[key] = p

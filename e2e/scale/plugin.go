@@ -111,6 +111,12 @@ func (otherHosts) Recall(context.Context, cluster.HostID, cluster.PoolKey, netip
 	return errSimulated
 }
 
+func (otherHosts) RecallBatch(context.Context, cluster.HostID, cluster.PoolKey, []netip.Addr) error {
+	return errSimulated
+}
+
+func (otherHosts) IsAlive(cluster.HostID) bool { return true }
+
 func (otherHosts) StillClaims(context.Context, cluster.HostID, cluster.Claim) (bool, error) {
 	return false, errSimulated
 }

@@ -219,6 +219,13 @@ func (l *Ledger) Propose(ctx context.Context, c cluster.Command) (cluster.Result
 	return l.client.Propose(ctx, c)
 }
 
+// ProposeAll proposes Reserve and Release commands in a few round trips. It returns how many leading commands have
+// succeeded, the latest successful result, and the error of the next command. The commands are not atomic: those after a
+// failed command may also have been applied, and a command may be applied twice.
+func (l *Ledger) ProposeAll(ctx context.Context, cmds []cluster.Command) (accepted int, latest cluster.Result, err error) {
+	return l.client.ProposeAll(ctx, cmds)
+}
+
 // CheckVersion returns an error if any member may not support commands of the given log version. Propose performs the
 // same check.
 func (l *Ledger) CheckVersion(ctx context.Context, version uint64) error {

@@ -293,8 +293,8 @@ func (k *Keeper) Drain(pool cluster.PoolKey, leases ...uint64) (Step, error) {
 
 // DrainAddress starts releasing one address. Once the step is done, the address is a hole in its block and is never
 // allocated from that block again. If no usable address would remain, the whole block is drained instead. The scope
-// determines which addresses are usable.
-func (k *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (Step, error) {
+// determines which addresses are usable. The addresses in more are released in the same step if they are in the same block.
+func (k *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr, more ...netip.Addr) (Step, error) {
 	if err := k.CheckTrusted(); err != nil {
 		return Step{}, err
 	}
@@ -308,14 +308,31 @@ func (k *Keeper) DrainAddress(pool cluster.PoolKey, scope Scope, a netip.Addr) (
 	case p.isChanging(b.Lease):
 		return Step{}, fmt.Errorf("release address %s: %w", a, ErrBusy)
 	}
+
+	var holes []netip.Addr
 	left := false
 	for x := range b.addrs() {
-		left = left || x != a && (scope.Usable(x) || p.Taken(x))
+		switch {
+		case x != a && !slices.Contains(more, x):
+			left = left || scope.Usable(x) || p.Taken(x)
+		case p.Taken(x):
+			return Step{}, fmt.Errorf("release address %s: %w", x, ErrInUse)
+		default:
+			holes = append(holes, x)
+		}
 	}
+
 	if !left {
 		return k.Drain(pool, b.Lease)
 	}
-	return Step{Writes: []Write{k.changeBlock(b.withHoles(a)), {Pool: pool, Addr: a}}, Send: []cluster.Command{releaseOf(b, a)}}, nil
+
+	s := Step{Writes: []Write{k.changeBlock(b.withHoles(holes...))}}
+	for _, x := range holes {
+		s.Writes = append(s.Writes, Write{Pool: pool, Addr: x})
+		s.Send = append(s.Send, releaseOf(b, x))
+	}
+
+	return s, nil
 }
 
 // Releases returns the commands for all stored releases that may not have reached the cluster, so that they can be sent

@@ -2,9 +2,11 @@ package remote
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"net/netip"
+	"slices"
 
 	"github.com/sirupsen/logrus"
 
@@ -14,14 +16,20 @@ import (
 
 // RPC methods of address management.
 const (
-	recallMethod = "ipam.recall" // release one address of a pool, or its unused addresses
-	claimsMethod = "ipam.claims" // check whether the host still holds all or part of a block
-	routesMethod = "host.routes" // list the destinations in the host's routing table
+	recallMethod = "ipam.recall"      // release one address of a pool, or its unused addresses
+	batchMethod  = "ipam.recallBatch" // release several addresses of a pool
+	claimsMethod = "ipam.claims"      // check whether the host still holds all or part of a block
+	routesMethod = "host.routes"      // list the destinations in the host's routing table
 )
 
 type recallRequest struct {
 	Pool cluster.PoolKey `json:"pool"`
 	Addr netip.Addr      `json:"addr,omitzero"`
+}
+
+type batchRequest struct {
+	Pool  cluster.PoolKey `json:"pool"`
+	Addrs []netip.Addr    `json:"addrs"`
 }
 
 type claimsReply struct {
@@ -40,6 +48,7 @@ const maxRoutes = 4096
 // IPAM answers the requests of other hosts.
 type IPAM interface {
 	HandleRecall(ctx context.Context, key cluster.PoolKey, a netip.Addr) error
+	HandleRecallBatch(ctx context.Context, key cluster.PoolKey, addrs []netip.Addr) error
 	OverlapsClaim(claim cluster.Claim) bool
 }
 
@@ -52,6 +61,10 @@ type Kernel interface {
 func ServeIPAM(t *transport.Transport, local IPAM, k Kernel) {
 	transport.Handle(t, recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
 		return struct{}{}, local.HandleRecall(ctx, req.Pool, req.Addr)
+	})
+
+	transport.Handle(t, batchMethod, func(ctx context.Context, _ cluster.HostID, req batchRequest) (struct{}, error) {
+		return struct{}{}, local.HandleRecallBatch(ctx, req.Pool, req.Addrs)
 	})
 
 	transport.Handle(t, claimsMethod, func(_ context.Context, _ cluster.HostID, claim cluster.Claim) (claimsReply, error) {
@@ -96,6 +109,27 @@ func (p IPAMPeers) Recall(ctx context.Context, host cluster.HostID, pool cluster
 	}
 
 	return nil
+}
+
+// RecallBatch asks a host to release several addresses. Releases up to 0.6.0 need one call for each address.
+func (p IPAMPeers) RecallBatch(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addrs []netip.Addr) error {
+	err := p.client.Call(ctx, host, batchMethod, batchRequest{pool, addrs}, nil)
+	if !errors.Is(err, transport.ErrNoMethod) {
+		return err
+	}
+
+	for _, a := range addrs {
+		if err := p.Recall(ctx, host, pool, a); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// IsAlive reports whether gossip considers a host to be running.
+func (p IPAMPeers) IsAlive(host cluster.HostID) bool {
+	return slices.ContainsFunc(p.client.Members(), func(m cluster.Member) bool { return m.ID == host && m.State == cluster.Alive })
 }
 
 // StillClaims asks a host whether it holds all or part of a block.

@@ -99,13 +99,19 @@ func (c *Client) Propose(ctx context.Context, cmd cluster.Command) (cluster.Resu
 	if err != nil {
 		return cluster.Result{}, err
 	}
-	soon, done := context.WithTimeout(ctx, followTime)
-	defer done()
-	_ = c.Cache.Await(soon, res.Index)
+	c.awaitCopy(ctx, res.Index)
 	if res.Refused != nil {
 		return res, res.Refused
 	}
 	return res, nil
+}
+
+// awaitCopy waits briefly for the local copy to include an index.
+func (c *Client) awaitCopy(ctx context.Context, index uint64) {
+	ctx, cancel := context.WithTimeout(ctx, followTime)
+	defer cancel()
+
+	_ = c.Cache.Await(ctx, index)
 }
 
 // propose sends a command in this host's session and returns its result.

@@ -109,18 +109,43 @@ func (r *Replica) NotReadyError() error {
 // Propose commits a command and returns the result from the FSM. If it returns an error, the command may still be
 // committed.
 func (r *Replica) Propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
-	if !r.ready.Load() {
-		return cluster.Result{}, r.NotReadyError()
-	}
-	b, err := json.Marshal(c)
+	results, err := r.ProposeAll(ctx, []cluster.Command{c})
 	if err != nil {
-		return cluster.Result{}, fmt.Errorf("encode command: %w", err)
+		return cluster.Result{}, err
 	}
-	future := r.raft.Apply(b, time.Second)
-	if err := wait(ctx, future); err != nil {
-		return cluster.Result{}, fmt.Errorf("write the Raft log: %w", err)
+
+	return results[0], nil
+}
+
+// ProposeAll is like Propose for several commands. It queues all of them in order before it waits for the first.
+func (r *Replica) ProposeAll(ctx context.Context, cmds []cluster.Command) ([]cluster.Result, error) {
+	if !r.ready.Load() {
+		return nil, r.NotReadyError()
 	}
-	return future.Response().(cluster.Result), nil
+
+	var futures []raft.ApplyFuture
+	for _, c := range cmds {
+		b, err := json.Marshal(c)
+		if err != nil {
+			return nil, fmt.Errorf("encode command: %w", err)
+		}
+
+		futures = append(futures, r.raft.Apply(b, time.Second))
+		if ctx.Err() != nil {
+			return nil, fmt.Errorf("write the Raft log: %w", ctx.Err())
+		}
+	}
+
+	var results []cluster.Result
+	for _, future := range futures {
+		if err := wait(ctx, future); err != nil {
+			return nil, fmt.Errorf("write the Raft log: %w", err)
+		}
+
+		results = append(results, future.Response().(cluster.Result))
+	}
+
+	return results, nil
 }
 
 // ReadIndex waits until all previously committed entries are applied, and returns the index of the state. The server
@@ -208,6 +233,7 @@ func (r *Replica) open() (err error) {
 	config.ShutdownOnRemove = false
 	config.SnapshotThreshold = snapshotEvery(r.State())
 	config.TrailingLogs = 256
+	config.BatchApplyCh = true // Without a queue, the entries of ProposeAll would not share an fsync.
 	// Every message to another voter carries the commit index. CommitTimeout is the interval at which Raft sends a
 	// message only for that purpose, even when the cluster is idle (raft/replication.go). A long interval does not
 	// delay the hosts, because the leader streams committed entries to them immediately.

@@ -12,6 +12,8 @@ import (
 const (
 	// Propose asks the leader to commit a command.
 	Propose Method[ProposeRequest, ProposeReply] = "ledger.propose"
+	// ProposeBatch asks the leader to commit several commands together. Releases up to 0.6.0 lack this method.
+	ProposeBatch Method[BatchRequest, BatchReply] = "ledger.batch"
 	// Follow requests the cluster state from the leader, followed by a stream of all later commands.
 	Follow StreamMethod[FollowRequest, Update] = "ledger.follow"
 	// ReadIndex requests the index of the latest cluster state from the leader.
@@ -31,6 +33,20 @@ type ProposeRequest struct {
 type ProposeReply struct {
 	Result *cluster.Result `json:"result,omitempty"`
 	Leader netip.AddrPort  `json:"other,omitzero"` // set if another host is the leader
+}
+
+// MaxBatch is the maximum number of commands in a batch. Raft writes up to this many entries with one fsync.
+const MaxBatch = 64
+
+// BatchRequest contains Reserve and Release commands with ascending request numbers.
+type BatchRequest struct {
+	Cluster  cluster.ID        `json:"cluster"`
+	Commands []cluster.Command `json:"commands"`
+}
+
+type BatchReply struct {
+	Accepted int            `json:"accepted"` // number of leading commands that have succeeded
+	Latest   cluster.Result `json:"latest"`   // result of the last successful command, even if it follows a refusal
 }
 
 // FollowRequest contains the position of the follower's copy and the ID of its Raft server, if it has one.

@@ -23,6 +23,7 @@ import (
 // Handle registers the server's RPC handlers.
 func (s *Server) Handle(t *transport.Transport) {
 	rpc.Propose.Handle(t, s.servePropose)
+	rpc.ProposeBatch.Handle(t, s.serveBatch)
 	rpc.Follow.Handle(t, s.serveFollow)
 	rpc.ReadIndex.Handle(t, s.serveReadIndex)
 	rpc.Leaving.Handle(t, s.serveLeaving)
