@@ -57,8 +57,8 @@ func checkAuxiliary(services vip.Options, auxiliary map[string]any) error {
 	return nil
 }
 
-// reserveServices reserves the service addresses of a stored network. The cluster state cannot release a reservation,
-// so this step follows all checks of the network.
+// reserveServices reserves the service addresses of a stored network. Only a user can end a reservation, so this step
+// follows all checks. The network must be stored first, so that a concurrent release finds it with ServiceName.
 func (d *Driver) reserveServices(ctx context.Context, n intent.Network) error {
 	addrs := n.Options.Services.Addrs()
 	if len(addrs) == 0 || d.cfg.Services == nil {
@@ -90,7 +90,7 @@ func (r *registrar) restoreServices(ctx context.Context, state *cluster.State, i
 	missing := map[netip.Addr]cluster.PoolKey{}
 	for _, id := range m.DockerIDs {
 		for _, a := range in.Networks[id].Options.Services.Addrs() {
-			if pool, _ := m.PoolOf(a); !slices.Contains(state.Pools[pool].Reserved, a) {
+			if pool, _ := m.PoolOf(a); !state.Pools[pool].StaysReserved(a) {
 				missing[a] = pool
 			}
 		}
@@ -106,6 +106,19 @@ func (r *registrar) restoreServices(ctx context.Context, state *cluster.State, i
 	}
 
 	return r.inBackground(ctx, m.Pools, allExist, func(ctx context.Context) error { return r.driver.cfg.Services.ReserveServices(ctx, missing) })
+}
+
+// ServiceName returns the name of a service that has the address in a local network, or "" if there is none.
+func (d *Driver) ServiceName(pool cluster.PoolKey, a netip.Addr) string {
+	for _, n := range d.store.Intent().Networks {
+		for _, s := range n.Options.Services.Services() {
+			if slices.Contains(n.Pools, pool) && slices.Contains(s.Addrs, a) {
+				return s.Name
+			}
+		}
+	}
+
+	return ""
 }
 
 // DockerNetwork describes a local Docker network for service discovery.

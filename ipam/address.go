@@ -62,7 +62,7 @@ func (i *IPAM) RequestAddress(ctx context.Context, req *docker.RequestAddressReq
 		gateway, err = i.dockerGateway(ctx, p, id, requested)
 		result = netip.PrefixFrom(gateway, p.key.Prefix.Bits())
 	case isAuxiliary:
-		err = i.reserve(ctx, p, requested, "--aux-address")
+		err = i.reserveAuxiliary(ctx, p, requested)
 	case id.dhcp:
 		result, err = i.lan.obtain(ctx, p, Endpoint{Name: name, MAC: req.Options[endpointMAC], Want: requested}, i.allocateExact)
 	case requested.IsValid():

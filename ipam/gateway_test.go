@@ -141,7 +141,7 @@ func TestAuxiliaryAddresses(t *testing.T) {
 	must[string](t)(h1.network("10.0.0.0/27", "10.0.0.0/28", "", "10.0.0.5", "10.0.0.20"))
 	h1.free(id, addr("10.0.0.5"))
 	_, err := h1.start(id, "10.0.0.5", "")
-	wantErr(t, err, "address 10.0.0.5 is reserved by --aux-address or vip.NAME in subnet 10.0.0.0/27; choose another address")
+	wantErr(t, err, "address 10.0.0.5 is reserved by --aux-address or vip.NAME in subnet 10.0.0.0/27; choose another address, or run `isthmus ipam release 10.0.0.5` if no network has that option any longer")
 
 	_, err = h2.network("10.0.0.0/27", "", "", "10.0.0.1")
 	wantErr(t, err, "--aux-address 10.0.0.1 is the gateway of subnet 10.0.0.0/27; choose another address")

@@ -131,6 +131,7 @@ func (p *pool) release(id poolID) error {
 	rec.Requested = time.Time{}
 	if rec.networks() == 0 {
 		rec.UnusedSince = p.holdings.cfg.Now()
+		rec.Auxiliary = nil
 	}
 	if err := p.setRecord(rec); err != nil {
 		return err
@@ -264,7 +265,7 @@ func (i *IPAM) redefine(ctx context.Context, p *pool) error {
 	if err != nil {
 		return err
 	}
-	return p.replaceRecord(record{Pool: res.Pool, Index: res.Index, Auto: old.Auto, Uses: old.Uses})
+	return p.replaceRecord(record{Pool: res.Pool, Index: res.Index, Auto: old.Auto, Uses: old.Uses, Auxiliary: old.Auxiliary})
 }
 
 // A network that has --ipv6 but no explicit IPv6 subnet must get the same IPv6 subnet on all hosts, so that subnet is

@@ -129,7 +129,8 @@ func (p *poolState) checkAssignable(r *cluster.State, a netip.Addr) error {
 	case a == def.Gateway:
 		return fmt.Errorf("address %s is the gateway of subnet %s; choose another address", a, p.key)
 	case slices.Contains(def.Reserved, a):
-		return fmt.Errorf("address %s is reserved by --aux-address or vip.NAME in subnet %s; choose another address", a, p.key)
+		return fmt.Errorf("address %s is reserved by --aux-address or vip.NAME in subnet %s; choose another address, or run `%s` if no network has that option any longer",
+			a, p.key, releaseCommand(p.key, a))
 	case p.Pinned[a]:
 		return fmt.Errorf("address %s is about to be reserved in subnet %s; choose another address", a, p.key)
 	}
@@ -406,7 +407,7 @@ func (p *pool) isReserved(a netip.Addr, role string) (bool, error) {
 	switch def := p.definition(r); {
 	case p.rec == nil:
 		return false, p.checkAttached()
-	case slices.Contains(def.Reserved, a):
+	case def.StaysReserved(a):
 		return true, nil
 	case a == def.Gateway:
 		return false, fmt.Errorf("%s %s is the gateway of subnet %s; choose another address", role, a, p.key)

@@ -83,7 +83,8 @@ func (i *IPAM) vacate(ctx context.Context, addrs map[*pool][]netip.Addr) error {
 	for p, inPool := range addrs {
 		byHolder := map[cluster.HostID][]netip.Addr{}
 		for _, a := range inPool {
-			if l, ok := state.Leases.Covering(p.key, a); ok && l.Holder != i.cfg.Host {
+			isMarked := state.Pools[p.key].Unreserving[a] != 0 // and therefore still reserved
+			if l, ok := state.Leases.Covering(p.key, a); ok && l.Holder != i.cfg.Host && !isMarked {
 				byHolder[l.Holder] = append(byHolder[l.Holder], a)
 			}
 		}

@@ -41,6 +41,8 @@ type record struct {
 	// Requested is when Docker began to create a network that is not complete yet. It lets a plugin that has restarted
 	// recognize the requests for auxiliary addresses.
 	Requested time.Time `json:"requested,omitzero"`
+	// Auxiliary contains the time at which Docker last requested each auxiliary address. See PrepareUnreserve.
+	Auxiliary map[netip.Addr]time.Time `json:"auxiliary,omitempty"`
 }
 
 func (r record) networks() int {

@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/networks"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 )
 
@@ -26,6 +27,7 @@ func (s *server) addAPI(mux *http.ServeMux) {
 	for path, command := range map[string]command{
 		"node/rm":          jsonCommand(60*time.Second, onComponent(recoveryOf, (*membership.Recovery).Remove)),
 		"networks/forget":  jsonCommand(30*time.Second, onComponent(forgetterOf, (*networks.Forgetter).Forget)),
+		"ipam/release":     jsonCommand(60*time.Second, onComponent(releaserOf, (*reservation.Releaser).Release)),
 		"trace":            jsonCommand(15*time.Second, onComponent(tracerOf, (*trace.Tracer).Trace)),
 		"leave":            jsonCommand(report.LeaveTimeout, exclusive((*server).leave)),
 		"reset":            jsonCommand(80*time.Second, exclusive((*server).reset)),
@@ -40,9 +42,10 @@ func (s *server) addAPI(mux *http.ServeMux) {
 	}
 }
 
-func recoveryOf(n *instance) *membership.Recovery { return n.recovery }
-func forgetterOf(n *instance) *networks.Forgetter { return n.forgetter }
-func tracerOf(n *instance) *trace.Tracer          { return n.tracer }
+func recoveryOf(n *instance) *membership.Recovery  { return n.recovery }
+func forgetterOf(n *instance) *networks.Forgetter  { return n.forgetter }
+func releaserOf(n *instance) *reservation.Releaser { return n.releaser }
+func tracerOf(n *instance) *trace.Tracer           { return n.tracer }
 
 // A command handles a POST request, and returns the value to encode as the response.
 type command func(*server, *http.Request) (any, error)

@@ -35,6 +35,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/paths/probe"
 	"github.com/isthmus-net/isthmus/plugin/peering"
 	"github.com/isthmus-net/isthmus/plugin/remote"
+	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
@@ -79,6 +80,7 @@ type instance struct {
 	restarter  *restart.Restarter
 	networks   *networks.Engine
 	forgetter  *networks.Forgetter
+	releaser   *reservation.Releaser
 	everywhere *everywhere.Loop
 
 	// Administration.

@@ -109,6 +109,7 @@ func (n *instance) serveHosts() {
 	n.departure.Serve(n.transport)
 	n.dhcp.Serve(n.transport)
 	n.names.Serve(n.transport)
+	n.releaser.Local.Serve(n.transport)
 	n.rotator.Serve(n.transport)
 	n.tracer.RegisterHandlers()
 	n.registerPageRPC()

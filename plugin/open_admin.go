@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/networks"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
@@ -96,6 +97,13 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 func (n *instance) openAdministration() {
 	n.forgetter = &networks.Forgetter{Self: n.id, Driver: n.driver, IPAM: n.ipam, Ledger: n.ledger}
 	n.fencer = &membership.Fencer{Ledger: n.ledger, IPAM: n.ipam, Driver: n.driver, Log: n.log}
+
+	n.releaser = &reservation.Releaser{
+		Self:   n.id,
+		Ledger: n.ledger,
+		Local:  &reservation.Checker{Self: n.id, IPAM: n.ipam, ServiceName: n.driver.ServiceName, Networks: n.networks.List},
+		Call:   n.hosts.Call,
+	}
 
 	n.departure = &membership.Departure{
 		Self:           n.id,

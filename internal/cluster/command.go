@@ -36,6 +36,7 @@ type Command struct {
 	Rebuild       *Rebuild       `json:"rebuild,omitempty"`
 	Share         *Share         `json:"share,omitempty"`
 	Unshare       *Unshare       `json:"unshare,omitempty"`
+	Unreserve     *Unreserve     `json:"unreserve,omitempty"`
 }
 
 // Bootstrap is the first command in the Raft log of a new cluster. It sets the cluster ID.
@@ -92,7 +93,8 @@ type SetGateway struct {
 	Addr netip.Addr `json:"addr"`
 }
 
-// Reserve reserves an auxiliary address, so that it is never assigned to an endpoint.
+// Reserve reserves an auxiliary or service address, so that it is not assigned to an endpoint. It cancels a pending
+// Unreserve of the address.
 type Reserve struct {
 	Pool PoolKey    `json:"pool"`
 	Addr netip.Addr `json:"addr"`
@@ -192,6 +194,21 @@ type Share struct {
 // Unshare makes all hosts remove a shared network. It succeeds if the network is no longer shared.
 type Unshare struct {
 	ID string `json:"id"`
+}
+
+// UnreserveVersion is the log version that introduced Unreserve.
+const UnreserveVersion = 3
+
+// Unreserve ends a reservation in two steps, because hosts use existing reservations without a command.
+//
+// The first command has no Mark, and adds the address to Pool.Unreserving. The sender then verifies that each host has
+// stored the mark and does not need the address. The second command ends the reservation, or only removes the mark if
+// Cancel is set. It is rejected with Contradiction if the mark has changed.
+type Unreserve struct {
+	Pool   PoolKey    `json:"pool"`
+	Addr   netip.Addr `json:"addr"`
+	Mark   uint64     `json:"mark,omitempty"` // Result.Index of the first command
+	Cancel bool       `json:"cancel,omitempty"`
 }
 
 // Result is the outcome of a Command: the objects that it created or changed, or the reason why it was rejected.

@@ -64,9 +64,16 @@ type Pool struct {
 	Key      PoolKey      `json:"key"`
 	Name     string       `json:"name,omitempty"` // set by --ipam-opt network=NAME
 	Gateway  netip.Addr   `json:"gateway"`        // zero until a host requests a gateway
-	Reserved []netip.Addr `json:"reserved"`       // auxiliary addresses, sorted; never assigned to endpoints
+	Reserved []netip.Addr `json:"reserved"`       // auxiliary and service addresses, sorted; never assigned to endpoints
 	Holders  []HostID     `json:"holders"`        // hosts that are attached to the pool, sorted
 	Cursor   netip.Addr   `json:"cursor"`         // where the search for the next free block starts (next fit)
+	// Unreserving contains the reserved addresses whose release has begun, each with its Unreserve.Mark.
+	Unreserving map[netip.Addr]uint64 `json:"unreserving,omitempty"`
+}
+
+// StaysReserved reports whether a network may rely on the reservation of an address without sending Reserve.
+func (p Pool) StaysReserved(a netip.Addr) bool {
+	return slices.Contains(p.Reserved, a) && p.Unreserving[a] == 0
 }
 
 // HeldBy reports whether host is attached to the pool.

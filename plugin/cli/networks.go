@@ -313,13 +313,16 @@ func ipamCommand(c *console) *cobra.Command {
 		lost := anyOf(p.DHCP, func(l report.Lease) bool { return l.Lost || l.Problem != "" })
 		return p.Problem != "" || len(p.Alarms)+len(p.Conflicts) > 0 || lost
 	}
-	return &cobra.Command{
-		Use: "ipam", Short: "Show address pools, their blocks and free addresses", Example: "isthmus ipam",
+	pools := &cobra.Command{
+		Use: "ipam [COMMAND]", Short: "Show address pools, their blocks and free addresses", Example: "isthmus ipam",
 		Long: "Show the address pools, which host leases each block, and how many addresses are used and free.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return getAndShow(cmd, c, "ipam", renderPools, func(ps []report.Pool) bool { return !anyOf(ps, unhealthy) })
 		},
 	}
+	pools.AddCommand(releaseCommand(c))
+
+	return pools
 }
 
 func renderPools(w io.Writer, pools []report.Pool) {

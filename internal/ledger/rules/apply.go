@@ -192,6 +192,8 @@ func (d *draft) dispatch(c cluster.Command) cluster.Result {
 		return d.share(c.Host, *c.Share)
 	case c.Unshare != nil:
 		return d.unshare(*c.Unshare)
+	case c.Unreserve != nil:
+		return d.unreserve(*c.Unreserve)
 	}
 
 	return refused(cluster.Invalid, "the command is empty or unknown to this version: upgrade isthmus on all hosts")
@@ -296,7 +298,7 @@ func Newer(a, b *cluster.State) bool {
 
 // Version is the highest log version that this release supports. A release that adds a command, or a field that changes
 // the effect of a command, must increase Version and set cluster.Command.Version in the affected commands.
-const Version = cluster.ShareVersion
+const Version = cluster.UnreserveVersion
 
 // ErrLaterRelease indicates that a Raft log or cluster state contains commands of a later version. The host must stop
 // applying the log, because skipping those commands would make its state diverge from that of the other hosts.

@@ -129,6 +129,11 @@ func checkPools(r *cluster.State, bad func(string, ...any)) {
 				bad("pool %s reserves %s, which is outside the pool or is its gateway", key, a)
 			}
 		}
+		for _, a := range slices.SortedFunc(maps.Keys(p.Unreserving), netip.Addr.Compare) {
+			if !slices.Contains(p.Reserved, a) {
+				bad("pool %s is releasing %s, which is not reserved", key, a)
+			}
+		}
 		checkSet(r, "pool "+key.String(), p.Holders, bad)
 		if d.isUnused(key) {
 			bad("pool %s is unused but was not deleted", key)

@@ -208,7 +208,7 @@ func (d *draft) reserve(host cluster.HostID, c cluster.Reserve) cluster.Result {
 	}
 	at, found := slices.BinarySearchFunc(p.Reserved, c.Addr, netip.Addr.Compare)
 	if found {
-		return cluster.Result{Pool: p}
+		return d.setMark(p, c.Addr, 0)
 	}
 	if why := d.checkAssignable(p, c.Addr, host); why != nil {
 		return cluster.Result{Refused: why}

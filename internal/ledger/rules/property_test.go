@@ -38,7 +38,7 @@ func anyCommand(t *rapid.T, r *cluster.State) cluster.Command {
 	for range rapid.IntRange(0, 17).Draw(t, "offset") {
 		addr = addr.Next()
 	}
-	switch rapid.IntRange(0, 22).Draw(t, "kind") {
+	switch rapid.IntRange(0, 23).Draw(t, "kind") {
 	case 0:
 		h := hello(name, rapid.Uint64Range(1, 3).Draw(t, "nonce"))
 		if rapid.IntRange(0, 4).Draw(t, "rename") == 0 {
@@ -121,6 +121,13 @@ func anyCommand(t *rapid.T, r *cluster.State) cluster.Command {
 		for _, p := range n.Pools {
 			c.Share.Template.Subnets = append(c.Share.Template.Subnets, cluster.Subnet{Prefix: p.Prefix, Gateway: addr})
 		}
+	case 23:
+		if reserved := r.Pools[k].Reserved; len(reserved) > 0 {
+			addr = reserved[0]
+		}
+
+		c.Version = cluster.UnreserveVersion
+		c.Unreserve = &cluster.Unreserve{Pool: k, Addr: addr, Mark: r.Pools[k].Unreserving[addr], Cancel: rapid.Bool().Draw(t, "cancel")}
 	case 22:
 		c.Version, c.Unshare = cluster.ShareVersion, &cluster.Unshare{ID: rapid.SampledFrom(someHosts).Draw(t, "share")}
 	}

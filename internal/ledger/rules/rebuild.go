@@ -142,6 +142,7 @@ func Renew(base *cluster.State, gen uint64, hosts []HostClaims) (*cluster.State,
 	for _, key := range poolsByKey(base) {
 		p := d.Pools[key]
 		p.Cursor = nextCursor(p)
+		p.Unreserving = nil // The lost tail may have canceled these releases.
 		d.pools()[key] = p
 	}
 	claims := d.listClaims(hosts)

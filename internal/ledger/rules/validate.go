@@ -14,6 +14,7 @@ func countOperations(c cluster.Command) (set int) {
 		c.Bootstrap != nil, c.Hello != nil, c.AttachPool != nil, c.DetachPool != nil, c.SetGateway != nil, c.Reserve != nil,
 		c.Grant != nil, c.GrantExact != nil, c.Release != nil, c.AttachNetwork != nil, c.DetachNetwork != nil,
 		c.Forget != nil, c.Confirm != nil, c.Leave != nil, c.Dissolve != nil, c.Rebuild != nil, c.Share != nil, c.Unshare != nil,
+		c.Unreserve != nil,
 	} {
 		if present {
 			set++
@@ -56,6 +57,8 @@ func Validate(c cluster.Command) *cluster.Refusal {
 		return validKey(c.SetGateway.Pool)
 	case c.Reserve != nil:
 		return validAddr(c.Reserve.Pool, c.Reserve.Addr)
+	case c.Unreserve != nil:
+		return validAddr(c.Unreserve.Pool, c.Unreserve.Addr)
 	case c.Grant != nil:
 		return validKey(c.Grant.Pool)
 	case c.GrantExact != nil:
