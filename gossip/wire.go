@@ -282,7 +282,7 @@ func encodeRecord(r cluster.Record) string {
 	b = binary.AppendUvarint(b, r.Lease6)
 	name := r.Name[:min(len(r.Name), maxName)]
 	b = appendText(b, name)
-	if r.Names == "" && flags(r) == 0 {
+	if r.Names == "" && flags(r) == 0 && r.ServiceDigest == "" {
 		return string(b)
 	}
 	names, _ := r.Names.Cut(maxNames)
@@ -301,10 +301,14 @@ func encodeRecord(r cluster.Record) string {
 	if r.Gateway != cluster.GatewayUnknown {
 		b = append(b, byte(r.Gateway))
 	}
+	if r.ServiceDigest != "" {
+		b = appendText(b, r.ServiceDigest)
+	}
 	return string(b)
 }
 
-// Flag bits of an encoded record. The optional fields follow the flags in this order.
+// Flag bits of an encoded record. The optional fields follow the flags in this order. All bits are in use, so the service
+// digest comes last without a flag. A record with a further field must include the digest even if it is empty.
 const (
 	flagWaiting = 1 << iota
 	flagPathMTU
@@ -423,6 +427,8 @@ func decodeExtensions(r *cluster.Record, d decoder) {
 	if flags&flagGateway != 0 {
 		r.Gateway = cluster.GatewayRole(d.byte())
 	}
+
+	r.ServiceDigest = d.text(maxValue)
 }
 
 // viewOf returns the decoded form of a stream, decoding only the entries that changed since the previous view. It omits

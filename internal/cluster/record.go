@@ -109,6 +109,9 @@ type Record struct {
 	// DefaultLists is the policy.Lists.Digest of the network's default lists on this host, or 0 if it is unknown. It is
 	// set only in the host's own record for the network, and only while some host has such a list.
 	DefaultLists uint32 `json:"defaultLists,omitempty"`
+	// ServiceDigest is the vip.Options.Digest of the network on this host. It is set only in the host's own record for the
+	// network. Releases up to 0.6.0 publish no digest.
+	ServiceDigest string `json:"-"`
 	// PathMTU is the lowest path MTU, in bytes, from this host to any other host of an overlay network. It is set only
 	// in the host's own record for the network. 0 means that the paths support the interface MTU.
 	PathMTU uint16 `json:"pathMTU,omitempty"`
