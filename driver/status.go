@@ -33,6 +33,7 @@ type Status struct {
 	WireGuard string            `json:"wireguard,omitempty"` // WireGuard implementation: kernel or plugin; empty without encrypted networks
 	Relayed   []Relayed         `json:"relayed,omitempty"`   // hosts that encrypted traffic reaches through a relay
 	Error     string            `json:"error,omitempty"`     // error of the last reconcile
+	Notices   []string          `json:"notices,omitempty"`   // possible mistakes that are not problems
 	Problems  []problem.Problem `json:"problems,omitempty"`
 }
 
@@ -152,6 +153,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	s := Status{
 		VTEP: input.VTEP, Port: input.Port, MTU: input.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: input.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
+		Notices: input.ServiceNotices(p.Segments),
 	}
 	if err != nil {
 		s.Error = err.Error()

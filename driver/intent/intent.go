@@ -10,6 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 // Intent is everything that Docker has requested on this host. An Intent is immutable once it has been shared with
@@ -37,6 +38,7 @@ type Merged struct {
 	Network            // the network with the lowest ID; the others cannot conflict with it
 	DockerIDs []string // sorted
 	Endpoints []Endpoint
+	Services  vip.Options // of all Docker networks
 }
 
 // Merged groups the Docker networks by cluster network. The result is sorted by cluster network ID.
@@ -55,6 +57,7 @@ func (in *Intent) Merged() []Merged {
 		}
 
 		m.DockerIDs = append(m.DockerIDs, id)
+		m.Services = m.Services.Union(n.Options.Services)
 	}
 
 	for _, id := range slices.Sorted(maps.Keys(in.Endpoints)) {

@@ -136,6 +136,8 @@ func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases L
 // network and contains the host's own addresses in it. The others describe the endpoints that other hosts may send to.
 func (input Input) ownRecords(s *Segment) []cluster.Record {
 	holds := cluster.Record{Network: s.Cluster, PathMTU: s.pathMTU, DefaultLists: s.defaultsDigest(), Gateway: s.gatewayRole(input.Host)}
+	holds.ServiceDigest = s.Services.Digest()
+
 	for _, a := range s.hostAddrs {
 		if a.Is4() {
 			holds.IPv4 = a
