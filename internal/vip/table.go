@@ -52,28 +52,33 @@ func tableOf(services []Service, backends func(Service) []Backend) Table {
 	return t
 }
 
-// OutputChain counts the connections to each service address, with the address as the label. Its rules do not depend on
+// These chains count the connections to each service address, with the address as the label. Their rules do not depend on
 // the backends.
-const OutputChain = "output"
+const (
+	OutputChain     = "output"     // the client's own connections
+	PreroutingChain = "prerouting" // connections that the client forwards
+)
 
 // ChainOf returns the name of the chain whose map contains the backends of a service address.
 func ChainOf(addr netip.Addr) string { return "to_" + strings.ReplaceAll(addr.String(), ":", "_") }
 
-// The set retriedSet contains the local ports of the connections that were refused within retryMemory.
-const (
-	retriedSet  = "retried"
-	retryMemory = 3 * time.Second
-)
+// retryMemory is how long the table remembers that a connection was refused.
+const retryMemory = 3 * time.Second
 
 // Render returns the content of an nftables table of family inet. The list of chains depends only on the service
 // addresses.
 func (t Table) Render() ruleset.Ruleset {
-	// The first hook precedes Docker's own NAT rules. The second hook follows the reverse translation.
+	// These hooks precede Docker's own NAT rules. A network policy checks allow_from earlier, and allow_to later.
 	output := baseChain(OutputChain, nftables.ChainTypeNAT, nftables.ChainHookOutput, -110)
+	prerouting := baseChain(PreroutingChain, nftables.ChainTypeNAT, nftables.ChainHookPrerouting, -110)
+
+	// These hooks follow the reverse translation.
 	input := baseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, 110)
+	postrouting := baseChain("postrouting", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, 110)
 
 	retry := ruleset.Chain{Chain: nftables.Chain{Name: "retry"}}
 	input.Add(isRefusal(), goTo(retry))
+	postrouting.Add(isRefusal(), goTo(retry))
 
 	var chains []ruleset.Chain
 	for _, addr := range slices.SortedFunc(maps.Keys(t), netip.Addr.Compare) {
@@ -82,19 +87,35 @@ func (t Table) Render() ruleset.Ruleset {
 
 		if backends := t[addr]; len(backends) > 0 {
 			chain.Rules = []ruleset.Rule{f.translate(backends)}
-			retry.Add(f.addrIs(f.source, addr), dropOnce())
+			retry.Add(f.addrIs(f.source, addr), f.dropOnce())
 		} else {
 			refuse(&chain)
 		}
 
-		dispatch := slices.Concat(f.addrIs(f.destination, addr), exprs{&expr.Counter{}}, goTo(chain))
-		output.Rules = append(output.Rules, ruleset.Rule{Exprs: dispatch, Counts: addr.String()})
+		output.Rules = append(output.Rules, f.dispatch(addr, nil, chain))
+		prerouting.Rules = append(prerouting.Rules, f.dispatch(addr, isFromOtherNetwork(), chain))
 		chains = append(chains, chain)
 	}
 
-	retried := nftables.Set{Name: retriedSet, KeyType: nftables.TypeInetService, Dynamic: true, HasTimeout: true, Timeout: retryMemory}
+	return ruleset.Ruleset{
+		Sets:   []ruleset.Set{ipv4.retried(), ipv6.retried()},
+		Chains: append(chains, retry, input, postrouting, output, prerouting),
+	}
+}
 
-	return ruleset.Ruleset{Sets: []ruleset.Set{{Set: retried}}, Chains: append(chains, retry, input, output)}
+// dispatch returns the rule that counts the connections to a service address that meet a condition, and passes them to a chain.
+func (f family) dispatch(addr netip.Addr, condition exprs, to ruleset.Chain) ruleset.Rule {
+	return ruleset.Rule{
+		Exprs:  slices.Concat(f.addrIs(f.destination, addr), condition, exprs{&expr.Counter{}}, goTo(to)),
+		Counts: addr.String(),
+	}
+}
+
+// isFromOtherNetwork matches a packet unless it has arrived on the interface that leads to its destination. Containers
+// inherit IP forwarding from the host, so every client would otherwise translate for its neighbors, whose allow_to would
+// then see the service address instead of the backend. Linux 5.10 allows this lookup only in the prerouting hook.
+func isFromOtherNetwork() exprs {
+	return exprs{&expr.Fib{Register: 1, FlagDADDR: true, FlagIIF: true, ResultOIF: true}, equals(native32(0)...)}
 }
 
 // translate returns the rule that selects a random backend. The map is anonymous, so that a packet never sees the
@@ -139,16 +160,26 @@ func isRefusal() exprs {
 	)
 }
 
+// retried returns the set of the source addresses and ports whose connections were refused within retryMemory.
+func (f family) retried() ruleset.Set {
+	key := nftables.MustConcatSetType(f.addrType, nftables.TypeInetService)
+
+	return ruleset.Set{Set: nftables.Set{Name: f.retriedSet, KeyType: key, Dynamic: true, HasTimeout: true, Timeout: retryMemory}}
+}
+
 // dropOnce drops the first refusal of a connection. The refusal has deleted the conntrack entry, so the retransmitted SYN
 // selects a backend again. This covers the time between the stop signal of a backend and the update of the table.
-func dropOnce() exprs {
-	localPort := load(expr.PayloadBaseTransportHeader, 2, 2)
+func (f family) dropOnce() exprs {
+	afterAddr := unix.NFT_REG32_00 + f.addrType.Bytes/4
+
+	addr := load(expr.PayloadBaseNetworkHeader, f.destination, f.addrType.Bytes)
+	port := &expr.Payload{DestRegister: afterAddr, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}
 
 	return exprs{
-		localPort,
-		&expr.Lookup{SourceRegister: 1, SetName: retriedSet, Invert: true},
-		localPort,
-		&expr.Dynset{SrcRegKey: 1, SetName: retriedSet, Operation: unix.NFT_DYNSET_OP_ADD},
+		addr, port,
+		&expr.Lookup{SourceRegister: 1, SetName: f.retriedSet, Invert: true},
+		addr, port,
+		&expr.Dynset{SrcRegKey: 1, SetName: f.retriedSet, Operation: unix.NFT_DYNSET_OP_ADD},
 		&expr.Verdict{Kind: expr.VerdictDrop},
 	}
 }
@@ -160,14 +191,20 @@ type family struct {
 	number              byte
 	addrType            nftables.SetDatatype
 	source, destination uint32 // offsets in the header
+	retriedSet          string
 }
+
+var (
+	ipv4 = family{unix.NFPROTO_IPV4, nftables.TypeIPAddr, 12, 16, "retried4"}
+	ipv6 = family{unix.NFPROTO_IPV6, nftables.TypeIP6Addr, 8, 24, "retried6"}
+)
 
 func familyOf(a netip.Addr) family {
 	if a.Is4() {
-		return family{unix.NFPROTO_IPV4, nftables.TypeIPAddr, 12, 16}
+		return ipv4
 	}
 
-	return family{unix.NFPROTO_IPV6, nftables.TypeIP6Addr, 8, 24}
+	return ipv6
 }
 
 func (f family) addrIs(offset uint32, a netip.Addr) exprs {

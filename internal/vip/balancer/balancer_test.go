@@ -27,7 +27,9 @@ import (
 type rig struct {
 	*Balancer
 	t                     *testing.T
-	client                *lantest.Namespace
+	client, server        *lantest.Namespace
+	source                *lantest.Namespace // opens the connections: the client, or a namespace for which the client forwards
+	own                   netip.Addr         // the client's address
 	service, a, b, closed netip.Addr
 }
 
@@ -40,14 +42,16 @@ func bothFamilies(t *testing.T, do func(*testing.T, *rig)) {
 func newRig(t *testing.T, format string) *rig {
 	at := func(n int) netip.Prefix { return netip.MustParsePrefix(fmt.Sprintf(format, n)) }
 	r := &rig{t: t, client: lantest.NewNamespace(t), service: at(200).Addr(), a: at(2).Addr(), b: at(3).Addr(), closed: at(4).Addr()}
-	server := lantest.NewNamespace(t)
+	r.server = lantest.NewNamespace(t)
+	r.source = r.client
+	r.own = at(1).Addr()
 
-	r.client.Sh("ip link add eth0 type veth peer name eth0 netns %s", server.Path())
-	for n, ns := range []*lantest.Namespace{r.client, server, server, server} {
+	r.client.Sh("ip link add eth0 type veth peer name eth0 netns %s", r.server.Path())
+	for n, ns := range []*lantest.Namespace{r.client, r.server, r.server, r.server} {
 		ns.Sh("sysctl -qw net.ipv6.conf.eth0.accept_dad=0; ip link set lo up; ip link set eth0 up; ip addr add %s dev eth0 nodad", at(n+1))
 	}
 
-	if err := server.In(func() error { return errors.Join(serve(t, r.a), serve(t, r.b)) }); err != nil {
+	if err := r.server.In(func() error { return errors.Join(serve(t, r.a), serve(t, r.b)) }); err != nil {
 		t.Fatal(err)
 	}
 
@@ -103,7 +107,7 @@ func (r *rig) apply(isComplete bool, table vip.Table) {
 func (r *rig) use(backends ...netip.Addr) { r.apply(true, vip.Table{r.service: backends}) }
 
 func (r *rig) dial(protocol string) (c net.Conn, err error) {
-	err = r.client.In(func() error {
+	err = r.source.In(func() error {
 		c, err = net.DialTimeout(protocol, netip.AddrPortFrom(r.service, 80).String(), 30*time.Second)
 		return err
 	})
@@ -156,7 +160,7 @@ func (r *rig) awaitCommand(command string) {
 }
 
 func TestBackendChanges(t *testing.T) {
-	bothFamilies(t, func(t *testing.T, r *rig) {
+	allSources(t, func(t *testing.T, r *rig) {
 		udp := r.connect("udp")
 		r.client.Sh("nft 'add table inet own; add chain inet own out { type nat hook output priority 0; }; add rule inet own out tcp dport 1 redirect'")
 		udp.Write([]byte("\n")) // This flow is tracked before the table exists.
@@ -193,7 +197,7 @@ func TestBackendChanges(t *testing.T) {
 
 // TestLaterFlows checks a flow that only the counters reveal, because it starts after the first scan.
 func TestLaterFlows(t *testing.T) {
-	bothFamilies(t, func(t *testing.T, r *rig) {
+	allSources(t, func(t *testing.T, r *rig) {
 		table := newTable(r.client.Path(), "")
 		use := func(backend netip.Addr) {
 			if err := errors.Join(table.write(vip.Table{r.service: {backend}}, true), table.deleteStaleFlows()); err != nil {
@@ -231,7 +235,7 @@ func TestLargestTable(t *testing.T) {
 }
 
 func TestRefusalIsRetriedOnce(t *testing.T) {
-	bothFamilies(t, func(t *testing.T, r *rig) {
+	allSources(t, func(t *testing.T, r *rig) {
 		r.use(r.closed)
 		if _, err := r.dial("tcp"); !errors.Is(err, unix.ECONNREFUSED) {
 			t.Errorf("a closed port: %v", err)
@@ -283,7 +287,7 @@ func TestRestartAndRepair(t *testing.T) {
 
 		for _, damage := range []string{"flush ruleset", "flush chain inet isthmus_services output"} {
 			r.client.Sh("nft %s", damage)
-			r.awaitCommand(list + " | grep 'goto to_'")
+			r.awaitCommand("nft list chain inet isthmus_services output | grep 'goto to_'")
 			r.reaches(r.connect("tcp"), r.b)
 		}
 
@@ -325,7 +329,7 @@ func TestNetworkChangeAfterRestart(t *testing.T) {
 
 // TestRetainedBackend checks a UDP flow to a backend whose plugin stops, and whose host fails later.
 func TestRetainedBackend(t *testing.T) {
-	bothFamilies(t, func(t *testing.T, r *rig) {
+	allSources(t, func(t *testing.T, r *rig) {
 		table := newTable(r.client.Path(), "")
 
 		write := func(isComplete bool, backend netip.Addr, retained ...netip.Addr) {
@@ -355,7 +359,7 @@ func TestRetainedBackend(t *testing.T) {
 
 // TestSavedRuleset checks a container that saves and restores its own firewall. The restored rules keep their checksums.
 func TestSavedRuleset(t *testing.T) {
-	bothFamilies(t, func(t *testing.T, r *rig) {
+	allSources(t, func(t *testing.T, r *rig) {
 		r.use(r.a, r.a, r.a, r.a)
 		r.Close()
 		r.client.Sh(`saved=$(nft list ruleset); echo "flush ruleset; $saved" | nft -f -`)

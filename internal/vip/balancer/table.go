@@ -185,7 +185,7 @@ func (t *table) changeBackends(c *nftconn.Conn, want vip.Table) error {
 func (t *table) deleteStaleFlows() error {
 	return t.sandbox.Enter(func(c *nftconn.Conn) error {
 		// Reading the flows takes about 10 ms even in an idle sandbox, and most clients use few of the services.
-		counters := c.Counters(nftTable, &nftables.Chain{Name: vip.OutputChain})
+		counters := c.Counters(nftTable, &nftables.Chain{Name: vip.OutputChain}, &nftables.Chain{Name: vip.PreroutingChain})
 		maps.DeleteFunc(t.stale, func(addr netip.Addr, _ bool) bool { return counters[addr.String()] == 0 && !t.uncounted[addr] })
 
 		if len(t.stale) == 0 {
