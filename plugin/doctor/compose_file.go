@@ -2,26 +2,20 @@ package doctor
 
 import (
 	"cmp"
-	"errors"
-	"fmt"
 	"maps"
-	"os"
 	"path/filepath"
 	"strings"
 
-	"gopkg.in/yaml.v3"
+	"go.yaml.in/yaml/v3"
 )
 
-// The paths come from the labels of a container, so the files may be anything.
-const (
-	maxComposeSize  = 4 << 20
-	maxComposeReads = 256
-)
+// documentCost is the work that is charged for each visit of a document. It limits the depth of cyclic references.
+const documentCost = 1000
 
 // countLists returns the number of lists that Compose files give to a service. If a file cannot be read, the number covers
 // the other files.
 func countLists(files []string, service string) (int, error) {
-	r := listReader{lists: map[string]bool{}}
+	r := listReader{yamlReader: newYAMLReader(), lists: map[string]bool{}}
 	for _, file := range files {
 		r.read(file, service)
 	}
@@ -29,49 +23,75 @@ func countLists(files []string, service string) (int, error) {
 	return len(r.lists), r.err
 }
 
-// A listReader follows the keys include and extends through Compose files. Later files override earlier ones.
+// A listReader follows the keys include and extends through Compose files. Later files override earlier ones, and so do
+// the documents within a file (compose-go, loader/loader.go).
 type listReader struct {
+	*yamlReader
 	lists map[string]bool // keyed by the path in the service's definition
-	reads int
-	err   error
 }
 
 func (r *listReader) read(file, service string) {
-	root, err := r.parse(file)
-	if err != nil {
-		r.err = cmp.Or(r.err, err)
+	for _, root := range r.documents(file) {
+		r.readDocument(file, root, service)
+	}
+}
+
+func (r *listReader) readDocument(file string, root *yaml.Node, service string) {
+	if !r.spend(documentCost) {
 		return
 	}
 
-	relative := func(path string) string {
-		if filepath.IsAbs(path) {
-			return path
-		}
-		return filepath.Join(filepath.Dir(file), path)
+	for _, name := range r.includes(root) {
+		r.readRelative(file, name, service)
 	}
 
-	for _, entry := range child(root, "include").Content {
-		path := child(entry, "path")
-		for _, name := range append([]*yaml.Node{entry, path}, path.Content...) {
-			if name.Kind == yaml.ScalarNode {
-				r.read(relative(name.Value), service)
-			}
-		}
-	}
+	definition := r.child(r.child(root, "services"), service)
+	extends := r.child(definition, "extends")
+	base := cmp.Or(extends.Value, r.child(extends, "service").Value)
 
-	definition := child(child(root, "services"), service)
-	if extends := child(definition, "extends"); extends.Kind == yaml.ScalarNode {
-		r.read(file, extends.Value)
-	} else if base := child(extends, "service").Value; base != "" {
-		r.read(relative(cmp.Or(child(extends, "file").Value, file)), base)
+	if name := r.child(extends, "file").Value; name != "" {
+		r.readRelative(file, name, base)
+	} else if base != "" {
+		r.readDocument(file, root, base)
 	}
 
 	r.merge(definition, "", []string{"networks", "*", "driver_opts", "allow_*"})
 }
 
+// readRelative reads a file that another file refers to by name.
+func (r *listReader) readRelative(from, name, service string) {
+	if !r.spend(len(from) + len(name)) {
+		return
+	}
+
+	if !filepath.IsAbs(name) {
+		name = filepath.Join(filepath.Dir(from), name)
+	}
+
+	r.read(name, service)
+}
+
+// includes returns the names of the files that a document includes.
+func (r *listReader) includes(root *yaml.Node) (names []string) {
+	for _, entry := range r.items(r.child(root, "include")) {
+		if entry.Kind == yaml.MappingNode {
+			entry = r.child(entry, "path")
+		}
+
+		for _, name := range r.items(entry) {
+			if name.Value != "" {
+				names = append(names, name.Value)
+			}
+		}
+	}
+
+	return names
+}
+
 // merge records the nodes below a node whose keys match the patterns, and applies the tags that discard earlier values.
 func (r *listReader) merge(node *yaml.Node, path string, patterns []string) {
-	if node.Tag == "!reset" || node.Tag == "!override" {
+	discards := node.Tag == "!reset" || node.Tag == "!override"
+	if discards && r.spend(len(r.lists)) {
 		maps.DeleteFunc(r.lists, func(key string, _ bool) bool { return strings.HasPrefix(key, path) })
 	}
 	if node.Tag == "!reset" {
@@ -82,40 +102,9 @@ func (r *listReader) merge(node *yaml.Node, path string, patterns []string) {
 		return
 	}
 
-	for key, value := range children(node) {
-		if matches, _ := filepath.Match(patterns[0], key); matches {
-			r.merge(&value, path+key+"/", patterns[1:])
+	for key, value := range r.children(node) {
+		if matches, _ := filepath.Match(patterns[0], key); matches && r.spend(len(path)) {
+			r.merge(value, path+key+"/", patterns[1:])
 		}
 	}
 }
-
-func (r *listReader) parse(file string) (*yaml.Node, error) {
-	if r.reads++; r.reads > maxComposeReads {
-		return nil, errors.New("the Compose files refer to too many files")
-	}
-
-	info, err := os.Stat(file)
-	if err != nil {
-		return nil, err
-	}
-	if !filepath.IsAbs(file) || !info.Mode().IsRegular() || info.Size() == 0 || info.Size() > maxComposeSize {
-		return nil, fmt.Errorf("%s is not a Compose file", file)
-	}
-
-	text, err := os.ReadFile(file)
-	if err != nil {
-		return nil, err
-	}
-
-	root := new(yaml.Node)
-
-	return root, yaml.Unmarshal(text, root)
-}
-
-// children returns the entries of a mapping, with anchors and merge keys resolved. Other nodes have none.
-func children(node *yaml.Node) (entries map[string]yaml.Node) {
-	_ = node.Decode(&entries)
-	return entries
-}
-
-func child(node *yaml.Node, key string) *yaml.Node { return new(children(node)[key]) }
