@@ -155,9 +155,9 @@ func (s Settings) bgp(c *Config) (err error) {
 		c.Passwords, _ = os.ReadFile(filepath.Join(s.State, PasswordCopy)) // without a copy, the plugin waits for the file
 	}
 	c.BGP, err = bgp.Parse(bgp.Settings{
-		AS: s.BGPAS, RouterID: s.BGPRouterID, Listen: s.BGPListen, Peers: s.BGPPeers, Passwords: withoutComments(DecodeText(c.Passwords)),
-		Communities: s.BGPCommunities, Hold: s.BGPHold, TTLSecurity: s.BGPTTLSecurity, GracefulRestart: s.BGPGracefulRestart,
-		BFD: s.BGPBFD, Import: s.BGPImport, ImportMax: s.BGPImportMax,
+		AS: s.BGPAS, RouterID: s.BGPRouterID, Listen: s.BGPListen, Peers: emptyIfOff(s.BGPPeers), Passwords: withoutComments(DecodeText(c.Passwords)),
+		Communities: emptyIfOff(s.BGPCommunities), Hold: s.BGPHold, TTLSecurity: s.BGPTTLSecurity, GracefulRestart: s.BGPGracefulRestart,
+		BFD: s.BGPBFD, Import: emptyIfOff(s.BGPImport), ImportMax: s.BGPImportMax,
 	})
 	return errors.Join(err, c.PasswordFile.checkOutside(c, "bgp", len(c.Passwords) == 0 && len(c.BGP.Peers) > 0))
 }
@@ -170,6 +170,15 @@ func oneOf(name string, value *string, allowed ...string) error {
 	}
 	*value = word
 	return nil
+}
+
+// emptyIfOff accepts every spelling of off for a setting that is disabled by an empty value.
+func emptyIfOff(value string) string {
+	if _, isOff := choice.Of(value, "off"); isOff {
+		return ""
+	}
+
+	return value
 }
 
 func parsePort(name, s string) (uint16, error) {
@@ -217,7 +226,7 @@ func ParseAdvertise(s string) (Advertise, error) {
 // parseDNSListen parses the DNS_LISTEN setting. It requires one specific address, so that the names are not exposed by
 // accident, and replies come from the address that was queried.
 func parseDNSListen(s string, c Config) (netip.AddrPort, error) {
-	if s == "" || strings.EqualFold(s, "off") {
+	if emptyIfOff(s) == "" {
 		return netip.AddrPort{}, nil
 	}
 	if port, ok := strings.CutPrefix(strings.ToLower(s), "localhost:"); ok {
@@ -244,7 +253,7 @@ func parseDNSListen(s string, c Config) (netip.AddrPort, error) {
 // server listens on all addresses. An empty value or "off" disables it. The gossip and BGP ports are rejected, because
 // the plugin needs them itself.
 func parseMetrics(s string, c Config) (netip.AddrPort, error) {
-	if s == "" || strings.EqualFold(s, "off") {
+	if emptyIfOff(s) == "" {
 		return netip.AddrPort{}, nil
 	}
 	host, port := "", s
