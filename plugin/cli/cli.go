@@ -46,7 +46,7 @@ func (p Program) Main() {
 	defer stop()
 	name, args := calledAs(os.Args)
 	if err := p.run(ctx, name, os.Stdout, args); err != nil {
-		fmt.Fprintf(os.Stderr, "%s: %v\n", name, err)
+		fmt.Fprintf(escaper{to: os.Stderr}, "%s: %v\n", name, err)
 		os.Exit(exitStatus(err))
 	}
 }
@@ -60,7 +60,8 @@ func (p Program) Run(ctx context.Context, out io.Writer, args ...string) error {
 func (p Program) run(ctx context.Context, name string, out io.Writer, args []string) error {
 	root := p.Command()
 	root.Annotations = map[string]string{cobra.CommandDisplayNameAnnotation: name}
-	root.SetOut(out)
+	root.SetOut(out) // JSON, keys and scripts must stay exact, so commands use screenOf for other text.
+	root.SetErr(escaper{to: os.Stderr})
 	root.SetArgs(append([]string{}, args...)) // cobra would use os.Args if the slice were nil.
 	var unknown error
 	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
@@ -406,7 +407,10 @@ func fromPlugin[T any](c *console, name string, choices func(T) []string) cobra.
 		if err != nil {
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
-		return choices(v), cobra.ShellCompDirectiveNoFileComp
+
+		isUnprintable := func(name string) bool { return escape(name) != name }
+
+		return slices.DeleteFunc(choices(v), isUnprintable), cobra.ShellCompDirectiveNoFileComp
 	}
 }
 

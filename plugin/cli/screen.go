@@ -23,14 +23,15 @@ type screen struct {
 	columns int
 }
 
-// screenOf wraps w in a screen if w is a terminal that reports its width.
+// screenOf returns the writer for text that people read. It escapes control characters, and is a screen if w is a
+// terminal that reports its width.
 func screenOf(w io.Writer) io.Writer {
 	if f, ok := w.(*os.File); ok {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil && size.Col > 0 {
-			return screen{w, int(size.Col)}
+			return screen{escaper{to: w, keepsColors: true}, int(size.Col)}
 		}
 	}
-	return w
+	return escaper{to: w}
 }
 
 // color is an ANSI foreground color code.
@@ -63,7 +64,7 @@ var unbreakable = regexp.MustCompile("[^\\s`]*`[^`]*`\\S*|\\([^()]{1,40}\\)\\S*|
 // paragraph prints a label followed by formatted text. On a screen, it wraps the text and indents the continuation
 // lines by the width of the label.
 func paragraph(w io.Writer, label, format string, args ...any) {
-	text := fmt.Sprintf(format, args...)
+	text := escape(fmt.Sprintf(format, args...))
 	if width := columns(w) - len(label); columns(w) > 0 && utf8.RuneCountInString(text) > width {
 		text = strings.Join(wrapLines(unbreakable.FindAllString(text, -1), " ", width), "\n"+strings.Repeat(" ", len(label)))
 	}

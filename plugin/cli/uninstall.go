@@ -50,7 +50,7 @@ func uninstallCommand(c *console) *cobra.Command {
 			"The command refuses while containers are attached. It lists what it will delete, and asks separately before it deletes the key. " +
 			"If it is interrupted, run it again.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if u.out = cmd.OutOrStdout(); c.json {
+			if u.out = screenOf(cmd.OutOrStdout()); c.json {
 				u.out = cmd.ErrOrStderr()
 			}
 			if err := u.run(cmd); err != nil {
