@@ -48,7 +48,7 @@ func (h *host) startEngine() {
 		h.t.Fatal(err)
 	}
 
-	server := &http.Server{Handler: e}
+	server := &http.Server{Handler: enginetest.Versioned(e.ServeHTTP)}
 	go server.Serve(l)
 	h.t.Cleanup(func() { server.Close() })
 }

@@ -13,6 +13,7 @@ import (
 	"net/url"
 	"os"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -29,6 +30,7 @@ type Client struct {
 	detector *detector
 	http     http.Client
 	ping     ping
+	version  atomic.Pointer[apiVersion] // the last version that the engine accepted
 }
 
 // New returns a Client. The socket does not have to exist yet, and the engine does not have to be running.
@@ -96,8 +98,7 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("the Docker API returned status %d: %s", e.Status, e.Message)
 }
 
-// call performs one request with the default timeout. The path contains no API version, so the engine responds with the
-// newest version that it supports. All engines since 20.10 behave this way (moby, daemon/server/middleware/version.go).
+// call performs one request with the default timeout. The path must not contain an API version.
 func (c *Client) call(ctx context.Context, method, path string, query url.Values, body, answer any) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -120,9 +121,8 @@ func (c *Client) do(ctx context.Context, method, path string, query url.Values, 
 	return nil
 }
 
-// send sends a request and returns the response, whose body the caller must close. It returns an *Error if the status
-// is not 2xx.
-func (c *Client) send(ctx context.Context, method, path string, query url.Values, body any) (*http.Response, error) {
+// roundTrip sends one request and returns the response, whose body the caller must close.
+func (c *Client) roundTrip(ctx context.Context, method, path string, query url.Values, body any) (*http.Response, error) {
 	var text []byte
 	if body != nil {
 		var err error
@@ -143,15 +143,21 @@ func (c *Client) send(ctx context.Context, method, path string, query url.Values
 		}
 		return nil, err
 	}
+	return resp, nil
+}
+
+// responseError returns nil if the status is 2xx. Otherwise, it closes the body and returns an *Error.
+func responseError(resp *http.Response) error {
 	if resp.StatusCode/100 == 2 {
-		return resp, nil
+		return nil
 	}
+
 	defer drain(resp)
 	var failed struct {
 		Message string `json:"message"`
 	}
 	_ = json.NewDecoder(io.LimitReader(resp.Body, maxResponseSize)).Decode(&failed) // if there is no message, the status is enough
-	return nil, &Error{Status: resp.StatusCode, Message: failed.Message}
+	return &Error{Status: resp.StatusCode, Message: failed.Message}
 }
 
 // drain reads and closes the rest of a response body, so that the connection can be reused.

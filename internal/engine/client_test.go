@@ -30,7 +30,7 @@ func serve(t *testing.T, handler http.HandlerFunc) *engine.Client {
 	if err != nil {
 		t.Fatal(err)
 	}
-	srv := &http.Server{Handler: handler}
+	srv := &http.Server{Handler: enginetest.Versioned(handler)}
 	go srv.Serve(l)
 	t.Cleanup(func() { srv.Close() })
 	if !client.HasSocket() {

@@ -18,6 +18,7 @@ import (
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 
+	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/race"
 )
@@ -53,7 +54,7 @@ func (f *fake) serve(l net.Listener) (srv *http.Server, stop func()) {
 		f.starts++
 		f.runs, f.held = fmt.Sprint(f.starts), false
 	})
-	srv = &http.Server{Handler: f, ReadHeaderTimeout: 5 * time.Minute, IdleTimeout: f.idleTimeout}
+	srv = &http.Server{Handler: enginetest.Versioned(f.ServeHTTP), ReadHeaderTimeout: 5 * time.Minute, IdleTimeout: f.idleTimeout}
 	var served sync.WaitGroup
 	served.Go(func() { srv.Serve(l) })
 	return srv, func() {

@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
 )
 
 // clientOfBootingEngine returns a client for a socket that accepts connections but does not answer, and a function that
@@ -18,7 +20,7 @@ func clientOfBootingEngine(t *testing.T, answers map[string]string) (*Client, fu
 	if err != nil {
 		t.Fatal(err)
 	}
-	srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, answers[r.URL.Path]) })}
+	srv := &http.Server{Handler: enginetest.Versioned(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, answers[r.URL.Path]) })}
 	c := newClient(socket, func() (string, error) { return "1", nil }, func(ctx context.Context) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	})

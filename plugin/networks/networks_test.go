@@ -60,7 +60,7 @@ func TestCreateWithoutIPv4(t *testing.T) {
 		t.Fatal(err)
 	}
 	answer, removed := "", false
-	srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	srv := &http.Server{Handler: enginetest.Versioned(func(w http.ResponseWriter, r *http.Request) {
 		switch r.Method {
 		case http.MethodPost:
 			fmt.Fprint(w, `{"Id":"77aa"}`)
@@ -93,7 +93,7 @@ func TestAnotherEngine(t *testing.T) {
 		t.Fatal(err)
 	}
 	plugins := ""
-	srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	srv := &http.Server{Handler: enginetest.Versioned(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/plugins" {
 			fmt.Fprint(w, plugins)
 			return

@@ -1,10 +1,12 @@
-// Package enginetest makes the fake engines in tests appear to be running.
+// Package enginetest makes the fake engines in tests look like a running Docker Engine.
 package enginetest
 
 import (
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"testing"
 )
 
@@ -21,4 +23,20 @@ func Run(t testing.TB) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+}
+
+var versionPrefix = regexp.MustCompile(`^/v\d+\.\d+`)
+
+// Versioned refuses requests without an API version, and passes the others to handler with the version removed.
+func Versioned(handler http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		prefix := versionPrefix.FindString(r.URL.Path)
+		if prefix == "" {
+			http.Error(w, `{"message": "the request has no API version"}`, http.StatusBadRequest)
+			return
+		}
+
+		w.Header().Set("Api-Version", prefix[len("/v"):])
+		http.StripPrefix(prefix, handler).ServeHTTP(w, r)
+	}
 }
