@@ -256,6 +256,7 @@ func TestEncodings(t *testing.T) {
 		{"backup", &recovery.Backup{}},
 		{"status", &Status{}},
 		{"report", &Report{}},
+		{string(rpc.ProposeBatch), [2]any{&rpc.BatchRequest{}, &rpc.BatchReply{}}},
 	} {
 		if pair, ok := v.value.([2]any); ok {
 			fmt.Fprintf(&out, "%s\n  %s\n  %s\n", v.name, encoded(t, pair[0]), encoded(t, pair[1]))
