@@ -54,13 +54,39 @@ func (i *IPAM) reserveServices(ctx context.Context, addrs map[netip.Addr]cluster
 		return err
 	}
 
+	var refusal error
 	for p, inPool := range missing {
-		if err := i.reserveBatch(ctx, p, inPool); err != nil {
-			return fmt.Errorf("reserve the service addresses in subnet %s: %w", p.key, err)
+		err := i.reserveBatch(ctx, p, i.leasedLast(p, inPool))
+		if err == nil {
+			continue
+		}
+
+		err = fmt.Errorf("reserve the service addresses in subnet %s: %w", p.key, err)
+		if !isRefusal(err) {
+			return fmt.Errorf("%w; another attempt continues with the remaining addresses", err)
+		}
+
+		refusal = err
+	}
+
+	return refusal
+}
+
+// leasedLast moves the addresses to the end that another host has leased since the recall. The other addresses are then
+// reserved before the first refusal, so that host cannot lease them after the next recall.
+func (i *IPAM) leasedLast(p *pool, addrs []netip.Addr) []netip.Addr {
+	state := i.cfg.Ledger.State()
+
+	var free, leased []netip.Addr
+	for _, a := range addrs {
+		if l, ok := state.Leases.Covering(p.key, a); ok && l.Holder != i.cfg.Host {
+			leased = append(leased, a)
+		} else {
+			free = append(free, a)
 		}
 	}
 
-	return nil
+	return append(free, leased...)
 }
 
 // checkService checks that an address can be a service address, and reports whether it is already reserved.

@@ -87,6 +87,30 @@ func TestReserveServicesTogether(t *testing.T) {
 	}
 }
 
+// TestHolderLeasesAhead simulates release 0.6.0, which leases the next block as soon as a recall leaves it short of addresses.
+func TestHolderLeasesAhead(t *testing.T) {
+	l := newLab(t, "h1", "h2")
+	h1, h2 := l.hosts[0], l.hosts[1]
+
+	id := must[string](t)(h1.network("10.0.0.0/24", "", ""))
+	must[string](t)(h2.network("10.0.0.0/24", "", ""))
+
+	h1.afterRecall = func() {
+		if err := h1.blocks.lease(t.Context(), h1.get(keyOf(id)), netip.Prefix{}, 8); err != nil {
+			t.Error(err)
+		}
+	}
+
+	var services []netip.Addr
+	for a := addr("10.0.0.2"); len(services) < 64; a = a.Next() {
+		services = append(services, a)
+	}
+
+	if err := reserveServices(h2, id, services...); err != nil {
+		t.Fatal(err)
+	}
+}
+
 func TestSlowHolderIsNotDeclaredDead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
