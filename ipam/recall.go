@@ -154,9 +154,11 @@ func (b *blockManager) explainRecall(p *pool, a netip.Addr, holder cluster.HostI
 		return err
 	}
 
-	name := b.cfg.Ledger.State().HostName(holder)
+	state := b.cfg.Ledger.State()
+	name := state.HostName(holder)
+
 	remedy := "one of the hosts may be overloaded, so try again, and run `isthmus status` if the error persists"
-	if !b.cfg.Peers.IsAlive(holder) {
+	if !b.cfg.Peers.IsAlive(holder) || state.Hosts[holder].Replaced != "" {
 		remedy = fmt.Sprintf("choose another address or bring %s back online; if the host is permanently gone, `isthmus node rm %s --dead` releases its addresses", name, name)
 	}
 
