@@ -268,6 +268,8 @@ func (r *Replica) Close() error {
 		}
 		cancel()
 	}
+	r.ready.Store(false) // Raft would queue further proposals and never answer them.
+
 	var errs []error
 	r.Store.Stop()
 	if r.conns != nil {
