@@ -53,7 +53,7 @@ func (input Input) hasAllRecords() bool { return !input.GossipPending && input.F
 // directory returns the containers that may use their addresses in a network, including those on failed hosts.
 func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Record) *policy.Directory {
 	d := &policy.Directory{Complete: input.hasAllRecords(), Domains: s.usedDomains()}
-	services := s.Options.Services.Services()
+	services := s.Services.Services()
 
 	add := func(r cluster.Record, addrs []netip.Addr) {
 		hasAllNames := r.HasAllNames()
