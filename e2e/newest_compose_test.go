@@ -78,8 +78,9 @@ var (
 	// The hook needs the rights of its service, and runs long enough to become a backend.
 	withHook = []string{
 		"    stop_signal:", `    depends_on: [db]
+    volumes: [/srv/hooks:/hooks]
     pre_start:
-      - command: sh -c 'box tcp --timeout 30s db && sleep 5'
+      - command: sh -c 'box tcp --timeout 30s db && sleep 5 && echo ran >>/hooks/log'
     stop_signal:`,
 		"\nservices:", `
 services:
@@ -135,20 +136,21 @@ func TestEnginesRollingVariations(t *testing.T) {
 }
 
 func updateSlowBackends(t *testing.T, s *site, step *manualStep) {
-	const proxy = "http://127.0.0.1:8080/"
+	proxy := func(h *lab.Host) string { return "http://" + h.IP().String() + ":8080/" }
 
 	var streams []func() []string
 	for _, h := range s.Hosts() {
-		awaitPrints(t, h, "box get "+proxy, "status=0")
+		awaitPrints(t, h, "box get "+proxy(h), "status=0")
 
 		for _, path := range []string{"short", "qualified", "absolute"} {
-			streams = append(streams, requestStream(t, run(t, h, path, "host"), proxy+path))
+			streams = append(streams, requestStream(t, run(t, h, path, "bridge"), proxy(h)+path))
 		}
 	}
 
 	for _, h := range s.Hosts() {
-		slow := begin(t, h, "sh", "-c", "echo ready; for i in $(seq 12); do curl -s -o /dev/null -w '%{size_download}\n' "+proxy+"slow & done | grep -cx 3501")
+		slow := begin(t, h, "sh", "-c", "echo ready; for i in $(seq 12); do curl -s -o /dev/null -w '%{size_download}\n' "+proxy(h)+"slow & done | grep -cx 3501")
 		step.run(h, "rolling.yml", "/srv/rolling.yml")
+		awaitPrints(t, h, "cat /srv/hooks/log", "ran\nran\n")
 
 		if complete, err := slow.wait(time.Minute); complete != "12" {
 			t.Errorf("%s of 12 slow responses were complete: %v", complete, err)

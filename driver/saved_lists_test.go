@@ -1,0 +1,24 @@
+package driver
+
+import (
+	"maps"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/policy"
+)
+
+func TestConfiguredLists(t *testing.T) {
+	got := configuredLists([]EndpointOptions{
+		{"db", "back", map[string]string{"allow_from": "Web:5432, backup"}},
+		{"db", "front", map[string]string{"com.docker.network.endpoint.ifname": "lan"}},
+		{"invalid", "back", map[string]string{"allow_from": "5432", "allow_to": ""}},
+	})
+
+	want := map[string]policy.Lists{
+		"db back":      {From: "web:5432 backup"},
+		"invalid back": {From: policy.None, To: policy.None},
+	}
+	if !maps.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
