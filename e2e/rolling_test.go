@@ -4,8 +4,6 @@ package e2e
 
 import (
 	"os"
-	"os/exec"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -73,34 +71,4 @@ func testRollingUpdate(t *testing.T, s *site) {
 
 		s.awaitHealthy(t)
 	})
-}
-
-// buildNginx builds the image nginx:alpine from this machine's nginx. Its default server answers with the host name.
-func buildNginx(t *testing.T, h *lab.Host) {
-	const program = "/usr/sbin/nginx"
-
-	libraries, err := exec.Command("ldd", program).Output()
-	if err != nil {
-		t.Fatalf("list the libraries of nginx: %v", err)
-	}
-
-	files := map[string]string{
-		"/etc/passwd":                    "root:x:0:0::/:/bin/sh\n",
-		"/etc/group":                     "root:x:0:\n",
-		"/var/lib/nginx/empty":           "",
-		"/etc/nginx/nginx.conf":          "user root; pid /nginx.pid; events {} http { access_log off; include conf.d/*.conf; }",
-		"/etc/nginx/conf.d/default.conf": `server { listen 80; return 200 "$hostname\n"; }`,
-	}
-
-	for _, path := range append(regexp.MustCompile(`/\S+`).FindAllString(string(libraries), -1), program) {
-		content, err := os.ReadFile(path)
-		files[path] = lab.Must(t)(string(content), err)
-	}
-
-	for path, content := range files {
-		lab.Must(t)("", h.WriteFile("/srv/nginx"+path, content, 0o755))
-	}
-
-	sh(t, h, `set -e; id=$(docker create `+lab.Image+` nginx -g 'daemon off;'); docker cp /srv/nginx/. $id:/
-		docker commit -c 'ENV PATH=/usr/sbin:/usr/bin:/bin' $id nginx:alpine; docker rm $id`)
 }
