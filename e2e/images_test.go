@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
@@ -47,9 +48,7 @@ func programFiles(t *testing.T, program string) map[string]string {
 		return lab.Must(t)(string(content), err)
 	}
 
-	files := map[string]string{"/etc/passwd": "root:x:0:0::/:/bin/sh\n", "/etc/group": "root:x:0:\n"}
-	files["/usr/sbin/"+filepath.Base(program)] = read(program)
-
+	files := map[string]string{"/usr/sbin/" + filepath.Base(program): read(program)}
 	for _, path := range sharedLibraries(t, program) {
 		files[path] = read(path)
 	}
@@ -67,8 +66,15 @@ func sharedLibraries(t *testing.T, program string) []string {
 	defer file.Close()
 
 	// ldd fails for a static program.
-	if file.Section(".interp") == nil {
+	section := file.Section(".interp")
+	if section == nil {
 		return nil
+	}
+
+	// ldd omits the loader of a program that needs no library.
+	loader, err := section.Data()
+	if err != nil {
+		t.Fatalf("find the loader of %s: %v", program, err)
 	}
 
 	out, err := exec.Command("ldd", program).Output()
@@ -76,7 +82,9 @@ func sharedLibraries(t *testing.T, program string) []string {
 		t.Fatalf("list the libraries of %s: %v", program, err)
 	}
 
-	return regexp.MustCompile(`/\S+`).FindAllString(string(out), -1)
+	libraries := regexp.MustCompile(`/\S+`).FindAllString(string(out), -1)
+
+	return append(libraries, strings.TrimRight(string(loader), "\x00"))
 }
 
 // commitImage adds files and one Dockerfile instruction to the lab's image. The result stands in for a public image,
