@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // TestFloatingAddress follows the manual with examples/floating.yml.
@@ -141,7 +142,7 @@ func (f *floatingSite) stopServer(t *testing.T) {
 
 	docker(t, f.standby(), "start", f.server())
 	f.awaitState(t, f.standby(), "BACKUP")
-	f.awaitHealthy(t)
+	f.checkStatus(t)
 }
 
 // stopPlugins moves the address while no plugin runs, so that one plugin finds the address on its host when it starts.
@@ -178,7 +179,7 @@ func (f *floatingSite) failHost(t *testing.T) {
 	if f.sharedNamespace {
 		// Whether the server starts at boot is a race in Docker. After this restart, it certainly needs the remedy.
 		docker(t, failed, "restart", f.keepalived())
-		f.awaitState(t, failed, "FAULT")
+		awaitPrints(t, failed, "docker exec "+f.keepalived()+" wget -qO- http://127.0.0.1/", "refused")
 		follow(t, "floating-address.md", "After keepalived restarts", func(step *manualStep) { step.run(failed, f.file(), "/srv/"+f.file()) })
 	}
 
@@ -241,8 +242,32 @@ func (f *floatingSite) awaitSettled(t *testing.T) {
 	}
 
 	f.awaitAnswer(t)
-	f.awaitHealthy(t)
+	f.checkStatus(t)
 	f.checkUnderlay(t)
+}
+
+// checkStatus checks that no host has a problem with the floating address, and waits until other problems have cleared.
+func (f *floatingSite) checkStatus(t *testing.T) {
+	t.Helper()
+
+	for _, h := range f.Hosts() {
+		eventually(t, time.Minute, func() (err error) {
+			var status struct{ Problems []problem.Problem }
+			lab.Must(t)("", decode(lab.Must(t)(isthmus(t.Context(), h, "status", "--json")), &status))
+
+			for _, p := range status.Problems {
+				switch {
+				case !strings.Contains(p.String(), f.address):
+					err = fmt.Errorf("%s reports: %s", h.Name, p)
+				case f.sharedNamespace && p.Code == problem.AddressFound: // The manual describes this exception.
+				default:
+					t.Fatalf("%s reports: %s", h.Name, p)
+				}
+			}
+
+			return err
+		})
+	}
 }
 
 func (f *floatingSite) checkUnderlay(t *testing.T) {

@@ -30,6 +30,9 @@ services:
 configs:
   keepalived:
     content: |
+      global_defs {
+        enable_script_security
+      }
       vrrp_script web {
         script "/bin/busybox wget -qO /dev/null http://127.0.0.1:80/"
         user root
