@@ -103,6 +103,11 @@ func TestEnginesRollingUpdate(t *testing.T) {
 	testRollingUpdate(t, s)
 }
 
+func TestEnginesTraefik(t *testing.T) {
+	t.Parallel()
+	testTraefik(t, newSite(t, lab.Config{Hosts: 2, Engine: "moby"}))
+}
+
 func TestEnginesPolicy(t *testing.T) {
 	t.Parallel()
 	testPolicy(t, "moby")
