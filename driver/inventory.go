@@ -361,7 +361,7 @@ func (i *inventory) withLeases(f plan.FoundInterface, input plan.Input, networks
 func (i *inventory) adoptAddresses(found []plan.FoundInterface, input plan.Input, networks []intent.Merged) {
 	for _, f := range found {
 		n, _ := input.NetworkOf(f, networks)
-		for _, p := range f.Addrs {
+		for _, p := range assignedAddrs(f, i.store.Intent()) {
 			pool, ok := n.PoolOf(p.Addr())
 			if !ok { // the network is unknown
 				pool = cluster.PoolKey{Prefix: f.Subnet(p)}
@@ -374,4 +374,19 @@ func (i *inventory) adoptAddresses(found []plan.FoundInterface, input plan.Input
 			}
 		}
 	}
+}
+
+// assignedAddrs returns the addresses of an interface that IPAM may have assigned. If the endpoint is known, the container
+// has added the other addresses itself, as keepalived does.
+func assignedAddrs(f plan.FoundInterface, in *intent.Intent) []netip.Prefix {
+	for _, e := range in.Endpoints {
+		isOther := func(p netip.Prefix) bool { return !slices.Contains(e.IPs(), p.Addr()) }
+		own := slices.DeleteFunc(slices.Clone(f.Addrs), isOther)
+
+		if f.Is(e) && len(own) > 0 {
+			return own
+		}
+	}
+
+	return f.Addrs
 }

@@ -256,12 +256,9 @@ func (f *floatingSite) checkStatus(t *testing.T) {
 			lab.Must(t)("", decode(lab.Must(t)(isthmus(t.Context(), h, "status", "--json")), &status))
 
 			for _, p := range status.Problems {
-				switch {
-				case !strings.Contains(p.String(), f.address):
-					err = fmt.Errorf("%s reports: %s", h.Name, p)
-				case f.sharedNamespace && p.Code == problem.AddressFound: // The manual describes this exception.
-				default:
-					t.Fatalf("%s reports: %s", h.Name, p)
+				err = fmt.Errorf("%s reports: %s", h.Name, p)
+				if strings.Contains(p.String(), f.address) {
+					t.Fatal(err)
 				}
 			}
 
