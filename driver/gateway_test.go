@@ -310,7 +310,6 @@ func TestHostReachesOneOfTwo(t *testing.T) {
 
 // fakeContainers is an engine that is starting one container.
 type fakeContainers struct {
-	absent
 	name     string
 	bridge   bool
 	networks []string
@@ -322,6 +321,14 @@ func (s *fakeContainers) Name(cluster.PoolKey, netip.Addr) string { return s.nam
 func (s *fakeContainers) SocketMasked() bool { return false }
 
 func (s *fakeContainers) Attachments(context.Context) ([]Attachment, error) { return nil, nil }
+
+func (s *fakeContainers) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) {
+	return nil, nil
+}
+
+func (s *fakeContainers) FollowComposeOptions(context.Context, func([]EndpointOptions) error) error {
+	return errors.ErrUnsupported
+}
 
 func (s *fakeContainers) Subnets(context.Context) ([]netip.Prefix, error) { return nil, s.err }
 
