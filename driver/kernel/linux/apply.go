@@ -23,11 +23,16 @@ func (k *Kernel) Dump(ctx context.Context) (kernel.State, error) { return k.Dump
 func (k *Kernel) DumpExcept(ctx context.Context, skip map[string]bool) (kernel.State, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	state := kernel.State{}
-	links, err := k.dumpLinks(ctx, state)
-	if err == nil {
-		err = k.dumpPeers(state)
+
+	all, err := k.listLinks(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("read kernel state: list interfaces: %w", err)
 	}
+
+	state := kernel.State{}
+	links := dumpLinks(all, state)
+
+	err = k.dumpPeers(state)
 	if err == nil && len(links.ours) > 0 {
 		if err = k.dumpEntries(ctx, state, links, skip); err == nil {
 			err = k.dumpAddrs(ctx, state, links.ours)
@@ -40,7 +45,7 @@ func (k *Kernel) DumpExcept(ctx context.Context, skip map[string]bool) (kernel.S
 		err = k.dumpHostRules(ctx, state)
 	}
 	if err == nil {
-		err = k.firewall.read(func(conn *nftconn.Conn) error { return k.firewall.dump(conn, state) })
+		err = k.firewall.read(func(conn *nftconn.Conn) error { return k.firewall.dump(conn, state, all) })
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read kernel state: %w", err)

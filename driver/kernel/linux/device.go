@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -24,7 +25,7 @@ import (
 // Links implements Kernel.
 func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 	k.mu.Lock()
-	links, err := retry(ctx, k.handle.LinkList)
+	links, err := k.listLinks(ctx)
 	var addrs []netlink.Addr
 	if err == nil {
 		addrs, err = retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(nil, netlink.FAMILY_ALL) })
@@ -59,14 +60,14 @@ func (k *Kernel) Links(ctx context.Context) ([]kernel.Device, error) {
 			children[l.Attrs().ParentIndex] = append(children[l.Attrs().ParentIndex], c)
 		}
 	}
-	var out []kernel.Device
+	out := make([]kernel.Device, 0, len(links))
 	for _, l := range links {
 		a := l.Attrs()
 		d := kernel.Device{
 			Name: a.Name, Index: a.Index, Kind: kinds[a.Index], MTU: a.MTU, Loopback: a.RawFlags&unix.IFF_LOOPBACK != 0,
 			Up: a.RawFlags&unix.IFF_UP != 0, Carrier: a.RawFlags&unix.IFF_LOWER_UP != 0,
 			Master: names[a.MasterIndex], MasterKind: kinds[a.MasterIndex], Ours: isOurs(l, names),
-			Wireless: wireless[a.Index], Driver: k.driverOf(a.Name),
+			Wireless: wireless[a.Index], Driver: k.driverOf(l),
 			Addrs: held[a.Index], Children: children[a.Index],
 		}
 		if len(a.HardwareAddr) == len(d.MAC) && a.EncapType == "ether" {
@@ -154,8 +155,12 @@ func (s sandboxes) addSandboxChildren(ctx context.Context, children map[int][]ke
 }
 
 // driverOf returns the name of an interface's driver, or "" if the interface does not report one.
-func (k *Kernel) driverOf(name string) string {
-	info, err := unix.IoctlGetEthtoolDrvinfo(k.packetSocket, name)
+func (k *Kernel) driverOf(l netlink.Link) string {
+	if l.Type() == string(kernel.Veth) { // Each container has one.
+		return l.Type()
+	}
+
+	info, err := unix.IoctlGetEthtoolDrvinfo(k.packetSocket, l.Attrs().Name)
 	if err != nil {
 		return ""
 	}
@@ -178,7 +183,7 @@ func (k *Kernel) LinkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 
 func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error) {
 	if to.IsValid() {
-		own, err := retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(nil, netlink.FAMILY_ALL) })
+		own, err := retry(ctx, func() ([]netlink.Addr, error) { return k.handle.AddrList(nil, nl.GetIPFamily(to.AsSlice())) })
 		if err != nil {
 			return kernel.UnderlayLink{}, err
 		}

@@ -1,28 +1,21 @@
 package linux
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
-	"os"
-	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
-	"github.com/sirupsen/logrus"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/fastpath"
-	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -39,7 +32,8 @@ type fastLinks struct {
 	mu       sync.Mutex
 	failed   error // result of the latest self-test
 	checked  time.Time
-	attached map[int]bool // indexes of the interfaces with programs; nil until those of an earlier process are cleaned up
+	attached map[int]bool                  // indexes of the interfaces with programs; nil until those of an earlier process are cleaned up
+	working  map[string]*netlink.LinkAttrs // the interfaces on which the last call enabled the fast path, by name
 }
 
 // SetFastLinks implements Kernel.
@@ -89,81 +83,169 @@ func (f *fastLinks) load(ctx context.Context) error {
 // attach attaches the programs to the given interfaces, except those with a conflict, and detaches them from all other
 // interfaces.
 func (f *fastLinks) attach(ctx context.Context, links []kernel.FastLink) (out []kernel.FastLink, err error) {
-	all, err := retry(ctx, netlink.LinkList)
-	if err != nil {
-		return nil, fmt.Errorf("list interfaces: %w", err)
-	}
-	qdiscs, err := retry(ctx, fastpath.ListQdiscs)
-	if err != nil {
+	pass := fastPass{fastLinks: f, previous: f.working, bridges: map[int]string{}}
+	f.working = map[string]*netlink.LinkAttrs{}
+
+	if err := f.assumeAllAttached(ctx); err != nil {
 		return nil, err
 	}
-	wanted := map[string]kernel.FastLink{}
-	for _, l := range links {
-		wanted[l.Dev] = l
+	if pass.qdiscs, err = retry(ctx, fastpath.ListQdiscs); err != nil {
+		return nil, err
 	}
-	attached, devices := map[int]bool{}, map[netip.Prefix]uint32{}
+
 	var errs []error
-	for _, link := range all {
-		a := link.Attrs()
-		if l, want := wanted[a.Name]; want {
-			if l.DisabledReason, err = fastPathConflict(f.programs.Load(), qdiscs, a, fastKind(l)); err == nil && l.DisabledReason == "" {
-				attached[a.Index] = true
-				err = f.programs.Load().Attach(a.Index, fastKind(l))
-			}
-			if err == nil {
-				out = append(out, l)
-			} else if ignoreNoDevice(err) != nil {
-				errs = append(errs, fmt.Errorf("%s: %w", a.Name, err))
-			}
-			for _, subnet := range l.Encrypted {
-				devices[subnet] = uint32(a.Index)
-			}
+	devices := map[netip.Prefix]uint32{}
+
+	for _, l := range links {
+		link, reason, err := pass.enable(l)
+		if isNotFound(err) {
+			continue
 		}
-		if !attached[a.Index] && (f.attached == nil || f.attached[a.Index]) {
-			errs = append(errs, ignoreNoDevice(fastpath.Detach(a.Index)))
+		if err != nil {
+			errs = append(errs, fmt.Errorf("%s: %w", l.Dev, err))
+			continue
+		}
+
+		l.DisabledReason = reason
+		out = append(out, l)
+
+		if reason == "" {
+			f.working[l.Dev] = link
+		}
+		for _, subnet := range l.Encrypted {
+			devices[subnet] = uint32(link.Index)
 		}
 	}
-	f.attached = attached
-	if _, want := wanted[kernel.WireGuardLink]; want {
+
+	errs = append(errs, f.detachOthers())
+
+	if slices.ContainsFunc(links, func(l kernel.FastLink) bool { return l.Dev == kernel.WireGuardLink }) {
 		blocks, err := f.blocks()
 		if err == nil {
 			err = f.programs.Load().SetBlocks(blocks, devices)
 		}
 		errs = append(errs, err)
 	}
+
 	return out, errors.Join(errs...)
 }
 
-// fastPathConflict returns the FastLink.DisabledReason for an interface, or "" if the fast path can be used on it.
-func fastPathConflict(programs *fastpath.Programs, qdiscs fastpath.Qdiscs, link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
-	what, err := programs.FindConflict(qdiscs, link.Index, kind)
-	where := link.Name
-	if err == nil && what == "" && kind == fastpath.Veth && link.MasterIndex != 0 {
-		what, err = programs.FindConflict(qdiscs, link.MasterIndex, fastpath.Bridge)
-		where = "the bridge of " + link.Name
+// assumeAllAttached initializes attached, because an earlier process may have left programs on any interface.
+func (f *fastLinks) assumeAllAttached(ctx context.Context) error {
+	if f.attached != nil {
+		return nil
 	}
-	switch {
-	case what != "":
-		return what + " on " + where + " must see every packet", err
-	case kind == fastpath.Veth && peerMTU(link) < link.MTU: // a veth drops oversized packets, but bpf_redirect_peer does not
-		return "the container attached to " + link.Name + " has a lower MTU than its network", err
+
+	all, err := f.listLinks(ctx)
+	if err != nil {
+		return fmt.Errorf("list interfaces: %w", err)
 	}
-	return "", err
+
+	f.attached = map[int]bool{}
+	for _, l := range all {
+		f.attached[l.Attrs().Index] = true
+	}
+
+	return nil
+}
+
+// detachOthers detaches the programs from the interfaces that are not in working.
+func (f *fastLinks) detachOthers() error {
+	others := f.attached
+	f.attached = make(map[int]bool, len(f.working))
+
+	for _, link := range f.working {
+		f.attached[link.Index] = true
+		delete(others, link.Index)
+	}
+
+	var errs []error
+	for index := range others {
+		if err := fastpath.Detach(index); !isNotFound(err) {
+			errs = append(errs, err)
+		}
+	}
+
+	return errors.Join(errs...)
+}
+
+// fastPass holds what one call of attach reads only once.
+type fastPass struct {
+	*fastLinks
+	previous map[string]*netlink.LinkAttrs // working, as of the previous call
+	qdiscs   fastpath.Qdiscs
+	bridges  map[int]string // the conflict on each bridge, by index
+}
+
+// enable attaches the programs to an interface, or returns the FastLink.DisabledReason.
+func (p fastPass) enable(l kernel.FastLink) (link *netlink.LinkAttrs, reason string, err error) {
+	if link := p.previous[l.Dev]; link != nil && l.Unchanged {
+		reason, err = p.bridgeConflict(link)
+		return link, reason, err
+	}
+
+	found, err := p.getLink(0, nl.NewRtAttr(unix.IFLA_IFNAME, nl.ZeroTerminated(l.Dev)))
+	if err != nil {
+		return nil, "", err
+	}
+
+	link = found.Attrs()
+	if reason, err := p.conflict(link, fastKind(l)); reason != "" || err != nil {
+		return link, reason, err
+	}
+
+	p.attached[link.Index] = true
+
+	return link, "", p.programs.Load().Attach(link.Index, fastKind(l))
+}
+
+// conflict returns the FastLink.DisabledReason for an interface, or "" if the fast path can be used on it.
+func (p fastPass) conflict(link *netlink.LinkAttrs, kind fastpath.Kind) (string, error) {
+	what, err := p.programs.Load().FindConflict(p.qdiscs, link.Index, kind)
+	if what != "" {
+		return what + " on " + link.Name + " must see every packet", err
+	}
+	if err != nil || kind != fastpath.Veth {
+		return "", err
+	}
+
+	if reason, err := p.bridgeConflict(link); reason != "" || err != nil {
+		return reason, err
+	}
+	if p.peerMTU(link) < link.MTU { // a veth drops oversized packets, but bpf_redirect_peer does not
+		return "the container attached to " + link.Name + " has a lower MTU than its network", nil
+	}
+
+	return "", nil
+}
+
+// bridgeConflict is like conflict for the bridge of a veth.
+func (p fastPass) bridgeConflict(port *netlink.LinkAttrs) (reason string, err error) {
+	what, isKnown := p.bridges[port.MasterIndex]
+	if !isKnown && port.MasterIndex != 0 {
+		if what, err = p.programs.Load().FindConflict(p.qdiscs, port.MasterIndex, fastpath.Bridge); err != nil {
+			return "", err
+		}
+
+		p.bridges[port.MasterIndex] = what
+	}
+
+	if what == "" {
+		return "", nil
+	}
+
+	return what + " on the bridge of " + port.Name + " must see every packet", nil
 }
 
 // peerMTU returns the MTU of a veth's peer in the peer's network namespace. If the peer cannot be found, it returns the
 // MTU of link itself.
-func peerMTU(link *netlink.LinkAttrs) int {
-	r := nl.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_ACK)
-	r.AddData(&nl.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(link.ParentIndex)}})
-	r.AddData(nl.NewRtAttr(unix.IFLA_TARGET_NETNSID, nl.Uint32Attr(uint32(link.NetNsID))))
-	answers, _ := r.Execute(unix.NETLINK_ROUTE, 0)
-	for _, answer := range answers {
-		if peer, err := netlink.LinkDeserialize(nil, answer); err == nil {
-			return peer.Attrs().MTU
-		}
+func (a *access) peerMTU(link *netlink.LinkAttrs) int {
+	peer, err := a.getLink(link.ParentIndex, nl.NewRtAttr(unix.IFLA_TARGET_NETNSID, nl.Uint32Attr(uint32(link.NetNsID))))
+	if err != nil {
+		return link.MTU
 	}
-	return link.MTU
+
+	return peer.Attrs().MTU
 }
 
 func fastKind(l kernel.FastLink) fastpath.Kind {
@@ -174,14 +256,6 @@ func fastKind(l kernel.FastLink) fastpath.Kind {
 }
 
 var fastKinds = map[kernel.Kind]fastpath.Kind{"": fastpath.Wire, kernel.Veth: fastpath.Veth, kernel.VXLAN: fastpath.VXLAN, kernel.WireGuard: fastpath.WireGuard}
-
-// ignoreNoDevice returns nil if err means that the interface no longer exists, and err otherwise.
-func ignoreNoDevice(err error) error {
-	if errors.Is(err, unix.ENODEV) {
-		return nil
-	}
-	return err
-}
 
 // FastPackets implements Kernel.
 func (f *fastLinks) FastPackets() (out, in uint64) {
@@ -197,192 +271,4 @@ func (f *fastLinks) close() {
 	if p := f.programs.Load(); p != nil {
 		p.Close()
 	}
-}
-
-// checkTimeout limits each packet exchange of the fast path self-test, which normally takes about 50 ms. It excludes
-// loading the programs and kernel modules, which can take seconds on a busy host.
-const checkTimeout = 5 * time.Second
-
-// checkFastPath is the fast path self-test. Kernel version numbers are a poor indicator of BPF support, so it sends
-// real packets through the fast path in three temporary network namespaces:
-//
-//	container 10.0.0.2 - 10.0.0.1 host 10.0.1.1 - 10.0.1.2 remote
-//	                 10.0.2.1 host  (VXLAN)   10.0.2.2 remote
-func checkFastPath(ctx context.Context, log logrus.FieldLogger) (err error) {
-	var namespaces [3]*os.File
-	for i := range namespaces {
-		if namespaces[i], err = newNamespace(); err != nil {
-			return err
-		}
-		defer namespaces[i].Close()
-	}
-	container, host, remote := namespaces[0], namespaces[1], namespaces[2]
-	var programs *fastpath.Programs
-	if err := sandbox.Enter(int(host.Fd()), func() (err error) { programs, err = fastpath.Load(log); return err }); err != nil {
-		return err
-	}
-	defer programs.Close()
-	if err := sandbox.Enter(int(host.Fd()), func() error { return setUpTestHost(programs, int(container.Fd()), int(remote.Fd())) }); err != nil {
-		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
-	}
-	if err := sandbox.Enter(int(container.Fd()), func() error {
-		if err := addAddress("eth0", "10.0.0.2/24"); err != nil {
-			return err
-		}
-		return netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 0, 1)})
-	}); err != nil {
-		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
-	}
-	var echo net.PacketConn
-	if err := sandbox.Enter(int(remote.Fd()), func() (err error) {
-		if err = errors.Join(addAddress("eth0", "10.0.1.2/24"), netlink.RouteAdd(&netlink.Route{Gw: net.IPv4(10, 0, 1, 1)}), addTestTunnel(10, 0, 1, 2)); err == nil {
-			echo, err = net.ListenPacket("udp4", ":7")
-		}
-		return err
-	}); err != nil {
-		return fmt.Errorf("create interfaces for the fast path self-test: %w", err)
-	}
-	defer echo.Close()
-	go func() {
-		b := make([]byte, 100)
-		for {
-			n, from, err := echo.ReadFrom(b)
-			if err != nil {
-				return
-			}
-			_, _ = echo.WriteTo(b[:n], from)
-		}
-	}()
-	var outBefore, inBefore uint64
-	for _, path := range []struct {
-		name, to string
-		from     *os.File
-	}{{"routed packets", "10.0.1.2:7", container}, {"tunnels", "10.0.2.2:7", host}} {
-		var c net.Conn
-		if err := sandbox.Enter(int(path.from.Fd()), func() (err error) { c, err = net.Dial("udp4", path.to); return err }); err != nil {
-			return fmt.Errorf("fast path self-test with %s: %w", path.name, err)
-		}
-		err := sendUntil(ctx, c, func() bool {
-			out, in := programs.PacketCounts()
-			return out > outBefore+10 && in > inBefore+10
-		})
-		c.Close()
-		if err != nil {
-			return fmt.Errorf("fast path self-test with %s: %w", path.name, err)
-		}
-		outBefore, inBefore = programs.PacketCounts()
-	}
-	log.Debug("the fast path self-test passed")
-	return nil
-}
-
-// newNamespace creates a network namespace. The namespace exists until the returned file and all sockets opened in it
-// are closed.
-func newNamespace() (ns *os.File, err error) {
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		runtime.LockOSThread() // deliberately never unlocked; see sandbox.Enter
-		if unix.Gettid() == unix.Getpid() {
-			defer runtime.UnlockOSThread()
-			ns, err = newNamespace()
-			return
-		}
-		if err = unix.Unshare(unix.CLONE_NEWNET); err == nil {
-			ns, err = os.Open("/proc/thread-self/ns/net")
-		}
-	}()
-	<-done
-	if err != nil {
-		return nil, fmt.Errorf("create network namespace: %w", err)
-	}
-	return ns, nil
-}
-
-// setUpTestHost creates the interfaces of the self-test's host namespace and attaches the programs to them.
-func setUpTestHost(programs *fastpath.Programs, container, remote int) error {
-	for _, l := range []struct {
-		name, address string
-		other         int
-		kind          fastpath.Kind
-	}{{"c0", "10.0.0.1/24", container, fastpath.Veth}, {"u0", "10.0.1.1/24", remote, fastpath.Wire}} {
-		pair := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: l.name}, PeerName: "eth0", PeerNamespace: netlink.NsFd(l.other)}
-		if err := errors.Join(netlink.LinkAdd(pair), addAddress(l.name, l.address), writeSysctl("ipv4", l.name, "forwarding", "1"), attachTo(programs, l.name, l.kind)); err != nil {
-			return err
-		}
-	}
-	return errors.Join(addTestTunnel(10, 0, 1, 1), attachTo(programs, "v0", fastpath.VXLAN), enableConntrack())
-}
-
-// enableConntrack activates connection tracking by adding a rule that reads the connection state. The kernel tracks
-// connections only if a rule needs it.
-func enableConntrack() error {
-	return nftconn.Dialer{Timeout: nftTimeout}.Transact(func(c *nftconn.Conn) error {
-		table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyIPv4, Name: "check"})
-		chain := c.AddChain(&nftables.Chain{Table: table, Name: "check"})
-		c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Ct{Key: expr.CtKeySTATE, Register: 1}}})
-		return nil
-	})
-}
-
-func attachTo(programs *fastpath.Programs, link string, kind fastpath.Kind) error {
-	l, err := netlink.LinkByName(link)
-	if err == nil {
-		err = programs.Attach(l.Attrs().Index, kind)
-	}
-	return err
-}
-
-// addTestTunnel creates a VXLAN device between the addresses a.b.c.1 and a.b.c.2. own is the last byte of the local
-// address.
-func addTestTunnel(a, b, c, own byte) error {
-	v := &netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{Name: "v0"}, VxlanId: 1, SrcAddr: net.IPv4(a, b, c, own), Group: net.IPv4(a, b, c, 3-own), Port: 8475}
-	return errors.Join(netlink.LinkAdd(v), addAddress("v0", fmt.Sprintf("10.0.2.%d/24", own)))
-}
-
-func addAddress(link, prefix string) error {
-	l, err := netlink.LinkByName(link)
-	if err != nil {
-		return err
-	}
-	a, err := netlink.ParseAddr(prefix)
-	if err != nil {
-		return err
-	}
-	return errors.Join(netlink.AddrAdd(l, a), netlink.LinkSetUp(l))
-}
-
-// sendUntil sends packets one at a time and waits for the echo of each, until done returns true.
-func sendUntil(ctx context.Context, c net.Conn, done func() bool) error {
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
-	defer cancel()
-
-	answered, answer := 0, make([]byte, 100)
-	for n := byte(0); !done(); n++ {
-		sent := bytes.Repeat([]byte{n}, 64)
-		switch err := ctx.Err(); {
-		case errors.Is(err, context.Canceled):
-			return err
-		case err != nil:
-			return fmt.Errorf("%d packets were answered, but none took the fast path", answered)
-		}
-		if _, err := c.Write(sent); err != nil {
-			return err
-		}
-		wait := 200 * time.Millisecond // allows time for neighbor resolution
-		if err := c.SetReadDeadline(time.Now().Add(wait)); err != nil {
-			return err
-		}
-		for {
-			got, err := c.Read(answer)
-			if err != nil {
-				break // the next packet may still get through
-			}
-			if bytes.Equal(answer[:got], sent) {
-				answered++
-				break
-			}
-		}
-	}
-	return nil
 }

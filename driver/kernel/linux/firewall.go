@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/nftables"
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -18,70 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
-
-// dumpTables adds the objects in our nftables tables to state.
-func (fw *firewall) dumpTables(conn *nftconn.Conn, state kernel.State) error {
-	read, err := nftconn.ReadConsistent(fw.querier().Generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
-	if err != nil {
-		return err
-	}
-
-	maps.Copy(state, nft.Read(read))
-	maps.Copy(state, fw.omitted.guards)
-
-	return nil
-}
-
-func (fw *firewall) readTables(conn *nftconn.Conn) (map[nftables.TableFamily]nft.Contents, error) {
-	tables, err := conn.ListTables()
-	if err != nil {
-		return nil, err
-	}
-
-	read := map[nftables.TableFamily]nft.Contents{}
-	for _, t := range tables {
-		if t.Name != nft.TableName || t.Family != nftables.TableFamilyINet && t.Family != nftables.TableFamilyARP {
-			continue
-		}
-		if read[t.Family], err = fw.readTable(conn, t); err != nil {
-			return nil, fmt.Errorf("table %s: %w", t.Name, err)
-		}
-	}
-
-	return read, nil
-}
-
-func (fw *firewall) readTable(conn *nftconn.Conn, t *nftables.Table) (nft.Contents, error) {
-	c := nft.Contents{Elements: map[string][]nftables.SetElement{}, Comments: map[string][]string{}}
-	sets, err := conn.GetSets(t)
-	if err != nil {
-		return c, err
-	}
-
-	for _, s := range sets {
-		if c.Elements[s.Name], err = conn.GetSetElements(&nftables.Set{Table: t, Name: s.Name}); err != nil {
-			return c, fmt.Errorf("set %s: %w", s.Name, err)
-		}
-	}
-
-	chains, err := conn.ListChainsOfTableFamily(t.Family)
-	if err != nil {
-		return c, err
-	}
-
-	for _, chain := range chains {
-		if chain.Table.Name == t.Name {
-			c.Comments[chain.Name] = nil
-		}
-	}
-
-	rules, err := fw.rules(t, "")
-	for _, r := range rules {
-		c.Comments[r.chain] = append(c.Comments[r.chain], r.comment)
-	}
-
-	return c, err
-}
 
 // nftTimeout limits the use of one nftables socket. It is longer than the timeout of other netlink requests because it
 // covers a whole transaction or dump, which can have many thousands of messages.
@@ -92,6 +28,7 @@ type firewall struct {
 	*access
 	nft       nftconn.Dialer
 	accepted  map[kernel.Guard]bool // applied AcceptForward guards, even those without a rule; guarded by Kernel.mu; see accept.go
+	tables    tableCache
 	perPacket perPacketCache
 	omitted   omittedResets
 }
@@ -125,7 +62,7 @@ func (fw *firewall) read(fn func(conn *nftconn.Conn) error) error {
 	return fn(conn)
 }
 
-// apply performs a batch of firewall operations. It replaces our tables in a single transaction, so the host is never
+// apply performs a batch of firewall operations. It changes our tables in a single transaction, so the host is never
 // without them. tables is the error from reading or writing the tables. others holds the errors for invalid objects and
 // for settings outside the tables.
 func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others error) {
@@ -165,11 +102,7 @@ func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others e
 	}
 
 	if !maps.Equal(have, want) {
-		write := func(tables kernel.State) error {
-			return fw.nft.Transact(func(c *nftconn.Conn) error { return nft.Replace(c, tables) })
-		}
-
-		if err := fw.omitted.write(fw.log, want, write); err != nil {
+		if err := fw.omitted.write(fw.log, want, fw.writeTables); err != nil {
 			if limit := 20; len(names) > limit { // keep the error message readable
 				names = append(names[:limit], fmt.Sprintf("and %d more", len(names)-limit))
 			}
@@ -189,13 +122,13 @@ func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others e
 	return tables, errors.Join(errs...)
 }
 
-func (fw *firewall) dump(conn *nftconn.Conn, state kernel.State) error {
+func (fw *firewall) dump(conn *nftconn.Conn, state kernel.State, links []netlink.Link) error {
 	if err := fw.dumpTables(conn, state); err != nil {
 		return fmt.Errorf("nftables: %w", err)
 	}
-	if err := fw.checkSettings(state); err != nil {
-		return err
-	}
+
+	fw.checkSettings(state, links)
+
 	if err := fw.dumpAccepts(state); err != nil {
 		return fmt.Errorf("read FORWARD chains: %w", err)
 	}
@@ -241,7 +174,7 @@ func (fw *firewall) applySettings(ops []kernel.Op, before kernel.State) error {
 }
 
 // checkSettings marks objects in state as Broken if their sysctls are wrong or their bridge ports lack hairpin mode.
-func (fw *firewall) checkSettings(state kernel.State) error {
+func (fw *firewall) checkSettings(state kernel.State, links []netlink.Link) {
 	var gateways []kernel.Gateway
 	var uplinks []kernel.Uplink
 	for _, o := range state {
@@ -258,9 +191,9 @@ func (fw *firewall) checkSettings(state kernel.State) error {
 		}
 	}
 
-	missing, err := fw.needHairpin(gateways)
-	if err != nil {
-		return err
+	var missing map[string][]netlink.Link
+	if len(gateways) > 0 && needsHairpin() {
+		missing = portsWithoutHairpin(links)
 	}
 
 	for _, g := range gateways {
@@ -272,6 +205,4 @@ func (fw *firewall) checkSettings(state kernel.State) error {
 		u.Broken = !forwards(u.Dev, u.IPv6) || u.Loose && fw.isStrict(u.Dev, u.Dev)
 		state.Put(u)
 	}
-
-	return nil
 }

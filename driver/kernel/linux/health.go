@@ -213,7 +213,7 @@ func (k *Kernel) explainSocket(l kernel.Link, err error) error {
 // portOwner describes the device or program that uses the UDP port of tunnel l, as a phrase that starts with "by".
 // VXLAN devices can share a port only if their flags match (vxlan_find_sock in drivers/net/vxlan/vxlan_core.c).
 func (k *Kernel) portOwner(l kernel.Link) (owner string) {
-	links, _ := k.handle.LinkList()
+	links, _ := k.listLinks(context.Background())
 	for _, other := range links {
 		v, ok := other.(*netlink.Vxlan)
 		if !ok || v.Port != int(l.Port) || v.Name == l.Name || v.RawFlags&unix.IFF_UP == 0 {

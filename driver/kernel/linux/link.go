@@ -43,17 +43,20 @@ type linkNames struct {
 	tunnels map[int]string // our VXLAN devices
 }
 
-// dumpLinks adds our interfaces to state.
-func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (linkNames, error) {
-	links, err := retry(ctx, k.handle.LinkList)
-	if err != nil {
-		return linkNames{}, fmt.Errorf("list interfaces: %w", err)
-	}
+func namesByIndex(links []netlink.Link) map[int]string {
 	names := make(map[int]string, len(links))
 	for _, l := range links {
 		names[l.Attrs().Index] = l.Attrs().Name
 	}
-	found, ports := linkNames{names, map[int]string{}, map[int]string{}}, false
+
+	return names
+}
+
+// dumpLinks adds our interfaces among links to state.
+func dumpLinks(links []netlink.Link, state kernel.State) linkNames {
+	names := namesByIndex(links)
+
+	found := linkNames{names, map[int]string{}, map[int]string{}}
 	for _, l := range links {
 		if !isOurs(l, names) {
 			continue
@@ -63,19 +66,18 @@ func (k *Kernel) dumpLinks(ctx context.Context, state kernel.State) (linkNames, 
 			continue
 		}
 
-		state.Put(o)
-		ports = ports || o.Master != ""
 		if o.Kind != kernel.VLAN {
+			o.BlockingFlags = blockingFlags(l)
 			found.ours[l.Attrs().Index] = o.Name
 		}
 		if o.Kind == kernel.VXLAN {
 			found.tunnels[l.Attrs().Index] = o.Name
 		}
+
+		state.Put(o)
 	}
-	if ports {
-		err = k.dumpPorts(ctx, state, found.ours)
-	}
-	return found, err
+
+	return found
 }
 
 // linkOf converts a netlink.Link to a kernel.Link, and reports whether its type is supported. names maps interface

@@ -66,6 +66,9 @@ type access struct {
 	ns      netns.NsHandle
 	handle  *netlink.Handle
 	sockets map[int]*nl.SocketHandle // for requests that the library does not support, by netlink family
+	queries *routeSocket
+
+	linkDumps atomic.Uint64
 
 	packetSocket int // sends announcements; bound to no protocol, so it receives nothing
 }
@@ -103,6 +106,9 @@ func (k *Kernel) open() (err error) {
 	if err = k.handle.SetSocketTimeout(timeout); err != nil {
 		return fmt.Errorf("set netlink timeout: %w", err)
 	}
+	if k.queries, err = openRouteSocket(); err != nil {
+		return fmt.Errorf("open netlink: %w", err)
+	}
 	tv := unix.NsecToTimeval(timeout.Nanoseconds())
 	for _, family := range []int{unix.NETLINK_ROUTE, unix.NETLINK_NETFILTER, unix.NETLINK_GENERIC} {
 		s, err := nl.GetNetlinkSocketAt(netns.None(), netns.None(), family)
@@ -129,6 +135,9 @@ func (k *Kernel) Close() {
 	if k.handle != nil {
 		k.handle.Close()
 	}
+	if k.queries != nil {
+		k.queries.close()
+	}
 	for _, s := range k.sockets {
 		s.Close()
 	}
@@ -150,10 +159,10 @@ func isNotFound(err error) bool {
 func (k *Kernel) namesOf(indexes ...int) (map[int]string, error) {
 	names := map[int]string{}
 	for _, i := range indexes {
-		if i == 0 {
+		if i == 0 || names[i] != "" {
 			continue
 		}
-		l, err := k.handle.LinkByIndex(i)
+		l, err := k.getLink(i)
 		if isNotFound(err) {
 			continue
 		}

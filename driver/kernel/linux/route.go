@@ -215,14 +215,7 @@ func (k *Kernel) Destinations(ctx context.Context) ([]netip.Prefix, error) {
 
 // OtherRoutes implements Kernel.
 func (k *Kernel) OtherRoutes(ctx context.Context) ([]kernel.OtherRoute, error) {
-	links, err := retry(ctx, k.handle.LinkList)
-	if err != nil {
-		return nil, fmt.Errorf("list routes: %w", err)
-	}
-	names := map[int]string{}
-	for _, l := range links {
-		names[l.Attrs().Index] = l.Attrs().Name
-	}
+	var indexes []int // of the interface of each route
 	var out []kernel.OtherRoute
 	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
 		routes, err := k.routes(ctx, family, unix.RT_TABLE_MAIN)
@@ -234,9 +227,19 @@ func (k *Kernel) OtherRoutes(ctx context.Context) ([]kernel.OtherRoute, error) {
 			if r.Protocol == kernel.Protocol || isDefault(r) || !dst.IsValid() || dst.Addr().IsLinkLocalUnicast() || dst.Addr().IsMulticast() {
 				continue
 			}
-			out = append(out, kernel.OtherRoute{Dst: dst, Via: viaOf(r), Dev: names[routeIndex(r)], Protocol: r.Protocol.String()})
+			out = append(out, kernel.OtherRoute{Dst: dst, Via: viaOf(r), Protocol: r.Protocol.String()})
+			indexes = append(indexes, routeIndex(r))
 		}
 	}
+
+	names, err := k.namesOf(indexes...)
+	if err != nil {
+		return nil, fmt.Errorf("list routes: %w", err)
+	}
+	for i := range out {
+		out[i].Dev = names[indexes[i]]
+	}
+
 	slices.SortFunc(out, func(a, b kernel.OtherRoute) int {
 		return cmp.Or(a.Dst.Compare(b.Dst), cmp.Compare(a.String(), b.String()))
 	})

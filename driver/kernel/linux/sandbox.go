@@ -151,15 +151,13 @@ func ipNet(p netip.Prefix) *net.IPNet {
 // SandboxInterfaces implements Kernel.
 func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kernel.SandboxInterface, error) {
 	k.mu.Lock()
-	links, err := retry(ctx, k.handle.LinkList)
+	links, err := k.listLinks(ctx)
 	k.mu.Unlock()
 	if err != nil {
 		return nil, fmt.Errorf("inspect network namespaces of containers: %w", err)
 	}
-	names, hostLinks := map[int]string{}, map[int]hostLink{}
-	for _, l := range links {
-		names[l.Attrs().Index] = l.Attrs().Name
-	}
+	names := namesByIndex(links)
+	hostLinks := map[int]hostLink{}
 	for _, l := range links {
 		g := hostLink{Link: kernel.Link{Name: l.Attrs().Name}}
 		if o, ok := linkOf(l, names); ok && isOurs(l, names) {

@@ -91,7 +91,7 @@ func (k *Kernel) otherRoute(ctx context.Context, l netlink.Link) (string, error)
 
 // otherUpperLink describes a third-party interface in the host's network namespace that is stacked on lower.
 func (k *Kernel) otherUpperLink(ctx context.Context, lower netlink.Link) (string, error) {
-	links, err := retry(ctx, k.handle.LinkList)
+	links, err := k.listLinks(ctx)
 	if err != nil {
 		return "", err
 	}

@@ -92,7 +92,7 @@ func (w *watcher) watch(ctx context.Context, signal func()) error {
 	}
 	defer filter.Close()
 
-	links, err := retry(ctx, w.handle.LinkList)
+	links, err := w.listLinks(ctx)
 	if err != nil {
 		return fmt.Errorf("list interfaces: %w", err)
 	}
@@ -198,6 +198,9 @@ func (s *linkStates) isRelevant(m syscall.NetlinkMessage) bool {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
 		return s.link(m)
 	case unix.RTM_NEWQDISC, unix.RTM_DELQDISC, unix.RTM_NEWTFILTER, unix.RTM_DELTFILTER:
+		if len(m.Data) >= nl.SizeofTcMsg {
+			s.noteChange(s.links[int(nl.DeserializeTcMsg(m.Data).Ifindex)])
+		}
 		return true
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH:
 		if len(m.Data) < 12 {
@@ -257,7 +260,7 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 	if msg.Family != unix.AF_UNSPEC {
 		return before.own
 	}
-	l, err := netlink.LinkDeserialize(nil, m.Data)
+	l, err := decodeLink(m.Data)
 	if err != nil {
 		return before.own
 	}

@@ -1,4 +1,4 @@
-// Package nft translates the firewall objects of package kernel into nftables tables (Render, Replace), and
+// Package nft translates the firewall objects of package kernel into nftables tables (Render, Tables), and
 // reconstructs the objects from existing tables (Read). It performs no I/O; package linux talks to the kernel.
 // testdata/tables.nft shows the tables of a typical host.
 //

@@ -10,17 +10,14 @@ import (
 	"strings"
 
 	"github.com/google/nftables"
-	"github.com/google/nftables/binaryutil"
 	"github.com/google/nftables/expr"
-	"github.com/google/nftables/userdata"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
-	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
 // This file defines the model of our tables, which can print itself in nft syntax. sets.go generates the sets,
-// chains.go and tunnels.go generate the rules, statement.go defines the statements that rules consist of, and read.go
-// parses existing tables.
+// chains.go and tunnels.go generate the rules, statement.go defines the statements that rules consist of, read.go
+// parses existing tables, and write.go changes them.
 
 // TableName is the name of our nftables tables, in the families inet and arp.
 const TableName = "isthmus"
@@ -310,92 +307,4 @@ func checkDev(dev string) error {
 		return fmt.Errorf("%q is not a valid interface name", dev)
 	}
 	return nil
-}
-
-// Replace queues the commands on conn that replace our tables with tables that implement want. A table that would be
-// empty is deleted. Nothing changes until the caller flushes conn.
-func Replace(conn *nftconn.Conn, want kernel.State) error {
-	for _, r := range render(want) {
-		t := &nftables.Table{Name: TableName, Family: r.family}
-		conn.RemoveTable(t)
-		if r.empty() {
-			continue
-		}
-		conn.AddTable(t)
-		if err := r.write(conn, t); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// write adds the contents of r to the new table t. Chains are added first, because set elements and rules jump to them.
-func (r ruleset) write(conn *nftconn.Conn, t *nftables.Table) error {
-	chains := map[string]*nftables.Chain{}
-	policy := nftables.ChainPolicyAccept
-	for _, c := range r.chains {
-		made := &nftables.Chain{Name: c.name, Table: t}
-		if c.typ != "" {
-			made.Type, made.Hooknum, made.Priority, made.Policy = c.typ, c.hook, nftables.ChainPriorityRef(c.priority), &policy
-		}
-		chains[c.name] = conn.AddChain(made)
-	}
-	ids := map[string]uint32{}
-	for _, s := range r.sets {
-		made, err := s.describe(t)
-		if err != nil {
-			return fmt.Errorf("set %s: %w", s.name, err)
-		}
-		var elements []nftables.SetElement
-		for _, e := range s.elements {
-			one := nftables.SetElement{Key: e.key, Val: e.val, IntervalEnd: e.end}
-			if e.to != "" {
-				one.VerdictData = &expr.Verdict{Kind: e.kind, Chain: e.to}
-			}
-			elements = append(elements, one)
-		}
-		if err := conn.AddSet(made, elements); err != nil {
-			return fmt.Errorf("set %s: %w", s.name, err)
-		}
-		ids[s.name] = made.ID
-	}
-	for _, c := range r.chains {
-		for _, rule := range c.rules {
-			for _, l := range rule.lookups() {
-				l.SetID = ids[l.SetName]
-			}
-			var exprs []expr.Any
-			for _, s := range rule.statements {
-				exprs = append(exprs, s.exprs...)
-			}
-			conn.AddRule(&nftables.Rule{Table: t, Chain: chains[c.name], Exprs: exprs,
-				UserData: userdata.AppendString(nil, userdata.TypeComment, rule.comment())})
-		}
-	}
-	return nil
-}
-
-// describe converts s to the nftables library's type.
-func (s ruleSet) describe(t *nftables.Table) (*nftables.Set, error) {
-	made := &nftables.Set{Table: t, Name: s.name, Interval: s.interval, KeyByteOrder: binaryutil.BigEndian}
-	if s.native {
-		made.KeyByteOrder = binaryutil.NativeEndian
-	}
-	var err error
-	if made.KeyType, err = typeOf(s.key); err != nil {
-		return nil, err
-	}
-	made.Concatenation = len(s.key) > 1
-	if s.data != nil {
-		made.IsMap = true
-		made.DataType, err = typeOf(s.data)
-	}
-	return made, err
-}
-
-func typeOf(types []nftables.SetDatatype) (nftables.SetDatatype, error) {
-	if len(types) == 1 {
-		return types[0], nil
-	}
-	return nftables.ConcatSetType(types...)
 }
