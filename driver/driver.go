@@ -315,6 +315,7 @@ func (d *Driver) SubscribeHosts() <-chan struct{} { return d.hosts.Subscribe() }
 type intervals struct {
 	ping        time.Duration // time between two pings to the same host
 	unfenceWait time.Duration // how long a call waits for this host to be unfenced
+	orphanScan  time.Duration // time between searches of all sandboxes for objects of an earlier process
 	reconcile.Intervals
 }
 
@@ -323,9 +324,11 @@ type intervals struct {
 var defaultIntervals = intervals{
 	ping:        time.Second,
 	unfenceWait: 1500 * time.Millisecond,
+	orphanScan:  10 * time.Minute,
 	Intervals: reconcile.Intervals{
 		Resync:         10 * time.Second,
-		SandboxScan:    time.Minute,
+		Batch:          500 * time.Millisecond, // the fast path must follow a firewall change within a second
+		SandboxScan:    49 * time.Second,       // a scan can wait for Resync, and must restore an interface within a minute
 		InterfacePoll:  200 * time.Millisecond,
 		EndpointExpiry: time.Minute,
 		Retry:          250 * time.Millisecond,

@@ -29,7 +29,7 @@ func TestNewTunnelKeyIsPublished(t *testing.T) {
 	h.driverKernel = unwatched{h.kernel}
 	h.secret = cluster.WireGuardKey{1}
 	rare := fastIntervals
-	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
+	rare.Resync, rare.SandboxScan, rare.orphanScan = time.Hour, time.Hour, time.Hour
 	h.start(rare)
 	t.Cleanup(func() { h.stop() })
 	h.ok(h.CreateNetwork(t.Context(), request("app", []string{"10.1.0.0/16"}, "encrypt=wireguard")))

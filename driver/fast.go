@@ -6,7 +6,6 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/sirupsen/logrus"
 
@@ -37,6 +36,7 @@ type fastPath struct {
 	networkReason map[uint32]string            // why a network uses the kernel path, by network ID
 	hostReason    string                       // why all networks use the kernel path
 	linkReason    map[string]string            // why an interface uses the kernel path, by name
+	changedLinks  map[string]bool              // interfaces that changed since the last apply; nil stands for all
 }
 
 // plan selects the fast path interfaces for the given networks. A network stays on the kernel path if a firewall rule
@@ -94,12 +94,36 @@ func (f *fastPath) excludeFiltered(ctx context.Context, input plan.Input, segmen
 	}
 }
 
-// reconciled is called after each reconcile, when the planned interfaces exist.
-func (f *fastPath) reconciled() { notify.Send(f.changed) }
+// reconciled is called after each reconcile, when the planned interfaces exist. See reconcile.Driver for changed.
+func (f *fastPath) reconciled(changed map[string]bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 
-// fastApplyInterval is the minimum time between two updates of the fast path. Each update checks all interfaces, and one
-// container start causes several reconciles. A conflict must still take effect within a second.
-const fastApplyInterval = 400 * time.Millisecond
+	if changed == nil || f.changedLinks == nil {
+		f.changedLinks = nil
+	} else {
+		maps.Copy(f.changedLinks, changed)
+	}
+
+	notify.Send(f.changed)
+}
+
+// takeLinks returns the interfaces of all networks, and marks those of containers that need no new check.
+func (f *fastPath) takeLinks() []kernel.FastLink {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	links := slices.Concat(slices.Collect(maps.Values(f.links))...)
+	for i, l := range links {
+		links[i].Unchanged = l.Kind == kernel.Veth && f.changedLinks != nil && !f.changedLinks[l.Dev]
+	}
+
+	f.changedLinks = map[string]bool{}
+
+	slices.SortFunc(links, func(a, b kernel.FastLink) int { return cmp.Compare(a.Dev, b.Dev) })
+
+	return slices.CompactFunc(links, func(a, b kernel.FastLink) bool { return a.Dev == b.Dev }) // networks share the uplinks
+}
 
 // run applies the selected interfaces to the kernel after each reconcile until ctx is canceled.
 func (f *fastPath) run(ctx context.Context) error {
@@ -110,8 +134,6 @@ func (f *fastPath) run(ctx context.Context) error {
 		case <-f.changed:
 		}
 		f.apply(ctx)
-
-		notify.Wait(ctx, nil, fastApplyInterval)
 	}
 }
 
@@ -123,12 +145,7 @@ func (f *fastPath) apply(ctx context.Context) {
 		return
 	}
 
-	f.mu.Lock()
-	links := slices.Concat(slices.Collect(maps.Values(f.links))...)
-	f.mu.Unlock()
-	slices.SortFunc(links, func(a, b kernel.FastLink) int { return cmp.Compare(a.Dev, b.Dev) })
-	links = slices.CompactFunc(links, func(a, b kernel.FastLink) bool { return a.Dev == b.Dev }) // networks share the uplinks
-	set, err := f.kernel.SetFastLinks(ctx, links)
+	set, err := f.kernel.SetFastLinks(ctx, f.takeLinks())
 	why := ""
 	if err != nil {
 		why = err.Error()

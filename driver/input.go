@@ -125,9 +125,9 @@ func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan)
 }
 
 // Reconciled notifies the components and Config.OnReconcile that a reconcile has finished.
-func (d loopAdapter) Reconciled(repairs []Repair) {
+func (d loopAdapter) Reconciled(repairs []Repair, changed map[string]bool) {
 	d.inventory.reconciled()
-	d.fast.reconciled()
+	d.fast.reconciled(changed)
 	notify.Send(d.leftovers.wake)
 
 	if d.routers.takeRerouted() {

@@ -244,7 +244,10 @@ type scanSchedule struct {
 func (i *inventory) rescan(ctx context.Context) {
 	now, s := time.Now(), &i.schedule
 	i.mu.Lock()
-	interval := i.intervals.SandboxScan
+	interval := i.intervals.orphanScan
+	if s.logged != "" {
+		interval = i.intervals.SandboxScan
+	}
 	if len(i.orphans) > 0 || !i.scanned {
 		interval = min(interval, i.intervals.Resync)
 	}

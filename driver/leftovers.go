@@ -34,8 +34,8 @@ type leftovers struct {
 	wake   chan struct{}
 
 	// Only run uses these fields.
-	tables  []kernel.SandboxTable
-	scanned time.Time
+	tables   []kernel.SandboxTable
+	nextScan time.Time
 
 	mu       sync.Mutex
 	left     map[string]time.Time // when endpoints were known to have left, by the name of their policy tables
@@ -51,7 +51,7 @@ func (l *leftovers) run(ctx context.Context) error {
 	intervals := l.driver.intervals
 
 	for notify.Wait(ctx, l.wake, intervals.SandboxScan) {
-		if time.Since(l.scanned) >= intervals.SandboxScan {
+		if time.Now().After(l.nextScan) {
 			l.scan(ctx)
 		}
 
@@ -74,10 +74,12 @@ func isPolicyTable(t kernel.SandboxTable) bool { return strings.HasPrefix(t.Name
 
 // scan finds the tables in all sandboxes, including those that are in no isthmus network.
 func (l *leftovers) scan(ctx context.Context) {
-	l.scanned = time.Now()
+	started := time.Now()
+	l.nextScan = started.Add(l.driver.intervals.orphanScan)
 
 	all, err := l.driver.cfg.Kernel.SandboxTables(ctx, sandboxDirs(l.driver.store.Intent())...)
 	if err != nil && ctx.Err() == nil {
+		l.nextScan = started.Add(l.driver.intervals.SandboxScan)
 		l.driver.log.WithError(err).Warn("cannot check all containers for outdated nftables tables; retrying")
 	}
 
@@ -88,7 +90,7 @@ func (l *leftovers) scan(ctx context.Context) {
 
 	maps.DeleteFunc(l.left, func(name string, at time.Time) bool {
 		hasTable := slices.ContainsFunc(l.tables, func(t kernel.SandboxTable) bool { return t.Name == name })
-		return !hasTable && at.Before(l.scanned)
+		return !hasTable && at.Before(started)
 	})
 }
 

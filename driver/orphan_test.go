@@ -204,7 +204,7 @@ func TestLateOrphan(t *testing.T) {
 	h.addresses.takeAdopted()
 	h.kernel.Fail(1, "sandboxes", errors.New("it is not there yet"))
 	rare := fastIntervals
-	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
+	rare.Resync, rare.SandboxScan, rare.orphanScan = time.Hour, time.Hour, time.Hour
 	h.start(rare)
 	h.refused(h.endpoint("other", "app", "10.1.0.3/16"), "create endpoint: address 10.1.0.3 is in use by a local container that is unknown to the plugin because the plugin's state was lost or rolled back; start the container again to get a new address")
 	if got := h.addresses.takeAdopted(); got != "10.1.0.0/16 10.1.0.3" {
@@ -240,7 +240,7 @@ func TestOrphanWithoutAddress(t *testing.T) {
 	forgetEndpoint(h)
 	h.driverKernel = &unaddressed{Kernel: h.kernel}
 	rare := fastIntervals
-	rare.Resync, rare.SandboxScan = time.Hour, time.Hour
+	rare.Resync, rare.SandboxScan, rare.orphanScan = time.Hour, time.Hour, time.Hour
 	h.start(rare)
 	if err := h.endpoint("other", "app", "10.1.0.3/16"); err == nil || !strings.Contains(err.Error(), "is in use by a local container that is unknown") {
 		t.Errorf("the address was given out again: %v", err)
@@ -405,7 +405,7 @@ func TestFencedInterfaceIsNotRecreated(t *testing.T) {
 		t.Run(caseName(options), func(t *testing.T) {
 			h := startHost(t)
 			slow := fastIntervals
-			slow.SandboxScan = 1 << 40 // disable periodic scans
+			slow.SandboxScan, slow.orphanScan = time.Hour, time.Hour // disable periodic scans
 			device := func() {
 				h.kernel.RemoveDevice("eth1")
 				h.kernel.SetDevice(nic("eth1"))

@@ -28,7 +28,8 @@ func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.Pro
 	if unknown != nil && len(requests) > 0 {
 		err = unknown
 	}
-	if err == nil && !n.PublishesPorts() {
+	_, hasPorts := d.store.Intent().Ports[r.EndpointID]
+	if err == nil && (!n.PublishesPorts() || len(requests) == 0 && !hasPorts) {
 		return nil
 	}
 	if err == nil {

@@ -4,7 +4,8 @@
 // restart, a crash between any two steps, a manually deleted device, and a new endpoint on another host.
 //
 // A normal reconcile skips the entries of networks for which neither the plan input (see plan.Planner) nor the kernel
-// reports a change. A full resync compares everything. It runs every ten seconds, or less often if it is expensive.
+// reports a change. The kernel reports each change of an entry, but not of all other objects, so a reconcile runs at
+// least every ten seconds. Unless that is expensive, it is a full resync, which compares everything. See schedule.
 //
 // After applying the difference, the loop handles three things that the comparison cannot detect: interfaces inside
 // sandboxes that were deleted together with their underlying device (restorer), interfaces inside sandboxes that must

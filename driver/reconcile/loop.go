@@ -37,8 +37,9 @@ type Driver interface {
 	Planned(context.Context, plan.Input, plan.Plan) []problem.Problem
 	// Publish announces this host's records to the other hosts.
 	Publish([]cluster.Record)
-	// Reconciled is called after each reconcile with the repairs that it made.
-	Reconciled([]Repair)
+	// Reconciled is called after each reconcile with the repairs that it made, and the interfaces that have changed since
+	// the previous call. changed is nil if every interface is due for a check, which happens at least once per Resync.
+	Reconciled(repairs []Repair, changed map[string]bool)
 	// LeaseOf returns the ID of the lease that covers a local address, or 0 if there is none.
 	LeaseOf(cluster.PoolKey, netip.Addr) uint64
 	// ContainerName returns the name of an endpoint's container for use in problem reports.
@@ -63,7 +64,8 @@ type Input struct {
 
 // Intervals holds the timing parameters of a Loop.
 type Intervals struct {
-	Resync         time.Duration   // minimum time between periodic full resyncs
+	Resync         time.Duration   // time between periodic reconciles
+	Batch          time.Duration   // minimum time from one reconcile to the next that a kernel notification causes
 	SandboxScan    time.Duration   // time between scans of all sandboxes
 	InterfacePoll  time.Duration   // polling interval while Docker moves an interface into a sandbox
 	EndpointExpiry time.Duration   // time after which an endpoint without a container is removed
@@ -77,6 +79,7 @@ type Loop struct {
 	cfg        Config
 	kick       chan struct{} // requests an immediate reconcile
 	changed    chan struct{} // requests a rate-limited reconcile
+	notified   chan struct{} // signals kernel notifications
 	kernelLock chan struct{} // semaphore with one slot; see Lock
 
 	mu         sync.Mutex
@@ -108,8 +111,9 @@ type result struct {
 
 	planning, applying time.Duration
 	repairs            []Repair
-	full               bool // no network was skipped as unchanged
-	objects            int  // number of objects in the plan
+	changedLinks       map[string]bool // nil if unknown
+	full               bool            // no network was skipped as unchanged
+	objects            int             // number of objects in the plan
 }
 
 // New returns a Loop. The loop does nothing until Run is called.
@@ -118,6 +122,7 @@ func New(cfg Config) *Loop {
 		cfg:        cfg,
 		kick:       make(chan struct{}, 1),
 		changed:    make(chan struct{}, 1),
+		notified:   make(chan struct{}, 1),
 		kernelLock: make(chan struct{}, 1),
 		done:       make(chan struct{}),
 		networks:   map[string]uint32{},
@@ -205,7 +210,7 @@ func (l *Loop) Unlock() { <-l.kernelLock }
 // Watch triggers reconciles on kernel change notifications until ctx is canceled.
 func (l *Loop) Watch(ctx context.Context) error {
 	for {
-		err := l.cfg.Kernel.Watch(ctx, l.changed)
+		err := l.cfg.Kernel.Watch(ctx, l.notified)
 
 		if ctx.Err() != nil {
 			return nil
@@ -224,40 +229,28 @@ func (l *Loop) Run(ctx context.Context) error {
 	timer := time.NewTimer(0) // the first reconcile runs immediately
 	defer timer.Stop()
 
-	var due, notBefore, nextResync time.Time // next reconcile, end of the rate limit, next full resync
+	s := schedule{Intervals: l.cfg.Intervals}
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-l.kick:
-			due = time.Time{}
+			s.due = time.Time{}
 		case <-l.changed:
-			due = earlier(due, notBefore)
+			s.noteChange()
+		case <-l.notified:
+			s.noteNotification(time.Now(), l.restorer.awaitingSetup)
 		case <-timer.C:
 		}
 
-		if now := time.Now(); !now.Before(due) {
-			r := l.reconcile(ctx, !now.Before(nextResync))
-
-			if ctx.Err() != nil {
-				return nil
-			}
-
-			l.logError(r.err)
-			end := time.Now()
-
-			interval := l.resyncInterval(end.Sub(now), r.objects)
-			if r.full || r.planning == 0 {
-				nextResync = end.Add(interval)
-			}
-
-			notBefore = end.Add(l.rateLimit(end.Sub(now)))
-			due = earlier(nextResync, end.Add(l.nextDelay(end, interval)))
-			l.finish(r)
-			l.cfg.Driver.Reconciled(r.repairs)
+		if now := time.Now(); !now.Before(s.due) {
+			l.runOnce(ctx, &s, now)
+		}
+		if ctx.Err() != nil {
+			return nil
 		}
 
-		next := due
+		next := s.due
 		if at := l.announce(ctx, time.Now()); !at.IsZero() {
 			next = earlier(next, at)
 		}
@@ -266,30 +259,38 @@ func (l *Loop) Run(ctx context.Context) error {
 	}
 }
 
-// rateLimit returns how long change notifications are held back after a reconcile of the given duration. It limits the
-// reconciles that they trigger to half of one CPU, and to less while reconciles are failing.
-func (l *Loop) rateLimit(took time.Duration) time.Duration {
-	return min(max(took, 5*time.Millisecond, l.backoff()), time.Second)
-}
+// runOnce reconciles, publishes the result, and schedules the next reconcile.
+func (l *Loop) runOnce(ctx context.Context, s *schedule, start time.Time) {
+	l.dropRequests()
 
-// resyncInterval returns the time until the next periodic reconcile, given the duration and size of the last reconcile.
-// Full resyncs and the periodic reconciles between them each use about 0.5% of one CPU. The object count caps the
-// interval, because a small reconcile that was slow only indicates a busy machine.
-func (l *Loop) resyncInterval(took time.Duration, objects int) time.Duration {
-	return max(l.cfg.Resync, min(200*took, time.Duration(objects)*5*time.Millisecond))
-}
+	isPeriodic, isFull := s.begin(start)
 
-// nextDelay returns the time until the next reconcile if nothing triggers one earlier. It shortens wait after a failure
-// and while Docker is moving an interface.
-func (l *Loop) nextDelay(now time.Time, wait time.Duration) time.Duration {
-	if l.failures > 0 {
-		wait = min(l.cfg.Resync, l.backoff())
-	}
-	if l.restorer.waiting(now) {
-		wait = min(wait, l.cfg.InterfacePoll)
+	r := l.reconcile(ctx, isFull)
+	if ctx.Err() != nil {
+		return
 	}
 
-	return wait
+	l.logError(r.err)
+
+	end := time.Now()
+	s.finish(end, r, l.backoff(), l.restorer.waiting(end))
+
+	if isPeriodic {
+		r.changedLinks = nil
+	}
+
+	l.finish(r)
+	l.cfg.Driver.Reconciled(r.repairs, r.changedLinks)
+}
+
+// dropRequests discards the pending requests for a reconcile, which the reconcile that is about to start satisfies.
+func (l *Loop) dropRequests() {
+	for _, requests := range []chan struct{}{l.kick, l.changed, l.notified} {
+		select {
+		case <-requests:
+		default:
+		}
+	}
 }
 
 // backoff returns the retry delay, which doubles with each consecutive failure. It returns 0 if the last reconcile
@@ -333,13 +334,6 @@ func (l *Loop) finish(r result) {
 	l.stats.add(r)
 	close(l.done)
 	l.done = make(chan struct{})
-}
-
-func earlier(a, b time.Time) time.Time {
-	if b.Before(a) {
-		return b
-	}
-	return a
 }
 
 // Stats holds the cumulative counters of a Loop.

@@ -57,6 +57,10 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 			a.changedLinks[parent] = true
 		}
 	}
+	if known {
+		r.changedLinks = changed
+		maps.Copy(r.changedLinks, a.changedLinks)
+	}
 	r.problems = append(r.problems, l.foreign.problems()...)
 	r.repairs = describeRepairs(a.repairs, a.before, want.Devices)
 	for _, repair := range r.repairs {

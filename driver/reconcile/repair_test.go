@@ -6,7 +6,6 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
@@ -109,22 +108,5 @@ func TestRepairInSkippedNetwork(t *testing.T) {
 	}
 	if got := d.find(without, plan.Plan{State: with}, kernel.Diff(without, with, kernel.Options{})); len(got) != 1 {
 		t.Errorf("repairs: %v", got)
-	}
-}
-
-func TestResyncInterval(t *testing.T) {
-	l := New(Config{Intervals: Intervals{Resync: 10 * time.Second}})
-	for _, tt := range []struct {
-		took    time.Duration
-		objects int
-		want    time.Duration
-	}{
-		{5 * time.Millisecond, 100, 10 * time.Second},
-		{2 * time.Second, 100, 10 * time.Second},
-		{2 * time.Second, 300_000, 400 * time.Second},
-	} {
-		if got := l.resyncInterval(tt.took, tt.objects); got != tt.want {
-			t.Errorf("%v after %d objects in %v, want %v", got, tt.objects, tt.took, tt.want)
-		}
 	}
 }

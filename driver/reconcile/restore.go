@@ -34,6 +34,7 @@ type restorer struct {
 	lastScan         time.Time // time of the last scan of all sandboxes
 	sandboxesVisible bool      // this process has been able to enter at least one sandbox
 	awaitingRoutes   bool      // Docker may still be configuring an interface that needs extra routes
+	awaitingSetup    bool      // Docker has not finished moving an interface for which needsSetup is true
 }
 
 // tracked is what the restorer remembers about one interface.
@@ -42,7 +43,7 @@ type tracked struct {
 	placed  placement // configuration with which the interface was last found or created
 
 	// These fields are set until the interface has appeared in its sandbox.
-	unnamedSince time.Time
+	unnamedSince time.Time // when the interface was first missing from the host
 	invisible    invisibleSandbox
 
 	// See recheckDue.
@@ -61,7 +62,13 @@ func newRestorer(l *Loop) restorer {
 	return restorer{cfg: &l.cfg, loop: l, idle: map[string]time.Time{}}
 }
 
-// waiting reports whether Docker is expected to move an interface into a sandbox shortly.
+// needsSetup reports whether a container depends on changes that the loop makes inside its sandbox after Docker has moved
+// the interface. For other interfaces, the loop only records the name.
+func needsSetup(h plan.Interface) bool {
+	return h.InLAN || h.Link.Down || h.HasExtraRoutes() || h.SpansSubnets() || h.HasLinkLocalGateway()
+}
+
+// waiting reports whether Docker is configuring an interface inside a sandbox, which causes no notification on the host.
 func (r *restorer) waiting(now time.Time) bool {
 	for _, state := range r.interfaces {
 		if !state.unnamedSince.IsZero() && now.Sub(state.unnamedSince) < 100*r.cfg.InterfacePoll {
@@ -86,6 +93,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 
 	r.track(want.Interfaces, now)
 	r.awaitingRoutes = false
+	r.awaitingSetup = false
 
 	for _, h := range want.Interfaces {
 		e := h.Endpoint
@@ -102,10 +110,15 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 			r.awaitingRoutes = true
 		}
 
+		if e.Joined() && e.SandboxIfname == "" && needsSetup(h) {
+			r.awaitingSetup = true
+		}
+
 		_, onHost := a.current[kernel.Link{Name: h.Link.Name}.Key()]
 		switch {
 		case onHost && e.SandboxIfname == "":
 			notMoved[id] = true
+			state.unnamedSince = time.Time{} // the kernel reports the move
 		case onHost: // Docker moved the interface back, but its Leave call was lost
 			r.edit(e, func(e *intent.Endpoint) {
 				e.Sandbox = ""
@@ -113,7 +126,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 				e.Gone = false
 			})
 		case e.Gone && !all:
-		case e.SandboxIfname == "" && !r.observe(ctx, h):
+		case e.SandboxIfname == "" && !r.observe(ctx, h, a.current):
 			notMoved[id] = r.sandboxesVisible
 		case h.Fault != nil || partial && h.Incomplete():
 			// The endpoint stays pending until its interface can be created and the necessary data from other hosts has
@@ -205,7 +218,7 @@ func (r *restorer) affected(h plan.Interface, a applyResult) bool {
 
 // observe records the name that Docker gave the interface and reports whether the sandbox exists. A missing sandbox is
 // inconclusive: Docker Engine 27 and earlier create it after Join, and this process may be unable to see any sandboxes.
-func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
+func (r *restorer) observe(ctx context.Context, h plan.Interface, host kernel.State) bool {
 	name, err := r.cfg.Kernel.InterfaceName(ctx, h.Interface)
 	if errors.Is(err, kernel.ErrNoSandbox) {
 		r.noteInvisible(h.Endpoint.ID, h.Endpoint.Sandbox, err)
@@ -219,8 +232,18 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	// If there is no name, Docker is still moving the interface, or the interface was deleted before it was observed.
 	state.pending = err == nil && name == ""
 
-	if name != "" && r.fixLinkLocalScope(ctx, h) {
-		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.SandboxIfname = name })
+	if name == "" || !r.fixLinkLocalScope(ctx, h) {
+		return true
+	}
+
+	if r.store(h.Endpoint, func(e *intent.Endpoint) { e.SandboxIfname = name }) {
+		state.unnamedSince = time.Time{}
+
+		// The plan leaves the MTU of a veth pair unchanged until the name is known.
+		hostEnd, isVeth := host[h.Host.Key()].(kernel.Link)
+		if needsSetup(h) || isVeth && hostEnd.MTU != h.Link.MTU {
+			r.loop.Wake()
+		}
 	}
 
 	return true
@@ -311,14 +334,22 @@ func trackSince(times map[string]time.Time, set map[string]bool, now time.Time) 
 	}
 }
 
-// edit modifies an endpoint, or deletes it if change is nil, unless a Docker call has modified it in the meantime.
+// edit is like store, and requests a reconcile for the change.
 func (r *restorer) edit(seen intent.Endpoint, change func(*intent.Endpoint)) {
+	if r.store(seen, change) {
+		r.loop.Wake()
+	}
+}
+
+// store modifies an endpoint, or deletes it if change is nil, unless a Docker call has modified it in the meantime.
+func (r *restorer) store(seen intent.Endpoint, change func(*intent.Endpoint)) (changed bool) {
 	changed, err := r.cfg.Store.EditEndpoint(seen, change)
 	if err != nil {
 		r.cfg.Log.WithError(err).Error("failed to store the state of a container's interface")
-	} else if changed {
-		r.loop.Wake()
+		return false
 	}
+
+	return changed
 }
 
 // invisibleSandbox is a sandbox that this process has never been able to enter, although Docker has moved an interface
