@@ -21,6 +21,7 @@ type blockManager struct {
 	cfg          *Config
 	holdings     *holdings
 	stateChanged notify.Broadcast // notified when the cluster state may have changed
+	scanner      claimScanner     // used only by checkClaims
 }
 
 const (

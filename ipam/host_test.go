@@ -128,17 +128,20 @@ func (a fakeEnv) IsAlive(id cluster.HostID) bool {
 	return false
 }
 
-func (a fakeEnv) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
+func (a fakeEnv) Streams() (streams []cluster.Stream) {
 	if a.h.claimSource != nil {
-		return a.h.claimSource
-	}
-	return func(yield func(cluster.HostID, cluster.Claim) bool) {
-		for _, f := range a.h.claims {
-			if !yield(f.host, f.claim) {
-				return
-			}
+		for host, claim := range a.h.claimSource {
+			streams = append(streams, streamWithClaims(host, claim))
 		}
+
+		return streams
 	}
+
+	for _, f := range a.h.claims {
+		streams = append(streams, streamWithClaims(f.host, f.claim))
+	}
+
+	return streams
 }
 
 func (a fakeEnv) StillClaims(ctx context.Context, host cluster.HostID, c cluster.Claim) (bool, error) {

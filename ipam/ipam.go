@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"net/netip"
 	"slices"
 	"time"
@@ -58,8 +57,8 @@ type Peers interface {
 	RecallBatch(ctx context.Context, host cluster.HostID, pool cluster.PoolKey, addrs []netip.Addr) error
 	// IsAlive reports whether gossip considers a host to be running.
 	IsAlive(host cluster.HostID) bool
-	// Claims yields the block claims of all other admitted hosts, as received through gossip.
-	Claims() iter.Seq2[cluster.HostID, cluster.Claim]
+	// Streams returns the gossip records of all other admitted hosts, which include their block claims.
+	Streams() []cluster.Stream
 	// StillClaims asks a host whether it still claims any address of a block that was granted to this host. The remote
 	// host replies with the result of IPAM.OverlapsClaim.
 	StillClaims(ctx context.Context, host cluster.HostID, claim cluster.Claim) (bool, error)

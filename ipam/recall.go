@@ -231,18 +231,12 @@ func (b *blockManager) findClaimConflicts(ctx context.Context, own ...cluster.Cl
 	if len(own) == 0 {
 		return nil
 	}
-	byPool := map[cluster.PoolKey][]cluster.Claim{}
-	for _, c := range own {
-		byPool[c.Pool] = append(byPool[c.Pool], c)
-	}
-	overlapping := map[cluster.Claim][]lease.ClaimConflict{}
-	for host, remote := range b.cfg.Peers.Claims() {
-		for _, c := range byPool[remote.Pool] {
-			if host != b.cfg.Host && remote.Overlaps(c) {
-				overlapping[c] = append(overlapping[c], lease.ClaimConflict{Host: host, Claim: remote})
-			}
-		}
-	}
+
+	return b.confirmOverlaps(ctx, own, new(claimScanner).scan(own, b.cfg.Peers.Streams()))
+}
+
+// confirmOverlaps returns the overlaps that the other hosts do not deny, by local lease ID.
+func (b *blockManager) confirmOverlaps(ctx context.Context, own []cluster.Claim, overlapping overlaps) map[uint64]lease.ClaimConflict {
 	conflicts := map[uint64]lease.ClaimConflict{}
 	for _, c := range own {
 		if len(overlapping[c]) == 0 {
@@ -264,7 +258,7 @@ func (b *blockManager) findClaimConflicts(ctx context.Context, own ...cluster.Cl
 // the Raft log were lost, and one of the two leases was among them.
 func (b *blockManager) checkClaims(ctx context.Context) {
 	claims := b.holdings.Claims()
-	conflicts := b.findClaimConflicts(ctx, claims...)
+	conflicts := b.confirmOverlaps(ctx, claims, b.scanner.scan(claims, b.cfg.Peers.Streams()))
 	for _, own := range claims {
 		if c, ok := conflicts[own.Lease]; ok {
 			b.holdings.get(own.Pool).reportDoubleClaim(own, c)

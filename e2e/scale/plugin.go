@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"maps"
 	"net/netip"
 	"slices"
@@ -121,9 +120,9 @@ func (otherHosts) StillClaims(context.Context, cluster.HostID, cluster.Claim) (b
 	return false, errSimulated
 }
 
-func (o otherHosts) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
+func (o otherHosts) Streams() []cluster.Stream {
 	h := o.view.host
-	return cluster.ClaimsOfOthers(viewedGossip{h.gossip, o.view}.Streams(), h.ledger.State(), h.transport.Host())
+	return cluster.StreamsOfOthers(viewedGossip{h.gossip, o.view}.Streams(), h.ledger.State(), h.transport.Host())
 }
 
 // noLAN implements ipam.LAN for overlay networks.

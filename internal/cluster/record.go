@@ -4,9 +4,10 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
-	"iter"
 	"net"
 	"net/netip"
+	"reflect"
+	"slices"
 	"strings"
 )
 
@@ -161,22 +162,36 @@ type Stream struct {
 // Tunnel returns the owner's WireGuard device, or the zero value if the owner has none.
 func (s Stream) Tunnel() TunnelEnd { return s.Records[RecordKey{}].Tunnel }
 
-// ClaimsOfOthers yields the address blocks that hosts other than self publish. It skips hosts that were removed from
-// the cluster.
-func ClaimsOfOthers(streams []Stream, r *State, self HostID) iter.Seq2[HostID, Claim] {
-	return func(yield func(HostID, Claim) bool) {
-		for _, s := range streams {
-			if s.Owner == self || r.Hosts[s.Owner].Tombstone {
-				continue
-			}
+// SharesRecords reports whether two streams have the same map of records. The maps are immutable, so this proves in
+// constant time that no record has changed.
+func (s Stream) SharesRecords(other Stream) bool {
+	return reflect.ValueOf(s.Records).UnsafePointer() == reflect.ValueOf(other.Records).UnsafePointer()
+}
 
-			for _, record := range s.Records {
-				if record.Claim.Lease != 0 && !yield(s.Owner, record.Claim) {
-					return
-				}
-			}
+// ChangedKeys returns the keys of the records that were added, changed or removed since an earlier version.
+func (s Stream) ChangedKeys(before Stream) (keys []RecordKey) {
+	if s.SharesRecords(before) {
+		return nil
+	}
+
+	for key, r := range s.Records {
+		if old, existed := before.Records[key]; !existed || old != r {
+			keys = append(keys, key)
 		}
 	}
+
+	for key := range before.Records {
+		if _, exists := s.Records[key]; !exists {
+			keys = append(keys, key)
+		}
+	}
+
+	return keys
+}
+
+// StreamsOfOthers returns the streams of the hosts other than self. It skips hosts that were removed from the cluster.
+func StreamsOfOthers(streams []Stream, r *State, self HostID) []Stream {
+	return slices.DeleteFunc(slices.Clone(streams), func(s Stream) bool { return s.Owner == self || r.Hosts[s.Owner].Tombstone })
 }
 
 // Names holds the DNS names of an endpoint in a single comparable value.

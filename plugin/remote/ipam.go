@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"net/netip"
 	"slices"
 
@@ -140,7 +139,7 @@ func (p IPAMPeers) StillClaims(ctx context.Context, host cluster.HostID, claim c
 	return reply.Keeps, err
 }
 
-// Claims yields the blocks that other hosts publish via gossip.
-func (p IPAMPeers) Claims() iter.Seq2[cluster.HostID, cluster.Claim] {
-	return cluster.ClaimsOfOthers(p.client.Gossip.Streams(), p.client.Ledger.State(), p.self)
+// Streams returns the records that other hosts publish via gossip.
+func (p IPAMPeers) Streams() []cluster.Stream {
+	return cluster.StreamsOfOthers(p.client.Gossip.Streams(), p.client.Ledger.State(), p.self)
 }
