@@ -53,6 +53,21 @@ func BenchmarkIncrementalPlan(b *testing.B) {
 	}
 }
 
+// BenchmarkRemoteStart measures planning one network with 5,000 remote endpoints after one was added or removed.
+func BenchmarkRemoteStart(b *testing.B) {
+	in, v := large(1, 5000)
+	records := [2]map[cluster.RecordKey]cluster.Record{v.Streams[0].Records, maps.Clone(v.Streams[0].Records)}
+	delete(records[1], slices.Collect(maps.Keys(records[1]))[0])
+
+	var p plan.Planner
+	b.ReportAllocs()
+
+	for i := 0; b.Loop(); i++ {
+		v.Streams[0].Records = records[i%2]
+		p.Make(in, v)
+	}
+}
+
 // BenchmarkPlan100Networks measures planning 100 networks with 10,000 records in total.
 func BenchmarkPlan100Networks(b *testing.B) {
 	in, v := large(100, 100)

@@ -20,6 +20,9 @@
 //     address detection fail.
 //   - An address in a record from another host is accepted only if that host holds the lease on the address
 //     (remote.go). This ensures that no address leads to two hosts.
+//   - The plan of one network may read only the hostFacts of its hosts, and their liveness through
+//     Segment.useLiveness. Other changes of a host keep the cached plan, unless the network has a single gateway.
+//   - A change of gossip causes a reconcile only if [GossipScope] includes it.
 //   - A parent interface can be deleted and recreated between two reconciles. Its new interface index is the only sign
 //     that its child interfaces are gone.
 package plan

@@ -133,7 +133,7 @@ func (input Input) gatewayCandidates(s *Segment, isNamed func(cluster.HostID) bo
 	roles := map[cluster.HostID]cluster.GatewayRole{}
 	for _, p := range s.Remotes {
 		roles[p.Host] = cmp.Or(roles[p.Host], p.Gateway)
-		hasLiveGateway = hasLiveGateway || p.alive && p.Gateway == cluster.GatewayActive
+		hasLiveGateway = hasLiveGateway || p.Gateway == cluster.GatewayActive && input.StateOf(p.Host) == cluster.Alive
 	}
 
 	// A host is not replaced just because neither gossip nor a probe has reported on it yet.

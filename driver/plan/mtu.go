@@ -99,7 +99,7 @@ func (plan *Plan) chooseMTU(s *Segment, input Input) {
 	}
 	narrow := map[int][]cluster.HostID{} // hosts by path MTU
 	for _, host := range hosts {
-		if mtuLimit := input.pathMTU(host); host != input.Host && mtuLimit < required && input.StateOf(host) == cluster.Alive {
+		if mtuLimit := input.pathMTU(host); host != input.Host && mtuLimit < required && s.useLiveness(input, host).isAlive {
 			narrow[mtuLimit] = append(narrow[mtuLimit], host)
 		}
 	}
@@ -146,12 +146,12 @@ func (input Input) RequiredPathMTU(n intent.Network) (size int, why string) {
 func (input Input) minPathMTU(s *Segment, hosts []cluster.HostID, link int) int {
 	least := link
 	for _, host := range hosts {
-		if mtuLimit := input.PathMTU[host]; mtuLimit > 0 && mtuLimit < least && !input.hasFailed(host) {
+		if mtuLimit := input.PathMTU[host]; mtuLimit > 0 && mtuLimit < least && !s.useLiveness(input, host).hasFailed {
 			least, s.pathMTU = mtuLimit, uint16(mtuLimit)
 		}
 	}
 	for _, r := range s.Remotes {
-		if r.PathMTU >= minIPv4MTU && !input.hasFailed(r.Host) {
+		if r.PathMTU >= minIPv4MTU && !s.useLiveness(input, r.Host).hasFailed {
 			least = min(least, int(r.PathMTU))
 		}
 	}

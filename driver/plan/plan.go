@@ -55,16 +55,16 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 		fenced[i] = plan.FindFenced(input, n, leases)
 	}
 
-	records := allRecords
+	keys := allKeys
 	var cacheable map[uint32]bool
 	if p != nil {
 		cacheable = p.invalidateChanged(input, networks, fenced)
-		records = p.recordsToPlan(networks)
+		keys = p.keysToPlan(networks)
 	}
 
 	var remotes map[uint32][]remote
 	if input.FenceReason == "" {
-		remotes = plan.remotes(input, networks, records)
+		remotes = plan.remotes(input, networks, keys)
 	} else {
 		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: input.FenceReason}))
 	}
@@ -109,7 +109,8 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 // function of the network's mode.
 func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases Leases) {
 	plan.checkLocal(s, input, leases)
-	s.Remotes = plan.resolveDuplicates(s, input, plan.dropUnleased(s, input.Cluster, leases, remotes))
+	plan.dropUnleased(s, input.Cluster, leases, remotes)
+	s.Remotes = plan.resolveDuplicates(s, input, remotes)
 	s.remoteVTEPs = s.findRemoteVTEPs()
 
 	if s.Kind() != intent.LAN {

@@ -24,14 +24,8 @@ import (
 type Planner struct {
 	common  Input // the shared input of the last plan; see Input.common
 	paths   map[Target]Path
-	streams map[cluster.HostID]indexedStream
+	streams map[cluster.HostID]*indexedStream
 	cache   map[uint32]*networkPlan
-}
-
-// indexedStream is a host's stream with its records indexed by network ID.
-type indexedStream struct {
-	cluster.Stream
-	of map[uint32][]cluster.Record
 }
 
 // networkPlan is the cached plan of one network, with the network-specific input that it was computed from.
@@ -43,13 +37,14 @@ type networkPlan struct {
 }
 
 type networkInput struct {
-	network intent.Merged
-	fenced  map[string]bool
-	holders []cluster.HostID
-	leases  []uint64 // checksum of the leases in each pool
-	joined  []netip.Prefix
-	agreed  bool            // the cluster state is available
-	claims  []cluster.Claim // only for routed networks
+	network  intent.Merged
+	fenced   map[string]bool
+	holders  []cluster.HostID
+	leases   []uint64 // checksum of the leases in each pool
+	reserved []hostSubnet
+	joined   []netip.Prefix
+	agreed   bool            // the cluster state is available
+	claims   []cluster.Claim // only for routed networks
 }
 
 // Invalidate removes from the cache the networks that own any of the given interfaces.
@@ -74,23 +69,27 @@ func (input Input) common() Input {
 	return input
 }
 
-// sameCommon reports whether two results of Input.common are equal. It ignores the parts of the cluster state that
-// networkInput tracks.
+// sameCommon reports whether two results of Input.common are equal. It ignores what networkInput and invalidateHosts
+// track.
 func sameCommon(a, b Input) bool {
-	if (a.ClusterState == nil) != (b.ClusterState == nil) || !slices.Equal(a.Members, b.Members) {
+	if (a.ClusterState == nil) != (b.ClusterState == nil) {
 		return false
 	}
-	if a.ClusterState != b.ClusterState && !reflect.DeepEqual(a.ClusterState.Hosts, b.ClusterState.Hosts) {
-		return false
-	}
+
 	for _, input := range []*Input{&a, &b} {
-		input.ClusterState, input.Members, input.Index, input.LookupName = nil, nil, nil, nil // container names appear only in problems, which prevent caching
+		input.Cluster = Cluster{Host: input.Host}
+		input.Forwarding = nil
+		input.DeadGateways = nil
+		input.PathMTU = nil
+		input.reserved = subnetIndex{}
+		input.LookupName = nil // container names appear only in problems, which prevent caching
 	}
+
 	return reflect.DeepEqual(a, b)
 }
 
 func (input Input) inputOf(n intent.Merged, fenced map[string]bool) networkInput {
-	in := networkInput{network: n, fenced: fenced}
+	in := networkInput{network: n, fenced: fenced, reserved: input.reservedIn(n.Network)}
 	if n.Options.Internal {
 		in.joined = input.joinedSubnets(n.Network)
 	}
@@ -113,14 +112,15 @@ func (input Input) inputOf(n intent.Merged, fenced map[string]bool) networkInput
 // invalidateChanged removes from the cache the networks whose input has changed. It returns the networks that may be
 // cached.
 func (p *Planner) invalidateChanged(input Input, networks []intent.Merged, fenced []map[string]bool) (cacheable map[uint32]bool) {
-	now, samePaths := input.common(), maps.Equal(p.paths, input.Paths)
-	if !sameCommon(p.common, now) {
+	if !sameCommon(p.common, input.common()) {
 		p.InvalidateAll()
 	}
-	if p.common = now; !samePaths {
-		p.paths = maps.Clone(input.Paths)
-	}
+
 	p.indexStreams(input.Streams)
+	p.invalidateHosts(input)
+	p.invalidatePaths(input)
+	p.common = input.common()
+
 	cacheable, overlap := map[uint32]bool{}, overlappingEachOther(networks)
 	cache := map[uint32]*networkPlan{}
 	for i, n := range networks {
@@ -129,7 +129,7 @@ func (p *Planner) invalidateChanged(input Input, networks []intent.Merged, fence
 			continue
 		}
 		cacheable[n.Cluster] = true
-		if o := p.cache[n.Cluster]; o != nil && (samePaths || !routed) && reflect.DeepEqual(o.from, input.inputOf(n, fenced[i])) && input.Leases().includes(o.newest) {
+		if o := p.cache[n.Cluster]; o != nil && reflect.DeepEqual(o.from, input.inputOf(n, fenced[i])) && input.Leases().includes(o.newest) {
 			cache[n.Cluster] = o
 		}
 	}
@@ -166,58 +166,6 @@ func overlappingEachOther(networks []intent.Merged) map[uint32]bool {
 // includes reports whether the local copy of the cluster state is at least as new as the lease. Until it is, mayUse
 // accepts the lease unchecked, and any update of the cluster state may change that result.
 func (h Leases) includes(lease uint64) bool { return h.index == 0 || lease <= h.index }
-
-func (p *Planner) indexStreams(streams []cluster.Stream) {
-	was := p.streams
-	p.streams = make(map[cluster.HostID]indexedStream, len(streams))
-	for _, s := range streams {
-		old := was[s.Owner]
-		delete(was, s.Owner)
-		if old.Info == s.Info && reflect.ValueOf(old.Records).UnsafePointer() == reflect.ValueOf(s.Records).UnsafePointer() {
-			p.streams[s.Owner] = old // record maps are immutable, so the same map means no change
-			continue
-		}
-		now := indexedStream{s, map[uint32][]cluster.Record{}}
-		for key, r := range s.Records {
-			if r.Network != 0 {
-				now.of[r.Network] = append(now.of[r.Network], r)
-			}
-			if old.Info != s.Info || old.Records[key] != r {
-				delete(p.cache, r.Network)
-			}
-		}
-		for network, records := range old.of {
-			if len(records) != len(now.of[network]) {
-				delete(p.cache, network)
-			}
-		}
-		p.streams[s.Owner] = now
-	}
-	for _, gone := range was {
-		for network := range gone.of {
-			delete(p.cache, network)
-		}
-	}
-}
-
-// recordsToPlan returns a function that selects a host's records for the networks that are not cached.
-func (p *Planner) recordsToPlan(networks []intent.Merged) func(cluster.Stream) []cluster.Record {
-	var uncached []uint32
-	for _, n := range networks {
-		if p.cache[n.Cluster] == nil {
-			uncached = append(uncached, n.Cluster)
-		}
-	}
-	var out []cluster.Record
-	return func(s cluster.Stream) []cluster.Record {
-		of := p.streams[s.Owner].of
-		out = out[:0]
-		for _, network := range uncached {
-			out = append(out, of[network]...)
-		}
-		return out
-	}
-}
 
 // planNetwork adds a network to plan and returns its segment. If the network is cached, the segment comes from an
 // earlier plan.

@@ -72,6 +72,7 @@ func newChanging() *changing {
 		r.Hosts[host] = cluster.Host{ID: host, Name: info.Name, VTEP: info.VTEP, Session: 1}
 		c.w.Members, c.w.Streams = append(c.w.Members, cluster.Member{ID: host, State: cluster.Alive, Info: info}), append(c.w.Streams, s)
 	}
+	c.w.Members = append(c.w.Members, cluster.Member{ID: "self", State: cluster.Alive})
 	c.w.ClusterState = r
 	return c
 }
@@ -112,6 +113,8 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 	c.in = &intent.Intent{Networks: maps.Clone(c.in.Networks), Endpoints: c.in.Endpoints}
 	r.Hosts, r.Networks = maps.Clone(r.Hosts), maps.Clone(r.Networks)
 	s, m, registered, agreed, own := &cluster.Stream{}, &input.Members[h], r.Hosts[host], r.Networks[network], endpointOf(network, 3, 2+number)
+	agreed.ID = network
+	agreed.Pools = []cluster.PoolKey{poolOf(network)}
 	if h < len(input.Streams) {
 		s = &input.Streams[h]
 	}
@@ -131,17 +134,36 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 		"tunnel": record(func(e *cluster.Record) {
 			*e = cluster.Record{Tunnel: cluster.TunnelEnd{Key: cluster.WireGuardKey{byte(h + 1)}, Port: 1}}
 		}),
+		"block": record(func(e *cluster.Record) {
+			*e = cluster.Record{Claim: cluster.Claim{Lease: e.Lease4, Pool: poolOf(network)}}
+		}),
 		"endpoint moves": func() { record(func(*cluster.Record) {})(); record(func(e *cluster.Record) { e.MAC[5]++ })() },
 		"host moves":     func() { s.Info.VTEP = s.Info.VTEP.Next().Next().Next() },
 		"stream ends":    func() { input.Streams = input.Streams[:max(2, len(input.Streams)-1)] },
 		"host fails": func() {
 			m.State = map[bool]cluster.MemberState{true: cluster.Failed, false: cluster.Alive}[m.State == cluster.Alive]
 		},
-		"link of a host": func() { m.Info.MTU = 1500 - 50*number },
-		"session":        func() { registered.Session ^= 1; r.Hosts[host] = registered },
-		"index":          func() { r.Index++ },
-		"lease ends":     func() { r.Leases = r.Leases.Without(endpointOf(network, h, 0).Lease4) },
-		"holders":        func() { agreed.Holders = otherHosts[:number]; r.Networks[network] = agreed },
+		"probe": func() { input.Forwarding = toggle(input.Forwarding, HostCheck{Host: host}, number == 3) },
+		"plugin restarts": func() {
+			s.Info.Stopped = !s.Info.Stopped
+			m.Info.Stopped = s.Info.Stopped
+			registered.Session += 2
+			r.Hosts[host] = registered
+		},
+		"member joins": func() {
+			joined := cluster.Member{ID: cluster.HostID(fmt.Sprint("new", len(input.Members))), State: cluster.Alive}
+			joined.Info.VTEP = netip.AddrFrom4([4]byte{198, 51, 100, byte(len(input.Members))})
+			input.Members = append(input.Members, joined)
+			input.Paths = toggle(input.Paths, Target{Host: joined.ID, V4: true}, Path{Via: joined.Info.VTEP})
+		},
+		"unregistered network": func() { delete(r.Networks, network) },
+		"own MTU from gossip":  func() { input.MTU = 0 },
+		"other route":          func() { input.OtherRoutes = []kernel.OtherRoute{{Dst: netip.PrefixFrom(addressIn(5, 99), 32)}} },
+		"link of a host":       func() { m.Info.MTU = 1500 - 50*number },
+		"session":              func() { registered.Session ^= 1; r.Hosts[host] = registered },
+		"index":                func() { r.Index++ },
+		"lease ends":           func() { r.Leases = r.Leases.Without(endpointOf(network, h, 0).Lease4) },
+		"holders":              func() { agreed.Holders = otherHosts[:number]; r.Networks[network] = agreed },
 		"route_to": func() {
 			agreed.Def.RouteTo = []string{"", poolOf(3).Prefix.String()}[number%2]
 			r.Networks[network] = agreed
@@ -170,20 +192,116 @@ func (c *changing) changes(network uint32, h, number int) map[string]func() {
 			e := intent.Endpoint{ID: fmt.Sprint("own", id, number), Network: id, MAC: own.MAC, IPv4: netip.PrefixFrom(own.IPv4, 24), Sandbox: "/s", Lease4: own.Lease4}
 			c.in.Endpoints = toggle(c.in.Endpoints, e.ID, e)
 		},
+		"container with a list": func() {
+			e := intent.Endpoint{ID: fmt.Sprint("own", id, number), Network: id, MAC: own.MAC, IPv4: netip.PrefixFrom(own.IPv4, 24), Sandbox: "/s", Lease4: own.Lease4}
+			e.Allow.From = "a"
+			c.in.Endpoints = toggle(c.in.Endpoints, e.ID, e)
+		},
+		"orphan": func() {
+			found := kernel.SandboxInterface{Sandbox: "/o", Kind: kernel.Macvlan, LowerLink: VXLANDevice(4096 + network), MAC: cluster.MAC{2, 99}}
+			input.Orphans = []FoundInterface{{SandboxInterface: found}}
+			delete(c.in.Networks, id)
+		},
+		"host without networks": func() {
+			s.Records = nil
+			for id, n := range r.Networks {
+				n.Holders = slices.DeleteFunc(slices.Clone(n.Holders), func(other cluster.HostID) bool { return other == host })
+				r.Networks[id] = n
+			}
+		},
 		"network": func() { c.in.Networks = toggle(c.in.Networks, id, newChanging().in.Networks[id]) },
+	}
+}
+
+// draw applies one of the named changes, or any change if there are no names.
+func (c *changing) draw(t *rapid.T, names ...string) {
+	network := rapid.Uint32Range(1, uint32(len(someKinds))).Draw(t, "network")
+	h := rapid.IntRange(0, 2).Draw(t, "host")
+	number := rapid.IntRange(0, 3).Draw(t, "number")
+
+	all := c.changes(network, h, number)
+	s := &c.w.Streams[h%len(c.w.Streams)]
+
+	changeRecord := func(key cluster.RecordKey) {
+		r, exists := s.Records[key]
+		changeField(t, &r)
+
+		if exists && r.Key() == key {
+			s.Records = maps.Clone(s.Records)
+			s.Records[key] = r
+		}
+	}
+
+	all["endpoint field"] = func() { changeRecord(endpointOf(network, h, 1).Key()) }
+	all["host record field"] = func() { changeRecord(hostIn(network, h).Key()) }
+	all["stream field"] = func() { changeField(t, &s.Info) }
+	all["member field"] = func() { changeField(t, &c.w.Members[number%len(c.w.Members)]) }
+	all["registered field"] = func() {
+		host := c.w.ClusterState.Hosts[otherHosts[h]]
+		changeField(t, &host)
+		c.w.ClusterState.Hosts[otherHosts[h]] = host
+	}
+
+	if len(names) == 0 {
+		names = slices.Sorted(maps.Keys(all))
+	}
+
+	all[rapid.SampledFrom(names).Draw(t, "change")]()
+}
+
+// normalize sorts or clears the fields of a plan that are unordered, or unused after planning.
+func normalize(p Plan) Plan {
+	p.UnchangedLinks = nil
+
+	text := func(r remote) string {
+		return fmt.Sprint(r.Endpoint, r.IPv4, r.Lease4, r.Lease6, r.Restricted, *r.remoteDetails)
+	}
+
+	for _, s := range p.Segments {
+		s.earlier = nil
+		slices.SortFunc(s.Remotes, func(a, b remote) int {
+			if a.Host != b.Host {
+				return strings.Compare(string(a.Host), string(b.Host))
+			}
+
+			return strings.Compare(text(a), text(b))
+		})
+	}
+
+	return p
+}
+
+func requireEqual(t *rapid.T, want, got any) {
+	if !reflect.DeepEqual(want, got) {
+		t.Fatal(cmp.Diff(want, got, cmp.Exporter(func(reflect.Type) bool { return true })))
 	}
 }
 
 // TestPlannerMatchesMake checks that, after any sequence of changes, a Planner's plan plus the entries that it omitted
 // equals the plan from Make.
 func TestPlannerMatchesMake(t *testing.T) {
+	t.Run("all changes", func(t *testing.T) { checkPlanner(t) })
+
+	t.Run("hosts", func(t *testing.T) {
+		checkPlanner(t, "member field", "registered field", "stream field", "session", "holders", "host without networks",
+			"unregistered network", "own MTU from gossip", "other route", "link of a host", "direct path", "member field")
+	})
+
+	t.Run("liveness", func(t *testing.T) {
+		checkPlanner(t, "host fails", "probe", "path", "narrow path", "dead gateway", "plugin restarts", "member field")
+	})
+}
+
+func checkPlanner(t *testing.T, changes ...string) {
 	cached := 0
 	rapid.Check(t, func(t *rapid.T) {
 		c, p := newChanging(), Planner{}
+		for h := range otherHosts { // a network with a problem is not cached
+			c.changes(4, h, 3)["direct path"]()
+		}
 		var last Plan
 		for range 25 {
-			all := c.changes(rapid.Uint32Range(1, uint32(len(someKinds))).Draw(t, "network"), rapid.IntRange(0, 2).Draw(t, "host"), rapid.IntRange(0, 3).Draw(t, "number"))
-			all[rapid.SampledFrom(slices.Sorted(maps.Keys(all))).Draw(t, "change")]()
+			c.draw(t, changes...)
 			got, want := p.Make(c.in, c.w), Make(c.in, c.w)
 			for key, o := range last.State {
 				if key.IsEntry() && got.UnchangedLinks[key.Dev] {
@@ -196,30 +314,20 @@ func TestPlannerMatchesMake(t *testing.T) {
 					got.Owners[at] = mac
 				}
 			}
-			for _, p := range []*Plan{&got, &want} { // normalize fields that are unordered or unused after planning
-				p.UnchangedLinks = nil
-				for _, s := range p.Segments {
-					s.earlier = nil
-					slices.SortFunc(s.Remotes, func(a, b remote) int {
-						return strings.Compare(fmt.Sprint(a.Host, a.Endpoint, a.Lease4, a.IPv4), fmt.Sprint(b.Host, b.Endpoint, b.Lease4, b.IPv4))
-					})
-				}
-			}
-			if !reflect.DeepEqual(want, got) {
-				t.Fatal(cmp.Diff(want, got, cmp.Exporter(func(reflect.Type) bool { return true })))
-			}
+			requireEqual(t, normalize(want), normalize(got))
 			last = got
 		}
 	})
 	if cached == 0 {
-		t.Error("nothing ever rested")
+		t.Error("no network was cached")
 	}
 }
 
 // TestChangesInvalidateTheirNetworks checks that each change causes only the affected networks to be planned again.
 func TestChangesInvalidateTheirNetworks(t *testing.T) {
 	for change, want := range map[string]string{
-		"nothing": "", "index": "", "endpoint": "4 5", "holders": "4 5", "container": "4 5", "claim": "5", "direct path": "5 6 7 8", "host fails": "1 2 3 4 5 6 7 8",
+		"nothing": "", "index": "", "endpoint": "4 5", "holders": "4 5", "container": "4 5", "claim": "5", "direct path": "5 6 7 8",
+		"host fails": "3", "probe": "3", "plugin restarts": "3", "member joins": "3", "link of a host": "1 2 3 4 5 6 7 8",
 	} {
 		c, p := newChanging(), Planner{}
 		for h := range otherHosts { // a network with a problem is not cached
@@ -239,7 +347,7 @@ func TestChangesInvalidateTheirNetworks(t *testing.T) {
 			t.Errorf("%s: planned %s, want %s", change, got, want)
 		}
 		if p.Invalidate(map[string]bool{VXLANDevice(4097): true}); p.Make(c.in, c.w).UnchangedLinks[VXLANDevice(4097)] {
-			t.Errorf("%s: a network rests whose link changed", change)
+			t.Errorf("%s: a network is cached although its interface changed", change)
 		}
 	}
 }

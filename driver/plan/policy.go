@@ -64,7 +64,7 @@ func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Rec
 		}
 	}
 	for _, r := range s.Remotes {
-		add(r.Record, r.addrs())
+		add(r.namedRecord(), r.addrs())
 	}
 	for _, e := range s.Endpoints {
 		r := e.Record(s.Cluster)

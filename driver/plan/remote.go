@@ -3,7 +3,6 @@ package plan
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 
@@ -12,13 +11,69 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// remote is a record that another host publishes for a network that this host also has. An address or the MAC is zero
-// if another endpoint won the conflict over it.
+// remote contains what planning needs of a cluster.Record that another host publishes for a network that this host also
+// has. An address or the MAC is zero if another endpoint won the conflict over it.
 type remote struct {
-	cluster.Record
-	Host  cluster.HostID
-	Vtep  netip.Addr
-	alive bool
+	Host cluster.HostID
+	Vtep netip.Addr
+
+	Endpoint       cluster.EndpointID
+	IPv4, IPv6     netip.Addr
+	Lease4, Lease6 uint64
+	MAC            cluster.MAC
+	Restricted     bool
+
+	*remoteDetails // read-only
+}
+
+// remoteDetails contains the fields that are empty in most records of a large cluster, which has one record for each
+// pair of host and network. Those records share noDetails.
+type remoteDetails struct {
+	Name            string
+	Names, Services cluster.Names
+	ServiceDigest   string
+	DefaultLists    uint32
+	PathMTU         uint16
+	Gateway         cluster.GatewayRole
+	ServicesPending bool
+}
+
+var noDetails remoteDetails
+
+func newRemote(r cluster.Record, host cluster.HostID, vtep netip.Addr) remote {
+	out := remote{
+		Host:          host,
+		Vtep:          vtep,
+		Endpoint:      r.Endpoint,
+		IPv4:          r.IPv4,
+		IPv6:          r.IPv6,
+		Lease4:        r.Lease4,
+		Lease6:        r.Lease6,
+		MAC:           r.MAC,
+		Restricted:    r.Restricted,
+		remoteDetails: &noDetails,
+	}
+
+	details := remoteDetails{
+		Name:            r.Name,
+		Names:           r.Names,
+		Services:        r.Services,
+		ServiceDigest:   r.ServiceDigest,
+		DefaultLists:    r.DefaultLists,
+		PathMTU:         r.PathMTU,
+		Gateway:         r.Gateway,
+		ServicesPending: r.ServicesPending,
+	}
+	if details != noDetails {
+		out.remoteDetails = new(details)
+	}
+
+	return out
+}
+
+// namedRecord returns a record with the ID and the names of the endpoint.
+func (p *remote) namedRecord() cluster.Record {
+	return cluster.Record{Endpoint: p.Endpoint, Name: p.Name, Names: p.Names, Services: p.Services, ServicesPending: p.ServicesPending}
 }
 
 // IsHost reports whether the record describes the host itself instead of an endpoint. Such a record says that the host
@@ -48,14 +103,12 @@ func (p *remote) container() string { return cmp.Or(p.Name, intent.ShortID(p.End
 // Remotes returns the records of other hosts by cluster network ID. It omits hosts that are not admitted and, for
 // networks that need a tunnel, hosts that no tunnel can reach.
 func (plan *Plan) Remotes(input Input, networks []intent.Merged) map[uint32][]remote {
-	return plan.remotes(input, networks, allRecords)
+	return plan.remotes(input, networks, allKeys)
 }
 
-func allRecords(s cluster.Stream) []cluster.Record { return slices.Collect(maps.Values(s.Records)) }
-
-// remotes is like Remotes, but considers only the records that selectRecords returns. For a host that may have a
+// remotes is like Remotes, but considers only the records that selectKeys returns. For a host that may have a
 // problem to report, it considers all records.
-func (plan *Plan) remotes(input Input, networks []intent.Merged, selectRecords func(cluster.Stream) []cluster.Record) map[uint32][]remote {
+func (plan *Plan) remotes(input Input, networks []intent.Merged, selectKeys keySelector) map[uint32][]remote {
 	out, tunnel := make(map[uint32][]remote, len(networks)), make(map[uint32]bool, len(networks))
 	for _, n := range networks {
 		out[n.Cluster], tunnel[n.Cluster] = nil, intent.UsesVXLAN(n.Def)
@@ -67,21 +120,20 @@ func (plan *Plan) remotes(input Input, networks []intent.Merged, selectRecords f
 		}
 		vtep := s.Info.VTEP.Unmap()
 		reachable := vtep.IsValid() && intent.Family(vtep) == intent.Family(input.VTEP) && vtep != input.VTEP
-		alive := input.StateOf(s.Owner) == cluster.Alive
 		admitted := input.Admits(s.Owner)
 		useful, wanted := false, false // whether the host shares a network with this one, and whether that needs a tunnel
-		records := selectRecords
+		keys := selectKeys
 		if !reachable || !admitted {
-			records = allRecords
+			keys = allKeys
 		}
-		for _, r := range records(s) {
-			list, ok := out[r.Network]
+		for _, key := range keys(s) {
+			list, ok := out[key.Network]
 			if !ok {
 				continue
 			}
-			useful, wanted = true, wanted || tunnel[r.Network]
-			if (reachable || !tunnel[r.Network]) && admitted {
-				out[r.Network] = append(list, remote{Record: r, Host: s.Owner, Vtep: vtep, alive: alive})
+			useful, wanted = true, wanted || tunnel[key.Network]
+			if (reachable || !tunnel[key.Network]) && admitted {
+				out[key.Network] = append(list, newRemote(s.Records[key], s.Owner, vtep))
 			}
 		}
 		switch {
@@ -120,17 +172,17 @@ func (c Cluster) Leases() Leases {
 	return Leases{c.ClusterState.Index, c.ClusterState.Leases}
 }
 
-// dropUnleased returns a copy of remotes without the addresses that their hosts may not use, and reports those
+// dropUnleased removes from remotes the addresses that their hosts may not use, and reports those
 // addresses as problems. As a result, an address that two hosts claim leads to at most one of them. A remote that loses
 // all of its addresses only indicates that its host has the network.
-func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []remote) []remote {
+func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []remote) {
 	if s.Options.Foreign || leases.index == 0 {
-		return remotes
+		return
 	}
-	out := slices.Clone(remotes)
-	for i := range out {
-		p := &out[i]
-		for _, ip := range p.addrs() {
+	for i := range remotes {
+		p := &remotes[i]
+		claimed := p.addrs()
+		for _, ip := range claimed {
 			pool, inside := s.PoolOf(ip)
 			holder, ok := leases.mayUse(p.Host, pool, ip, p.lease(ip))
 			if inside && ok {
@@ -145,11 +197,10 @@ func (plan *Plan) dropUnleased(s *Segment, c Cluster, leases Leases, remotes []r
 				p.IPv6 = netip.Addr{}
 			}
 		}
-		if had := &remotes[i]; len(had.addrs()) > 0 && len(p.addrs()) == 0 {
+		if len(claimed) > 0 && len(p.addrs()) == 0 {
 			p.Endpoint, p.MAC = cluster.EndpointID{}, cluster.MAC{}
 		}
 	}
-	return out
 }
 
 // checkLocal reports local endpoints whose addresses are leased to other hosts, unless the endpoints are already
@@ -194,11 +245,11 @@ func (plan *Plan) resolveDuplicates(s *Segment, input Input, remotes []remote) [
 		if p.IsHost() {
 			continue
 		}
-		if first := byMAC[p.MAC]; !p.MAC.IsZero() && (first == nil || p.beats(first, max(p.Lease4, p.Lease6), max(first.Lease4, first.Lease6))) {
+		if first := byMAC[p.MAC]; !p.MAC.IsZero() && (first == nil || input.beats(p, first, max(p.Lease4, p.Lease6), max(first.Lease4, first.Lease6))) {
 			byMAC[p.MAC] = p
 		}
 		for _, ip := range p.addrs() {
-			if first := byIP[ip]; first == nil || p.beats(first, p.lease(ip), first.lease(ip)) {
+			if first := byIP[ip]; first == nil || input.beats(p, first, p.lease(ip), first.lease(ip)) {
 				byIP[ip] = p
 			}
 		}
@@ -207,10 +258,10 @@ func (plan *Plan) resolveDuplicates(s *Segment, input Input, remotes []remote) [
 	loses := func(p *remote, own *intent.Endpoint, winner *remote, what fmt.Stringer) bool {
 		switch {
 		case own != nil:
-			here := &remote{Host: input.Host, alive: true, Record: cluster.Record{
+			here := newRemote(cluster.Record{
 				Endpoint: cluster.EndpointIDOf(own.ID), Name: input.ContainerName(*own), IPv4: own.IPv4.Addr(), Lease4: own.Lease4, Lease6: own.Lease6,
-			}}
-			plan.report(s.Pools, input.duplicate(what, here, p))
+			}, input.Host, input.VTEP)
+			plan.report(s.Pools, input.duplicate(what, &here, p))
 		case winner == p:
 			return false
 		case winner.Host != p.Host:
@@ -248,13 +299,17 @@ func (plan *Plan) resolveDuplicates(s *Segment, input Input, remotes []remote) [
 	return out
 }
 
-func (p *remote) beats(q *remote, mine, theirs uint64) bool {
+// beats reports whether the claim of p, with the lease mine, wins over the claim of q.
+func (c Cluster) beats(p, q *remote, mine, theirs uint64) bool {
 	if mine != theirs {
 		return mine > theirs
 	}
-	if p.alive != q.alive {
-		return p.alive
+
+	isAlive := func(host cluster.HostID) bool { return host == c.Host || c.StateOf(host) == cluster.Alive }
+	if isAlive(p.Host) != isAlive(q.Host) {
+		return isAlive(p.Host)
 	}
+
 	return cmp.Or(cmp.Compare(p.Host, q.Host), slices.Compare(p.Endpoint[:], q.Endpoint[:])) < 0
 }
 
@@ -267,7 +322,7 @@ func (c Cluster) duplicate(what fmt.Stringer, winner, loser *remote) problem.Pro
 		}
 		return max(p.Lease4, p.Lease6)
 	}
-	if loser.beats(winner, claim(loser), claim(winner)) {
+	if c.beats(loser, winner, claim(loser), claim(winner)) {
 		winner, loser = loser, winner
 	}
 	p := problem.New(problem.ContainerTwice, problem.Facts{

@@ -25,7 +25,8 @@ type Segment struct {
 	LocalIP  map[netip.Addr]*intent.Endpoint // local endpoints that are not fenced, joined or not
 	localMAC map[cluster.MAC]*intent.Endpoint
 
-	remoteVTEPs addrSet // VTEPs of the hosts in Remotes
+	remoteVTEPs  addrSet                     // VTEPs of the hosts in Remotes
+	usedLiveness map[cluster.HostID]liveness // see useLiveness
 
 	// Interface names, set by the mode.
 	Device    string // the interface that leads to the other hosts

@@ -19,7 +19,7 @@ func TestServiceNoticesStayShort(t *testing.T) {
 	options := []vip.Options{"", s.Services, "db=10.0.0.9", "web=10.0.0.7"}
 	for i := range 1000 {
 		record := cluster.Record{ServiceDigest: options[i%len(options)].Digest()}
-		s.Remotes = append(s.Remotes, remote{Record: record, Host: cluster.HostID(fmt.Sprint("host", i))})
+		s.Remotes = append(s.Remotes, newRemote(record, cluster.HostID(fmt.Sprint("host", i)), netip.Addr{}))
 	}
 
 	got := Input{}.ServiceNotices(slices.Repeat([]*Segment{s}, 20))

@@ -46,7 +46,7 @@ func (input Input) HostProbes(segments []*Segment) map[HostCheck]HostProbe {
 
 			shared = append(shared, s)
 			if intent.GatewayHost(s.Def) != "" && own.Gateway != cluster.GatewayStandby {
-				out[HostCheck{Host: host, Gateway: s.Cluster}] = input.gatewayProbe(s, remote{Record: own, Host: host})
+				out[HostCheck{Host: host, Gateway: s.Cluster}] = input.gatewayProbe(s, newRemote(own, host, stream.Info.VTEP))
 			}
 		}
 
