@@ -211,6 +211,7 @@ type Driver struct {
 	ports     ports
 	fast      *fastPath
 	owners    addressOwners
+	gossip    *gossipFilter
 
 	unidentified chan struct{} // wakes identifyEndpoints
 	identifying  sync.Mutex    // keeps an older list of containers from removing the saved lists of a new container
@@ -259,6 +260,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	monitors := monitor.Config{Kernel: cfg.Kernel, Members: cfg.Gossip, Driver: monitorAdapter{d}, Log: cfg.Log, Interval: i.ping, Resync: i.Resync}
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)
 	d.hosts = monitor.NewHosts(monitors)
+	d.gossip = newGossipFilter(cfg.Gossip, d.loop.NotifyChange)
 	return d, nil
 }
 
@@ -270,7 +272,8 @@ func (d *Driver) Run(ctx context.Context) error {
 	// Refresh the paths and subscribe before the first reconcile. That reconcile removes routes that are not in the
 	// plan, and no update after it may be missed.
 	d.paths.Refresh(ctx)
-	sources := []<-chan struct{}{d.cfg.Gossip.Subscribe(), d.cfg.Addresses.Subscribe(), d.cfg.DHCP.Subscribe(), d.hosts.Subscribe()}
+	sources := []<-chan struct{}{d.cfg.Addresses.Subscribe(), d.cfg.DHCP.Subscribe(), d.hosts.Subscribe()}
+	gossipChanged := d.cfg.Gossip.Subscribe()
 	clusterChanged := d.cfg.Ledger.Subscribe()
 	g, ctx := errgroup.WithContext(ctx)
 	for _, changed := range sources {
@@ -280,6 +283,7 @@ func (d *Driver) Run(ctx context.Context) error {
 		namesChanged := d.cfg.Names.Subscribe()
 		g.Go(func() error { return d.forwardNameChanges(ctx, namesChanged) })
 	}
+	g.Go(func() error { return d.gossip.run(ctx, gossipChanged) })
 	g.Go(func() error { return d.forwardClusterChanges(ctx, clusterChanged) })
 	g.Go(func() error { return d.paths.Run(ctx) })
 	g.Go(func() error { return d.gateways.Run(ctx) })

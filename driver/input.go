@@ -115,6 +115,7 @@ func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struc
 // Planned passes a new plan to the monitors, the BGP state, the fast path and the network policy. It returns problems
 // for the planned traffic that the host's firewall rejects, and for policies that are not fully enforced.
 func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan) []problem.Problem {
+	d.gossip.planned(input, p)
 	d.paths.Watch(p.Echoes)
 	d.gateways.Watch(p.GatewayHosts)
 	d.hosts.Watch(input.HostProbes(p.Segments))

@@ -22,7 +22,8 @@ const (
 )
 
 // RepairQueue collects the repairs that the driver has made since the last check for events, and signals each
-// reconcile. Every change passes through the reconcile loop, so no other trigger is needed.
+// reconcile. Every change of a Snapshot passes through the reconcile loop, and periodic reconciles trigger the check
+// for other problems.
 type RepairQueue struct {
 	mu         sync.Mutex
 	repairs    []driver.Repair
