@@ -48,6 +48,9 @@ type options struct {
 	against     string
 	write       string
 	only        string
+	modes       string
+	containers  int
+	starts      int
 
 	inPlugin   bool
 	segmenting bool
@@ -64,8 +67,11 @@ func main() {
 	flag.DurationVar(&o.length, "for", 400*time.Millisecond, "duration of each measurement")
 	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "number of idle hosts for each plugin version")
 	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit to compare with in the idle benchmark")
-	flag.DurationVar(&o.idle, "idle", time.Minute, "duration of the idle benchmark, which compares with an earlier release; 0 skips it")
+	flag.DurationVar(&o.idle, "idle", time.Minute, "duration of the idle benchmark, which compares with an earlier release; 0 skips it. With -paths density: duration of each idle measurement")
 	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or services for service addresses, or encrypted for encrypted networks, or density for the CPU time of the plugin with 100 containers, or guarantees for the times of repairs and refusals")
+	flag.StringVar(&o.modes, "modes", strings.Join(densityModes, ","), "with -paths density: comma-separated modes to measure")
+	flag.IntVar(&o.containers, "containers", 100, "with -paths density: number of containers on a full host")
+	flag.IntVar(&o.starts, "starts", maxStarts, "with -paths density: number of measured starts on each host")
 	flag.BoolVar(&o.inPlugin, "in-plugin", false, "with -machine and -paths encrypted: encrypt in user space, as on a kernel without WireGuard")
 	flag.BoolVar(&o.segmenting, "segmenting", false, "measure the paths over links that segment packets, verify their checksums and merge them again")
 	flag.StringVar(&o.only, "only", "", "regular expression that selects the paths to measure in addition to the baseline; empty selects all")
@@ -245,7 +251,7 @@ func describe(ctx context.Context, l *lab.Lab) (string, error) {
 		}
 	}
 	release, _, _ := strings.Cut(unix.ByteSliceToString(name.Release[:]), "-")
-	return fmt.Sprintf("Both hosts run on one machine: %d CPUs (%s), Linux %s, Docker Engine %s", runtime.NumCPU(), model, release, strings.TrimSpace(engine)), nil
+	return fmt.Sprintf("All hosts run on one machine: %d CPUs (%s), Linux %s, Docker Engine %s", runtime.NumCPU(), model, release, strings.TrimSpace(engine)), nil
 }
 
 // limit limits the rate of the hosts' interfaces to simulate a real NIC. The burst is several times the size of the

@@ -133,14 +133,16 @@ func createModeNetworks(ctx context.Context, hosts []*lab.Host, suffixes ...stri
 }
 
 // install installs the plugin on the hosts, which form a cluster of their own.
-func install(ctx context.Context, hosts []*lab.Host, ref string) error {
+func install(ctx context.Context, hosts []*lab.Host, ref string, settings ...string) error {
 	progress("installing the plugin")
 	var names []string
 	for _, h := range hosts {
 		names = append(names, h.Name)
 	}
+
+	settings = append([]string{"JOIN=" + strings.Join(names, ","), "CLUSTER_KEY=only for the benchmark"}, settings...)
 	for _, h := range hosts {
-		if err := h.InstallPlugin(ctx, ref, "JOIN="+strings.Join(names, ","), "CLUSTER_KEY=only for the benchmark"); err != nil {
+		if err := h.InstallPlugin(ctx, ref, settings...); err != nil {
 			return err
 		}
 	}

@@ -97,6 +97,7 @@ func startsOf(ctx context.Context, hosts []*lab.Host, rounds int) error {
 type pluginClient struct {
 	host     *lab.Host
 	dir      *os.File // the socket's directory, kept open
+	socket   string
 	isLeader bool
 	held     []map[string]any // allocated addresses
 	client   http.Client
@@ -113,7 +114,7 @@ func newPluginClient(ctx context.Context, h *lab.Host) (*pluginClient, error) {
 		return nil, err
 	}
 	socket := fmt.Sprintf("/proc/self/fd/%d/isthmus.sock", dir.Fd())
-	c := &pluginClient{host: h, dir: dir}
+	c := &pluginClient{host: h, dir: dir, socket: socket}
 	c.client.Transport = &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}}

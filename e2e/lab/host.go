@@ -424,8 +424,10 @@ func (l *Lab) installCompose(path string) error {
 }
 
 // Swarm joins all engines into one Swarm, with host1 as the manager.
-func (l *Lab) Swarm(ctx context.Context) error {
-	manager := l.Host(1)
+func (l *Lab) Swarm(ctx context.Context) error { return SwarmOf(ctx, l.hosts[0], l.hosts[1:]...) }
+
+// SwarmOf joins the engines of the given hosts into one Swarm.
+func SwarmOf(ctx context.Context, manager *Host, workers ...*Host) error {
 	if _, err := manager.Docker(ctx, "swarm", "init", "--advertise-addr", manager.IP().String()); err != nil {
 		return err
 	}
@@ -433,7 +435,7 @@ func (l *Lab) Swarm(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for _, h := range l.hosts[1:] {
+	for _, h := range workers {
 		if _, err := h.Docker(ctx, "swarm", "join", "--advertise-addr", h.IP().String(), "--token", token, manager.IP().String()+":2377"); err != nil {
 			return err
 		}
