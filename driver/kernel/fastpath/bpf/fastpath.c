@@ -280,8 +280,8 @@ static __always_inline __u16 protocol(struct __sk_buff *skb) { return *(volatile
 
 /*
  * Parses the packet headers into p. link is the length of the link-layer header, either ETH_HLEN or 0. p->length stays
- * 0 for packets that must take the kernel path: fragments, packets with IP options or an expiring TTL, and TCP
- * segments with unusual flags.
+ * 0 for packets that must take the kernel path: fragments, truncated packets, packets with IP options or an expiring
+ * TTL, and TCP segments with unusual flags.
  */
 static __always_inline void parse_packet(struct __sk_buff *skb, struct packet *p, __u32 link)
 {
@@ -292,7 +292,7 @@ static __always_inline void parse_packet(struct __sk_buff *skb, struct packet *p
 	__u16 type;
 	struct key *k = &p->key;
 	struct udphdr *udp;
-	__u32 headers;
+	__u32 headers, length;
 	__u8 proto;
 
 	if ((void *)(ip + 1) + sizeof(*udp) > end || skb->vlan_present)
@@ -308,6 +308,7 @@ static __always_inline void parse_packet(struct __sk_buff *skb, struct packet *p
 		p->tos = ip->tos;
 		p->ttl = ip->ttl;
 		headers = sizeof(*ip);
+		length = bpf_ntohs(ip->tot_len);
 	} else if (type == bpf_htons(ETH_P_IPV6)) {
 		if ((void *)(ip6 + 1) + sizeof(*udp) > end)
 			return;
@@ -317,6 +318,7 @@ static __always_inline void parse_packet(struct __sk_buff *skb, struct packet *p
 		p->tos = bpf_ntohs(*(__u16 *)ip6) >> 4;
 		p->ttl = ip6->hop_limit;
 		headers = sizeof(*ip6);
+		length = sizeof(*ip6) + bpf_ntohs(ip6->payload_len);
 	} else {
 		return;
 	}
@@ -342,7 +344,19 @@ static __always_inline void parse_packet(struct __sk_buff *skb, struct packet *p
 	} else {
 		return;
 	}
-	p->length = skb->gso_size ? skb->gso_size + headers : skb->len - link;
+	if (skb->gso_size)
+		p->length = skb->gso_size + headers;
+	else if (length >= headers && link + length <= skb->len)
+		p->length = length;
+}
+
+/*
+ * Removes the padding of a short Ethernet frame, or any other trailer, as the IP stack does. The helper discards a
+ * driver's checksum of the whole frame, so the receiver computes its own. Reports whether the packet can be forwarded.
+ */
+static __always_inline int trim(struct __sk_buff *skb, __u32 length)
+{
+	return skb->gso_size || skb->len == length || !bpf_skb_change_tail(skb, length, 0);
 }
 
 /*
@@ -415,7 +429,7 @@ static __always_inline struct flow *lookup_flow(struct __sk_buff *skb, struct pa
 			__u64 age = bpf_ktime_get_coarse_ns() - f->valid_from;
 
 			if (age < PROBE || (age < VALID && f->probing))
-				return f;
+				return trim(skb, link + p->length) ? f : 0;
 			f->probing = 1;
 		}
 	} else if (!skb->gso_size && bpf_get_prandom_u32() % SAMPLE_RATE) {
