@@ -118,6 +118,7 @@ func (r *densityRun) measure(ctx context.Context, ref string) error {
 		{"measuring starts", r.starts, withMemory(r.measureStarts)},
 		{"removing surplus containers", 1, withMemory(r.trim)},
 		{"measuring idle hosts", 1, withMemory(r.measureIdle)},
+		{"checking the fast path", 1, r.checkFastPath},
 		{"setting ADVERTISE and filling Docker's bridge", 1, r.prepareVariants},
 		{"measuring idle hosts again", 1, r.measureVariants},
 	} {
@@ -194,9 +195,10 @@ func (r *densityRun) checkFastPath(ctx context.Context, g *group) error {
 		return nil
 	}
 
-	_, err := fastPackets(ctx, g.full.Host, mainNetwork)
-
-	return r.requireFastPath(err)
+	return r.requireFastPath(func() error {
+		_, err := fastPackets(ctx, g.full.Host, mainNetwork)
+		return err
+	})
 }
 
 // measureStarts starts one container on each host of a group.

@@ -5,7 +5,7 @@
 //
 // It also measures address requests, and the CPU time of idle hosts compared with an earlier release. With -against, it
 // compares the current plugin with an earlier commit. With -write, it updates the table in a manual page and writes a
-// chart next to the page.
+// chart next to the page, unless the fast path is unexpectedly off.
 package main
 
 import (
@@ -215,19 +215,30 @@ func report(ctx context.Context, o options, l *lab.Lab, baseline *path, rows []r
 	if err != nil {
 		return err
 	}
-	if err := measure(ctx, o, paths); err != nil {
-		return err
+
+	check := func() error { return checkFastPaths(ctx, paths) }
+
+	results := func() (string, error) {
+		if err := measure(ctx, o, paths); err != nil {
+			return "", err
+		}
+
+		return fmt.Sprintf("%s\nMedians of %d interleaved rounds of %s each, with the interquartile range in parentheses. Each ratio compares results from the same round.\n%s%s, load average %s before the run. Bulk TCP uses %s.\n",
+			table(baseline, rows, o.streams), o.rounds, o.length, machine, wire, before, strings.ToUpper(o.congestion)), nil
 	}
-	text := fmt.Sprintf("%s\nMedians of %d interleaved rounds of %s each, with the interquartile range in parentheses. Each ratio compares results from the same round.\n%s%s, load average %s before the run. Bulk TCP uses %s.\n",
-		table(baseline, rows, o.streams), o.rounds, o.length, machine, wire, before, strings.ToUpper(o.congestion))
-	fmt.Print("\n", text)
-	if o.write == "" || baseline == nil {
-		return nil
+
+	save := func(text string) error {
+		switch {
+		case baseline == nil:
+			return nil
+		case o.segmenting:
+			return writeTable(o.write, segmentingMark, text)
+		default:
+			return write(o.write, text, chart(rows))
+		}
 	}
-	if o.segmenting {
-		return writeTable(o.write, segmentingMark, text)
-	}
-	return write(o.write, text, chart(rows))
+
+	return o.publish(check, results, save)
 }
 
 // describe returns a description of the test machine.

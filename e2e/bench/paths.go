@@ -157,6 +157,9 @@ type path struct {
 	sandbox string // network namespace of the client; empty for the host's
 	figures [len(measures)][]float64
 
+	// These fields are empty for the host path.
+	network       string
+	server        *lab.Host
 	serverSandbox string
 }
 
@@ -208,7 +211,7 @@ const baselineName = "host-to-host"
 // first. options, if given, are appended to the --network arguments of the client and the server.
 func containerPath(ctx context.Context, hosts []*lab.Host, name, network string, options ...string) (*path, error) {
 	progress("starting containers of " + name)
-	p := &path{name: name, client: hosts[1]}
+	p := &path{name: name, client: hosts[1], server: hosts[0], network: network}
 	for i, h := range []*lab.Host{hosts[1], hosts[0]} {
 		attach := network
 		if options != nil {
