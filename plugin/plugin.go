@@ -5,7 +5,6 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"runtime/debug"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -19,19 +18,12 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/membership"
 )
 
-// gcPercent trades CPU time, of which the plugin uses little, for memory, which the containers on the host need. With a
-// thousand endpoints, it saves 10 MB out of 65 MB.
-const gcPercent = 50
-
 // Serve runs the plugin until ctx is canceled. settingsErr is the result of validating the settings. If it is not nil,
 // a standalone process exits with that error. A managed plugin or a systemd service stays up to report it instead,
 // because users would not see the exit and Docker would wait for the plugin.
 func Serve(ctx context.Context, cfg config.Config, settingsErr error) error {
 	raiseTimerSlack()
-
-	if os.Getenv("GOGC") == "" {
-		debug.SetGCPercent(gcPercent)
-	}
+	tuneGC(ctx)
 
 	out, errOut := logStreams(environment.IsManaged())
 	log := newLogger(cfg, out, errOut)
