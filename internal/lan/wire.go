@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/netif"
 )
 
 // Wire sends and receives complete Ethernet frames, without VLAN tag or frame check sequence, on one interface. It is
@@ -51,7 +52,7 @@ func Open(ifname string, filter []bpf.Instruction, extraMACs ...cluster.MAC) (*S
 }
 
 func (s *Socket) open(filter []bpf.Instruction, extraMACs []cluster.MAC) (err error) {
-	dev, err := net.InterfaceByName(s.name)
+	dev, err := netif.ByName(s.name)
 	if err != nil {
 		return err
 	}

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -33,7 +32,7 @@ type link struct {
 
 // LinkFinder finds the interfaces that can serve as the underlay.
 type LinkFinder interface {
-	Links(ctx context.Context) ([]kernel.Device, error)
+	LinksWithAddr(ctx context.Context, addr netip.Addr) ([]kernel.Device, error)
 	LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error)
 	DefaultRouteVia(ctx context.Context, link string) (kernel.UnderlayLink, error)
 }
@@ -58,7 +57,7 @@ func Find(ctx context.Context, k LinkFinder, advertise config.Advertise, was ker
 	if advertise == (config.Advertise{}) {
 		return unadvertised(ctx, k, was)
 	}
-	links, err := hostLinks()
+	links, err := candidateLinks(advertise)
 	if err != nil {
 		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: %w", err)
 	}
@@ -99,33 +98,6 @@ func public(a netip.Addr) bool {
 // error there.
 func behindNAT(own, address netip.Addr) bool {
 	return own.IsValid() && own.Is4() == address.Is4() && !public(own) && public(address)
-}
-
-func hostLinks() ([]link, error) {
-	ifaces, err := net.Interfaces()
-	if err != nil {
-		return nil, err
-	}
-	var out []link
-	for _, i := range ifaces {
-		if i.Flags&net.FlagUp == 0 {
-			continue
-		}
-		l := link{name: i.Name, mtu: i.MTU, mac: i.HardwareAddr.String(), loopback: i.Flags&net.FlagLoopback != 0}
-		addrs, err := i.Addrs()
-		if err != nil {
-			continue // the interface has just been removed
-		}
-		for _, a := range addrs {
-			if n, ok := a.(*net.IPNet); ok {
-				addr, _ := netip.AddrFromSlice(n.IP)
-				bits, _ := n.Mask.Size()
-				l.addrs = append(l.addrs, netip.PrefixFrom(addr.Unmap(), bits))
-			}
-		}
-		out = append(out, l)
-	}
-	return out, nil
 }
 
 // pick returns the address that the ADVERTISE setting selects. If several match, it prefers current, then the first
@@ -189,11 +161,11 @@ func Store(dir string, u kernel.UnderlayLink) error {
 func unadvertised(ctx context.Context, k LinkFinder, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	u, err := defaultRouteLink(ctx, k, was)
 	if was.Addr.IsValid() && !was.Addr.IsLoopback() && (err != nil || u.Addr != was.Addr) {
-		links, failed := k.Links(ctx)
+		links, failed := k.LinksWithAddr(ctx, was.Addr)
 		if failed != nil {
 			return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: %w", failed)
 		}
-		switch l, held := linkWithAddr(links, was.Addr); {
+		switch l, held := firstUp(links); {
 		case !held:
 		case l.Loopback, err == nil && l.Name == u.Name:
 			u.Addr = was.Addr
@@ -231,10 +203,10 @@ func defaultRouteLink(ctx context.Context, k LinkFinder, was kernel.UnderlayLink
 	return best, nil
 }
 
-// linkWithAddr returns the interface that is up and has the address a.
-func linkWithAddr(links []kernel.Device, a netip.Addr) (kernel.Device, bool) {
+// firstUp returns the first interface that is up.
+func firstUp(links []kernel.Device) (kernel.Device, bool) {
 	for _, l := range links {
-		if l.Up && slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr() == a }) {
+		if l.Up {
 			return l, true
 		}
 	}

@@ -116,12 +116,12 @@ func (a addressed) LinkTowards(_ context.Context, to netip.Addr) (kernel.Underla
 	return u, nil
 }
 
-func (a addressed) Links(context.Context) ([]kernel.Device, error) {
-	l := kernel.Device{Name: "eth0", MTU: 1500, Up: true}
-	for _, addr := range a.addrs {
-		l.Addrs = append(l.Addrs, netip.MustParsePrefix(addr+"/24"))
+func (a addressed) LinksWithAddr(_ context.Context, addr netip.Addr) ([]kernel.Device, error) {
+	if !slices.Contains(a.addrs, addr.String()) {
+		return nil, nil
 	}
-	return []kernel.Device{l}, nil
+
+	return []kernel.Device{{Name: "eth0", MTU: 1500, Up: true}}, nil
 }
 
 // TestFindUnderlayAgain checks that the current address is kept as long as it exists, and that its address family is

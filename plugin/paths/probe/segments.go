@@ -15,6 +15,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	lanframe "github.com/isthmus-net/isthmus/internal/lan/frame"
+
+	"github.com/isthmus-net/isthmus/internal/netif"
 )
 
 // Containers pass large TCP packets without checksums to the kernel (GSO packets). The NIC splits them into segments
@@ -49,7 +51,7 @@ func (pr *Prober) ProbeOffload(ctx context.Context, by Route, device string, mtu
 }
 
 func (pr *Prober) sendSegments(ctx context.Context, by Route, device string, mtu int) (bool, error) {
-	link, err := net.InterfaceByName(device)
+	link, err := netif.ByName(device)
 	if err != nil {
 		return false, err
 	}
@@ -95,7 +97,7 @@ func (pr *Prober) sendSegments(ctx context.Context, by Route, device string, mtu
 	}
 	defer netlink.NeighDel(entry)
 	for range probeTries {
-		if err := sendGSOPacket(link, gsoPacket(min(mtu, link.MTU), tunnelFrom(pr.host()), p.nonce)); err != nil {
+		if err := sendGSOPacket(&link, gsoPacket(min(mtu, link.MTU), tunnelFrom(pr.host()), p.nonce)); err != nil {
 			return false, err
 		}
 		if await(1) {
