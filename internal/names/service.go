@@ -22,6 +22,8 @@ import (
 const (
 	maxConcurrentOpens = 4                     // maximum number of sandboxes to enter concurrently
 	debounce           = 10 * time.Millisecond // delay after a change, to batch bursts of changes
+	minPollDelay       = 2 * time.Millisecond
+	maxPollDelay       = time.Second
 	retryDelay         = 5 * time.Second
 	blockedRetryDelay  = time.Minute // delay before retrying a container whose firewall blocked the plugin
 )
@@ -82,6 +84,7 @@ type Service struct {
 	isComplete atomic.Bool
 	servers    map[string]*servedSandbox // by sandbox path
 	running    sync.WaitGroup
+	creations  creationWatcher
 	slots      chan struct{}
 	engine     chan struct{} // see EngineStarted
 
@@ -113,6 +116,13 @@ func (s *Service) EngineStarted() { notify.Send(s.engine) }
 // Run answers queries until ctx is canceled. After that, queries go directly to Docker's resolver again.
 func (s *Service) Run(ctx context.Context) error {
 	defer s.running.Wait()
+
+	s.running.Go(intercept.Prepare)
+
+	if err := s.creations.start(ctx, &s.running); err != nil {
+		s.cfg.Log.WithError(err).Debug("cannot use inotify; polling for new sandboxes instead")
+	}
+
 	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.Subscribe()
 	hosts := s.cfg.Local.SubscribeHosts()
 	for {
@@ -276,11 +286,11 @@ func (s *servedSandbox) isDone() bool {
 }
 
 // await starts serving a sandbox as soon as Docker's resolver is listening and the previous server has stopped. The
-// container, which may send a query immediately, starts about 10 ms or more after that. await polls with a timer,
+// container, which may send a query immediately, starts about 10 ms or more after that. await uses callbacks,
 // because a waiting goroutine would take 8 kB.
 func (s *Service) await(srv, before *servedSandbox, start time.Time) {
 	if srv.ctx.Err() == nil && (before != nil && !before.isDone() || !s.canServe(srv)) {
-		time.AfterFunc(pollDelay(start), func() { s.await(srv, before, start) })
+		s.awaitAgain(srv, before, start)
 		return
 	}
 	if srv.finder != nil {
@@ -293,10 +303,20 @@ func (s *Service) await(srv, before *servedSandbox, start time.Time) {
 	}()
 }
 
+// awaitAgain schedules the next check. The kernel announces the file of a sandbox, but not the sockets in it, so polling
+// begins when the file exists.
+func (s *Service) awaitAgain(srv, before *servedSandbox, start time.Time) {
+	beginPolling := func() { s.await(srv, before, time.Now()) }
+	if srv.finder == nil && s.creations.afterCreation(srv.ctx, srv.path, maxPollDelay, beginPolling) {
+		return
+	}
+
+	time.AfterFunc(pollDelay(start), func() { s.await(srv, before, start) })
+}
+
 // pollDelay returns the delay before checking again for Docker's resolver. It grows with the time since begun.
 func pollDelay(start time.Time) time.Duration {
-	const first, last = 2 * time.Millisecond, time.Second
-	return min(max(first, time.Since(start)/50), last)
+	return min(max(minPollDelay, time.Since(start)/50), maxPollDelay)
 }
 
 // canServe reports whether to stop waiting, because Docker's resolver is listening or there is an error to report.

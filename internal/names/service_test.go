@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"runtime"
 	"runtime/debug"
 	"strings"
@@ -22,6 +23,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
@@ -167,6 +169,39 @@ func TestService(t *testing.T) {
 	if err := s.Err(); err == nil || !strings.Contains(err.Error(), "firewall") {
 		t.Errorf("the reason is %v", err)
 	}
+}
+
+// TestServiceAwaitsSandbox checks that the service does not poll for a sandbox that Docker creates after Join.
+func TestServiceAwaitsSandbox(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "sandbox")
+	host := local{called: "web", sandboxes: []Sandbox{{Path: path, Networks: []Network{{ID: 1, Name: "app"}}}}}
+
+	p := &Publisher{Local: host, Gossip: emptyGossip{}}
+	p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointID{1}, IPv4: netip.MustParseAddr("10.0.0.2")}})
+
+	s := NewService(Config{Local: host, Gossip: emptyGossip{}, Publisher: p, Dir: t.TempDir(), Log: logrus.New()})
+	ended := make(chan error, 1)
+	go func() { ended <- s.Run(t.Context()) }()
+	t.Cleanup(func() { <-ended })
+
+	lantest.Await(t, "wait for the sandbox", func() error {
+		s.creations.mu.Lock()
+		defer s.creations.mu.Unlock()
+
+		if n := len(s.creations.waiting); n != 1 {
+			return fmt.Errorf("%d servers wait for a notification", n)
+		}
+
+		return nil
+	})
+
+	d := newDockerSandbox(t)
+	if err := os.Symlink(d.path, path); err != nil {
+		t.Fatal(err)
+	}
+
+	d.start(t)
+	d.finds(t, "web.", "NOERROR 10.0.0.2")
 }
 
 // emptyGossip is a Gossip without any other hosts.

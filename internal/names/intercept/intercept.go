@@ -23,8 +23,6 @@ import (
 	"net/netip"
 	"os"
 	"slices"
-	"strconv"
-	"strings"
 	"sync"
 	"syscall"
 
@@ -140,91 +138,6 @@ func (s *Sockets) Close() error {
 }
 
 func at(a [4]byte, port uint16) netip.AddrPort { return netip.AddrPortFrom(netip.AddrFrom4(a), port) }
-
-// ErrNoResolver indicates that Docker's resolver is not listening in a sandbox, because it has not started yet or has
-// stopped.
-var ErrNoResolver = errors.New("the container has no Docker DNS resolver")
-
-// Ports are the ephemeral ports on which Docker's resolver listens in a sandbox.
-type Ports struct{ UDP, TCP uint16 }
-
-// Find returns the ports of Docker's resolver in a sandbox. To poll repeatedly, use a Finder.
-func Find(ns *os.File) (Ports, error) {
-	f, err := NewFinder(ns)
-	if err != nil {
-		return Ports{}, err
-	}
-	defer f.Close()
-	return f.Find()
-}
-
-// Finder polls for Docker's resolver in one sandbox. It enters the sandbox only once, because the open /proc files
-// continue to list the sockets of that namespace.
-type Finder struct{ udp, tcp *os.File }
-
-// NewFinder returns a Finder for a network namespace. The caller must close it.
-func NewFinder(ns *os.File) (*Finder, error) {
-	f := &Finder{}
-	err := sandbox.Enter(int(ns.Fd()), func() (err error) {
-		if f.udp, err = os.Open("/proc/thread-self/net/udp"); err == nil {
-			f.tcp, err = os.Open("/proc/thread-self/net/tcp")
-		}
-		return err
-	})
-	if err != nil {
-		return nil, errors.Join(fmt.Errorf("find Docker's resolver: %w", err), f.Close())
-	}
-	return f, nil
-}
-
-// Find returns the ports of Docker's resolver, or ErrNoResolver. Docker opens the UDP socket first, and the TCP socket
-// shortly after.
-func (f *Finder) Find() (p Ports, err error) {
-	const unconnected, listening = "07", "0A"
-	if p.UDP, err = listener(f.udp, unconnected); err == nil {
-		p.TCP, err = listener(f.tcp, listening)
-	}
-	return p, err
-}
-
-// Close releases the sandbox.
-func (f *Finder) Close() (err error) {
-	for _, file := range []*os.File{f.udp, f.tcp} {
-		if file != nil {
-			err = errors.Join(err, file.Close())
-		}
-	}
-	return err
-}
-
-// listener returns the port of Docker's resolver from a kernel socket table (see proc_net_tcp in the kernel
-// documentation). The table shows addresses as numbers in host byte order.
-func listener(table *os.File, state string) (found uint16, err error) {
-	text, err := io.ReadAll(io.NewSectionReader(table, 0, 1<<30))
-	if err != nil {
-		return 0, fmt.Errorf("find Docker's resolver: %w", err)
-	}
-	at := fmt.Sprintf("%08X:", binary.NativeEndian.Uint32(dockerIP[:]))
-	for line := range strings.Lines(string(text)) {
-		const local, status, user = 1, 3, 7
-		f := strings.Fields(line)
-		if len(f) <= user || !strings.HasPrefix(f[local], at) || f[status] != state || f[user] != "0" {
-			continue
-		}
-		if found != 0 {
-			return 0, fmt.Errorf("cannot identify Docker's resolver: several sockets owned by root listen on %s", netip.AddrFrom4(dockerIP))
-		}
-		n, err := strconv.ParseUint(f[local][len(at):], 16, 16)
-		if err != nil {
-			return 0, fmt.Errorf("find Docker's resolver: parse %q: %w", line, err)
-		}
-		found = uint16(n)
-	}
-	if found == 0 {
-		return 0, ErrNoResolver
-	}
-	return found, nil
-}
 
 // Keys in the socket map.
 const (

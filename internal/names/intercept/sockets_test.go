@@ -188,6 +188,45 @@ func testUserNamespace(t *testing.T) {
 
 // TestFinder checks that Docker's resolver is found only when both of its sockets exist.
 func TestFinder(t *testing.T) {
+	if !hasDiag() {
+		t.Error("the kernel does not answer sock_diag requests; load the module tcp_diag")
+	}
+
+	t.Run("sock_diag", testFinder)
+
+	before := hasDiag
+	t.Cleanup(func() { hasDiag = before })
+	hasDiag = func() bool { return false }
+
+	t.Run("proc", testFinder)
+}
+
+// openOtherTCPSockets opens sockets that differ from Docker's resolver in their address, owner or state.
+func openOtherTCPSockets(t *testing.T) error {
+	const nobody = 65534
+
+	other, err := net.Listen("tcp4", "127.0.0.1:0")
+	if err != nil {
+		return err
+	}
+	t.Cleanup(func() { other.Close() })
+
+	connected, err := net.DialTCP("tcp4", &net.TCPAddr{IP: dockerIP[:]}, other.Addr().(*net.TCPAddr))
+	if err != nil {
+		return err
+	}
+	t.Cleanup(func() { connected.Close() })
+
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	t.Cleanup(func() { unix.Close(fd) })
+
+	return errors.Join(unix.Fchown(fd, nobody, nobody), unix.Bind(fd, &unix.SockaddrInet4{Addr: dockerIP}), unix.Listen(fd, 1))
+}
+
+func testFinder(t *testing.T) {
 	ns := namespace(t)
 	f, err := NewFinder(ns)
 	if err != nil {
@@ -197,6 +236,7 @@ func TestFinder(t *testing.T) {
 	var want Ports
 	for _, open := range []func() error{
 		func() error { return nil },
+		func() error { return openOtherTCPSockets(t) },
 		func() error { // a socket of another program
 			_, err := listenPacket(t, "127.0.0.1:0")
 			return err

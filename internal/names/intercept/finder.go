@@ -1,0 +1,154 @@
+package intercept
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"strconv"
+	"strings"
+
+	"github.com/isthmus-net/isthmus/internal/sandbox"
+)
+
+// ErrNoResolver indicates that Docker's resolver is not listening in a sandbox, because it has not started yet or has
+// stopped.
+var ErrNoResolver = errors.New("the container has no Docker DNS resolver")
+
+// Ports are the ephemeral ports on which Docker's resolver listens in a sandbox.
+type Ports struct{ UDP, TCP uint16 }
+
+// Find returns the ports of Docker's resolver in a sandbox. To poll repeatedly, use a Finder.
+func Find(ns *os.File) (Ports, error) {
+	f, err := NewFinder(ns)
+	if err != nil {
+		return Ports{}, err
+	}
+	defer f.Close()
+	return f.Find()
+}
+
+// Finder polls for Docker's resolver in one sandbox. It enters the sandbox only once, because the open tables continue
+// to list the sockets of that namespace.
+type Finder struct{ udp, tcp socketTable }
+
+// socketTable lists the sockets of one protocol in the namespace in which it was opened.
+type socketTable interface {
+	// ports returns the ports on which root listens at the address of Docker's resolver.
+	ports() ([]uint16, error)
+	Close() error
+}
+
+// The kernel's socket states.
+const (
+	stateUnconnected = 7
+	stateListening   = 10
+)
+
+// NewFinder returns a Finder for a network namespace. The caller must close it.
+func NewFinder(ns *os.File) (*Finder, error) {
+	f := &Finder{}
+	if err := sandbox.Enter(int(ns.Fd()), f.open); err != nil {
+		return nil, errors.Join(fmt.Errorf("find Docker's resolver: %w", err), f.Close())
+	}
+
+	return f, nil
+}
+
+// open runs inside the namespace.
+func (f *Finder) open() (err error) {
+	if f.udp, err = openProcTable("udp", stateUnconnected); err != nil {
+		return err
+	}
+
+	if hasDiag() {
+		f.tcp, err = openDiagTable()
+	} else {
+		f.tcp, err = openProcTable("tcp", stateListening)
+	}
+
+	return err
+}
+
+// Find returns the ports of Docker's resolver, or ErrNoResolver. Docker opens the UDP socket first, and the TCP socket
+// shortly after.
+func (f *Finder) Find() (p Ports, err error) {
+	if p.UDP, err = resolverPort(f.udp); err != nil {
+		return p, err
+	}
+
+	p.TCP, err = resolverPort(f.tcp)
+
+	return p, err
+}
+
+// Close releases the sandbox.
+func (f *Finder) Close() (err error) {
+	for _, table := range []socketTable{f.udp, f.tcp} {
+		if table != nil {
+			err = errors.Join(err, table.Close())
+		}
+	}
+
+	return err
+}
+
+func resolverPort(table socketTable) (uint16, error) {
+	ports, err := table.ports()
+
+	switch {
+	case err != nil:
+		return 0, fmt.Errorf("find Docker's resolver: %w", err)
+	case len(ports) == 0:
+		return 0, ErrNoResolver
+	case len(ports) > 1:
+		return 0, fmt.Errorf("cannot identify Docker's resolver: several sockets owned by root listen on %s", netip.AddrFrom4(dockerIP))
+	}
+
+	return ports[0], nil
+}
+
+// procTable is a socket table in /proc (see proc_net_tcp in the kernel documentation). It shows addresses as numbers in
+// host byte order.
+type procTable struct {
+	*os.File
+	state string
+}
+
+func openProcTable(protocol string, state int) (socketTable, error) {
+	file, err := os.Open("/proc/thread-self/net/" + protocol)
+	if err != nil {
+		return nil, err
+	}
+
+	return procTable{file, fmt.Sprintf("%02X", state)}, nil
+}
+
+func (t procTable) ports() (out []uint16, err error) {
+	const local, status, user = 1, 3, 7
+
+	text, err := io.ReadAll(io.NewSectionReader(t, 0, 1<<30))
+	if err != nil {
+		return nil, err
+	}
+
+	at := fmt.Sprintf("%08X:", binary.NativeEndian.Uint32(dockerIP[:]))
+
+	for line := range strings.Lines(string(text)) {
+		f := strings.Fields(line)
+		if len(f) <= user || !strings.HasPrefix(f[local], at) || f[status] != t.state || f[user] != "0" {
+			continue
+		}
+
+		port, err := strconv.ParseUint(f[local][len(at):], 16, 16)
+		if err != nil {
+			return nil, fmt.Errorf("parse %q: %w", line, err)
+		}
+
+		out = append(out, uint16(port))
+	}
+
+	return out, nil
+}
