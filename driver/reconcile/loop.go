@@ -109,6 +109,7 @@ type result struct {
 	problems     []problem.Problem
 	planProblems []problem.Problem // problems reported by the plan itself
 
+	planned            bool // false if the reconcile failed before planning
 	planning, applying time.Duration
 	repairs            []Repair
 	changedLinks       map[string]bool // nil if unknown
@@ -368,8 +369,8 @@ var repairedInterface = RepairKind{"container interface", "deleted"}
 
 // add adds the result of one reconcile to the counters.
 func (w *Stats) add(r result) {
-	if r.planning == 0 {
-		return // the reconcile failed before planning
+	if !r.planned {
+		return
 	}
 
 	w.Reconciles++

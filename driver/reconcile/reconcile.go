@@ -42,6 +42,7 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 		l.planner.Invalidate(changed)
 	}
 	want := l.planner.Make(in.Intent, in.PlanInput)
+	r.planned = true
 	r.full = len(want.UnchangedLinks) == 0
 	r.objects = len(want.State)
 	r.planProblems = want.Problems

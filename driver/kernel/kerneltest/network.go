@@ -188,6 +188,7 @@ func (f *Fake) SetPerPacketRules(chains map[netip.Prefix]string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.perPacketRules = chains
+	f.wake()
 }
 
 // SetFastLinks implements kernel.Kernel.
