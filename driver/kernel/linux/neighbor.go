@@ -52,7 +52,10 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links link
 		if maps.DeleteFunc(on, func(_ int, dev string) bool { return skip[dev] }); len(on) == 0 {
 			continue
 		}
-		list, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.entries(family, on, len(skip) > 0 && len(on) <= fewLinks) })
+		// A dump of all forwarding entries includes several for each port of Docker's bridges.
+		oneByOne := len(on) <= fewLinks && (len(skip) > 0 || family == unix.AF_BRIDGE)
+
+		list, err := retry(ctx, func() ([]netlink.Neigh, error) { return k.entries(family, on, oneByOne) })
 		if err != nil && !(family == unix.AF_INET6 && isNoFamily(err)) {
 			return fmt.Errorf("list neighbors of address family %d: %w", family, err)
 		}
@@ -104,6 +107,9 @@ func (k *Kernel) entries(family int, on map[int]string, oneByOne bool) (out []ne
 			req.AddData(nl.NewRtAttr(unix.NDA_IFINDEX, nl.Uint32Attr(uint32(index))))
 		}
 		msgs, err := req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWNEIGH)
+		if isNotFound(err) {
+			continue // the interface has just been deleted
+		}
 		if err != nil {
 			return nil, err
 		}
