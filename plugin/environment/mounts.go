@@ -53,6 +53,8 @@ func hostPathOf(point string) (string, error) {
 	return paths[0], nil
 }
 
+const hostMountinfo = "/host/proc/1/mountinfo"
+
 // hostPathsOf is like hostPathOf, but also returns the other paths that bind mounts provide, and the host's mounts.
 func hostPathsOf(point string) (paths []string, host []mount, err error) {
 	own, err := os.ReadFile("/proc/self/mountinfo")
@@ -60,7 +62,7 @@ func hostPathsOf(point string) (paths []string, host []mount, err error) {
 		return nil, nil, err
 	}
 
-	mountinfo, err := os.ReadFile("/host/proc/1/mountinfo")
+	mountinfo, err := os.ReadFile(hostMountinfo)
 	if err != nil {
 		return nil, nil, err
 	}

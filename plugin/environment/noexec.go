@@ -3,9 +3,17 @@ package environment
 import (
 	"path"
 	"slices"
+	"sync"
 
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
+
+// lastExecCheck saves NoexecProblems reading the host's mounts while they are unchanged.
+var lastExecCheck = struct {
+	sync.Mutex
+	mounts mountChanges
+	passed bool
+}{mounts: mountChanges{path: hostMountinfo}}
 
 // NoexecProblems warns if Docker will be unable to start this managed plugin because its directory is mounted noexec.
 // The plugin keeps running in that case, because its own mounts keep the options that they had at its start.
@@ -14,7 +22,16 @@ func NoexecProblems() []problem.Problem {
 		return nil
 	}
 
+	lastExecCheck.Lock()
+	defer lastExecCheck.Unlock()
+
+	if !lastExecCheck.mounts.take() && lastExecCheck.passed {
+		return nil
+	}
+
 	root, executable, err := rootOnHost()
+	lastExecCheck.passed = executable
+
 	if err != nil || executable {
 		return nil
 	}
