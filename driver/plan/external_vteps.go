@@ -120,7 +120,7 @@ func (plan *Plan) addVTEPs(s *Segment, parent Parent) {
 	}
 	for _, a := range all {
 		if a.IsValid() && a != device.Local && a.Is4() == device.Local.Is4() {
-			plan.State.Put(kernel.FDB{Dev: device.Name, Dst: a})
+			plan.entries.Put(kernel.FDB{Dev: device.Name, Dst: a})
 		}
 	}
 }

@@ -250,10 +250,10 @@ func (s *Segment) gatewayRole(self cluster.HostID) cluster.GatewayRole {
 // belong to another host itself.
 func (plan *Plan) addRemoteHost(device kernel.Link, bridge string, mac cluster.MAC, vtep netip.Addr, list ...netip.Addr) {
 	for _, a := range list {
-		plan.State.Put(kernel.FDB{Dev: device.Name, MAC: mac, Dst: vtep})
+		plan.entries.Put(kernel.FDB{Dev: device.Name, MAC: mac, Dst: vtep})
 		plan.addNeighbor(bridge, a, mac)
 		if device.Proxy {
-			plan.State.Put(kernel.Neighbor{Dev: device.Name, IP: a, MAC: mac})
+			plan.entries.Put(kernel.Neighbor{Dev: device.Name, IP: a, MAC: mac})
 		}
 	}
 }

@@ -30,10 +30,18 @@ func (input Input) CheckIPv6(n intent.Network) (p problem.Problem, isMissing boo
 // omitIPv6 removes the IPv6 objects that the kernel would reject: all of them if it has no IPv6, and otherwise those on
 // interfaces whose MTU is too small for IPv6 (ipv6_add_dev in net/ipv6/addrconf.c).
 func (plan *Plan) omitIPv6(input Input) {
-	lacksIPv6 := func(dev string) bool {
-		l, ok := plan.State[kernel.Link{Name: dev}.Key()].(kernel.Link)
-		return input.NoIPv6 || ok && l.MTU > 0 && l.MTU < minIPv6MTU
+	tooSmall := map[string]bool{}
+	for _, o := range plan.State {
+		if l, ok := o.(kernel.Link); ok && l.MTU > 0 && l.MTU < minIPv6MTU {
+			tooSmall[l.Name] = true
+		}
 	}
+
+	if !input.NoIPv6 && len(tooSmall) == 0 {
+		return
+	}
+
+	lacksIPv6 := func(dev string) bool { return input.NoIPv6 || tooSmall[dev] }
 
 	maps.DeleteFunc(plan.State, func(_ kernel.Key, o kernel.Object) bool {
 		switch o := o.(type) {

@@ -20,12 +20,11 @@ import (
 // Plan.Problems.
 func Make(in *intent.Intent, input Input) Plan { return (*Planner)(nil).Make(in, input) }
 
-func newPlan(input Input, objects int) *Plan {
+// newPlan returns an empty plan. The caller sets State, Owners and entries.
+func newPlan(input Input) *Plan {
 	return &Plan{
-		State:              make(kernel.State, objects),
 		ByEndpoint:         map[string]Interface{},
 		Devices:            map[string]*Segment{},
-		Owners:             map[Address]cluster.MAC{},
 		BGP:                map[netip.Prefix]netip.Addr{},
 		Echoes:             map[Target]Echo{},
 		GatewayHosts:       map[cluster.HostID]netip.Addr{},
@@ -43,7 +42,7 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	input.Index = IndexOf(input.Members)
 	uplinks, _ := Uplinks(input.Links, input.VTEP)
 	input.reserved = indexSubnets(input.hostSubnets(uplinks))
-	plan := newPlan(input, 0)
+	plan := newPlan(input)
 	leases := input.Leases()
 	networks := plan.AddOrphans(input, plan.skipUnknownModes(input, in.Merged()))
 	input.overlays = input.overlayStates(networks)
@@ -68,6 +67,8 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	} else {
 		plan.report(nil, problem.New(problem.HostCut, problem.Facts{Seen: input.FenceReason}))
 	}
+
+	plan.allocate(networks, remotes)
 
 	for i, n := range networks {
 		s := newSegment(n, fenced[i])
@@ -103,6 +104,32 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	plan.sort()
 
 	return *plan
+}
+
+// allocate creates the large maps with their expected sizes, because growing them takes longer than filling them.
+func (plan *Plan) allocate(networks []intent.Merged, remotes map[uint32][]remote) {
+	const perNetwork, perEndpoint = 4, 3
+
+	objects := perNetwork * len(networks)
+	endpoints := 0
+
+	for _, n := range networks {
+		for _, r := range remotes[n.Cluster] {
+			switch {
+			case r.IsHost():
+				objects++
+			case n.Kind() == intent.Overlay:
+				objects += perEndpoint
+				endpoints++
+			default:
+				endpoints++
+			}
+		}
+	}
+
+	plan.State = make(kernel.State, objects)
+	plan.Owners = make(map[Address]cluster.MAC, endpoints)
+	plan.entries = plan.State
 }
 
 // addSegment plans one network. It checks the addresses that local and remote endpoints claim, and then calls the Plan
@@ -197,6 +224,10 @@ type Plan struct {
 	sandboxScanPending bool                // see Input.SandboxScanPending
 
 	lowPathMTU map[cluster.HostID]bool // hosts with a low path MTU to which the networks have adapted
+
+	// entries receives the forwarding and neighbor entries. It is the State of the whole plan, even in the
+	// plan of one network, because entries are numerous and never cached.
+	entries kernel.State
 }
 
 // Echo describes a ping from this host's own address in a network to another host's own address in that network.
@@ -217,7 +248,7 @@ func (plan *Plan) addAddress(dev string, a netip.Addr) {
 // would keep using the old MAC for half a minute after a container restarts with a new one.
 func (plan *Plan) addNeighbor(dev string, a netip.Addr, mac cluster.MAC) {
 	if !mac.IsZero() {
-		plan.State.Put(kernel.Neighbor{Dev: dev, IP: a, MAC: mac})
+		plan.entries.Put(kernel.Neighbor{Dev: dev, IP: a, MAC: mac})
 	}
 }
 

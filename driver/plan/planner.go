@@ -177,11 +177,19 @@ func (p *Planner) planNetwork(s *Segment, remotes []remote, whole Input, plan *P
 		}
 		return o.segment
 	}
-	input, from, objects := p.common, whole.inputOf(s.Merged, s.Fenced), 3*len(remotes)
+
+	input := p.common
+	from := whole.inputOf(s.Merged, s.Fenced)
 	if s.Kind() == intent.Routed {
-		input.Claims, input.Paths, objects = from.claims, p.paths, 0
+		input.Claims = from.claims
+		input.Paths = p.paths
 	}
-	o := &networkPlan{Plan: newPlan(input, objects), segment: s, from: from}
+
+	o := &networkPlan{Plan: newPlan(input), segment: s, from: from}
+	o.State = kernel.State{}
+	o.entries = plan.entries
+	o.Owners = plan.Owners
+
 	o.addSegment(s, input, remotes, input.Leases())
 	plan.merge(s, o.Plan)
 	for _, r := range remotes {
@@ -191,13 +199,10 @@ func (p *Planner) planNetwork(s *Segment, remotes []remote, whole Input, plan *P
 		o.newest = max(o.newest, e.Lease4, e.Lease6)
 	}
 	if len(o.Problems) == 0 && input.Leases().includes(o.newest) {
-		rest := kernel.State{}
-		for key, object := range o.State {
-			if !key.IsEntry() {
-				rest[key] = object
-			}
-		}
-		o.State, o.Owners, s.earlier, p.cache[s.Cluster] = rest, nil, nil, o
+		o.entries = nil
+		o.Owners = nil
+		s.earlier = nil
+		p.cache[s.Cluster] = o
 	}
 	return s
 }
@@ -215,7 +220,6 @@ func (plan *Plan) merge(s *Segment, part *Plan) {
 	plan.Problems, plan.Records = append(plan.Problems, part.Problems...), append(plan.Records, part.Records...)
 	maps.Copy(plan.ByEndpoint, part.ByEndpoint)
 	maps.Copy(plan.Devices, part.Devices)
-	maps.Copy(plan.Owners, part.Owners)
 	maps.Copy(plan.GatewayHosts, part.GatewayHosts)
 	maps.Copy(plan.lowPathMTU, part.lowPathMTU)
 	for to, echo := range part.Echoes {

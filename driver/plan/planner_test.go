@@ -303,6 +303,11 @@ func checkPlanner(t *testing.T, changes ...string) {
 		for range 25 {
 			c.draw(t, changes...)
 			got, want := p.Make(c.in, c.w), Make(c.in, c.w)
+			for key := range got.State {
+				if key.IsEntry() && got.UnchangedLinks[key.Dev] {
+					t.Fatalf("the plan contains %s of a cached network", key)
+				}
+			}
 			for key, o := range last.State {
 				if key.IsEntry() && got.UnchangedLinks[key.Dev] {
 					got.State[key] = o

@@ -426,7 +426,7 @@ func (plan *Plan) routeByTunnel(s *Segment, input Input, l cluster.Lease, remote
 			to.Onlink = true
 		}
 
-		plan.State.Put(kernel.FDB{Dev: to.Dev, MAC: mac, Dst: vtep}, kernel.Neighbor{Dev: to.Dev, IP: to.Via, MAC: mac})
+		plan.entries.Put(kernel.FDB{Dev: to.Dev, MAC: mac, Dst: vtep}, kernel.Neighbor{Dev: to.Dev, IP: to.Via, MAC: mac})
 	} else {
 		to.Dev = TunnelDevice(kind, vtep)
 	}

@@ -107,17 +107,19 @@ func (plan *Plan) addVXLAN(s *Segment, input Input) {
 			plan.Devices[h.Host.Name] = s
 		}
 	}
-	for _, p := range s.Remotes {
-		vtep := s.vtep(p.Host, p.Vtep)
-		if s.Def.BUM != "none" {
-			plan.State.Put(kernel.FDB{Dev: device.Name, Dst: vtep})
-		}
 
+	if s.Def.BUM != "none" {
+		for _, vtep := range s.remoteVTEPs {
+			plan.entries.Put(kernel.FDB{Dev: device.Name, Dst: vtep})
+		}
+	}
+
+	for _, p := range s.Remotes {
 		if p.MAC.IsZero() {
 			continue
 		}
 
-		plan.State.Put(kernel.FDB{Dev: device.Name, MAC: p.MAC, Dst: vtep})
+		plan.entries.Put(kernel.FDB{Dev: device.Name, MAC: p.MAC, Dst: s.vtep(p.Host, p.Vtep)})
 
 		if !device.Proxy {
 			continue
