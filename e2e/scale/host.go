@@ -39,8 +39,12 @@ type request struct {
 	Propose        []cluster.Command
 	Create         int    // starts both drivers and creates this many networks through them
 	Records        bool   // with Create: the simulated hosts publish gossip records
-	Profile        string // starts a CPU profile in this file; the next request stops it
-	Collect        bool   // collects garbage, as Go does every two minutes anyway
+	Containers     int    // with Create: the number of containers on each simulated host
+	Start          *start // starts a container on a simulated host
+	ToggleMember   bool   // makes a simulated host fail, or recover if it has failed
+	Profile        string // starts a CPU profile in this file
+	StopProfile    bool
+	Collect        bool // collects garbage, as Go does every two minutes anyway
 }
 
 type reply struct {
@@ -120,6 +124,7 @@ type host struct {
 	ledger    *ledger.Ledger
 	gossip    *gossip.Cluster
 	db        *bbolt.DB
+	plugin    *plugin // only on the measured host
 	records   []cluster.Record
 }
 
@@ -198,12 +203,16 @@ func (unlisted) State() *cluster.State { return &cluster.State{} }
 
 func (h *host) do(o request) (a reply) {
 	var err error
-	pprof.StopCPUProfile()
 	if o.Create > 0 {
-		var p *plugin
-		if p, err = startPlugin(h); err == nil {
-			err = p.createNetworks(context.Background(), o.Create, o.Records)
+		if h.plugin, err = startPlugin(h); err == nil {
+			err = h.plugin.createNetworks(context.Background(), o.Create, o.Containers, o.Records)
 		}
+	}
+	if o.Start != nil {
+		h.plugin.view.startContainer(*o.Start)
+	}
+	if o.ToggleMember {
+		h.plugin.view.toggleMember()
 	}
 	if o.Restore != nil {
 		a.Size, err = h.restore(o.Restore[0], o.Restore[1])
@@ -236,6 +245,9 @@ func (h *host) do(o request) (a reply) {
 	metrics.Read(live)
 	a.Status, a.Memory = h.ledger.Status(), float64(live[0].Value.Uint64())
 	a.Cost = cost{time.Duration(used.Utime.Nano() + used.Stime.Nano()).Seconds(), 512 * float64(used.Oublock), float64(traffic.Sent), float64(traffic.Received)}
+	if o.StopProfile {
+		pprof.StopCPUProfile()
+	}
 	return a
 }
 

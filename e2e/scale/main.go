@@ -6,7 +6,7 @@
 // fit on one machine. All hosts communicate over loopback.
 //
 // The last host to join ("follower") is the measured host. It also runs the network driver and IPAM on a fake kernel
-// (plugin.go), and sees the simulated hosts as members with gossip records (view.go).
+// (plugin.go), and sees the simulated hosts as members with gossip records (view.go, containers.go).
 package main
 
 import (
@@ -33,11 +33,15 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
-const realHosts = 8
+const (
+	realHosts = 8
+	changes   = 20          // per row
+	apart     = time.Second // long enough that the measured host handles each change separately
+)
 
 // options are the flags that apply to every cluster size.
 type options struct {
-	networks                                int
+	networks, containers                    int
 	joinOnly, changesOnly, drivers, records bool
 	profiles                                string
 }
@@ -46,14 +50,18 @@ func main() {
 	sizes := flag.String("hosts", "10,30,100,1000", "comma-separated cluster sizes, each at least 9")
 	var o options
 	flag.IntVar(&o.networks, "networks", 380, "number of networks on each host")
+	flag.IntVar(&o.containers, "containers", 5, "number of containers on each simulated host, spread over its networks")
 	flag.BoolVar(&o.joinOnly, "join", false, "stop after the first hosts have joined")
-	flag.BoolVar(&o.changesOnly, "changes", false, "stop after measuring a lease and a network")
+	flag.BoolVar(&o.changesOnly, "changes", false, "stop after measuring the changes, before the leader fails")
 	flag.BoolVar(&o.drivers, "drivers", true, "the measured host runs the network driver and IPAM")
 	flag.BoolVar(&o.records, "records", true, "the simulated hosts publish a gossip record for each network and block")
 	flag.StringVar(&o.profiles, "profiles", "", "write a CPU profile of the measured host for each row to this `directory`")
 	if flag.Parse(); flag.Arg(0) == "host" {
 		check(serve(flag.Args()[1:]))
 		return
+	}
+	if most := (blockSize - 2) * o.networks; o.containers < 0 || o.containers > most {
+		check(fmt.Errorf("-containers: %d is not between 0 and %d; add networks for more containers", o.containers, most))
 	}
 	for text := range strings.SplitSeq(*sizes, ",") {
 		hosts, err := strconv.Atoi(text)
@@ -94,10 +102,18 @@ func measure(hosts int, o options) error {
 		}
 	}()
 	fmt.Printf("\n%d hosts, each with %d networks\n", hosts, networks)
-	r.assemble(dir, hosts-realHosts, networks, joinOnly)
+	r.assemble(dir, hosts-realHosts, networks+1, joinOnly) // The measured host lacks the last network.
 	if joinOnly || r.err != nil {
 		return r.err
 	}
+
+	// The networks are created first, so that the leader need not send their commands to each simulated host.
+	r.follower = r.add(dir)
+	r.await(func() bool { return r.call(r.follower, request{}).Status.Fresh })
+	if o.drivers {
+		r.call(r.follower, request{Create: networks, Containers: o.containers, Records: o.records})
+	}
+
 	for _, p := range r.voters {
 		r.call(p, request{SimulatedAddrs: hosts - realHosts})
 	}
@@ -106,11 +122,6 @@ func measure(hosts int, o options) error {
 	defer simulated.Wait()
 	defer cancel()
 	if r.err = errors.Join(r.err, err); r.await(func() bool { return simulated.following() == hosts-realHosts }) {
-		r.follower = r.add(dir)
-		r.await(func() bool { return r.call(r.follower, request{}).Status.Fresh })
-		if o.drivers {
-			r.call(r.follower, request{Create: networks, Records: o.records})
-		}
 		r.costs(simulated, networks)
 	}
 	return r.err
@@ -152,21 +163,23 @@ func (r *run) assemble(dir string, others, networks int, joinOnly bool) {
 
 // costs measures and prints the table. A voter other than the leader proposes the changes.
 func (r *run) costs(simulated *simulatedHosts, networks int) {
-	const changes, apart = 40, 300 * time.Millisecond // spaced so that each change is written separately
 	leader := r.leader()
 	voters := slices.DeleteFunc(r.voters, func(p *process) bool { return p == leader })
 	fmt.Printf("  %-24s %-9s %12s %10s %10s %12s %10s\n", "", "", "CPU ms", "disk kB", "sent kB", "received kB", "memory MB")
 	time.Sleep(5 * time.Second) // wait for the activity from joining to end
 	r.row("idle, per minute", 0.5, leader, func() { time.Sleep(30 * time.Second) })
+	if r.drivers {
+		r.gossipCosts()
+	}
 	r.row("new lease", changes, leader, func() {
 		for i := range changes {
 			r.call(voters[0], request{Propose: []cluster.Command{{Grant: &cluster.Grant{Pool: ledgertest.PoolOf(i % networks)}}}})
 			time.Sleep(apart)
 		}
 	})
-	r.row("new network", changes/2, leader, func() {
-		for i := range changes / 2 {
-			r.network(voters[0], networks+1+i)
+	r.row("new network", changes, leader, func() {
+		for i := range changes {
+			r.network(voters[0], networks+2+i)
 			time.Sleep(apart)
 		}
 	})
@@ -195,6 +208,22 @@ func (r *run) costs(simulated *simulatedHosts, networks int) {
 	fmt.Printf("  after a leader is elected again, the follower gets a lease in %.2f s\n", time.Since(begun).Seconds())
 }
 
+// gossipCosts measures the changes that only gossip reports.
+func (r *run) gossipCosts() {
+	row := func(what string, change func(i int) request) {
+		r.row(what, changes, nil, func() {
+			for i := range changes {
+				r.call(r.follower, change(i))
+				time.Sleep(apart)
+			}
+		})
+	}
+
+	row("start, shared network", func(i int) request { return request{Start: &start{Host: i}} })
+	row("start, other network", func(i int) request { return request{Start: &start{Host: i, Network: r.networks}} })
+	row("changed member", func(int) request { return request{ToggleMember: true} })
+}
+
 // row runs do, which performs count operations, and prints the cost per operation for the follower and, if leader is
 // not nil, for the leader. The first row measures idle hosts, and later rows subtract that cost.
 func (r *run) row(what string, count float64, leader *process, do func()) {
@@ -217,7 +246,7 @@ func (r *run) row(what string, count float64, leader *process, do func()) {
 		r.idle = map[*process]cost{}
 	}
 	for i, p := range who {
-		after := r.call(p, request{})
+		after := r.call(p, request{StopProfile: true})
 		c := after.Cost.plus(before[i], -1).plus(r.idle[p], -seconds)
 		if first {
 			r.idle[p] = cost{}.plus(c, 1/seconds)

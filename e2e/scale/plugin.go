@@ -48,6 +48,11 @@ func startPlugin(h *host) (*plugin, error) {
 		return nil, err
 	}
 	p.ipam.SetDriver(p.driver)
+	go func() {
+		for range h.gossip.Subscribe() {
+			p.view.changed.Notify()
+		}
+	}()
 	for _, run := range []func(context.Context) error{p.ipam.Run, p.driver.Run} {
 		go func() { check(run(context.Background())) }()
 	}
@@ -60,7 +65,7 @@ func startPlugin(h *host) (*plugin, error) {
 }
 
 // createNetworks creates the first networks of the cluster on this host, and waits until the kernel has their remote entries.
-func (p *plugin) createNetworks(ctx context.Context, count int, records bool) error {
+func (p *plugin) createNetworks(ctx context.Context, count, containers int, records bool) error {
 	var group errgroup.Group
 	group.SetLimit(4)
 	for i := range count {
@@ -77,6 +82,7 @@ func (p *plugin) createNetworks(ctx context.Context, count int, records bool) er
 		return err
 	}
 	p.view.addSimulatedHosts(records)
+	p.view.addContainers(containers, count)
 	return p.driver.Sync(ctx, 0)
 }
 

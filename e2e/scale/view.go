@@ -10,12 +10,15 @@ import (
 	"github.com/isthmus-net/isthmus/gossip"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // clusterView completes what the driver of the measured host knows about the simulated hosts, which neither open a session
-// with the ledger nor gossip. To the driver they are admitted and alive, and they publish their networks and blocks.
+// with the ledger nor gossip. To the driver they are admitted and alive, and they publish their networks, blocks
+// and containers.
 type clusterView struct {
-	host *host
+	host    *host
+	changed notify.List // notified when gossip or a simulated host changes
 
 	mu      sync.Mutex
 	members []cluster.Member
@@ -92,6 +95,8 @@ type viewedGossip struct {
 	*gossip.Cluster
 	view *clusterView
 }
+
+func (g viewedGossip) Subscribe() <-chan struct{} { return g.view.changed.Subscribe() }
 
 func (g viewedGossip) Members() []cluster.Member {
 	g.view.mu.Lock()
