@@ -326,13 +326,20 @@ func (plan *Plan) guardTunnels(input Input) {
 	if !plan.keepsVXLAN() { // if an unknown network is kept, any host may have it
 		idle = input.withoutTunnels(plan.Segments)
 	}
+
 	vteps, _ := input.vtepsExcept(idle)
-	all, _ := input.vteps()
+	for vtep := range vteps {
+		plan.State.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
+	}
+
 	noNAT := slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.Options.NoNAT && s.Kind() == intent.Overlay })
+	if !noNAT {
+		return
+	}
+
+	all, _ := input.vteps()
 	for vtep := range all {
-		if vteps[vtep] {
-			plan.State.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
-		} else if noNAT {
+		if !vteps[vtep] {
 			plan.State.Put(kernel.Guard{Rule: kernel.IdleVTEP, Peer: vtep})
 		}
 	}

@@ -177,7 +177,7 @@ func (c Cluster) registered(host cluster.HostID) (cluster.Host, bool) {
 
 // OtherHosts returns the other hosts that may hold leases.
 func (c Cluster) OtherHosts() []cluster.HostID {
-	set := map[cluster.HostID]bool{}
+	set := make(map[cluster.HostID]bool, len(c.Members))
 	for _, m := range c.Members {
 		set[m.ID] = m.State != cluster.Left
 	}
@@ -235,7 +235,7 @@ func (input Input) vteps() (admitted, refused map[netip.Addr]bool) { return inpu
 
 // vtepsExcept is like vteps but skips the given hosts.
 func (input Input) vtepsExcept(hosts map[cluster.HostID]bool) (admitted, refused map[netip.Addr]bool) {
-	admitted, refused = map[netip.Addr]bool{}, map[netip.Addr]bool{}
+	admitted, refused = make(map[netip.Addr]bool, len(input.Members)), map[netip.Addr]bool{}
 	put := func(host cluster.HostID, vtep netip.Addr) {
 		vtep = vtep.Unmap()
 		switch {

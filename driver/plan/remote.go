@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -113,7 +114,10 @@ func (plan *Plan) remotes(input Input, networks []intent.Merged, selectKeys keyS
 	for _, n := range networks {
 		out[n.Cluster], tunnel[n.Cluster] = nil, intent.UsesVXLAN(n.Def)
 	}
-	current, _ := input.vteps()
+	current := sync.OnceValue(func() map[netip.Addr]bool {
+		admitted, _ := input.vteps()
+		return admitted
+	})
 	for _, s := range input.Streams {
 		if s.Owner == input.Host {
 			continue
@@ -137,7 +141,7 @@ func (plan *Plan) remotes(input Input, networks []intent.Merged, selectKeys keyS
 			}
 		}
 		switch {
-		case useful && !admitted && (vtep == input.VTEP || current[vtep]): // the machine has rejoined under a new host ID
+		case useful && !admitted && (vtep == input.VTEP || current()[vtep]): // the machine has rejoined under a new host ID
 		case useful && !admitted:
 			plan.report(nil, input.notAdmitted(s.Owner, wanted))
 		case wanted && !reachable:
