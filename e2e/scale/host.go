@@ -48,11 +48,12 @@ type request struct {
 }
 
 type reply struct {
-	Error  string
-	Status ledger.Status
-	Size   int // size of the restored cluster state as JSON
-	Cost   cost
-	Memory float64 // live heap in bytes
+	Error     string
+	Status    ledger.Status
+	Converged bool // gossip has converged
+	Size      int  // size of the restored cluster state as JSON
+	Cost      cost
+	Memory    float64 // live heap in bytes
 }
 
 // cost holds CPU seconds and the bytes written to disk, sent and received.
@@ -138,6 +139,7 @@ func serve(args []string) error {
 	if err != nil {
 		return err
 	}
+	h.gossip.Publish(nil) // Gossip converges only after all hosts have published, and plans are not cached until then.
 	for _, run := range []func(context.Context) error{h.transport.Run, h.ledger.Run, h.gossip.Run} {
 		go func() { check(run(context.Background())) }()
 	}
@@ -244,6 +246,7 @@ func (h *host) do(o request) (a reply) {
 	live, traffic := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}, h.transport.Traffic()
 	metrics.Read(live)
 	a.Status, a.Memory = h.ledger.Status(), float64(live[0].Value.Uint64())
+	a.Converged = h.gossip.Converged()
 	a.Cost = cost{time.Duration(used.Utime.Nano() + used.Stime.Nano()).Seconds(), 512 * float64(used.Oublock), float64(traffic.Sent), float64(traffic.Received)}
 	if o.StopProfile {
 		pprof.StopCPUProfile()

@@ -110,6 +110,7 @@ func measure(hosts int, o options) error {
 	// The networks are created first, so that the leader need not send their commands to each simulated host.
 	r.follower = r.add(dir)
 	r.await(func() bool { return r.call(r.follower, request{}).Status.Fresh })
+	r.await(func() bool { return r.call(r.follower, request{}).Converged })
 	if o.drivers {
 		r.call(r.follower, request{Create: networks, Containers: o.containers, Records: o.records})
 	}
@@ -288,7 +289,7 @@ func (r *run) call(p *process, o request) (a reply) {
 
 func (r *run) await(ok func() bool) bool {
 	for begun := time.Now(); r.err == nil && !ok(); time.Sleep(100 * time.Millisecond) {
-		if time.Since(begun) > 2*time.Minute {
+		if time.Since(begun) > 10*time.Minute {
 			r.err = fmt.Errorf("timed out waiting for the cluster: %+v", r.call(r.hosts[len(r.hosts)-1], request{}).Status)
 		}
 	}
