@@ -1,6 +1,7 @@
 package intercept
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -32,7 +33,10 @@ func Find(ns *os.File) (Ports, error) {
 
 // Finder polls for Docker's resolver in one sandbox. It enters the sandbox only once, because the open tables continue
 // to list the sockets of that namespace.
-type Finder struct{ udp, tcp socketTable }
+type Finder struct {
+	counters *os.File
+	udp, tcp socketTable
+}
 
 // socketTable lists the sockets of one protocol in the namespace in which it was opened.
 type socketTable interface {
@@ -59,6 +63,9 @@ func NewFinder(ns *os.File) (*Finder, error) {
 
 // open runs inside the namespace.
 func (f *Finder) open() (err error) {
+	if f.counters, err = os.Open("/proc/thread-self/net/sockstat"); err != nil {
+		return err
+	}
 	if f.udp, err = openProcTable("udp", stateUnconnected); err != nil {
 		return err
 	}
@@ -75,6 +82,10 @@ func (f *Finder) open() (err error) {
 // Find returns the ports of Docker's resolver, or ErrNoResolver. Docker opens the UDP socket first, and the TCP socket
 // shortly after.
 func (f *Finder) Find() (p Ports, err error) {
+	if f.lacksUDPSockets() {
+		return p, ErrNoResolver
+	}
+
 	if p.UDP, err = resolverPort(f.udp); err != nil {
 		return p, err
 	}
@@ -84,8 +95,21 @@ func (f *Finder) Find() (p Ports, err error) {
 	return p, err
 }
 
+// lacksUDPSockets reports whether the sandbox is known to have no bound UDP socket. Its counter is much cheaper to read
+// than its table, for which the kernel scans the sockets of all namespaces.
+func (f *Finder) lacksUDPSockets() bool {
+	var text [256]byte
+	n, _ := f.counters.ReadAt(text[:], 0) // After an error, the table decides.
+
+	return bytes.Contains(text[:n], []byte("\nUDP: inuse 0 "))
+}
+
 // Close releases the sandbox.
 func (f *Finder) Close() (err error) {
+	if f.counters != nil {
+		err = f.counters.Close()
+	}
+
 	for _, table := range []socketTable{f.udp, f.tcp} {
 		if table != nil {
 			err = errors.Join(err, table.Close())

@@ -201,6 +201,23 @@ func TestFinder(t *testing.T) {
 	t.Run("proc", testFinder)
 }
 
+// TestFinderInEmptySandbox checks that polling reads no socket table before the sandbox has a socket.
+func TestFinderInEmptySandbox(t *testing.T) {
+	f, err := NewFinder(namespace(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+
+	if err := errors.Join(f.udp.Close(), f.tcp.Close()); err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := f.Find(); !errors.Is(err, ErrNoResolver) {
+		t.Errorf("a table was read: %v", err)
+	}
+}
+
 // openOtherTCPSockets opens sockets that differ from Docker's resolver in their address, owner or state.
 func openOtherTCPSockets(t *testing.T) error {
 	const nobody = 65534
