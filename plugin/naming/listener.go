@@ -84,7 +84,10 @@ func (l *listener) followNetworks(ctx context.Context) error {
 		}
 		l.mu.Unlock()
 
-		notify.Wait(ctx, nil, listenerInterval)
+		select {
+		case <-ctx.Done():
+		case <-notify.Tick(listenerInterval):
+		}
 	}
 
 	return nil
