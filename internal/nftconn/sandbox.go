@@ -12,8 +12,7 @@ import (
 const (
 	sandboxTimeout = 10 * time.Second
 
-	// ResyncInterval is how often the tables in a sandbox are compared with the kernel. It is slightly shorter than the
-	// interval of the driver's periodic reconciles, so that each of them counts.
+	// ResyncInterval is how often the tables in a sandbox are compared with the kernel.
 	ResyncInterval = 9 * time.Second
 )
 

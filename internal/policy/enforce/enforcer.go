@@ -15,9 +15,12 @@ import (
 
 	"github.com/sirupsen/logrus"
 
-	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
+
+// minResyncInterval limits how often Apply compares a table with the kernel. The next call can be ten seconds away, and a
+// deleted table must return within 15 s.
+const minResyncInterval = 4 * time.Second
 
 // Enforcer enforces the lists of local endpoints. Its methods are safe for concurrent use.
 type Enforcer struct {
@@ -43,7 +46,7 @@ func New(dir string, log logrus.FieldLogger) *Enforcer {
 	return &Enforcer{
 		dir:     dir,
 		log:     log,
-		resync:  nftconn.ResyncInterval,
+		resync:  minResyncInterval,
 		dropped: dropped,
 		filters: map[string]*filter{},
 		queues:  map[string]*queues{},
