@@ -5,6 +5,7 @@ package driver
 import (
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/docker/go-plugins-helpers/network"
 
@@ -45,5 +46,32 @@ func TestInterfaceDumpsPerStart(t *testing.T) {
 				t.Errorf("%d dumps in %d reconciles, want two in each", dumps, reconciles)
 			}
 		})
+	}
+}
+
+// TestDeletionInLargeNetwork checks that notifications alone restore entries, because a large network has few full resyncs.
+func TestDeletionInLargeNetwork(t *testing.T) {
+	s := newNetnsLab(t)
+
+	rare := defaultIntervals
+	rare.Resync = time.Hour
+	s.restart(rare)
+
+	s.ok(s.create("app", []string{"10.1.0.0/16"}))
+	s.announceManyEndpoints()
+
+	isComplete := `[ $(ip -4 -n %H neigh show dev is-v4097 nud permanent | wc -l) = 5000 ] &&
+		[ $(bridge -n %H fdb show dev is-v4097 | grep -c ^02:00:00:01) = 5000 ]`
+
+	for _, damage := range []string{
+		"true",
+		"bridge -n %H fdb del 02:00:00:01:00:07 dev is-v4097 self",
+		"ip -n %H neigh del 10.1.20.135 dev is-v4097",
+		"ip -n %H link set is-v4097 down; ip -n %H link set is-v4097 up",
+		"ip -n %H link del is-v4097",
+	} {
+		s.sh(damage)
+		s.until("all entries exist after "+damage, isComplete)
+		s.ok(s.Sync(anyContext, 0))
 	}
 }

@@ -203,6 +203,18 @@ func TestFastPathFollowsFirewall(t *testing.T) {
 	})
 }
 
+// announceManyEndpoints gives another host 5,000 endpoints in the network app, from 10.1.1.0 to 10.1.20.135.
+func (h *host) announceManyEndpoints() {
+	records := []cluster.Record{{Network: 1}}
+	for i := range 5000 {
+		ip := fmt.Sprintf("10.1.%d.%d", 1+i/256, i%256)
+		mac := fmt.Sprintf("02:00:00:01:%02x:%02x", i/256, i%256)
+		records = append(records, remote(1, fmt.Sprint("db", i), ip, mac))
+	}
+
+	h.gossip.announce("host2", records...)
+}
+
 func TestSilentDeletionInLargeNetwork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHost(t, t.TempDir())
@@ -210,12 +222,7 @@ func TestSilentDeletionInLargeNetwork(t *testing.T) {
 		h.start(defaultIntervals)
 		defer func() { h.stop() }()
 
-		records := []cluster.Record{{Network: 1}}
-		for i := range 5000 {
-			records = append(records, remote(1, fmt.Sprint("db", i), fmt.Sprintf("10.1.%d.%d", 1+i/256, i%256), fmt.Sprintf("02:00:00:01:%02x:%02x", i/256, i%256)))
-		}
-
-		h.gossip.announce("host2", records...)
+		h.announceManyEndpoints()
 		h.app()
 		h.contains("neigh 10.1.20.135 ")
 
