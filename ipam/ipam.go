@@ -175,7 +175,7 @@ func (i *IPAM) Run(ctx context.Context) error {
 		i.recordRebuild()
 		i.blocks.updateTrust(ctx)
 		r, fresh := i.blocks.clusterState()
-		unaffected := wokenByLedger && fresh && wasFresh && reconciled && retry.IsZero() && r.OnlyOtherPoolsChanged(seen, i.cfg.Host, i.has)
+		unaffected := wokenByLedger && fresh && wasFresh && reconciled && retry.IsZero() && i.canIgnore(seen, r)
 		wasFresh, wokenByLedger = fresh, false
 		if (r != seen || !reconciled) && fresh && !unaffected {
 			if r != seen {
@@ -208,6 +208,21 @@ func (i *IPAM) Run(ctx context.Context) error {
 			i.blocks.checkClaims(ctx)
 		}
 	}
+}
+
+// canIgnore reports whether a change of the cluster state cannot cause background work. Whether there is work depends on
+// pools and leases, but not on networks.
+func (i *IPAM) canIgnore(before, now *cluster.State) bool {
+	if before == nil {
+		return false
+	}
+
+	sameNetworks := *now
+	sameNetworks.Networks = before.Networks
+	sameNetworks.NextNet = before.NextNet
+	sameNetworks.NextVNI = before.NextVNI
+
+	return sameNetworks.OnlyOtherPoolsChanged(before, i.cfg.Host, i.has)
 }
 
 // recordRebuild records on disk that the cluster state was rebuilt, if the rebuilt cluster has not admitted this host

@@ -418,3 +418,21 @@ func TestFullPoolProblemClears(t *testing.T) {
 		}
 	}
 }
+
+func TestNetworksOfOtherHostsCauseNoWork(t *testing.T) {
+	l := newLab(t, "h1", "h2")
+	h1, h2 := l.hosts[0], l.hosts[1]
+	must[string](t)(h1.network("10.0.0.0/24", "", ""))
+
+	for subnet, want := range map[string]bool{"10.0.0.0/24": false, "10.1.0.0/24": true} {
+		before := h1.cfg.Ledger.State()
+
+		pool := keyOf(must[string](t)(h2.network(subnet, "", "")))
+		attach := cluster.Command{AttachNetwork: &cluster.AttachNetwork{Pools: []cluster.PoolKey{pool}}}
+		must[cluster.Result](t)(h2.Propose(t.Context(), attach))
+
+		if got := h1.canIgnore(before, h1.cfg.Ledger.State()); got != want {
+			t.Errorf("a network on %s is ignored: %t, want %t", subnet, got, want)
+		}
+	}
+}
