@@ -132,7 +132,7 @@ func (input Input) gatewayCandidates(s *Segment, isNamed func(cluster.HostID) bo
 
 	roles := map[cluster.HostID]cluster.GatewayRole{}
 	for _, p := range s.Remotes {
-		roles[p.Host] = cmp.Or(roles[p.Host], p.Gateway)
+		roles[p.Host] = max(roles[p.Host], p.Gateway)
 		hasLiveGateway = hasLiveGateway || p.Gateway == cluster.GatewayActive && input.StateOf(p.Host) == cluster.Alive
 	}
 

@@ -44,6 +44,7 @@ type networkInput struct {
 	reserved []hostSubnet
 	joined   []netip.Prefix
 	agreed   bool            // the cluster state is available
+	isKnown  bool            // the cluster state contains the network
 	claims   []cluster.Claim // only for routed networks
 }
 
@@ -101,7 +102,11 @@ func (input Input) inputOf(n intent.Merged, fenced map[string]bool) networkInput
 		}
 	}
 	if r := input.ClusterState; r != nil {
-		in.holders, in.agreed = r.Networks[n.Cluster].Holders, r.Index > 0
+		registered, isKnown := r.Networks[n.Cluster]
+		in.holders = registered.Holders
+		in.isKnown = isKnown
+		in.agreed = r.Index > 0
+
 		for _, pool := range n.Pools {
 			in.leases = append(in.leases, r.Leases.Sum(pool))
 		}

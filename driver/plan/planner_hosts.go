@@ -73,7 +73,7 @@ func sameHosts(a, b Input) bool {
 
 // changedHosts returns the hosts whose hostFacts differ between two inputs.
 func changedHosts(a, b Input) map[cluster.HostID]bool {
-	hosts := map[cluster.HostID]bool{}
+	hosts := make(map[cluster.HostID]bool, len(b.Members))
 	for _, input := range []Input{a, b} {
 		for _, m := range input.Members {
 			hosts[m.ID] = true
@@ -141,7 +141,7 @@ func (p *Planner) invalidatePaths(input Input) {
 // involves reports whether one of the hosts takes part in the network, according to the cluster state or to its records.
 func (p *Planner) involves(o *networkPlan, hosts map[cluster.HostID]bool) bool {
 	holders := o.from.holders
-	isUnregistered := len(holders) == 0 // remoteBlocks may then use the leases of any host
+	isUnregistered := !o.from.isKnown // remoteBlocks may then use the leases of any host
 
 	for host := range hosts {
 		stream := p.streams[host]

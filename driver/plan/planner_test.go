@@ -366,3 +366,17 @@ func TestPairSecret(t *testing.T) {
 		}
 	}
 }
+
+// TestNetworkWithoutHoldersIsReplanned checks that the cache distinguishes a network that the cluster state lacks from a
+// network without holders. Their routes differ; see remoteBlocks.
+func TestNetworkWithoutHoldersIsReplanned(t *testing.T) {
+	c, p := newChanging(), Planner{}
+	c.changes(8, 0, 0)["unregistered network"]()
+	p.Make(c.in, c.w)
+
+	c.changes(8, 0, 0)["holders"]()
+
+	if plan := p.Make(c.in, c.w); plan.UnchangedLinks[plan.Segments[7].Device] {
+		t.Error("the network is still cached")
+	}
+}
