@@ -210,6 +210,16 @@ const flowPort = 7778
 
 var flowTimeout = unix.NsecToTimeval(int64(5 * time.Second))
 
+// retryInterrupted repeats a system call that a signal has interrupted. The kernel does not restart calls on a socket
+// with a timeout.
+func retryInterrupted(call func() error) error {
+	for {
+		if err := call(); err != unix.EINTR {
+			return err
+		}
+	}
+}
+
 func (f *flow) receive(at end, listens chan<- error, length time.Duration, bytes *int64) error {
 	l, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err == nil {
@@ -221,7 +231,11 @@ func (f *flow) receive(at end, listens chan<- error, length time.Duration, bytes
 	if err != nil {
 		return nil // already reported through listens
 	}
-	c, _, err := unix.Accept4(l, unix.SOCK_CLOEXEC)
+	var c int
+	err = retryInterrupted(func() (err error) {
+		c, _, err = unix.Accept4(l, unix.SOCK_CLOEXEC)
+		return err
+	})
 	if err != nil {
 		return fmt.Errorf("wait for a connection to %s: %w", at.addr, err)
 	}
@@ -270,7 +284,8 @@ func (f *flow) send(to end) error {
 	if err := unix.SetsockoptString(c, unix.IPPROTO_TCP, unix.TCP_CONGESTION, f.congestion); err != nil {
 		return fmt.Errorf("use the congestion control algorithm %q (see sysctl net.ipv4.tcp_available_congestion_control): %w", f.congestion, err)
 	}
-	if err := errors.Join(unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &flowTimeout), unix.Connect(c, &unix.SockaddrInet4{Port: flowPort, Addr: to.addr.As4()})); err != nil {
+	connect := func() error { return unix.Connect(c, &unix.SockaddrInet4{Port: flowPort, Addr: to.addr.As4()}) }
+	if err := errors.Join(unix.SetsockoptTimeval(c, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &flowTimeout), retryInterrupted(connect)); err != nil {
 		return fmt.Errorf("connect to %s: %w", to.addr, err)
 	}
 	b := make([]byte, 1<<20) // much larger than a GSO packet, because the remainder of each write goes out as a small packet
