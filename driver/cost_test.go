@@ -12,6 +12,7 @@ import (
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -53,16 +54,10 @@ func (k *countingKernel) SetFastLinks(ctx context.Context, links []kernel.FastLi
 	return k.Kernel.SetFastLinks(ctx, links)
 }
 
-// silentKernel sends no notifications, as the kernel does for iptables-legacy, sysctls and WireGuard peers.
-type silentKernel struct{ kernel.Kernel }
+// slowKernel takes as long for a dump as a slow host with thousands of entries.
+type slowKernel struct{ kernel.Kernel }
 
-func (silentKernel) Watch(ctx context.Context, _ chan<- struct{}) error {
-	<-ctx.Done()
-	return nil
-}
-
-// DumpExcept takes as long as on a slow host with thousands of entries.
-func (k silentKernel) DumpExcept(ctx context.Context, links map[string]bool) (kernel.State, error) {
+func (k slowKernel) DumpExcept(ctx context.Context, links map[string]bool) (kernel.State, error) {
 	time.Sleep(300 * time.Millisecond)
 	return k.Kernel.DumpExcept(ctx, links)
 }
@@ -137,10 +132,11 @@ func TestWorkPerStart(t *testing.T) {
 		delay time.Duration
 		want  work
 	}{
-		{"vxlan", 200 * time.Millisecond, work{reconciles: 2, linkDumps: 4}},
-		{"vxlan", 4 * time.Second, work{reconciles: 2, linkDumps: 4}},
-		{"host-gw", 200 * time.Millisecond, work{reconciles: 2, linkDumps: 4, fastChecks: 2}},
-		{"host-gw", 4 * time.Second, work{reconciles: 3, linkDumps: 6, fastChecks: 2}},
+		{"vxlan", 200 * time.Millisecond, work{reconciles: 1, linkDumps: 2}},
+		{"vxlan", 4 * time.Second, work{reconciles: 1, linkDumps: 2}},
+		{"vxlan", 5500 * time.Millisecond, work{reconciles: 3, linkDumps: 6}},
+		{"host-gw", 200 * time.Millisecond, work{reconciles: 1, linkDumps: 2, fastChecks: 1}},
+		{"host-gw", 4 * time.Second, work{reconciles: 1, linkDumps: 2, fastChecks: 1}},
 		{"routed", 4 * time.Second, work{reconciles: 4, linkDumps: 8, fastChecks: 3}},
 	} {
 		t.Run(fmt.Sprint(tt.mode, " ", tt.delay), func(t *testing.T) {
@@ -158,6 +154,36 @@ func TestWorkPerStart(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestWorkPerRemoteStart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := startBusyHost(t)
+		holds := cluster.Record{Network: 1}
+		h.workOf(func() { h.gossip.announce("host2", holds) })
+
+		got := h.workOf(func() { h.gossip.announce("host2", holds, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03")) })
+
+		h.contains("neigh 10.1.0.3 ")
+		if want := (work{reconciles: 1, linkDumps: 2}); got != want {
+			t.Errorf("got %+v, want %+v", got, want)
+		}
+	})
+}
+
+// TestRepeatedRepairs checks that each repair is counted, although no reconcile confirms the previous repair.
+func TestRepeatedRepairs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := startBusyHost(t, "mode=host-gw")
+
+		for range 2 {
+			h.workOf(func() { h.kernel.Delete(kernel.Route{Dst: netip.MustParsePrefix("10.1.1.1/32")}.Key()) })
+		}
+
+		if got := h.loop.Stats().Repairs[reconcile.RepairKind{Object: "route", Cause: "deleted"}]; got != 2 {
+			t.Errorf("counted %d repairs, want 2", got)
+		}
+	})
 }
 
 // TestIdleWork also checks that the fast path examines each container periodically, because the kernel reports neither
@@ -218,7 +244,7 @@ func (h *host) announceManyEndpoints() {
 func TestSilentDeletionInLargeNetwork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHost(t, t.TempDir())
-		h.driverKernel = silentKernel{h.kernel}
+		h.driverKernel = unwatched{slowKernel{h.kernel}} // Changes of iptables-legacy cause no notifications.
 		h.start(defaultIntervals)
 		defer func() { h.stop() }()
 

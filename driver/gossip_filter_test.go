@@ -1,26 +1,15 @@
 package driver
 
 import (
-	"context"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
-	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
-
-// unwatchedKernel sends no notifications, so that the driver's own changes cause no reconciles.
-type unwatchedKernel struct{ kernel.Kernel }
-
-func (unwatchedKernel) Watch(ctx context.Context, _ chan<- struct{}) error {
-	<-ctx.Done()
-
-	return nil
-}
 
 func TestReconcilesPerGossipChange(t *testing.T) {
 	started := remote(1, "web", "10.1.0.9", "02:00:00:00:00:09")
@@ -39,7 +28,7 @@ func TestReconcilesPerGossipChange(t *testing.T) {
 		var reconciles atomic.Uint64
 		h := newHost(t, t.TempDir())
 		h.onReconcile = func([]Repair) { reconciles.Add(1) }
-		h.driverKernel = unwatchedKernel{h.kernel}
+		h.driverKernel = unwatched{h.kernel}
 		h.start(withoutResync)
 		defer h.stop()
 

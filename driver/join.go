@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"time"
@@ -190,7 +191,9 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 	defer d.loop.Unlock()
 
 	in := d.store.Intent().OnlyNetworkOf(id)
-	if n := in.Networks[in.Endpoints[id].Network]; intent.ParentUseOf(n.Def).Kind == kernel.IPvlan {
+	n := in.Networks[in.Endpoints[id].Network]
+
+	if intent.ParentUseOf(n.Def).Kind == kernel.IPvlan {
 		// Creating an ipvlan interface in a different mode would change the mode of all other ipvlan interfaces on the
 		// same parent, so the inventory must be up to date.
 		if err := d.inventory.refreshLinks(ctx, time.Second); err != nil {
@@ -198,8 +201,12 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 		}
 	}
 
+	if n.Kind() != intent.LAN { // Only interfaces that share a parent affect each other.
+		maps.DeleteFunc(in.Endpoints, func(other string, _ intent.Endpoint) bool { return other != id })
+	}
+
 	input := d.planInput()
-	if n := in.Networks[in.Endpoints[id].Network]; n.Def.Submode != "source" {
+	if n.Def.Submode != "source" {
 		input.Streams = input.PathMTUStreams(n.Cluster) // remote endpoints are irrelevant here and can be numerous
 	}
 

@@ -88,7 +88,7 @@ func newNetnsLab(t *testing.T) *netnsLab {
 		s.sh("ip netns add " + ns + "; ip -n " + ns + " link set lo up")
 	}
 	sandbox := filepath.Join(s.dir, "web")
-	t.Cleanup(func() { _, _ = s.try("umount " + sandbox) })
+	t.Cleanup(func() { _, _ = s.try("umount --lazy " + sandbox) })
 	s.sh("touch " + sandbox + "; mount --bind /run/netns/%W " + sandbox)
 	h := newHost(t, t.TempDir())
 	log := logrus.New()
@@ -272,7 +272,7 @@ func (s *netnsLab) container(id, ns, ip string) {
 	s.t.Helper()
 	sandbox := filepath.Join(s.dir, id)
 	if id != "web" {
-		s.t.Cleanup(func() { _, _ = s.try("umount " + sandbox) })
+		s.t.Cleanup(func() { _, _ = s.try("umount --lazy " + sandbox) })
 		s.sh("touch " + sandbox + "; mount --bind /run/netns/" + ns + " " + sandbox)
 	}
 	s.ok(s.endpoint(id, "n", ip+"/16"))

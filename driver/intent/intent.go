@@ -278,10 +278,14 @@ func (e Endpoint) Lease(a netip.Addr) uint64 {
 
 // LinkName returns the name with which the endpoint's interface is created. Docker renames the interface when it moves
 // it into the container.
-func (e Endpoint) LinkName() string { return "is-e" + cluster.EndpointIDOf(e.ID).String()[:10] }
+func (e Endpoint) LinkName() string {
+	return kernel.ContainerEndPrefix + cluster.EndpointIDOf(e.ID).String()[:10]
+}
 
 // PeerName returns the name of the host side of the endpoint's veth pair, if it has one.
-func (e Endpoint) PeerName() string { return "is-p" + cluster.EndpointIDOf(e.ID).String()[:10] }
+func (e Endpoint) PeerName() string {
+	return kernel.HostEndPrefix + cluster.EndpointIDOf(e.ID).String()[:10]
+}
 
 // Record returns the gossip record that announces the endpoint to other hosts.
 func (e Endpoint) Record(network uint32) cluster.Record {

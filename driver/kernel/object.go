@@ -19,6 +19,12 @@ const (
 	Group  = 0x6973
 )
 
+// Name prefixes of the interface that Docker moves into a container, and of the host end of its veth pair.
+const (
+	ContainerEndPrefix = Prefix + "e"
+	HostEndPrefix      = Prefix + "p"
+)
+
 // Key identifies an object in the kernel.
 type Key struct {
 	Type string // "link", "addr", "fdb", "neigh", "peer", "fib", "guard", or a type from firewall.go

@@ -121,7 +121,7 @@ func (input Input) outboundFlows(s *Segment, listed *addrSet) (flows []kernel.Fl
 	if s.Kind() == intent.Routed {
 		in := s.Device
 		if s.Def.Mode == intent.ModeRouted {
-			in = kernel.Prefix + "p+" // see intent.Endpoint.PeerName
+			in = kernel.HostEndPrefix + "+"
 		}
 		for _, p := range s.Prefixes() {
 			flows = append(flows, kernel.Flows{In: in, Src: p, Dst: netip.PrefixFrom(p.Addr(), 0).Masked()})

@@ -256,6 +256,10 @@ func (l *Loop) Run(ctx context.Context) error {
 			next = earlier(next, at)
 		}
 
+		if at := l.restorer.pollNames(ctx, time.Now()); !at.IsZero() {
+			next = earlier(next, at)
+		}
+
 		timer.Reset(time.Until(next))
 	}
 }

@@ -48,7 +48,7 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 	r.planProblems = want.Problems
 	r.planning = time.Since(began)
 	r.problems = append(in.Problems, l.cfg.Driver.Planned(ctx, in.PlanInput, want)...)
-	l.cfg.Kernel.WatchLinks(want.WatchLinks...)
+	l.cfg.Kernel.WatchLinks(slices.Concat(want.WatchLinks, l.restorer.watchedLinks(want.Interfaces))...)
 	for dev, s := range want.Devices {
 		l.networks[dev] = s.Cluster
 	}
@@ -151,6 +151,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, input plan.Input, r *r
 		}
 
 		if failed == nil && !touchesLinks(ops) {
+			l.drift.noteAdded(ops)
 			return a
 		}
 	}

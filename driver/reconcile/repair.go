@@ -77,6 +77,16 @@ func (d *driftDetector) find(have kernel.State, p plan.Plan, ops []kernel.Op) (o
 	return out
 }
 
+// noteAdded records that the objects that ops have added now match the plan. No further reconcile may follow that
+// would confirm this.
+func (d *driftDetector) noteAdded(ops []kernel.Op) {
+	for _, op := range ops {
+		if op.Action == kernel.Add {
+			delete(d.last.touched, op.Object.Key())
+		}
+	}
+}
+
 // withoutObjects deletes from ops the operations on any object that an operation in others also changes.
 func withoutObjects(ops, others []kernel.Op) []kernel.Op {
 	keys := make(map[kernel.Key]bool, len(others))

@@ -35,6 +35,9 @@ type restorer struct {
 	sandboxesVisible bool      // this process has been able to enter at least one sandbox
 	awaitingRoutes   bool      // Docker may still be configuring an interface that needs extra routes
 	awaitingSetup    bool      // Docker has not finished moving an interface for which needsSetup is true
+
+	polled   []plan.Interface // see pollNames
+	nextPoll time.Time
 }
 
 // tracked is what the restorer remembers about one interface.
@@ -45,6 +48,8 @@ type tracked struct {
 	// These fields are set until the interface has appeared in its sandbox.
 	unnamedSince time.Time // when the interface was first missing from the host
 	invisible    invisibleSandbox
+	polls        int
+	hasOldMTU    bool // the plan leaves the MTU of a veth pair unchanged until the name is known
 
 	// See recheckDue.
 	recheckAt time.Time
@@ -60,12 +65,6 @@ type placement struct {
 
 func newRestorer(l *Loop) restorer {
 	return restorer{cfg: &l.cfg, loop: l, idle: map[string]time.Time{}}
-}
-
-// needsSetup reports whether a container depends on changes that the loop makes inside its sandbox after Docker has moved
-// the interface. For other interfaces, the loop only records the name.
-func needsSetup(h plan.Interface) bool {
-	return h.InLAN || h.Link.Down || h.HasExtraRoutes() || h.SpansSubnets() || h.HasLinkLocalGateway()
 }
 
 // waiting reports whether Docker is configuring an interface inside a sandbox, which causes no notification on the host.
@@ -94,6 +93,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 	r.track(want.Interfaces, now)
 	r.awaitingRoutes = false
 	r.awaitingSetup = false
+	r.polled = nil
 
 	for _, h := range want.Interfaces {
 		e := h.Endpoint
@@ -110,15 +110,21 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 			r.awaitingRoutes = true
 		}
 
-		if e.Joined() && e.SandboxIfname == "" && needsSetup(h) {
-			r.awaitingSetup = true
+		if e.SandboxIfname == "" {
+			hostEnd, isVeth := a.current[h.Host.Key()].(kernel.Link)
+			state.hasOldMTU = isVeth && hostEnd.MTU != h.Link.MTU
+			r.awaitingSetup = r.awaitingSetup || e.Joined() && needsSetup(h)
 		}
 
 		_, onHost := a.current[kernel.Link{Name: h.Link.Name}.Key()]
 		switch {
 		case onHost && e.SandboxIfname == "":
 			notMoved[id] = true
-			state.unnamedSince = time.Time{} // the kernel reports the move
+			state.unnamedSince = time.Time{}
+
+			if !r.isWatched(h) {
+				r.polled = append(r.polled, h)
+			}
 		case onHost: // Docker moved the interface back, but its Leave call was lost
 			r.edit(e, func(e *intent.Endpoint) {
 				e.Sandbox = ""
@@ -126,7 +132,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 				e.Gone = false
 			})
 		case e.Gone && !all:
-		case e.SandboxIfname == "" && !r.observe(ctx, h, a.current):
+		case e.SandboxIfname == "" && !r.observe(ctx, h):
 			notMoved[id] = r.sandboxesVisible
 		case h.Fault != nil || partial && h.Incomplete():
 			// The endpoint stays pending until its interface can be created and the necessary data from other hosts has
@@ -218,7 +224,7 @@ func (r *restorer) affected(h plan.Interface, a applyResult) bool {
 
 // observe records the name that Docker gave the interface and reports whether the sandbox exists. A missing sandbox is
 // inconclusive: Docker Engine 27 and earlier create it after Join, and this process may be unable to see any sandboxes.
-func (r *restorer) observe(ctx context.Context, h plan.Interface, host kernel.State) bool {
+func (r *restorer) observe(ctx context.Context, h plan.Interface) bool {
 	name, err := r.cfg.Kernel.InterfaceName(ctx, h.Interface)
 	if errors.Is(err, kernel.ErrNoSandbox) {
 		r.noteInvisible(h.Endpoint.ID, h.Endpoint.Sandbox, err)
@@ -232,18 +238,8 @@ func (r *restorer) observe(ctx context.Context, h plan.Interface, host kernel.St
 	// If there is no name, Docker is still moving the interface, or the interface was deleted before it was observed.
 	state.pending = err == nil && name == ""
 
-	if name == "" || !r.fixLinkLocalScope(ctx, h) {
-		return true
-	}
-
-	if r.store(h.Endpoint, func(e *intent.Endpoint) { e.SandboxIfname = name }) {
-		state.unnamedSince = time.Time{}
-
-		// The plan leaves the MTU of a veth pair unchanged until the name is known.
-		hostEnd, isVeth := host[h.Host.Key()].(kernel.Link)
-		if needsSetup(h) || isVeth && hostEnd.MTU != h.Link.MTU {
-			r.loop.Wake()
-		}
+	if name != "" && r.fixLinkLocalScope(ctx, h) {
+		r.storeName(h, name)
 	}
 
 	return true

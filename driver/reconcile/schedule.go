@@ -17,7 +17,7 @@ type schedule struct {
 func (s *schedule) noteChange() { s.due = earlier(s.due, s.notBefore) }
 
 // noteNotification schedules a reconcile for a kernel notification. Most notifications result from the last reconcile or
-// from Docker moving an interface, and require no change, so they are batched unless isUrgent is set. Even on a quiet host, a
+// from Docker's own work, and require no change, so they are batched unless isUrgent is set. Even on a quiet host, a
 // short delay lets a series of changes finish.
 func (s *schedule) noteNotification(now time.Time, isUrgent bool) {
 	if isUrgent {

@@ -59,6 +59,9 @@ func (k *Kernel) DumpExcept(ctx context.Context, skip map[string]bool) (kernel.S
 func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
+	k.additions.expect(ops)
+
 	var errs []error
 	failed := map[string]int{} // failed interfaces, with the number of operations skipped for each
 	index := map[string]int{}

@@ -28,12 +28,10 @@ type autoconfKey struct{ sandbox, link string }
 
 // save records the sysctls of the interface h, which has the given name in its sandbox.
 func (a *autoconf) save(h kernel.Interface, name, sandboxDir string) {
-	values := map[string]string{}
-	for _, sysctl := range autoconfSysctls {
-		if v := readConf("ipv6", name, sysctl); v != "" && v != readConf("ipv6", "default", sysctl) {
-			values[sysctl] = v
-		}
-	}
+	values := readConfs("ipv6", name, autoconfSysctls)
+	defaults := readConfs("ipv6", "default", autoconfSysctls)
+	maps.DeleteFunc(values, func(sysctl, v string) bool { return v == "" || v == defaults[sysctl] })
+
 	if readConf("ipv6", name, "accept_ra") == "" { // the interface was just deleted, or its MTU is too small for IPv6
 		return
 	}

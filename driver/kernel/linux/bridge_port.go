@@ -46,9 +46,14 @@ func decodePortFlags(attrs []byte) (flags portFlags) {
 	return flags
 }
 
-// hasPortFlag reports whether an interface from listLinks is a bridge port whose flag has the given value.
-func hasPortFlag(l netlink.Link, flag uint16, on bool) bool {
+// portFlagsOf returns the flags of an interface from decodeLink. An interface that is not a bridge port has none.
+func portFlagsOf(l netlink.Link) portFlags {
 	flags, _ := l.Attrs().Slave.(portFlags)
+	return flags
+}
+
+// has reports whether a flag has the given value.
+func (flags portFlags) has(flag uint16, on bool) bool {
 	if on {
 		return flags.on&(1<<flag) != 0
 	}
@@ -70,11 +75,11 @@ var defaultPortFlags = []struct {
 	{unix.IFLA_BRPORT_BCAST_FLOOD, true, "bcast_flood off"},
 }
 
-// blockingFlags returns the Link.BlockingFlags of an interface from listLinks.
-func blockingFlags(l netlink.Link) string {
+// blocking returns the Link.BlockingFlags of the port.
+func (flags portFlags) blocking() string {
 	var found []string
 	for _, want := range defaultPortFlags {
-		if hasPortFlag(l, want.flag, !want.on) {
+		if flags.has(want.flag, !want.on) {
 			found = append(found, want.other)
 		}
 	}
@@ -113,7 +118,7 @@ func portsWithoutHairpin(links []netlink.Link) map[string][]netlink.Link {
 	out := map[string][]netlink.Link{}
 	for _, l := range links {
 		// Never use hairpin mode on a tunnel, because two hosts would reflect each other's frames forever.
-		if l.Type() == string(kernel.Veth) && hasPortFlag(l, unix.IFLA_BRPORT_MODE, false) {
+		if l.Type() == string(kernel.Veth) && portFlagsOf(l).has(unix.IFLA_BRPORT_MODE, false) {
 			bridge := names[l.Attrs().MasterIndex]
 			out[bridge] = append(out[bridge], l)
 		}

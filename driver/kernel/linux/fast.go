@@ -48,7 +48,7 @@ func (f *fastLinks) SetFastLinks(ctx context.Context, links []kernel.FastLink) (
 	if len(links) == 0 && f.attached != nil && len(f.attached) == 0 {
 		return nil, err
 	}
-	failed := sandbox.Enter(int(f.ns), func() (err error) {
+	failed := f.inHost(func() (err error) {
 		out, err = f.attach(ctx, links)
 		return err
 	})

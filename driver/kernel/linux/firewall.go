@@ -5,18 +5,15 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
-	"runtime"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/vishvananda/netlink"
-	"github.com/vishvananda/netns"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
-	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // nftTimeout limits the use of one nftables socket. It is longer than the timeout of other netlink requests because it
@@ -36,30 +33,18 @@ type firewall struct {
 // read calls fn with an nftables connection for reading. fn runs on a thread in the host's network namespace, so it can
 // also access sysctls and iptables-legacy.
 //
-// Creating a thread or a socket costs more than most reads, so fn shares one of each. In the plugin, whose threads are
-// already in that namespace, no thread is created. Writes use a separate socket, because a failed write can leave
-// unread replies in it.
+// Creating a socket costs more than most reads, so they share one. Writes use a separate socket, because a failed write
+// can leave unread replies in it.
 func (fw *firewall) read(fn func(conn *nftconn.Conn) error) error {
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
+	return fw.inHost(func() error {
+		conn, err := fw.nft.Dial()
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
 
-	here, err := netns.Get()
-	if err != nil {
-		return fmt.Errorf("open network namespace: %w", err)
-	}
-	defer here.Close()
-
-	if !here.Equal(fw.ns) {
-		return sandbox.Enter(int(fw.ns), func() error { return fw.read(fn) })
-	}
-
-	conn, err := fw.nft.Dial()
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-
-	return fn(conn)
+		return fn(conn)
+	})
 }
 
 // apply performs a batch of firewall operations. It changes our tables in a single transaction, so the host is never

@@ -18,13 +18,12 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
-	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // CheckHealth implements Kernel.
 func (k *Kernel) CheckHealth(ctx context.Context, uplink string) (h kernel.Health, err error) {
 	h.ClockUnsynced = clockUnsynced()
-	if err := sandbox.Enter(int(k.ns), func() error {
+	if err := k.inHost(func() error {
 		h.NotForwarding, h.IPv6, h.Neighbors = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighborTables()
 		return nil
 	}); err != nil {
@@ -230,7 +229,7 @@ func (k *Kernel) portOwner(l kernel.Link) (owner string) {
 	if l.Local.Is6() {
 		all = netip.IPv6Unspecified()
 	}
-	_ = sandbox.Enter(int(k.ns), func() error {
+	_ = k.inHost(func() error {
 		owner = cmp.Or(owner, portmap.DescribeOwner("udp", netip.AddrPortFrom(all, l.Port)))
 		return nil
 	})

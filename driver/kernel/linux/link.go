@@ -67,7 +67,7 @@ func dumpLinks(links []netlink.Link, state kernel.State) linkNames {
 		}
 
 		if o.Kind != kernel.VLAN {
-			o.BlockingFlags = blockingFlags(l)
+			o.BlockingFlags = portFlagsOf(l).blocking()
 			found.ours[l.Attrs().Index] = o.Name
 		}
 		if o.Kind == kernel.VXLAN {

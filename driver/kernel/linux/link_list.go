@@ -130,6 +130,17 @@ func attributes(b []byte) iter.Seq2[uint16, []byte] {
 	}
 }
 
+// findAttribute returns the value of the first attribute of a type, or nil if there is none.
+func findAttribute(b []byte, wanted uint16) []byte {
+	for typ, value := range attributes(b) {
+		if typ == wanted {
+			return value
+		}
+	}
+
+	return nil
+}
+
 func appendAttribute(b []byte, typ uint16, value []byte) []byte {
 	b = order.AppendUint16(b, uint16(unix.SizeofRtAttr+len(value)))
 	b = order.AppendUint16(b, typ)

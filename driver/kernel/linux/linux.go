@@ -53,7 +53,8 @@ type Kernel struct {
 
 	ruleWatchers ruleWatchers
 
-	sent atomic.Pointer[map[netip.Addr]time.Time] // see LastSent
+	sent    atomic.Pointer[map[netip.Addr]time.Time] // see LastSent
+	hasIPv6 atomic.Bool
 
 	// mu serializes Dump and Do, so that a dump never sees a partly applied Do and two calls never create an interface
 	// with the same name.
@@ -68,6 +69,7 @@ type access struct {
 	sockets map[int]*nl.SocketHandle // for requests that the library does not support, by netlink family
 	queries *routeSocket
 
+	additions ownAdditions
 	linkDumps atomic.Uint64
 
 	packetSocket int // sends announcements; bound to no protocol, so it receives nothing
@@ -148,6 +150,25 @@ func (k *Kernel) Close() {
 	if k.ns.IsOpen() {
 		_ = k.ns.Close()
 	}
+}
+
+// inHost calls fn on a thread in the host's network namespace. The plugin's threads are already there, so no thread has to be
+// created. The thread is reused, so fn must not write sysctls; see sandbox.WriteSysctl.
+func (a *access) inHost(fn func() error) error {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+
+	here, err := netns.Get()
+	if err != nil {
+		return fmt.Errorf("open network namespace: %w", err)
+	}
+	defer here.Close()
+
+	if !here.Equal(a.ns) {
+		return sandbox.Enter(int(a.ns), fn)
+	}
+
+	return fn()
 }
 
 func isNotFound(err error) bool {
@@ -372,7 +393,13 @@ func (k *Kernel) Supports(_ context.Context, kind kernel.Kind) (bool, error) {
 }
 
 // HasIPv6 implements Kernel.
-func (k *Kernel) HasIPv6() bool { return readConf("ipv6", "default", "disable_ipv6") != "" }
+func (k *Kernel) HasIPv6() bool {
+	if !k.hasIPv6.Load() && readConf("ipv6", "default", "disable_ipv6") != "" {
+		k.hasIPv6.Store(true) // The module cannot be unloaded.
+	}
+
+	return k.hasIPv6.Load()
+}
 
 func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 	switch kind {

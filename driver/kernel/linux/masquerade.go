@@ -10,7 +10,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/netfilter"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
-	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // externalAddress represents any internet destination when rules are evaluated. No packet is sent to it.
@@ -35,7 +34,7 @@ func (k *Kernel) LacksMasquerade(ctx context.Context, bridge string, subnet neti
 
 // mayTranslate reports whether a third-party source NAT rule in nftables or iptables-legacy can apply to flows.
 func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error) {
-	err = sandbox.Enter(int(fw.ns), func() error {
+	err = fw.inHost(func() error {
 		var legacy []netfilter.Chain
 		f := legacyFilter{fw, xtables4}
 		if err := f.open("nat", func(fd int) error {

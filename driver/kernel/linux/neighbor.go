@@ -60,28 +60,40 @@ func (k *Kernel) dumpEntries(ctx context.Context, state kernel.State, links link
 			return fmt.Errorf("list neighbors of address family %d: %w", family, err)
 		}
 		for _, n := range list {
-			dev, ok := on[n.LinkIndex]
-			ip := ipconv.Addr(n.IP)
-			// Skip entries that we do not manage. A VXLAN device reports entries without a destination, and its bridge
-			// reports its own entries for the same device. The entry for a device's multicast group is created and
-			// deleted with the device.
-			if !ok || n.State&netlink.NUD_PERMANENT == 0 || !ip.IsValid() || ip.IsMulticast() || len(n.HardwareAddr) != 6 {
+			o := entryOf(n, on[n.LinkIndex])
+			if o == nil {
 				continue
 			}
-			mac := cluster.MAC(n.HardwareAddr)
-			switch {
-			case family != unix.AF_BRIDGE:
-				state.Put(kernel.Neighbor{Dev: dev, IP: ip, MAC: mac})
-			case n.Flags&netlink.NTF_SELF != 0:
-				state.Put(kernel.FDB{Dev: dev, MAC: mac, Dst: ip})
-				// Ignore flood entries, whose use says nothing about a particular host. The fast path does not hide
-				// traffic here, because it sends a packet through the entry twice per second.
-				if used := time.Now().Add(-time.Duration(n.Used) * clockTick); !mac.IsZero() && used.After(sent[ip]) {
-					sent[ip] = used
+
+			state.Put(o)
+
+			// Ignore flood entries, whose use says nothing about a particular host. The fast path does not hide
+			// traffic here, because it sends a packet through the entry twice per second.
+			if f, ok := o.(kernel.FDB); ok && !f.MAC.IsZero() {
+				if used := time.Now().Add(-time.Duration(n.Used) * clockTick); used.After(sent[f.Dst]) {
+					sent[f.Dst] = used
 				}
 			}
 		}
 	}
+	return nil
+}
+
+// entryOf converts an entry of our interface dev, or returns nil if we do not manage the entry. A VXLAN device reports
+// entries without a destination, and its bridge reports its own entries for the same device. The entry for a device's
+// multicast group is created and deleted with the device.
+func entryOf(n netlink.Neigh, dev string) kernel.Object {
+	ip := ipconv.Addr(n.IP)
+
+	switch {
+	case n.State&netlink.NUD_PERMANENT == 0 || !ip.IsValid() || ip.IsMulticast() || len(n.HardwareAddr) != 6:
+		return nil
+	case n.Family != unix.AF_BRIDGE:
+		return kernel.Neighbor{Dev: dev, IP: ip, MAC: cluster.MAC(n.HardwareAddr)}
+	case n.Flags&netlink.NTF_SELF != 0:
+		return kernel.FDB{Dev: dev, MAC: cluster.MAC(n.HardwareAddr), Dst: ip}
+	}
+
 	return nil
 }
 

@@ -16,7 +16,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/sandbox"
 	"github.com/isthmus-net/isthmus/internal/sandbox/echo"
 )
 
@@ -42,7 +41,7 @@ func (k *Kernel) NextHop(_ context.Context, to netip.Addr) (kernel.NextHop, erro
 // ForwardingAddrs6 implements Kernel. If there are several candidates, it chooses the lowest stable address.
 func (k *Kernel) ForwardingAddrs6(ctx context.Context, dev string) (linkLocal, global netip.Addr, err error) {
 	forwarded := false
-	if err := sandbox.Enter(int(k.ns), func() error { forwarded = forwards6(dev); return nil }); err != nil || !forwarded {
+	if err := k.inHost(func() error { forwarded = forwards6(dev); return nil }); err != nil || !forwarded {
 		return linkLocal, global, err
 	}
 	l, err := k.handle.LinkByName(dev)

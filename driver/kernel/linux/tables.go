@@ -109,7 +109,10 @@ func (fw *firewall) writeTables(want kernel.State) error {
 	previous := fw.tables.written
 	next := nft.NewTables(want)
 
-	update := func(c *nftconn.Conn) error { return next.Update(c, previous) }
+	update := func(c *nftconn.Conn) error {
+		fw.additions.expectElements(fw.tables.generation)
+		return next.Update(c, previous)
+	}
 
 	isUpdated := previous.Implement(fw.tables.objects) && fw.nft.Transact(update) == nil
 	if !isUpdated {

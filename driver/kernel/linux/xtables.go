@@ -18,7 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel/netfilter"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
-	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // This file parses and edits an iptables-legacy table in the kernel's binary format. The structures are defined in
@@ -315,7 +314,7 @@ func (fw *firewall) PerPacketRules(_ context.Context, flows []kernel.Flows) (map
 	c := &fw.perPacket
 	c.Lock()
 	defer c.Unlock()
-	err := sandbox.Enter(int(fw.ns), func() error {
+	err := fw.inHost(func() error {
 		generation, err := fw.querier().Generation()
 		if err != nil {
 			return err
