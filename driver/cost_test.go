@@ -200,6 +200,21 @@ func TestIdleWork(t *testing.T) {
 	})
 }
 
+// TestScanAfterEndOfPolicy checks that a table whose removal has failed does not wait for the search for orphans.
+func TestScanAfterEndOfPolicy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := startBusyHost(t, "allow_from=10.1.0.0/16")
+		time.Sleep(time.Minute)
+
+		if got := h.workOf(func() { time.Sleep(time.Minute) }); got.scans != 0 {
+			t.Errorf("%d scans in an idle minute", got.scans)
+		}
+		if got := h.workOf(func() { h.stopContainer("box0") }); got.scans != 1 {
+			t.Errorf("%d scans after a stop, want 1", got.scans)
+		}
+	})
+}
+
 // TestMTUChangesDuringStart checks that the reconcile after storing an interface's name is not omitted if it has work.
 func TestMTUChangesDuringStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -14,7 +14,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -129,7 +128,7 @@ func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan)
 func (d loopAdapter) Reconciled(repairs []Repair, changed map[string]bool) {
 	d.inventory.reconciled()
 	d.fast.reconciled(changed)
-	notify.Send(d.leftovers.wake)
+	d.leftovers.reconciled()
 
 	if d.routers.takeRerouted() {
 		d.paths.Reroute()

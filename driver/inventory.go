@@ -249,7 +249,7 @@ func (i *inventory) rescan(ctx context.Context) {
 		interval = i.intervals.SandboxScan
 	}
 	if len(i.orphans) > 0 || !i.scanned {
-		interval = min(interval, i.intervals.Resync)
+		interval = min(interval, i.intervals.Resync/2) // so that no periodic reconcile is slightly too early
 	}
 	i.mu.Unlock()
 	if now.Sub(s.last) < interval {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
@@ -34,8 +35,11 @@ type leftovers struct {
 	wake   chan struct{}
 
 	// Only run uses these fields.
-	tables   []kernel.SandboxTable
-	nextScan time.Time
+	tables  []kernel.SandboxTable
+	scanned time.Time
+
+	lastIntent *intent.Intent // as of the last call of reconciled
+	needsScan  atomic.Bool    // tables may be missing from the last scan
 
 	mu       sync.Mutex
 	left     map[string]time.Time // when endpoints were known to have left, by the name of their policy tables
@@ -43,7 +47,20 @@ type leftovers struct {
 }
 
 func newLeftovers(d *Driver) *leftovers {
-	return &leftovers{driver: d, wake: make(chan struct{}, 1), left: map[string]time.Time{}}
+	return &leftovers{driver: d, lastIntent: d.store.Intent(), wake: make(chan struct{}, 1), left: map[string]time.Time{}}
+}
+
+// reconciled is called after each reconcile. If an endpoint with tables may have ended, it requests an early scan, which
+// finds the tables that the enforcer or the balancer has failed to remove.
+func (l *leftovers) reconciled() {
+	before := l.lastIntent
+	l.lastIntent = l.driver.store.Intent()
+
+	if before != l.lastIntent && (before.HasPolicy() || before.HasServices()) {
+		l.needsScan.Store(true)
+	}
+
+	notify.Send(l.wake)
 }
 
 // run checks the tables after each reconcile, until ctx is canceled.
@@ -51,7 +68,8 @@ func (l *leftovers) run(ctx context.Context) error {
 	intervals := l.driver.intervals
 
 	for notify.Wait(ctx, l.wake, intervals.SandboxScan) {
-		if time.Now().After(l.nextScan) {
+		age := time.Since(l.scanned)
+		if age >= intervals.orphanScan || age >= intervals.SandboxScan && l.needsScan.Load() {
 			l.scan(ctx)
 		}
 
@@ -74,12 +92,12 @@ func isPolicyTable(t kernel.SandboxTable) bool { return strings.HasPrefix(t.Name
 
 // scan finds the tables in all sandboxes, including those that are in no isthmus network.
 func (l *leftovers) scan(ctx context.Context) {
-	started := time.Now()
-	l.nextScan = started.Add(l.driver.intervals.orphanScan)
+	l.scanned = time.Now()
+	l.needsScan.Store(false)
 
 	all, err := l.driver.cfg.Kernel.SandboxTables(ctx, sandboxDirs(l.driver.store.Intent())...)
 	if err != nil && ctx.Err() == nil {
-		l.nextScan = started.Add(l.driver.intervals.SandboxScan)
+		l.needsScan.Store(true)
 		l.driver.log.WithError(err).Warn("cannot check all containers for outdated nftables tables; retrying")
 	}
 
@@ -90,7 +108,7 @@ func (l *leftovers) scan(ctx context.Context) {
 
 	maps.DeleteFunc(l.left, func(name string, at time.Time) bool {
 		hasTable := slices.ContainsFunc(l.tables, func(t kernel.SandboxTable) bool { return t.Name == name })
-		return !hasTable && at.Before(started)
+		return !hasTable && at.Before(l.scanned)
 	})
 }
 

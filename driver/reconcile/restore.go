@@ -442,8 +442,8 @@ func (d *fencer) fence(ctx context.Context, h plan.Interface, r *result) {
 	identity := h.Identity()
 
 	now := time.Now()
-	if at, ok := d.confirmed[identity]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Resync {
-		return // each check requires entering the sandbox
+	if at, ok := d.confirmed[identity]; ok && at.sandbox == e.Sandbox && now.Sub(at.seen) < d.cfg.Resync/2 {
+		return // Each check enters the sandbox, and the next periodic reconcile is early enough.
 	}
 
 	changed, err := d.cfg.Kernel.Fence(ctx, h.Interface)
