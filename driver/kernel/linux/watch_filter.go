@@ -64,9 +64,13 @@ func (s *linkStates) isRelevant(m syscall.NetlinkMessage) bool {
 		if err != nil || s.links[n.LinkIndex].vlan {
 			return false
 		}
-		if m.Header.Type == unix.RTM_NEWNEIGH && s.additions.take(entryOf(*n, s.links[n.LinkIndex].name)) {
+
+		// Older kernels report a new forwarding entry again, without its destination (rtnl_fdb_add in net/core/rtnetlink.c).
+		isRepeated := n.IP == nil
+		if m.Header.Type == unix.RTM_NEWNEIGH && (isRepeated || s.additions.take(entryOf(*n, s.links[n.LinkIndex].name))) {
 			return false
 		}
+
 		// Ignore the entries that a bridge learns for its ports, and the short-lived entries for probes, which have a
 		// multicast MAC address.
 		probe := len(n.HardwareAddr) > 0 && n.HardwareAddr[0]&1 != 0
