@@ -93,9 +93,7 @@ func TestLANContainerLifecycle(t *testing.T) {
 			if p := h.Status().Problems; len(p) > 0 {
 				t.Fatalf("problems %v", p)
 			}
-			if got := fmt.Sprint(h.kernel.WatchedLinks()); got != "[eth1]" {
-				t.Fatalf("watched interfaces: %s", got)
-			}
+			h.await("only the parent is watched", func() bool { return fmt.Sprint(h.kernel.WatchedLinks()) == "[eth1]" })
 			if _, err := h.callJoin("web"); err != nil || h.has(" down") {
 				t.Fatalf("a repeated Join: %v\n%s", err, h.kernel)
 			}

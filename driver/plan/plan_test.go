@@ -269,7 +269,7 @@ func TestFastLinksEncrypted(t *testing.T) {
 		other *plan.Segment
 		want  string
 	}{
-		{segment("", "10.2.0.0/16", intent.EncryptWireGuard), "[{is-v1 vxlan [10.1.0.0/16] } {is-w wireguard [] }] "},
+		{segment("", "10.2.0.0/16", intent.EncryptWireGuard), "[{is-v1 vxlan [10.1.0.0/16] false } {is-w wireguard [] false }] "},
 		{segment("other", "10.1.9.0/24", intent.EncryptWireGuard), "[] its subnet overlaps another network on this host"},
 		{segment("other", "10.0.0.0/8", ""), "[] its subnet overlaps another network on this host"},
 	} {
