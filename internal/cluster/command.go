@@ -37,6 +37,7 @@ type Command struct {
 	Share         *Share         `json:"share,omitempty"`
 	Unshare       *Unshare       `json:"unshare,omitempty"`
 	Unreserve     *Unreserve     `json:"unreserve,omitempty"`
+	UpdateShared  *UpdateShared  `json:"updateShared,omitempty"`
 }
 
 // Bootstrap is the first command in the Raft log of a new cluster. It sets the cluster ID.

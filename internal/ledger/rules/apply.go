@@ -194,6 +194,8 @@ func (d *draft) dispatch(c cluster.Command) cluster.Result {
 		return d.unshare(*c.Unshare)
 	case c.Unreserve != nil:
 		return d.unreserve(*c.Unreserve)
+	case c.UpdateShared != nil:
+		return d.updateShared(c.Host, *c.UpdateShared)
 	}
 
 	return refused(cluster.Invalid, "the command is empty or unknown to this version: upgrade isthmus on all hosts")

@@ -192,6 +192,12 @@ func family(s string) string {
 // templateMax is the maximum size of a shared network's template in bytes of JSON. Every host stores the template.
 const templateMax = 64 << 10
 
+func fitsState(t cluster.Template) bool {
+	text, err := json.Marshal(t)
+
+	return err == nil && len(text) <= templateMax
+}
+
 func (d *draft) share(host cluster.HostID, c cluster.Share) cluster.Result {
 	n, ok := d.Networks[c.Network]
 	switch {
@@ -225,11 +231,10 @@ func (d *draft) unshare(c cluster.Unshare) cluster.Result {
 }
 
 func validShare(c cluster.Share) *cluster.Refusal {
-	text, err := json.Marshal(c.Template)
 	switch {
 	case c.ID == "" || c.Template.Name == "":
 		return cluster.Refuse(cluster.Invalid, "the network to share has no ID or no name")
-	case err != nil || len(text) > templateMax:
+	case !fitsState(c.Template):
 		return cluster.Refuse(cluster.Invalid, "the options and labels of network %s are too large to replicate to all hosts; remove some of them", c.Template.Name)
 	}
 	return nil

@@ -38,7 +38,7 @@ func anyCommand(t *rapid.T, r *cluster.State) cluster.Command {
 	for range rapid.IntRange(0, 17).Draw(t, "offset") {
 		addr = addr.Next()
 	}
-	switch rapid.IntRange(0, 23).Draw(t, "kind") {
+	switch rapid.IntRange(0, 24).Draw(t, "kind") {
 	case 0:
 		h := hello(name, rapid.Uint64Range(1, 3).Draw(t, "nonce"))
 		if rapid.IntRange(0, 4).Draw(t, "rename") == 0 {
@@ -128,6 +128,19 @@ func anyCommand(t *rapid.T, r *cluster.State) cluster.Command {
 
 		c.Version = cluster.UnreserveVersion
 		c.Unreserve = &cluster.Unreserve{Pool: k, Addr: addr, Mark: r.Pools[k].Unreserving[addr], Cancel: rapid.Bool().Draw(t, "cancel")}
+	case 24:
+		c.Version = cluster.UpdateVersion
+		c.UpdateShared = &cluster.UpdateShared{
+			Options: map[string]string{"space": k.Space},
+			Def:     cluster.Definition{Fallback: rapid.SampledFrom([]string{"", "vxlan", "none"}).Draw(t, "fallback")},
+			Named:   []string{"fallback"},
+		}
+
+		if shared := r.Shared(); len(shared) > 0 {
+			c.UpdateShared.Network = shared[0].ID
+			c.UpdateShared.ID = shared[0].Shared.ID
+			c.UpdateShared.Revision = shared[0].Shared.Revision
+		}
 	case 22:
 		c.Version, c.Unshare = cluster.ShareVersion, &cluster.Unshare{ID: rapid.SampledFrom(someHosts).Draw(t, "share")}
 	}

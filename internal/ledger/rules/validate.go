@@ -14,7 +14,7 @@ func countOperations(c cluster.Command) (set int) {
 		c.Bootstrap != nil, c.Hello != nil, c.AttachPool != nil, c.DetachPool != nil, c.SetGateway != nil, c.Reserve != nil,
 		c.Grant != nil, c.GrantExact != nil, c.Release != nil, c.AttachNetwork != nil, c.DetachNetwork != nil,
 		c.Forget != nil, c.Confirm != nil, c.Leave != nil, c.Dissolve != nil, c.Rebuild != nil, c.Share != nil, c.Unshare != nil,
-		c.Unreserve != nil,
+		c.Unreserve != nil, c.UpdateShared != nil,
 	} {
 		if present {
 			set++
