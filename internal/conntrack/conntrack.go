@@ -1,4 +1,4 @@
-// Package conntrack deletes connection tracking entries in the network namespace of the calling thread.
+// Package conntrack creates and deletes connection tracking entries in the network namespace of the calling thread.
 package conntrack
 
 import (
@@ -24,15 +24,16 @@ type Flow struct {
 
 const seenReply = 1 << 1 // IPS_SEEN_REPLY
 
+func request(kind, flags int, family uint8) *nl.NetlinkRequest {
+	r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_CTNETLINK<<8|kind, flags)
+	r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
+
+	return r
+}
+
 // Delete deletes the matching conntrack entries of an address family, or of all families for AF_UNSPEC. It does not use
 // netlink.ConntrackDeleteFilters, which parses ports only for TCP and UDP.
 func Delete(family uint8, match func(Flow) bool) error {
-	request := func(kind, flags int, family uint8) *nl.NetlinkRequest {
-		r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_CTNETLINK<<8|kind, flags)
-		r.AddData(&nl.Nfgenmsg{NfgenFamily: family, Version: nl.NFNETLINK_V0})
-		return r
-	}
-
 	list, err := request(nl.IPCTNL_MSG_CT_GET, unix.NLM_F_DUMP, family).Execute(unix.NETLINK_NETFILTER, 0)
 	if errors.Is(err, unix.EINVAL) { // nfnetlink_rcv_msg in net/netfilter/nfnetlink.c
 		err = problem.LacksModules(err, "nf_conntrack_netlink")

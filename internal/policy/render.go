@@ -51,32 +51,20 @@ func (t Table) Render() ruleset.Ruleset {
 // filter returns the chains for one side, which sees the replies to the connections in the direction opposite. The
 // rules for allowed traffic come first, because every rule before them adds to the cost of each packet.
 func (t Table) filter(base ruleset.Chain, s side, opposite Direction) (out []ruleset.Chain) {
-	notEthernet := metaIsNot(s.indexType, native16(unix.ARPHRD_ETHER)...) // loopback, and tunnels inside the container
 	onReply := accept()
-	if list := t.Of(opposite); len(list.names()) > 0 { // stop the replies to an address that has lost its name
+	if t.Of(opposite) != "" { // stop the replies if an address has lost its name, or the list has lost an entry
 		replies := newChain(string(opposite) + "_replies")
 		t.addEntries(&replies, opposite, s.peer, source)
-		replies.Add(notEthernet, accept())
-		replies.Add(isRelated(), accept())
-		for _, p := range t.Subnets {
-			replies.Drop(string(opposite), addrIn(s.peer, p))
-		}
+		t.addExemptions(&replies, s)
+		replies.Drop(string(opposite))
 		out, onReply = append(out, replies), goTo(replies.Name)
-	} else if t.Of(s.direction) == "" {
-		return nil
 	}
 	base.Add(isReply(true), onReply)
 	if t.Of(s.direction) == "" {
 		return append(out, base)
 	}
 	t.addEntries(&base, s.direction, s.peer, destination)
-	base.Add(notEthernet, accept())
-	for _, i := range t.Interfaces {
-		for _, p := range i.Neighbors {
-			base.Add(metaIs(s.index, native32(uint32(i.Index))...), addrIn(s.peer, p), familyOf(p.Addr()).addrInSet(s.peer, hostsSet, false), accept())
-		}
-	}
-	base.Add(isRelated(), accept())
+	t.addExemptions(&base, s)
 	base.Add(ipv6.icmpTypes(routerSolicitation, redirect), accept())
 	multicast4, multicast6 := addrIn(destination, netip.MustParsePrefix("224.0.0.0/4")), addrIn(destination, netip.MustParsePrefix("ff00::/8"))
 	base.Add(protocolIs(protoIGMP), multicast4, accept())
@@ -85,6 +73,19 @@ func (t Table) filter(base ruleset.Chain, s side, opposite Direction) (out []rul
 	addRecording(&base, s)
 	base.Drop(string(s.direction))
 	return append(out, base)
+}
+
+// addExemptions adds the rules that accept the packets to which no list applies.
+func (t Table) addExemptions(c *ruleset.Chain, s side) {
+	c.Add(metaIsNot(s.indexType, native16(unix.ARPHRD_ETHER)...), accept()) // loopback, and tunnels inside the container
+
+	for _, i := range t.Interfaces {
+		for _, p := range i.Neighbors {
+			c.Add(metaIs(s.index, native32(uint32(i.Index))...), addrIn(s.peer, p), familyOf(p.Addr()).addrInSet(s.peer, hostsSet, false), accept())
+		}
+	}
+
+	c.Add(isRelated(), accept())
 }
 
 // ICMPv6 types of multicast listener discovery (RFC 2710, RFC 3810) and neighbor discovery (RFC 4861).

@@ -14,6 +14,7 @@ import (
 	"github.com/sirupsen/logrus"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/conntrack"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
@@ -171,10 +172,10 @@ func (f *filter) watch(events *os.File) {
 }
 
 // write makes the kernel's tables equal to the desired ones. It must run in the sandbox. It reads the tables only if
-// nftables has changed since the last call.
+// nftables or the lists have changed since the last call.
 func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 	have := f.table.Members
-	if !untouched {
+	if !untouched || f.want.Lists != f.table.Lists { // A set is named by its position, so it can pass to another name.
 		if have, err = k.members(f.want.Lists); err != nil {
 			return err
 		}
@@ -204,6 +205,13 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 		intact = k.conn.Has(k.table(inet), next.Render())
 	}
 
+	isFirst := f.table.Members == nil
+	if isFirst && !intact {
+		if err := conntrack.TrackSockets(); err != nil {
+			f.log.WithError(err).Warn("the network policy of a container may mistake the direction of its existing IPv6 connections")
+		}
+	}
+
 	if intact {
 		err = k.updateMembers(next, have)
 	} else if err = k.replace(next); err == nil {
@@ -214,7 +222,7 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 		return fmt.Errorf("write nftables table %s: %w", f.name, err)
 	}
 
-	if isFirst := f.table.Members == nil; isFirst { // The sysctls exist once a table uses connection tracking.
+	if isFirst { // The sysctls exist once a table uses connection tracking.
 		if err := extendHalfClosed(); err != nil {
 			f.log.WithError(err).Warn("the network policy of a container drops half-closed connections after a minute without packets")
 		}

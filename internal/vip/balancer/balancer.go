@@ -110,21 +110,23 @@ func (b *Balancer) Apply(want, retained map[string]vip.Table, isComplete bool) {
 }
 
 // Sync writes the table of a sandbox, and waits until the write ends or ctx is done.
-func (b *Balancer) Sync(ctx context.Context, path string) {
+func (b *Balancer) Sync(ctx context.Context, path string) error {
 	b.mu.Lock()
 	c := b.clients[path]
 	b.mu.Unlock()
 
 	if c == nil {
-		return
+		return nil
 	}
 
 	written := make(chan error, 1)
 	go func() { written <- b.write(c) }()
 
 	select {
-	case <-written: // The goroutine of the client retries a failed write, and reports the error.
+	case err := <-written:
+		return err
 	case <-ctx.Done():
+		return ctx.Err()
 	}
 }
 

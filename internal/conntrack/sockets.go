@@ -1,0 +1,119 @@
+package conntrack
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+
+	"github.com/prometheus/procfs"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/ipconv"
+)
+
+const (
+	establishedSeconds = 5 * 24 * 60 * 60 // the default of nf_conntrack_tcp_timeout_established
+	beLiberal          = 0x08             // IP_CT_TCP_FLAG_BE_LIBERAL; the window scale of the connection is unknown
+)
+
+// TrackSockets creates entries for the existing TCP connections over IPv6. Call it before the first rule that enables
+// connection tracking, because the kernel would otherwise treat the next sender as the client. Docker's resolver already
+// enables tracking for IPv4.
+func TrackSockets() error {
+	sockets, err := tcp6Sockets()
+	if err != nil && !errors.Is(err, fs.ErrNotExist) { // The files are missing if IPv6 is disabled.
+		return fmt.Errorf("list TCP sockets: %w", err)
+	}
+
+	listens := map[uint64]bool{}
+	for _, s := range sockets {
+		if s.St == unix.BPF_TCP_LISTEN {
+			listens[s.LocalPort] = true
+		}
+	}
+
+	for _, s := range sockets {
+		client := netip.AddrPortFrom(ipconv.Addr(s.LocalAddr), uint16(s.LocalPort))
+		server := netip.AddrPortFrom(ipconv.Addr(s.RemAddr), uint16(s.RemPort))
+		if !carriesData(s.St) || server.Addr().Is4() || server.Addr().IsLoopback() {
+			continue
+		}
+
+		if listens[s.LocalPort] {
+			client, server = server, client
+		}
+
+		if err := track(client, server); err != nil && !errors.Is(err, unix.EEXIST) { // EEXIST means that an entry with NAT exists.
+			return fmt.Errorf("create conntrack entry: %w", err)
+		}
+	}
+
+	return nil
+}
+
+func carriesData(state uint64) bool {
+	switch state {
+	case unix.BPF_TCP_ESTABLISHED, unix.BPF_TCP_FIN_WAIT1, unix.BPF_TCP_FIN_WAIT2, unix.BPF_TCP_CLOSE_WAIT, unix.BPF_TCP_LAST_ACK:
+		return true
+	}
+
+	return false
+}
+
+func tcp6Sockets() (procfs.NetTCP, error) {
+	proc, err := procfs.NewFS("/proc/thread-self")
+	if err != nil {
+		return nil, err
+	}
+
+	counts, err := proc.NetSockstat6()
+	if err != nil {
+		return nil, err
+	}
+
+	// The list costs a scan of all sockets of the machine, and a container that is starting has no sockets.
+	for _, p := range counts.Protocols {
+		if p.Protocol == "TCP6" && p.InUse > 0 {
+			return proc.NetTCP6() //lint:ignore SA1019 The alternative, sock_diag, needs a kernel module that some hosts lack.
+		}
+	}
+
+	return nil, nil
+}
+
+// track creates the entry of an established connection. An existing entry keeps its direction, but no longer checks the
+// sequence numbers, which are outdated if tracking was interrupted.
+func track(client, server netip.AddrPort) error {
+	info := nl.NewRtAttr(unix.NLA_F_NESTED|nl.CTA_PROTOINFO, nil)
+	tcp := info.AddRtAttr(unix.NLA_F_NESTED|nl.CTA_PROTOINFO_TCP, nil)
+	tcp.AddRtAttr(nl.CTA_PROTOINFO_TCP_STATE, []byte{nl.TCP_CONNTRACK_ESTABLISHED})
+	tcp.AddRtAttr(nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, []byte{beLiberal, beLiberal}) // value and mask
+	tcp.AddRtAttr(nl.CTA_PROTOINFO_TCP_FLAGS_REPLY, []byte{beLiberal, beLiberal})
+
+	r := request(nl.IPCTNL_MSG_CT_NEW, unix.NLM_F_CREATE|unix.NLM_F_ACK, unix.AF_INET6)
+	r.AddData(tuple(nl.CTA_TUPLE_ORIG, client, server))
+	r.AddData(tuple(nl.CTA_TUPLE_REPLY, server, client))
+	r.AddData(nl.NewRtAttr(nl.CTA_TIMEOUT, nl.BEUint32Attr(establishedSeconds)))
+	r.AddData(info)
+
+	_, err := r.Execute(unix.NETLINK_NETFILTER, 0)
+
+	return err
+}
+
+func tuple(kind int, from, to netip.AddrPort) *nl.RtAttr {
+	t := nl.NewRtAttr(unix.NLA_F_NESTED|kind, nil)
+
+	addrs := t.AddRtAttr(unix.NLA_F_NESTED|nl.CTA_TUPLE_IP, nil)
+	addrs.AddRtAttr(nl.CTA_IP_V6_SRC, from.Addr().AsSlice())
+	addrs.AddRtAttr(nl.CTA_IP_V6_DST, to.Addr().AsSlice())
+
+	ports := t.AddRtAttr(unix.NLA_F_NESTED|nl.CTA_TUPLE_PROTO, nil)
+	ports.AddRtAttr(nl.CTA_PROTO_NUM, []byte{unix.IPPROTO_TCP})
+	ports.AddRtAttr(nl.CTA_PROTO_SRC_PORT, nl.BEUint16Attr(from.Port()))
+	ports.AddRtAttr(nl.CTA_PROTO_DST_PORT, nl.BEUint16Attr(to.Port()))
+
+	return t
+}
