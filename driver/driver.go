@@ -38,6 +38,8 @@ type Ledger interface {
 	Propose(ctx context.Context, cmd cluster.Command) (cluster.Result, error)
 	// State returns the latest local copy of the cluster state. The result is never nil and must not be modified.
 	State() *cluster.State
+	// Fresh reports whether State includes everything that earlier runs of this host have seen.
+	Fresh() bool
 	// Subscribe returns a new channel with a buffer of one that is signaled when the cluster state changes.
 	Subscribe() <-chan struct{}
 }
@@ -93,6 +95,8 @@ type Everywhere interface {
 	Check(ctx context.Context) error
 	// NetworkRemoved is called with the ID of a network that Docker is removing, before the driver deletes the network.
 	NetworkRemoved(network string) error
+	// SharedID returns the cluster.Shared.ID of which a Docker network is a copy, or "".
+	SharedID(network string) string
 }
 
 // HostAddresses allocates cluster addresses to the host itself, in the same way as to a container. An address stays

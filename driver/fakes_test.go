@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -114,6 +115,8 @@ func remote(n uint32, id, ip, mac string) cluster.Record {
 
 // fakeLedger applies network and pool commands in the same way as the real ledger.
 type fakeLedger struct {
+	isBooting atomic.Bool
+
 	mu          sync.Mutex
 	self        cluster.HostID
 	reg         *cluster.State
@@ -127,6 +130,8 @@ var errUnreachable = errors.New("ask the cluster: host9 does not answer")
 func newFakeLedger(self cluster.HostID) *fakeLedger {
 	return &fakeLedger{self: self, reg: &cluster.State{Cluster: "c", Pools: map[cluster.PoolKey]cluster.Pool{}, Networks: map[uint32]cluster.Network{}, NextVNI: 4097, NextNet: 1}}
 }
+
+func (f *fakeLedger) Fresh() bool { return !f.isBooting.Load() }
 
 func (f *fakeLedger) State() *cluster.State {
 	f.mu.Lock()

@@ -41,6 +41,9 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 
 	if old, ok := d.store.Intent().Networks[n.ID]; ok {
 		old.Options.Encrypt = cmp.Or(old.Options.Encrypt, n.Options.Encrypt) // older releases did not store encrypt=off
+		if old.Revision != 0 {
+			n.Options = n.Options.WithUpdatable(old.Options)
+		}
 
 		if !slices.Equal(old.Pools, n.Pools) || old.Options != n.Options {
 			return fmt.Errorf("create network: %s already exists with different subnets or options; remove it first", intent.ShortID(n.ID))

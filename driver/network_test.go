@@ -305,6 +305,8 @@ type fakeSharing struct {
 
 func (f *fakeSharing) Check(context.Context) error { return f.why }
 
+func (f *fakeSharing) SharedID(network string) string { return network }
+
 func (f *fakeSharing) NetworkRemoved(network string) error {
 	f.removed = append(f.removed, network)
 	f.missed = f.missed || !f.has(network)

@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // checkExternalVXLAN validates a network's options for external VTEPs against the local copy of the cluster state.
@@ -105,8 +106,12 @@ func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, requeste
 func (r *registrar) conflictError(n intent.Network, requested cluster.Definition, holders []cluster.HostID) error {
 	agreed, _ := r.ledger.State().NetworkOf(n.Pools)
 	var has, asks, remedies, hosts []string
+	canUpdate := agreed.IsUpdatable()
 	for _, d := range agreed.Def.Differences(requested) {
 		has, asks, remedies = append(has, d.Option+"="+d.Actual), append(asks, d.Option+"="+d.Requested), append(remedies, d.Remedy())
+		if _, err := intent.UpdatableKey(d.Option); err != nil {
+			canUpdate = false
+		}
 	}
 	for _, h := range holders {
 		if h != r.host || r.store.Intent().HasNetwork(n.Pools) {
@@ -122,9 +127,12 @@ func (r *registrar) conflictError(n intent.Network, requested cluster.Definition
 	}
 	// Compose has already disconnected its containers at this point, and would start them without the network unless
 	// they are recreated.
-	return fmt.Errorf("network %s uses %s on %s, but this request specifies %s; to join the existing network, %s; to change the options, first remove the network on those hosts. "+
-		"With Compose, run `docker compose up -d --force-recreate` on this host afterwards",
-		intent.PoolText(n.Pools), strings.Join(has, " "), strings.Join(hosts, ", "), strings.Join(asks, " "), strings.Join(remedies, ", "))
+	change := "first remove the network on those hosts. With Compose, run `docker compose up -d --force-recreate` on this host afterwards"
+	if canUpdate {
+		change = "run " + problem.UpdateCommand(agreed, strings.Join(asks, " "))
+	}
+	return fmt.Errorf("network %s uses %s on %s, but this request specifies %s; to join the existing network, %s; to change the options, %s",
+		intent.PoolText(n.Pools), strings.Join(has, " "), strings.Join(hosts, ", "), strings.Join(asks, " "), strings.Join(remedies, ", "), change)
 }
 
 // replaceUnused registers a network in place of older networks that share some of its subnets and that no host uses

@@ -39,6 +39,7 @@ type registrar struct {
 	current  *proposal               // proposal that run has in flight, or nil
 	index    uint64                  // Raft index of the latest result; older copies of the cluster state are ignored
 	refusals map[uint32]string       // keyed by cluster network ID
+	outdated map[uint32]error        // why a shared network lacks the cluster's options, by cluster network ID
 
 	departures map[cluster.HostID]time.Time // see noteDeparture
 }
@@ -108,15 +109,12 @@ func (r *registrar) run(ctx context.Context) error {
 
 // sync compares the cluster state with the intent once and proposes the necessary changes.
 func (r *registrar) sync(ctx context.Context) error {
-	reg := r.ledger.State()
-	r.mu.Lock()
-	stale := reg.Index < r.index
-	r.mu.Unlock()
-	if stale {
+	reg, isStale := r.clusterState()
+	if isStale {
 		return nil // a newer copy will arrive and trigger another sync
 	}
+	errs := []error{r.adoptUpdates(reg)}
 	in := r.store.Intent()
-	var errs []error
 	agreed := map[uint32]bool{}
 	for _, m := range in.Merged() {
 		if agreed[m.Cluster] = r.inSync(reg, in, m); agreed[m.Cluster] {
@@ -137,6 +135,19 @@ func (r *registrar) sync(ctx context.Context) error {
 		errs = append(errs, r.leavePool(ctx, pool))
 	}
 	return errors.Join(errs...)
+}
+
+// clusterState returns the local copy of the cluster state, and reports whether this host has already seen later changes.
+// After a crash, the copy can be older than a stored update.
+func (r *registrar) clusterState() (state *cluster.State, isStale bool) {
+	isFresh := r.ledger.Fresh()
+	state = r.ledger.State()
+	isNewer := func(n intent.Network) bool { return n.Revision > state.Index }
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	return state, state.Index < r.index || !isFresh && r.store.Intent().Any(isNewer)
 }
 
 // inSync reports whether the cluster state matches the local definition of a network. This is true for almost all
@@ -311,8 +322,15 @@ func (r *registrar) problems(held []*plan.Segment) []problem.Problem {
 	defer r.mu.Unlock()
 	var out []problem.Problem
 	for _, s := range held {
-		if cause, ok := r.refusals[s.Cluster]; ok {
-			out = append(out, problem.New(problem.NetworkUnagreed, problem.Facts{Network: intent.PoolText(s.Pools), Seen: cause}))
+		facts := problem.Facts{Network: intent.PoolText(s.Pools), Seen: r.refusals[s.Cluster]}
+		if err := r.outdated[s.Cluster]; err != nil {
+			lost, _ := errors.AsType[lostOptionsError](err)
+			facts.Seen = err.Error()
+			facts.Settings = lost.settings
+		}
+
+		if facts.Seen != "" {
+			out = append(out, problem.New(problem.NetworkUnagreed, facts))
 		}
 	}
 	return out

@@ -60,29 +60,42 @@ func checkAuxiliary(services vip.Options, auxiliary map[string]any) error {
 // reserveServices reserves the service addresses of a stored network. Only a user can end a reservation, so this step
 // follows all checks. The network must be stored first, so that a concurrent release finds it with ServiceName.
 func (d *Driver) reserveServices(ctx context.Context, n intent.Network) error {
-	addrs := n.Options.Services.Addrs()
-	if len(addrs) == 0 || d.cfg.Services == nil {
+	pools := map[netip.Addr]cluster.PoolKey{}
+	for _, a := range n.Options.Services.Addrs() {
+		pools[a], _ = n.PoolOf(a)
+	}
+
+	if len(pools) == 0 || d.cfg.Services == nil {
+		return nil
+	}
+	if err := d.ProbeServices(ctx, n.Pools[0], pools); err != nil {
+		return err
+	}
+
+	return d.cfg.Services.ReserveServices(ctx, pools)
+}
+
+// ProbeServices returns an error if the pool belongs to a LAN in which a device has one of the service addresses.
+func (d *Driver) ProbeServices(ctx context.Context, pool cluster.PoolKey, services map[netip.Addr]cluster.PoolKey) error {
+	lan, isLAN := d.LAN(pool)
+	if !isLAN || d.cfg.Services == nil {
 		return nil
 	}
 
-	var owners map[netip.Addr]cluster.MAC
-	if lan, ok := d.LAN(n.Pools[0]); ok {
-		var err error
-		if owners, err = d.cfg.Services.FindOwners(ctx, lan.Link, addrs); err != nil {
-			d.log.WithError(err).WithField("interface", lan.Link).Warn("cannot probe the LAN to check whether the service addresses are free")
-		}
+	addrs := slices.SortedFunc(maps.Keys(services), netip.Addr.Compare)
+
+	owners, err := d.cfg.Services.FindOwners(ctx, lan.Link, addrs)
+	if err != nil {
+		d.log.WithError(err).WithField("interface", lan.Link).Warn("cannot probe the LAN to check whether the service addresses are free")
 	}
 
-	pools := map[netip.Addr]cluster.PoolKey{}
 	for _, a := range addrs {
 		if mac, ok := owners[a]; ok {
 			return fmt.Errorf("service address %s is in use on the LAN by %s; choose another address", a, mac)
 		}
-
-		pools[a], _ = n.PoolOf(a)
 	}
 
-	return d.cfg.Services.ReserveServices(ctx, pools)
+	return nil
 }
 
 // restoreServices reserves the service addresses that the cluster state lacks, as it can after a backup was restored.
@@ -121,13 +134,14 @@ func (d *Driver) ServiceName(pool cluster.PoolKey, a netip.Addr) string {
 	return ""
 }
 
-// DockerNetwork describes a local Docker network for service discovery.
+// DockerNetwork describes a local Docker network.
 type DockerNetwork struct {
-	ID       string
-	Name     string // empty until the engine has listed the network
-	Cluster  uint32
-	Internal bool
-	Services vip.Options
+	ID         string
+	Name       string // empty until the engine has listed the network
+	Cluster    uint32
+	Internal   bool
+	Everywhere bool
+	Services   vip.Options
 }
 
 // DockerNetworks returns the local Docker networks, sorted by ID.
@@ -135,7 +149,14 @@ func (d *Driver) DockerNetworks() (out []DockerNetwork) {
 	networks := d.store.Intent().Networks
 	for _, id := range slices.Sorted(maps.Keys(networks)) {
 		n := networks[id]
-		out = append(out, DockerNetwork{ID: id, Name: n.Name, Cluster: n.Cluster, Internal: n.Options.Internal, Services: n.Options.Services})
+		out = append(out, DockerNetwork{
+			ID:         id,
+			Name:       n.Name,
+			Cluster:    n.Cluster,
+			Internal:   n.Options.Internal,
+			Everywhere: n.Options.Everywhere,
+			Services:   n.Options.Services,
+		})
 	}
 
 	return out

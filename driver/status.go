@@ -80,6 +80,7 @@ type NetworkStatus struct {
 	AllowFrom     policy.List       `json:"allowFrom,omitempty"` // default lists on this host
 	AllowTo       policy.List       `json:"allowTo,omitempty"`
 	Services      []vip.Service     `json:"services,omitempty"` // added by package naming
+	Options       map[string]string `json:"options,omitempty"`  // the updatable options of a shared network that differ from their defaults
 	Problems      []problem.Problem `json:"problems,omitempty"`
 }
 
@@ -144,6 +145,18 @@ func (d *Driver) HeldNetworks() []HeldNetwork {
 	return out
 }
 
+// SharedOptions returns NetworkStatus.Options by cluster network ID, without computing a plan.
+func (d *Driver) SharedOptions() map[uint32]map[string]string {
+	out := map[uint32]map[string]string{}
+	for _, n := range d.store.Intent().Networks {
+		if n.Options.Everywhere {
+			out[n.Cluster] = n.Updatable()
+		}
+	}
+
+	return out
+}
+
 // Report returns the results of both Status and Networks, computed from a single plan so that they are consistent.
 func (d *Driver) Report() (Status, []NetworkStatus) {
 	in, input := d.store.Intent(), d.planInputWithLeases()
@@ -168,7 +181,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 		s.Relayed = append(s.Relayed, Relayed{input.HostName(host), input.HostName(by)})
 	}
 	slices.SortFunc(s.Relayed, func(a, b Relayed) int { return cmp.Compare(a.Host, b.Host) })
-	return s, d.describe(p.Segments, input, problems)
+	return s, d.describe(p.Segments, input, problem.OfferUpdates(problems, input.ClusterState))
 }
 
 // CachedStatus returns the part of Status that is available from the last reconcile. It is meant for frequent callers,
@@ -217,6 +230,9 @@ func (d *Driver) describe(segments []*plan.Segment, input plan.Input, problems [
 			Gateway: s.GatewayText(input.Cluster), Internal: s.Options.Internal, Foreign: s.Options.Foreign,
 			Local: len(s.Local), Fast: d.fast.status(s), Encrypt: cmp.Or(s.Def.Encrypt, "off"),
 			AllowFrom: s.Options.Allow.From, AllowTo: s.Options.Allow.To,
+		}
+		if s.Options.Everywhere {
+			n.Options = s.Updatable()
 		}
 		if s.Kind() == intent.LAN {
 			kin := intent.ParentUseOf(s.Def)

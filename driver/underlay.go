@@ -117,14 +117,14 @@ func (u *underlay) addTo(input *plan.Input) {
 // It probes only a few hosts. If any of them is reachable with large packets, the bottleneck is not on this host's
 // side.
 func (d *Driver) checkPaths(ctx context.Context, n intent.Network, input plan.Input) error {
-	size, remedy := input.RequiredPathMTU(n)
+	agreed, _ := input.ClusterState.NetworkOf(n.Pools)
+	size, remedy := input.RequiredPathMTU(n, agreed)
 	if size == 0 || cluster.Relayed(input.VTEP) {
 		return nil
 	}
 	const few = 3
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	agreed, _ := input.ClusterState.NetworkOf(n.Pools)
 	var names []string
 	loses := make(chan bool, few)
 	for _, host := range agreed.Holders {

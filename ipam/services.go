@@ -36,6 +36,17 @@ func (i *IPAM) ReserveServices(ctx context.Context, addrs map[netip.Addr]cluster
 	}
 }
 
+// CheckServices returns an error if this host knows that an address cannot become a service address. It reserves nothing.
+func (i *IPAM) CheckServices(addrs map[netip.Addr]cluster.PoolKey) error {
+	for _, a := range slices.SortedFunc(maps.Keys(addrs), netip.Addr.Compare) {
+		if _, err := i.get(addrs[a]).checkService(a); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
 func (i *IPAM) reserveServices(ctx context.Context, addrs map[netip.Addr]cluster.PoolKey) error {
 	missing := map[*pool][]netip.Addr{}
 	for _, a := range slices.SortedFunc(maps.Keys(addrs), netip.Addr.Compare) {

@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
+	"github.com/isthmus-net/isthmus/plugin/update"
 )
 
 // addAPI registers the handlers for the command-line API.
@@ -27,6 +28,8 @@ func (s *server) addAPI(mux *http.ServeMux) {
 	for path, command := range map[string]command{
 		"node/rm":          jsonCommand(60*time.Second, onComponent(recoveryOf, (*membership.Recovery).Remove)),
 		"networks/forget":  jsonCommand(30*time.Second, onComponent(forgetterOf, (*networks.Forgetter).Forget)),
+		"networks/update":  jsonCommand(100*time.Second, onComponent(updaterOf, (*update.Coordinator).Update)),
+		"networks/await":   jsonCommand(60*time.Second, onComponent(updaterOf, (*update.Coordinator).Await)),
 		"ipam/release":     jsonCommand(60*time.Second, onComponent(releaserOf, (*reservation.Releaser).Release)),
 		"trace":            jsonCommand(15*time.Second, onComponent(tracerOf, (*trace.Tracer).Trace)),
 		"leave":            jsonCommand(report.LeaveTimeout, exclusive((*server).leave)),
@@ -45,6 +48,7 @@ func (s *server) addAPI(mux *http.ServeMux) {
 func recoveryOf(n *instance) *membership.Recovery  { return n.recovery }
 func forgetterOf(n *instance) *networks.Forgetter  { return n.forgetter }
 func releaserOf(n *instance) *reservation.Releaser { return n.releaser }
+func updaterOf(n *instance) *update.Coordinator    { return n.updater }
 func tracerOf(n *instance) *trace.Tracer           { return n.tracer }
 
 // A command handles a POST request, and returns the value to encode as the response.

@@ -68,6 +68,8 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	case last == "networks":
 		answer = e.list()
+	case last == "info":
+		answer = map[string]string{"ServerVersion": "28.0.0"}
 	case last == "events":
 		e.serveEvents(w, r)
 		return

@@ -26,6 +26,7 @@ func (n *instance) eventSnapshot() events.Snapshot {
 	v := events.Snapshot{
 		Cluster:    n.ledger.ID(),
 		Networks:   map[string]string{},
+		Options:    map[string]map[string]string{},
 		Containers: map[string]events.Container{},
 		Blocks:     map[events.Block]bool{},
 	}
@@ -37,6 +38,10 @@ func (n *instance) eventSnapshot() events.Snapshot {
 	for _, h := range n.driver.HeldNetworks() {
 		subnets[h.Network] = report.PoolsText(h.Pools)
 		v.Networks[subnets[h.Network]] = h.Mode
+	}
+
+	for network, options := range n.driver.SharedOptions() {
+		v.Options[subnets[network]] = options
 	}
 
 	names := map[cluster.EndpointID]string{}

@@ -38,6 +38,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
+	"github.com/isthmus-net/isthmus/plugin/update"
 )
 
 // instance holds all components of the plugin, wired together for one underlay address and one cluster key.
@@ -81,6 +82,7 @@ type instance struct {
 	networks   *networks.Engine
 	forgetter  *networks.Forgetter
 	releaser   *reservation.Releaser
+	updater    *update.Coordinator
 	everywhere *everywhere.Loop
 
 	// Administration.

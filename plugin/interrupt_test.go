@@ -59,8 +59,9 @@ func (h stepHook) Fire(e *logrus.Entry) error {
 
 // An interruption cancels a command, or kills and restarts the plugin, after one step of the command.
 type interruption struct {
-	step string
-	kill bool
+	step  string
+	kill  bool
+	other *host // if set, this host is stopped instead, until the command has ended
 }
 
 // run runs a command on a host and interrupts it.
@@ -91,6 +92,17 @@ func (i interruption) run(h *host, line string) {
 		}
 	})
 
+	if i.other != nil {
+		i.other.stop()
+		b.release <- struct{}{}
+		h.t.Log("the command has ended:", <-ended)
+
+		i.other.start()
+		i.other.awaitUp()
+
+		return
+	}
+
 	if i.kill {
 		h.killed = true
 		h.stop()
@@ -112,7 +124,7 @@ func atEachStep(t *testing.T, steps []string, test func(*testing.T, interruption
 			t.Run(fmt.Sprint(name, number+1), func(t *testing.T) { // A long name would exceed the length of a socket path.
 				t.Parallel()
 				t.Log("after the step:", step)
-				test(t, interruption{step, kill})
+				test(t, interruption{step: step, kill: kill})
 			})
 		}
 	}

@@ -111,6 +111,7 @@ func (n *instance) serveHosts() {
 	n.names.Serve(n.transport)
 	n.releaser.Local.Serve(n.transport)
 	n.rotator.Serve(n.transport)
+	n.updater.Serve(n.transport)
 	n.tracer.RegisterHandlers()
 	n.registerPageRPC()
 }
@@ -300,6 +301,10 @@ func (n *instance) openEngineClients() (err error) {
 		Log:       n.componentLog("everywhere"),
 
 		CheckProtection: func(network string, by cluster.Network) error { return n.driver.CheckProtection(network, by) },
+		Changed:         func() { n.driver.SharedChanged() },
+		CurrentOptions: func(network string, created map[string]string) map[string]string {
+			return n.driver.CurrentOptions(network, created)
+		},
 	})
 
 	return err

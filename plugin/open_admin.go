@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
+	"github.com/isthmus-net/isthmus/plugin/update"
 )
 
 // openDiagnosis creates the components behind isthmus status, events and trace.
@@ -56,6 +57,7 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 		},
 		Driver: n.driver,
 		Pools:  n.ipam.Status,
+		State:  n.ledger.State,
 		Known:  events.NewProblemTracker(n.eventLog.Newest()),
 	}
 
@@ -103,6 +105,20 @@ func (n *instance) openAdministration() {
 		Ledger: n.ledger,
 		Local:  &reservation.Checker{Self: n.id, IPAM: n.ipam, ServiceName: n.driver.ServiceName, Networks: n.networks.List},
 		Call:   n.hosts.Call,
+	}
+
+	n.updater = &update.Coordinator{
+		Host: update.Host{
+			Self:            n.id,
+			Ledger:          n.ledger,
+			Driver:          n.driver,
+			IPAM:            n.ipam,
+			IsEngineBefore:  n.engine.IsBefore,
+			PauseEverywhere: n.everywhere.Pause,
+			SyncServices:    n.names.SyncServices,
+		},
+		Call: n.hosts.Call,
+		Log:  n.log,
 	}
 
 	n.departure = &membership.Departure{

@@ -64,7 +64,7 @@ func TestInterruptedRotation(t *testing.T) {
 	hosts := startKeyedCluster(t, 2)
 
 	// The first host stops before it tells any host to switch. The second host switches by hand.
-	interruption{"switching to the new cluster key", true}.run(hosts[0], "key rotate")
+	interruption{step: "switching to the new cluster key", kill: true}.run(hosts[0], "key rotate")
 	hosts[1].stop()
 
 	pending := filepath.Join(hosts[1].cfg.State, nextFile)

@@ -138,7 +138,7 @@ func (h *host) mustCommand(line string) {
 
 // isTransient reports whether a command failed because a host was starting or an election was in progress.
 func isTransient(err error) bool {
-	return slices.ContainsFunc([]string{"address blocks must wait", "isthmus is not ready", "nothing was changed: host"}, func(text string) bool {
+	return slices.ContainsFunc([]string{"address blocks must wait", "isthmus is not ready", "nothing was changed: host", "plugin does not respond"}, func(text string) bool {
 		return strings.Contains(err.Error(), text)
 	})
 }

@@ -218,6 +218,7 @@ type Endpoint struct {
 	MTU           int          `json:"mtu,omitempty"`       // from DHCP
 	Gone          bool         `json:"gone,omitempty"`      // the sandbox no longer exists
 	Allow         policy.Lists `json:"allow,omitzero"`      // the endpoint's own lists, or else those of its network
+	HadLists      bool         `json:"hadLists,omitempty"`  // an update has replaced or removed lists
 
 	// See saved.go for these fields.
 	Own         policy.Lists `json:"own,omitzero"`          // the lists in Docker's request
@@ -231,6 +232,9 @@ type Endpoint struct {
 
 // Joined reports whether the endpoint is in a container that may be running.
 func (e Endpoint) Joined() bool { return e.Sandbox != "" && !e.Gone }
+
+// MayHaveTables reports whether the tables of a network policy must be written to the container, or removed from it.
+func (e Endpoint) MayHaveTables() bool { return !e.Allow.IsZero() || e.Assumed || e.HadLists }
 
 // State returns the state of the endpoint as shown to users.
 func (e Endpoint) State() string {

@@ -36,6 +36,8 @@ type Network struct {
 	// Name and ComposeKey are empty until the engine has listed the network. See engine.Network.
 	Name       string `json:"name,omitempty"`
 	ComposeKey string `json:"composeKey,omitempty"`
+	// Revision is the cluster.Shared.Revision of the updatable options. Unless it is 0, Docker's options may be outdated.
+	Revision uint64 `json:"revision,omitempty"`
 }
 
 // encryptedPrefix is prepended to the mode of an encrypted network on disk. Releases without encryption support do not

@@ -107,7 +107,7 @@ func (input Input) needsEncryption() error {
 	if !input.BehindNAT {
 		return nil
 	}
-	const remedy = "create the network with -o encrypt=wireguard on all hosts"
+	const remedy = "the network needs -o encrypt=wireguard on all hosts"
 	if cluster.Relayed(input.VTEP) {
 		return errors.New("this host is behind NAT and cannot accept incoming connections; " + remedy)
 	}

@@ -249,7 +249,7 @@ func (plan *Plan) joinedNetworks(input Input) (out [][2]uint32) {
 			switch {
 			case a != nil && !slices.Contains(intent.SplitPrefixes(a.Def.RouteTo), p): // this host has kept its own definition
 			case !known && a != nil:
-				plan.report(a.Pools, problem.New(problem.RouteToUnknown, problem.Facts{Address: p.String()}))
+				plan.report(a.Pools, problem.New(problem.RouteToUnknown, problem.Facts{Address: p.String(), Settings: withoutRouteTo(from.Def, p)}))
 			case !known:
 			case !intent.HostGateway(to.Def) && a != nil:
 				plan.report(a.Pools, problem.New(problem.RouteToUnrouted, problem.Facts{Address: intent.PoolText(to.Pools)}))
@@ -263,6 +263,13 @@ func (plan *Plan) joinedNetworks(input Input) (out [][2]uint32) {
 		}
 	}
 	return out
+}
+
+// withoutRouteTo returns the arguments of an update that removes one subnet from route_to.
+func withoutRouteTo(def cluster.Definition, p netip.Prefix) string {
+	rest := slices.DeleteFunc(strings.Split(def.RouteTo, ","), func(subnet string) bool { return subnet == p.String() })
+
+	return problem.Setting("route_to", strings.Join(rest, ","))
 }
 
 // joinedSubnets returns the subnets of the networks that route_to joins with n, regardless of which network has the

@@ -291,6 +291,18 @@ func (s CheckInput) hasNetwork(n intent.Network) bool {
 	return slices.ContainsFunc(s.Networks, func(m intent.Merged) bool { return slices.Equal(m.Pools, n.Pools) })
 }
 
+// sharedRemedy returns the update that lets this host create a shared network, or otherwise the ordinary remedy.
+func (s CheckInput) sharedRemedy(n intent.Network, settings, ordinary string) string {
+	if s.ClusterState == nil || s.hasNetwork(n) {
+		return ordinary
+	}
+	if agreed, _ := s.ClusterState.NetworkOf(n.Pools); agreed.IsUpdatable() && !intent.Contradicts(n.Def, agreed.Def) {
+		return "only if this host needs the network, run " + problem.UpdateCommand(agreed, settings)
+	}
+
+	return ordinary
+}
+
 // checkMTU returns an error if the network's packets are too large for the underlay, or if its MTU is too small for
 // IPv6, either directly or through the fallback tunnel.
 func (s CheckInput) checkMTU(n intent.Network, overhead int) error {
@@ -301,6 +313,7 @@ func (s CheckInput) checkMTU(n intent.Network, overhead int) error {
 		who, remedy = s.Creator+" created the network, and its ", fmt.Sprintf("remove the network on all hosts and create it with -o mtu=%d or less", fits)
 	}
 	if mtu > fits {
+		remedy = s.sharedRemedy(n, fmt.Sprint("mtu=", fits), remedy)
 		return fmt.Errorf("%smtu=%d needs packets of %d bytes, but the underlay MTU is %d; %s", who, mtu, mtu+overhead, s.UnderlayMTU(), remedy)
 	}
 	if !n.HasFamily(false) {

@@ -85,6 +85,7 @@ func (plan *Plan) chooseMTU(s *Segment, input Input) {
 		case s.MTU > fits:
 			plan.report(s.Pools, problem.New(problem.MTUFixed, problem.Facts{
 				Hosts: about, Words: problem.Words{"mtu": s.MTU, "needs": input.wireSize(s.Def, s.MTU), "way": way, "carries": mtuLimit, "fits": fits},
+				Settings: fmt.Sprint("mtu=", fits),
 			}))
 		default:
 			for _, host := range narrow {
@@ -129,9 +130,11 @@ func (plan *Plan) reportLowPathMTU(input Input) {
 
 // RequiredPathMTU returns the path MTU that a network needs if it cannot adapt its MTU to the paths, along with an
 // explanation and a remedy. It returns 0 if the network can adapt.
-func (input Input) RequiredPathMTU(n intent.Network) (size int, why string) {
+func (input Input) RequiredPathMTU(n intent.Network, agreed cluster.Network) (size int, why string) {
 	const remedy = "; raise the path MTU, or create the network on all hosts "
 	switch overlay := n.Kind() == intent.Overlay; {
+	case overlay && n.Def.MTU > 0 && agreed.IsUpdatable():
+		return input.wireSize(n.Def, n.Def.MTU), fmt.Sprintf("which mtu=%d needs; raise the path MTU, or run %s", n.Def.MTU, problem.UpdateCommand(agreed, "--unset mtu"))
 	case overlay && n.Def.MTU > 0:
 		return input.wireSize(n.Def, n.Def.MTU), fmt.Sprintf("which mtu=%d needs%swith a lower MTU", n.Def.MTU, remedy)
 	case n.HasFamily(false) && (overlay || intent.Encrypted(n.Def)):

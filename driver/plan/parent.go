@@ -357,6 +357,7 @@ func (parent Parent) warnings(n intent.Network) (out []problem.Problem) {
 	if n.Def.MTU > dev.MTU && dev.MTU > 0 {
 		out = append(out, problem.New(problem.ParentNarrow, problem.Facts{
 			Link: dev.Name, Words: problem.Words{"mtu": n.Def.MTU, "carries": dev.MTU, "base": parent.Base, "needs": n.Def.MTU + headers},
+			Settings: fmt.Sprint("mtu=", dev.MTU),
 		}))
 	}
 	if parent.withoutIPv6(n) {

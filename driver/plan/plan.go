@@ -143,7 +143,7 @@ func (plan *Plan) addSegment(s *Segment, input Input, remotes []remote, leases L
 	if s.Kind() != intent.LAN {
 		plan.chooseMTU(s, input)
 		if input.BehindNAT && !intent.Encrypted(s.Def) {
-			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{}))
+			plan.report(s.Pools, problem.New(problem.NotEncrypted, problem.Facts{Settings: problem.EncryptionSettings(s.Def)}))
 		}
 	}
 

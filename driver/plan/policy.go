@@ -13,7 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Policies returns the endpoints that have a list or had an assumed list, by ID. local contains the records of this
+// Policies returns the endpoints that have or had a list, by ID. local contains the records of this
 // host's containers with their names.
 func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]cluster.Record) map[string]policy.Endpoint {
 	out := map[string]policy.Endpoint{}
@@ -21,7 +21,7 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 	for _, s := range segments {
 		var directory *policy.Directory
 		for _, e := range s.Endpoints {
-			if e.Allow.IsZero() && !e.Assumed || e.Gone {
+			if !e.MayHaveTables() || e.Gone {
 				continue
 			}
 			if directory == nil && len(e.Allow.Names()) > 0 {

@@ -338,15 +338,18 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 		return
 	}
 
-	options := "-o fallback=vxlan"
+	settings := "fallback=vxlan"
+	options := "-o " + settings
 	if s.Def.Mode == intent.ModeRouted {
+		settings = ""
 		options = "-o bgp=on or -o mode=host-gw"
 	}
 
 	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{
-		Hosts: c.ProblemHost(host),
-		Seen:  why,
-		Words: problem.Words{"options": options},
+		Hosts:    c.ProblemHost(host),
+		Seen:     why,
+		Words:    problem.Words{"options": options},
+		Settings: settings,
 	}))
 }
 

@@ -188,6 +188,13 @@ func (c *Client) disconnects(ctx context.Context, failure string) (bool, error) 
 		return false, nil
 	}
 
+	keeps, err := c.IsBefore(ctx, 29)
+
+	return err == nil && !keeps, err
+}
+
+// IsBefore reports whether the engine is older than a major version. A development build counts as the newest version.
+func (c *Client) IsBefore(ctx context.Context, version int) (bool, error) {
 	info, err := c.Info(ctx)
 	if err != nil {
 		return false, err
@@ -195,9 +202,8 @@ func (c *Client) disconnects(ctx context.Context, failure string) (bool, error) 
 
 	text, _, _ := strings.Cut(info.ServerVersion, ".")
 	major, err := strconv.Atoi(text)
-	isKnownToKeep := err == nil && major >= 20 && major < 29
 
-	return !isKnownToKeep, nil
+	return err == nil && major >= 20 && major < version, nil
 }
 
 // Failure inspects a container. It returns nil unless the container is a FailedContainer.

@@ -82,7 +82,9 @@ type view struct {
 
 	justRemoved map[string]bool // names of the networks that the user removed less than graceTime ago
 
-	checkProtection func(network string, by cluster.Network) error // see Config
+	// See Config for these functions.
+	checkProtection func(network string, by cluster.Network) error
+	currentOptions  func(network string, created map[string]string) map[string]string
 }
 
 // keptInUse reports whether removing the network failed because containers use it, while it was linked to the same
@@ -214,6 +216,7 @@ func (d *decision) decideNetwork(v view, n Network, shared []cluster.Network, pr
 	if !known {
 		own.Template = n.Template
 	}
+	own.Template.Options = v.currentOptions(n.ID, own.Template.Options)
 	var same *cluster.Shared // shared network with the same name; names are unique
 	var at cluster.Network
 	for _, s := range shared {

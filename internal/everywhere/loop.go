@@ -76,6 +76,10 @@ type Config struct {
 	// CheckProtection returns an error if a Docker network could lose encryption or isolation by being replaced with a
 	// network of the cluster. It must not block.
 	CheckProtection func(network string, by cluster.Network) error
+	// CurrentOptions applies the updates of a Docker network to the options from its template. It must not block.
+	CurrentOptions func(network string, created map[string]string) map[string]string
+	// Changed is called when a result of SharedID may have changed. It must not block.
+	Changed func()
 }
 
 // Loop keeps the local Docker networks in sync with the cluster's shared networks. Its methods are safe for concurrent
@@ -135,8 +139,13 @@ func (l *Loop) Run(ctx context.Context) error {
 		if err == nil {
 			retry = retryFirst
 		} else if ctx.Err() == nil {
-			l.Log.WithError(err).WithField("again", retry.String()).Info("failed to synchronize the networks with everywhere=on; retrying")
-			later, retry = time.After(retry), min(2*retry, retryMax)
+			pause := engineStepTime // The concurrent request may be the loop's own failed attempt, which soon expires.
+			if !errors.Is(err, errConcurrent) {
+				pause, retry = retry, min(2*retry, retryMax)
+			}
+
+			l.Log.WithError(err).WithField("again", pause.String()).Info("failed to synchronize the networks with everywhere=on; retrying")
+			later = time.After(pause)
 		}
 		updates := gossipChanged
 		if !pending {
@@ -175,7 +184,7 @@ func (l *Loop) fingerprint() string {
 	r := l.Ledger.State()
 	out := fmt.Sprint(epochOf(r), l.Ledger.Fresh())
 	for _, n := range r.Shared() {
-		out += " " + n.Shared.ID
+		out += fmt.Sprint(" ", n.Shared.ID, "/", n.Shared.Revision)
 	}
 
 	// After a rebuild, some networks cannot be created until the last missing host has returned or was declared dead.
@@ -225,7 +234,7 @@ func (l *Loop) step(ctx context.Context) (*decision, error) {
 // plan decides on the next actions and stores the state that must be persisted before they run. It returns nil while
 // the local copy of the cluster state is older than changes that this host has already seen.
 func (l *Loop) plan(ctx context.Context) (*decision, error) {
-	v := view{host: l.Host, registry: l.Ledger.State(), driver: map[string]bool{}, checkProtection: l.CheckProtection}
+	v := view{host: l.Host, registry: l.Ledger.State(), driver: map[string]bool{}, checkProtection: l.CheckProtection, currentOptions: l.CurrentOptions}
 	l.mu.Lock()
 	old := !l.Ledger.Fresh() || v.registry.Index < l.index
 	l.mu.Unlock()
@@ -275,7 +284,16 @@ func (l *Loop) saveState(m localState) error {
 		return fmt.Errorf("store networks: %w", err)
 	}
 	l.state = m
+	l.Changed()
 	return nil
+}
+
+// SharedID returns the cluster.Shared.ID of which a Docker network is a copy, or "".
+func (l *Loop) SharedID(network string) string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	return l.state.Networks[network].Shared
 }
 
 // update applies change to a copy of the state and stores the result.

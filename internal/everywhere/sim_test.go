@@ -124,6 +124,8 @@ func (h *host) start() {
 	}
 	h.loop.grace = 0
 	h.loop.CheckProtection = h.checkProtection
+	h.loop.CurrentOptions = func(_ string, created map[string]string) map[string]string { return created }
+	h.loop.Changed = func() {}
 	h.sync()
 }
 

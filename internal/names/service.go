@@ -86,7 +86,8 @@ type Service struct {
 	running    sync.WaitGroup
 	creations  creationWatcher
 	slots      chan struct{}
-	engine     chan struct{} // see EngineStarted
+	engine     chan struct{}      // see EngineStarted
+	syncs      chan chan struct{} // see Sync
 
 	queries resolver.Queries
 
@@ -106,6 +107,7 @@ func NewService(cfg Config) *Service {
 		failed:     map[string]error{},
 		slots:      make(chan struct{}, maxConcurrentOpens),
 		engine:     make(chan struct{}, 1),
+		syncs:      make(chan chan struct{}),
 	}
 }
 
@@ -125,6 +127,7 @@ func (s *Service) Run(ctx context.Context) error {
 
 	gossip, own := s.cfg.Gossip.Subscribe(), s.cfg.Publisher.Subscribe()
 	hosts := s.cfg.Local.SubscribeHosts()
+	var synced chan struct{}
 	for {
 		isComplete := s.sourcesAreComplete() // Check first, so that the directory is at least as new.
 
@@ -139,8 +142,10 @@ func (s *Service) Run(ctx context.Context) error {
 		s.isComplete.Store(isComplete)
 		s.serveSandboxes(ctx)
 		s.cfg.Local.Updated()
+		notify.Send(synced)
 
 		select {
+		case synced = <-s.syncs:
 		case <-expired:
 		case <-ctx.Done():
 			return nil
@@ -151,6 +156,23 @@ func (s *Service) Run(ctx context.Context) error {
 			s.followResolvers(slices.Collect(maps.Values(s.servers)), time.Now())
 		}
 		notify.Wait(ctx, nil, debounce)
+	}
+}
+
+// Sync waits until Run has read the sandboxes and their services again, and has called Local.Updated.
+func (s *Service) Sync(ctx context.Context) error {
+	synced := make(chan struct{}, 1)
+
+	select {
+	case s.syncs <- synced:
+	case <-ctx.Done():
+	}
+
+	select {
+	case <-synced:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
 	}
 }
 

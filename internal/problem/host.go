@@ -345,6 +345,7 @@ var (
 		Code: "network-refused", Level: Warning,
 		Cause:  "Network {subject} cannot be created on this host: the host is behind NAT, and the network is not encrypted.",
 		Remedy: "Only if this host needs the network, recreate {subject} with -o encrypt=wireguard.",
+		Update: "Only if this host needs the network, allow the WireGuard port between all hosts, and run {update}. Traffic between hosts pauses for a few seconds.",
 		More:   "See [hosts behind NAT](encryption.md#hosts-behind-nat).",
 	})
 	NetworkFails = declare(Kind{

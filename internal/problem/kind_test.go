@@ -51,7 +51,7 @@ func TestExamples(t *testing.T) {
 		for _, e := range s.examples {
 			count[e.code]++
 			k := e.code.Kind()
-			for _, name := range placeholder.FindAllString(k.Cause+k.Remedy+k.Run, -1) {
+			for _, name := range placeholder.FindAllString(k.Cause+k.Remedy+k.Run+strings.ReplaceAll(k.Update, "{update}", ""), -1) {
 				value := e.facts.value(strings.Trim(name, "{}"))
 				if name != "{run}" && (value == "" || value == "<nil>" || name == "{since}" && e.facts.Since.IsZero()) {
 					t.Errorf("the example of %s leaves %s empty", e.code, name)
@@ -107,6 +107,9 @@ func catalog() string {
 			b.WriteString(wrap(p.Remedy+" ["+string(p.Code)+"]", "    ", "    ", terminalWidth) + "```\n")
 			if p.Harm != "" {
 				b.WriteString("\n" + wrap("**Risk:** "+p.Harm, "", "", proseWidth))
+			}
+			if e.code.Kind().Update != "" {
+				b.WriteString("\nIf an [update](update.md) of a shared network can resolve the problem, the remedy shows that command.\n")
 			}
 			if more := e.code.Kind().More; more != "" {
 				b.WriteString("\n" + wrap(more, "", "", proseWidth))
@@ -168,6 +171,9 @@ func TestCallers(t *testing.T) {
 				return true // The facts are not a literal, so they cannot be checked.
 			}
 			k := codes[problemSelector(call.Args[0])].Kind()
+			if k.Update != "" && k.Code != NetworkUnagreed && given["Settings"] == nil {
+				t.Errorf("%s creates %s without settings for an update", path, k.Code)
+			}
 			for _, word := range placeholder.FindAllString(k.Cause+k.Remedy+k.Run, -1) {
 				name := strings.Trim(word, "{}")
 				if name != "run" && given[strings.ToUpper(name[:1])+name[1:]] == nil && fields(given["Words"])[strconv.Quote(name)] == nil {

@@ -57,6 +57,7 @@ var (
 		Code: "not-encrypted", Level: Fault,
 		Cause:  "Local containers cannot reach other hosts: this host is behind NAT, and the network is not encrypted.",
 		Remedy: "Only if its containers can be stopped, recreate the network on all hosts with -o encrypt=wireguard.",
+		Update: "Allow the WireGuard port between all hosts, and run {update}. Traffic between hosts pauses for a few seconds.",
 		Harm:   "The containers on that network must be stopped.",
 		More:   "Only encrypted tunnels [work through NAT](encryption.md#hosts-behind-nat).",
 	})
@@ -64,6 +65,7 @@ var (
 		Code: "network-unagreed", Level: Warning, CausedBy: []Code{VotersAway, RegistryAway},
 		Cause:  "The network works locally, but this host could not register it with the cluster: {seen}.",
 		Remedy: "If this persists although {run} shows all voters as alive, recreate the network where its options are wrong. Keep its encryption and allow lists.",
+		Update: "To give all hosts this host's options, run {update}.",
 		Run:    "isthmus members", On: Here,
 		More: "Hosts [must agree](settings.md#options-that-must-match-on-all-hosts) on the subnets and options of a network. " +
 			"After a restore, see [networks that are newer than the backup](backup.md#networks-that-are-newer-than-the-backup).",
@@ -104,6 +106,7 @@ var (
 		Code: "mtu-fixed", Level: Fault, CausedBy: []Code{HostSilent},
 		Cause:  "Large packets are dropped: -o mtu={mtu} requires an MTU of {needs} between hosts, but {way} supports only {carries}.",
 		Remedy: "Raise that MTU to {needs}. Only if that is impossible, recreate the network on all hosts with -o mtu={fits}.",
+		Update: "Raise that MTU to {needs}. Only if that is impossible, run {update}.",
 		Harm:   "The containers on that network must be stopped.",
 		More: "Lowering the MTU of an interface does not help in this case. " +
 			"A network without `-o mtu` [follows the path MTU](underlay.md#mtu) automatically.",
@@ -316,8 +319,9 @@ var (
 		Code: "parent-narrow", Level: Fault,
 		Cause:  "Containers on this network have a lower MTU than the configured {mtu}: parent interface {link} has an MTU of {carries}.",
 		Remedy: "If the LAN supports the higher MTU, run {run}.",
+		Update: "If the LAN supports the higher MTU, run {run}. Otherwise, run {update}.",
 		Run:    "ip link set {base} mtu {needs}", On: Here,
-		More: "Otherwise, recreate the network with a lower `-o mtu`, or without that option.",
+		More: "Otherwise, the network needs a lower `-o mtu`, or no such option.",
 	})
 	ParentWithoutIPv6 = declare(Kind{
 		Code: "parent-without-ipv6", Level: Fault,

@@ -47,6 +47,8 @@ type Facts struct {
 	Since time.Time `json:"since,omitzero"`
 	Seen  string    `json:"seen,omitempty"`
 	Words Words     `json:"-"` // values for additional placeholders
+
+	Settings string `json:"-"` // the arguments for the command in Kind.Update, as shell syntax; empty if no update helps
 }
 
 // Host identifies a host that a problem concerns.
@@ -181,6 +183,9 @@ type Kind struct {
 	On   Place  // where to run the command
 	Harm string // the damage that the remedy can do if the diagnosis is wrong, if any
 
+	// Update replaces Remedy for a shared network. {update} stands for the command that applies Facts.Settings.
+	Update string
+
 	CausedBy []Code // possible root causes; the relation is transitive
 	HostWide bool   // affects this host as a whole, although Hosts lists the hosts that cause it
 	More     string // further explanation for the manual, in Markdown
@@ -225,14 +230,16 @@ func New(code Code, f Facts) Problem {
 		}
 		return Quote(f.value(name))
 	})
-	word := func(name string) string {
-		if name == "run" {
-			return "`" + p.Run + "`"
-		}
-		return f.value(name)
-	}
-	p.Cause, p.Remedy = expand(k.Cause, word), expand(k.Remedy, word)
+	p.Cause, p.Remedy = expand(k.Cause, p.word), expand(k.Remedy, p.word)
 	return p
+}
+
+func (p Problem) word(name string) string {
+	if name == "run" {
+		return "`" + p.Run + "`"
+	}
+
+	return p.value(name)
 }
 
 var placeholder = regexp.MustCompile(`\{[a-z]+\}`)

@@ -6,6 +6,7 @@ var (
 		Code: "unreached", Level: Fault, CausedBy: []Code{HostSilent, HostFiltered},
 		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
 		Remedy: "Put the hosts in the same subnet and allow ICMP between them. Only if that is impossible, recreate the network with {options}.",
+		Update: "Put the hosts in the same subnet and allow ICMP between them. Only if that is impossible, run {update}.",
 		Harm:   "The containers on that network must be stopped.",
 		More: "The network between the hosts must deliver packets that have container addresses. In a cloud, disable the source/destination check. " +
 			"A host that is reached through a router needs [BGP](bgp.md) or a fallback tunnel.",
@@ -78,6 +79,7 @@ var (
 		Code: "route-to-unknown", Level: Warning,
 		Cause:  "The route_to option has no effect: no network in the cluster has the subnet {address}.",
 		Remedy: "Create a network with that subnet, or recreate this network without the subnet in route_to.",
+		Update: "Create a network with that subnet, or run {update}.",
 	})
 	RouteToUnrouted = declare(Kind{
 		Code: "route-to-unrouted", Level: Warning,
@@ -148,8 +150,9 @@ var (
 		Code: "tunnel-cut", Level: Fault, Event: "path", CausedBy: []Code{HostSilent, FirewalldDrops, IPv6Missing},
 		Cause:  "Local containers cannot reach containers on {hosts}: {seen}.",
 		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
+		Update: "Check the firewall on both ends with {run}, and allow {pass} {between}. Only if that is impossible, run {update}.",
 		Run:    listFirewallDrops, On: Both,
-		More: "Cloud networks may drop IPIP and GRE regardless of your firewall rules. In that case, create the network with `-o fallback=vxlan`.",
+		More: "Cloud networks may drop IPIP and GRE regardless of your firewall rules. In that case, the network needs `-o fallback=vxlan`.",
 	})
 	Translated = declare(Kind{
 		Code: "address-translated", Level: Fault, Event: "path", CausedBy: []Code{HostOff, PluginOff},

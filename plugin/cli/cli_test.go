@@ -355,6 +355,7 @@ func TestJSONFields(t *testing.T) {
 		{"members", reflect.TypeFor[[]cluster.Member]()},
 		{"networks", reflect.TypeFor[[]driver.NetworkStatus]()},
 		{"networks forget", reflect.TypeFor[report.ForgetResult]()},
+		{"networks update", reflect.TypeFor[report.UpdateResult]()},
 		{"endpoints", reflect.TypeFor[[]driver.EndpointStatus]()},
 		{"ipam", reflect.TypeFor[[]report.Pool]()},
 		{"watch", reflect.TypeFor[report.Event]()},

@@ -26,6 +26,7 @@ func networksCommand(c *console) *cobra.Command {
 	networks := &cobra.Command{Use: "networks [COMMAND]", Short: "List the networks of this host", Example: "isthmus networks", RunE: list}
 	networks.AddCommand(
 		&cobra.Command{Use: "list", Short: "List the networks of this host", Hidden: true, RunE: list},
+		updateCommand(c),
 		&cobra.Command{
 			Use: "forget NETWORK", Short: "Remove a network that Docker no longer has", Example: "isthmus networks forget 10.32.0.0/16",
 			Long: "Remove a network that Docker no longer has, and release its addresses.\n" +
@@ -161,6 +162,9 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		}
 		if defaults := (policy.Lists{From: n.AllowFrom, To: n.AllowTo}); !defaults.IsZero() {
 			paragraph(w, "", "The default network policy in %s is %s.", report.PoolsText(n.Pools), defaults.Text())
+		}
+		if len(n.Options) > 0 {
+			paragraph(w, "", "The current options of %s are %s.", printable(networkNames(n)), report.OptionsText(n.Options))
 		}
 		if len(n.Docker) > 1 {
 			paragraph(w, "", "The Docker networks %s are the same network, %s. Connect a container to only one of them.", networkNames(n), report.PoolsText(n.Pools))

@@ -10,8 +10,18 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-const endsDowngrades = "Releasing an address changes the format of the cluster state.\n" +
-	"Afterwards, no host can be downgraded to isthmus 0.6.0 or earlier, and such hosts cannot join."
+const (
+	noDowngrades   = "Afterwards, no host can be downgraded to isthmus 0.6.0 or earlier, and such hosts cannot join."
+	endsDowngrades = "Releasing an address changes the format of the cluster state.\n" + noDowngrades
+)
+
+func confirmNoDowngrades(cmd *cobra.Command, warning string) error {
+	if !confirm(cmd, warning+"\nContinue?") {
+		return fmt.Errorf("%w; to confirm in a script, add --yes", errNotConfirmed)
+	}
+
+	return nil
+}
 
 func releaseCommand(c *console) *cobra.Command {
 	var req report.ReleaseRequest
@@ -62,8 +72,8 @@ func releaseAddress(cmd *cobra.Command, c *console, req report.ReleaseRequest) e
 	if !res.NeedsConfirmation {
 		return c.show(cmd, res, func(w io.Writer) { render(w, res) })
 	}
-	if !confirm(cmd, endsDowngrades+"\nContinue?") {
-		return fmt.Errorf("%w; to confirm in a script, add --yes", errNotConfirmed)
+	if err := confirmNoDowngrades(cmd, endsDowngrades); err != nil {
+		return err
 	}
 
 	req.Confirmed = true

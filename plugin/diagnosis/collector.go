@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/events"
@@ -40,6 +41,7 @@ type Collector struct {
 	Sources []Source
 	Driver  Driver
 	Pools   func() []ipam.PoolStatus
+	State   func() *cluster.State
 	Known   *events.ProblemTracker // records since when each problem has existed
 }
 
@@ -60,6 +62,8 @@ func (c *Collector) Problems(st report.Status, local driver.Status) []problem.Pr
 	for _, pool := range c.Pools() {
 		found = append(found, report.PoolProblems(pool)...)
 	}
+
+	found = problem.OfferUpdates(found, c.State())
 
 	return c.Known.AddSince(snapshot.Now, problem.Explain(found))
 }

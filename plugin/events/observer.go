@@ -16,10 +16,11 @@ import (
 // Snapshot is the state of this host at one point in time.
 type Snapshot struct {
 	Cluster    cluster.ID
-	Members    []cluster.Member     // the other hosts; nil until all are known
-	Networks   map[string]string    // network modes, keyed by subnets
-	Containers map[string]Container // local containers, keyed by endpoint ID
-	Blocks     map[Block]bool       // blocks that this host leases
+	Members    []cluster.Member             // the other hosts; nil until all are known
+	Networks   map[string]string            // network modes, keyed by subnets
+	Options    map[string]map[string]string // options of the shared networks, keyed by subnets
+	Containers map[string]Container         // local containers, keyed by endpoint ID
+	Blocks     map[Block]bool               // blocks that this host leases
 }
 
 // Block identifies an address block of a pool.
@@ -74,7 +75,7 @@ func (o *Observer) Observe(now time.Time, v Snapshot, repairs []driver.Repair) [
 	for _, r := range repairs {
 		repaired = append(repaired, report.Event{Kind: "repair", Level: "warning", Network: r.Network, Text: r.Text})
 	}
-	return slices.Concat(memberEvents(before, v, now), networkEvents(before, v), blockEvents(before, v), containerEvents(before, v), shortLived, o.repeats.filter(now, repaired))
+	return slices.Concat(memberEvents(before, v, now), networkEvents(before, v), updateEvents(before, v), blockEvents(before, v), containerEvents(before, v), shortLived, o.repeats.filter(now, repaired))
 }
 
 // HasPending reports whether events are being held back until a later snapshot provides container names.
@@ -181,6 +182,24 @@ func networkEvents(before, now Snapshot) (out []report.Event) {
 			out = append(out, report.Event{Kind: "network", Network: n, Text: fmt.Sprintf("network %s was removed from this host", n)})
 		}
 	}
+	return out
+}
+
+func updateEvents(before, now Snapshot) (out []report.Event) {
+	for _, n := range slices.Sorted(maps.Keys(now.Options)) {
+		old, existed := before.Options[n]
+		if !existed || maps.Equal(old, now.Options[n]) {
+			continue
+		}
+
+		changed := map[string]string{}
+		for _, c := range driver.DiffOptions(old, now.Options[n]) {
+			changed[c.Option] = c.New
+		}
+
+		out = append(out, report.Event{Kind: "network", Network: n, Text: fmt.Sprintf("network %s was updated with %s", n, report.OptionsText(changed))})
+	}
+
 	return out
 }
 

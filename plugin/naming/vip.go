@@ -3,6 +3,7 @@ package naming
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"net/netip"
 	"path/filepath"
@@ -71,7 +72,28 @@ func (s *Service) bySandbox(services map[string][]vip.Service, tableOf func([]vi
 // PrepareClient writes the table of a container that is joining a network.
 func (s *Service) PrepareClient(ctx context.Context, sandbox string) {
 	s.Updated()
-	s.balancer.Sync(ctx, sandbox)
+	_ = s.balancer.Sync(ctx, sandbox) // The balancer retries a failed write, and reports the error.
+}
+
+// SyncServices waits until DNS and the tables of all local clients have the current service addresses of a network.
+func (s *Service) SyncServices(ctx context.Context, network uint32) error {
+	if !s.cfg.Enabled {
+		return nil
+	}
+	if err := s.Resolver.Sync(ctx); err != nil {
+		return fmt.Errorf("update service discovery: %w", err)
+	}
+
+	for _, e := range s.Driver.JoinedEndpoints() {
+		if e.Network != network {
+			continue
+		}
+		if err := s.balancer.Sync(ctx, e.Sandbox); err != nil {
+			return fmt.Errorf("update the service addresses of container %s: %w", cmp.Or(s.ContainerIn(e.Sandbox), e.Addr.String()), err)
+		}
+	}
+
+	return nil
 }
 
 // AddServices adds the services to a report.

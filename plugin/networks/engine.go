@@ -105,7 +105,7 @@ func (e *Engine) Create(ctx context.Context, t cluster.Template) (string, error)
 		return "", err
 	}
 	if shared, known := e.State().NetworkOf(t.Pools()); known && driver.IncompatibleWithNAT(shared.Def) && e.IsBehindNAT() {
-		return "", problem.New(problem.NetworkRefused, problem.Facts{Subject: t.Name})
+		return "", problem.New(problem.NetworkRefused, problem.Facts{Subject: t.Name, Settings: problem.EncryptionSettings(shared.Def)})
 	}
 
 	id, err := e.Client.CreateNetwork(ctx, networkFromTemplate(t, name))

@@ -348,8 +348,12 @@ func testServices(t *testing.T, in context.Context) {
 	}
 
 	s := plain("one", "two")
-	s.local = []driver.NetworkStatus{{ID: 1, Services: services}}
+	s.local = []driver.NetworkStatus{{ID: 1, Services: services, Options: map[string]string{"allow_from": "web:5432 backup", "nat": "off"}}}
 	b := open(t, in, s, 360, 640, "light")
+
+	if got := eval[string](b, `document.querySelector('#networks').innerText`); !strings.Contains(got, "allow_from=web:5432 backup · nat=off") {
+		t.Errorf("the networks lack their options:\n%s", got)
+	}
 
 	got := eval[string](b, `document.querySelector('#services').innerText`)
 	for _, want := range []string{"none", "10.32.0.200 · fd00:32::200 · app", "<b>shop-web-4 10.32.1.4", "and 45 more"} {

@@ -104,6 +104,7 @@ func networksOf(r *cluster.State, local []driver.NetworkStatus) ([]Network, map[
 		if k := slices.IndexFunc(local, func(s driver.NetworkStatus) bool { return s.ID == n.ID }); k >= 0 {
 			net.MTU = local[k].MTU
 			net.Services = local[k].Services
+			net.Options = local[k].Options
 			for _, id := range local[k].Docker {
 				net.Name = cmp.Or(local[k].Names[id], net.Name)
 			}
@@ -261,7 +262,8 @@ type Network struct {
 	Encrypted bool `json:"encrypted"`         // container traffic between hosts is encrypted
 	Removed   bool `json:"removed,omitempty"` // no host has the network, but its addresses are still reserved
 
-	Services []vip.Service `json:"services,omitempty"` // as defined on this host
+	Services []vip.Service     `json:"services,omitempty"` // as defined on this host
+	Options  map[string]string `json:"options,omitempty"`  // see driver.NetworkStatus
 }
 
 // Endpoint describes a container's attachment to a network.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -104,15 +105,20 @@ func checkShared(state *cluster.State, req checkRequest) error {
 
 		network := "the shared network " + n.Shared.Name
 		for key, value := range n.Shared.Options {
-			if strings.HasPrefix(key, "vip.") && containsAddr(strings.Split(value, ","), req.Addr) {
+			if !strings.HasPrefix(key, "vip.") || !containsAddr(strings.Split(value, ","), req.Addr) {
+				continue
+			}
+			if !n.IsUpdatable() {
 				return errNeeded(network, key)
 			}
+
+			remedy := problem.UpdateCommand(n, problem.Setting(key, ""))
+
+			return fmt.Errorf("%s still has the address as %s; only if no client needs that service address, run %s first", network, key, remedy)
 		}
 
-		for _, subnet := range n.Shared.Subnets {
-			if slices.Contains(slices.Collect(maps.Values(subnet.Reserved)), req.Addr) {
-				return errNeeded(network, "--aux-address")
-			}
+		if n.Shared.HasAuxiliary(req.Addr) {
+			return errNeeded(network, "--aux-address")
 		}
 	}
 

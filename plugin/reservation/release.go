@@ -2,6 +2,7 @@
 package reservation
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,11 +122,9 @@ func (r *Releaser) checkCluster(ctx context.Context, req checkRequest) error {
 		}
 	}
 
-	if err := checks.Wait(); err != nil {
-		return err
-	}
+	objection := checks.Wait()
 
-	return checkShared(r.Ledger.State(), req)
+	return cmp.Or(checkShared(r.Ledger.State(), req), objection)
 }
 
 func (r *Releaser) checkHost(ctx context.Context, host cluster.Host, req checkRequest) (err error) {

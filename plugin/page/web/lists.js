@@ -64,10 +64,12 @@ function listNetworks(overview, shown) {
       return [[h('b', {}, n.name || n.subnets), h('div', { class: 'soft small' }, [n.name && n.subnets, 'removed'].filter(Boolean).join(' · '))],
         h('span', { class: 'soft small' }, 'reserved for up to a day')]
     }
+    const options = Object.entries(n.options ?? {}).filter(([key]) => !key.startsWith('vip.')) // Services have their own table.
     const full = n.used >= n.size, part = (/** @type {number} */ count) => `width:${Math.min(100, 100 * count / n.size)}%`
     return [
       [...marks(overview, p => p.network === i), h('b', {}, n.name || n.subnets),
-        h('div', { class: 'soft small' }, [n.name && n.subnets, modes.get(n.mode) ?? n.mode, n.encrypted ? 'encrypted' : 'not\u00a0encrypted', plural(n.hosts, 'host').replace(' ', '\u00a0'), n.mtu && `MTU\u00a0${n.mtu}`].filter(Boolean).join(' · '))],
+        h('div', { class: 'soft small' }, [n.name && n.subnets, modes.get(n.mode) ?? n.mode, n.encrypted ? 'encrypted' : 'not\u00a0encrypted', plural(n.hosts, 'host').replace(' ', '\u00a0'), n.mtu && `MTU\u00a0${n.mtu}`].filter(Boolean).join(' · ')),
+        options.length > 0 && h('div', { class: 'soft small' }, options.map(option => option.join('=')).join(' · '))],
       n.size > unlimitedSize ? [number(n.used), h('div', { class: 'soft small' }, 'practically unlimited')] : [
         h('div', { class: n.used > .85 * n.size ? 'bar tight' : 'bar' }, h('i', { class: 'leased', style: part(n.leased) }), h('i', { style: part(n.used) })),
         h('div', { class: 'small' }, `${number(n.used)} of ${number(n.size)}`, full ? h('span', { class: 'warn' }, ' full') : h('span', { class: 'soft' }, `, ${number(n.leased)} leased to hosts`))],

@@ -30,7 +30,7 @@ interface Host {
 
 interface Network {
   name?: string, subnets: string, mode: string, mtu?: number, hosts: number, size: number, leased: number, used: number, encrypted: boolean
-  removed?: boolean, services?: Service[]
+  removed?: boolean, services?: Service[], options?: Record<string, string>
 }
 
 interface Service {

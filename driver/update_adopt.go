@@ -1,0 +1,171 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"time"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// lostOptionsError says that the cluster state has lost options which protect this host's copy of a shared network.
+type lostOptionsError struct {
+	settings string // arguments of isthmus networks update that restore the options
+}
+
+func (e lostOptionsError) Error() string {
+	return "the cluster's options are less secure than this host's, and an update must confirm or replace " + e.settings
+}
+
+// updatedCopy returns a local copy of a shared network with the cluster's options.
+func updatedCopy(local intent.Network, shared cluster.Network) (intent.Network, error) {
+	next, lost, err := local.UpdatedTo(shared)
+	if len(lost) == 0 {
+		return next, err
+	}
+
+	var settings []string
+	for _, option := range lost {
+		settings = append(settings, problem.Setting(option, local.Updatable()[option]))
+	}
+
+	return local, lostOptionsError{strings.Join(settings, " ")}
+}
+
+// adoptUpdates gives the local copies of shared networks their current options. It returns the errors that a retry can
+// resolve.
+func (r *registrar) adoptUpdates(state *cluster.State) (failed error) {
+	outdated := map[uint32]error{}
+
+	for id, local := range r.store.Intent().Networks {
+		n := state.Networks[local.Cluster]
+		if n.Shared == nil || n.Shared.Revision == 0 && local.Revision == 0 || r.driver.cfg.Everywhere.SharedID(id) != n.Shared.ID {
+			continue
+		}
+
+		err := r.adoptUpdate(local, n)
+		if err != nil {
+			outdated[n.ID] = err
+		}
+		if !errors.As(err, new(lostOptionsError)) {
+			failed = errors.Join(failed, err)
+		}
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	r.outdated = outdated
+
+	return failed
+}
+
+// adoptUpdate stores the options, the definition and the lists of the endpoints in one transaction.
+func (r *registrar) adoptUpdate(local intent.Network, n cluster.Network) error {
+	next, err := updatedCopy(local, n)
+	if err != nil || next.Revision == local.Revision && next.Options == local.Options {
+		return err
+	}
+
+	err = r.store.Edit(func(in *intent.Intent) error {
+		stored, exists := in.Networks[local.ID]
+		if !exists {
+			return nil
+		}
+
+		stored.Options = next.Options
+		stored.Def = next.Def
+		stored.Revision = next.Revision
+		in.Update(stored)
+
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+
+	r.log.WithField("network", n.Shared.Name).WithField("revision", next.Revision).Info("stored the current options of a shared network")
+
+	r.loop.Wake() // The reconcile publishes new service addresses, which wakes service discovery.
+	notify.Send(r.driver.unidentified)
+
+	return nil
+}
+
+// SharedChanged must be called when a result of Everywhere.SharedID has changed. It does not block.
+func (d *Driver) SharedChanged() { d.registrar.wake() }
+
+// CurrentOptions corrects the options with which a Docker network was created, if the network has been updated since.
+func (d *Driver) CurrentOptions(network string, created map[string]string) map[string]string {
+	if n := d.store.Intent().Networks[network]; n.Revision != 0 {
+		return n.TemplateOptions(created)
+	}
+
+	return created
+}
+
+// AwaitUpdate waits until the kernel, the fast path and the network policies use the options that a shared network has
+// in the local copy of the cluster state.
+func (d *Driver) AwaitUpdate(ctx context.Context, network uint32) error {
+	const poll = 20 * time.Millisecond
+
+	d.registrar.wake()
+
+	for err := d.checkAdopted(network); err != nil; err = d.checkAdopted(network) {
+		if !notify.Wait(ctx, nil, poll) {
+			return err
+		}
+	}
+
+	// Errors in routes and in the interfaces of containers are not attributed to a network, so every error counts.
+	in := d.store.Intent()
+	if err := d.loop.Sync(ctx, 0); err != nil {
+		return err
+	}
+
+	d.fast.apply(ctx)
+
+	for id, e := range in.Endpoints {
+		if in.Networks[e.Network].Cluster != network || !e.Joined() || !e.MayHaveTables() {
+			continue
+		}
+
+		if err := d.cfg.Enforcer.Status(id).Err; err != nil && d.store.Intent().Endpoints[id].Joined() {
+			return fmt.Errorf("update the allow lists of container %s: %w", loopAdapter{d}.ContainerName(e), err)
+		}
+	}
+
+	return ctx.Err()
+}
+
+// checkAdopted returns an error unless the next reconcile applies the current options of a shared network completely.
+func (d *Driver) checkAdopted(network uint32) error {
+	n := d.cfg.Ledger.State().Networks[network]
+	if n.Shared == nil {
+		return errors.New("the network has been removed")
+	}
+	if !d.cfg.Gossip.Converged() { // Until then, the kernel keeps the routes and the permissions of remote containers.
+		return errors.New("the plugin has not received the containers of all other hosts yet")
+	}
+	if err := d.checkEnforceable(n); err != nil {
+		return err
+	}
+
+	local, err := d.localCopy(n)
+	if err != nil || local.ID == "" {
+		return err
+	}
+
+	next, err := updatedCopy(local, n)
+	if err == nil && (next.Revision != local.Revision || !maps.Equal(next.Updatable(), local.Updatable())) {
+		return errors.New("the new options are not stored yet; see `isthmus status` there")
+	}
+
+	return err
+}

@@ -1,0 +1,153 @@
+package driver
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/policy"
+)
+
+func TestDraftUpdate(t *testing.T) {
+	const underlay = "com.docker.network.driver.mtu"
+
+	h := startHost(t)
+
+	for _, c := range []struct{ created, set, unset, want string }{
+		{"", "MTU=1400 encrypt=ON", "", "[{encrypt off wireguard} {mtu  1400}]"},
+		{"encrypted=", "encrypt=off", "", "[{encrypt wireguard off}] map[encrypt:off]"},
+		{"encrypt=on", "", "encrypted", "[{encrypt wireguard off}] map[encrypt:off]"},
+		{"", "encrypted", "", "map[encrypt:wireguard]"},
+		{underlay + "=1500", "mtu=1300", "", "map[encrypt:off mtu:1300] MTU 1300"},
+		{underlay + "=1500", "", "mtu", "map[encrypt:off] MTU 0"},
+		{underlay + "=1500", "encrypt=on", "", "MTU 1370"},
+		{"vip.Web=10.1.0.9", "vip.WEB=10.1.0.8", "", "[{vip.web 10.1.0.9 10.1.0.8}]"},
+		{"allow_from=a,b:80", "allow_from=A,b:80 fast=auto", "vip.db", "[] map"},
+		{"mode=host-gw fallback=vxlan", "encrypt=on", "", "fallback none"},
+		{"mode=host-gw encrypt=on", "encrypt=off", "", "fallback vxlan"},
+		{"mode=host-gw encrypt=on fallback=none", "encrypt=off", "", "fallback none"},
+		{"mode=macvlan parent.host1=eth1", "mtu=1400", "encrypt", "map[mode:macvlan mtu:1400 parent.host1:eth1]"},
+		{"vni=9 vteps=192.0.2.8", "mtu=1400", "", "map[mtu:1400 vni:9 vteps:192.0.2.8]"},
+
+		{"mode=host-gw fallback=gre", "encrypt=on", "", "does not work with encrypt"},
+		{"mode=macvlan parent=eth0", "encrypt=on", "", "applies only to mode"},
+		{"", "nat=off", "", "whose traffic the hosts route"},
+		{"", "vip.web=10.1.0.99", "", "--aux-address"},
+		{"", "allow_from=", "", "has no value"},
+		{"", "mtu=1400", underlay, "twice"},
+		{"", "", "allow_from=web", "takes no value"},
+		{"", "", "everywhere", "cannot be updated"},
+	} {
+		local, n := describeNetwork(t, c.created)
+		n.Pools = local.Pools
+		n.Def = intent.Complete(n.Def, n.Def)
+		n.Shared.Subnets = []cluster.Subnet{{Reserved: map[string]netip.Addr{"printer": netip.MustParseAddr("10.1.0.99")}}}
+
+		draft, err := h.DraftUpdate(n, strings.Fields(c.set), strings.Fields(c.unset))
+
+		got := fmt.Sprintln(draft.Changes, draft.Command.Options, "MTU", draft.Command.Def.MTU, "fallback", draft.Command.Def.Fallback, err)
+		if !strings.Contains(got, c.want) {
+			t.Errorf("%+v: got %s", c, got)
+		}
+	}
+}
+
+// startShared returns a host with a container in the shared network app.
+func startShared(t *testing.T) *host {
+	h := startHost(t)
+	h.everywhere = &fakeSharing{}
+	h.restart(fastIntervals)
+	h.app("everywhere=on")
+	h.run("web", "app", "10.1.0.2/16")
+
+	n := h.ledger.State().Networks[1]
+	n.Shared = &cluster.Shared{ID: "app", Template: cluster.Template{Name: "app", Options: map[string]string{"everywhere": "on"}}}
+	h.setNetwork(n, 10)
+
+	return h
+}
+
+func (h *host) setNetwork(n cluster.Network, index uint64) {
+	h.ledger.update(func(state *cluster.State) {
+		state.Networks = maps.Clone(state.Networks)
+		state.Networks[n.ID] = n
+		state.Index = index
+	})
+}
+
+// commitUpdate changes app in the cluster state without asking the host.
+func (h *host) commitUpdate(set, unset string) {
+	state := h.ledger.State()
+
+	draft, err := h.DraftUpdate(state.Networks[1], strings.Fields(set), strings.Fields(unset))
+	h.ok(err)
+	h.setNetwork(draft.Command.ApplyTo(state.Networks[1], state.Index+1), state.Index+1)
+}
+
+func TestAwaitUpdate(t *testing.T) {
+	h := startShared(t)
+
+	h.enforcer.fail(errors.New("out of memory"), nil)
+	h.commitUpdate("allow_from=none mtu=1333", "")
+	h.check(strings.Contains(errorText(h.AwaitUpdate(t.Context(), 1)), "out of memory"), "an update counts as applied without its lists")
+
+	h.enforcer.fail(nil, nil)
+	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.contains("1333")
+	h.check(h.enforcer.Status("web").Table.From == policy.None && h.enforcer.marked.Load(), "the list is not in force")
+
+	// Docker can repeat its request with the original options.
+	h.app("everywhere=on")
+	h.contains("1333")
+
+	// The next process must remove the tables as well, because this process may have been killed too early.
+	h.commitUpdate("", "allow_from")
+	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.restart(fastIntervals)
+	h.ok(h.Sync(t.Context(), 0))
+
+	table := h.enforcer.Status("web").Table
+	h.check(table.Members != nil && table.IsZero(), "the enforcer does not receive the endpoint with empty lists")
+}
+
+func TestUpdateAndOlderState(t *testing.T) {
+	h := startShared(t)
+	original := h.ledger.State().Networks[1]
+	options := func() string { return fmt.Sprint(h.SharedOptions()[1]) }
+
+	h.commitUpdate("mtu=1333", "")
+	h.ok(h.AwaitUpdate(t.Context(), 1))
+
+	// After a crash, the stored copy of the cluster state can be older than the update.
+	h.ledger.isBooting.Store(true)
+	h.setNetwork(original, 10)
+	h.ok(h.registrar.sync(t.Context()))
+	h.check(options() == "map[mtu:1333]", "an outdated copy has undone the update")
+
+	// A restored backup undoes an update that does not affect security.
+	h.ledger.isBooting.Store(false)
+	h.setNetwork(original, 100)
+	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.check(options() == "map[]", "the host has "+options())
+
+	// A forced update of another option must not make the host accept a restored backup.
+	h.commitUpdate("allow_to=none", "")
+	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.setNetwork(original, 200)
+	h.commitUpdate("fast=off", "")
+	h.ok(h.registrar.sync(t.Context()))
+	h.await("the disagreement is reported", func() bool { return h.reportsUnagreed("allow_to=none") })
+	h.check(options() == "map[allow_to:none]" && h.checkAdopted(1) != nil, "the host has "+options())
+
+	// The updates of another network with the same subnets do not apply.
+	other := cluster.UpdateShared{Options: original.Shared.Options, Def: original.Def, Named: []string{"allow_to"}}.ApplyTo(original, 300)
+	other.Shared.ID = "another"
+	h.setNetwork(other, 300)
+	h.ok(h.registrar.sync(t.Context()))
+	h.check(options() == "map[allow_to:none]", "the host has "+options())
+}

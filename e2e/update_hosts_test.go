@@ -1,0 +1,66 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/release"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// TestUpdateBehindNAT admits a host behind NAT to a running network. The hosts have an engine without network policy.
+func TestUpdateBehindNAT(t *testing.T) {
+	t.Parallel()
+
+	s := withoutPlugin(t, 2)
+	public, home := s.Host(1), s.Host(2)
+
+	gateway := strings.Fields(sh(t, public, "ip -4 route show default"))[2]
+	sh(t, home, fmt.Sprintf(routerScript, home.IP().String()+"/24", gateway))
+	s.joinPublic(t)
+
+	s.createNetwork(t, "shared", strings.Fields("--subnet 10.49.0.0/24 -o everywhere=on -o com.docker.network.driver.mtu=1450"), public)
+	updateNetwork(t, public, "shared vip.web=10.49.0.200")
+	web := run(t, public, "web", "shared")
+
+	lab.Must(t)("", runRemedy(t.Context(), awaitProblem(t, home, problem.NetworkRefused).Remedy, "isthmus networks update", home))
+	awaitPrints(t, home, "docker network inspect shared", "status=0")
+	awaitBackends(t, run(t, home, "client", "shared"), "10.49.0.200", web)
+
+	refusesUpdate(t, public, "shared encrypt=off", "on host2", "behind NAT")
+	refusesUpdate(t, public, "shared allow_from=web", "Docker Engine 28")
+	refusesUpdate(t, public, "app mtu=1300", "everywhere=on", "on each host")
+	s.awaitHealthy(t)
+}
+
+// TestUpgradeUpdate updates a network that release 0.6.0 has created. Until then, hosts can return to that release.
+func TestUpgradeUpdate(t *testing.T) {
+	t.Parallel()
+
+	m := newMixed(t, lab.Must(t)(release.Build(t.Context(), "2c40db0", t.TempDir())))
+	n := newUpdatedNetwork(t, m.site, 1, "")
+	h := m.Host(1)
+
+	install := func(ref string, hosts ...*lab.Host) {
+		for _, h := range hosts {
+			lab.Must(t)("", replacePlugin(t.Context(), h, ref))
+			m.awaitHealthy(t)
+		}
+	}
+
+	install(m.current, h, m.Host(2))
+	refusesUpdate(t, h, n.name+" encrypt=wireguard --force", "on host3", "earlier release")
+
+	install(m.current, m.Host(3))
+	n.update(t, "vip.web=10.48.1.200 --dry-run")
+	n.update(t, "encrypt=off")
+	refusesUpdate(t, h, n.name+" mtu=9000", "was not changed")
+
+	install(m.release, h)
+	install(m.current, h)
+	n.switchEncryption(t)
+}

@@ -1,0 +1,164 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// An updatedNetwork is a shared network with one container on each host. Each container has TCP connections to the next
+// container in both families, which no update may break.
+type updatedNetwork struct {
+	*stoppedLab
+	name   string
+	number int // selects the subnets, which are within plaintextFilter
+	boxes  []*box
+}
+
+func (s *site) createShared(t *testing.T, name, args string) {
+	t.Helper()
+	s.createNetwork(t, name, strings.Fields(args+" -o everywhere=on"), s.Host(1))
+
+	for _, h := range s.Hosts() {
+		awaitPrints(t, h, "docker network inspect "+name, "status=0")
+	}
+}
+
+func (s *site) removeShared(t *testing.T, name string) {
+	t.Helper()
+
+	// The network returns if the host has not yet learned that all containers are gone.
+	for _, h := range s.Hosts() {
+		awaitPrints(t, h, "docker network rm "+name+"; ! docker network inspect "+name, "status=0")
+	}
+}
+
+// updateNetwork runs isthmus networks update, which must succeed.
+func updateNetwork(t *testing.T, h *lab.Host, args string) {
+	t.Helper()
+
+	began := time.Now()
+	sh(t, h, "isthmus networks update --yes --timeout 3m "+args)
+	t.Logf("%s took %.1f s", args, time.Since(began).Seconds())
+}
+
+func refusesUpdate(t *testing.T, h *lab.Host, args string, texts ...string) {
+	t.Helper()
+	runScript(t, h, "isthmus networks update --yes "+args, "", false, texts...)
+}
+
+func newUpdatedNetwork(t *testing.T, s *site, number int, options string) *updatedNetwork {
+	n := &updatedNetwork{stoppedLab: &stoppedLab{homeLAN: &homeLAN{lan: &lan{site: s}}}, name: fmt.Sprint("net", number), number: number}
+
+	s.createShared(t, n.name, fmt.Sprintf("--subnet 10.48.%d.0/24 --ipv6 --subnet fd48:%[1]d::/64 %s", number, options))
+	n.boxes = n.runOnEach(t, n.name, n.name, "--network-alias peer")
+
+	for i, b := range n.boxes {
+		next := n.boxes[(i+1)%len(n.boxes)]
+		n.connect(t, b, []*box{next}, next.ip4, next.ip6)
+	}
+
+	n.checkTraffic(t, false)
+
+	return n
+}
+
+// connect starts traffic that checkTraffic then checks. Without servers, the traffic must be denied.
+func (n *updatedNetwork) connect(t *testing.T, from *box, servers []*box, ips ...string) {
+	var destinations []destination
+	for _, ip := range ips {
+		d := identifyAt(ip, namesOfBoxes(servers)...)
+		d.MayPause = true
+		destinations = append(destinations, d)
+	}
+
+	list, _ := json.Marshal(destinations)
+	n.clients = append(n.clients, &flowClient{name: from.name, session: from.begin(t, "box", "flows", string(list))})
+}
+
+func (n *updatedNetwork) update(t *testing.T, args string) {
+	t.Helper()
+	updateNetwork(t, n.Host(2), n.name+" "+args)
+}
+
+func (n *updatedNetwork) remove(t *testing.T) {
+	removeBoxes(t, n.boxes...)
+	n.removeShared(t, n.name)
+}
+
+// checkMTU does not wait, because the MTU must be in force when the command ends.
+func (n *updatedNetwork) checkMTU(t *testing.T, want int) {
+	t.Helper()
+
+	for _, b := range n.boxes {
+		if got := strings.TrimSpace(b.must(t, "cat", "/sys/class/net/eth0/mtu")); got != fmt.Sprint(want) {
+			t.Errorf("%s has the MTU %s, want %d", b.name, got, want)
+		}
+	}
+}
+
+// checkPlaintext checks whether unencrypted packets reach or leave the first host while the traffic runs.
+func (n *updatedNetwork) checkPlaintext(t *testing.T, want bool) {
+	t.Helper()
+
+	wire, err := n.Host(1).Capture(t.Context(), "eth0", "("+plaintextFilter+") and not port 7950") // Path probes come from the control port.
+	lab.Must(t)("", err)
+	n.checkTraffic(t, false)
+
+	if packets, err := wire.Stop(t.Context()); err != nil || (len(packets) > 0) != want {
+		t.Errorf("got %d unencrypted packets (%v), want some: %t\n%s", len(packets), err, want, strings.Join(packets[:min(10, len(packets))], "\n"))
+	}
+}
+
+func (n *updatedNetwork) switchEncryption(t *testing.T) {
+	n.update(t, "encrypt=wireguard")
+	n.checkPlaintext(t, false)
+
+	n.update(t, "encrypt=off")
+	n.checkPlaintext(t, true)
+}
+
+// changeServices adds and removes a service address while connections through another service address continue.
+func (n *updatedNetwork) changeServices(t *testing.T) {
+	client := n.boxes[0]
+	ip4 := fmt.Sprintf("10.48.%d.200", n.number)
+	ip6 := fmt.Sprintf("fd48:%d::200", n.number)
+
+	n.update(t, "mtu=1340 vip.peer="+ip4+","+ip6)
+	n.checkMTU(t, 1340)
+
+	if answer := client.must(t, "box", "lookup", "peer"); !strings.Contains(answer, ip4) {
+		t.Errorf("the name of the service resolves to %s", answer)
+	}
+
+	n.connect(t, client, n.boxes, ip4, ip6)
+	n.checkTraffic(t, false)
+
+	n.update(t, fmt.Sprintf("fast=off vip.second=10.48.%d.201", n.number))
+	n.update(t, "--unset fast,mtu,vip.second")
+	n.checkTraffic(t, false)
+}
+
+// changeLists sets, replaces and removes the default lists.
+func (n *updatedNetwork) changeLists(t *testing.T) {
+	server := run(t, n.Host(1), "server", n.name, "--network-alias", "peer")
+	guest := run(t, n.Host(2), "guest", n.name)
+	peer := n.boxes[1]
+
+	n.update(t, "allow_from=peer,guest")
+	checkAttempts(t, allowed(guest, server.ip6, "tcp:7000"))
+
+	n.update(t, "allow_from=peer,another allow_to=peer")
+	checkAttempts(t, denied(guest, server.ip4, "tcp:7000"), denied(guest, server.ip6, "udp"), denied(peer, guest.ip4, "udp"))
+	n.checkTraffic(t, false)
+
+	n.update(t, "--unset allow_from --unset allow_to")
+	checkAttempts(t, allowed(guest, server.ip4, "tcp:7000"), allowed(peer, guest.ip6, "udp"))
+	removeBoxes(t, server, guest)
+}

@@ -1,0 +1,189 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+const updateEndsDowngrades = "The first update changes the format of the cluster state.\n" + noDowngrades
+
+// networkUpdate is one run of isthmus networks update.
+type networkUpdate struct {
+	*console
+	request report.UpdateRequest
+	timeout time.Duration
+}
+
+func updateCommand(c *console) *cobra.Command {
+	u := &networkUpdate{console: c}
+
+	cmd := &cobra.Command{
+		Use:     "update NETWORK [KEY=VALUE]...",
+		Short:   "Change the options of a running network",
+		Example: "isthmus networks update app vip.web=10.32.0.200 encrypt=wireguard",
+		Long: "Change the options of a network with everywhere=on on all hosts, without restarting containers.\n" +
+			"The options are allow_from, allow_to, encrypt, fallback, fast, mtu, nat, route_to and vip.NAME.\n" +
+			"Exit status 0 means that all hosts have applied the options. A repeated command only waits for that.\n" + updateEndsDowngrades,
+		ValidArgsFunction: fromPlugin(c, "networks", dockerNames),
+		RunE:              u.run,
+	}
+
+	flags := cmd.Flags()
+	flags.StringArrayVarP(&u.request.Set, "opt", "o", nil, "Set an option, like the argument `KEY=VALUE`.")
+	flags.StringSliceVar(&u.request.Unset, "unset", nil, "Return the option `KEY` to its default.")
+	toggle(flags, &u.request.DryRun, "dry-run", "Check the options on all hosts, but change nothing.")
+	toggle(flags, &u.request.Force, "force", "Continue without hosts that do not respond. They keep the old options until they return.")
+	toggle(flags, &u.request.Confirmed, "yes", "Do not ask before downgrades become impossible.")
+	flags.DurationVar(&u.timeout, "timeout", time.Minute, "Stop asking hosts whether they have applied the options after `DURATION`.")
+
+	return cmd
+}
+
+func dockerNames(networks []driver.NetworkStatus) (names []string) {
+	for _, n := range networks {
+		names = slices.AppendSeq(names, maps.Values(n.Names))
+	}
+
+	return names
+}
+
+func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
+	u.request.Network = args[0]
+	u.request.Set = append(u.request.Set, args[1:]...)
+
+	if len(u.request.Set)+len(u.request.Unset) == 0 {
+		return newUsageError(cmd, errors.New("specify KEY=VALUE or --unset KEY"))
+	}
+
+	plugin, err := Connect(cmd.Context(), u.socket)
+	if err != nil {
+		return err
+	}
+
+	res, err := u.submit(cmd, plugin)
+	if err != nil {
+		return err
+	}
+
+	if !u.json {
+		renderChanges(screenOf(cmd.OutOrStdout()), res.UpdateResult)
+	}
+
+	if res.Await != nil {
+		if res.Pending, err = u.await(cmd, plugin, res); err != nil {
+			return fmt.Errorf("the update is committed, but not all hosts have confirmed it: %w", err)
+		}
+
+		res.Applied = len(res.Pending) == 0
+	}
+
+	err = u.show(cmd, res.UpdateResult, func(w io.Writer) { renderOutcome(w, res.UpdateResult) })
+	if err != nil || res.Applied || res.DryRun {
+		return err
+	}
+
+	return fmt.Errorf("the old options may still be in force on %s; each host applies the update as soon as it can, and the same command waits for that",
+		pendingNames(res.Pending))
+}
+
+// submit sends the request, and sends it again once the user has accepted the end of downgrades.
+func (u *networkUpdate) submit(cmd *cobra.Command, plugin *Client) (res report.UpdateResponse, err error) {
+	err = plugin.Post(cmd.Context(), "networks/update", u.request, &res)
+	if err != nil || res.DryRun || res.Await != nil {
+		return res, err
+	}
+	if err := confirmNoDowngrades(cmd, updateEndsDowngrades); err != nil {
+		return res, err
+	}
+
+	u.request.Confirmed = true
+
+	return u.submit(cmd, plugin)
+}
+
+// await returns the hosts that have not applied the update in time. With --force, it does not wait for the hosts that
+// were unreachable from the start.
+func (u *networkUpdate) await(cmd *cobra.Command, plugin *Client, res report.UpdateResponse) ([]report.PendingHost, error) {
+	deadline := time.Now().Add(u.timeout)
+	isExpected := func(h report.PendingHost) bool { return !u.request.Force || !slices.Contains(res.Pending, h) }
+
+	var shown []report.PendingHost
+	for req := *res.Await; ; notify.Wait(cmd.Context(), nil, time.Second) {
+		var pending []report.PendingHost
+
+		err := plugin.Post(cmd.Context(), "networks/await", req, &pending)
+		if err != nil || !slices.ContainsFunc(pending, isExpected) || time.Now().After(deadline) {
+			return pending, err
+		}
+
+		if !slices.Equal(pending, shown) {
+			renderPending(cmd.ErrOrStderr(), "Waiting for", pending)
+			shown = pending
+		}
+
+		req.Hosts = nil
+		for _, h := range pending {
+			req.Hosts = append(req.Hosts, h.ID)
+		}
+	}
+}
+
+func renderChanges(w io.Writer, r report.UpdateResult) {
+	var rows [][]string
+	for _, c := range r.Changes {
+		rows = append(rows, []string{c.Option, cmp.Or(c.Old, "(not set)"), cmp.Or(c.New, "(not set)")})
+	}
+
+	table(w, "The cluster already has these options.", "OPTION OLD NEW", rows)
+}
+
+func renderOutcome(w io.Writer, r report.UpdateResult) {
+	renderPending(w, "Not confirmed by", r.Pending)
+
+	if r.DryRun {
+		fmt.Fprintln(w, "This was a dry run, so nothing was changed.")
+	}
+	if r.DryRun && r.EndsDowngrades {
+		fmt.Fprintln(w, updateEndsDowngrades)
+	}
+
+	if r.Applied {
+		paragraph(w, "", "All hosts have applied the options of network %s.", printable(r.Network))
+	}
+	if len(r.StillReserved) > 0 && !r.DryRun {
+		paragraph(w, "", "The reservation of %s remains until you run `isthmus ipam release ADDRESS`.", addrsText(r.StillReserved))
+	}
+}
+
+// renderPending prints one line for each reason.
+func renderPending(w io.Writer, prefix string, pending []report.PendingHost) {
+	byReason := map[string][]report.PendingHost{}
+	for _, h := range pending {
+		byReason[h.Reason] = append(byReason[h.Reason], h)
+	}
+
+	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
+		paragraph(w, "", "%s %s: %s.", prefix, pendingNames(byReason[reason]), printable(reason))
+	}
+}
+
+func pendingNames(pending []report.PendingHost) string {
+	var names []string
+	for _, h := range pending {
+		names = append(names, printable(h.Name))
+	}
+
+	return cluster.FormatList(names)
+}

@@ -1,0 +1,70 @@
+package report
+
+import (
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// UpdateRequest requests new options for a shared network.
+type UpdateRequest struct {
+	Network   string   `json:"network"`       // name or subnet
+	Set       []string `json:"set,omitempty"` // KEY=VALUE
+	Unset     []string `json:"unset,omitempty"`
+	DryRun    bool     `json:"dryRun,omitempty"`
+	Force     bool     `json:"force,omitempty"`     // continue without the hosts that do not respond
+	Confirmed bool     `json:"confirmed,omitempty"` // the user accepts a later version of the Raft log
+}
+
+// UpdateResult is the outcome of isthmus networks update.
+type UpdateResult struct {
+	Network        string                `json:"network"`
+	Changes        []driver.OptionChange `json:"changes"`
+	DryRun         bool                  `json:"dryRun"`
+	EndsDowngrades bool                  `json:"endsDowngrades"`
+	Applied        bool                  `json:"applied"` // all hosts use the new options
+	Pending        []PendingHost         `json:"pending"`
+	StillReserved  []netip.Addr          `json:"stillReserved,omitempty"` // the removed service addresses
+}
+
+// PendingHost is a host that has not confirmed an update.
+type PendingHost struct {
+	ID     cluster.HostID `json:"id"`
+	Name   string         `json:"name"`
+	Reason string         `json:"reason"`
+}
+
+// UpdateResponse is the response to an UpdateRequest. Its pending hosts are those that did not respond to the check.
+type UpdateResponse struct {
+	UpdateResult
+	Await *AwaitRequest `json:"await,omitempty"` // nil after a dry run, and if the user must first confirm EndsDowngrades
+}
+
+// AwaitRequest asks which hosts have not applied an update yet.
+type AwaitRequest struct {
+	SharedState
+	Hosts []cluster.HostID `json:"hosts,omitempty"` // empty means all hosts
+}
+
+// SharedState identifies a shared network at one point in the Raft log.
+type SharedState struct {
+	Network uint32 `json:"network"`
+	ID      string `json:"id"` // see cluster.Shared
+	Gen     uint64 `json:"gen"`
+	Index   uint64 `json:"index"`
+}
+
+// OptionsText formats options as the arguments that set them. An empty value stands for --unset.
+func OptionsText(options map[string]string) string {
+	var settings []string
+	for _, key := range slices.Sorted(maps.Keys(options)) {
+		settings = append(settings, problem.Setting(key, options[key]))
+	}
+
+	return strings.Join(settings, " ")
+}

@@ -1,0 +1,185 @@
+// Package update changes the options of a shared network while its containers run.
+//
+// The Coordinator lets every Host check the new options, reserves new service addresses, and commits one Raft command.
+// Each host then adopts the options from the cluster state, so an update completes even if its coordinator fails.
+package update
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/sirupsen/logrus"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// maxAttempts limits how often an update starts again because another update was committed first.
+const maxAttempts = 5
+
+// Coordinator runs an update for the user of this host.
+type Coordinator struct {
+	Host
+	Call func(ctx context.Context, host cluster.HostID, method string, req, resp any) error
+	Log  logrus.FieldLogger
+}
+
+// attempt is an update that is based on one revision of the network.
+type attempt struct {
+	request
+	result   report.UpdateResult
+	isNeeded bool
+	holder   cluster.HostID // a host that has the network
+}
+
+// Update checks and commits an update. It does not wait until the hosts have applied it.
+func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (report.UpdateResponse, error) {
+	for number := 1; ; number++ {
+		a, err := c.check(ctx, req)
+
+		isPreview := req.DryRun || a.result.EndsDowngrades && !req.Confirmed
+		if err == nil {
+			a.DryRun = isPreview
+			err = c.reserveOnHolder(ctx, a)
+		}
+
+		if err == nil && isPreview {
+			return report.UpdateResponse{UpdateResult: a.result}, nil
+		}
+		if err == nil && a.isNeeded {
+			a.Index, err = c.commit(ctx, a)
+		}
+
+		switch {
+		case err == nil:
+			return report.UpdateResponse{UpdateResult: a.result, Await: &report.AwaitRequest{SharedState: a.SharedState}}, nil
+		case errors.Is(err, errUnknownOutcome):
+			return report.UpdateResponse{}, fmt.Errorf("update network %s: %w", req.Network, err)
+		case number == maxAttempts || !c.isOutdated(ctx, a):
+			return report.UpdateResponse{}, fmt.Errorf("network %s was not changed: %w", req.Network, err)
+		}
+	}
+}
+
+// check drafts an update, and asks all hosts whether they can apply it.
+func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a attempt, err error) {
+	state, n, err := c.find(ctx, req.Network)
+	if err != nil {
+		return a, err
+	}
+
+	draft, err := c.Driver.DraftUpdate(n, req.Set, req.Unset)
+	if err != nil {
+		return a, err
+	}
+
+	a.SharedState = report.SharedState{Network: n.ID, ID: n.Shared.ID, Gen: state.Gen, Index: state.Index}
+	a.Update = draft.Command
+	a.isNeeded = len(draft.Changes) > 0
+
+	var answered, silent []answer
+	for _, host := range c.ask(ctx, checkMethod, a.request, members(state)...) {
+		if host.isSilent {
+			silent = append(silent, host)
+			continue
+		}
+
+		answered = append(answered, host)
+		a.isNeeded = a.isNeeded || host.Disagrees
+
+		if host.HasNetwork && a.holder != c.Self {
+			a.holder = host.Host
+		}
+	}
+
+	a.result = report.UpdateResult{
+		Network:        n.Shared.Name,
+		Changes:        draft.Changes,
+		DryRun:         req.DryRun,
+		EndsDowngrades: a.isNeeded && state.Version < cluster.UpdateVersion,
+		Pending:        pending(silent),
+		StillReserved:  draft.Unused,
+	}
+
+	if !a.isNeeded { // A repeated command only waits.
+		return a, nil
+	}
+	if err := firstObjection(answered); err != nil {
+		return a, err
+	}
+
+	return a, checkSilent(silent, req.Force, a.result.EndsDowngrades)
+}
+
+// checkSilent returns an error unless the update may continue without the hosts that do not respond.
+func checkSilent(silent []answer, isForced, isFirst bool) error {
+	switch err := firstObjection(silent); {
+	case err != nil && isFirst:
+		return fmt.Errorf("%w; the first update of a cluster needs all hosts, even with --force, so try again when they are reachable", err)
+	case err != nil && !isForced:
+		return fmt.Errorf("%w; try again when all hosts are reachable, or add --force to update the other hosts now", err)
+	}
+
+	return nil
+}
+
+// reserveOnHolder reserves the new service addresses. Only a host that has the network can do that.
+func (c *Coordinator) reserveOnHolder(ctx context.Context, a attempt) error {
+	c.Log.WithField("network", a.result.Network).Info("checked an update of a shared network")
+
+	switch {
+	case len(a.Update.Services) == 0:
+		return nil
+	case a.holder == "":
+		return errors.New("a service address needs a reachable host that has the network; see `isthmus status`")
+	}
+
+	return firstObjection(c.ask(ctx, reserveMethod, a.request, a.holder))
+}
+
+var errUnknownOutcome = errors.New("the update may still take effect, so run the command again")
+
+// commit returns the Raft index of the update.
+func (c *Coordinator) commit(ctx context.Context, a attempt) (uint64, error) {
+	log := c.Log.WithField("network", a.result.Network).WithField("changes", fmt.Sprintf("%q", a.result.Changes))
+	log.Info("committing an update of a shared network")
+
+	res, err := c.Ledger.Propose(ctx, cluster.Command{Version: cluster.UpdateVersion, UpdateShared: &a.Update})
+	if _, isRefused := errors.AsType[*cluster.Refusal](err); isRefused {
+		return 0, err
+	}
+	if err != nil {
+		return 0, fmt.Errorf("%w; %w", err, errUnknownOutcome)
+	}
+
+	log.Info("committed an update of a shared network")
+
+	return res.Index, nil
+}
+
+// isOutdated reports whether another update was committed during an attempt.
+func (c *Coordinator) isOutdated(ctx context.Context, a attempt) bool {
+	if a.ID == "" || c.Ledger.Sync(ctx) != nil {
+		return false
+	}
+
+	shared := c.Ledger.State().Networks[a.Network].Shared
+
+	return shared != nil && shared.ID == a.ID && shared.Revision != a.Update.Revision
+}
+
+// Await waits a few seconds for hosts to apply an update, and returns those that have not.
+func (c *Coordinator) Await(ctx context.Context, req report.AwaitRequest) ([]report.PendingHost, error) {
+	if _, err := c.network(ctx, req.SharedState); err != nil {
+		return nil, err
+	}
+
+	hosts := members(c.Ledger.State())
+	if len(req.Hosts) > 0 {
+		hosts = slices.DeleteFunc(hosts, func(h cluster.HostID) bool { return !slices.Contains(req.Hosts, h) })
+	}
+
+	return pending(c.ask(ctx, awaitMethod, request{SharedState: req.SharedState}, hosts...)), nil
+}
