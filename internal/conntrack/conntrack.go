@@ -17,6 +17,7 @@ import (
 type Flow struct {
 	Protocol    byte
 	Source      netip.Addr
+	SourcePort  uint16
 	Dest        netip.AddrPort
 	ReplySource netip.AddrPort
 	IsAnswered  bool // a reply has arrived
@@ -94,6 +95,7 @@ func readFlow(attributes []byte) (f Flow, err error) {
 		})
 		if kind == nl.CTA_TUPLE_ORIG {
 			f.Source = src
+			f.SourcePort = from
 			f.Dest = netip.AddrPortFrom(dst, to)
 		} else {
 			f.ReplySource = netip.AddrPortFrom(src, from)

@@ -1,9 +1,11 @@
 package conntrack
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"net/netip"
 
 	"github.com/prometheus/procfs"
@@ -18,13 +20,33 @@ const (
 	beLiberal          = 0x08             // IP_CT_TCP_FLAG_BE_LIBERAL; the window scale of the connection is unknown
 )
 
+// connections is a set of TCP connections.
+type connections map[connection]bool
+
+type connection struct{ client, server netip.AddrPort }
+
 // TrackSockets creates entries for the existing TCP connections over IPv6. Call it before the first rule that enables
 // connection tracking, because the kernel would otherwise treat the next sender as the client. Docker's resolver already
 // enables tracking for IPv4.
-func TrackSockets() error {
+//
+// Call finish after the rule is written. It corrects the connections that were opened in between, and returns all errors.
+func TrackSockets() (finish func() error) {
+	before, err := openConnections()
+	err = cmp.Or(err, before.track())
+
+	return func() error {
+		opened, listErr := openConnections()
+		maps.DeleteFunc(opened, func(c connection, _ bool) bool { return before[c] })
+
+		return cmp.Or(err, listErr, opened.deleteReversed(), opened.track())
+	}
+}
+
+// openConnections treats a connection as incoming if its local port is listening.
+func openConnections() (connections, error) {
 	sockets, err := tcp6Sockets()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) { // The files are missing if IPv6 is disabled.
-		return fmt.Errorf("list TCP sockets: %w", err)
+		return nil, fmt.Errorf("list TCP sockets: %w", err)
 	}
 
 	listens := map[uint64]bool{}
@@ -34,18 +56,37 @@ func TrackSockets() error {
 		}
 	}
 
+	out := connections{}
 	for _, s := range sockets {
-		client := netip.AddrPortFrom(ipconv.Addr(s.LocalAddr), uint16(s.LocalPort))
-		server := netip.AddrPortFrom(ipconv.Addr(s.RemAddr), uint16(s.RemPort))
-		if !carriesData(s.St) || server.Addr().Is4() || server.Addr().IsLoopback() {
-			continue
-		}
+		local := netip.AddrPortFrom(ipconv.Addr(s.LocalAddr), uint16(s.LocalPort))
+		remote := netip.AddrPortFrom(ipconv.Addr(s.RemAddr), uint16(s.RemPort))
 
-		if listens[s.LocalPort] {
-			client, server = server, client
+		switch {
+		case !carriesData(s.St), remote.Addr().Is4(), remote.Addr().IsLoopback():
+		case listens[s.LocalPort]:
+			out[connection{client: remote, server: local}] = true
+		default:
+			out[connection{client: local, server: remote}] = true
 		}
+	}
 
-		if err := track(client, server); err != nil && !errors.Is(err, unix.EEXIST) { // EEXIST means that an entry with NAT exists.
+	return out, nil
+}
+
+// deleteReversed deletes the entries that have the server of a connection as their source.
+func (set connections) deleteReversed() error {
+	if len(set) == 0 {
+		return nil
+	}
+
+	return Delete(unix.AF_INET6, func(f Flow) bool {
+		return f.Protocol == unix.IPPROTO_TCP && set[connection{client: f.Dest, server: netip.AddrPortFrom(f.Source, f.SourcePort)}]
+	})
+}
+
+func (set connections) track() error {
+	for c := range set {
+		if err := track(c.client, c.server); err != nil && !errors.Is(err, unix.EEXIST) { // EEXIST means that an entry with NAT exists.
 			return fmt.Errorf("create conntrack entry: %w", err)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/isthmus-net/isthmus/internal/conntrack"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
@@ -104,5 +105,30 @@ func TestReplacedList(t *testing.T) {
 				t.Error("a denied connection delivers data")
 			}
 		})
+	}
+}
+
+// TestConnectionDuringFirstTable opens a connection while another table, such as the service table, enables tracking.
+func TestConnectionDuringFirstTable(t *testing.T) {
+	r := newRig(t).connect()
+
+	var finish func() error
+	if err := r.container.In(func() error { finish = conntrack.TrackSockets(); return nil }); err != nil {
+		t.Fatal(err)
+	}
+
+	c := establish(t, r.peer, r.container, own6, 80)
+	r.container.Sh("nft 'add table inet first { chain in { type filter hook input priority 0; ct state new counter; }; }'")
+
+	if !c.works() {
+		t.Fatal("the connection hangs without a list")
+	}
+	if err := r.container.In(finish); err != nil {
+		t.Fatal(err)
+	}
+
+	r.enforce(r.endpoint(policy.Lists{From: "any:80", To: "none"}, nil))
+	if !c.works() {
+		t.Error("the allowed connection hangs")
 	}
 }

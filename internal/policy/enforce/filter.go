@@ -205,16 +205,9 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 		intact = k.conn.Has(k.table(inet), next.Render())
 	}
 
-	isFirst := f.table.Members == nil
-	if isFirst && !intact {
-		if err := conntrack.TrackSockets(); err != nil {
-			f.log.WithError(err).Warn("the network policy of a container may mistake the direction of its existing IPv6 connections")
-		}
-	}
-
 	if intact {
 		err = k.updateMembers(next, have)
-	} else if err = k.replace(next); err == nil {
+	} else if err = f.replace(k, next); err == nil {
 		f.resetCounters(inet)
 	}
 
@@ -222,13 +215,31 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 		return fmt.Errorf("write nftables table %s: %w", f.name, err)
 	}
 
-	if isFirst { // The sysctls exist once a table uses connection tracking.
+	if isFirst := f.table.Members == nil; isFirst { // The sysctls exist once a table uses connection tracking.
 		if err := extendHalfClosed(); err != nil {
 			f.log.WithError(err).Warn("the network policy of a container drops half-closed connections after a minute without packets")
 		}
 	}
 
 	f.table = next
+
+	return nil
+}
+
+// replace writes the whole inet table. The first table may be the one that enables connection tracking.
+func (f *filter) replace(k *kernel, t policy.Table) error {
+	if f.table.Members != nil {
+		return k.replace(t)
+	}
+
+	finish := conntrack.TrackSockets()
+	if err := k.replace(t); err != nil {
+		return err
+	}
+
+	if err := finish(); err != nil {
+		f.log.WithError(err).Warn("the network policy of a container may mistake the direction of its existing IPv6 connections")
+	}
 
 	return nil
 }
