@@ -5,6 +5,8 @@ package e2e
 import (
 	"encoding/json"
 	"fmt"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -16,9 +18,10 @@ import (
 // container in both families, which no update may break.
 type updatedNetwork struct {
 	*stoppedLab
-	name   string
-	number int // selects the subnets, which are within plaintextFilter
-	boxes  []*box
+	name     string
+	number   int // selects the subnets, which are within plaintextFilter
+	boxes    []*box
+	interval string // of box flows
 }
 
 func (s *site) createShared(t *testing.T, name, args string) {
@@ -39,13 +42,15 @@ func (s *site) removeShared(t *testing.T, name string) {
 	}
 }
 
-// updateNetwork runs isthmus networks update, which must succeed.
-func updateNetwork(t *testing.T, h *lab.Host, args string) {
+// updateNetwork runs isthmus networks update, which must succeed. It returns the Unix time at which the command has ended.
+func updateNetwork(t *testing.T, h *lab.Host, args string) (ended string) {
 	t.Helper()
 
 	began := time.Now()
-	sh(t, h, "isthmus networks update --yes --timeout 3m "+args)
+	out := strings.Fields(sh(t, h, "isthmus networks update --yes --timeout 3m "+args+"; date +%s.%N"))
 	t.Logf("%s took %.1f s", args, time.Since(began).Seconds())
+
+	return out[len(out)-1]
 }
 
 func refusesUpdate(t *testing.T, h *lab.Host, args string, texts ...string) {
@@ -55,6 +60,7 @@ func refusesUpdate(t *testing.T, h *lab.Host, args string, texts ...string) {
 
 func newUpdatedNetwork(t *testing.T, s *site, number int, options string) *updatedNetwork {
 	n := &updatedNetwork{stoppedLab: &stoppedLab{homeLAN: &homeLAN{lan: &lan{site: s}}}, name: fmt.Sprint("net", number), number: number}
+	n.interval = "100ms"
 
 	s.createShared(t, n.name, fmt.Sprintf("--subnet 10.48.%d.0/24 --ipv6 --subnet fd48:%[1]d::/64 %s", number, options))
 	n.boxes = n.runOnEach(t, n.name, n.name, "--network-alias peer")
@@ -79,7 +85,7 @@ func (n *updatedNetwork) connect(t *testing.T, from *box, servers []*box, ips ..
 	}
 
 	list, _ := json.Marshal(destinations)
-	n.clients = append(n.clients, &flowClient{name: from.name, session: from.begin(t, "box", "flows", string(list))})
+	n.clients = append(n.clients, &flowClient{name: from.name, session: from.begin(t, "box", "flows", "--interval", n.interval, string(list))})
 }
 
 func (n *updatedNetwork) update(t *testing.T, args string) {
@@ -103,25 +109,30 @@ func (n *updatedNetwork) checkMTU(t *testing.T, want int) {
 	}
 }
 
-// checkPlaintext checks whether unencrypted packets reach or leave the first host while the traffic runs.
-func (n *updatedNetwork) checkPlaintext(t *testing.T, want bool) {
+// updateAndCapture runs an update, and checks whether the first host sends or receives unencrypted packets afterwards.
+func (n *updatedNetwork) updateAndCapture(t *testing.T, args string, wantPlaintext bool) {
 	t.Helper()
 
 	wire, err := n.Host(1).Capture(t.Context(), "eth0", "("+plaintextFilter+") and not port 7950") // Path probes come from the control port.
 	lab.Must(t)("", err)
+
+	ended := updateNetwork(t, n.Host(2), n.name+" "+args)
 	n.checkTraffic(t, false)
 
-	if packets, err := wire.Stop(t.Context()); err != nil || (len(packets) > 0) != want {
-		t.Errorf("got %d unencrypted packets (%v), want some: %t\n%s", len(packets), err, want, strings.Join(packets[:min(10, len(packets))], "\n"))
+	packets, err := wire.Stop(t.Context())
+	packets = slices.DeleteFunc(packets, func(line string) bool { return line < ended || !unixTime.MatchString(line) })
+
+	if err != nil || (len(packets) > 0) != wantPlaintext {
+		t.Errorf("%d unencrypted packets follow %s (%v):\n%s", len(packets), args, err, strings.Join(packets[:min(10, len(packets))], "\n"))
 	}
 }
 
-func (n *updatedNetwork) switchEncryption(t *testing.T) {
-	n.update(t, "encrypt=wireguard")
-	n.checkPlaintext(t, false)
+// unixTime matches the first line of a packet. The frame inside a tunnel follows on a line without a time.
+var unixTime = regexp.MustCompile(`^\d{10}\.`)
 
-	n.update(t, "encrypt=off")
-	n.checkPlaintext(t, true)
+func (n *updatedNetwork) switchEncryption(t *testing.T) {
+	n.updateAndCapture(t, "encrypt=wireguard", false)
+	n.updateAndCapture(t, "encrypt=off", true)
 }
 
 // changeServices adds and removes a service address while connections through another service address continue.

@@ -136,13 +136,13 @@ func updateRemedies(t *testing.T, s *site) {
 	n := newUpdatedNetwork(t, s, 10, "-o mode=host-gw -o route_to=10.99.0.0/24")
 	resolve(problem.RouteToUnknown)
 
-	// Without pings, the hosts use the fallback tunnel.
+	// The underlay drops packets with container addresses, as a cloud does.
 	n.update(t, "fallback=none")
-	sh(t, s.Host(1), "iptables -I INPUT -p icmp --icmp-type echo-request -j DROP")
+	sh(t, s.Host(1), "iptables -t raw -I PREROUTING -i eth0 -d 10.48.0.0/12 -j DROP")
 	resolve(problem.Unreached)
 	awaitPrints(t, h, "isthmus networks | grep '^10.48.10'", "via vxlan")
 	n.checkTraffic(t, false)
-	sh(t, s.Host(1), "iptables -D INPUT 1")
+	sh(t, s.Host(1), "iptables -t raw -D PREROUTING -i eth0 -d 10.48.0.0/12 -j DROP")
 	n.remove(t)
 
 	s.createShared(t, "wide", "--subnet 10.63.0.0/24 -o mtu=1450")
@@ -220,9 +220,8 @@ func updateAcrossRestarts(t *testing.T, s *site) {
 	refusesUpdate(t, voter, n.name+options+" --force", "Not confirmed by host2")
 
 	docker(t, h, "plugin", "enable", driverName)
-	updateNetwork(t, voter, n.name+options)
+	n.updateAndCapture(t, options, false)
 	n.checkMTU(t, 1340)
-	n.checkPlaintext(t, false)
 	awaitPrints(t, h, tables, "status=1")
 
 	// The restarts end the connections.

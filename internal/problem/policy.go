@@ -41,7 +41,8 @@ var (
 		Cause:  "The default network policy differs on {hosts}, so a container's protection depends on its host; this host has {seen}.",
 		Remedy: "Compare the output of `isthmus networks` on these hosts. Only if a host's default is wrong, create the network again there with the right options.",
 		Harm:   "The containers of the network must stop on that host.",
-		More:   "A host with release 0.5.0 or earlier is not compared. See [network policy](policy.md#setting-an-allow-list).",
+		More: "A host that has missed an [update](update.md) adopts it as soon as it reaches the cluster. " +
+			"A host with release 0.5.0 or earlier is not compared. See [network policy](policy.md#setting-an-allow-list).",
 	})
 	TraceDenied = declare(Kind{
 		Code: "trace-denied", Level: Fault,
