@@ -41,10 +41,10 @@ func testUpdate(t *testing.T, engine string) {
 	}
 
 	runParts(t, append(parts,
+		s.part("restarts", updateAcrossRestarts), // The later parts leave unencrypted networks, whose probes a capture would show.
 		s.part("routes", updateRoutes),
 		s.part("remedies", updateRemedies),
-		s.part("compose", updateWithCompose),
-		s.part("restarts", updateAcrossRestarts)))
+		s.part("compose", updateWithCompose)))
 }
 
 func updateAsInManual(t *testing.T, s *site) {
