@@ -107,7 +107,6 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 		return fmt.Errorf("option fallback=%s conflicts with this host's setting ENCRYPT=on; omit fallback, or add -o encrypt=off", n.Options.Fallback)
 	}
 
-	mode := plan.ModeOf(n.Options.Mode)
 	requested := d.requestedDefinition(n, site.Input)
 	expected := n
 
@@ -115,20 +114,10 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	if err := d.checkDHCP(n, expected.Def); err != nil {
 		return err
 	}
-	if p, isMissing := site.CheckIPv6(expected); isMissing {
-		return p
-	}
-	if err := mode.Check(expected, site); err != nil {
+	if err := d.checkFeatures(expected); err != nil {
 		return err
 	}
-	if err := d.checkLists(n.Options.Allow, expected.Def); err != nil {
-		return err
-	}
-	if err := d.checkServices(expected); err != nil {
-		return err
-	}
-
-	if err := d.checkPaths(ctx, expected, site.Input); err != nil {
+	if err := d.checkDefinition(ctx, expected, site); err != nil {
 		return err
 	}
 
@@ -146,6 +135,24 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	}
 
 	return err
+}
+
+// checkFeatures rejects a network that needs IPv6, lists or service addresses where they cannot work.
+func (d *Driver) checkFeatures(n intent.Network) error {
+	if p, isMissing := d.planInput().CheckIPv6(n); isMissing {
+		return p
+	}
+
+	return cmp.Or(d.checkLists(n.Options.Allow, n.Def), d.checkServices(n))
+}
+
+// checkDefinition rejects a network that the interfaces of this host, or its paths to other hosts, cannot carry.
+func (d *Driver) checkDefinition(ctx context.Context, n intent.Network, site plan.CheckInput) error {
+	if err := plan.ModeOf(n.Options.Mode).Check(n, site); err != nil {
+		return err
+	}
+
+	return d.checkPaths(ctx, n, site.Input)
 }
 
 // establish stores a network and creates it in the kernel. After an error, the result shows what has to be undone.

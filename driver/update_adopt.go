@@ -163,9 +163,12 @@ func (d *Driver) checkAdopted(network uint32) error {
 	}
 
 	next, err := updatedCopy(local, n)
-	if err == nil && (next.Revision != local.Revision || !maps.Equal(next.Updatable(), local.Updatable())) {
+	if err != nil {
+		return err
+	}
+	if next.Revision != local.Revision || !maps.Equal(next.Updatable(), local.Updatable()) {
 		return errors.New("the new options are not stored yet; see `isthmus status` there")
 	}
 
-	return err
+	return d.checkFeatures(local) // A host that was absent during a forced update has not checked it.
 }

@@ -8,7 +8,6 @@ import (
 	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
-	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -37,11 +36,16 @@ func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Netw
 	found.GetsLists = !next.Options.Allow.Without(local.Options.Allow).IsZero()
 
 	// An existing fault, such as a missing parent interface, must not prevent a change of the lists or the services.
-	if next.Def != local.Def {
-		err = d.checkDefinition(ctx, next)
+	if err := d.checkFeatures(next); err != nil || next.Def == local.Def {
+		return found, err
 	}
 
-	return found, cmp.Or(err, d.checkLists(next.Options.Allow, next.Def), d.checkServices(next))
+	site, err := d.site(ctx, next)
+	if err != nil {
+		return found, err
+	}
+
+	return found, d.checkDefinition(ctx, next, site)
 }
 
 // localCopy returns this host's copy of a shared network, which is zero if there is none. It fails if another Docker
@@ -60,18 +64,6 @@ func (d *Driver) localCopy(n cluster.Network) (found intent.Network, err error) 
 	}
 
 	return found, nil
-}
-
-func (d *Driver) checkDefinition(ctx context.Context, n intent.Network) error {
-	site, err := d.site(ctx, n)
-	if err != nil {
-		return err
-	}
-	if err := plan.ModeOf(n.Def.Mode).Check(n, site); err != nil {
-		return err
-	}
-
-	return d.checkPaths(ctx, n, site.Input)
 }
 
 // checkInternalRoutes refuses a change of route_to that involves a local internal network.

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/docker/go-plugins-helpers/network"
+
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
@@ -150,4 +152,49 @@ func TestUpdateAndOlderState(t *testing.T) {
 	h.setNetwork(other, 300)
 	h.ok(h.registrar.sync(t.Context()))
 	h.check(options() == "map[allow_to:none]", "the host has "+options())
+}
+
+// TestUnenforceableUpdate covers the running containers to which a new default list would not apply.
+func TestUnenforceableUpdate(t *testing.T) {
+	for want, prepare := range map[string]func(*host){
+		"ipvlan_mode=l3s": func(h *host) {
+			h.ok(h.create("lan", []string{"10.9.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3s", "parent=eth0"))
+			h.ok(h.endpoint("second", "lan", "10.9.0.3/16"))
+
+			_, err := h.Join(t.Context(), &network.JoinRequest{EndpointID: "second", SandboxKey: "/s/web"})
+			h.ok(err)
+		},
+		"no record of": func(h *host) {
+			h.stop()
+			forgetEndpoint(h)
+			h.start(fastIntervals)
+			h.ok(h.Sync(t.Context(), 0))
+		},
+	} {
+		h := startShared(t)
+		prepare(h)
+
+		before := h.ledger.State().Networks[1]
+		h.commitUpdate("allow_from=none", "")
+
+		_, err := h.CheckUpdate(t.Context(), before, h.ledger.State().Networks[1])
+		h.check(strings.Contains(errorText(err), want), "the check returns: "+errorText(err))
+		h.check(strings.Contains(errorText(h.checkAdopted(1)), want), "a forced update counts as applied")
+	}
+}
+
+func TestCreateOffersUpdate(t *testing.T) {
+	h := startHost(t)
+	h.createOnHost2(cluster.Definition{Mode: "vxlan", MTU: 8000})
+
+	n := h.ledger.State().Networks[1]
+	n.Shared = &cluster.Shared{Template: cluster.Template{Name: "app"}}
+	h.setNetwork(n, 10)
+
+	for want, err := range map[string]error{
+		"mtu=1450": h.create("app", []string{"10.1.0.0/16"}, "mtu=8000"),
+		"mtu=1300": h.registrar.conflictError(intent.Network{Pools: n.Pools}, cluster.Definition{MTU: 1300}, n.Holders),
+	} {
+		h.check(strings.Contains(errorText(err), "`isthmus networks update app "+want+"`"), "the error is: "+errorText(err))
+	}
 }

@@ -218,6 +218,7 @@ func updateAcrossRestarts(t *testing.T, s *site) {
 	docker(t, h, "plugin", "disable", "-f", driverName)
 	refusesUpdate(t, voter, n.name+options, "was not changed", "on host2", "--force")
 	refusesUpdate(t, voter, n.name+options+" --force", "Not confirmed by host2")
+	refusesUpdate(t, voter, n.name+options+" --timeout 5s", "already has these options", "Waiting for host2")
 
 	docker(t, h, "plugin", "enable", driverName)
 	n.updateAndCapture(t, options, false)

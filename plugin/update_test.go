@@ -105,6 +105,10 @@ func TestUpdateChangesNothing(t *testing.T) {
 		h.refuses(updateApp+"vip.a=10.1.0.200 "+args, want)
 	}
 
+	hosts[1].kernel.NoIPv6.Store(true)
+	h.refuses(updateApp+"encrypt=on", "IPv6")
+	hosts[1].kernel.NoIPv6.Store(false)
+
 	h.refuses("networks update apps mtu=1400", "the cluster has app")
 	h.refuses("networks update app", "specify KEY=VALUE")
 	h.refuses("networks update app vip.a=10.1.0.200", "add --yes")

@@ -130,8 +130,10 @@ func readBackends(c *nftconn.Conn) (map[string][]netip.Addr, error) {
 // replace writes the whole table, unless an earlier process has left the same table.
 func (t *table) replace(c *nftconn.Conn, want vip.Table) error {
 	if content := want.Render(); !c.Has(nftTable, content) {
-		finish := conntrack.TrackSockets()
-		defer finish() // Only a later network policy depends on the entries, and the enforcer reports the error.
+		if t.written == nil {
+			finish := conntrack.TrackSockets()
+			defer finish() // Only a later network policy depends on the entries, and the enforcer reports the error.
+		}
 
 		if err := c.Replace(nftTable, content); err != nil {
 			return err
