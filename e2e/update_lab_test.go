@@ -47,7 +47,16 @@ func updateNetwork(t *testing.T, h *lab.Host, args string) (ended string) {
 	t.Helper()
 
 	began := time.Now()
-	out := strings.Fields(sh(t, h, "isthmus networks update --yes --timeout 3m "+args+"; date +%s.%N"))
+	command := []string{"sh", "-ec", "isthmus networks update --yes --timeout 3m " + args + "; date +%s.%N"}
+
+	// On an overloaded machine, the commit can time out. The error then advises repeating the command.
+	text, err := h.Exec(t.Context(), command...)
+	if err != nil && mayRetry(err) {
+		t.Log(err)
+		text, err = h.Exec(t.Context(), command...)
+	}
+
+	out := strings.Fields(lab.Must(t)(text, err))
 	t.Logf("%s took %.1f s", args, time.Since(began).Seconds())
 
 	return out[len(out)-1]
