@@ -108,11 +108,11 @@ func catalog() string {
 			if p.Harm != "" {
 				b.WriteString("\n" + wrap("**Risk:** "+p.Harm, "", "", proseWidth))
 			}
-			if e.code.Kind().Update != "" {
-				b.WriteString("\nIf an [update](update.md) of a shared network can resolve the problem, the remedy shows that command.\n")
-			}
 			if more := e.code.Kind().More; more != "" {
 				b.WriteString("\n" + wrap(more, "", "", proseWidth))
+			}
+			if e.code.Kind().Update != "" {
+				b.WriteString("\nIf an [update](update.md) of a shared network can resolve the problem, the remedy shows that command.\n")
 			}
 		}
 	}
