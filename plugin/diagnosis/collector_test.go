@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/events"
@@ -31,6 +32,7 @@ func TestCollector(t *testing.T) {
 			Driver:  openFirewall{},
 			Pools:   func() []ipam.PoolStatus { return nil },
 			Known:   events.NewProblemTracker(nil),
+			State:   func() *cluster.State { return &cluster.State{} },
 		}
 
 		began := time.Now()
