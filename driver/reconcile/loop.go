@@ -73,8 +73,9 @@ type Intervals struct {
 	Announce       []time.Duration // delays after an address change at which it is announced
 }
 
-// Loop reconciles the kernel state. Only Join, the fast path and the policy enforcer also modify the kernel. The enforcer
-// runs at the start of each reconcile, and on its own when the interfaces of a container change.
+// Loop reconciles the kernel state. Join, the fast path, the policy enforcer, the service balancer and the DNS interception
+// also modify the kernel. The enforcer runs at the start of each reconcile, and on its own when the interfaces of a
+// container change.
 type Loop struct {
 	cfg        Config
 	kick       chan struct{} // requests an immediate reconcile

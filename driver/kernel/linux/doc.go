@@ -1,5 +1,5 @@
 // Package linux implements kernel.Kernel for Linux. It makes all changes to interfaces, routes, and the sysctls and firewall
-// of the host. The nftables tables inside containers belong to packages enforce and intercept.
+// of the host. The nftables tables inside containers belong to packages enforce, balancer and intercept.
 //
 // apply.go applies operations, and firewall.go reads and writes our nftables tables. Interfaces, neighbor entries and
 // routes each have their own file. interface.go creates container interfaces, and sandbox.go finds them again after a
