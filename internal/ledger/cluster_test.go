@@ -9,32 +9,23 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	mathrand "math/rand/v2"
-	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/sirupsen/logrus"
 	bolt "go.etcd.io/bbolt"
-	"go.uber.org/goleak"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
-
-// After a shutdown, Raft never completes some of its futures, and offers no way to cancel them.
-func TestMain(m *testing.M) {
-	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/isthmus-net/isthmus/internal/ledger/replica.wait.func1"))
-}
 
 // node is a test host. It has a state directory, and a Ledger while it is running.
 type node struct {
@@ -69,16 +60,6 @@ func (n *node) block(prefix string) cluster.Lease {
 	defer n.mu.Unlock()
 	n.kept[lease.ID] = lease.Claim()
 	return lease
-}
-
-var (
-	loopback = [4]byte{127, byte(1 + mathrand.IntN(250)), byte(mathrand.IntN(250)), 1}
-	ports    atomic.Uint32
-)
-
-// nextAddr returns a loopback address that is not used by another test, another test process or an outgoing connection.
-func nextAddr() netip.AddrPort {
-	return netip.AddrPortFrom(netip.AddrFrom4(loopback), uint16(10000+ports.Add(1)))
 }
 
 // newNode returns a host that is not running yet.
@@ -137,7 +118,7 @@ func (n *node) listen() *transport.Transport {
 	n.t.Helper()
 	tr, err := transport.Listen(transport.Config{
 		Address: n.addr, Secret: []byte(cmp.Or(n.secret, "secret")), Identity: n.key, Log: n.logger(),
-		Cluster: nodeCluster{node: n},
+		Cluster: nodeCluster{node: n}, Network: &underlay,
 	})
 	if err != nil {
 		n.t.Fatal(err)
@@ -313,7 +294,7 @@ func hosts(t *testing.T, n int) (nodes []*node, join []string) {
 // silence listens at an address but never responds.
 func silence(t *testing.T, at netip.AddrPort) {
 	t.Helper()
-	l, err := net.ListenTCP("tcp", net.TCPAddrFromAddrPort(at))
+	l, err := underlay.Listen(at)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -353,65 +334,67 @@ func (n *node) startWithPreparer(r *preparer, join ...string) *node {
 
 // A rebuilt cluster state admits a host only after the host has prepared for it.
 func TestNoHelloBeforeTheHostIsPrepared(t *testing.T) {
-	t.Parallel()
-	nodes, join := hosts(t, 3)
-	at := preparer{err: errors.New("a container cannot be fenced")}
-	nodes[0].start().fresh()
-	host := nodes[1].startWithPreparer(&at, join...).fresh()
-	if asked := at.generations(); len(asked) != 0 {
-		t.Errorf("prepared for %v although the log was never rebuilt", asked)
-	}
-	nodes[0].kill()
-	host.await("the leader is missed", func() bool { return !host.Status().Reachable })
-	if _, err := host.Recover(t.Context(), nil); err != nil {
-		t.Fatal(err)
-	}
-	host.await("it is to prepare", func() bool { return len(at.generations()) > 0 })
-	host.await("it says why it is not let in", func() bool { return strings.Contains(host.Status().Error, "cannot be fenced") })
-	if _, err := host.Propose(t.Context(), attach(pool)); err == nil || !strings.Contains(err.Error(), "cannot be fenced") {
-		t.Errorf("propose: %v", err)
-	}
-	if h := host.State().Hosts[host.id()]; h.Session != 0 || host.Fresh() {
-		t.Errorf("let in as %+v", h)
-	}
-	at.set(nil)
-	host.gen(2)
-	if asked := at.generations(); !slices.Equal(asked, []uint64{2}) {
-		t.Errorf("prepared for %v", asked)
-	}
+	simulate(t, func(t *testing.T) {
+		nodes, join := hosts(t, 3)
+		at := preparer{err: errors.New("a container cannot be fenced")}
+		nodes[0].start().fresh()
+		host := nodes[1].startWithPreparer(&at, join...).fresh()
+		if asked := at.generations(); len(asked) != 0 {
+			t.Errorf("prepared for %v although the log was never rebuilt", asked)
+		}
+		nodes[0].kill()
+		host.await("the leader is missed", func() bool { return !host.Status().Reachable })
+		if _, err := host.Recover(t.Context(), nil); err != nil {
+			t.Fatal(err)
+		}
+		host.await("it is to prepare", func() bool { return len(at.generations()) > 0 })
+		host.await("it says why it is not let in", func() bool { return strings.Contains(host.Status().Error, "cannot be fenced") })
+		if _, err := host.Propose(t.Context(), attach(pool)); err == nil || !strings.Contains(err.Error(), "cannot be fenced") {
+			t.Errorf("propose: %v", err)
+		}
+		if h := host.State().Hosts[host.id()]; h.Session != 0 || host.Fresh() {
+			t.Errorf("let in as %+v", h)
+		}
+		at.set(nil)
+		host.gen(2)
+		if asked := at.generations(); !slices.Equal(asked, []uint64{2}) {
+			t.Errorf("prepared for %v", asked)
+		}
 
-	// Each run prepares again, because a stored copy does not prove that the host is prepared.
-	host.kill()
-	again := preparer{}
-	host.startWithPreparer(&again, join...).gen(2)
-	if asked := again.generations(); !slices.Equal(asked, []uint64{2}) {
-		t.Errorf("prepared for %v in the next run", asked)
-	}
+		// Each run prepares again, because a stored copy does not prove that the host is prepared.
+		host.kill()
+		again := preparer{}
+		host.startWithPreparer(&again, join...).gen(2)
+		if asked := again.generations(); !slices.Equal(asked, []uint64{2}) {
+			t.Errorf("prepared for %v in the next run", asked)
+		}
 
-	// A new host learns the current generation from the refusal.
-	other := preparer{}
-	nodes[2].startWithPreparer(&other, join[1]).gen(2)
-	if asked := other.generations(); !slices.Equal(asked, []uint64{2}) {
-		t.Errorf("a new host prepared for %v", asked)
-	}
+		// A new host learns the current generation from the refusal.
+		other := preparer{}
+		nodes[2].startWithPreparer(&other, join[1]).gen(2)
+		if asked := other.generations(); !slices.Equal(asked, []uint64{2}) {
+			t.Errorf("a new host prepared for %v", asked)
+		}
+	})
 }
 
 func TestAwait(t *testing.T) {
-	t.Parallel()
-	nodes, join := hosts(t, 2)
-	firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	next := firstHost.State().Index + 5
-	short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
-	defer cancel()
-	if err := client.Await(short, next); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("%v", err)
-	}
-	done := make(chan error, 1)
-	go func() { done <- client.Await(t.Context(), next) }()
-	for firstHost.State().Index < next {
-		firstHost.must(attach(pool))
-	}
-	if err := <-done; err != nil || client.State().Index < next {
-		t.Errorf("%v at %d", err, client.State().Index)
-	}
+	simulate(t, func(t *testing.T) {
+		nodes, join := hosts(t, 2)
+		firstHost, client := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+		next := firstHost.State().Index + 5
+		short, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+		defer cancel()
+		if err := client.Await(short, next); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("%v", err)
+		}
+		done := make(chan error, 1)
+		go func() { done <- client.Await(t.Context(), next) }()
+		for firstHost.State().Index < next {
+			firstHost.must(attach(pool))
+		}
+		if err := <-done; err != nil || client.State().Index < next {
+			t.Errorf("%v at %d", err, client.State().Index)
+		}
+	})
 }

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
@@ -31,105 +30,107 @@ func memoryInUse() int64 {
 // TestThousandFollowers connects 1,000 followers to one leader at once, which exceeds the limit on concurrent
 // handshakes, and checks that all of them receive each entry. The test measures memory, so it is not parallel.
 func TestThousandFollowers(t *testing.T) {
-	count := 1000
-	if race.Enabled {
-		count = 100
-	}
-	lead := newNode(t, "leader").start().fresh()
-	lead.must(attach(pool))
-	ctx, cancel := context.WithCancel(t.Context())
-	var tasks sync.WaitGroup
-	defer tasks.Wait()
-	defer cancel()
+	simulateAlone(t, func(t *testing.T) {
+		count := 1000
+		if race.Enabled {
+			count = 100
+		}
+		lead := newNode(t, "leader").start().fresh()
+		lead.must(attach(pool))
+		ctx, cancel := context.WithCancel(t.Context())
+		var tasks sync.WaitGroup
+		defer tasks.Wait()
+		defer cancel()
 
-	before, began := memoryInUse(), time.Now()
-	start := lead.State()
-	req := rpc.FollowRequest{Cluster: lead.ID(), Gen: start.Gen, Index: start.Index, Version: rules.Version, Pieces: true, Incremental: true}
-	received := make([]atomic.Uint64, count)
-	for i := range count {
-		tr, err := transport.Listen(transport.Config{
-			Address: nextAddr(), Secret: []byte("secret"), Identity: ledgertest.KeyOf(i), Log: lead.logger(), Cluster: transport.OpenCluster(lead.ID()),
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-		tasks.Go(func() { _ = tr.Run(ctx) })
-		tasks.Go(func() {
-			for ctx.Err() == nil {
-				_ = rpc.Follow.Call(ctx, &rpc.Client{Transport: tr}, lead.addr, req, func(u rpc.Update) error {
-					index := start.Index
-					for _, e := range u.Entries {
-						index = e.Index
-					}
-					received[i].Store(max(index, received[i].Load()))
-					return nil
-				})
-				notify.Wait(ctx, nil, peers.Pause())
+		before := memoryInUse()
+		start := lead.State()
+		req := rpc.FollowRequest{Cluster: lead.ID(), Gen: start.Gen, Index: start.Index, Version: rules.Version, Pieces: true, Incremental: true}
+		received := make([]atomic.Uint64, count)
+		for i := range count {
+			tr, err := transport.Listen(transport.Config{
+				Address: nextAddr(), Secret: []byte("secret"), Identity: ledgertest.KeyOf(i), Log: lead.logger(), Cluster: transport.OpenCluster(lead.ID()),
+				Network: &underlay,
+			})
+			if err != nil {
+				t.Fatal(err)
 			}
-		})
-	}
-	allReceived := func(index uint64) func() bool {
-		return func() bool {
-			for i := range received {
-				if received[i].Load() < index {
-					return false
+			tasks.Go(func() { _ = tr.Run(ctx) })
+			tasks.Go(func() {
+				for ctx.Err() == nil {
+					_ = rpc.Follow.Call(ctx, &rpc.Client{Transport: tr}, lead.addr, req, func(u rpc.Update) error {
+						index := start.Index
+						for _, e := range u.Entries {
+							index = e.Index
+						}
+						received[i].Store(max(index, received[i].Load()))
+						return nil
+					})
+					notify.Wait(ctx, nil, peers.Pause())
 				}
-			}
-			return true
+			})
 		}
-	}
-	lead.await("all followers are connected", allReceived(start.Index))
-	each := (memoryInUse() - before) / int64(count)
-	t.Logf("%d followers connected in %v; both ends of a stream and the follower's transport use %d kB", count, time.Since(began), each>>10)
-	if each > 512<<10 {
-		t.Errorf("each follower uses %d kB", each>>10)
-	}
-	const entries = 10
-	began = time.Now()
-	for range entries {
-		lead.await("all followers have the entry", allReceived(lead.must(grant(pool)).Index))
-	}
-	t.Logf("an entry reached all followers in %v on average", time.Since(began)/entries)
+		allReceived := func(index uint64) func() bool {
+			return func() bool {
+				for i := range received {
+					if received[i].Load() < index {
+						return false
+					}
+				}
+				return true
+			}
+		}
+		lead.await("all followers are connected", allReceived(start.Index))
+		each := (memoryInUse() - before) / int64(count)
+		t.Logf("both ends of a stream and the follower's transport use %d kB", each>>10)
+		if each > 512<<10 {
+			t.Errorf("each follower uses %d kB", each>>10)
+		}
+		const entries = 10
+		for range entries {
+			lead.await("all followers have the entry", allReceived(lead.must(grant(pool)).Index))
+		}
+	})
 }
 
 // TestStalledFollower fills the socket buffers of a follower that does not read, and checks that another follower still
 // receives each entry.
 func TestStalledFollower(t *testing.T) {
-	t.Parallel()
-	nodes, join := hosts(t, 2)
-	lead, healthy := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-	stalled, resume, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
-	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
-	defer cancel()
-	const entries, entrySize = 60, 256 << 10
-	errBatched := errors.New("the leader had to hold entries back")
-	client := newNode(t, "stalled").start().peers.Client
-	go func() {
-		stall := sync.OnceFunc(func() { close(stalled); notify.Wait(ctx, resume, waitTimeout) })
-		ended <- rpc.Follow.Call(ctx, client, lead.addr, rpc.FollowRequest{Cluster: lead.ID(), Version: rules.Version}, func(u rpc.Update) error {
-			if stall(); len(u.Entries) > entries/4 {
-				return errBatched
-			}
-			return nil
-		})
-	}()
-	select {
-	case <-stalled:
-	case err := <-ended:
-		t.Fatal(err)
-	}
-	for range entries { // The FSM rejects these commands, but they are still log entries.
-		res, err := lead.self.Replica().Propose(ctx, cluster.Command{Host: lead.id(), Hello: &cluster.Hello{Name: strings.Repeat("x", entrySize)}})
-		if err == nil {
-			err = healthy.Await(ctx, res.Index)
-		}
-		if err != nil {
+	simulate(t, func(t *testing.T) {
+		nodes, join := hosts(t, 2)
+		lead, healthy := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
+		stalled, resume, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
+		ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
+		defer cancel()
+		const entries, entrySize = 60, 256 << 10
+		errBatched := errors.New("the leader had to hold entries back")
+		client := newNode(t, "stalled").start().peers.Client
+		go func() {
+			stall := sync.OnceFunc(func() { close(stalled); notify.Wait(ctx, resume, waitTimeout) })
+			ended <- rpc.Follow.Call(ctx, client, lead.addr, rpc.FollowRequest{Cluster: lead.ID(), Version: rules.Version}, func(u rpc.Update) error {
+				if stall(); len(u.Entries) > entries/4 {
+					return errBatched
+				}
+				return nil
+			})
+		}()
+		select {
+		case <-stalled:
+		case err := <-ended:
 			t.Fatal(err)
 		}
-	}
-	close(resume)
-	// On a slow machine, the leader may already have closed the connection.
-	if err := <-ended; !errors.Is(err, errBatched) && !strings.Contains(fmt.Sprint(err), "connection lost") {
-		t.Errorf("the stream to the stalled follower never blocked: %v", err)
-	}
+		for range entries { // The FSM rejects these commands, but they are still log entries.
+			res, err := lead.self.Replica().Propose(ctx, cluster.Command{Host: lead.id(), Hello: &cluster.Hello{Name: strings.Repeat("x", entrySize)}})
+			if err == nil {
+				err = healthy.Await(ctx, res.Index)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		close(resume)
+		// On a slow machine, the leader may already have closed the connection.
+		if err := <-ended; !errors.Is(err, errBatched) && !strings.Contains(fmt.Sprint(err), "connection lost") {
+			t.Errorf("the stream to the stalled follower never blocked: %v", err)
+		}
+	})
 }

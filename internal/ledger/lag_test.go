@@ -21,7 +21,7 @@ func (n *node) hangDisk() (release func()) {
 }
 
 // TestStalledCopyIsReported stalls the disk of a follower. The next change of the voters then blocks the follower's
-// stream, although the stream stays connected.
+// stream, although the stream stays connected. The test needs real time, because the stall is a locked mutex.
 func TestStalledCopyIsReported(t *testing.T) {
 	t.Parallel()
 	for _, failed := range []string{"a voter fails", "the leader fails"} {

@@ -13,13 +13,17 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/seed"
 )
 
 // This file checks the cluster state for linearizability under faults, against a sequential model. Each operation
@@ -176,18 +180,18 @@ func (s object) stepBlock(i input, o output) (bool, object) {
 	return true, s
 }
 
-// history records all operations with timestamps from one clock.
+// history records all operations. Its clock counts events, because virtual time gives many events the same timestamp.
 type history struct {
 	mu    sync.Mutex
-	began time.Time
+	clock atomic.Int64
 	ops   []porcupine.Operation
 }
 
 // note runs and records an operation. If the outcome is unknown, the operation may have taken effect at any later time.
 func (h *history) note(client int, in input, do func() (output, error)) output {
-	call := time.Since(h.began)
+	call := h.clock.Add(1)
 	out, err := do()
-	end := time.Since(h.began)
+	end := h.clock.Add(1)
 	if err != nil {
 		if in.op == opRead {
 			return out // a failed read carries no information
@@ -196,42 +200,47 @@ func (h *history) note(client int, in input, do func() (output, error)) output {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.ops = append(h.ops, porcupine.Operation{ClientId: client, Input: in, Call: int64(call), Output: out, Return: int64(end)})
+	h.ops = append(h.ops, porcupine.Operation{ClientId: client, Input: in, Call: call, Output: out, Return: end})
 	return out
 }
 
 // restartable is a host that can be restarted while clients use it.
 type restartable struct {
-	mu   sync.RWMutex
-	node *node
-	join []string
+	node  *node
+	join  []string
+	users *semaphore.Weighted // a reader-writer lock that, unlike a mutex, lets virtual time pass
 }
 
-func (s *restartable) restart(ctx context.Context, meanwhile func()) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// allUsers is the weight that excludes all clients of a restartable.
+const allUsers = 16
+
+// lock waits for the given share of the host, and returns the function that releases it.
+func (s *restartable) lock(weight int64) (unlock func()) {
+	_ = s.users.Acquire(context.Background(), weight) // fails only if the context ends
+	return func() { s.users.Release(weight) }
+}
+
+func (s *restartable) restart(meanwhile func()) {
+	defer s.lock(allUsers)()
 	s.node.kill()
 	meanwhile()
 	s.node.startFast(s.join...)
 }
 
 func (s *restartable) leads() bool {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
+	defer s.lock(1)()
 	return s.node.self.IsLeader()
 }
 
 func (s *restartable) propose(ctx context.Context, c cluster.Command) (cluster.Result, error) {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
+	defer s.lock(1)()
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	return s.node.Propose(ctx, c)
 }
 
 func (s *restartable) read(ctx context.Context) (*cluster.State, error) {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
+	defer s.lock(1)()
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	if err := s.node.Sync(ctx); err != nil {
@@ -248,14 +257,23 @@ var (
 
 func key(p netip.Prefix) cluster.PoolKey { return cluster.PoolKey{Prefix: p} }
 
+// think pauses a client between two operations, which lets virtual time pass. The few possible durations make clients
+// resume at the same instant. It returns false once ctx is done.
+func think(ctx context.Context, random *rand.Rand) bool {
+	const step = 10 * time.Millisecond
+
+	next := time.Now().Truncate(step).Add(time.Duration(1+random.IntN(3)) * step)
+	return notify.Wait(ctx, nil, time.Until(next))
+}
+
 // client performs random host operations until ctx is done.
-func (s *restartable) client(ctx context.Context, id int, h *history) {
+func (s *restartable) client(ctx context.Context, id int, h *history, random *rand.Rand) {
 	host := s.node.id()
 	blocks := map[netip.Prefix]uint64{}
 	exact := map[netip.Addr]uint64{}
 	nets := map[netip.Prefix]uint64{}
-	for ctx.Err() == nil {
-		switch rand.IntN(6) {
+	for think(ctx, random) {
+		switch random.IntN(6) {
 		case 0:
 			out := h.note(id, input{object: "blocks", op: opAcquire, host: host}, func() (output, error) {
 				res, err := s.propose(ctx, cluster.Command{Grant: &cluster.Grant{Pool: key(blockPool), Want: 8}})
@@ -268,7 +286,8 @@ func (s *restartable) client(ctx context.Context, id int, h *history) {
 				blocks[out.block] = out.id
 			}
 		case 1:
-			for block, lease := range blocks {
+			for _, block := range slices.SortedFunc(maps.Keys(blocks), netip.Prefix.Compare) {
+				lease := blocks[block]
 				delete(blocks, block)
 				h.note(id, input{object: "blocks", op: opRelease, host: host, id: lease, block: block}, func() (output, error) {
 					_, err := s.propose(ctx, cluster.Command{Release: &cluster.Release{Lease: lease}})
@@ -278,7 +297,7 @@ func (s *restartable) client(ctx context.Context, id int, h *history) {
 			}
 		case 2, 3:
 			addr := exactPool.Addr().Next().Next()
-			for range rand.IntN(4) {
+			for range random.IntN(4) {
 				addr = addr.Next()
 			}
 			in := input{object: "address " + addr.String(), host: host}
@@ -303,7 +322,7 @@ func (s *restartable) client(ctx context.Context, id int, h *history) {
 				exact[addr] = out.id
 			}
 		case 4:
-			pool := netPools[rand.IntN(len(netPools))]
+			pool := netPools[random.IntN(len(netPools))]
 			in := input{object: "network " + pool.String(), host: host}
 			if n, held := nets[pool]; held {
 				delete(nets, pool)
@@ -323,15 +342,15 @@ func (s *restartable) client(ctx context.Context, id int, h *history) {
 				nets[pool] = out.id
 			}
 		case 5:
-			s.readRandom(ctx, id, h)
+			s.readRandom(ctx, id, h, random)
 		}
 	}
 }
 
 // readRandom reads one address or network from the local copy.
-func (s *restartable) readRandom(ctx context.Context, id int, h *history) {
-	if rand.IntN(2) == 0 {
-		pool := netPools[rand.IntN(len(netPools))]
+func (s *restartable) readRandom(ctx context.Context, id int, h *history, random *rand.Rand) {
+	if random.IntN(2) == 0 {
+		pool := netPools[random.IntN(len(netPools))]
 		h.note(id, input{object: "network " + pool.String(), op: opRead}, func() (output, error) {
 			r, err := s.read(ctx)
 			if err != nil {
@@ -370,46 +389,54 @@ func nemesisTime() time.Duration {
 }
 
 func TestLinearizable(t *testing.T) {
-	nodes, w := assembleIn(t, 5)
-	var join []string
-	for _, n := range nodes {
-		join = append(join, n.addr.String())
-	}
-	for _, n := range nodes {
-		for _, p := range append([]netip.Prefix{exactPool, blockPool}, netPools...) {
-			n.must(attach(p.String()))
-		}
-	}
-	h := &history{began: time.Now()}
-	ctx, cancel := context.WithTimeout(t.Context(), nemesisTime())
-	defer cancel()
-	var members []*restartable
-	for _, n := range nodes {
-		members = append(members, &restartable{node: n, join: join})
-	}
-	var wg sync.WaitGroup
-	for i, s := range members {
-		wg.Go(func() { s.client(ctx, 2*i, h) })
-		wg.Go(func() {
-			for ctx.Err() == nil {
-				s.readRandom(ctx, 2*i+1, h)
-			}
-		})
-	}
-	w.injectFaults(ctx, nodes, members)
-	wg.Wait()
+	h := &history{}
+	defer h.check(t) // The timeout of the checker needs real time.
 
-	// The cluster recovers without intervention.
-	awaitVoters(t, nodes, 3)
-	last := nodes[0].must(attach("10.5.0.0/24"))
-	for _, n := range nodes {
-		n.fresh()
-		n.await("it has all", func() bool { return n.State().Index >= last.Index })
-		if err := rules.Check(n.State()); err != nil {
-			t.Error(err)
+	simulate(t, func(t *testing.T) {
+		nodes, w := assembleIn(t, 5)
+		var join []string
+		for _, n := range nodes {
+			join = append(join, n.addr.String())
 		}
-	}
-	h.check(t)
+		for _, n := range nodes {
+			for _, p := range append([]netip.Prefix{exactPool, blockPool}, netPools...) {
+				n.must(attach(p.String()))
+			}
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), nemesisTime())
+		defer cancel()
+		var members []*restartable
+		for _, n := range nodes {
+			members = append(members, &restartable{node: n, join: join, users: semaphore.NewWeighted(allUsers)})
+		}
+		random := seed.Rand(t)
+
+		var wg sync.WaitGroup
+		for i, s := range members {
+			writes := rand.New(rand.NewPCG(random.Uint64(), 0))
+			wg.Go(func() { s.client(ctx, 2*i, h, writes) })
+
+			reads := rand.New(rand.NewPCG(random.Uint64(), 0))
+			wg.Go(func() {
+				for think(ctx, reads) {
+					s.readRandom(ctx, 2*i+1, h, reads)
+				}
+			})
+		}
+		w.injectFaults(ctx, nodes, members, random)
+		wg.Wait()
+
+		// The cluster recovers without intervention.
+		awaitVoters(t, nodes, 3)
+		last := nodes[0].must(attach("10.5.0.0/24"))
+		for _, n := range nodes {
+			n.fresh()
+			n.await("it has all", func() bool { return n.State().Index >= last.Index })
+			if err := rules.Check(n.State()); err != nil {
+				t.Error(err)
+			}
+		}
+	})
 }
 
 func (h *history) check(t *testing.T) {

@@ -62,69 +62,71 @@ const upgrade = "the cluster runs a later release than this host: upgrade this h
 // A command of a later release is rejected until all members support it. A member that is downgraded afterwards is told
 // to upgrade, and the other hosts keep working.
 func TestCommandsOfALaterRelease(t *testing.T) {
-	t.Parallel()
-	nodes, join := hosts(t, 3)
-	for i, n := range nodes {
-		n.startRelease([]uint64{2, 2, 1}[i], join)
-	}
-	for _, n := range nodes {
-		n.fresh()
-	}
-	awaitVoters(t, nodes, 3)
-	refused := func(n *node, c cluster.Command, want string) {
-		t.Helper()
-		_, err := n.Propose(t.Context(), c)
-		if why := (*cluster.Refusal)(nil); !errors.As(err, &why) || !strings.Contains(why.Text, want) {
-			t.Errorf("propose a command of a later release: %v, want %q", err, want)
+	simulate(t, func(t *testing.T) {
+		nodes, join := hosts(t, 3)
+		for i, n := range nodes {
+			n.startRelease([]uint64{2, 2, 1}[i], join)
 		}
-	}
-	refused(nodes[0], ofVersion(2, attach(pool)), "host3 runs an earlier release; upgrade it first")
-	if err := nodes[0].CheckVersion(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "host3") {
-		t.Errorf("is version 2 understood? %v", err)
-	}
-	nodes[2].kill()
-	refused(nodes[1], ofVersion(2, attach(pool)), "host3 does not respond and may run an earlier release; start it, or remove it with `isthmus node rm host3`")
-	nodes[2].startRelease(2, join).fresh()
-	for _, n := range nodes {
-		n.must(ofVersion(2, attach(pool)))
-		if err := n.CheckVersion(t.Context(), 2); err != nil {
-			t.Error(err)
+		for _, n := range nodes {
+			n.fresh()
 		}
-	}
-	nodes[2].kill()
-	nodes[2].startRelease(1, join)
-	nodes[2].awaitError(": " + upgrade)
-	nodes[2].leasesNothing(nodes[0])
-	nodes[0].must(grant(pool))
-	nodes[2].kill()
-	nodes[2].startRelease(2, join).fresh().must(grant(pool))
+		awaitVoters(t, nodes, 3)
+		refused := func(n *node, c cluster.Command, want string) {
+			t.Helper()
+			_, err := n.Propose(t.Context(), c)
+			if why := (*cluster.Refusal)(nil); !errors.As(err, &why) || !strings.Contains(why.Text, want) {
+				t.Errorf("propose a command of a later release: %v, want %q", err, want)
+			}
+		}
+		refused(nodes[0], ofVersion(2, attach(pool)), "host3 runs an earlier release; upgrade it first")
+		if err := nodes[0].CheckVersion(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "host3") {
+			t.Errorf("is version 2 understood? %v", err)
+		}
+		nodes[2].kill()
+		refused(nodes[1], ofVersion(2, attach(pool)), "host3 does not respond and may run an earlier release; start it, or remove it with `isthmus node rm host3`")
+		nodes[2].startRelease(2, join).fresh()
+		for _, n := range nodes {
+			n.must(ofVersion(2, attach(pool)))
+			if err := n.CheckVersion(t.Context(), 2); err != nil {
+				t.Error(err)
+			}
+		}
+		nodes[2].kill()
+		nodes[2].startRelease(1, join)
+		nodes[2].awaitError(": " + upgrade)
+		nodes[2].leasesNothing(nodes[0])
+		nodes[0].must(grant(pool))
+		nodes[2].kill()
+		nodes[2].startRelease(2, join).fresh().must(grant(pool))
+	})
 }
 
 // Both a voter and a client stop applying the log at a command that they do not support.
 func TestUnknownCommand(t *testing.T) {
-	t.Parallel()
-	nodes, join := hosts(t, 4)
-	for i, n := range nodes[:3] {
-		n.startRelease([]uint64{2, 2, 1}[i], join)
-	}
-	for _, n := range nodes[:3] {
-		n.fresh().must(attach(pool))
-	}
-	lead := awaitVoters(t, nodes[:3], 3)
-	nodes[3].startRelease(1, join).fresh().must(attach(pool))
-	c := ofVersion(2, grant(pool))
-	c.Host, c.Session, c.Request = lead.id(), lead.client.Session(), 1000
-	if _, err := lead.self.Replica().Propose(t.Context(), c); err != nil {
-		t.Fatal(err)
-	}
-	for _, n := range nodes[2:] {
-		n.awaitError(upgrade)
-		if r := n.State(); r.Version > 1 {
-			t.Errorf("%s went on to %d", n.name, r.Index)
+	simulate(t, func(t *testing.T) {
+		nodes, join := hosts(t, 4)
+		for i, n := range nodes[:3] {
+			n.startRelease([]uint64{2, 2, 1}[i], join)
 		}
-		n.leasesNothing(nodes[0])
-	}
-	nodes[1].must(grant(pool))
+		for _, n := range nodes[:3] {
+			n.fresh().must(attach(pool))
+		}
+		lead := awaitVoters(t, nodes[:3], 3)
+		nodes[3].startRelease(1, join).fresh().must(attach(pool))
+		c := ofVersion(2, grant(pool))
+		c.Host, c.Session, c.Request = lead.id(), lead.client.Session(), 1000
+		if _, err := lead.self.Replica().Propose(t.Context(), c); err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range nodes[2:] {
+			n.awaitError(upgrade)
+			if r := n.State(); r.Version > 1 {
+				t.Errorf("%s went on to %d", n.name, r.Index)
+			}
+			n.leasesNothing(nodes[0])
+		}
+		nodes[1].must(grant(pool))
+	})
 }
 
 // changeLog modifies the Raft log of a stopped host.
@@ -150,73 +152,75 @@ func (n *node) otherFormat() {
 
 // A voter that cannot use its log gets a new one from the other voters.
 func TestUnreadableLog(t *testing.T) {
-	t.Parallel()
-	nodes := assemble(t, 3)
-	for _, n := range nodes {
-		n.must(attach(pool))
-	}
-	for i, spoil := range []func(*node){
-		(*node).otherFormat,
-		func(n *node) {
-			n.changeLog(func(log *bolt.Bucket) error {
-				c := log.Cursor()
-				c.First()
-				c.Next()
-				return c.Delete()
+	simulate(t, func(t *testing.T) {
+		nodes := assemble(t, 3)
+		for _, n := range nodes {
+			n.must(attach(pool))
+		}
+		for i, spoil := range []func(*node){
+			(*node).otherFormat,
+			func(n *node) {
+				n.changeLog(func(log *bolt.Bucket) error {
+					c := log.Cursor()
+					c.First()
+					c.Next()
+					return c.Delete()
+				})
+			},
+			func(n *node) {
+				file := filepath.Join(n.cfg.Dir, storage.LogFile)
+				if err := os.Truncate(file, 9000); err != nil {
+					t.Fatal(err)
+				}
+			},
+		} {
+			n := leaderOf(t, nodes)
+			n.kill()
+			spoil(n)
+			n.startFast(nodes[0].addr.String(), nodes[1].addr.String())
+			n.must(grant(pool))
+			kept := n.cfg.Dir + ".kept"
+			n.await("the old log is kept aside", func() bool {
+				_, err := os.Stat(kept)
+				return err == nil
 			})
-		},
-		func(n *node) {
-			file := filepath.Join(n.cfg.Dir, storage.LogFile)
-			if err := os.Truncate(file, 9000); err != nil {
+			awaitVoters(t, nodes, 3)
+			if got := nodes[0].State().Leases.Len(); got != i+1 {
+				t.Errorf("%d blocks are leased for %d", got, i+1)
+			}
+			if err := os.RemoveAll(kept); err != nil {
 				t.Fatal(err)
 			}
-		},
-	} {
-		n := leaderOf(t, nodes)
-		n.kill()
-		spoil(n)
-		n.startFast(nodes[0].addr.String(), nodes[1].addr.String())
-		n.must(grant(pool))
-		kept := n.cfg.Dir + ".kept"
-		n.await("the old log is kept aside", func() bool {
-			_, err := os.Stat(kept)
-			return err == nil
-		})
-		awaitVoters(t, nodes, 3)
-		if got := nodes[0].State().Leases.Len(); got != i+1 {
-			t.Errorf("%d blocks are leased for %d", got, i+1)
 		}
-		if err := os.RemoveAll(kept); err != nil {
-			t.Fatal(err)
-		}
-	}
+	})
 }
 
 // If no voter can read its log, Recover on one host restores all of them.
 func TestRecoverWhenNoLogCanBeRead(t *testing.T) {
-	t.Parallel()
-	nodes := assemble(t, 3)
-	for _, n := range nodes {
-		n.must(attach(pool))
-		n.block(pool)
-	}
-	for _, n := range nodes {
-		n.kill()
-		n.otherFormat()
-	}
-	for _, n := range nodes {
-		n.startFast(nodes[0].addr.String())
-	}
-	for _, n := range nodes {
-		n.awaitError("isthmus recover")
-	}
-	if _, err := nodes[1].Recover(t.Context(), nil); err != nil {
-		t.Fatal(err)
-	}
-	for _, n := range nodes {
-		n.gen(2).must(grant(pool))
-	}
-	awaitVoters(t, nodes, 3)
+	simulate(t, func(t *testing.T) {
+		nodes := assemble(t, 3)
+		for _, n := range nodes {
+			n.must(attach(pool))
+			n.block(pool)
+		}
+		for _, n := range nodes {
+			n.kill()
+			n.otherFormat()
+		}
+		for _, n := range nodes {
+			n.startFast(nodes[0].addr.String())
+		}
+		for _, n := range nodes {
+			n.awaitError("isthmus recover")
+		}
+		if _, err := nodes[1].Recover(t.Context(), nil); err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range nodes {
+			n.gen(2).must(grant(pool))
+		}
+		awaitVoters(t, nodes, 3)
+	})
 }
 
 var writeGolden = flag.Bool("update", false, "write the golden file")

@@ -248,7 +248,7 @@ type dialFunc func(ctx context.Context) (net.Conn, error)
 func (t *Transport) dialersFor(to netip.AddrPort) (out []dialFunc) {
 	direct := func(to netip.AddrPort) dialFunc {
 		return func(ctx context.Context) (net.Conn, error) {
-			c, err := dial(ctx, "tcp", t.addr.Addr(), to, tuneTCP)
+			c, err := t.dialTCP(ctx, to)
 			if err != nil {
 				err = explainConnect(ctx, to, err)
 			}

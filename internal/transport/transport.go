@@ -53,6 +53,14 @@ type Config struct {
 	Identity ed25519.PrivateKey
 	Cluster  Cluster
 	Log      logrus.FieldLogger
+	// Network replaces the kernel's TCP in tests. Such a Transport has only streams, and must not send datagrams.
+	Network Network
+}
+
+// Network provides connections that behave like TCP. It is implemented in package memnet.
+type Network interface {
+	Listen(at netip.AddrPort) (net.Listener, error)
+	Dial(ctx context.Context, from netip.Addr, to netip.AddrPort) (net.Conn, error)
 }
 
 // Cluster provides the information that a Transport needs about its host's cluster. Its methods must not block.
@@ -93,8 +101,9 @@ type Transport struct {
 	uplinks uplinks
 	tunnels *relay.Table
 
-	tcp *net.TCPListener
-	udp *packetSocket
+	network Network // nil except in tests
+	tcp     net.Listener
+	udp     *packetSocket // nil if network is set
 
 	packets chan Packet
 	dropped atomic.Uint64
@@ -124,7 +133,7 @@ func Listen(c Config) (*Transport, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open transport: %w", err)
 	}
-	tcp, udp, err := bind(c.Address)
+	tcp, udp, err := bind(c.Network, c.Address)
 	if err != nil {
 		return nil, err
 	}
@@ -138,6 +147,7 @@ func Listen(c Config) (*Transport, error) {
 		cluster:    c.Cluster,
 		tunnels:    relay.NewTable(),
 		log:        c.Log,
+		network:    c.Network,
 		tcp:        tcp,
 		udp:        udp,
 		packets:    make(chan Packet, packetQueue),
@@ -213,7 +223,9 @@ func (t *Transport) Run(ctx context.Context) error {
 		t.close()
 		return nil
 	})
-	g.Go(func() error { return t.receive(ctx) })
+	if t.udp != nil {
+		g.Go(func() error { return t.receive(ctx) })
+	}
 	g.Go(func() error { return t.accept(ctx, g) })
 	return g.Wait()
 }
@@ -221,7 +233,9 @@ func (t *Transport) Run(ctx context.Context) error {
 func (t *Transport) close() {
 	close(t.done)
 	t.tcp.Close()
-	t.udp.Close()
+	if t.udp != nil {
+		t.udp.Close()
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.closed = true
@@ -294,7 +308,12 @@ func control(c syscall.RawConn, set func(fd int) error) error {
 }
 
 // bind opens the TCP and UDP sockets on the same port number.
-func bind(addr netip.AddrPort) (*net.TCPListener, *packetSocket, error) {
+func bind(network Network, addr netip.AddrPort) (net.Listener, *packetSocket, error) {
+	if network != nil {
+		tcp, err := network.Listen(addr)
+		return tcp, nil, err
+	}
+
 	host := ""
 	if addr.Addr().IsLoopback() {
 		host = addr.Addr().String()
@@ -302,11 +321,10 @@ func bind(addr netip.AddrPort) (*net.TCPListener, *packetSocket, error) {
 	lc := net.ListenConfig{Control: tuneTCP, KeepAliveConfig: keepAlive}
 	lc.SetMultipathTCP(false) // MPTCP supports neither of the options in tuneTCP
 	for try := 1; ; try++ {
-		ln, err := lc.Listen(context.Background(), "tcp", net.JoinHostPort(host, strconv.Itoa(int(addr.Port()))))
+		tcp, err := lc.Listen(context.Background(), "tcp", net.JoinHostPort(host, strconv.Itoa(int(addr.Port()))))
 		if err != nil {
 			return nil, nil, bindError("TCP", addr.Port(), err)
 		}
-		tcp := ln.(*net.TCPListener)
 		port := tcp.Addr().(*net.TCPAddr).AddrPort().Port()
 		udp, err := listenUDP(net.JoinHostPort(host, strconv.Itoa(int(port))))
 		if err == nil {
@@ -340,6 +358,14 @@ func source(own, peer netip.Addr) netip.Addr {
 // routing and IPv4 routing each report this with a different error.
 func sourceGone(err error) bool {
 	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENETUNREACH)
+}
+
+// dialTCP opens a direct connection to a peer.
+func (t *Transport) dialTCP(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	if t.network != nil {
+		return t.network.Dial(ctx, t.addr.Addr(), to)
+	}
+	return dial(ctx, "tcp", t.addr.Addr(), to, tuneTCP)
 }
 
 // dial connects from the advertised address, or from any address if that one is no longer assigned.
