@@ -172,7 +172,7 @@ func readManifest(t *testing.T) pluginConfig {
 	return c
 }
 
-var writeManifest = flag.Bool("update", false, "write the variables of config.json")
+var updateFiles = flag.Bool("update", false, "write the variables of config.json, and extend the lists in testdata")
 
 // TestManifestVariables checks that the variables in config.json match config.Settings. With -update, it regenerates
 // them.
@@ -188,7 +188,7 @@ func TestManifestVariables(t *testing.T) {
 			want = append(want, v)
 		}
 	}
-	if *writeManifest {
+	if *updateFiles {
 		was, err := os.ReadFile("config.json")
 		list, _ := json.MarshalIndent(want, "\t", "\t")
 		now := regexp.MustCompile(`(?s)"env": \[.*?\n\t\]`).ReplaceAllLiteral(was, append([]byte(`"env": `), list...))

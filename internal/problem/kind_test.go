@@ -16,7 +16,7 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "regenerate the catalog in docs/problems.md")
+var update = flag.Bool("update", false, "regenerate the catalog in docs/problems.md, and extend the list of codes")
 
 // TestTemplates checks that every code is described in short, complete sentences, that its remedy shows its command, and that a
 // harmful command comes only after an "only if" condition.

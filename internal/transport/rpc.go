@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"reflect"
 	"sync"
 	"time"
 
@@ -48,9 +49,13 @@ const (
 // and must not change.
 var ErrNoMethod = errors.New("no such method on this host (run one isthmus release on both)")
 
+// Signature contains the types of a method's messages. Response is nil for a streaming method.
+type Signature struct{ Request, Response reflect.Type }
+
 type handler struct {
-	stream bool
-	serve  func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error
+	signature Signature
+	stream    bool
+	serve     func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error
 }
 
 // Handle registers the handler for a method with one JSON request of up to 1 MiB and one JSON response of up to 64 MiB.
@@ -58,7 +63,9 @@ type handler struct {
 // If the error wraps a *cluster.Refusal, the caller receives that value; for other errors, it receives only the text.
 // Handle panics if the method already has a handler.
 func Handle[Req, Resp any](t *Transport, method string, fn func(ctx context.Context, from cluster.HostID, req Req) (Resp, error)) {
-	t.handle(method, handler{serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
+	signature := Signature{Request: reflect.TypeFor[Req](), Response: reflect.TypeFor[Resp]()}
+
+	t.handle(method, handler{signature: signature, serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
 		var req Req
 		if err := json.Unmarshal(body, &req); err != nil {
 			return fmt.Errorf("read request: %w", err)
@@ -78,7 +85,9 @@ func Handle[Req, Resp any](t *Transport, method string, fn func(ctx context.Cont
 // blocks while the caller is slow, and fails once the caller is gone. It may be called concurrently, but not after fn
 // has returned. Errors are transmitted as for Handle.
 func HandleStream[Req any](t *Transport, method string, fn func(ctx context.Context, from cluster.HostID, req Req, send func(any) error) error) {
-	t.handle(method, handler{stream: true, serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
+	signature := Signature{Request: reflect.TypeFor[Req]()}
+
+	t.handle(method, handler{signature: signature, stream: true, serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
 		var req Req
 		if err := json.Unmarshal(body, &req); err != nil {
 			return fmt.Errorf("read request: %w", err)
@@ -94,6 +103,18 @@ func (t *Transport) handle(method string, h handler) {
 		panic("transport: method " + method + " already has a handler")
 	}
 	t.handlers[method] = h
+}
+
+// Methods returns the methods that have a handler, so that tests can compare them with those of earlier releases.
+func (t *Transport) Methods() map[string]Signature {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	methods := map[string]Signature{}
+	for name, h := range t.handlers {
+		methods[name] = h.signature
+	}
+	return methods
 }
 
 type callerKey struct{}

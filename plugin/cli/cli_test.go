@@ -3,7 +3,6 @@ package cli
 import (
 	"bytes"
 	"context"
-	"encoding"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -12,7 +11,6 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
-	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -20,9 +18,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/isthmus-net/isthmus/driver"
-	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -340,70 +335,5 @@ func TestColor(t *testing.T) {
 		if got := colorize(screen{&bytes.Buffer{}, c.columns}, red, "bad"); got != c.want {
 			t.Errorf("%+v: %q", c, got)
 		}
-	}
-}
-
-// TestJSONFields guards the field names of the --json output, which users' scripts depend on.
-func TestJSONFields(t *testing.T) {
-	var b strings.Builder
-	for _, answer := range []struct {
-		command string
-		of      reflect.Type
-	}{
-		{"status", reflect.TypeFor[report.Status]()},
-		{"doctor", reflect.TypeFor[doctorResult]()},
-		{"members", reflect.TypeFor[[]cluster.Member]()},
-		{"networks", reflect.TypeFor[[]driver.NetworkStatus]()},
-		{"networks forget", reflect.TypeFor[report.ForgetResult]()},
-		{"networks update", reflect.TypeFor[report.UpdateResult]()},
-		{"endpoints", reflect.TypeFor[[]driver.EndpointStatus]()},
-		{"ipam", reflect.TypeFor[[]report.Pool]()},
-		{"watch", reflect.TypeFor[report.Event]()},
-		{"trace", reflect.TypeFor[report.Trace]()},
-		{"node rm", reflect.TypeFor[report.RemoveResult]()},
-		{"leave", reflect.TypeFor[report.LeaveResult]()},
-		{"recover, restore", reflect.TypeFor[ledger.Report]()},
-		{"reset", reflect.TypeFor[report.ResetResult]()},
-		{"uninstall", reflect.TypeFor[uninstallResult]()},
-	} {
-		fmt.Fprintln(&b, answer.command)
-		writeFields(&b, "  ", answer.of)
-	}
-	golden(t, "json", b.String())
-}
-
-// writeFields writes one line for each value in the JSON encoding of a type, with the value's path and kind.
-func writeFields(b *strings.Builder, path string, of reflect.Type) {
-	if of.Implements(reflect.TypeFor[json.Marshaler]()) || of.Implements(reflect.TypeFor[encoding.TextMarshaler]()) {
-		fmt.Fprintln(b, path, "text")
-		return
-	}
-	switch of.Kind() {
-	case reflect.Pointer:
-		writeFields(b, path, of.Elem())
-	case reflect.Slice, reflect.Array:
-		writeFields(b, path+"[]", of.Elem())
-	case reflect.Map:
-		writeFields(b, path+"{}", of.Elem())
-	case reflect.Struct:
-		for i := range of.NumField() {
-			f := of.Field(i)
-			name, options, _ := strings.Cut(f.Tag.Get("json"), ",")
-			switch {
-			case name == "-" || !f.IsExported() && !f.Anonymous:
-			case f.Anonymous && name == "":
-				writeFields(b, path, f.Type)
-			default:
-				if name == "" {
-					name = f.Name
-				}
-				if options != "" {
-					name += "(" + options + ")"
-				}
-				writeFields(b, path+"."+name, f.Type)
-			}
-		}
-	default:
-		fmt.Fprintln(b, path, of.Kind())
 	}
 }

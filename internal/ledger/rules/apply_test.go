@@ -23,6 +23,7 @@ type log struct {
 	r        *cluster.State
 	sessions map[string]uint64
 	requests map[string]uint64
+	applied  func(cluster.Result) // called after each command; may be nil
 }
 
 func newLog(t *testing.T, hosts ...string) *log {
@@ -68,6 +69,9 @@ func (l *log) apply(c cluster.Command) cluster.Result {
 		l.t.Fatal(err)
 	}
 	l.r = next
+	if l.applied != nil {
+		l.applied(res)
+	}
 	return res
 }
 
