@@ -75,6 +75,13 @@ func TestPluginMounts(t *testing.T) {
 				return err
 			})
 		}},
+		{"system-file", func(t *testing.T) {
+			sh(t, h, "mv /etc/hosts /root/")
+			awaitProblem(t, h, problem.SystemFileAtRisk, "/etc/hosts")
+
+			sh(t, h, "mv /root/hosts /etc/")
+			healthy(t)
+		}},
 		{"link-out-of-etc", func(t *testing.T) {
 			sh(t, h, "cp -a /etc/secrets /srv/; ln -sfn /srv/secrets /etc/current")
 			set(t, "FORWARD=on")

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/engine"
@@ -25,6 +26,8 @@ type fakeEngine struct {
 	host    *host
 	changes notify.List
 
+	hasFailedContainer atomic.Bool // see failedContainer
+
 	mu       sync.Mutex
 	networks map[string]engine.Network // keyed by ID
 	pools    map[string]string         // pool ID of each network
@@ -34,6 +37,13 @@ type fakeEngine struct {
 
 // stepRemovalReceived is the step at which the engine has accepted a removal, but has not called the plugin yet.
 const stepRemovalReceived = "Docker received a removal"
+
+// failedContainer is a container that Docker could not restart.
+const failedContainer = `{
+	"Name": "/sidecar",
+	"HostConfig": {"NetworkMode": "container:web", "RestartPolicy": {"Name": "always"}},
+	"State": {"Error": "plugin isthmus:latest found but disabled", "StartedAt": "2026-01-01T00:00:00Z"}
+}`
 
 // startEngine gives a host an engine. Call it before start.
 func (h *host) startEngine() {
@@ -66,6 +76,10 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		if err = json.NewDecoder(r.Body).Decode(&n); err == nil {
 			answer, err = e.create(n)
 		}
+	case strings.Contains(r.URL.RawQuery, "exited") && e.hasFailedContainer.Load():
+		answer = []json.RawMessage{[]byte(`{"Id": "failed"}`)}
+	case strings.HasSuffix(r.URL.Path, "/containers/failed/json"):
+		answer = json.RawMessage(failedContainer)
 	case last == "networks":
 		answer = e.list()
 	case last == "info":

@@ -227,7 +227,7 @@ func (f *Fake) WireGuardKey() (key cluster.WireGuardKey, userspace bool) {
 
 // CheckHealth implements kernel.Kernel. It reports a healthy host.
 func (f *Fake) CheckHealth(context.Context, string) (kernel.Health, error) {
-	return kernel.Health{}, nil
+	return f.Health, nil
 }
 
 // RenewWireGuardKey implements kernel.Kernel.
