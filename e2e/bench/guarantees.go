@@ -12,16 +12,25 @@ import (
 
 // The times that the README guarantees.
 const (
-	repairLimit   = 15 * time.Second
-	responseLimit = 10 * time.Second
+	repairLimit    = 15 * time.Second
+	interfaceLimit = time.Minute // for the repair of a container's own interface
+	responseLimit  = 10 * time.Second
 )
 
 // deletions are shell commands that delete an object of isthmus, and that succeed once the object exists again.
-var deletions = []struct{ name, remove, exists string }{
-	{"VXLAN device", "ip link delete $(ip -o link show type vxlan | cut -d: -f2)", "ip link show up type vxlan | grep is-v"},
-	{"nftables table", "nft delete table inet isthmus", "nft list table inet isthmus"},
-	{"rule in Docker's FORWARD chain", "iptables -F FORWARD", "iptables -S FORWARD | grep isthmus"},
+var deletions = []struct {
+	name           string
+	limit          time.Duration
+	remove, exists string
+}{
+	{"VXLAN device", repairLimit, "ip link delete $(ip -o link show type vxlan | cut -d: -f2)", "ip link show up type vxlan | grep is-v"},
+	{"route", repairLimit, "ip route delete $(ip route show root 10.64.0.0/16 | grep -o '.* via' | cut -d' ' -f1)", "ip route show root 10.64.0.0/16 | grep via"},
+	{"nftables table", repairLimit, "nft delete table inet isthmus", "nft list table inet isthmus"},
+	{"rule in Docker's FORWARD chain", repairLimit, "iptables -F FORWARD", "iptables -S FORWARD | grep isthmus"},
+	{"container interface", interfaceLimit, inContainer + "ip link delete eth0", inContainer + "ip address show up | grep 10.61."},
 }
+
+const inContainer = "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' web) "
 
 // guarantees measures the longest repair of each kind, and the responses to requests that cannot be served.
 func guarantees(ctx context.Context, o options) (err error) {
@@ -41,7 +50,7 @@ func guarantees(ctx context.Context, o options) (err error) {
 	for _, d := range deletions {
 		script := fmt.Sprintf("%s; until %s; do sleep 0.02; done", d.remove, d.exists)
 
-		err := printLongest("Repair of a deleted "+d.name, repairLimit, o.rounds, func() error {
+		err := printLongest("Repair of a deleted "+d.name, d.limit, o.rounds, func() error {
 			_, err := h.Exec(ctx, "timeout", "120", "sh", "-ec", script)
 			return err
 		})
@@ -67,7 +76,9 @@ func prepareGuarantees(ctx context.Context, l *lab.Lab, plugin string) error {
 		for _, command := range []string{
 			create + " --subnet 10.61.0.0/16 -o gateway=distributed app",
 			create + " --subnet 10.62.0.0/24 -o mode=macvlan -o parent=eth0 --ipam-opt dhcp=on lan",
-			"run -d --network app " + lab.Image + " box serve",
+			create + " --subnet 10.64.0.0/16 -o mode=host-gw direct",
+			"run -d --network direct " + lab.Image + " box serve",
+			"run -d --name web --network app " + lab.Image + " box serve",
 		} {
 			if _, err := h.Docker(ctx, strings.Fields(command)...); err != nil {
 				return err
@@ -103,7 +114,7 @@ func measureRefusals(ctx context.Context, l *lab.Lab, h *lab.Host) error {
 	)
 }
 
-// printLongest prints a row with the longest of several runs.
+// printLongest prints a row with the longest of several runs, and fails if that run has exceeded the limit.
 func printLongest(event string, limit time.Duration, rounds int, run func() error) error {
 	var longest time.Duration
 	for range rounds {
@@ -116,6 +127,10 @@ func printLongest(event string, limit time.Duration, rounds int, run func() erro
 	}
 
 	fmt.Printf("| %s | %.1f s | %.0f s |\n", event, longest.Seconds(), limit.Seconds())
+
+	if longest > limit {
+		return fmt.Errorf("%s: took %.1f s, but the README guarantees %.0f s", event, longest.Seconds(), limit.Seconds())
+	}
 
 	return nil
 }
