@@ -168,8 +168,11 @@ func Engine(ctx context.Context, engine string, progress func(string)) (string, 
 		progress("fetching the engine of Debian " + release)
 		return Debian(ctx, release, HostPackages(release), dir)
 	})
-	if err != nil || engine != mobyEngine {
-		return tree, err
+	if err != nil {
+		return "", err
+	}
+	if engine != mobyEngine {
+		return tree, checkEngine(release, tree)
 	}
 	built, err := Cached(mobyEngine+"-"+mobyVersion, func(dir string) error {
 		progress("building dockerd " + mobyVersion)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/e2e/lab/program"
+	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 )
 
 func main() {
@@ -28,6 +29,7 @@ func main() {
 		program.Command("heal", "Restore all connections between hosts", onLab((*lab.Lab).Heal)),
 		program.Command("logs HOST", "Print the logs of a host's engine and plugins", logs),
 		program.Command("sweep", "Remove the leftovers of labs whose owner has exited", sweep),
+		program.Command("fetch ENGINE...", "Build the cached file systems for engines in advance", fetch),
 		machineCommand())
 	root.PersistentFlags().StringVar(&id, "id", cmp.Or(os.Getenv("ISTHMUS_LAB"), "demo"), "Name of the lab ($ISTHMUS_LAB).")
 	program.Run(root)
@@ -64,6 +66,17 @@ func up(ctx context.Context, config lab.Config) error {
 	for _, h := range l.Hosts() {
 		fmt.Printf("         %s  %s\n", h.Name, h.IP())
 	}
+	return nil
+}
+
+// fetch builds file systems that would otherwise take CPU time from running labs.
+func fetch(ctx context.Context, engines []string) error {
+	for _, engine := range engines {
+		if _, err := tree.Engine(ctx, engine, func(step string) { fmt.Println(step) }); err != nil {
+			return err
+		}
+	}
+
 	return nil
 }
 
