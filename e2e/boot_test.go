@@ -153,3 +153,6 @@ func TestBootWithoutIPv6(t *testing.T) {
 		})
 	}
 }
+
+// TestBootPairs runs the rows of TestPairs that need both a kernel with ipvlan and an engine with network policy.
+func TestBootPairs(t *testing.T) { testPairs(t, "", true) }

@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
-	"github.com/isthmus-net/isthmus/e2e/release"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -84,11 +83,7 @@ func testDHCP(t *testing.T, engine string, count int) {
 // the next engine restart. That release handles at most eight leases on a host.
 func TestUpgradeDHCP(t *testing.T) {
 	t.Parallel()
-	old, err := release.Build(t.Context(), "ab21344", t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
-	m := newMixed(t, old)
+	m := newMixed(t, "ab21344")
 	l := &homeLAN{lan: &lan{site: m.site}, dir: t.TempDir()}
 	l.router = l.station(t, "router", homeRouter+"/24")
 	l.startServer(t)
@@ -120,7 +115,7 @@ func TestUpgradeRoutes(t *testing.T) {
 	for _, commit := range []string{"8217bac", "2c40db0"} {
 		t.Run(commit, func(t *testing.T) {
 			must := lab.Must(t)
-			m := newMixed(t, must(release.Build(t.Context(), commit, t.TempDir())))
+			m := newMixed(t, commit)
 			h := m.Host(1)
 
 			l := &homeLAN{lan: &lan{site: m.site}, dir: t.TempDir()}

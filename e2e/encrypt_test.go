@@ -6,14 +6,13 @@ import (
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/seed"
 )
 
 // plaintextFilter matches traffic that must not appear on the underlay if all networks are encrypted and have subnets
@@ -209,7 +208,7 @@ func TestPortForwarding(t *testing.T) {
 		if err := h.WriteFile("/etc/isthmus.key", clusterKey+"\n", 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := h.InstallPlugin(t.Context(), s.ref, append([]string{"key.source=/etc/isthmus.key"}, settings...)...); err != nil {
+		if err := h.InstallPlugin(t.Context(), s.ref, append([]string{"KEY_FILE=/etc/isthmus.key"}, settings...)...); err != nil {
 			t.Fatal(err)
 		}
 		if err := linkBinary(t.Context(), h); err != nil {
@@ -266,15 +265,7 @@ type plaintextLab struct {
 // Docker commands and deleted kernel objects. Set ISTHMUS_SEED to replay a run.
 func TestNoPlaintext(t *testing.T) {
 	t.Parallel()
-	seed := uint64(time.Now().UnixNano())
-	if given := os.Getenv("ISTHMUS_SEED"); given != "" {
-		var err error
-		if seed, err = strconv.ParseUint(given, 10, 64); err != nil {
-			t.Fatalf("ISTHMUS_SEED: %v", err)
-		}
-	}
-	t.Logf("seed %d", seed)
-	s := &plaintextLab{site: newSite(t, lab.Config{Hosts: 2}), r: rand.New(rand.NewPCG(seed, 0))}
+	s := &plaintextLab{site: newSite(t, lab.Config{Hosts: 2}), r: seed.Rand(t)}
 	s.startFlows(t)
 	runParts(t, []part{
 		{"one-guard", func(t *testing.T) {

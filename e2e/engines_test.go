@@ -79,7 +79,7 @@ func TestEnginesDHCPFaults(t *testing.T) {
 
 func TestEnginesPairs(t *testing.T) {
 	t.Parallel()
-	testPairs(t, "moby")
+	testPairs(t, "moby", false)
 }
 
 func TestEnginesServices(t *testing.T) {

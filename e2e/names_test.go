@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/seed"
 )
 
 // nameTime is the time within which a change must be visible on all hosts.
@@ -394,9 +395,7 @@ func resolverObjects(t *testing.T, b *box) string {
 // nameChanges randomly starts, removes, renames and reconnects containers, and partitions hosts. After each change,
 // every host must have exactly the right answer for all names.
 func nameChanges(t *testing.T, s *site) {
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
-	c := &changer{t: t, site: s, r: rand.New(rand.NewPCG(seed, 0)), longest: map[string]time.Duration{}}
+	c := &changer{t: t, site: s, r: seed.Rand(t), longest: map[string]time.Duration{}}
 	asked := slices.Concat(containerNames, aliases)
 	// Docker's resolver forwards unknown names upstream, and does not reply if the upstream server is unreachable.
 	for _, b := range s.oneOnEach(t, "app", "--dns", "127.0.0.1") {

@@ -62,7 +62,7 @@ func withoutPlugin(t *testing.T, hosts int) *site {
 func (s *site) joinPublic(t *testing.T) {
 	t.Helper()
 	for i, h := range s.Hosts() {
-		settings := []string{"key.source=/etc/isthmus.key"}
+		settings := []string{"KEY_FILE=/etc/isthmus.key"}
 		if i > 0 {
 			settings = append(settings, "JOIN="+s.Host(1).IP().String())
 		}

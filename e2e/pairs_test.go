@@ -97,7 +97,8 @@ func (c combination) covers(a, b string) bool {
 	return c.has(a) && c.has(b) && !slices.ContainsFunc([]string{"internal", "no-gateway", "ipvlan"}, isOther)
 }
 
-// TestPairs checks that each pair of features either works or is refused with the reason.
+// TestPairs checks that each pair of features either works or is refused with the reason. TestBootPairs runs the
+// working networks in mode ipvlan.
 func TestPairs(t *testing.T) {
 	t.Parallel()
 
@@ -110,7 +111,7 @@ func TestPairs(t *testing.T) {
 		}
 	}
 
-	testPairs(t, policyEngine)
+	testPairs(t, policyEngine, false)
 }
 
 // The lab's switch and the LAN's router both have these addresses.
@@ -118,7 +119,8 @@ const internet4, internet6 = "203.0.113.1", "2001:db8::1"
 
 const pairService4, pairService6 = "10.96.0.240", "fd96::240"
 
-func testPairs(t *testing.T, engine string) {
+// testPairs runs either the combinations that need a kernel with ipvlan, or all others.
+func testPairs(t *testing.T, engine string, withIPvlan bool) {
 	l := newHomeLAN(t, 2, engine)
 	l.resetServer(t, firstRange)
 	(&routes{site: l.site}).forwardIPv6(t)
@@ -137,12 +139,10 @@ func testPairs(t *testing.T, engine string) {
 		return err
 	})
 
-	_, noIPvlan := l.Host(1).Exec(t.Context(), "sh", "-c", "ip link add probe link eth0 type ipvlan && ip link delete probe")
 	before := snapshots(t, l.site)
 
 	for _, c := range combinations {
-		if c.has("ipvlan") && c.refusal == "" && noIPvlan != nil {
-			t.Logf("the kernel does not support %q: %v", c.features, noIPvlan)
+		if needsIPvlan := c.has("ipvlan") && c.refusal == ""; needsIPvlan != withIPvlan {
 			continue
 		}
 

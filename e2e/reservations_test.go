@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
-	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
 // TestReservations corrects a mistyped service address on one host after another, and then releases it.
@@ -78,7 +77,7 @@ func reserveMany(t *testing.T, s *site, number int, h, holder *lab.Host) {
 func TestUpgradeReservations(t *testing.T) {
 	t.Parallel()
 
-	m := newMixed(t, lab.Must(t)(release.Build(t.Context(), "2c40db0", t.TempDir())))
+	m := newMixed(t, "2c40db0")
 	h, old := m.Host(3), m.Host(1)
 	lab.Must(t)("", replacePlugin(t.Context(), h, m.current))
 

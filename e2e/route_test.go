@@ -663,7 +663,7 @@ func replacePlugin(ctx context.Context, h *lab.Host, ref string, settings ...str
 	for _, args := range [][]string{
 		{"disable", "-f", driverName},
 		{"upgrade", "--grant-all-permissions", "--skip-remote-check", driverName, ref},
-		slices.Concat([]string{"set", driverName, "key.source=/etc/isthmus.key"}, settings),
+		slices.Concat([]string{"set", driverName, keySetting(ref)}, settings),
 		{"enable", driverName},
 	} {
 		if _, err := h.Docker(ctx, append([]string{"plugin"}, args...)...); err != nil {

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
-	"github.com/isthmus-net/isthmus/e2e/release"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -394,7 +393,7 @@ func servicesOfSwarm(t *testing.T, s *site) {
 func TestUpgradeServices(t *testing.T) {
 	t.Parallel()
 
-	m := newMixed(t, lab.Must(t)(release.Build(t.Context(), "8217bac", t.TempDir())))
+	m := newMixed(t, "8217bac")
 	h, old := m.Host(1), m.Host(2)
 	lab.Must(t)("", replacePlugin(t.Context(), h, m.current))
 

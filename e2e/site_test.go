@@ -42,8 +42,8 @@ func pluginDir(t *testing.T) string {
 	return dir
 }
 
-// newSite starts a lab and installs the plugin from the lab's registry on each host. All hosts get the same JOIN list
-// and key, as in the README.
+// newSite starts a lab and installs the plugin from the lab's registry on each host. All hosts get the same JOIN list,
+// and a KEY_FILE as in the README.
 func newSite(t *testing.T, c lab.Config, settings ...string) *site {
 	t.Helper()
 	s := &site{Lab: lab.New(t, c)}
@@ -59,12 +59,21 @@ func newSite(t *testing.T, c lab.Config, settings ...string) *site {
 
 const clusterKey = "correct horse battery staple"
 
+// keySetting returns the setting that gives a plugin the cluster key. Releases before 0.4.0 lack KEY_FILE, and their
+// references contain their commits.
+func keySetting(ref string) string {
+	if slices.ContainsFunc(releases[:3], func(commit string) bool { return strings.Contains(ref, commit) }) {
+		return "key.source=/etc/isthmus.key"
+	}
+	return "KEY_FILE=/etc/isthmus.key"
+}
+
 // install installs the plugin on a host, with the cluster key and all hosts in JOIN.
 func (s *site) install(ctx context.Context, h *lab.Host, settings ...string) error {
 	if err := h.WriteFile("/etc/isthmus.key", clusterKey+"\n", 0o600); err != nil {
 		return err
 	}
-	all := append([]string{"key.source=/etc/isthmus.key", s.join()}, settings...)
+	all := append([]string{keySetting(s.ref), s.join()}, settings...)
 	if err := h.InstallPlugin(ctx, s.ref, all...); err != nil {
 		return err
 	}

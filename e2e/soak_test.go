@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/seed"
 )
 
 const soakSubnet = "10.60.0.0/24"
@@ -47,8 +48,7 @@ func soakTime(t *testing.T) time.Duration {
 // failed start must give a reason, status must report faults within 30 s, and no address may be leaked at the end.
 func soak(t *testing.T, s *site) {
 	d := soakTime(t)
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d, for %s", seed, d)
+	seed := seed.Value(t)
 	ctx, stop := context.WithCancel(t.Context())
 	k := &soaker{t: t, site: s, rejections: map[string]int{}, removed: map[*lab.Host]bool{}, busy: make([]sync.Mutex, len(s.Hosts()))}
 	k.plugins = [2]string{s.ref, s.next(t)}

@@ -3,14 +3,11 @@
 package e2e
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
-	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -18,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/e2e/twin"
+	"github.com/isthmus-net/isthmus/internal/seed"
 )
 
 // TestTwins is a differential test of the fast path. For any traffic and any change to the hosts, a network must
@@ -28,12 +26,7 @@ import (
 // changes. ISTHMUS_SEED replays a run, and -run TestTwins/length selects the subtests with that name.
 func TestTwins(t *testing.T) {
 	t.Parallel()
-	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("ISTHMUS_SEED"), shortOrLong("1", fmt.Sprint(time.Now().Unix()))), 10, 64)
-	if err != nil {
-		t.Fatalf("ISTHMUS_SEED: %v", err)
-	}
-	t.Logf("ISTHMUS_SEED=%d", seed)
-	w, r := newTwins(t), rand.New(rand.NewPCG(seed, 0))
+	w, r := newTwins(t), seed.Rand(t)
 	end := time.Now().Add(shortOrLong(0, soakTime(t)))
 	for deck := 0; deck == 0 || time.Now().Before(end); deck++ {
 		for _, p := range w.shuffledParts(r, min(deck, 2)) {

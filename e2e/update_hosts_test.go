@@ -8,7 +8,6 @@ import (
 	"testing"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
-	"github.com/isthmus-net/isthmus/e2e/release"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -41,7 +40,7 @@ func TestUpdateBehindNAT(t *testing.T) {
 func TestUpgradeUpdate(t *testing.T) {
 	t.Parallel()
 
-	m := newMixed(t, lab.Must(t)(release.Build(t.Context(), "2c40db0", t.TempDir())))
+	m := newMixed(t, "2c40db0")
 	n := newUpdatedNetwork(t, m.site, 1, "")
 	h := m.Host(1)
 

@@ -5,8 +5,6 @@ package e2e
 import (
 	"testing"
 	"time"
-
-	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
 // TestUpgradeGateway upgrades from release 0.6.0, which replaces a gateway whose plugin is stopped. All hosts must agree again
@@ -14,12 +12,7 @@ import (
 func TestUpgradeGateway(t *testing.T) {
 	t.Parallel()
 
-	old, err := release.Build(t.Context(), "2c40db0", t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	m := newMixed(t, old)
+	m := newMixed(t, "2c40db0")
 	l := newStoppedLab(t, m.site)
 	l.startTraffic(t, []stoppedRow{{"last", "gateway=host:host3", "external published"}}, 250*time.Millisecond)
 

@@ -40,10 +40,35 @@ func TestUpgrade(t *testing.T) {
 			runAllParts(t, []part{
 				{"settings", func(t *testing.T) { keepsSettings(t, old, pluginDir(t)) }},
 				{"commands", func(t *testing.T) { keepsCommands(t, old, pluginDir(t)) }},
-				{"cluster", func(t *testing.T) { newMixed(t, old).run(t) }},
+				{"cluster", func(t *testing.T) { newMixed(t, commit).run(t) }},
 			})
 		})
 	}
+}
+
+// TestPreviousRelease is the short form of TestUpgrade. It upgrades one host of the previous release under traffic, and
+// makes changes on hosts of both releases.
+func TestPreviousRelease(t *testing.T) {
+	t.Parallel()
+
+	m := newMixed(t, releases[len(releases)-1])
+	upgraded, old := m.Host(1), m.Host(2)
+	m.create(t, old, "gateway=distributed")
+	m.create(t, old, "mode=host-gw")
+	m.reach(t)
+
+	m.change(t, upgraded, m.current)
+	m.work(t, upgraded)
+
+	m.createNetwork(t, "shared", strings.Fields("--subnet 10.49.0.0/24 -o everywhere=on -o encrypt=on -o vip.web=10.49.0.200"), old)
+	m.awaitEverywhere(t, "shared")
+	backends := []*box{backend(t, upgraded, "new", "shared"), backend(t, old, "old", "shared")}
+
+	for i, client := range backends {
+		awaitBackends(t, client, "web", backends...)
+		lab.Must(t)(client.host.Exec(t.Context(), "isthmus", "trace", client.name, backends[1-i].name))
+	}
+	m.awaitHealthy(t)
 }
 
 // mixed is a cluster with hosts of an earlier release and of the current commit.
@@ -55,11 +80,14 @@ type mixed struct {
 	made             int               // number of networks created so far
 }
 
-func newMixed(t *testing.T, old string) *mixed {
-	s := &site{Lab: lab.New(t, lab.Config{Hosts: 3})}
+// newMixed starts three hosts with the release of the given commit.
+func newMixed(t *testing.T, commit string) *mixed {
 	must := lab.Must(t)
+	old := must(release.Build(t.Context(), commit, t.TempDir()))
+
+	s := &site{Lab: lab.New(t, lab.Config{Hosts: 3})}
 	m := &mixed{routes: &routes{site: s, boxes: map[string][]*box{}}, ports: map[string]string{}}
-	m.release = must(s.PushPluginAs(t.Context(), old, "release"))
+	m.release = must(s.PushPluginAs(t.Context(), old, commit))
 	m.current = must(s.PushPlugin(t.Context(), pluginDir(t)))
 	s.ref = m.release
 	each(t, s.Hosts(), func(h *lab.Host) error { return s.install(t.Context(), h, "FORWARD=on") })

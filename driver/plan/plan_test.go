@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -151,10 +150,7 @@ func TestPlanProperties(t *testing.T) {
 			}
 		}
 		shuffled := v
-		shuffled.Streams = slices.Clone(v.Streams)
-		rand.Shuffle(len(shuffled.Streams), func(i, j int) {
-			shuffled.Streams[i], shuffled.Streams[j] = shuffled.Streams[j], shuffled.Streams[i]
-		})
+		shuffled.Streams = rapid.Permutation(v.Streams).Draw(t, "order")
 		if diff := gocmp.Diff(render(d), render(plan.Make(in, shuffled))); diff != "" {
 			t.Fatalf("the order of streams matters:\n%s", diff)
 		}
