@@ -47,7 +47,7 @@ test-page: ## test the status page in Chromium, at phone and desktop sizes
 	@scripts/test page
 
 test-e2e: ## run the end-to-end tests with real engines on simulated hosts; needs root
-	@scripts/test e2e
+	@scripts/test modes core e2e
 
 test-modes: ## test each mode once on two simulated hosts; needs root
 	@scripts/test modes

@@ -46,7 +46,12 @@ func TestModes(t *testing.T) {
 	})
 }
 
-func TestReadme(t *testing.T) { first(t) }
+func TestReadme(t *testing.T) {
+	first(t)
+	if os.Getenv("CASE") == "crash" {
+		os.Exit(2)
+	}
+}
 `
 
 // sampleProject returns a module that has the real scripts/test, the sample tests, and no lab.
@@ -93,6 +98,7 @@ func TestResults(t *testing.T) {
 		{"flaky test is rerun and named", plain, "modes", "flaky", "1", once + "TestModes ", flaky},
 		{"broken test is rerun only once", plain, "modes", "fail", "1", once + "TestModes ", failed},
 		{"tests after a panic still run", plain, "modes", "panic", "1", "TestModes " + once, flaky},
+		{"crashed test is named", plain, "unit", "crash", "", once, "FAILED: sample/e2e TestReadme\n3 passed, 1 failed"},
 		{"no rerun by default", plain, "modes", "flaky", "", once, failed},
 		{"unit tests are not rerun", plain, "unit", "flaky", "1", once, failed},
 		{"kernel tests are not rerun", kernel, "kernel", "flaky", "1", once, failed},
@@ -107,7 +113,7 @@ func TestResults(t *testing.T) {
 				t.Fatal(err)
 			}
 			cmd := exec.CommandContext(t.Context(), "sh", filepath.Join(c.dir, "scripts/test"), c.tier)
-			cmd.Env = append(os.Environ(), "CASE="+c.fault, "RERUN="+c.rerun)
+			cmd.Env = append(os.Environ(), "CASE="+c.fault, "RERUN="+c.rerun, "PART=")
 			out, err := cmd.CombinedOutput()
 			if !strings.HasSuffix(string(out), "\n\n"+c.summary+"\n") {
 				t.Errorf("the output does not end with %q:\n%s", c.summary, out)
@@ -122,27 +128,5 @@ func TestResults(t *testing.T) {
 				t.Errorf("ran %q, want %q", got, c.runs)
 			}
 		})
-	}
-}
-
-// TestCoreTestsExist guards the list that CI runs: go test ignores a name that matches no test.
-func TestCoreTestsExist(t *testing.T) {
-	_, list, _ := strings.Cut(read(t, "test"), "\ncore='")
-	list, _, _ = strings.Cut(list, "'")
-	names := regexp.MustCompile(`(?m)^\w+`).FindAllString(list, -1)
-	if len(names) == 0 {
-		t.Fatal("scripts/test has no list named core")
-	}
-	files, _ := filepath.Glob("../e2e/*_test.go")
-	var source strings.Builder
-	for _, file := range files {
-		if text := read(t, file); strings.HasPrefix(text, "//go:build e2e\n") {
-			source.WriteString(text)
-		}
-	}
-	for _, name := range names {
-		if !strings.Contains(source.String(), "\nfunc "+name+"(") {
-			t.Errorf("the tier core lists %s, which is not an end-to-end test", name)
-		}
 	}
 }

@@ -1,5 +1,5 @@
-# Publishes a release with the output of make release for each version tag. If the repository has a variable PLUGIN_REF, such as
-# REGISTRY/isthmus, the plugins are pushed there, as the user in the secrets REGISTRY_USER and REGISTRY_PASSWORD.
+# Publishes a release with the output of make release for each version tag, after all tiers of tests have passed. If the repository has a variable
+# PLUGIN_REF, such as REGISTRY/isthmus, the plugins are pushed there, as the user in the secrets REGISTRY_USER and REGISTRY_PASSWORD.
 name: release
 on:
   push:
@@ -11,7 +11,18 @@ concurrency:
   group: release # run one release at a time, so that the newest release gets the tag latest
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+    permissions:
+      contents: read
+
+  scheduled:
+    uses: ./.github/workflows/scheduled.yml
+    permissions:
+      contents: read
+
   release:
+    needs: [test, scheduled]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:

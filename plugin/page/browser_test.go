@@ -308,16 +308,14 @@ func testEscaping(t *testing.T, in context.Context) {
 	b.checkNoErrors()
 }
 
-// TestPicture regenerates the screenshot in the documentation:
+// TestPicture takes the screenshot for the documentation. This command stores it:
 //
 //	go test -tags browser ./plugin/page -run TestPicture -update
 func TestPicture(t *testing.T) {
-	if !*update {
-		t.Skip("only with -update")
-	}
 	b := open(t, chromium(t), home(), 1200, 730, "light")
 	shot, err := chromedp.Call(b.tab, page.CaptureScreenshot, page.CaptureScreenshotParams{Format: page.CaptureScreenshotFormatWebp, Quality: new(int64(90))})
-	if err == nil {
+	b.checkNoErrors()
+	if err == nil && *update {
 		err = os.WriteFile("../../docs/status.webp", shot.Data, 0o644)
 	}
 	if err != nil {

@@ -1,0 +1,27 @@
+# Runs the tiers that are too long for each commit, with new random inputs every week. It also repeats the tiers of
+# test.yml that have random inputs. A release calls this workflow with the default seed.
+name: scheduled
+on:
+  schedule:
+    - cron: '23 2 * * 6'
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  tiers:
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [
+          unit, kernel, nightly, fuzz,
+          e2e 1/4, e2e 2/4, e2e 3/4, e2e 4/4, plain, night, times, twins, soak,
+          compose, engines 1/2, engines 2/2, release, upgrade,
+          links, stock, ipvlan, machine 1/2, machine 2/2, kernels 1/2, kernels 2/2, oldest, arm, hardened,
+        ]
+    uses: ./.github/workflows/tier.yml
+    with:
+      tier: ${{ matrix.tier }}
+      seed: ${{ github.ref_type == 'tag' && '1' || github.run_id }}

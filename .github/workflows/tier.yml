@@ -1,0 +1,42 @@
+# Runs one tier of scripts/test, or one part of it, for the other workflows.
+name: tier
+on:
+  workflow_call:
+    inputs:
+      tier:
+        description: The name of a tier, optionally followed by a part, such as "core 2/4"
+        type: string
+        required: true
+      seed:
+        description: The seed of the random inputs
+        type: string
+        default: '1'
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+        with:
+          fetch-depth: 0 # tests build earlier commits
+          persist-credentials: false
+      - uses: actions/setup-go@4dc6199c7b1a012772edbd06daecab0f50c9053c # v6.1.0
+        with:
+          go-version: '1.26'
+          check-latest: true
+      - name: install micromamba, with which the tests install Traefik
+        if: startsWith(inputs.tier, 'e2e') || startsWith(inputs.tier, 'engines')
+        run: |
+          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/micromamba" --override-channels --channel conda-forge micromamba
+          sudo ln -s "$RUNNER_TEMP/micromamba/bin/micromamba" /usr/local/bin/
+      - name: run the tests
+        env:
+          TIER: ${{ inputs.tier }}
+          SEED: ${{ inputs.seed }}
+        run: | # sudo would reset PATH, which selects this Go, and HOME, which contains its caches
+          read -r name part <<<"$TIER"
+          sudo env PATH="$PATH" HOME="$HOME" ISTHMUS_SEED="$SEED" PART="$part" RERUN=1 scripts/test "$name"
