@@ -86,7 +86,7 @@ func networkRow(n driver.NetworkStatus, hosts string) []string {
 func networkNames(n driver.NetworkStatus) string {
 	var out []string
 	for _, id := range n.Docker {
-		out = append(out, cmp.Or(n.Names[id], report.DockerText([]string{id})))
+		out = append(out, cmp.Or(n.Names[id], report.ShortIDs([]string{id})))
 	}
 	return strings.Join(out, ",")
 }

@@ -130,7 +130,7 @@ func (d *Departure) checkNoNetworksExcept(allowed []string) error {
 
 			name := d.NetworkNames([]string{id})[0]
 			names = append(names, fmt.Sprintf("%s (%s)", name, report.PoolsText(network.Pools)))
-			ids = append(ids, report.DockerText([]string{id})) // The command uses IDs, because a name can contain any text.
+			ids = append(ids, report.ShortIDs([]string{id})) // The command uses IDs, because a name can contain any text.
 		}
 	}
 

@@ -46,7 +46,7 @@ func (c *cache) DisplayNames(ids []string) []string {
 
 	var out []string
 	for _, id := range ids {
-		out = append(out, cmp.Or(c.byID[id], report.DockerText([]string{id})))
+		out = append(out, cmp.Or(c.byID[id], report.ShortIDs([]string{id})))
 	}
 
 	return out

@@ -238,8 +238,8 @@ func PoolsText(pools []cluster.PoolKey) string {
 	return strings.Join(out, ",")
 }
 
-// DockerText formats Docker network IDs as a comma-separated list, truncated as in docker network ls.
-func DockerText(ids []string) string {
+// ShortIDs formats Docker network IDs as a comma-separated list, truncated as in docker network ls.
+func ShortIDs(ids []string) string {
 	var out []string
 	for _, id := range ids {
 		out = append(out, id[:min(12, len(id))])
