@@ -62,6 +62,7 @@ func sampleProject(t *testing.T, buildTag string) string {
 		"go.mod":              "module sample\n\ngo 1.26.0\n",
 		"e2e/sample_test.go":  buildTag + sampleTests,
 		"e2e/lab/box/main.go": "package main\n\nfunc main() {}\n",
+		"plugin/doc.go":       "package plugin\n",
 		"scripts/install":     "#!/bin/sh\n[ \"$CASE\" != uninstalled ]\n",
 		"scripts/plugin":      "#!/bin/sh\n",
 	}
