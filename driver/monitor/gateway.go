@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -52,41 +53,71 @@ func (m *Gateways) Dead() map[cluster.HostID]bool {
 // Run pings the gateways until ctx is canceled.
 func (m *Gateways) Run(ctx context.Context) error { return every(ctx, m.cfg.Interval, m.probe) }
 
-// probe sends one ping from the local underlay address to the underlay address of each gateway.
+// probe tests each gateway once, and notifies the driver if the set of dead gateways has changed.
 func (m *Gateways) probe(ctx context.Context) {
 	m.mu.Lock()
 	watch := m.watch
 	m.mu.Unlock()
-	dead := map[cluster.HostID]bool{}
-	if len(watch) > 0 {
-		hosts, echoes, own := []cluster.HostID{}, []kernel.Echo{}, m.cfg.Driver.PlanInput().VTEP
-		for host, vtep := range watch {
-			hosts, echoes = append(hosts, host), append(echoes, kernel.Echo{Src: own, Dst: vtep})
-		}
-		answers, err := m.cfg.ping(ctx, echoes)
-		if err != nil {
-			m.cfg.Log.WithError(err).Warn("cannot ping the gateway hosts")
-			return
-		}
-		for i, host := range hosts {
-			m.answered[host] = m.answered[host] || answers[i]
-			h := m.health[host].observe(echoes[i].Dst, answers[i])
-			m.health[host] = h
-			// A host that has never replied may be behind a firewall that drops pings. It is considered dead only until
-			// gossip has converged.
-			dead[host] = h.known && !h.direct && (m.answered[host] || !m.cfg.Members.Converged())
-		}
+
+	if err := m.observe(ctx, watch); err != nil {
+		m.cfg.Log.WithError(err).Warn("cannot ping the gateway hosts")
+		return
 	}
+
 	dropUnwatched(m.health, watch)
 	dropUnwatched(m.answered, watch)
-	maps.DeleteFunc(dead, func(_ cluster.HostID, is bool) bool { return !is })
+
+	dead := map[cluster.HostID]bool{}
+	for host, h := range m.health {
+		if h.known && !h.direct {
+			dead[host] = true
+		}
+	}
+
 	m.mu.Lock()
 	same := maps.Equal(m.dead, dead)
 	m.dead = dead
 	m.mu.Unlock()
+
 	if !same {
 		m.cfg.Driver.Changed()
 	}
+}
+
+// observe pings the underlay address of each gateway, and records the results.
+//
+// A host that has never replied may be behind a firewall that drops pings, so gossip decides whether it has failed. Until
+// gossip knows, the host is also probed at its control port.
+func (m *Gateways) observe(ctx context.Context, watch map[cluster.HostID]netip.Addr) error {
+	if len(watch) == 0 {
+		return nil
+	}
+
+	input := m.cfg.Driver.PlanInput()
+	isKnownToGossip := func(host cluster.HostID) bool { return !input.GossipPending || input.StateOf(host) == cluster.Alive }
+
+	hosts := slices.Collect(maps.Keys(watch))
+	probes := make([]plan.HostProbe, len(hosts))
+	for i, host := range hosts {
+		probes[i].Echo = kernel.Echo{Src: input.VTEP, Dst: watch[host]}
+		if !m.answered[host] && !isKnownToGossip(host) {
+			probes[i].Port = input.MachineProbe(host, nil).Port
+		}
+	}
+
+	results, err := m.cfg.send(ctx, probes)
+	if err != nil {
+		return err
+	}
+
+	for i, host := range hosts {
+		m.answered[host] = m.answered[host] || results[i].ping
+		isLeftToGossip := !m.answered[host] && isKnownToGossip(host)
+
+		m.health[host] = m.health[host].observe(watch[host], results[i].isMachineUp() || isLeftToGossip)
+	}
+
+	return nil
 }
 
 // dropUnwatched deletes the entries for hosts that are no longer watched.

@@ -6,8 +6,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/notify"
@@ -36,19 +34,13 @@ type hostCheck struct {
 	misses      int  // consecutive probes without an answer
 }
 
-// answers are the results of one plan.HostProbe.
-type answers struct {
-	ping         bool
-	port, tunnel kernel.PortState
-}
-
 func (c *hostCheck) observe(a answers) {
 	c.answersPing = a.ping
 
 	switch {
 	case a.tunnel == kernel.PortClosed:
 		c.misses = missesToLeave
-	case a.ping || a.port != kernel.PortSilent:
+	case a.isMachineUp():
 		c.hasAnswered = true
 		c.misses = 0
 	default:
@@ -132,7 +124,7 @@ func (m *Hosts) due() (checks []*hostCheck, probes []plan.HostProbe) {
 }
 
 func (m *Hosts) probe(ctx context.Context, checks []*hostCheck, probes []plan.HostProbe) {
-	results, err := m.send(ctx, probes)
+	results, err := m.cfg.send(ctx, probes)
 	if ctx.Err() != nil {
 		return
 	}
@@ -148,60 +140,6 @@ func (m *Hosts) probe(ctx context.Context, checks []*hostCheck, probes []plan.Ho
 	}
 
 	m.publish()
-}
-
-// send sends all probes at once. After an error, the packets that were not sent count as unanswered.
-func (m *Hosts) send(ctx context.Context, probes []plan.HostProbe) ([]answers, error) {
-	var echoes []kernel.Echo
-	var ports []kernel.PortProbe
-
-	for _, p := range probes {
-		if p.Echo.Dst.IsValid() {
-			echoes = append(echoes, p.Echo)
-		}
-
-		for _, port := range []kernel.PortProbe{p.Port, p.Tunnel} {
-			if port.Dst.IsValid() {
-				ports = append(ports, port)
-			}
-		}
-	}
-
-	var group errgroup.Group
-	var replies map[kernel.Echo]bool
-	var states map[kernel.PortProbe]kernel.PortState
-
-	ctx, cancel := context.WithTimeout(ctx, m.cfg.timeout())
-	defer cancel()
-
-	group.Go(func() error {
-		results, err := m.cfg.Kernel.Ping(ctx, echoes)
-		replies = byProbe(echoes, results)
-		return err
-	})
-	group.Go(func() error {
-		results, err := m.cfg.Kernel.ProbePorts(ctx, ports)
-		states = byProbe(ports, results)
-		return err
-	})
-
-	err := group.Wait()
-
-	out := make([]answers, len(probes))
-	for i, p := range probes {
-		out[i] = answers{ping: replies[p.Echo], port: states[p.Port], tunnel: states[p.Tunnel]}
-	}
-
-	return out, err
-}
-
-func byProbe[P comparable, R any](probes []P, results []R) map[P]R {
-	out := make(map[P]R, len(results))
-	for i, r := range results {
-		out[probes[i]] = r
-	}
-
-	return out
 }
 
 // publish updates the result of Forwarding. A host that has never answered counts as failed after its first probe,

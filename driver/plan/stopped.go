@@ -51,16 +51,16 @@ func (input Input) HostProbes(segments []*Segment) map[HostCheck]HostProbe {
 		}
 
 		if len(shared) > 0 {
-			out[HostCheck{Host: host}] = input.machineProbe(host, shared)
+			out[HostCheck{Host: host}] = input.MachineProbe(host, shared)
 		}
 	}
 
 	return out
 }
 
-// machineProbe returns the probe that tests whether a host still runs. It cannot address the containers themselves,
+// MachineProbe returns the probe that tests whether a host still runs. It cannot address the containers themselves,
 // because this host has no address in most networks, and a network policy may deny the packets.
-func (input Input) machineProbe(host cluster.HostID, shared []*Segment) (p HostProbe) {
+func (input Input) MachineProbe(host cluster.HostID, shared []*Segment) (p HostProbe) {
 	vtep := input.VtepOf(host)
 
 	var src netip.Addr
