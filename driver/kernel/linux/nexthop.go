@@ -88,6 +88,9 @@ func (k *Kernel) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error)
 	return out, nil
 }
 
+// minEchoWait is how long a host may take to reply if this process has used up the time before it sent the request.
+const minEchoWait = 50 * time.Millisecond
+
 // ping sends the echo requests at the given indexes of echoes, and records the replies in answered.
 func (k *Kernel) ping(ctx context.Context, echoes []kernel.Echo, indexes []int, answered []bool) error {
 	var requests []echo.Request
@@ -100,11 +103,17 @@ func (k *Kernel) ping(ctx context.Context, echoes []kernel.Echo, indexes []int, 
 		return err
 	}
 	defer session.Close()
-	defer context.AfterFunc(ctx, func() { _ = session.Close() })()
+
+	// At the deadline, the exchange ends by itself. Closing the socket then would discard the replies that are still unread.
+	defer context.AfterFunc(ctx, func() {
+		if errors.Is(ctx.Err(), context.Canceled) {
+			_ = session.Close()
+		}
+	})()
 
 	wait := timeout
 	if deadline, ok := ctx.Deadline(); ok {
-		wait = time.Until(deadline)
+		wait = max(time.Until(deadline), minEchoWait)
 	}
 
 	session.Exchange(0, len(requests), wait)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -17,6 +18,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
+	"github.com/isthmus-net/isthmus/internal/sandbox/echo"
 )
 
 // peer is a routing host that has its own address inside its address block.
@@ -159,6 +161,41 @@ func TestLinuxPingMany(t *testing.T) {
 	answers, err := a.k.Ping(ctx, echoes)
 	if lost := slices.Index(answers, false); err != nil || lost >= 0 {
 		t.Errorf("no answer of %v, %v", echoes[max(lost, 0)].Dst, err)
+	}
+}
+
+// TestLinuxPingWhileStalled uses an expired deadline, as a process does that had no CPU time.
+func TestLinuxPingWhileStalled(t *testing.T) {
+	t.Parallel()
+
+	a := newSpace(t)
+	a.sh("ip link set lo up")
+	k := a.open()
+
+	ns, err := os.Open(a.path())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer ns.Close()
+
+	// The kernel answers requests to its own addresses before the call that sends them returns.
+	for _, own := range []netip.Addr{addr("127.0.0.1"), addr("::1")} {
+		session, err := echo.Open(int(ns.Fd()), []echo.Request{{Dst: own}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer session.Close()
+
+		if session.Exchange(0, 1, -time.Second) != 0 {
+			t.Errorf("the unread reply from %s counts as lost", own)
+		}
+
+		ctx, cancel := context.WithDeadline(t.Context(), time.Time{})
+		defer cancel()
+
+		if answers, err := k.Ping(ctx, []kernel.Echo{{Dst: own}}); err != nil || !answers[0] {
+			t.Errorf("a late request to %s counts as lost (error: %v)", own, err)
+		}
 	}
 }
 

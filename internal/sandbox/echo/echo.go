@@ -131,9 +131,28 @@ func (s *Session) Exchange(first, end int, wait time.Duration) (unanswered int) 
 		}
 	}
 
+	unanswered = s.receive(unanswered, end, wait)
+
+	// Replies count even if this process was too busy to read them in time. Otherwise, an overloaded host would consider
+	// healthy hosts failed.
+	for late := 0; late < maxLateReads && unanswered > 0 && s.hasUnread(); late++ {
+		unanswered = s.receive(unanswered, end, lateReadTime)
+	}
+
+	return unanswered
+}
+
+// These limits end an exchange even while the replies for another program keep arriving.
+const (
+	maxLateReads = 20
+	lateReadTime = 5 * time.Millisecond
+)
+
+// receive reads replies to the requests before end for the duration wait, and returns how many remain unanswered.
+func (s *Session) receive(unanswered, end int, wait time.Duration) int {
+	buffer := make([]byte, 1<<16)
 	_ = s.conn.SetReadDeadline(time.Now().Add(wait)) // fails only on a closed socket
 
-	buffer := make([]byte, 1<<16)
 	for unanswered > 0 {
 		n, from, err := s.conn.ReadFromIP(buffer)
 		if errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, net.ErrClosed) {
@@ -147,6 +166,19 @@ func (s *Session) Exchange(first, end int, wait time.Duration) (unanswered int) 
 	}
 
 	return unanswered
+}
+
+// hasUnread reports whether the socket's queue contains a packet.
+func (s *Session) hasUnread() bool {
+	raw, err := s.conn.SyscallConn()
+	if err != nil {
+		return false
+	}
+
+	var size int
+	_ = raw.Control(func(fd uintptr) { size, _ = unix.IoctlGetInt(int(fd), unix.SIOCINQ) }) // After an error, size is 0.
+
+	return size > 0
 }
 
 // send ignores errors, so a request that cannot be sent counts as lost.
