@@ -318,9 +318,9 @@ func TestHostFiles(t *testing.T) {
 		docker(t, h, append([]string{"plugin", "set", driverName}, settings...)...)
 		docker(t, h, "plugin", "enable", driverName)
 	}
-	// An upgrade resets the mount to its default source.
+	// A host that gets its key from the mount loses it in an upgrade, which resets the mount to its default source.
 	t.Run("key", func(t *testing.T) {
-		set(t, "key.source=/dev/null")
+		set(t, "KEY_FILE=", "key.source=/dev/null")
 		s.awaitMembers(t, 2, h)
 		if err := runProblemRemedy(t.Context(), h, "status", problem.KeyKept, "docker plugin disable", ""); err != nil {
 			t.Fatal(err)
