@@ -23,8 +23,8 @@ var deletions = []struct {
 	limit          time.Duration
 	remove, exists string
 }{
-	{"VXLAN device", repairLimit, "ip link delete $(ip -o link show type vxlan | cut -d: -f2)", "ip link show up type vxlan | grep is-v"},
-	{"route", repairLimit, "ip route delete $(ip route show root 10.64.0.0/16 | grep -o '.* via' | cut -d' ' -f1)", "ip route show root 10.64.0.0/16 | grep via"},
+	{"VXLAN device", repairLimit, "ip link delete is-v4096", "ip link show up type vxlan | grep is-v4096"}, // of the first network
+	{"route", repairLimit, "block=$(ip route show root 10.64.0.0/16 | grep -m1 via | cut -d' ' -f1); ip route delete $block", "ip route show $block | grep via"},
 	{"nftables table", repairLimit, "nft delete table inet isthmus", "nft list table inet isthmus"},
 	{"rule in Docker's FORWARD chain", repairLimit, "iptables -F FORWARD", "iptables -S FORWARD | grep isthmus"},
 	{"container interface", interfaceLimit, inContainer + "ip link delete eth0", inContainer + "ip address show up | grep 10.61."},
