@@ -24,8 +24,8 @@ func cacheDir() string {
 	return "/var/cache/isthmus-lab"
 }
 
-// Cached returns a directory in the cache, and calls fill to create it if it is missing. Only one process runs fill at
-// a time. If fill fails, its partial result is removed.
+// Cached returns a directory in the cache, and calls fill to create it if it is missing. Only one process fills each
+// directory. If fill fails, its partial result is removed.
 func Cached(name string, fill func(dir string) error) (string, error) {
 	dir := filepath.Join(cacheDir(), name)
 	if _, err := os.Stat(dir); err == nil {
@@ -34,7 +34,7 @@ func Cached(name string, fill func(dir string) error) (string, error) {
 	if err := os.MkdirAll(cacheDir(), 0o755); err != nil {
 		return "", fmt.Errorf("create tree %s: %w", name, err)
 	}
-	f, err := os.OpenFile(filepath.Join(cacheDir(), "lock"), os.O_CREATE|os.O_RDWR, 0o600)
+	f, err := os.OpenFile(dir+".lock", os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
 		return "", fmt.Errorf("create tree %s: %w", name, err)
 	}
