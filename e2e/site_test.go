@@ -439,12 +439,21 @@ func eventually(t *testing.T, within time.Duration, check func() error) time.Dur
 	return time.Since(started)
 }
 
-// retry calls check until it succeeds. On timeout, it returns the last error.
+// retry calls check until it succeeds. On timeout, it returns the last error. Most checks start processes, which
+// take CPU time from the hosts, so the interval grows during a long wait.
 func retry(within, every time.Duration, check func() error) error {
-	for started := time.Now(); ; time.Sleep(every) {
-		if err := check(); err == nil || time.Since(started) > timeoutFor(within) {
+	started := time.Now()
+
+	for {
+		err := check()
+
+		waited := time.Since(started)
+		if err == nil || waited > timeoutFor(within) {
 			return err
 		}
+
+		backoff := min(waited/8, time.Second)
+		time.Sleep(max(every, backoff))
 	}
 }
 
