@@ -158,3 +158,13 @@ func TestArchive(t *testing.T) {
 		t.Errorf("archive holds %q, want %q", got, want)
 	}
 }
+
+func TestSeedsReachMachine(t *testing.T) {
+	t.Setenv("ISTHMUS_SEED", "7")
+	t.Setenv("RAPID_SEED", "8")
+
+	command := strings.Join(Suite{}.command("./tests"), " ")
+	if !strings.HasPrefix(command, "env ISTHMUS_SEED=7 RAPID_SEED=8 ./tests ") {
+		t.Errorf("the command is %s", command)
+	}
+}

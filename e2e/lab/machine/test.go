@@ -80,14 +80,25 @@ func (s Suite) fill(ctx context.Context, arch architecture, dir string) (names [
 			return nil, nil, err
 		}
 		names = append(names, p.ImportPath)
-		jobs = append(jobs, Job{Dir: p.dir(), Args: []string{"./" + binary, "-test.v=test2json", "-test.paniconexit0",
-			"-test.short", "-test.run=" + s.Run, "-test.timeout=" + s.Limit.String()}})
+		jobs = append(jobs, Job{Dir: p.dir(), Args: s.command("./" + binary)})
 	}
 
 	if err := copyManual(list[0].Module.Dir, dir); err != nil {
 		return nil, nil, err
 	}
 	return names, jobs, copyIfThere(s.Plugin, filepath.Join(dir, "build/plugin"))
+}
+
+// command returns the command that runs a test binary in the machine, with the random seeds of this process.
+func (s Suite) command(binary string) []string {
+	args := []string{"env"}
+	for _, name := range []string{"ISTHMUS_SEED", "RAPID_SEED"} {
+		if value := os.Getenv(name); value != "" {
+			args = append(args, name+"="+value)
+		}
+	}
+
+	return append(args, binary, "-test.v=test2json", "-test.paniconexit0", "-test.short", "-test.run="+s.Run, "-test.timeout="+s.Limit.String())
 }
 
 // copyManual copies the README and the manual, whose commands tests run.
