@@ -94,7 +94,7 @@ func agree(t *testing.T, plan func(*rapid.T, string, []kernel.Kind) kernel.State
 			t.Fatal(err)
 		}
 		for range rapid.IntRange(1, 3).Draw(t, "plans") {
-			want := kerneltest.DrawState(t, "want", supported)
+			want := plan(t, "want", supported)
 			do(kernel.Diff(agree("the start"), want, kernel.Options{}))
 			keys := slices.SortedFunc(maps.Keys(want), kernel.CompareKeys)
 			for _, key := range keys {

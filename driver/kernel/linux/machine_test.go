@@ -4,6 +4,7 @@ package linux_test
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"strings"
 	"testing"
@@ -82,5 +83,35 @@ func TestMachineSharedVLAN(t *testing.T) {
 				t.Errorf("these interfaces are left:\n%s", links)
 			}
 		})
+	}
+}
+
+// TestMachineVLANWithOwnChild checks that an interface of isthmus neither keeps its VLAN interface, nor hides a
+// third-party interface next to it.
+func TestMachineVLANWithOwnChild(t *testing.T) {
+	vlan := kernel.Link{Name: "lan0.50", Kind: kernel.VLAN, Parent: "lan0", VID: 50}
+
+	for _, kind := range []kernel.Kind{kernel.Macvlan, kernel.IPvlan} {
+		for _, isShared := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s/shared=%t", kind, isShared), func(t *testing.T) {
+				s := newSpace(t)
+				s.sh("ip link add lan0 up type dummy")
+				k := s.open()
+
+				apply(t, k, stateOf(vlan, kernel.Link{Name: "is-p1", Kind: kind, Parent: vlan.Name}))
+				if isShared {
+					s.sh("ip link add m0 link lan0.50 netns %s type %s", newSpace(t).path(), kind)
+				}
+
+				if err := k.Do(t.Context(), []kernel.Op{{Action: kernel.Remove, Object: vlan}}); err != nil {
+					t.Fatal(err)
+				}
+
+				links := s.sh("ip link")
+				if strings.Contains(links, vlan.Name) != isShared || strings.Contains(links, kernel.Prefix) {
+					t.Errorf("these interfaces are left:\n%s", links)
+				}
+			})
+		}
 	}
 }

@@ -26,6 +26,10 @@ func (k *Kernel) removeVLAN(ctx context.Context, name string) error {
 		return err
 	}
 
+	if err := k.removeOwnChildren(ctx, vlan); err != nil {
+		return fmt.Errorf("delete child interfaces: %w", err)
+	}
+
 	user, err := k.otherUser(ctx, vlan)
 	if err != nil {
 		return fmt.Errorf("check whether the interface is in use: %w", err)
@@ -42,6 +46,29 @@ func (k *Kernel) removeVLAN(ctx context.Context, name string) error {
 	}
 
 	k.log.WithFields(logrus.Fields{"interface": name, "user": user}).Info("kept a VLAN interface that is still in use; isthmus no longer manages it")
+	return nil
+}
+
+// removeOwnChildren deletes our macvlan and ipvlan interfaces of parent in the host's network namespace. The kernel
+// would delete them with the parent, but hasChildren cannot distinguish them from third-party interfaces.
+func (k *Kernel) removeOwnChildren(ctx context.Context, parent netlink.Link) error {
+	links, err := k.listLinks(ctx)
+	if err != nil {
+		return err
+	}
+
+	for _, l := range links {
+		kind := kernel.Kind(l.Type())
+		isChild := (kind == kernel.Macvlan || kind == kernel.IPvlan) && lowerIndex(l) == parent.Attrs().Index
+		if !isChild || !isOurs(l, nil) {
+			continue
+		}
+
+		if err := k.removeLink(l.Attrs().Name); err != nil {
+			return err
+		}
+	}
+
 	return nil
 }
 
