@@ -121,7 +121,11 @@ func TestHostLinkUpgrade(t *testing.T) {
 	l.host.sh("ip neigh replace 10.9.0.2 lladdr %s dev u0", mac(0x02))
 	l.machine.sh("for a in 1 9; do ip neigh replace 10.9.0.$a lladdr %s dev u0 nud reachable; done", hostLinkMAC)
 	await(t, "the machine bypasses the firewall", func() error { return l.machine.reach("10.9.0.1:7000", time.Second) })
-	identity := func() string { return l.host.sh("ip -o link show is-h1; ip -o address show is-h1") }
+
+	// The kernel sets the operational state of a new interface asynchronously, so the comparison omits it.
+	identity := func() string {
+		return l.host.sh("ip -o link show is-h1 | sed 's/ state [A-Z]*//'; ip -o address show is-h1")
+	}
 	before := identity()
 
 	apply(t, l.kernel, l.guarded)
