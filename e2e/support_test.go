@@ -376,9 +376,15 @@ var randomMAC = regexp.MustCompile(`\b[0-9a-f][26ae](:[0-9a-f]{2}){5}\b`)
 //   - veth pairs, whose link-local addresses appear late
 //   - the raw table, which engine 28 and later leave behind
 //   - the MAC of docker0, which is random at each boot
+//   - further jumps to DOCKER-USER, which Docker inserts if it creates networks concurrently (EnsureJumpRule in
+//     libnetwork/iptables checks, deletes and inserts in separate steps)
 func withoutGateway(lines []string) []string {
 	var kept []string
 	for _, line := range lines {
+		if strings.HasSuffix(line, " DOCKER-USER") && slices.Contains(kept, line) {
+			continue
+		}
+
 		if strings.Contains(line, " docker0 ") {
 			line = randomMAC.ReplaceAllString(line, "drawn")
 		}
