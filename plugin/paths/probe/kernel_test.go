@@ -242,6 +242,13 @@ func TestOverlay(t *testing.T) {
 			if arrived, err := segments(); !arrived || err != nil {
 				t.Errorf("long segments arrive: %t, %v", arrived, err)
 			}
+
+			// The socket of the receiver is still bound to the device, as it is when a network is removed.
+			s.Far.Sh("ip link set vxlan down; ip link set vxlan up")
+			if arrived, err := segments(); !arrived || err != nil {
+				t.Errorf("after the device was down, long segments arrive: %t, %v", arrived, err)
+			}
+
 			for i, fault := range []string{"meta length > 1400 drop", "meta length > 1000 @th,640,32 set 7"} {
 				s.Router.Sh("nft 'add table inet faulty; add chain inet faulty forward { type filter hook forward priority 0; }; add rule inet faulty forward udp dport %d %s'", port, fault)
 				if arrived, err := segments(); arrived || err != nil {

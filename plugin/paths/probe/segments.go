@@ -162,6 +162,9 @@ func (pr *Prober) awaitSegments(link int, nonce [8]byte, answer func(got uint16)
 		defer bindPacket(pr.offload, idleType, link)
 		for b, left := make([]byte, maxGSOPacket), -1; left != 0; {
 			packet, csumPending, err := readSegment(pr.offload, b)
+			if errors.Is(err, unix.ENETDOWN) {
+				continue // The kernel reports this error once if the device of an earlier probe has gone down.
+			}
 			if err != nil {
 				return
 			}
