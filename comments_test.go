@@ -15,7 +15,7 @@ import (
 // externalNames are identifiers of other projects that comments may mention.
 var externalNames = []string{
 	"AppArmor", "BuildKit", "BusyBox", "GitHub", "JavaScript", "TypeScript", "eBGP", "iBGP", "ConntrackDeleteFilters", "DefaultTimeoutStopSec", "EnvironmentFile", "EtherTypes", "LinkModify",
-	"ResolveName", "SetStopped", "allocateNetwork", "assignAddressVersion", "exprsFromBytes", "failedRemote", "ipamAllocate", "requestPoolHelper", "serveDNS",
+	"EnsureJumpRule", "ResolveName", "SetStopped", "allocateNetwork", "assignAddressVersion", "exprsFromBytes", "failedRemote", "ipamAllocate", "requestPoolHelper", "serveDNS",
 }
 
 var (
