@@ -216,6 +216,26 @@ func (k *Keeper) MarkIdle(key Key) {
 		h.releaseAt = h.idleSince.Add(20 * k.cfg.Linger)
 	}
 	k.replace(key, &h)
+
+	k.pruneReplaced(key.Group, h.ClientID)
+}
+
+// pruneReplaced deletes the unused leases of a client that uses another address. A server keeps one address per client,
+// so a request for an old address after a restart would end the current lease. Such a request may have been sent
+// already, so the current lease is confirmed again. The caller must hold k.writing.
+func (k *Keeper) pruneReplaced(group string, id []byte) {
+	for _, s := range k.Status() {
+		if s.Key.Group != group || s.Idle || !bytes.Equal(s.Lease.ClientID, id) {
+			continue
+		}
+
+		k.prune(s.Key, id)
+
+		current, _ := k.get(s.Key)
+		current.confirmed = false
+		current.next = time.Time{}
+		k.replace(s.Key, &current)
+	}
 }
 
 // Release returns a lease to its server and deletes it. Releasing an unknown lease is not an error.

@@ -773,6 +773,34 @@ func TestKeeperAdditionalAddress(t *testing.T) {
 	})
 }
 
+// The host obtains a new additional address while it still uses the refused one. If it requested the old address after
+// a restart, the server would end the lease of the new address.
+func TestKeeperReplacedAddress(t *testing.T) {
+	const confirm = "REQUEST from 02:00:00:00:00:32, wants 192.0.2.12, called host"
+
+	for _, interrupted := range []bool{false, true} {
+		withKeeper(t, func(k *keeperFixture) {
+			old := k.get("host")
+			k.do(func() { k.given[string(dhcp.Identity("host"))] = addr("192.0.2.12") })
+			k.get("host")
+
+			if interrupted {
+				k.restart(0)
+			}
+			synctest.Wait()
+			k.takeLog()
+
+			k.MarkIdle(old)
+			time.Sleep(time.Minute)
+			k.wantReceived(confirm)
+
+			k.restart(0)
+			k.wantReceived(confirm)
+			k.wantStatus(false, "")
+		})
+	}
+}
+
 func TestNameOfHostIsNotSent(t *testing.T) {
 	for name, sent := range map[string]string{"nas": "isthmus-nas", "NAS": "isthmus-nas", "nas.lan": "isthmus-nas", "nas2": "nas2"} {
 		withKeeper(t, func(k *keeperFixture) {
