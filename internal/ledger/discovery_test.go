@@ -104,11 +104,18 @@ func TestManyHostsAtOnce(t *testing.T) {
 			})
 		}
 		wg.Wait()
+		if ctx.Err() != nil {
+			t.Fatal("the proposal of at least one host did not succeed in time")
+		}
+
 		var sent uint64
 		for _, n := range nodes {
-			if sent += n.cfg.Transport.Traffic().Sent; !n.Fresh() || n.ID() != nodes[0].ID() {
+			n.await("it is fresh", n.Fresh) // Propose waits only briefly for the local copy.
+			if n.ID() != nodes[0].ID() {
 				t.Fatalf("%s is in cluster %q, host1 in %q: %s", n.name, n.ID(), nodes[0].ID(), n.Status().Error)
 			}
+
+			sent += n.cfg.Transport.Traffic().Sent
 		}
 		t.Logf("%d hosts joined after %v, and sent %d MB", count, time.Since(began), sent>>20)
 	})
