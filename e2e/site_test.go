@@ -173,18 +173,11 @@ func (s *site) createNetwork(t *testing.T, name string, args []string, hosts ...
 }
 
 // mayRetry reports whether creating the first network merely exceeded the timeout of a call. That network bootstraps
-// the cluster. In an emulated machine, where tests run with -short, it also waits for kernel modules to load, and
-// a host that has just joined can be too slow to report its release.
+// the cluster. In an emulated machine, where tests run with -short, it also waits for kernel modules to load.
 func mayRetry(err error) bool {
-	texts := []string{
-		"networks and address blocks must wait until",
-		"networks and blocks wait until", // releases up to 0.4.0
-	}
-	if testing.Short() {
-		texts = append(texts, "timed out", "does not respond and may run an earlier release")
-	}
-
-	return slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(err.Error(), text) })
+	return strings.Contains(err.Error(), "networks and address blocks must wait until") ||
+		strings.Contains(err.Error(), "networks and blocks wait until") || // releases up to 0.4.0
+		testing.Short() && strings.Contains(err.Error(), "timed out")
 }
 
 func createNetwork(ctx context.Context, h *lab.Host, name string, args ...string) (string, error) {

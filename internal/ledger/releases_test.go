@@ -22,6 +22,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/recovery"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
+	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // startRelease starts the host as a release that supports log versions up to version.
@@ -83,7 +84,7 @@ func TestCommandsOfALaterRelease(t *testing.T) {
 			t.Errorf("is version 2 understood? %v", err)
 		}
 		nodes[2].kill()
-		refused(nodes[1], ofVersion(2, attach(pool)), "host3 does not respond and may run an earlier release; start it, or remove it with `isthmus node rm host3`")
+		refused(nodes[1], ofVersion(2, attach(pool)), "try again when it responds; only if it is permanently gone, run `isthmus node rm host3`")
 		nodes[2].startRelease(2, join).fresh()
 		for _, n := range nodes {
 			n.must(ofVersion(2, attach(pool)))
@@ -98,6 +99,39 @@ func TestCommandsOfALaterRelease(t *testing.T) {
 		nodes[0].must(grant(pool))
 		nodes[2].kill()
 		nodes[2].startRelease(2, join).fresh().must(grant(pool))
+	})
+}
+
+// A member reports its version even if its stored address drops packets and its current address responds slowly.
+func TestVersionOfSlowMember(t *testing.T) {
+	if race.Enabled {
+		t.Skip("the test needs virtual time")
+	}
+
+	simulate(t, func(t *testing.T) {
+		nodes, join := hosts(t, 2)
+		proposer, member := nodes[0], nodes[1]
+
+		links := newNetwork()
+		defer links.close()
+		links.join(proposer)
+
+		proposer.startRelease(2, join)
+		member.startRelease(2, join).fresh()
+		proposer.must(attach(pool))
+
+		links.cut(proposer, member)
+		if err := proposer.CheckVersion(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "timed out") {
+			t.Errorf("check the version of an unreachable member: %v", err)
+		}
+
+		slow, _ := proxy(t, member.addr, 2*rpc.Timeout)
+		defer proposer.kill() // The proxy waits until its connections are closed.
+		proposer.UpdateAddresses(map[cluster.HostID]netip.AddrPort{member.id(): netip.MustParseAddrPort(slow)})
+
+		if _, err := proposer.Propose(t.Context(), ofVersion(2, attach(pool))); err != nil {
+			t.Error(err)
+		}
 	})
 }
 

@@ -1,13 +1,10 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -116,13 +113,16 @@ func (c *Client) awaitCopy(ctx context.Context, index uint64) {
 
 // propose sends a command in this host's session and returns its result.
 func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command) (cluster.Result, error) {
+	// The check precedes the lock, so that an unresponsive member does not delay other commands.
+	if err := c.CheckMembers(ctx, cmd.Version); err != nil {
+		return cluster.Result{}, err
+	}
+
 	if err := c.lockRequests(ctx); err != nil {
 		return cluster.Result{}, err
 	}
 	defer c.unlockRequests()
-	if err := c.CheckMembers(ctx, cmd.Version); err != nil {
-		return cluster.Result{}, err
-	}
+
 	if cmd.Grant != nil || cmd.GrantExact != nil {
 		// A block can be used only once its lease is in the local copy. If the copy is not being updated, each retry
 		// would lease yet another block.
@@ -344,45 +344,3 @@ func (u *Unreachable) Error() string {
 }
 
 func (u *Unreachable) Unwrap() error { return u.Cause }
-
-// CheckMembers rejects a command of the given version if any member does not support it. Only the first command of a
-// version needs this check, because afterwards no leader serves hosts of an earlier version. The proposer performs the
-// check, because the leader may itself run an earlier release.
-func (c *Client) CheckMembers(ctx context.Context, version uint64) error {
-	state := c.Cache.State()
-	if version <= max(1, state.Version) {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, rpc.Timeout)
-	defer cancel()
-	members := c.Peers.Members(state)
-	names := slices.SortedFunc(maps.Keys(members), func(a, b cluster.HostID) int {
-		return cmp.Compare(state.HostName(a), state.HostName(b))
-	})
-	why := make([]*cluster.Refusal, len(names))
-	var asking sync.WaitGroup
-	for i, host := range names {
-		asking.Go(func() {
-			name := state.HostName(host)
-			why[i] = cluster.Refuse(cluster.Invalid, "%s does not respond and may run an earlier release; start it, or remove it with `isthmus node rm %s`", name, name)
-			for _, at := range members[host] {
-				switch info, err := rpc.Info.Call(ctx, c.Peers.Client, at, rpc.InfoRequest{}); {
-				case err != nil || info.Host != host:
-				case max(1, info.Version) < version:
-					why[i] = cluster.Refuse(cluster.Invalid, rules.EarlierRelease, name)
-					return
-				default:
-					why[i] = nil
-					return
-				}
-			}
-		})
-	}
-	asking.Wait()
-	for _, refusal := range why {
-		if refusal != nil {
-			return refusal
-		}
-	}
-	return nil
-}
