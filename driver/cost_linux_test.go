@@ -99,7 +99,7 @@ func TestNotificationsSuffice(t *testing.T) {
 				what := s.randomChange(random)
 
 				var ops []kernel.Op
-				for end := time.Now().Add(15 * time.Second); time.Now().Before(end); time.Sleep(5 * time.Millisecond) { // polling interval
+				for end := repairDeadline(); time.Now().Before(end); time.Sleep(5 * time.Millisecond) { // polling interval
 					have, err := s.driverKernel.Dump(anyContext)
 					s.ok(err)
 

@@ -64,10 +64,20 @@ func (s *netnsLab) cable(vlan, routed bool) {
 	}
 }
 
+// repairDeadline returns when to stop waiting for the driver. An emulated machine, where tests run with -short, needs
+// several seconds just to list the entries of a large network.
+func repairDeadline() time.Time {
+	if testing.Short() {
+		return time.Now().Add(90 * time.Second)
+	}
+
+	return time.Now().Add(15 * time.Second)
+}
+
 // until repeats a command until it succeeds.
 func (s *netnsLab) until(what, command string) {
 	s.t.Helper()
-	for end := time.Now().Add(15 * time.Second); ; time.Sleep(20 * time.Millisecond) { // polling interval
+	for end := repairDeadline(); ; time.Sleep(20 * time.Millisecond) { // polling interval
 		out, err := s.try(command)
 		if err == nil {
 			return
