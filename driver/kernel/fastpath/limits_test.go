@@ -17,9 +17,12 @@ func awaitFastSend(t *testing.T, c net.Conn, h *host) {
 	t.Helper()
 	before, _ := h.programs.PacketCounts()
 	lantest.Await(t, "the connection takes the fast path", func() error {
-		if err := roundTripWithin(c, 100, 5*time.Second); err != nil {
-			t.Fatal(err)
+		for range 100 { // The programs sample one in 16 packets, and forget a flow whose samples are too far apart.
+			if err := roundTripWithin(c, 100, 5*time.Second); err != nil {
+				t.Fatal(err)
+			}
 		}
+
 		if now, _ := h.programs.PacketCounts(); now == before {
 			return fmt.Errorf("the count remains %d", now)
 		}
