@@ -404,6 +404,32 @@ func TestIPvlanModeIsRechecked(t *testing.T) {
 	})
 }
 
+// TestParentIsFreedAtOnce checks that a container that has stopped since the last sandbox scan does not block its parent.
+func TestParentIsFreedAtOnce(t *testing.T) {
+	for _, isNewNetwork := range []bool{false, true} {
+		h := startHost(t)
+		h.lan("mode=ipvlan")
+
+		h.kernel.SetDevice(nic("eth1", func(d *kernel.Device) {
+			d.Children = []kernel.Child{{Name: "eth0", Kind: kernel.Macvlan, Mode: "bridge", Sandbox: "/s/theirs"}}
+		}))
+
+		slow := fastIntervals
+		slow.SandboxScan = time.Hour
+		h.restart(slow)
+		h.await("the conflict is reported", func() bool { return strings.Contains(fmt.Sprint(h.Status()), "in use for macvlan") })
+
+		h.kernel.SetDevice(nic("eth1"))
+
+		if isNewNetwork {
+			h.ok(h.create("second", []string{"10.2.0.0/16"}, "mode=ipvlan", "parent=eth1"))
+			h.await("the conflict has ended", func() bool { return !strings.Contains(fmt.Sprint(h.Status()), "in use for macvlan") })
+		}
+
+		h.ok(h.endpoint("web", "lan", "10.1.0.2/16"))
+	}
+}
+
 // TestHostThatDropsPings checks that a host whose firewall drops pings to the host itself is still considered
 // reachable, because it may forward packets to its containers. It is unreachable only if its containers do not reply
 // either.

@@ -51,6 +51,7 @@ type inventory struct {
 	resetting bool            // orphans are ignored; see reset
 	links     []kernel.Device
 	children  sandboxChildren
+	expired   time.Time // children that were scanned before this time are outdated
 
 	schedule scanSchedule
 }
@@ -172,11 +173,23 @@ type sandboxChildren struct {
 	scanned  time.Time
 }
 
+// expireChildren makes the next refresh scan the sandboxes, so that a container that has stopped no longer blocks its
+// parent.
+func (i *inventory) expireChildren() {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+
+	i.expired = time.Now()
+}
+
 // refreshLinks lists this host's interfaces if the host has any network. Cached data about sandboxes is used if it is
 // younger than age. Stale data never applies to a recreated interface, because that interface has a new index.
 func (i *inventory) refreshLinks(ctx context.Context, age time.Duration) error {
 	i.mu.Lock()
 	needed, cached := slices.ContainsFunc(i.orphans, plan.FoundInterface.InLAN), i.children
+	if cached.scanned.Before(i.expired) {
+		age = 0
+	}
 	i.mu.Unlock()
 	var links []kernel.Device
 	var err error

@@ -78,7 +78,10 @@ func (d *Driver) checkParent(ctx context.Context, n intent.Network) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	_ = d.loop.Sync(ctx, n.Cluster) // The parent may have just appeared. If not, check returns the more useful error.
+	// The parent may have just appeared or become free. If not, check returns the more useful error.
+	d.inventory.expireChildren()
+	_ = d.loop.Sync(ctx, n.Cluster)
+
 	return problem.Temporary(check())
 }
 

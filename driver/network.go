@@ -176,6 +176,7 @@ func (d *Driver) site(ctx context.Context, n intent.Network) (plan.CheckInput, e
 	s := plan.CheckInput{Input: d.planInput(), Networks: d.store.Intent().Merged(), Supports: d.linkSupport(ctx)}
 	var err error
 	if intent.KindOf(n.Options.Mode) == intent.LAN {
+		d.inventory.expireChildren() // The first reconcile of the network must agree with this check.
 		s.Links, _, err = d.inventory.linksWithChildren(ctx, sandboxChildren{}, 0)
 	} else {
 		s.Links, err = d.cfg.Kernel.Links(ctx)
