@@ -109,7 +109,7 @@ func awaitBulkTransfer(t *testing.T, from, to *box, wantFast bool) {
 
 	eventually(t, 10*time.Second, func() error {
 		before := fastPackets()
-		from.must(t, "box", "tcp", to.ip4, "--size", "1000000")
+		from.must(t, "box", "tcp", to.ip4, "--size", "1000000", "--timeout", "1m")
 
 		for i, after := range fastPackets() {
 			if isFast := after > before[i]; isFast != wantFast {

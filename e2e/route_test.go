@@ -617,6 +617,17 @@ func (r *routes) readdressed(t *testing.T) {
 			r.reach(t)
 		}
 	}
+
+	// Routes via the former address work until its neighbor entry expires, so the pings do not prove that they are gone.
+	eventually(t, time.Minute, func() error {
+		for _, other := range r.Hosts() {
+			if routes := sh(t, other, "ip -4 route show table all"); strings.Contains(routes, "via 10.99.0.52 ") {
+				return fmt.Errorf("%s still uses the former address:\n%s", other.Name, routes)
+			}
+		}
+
+		return nil
+	})
 }
 
 // upgraded checks that the kernel keeps forwarding during a plugin upgrade.
