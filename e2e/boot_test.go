@@ -107,7 +107,8 @@ func awaitBulkTransfer(t *testing.T, from, to *box, wantFast bool) {
 		return sent
 	}
 
-	eventually(t, 10*time.Second, func() error {
+	// The limit allows a busy host to repeat the self-test of the fast path.
+	eventually(t, 30*time.Second, func() error {
 		before := fastPackets()
 		from.must(t, "box", "tcp", to.ip4, "--size", "1000000", "--timeout", "1m")
 

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
@@ -19,10 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
-// checkRetryInterval is the delay before a failed self-test is repeated. The test may have failed only because the host
-// was busy.
-const checkRetryInterval = 10 * time.Minute
-
 // fastLinks implements the fast path methods of Kernel.
 type fastLinks struct {
 	*access
@@ -30,8 +25,7 @@ type fastLinks struct {
 	programs atomic.Pointer[fastpath.Programs]           // nil until loaded; read without mu, which the self-test can hold for seconds
 
 	mu       sync.Mutex
-	failed   error // result of the latest self-test
-	checked  time.Time
+	selfTest checkSchedule
 	attached map[int]bool                  // indexes of the interfaces with programs; nil until those of an earlier process are cleaned up
 	working  map[string]*netlink.LinkAttrs // the interfaces on which the last call enabled the fast path, by name
 }
@@ -63,16 +57,11 @@ func (f *fastLinks) load(ctx context.Context) error {
 	if f.programs.Load() != nil {
 		return nil
 	}
-	if f.failed != nil && time.Since(f.checked) < checkRetryInterval {
-		return f.failed
-	}
-	err := checkFastPath(ctx, f.log)
-	if ctx.Err() != nil {
-		return ctx.Err() // a canceled test says nothing about the kernel
-	}
-	if f.failed, f.checked = err, time.Now(); err != nil {
+
+	if err := f.selfTest.run(ctx, func() error { return checkFastPath(ctx, f.log) }); err != nil {
 		return err
 	}
+
 	return sandbox.Enter(int(f.ns), func() error {
 		p, err := fastpath.Load(f.log)
 		f.programs.Store(p)

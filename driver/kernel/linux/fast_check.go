@@ -25,6 +25,38 @@ import (
 // loading the programs and kernel modules, which can take seconds on a busy host.
 const checkTimeout = 5 * time.Second
 
+// The delay before a failed self-test is repeated doubles between these limits. The test also fails on a host that is
+// only busy, for example while all of its containers start after a reboot.
+const (
+	minCheckDelay = 10 * time.Second
+	maxCheckDelay = 10 * time.Minute
+)
+
+// checkSchedule limits how often a failed self-test is repeated.
+type checkSchedule struct {
+	failure error
+	checked time.Time
+	delay   time.Duration
+}
+
+// run calls check, or returns the previous failure if the next attempt is not due.
+func (s *checkSchedule) run(ctx context.Context, check func() error) error {
+	if s.failure != nil && time.Since(s.checked) < s.delay {
+		return s.failure
+	}
+
+	err := check()
+	if ctx.Err() != nil {
+		return ctx.Err() // a canceled test says nothing about the kernel
+	}
+
+	s.failure = err
+	s.checked = time.Now()
+	s.delay = min(max(2*s.delay, minCheckDelay), maxCheckDelay)
+
+	return err
+}
+
 // checkFastPath is the fast path self-test. Kernel version numbers are a poor indicator of BPF support, so it sends
 // real packets through the fast path in three temporary network namespaces:
 //
