@@ -49,6 +49,9 @@ func pairWith(t testing.TB, wire func(a, b *host)) (a, b *host) {
 	hosts := make([]*host, 2)
 	for i := range hosts {
 		hosts[i] = &host{Namespace: lantest.NewNamespace(t), container: lantest.NewNamespace(t)}
+
+		// A router resolves no neighbors for forwarded packets while its link-local address is tentative.
+		hosts[i].Sh("echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad")
 	}
 	a, b = hosts[0], hosts[1]
 	wire(a, b)
