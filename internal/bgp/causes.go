@@ -56,7 +56,7 @@ func explainConnectError(p Peer, err string) string {
 		return at + "no answer: the router is down, is behind a firewall, or expects a password or TTL security; check the router's neighbor statement for this host"
 	case strings.Contains(err, "no route to host"), strings.Contains(err, "network is unreachable"):
 		return at + "unreachable: this host has no route to the router, or no device has that address"
-	case strings.Contains(err, "cannot assign requested address"):
+	case strings.Contains(err, "cannot assign requested address") && p.Source.IsValid():
 		return at + "this host does not have the address " + p.Source.String() + "; correct source="
 	}
 	return at + err[strings.LastIndex(err, ": ")+len(": "):]

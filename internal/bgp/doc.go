@@ -24,7 +24,7 @@
 //     combination.
 //   - A wrong password looks the same as a router that is down, because the kernel drops segments with a wrong
 //     signature (RFC 2385).
-//   - A router on an interface is discovered through its router advertisements. This host sends none, so the router
-//     must be configured with this host's link-local address or with a listen range.
+//   - A router on an interface is discovered through its router advertisements, and discovers this host in the same
+//     way. gobgp sends none, so this package does (advertise.go).
 //   - gobgp stores some options in global variables. Only tests run two speakers in one process.
 package bgp

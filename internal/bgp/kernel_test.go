@@ -443,45 +443,81 @@ router bgp 65000
 	}))
 	announce(t, n)
 	eventually(t, "BFD is up with source=", func() bool { return n.session().BFD == "up" })
+	n.stop()
+
+	t.Run("before BGP", testBFDBeforeBGP)
 }
 
-// TestUnnumbered checks a session with a router that is discovered on an interface, in which IPv4 prefixes have IPv6
-// next hops.
+// testBFDBeforeBGP checks that BFD does not wait for the BGP session, which some routers accept only while BFD is up.
+// Only one speaker can listen for BFD, so TestBFD calls this function.
+func testBFDBeforeBGP(t *testing.T) {
+	const at = "10.79.1.1"
+
+	r := newRouter(t, "FRR")
+	r.frrWith(t, "\n", "bfdd")
+	join(t, "rbfdfirst", r.namespace, nil, []string{at + "/24"})
+	r.start(t)
+
+	n := start(t, hostConfig(t, "10.79.1.2", at, func(s *Settings) {
+		*s = Settings{AS: s.AS, RouterID: s.RouterID, Peers: s.Peers, BFD: "on"}
+	}), func(s *Speaker) { s.stuckTimeout = time.Hour })
+	announce(t, n)
+	n.wantProblem(t, "unreachable")
+
+	// The host gets its address late, and the address then changes.
+	for _, host := range []string{"10.79.1.2", "10.79.1.3"} {
+		r.command(t, "vtysh", "--vty_socket", r.dir, "-c", "configure terminal", "-c", "bfd", "-c", "peer "+host)
+		r.command(t, "ip", "-4", "address", "flush", "dev", "rbfdfirst")
+		r.command(t, "ip", "address", "add", host+"/24", "dev", "rbfdfirst")
+
+		eventually(t, "BFD is up with "+host, func() bool {
+			return n.session().BFD == "up" &&
+				strings.Contains(r.command(t, "vtysh", "--vty_socket", r.dir, "-c", "show bfd peer "+host), "Status: up")
+		})
+	}
+}
+
+// TestUnnumbered checks a session in which the router and the host discover each other on an interface, and IPv4
+// prefixes have IPv6 next hops.
 func TestUnnumbered(t *testing.T) {
 	t.Parallel()
 	r := newRouter(t, "FRR")
-	join(t, "rlink", r.namespace, []string{"fd80::2/64"}, []string{"fd80::1/64"})
-	r.frrWith(t, fmt.Sprintf(`
+	link := fmt.Sprint("up", uplinkCount.Add(1))
+	join(t, link, r.namespace, []string{"fd80::2/64"}, []string{"fd80::1/64"})
+	r.frrWith(t, `
 router bgp 65000
  bgp router-id 10.80.0.1
  no bgp ebgp-requires-policy
  no bgp network import-check
- neighbor %[1]s remote-as 65001
- neighbor %[1]s interface host
- neighbor %[1]s capability extended-nexthop
+ neighbor host interface remote-as 65001
  address-family ipv4 unicast
   network 0.0.0.0/0
  exit-address-family
  address-family ipv6 unicast
-  neighbor %[1]s activate
+  neighbor host activate
  exit-address-family
-`, linkLocal(t, "rlink")))
-	r.write(t, "zebra.conf", "interface host\n no ipv6 nd suppress-ra\n ipv6 nd ra-interval 3\n")
-	c := hostConfig(t, "10.80.0.2", "rlink", func(s *Settings) { s.Passwords, s.TTLSecurity = "", "off" })
+`)
+	c := hostConfig(t, "10.80.0.2", link, func(s *Settings) { s.Passwords, s.TTLSecurity = "", "off" })
 	c.Address = addr("fd80::2")
 	n := start(t, c)
 	announce(t, n, Route{prefix("fd32::/64"), addr("fd80::2")}, Route{prefix("10.32.0.0/24"), netip.IPv4Unspecified()})
-	n.wantProblem(t, "find the router on rlink")
+	n.wantProblem(t, "find the router on "+link)
 	r.start(t)
 	r.wantRoutes(t, "fd32::/64 via fd80::2")
-	(&uplink{router: r, host4: linkLocal(t, "rlink"), host6: addr("fd80::2")}).wantBlocks(t, 1, 1)
+	(&uplink{router: r, host4: linkLocal(t, link), host6: addr("fd80::2")}).wantBlocks(t, 1, 1)
 	eventually(t, "the default route is imported", func() bool { return len(n.Status().Imported) == 1 })
-	if hop := n.Status().Imported[0].NextHop; !hop.Is6() || hop.IsLinkLocalUnicast() != (hop.Zone() == "rlink") {
+	if hop := n.Status().Imported[0].NextHop; !hop.Is6() || hop.IsLinkLocalUnicast() != (hop.Zone() == link) {
 		t.Errorf("next hop of the default route: %v", hop)
 	}
-	if got := n.session(); got.Peer != "rlink" || got.Address.Zone() != "rlink" {
+	if got := n.session(); got.Peer != link || got.Address.Zone() != link {
 		t.Errorf("session: %+v", got)
 	}
+
+	// A restarted router has forgotten the address of the host.
+	r.kill(t)
+	n.wantState(t, Connecting)
+	r.start(t)
+	n.wantState(t, Established)
 }
 
 // TestUplinks checks routers on two links. Each knows the host by a different address, and rejects next hops in the

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -89,6 +90,26 @@ func (c Config) restartAnchor() *api.Peer {
 
 // usesBFD reports whether BFD monitors the path to a router. BFD is used only for direct neighbors (RFC 5881).
 func (c Config) usesBFD(p Peer) bool { return c.BFD && p.Multihop == 0 }
+
+// sourceFor returns the local address for the session with a router, or the zero value if the library chooses it.
+//
+// Without a local address, the library starts BFD only after BGP, whereas some routers accept BGP only after BFD. A
+// session with BFD therefore gets the address that the kernel would choose. A listening host is an exception, because
+// the library would refuse connections to its other addresses. Link-local sessions always have a local address.
+func (c Config) sourceFor(p Peer) netip.Addr {
+	if p.Source.IsValid() || !c.usesBFD(p) || c.Listen.IsValid() || p.LinkName() != "" {
+		return p.Source
+	}
+
+	// Connecting a UDP socket sends no packet.
+	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(p.Addr, p.Port)))
+	if err != nil {
+		return netip.Addr{} // The session reports the missing route.
+	}
+	defer conn.Close()
+
+	return conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
+}
 
 // policies builds the import and export policies. The import policy accepts this host's own routes and the received
 // routes that match Config.Import. Received routes are never exported.

@@ -26,8 +26,9 @@ func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) (lo
 		}
 		x.noCarrier = lost
 		overLimit, dead, due := x.overLimit, x.added && (lost || x.expired), !x.added && !lost && !now.Before(x.until)
+		connecting := x.added && x.state == Connecting
 		// A router that restarts gracefully is left alone, since a reset would delete its routes.
-		stuck := x.added && x.state == Connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > s.stuckTimeout
+		stuck := connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > s.stuckTimeout
 		lookUp = lookUp || due || x.state == Established && x.families&ipv6 != 0 && !x.export.ipv6.IsValid()
 		s.sessions.mu.Unlock()
 		switch {
@@ -35,7 +36,7 @@ func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) (lo
 			s.closeOverLimit(ctx, lib, x)
 		case stuck && !dead && now.Before(s.restartEnd):
 			s.resetBackoff(ctx, lib, x)
-		case dead, stuck:
+		case dead, stuck, connecting && x.source != s.config.sourceFor(x.peer):
 			s.reset(ctx, lib, x)
 		case due:
 			s.add(ctx, lib, x)
@@ -98,7 +99,7 @@ func (s *Speaker) readSessions(ctx context.Context, lib *server.BgpServer) error
 		}
 		l := libraryState{established: p.GetState().GetSessionState() == api.PeerState_SESSION_STATE_ESTABLISHED}
 		l.idle = p.GetState().GetSessionState() == api.PeerState_SESSION_STATE_IDLE
-		l.local, _ = netip.ParseAddr(p.GetTransport().GetLocalAddress()) // invalid without a connection
+		l.local, _ = netip.ParseAddr(p.GetTransport().GetLocalAddress()) // may be missing
 		for _, f := range p.GetAfiSafis() {
 			l.received += int(f.GetState().GetAccepted()) // excludes this host's own routes that the router sends back
 		}
@@ -136,10 +137,14 @@ func (s *Speaker) closeOverLimit(ctx context.Context, lib *server.BgpServer, x *
 // add adds a router to the library. If the router has a password that cannot be set, add removes the router again, so
 // that the session never runs unauthenticated.
 func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
+	peer := x.peer
+	peer.Source = s.config.sourceFor(peer)
+
 	s.sessions.mu.Lock()
 	x.added, x.enabled = true, false // must be set before the first event arrives
+	x.source = peer.Source
 	s.sessions.mu.Unlock()
-	err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.neighbor(x.peer)})
+	err := lib.AddPeer(ctx, &api.AddPeerRequest{Peer: s.config.neighbor(peer)})
 	addr := x.peer.Addr
 	if err == nil && x.peer.Interface != "" {
 		addr, err = neighborOn(ctx, lib, x.peer.Interface)

@@ -56,13 +56,16 @@ type session struct {
 	export    export // the router's next hops in the export policy
 	resend    bool   // export changed since the routes were last sent
 	library   libraryState
+
+	source       netip.Addr // the result of Config.sourceFor when the router was added
+	advertisedAt time.Time  // the time of the latest router advertisement
 }
 
 // libraryState is what the library last reported about a session.
 type libraryState struct {
 	established bool
 	idle        bool
-	local       netip.Addr // this host's end of the connection
+	local       netip.Addr // this host's end of the connection, or the address from which the library connects
 	received    int
 	bfd         string
 }

@@ -194,6 +194,7 @@ func (s *Speaker) controlLoop(ctx context.Context, lib *server.BgpServer) error 
 			err = s.enableSessions(ctx, lib)
 		}
 		err = errors.Join(err, s.readSessions(ctx, lib))
+		s.advertise()
 		if !settled {
 			// A router that does not respond within the hold time is considered down, and must not delay the routes
 			// from other routers.

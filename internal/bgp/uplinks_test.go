@@ -122,17 +122,21 @@ func newUplink(t *testing.T, daemon, kind string, n int) *uplink {
 	}
 	ifUnnumbered := func(text string) string { return map[bool]string{true: text}[kind == unnumbered] }
 	if daemon == "FRR" {
+		if kind == unnumbered {
+			host = "host" // FRR 10.3 installs no routes from a neighbor that is configured by its link-local address
+		}
+
 		u.frrWith(t, f("router bgp 650%02[1]d\n bgp router-id 10.82.%[1]d.0\n")+fmt.Sprintf(` no bgp ebgp-requires-policy
  no bgp network import-check
  bgp graceful-restart
- neighbor %[1]s remote-as 65100
-%[2]s address-family ipv4 unicast
+ neighbor %[1]s %[2]s remote-as 65100
+ address-family ipv4 unicast
   neighbor %[1]s activate
 %[3]s exit-address-family
  address-family ipv6 unicast
   neighbor %[1]s activate
 %[4]s exit-address-family
-`, host, ifUnnumbered(" neighbor "+host+" interface host\n neighbor "+host+" capability extended-nexthop\n"), &four, &six))
+`, host, ifUnnumbered("interface"), &four, &six))
 	} else {
 		conf := u.write(t, "bird.conf", f("router id 10.82.%[1]d.0;\ndefine own = 650%02[1]d;\n")+fmt.Sprintf(`log stderr all;
 protocol device { }
