@@ -125,6 +125,12 @@ func TestVersionOfSlowMember(t *testing.T) {
 			t.Errorf("check the version of an unreachable member: %v", err)
 		}
 
+		// The answer of another host at the member's address does not count.
+		proposer.UpdateAddresses(map[cluster.HostID]netip.AddrPort{member.id(): proposer.addr})
+		if err := proposer.CheckVersion(t.Context(), 2); err == nil || !strings.Contains(err.Error(), "host2 does not respond") {
+			t.Errorf("check the version of a member whose address has moved: %v", err)
+		}
+
 		slow, _ := proxy(t, member.addr, 2*rpc.Timeout)
 		defer proposer.kill() // The proxy waits until its connections are closed.
 		proposer.UpdateAddresses(map[cluster.HostID]netip.AddrPort{member.id(): netip.MustParseAddrPort(slow)})
