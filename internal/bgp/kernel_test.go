@@ -358,6 +358,7 @@ func testLifeCycle(t *testing.T, r *router, at, host, host6 string) {
 		t.Errorf("routes lost by an upgrade: %v", gone)
 	}
 	announce(t, n, blocks...)
+	r.wantRoutes(t, via...) // A crash of the router would leave the withdrawn route in its kernel.
 
 	// The router crashes and restarts without any routes.
 	r.kill(t)
@@ -457,6 +458,10 @@ func testBFDBeforeBGP(t *testing.T) {
 	r.frrWith(t, "\n", "bfdd")
 	join(t, "rbfdfirst", r.namespace, nil, []string{at + "/24"})
 	r.start(t)
+
+	eventually(t, "bfdd accepts commands", func() bool {
+		return exec.Command("vtysh", "--vty_socket", r.dir, "-d", "bfdd", "-c", "show bfd peers").Run() == nil
+	})
 
 	n := start(t, hostConfig(t, "10.79.1.2", at, func(s *Settings) {
 		*s = Settings{AS: s.AS, RouterID: s.RouterID, Peers: s.Peers, BFD: "on"}
