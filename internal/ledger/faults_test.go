@@ -5,7 +5,6 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net/netip"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -408,7 +407,7 @@ func TestOnlyLeaderIsUnreachable(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		nodes, w := assembleWith(t, 4, stableTiming)
 		lead := leaderOf(t, nodes)
-		n := nodes[slices.IndexFunc(nodes, func(n *node) bool { return n.server.ID() == "" })]
+		n := clientOf(t, nodes)
 		w.cut(n, lead)
 		n.await("it counts two voters", func() bool { s := n.Status(); return !s.Reachable && s.Quorum.Reachable == 2 })
 		for _, limit := range []time.Duration{time.Microsecond, time.Millisecond, 2 * time.Millisecond, 100 * time.Millisecond} {

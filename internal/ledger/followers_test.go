@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
@@ -95,42 +96,65 @@ func TestThousandFollowers(t *testing.T) {
 // TestStalledFollower fills the socket buffers of a follower that does not read, and checks that another follower still
 // receives each entry.
 func TestStalledFollower(t *testing.T) {
+	// Together, the entries have three times the size of the buffer of a connection in package memnet.
+	const entries, entrySize = 24, 128 << 10
+
 	simulate(t, func(t *testing.T) {
 		nodes, join := hosts(t, 2)
 		lead, healthy := nodes[0].start().fresh(), nodes[1].start(join[0]).fresh()
-		stalled, resume, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
-		ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
-		defer cancel()
-		const entries, entrySize = 60, 256 << 10
-		errBatched := errors.New("the leader had to hold entries back")
 		client := newNode(t, "stalled").start().peers.Client
+
+		stalled, ended := make(chan struct{}), make(chan error, 1)
+		stalling, resume := context.WithCancel(t.Context())
+		defer resume()
+
+		errBatched := errors.New("the leader had to hold entries back")
 		go func() {
-			stall := sync.OnceFunc(func() { close(stalled); notify.Wait(ctx, resume, waitTimeout) })
-			ended <- rpc.Follow.Call(ctx, client, lead.addr, rpc.FollowRequest{Cluster: lead.ID(), Version: rules.Version}, func(u rpc.Update) error {
+			stall := sync.OnceFunc(func() {
+				close(stalled)
+				<-stalling.Done()
+			})
+
+			req := rpc.FollowRequest{Cluster: lead.ID(), Version: rules.Version}
+			ended <- rpc.Follow.Call(t.Context(), client, lead.addr, req, func(u rpc.Update) error {
 				if stall(); len(u.Entries) > entries/4 {
 					return errBatched
 				}
 				return nil
 			})
 		}()
+
 		select {
 		case <-stalled:
 		case err := <-ended:
 			t.Fatal(err)
+		case <-time.After(waitTimeout):
+			t.Fatal("the follower received no update")
 		}
+
 		for range entries { // The FSM rejects these commands, but they are still log entries.
+			ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 			res, err := lead.self.Replica().Propose(ctx, cluster.Command{Host: lead.id(), Hello: &cluster.Hello{Name: strings.Repeat("x", entrySize)}})
 			if err == nil {
 				err = healthy.Await(ctx, res.Index)
 			}
+			cancel()
+
 			if err != nil {
 				t.Fatal(err)
 			}
 		}
-		close(resume)
-		// On a slow machine, the leader may already have closed the connection.
-		if err := <-ended; !errors.Is(err, errBatched) && !strings.Contains(fmt.Sprint(err), "connection lost") {
-			t.Errorf("the stream to the stalled follower never blocked: %v", err)
+
+		resume()
+
+		select {
+		case err := <-ended:
+			// On a slow machine, the leader may already have closed the connection.
+			if !errors.Is(err, errBatched) && !strings.Contains(fmt.Sprint(err), "connection lost") {
+				t.Errorf("the stream to the stalled follower failed: %v", err)
+			}
+		case <-time.After(waitTimeout):
+			t.Error("the stream to the stalled follower never blocked")
 		}
 	})
 }

@@ -1,7 +1,6 @@
 package ledger
 
 import (
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -31,7 +30,7 @@ func TestStalledCopyIsReported(t *testing.T) {
 			timing.MaxLag = 200 * time.Millisecond
 			nodes, _ := assembleWith(t, 4, timing)
 			lead := leaderOf(t, nodes)
-			stalled := nodes[slices.IndexFunc(nodes, func(n *node) bool { return n.server.ID() == "" })]
+			stalled := clientOf(t, nodes)
 			victim := others(nodes, lead, stalled)[0]
 			if failed == "the leader fails" {
 				victim = lead

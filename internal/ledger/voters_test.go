@@ -80,6 +80,20 @@ func leaderOf(t *testing.T, nodes []*node) (lead *node) {
 	return lead
 }
 
+// clientOf waits until one of the hosts has no Raft server, and returns it. On a busy machine, the leader may be replacing
+// a slow voter, so that all hosts have a server for a moment.
+func clientOf(t *testing.T, nodes []*node) *node {
+	t.Helper()
+
+	var client int
+	nodes[0].await("a host has no Raft server", func() bool {
+		client = slices.IndexFunc(nodes, func(n *node) bool { return n.server.ID() == "" })
+		return client >= 0
+	})
+
+	return nodes[client]
+}
+
 func others(nodes []*node, not ...*node) (out []*node) {
 	for _, n := range nodes {
 		keep := true
@@ -382,7 +396,7 @@ func TestRolledBackClientFollowsLeader(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		nodes := assemble(t, 4)
 		awaitVoters(t, nodes, 3)
-		client := nodes[slices.IndexFunc(nodes, func(n *node) bool { return n.server.ID() == "" })]
+		client := clientOf(t, nodes)
 		client.must(attach("10.1.0.0/16"))
 		lease := client.block("10.1.0.0/16")
 		client.must(cluster.Command{Release: &cluster.Release{Lease: lease.ID}})
