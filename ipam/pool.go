@@ -3,6 +3,7 @@ package ipam
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -40,6 +41,7 @@ type poolState struct {
 	leaseAheadAfter time.Time        // earliest time to lease ahead again
 	coverAfter      time.Time        // earliest time to retry leaseUncovered
 	problem         string           // shown in the status
+	isFull          bool             // the cause of problem, if there is one, is that the pool is full
 	alarms          map[string]alarm // shown in the status
 }
 
@@ -222,6 +224,9 @@ func (p *pool) setProblem(err error) {
 	if p.problem = ""; err != nil {
 		p.problem = err.Error()
 	}
+
+	_, isRefusedAsFull := asRefusal(err, cluster.Full)
+	p.isFull = isRefusedAsFull || errors.As(err, new(*poolFullError))
 }
 
 // dockerGateway returns the gateway that Docker stores for a network. With dhcp=on, the gateway is not known yet,

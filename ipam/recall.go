@@ -367,6 +367,7 @@ func (h *holdings) reportReconcile(r *cluster.State, s lease.Step, conflicts map
 			p.reportClaimConflict(r, r.Leases.Get(b.Lease), c)
 		} else if !b.Draining && p.rec != nil && !p.unused() && p.hasUsableAddress(r, b) {
 			p.problem = "this host lost the lease on block " + b.Prefix.String()
+			p.isFull = false
 			h.cfg.Log.WithFields(map[string]any{"pool": b.Pool.String(), "block": b.Prefix.String(), "lease": b.Lease}).
 				Error("this host lost the lease on an address block")
 		}

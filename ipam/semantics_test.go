@@ -9,6 +9,7 @@ import (
 	docker "github.com/docker/go-plugins-helpers/ipam"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // TestSubnetSizes creates networks of all sizes and starts containers until the subnet is full or a limit is reached.
@@ -258,8 +259,15 @@ func TestSeveralSubnets(t *testing.T) {
 	if got["10.0.0.0/29"] != 5 || got["10.9.0.0/29"] != 2 {
 		t.Errorf("addresses by subnet: %v", got)
 	}
+	lacksAddresses := func(s PoolStatus) bool { _, found := problem.Find(s.Problems, problem.NoAddresses); return found }
+	if slices.ContainsFunc(h.Status(), lacksAddresses) {
+		t.Error("a full subnet is a problem, although the other subnet has served every request")
+	}
 	_, err := h.requestAddress(first, "", nil)
 	wantErr(t, err, "subnet 10.0.0.0/29 is full: all 5 addresses are allocated (per host: h1 5); release an address or create a larger network; range 10.9.0.0/30 of subnet 10.9.0.0/29 is full: all 2 addresses are allocated (per host: h1 2); release an address or create a larger network")
+	if !slices.ContainsFunc(h.Status(), lacksAddresses) {
+		t.Error("no problem is reported, although both subnets are full")
+	}
 	// Docker refers to the address by the first pool, even after a restart.
 	h.setLive(second, last.Addr(), false)
 	h.reboot()

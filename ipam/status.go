@@ -116,8 +116,25 @@ func (i *IPAM) Status() []PoolStatus {
 	out := i.status()
 	for n := range out {
 		out[n].Conflicts = i.lan.conflictsIn(out[n].Pool)
+
+		if out[n].Problem != "" && !i.usesOtherSubnet(out[n].Pool) {
+			facts := problem.Facts{Network: out[n].Pool.String(), Seen: out[n].Problem}
+			out[n].Problems = append(out[n].Problems, problem.New(problem.NoAddresses, facts))
+		}
 	}
 	return out
+}
+
+// usesOtherSubnet reports whether a pool is full, but allocateInAny can use another subnet of its network.
+func (i *IPAM) usesOtherSubnet(key cluster.PoolKey) bool {
+	p, ok := i.find(key)
+	if !ok || !locked(p, func(s *poolState) bool { return s.isFull }) {
+		return false
+	}
+
+	return slices.ContainsFunc(i.otherSubnets(p), func(q *pool) bool {
+		return locked(q, func(s *poolState) bool { return s.problem == "" && len(s.ranges()) > 0 })
+	})
 }
 
 func (h *holdings) status() []PoolStatus {
@@ -137,9 +154,6 @@ func (h *holdings) status() []PoolStatus {
 		}
 		for _, alarm := range st.Problems {
 			st.Alarms = append(st.Alarms, alarm.Cause)
-		}
-		if p.problem != "" {
-			st.Problems = append(st.Problems, problem.New(problem.NoAddresses, problem.Facts{Network: key.String(), Seen: p.problem}))
 		}
 		if p.rec != nil {
 			st.Uses = p.rec.networks()
