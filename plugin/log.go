@@ -101,7 +101,7 @@ func (o *logOutput) takeDropped() []byte {
 	}
 	line, _ := o.formatter.Format(&logrus.Entry{ // Formatting a number cannot fail.
 		Time: time.Now(), Level: logrus.WarnLevel, Data: logrus.Fields{"dropped": o.dropped},
-		Message: "log lines were dropped because the log was not being read; see isthmus events for that period",
+		Message: "log lines were dropped because the log was not being read; isthmus watch --since 1h shows the recent events",
 	})
 	o.dropped = 0
 	return line

@@ -19,6 +19,8 @@ const (
 	// problemCheckBackoff limits the CPU usage of problem checks, which need a plan of all networks. After a check, the
 	// next one is delayed by this multiple of the time that the check took.
 	problemCheckBackoff = 200
+	// maxProblemCheckDelay limits that delay, because a check is also slow when it has only waited for a busy machine.
+	maxProblemCheckDelay = 20 * time.Second
 )
 
 // RepairQueue collects the repairs that the driver has made since the last check for events, and signals each
@@ -90,7 +92,7 @@ func (r *Recorder) Run(ctx context.Context) error {
 
 		if now.After(due) {
 			r.recordProblemChanges(r.Known.Update(now, r.Problems()))
-			due = now.Add(problemCheckBackoff * time.Since(now))
+			due = now.Add(min(problemCheckBackoff*time.Since(now), maxProblemCheckDelay))
 		}
 	}
 }
