@@ -57,6 +57,9 @@ var sections = []section{
 	}},
 	{title: "Paths between hosts", examples: []example{
 		{HostSilent, Facts{Hosts: host3, Words: Words{"pass": "TCP and UDP port 7950", "between": between}}},
+		{TrafficLost, Facts{Network: overlay, Hosts: host3, Seen: "test packets from host1 to host3 do not arrive", Words: Words{
+			"own": "host1", "others": "containers", "from": "10.32.0.2", "to": "10.32.0.18",
+		}}},
 		{TunnelCut, Facts{Hosts: host3, Seen: "WireGuard probes get no reply", Words: Words{"pass": "UDP port 8476", "between": between}}},
 		{Translated, Facts{Hosts: host3, Address: "192.0.2.99", Words: Words{"between": between}}},
 		{RecordsCut, Facts{Hosts: host3, Words: Words{"pass": "TCP and UDP port 7950", "between": between}}},
@@ -164,12 +167,14 @@ var sections = []section{
 	}},
 	{title: "Network policy", examples: []example{
 		{ServiceStale, Facts{Seen: "too many open files", Words: Words{"containers": "proxy"}}},
+		{ServiceOccupied, Facts{Network: "10.32.0.0/16", Address: "10.32.0.200", Subject: "web", Seen: "container db on host2"}},
 		{ServiceNamesOff, Facts{}},
 		{DNSListen, Facts{Address: "127.0.0.1:7953", Seen: "address already in use"}},
 		{DNSNoNetworks, Facts{Seen: "Docker is not running"}},
 		{PolicyLost, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyUnenforced, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyDropped, Facts{Container: "shop-db-1", Subject: "/srv/shop/compose.yml", Seen: "2.26.1"}},
+		{PolicyUnsupported, Facts{Network: "10.32.0.0/16", Seen: "allow lists require Docker Engine 28 or later"}},
 		{PolicyDiffers, Facts{Network: "10.32.0.0/16", Hosts: []Host{{Name: "host2"}}, Seen: "no allow list"}},
 		{PolicyStale, Facts{Container: "db", Seen: "too many open files"}},
 		{PolicyUnguarded, Facts{Subject: "the kernel has no nftables egress hook (Linux 5.16)", Words: Words{"containers": "db, web"}}},
@@ -197,6 +202,8 @@ var sections = []section{
 		{RouteToUnknown, Facts{Network: overlay, Address: "10.33.0.0/16"}},
 		{RouteToUnrouted, Facts{Network: overlay, Address: "10.33.0.0/16"}},
 		{RouteToAbsent, Facts{Network: overlay, Address: "10.33.0.0/16"}},
+		{RouteToBlocked, Facts{Network: overlay, Address: "10.33.0.0/16", Seen: "this network is not encrypted"}},
+		{RouteToPlaintext, Facts{Network: overlay, Address: "10.33.0.0/16"}},
 	}},
 	{title: "BGP", examples: []example{
 		{BGPDown, Facts{Subject: "192.0.2.254", Words: Words{"as": 65001}, Seen: "192.0.2.254 refused the session: " +
@@ -329,9 +336,10 @@ var sections = []section{
 			{TraceDenied, Facts{Container: "db", Subject: "allow_from", Words: Words{"change": "add the entry `web:5432` to"}}},
 			{TraceNoBackend, Facts{Subject: "web", Address: "10.32.0.200"}},
 			{TraceNoListener, Facts{}},
-			{TraceBigLost, Facts{}},
+			{TraceLost, Facts{Seen: "test packets from host1 to host2 do not arrive"}},
+			{TraceBigLost, Facts{Seen: "test packets of 1450 bytes from host1 to host2 do not arrive"}},
 			{TraceSomeLost, Facts{}},
-			{TraceNoEcho, Facts{}},
+			{TraceNoEcho, Facts{Seen: "TCP and UDP test packets reach the interfaces of both containers"}},
 			{TraceNoEchoOutside, Facts{}},
 		},
 	},

@@ -113,6 +113,7 @@ var (
 		Remedy: "Run {run} on this host, and add the same rule at the top of your firewall configuration.",
 		Run:    "{command}", On: Here,
 		More: "The rule opens [that port](firewall.md#ports-and-protocols) for the listed hosts only. " +
+			"For [packets inside WireGuard](firewall.md#packets-inside-wireguard), it opens the port only on the interface `is-w`. " +
 			"isthmus does not inspect iptables-legacy rules.",
 	})
 	FirewalldDrops = declare(Kind{

@@ -36,12 +36,19 @@ var (
 		Harm:   "The containers of the project restart, and lose the files outside their volumes. Before Docker Engine 28, containers with an allow list do not start.",
 		More:   "Only `isthmus doctor` reports this problem. See [Compose and network policy](policy.md#compose).",
 	})
+	PolicyUnsupported = declare(Kind{
+		Code: "policy-unsupported", Level: Fault,
+		Cause:  "The network's new default allow lists do not protect the containers on this host, which keep the previous policy: {seen}.",
+		Remedy: "Upgrade or start Docker, or change the setting that the message names. isthmus then applies the lists within 30 seconds.",
+		Update: "Upgrade or start Docker, or change the setting that the message names. Only if no host needs the new lists, run {update} instead.",
+		More:   "The host was absent during a [forced update](update.md#exit-status). It has adopted the other options, and its containers can restart.",
+	})
 	PolicyDiffers = declare(Kind{
-		Code: "policy-differs", Level: Warning,
+		Code: "policy-differs", Level: Warning, CausedBy: []Code{PolicyUnsupported},
 		Cause:  "The default network policy differs on {hosts}, so a container's protection depends on its host; this host has {seen}.",
 		Remedy: "Compare the output of `isthmus networks` on these hosts. Only if a host's default is wrong, create the network again there with the right options.",
 		Harm:   "The containers of the network must stop on that host.",
-		More: "A host that has missed an [update](update.md) adopts it as soon as it reaches the cluster. " +
+		More: "A host that has missed an [update](update.md) adopts it as soon as it reaches the cluster, unless it reports `policy-unsupported`. " +
 			"A host with release 0.5.0 or earlier is not compared. See [network policy](policy.md#setting-an-allow-list).",
 	})
 	TraceDenied = declare(Kind{

@@ -92,6 +92,24 @@ var (
 		Cause:  "Containers that use this host as their gateway cannot reach {address}: this host does not have the network with that subnet.",
 		Remedy: "Create that network on this host.",
 	})
+	RouteToBlocked = declare(Kind{
+		Code: "route-to-blocked", Level: Fault,
+		Cause:  "Containers cannot reach the encrypted network {address} on other hosts, although route_to connects the networks: {seen}.",
+		Remedy: "Only if its containers can be stopped, recreate this network on all hosts with -o encrypt=wireguard and, if it is an overlay, with -o gateway=distributed.",
+		Update: "Run {update}. Traffic between hosts pauses for a few seconds.",
+		Harm:   "The containers on that network must be stopped.",
+		More: "If this network is not encrypted, the packets that the encrypted network sends to it also travel in plaintext. " +
+			"If it overlaps another network, remove that network from this host instead, or choose other subnets. " +
+			"See [connected networks](encryption.md#connected-networks).",
+	})
+	RouteToPlaintext = declare(Kind{
+		Code: "route-to-plaintext", Level: Warning,
+		Cause:  "Packets from the encrypted network {address} travel between hosts in plaintext: route_to connects it to this network, which is not encrypted.",
+		Remedy: "Only if its containers can be stopped, recreate this network on all hosts with -o encrypt=wireguard.",
+		Update: "Run {update}. Traffic between hosts pauses for a few seconds.",
+		Harm:   "The containers on that network must be stopped.",
+		More:   "See [connected networks](encryption.md#connected-networks).",
+	})
 	Forward6Off = declare(Kind{
 		Code: "forward6-off", Level: Fault,
 		Cause:  "Local containers get no replies over IPv6: IPv6 forwarding is disabled on interface {link}.",

@@ -14,6 +14,14 @@ var (
 		Remedy: "Set NAMES=on.",
 		More:   "To change `NAMES`, see [settings](settings.md#settings).",
 	})
+	ServiceOccupied = declare(Kind{
+		Code: "service-occupied", Level: Fault,
+		Cause:  "Service {subject} does not use its address {address}, because {seen} has that address.",
+		Remedy: "Recreate the network with another address for the service, or give the container another address.",
+		Update: "If the service no longer needs the address, run {update}, and then release the address. Otherwise, give the container another address.",
+		More: "A restored backup can contain a service address that was [released](commands.md#releasing-a-reserved-address) later. The container keeps the address " +
+			"until it stops, and cannot start with that address again while it is reserved. See [networks that are newer than the backup](backup.md#networks-that-are-newer-than-the-backup).",
+	})
 	TraceNoBackend = declare(Kind{
 		Code: "trace-no-backend", Level: Fault,
 		Cause:  "Service {subject} has no backend, so connections to {address} are refused.",

@@ -182,26 +182,32 @@ var (
 		Cause:  "No program in the container listens on that port, except possibly on 127.0.0.1.",
 		Remedy: "Configure the program to listen on 0.0.0.0 or ::, or publish the port that it actually uses.",
 	})
+	TraceLost = declare(Kind{
+		Code: "trace-lost", Level: Fault,
+		Cause:  "Packets between the containers are lost: {seen}.",
+		Remedy: "Check the firewall rules, routing rules and tc filters on both hosts, and the devices between them. Start with {run} on the host that has last seen the packets.",
+		Run:    listFirewallDrops, On: Both,
+	})
 	TraceBigLost = declare(Kind{
 		Code: "trace-big-lost", Level: Fault,
-		Cause:  "All hops are configured correctly, but large packets are lost.",
+		Cause:  "Large packets are lost: {seen}.",
 		Remedy: "Run {run} in 30 seconds. It reports whether the path MTU is lower than the MTU of the interfaces.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceSomeLost = declare(Kind{
 		Code: "trace-some-lost", Level: Fault,
-		Cause:  "All hops are configured correctly, but some pings get no reply, including small ones.",
+		Cause:  "Some pings get no reply, including small ones.",
 		Remedy: "Repeat the trace. If the same direction always fails, check whether a firewall or the destination drops ICMP. Otherwise, check {run} for packet loss.",
 		Run:    "isthmus status", On: Here,
 	})
 	TraceNoEcho = declare(Kind{
 		Code: "trace-no-echo", Level: Fault,
-		Cause:  "All hops are configured correctly, but pings get no reply.",
-		Remedy: "The container may be ignoring ICMP. If applications cannot connect either, repeat the trace in 30 seconds.",
+		Cause:  "Pings get no reply, and {seen}.",
+		Remedy: "Check whether a firewall or the container drops ICMP. If applications cannot connect either, check the firewall inside both containers.",
 	})
 	TraceNoEchoOutside = declare(Kind{
 		Code: "trace-no-echo-outside", Level: Fault,
-		Cause:  "All hops inside the cluster are configured correctly, but pings get no reply.",
+		Cause:  "Pings to the outside of the cluster get no reply, and the trace cannot determine where they are lost.",
 		Remedy: "Ask the administrator of the router or of the destination whether ICMP is allowed.",
 	})
 )
@@ -224,14 +230,14 @@ var (
 	})
 )
 
-// OnFastPath returns the remedy for a problem that a trace found in traffic that uses the fast path. If packets are lost
-// for an unknown reason, the first step is to rule out the fast path.
+// OnFastPath returns the remedy for a problem that a trace found in traffic that uses the fast path. A trace cannot locate
+// occasional losses, so the first step is to rule out the fast path.
 func OnFastPath(code Code, remedy string) string {
 	const advice = "This traffic uses the fast path, so try a network with -o fast=off next, or set FAST=off on both hosts. " +
 		"If packets are still lost, the fast path is not the cause. "
 
 	switch code {
-	case TraceLoss, TraceBigLost, TraceSomeLost, TraceNoEcho, PacketsLost, Offload:
+	case TraceLoss, PacketsLost, Offload:
 		return advice + remedy
 	}
 	return remedy

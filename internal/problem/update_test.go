@@ -32,7 +32,7 @@ func TestOfferUpdates(t *testing.T) {
 		}}
 		facts.Subject = c.name
 
-		for _, code := range []Code{NotEncrypted, NetworkRefused, NetworkUnagreed, MTUFixed, ParentNarrow, Unreached, TunnelCut, RouteToUnknown} {
+		for _, code := range []Code{NotEncrypted, NetworkRefused, NetworkUnagreed, MTUFixed, ParentNarrow, Unreached, TunnelCut, RouteToUnknown, RouteToBlocked, RouteToPlaintext} {
 			p := New(code, facts)
 
 			got := OfferUpdates([]Problem{p}, state)[0].Remedy
