@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"time"
 
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
@@ -23,7 +24,12 @@ type Flow struct {
 	IsAnswered  bool // a reply has arrived
 }
 
-const seenReply = 1 << 1 // IPS_SEEN_REPLY
+// Bits of an entry's status, from linux/netfilter/nf_conntrack_common.h.
+const (
+	seenReply    = 1 << 1
+	confirmed    = 1 << 3
+	fixedTimeout = 1 << 10
+)
 
 func request(kind, flags int, family uint8) *nl.NetlinkRequest {
 	r := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_CTNETLINK<<8|kind, flags)
@@ -61,6 +67,47 @@ func Delete(family uint8, match func(Flow) bool) error {
 	}
 
 	return errors.Join(errs...)
+}
+
+// TrackFor creates the entry of a flow that has not started yet. The entry has a fixed timeout, which no packet extends.
+// Only a process with CAP_NET_ADMIN can create such an entry, so a rule can recognize the flow by that status.
+func TrackFor(timeout time.Duration, protocol byte, client, server netip.AddrPort) error {
+	family := uint8(unix.AF_INET6)
+	if client.Addr().Is4() {
+		family = unix.AF_INET
+	}
+
+	r := request(nl.IPCTNL_MSG_CT_NEW, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK, family)
+	r.AddData(tuple(nl.CTA_TUPLE_ORIG, protocol, client, server))
+	r.AddData(tuple(nl.CTA_TUPLE_REPLY, protocol, server, client))
+	r.AddData(nl.NewRtAttr(nl.CTA_TIMEOUT, nl.BEUint32Attr(uint32(timeout/time.Second))))
+	r.AddData(nl.NewRtAttr(nl.CTA_STATUS, nl.BEUint32Attr(confirmed|fixedTimeout)))
+
+	if _, err := r.Execute(unix.NETLINK_NETFILTER, 0); err != nil {
+		return fmt.Errorf("create conntrack entry: %w", err)
+	}
+
+	return nil
+}
+
+func tuple(kind int, protocol byte, from, to netip.AddrPort) *nl.RtAttr {
+	source, destination := nl.CTA_IP_V6_SRC, nl.CTA_IP_V6_DST
+	if from.Addr().Is4() {
+		source, destination = nl.CTA_IP_V4_SRC, nl.CTA_IP_V4_DST
+	}
+
+	t := nl.NewRtAttr(unix.NLA_F_NESTED|kind, nil)
+
+	addrs := t.AddRtAttr(unix.NLA_F_NESTED|nl.CTA_TUPLE_IP, nil)
+	addrs.AddRtAttr(source, from.Addr().AsSlice())
+	addrs.AddRtAttr(destination, to.Addr().AsSlice())
+
+	ports := t.AddRtAttr(unix.NLA_F_NESTED|nl.CTA_TUPLE_PROTO, nil)
+	ports.AddRtAttr(nl.CTA_PROTO_NUM, []byte{protocol})
+	ports.AddRtAttr(nl.CTA_PROTO_SRC_PORT, nl.BEUint16Attr(from.Port()))
+	ports.AddRtAttr(nl.CTA_PROTO_DST_PORT, nl.BEUint16Attr(to.Port()))
+
+	return t
 }
 
 // readFlow parses a conntrack entry. It ignores the attributes from linux/netfilter/nfnetlink_conntrack.h that Flow

@@ -134,27 +134,12 @@ func track(client, server netip.AddrPort) error {
 	tcp.AddRtAttr(nl.CTA_PROTOINFO_TCP_FLAGS_REPLY, []byte{beLiberal, beLiberal})
 
 	r := request(nl.IPCTNL_MSG_CT_NEW, unix.NLM_F_CREATE|unix.NLM_F_ACK, unix.AF_INET6)
-	r.AddData(tuple(nl.CTA_TUPLE_ORIG, client, server))
-	r.AddData(tuple(nl.CTA_TUPLE_REPLY, server, client))
+	r.AddData(tuple(nl.CTA_TUPLE_ORIG, unix.IPPROTO_TCP, client, server))
+	r.AddData(tuple(nl.CTA_TUPLE_REPLY, unix.IPPROTO_TCP, server, client))
 	r.AddData(nl.NewRtAttr(nl.CTA_TIMEOUT, nl.BEUint32Attr(establishedSeconds)))
 	r.AddData(info)
 
 	_, err := r.Execute(unix.NETLINK_NETFILTER, 0)
 
 	return err
-}
-
-func tuple(kind int, from, to netip.AddrPort) *nl.RtAttr {
-	t := nl.NewRtAttr(unix.NLA_F_NESTED|kind, nil)
-
-	addrs := t.AddRtAttr(unix.NLA_F_NESTED|nl.CTA_TUPLE_IP, nil)
-	addrs.AddRtAttr(nl.CTA_IP_V6_SRC, from.Addr().AsSlice())
-	addrs.AddRtAttr(nl.CTA_IP_V6_DST, to.Addr().AsSlice())
-
-	ports := t.AddRtAttr(unix.NLA_F_NESTED|nl.CTA_TUPLE_PROTO, nil)
-	ports.AddRtAttr(nl.CTA_PROTO_NUM, []byte{unix.IPPROTO_TCP})
-	ports.AddRtAttr(nl.CTA_PROTO_SRC_PORT, nl.BEUint16Attr(from.Port()))
-	ports.AddRtAttr(nl.CTA_PROTO_DST_PORT, nl.BEUint16Attr(to.Port()))
-
-	return t
 }

@@ -120,6 +120,13 @@ func isRelated() match {
 	return match{&expr.Ct{Key: expr.CtKeySTATE, Register: 1}, mask(1, native32(expr.CtStateBitRELATED)), compare(expr.CmpOpNeq, native32(0)...)}
 }
 
+// hasFixedTimeout matches the flows for which the plugin has created a conntrack entry with conntrack.TrackFor.
+func hasFixedTimeout() match {
+	const fixedTimeout = 1 << 10 // IPS_FIXED_TIMEOUT
+
+	return match{&expr.Ct{Key: expr.CtKeySTATUS, Register: 1}, mask(1, native32(fixedTimeout)), compare(expr.CmpOpNeq, native32(0)...)}
+}
+
 func payload(base expr.PayloadBase, offset, size uint32) expr.Any {
 	return &expr.Payload{DestRegister: 1, Base: base, Offset: offset, Len: size}
 }

@@ -70,6 +70,9 @@ func (t Table) filter(base ruleset.Chain, s side, opposite Direction) (out []rul
 	base.Add(protocolIs(protoIGMP), multicast4, accept())
 	base.Add(ipv6.icmpTypes(listenerQuery, listenerDone), multicast6, accept())
 	base.Add(ipv6.icmpTypes(listenerReportV2, listenerReportV2), multicast6, accept())
+	if s == inbound {
+		addTestPackets(&base)
+	}
 	addRecording(&base, s)
 	base.Drop(string(s.direction))
 	return append(out, base)
@@ -86,6 +89,18 @@ func (t Table) addExemptions(c *ruleset.Chain, s side) {
 	}
 
 	c.Add(isRelated(), accept())
+	c.Add(hasFixedTimeout(), accept()) // a test packet that the plugin sends from this container, and its reply
+}
+
+// TestPort is the TCP and UDP port to which the plugin sends test packets: the port of the discard protocol (RFC 863).
+const TestPort = 9
+
+// addTestPackets adds the rules that drop incoming test packets without counting or recording them. The plugin has
+// seen the packets before they reach the table.
+func addTestPackets(c *ruleset.Chain) {
+	for _, protocol := range []Protocol{TCP, UDP} {
+		c.Add(portIn(destination, Ports{Protocol: protocol, First: TestPort, Last: TestPort}), match{&expr.Verdict{Kind: expr.VerdictDrop}})
+	}
 }
 
 // ICMPv6 types of multicast listener discovery (RFC 2710, RFC 3810) and neighbor discovery (RFC 4861).

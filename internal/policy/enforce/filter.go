@@ -36,6 +36,9 @@ type filter struct {
 	err       error
 	unguarded error
 
+	// mayLackHook is set after an interface was deleted. Some kernels delete its hook too, and its successor can look the same.
+	mayLackHook bool
+
 	interfaces []policy.Observed
 	host       policy.Host
 
@@ -162,9 +165,15 @@ func (f *filter) observe() (err error) {
 
 // watch updates the tables whenever an interface or an address in the sandbox changes, until events is closed.
 func (f *filter) watch(events *os.File) {
-	for awaitEvents(events) {
+	for {
+		mayHaveDeleted, isOpen := awaitEvents(events)
+		if !isOpen {
+			return
+		}
+
 		f.mu.Lock()
 		if f.events == events {
+			f.mayLackHook = f.mayLackHook || mayHaveDeleted
 			f.update(true)
 		}
 		f.mu.Unlock()
@@ -196,7 +205,7 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 		f.queues.reserve()
 	}
 
-	intact := untouched && sameRules(next, f.table)
+	intact := untouched && !f.mayLackHook && sameRules(next, f.table)
 	if !intact {
 		f.readCounters(k)
 		if err := f.writeGuard(k, next); err != nil {
@@ -222,6 +231,7 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 	}
 
 	f.table = next
+	f.mayLackHook = false
 
 	return nil
 }

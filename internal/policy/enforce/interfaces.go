@@ -1,6 +1,7 @@
 package enforce
 
 import (
+	"encoding/binary"
 	"errors"
 	"net"
 	"os"
@@ -27,21 +28,31 @@ func subscribe() (*os.File, error) {
 }
 
 // awaitEvents waits for a message and discards all pending messages, because the caller reads the whole state anyway.
-// It returns false if the socket was closed.
-func awaitEvents(events *os.File) bool {
+// mayHaveDeleted reports whether an interface may have been deleted. isOpen is false if the socket was closed.
+func awaitEvents(events *os.File) (mayHaveDeleted, isOpen bool) {
 	raw, err := events.SyscallConn()
 	if err != nil {
-		return false
+		return false, false
 	}
-	return raw.Read(func(fd uintptr) (received bool) {
-		var discarded [unix.SizeofNlMsghdr]byte
+
+	err = raw.Read(func(fd uintptr) (received bool) {
 		for {
-			if _, err := unix.Read(int(fd), discarded[:]); err != nil && err != unix.ENOBUFS && err != unix.EINTR {
+			var header [unix.SizeofNlMsghdr]byte
+
+			_, err := unix.Read(int(fd), header[:])
+			if err != nil && err != unix.ENOBUFS && err != unix.EINTR {
 				return received
 			}
+
 			received = true
+
+			if err == unix.ENOBUFS || binary.NativeEndian.Uint16(header[4:]) == unix.RTM_DELLINK {
+				mayHaveDeleted = true
+			}
 		}
-	}) == nil
+	})
+
+	return mayHaveDeleted, err == nil
 }
 
 // dump repeats a netlink dump that a concurrent change has interrupted.

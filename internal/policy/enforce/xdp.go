@@ -49,7 +49,9 @@ func (q *queues) reserve() {
 		for id := 0; a.Flags&net.FlagUp != 0 && id < max(a.NumRxQueues, a.NumTxQueues); id++ {
 			key := queue{a.Index, id}
 			r, err := before[key], error(nil)
-			if delete(before, key); r == nil {
+			if r != nil && r.isBound() {
+				delete(before, key)
+			} else {
 				r, err = reserve(key)
 			}
 			if err == nil {
@@ -129,6 +131,14 @@ func (r *reservation) bind(q queue) (err error) {
 		}
 	}
 	return unix.Bind(r.socket, &unix.SockaddrXDP{Flags: unix.XDP_COPY, Ifindex: uint32(q.link), QueueID: uint32(q.id)})
+}
+
+// isBound reports whether the interface still exists. Its successor can have the same index, so only the socket's error
+// shows the deletion (xsk_notifier in net/xdp/xsk.c). Reading the error clears it.
+func (r *reservation) isBound() bool {
+	pending, err := unix.GetsockoptInt(r.socket, unix.SOL_SOCKET, unix.SO_ERROR)
+
+	return err == nil && pending == 0
 }
 
 // release closes the socket in the background, because the kernel blocks the call for an RCU grace period.
