@@ -189,6 +189,9 @@ func (f *fakeLedger) propose(ctx context.Context, cmd cluster.Command) (cluster.
 	case cmd.AttachNetwork != nil:
 		want := cmd.AttachNetwork.Def
 		n, ok := reg.NetworkOf(cmd.AttachNetwork.Pools)
+		if ok && len(n.Holders) == 0 {
+			n.Def = intent.Complete(want, n.Def)
+		}
 		if ok && intent.Contradicts(want, n.Def) {
 			return res, cluster.Refuse(cluster.Contradiction, "network %s is %+v", intent.PoolText(n.Pools), n.Def)
 		}
@@ -433,6 +436,8 @@ func (absent) resolve(context.Context, []string) ([]netip.Addr, error) {
 }
 func (absent) Name(cluster.PoolKey, netip.Addr) string         { return "" }
 func (absent) Subnets(context.Context) ([]netip.Prefix, error) { return nil, nil }
+
+func (absent) IsBefore(context.Context, int) (bool, error) { return false, nil }
 
 func (absent) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) { return nil, nil }
 

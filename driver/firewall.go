@@ -31,22 +31,40 @@ func firewallProblems(ctx context.Context, k firewallKernel, log logrus.FieldLog
 	}
 
 	packets := append(input.FirewallPackets(segments, u.Name), input.ControlPackets(u.Name)...)
-	rejected, err := k.DroppedPackets(ctx, packets)
+	rejected, err := k.DroppedPackets(ctx, append(packets, input.WireGuardPackets(segments)...))
 	if err != nil {
 		log.WithError(err).Debug("cannot determine which packets the firewall drops")
 	}
-	return rejectionProblems(rejected, u.Name)
+	return rejectionProblems(input, rejected, u.Name)
+}
+
+// hostsInsideWireGuard returns the other hosts by their addresses inside WireGuard.
+func hostsInsideWireGuard(input plan.Input) map[netip.Addr]problem.Host {
+	hosts := map[netip.Addr]problem.Host{}
+	for _, s := range input.Streams {
+		hosts[cluster.WireGuardAddr(s.Owner)] = problem.Host{ID: s.Owner, Name: input.HostName(s.Owner)}
+	}
+
+	return hosts
 }
 
 // rejectionProblems returns the distinct problems for packets that the firewall drops. underlay is the interface on
 // which tunnel packets arrive.
-func rejectionProblems(rejected []kernel.Packet, underlay string) (problems []problem.Problem) {
+func rejectionProblems(input plan.Input, rejected []kernel.Packet, underlay string) (problems []problem.Problem) {
+	var encrypted []kernel.Packet
 	for _, c := range rejected {
-		if p := rejectionProblem(c, underlay); !slices.ContainsFunc(problems, p.Same) {
+		if c.IsInsideWireGuard() {
+			encrypted = append(encrypted, c)
+		} else if p := rejectionProblem(c, underlay); !slices.ContainsFunc(problems, p.Same) {
 			problems = append(problems, p)
 		}
 	}
-	return problems
+
+	if len(encrypted) == 0 {
+		return problems
+	}
+
+	return append(problems, droppedPorts(encrypted, hostsInsideWireGuard(input), underlay)...)
 }
 
 // rejectionProblem returns the problem for one dropped packet. Users rely on DOCKER-USER to block outside access to
@@ -56,6 +74,11 @@ func rejectionProblem(c kernel.Packet, underlay string) problem.Problem {
 	switch {
 	case c.Chain == "" && c.Asymmetric:
 		return problem.New(problem.FirewalldForged, problem.Facts{Words: problem.Words{"from": c.Src, "to": c.Dst}})
+	case c.Chain == "" && c.IsInsideWireGuard(): // the port must not be opened for the underlay
+		rule := fmt.Sprintf("rule family=ipv6 source address=%s port port=%d protocol=udp accept", cluster.WireGuardNet, c.Port)
+		args := problem.Shell("--add-rich-rule=" + problem.Quote(rule))
+
+		return problem.New(problem.FirewalldDrops, problem.Facts{Link: c.In, Port: portText(c), Words: problem.Words{"ports": args}})
 	case c.Chain == "" && c.Out == "":
 		return problem.New(problem.FirewalldDrops, problem.Facts{Link: underlay, Port: portText(c), Words: problem.Words{"ports": addPortArgs(c)}})
 	case c.Chain == "":
@@ -114,11 +137,14 @@ func chainArgs(chain string) problem.Shell {
 	return problem.Shell(strings.Join(words, " "))
 }
 
+// tunnelFaults are the problems that a dropped port of a tunnel can cause. Each must list the affected hosts.
+var tunnelFaults = []problem.Code{problem.TunnelCut, problem.TrafficLost}
+
 // DroppedPorts returns problems for the local firewall rules that explain the broken paths in found. It checks no rules
 // unless a path is broken. A rule that appears to drop a port proves little on its own, because replies may be accepted
 // even if the first packet of a flow would be dropped.
 func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []problem.Problem {
-	if _, cut := problem.Find(found, problem.TunnelCut, problem.HostSilent); !cut {
+	if _, cut := problem.Find(found, append([]problem.Code{problem.HostSilent}, tunnelFaults...)...); !cut {
 		return nil
 	}
 	input := d.planInput()
@@ -132,17 +158,8 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 		var packets []kernel.Packet
 		for _, p := range found {
 			for _, h := range p.Hosts {
-				remote := input.VtepOf(h.ID)
-				if !remote.IsValid() || cluster.Relayed(remote) || input.BehindNAT {
-					continue // the addresses that these packets have on this host are unknown
-				}
-				hosts[remote] = h
-				control := p.Code == problem.HostSilent
-				for _, port := range suspectPorts(input, p.Code, h.ID, peers[h.ID]) {
-					packets = append(packets,
-						kernel.Packet{In: link.Name, Src: remote, Dst: input.VTEP, Port: port, Control: control, PathBroken: true},
-						kernel.Packet{Out: link.Name, Src: input.VTEP, Dst: remote, Port: port, Control: control, PathBroken: true})
-				}
+				hosts[input.VtepOf(h.ID)], hosts[cluster.WireGuardAddr(h.ID)] = h, h
+				packets = append(packets, suspectPackets(input, link.Name, p.Code, h.ID, peers[h.ID])...)
 			}
 		}
 		packets, err := d.cfg.Kernel.DroppedPackets(ctx, packets)
@@ -167,21 +184,47 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	alike := slices.DeleteFunc(dropped(wide), func(p kernel.Packet) bool {
 		return !slices.ContainsFunc(proven, func(q kernel.Packet) bool { return p.Chain == q.Chain && p.Port == q.Port && p.In == q.In })
 	})
-	return droppedPorts(append(proven, alike...), hosts, link.Name)
+
+	// firewallProblems reports some of these rules already, possibly for more hosts.
+	return slices.DeleteFunc(droppedPorts(append(proven, alike...), hosts, link.Name), func(p problem.Problem) bool {
+		return slices.ContainsFunc(found, func(q problem.Problem) bool { return q.Code == p.Code && q.Run == p.Run })
+	})
 }
 
-// suspectPorts returns the UDP ports whose blocking could cause the given problem with a host.
-func suspectPorts(input plan.Input, code problem.Code, host cluster.HostID, peer PeerPaths) (ports []uint16) {
+// suspectPackets returns the packets to and from a host whose loss could cause the given problem with that host.
+func suspectPackets(input plan.Input, link string, code problem.Code, host cluster.HostID, peer PeerPaths) (packets []kernel.Packet) {
+	remote, probePort := input.VtepOf(host), input.Member(host).Address.Port()
+	hasKnownAddrs := remote.IsValid() && !cluster.Relayed(remote) && !input.BehindNAT
+
+	onUnderlay := func(p kernel.Packet) {
+		if hasKnownAddrs {
+			packets = append(packets, p.BothWays(link, input.VTEP, remote)...)
+		}
+	}
+
 	if code == problem.HostSilent {
-		return []uint16{input.Member(host).Address.Port()}
+		onUnderlay(kernel.Packet{Port: probePort, Control: true})
 	}
-	if code == problem.TunnelCut && peer.Tunnels["vxlan"] {
-		ports = append(ports, input.Port)
+
+	isTunnelFault := slices.Contains(tunnelFaults, code)
+	if isTunnelFault && peer.Tunnels["vxlan"] {
+		onUnderlay(kernel.Packet{Port: input.Port, Untracked: true})
 	}
-	if code == problem.TunnelCut && peer.WireGuard != 0 {
-		ports = append(ports, plan.WireGuardPort(input.Port))
+
+	if isTunnelFault && peer.WireGuard != 0 {
+		onUnderlay(kernel.Packet{Port: plan.WireGuardPort(input.Port)})
+		packets = append(packets, input.InsideWireGuard(host, kernel.Packet{Port: probePort})...)
 	}
-	return ports
+
+	if isTunnelFault && peer.EncryptedOverlay {
+		packets = append(packets, input.InsideWireGuard(host, input.EncryptedTunnel())...)
+	}
+
+	for i := range packets {
+		packets[i].PathBroken = true
+	}
+
+	return packets
 }
 
 // droppedPorts returns one problem for each combination of chain and port, listing all hosts whose packets are dropped
@@ -227,27 +270,35 @@ func acceptCommands(rule kernel.Packet, hosts []netip.Addr) problem.Shell {
 }
 
 // acceptCommand returns a command that inserts a rule at the top of a chain to accept packets from or to the given
-// hosts. It uses iptables for tables that iptables manages, because iptables may be unable to parse rules that nft adds
-// to them.
+// hosts, or from or to all hosts if the packets are inside WireGuard. It uses iptables for tables that iptables manages,
+// because iptables may be unable to parse rules that nft adds to them.
 func acceptCommand(rule kernel.Packet, protocol string, hosts []netip.Addr) string {
 	list := make([]string, len(hosts))
 	for i, a := range hosts {
 		list[i] = a.String()
 	}
-	end, ip := "s", "ip"
+	end, side, ip := "s", "i", "ip"
 	if rule.In == "" {
-		end = "d"
+		end, side = "d", "o"
 	}
 	if hosts[0].Is6() {
 		ip = "ip6"
 	}
+
+	iptablesMatch := fmt.Sprintf("-%s %s", end, strings.Join(list, ","))
+	nftMatch := fmt.Sprintf("%s %saddr '{ %s }'", ip, end, strings.Join(list, ", "))
+	if rule.IsInsideWireGuard() {
+		iptablesMatch = fmt.Sprintf("-%s %s", side, kernel.WireGuardLink)
+		nftMatch = fmt.Sprintf("%sifname %s", side, kernel.WireGuardLink)
+	}
+
 	family, rest, _ := strings.Cut(rule.Chain, " ")
 	table, chain, _ := strings.Cut(rest, " ")
 	if family != "inet" && slices.Contains([]string{"filter", "raw", "mangle"}, table) && slices.Contains([]string{"PREROUTING", "INPUT", "OUTPUT", "POSTROUTING"}, chain) {
 		if table != "filter" {
 			chain += " -t " + table
 		}
-		return fmt.Sprintf("%s -I %s -%s %s -p %s --dport %d -j ACCEPT", iptables(hosts[0]), chain, end, strings.Join(list, ","), protocol, rule.Port)
+		return fmt.Sprintf("%s -I %s %s -p %s --dport %d -j ACCEPT", iptables(hosts[0]), chain, iptablesMatch, protocol, rule.Port)
 	}
-	return fmt.Sprintf("nft insert rule %s %s %saddr '{ %s }' %s dport %d accept", chainArgs(rule.Chain), ip, end, strings.Join(list, ", "), protocol, rule.Port)
+	return fmt.Sprintf("nft insert rule %s %s %s dport %d accept", chainArgs(rule.Chain), nftMatch, protocol, rule.Port)
 }

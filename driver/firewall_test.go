@@ -154,6 +154,33 @@ func TestDroppedPorts(t *testing.T) {
 	}
 }
 
+// TestDroppedInsideWireGuard checks that the port of encrypted overlays is reported without a broken path, and only once.
+func TestDroppedInsideWireGuard(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	h.secret = cluster.WireGuardKey{1}
+	h.start(fastIntervals)
+	t.Cleanup(func() { h.stop() })
+
+	h.ok(h.create("app", []string{"10.1.0.0/16"}, "encrypt=wireguard"))
+	h.createOnHost2(cluster.Definition{Mode: "vxlan", Encrypt: "wireguard"}, "10.1.0.0/16")
+	h.gossip.announce("host2", cluster.Record{Network: 1}, cluster.Record{Tunnel: cluster.TunnelEnd{Key: cluster.WireGuardKey{2}, Port: 8476}})
+
+	h.kernel.SetRejecting(func(p kernel.Packet) bool { return p.In == kernel.WireGuardLink && p.Port == 8477 })
+	h.await("the port is reported", h.problem(problem.FirewalldDrops, "source address=fd69:7374:686d:7573::/64 port port=8477"))
+
+	cut := problem.New(problem.TunnelCut, problem.Facts{
+		Hosts: h.planInput().ProblemHost("host2"), Seen: "WireGuard probes get no reply", Words: problem.Words{"pass": "UDP port 8476", "between": ""},
+	})
+
+	found := h.DroppedPorts(t.Context(), []problem.Problem{cut})
+	if len(found) != 1 || found[0].Port != "8477/udp" {
+		t.Fatalf("the causes are %v", found)
+	}
+	if again := h.DroppedPorts(t.Context(), append(found, cut)); len(again) > 0 {
+		t.Errorf("the cause is repeated: %v", again)
+	}
+}
+
 // TestAcceptCommand checks that the remedy uses the tool that created the chain and opens the port only for the
 // affected hosts.
 func TestAcceptCommand(t *testing.T) {
@@ -170,6 +197,9 @@ func TestAcceptCommand(t *testing.T) {
 		"ip6tables -I OUTPUT -t raw -d fd00::2 -p udp --dport 8475 -j ACCEPT":              {to("ip6 raw OUTPUT", "fd00::2")},
 		"nft insert rule inet filter input ip saddr '{ 192.0.2.2 }' udp dport 8475 accept": {from("inet filter input", "192.0.2.2")},
 		"nft insert rule ip6 own 'a;b' ip6 daddr '{ fd00::2 }' udp dport 8475 accept":      {to("ip6 own a;b", "fd00::2")},
+
+		"ip6tables -I INPUT -i is-w -p udp --dport 8477 -j ACCEPT":        {{In: "is-w", Src: a("fd00::2"), Port: 8477, Chain: "ip6 filter INPUT"}},
+		"nft insert rule inet own out oifname is-w udp dport 8477 accept": {{Out: "is-w", Dst: a("fd00::2"), Port: 8477, Chain: "inet own out"}},
 
 		"iptables -I INPUT -s 192.0.2.2 -p tcp --dport 7950 -j ACCEPT; iptables -I INPUT -s 192.0.2.2 -p udp --dport 7950 -j ACCEPT": {
 			{In: "eth0", Src: a("192.0.2.2"), Port: 7950, Control: true, Chain: "ip filter INPUT"},

@@ -379,3 +379,5 @@ func TestNamedInterface(t *testing.T) {
 		h.ok(h.DeleteEndpoint(t.Context(), &network.DeleteEndpointRequest{EndpointID: "web"}))
 	}
 }
+
+func (*fakeContainers) IsBefore(context.Context, int) (bool, error) { return false, nil }

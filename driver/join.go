@@ -243,6 +243,8 @@ type Containers interface {
 	NetworkIdentities(ctx context.Context) (map[string]NetworkIdentity, error)
 	// FollowComposeOptions passes the options of all existing and new Compose containers to handle, until it fails.
 	FollowComposeOptions(ctx context.Context, handle func([]EndpointOptions) error) error
+	// IsBefore reports whether the engine is older than a major version. It fails without delay while the engine is booting.
+	IsBefore(ctx context.Context, version int) (bool, error)
 	// SocketMasked reports whether the user has disabled access to the engine API.
 	SocketMasked() bool
 }

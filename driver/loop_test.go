@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -411,6 +413,46 @@ func TestAnnouncements(t *testing.T) {
 			h.gossip.announce("host3", remote(1, "db3", "10.1.0.9", "02:00:00:00:03:77"))
 			h.start(fastIntervals)
 			h.await("web is told after the restart", announced("10.1.0.9", web+": 02:00:00:00:03:77"))
+		})
+	}
+}
+
+// TestAnnouncementsAfterRestart checks that a new process announces exactly the addresses that a container has cached with
+// another MAC address, although the host has no entry for them.
+func TestAnnouncementsAfterRestart(t *testing.T) {
+	for _, arp := range []string{"suppress", "flood"} {
+		t.Run(arp, func(t *testing.T) {
+			h := startHost(t)
+			h.app("arp=" + arp)
+			h.run("web", "app", "10.1.0.2/16")
+			h.run("api", "app", "10.1.0.3/16")
+			h.stop()
+
+			unchanged := remote(1, "unchanged", "10.1.0.7", "02:00:00:00:02:07")
+			disputed := remote(1, "disputed", "10.1.0.8", "02:00:00:00:02:08")
+			moved := remote(1, "moved", "10.1.0.9", "02:00:00:00:02:09")
+			unknown := remote(1, "unknown", "10.1.0.10", "02:00:00:00:02:10")
+			old := kerneltest.MAC(1)
+
+			h.kernel.SetCachedNeighbors("/s/web", "eth0", map[netip.Addr]cluster.MAC{unchanged.IPv4: unchanged.MAC, disputed.IPv4: old, moved.IPv4: old})
+			h.kernel.SetCachedNeighbors("/s/api", "eth0", map[netip.Addr]cluster.MAC{disputed.IPv4: disputed.MAC})
+			h.kernel.ResetLog()
+
+			h.start(fastIntervals)
+			h.ok(h.Sync(t.Context(), 0))
+			h.gossip.announce("host2", unchanged, disputed, moved, unknown)
+
+			const containers = 2
+			want := containers * len(fastIntervals.Announce)
+
+			h.await("two addresses are announced", func() bool {
+				counts := map[cluster.MAC]int{}
+				for _, a := range h.kernel.Announced() {
+					counts[a.MAC]++
+				}
+
+				return maps.Equal(counts, map[cluster.MAC]int{disputed.MAC: want, moved.MAC: want})
+			})
 		})
 	}
 }

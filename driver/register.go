@@ -52,6 +52,11 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 		}
 	}
 
+	if err := r.checkNewRoutes(agreed, cluster.Network{Pools: n.Pools, Def: requested}); err != nil {
+		return cluster.Network{}, err
+	}
+
+	before := agreed
 	others := r.neededByOthers(agreed)
 	switch {
 	case !known:
@@ -76,7 +81,11 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 	} else if refused && refusal.Code == cluster.Contradiction {
 		err = cmp.Or(r.conflictError(n, requested, refusal.Holders), err)
 	}
-	return agreed, err
+	if err != nil {
+		return agreed, err
+	}
+
+	return agreed, r.checkNewRoutes(before, agreed) // Another call may have registered a connected network meanwhile.
 }
 
 // neededByOthers reports whether other hosts have the network or will create it, so that its definition must not change.
@@ -95,7 +104,10 @@ func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, requeste
 	defer cancel()
 	for !r.store.Intent().HasNetwork(n.Pools) {
 		agreed, _ := r.ledger.State().NetworkOf(n.Pools)
-		if !r.neededByOthers(agreed) || !intent.Contradicts(requested, agreed.Def) || !notify.Wait(ctx, nil, removalTimeout/80) {
+		isContradicted := r.neededByOthers(agreed) && intent.Contradicts(requested, agreed.Def)
+		isBlocked := isContradicted || r.checkNewRoutes(agreed, cluster.Network{Pools: n.Pools, Def: requested}) != nil
+
+		if !isBlocked || !notify.Wait(ctx, nil, removalTimeout/80) {
 			return
 		}
 	}

@@ -42,6 +42,8 @@ type registrar struct {
 	outdated map[uint32]error        // why a shared network lacks the cluster's options, by cluster network ID
 
 	departures map[cluster.HostID]time.Time // see noteDeparture
+
+	newConflicts sync.Map // contains each networkPair for which a request has proposed a new conflict; see findNewConflict
 }
 
 // proposal is a change to the cluster state that run has in flight.
@@ -113,7 +115,7 @@ func (r *registrar) sync(ctx context.Context) error {
 	if isStale {
 		return nil // a newer copy will arrive and trigger another sync
 	}
-	errs := []error{r.adoptUpdates(reg)}
+	errs := []error{r.adoptUpdates(ctx, reg)}
 	in := r.store.Intent()
 	agreed := map[uint32]bool{}
 	for _, m := range in.Merged() {
@@ -323,7 +325,11 @@ func (r *registrar) problems(held []*plan.Segment) []problem.Problem {
 	var out []problem.Problem
 	for _, s := range held {
 		facts := problem.Facts{Network: intent.PoolText(s.Pools), Seen: r.refusals[s.Cluster]}
-		if err := r.outdated[s.Cluster]; err != nil {
+		err := r.outdated[s.Cluster]
+
+		if unsupported, ok := errors.AsType[unsupportedListsError](err); ok {
+			out = append(out, unsupported.problem(facts.Network))
+		} else if err != nil {
 			lost, _ := errors.AsType[lostOptionsError](err)
 			facts.Seen = err.Error()
 			facts.Settings = lost.settings

@@ -330,6 +330,8 @@ type PeerPaths struct {
 	// WireGuard is the UDP port of WireGuard if the hosts share an encrypted network, and 0 otherwise.
 	WireGuard uint16
 	Routed    bool // the hosts share a routed network, whose traffic Driver.LastSent does not cover
+
+	EncryptedOverlay bool // the hosts share an encrypted overlay
 }
 
 // peers caches the result of peersOf, because computing it visits every host of every network.
@@ -393,6 +395,7 @@ func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map
 			switch {
 			case encrypted:
 				p.WireGuard = wireguard
+				p.EncryptedOverlay = p.EncryptedOverlay || mode == intent.Overlay
 			case kind != "" && kind != "none":
 				if p.VNI = max(p.VNI, n.Def.VNI); p.used == kind {
 					break

@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,7 +41,7 @@ func updatedCopy(local intent.Network, shared cluster.Network) (intent.Network, 
 
 // adoptUpdates gives the local copies of shared networks their current options. It returns the errors that a retry can
 // resolve.
-func (r *registrar) adoptUpdates(state *cluster.State) (failed error) {
+func (r *registrar) adoptUpdates(ctx context.Context, state *cluster.State) (failed error) {
 	outdated := map[uint32]error{}
 
 	for id, local := range r.store.Intent().Networks {
@@ -49,11 +50,11 @@ func (r *registrar) adoptUpdates(state *cluster.State) (failed error) {
 			continue
 		}
 
-		err := r.adoptUpdate(local, n)
+		err := r.adoptUpdate(ctx, local, n)
 		if err != nil {
 			outdated[n.ID] = err
 		}
-		if !errors.As(err, new(lostOptionsError)) {
+		if !needsUser(err) {
 			failed = errors.Join(failed, err)
 		}
 	}
@@ -66,15 +67,37 @@ func (r *registrar) adoptUpdates(state *cluster.State) (failed error) {
 	return failed
 }
 
-// adoptUpdate stores the options, the definition and the lists of the endpoints in one transaction.
-func (r *registrar) adoptUpdate(local intent.Network, n cluster.Network) error {
+// needsUser reports whether an error of adoptUpdate persists until a user acts.
+func needsUser(err error) bool {
+	isUnsupported := errors.As(err, new(unsupportedListsError)) && !errors.Is(err, errEngineUnknown)
+
+	return isUnsupported || errors.As(err, new(lostOptionsError))
+}
+
+// adoptUpdate gives a local copy the cluster's options. If it keeps the default lists, it still adopts the other options,
+// on which the traffic with other hosts depends.
+func (r *registrar) adoptUpdate(ctx context.Context, local intent.Network, n cluster.Network) error {
 	next, err := updatedCopy(local, n)
-	if err != nil || next.Revision == local.Revision && next.Options == local.Options {
+	if err != nil {
 		return err
 	}
 
-	err = r.store.Edit(func(in *intent.Intent) error {
-		stored, exists := in.Networks[local.ID]
+	unsupported := r.driver.checkNewLists(ctx, local, next)
+	if unsupported != nil {
+		next.Options.Allow = local.Options.Allow
+	}
+
+	if next.Revision == local.Revision && next.Options == local.Options {
+		return unsupported
+	}
+
+	return cmp.Or(r.storeUpdate(n.Shared.Name, next), unsupported)
+}
+
+// storeUpdate stores the options, the definition and the lists of the endpoints in one transaction.
+func (r *registrar) storeUpdate(name string, next intent.Network) error {
+	err := r.store.Edit(func(in *intent.Intent) error {
+		stored, exists := in.Networks[next.ID]
 		if !exists {
 			return nil
 		}
@@ -90,12 +113,20 @@ func (r *registrar) adoptUpdate(local intent.Network, n cluster.Network) error {
 		return err
 	}
 
-	r.log.WithField("network", n.Shared.Name).WithField("revision", next.Revision).Info("stored the current options of a shared network")
+	r.log.WithField("network", name).WithField("revision", next.Revision).Info("stored the current options of a shared network")
 
 	r.loop.Wake() // The reconcile publishes new service addresses, which wakes service discovery.
 	notify.Send(r.driver.unidentified)
 
 	return nil
+}
+
+// whyOutdated returns the error of the last attempt to adopt the options of a network.
+func (r *registrar) whyOutdated(network uint32) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	return r.outdated[network]
 }
 
 // SharedChanged must be called when a result of Everywhere.SharedID has changed. It does not block.
@@ -167,7 +198,7 @@ func (d *Driver) checkAdopted(network uint32) error {
 		return err
 	}
 	if next.Revision != local.Revision || !maps.Equal(next.Updatable(), local.Updatable()) {
-		return errors.New("the new options are not stored yet; see `isthmus status` there")
+		return cmp.Or(d.registrar.whyOutdated(network), errors.New("the new options are not stored yet; see `isthmus status` there"))
 	}
 
 	return d.checkFeatures(local) // A host that was absent during a forced update has not checked it.

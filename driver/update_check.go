@@ -16,10 +16,16 @@ type UpdateCheck struct {
 	HasNetwork bool `json:"hasNetwork,omitempty"`
 	Disagrees  bool `json:"disagrees,omitempty"` // the host refuses the current options, so even an update without changes matters
 	GetsLists  bool `json:"-"`                   // the update sets a default list, which not every engine supports
+
+	Recreated []string `json:"recreated,omitempty"` // the containers that get a new interface
 }
 
 // CheckUpdate returns an error if this host cannot change a shared network from current to proposed.
 func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Network) (UpdateCheck, error) {
+	if err := d.registrar.checkUpdatedRoutes(current, proposed); err != nil {
+		return UpdateCheck{}, err
+	}
+
 	local, err := d.localCopy(current)
 	if err := cmp.Or(err, d.checkInternalRoutes(current, proposed), d.checkEnforceable(proposed)); err != nil || local.ID == "" {
 		return UpdateCheck{}, err
@@ -34,6 +40,7 @@ func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Netw
 	}
 
 	found.GetsLists = !next.Options.Allow.Without(local.Options.Allow).IsZero()
+	found.Recreated = d.recreatedContainers(local, next)
 
 	// An existing fault, such as a missing parent interface, must not prevent a change of the lists or the services.
 	if err := d.checkFeatures(next); err != nil || next.Def == local.Def {

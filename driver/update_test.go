@@ -1,18 +1,23 @@
 package driver
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 func TestDraftUpdate(t *testing.T) {
@@ -117,6 +122,49 @@ func TestAwaitUpdate(t *testing.T) {
 	h.check(table.Members != nil && table.IsZero(), "the enforcer does not receive the endpoint with empty lists")
 }
 
+// Encryption needs another VXLAN device, whose predecessor takes the macvlan interfaces with it.
+func TestUpdateKeepsInterfaceSettings(t *testing.T) {
+	for _, isStopped := range []bool{false, true} {
+		h := startShared(t)
+		added := netip.MustParsePrefix("169.254.7.7/16")
+		h.kernel.AddSandboxAddr("/s/web", "eth0", added)
+
+		if isStopped { // The first reconcile of the next process replaces the device.
+			h.stop()
+			h.kernel.Put(kernel.Link{Name: "is-v4097", Kind: kernel.VXLAN, VNI: 4097, Port: 9})
+			h.start(fastIntervals)
+		} else {
+			h.commitUpdate("encrypt=wireguard", "")
+			h.ok(h.AwaitUpdate(t.Context(), 1))
+		}
+
+		restoration := "restore " + h.store.Intent().Endpoints["web"].LinkName()
+		h.await("the interface is recreated", func() bool { return slices.Contains(h.kernel.Log(), restoration) })
+
+		link, _ := h.kernel.Interface("/s/web", "eth0")
+		h.check(slices.Contains(link.Addrs, added), "the interface has lost an address")
+	}
+}
+
+func TestUpdateNamesRecreatedContainers(t *testing.T) {
+	h := startShared(t)
+	h.secret = cluster.WireGuardKey{1}
+	h.restart(fastIntervals)
+	h.ok(h.endpoint("created", "app", "10.1.0.3/16"))
+
+	for set, want := range map[string]string{"encrypt=wireguard": "[web]", "mtu=1300": "[]"} {
+		n := h.ledger.State().Networks[1]
+
+		draft, err := h.DraftUpdate(n, []string{set}, nil)
+		h.ok(err)
+
+		found, err := h.CheckUpdate(t.Context(), n, draft.Command.ApplyTo(n, 11))
+		if err != nil || fmt.Sprint(found.Recreated) != want {
+			t.Errorf("%s recreates the interfaces of %v (%v), want %s", set, found.Recreated, err, want)
+		}
+	}
+}
+
 func TestUpdateAndOlderState(t *testing.T) {
 	h := startShared(t)
 	original := h.ledger.State().Networks[1]
@@ -180,6 +228,66 @@ func TestUnenforceableUpdate(t *testing.T) {
 		_, err := h.CheckUpdate(t.Context(), before, h.ledger.State().Networks[1])
 		h.check(strings.Contains(errorText(err), want), "the check returns: "+errorText(err))
 		h.check(strings.Contains(errorText(h.checkAdopted(1)), want), "a forced update counts as applied")
+	}
+}
+
+// versionedEngine has a major version, or does not respond while the version is 0.
+type versionedEngine struct {
+	absent
+	version atomic.Int32
+}
+
+func (e *versionedEngine) IsBefore(_ context.Context, version int) (bool, error) {
+	if e.version.Load() == 0 {
+		return false, errors.New("booting")
+	}
+
+	return int(e.version.Load()) < version, nil
+}
+
+// TestForcedLists commits default lists without the check of a host whose containers could not start with them.
+func TestForcedLists(t *testing.T) {
+	engine := &versionedEngine{}
+
+	h := startShared(t)
+	h.containers = engine
+	h.restart(fastIntervals)
+	h.commitUpdate("allow_from=none mtu=1333", "")
+
+	for version, want := range map[int32]string{0: "cannot ask Docker", 20: "Docker Engine 28"} {
+		engine.version.Store(version)
+		h.restart(fastIntervals)
+		h.ok(h.Sync(t.Context(), 0)) // Until the first scan of the sandboxes, checkAdopted reports another cause.
+
+		h.await("the status names the cause", func() bool {
+			p, _ := problem.Find(h.Status().Problems, problem.PolicyUnsupported)
+			return strings.Contains(p.Cause, want) && p.Settings == "--unset allow_from"
+		})
+		h.check(strings.Contains(errorText(h.checkAdopted(1)), want), "the update counts as applied")
+		h.check(fmt.Sprint(h.SharedOptions()[1]) == "map[mtu:1333]", fmt.Sprint("the host has ", h.SharedOptions()[1]))
+		h.check(h.store.Intent().Endpoints["web"].Allow.IsZero(), "the container has a list with which it cannot restart")
+	}
+
+	engine.version.Store(28)
+	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.check(h.enforcer.Status("web").Table.From == policy.None, "the list is not in force after the upgrade of Docker")
+
+	h.await("the problem is resolved", func() bool {
+		_, isReported := problem.Find(h.Status().Problems, problem.PolicyUnsupported)
+		return !isReported
+	})
+}
+
+func TestForcedListsWithoutNames(t *testing.T) {
+	d := &Driver{}
+
+	var local, next intent.Network
+	local.Options.Allow.From = "10.0.0.0/8"
+	next.Options.Allow.From = "web"
+
+	got, _ := errors.AsType[unsupportedListsError](d.checkNewLists(t.Context(), local, next))
+	if !strings.Contains(fmt.Sprint(got.cause), "NAMES=off") || got.settings != "allow_from=10.0.0.0/8" {
+		t.Errorf("got %v with the settings %q", got.cause, got.settings)
 	}
 }
 

@@ -3,6 +3,7 @@ package intent
 import (
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -131,7 +132,27 @@ func (n Network) UpdatedTo(shared cluster.Network) (next Network, lost []string,
 
 	isRequested := func(option string) bool { return shared.Shared.NamedAt[option] > n.Revision }
 
-	return next, slices.DeleteFunc(n.WeakenedBy(next.Def, next.Options), isRequested), nil
+	lost = slices.DeleteFunc(n.WeakenedBy(next.Def, next.Options), isRequested)
+
+	if next.Revision < n.Revision {
+		lost = append(lost, n.returningServices(next)...)
+	}
+
+	return next, lost, nil
+}
+
+// returningServices returns the options of an earlier revision whose service addresses the network no longer has. A container
+// may have received such an address since, and its clients would reach the service instead.
+func (n Network) returningServices(earlier Network) (options []string) {
+	current := n.Options.Services.Addrs()
+
+	for _, s := range earlier.Options.Services.Services() {
+		if slices.ContainsFunc(s.Addrs, func(a netip.Addr) bool { return !slices.Contains(current, a) }) {
+			options = append(options, ServicePrefix+s.Name)
+		}
+	}
+
+	return options
 }
 
 // Update replaces a network, and gives its endpoints the new default lists.

@@ -153,12 +153,28 @@ type Packet struct {
 	// PathBroken indicates that the packet belongs to a path that is known to be broken, so every chain that the packet
 	// traverses is evaluated. If In is empty, this host sends the packet.
 	PathBroken bool
+	// Untracked indicates a tunnel packet, which is exempt from connection tracking.
+	Untracked bool
 	// Published indicates a packet from any client to a published port. Src and Dst only determine the address family,
 	// and if Out is empty, the outgoing interface is unknown. Only rules that drop all such packets are reported.
 	Published bool
 	// Chain is the nftables chain that drops the packet. Kernel.DroppedPackets sets it, and leaves it empty if
 	// firewalld drops the packet.
 	Chain string
+}
+
+// IsInsideWireGuard reports whether this host itself receives or sends p through WireGuard. Such a packet is never a
+// reply, so a chain that drops it is a fault even without PathBroken. Every chain is evaluated for it, except those whose
+// policy isthmus overrides.
+func (p Packet) IsInsideWireGuard() bool { return p.Port != 0 && p.In+p.Out == WireGuardLink }
+
+// BothWays returns p as this host receives it from remote on an interface, and as this host sends it to remote.
+func (p Packet) BothWays(link string, local, remote netip.Addr) []Packet {
+	in, out := p, p
+	in.In, in.Src, in.Dst = link, remote, local
+	out.Out, out.Src, out.Dst = link, local, remote
+
+	return []Packet{in, out}
 }
 
 // Repaired returns o with its Broken flag cleared.
@@ -178,7 +194,7 @@ func Repaired(o Object) Object {
 }
 
 // Guard is a firewall rule that applies to one interface, to this host's tunnels, or to one remote host. Guards are
-// installed in our nftables tables, except for AcceptForward, which is installed in Docker's FORWARD chain.
+// installed in our nftables tables, except for those that override the policy of an iptables chain; see Guard.Chain.
 type Guard struct {
 	Dev    string // can be empty in a dump; see nft.Damaged
 	Rule   GuardRule
@@ -187,6 +203,9 @@ type Guard struct {
 	Peer   netip.Addr     // replaces Dev for AllowVTEP and IdleVTEP: the VTEP of a remote host
 	Out    string         // AcceptForward only: the outgoing interface, if it differs from Dev
 	Kind   Kind           // NoTrack only: IPIP or GRE (Tunnel then has no port); empty for VXLAN
+	Port   uint16         // AcceptInput and AcceptOutput only: the UDP destination port, or 0 for ICMPv6
+	// Replies replaces Port: the guard accepts the UDP packets of flows that are already established.
+	Replies bool
 	// Broken is set in a dump if the guard is only partly installed, for example because a chain was flushed. It is
 	// never set in the desired state, so Diff repairs the guard.
 	Broken bool
@@ -272,7 +291,26 @@ const (
 	// An interface name that ends in "+" matches all names with that prefix. If Out is empty, the rule matches packets
 	// from Dev to Dev, which is how br_netfilter presents bridged frames.
 	AcceptForward GuardRule = "accept-forward"
+	// AcceptInput accepts packets to Port that arrive on Dev from the address of a host inside WireGuard. Users open only
+	// the ports that appear on the wire, so the policy of the INPUT chain in table ip6 filter would otherwise drop them.
+	// The rule is added only if that chain denies by default. Dev is always WireGuardLink.
+	AcceptInput GuardRule = "accept-input"
+	// AcceptOutput is the equivalent of AcceptInput for the packets that this host sends, and for the OUTPUT chain.
+	AcceptOutput GuardRule = "accept-output"
 )
+
+// Chain returns the chain of the iptables filter table that contains g's rule, or "" if the rule is in our own tables.
+func (g Guard) Chain() string {
+	switch g.Rule {
+	case AcceptForward:
+		return "FORWARD"
+	case AcceptInput:
+		return "INPUT"
+	case AcceptOutput:
+		return "OUTPUT"
+	}
+	return ""
+}
 
 func (g Guard) Key() Key {
 	switch {
@@ -280,6 +318,10 @@ func (g Guard) Key() Key {
 		return Key{"guard", g.Dev, g.Comment()}
 	case g.Peer.IsValid():
 		return Key{"guard", g.Dev, string(g.Rule) + " " + g.Peer.String()}
+	case g.Port != 0:
+		return Key{"guard", g.Dev, fmt.Sprintf("%s %d", g.Rule, g.Port)}
+	case g.Replies:
+		return Key{"guard", g.Dev, string(g.Rule) + " replies"}
 	}
 	return Key{"guard", g.Dev, strings.TrimSpace(string(g.Rule) + " " + g.Out)}
 }
@@ -295,6 +337,10 @@ func (g Guard) String() string {
 		text = fmt.Sprintf("guard %s peer %s", g.Rule, g.Peer)
 	case g.Out != "":
 		text += " out " + g.Out
+	case g.Port != 0:
+		text += fmt.Sprintf(" port %d", g.Port)
+	case g.Replies:
+		text += " replies"
 	}
 	if g.Broken {
 		text += " broken"

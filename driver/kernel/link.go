@@ -312,7 +312,12 @@ type Interface struct {
 	Source6 netip.Prefix
 
 	MTUChanged bool // Link.MTU differs from the previous call to RestoreInterface
+
+	Saved Settings // the settings of the interface's predecessor, or nil
 }
+
+// Settings is the result of Kernel.SaveSettings. Only the same Kernel can interpret it.
+type Settings any
 
 // LowerLink returns the name of the host interface whose deletion also deletes the container interface.
 func (h Interface) LowerLink() string {

@@ -31,16 +31,23 @@ type hostCheck struct {
 	probe       plan.HostProbe
 	hasAnswered bool
 	answersPing bool // the last ping was answered
-	misses      int  // consecutive probes without an answer
+	// isTunnelClosed stays set, because the rate limit for ICMP errors hides the closed port from some probes.
+	isTunnelClosed bool
+	misses         int // consecutive probes without an answer
 }
 
+// observe records the answers to one probe. A closed tunnel port suggests a reboot, after which the machine answers without
+// its containers. Only an answer from inside its networks counts from then on.
 func (c *hostCheck) observe(a answers) {
 	c.answersPing = a.ping
+	c.isTunnelClosed = c.isTunnelClosed || a.tunnel == kernel.PortClosed
+
+	isUp := a.inside || a.isMachineUp() && !c.isTunnelClosed
 
 	switch {
-	case a.tunnel == kernel.PortClosed:
+	case c.isTunnelClosed && len(c.probe.Inside) == 0:
 		c.misses = missesToLeave
-	case a.isMachineUp():
+	case isUp:
 		c.hasAnswered = true
 		c.misses = 0
 	default:

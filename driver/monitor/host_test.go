@@ -3,13 +3,15 @@ package monitor
 import (
 	"context"
 	"net/netip"
-	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 )
+
+var insideEcho = kernel.Echo{Dst: netip.MustParseAddr("10.1.0.2")}
 
 // remoteKernel gives the same answers for all hosts.
 type remoteKernel struct {
@@ -18,8 +20,16 @@ type remoteKernel struct {
 	connections int
 }
 
-func (k *remoteKernel) Ping(_ context.Context, echoes []kernel.Echo) ([]bool, error) {
-	return slices.Repeat([]bool{k.ping}, len(echoes)), nil
+func (k *remoteKernel) Ping(_ context.Context, echoes []kernel.Echo) (out []bool, _ error) {
+	for _, e := range echoes {
+		if e == insideEcho {
+			out = append(out, k.inside)
+		} else {
+			out = append(out, k.ping)
+		}
+	}
+
+	return out, nil
 }
 
 func (k *remoteKernel) ProbePorts(_ context.Context, probes []kernel.PortProbe) (out []kernel.PortState, _ error) {
@@ -42,13 +52,11 @@ func TestHosts(t *testing.T) {
 		'c': {port: kernel.PortClosed},
 		'o': {port: kernel.PortOpen},
 		'r': {ping: true, tunnel: kernel.PortClosed},
+		'f': {ping: true, inside: true, tunnel: kernel.PortClosed},
 	}
 
 	check := plan.HostCheck{Host: "other"}
 	to := netip.MustParseAddrPort("192.0.2.2:7950")
-	probes := map[plan.HostCheck]plan.HostProbe{
-		check: {Echo: kernel.Echo{Dst: to.Addr()}, Port: kernel.PortProbe{Dst: to}, Tunnel: kernel.PortProbe{Dst: to, UDP: true}},
-	}
 
 	for _, c := range []struct {
 		name, rounds, forwards string
@@ -62,8 +70,19 @@ func TestHosts(t *testing.T) {
 		{"two probes lost", "p--p", "yyyy", 3},
 		{"host failed later, and booted without its plugin", "p---pp", "yyynnn", 3},
 		{"host rebooted between two probes", "prp", "ynn", 1},
+		{"host-gw: tunnel port rejected", "ffff", "yyyy", 1},
+		{"host-gw: tunnel port rejected, two pings lost", "frrf", "yyyy", 1},
+		{"host-gw: pings in the network dropped", "pppp", "yyyy", 1},
+		{"host-gw: rebooted, ICMP errors limited", "prppf", "yyynn", 1},
+		{"host-gw: rebooted before the first probe", "rppp", "nnnn", 1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
+			probe := plan.HostProbe{Echo: kernel.Echo{Dst: to.Addr()}, Port: kernel.PortProbe{Dst: to}, Tunnel: kernel.PortProbe{Dst: to, UDP: true}}
+			if strings.HasPrefix(c.name, "host-gw") {
+				probe.Inside = []kernel.Echo{insideEcho}
+			}
+
+			probes := map[plan.HostCheck]plan.HostProbe{check: probe}
 			k := &remoteKernel{}
 			m := NewHosts(Config{Kernel: k, Interval: time.Second})
 

@@ -2,6 +2,7 @@ package monitor
 
 import (
 	"context"
+	"slices"
 
 	"golang.org/x/sync/errgroup"
 
@@ -12,6 +13,7 @@ import (
 // answers are the results of one plan.HostProbe.
 type answers struct {
 	ping         bool
+	inside       bool // at least one of the pings
 	port, tunnel kernel.PortState
 }
 
@@ -24,7 +26,8 @@ func (c Config) send(ctx context.Context, probes []plan.HostProbe) ([]answers, e
 	var ports []kernel.PortProbe
 
 	for _, p := range probes {
-		if p.Echo.Dst.IsValid() {
+		echoes = append(echoes, p.Inside...)
+		if p.Echo.Dst.IsValid() && !slices.Contains(p.Inside, p.Echo) {
 			echoes = append(echoes, p.Echo)
 		}
 
@@ -61,6 +64,7 @@ func (c Config) send(ctx context.Context, probes []plan.HostProbe) ([]answers, e
 	out := make([]answers, len(probes))
 	for i, p := range probes {
 		out[i] = answers{ping: replies[p.Echo], port: states[p.Port], tunnel: states[p.Tunnel]}
+		out[i].inside = slices.ContainsFunc(p.Inside, func(e kernel.Echo) bool { return replies[e] })
 	}
 
 	return out, err

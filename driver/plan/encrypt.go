@@ -137,6 +137,7 @@ func (plan *Plan) addWireGuard(input Input) {
 		kernel.Route{Dst: cluster.WireGuardNet},
 		kernel.Guard{Rule: kernel.OnlyEncrypted, Tunnel: end}, kernel.Guard{Rule: kernel.NoTrack, Tunnel: end},
 	)
+	plan.acceptInsideWireGuard(input)
 	if !input.WireGuard.Key.IsZero() && input.FenceReason == "" {
 		plan.Records = append(plan.Records, cluster.Record{Tunnel: cluster.TunnelEnd{Key: input.WireGuard.Key, Port: WireGuardPort(input.Port)}})
 	}

@@ -189,6 +189,67 @@ func forwardRules(state kernel.State) (out []kernel.Object) {
 	return out
 }
 
+// acceptInsideWireGuard overrides the default policy of the host's firewall for the packets that hosts exchange between
+// their addresses inside WireGuard: pings, the probes of paths, and the tunnels of encrypted overlays.
+//
+// The replies to probes need their own rule, because a firewall for IPv4 often drops all IPv6 packets, even replies.
+func (plan *Plan) acceptInsideWireGuard(input Input) {
+	pings, probes, replies := kernel.Guard{}, kernel.Guard{Port: input.Member(input.Host).Address.Port()}, kernel.Guard{Replies: true}
+
+	guards := []kernel.Guard{pings, probes, replies}
+	if hasEncryptedOverlay(plan.Segments) {
+		guards = append(guards, kernel.Guard{Port: encryptedPort(input.Port)})
+	}
+
+	for _, g := range guards {
+		g.Dev = kernel.WireGuardLink
+		for _, g.Rule = range []kernel.GuardRule{kernel.AcceptInput, kernel.AcceptOutput} {
+			plan.State.Put(g)
+		}
+	}
+}
+
+func hasEncryptedOverlay(segments []*Segment) bool {
+	return slices.ContainsFunc(segments, func(s *Segment) bool { return intent.Encrypted(s.Def) && s.Kind() == intent.Overlay })
+}
+
+// WireGuardPackets returns the probes and the tunnel packets that this host exchanges with other hosts inside WireGuard.
+func (input Input) WireGuardPackets(segments []*Segment) (out []kernel.Packet) {
+	if !slices.ContainsFunc(segments, func(s *Segment) bool { return intent.Encrypted(s.Def) }) {
+		return nil
+	}
+
+	var kinds []kernel.Packet
+	if hasEncryptedOverlay(segments) {
+		kinds = append(kinds, input.EncryptedTunnel())
+	}
+	if port := input.Member(input.Host).Address.Port(); port != 0 {
+		kinds = append(kinds, kernel.Packet{Port: port})
+	}
+
+	for _, s := range input.Streams {
+		if s.Owner == input.Host || s.Tunnel().Key.IsZero() || !input.Admits(s.Owner) {
+			continue
+		}
+
+		for _, p := range kinds {
+			out = append(out, input.InsideWireGuard(s.Owner, p)...)
+		}
+	}
+
+	return out
+}
+
+// EncryptedTunnel returns a tunnel packet of an encrypted overlay, without its interface and addresses.
+func (input Input) EncryptedTunnel() kernel.Packet {
+	return kernel.Packet{Port: encryptedPort(input.Port), Untracked: true}
+}
+
+// InsideWireGuard returns p as it arrives from a host through WireGuard, and as it leaves for that host.
+func (input Input) InsideWireGuard(host cluster.HostID, p kernel.Packet) []kernel.Packet {
+	return p.BothWays(kernel.WireGuardLink, cluster.WireGuardAddr(input.Host), cluster.WireGuardAddr(host))
+}
+
 // Uplinks classifies the host's interfaces into uplinks, which lead to external networks, and third-party container
 // bridges (others). Both kinds have an address and are not a port of another interface. A container bridge is one whose
 // ports all lead to containers. The bridge owner's rules decide who may reach those containers, and those containers

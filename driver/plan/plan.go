@@ -86,6 +86,7 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	plan.reportLowPathMTU(input)
 	plan.addWireGuard(input)
 	plan.addFirewall(input, in)
+	plan.reportRouteConflicts(input)
 	plan.excludeReserved(input)
 	plan.preventLeaks(input)
 	plan.addBGP(input)

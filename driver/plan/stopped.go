@@ -1,7 +1,10 @@
 package plan
 
 import (
+	"cmp"
+	"maps"
 	"net/netip"
+	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -22,8 +25,11 @@ type HostProbe struct {
 	Echo kernel.Echo
 	// Port is the control port. It replaces Echo if a firewall drops pings. An open and a closed port both count as an answer.
 	Port kernel.PortProbe
-	// Tunnel is the VXLAN port. If it is closed, the host has lost its networks, usually in a reboot.
+	// Tunnel is the VXLAN port. If it is closed, the host has lost its networks, usually in a reboot, or a firewall
+	// rejects the port.
 	Tunnel kernel.PortProbe
+	// Inside lists pings that need no VXLAN tunnel, and that are answered only while the host has its networks.
+	Inside []kernel.Echo
 }
 
 // HostProbes returns the probes for the hosts that share a network with this host, and whose plugins are not running.
@@ -51,14 +57,94 @@ func (input Input) HostProbes(segments []*Segment) map[HostCheck]HostProbe {
 		}
 
 		if len(shared) > 0 {
-			out[HostCheck{Host: host}] = input.MachineProbe(host, shared)
+			out[HostCheck{Host: host}] = input.containersProbe(stream, shared)
 		}
 	}
 
 	return out
 }
 
-// MachineProbe returns the probe that tests whether a host still runs. It cannot address the containers themselves,
+// containersProbe returns the probe that tests whether the containers of a host still run.
+func (input Input) containersProbe(stream cluster.Stream, shared []*Segment) HostProbe {
+	if input.isSuperseded(stream.Owner) { // The new installation would answer the other probes.
+		return HostProbe{Inside: input.insideEchoes(stream, shared)}
+	}
+
+	p := input.MachineProbe(stream.Owner, shared)
+	if p.Tunnel.Dst.IsValid() {
+		p.Inside = input.insideEchoes(stream, shared)
+	}
+
+	return p
+}
+
+// isSuperseded reports whether another host has since registered at the address of a host, as it does after a reinstallation.
+func (input Input) isSuperseded(host cluster.HostID) bool {
+	former, isKnown := input.registered(host)
+	if !isKnown || !former.Address.IsValid() {
+		return former.Replaced != ""
+	}
+
+	for _, h := range input.ClusterState.Hosts {
+		if h.Address == former.Address && h.Session > former.Session {
+			return true
+		}
+	}
+
+	return false
+}
+
+// insideEchoes returns the value of HostProbe.Inside. It uses one network of each mode, because such networks share their path.
+func (input Input) insideEchoes(stream cluster.Stream, shared []*Segment) (out []kernel.Echo) {
+	byMode := map[string][]kernel.Echo{}
+
+	for _, s := range shared {
+		switch {
+		case intent.Encrypted(s.Def):
+			byMode[intent.EncryptWireGuard] = []kernel.Echo{input.wireGuardEcho(stream.Owner)}
+		case s.Kind() != intent.Overlay && len(byMode[s.Def.Mode]) == 0:
+			byMode[s.Def.Mode] = s.echoesTo(stream)
+		}
+	}
+
+	for _, mode := range slices.Sorted(maps.Keys(byMode)) {
+		out = append(out, byMode[mode]...)
+	}
+
+	return out
+}
+
+// echoesTo returns pings for another host's own address in the network, and for the container there that has the lowest
+// address and no network policy. The host's firewall may drop either of them.
+func (s *Segment) echoesTo(stream cluster.Stream) (out []kernel.Echo) {
+	var host, container netip.Addr
+
+	for _, r := range stream.Records {
+		dst := cmp.Or(r.IPv4, r.IPv6)
+
+		switch {
+		case r.Network != s.Cluster || r.Restricted || !dst.IsValid():
+		case r.Endpoint == cluster.EndpointID{}:
+			host = dst
+		case !container.IsValid() || dst.Less(container):
+			container = dst
+		}
+	}
+
+	for _, dst := range []netip.Addr{host, container} {
+		if src := s.hostAddr(dst); dst.IsValid() && src.IsValid() {
+			out = append(out, kernel.Echo{Src: src, Dst: dst})
+		}
+	}
+
+	return out
+}
+
+func (input Input) wireGuardEcho(host cluster.HostID) kernel.Echo {
+	return kernel.Echo{Src: cluster.WireGuardAddr(input.Host), Dst: cluster.WireGuardAddr(host)}
+}
+
+// MachineProbe returns the probe that tests whether a host still runs. It cannot rely on the containers themselves,
 // because this host has no address in most networks, and a network policy may deny the packets.
 func (input Input) MachineProbe(host cluster.HostID, shared []*Segment) (p HostProbe) {
 	vtep := input.VtepOf(host)
@@ -76,7 +162,7 @@ func (input Input) MachineProbe(host cluster.HostID, shared []*Segment) (p HostP
 	for _, s := range shared {
 		switch {
 		case intent.Encrypted(s.Def): // The underlay address may belong to a NAT router, which answers pings itself.
-			p.Echo = kernel.Echo{Src: cluster.WireGuardAddr(input.Host), Dst: cluster.WireGuardAddr(host)}
+			p.Echo = input.wireGuardEcho(host)
 		case intent.UsesVXLAN(s.Def) && !cluster.Relayed(vtep):
 			p.Tunnel = kernel.PortProbe{Src: src, Dst: netip.AddrPortFrom(vtep, input.Port), UDP: true}
 		}

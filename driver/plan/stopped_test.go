@@ -197,3 +197,50 @@ func TestHostProbes(t *testing.T) {
 		}
 	}
 }
+
+const stoppedRouter = `
+	self host1 vtep 192.0.2.1 mtu 1500
+	host host2 vtep 192.0.2.2 mtu 1500 state failed
+	registry 100
+	lease 5 pool 10.1.0.0/16 block 10.1.0.0/29 holder host1
+	claim 5 pool 10.1.0.0/16 block 10.1.0.0/29
+	network gw pool 10.1.0.0/16 id 1 mode host-gw fallback vxlan vni 4097 gateway 10.1.0.1 host 10.1.0.2
+	network app pool 10.2.0.0/16 id 2 vni 4098
+	record host2 network 1 ip 10.1.0.15
+	record host2 network 1 endpoint db ip 10.1.0.9 mac 02:00:00:00:02:03
+	record host2 network 1 endpoint web ip 10.1.0.8 mac 02:00:00:00:02:04
+	record host2 network 2
+	record host2 network 2 endpoint cache ip 10.2.0.3 mac 02:00:00:00:02:05`
+
+func TestInsideProbes(t *testing.T) {
+	in, input := parseScenario(t, stoppedRouter)
+	p := input.HostProbes(plan.Make(in, input).Segments)[plan.HostCheck{Host: "host2"}]
+
+	if got := fmt.Sprint(p.Tunnel.Dst, p.Inside); got != "192.0.2.2:8475 [{10.1.0.2 10.1.0.15} {10.1.0.2 10.1.0.8}]" {
+		t.Errorf("got %s", got)
+	}
+}
+
+// TestReinstalledHostProbes checks that the answers of a new installation do not count for the former identity.
+func TestReinstalledHostProbes(t *testing.T) {
+	at := netip.MustParseAddrPort("192.0.2.2:7950")
+
+	for name, c := range map[string]struct {
+		former, other cluster.Host
+		probesMachine bool
+	}{
+		"same name":          {cluster.Host{Replaced: "other"}, cluster.Host{Address: at, Session: 9}, false},
+		"another name":       {cluster.Host{Address: at, Session: 5}, cluster.Host{Address: at, Session: 9}, false},
+		"the later identity": {cluster.Host{Address: at, Session: 9}, cluster.Host{Address: at, Session: 5}, true},
+		"another address":    {cluster.Host{Address: at, Session: 5}, cluster.Host{Session: 9}, true},
+	} {
+		in, input := parseScenario(t, stoppedRouter)
+		input.ClusterState.Hosts["host2"] = c.former
+		input.ClusterState.Hosts["other"] = c.other
+
+		p, isProbed := input.HostProbes(plan.Make(in, input).Segments)[plan.HostCheck{Host: "host2"}]
+		if !isProbed || p.Echo.Dst.IsValid() != c.probesMachine || p.Port.Dst.IsValid() != c.probesMachine {
+			t.Errorf("%s: got %+v", name, p)
+		}
+	}
+}

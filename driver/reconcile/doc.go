@@ -14,6 +14,7 @@
 // The order of the steps matters:
 //   - A reconcile holds the kernel lock from planning until it finishes. Code that creates an interface for Docker must
 //     take the same lock, because a reconcile that started before the endpoint was stored would remove that interface.
+//   - The settings of macvlan interfaces in sandboxes are read before their parent is deleted, and the restorer applies them.
 //   - When an interface changes, the kernel flushes its neighbor entries, including permanent ones. A reconcile that
 //     changed an interface therefore compares a second time.
 //   - Records are published after interfaces have been restored, so that containers that turn out to be gone are not

@@ -2,6 +2,7 @@ package reconcile
 
 import (
 	"context"
+	"net/netip"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -16,9 +17,11 @@ type Kernel interface {
 	WatchLinks(names ...string)
 	ChangedLinks() (links map[string]bool, known bool)
 	Announce(ctx context.Context, a []kernel.Announcement) error
+	CachedNeighbors(ctx context.Context, i kernel.Interface) (map[netip.Addr]cluster.MAC, error)
 	WireGuardKey() (key cluster.WireGuardKey, userspace bool)
 	InterfaceName(ctx context.Context, i kernel.Interface) (string, error)
 	RestoreInterface(ctx context.Context, i kernel.Interface) (bool, error)
+	SaveSettings(ctx context.Context, i kernel.Interface) (kernel.Settings, error)
 	ScopeLinkLocal(ctx context.Context, i kernel.Interface) (done bool, err error)
 	RankTableRoutes(sandboxes ...string) error
 	Fence(ctx context.Context, i kernel.Interface) (bool, error)

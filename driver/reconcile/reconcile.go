@@ -1,7 +1,6 @@
 package reconcile
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -74,7 +73,8 @@ func (l *Loop) reconcile(ctx context.Context, fullResync bool) result {
 	if a.current != nil {
 		gone := l.restorer.restore(ctx, want, a, in.PlanInput.GossipPending, &r)
 		l.cfg.Driver.Publish(slices.DeleteFunc(want.Records, func(rec cluster.Record) bool { return gone[rec.Endpoint] }))
-		l.announcements.queueChanges(want, a.before, time.Now())
+		l.announcements.readKernel(ctx, &l.cfg, want, a.before)
+		l.announcements.queueChanges(want, time.Now())
 	}
 	l.fencer.update(ctx, want, in.Fenced, &r)
 	r.applying = time.Since(began) - r.planning
@@ -137,6 +137,8 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, input plan.Input, r *r
 		for _, op := range ops {
 			l.cfg.Log.WithField("op", op.String()).Debug("applying kernel change")
 		}
+
+		l.restorer.saveSettings(ctx, want.Interfaces, ops)
 
 		failed = l.cfg.Kernel.Do(ctx, ops)
 
@@ -343,148 +345,6 @@ func split(err error) []error {
 	var out []error
 	for _, e := range joined.Unwrap() {
 		out = append(out, split(e)...)
-	}
-
-	return out
-}
-
-// announcements notifies local containers when the MAC address of an IP address changes. The host answers ARP requests
-// itself, so gratuitous ARP packets from other hosts never arrive, and each host has to notify its own containers. For
-// LAN networks, the host instead announces its containers to the LAN.
-type announcements struct {
-	delays []time.Duration // each change is announced once after each delay
-	// owners maps each IP address to its MAC address as of the last reconcile. Addresses that disappear are kept,
-	// because a container may still have the old MAC address cached when the IP address reappears elsewhere.
-	owners   map[plan.Address]cluster.MAC
-	joined   map[string]bool // joined endpoints at the last reconcile; nil before the first
-	segments map[uint32]*plan.Segment
-	queue    []announcement // sorted by time
-}
-
-// announcement is a scheduled announcement of one address to all containers of a network.
-type announcement struct {
-	at time.Time
-	plan.Address
-}
-
-func newAnnouncements(delays []time.Duration) announcements {
-	return announcements{delays: delays, owners: map[plan.Address]cluster.MAC{}}
-}
-
-// queueChanges schedules announcements for addresses whose MAC address changed since the last reconcile, for
-// endpoints that just joined, and for the endpoints of a LAN network whose plan.Attachment changed.
-func (a *announcements) queueChanges(want plan.Plan, first kernel.State, now time.Time) {
-	begin := a.joined == nil
-	if begin {
-		a.readOwners(want, first)
-	}
-
-	var changed []plan.Address
-	for addr, mac := range want.Owners {
-		if old, ok := a.owners[addr]; ok && old != mac {
-			changed = append(changed, addr)
-		}
-		a.owners[addr] = mac
-	}
-
-	joined := map[string]bool{}
-	before := a.segments
-	a.segments = make(map[uint32]*plan.Segment, len(want.Segments))
-
-	for _, s := range want.Segments {
-		a.segments[s.Cluster] = s
-		previous := before[s.Cluster]
-		reattached := previous != nil && previous.Attachment != s.Attachment && s.Attachment.Carrier
-
-		for _, e := range s.Endpoints {
-			if !e.Joined() {
-				continue
-			}
-			joined[e.ID] = true
-
-			isNew := !begin && !a.joined[e.ID] // Docker Engine 27 and earlier send no announcements
-			if isNew || reattached && !e.Gone {
-				changed = append(changed, plan.AddressesOf(s.Cluster, e)...)
-			}
-		}
-	}
-
-	a.joined = joined
-
-	for network := range before {
-		if a.segments[network] == nil {
-			maps.DeleteFunc(a.owners, func(addr plan.Address, _ cluster.MAC) bool { return addr.Network == network })
-		}
-	}
-
-	slices.SortFunc(changed, func(a, b plan.Address) int {
-		return cmp.Or(cmp.Compare(a.Network, b.Network), a.IP.Compare(b.IP))
-	})
-
-	for _, addr := range slices.Compact(changed) {
-		for _, wait := range a.delays {
-			a.queue = append(a.queue, announcement{now.Add(wait), addr})
-		}
-	}
-
-	slices.SortStableFunc(a.queue, func(a, b announcement) int { return a.at.Compare(b.at) })
-}
-
-// readOwners determines from the kernel's state before the first reconcile which MAC addresses containers may have cached.
-func (a *announcements) readOwners(want plan.Plan, first kernel.State) {
-	for key, o := range first {
-		s := want.Devices[key.Dev]
-		if s == nil {
-			continue
-		}
-
-		switch o := o.(type) {
-		case kernel.Neighbor:
-			a.owners[plan.Address{Network: s.Cluster, IP: o.IP}] = o.MAC
-		case kernel.Addr:
-			link, _ := first[kernel.Link{Name: o.Dev}.Key()].(kernel.Link)
-			a.owners[plan.Address{Network: s.Cluster, IP: o.Prefix.Addr()}] = link.MAC
-		}
-	}
-}
-
-// announce sends the announcements that are due. It returns the time of the next announcement, or the zero time if the
-// queue is empty.
-func (l *Loop) announce(ctx context.Context, now time.Time) time.Time {
-	if out := l.announcements.takeDue(now); len(out) > 0 {
-		if err := l.cfg.Kernel.Announce(ctx, out); err != nil {
-			l.cfg.Log.WithError(err).Warn("failed to announce an address change to local containers")
-		}
-	}
-
-	if len(l.announcements.queue) == 0 {
-		return time.Time{}
-	}
-
-	return l.announcements.queue[0].at
-}
-
-// takeDue removes the due entries from the queue and returns their announcements, using the current MAC addresses.
-func (a *announcements) takeDue(now time.Time) (out []kernel.Announcement) {
-	for len(a.queue) > 0 && !a.queue[0].at.After(now) {
-		addr := a.queue[0].Address
-		a.queue = a.queue[1:]
-		s := a.segments[addr.Network]
-		mac := a.owners[addr]
-
-		switch {
-		case s == nil || s.Announcer == "":
-		case s.Kind() == intent.LAN:
-			if s.IsLocal(addr.IP) { // a zero MAC stands for the parent's MAC
-				out = append(out, kernel.Announcement{Dev: s.Announcer, IP: addr.IP, MAC: mac})
-			}
-		case !mac.IsZero():
-			for _, to := range s.Local {
-				if to != mac {
-					out = append(out, kernel.Announcement{Dev: s.Announcer, To: to, IP: addr.IP, MAC: mac})
-				}
-			}
-		}
 	}
 
 	return out

@@ -45,6 +45,8 @@ type tracked struct {
 	pending bool      // the interface needs checking
 	placed  placement // configuration with which the interface was last found or created
 
+	saved kernel.Settings // see saveSettings; nil once the interface exists again
+
 	// These fields are set until the interface has appeared in its sandbox.
 	unnamedSince time.Time // when the interface was first missing from the host
 	invisible    invisibleSandbox
@@ -64,7 +66,7 @@ type placement struct {
 }
 
 func newRestorer(l *Loop) restorer {
-	return restorer{cfg: &l.cfg, loop: l, idle: map[string]time.Time{}}
+	return restorer{cfg: &l.cfg, loop: l, interfaces: map[string]*tracked{}, idle: map[string]time.Time{}}
 }
 
 // waiting reports whether Docker is configuring an interface inside a sandbox, which causes no notification on the host.
@@ -148,6 +150,37 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 	r.rankTableRoutes(want.Interfaces)
 	r.dropStale(notMoved, now)
 	return gone
+}
+
+// saveSettings saves the settings of the macvlan interfaces that ops are about to delete together with their parents.
+func (r *restorer) saveSettings(ctx context.Context, planned []plan.Interface, ops []kernel.Op) {
+	removed := map[string]bool{}
+	for _, op := range ops {
+		if l, isLink := op.Object.(kernel.Link); isLink && op.Action == kernel.Remove {
+			removed[l.Name] = true
+		}
+	}
+
+	for _, h := range planned {
+		if !removed[h.Link.Parent] || h.Link.Kind != kernel.Macvlan || h.Link.MAC.IsZero() {
+			continue
+		}
+
+		saved, err := r.cfg.Kernel.SaveSettings(ctx, h.Interface)
+		if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
+			r.cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(h.Endpoint.ID)).Warn("a container may lose settings of its interface, which must be recreated")
+		}
+		if saved == nil {
+			continue
+		}
+
+		if r.interfaces[h.Endpoint.ID] == nil { // This is the first reconcile with the interface.
+			r.interfaces[h.Endpoint.ID] = &tracked{}
+		}
+
+		r.interfaces[h.Endpoint.ID].saved = saved
+		r.interfaces[h.Endpoint.ID].pending = true
+	}
 }
 
 // rankTableRoutes passes the sandboxes that have static routes from DHCP to the kernel.
@@ -264,6 +297,7 @@ func (r *restorer) fixLinkLocalScope(ctx context.Context, h plan.Interface) bool
 func (r *restorer) recreate(ctx context.Context, h plan.Interface, res *result) (gone bool) {
 	state := r.interfaces[h.Endpoint.ID]
 	h.MTUChanged = state.placed != placement{} && state.placed.MTU != h.Link.MTU
+	h.Saved = state.saved
 
 	made, err := r.cfg.Kernel.RestoreInterface(ctx, h.Interface)
 	switch {
@@ -283,6 +317,9 @@ func (r *restorer) recreate(ctx context.Context, h plan.Interface, res *result) 
 	state.pending = false
 	state.placed = placement{h.Link, h.ParentIndex, h.Source6}
 	r.sandboxesVisible = true
+	if made || !h.Link.Down { // A fenced interface is recreated later.
+		state.saved = nil
+	}
 	if made {
 		res.repairs = append(res.repairs, Repair{repairedInterface, "", "interface " + h.Name + " of a container was deleted; recreated by isthmus"})
 		r.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(h.Endpoint.ID), "interface": h.Name}).Info("recreated a container's interface")

@@ -36,6 +36,10 @@ func (w *builder) bridged(s *plan.Segment) {
 		w.checkForward(s.Announcer, s.Announcer)
 	}
 	w.tunnel(intent.Encrypted(s.Def))
+	if intent.Encrypted(s.Def) {
+		w.Packets = append(w.Packets, w.Input.InsideWireGuard(w.peer.Host, w.Input.EncryptedTunnel())...)
+		w.firewall()
+	}
 }
 
 // forwarding adds the FDB entry that sends frames for a MAC address to a remote host.
@@ -175,6 +179,9 @@ func (w *builder) underlayProblem() problem.Problem {
 		if p, ok := w.networkProblem(func(p problem.Problem) bool { return p.About(host) }, problem.Unreached, problem.FallbackFails); ok {
 			return p
 		}
+		if p, ok := w.networkProblem(w.concernsPeerNetwork, problem.RouteToBlocked); ok {
+			return p
+		}
 		if p, ok := problem.Find(w.Problems, problem.LinkDown, problem.AddressLost, problem.RouterSilent, problem.Alone); ok {
 			return p
 		}
@@ -191,6 +198,13 @@ func (w *builder) underlayProblem() problem.Problem {
 		return p
 	}
 	return w.loss(w.Next.Dev)
+}
+
+// concernsPeerNetwork reports whether a problem of route_to concerns the network of the peer.
+func (w *builder) concernsPeerNetwork(p problem.Problem) bool {
+	other := w.segmentOf(w.peer.Network)
+
+	return other != nil && p.Address == intent.PoolText(other.Pools)
 }
 
 // lossTolerance is the number of lost pings that is attributed to chance.

@@ -139,3 +139,22 @@ func TestInboundFault(t *testing.T) {
 		}
 	}
 }
+
+// TestBlockedRouteTo checks that route-to-blocked explains only the losses between the networks that it names.
+func TestBlockedRouteTo(t *testing.T) {
+	for blocked, want := range map[string]problem.Code{"10.4.0.0/24": problem.RouteToBlocked, "10.8.0.0/24": ""} {
+		h := host1(true)
+		passage := kernel.Passage{A: 3, B: 4}
+		h.Plan.State.Put(passage)
+		h.Kernel.Put(passage)
+
+		h.Namespace = inside()
+		h.Namespace.Via = at(3, 1)
+		h.Ping = trace.Ping{Attempted: true, HostReplied: true}
+		h.Problems = []problem.Problem{problem.New(problem.RouteToBlocked, problem.Facts{Network: "10.3.0.0/24", Address: blocked})}
+
+		if got := firstCode(trace.Make(h, own(3), peer(4))); got != want {
+			t.Errorf("%s is blocked: got %q, want %q", blocked, got, want)
+		}
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // This file simulates third-party interfaces, container interfaces, and the dependencies between interfaces.
@@ -261,6 +262,47 @@ func (f *Fake) RestoreInterface(ctx context.Context, h kernel.Interface) (bool, 
 	return made, err
 }
 
+// SaveSettings implements kernel.Kernel. The settings are the interface's addresses.
+func (f *Fake) SaveSettings(_ context.Context, h kernel.Interface) (kernel.Settings, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	if name := f.find(h); name != "" {
+		return f.sandboxes[h.Sandbox][name].Addrs, nil
+	}
+
+	return nil, nil
+}
+
+// AddSandboxAddr simulates a container that adds an address to its interface.
+func (f *Fake) AddSandboxAddr(sandbox, name string, addr netip.Prefix) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	l := f.sandboxes[sandbox][name]
+	l.Addrs = append(slices.Clone(l.Addrs), addr)
+}
+
+// CachedNeighbors implements kernel.Kernel.
+func (f *Fake) CachedNeighbors(_ context.Context, h kernel.Interface) (map[netip.Addr]cluster.MAC, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	if name := f.find(h); name != "" {
+		return f.sandboxes[h.Sandbox][name].neighbors, nil
+	}
+
+	return nil, nil
+}
+
+// SetCachedNeighbors replaces the neighbor cache of an interface in a sandbox.
+func (f *Fake) SetCachedNeighbors(sandbox, name string, cache map[netip.Addr]cluster.MAC) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	f.sandboxes[sandbox][name].neighbors = cache
+}
+
 func (f *Fake) Fence(ctx context.Context, h kernel.Interface) (bool, error) {
 	return f.setFenced(ctx, "cut-off", h, true)
 }
@@ -409,6 +451,9 @@ func (f *Fake) restoreInterface(h kernel.Interface) (bool, error) {
 	}
 	for n := 0; name == "" || inside[name] != nil; n++ {
 		name = fmt.Sprint(prefix, n)
+	}
+	if saved, ok := h.Saved.([]netip.Prefix); ok {
+		h.Addrs = saved
 	}
 	inside[name] = &SandboxLink{Link: l, Addrs: h.Addrs, Routes: h.Routes}
 	return true, nil

@@ -18,25 +18,40 @@ import (
 	"github.com/isthmus-net/isthmus/internal/nftconn"
 )
 
-// commentPrefix starts the comment that identifies our rules in third-party chains. It is followed by one interface
-// name, or by two (incoming and outgoing). At least one of the interfaces is ours; see acceptOf.
+// commentPrefix starts the comment that identifies our rules in third-party chains. In FORWARD, it is followed by one
+// interface name, or by two (incoming and outgoing), of which at least one is ours. See acceptOf for the other chains.
 const commentPrefix = "isthmus "
+
+// The chains of the filter table whose policy our rules override.
+const (
+	forwardChain = "FORWARD"
+	inputChain   = "INPUT"
+	outputChain  = "OUTPUT"
+)
 
 // backend is the filter table of one address family in either nftables or iptables-legacy. A host can use both, and a
 // packet passes only if both accept it.
 type backend interface {
-	// forward returns the FORWARD chain and reports whether it exists.
-	forward() (c forwardRules, exists bool, err error)
-	// write removes our rules with the comments in stale from FORWARD, and inserts rules for accepts at the correct
+	// list returns a built-in chain and reports whether it exists.
+	list(chain string) (c chainRules, exists bool, err error)
+	// write removes our rules with the comments in stale from a chain, and inserts rules for accepts at the correct
 	// position.
-	write(stale []string, accepts []kernel.Guard) error
+	write(chain string, stale []string, accepts []kernel.Guard) error
 }
 
-func (fw *firewall) backends() []backend {
-	return []backend{
-		nftFilter{fw, nftables.TableFamilyIPv4}, nftFilter{fw, nftables.TableFamilyIPv6},
-		legacyFilter{fw, xtables4}, legacyFilter{fw, xtables6},
+// filters returns the chains that can contain our rules, without reading them. The addresses inside WireGuard are IPv6.
+func (fw *firewall) filters() (out []filter) {
+	for _, b := range []backend{nftFilter{fw, nftables.TableFamilyIPv4}, legacyFilter{fw, xtables4}} {
+		out = append(out, filter{backend: b, chain: forwardChain})
 	}
+
+	for _, b := range []backend{nftFilter{fw, nftables.TableFamilyIPv6}, legacyFilter{fw, xtables6}} {
+		for _, chain := range []string{forwardChain, inputChain, outputChain} {
+			out = append(out, filter{backend: b, chain: chain})
+		}
+	}
+
+	return out
 }
 
 // rawRule is a minimally parsed rule in a third-party chain. It contains only what is needed to distinguish our rules,
@@ -51,14 +66,18 @@ type rawRule struct {
 	conditional bool   // the rule does not match all packets
 }
 
-// forwardRules holds the rules of a FORWARD chain.
-type forwardRules struct {
-	rules      []rawRule
-	begin, end int // see acceptRange
+// chainRules holds the rules of a built-in chain.
+type chainRules struct {
+	rules       []rawRule
+	begin, end  int // see acceptRange
+	policyDrops bool
 }
 
+// denies reports whether the policy of the chain, or a rule in its place, may drop the packets that no rule accepts.
+func (c chainRules) denies() bool { return c.policyDrops || c.end < len(c.rules) }
+
 // accepts reports whether one of our rules is correctly positioned and accepts packets forwarded from in to out.
-func (c forwardRules) accepts(in, out string) bool {
+func (c chainRules) accepts(in, out string) bool {
 	fits := func(name, link string) bool {
 		begin, wildcard := strings.CutSuffix(name, "+")
 		return name == link || wildcard && strings.HasPrefix(link, begin)
@@ -71,23 +90,31 @@ func (c forwardRules) accepts(in, out string) bool {
 	return false
 }
 
-// filter summarizes the FORWARD chain of one backend.
+// filter summarizes one chain of one backend.
 type filter struct {
 	backend
-	exists bool                    // if false, this backend drops nothing
-	ours   map[kernel.Guard][]bool // for each copy of our rule, whether it is correctly positioned
+	chain    string
+	isNeeded bool                    // if false, the chain needs none of our rules
+	ours     map[kernel.Guard][]bool // for each copy of our rule, whether it is correctly positioned
 }
 
 func (fw *firewall) readFilters() ([]filter, error) {
 	var out []filter
-	for _, b := range fw.backends() {
-		c, exists, err := b.forward()
+	for _, f := range fw.filters() {
+		c, exists, err := f.list(f.chain)
 		if err != nil {
 			return nil, err
 		}
-		f := filter{backend: b, exists: exists, ours: map[kernel.Guard][]bool{}}
+
+		// FORWARD always gets our rules, because Docker can change its policy at any time.
+		f.isNeeded = c.denies()
+		if f.chain == forwardChain {
+			f.isNeeded = exists
+		}
+
+		f.ours = map[kernel.Guard][]bool{}
 		for i, r := range c.rules {
-			if g, ours := acceptOf(r.comment); ours {
+			if g, ours := acceptOf(r.comment); ours && g.Chain() == f.chain {
 				f.ours[g] = append(f.ours[g], c.begin <= i && i < c.end)
 			}
 		}
@@ -99,23 +126,33 @@ func (fw *firewall) readFilters() ([]filter, error) {
 // acceptComment returns the comment for the rule that implements g. acceptOf parses such a comment. It checks more than
 // the prefix, because operators may write comments that start with the same word.
 func acceptComment(g kernel.Guard) string {
+	if g.Rule != kernel.AcceptForward {
+		return localComment(g)
+	}
 	return strings.TrimSpace(commentPrefix + g.Dev + " " + g.Out)
 }
 
 func acceptOf(comment string) (g kernel.Guard, ours bool) {
+	if g, ours := localAcceptOf(comment); ours {
+		return g, true
+	}
+
 	in, out, _ := strings.Cut(strings.TrimPrefix(comment, commentPrefix), " ")
 	ours = strings.HasPrefix(in, kernel.Prefix) || strings.HasPrefix(out, kernel.Prefix)
 	return kernel.Guard{Rule: kernel.AcceptForward, Dev: in, Out: out}, ours && !strings.Contains(out, " ")
 }
 
+// needs reports whether the chain must contain g's rule.
+func (f filter) needs(g kernel.Guard) bool { return f.isNeeded && g.Chain() == f.chain }
+
 // state reports whether g's rule is correctly installed, and whether any rule for g is present.
 func (f filter) state(g kernel.Guard) (right, present bool) {
 	in := f.ours[g]
-	return len(in) == 1 && in[0] || !f.exists, len(in) > 0
+	return len(in) == 1 && in[0] || !f.needs(g), len(in) > 0
 }
 
-// dumpAccepts adds our accept rules in FORWARD to state. If the host has no such chain, nothing drops the packets, so
-// guards that were applied count as present even though they have no rule.
+// dumpAccepts adds our accept rules to state. If no chain needs the rule of a guard, nothing drops the packets, so
+// a guard that was applied counts as present even though it has no rule.
 func (fw *firewall) dumpAccepts(state kernel.State) error {
 	filters, err := fw.readFilters()
 	if err != nil {
@@ -141,8 +178,8 @@ func (fw *firewall) dumpAccepts(state kernel.State) error {
 	return nil
 }
 
-// acceptForward adds or removes accept rules.
-func (fw *firewall) acceptForward(ops []kernel.Op) error {
+// applyAccepts adds or removes accept rules.
+func (fw *firewall) applyAccepts(ops []kernel.Op) error {
 	if len(ops) == 0 {
 		return nil
 	}
@@ -163,16 +200,19 @@ func (fw *firewall) acceptForward(ops []kernel.Op) error {
 			if present {
 				stale = append(stale, acceptComment(g))
 			}
-			if op.Action != kernel.Remove && f.exists {
+			if op.Action != kernel.Remove && f.needs(g) {
 				accepts = append(accepts, g)
 			}
 		}
-		if len(stale)+len(accepts) > 0 {
-			errs = append(errs, f.write(stale, accepts))
+		if len(stale)+len(accepts) == 0 {
+			continue
+		}
+		if err := f.write(f.chain, stale, accepts); err != nil {
+			errs = append(errs, fmt.Errorf("write accept rules to chain %s: %w", f.chain, err))
 		}
 	}
 	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("write accept rules to chain FORWARD: %w", err)
+		return err
 	}
 	for _, op := range ops {
 		if g := kernel.Repaired(op.Object).(kernel.Guard); op.Action == kernel.Remove {
@@ -184,7 +224,7 @@ func (fw *firewall) acceptForward(ops []kernel.Op) error {
 	return nil
 }
 
-// The code below determines where in FORWARD our accept rules belong. They must override the chain's policy and nothing
+// The code below determines where in a chain our accept rules belong. They must override the chain's policy and nothing
 // else. They therefore come last, but before any rules that a firewall uses in place of a policy.
 
 // dockerUser is the chain in the filter table that Docker reserves for the operator's rules. FORWARD jumps to it before
@@ -192,24 +232,24 @@ func (fw *firewall) acceptForward(ops []kernel.Op) error {
 const dockerUser = "DOCKER-USER"
 
 // ufwPolicy lists the chains that start the default policy of ufw. They log every packet that reaches them as blocked.
-var ufwPolicy = []string{"ufw-after-logging-forward", "ufw6-after-logging-forward"}
+var ufwPolicy = []string{"ufw-after-logging-forward", "ufw6-after-logging-forward", "ufw6-after-logging-input", "ufw6-after-logging-output"}
 
-// acceptRange returns the range of indexes in FORWARD in which our rules belong. The range contains no third-party
+// acceptRange returns the range of indexes in a built-in chain in which our rules belong. The range contains no third-party
 // rules, and new rules are inserted at begin. chain returns the rules of another chain.
-func acceptRange(forward []rawRule, chain func(name string) []rawRule) (begin, end int) {
-	for i, r := range forward {
+func acceptRange(rules []rawRule, chain func(name string) []rawRule) (begin, end int) {
+	for i, r := range rules {
 		if r.jump == dockerUser {
 			end = i + 1
 		}
 	}
 	// A drop-all rule that was inserted ahead of our rules is meant to override them, so it does not count as a policy.
-	first := slices.IndexFunc(forward, rawRule.ours)
-	for ; end < len(forward); end++ {
-		if r := forward[end]; r.dropsAll() && end > first || r.leadsToPolicy(chain) {
+	first := slices.IndexFunc(rules, rawRule.ours)
+	for ; end < len(rules); end++ {
+		if r := rules[end]; r.dropsAll() && end > first || r.leadsToPolicy(chain) {
 			break
 		}
 	}
-	for begin = end; begin > 0 && forward[begin-1].ours(); {
+	for begin = end; begin > 0 && rules[begin-1].ours(); {
 		begin--
 	}
 	return begin, end
@@ -243,9 +283,9 @@ type nftFilter struct {
 	family nftables.TableFamily
 }
 
-func (f nftFilter) forward() (c forwardRules, exists bool, err error) {
+func (f nftFilter) list(name string) (c chainRules, exists bool, err error) {
 	table := &nftables.Table{Name: "filter", Family: f.family}
-	if exists, err := f.fw.hasChain(table, "FORWARD"); !exists {
+	if exists, c.policyDrops, err = f.fw.chainPolicy(table, name); !exists {
 		return c, false, err
 	}
 	chain := func(name string) []rawRule {
@@ -255,7 +295,7 @@ func (f nftFilter) forward() (c forwardRules, exists bool, err error) {
 		}
 		return rules
 	}
-	c.rules = chain("FORWARD")
+	c.rules = chain(name)
 	c.begin, c.end = acceptRange(c.rules, chain)
 	return c, err == nil, err
 }
@@ -276,7 +316,7 @@ func (r *rawRule) readExprs(b []byte) {
 		case "immediate":
 			verdict := nested(nested(data, unix.NFTA_IMMEDIATE_DATA), unix.NFTA_DATA_VERDICT)
 			r.jump, r.target = text(nested(verdict, unix.NFTA_VERDICT_CHAIN)), ""
-			if slices.Equal(nested(verdict, unix.NFTA_VERDICT_CODE), make([]byte, 4)) { // NF_DROP
+			if isDrop(nested(verdict, unix.NFTA_VERDICT_CODE)) {
 				r.target = "DROP"
 			}
 		default:
@@ -284,6 +324,9 @@ func (r *rawRule) readExprs(b []byte) {
 		}
 	}
 }
+
+// isDrop reports whether the value of a netlink attribute is the verdict NF_DROP.
+func isDrop(verdict []byte) bool { return slices.Equal(verdict, make([]byte, 4)) }
 
 // nested returns the value of the netlink attribute of type typ in b, or nil if there is none.
 func nested(b []byte, typ uint16) []byte {
@@ -296,12 +339,12 @@ func nested(b []byte, typ uint16) []byte {
 	return nil
 }
 
-func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
-	c, _, err := f.forward()
+func (f nftFilter) write(chain string, stale []string, accepts []kernel.Guard) error {
+	c, _, err := f.list(chain)
 	if err != nil {
 		return err
 	}
-	err = f.fw.nft.Transact(func(conn *nftconn.Conn) error { return f.queue(conn, c, stale, accepts) })
+	err = f.fw.nft.Transact(func(conn *nftconn.Conn) error { return f.queue(conn, chain, c, stale, accepts) })
 	if errors.Is(err, unix.ENOENT) { // the chain was flushed concurrently; the next reconcile retries
 		return nil
 	}
@@ -309,8 +352,8 @@ func (f nftFilter) write(stale []string, accepts []kernel.Guard) error {
 }
 
 // queue adds the changes for write to a transaction.
-func (f nftFilter) queue(conn *nftconn.Conn, c forwardRules, stale []string, accepts []kernel.Guard) error {
-	table, chain := &nftables.Table{Name: "filter", Family: f.family}, &nftables.Chain{Name: "FORWARD"}
+func (f nftFilter) queue(conn *nftconn.Conn, name string, c chainRules, stale []string, accepts []kernel.Guard) error {
+	table, chain := &nftables.Table{Name: "filter", Family: f.family}, &nftables.Chain{Name: name}
 	for _, r := range c.rules {
 		if r.comment == "" || !slices.Contains(stale, r.comment) {
 			continue
@@ -338,6 +381,9 @@ func (f nftFilter) queue(conn *nftconn.Conn, c forwardRules, stale []string, acc
 // acceptExprs returns the expressions of g's rule. They are the same that iptables-nft would generate, so that
 // iptables-nft can still parse the chain.
 func acceptExprs(g kernel.Guard) []expr.Any {
+	if g.Rule != kernel.AcceptForward {
+		return localExprs(g)
+	}
 	return []expr.Any{
 		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, matchLinkName(g.Dev),
 		&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, matchLinkName(cmp.Or(g.Out, g.Dev)),

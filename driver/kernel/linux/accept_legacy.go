@@ -49,18 +49,18 @@ const (
 	xtTries   = 20       // attempts when other programs change the table concurrently
 )
 
-func (f legacyFilter) forward() (c forwardRules, exists bool, err error) {
+func (f legacyFilter) list(chain string) (c chainRules, exists bool, err error) {
 	err = f.open("filter", func(fd int) error {
 		t, err := f.read(fd, "filter")
 		if err == nil {
-			c, _, exists = t.forward()
+			c, _, exists = t.builtIn(chain)
 		}
 		return err
 	})
 	return c, exists, err
 }
 
-func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {
+func (f legacyFilter) write(chain string, stale []string, accepts []kernel.Guard) error {
 	defer lockXtables()()
 	return f.open("filter", func(fd int) error {
 		for try := 1; ; try++ {
@@ -68,16 +68,18 @@ func (f legacyFilter) write(stale []string, accepts []kernel.Guard) error {
 			if err != nil {
 				return err
 			}
-			next, was, err := t.edit(stale, accepts)
+			next, was, err := t.edit(chain, stale, accepts)
 			if err != nil {
-				return fmt.Errorf("edit iptables-legacy chain FORWARD: %w", err)
+				return fmt.Errorf("edit iptables-legacy chain %s: %w", chain, err)
 			}
 			err = f.replace(fd, next, was, len(t.rules))
 			switch {
 			case errors.Is(err, unix.EAGAIN) && try < xtTries:
 				continue
-			case errors.Is(err, unix.ENOENT):
+			case errors.Is(err, unix.ENOENT) && chain == forwardChain:
 				return problem.LacksModules(err, "xt_comment")
+			case errors.Is(err, unix.ENOENT):
+				return problem.LacksModules(err, "xt_comment", "xt_conntrack", "xt_tcpudp")
 			}
 			return err
 		}

@@ -98,7 +98,7 @@ func (k *Kernel) Do(ctx context.Context, ops []kernel.Op) error {
 			if tables != nil {
 				errs = append(errs, kernel.Failed(tables, keysOf(ops[i:n])...))
 				for _, op := range ops[i:n] {
-					if g, ok := op.Object.(kernel.Guard); ok && g.Dev != "" && g.Rule != kernel.AcceptForward && op.Action != kernel.Remove {
+					if g, ok := op.Object.(kernel.Guard); ok && g.Dev != "" && g.Chain() == "" && op.Action != kernel.Remove {
 						failed[g.Dev] = 0
 					}
 				}

@@ -20,11 +20,11 @@ import (
 // covers a whole transaction or dump, which can have many thousands of messages.
 const nftTimeout = 20 * time.Second
 
-// firewall manages our nftables tables, our rules in Docker's FORWARD chain, and the sysctls that they depend on.
+// firewall manages our nftables tables, our rules in the chains of iptables, and the sysctls that they depend on.
 type firewall struct {
 	*access
 	nft       nftconn.Dialer
-	accepted  map[kernel.Guard]bool // applied AcceptForward guards, even those without a rule; guarded by Kernel.mu; see accept.go
+	accepted  map[kernel.Guard]bool // applied guards for those chains, even those without a rule; guarded by Kernel.mu; see accept.go
 	tables    tableCache
 	perPacket perPacketCache
 	omitted   omittedResets
@@ -69,7 +69,7 @@ func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others e
 		names = append(names, fmt.Sprintf("%s %s", op.Action, op.Object.Key()))
 
 		switch g, ok := op.Object.(kernel.Guard); {
-		case ok && g.Rule == kernel.AcceptForward:
+		case ok && g.Chain() != "":
 			accepts = append(accepts, op)
 		case op.Action == kernel.Remove:
 			delete(want, op.Object.Key())
@@ -100,7 +100,7 @@ func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others e
 	if err := fw.applySettings(ops, have); err != nil {
 		errs = append(errs, err)
 	}
-	if err := fw.acceptForward(accepts); err != nil {
+	if err := fw.applyAccepts(accepts); err != nil {
 		errs = append(errs, kernel.Failed(err, keysOf(accepts)...))
 	}
 
@@ -115,7 +115,7 @@ func (fw *firewall) dump(conn *nftconn.Conn, state kernel.State, links []netlink
 	fw.checkSettings(state, links)
 
 	if err := fw.dumpAccepts(state); err != nil {
-		return fmt.Errorf("read FORWARD chains: %w", err)
+		return fmt.Errorf("read iptables chains: %w", err)
 	}
 
 	return nil

@@ -118,26 +118,22 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 		if err != nil {
 			return fmt.Errorf("list nftables chains: %w", err)
 		}
-		drops := map[nftables.TableFamily]bool{}
 		docker := map[bool]bool{} // whether Docker has rules in any backend; the key is true for IPv6
 		for _, c := range chains {
 			if c.Table.Name == "docker-bridges" { // moby, daemon/libnetwork/drivers/bridge/internal/nftabler
 				docker[c.Table.Family == nftables.TableFamilyIPv6] = true
-			}
-			if c.Table.Name == "filter" && c.Name == "FORWARD" && c.Policy != nil {
-				drops[c.Table.Family] = *c.Policy == nftables.ChainPolicyDrop
 			}
 		}
 		for _, at := range []struct {
 			backend
 			chain kernel.ForwardChain
 		}{
-			{nftFilter{fw, nftables.TableFamilyIPv4}, kernel.ForwardChain{Program: "iptables-nft", Drops: drops[nftables.TableFamilyIPv4]}},
-			{nftFilter{fw, nftables.TableFamilyIPv6}, kernel.ForwardChain{Program: "ip6tables-nft", IPv6: true, Drops: drops[nftables.TableFamilyIPv6]}},
+			{nftFilter{fw, nftables.TableFamilyIPv4}, kernel.ForwardChain{Program: "iptables-nft"}},
+			{nftFilter{fw, nftables.TableFamilyIPv6}, kernel.ForwardChain{Program: "ip6tables-nft", IPv6: true}},
 			{legacyFilter{fw, xtables4}, kernel.ForwardChain{Program: "iptables-legacy"}},
 			{legacyFilter{fw, xtables6}, kernel.ForwardChain{Program: "ip6tables-legacy", IPv6: true}},
 		} {
-			c, exists, err := at.forward()
+			c, exists, err := at.list(forwardChain)
 			if err != nil {
 				return err
 			}
@@ -152,11 +148,7 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 					docker[at.chain.IPv6] = true
 				}
 			}
-			if f, legacy := at.backend.(legacyFilter); legacy {
-				if at.chain.Drops, err = f.drops(); err != nil {
-					return err
-				}
-			}
+			at.chain.Drops = c.policyDrops
 			out = append(out, at.chain)
 		}
 		for i, c := range out {
@@ -165,30 +157,6 @@ func (fw *firewall) ForwardChains(context.Context) (out []kernel.ForwardChain, e
 		return nil
 	})
 	return out, err
-}
-
-// drops reports whether the policy of FORWARD is DROP.
-func (f legacyFilter) drops() (drops bool, err error) {
-	err = f.open("filter", func(fd int) error {
-		t, err := f.read(fd, "filter")
-		if err == nil {
-			drops = t.drops("FORWARD")
-		}
-		return err
-	})
-	return drops, err
-}
-
-// drops reports whether the policy of a built-in chain is DROP. The verdict follows the header of the policy's target
-// (struct xt_standard_target). A verdict V is stored as -V-1 and NF_DROP is 0, so the value for DROP is -1.
-func (t *xtable) drops(chain string) bool {
-	for h, name := range xtChains {
-		if name == chain && t.hasHook(h) {
-			verdict := int(t.policy[h]) + t.family.matches + xtPart
-			return int32(order.Uint32(t.data[verdict:])) == -1
-		}
-	}
-	return false
 }
 
 // explainSocket adds the cause and a remedy to errors from the UDP socket that the kernel opens when a tunnel is

@@ -172,14 +172,8 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 			return nil // completing the interface would bring it up
 		}
 		if l == nil {
-			if err := k.addToSandbox(h, ns); err != nil {
+			if l, err = k.addSuccessor(ctx, in, ns, h); err != nil {
 				return err
-			}
-			if l, err = findInterface(ctx, in, h); err != nil {
-				return err
-			}
-			if l == nil {
-				return errors.New("the new interface disappeared")
 			}
 		}
 		if h.Link.Kind == kernel.Veth {
@@ -194,12 +188,52 @@ func (k *Kernel) RestoreInterface(ctx context.Context, h kernel.Interface) (bool
 		if h.Link.MTU != 0 && h.Link.MTU < minIPv6MTU {
 			h = inFamily(h, netip.Addr.Is4) // refreshInterface adds the rest when the MTU allows it
 		}
-		return errors.Join(k.autoconf.restore(h, l.Attrs().Name), configure(in, l, h))
+
+		saved, isSaved := h.Saved.(*settings)
+		if !isSaved {
+			return errors.Join(k.autoconf.restore(h, l.Attrs().Name), configure(in, l, h))
+		}
+
+		k.warnLost(h, saved.restoreBeforeUp(in, l))
+
+		if err := configure(in, l, h); err != nil {
+			return err
+		}
+
+		k.warnLost(h, saved.restoreAfterUp(in, l))
+
+		return nil
 	})
 	if err != nil {
 		return false, fmt.Errorf("recreate interface %s in network namespace %s: %w", h.Link.Name, h.Sandbox, err)
 	}
 	return made, nil
+}
+
+// addSuccessor creates a missing interface in its sandbox, with the index of its predecessor if that is known.
+func (k *Kernel) addSuccessor(ctx context.Context, in *netlink.Handle, ns *os.File, h kernel.Interface) (netlink.Link, error) {
+	if err := k.addToSandbox(h, ns); err != nil {
+		return nil, err
+	}
+
+	l, err := findInterface(ctx, in, h)
+	if saved, isSaved := h.Saved.(*settings); isSaved && l != nil {
+		k.warnLost(h, saved.restoreIndex(in, l, h))
+		l, err = findInterface(ctx, in, h)
+	}
+
+	if err == nil && l == nil {
+		return nil, errors.New("the new interface disappeared")
+	}
+
+	return l, err
+}
+
+// warnLost logs the settings that could not be restored. They must not keep the container disconnected.
+func (k *Kernel) warnLost(h kernel.Interface, err error) {
+	if err != nil {
+		k.log.WithError(err).WithField("sandbox", h.Sandbox).Warn("a recreated interface lacks some of its settings; restart the container if it needs them")
+	}
 }
 
 // minIPv6MTU is the MTU below which the kernel deletes the IPv6 addresses, routes and sysctls of an interface.

@@ -257,14 +257,19 @@ func (k *Kernel) setLocal(index int, local netip.Addr) error {
 // querier reads nftables through the shared sockets of the host's network namespace.
 func (fw *firewall) querier() nftconn.Querier { return nftconn.Querier{Sockets: fw.sockets} }
 
-// hasChain reports whether a chain exists. It queries that chain directly, because a list of all chains can be
-// incomplete if nftables changes concurrently.
-func (fw *firewall) hasChain(table *nftables.Table, chain string) (bool, error) {
-	_, err := fw.querier().Query(unix.NFT_MSG_GETCHAIN, 0, byte(table.Family), table.Name, chain)
+// chainPolicy reports whether a chain exists, and whether its policy is to drop. It queries that chain directly, because a
+// list of all chains can be incomplete if nftables changes concurrently.
+func (fw *firewall) chainPolicy(table *nftables.Table, chain string) (exists, drops bool, err error) {
+	replies, err := fw.querier().Query(unix.NFT_MSG_GETCHAIN, 0, byte(table.Family), table.Name, chain)
 	if errors.Is(err, unix.ENOENT) {
-		return false, nil
+		return false, false, nil
 	}
-	return err == nil, err
+
+	for _, m := range replies {
+		drops = isDrop(nested(m[nl.SizeofNfgenmsg:], unix.NFTA_CHAIN_POLICY))
+	}
+
+	return err == nil, drops, err
 }
 
 // rules lists the rules of an nftables chain, or of all chains in the table if chain is empty. It returns no rules if

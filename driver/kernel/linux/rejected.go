@@ -73,7 +73,7 @@ func (fw *firewall) isCause(p kernel.Packet, chain *nftables.Chain, table *rules
 	if p.Forward || chain.Table.Family == nftables.TableFamilyINet || chain.Table.Name != "filter" || chain.Name != "FORWARD" {
 		return true
 	}
-	c, _, err := nftFilter{fw, chain.Table.Family}.forward()
+	c, _, err := nftFilter{fw, chain.Table.Family}.list(forwardChain)
 	return err == nil && c.accepts(p.In, p.Out) && !table.drops(p, &nftables.Chain{Name: dockerUser})
 }
 
@@ -89,10 +89,13 @@ var nftFamilies = map[nftables.TableFamily]string{
 // rules can unintentionally drop traffic from containers on other hosts.
 func shouldEvaluate(p kernel.Packet, chain *nftables.Chain) bool {
 	hook, family := nftables.ChainHookForward, chain.Table.Family
+	everyChain := p.PathBroken || p.IsInsideWireGuard()
 	switch {
-	case p.PathBroken && chain.Table.Name != firewalldTable:
+	case !p.PathBroken && hasLocalAccepts(chain): // our rules may be about to be added
+		return false
+	case everyChain && chain.Table.Name != firewalldTable:
 		return traversesLocal(p, chain)
-	case p.PathBroken && p.In == "":
+	case everyChain && p.In == "":
 		return false
 	case p.Published:
 	case p.Asymmetric:
@@ -116,6 +119,12 @@ func shouldEvaluate(p kernel.Packet, chain *nftables.Chain) bool {
 		return p.Forward || !strings.HasPrefix(p.In, kernel.Prefix) || chain.Table.Name != "filter" || chain.Name != "FORWARD"
 	}
 	return family == nftables.TableFamilyINet
+}
+
+// hasLocalAccepts reports whether isthmus overrides the policy of chain for its packets inside WireGuard.
+func hasLocalAccepts(chain *nftables.Chain) bool {
+	isFilter6 := chain.Table.Family == nftables.TableFamilyIPv6 && chain.Table.Name == "filter"
+	return isFilter6 && (chain.Name == inputChain || chain.Name == outputChain)
 }
 
 // traversesLocal reports whether a packet that this host sends or receives itself traverses chain, and chain is a

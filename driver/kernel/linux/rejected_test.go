@@ -287,6 +287,7 @@ func TestLinuxDroppedOnBrokenPath(t *testing.T) {
 	in := kernel.Packet{In: "eth0", Src: addr("192.0.2.2"), Dst: addr("192.0.2.1"), Port: 8475, PathBroken: true}
 	out := kernel.Packet{Out: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.2"), Port: 8475, PathBroken: true}
 	published := kernel.Packet{In: "eth0", Src: addr("192.0.2.1"), Dst: addr("192.0.2.1"), Forward: true, Published: true}
+	const notLocal = "iptables-nft -N c; iptables-nft -A INPUT -j c; iptables-nft -A c -m addrtype --dst-type LOCAL -j RETURN; iptables-nft -A c -j DROP" // as in ufw
 	const own = "nft add table inet own; nft 'add chain inet own c { type filter hook %s priority 0; policy %s; }'; nft add rule inet own c %s"
 	for _, c := range []struct{ rules, want string }{
 		{"iptables-nft -A INPUT -p udp --dport 8475 -j DROP", "ip filter INPUT"},
@@ -298,6 +299,12 @@ func TestLinuxDroppedOnBrokenPath(t *testing.T) {
 		{"ip6tables-nft -A INPUT -p udp --dport 8475 -j DROP", ""},
 		{"iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p udp --dport 53 -j ACCEPT", "ip filter INPUT"},
 		{"iptables-nft -P INPUT DROP; iptables-nft -A INPUT -s 192.0.2.2 -p udp --dport 8475 -j ACCEPT", ""},
+		{"iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p udp -m multiport --dports 7950,8476:8480 -j ACCEPT", "ip filter INPUT"},
+		{"iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p udp -m multiport --dports 7950,8470:8480 -j ACCEPT", ""},
+		{"iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p udp -m multiport --dports 53:67,8475 -j ACCEPT", ""},
+		{"iptables-nft -A INPUT -p udp -m multiport ! --dports 53,7950 -j DROP", "ip filter INPUT"},
+		{notLocal, ""},
+		{notLocal + "; iptables-nft -P INPUT DROP", "ip filter INPUT"},
 		{fmt.Sprintf(own, "input", "drop", "ct state established accept"), "inet own c"},
 		{fmt.Sprintf(own, "prerouting", "accept", "iifname eth0 udp dport 8475 drop"), "inet own c"},
 		{"iptables-nft -A FORWARD -j DROP", "ip filter FORWARD"},
@@ -314,6 +321,43 @@ func TestLinuxDroppedOnBrokenPath(t *testing.T) {
 		for _, p := range dropped {
 			chains = append(chains, p.Chain)
 		}
+		if got := strings.Join(chains, ", "); err != nil || got != c.want {
+			t.Errorf("%s: %q, %v, want %q", c.rules, got, err, c.want)
+		}
+	}
+}
+
+// A chain that drops the tunnels inside WireGuard is found without a broken path, unless isthmus adds its own rules to it.
+func TestLinuxDroppedInsideWireGuard(t *testing.T) {
+	t.Parallel()
+
+	const own = "nft add table inet own; nft 'add chain inet own c { type filter hook %s priority 0; policy drop; }'; nft add rule inet own c %s"
+	const mangle = "ip6tables-nft -t mangle -P INPUT DROP; ip6tables-nft -t mangle -A INPUT -m conntrack --ctstate %s -j ACCEPT"
+
+	for _, c := range []struct {
+		rules, want string
+		isBroken    bool
+	}{
+		{fmt.Sprintf(own, "input", "udp dport '{ 8475, 8476 }' accept"), "inet own c", false},
+		{fmt.Sprintf(own, "output", "ct state new,established accept"), "inet own c", false},
+		{fmt.Sprintf(own, "input", "ct state untracked accept"), "", false},
+		{fmt.Sprintf(own, "input", "iifname is-w udp dport 8477 accept"), "", false},
+		{fmt.Sprintf(mangle, "NEW"), "ip6 mangle INPUT", false},
+		{fmt.Sprintf(mangle, "UNTRACKED"), "", false},
+		{"ip6tables-nft -P INPUT DROP", "", false},
+		{"ip6tables-nft -A INPUT -p udp -j DROP", "ip6 filter INPUT", true},
+	} {
+		s := newSpace(t)
+		s.sh("%s", c.rules)
+
+		tunnel := kernel.Packet{Port: 8477, Untracked: true, PathBroken: c.isBroken}
+		dropped, err := s.open().DroppedPackets(t.Context(), tunnel.BothWays(kernel.WireGuardLink, tunnelAddr(1), tunnelAddr(2)))
+
+		var chains []string
+		for _, p := range dropped {
+			chains = append(chains, p.Chain)
+		}
+
 		if got := strings.Join(chains, ", "); err != nil || got != c.want {
 			t.Errorf("%s: %q, %v, want %q", c.rules, got, err, c.want)
 		}

@@ -48,6 +48,7 @@ func (r *ruleset) drops(p kernel.Packet, chain *nftables.Chain) bool {
 
 // follow returns the verdict of a chain for p: accept, drop, or return if no rule decides.
 func (r *ruleset) follow(p packet, chain string) expr.VerdictKind {
+	mayHaveReturned := false
 	for _, rule := range r.chain(chain) {
 		v, sure := r.verdict(p, rule)
 		end := v.Kind
@@ -56,7 +57,13 @@ func (r *ruleset) follow(p packet, chain string) expr.VerdictKind {
 				continue
 			}
 		}
-		if end == expr.VerdictAccept || sure && (end == expr.VerdictDrop || end == expr.VerdictReturn) {
+
+		switch {
+		case end == expr.VerdictReturn && !sure:
+			mayHaveReturned = true
+		case end == expr.VerdictDrop && sure && mayHaveReturned:
+			return expr.VerdictReturn
+		case end == expr.VerdictAccept, end == expr.VerdictReturn, end == expr.VerdictDrop && sure:
 			return end
 		}
 	}
@@ -255,10 +262,12 @@ func (p packet) protocol() []byte {
 	return []byte{unix.IPPROTO_TCP}
 }
 
-// connection returns a conntrack property of p, or nil if it is unknown. The connection is new, and it has no NAT
-// unless p is addressed to a published port.
+// connection returns a conntrack property of p, or nil if it is unknown. The connection is new or untracked, and it
+// has no NAT unless p is addressed to a published port.
 func (p packet) connection(key expr.CtKey) []byte {
 	switch {
+	case key == expr.CtKeySTATE && p.Untracked:
+		return binary.NativeEndian.AppendUint32(nil, expr.CtStateBitUNTRACKED)
 	case key == expr.CtKeySTATE:
 		return binary.NativeEndian.AppendUint32(nil, expr.CtStateBitNEW)
 	case key == expr.CtKeySTATUS && !p.Published:
@@ -267,7 +276,7 @@ func (p packet) connection(key expr.CtKey) []byte {
 	return nil
 }
 
-// matchXT evaluates the most common iptables match extensions: comment, UDP ports, and connection state.
+// matchXT evaluates the most common iptables match extensions: comment, UDP ports, lists of ports, and connection state.
 func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 	if m.Name == "comment" {
 		return true, true
@@ -277,12 +286,44 @@ func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 		matches = isInRange == (u.InvFlags&xt.UdpInvDestPorts == 0)
 		return matches, !matches || u.SrcPorts == [2]uint16{0, math.MaxUint16} && u.InvFlags&xt.UdpInvSrcPorts == 0
 	}
+	if info, is := m.Info.(*xt.Unknown); is && m.Name == "multiport" && p.Port != 0 {
+		return matchPortList(*info, p.Port)
+	}
 	const translated = 1 << 7 // XT_CONNTRACK_STATE_DNAT
 	c, is := m.Info.(*xt.ConntrackMtinfo3)
 	if !is || p.Published && c.StateMask&translated != 0 || c.MatchFlags&^uint16(xt.ConntrackState|xt.ConntrackStateAlias) != 0 {
 		return true, false
 	}
-	return uint32(c.StateMask)&expr.CtStateBitNEW != 0 == (c.InvertFlags&uint16(xt.ConntrackState) == 0), true
+	state := expr.CtStateBitNEW
+	if p.Untracked {
+		state = 1 << 8 // XT_CONNTRACK_STATE_UNTRACKED
+	}
+	return uint32(c.StateMask)&state != 0 == (c.InvertFlags&uint16(xt.ConntrackState) == 0), true
+}
+
+// matchPortList evaluates a struct xt_multiport_v1 for a destination port.
+func matchPortList(info []byte, port uint16) (matches, known bool) {
+	const destinationPorts, maxPorts = 1, 15
+	const ports, startsRange, inverts = 2, 32, 47 // offsets
+
+	if len(info) <= inverts || info[0] != destinationPorts {
+		return true, false
+	}
+
+	count := min(int(info[1]), maxPorts)
+	for i := 0; i < count; i++ {
+		first := order.Uint16(info[ports+2*i:])
+		if info[startsRange+i] != 0 {
+			i++
+		}
+
+		last := order.Uint16(info[ports+2*i:])
+		if first <= port && port <= last {
+			return info[inverts] == 0, true
+		}
+	}
+
+	return info[inverts] != 0, true
 }
 
 // payload returns the header bytes that e loads, or nil if they are unknown. Only the IP protocol, the IP addresses and

@@ -302,6 +302,29 @@ func (s sandboxes) eachOnHostLink(ctx context.Context, sandbox string, seen map[
 	})
 }
 
+// CachedNeighbors implements Kernel.
+func (s sandboxes) CachedNeighbors(ctx context.Context, h kernel.Interface) (map[netip.Addr]cluster.MAC, error) {
+	cache := map[netip.Addr]cluster.MAC{}
+
+	_, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
+		entries, err := retry(ctx, func() ([]netlink.Neigh, error) { return in.NeighList(l.Attrs().Index, netlink.FAMILY_ALL) })
+
+		for _, n := range entries {
+			isStatic := n.State&(netlink.NUD_PERMANENT|netlink.NUD_NOARP) != 0
+			if !isStatic && len(n.HardwareAddr) == len(cluster.MAC{}) {
+				cache[ipconv.Addr(n.IP)] = cluster.MAC(n.HardwareAddr)
+			}
+		}
+
+		return false, err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read the neighbor cache in network namespace %s: %w", h.Sandbox, err)
+	}
+
+	return cache, nil
+}
+
 // Announce implements Kernel.
 //
 // An announcement to one container is a unicast frame that never reaches the physical network: a macvlan interface in

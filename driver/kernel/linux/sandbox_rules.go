@@ -34,6 +34,9 @@ const (
 	// limits the CPU time for a container that changes its routes constantly.
 	rulePause       = 20 * time.Millisecond
 	rulePauseFactor = 20
+
+	// maxRulePause limits the pause, because an update is also slow when it has only waited for a busy machine.
+	maxRulePause = 10 * time.Second
 )
 
 // ruleWatchers contains the function that stops the watcher of each sandbox.
@@ -112,7 +115,7 @@ func (s sandboxes) maintainRules(ctx context.Context, path string, changed <-cha
 			s.log.WithError(err).WithField("sandbox", path).Warn("cannot update the rules for the static routes of a container; retrying within a minute")
 		}
 
-		notify.Wait(ctx, nil, rulePause+rulePauseFactor*time.Since(started))
+		notify.Wait(ctx, nil, min(rulePause+rulePauseFactor*time.Since(started), maxRulePause))
 		notify.Wait(ctx, changed, time.Minute)
 	}
 }

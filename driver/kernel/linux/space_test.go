@@ -158,9 +158,14 @@ func moveToSandbox(host, box *space, link, name string, addrs ...string) {
 // echo starts a TCP echo server in the namespace.
 func (s *space) echo(address string) {
 	s.t.Helper()
+	s.echoWith(net.ListenConfig{}, address)
+}
+
+func (s *space) echoWith(config net.ListenConfig, address string) {
+	s.t.Helper()
 	var l net.Listener
 	err := s.in(func() (err error) {
-		l, err = net.Listen("tcp", address)
+		l, err = config.Listen(context.Background(), "tcp", address)
 		return err
 	})
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -232,9 +233,17 @@ func TestLinuxAnnounce(t *testing.T) {
 			for _, ip := range []string{"10.32.0.12", "fd32::12"} {
 				contains(t, a.box.sh("ip neigh show %s dev eth0", ip), containerMAC(2).String())
 			}
+
+			a.box.sh("ip neigh add 10.32.0.50 lladdr %s dev eth0; ip neigh add 10.32.0.51 dev eth0 nud failed", mac(0x50))
+			cache, err := a.k.CachedNeighbors(t.Context(), a.h)
+			maps.DeleteFunc(cache, func(ip netip.Addr, _ cluster.MAC) bool { return ip.IsLinkLocalUnicast() })
+			if !maps.Equal(cache, map[netip.Addr]cluster.MAC{addr("10.32.0.12"): containerMAC(2), addr("fd32::12"): containerMAC(2)}) {
+				t.Errorf("the neighbor cache is %v (%v)", cache, err)
+			}
+
 			stop := b.capture("u0")
 			moved := mac(0x77)
-			err := a.k.Announce(context.Background(), []kernel.Announcement{
+			err = a.k.Announce(context.Background(), []kernel.Announcement{
 				{Dev: dev, To: containerMAC(1), IP: addr("10.32.0.12"), MAC: moved},
 				{Dev: dev, To: containerMAC(1), IP: addr("fd32::12"), MAC: moved},
 			})

@@ -207,5 +207,5 @@ func isRelevantNftables(m syscall.NetlinkMessage) bool {
 	default:
 		return false
 	}
-	return table == nft.TableName || table == "filter" && chain == "FORWARD"
+	return table == nft.TableName || table == "filter" && slices.Contains([]string{forwardChain, inputChain, outputChain}, chain)
 }

@@ -13,6 +13,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -301,20 +302,47 @@ func TestLinuxWireGuardReplayed(t *testing.T) {
 	say("first")
 	hears("first")
 
-	const handshake, data = 1, 4
-	seen := map[byte]int{}
-	for _, frame := range stop() {
-		const header = 14 + 20 + 8
-		if len(frame) > header && bytes.Equal(frame[26:34], []byte{192, 0, 2, 1, 192, 0, 2, 2}) {
-			seen[frame[header]]++
-			a.send("u0", frame)
+	// Either host can be the initiator, because a new device starts handshakes on its own.
+	frames := stop()
+	replayed := slices.Concat(a.replay(frames, addr("192.0.2.1")), b.replay(frames, addr("192.0.2.2")))
+
+	const initiation, response, data = 1, 2, 4
+	for _, want := range []byte{initiation, response, data} {
+		if !slices.Contains(replayed, want) {
+			t.Fatalf("the replayed messages have the types %v, and none has type %d", replayed, want)
 		}
 	}
-	if seen[handshake] == 0 || seen[data] == 0 {
-		t.Fatalf("recorded were, by type, %v: no handshake, or no data", seen)
-	}
+
 	say("second") // follows the replayed packets on the same path
 	hears("second")
+
+	for _, x := range []*encryptedHost{a, b} {
+		if counter := x.sh("nstat -asz UdpInCsumErrors"); strings.Fields(counter)[2] != "0" {
+			t.Errorf("replayed packets were dropped before they reached WireGuard: %s", counter)
+		}
+	}
+}
+
+// replay sends the captured WireGuard messages of this host again, and returns their types.
+func (x *encryptedHost) replay(frames [][]byte, source netip.Addr) (types []byte) {
+	const (
+		ipHeader  = 14
+		udpHeader = ipHeader + 20
+		message   = udpHeader + 8
+	)
+
+	for _, frame := range frames {
+		isUDP := len(frame) > message && binary.BigEndian.Uint16(frame[12:]) == unix.ETH_P_IP && frame[ipHeader+9] == unix.IPPROTO_UDP
+		if !isUDP || !bytes.HasPrefix(frame[ipHeader+12:], source.AsSlice()) {
+			continue
+		}
+
+		clear(frame[udpHeader+6 : message]) // A veth pair leaves the checksum incomplete. Zero means that there is none.
+		x.send("u0", frame)
+		types = append(types, frame[message])
+	}
+
+	return types
 }
 
 // sendBulk sends 3 MB to the second host of a pair, in chunks small enough not to overflow a queue, and returns the TCP

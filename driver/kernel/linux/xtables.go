@@ -45,12 +45,11 @@ var (
 )
 
 const (
-	xtName     = 32            // size of the name in struct xt_table
-	xtInfo     = xtName + 13*4 // size of struct ipt_getinfo
-	xtPart     = 32            // header of a match or target: size, name and revision
-	xtComment  = xtPart + 256  // size of a comment match
-	xtStandard = xtPart + 8    // size of a standard target (a verdict or a jump)
-	xtHooks    = 5
+	xtName    = 32            // size of the name in struct xt_table
+	xtInfo    = xtName + 13*4 // size of struct ipt_getinfo
+	xtPart    = 32            // header of a match or target: size, name and revision
+	xtComment = xtPart + 256  // size of a comment match
+	xtHooks   = 5
 )
 
 // xtChains lists the names of the built-in chains, indexed by hook.
@@ -202,12 +201,16 @@ func (t *xtable) chain(name string) (rules []rawRule, offsets []int) {
 	return rules[:max(0, len(rules)-1)], offsets
 }
 
-// forward returns the FORWARD chain and the offset at which to insert our rules.
-func (t *xtable) forward() (c forwardRules, at int, exists bool) {
+// builtIn returns a built-in chain and the offset at which to insert our rules.
+func (t *xtable) builtIn(name string) (c chainRules, at int, exists bool) {
 	var offsets []int
-	if c.rules, offsets = t.chain("FORWARD"); len(offsets) == 0 {
+	if c.rules, offsets = t.chain(name); len(offsets) == 0 {
 		return c, 0, false
 	}
+
+	policy, _ := t.rule(offsets[len(offsets)-1]) // parse has checked all rules
+	c.policyDrops = t.raw(policy).dropsAll()
+
 	c.begin, c.end = acceptRange(c.rules, func(name string) []rawRule {
 		rules, _ := t.chain(name)
 		return rules
@@ -215,11 +218,11 @@ func (t *xtable) forward() (c forwardRules, at int, exists bool) {
 	return c, offsets[c.begin], true
 }
 
-// edit returns a copy of t in which our FORWARD rules with the comments in stale are removed, and rules for accepts are
+// edit returns a copy of t in which our rules with the comments in stale are removed from a chain, and rules for accepts are
 // inserted at the correct position. The second result gives, for each rule of the copy, its index in t, or -1 for a new
 // rule.
-func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, error) {
-	_, place, exists := t.forward()
+func (t *xtable) edit(chain string, stale []string, accepts []kernel.Guard) (*xtable, []int, error) {
+	_, place, exists := t.builtIn(chain)
 	if !exists {
 		return nil, nil, errors.New("chain does not exist")
 	}
@@ -236,7 +239,7 @@ func (t *xtable) edit(stale []string, accepts []kernel.Guard) (*xtable, []int, e
 			}
 		}
 		kept[r.at] = len(out.data)
-		if r.chain == "FORWARD" && slices.Contains(stale, t.raw(r).comment) {
+		if r.chain == chain && slices.Contains(stale, t.raw(r).comment) {
 			continue
 		}
 		if to, ok := t.jump(r); ok {
@@ -267,28 +270,49 @@ func (t *xtable) replacement(oldCount int, counters uint64) []byte {
 	return append(order.AppendUint64(b, counters), t.data...)
 }
 
-// accept encodes the rule for g exactly as iptables-legacy would. The interface mask covers the name and its
-// terminating NUL byte, or only the prefix if the name ends in "+".
+// accept encodes the rule for g exactly as iptables-legacy would.
 func (f *xfamily) accept(g kernel.Guard) []byte {
-	target := f.matches + xtComment
-	b := make([]byte, target+xtStandard)
-	for i, link := range []string{g.Dev, cmp.Or(g.Out, g.Dev)} {
-		name, mask := b[f.links+16*i:][:16], b[f.links+32+16*i:][:16]
-		copy(name, link)
-		begin, wildcard := strings.CutSuffix(link, "+")
-		if !wildcard {
-			begin += "\x00"
-		}
-		copy(mask, bytes.Repeat([]byte{0xff}, len(begin)))
+	b := make([]byte, f.matches)
+	if g.Rule == kernel.AcceptForward {
+		f.matchLink(b, 0, g.Dev)
+		f.matchLink(b, 1, cmp.Or(g.Out, g.Dev))
+	} else {
+		b = localMatches(g)
 	}
-	order.PutUint16(b[f.sizes:], uint16(target))
+
+	comment := make([]byte, xtComment-xtPart)
+	copy(comment[:len(comment)-1], acceptComment(g))
+	b = appendPart(b, "comment", 0, comment)
+	order.PutUint16(b[f.sizes:], uint16(len(b)))
+
+	b = appendPart(b, "", 0, order.AppendUint32(nil, ^uint32(1))) // -NF_ACCEPT-1; verdicts are negative, unlike jump offsets
 	order.PutUint16(b[f.sizes+2:], uint16(len(b)))
-	order.PutUint16(b[f.matches:], xtComment)
-	copy(b[f.matches+2:], "comment")
-	copy(b[f.matches+xtPart:target-1], acceptComment(g))
-	order.PutUint16(b[target:], xtStandard)
-	order.PutUint32(b[target+xtPart:], ^uint32(1)) // -NF_ACCEPT-1; verdicts are negative, unlike jump offsets
+
 	return b
+}
+
+// matchLink sets the incoming (0) or outgoing (1) interface of a rule. The mask covers the name and its terminating NUL
+// byte, or only the prefix if the name ends in "+".
+func (f *xfamily) matchLink(rule []byte, side int, link string) {
+	name, mask := rule[f.links+16*side:][:16], rule[f.links+32+16*side:][:16]
+	copy(name, link)
+
+	begin, wildcard := strings.CutSuffix(link, "+")
+	if !wildcard {
+		begin += "\x00"
+	}
+	copy(mask, bytes.Repeat([]byte{0xff}, len(begin)))
+}
+
+// appendPart appends a match or a target to a rule, and pads it to a multiple of 8 bytes.
+func appendPart(rule []byte, name string, revision byte, data []byte) []byte {
+	part := make([]byte, xtPart+(len(data)+7)&^7)
+	order.PutUint16(part, uint16(len(part)))
+	copy(part[2:], name)
+	part[xtPart-1] = revision
+	copy(part[xtPart:], data)
+
+	return append(rule, part...)
 }
 
 // text returns the NUL-terminated string in field.

@@ -127,7 +127,7 @@ func TestXtablesEdit(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		with, was, err := before.edit(nil, someGuards)
+		with, was, err := before.edit(forwardChain, nil, someGuards)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -148,7 +148,7 @@ func TestXtablesEdit(t *testing.T) {
 				t.Errorf("rule %d has the old index %d", i, n)
 			}
 		}
-		without, was, err := with.edit(ours, nil)
+		without, was, err := with.edit(forwardChain, ours, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -181,7 +181,7 @@ func TestXtablesForward(t *testing.T) {
 				t.Fatalf("%s: %v", name, err)
 			}
 			got := ""
-			if forward, at, exists := table.forward(); exists {
+			if forward, at, exists := table.builtIn(forwardChain); exists {
 				var rules []string
 				for _, r := range forward.rules {
 					rules = append(rules, r.jump+r.comment)
@@ -210,7 +210,7 @@ func FuzzXtables(f *testing.F) {
 		if err != nil {
 			return
 		}
-		next, was, err := table.edit([]string{"isthmus is-b1"}, someGuards)
+		next, was, err := table.edit(forwardChain, []string{"isthmus is-b1"}, someGuards)
 		if err == nil && len(was) != len(next.rules) {
 			t.Errorf("%d rules, but %d old indexes", len(next.rules), len(was))
 		}
