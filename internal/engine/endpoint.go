@@ -48,9 +48,10 @@ type inspection struct {
 		Health    struct{ Status string }
 	}
 	Config struct {
-		StopSignal string
-		Hostname   string
-		Labels     map[string]string
+		StopSignal  string
+		StopTimeout *int
+		Hostname    string
+		Labels      map[string]string
 	}
 	HostConfig      struct{ VolumesFrom []string }
 	NetworkSettings struct {
@@ -163,6 +164,7 @@ func (in *inspection) endpoints(networks []Network, imageLabels map[string]strin
 				Health:         in.State.Health.Status,
 				Paused:         in.State.Paused,
 				StopSignal:     in.Config.StopSignal,
+				StopTimeout:    in.Config.StopTimeout,
 			},
 		}
 

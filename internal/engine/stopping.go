@@ -24,14 +24,11 @@ var (
 type signals map[int]time.Time
 
 // since returns the signals that were sent after a time.
-func (s signals) since(start time.Time) (numbers []int) {
-	for number, sent := range s {
-		if sent.After(start) {
-			numbers = append(numbers, number)
-		}
-	}
+func (s signals) since(start time.Time) signals {
+	later := maps.Clone(s)
+	maps.DeleteFunc(later, func(_ int, sent time.Time) bool { return !sent.After(start) })
 
-	return numbers
+	return later
 }
 
 // signaled records a kill event. The caller must hold c.mu.
@@ -41,11 +38,16 @@ func (c *Containers) signaled(id string, e event) {
 		return
 	}
 
+	sent := time.Unix(0, e.TimeNano)
+	if !sent.After(c.signals[id][number]) { // The engine repeats its earlier events for each new stream.
+		return
+	}
+
 	if c.signals[id] == nil {
 		c.signals[id] = signals{}
 	}
 
-	c.signals[id][number] = time.Unix(0, e.TimeNano)
+	c.signals[id][number] = sent
 	c.markChanged()
 
 	if number != int(unix.SIGKILL) {

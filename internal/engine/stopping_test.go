@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -10,7 +11,7 @@ import (
 )
 
 func readinessOf(e Endpoint) identity.Readiness {
-	r, _ := identity.Describe(cluster.Record{}, identity.Facts{Report: &e.Report})
+	r, _ := identity.Describe(cluster.Record{}, identity.Facts{Now: time.Now(), Report: &e.Report})
 
 	return identity.ReadinessOf(r)
 }
@@ -62,5 +63,26 @@ func TestDraining(t *testing.T) {
 		edit(b.engine, `"Paused":true,`, "")
 		b.engine.emit([4]string{"container", "unpause", "c1"})
 		b.await("the container continues", func() bool { return !isUnready() })
+	})
+}
+
+// TestReplayedSignals starts the plugin long after the signals, as in an upgrade from a release that did not store them.
+func TestReplayedSignals(t *testing.T) {
+	bubble(t, func(f *fake) {
+		const kill = `{"Type":"container","Action":"kill","Actor":{"ID":%q,"Attributes":{"signal":"15"}},"timeNano":%d}`
+
+		for _, id := range []string{"survivor", "slow"} {
+			f.set(id, id, "healthy", "app")
+			f.buffered = append(f.buffered, fmt.Sprintf(kill, id, time.Now().Add(-time.Hour).UnixNano()))
+		}
+
+		f.running["slow"] = strings.Replace(f.running["slow"], "{", `{"Config":{"StopTimeout":7200},`, 1)
+	}, func(b *fixture) {
+		b.names("slow on app", "survivor on app")
+		b.await("the stop timeout applies", func() bool { return readinessOf(b.list.Endpoints()["slow on app"]) == identity.Draining })
+
+		if got := readinessOf(b.list.Endpoints()["survivor on app"]); got != identity.Ready {
+			b.Errorf("a container that has survived its signal is %s", got)
+		}
 	})
 }

@@ -9,6 +9,7 @@ package identity
 import (
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
@@ -27,14 +28,17 @@ type Report struct {
 	NetworkLabels  map[string]string
 	NetworkOptions map[string]string
 
-	Health     string // status of the health check, if there is one
-	Paused     bool
-	StopSignal string
-	Signals    []int // the signals that the engine has sent since the container started
+	Health      string // status of the health check, if there is one
+	Paused      bool
+	StopSignal  string
+	StopTimeout *int              // in seconds; nil for the default, and negative for no limit
+	Signals     map[int]time.Time // when the engine last sent each signal since the container started
 }
 
 // Facts is everything that a host knows about the container of an endpoint.
 type Facts struct {
+	Now time.Time
+
 	// Report is nil until the container has started, after it has exited, and while the engine boots.
 	Report *Report
 	// RequestedName is the container name in Docker's request for the address. Only engine 29 and later send it.
@@ -67,7 +71,7 @@ func Describe(r cluster.Record, f Facts) (described cluster.Record, isCut bool) 
 	r.Services, _ = cluster.NamesOf(Distinct(services)).Cut(cluster.ServicesMax)
 	r.ServicesPending = c.Task() != "" && !f.ManagerHasAnswered
 
-	readiness := c.readiness()
+	readiness := c.readiness(f.Now)
 	r.Waiting = readiness != Ready
 	r.Draining = readiness == Draining
 

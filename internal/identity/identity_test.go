@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/vip"
@@ -63,9 +64,14 @@ func health(status string) step { return func(f *Facts) { f.Report.Health = stat
 func signaled(stopSignal string, sent int) step {
 	return func(f *Facts) {
 		f.Report.StopSignal = stopSignal
-		f.Report.Signals = []int{sent}
+		f.Now = time.Unix(1e9, 0)
+		f.Report.Signals = map[int]time.Time{sent: f.Now}
 	}
 }
+
+func stopTimeout(seconds int) step { return func(f *Facts) { f.Report.StopTimeout = &seconds } }
+
+func after(d time.Duration) step { return func(f *Facts) { f.Now = f.Now.Add(d) } }
 
 // TestDecision lists the ways in which containers start and stop. Each row states what the name web means for the container.
 func TestDecision(t *testing.T) {
@@ -85,6 +91,7 @@ func TestDecision(t *testing.T) {
 		masked         = func(f *Facts) { f.SocketMasked = true }
 		unreported     = func(f *Facts) { f.Report = nil }
 		paused         = func(f *Facts) { f.Report.Paused = true }
+		signaledAgain  = func(f *Facts) { f.Report.Signals[15] = f.Now }
 		volumes        = func(f *Facts) { f.Report.VolumesFrom = []string{containerID} }
 		imageGone      = func(f *Facts) { f.Report.ImageLabels = nil }
 		foreignNetwork = func(f *Facts) { f.Report.NetworkLabels = labels{ComposeProject: "blog"} }
@@ -125,6 +132,16 @@ func TestDecision(t *testing.T) {
 		{"stop: a signal relative to RTMAX", []step{run, signaled("RTMAX-1", 63)}, draining},
 		{"stop: SIGTERM instead of the stop signal", []step{run, signaled("SIGQUIT", 15)}, draining},
 		{"stop: the health check fails", []step{run, signaled("", 15), health("unhealthy")}, unready},
+		{"stop -t 60", []step{run, health("healthy"), signaled("", 15), after(time.Minute)}, draining},
+		{"stop -t 300", []step{run, signaled("", 15), after(5 * time.Minute)}, draining},
+		{"stop: a long stop timeout", []step{run, stopTimeout(3600), signaled("", 15), after(time.Hour)}, draining},
+		{"stop: no stop timeout", []step{run, stopTimeout(-1), signaled("", 15), after(1000 * time.Hour)}, draining},
+		{"survivor: healthy", []step{run, health("healthy"), signaled("", 15), after(6 * time.Minute)}, ready},
+		{"survivor: no health check", []step{run, signaled("", 15), after(6 * time.Minute)}, ready},
+		{"survivor: unhealthy", []step{run, health("unhealthy"), signaled("", 15), after(time.Hour)}, unready},
+		{"survivor: a long stop timeout", []step{run, stopTimeout(3600), signaled("", 15), after(2 * time.Hour)}, ready},
+		{"survivor: stopped later", []step{run, signaled("QUIT", 3), after(time.Hour), signaledAgain}, draining},
+		{"kill: the process cannot exit", []step{run, signaled("", 9), after(time.Hour)}, draining},
 		{"kill", []step{run, signaled("", 9)}, draining},
 		{"kill: reload", []step{run, signaled("", 1)}, ready},
 		{"kill: thread dump", []step{run, signaled("", 3)}, ready},

@@ -1,11 +1,7 @@
 package identity
 
 import (
-	"slices"
-	"strconv"
-	"strings"
-
-	"golang.org/x/sys/unix"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/vip"
@@ -44,41 +40,16 @@ func ReadinessOf(r cluster.Record) Readiness {
 // WithoutPlugin returns the readiness while the plugin of the container's host does not respond.
 func (r Readiness) WithoutPlugin() Readiness { return max(r, Unmonitored) }
 
-func (c *Report) readiness() Readiness {
+func (c *Report) readiness(now time.Time) Readiness {
 	isHealthy := c.Health == "" || c.Health == "none" || c.Health == "healthy"
+	_, isDraining := c.DrainAt(now)
 
 	switch {
 	case !isHealthy || c.Paused:
 		return Unready
-	case slices.ContainsFunc(c.Signals, c.isStoppedBy):
+	case isDraining:
 		return Draining
 	}
 
 	return Ready
-}
-
-// isStoppedBy reports whether a signal is meant to end the container. Other signals can also request a reload or a thread
-// dump, and the engine reports them in the same way.
-func (c *Report) isStoppedBy(signal int) bool {
-	return signal == int(unix.SIGTERM) || signal == int(unix.SIGKILL) || signal == signalNumber(c.StopSignal)
-}
-
-// signalNumber parses the forms that Docker accepts for a stop signal, such as 3, quit and SIGRTMIN+3.
-func signalNumber(name string) int {
-	if name == "" {
-		return int(unix.SIGTERM)
-	}
-	if number, err := strconv.Atoi(name); err == nil {
-		return number
-	}
-
-	name = strings.TrimPrefix(strings.ToUpper(name), "SIG")
-	for prefix, base := range map[string]int{"RTMIN": 34, "RTMAX": 64} {
-		if rest, ok := strings.CutPrefix(name, prefix); ok {
-			offset, _ := strconv.Atoi(rest)
-			return base + offset
-		}
-	}
-
-	return int(unix.SignalNum("SIG" + name))
 }

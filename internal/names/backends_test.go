@@ -191,7 +191,7 @@ func TestReadiness(t *testing.T) {
 			health, fault, _ := strings.Cut(name, "-")
 			e := reported(name, "web")
 			if health == "draining" {
-				e.Signals = []int{15}
+				e.Signals = map[int]time.Time{15: time.Now()}
 			} else {
 				e.Health = health
 			}

@@ -27,6 +27,8 @@ type network struct {
 	tasks  map[string][]container     // Swarm tasks, by the lowercase names of their services
 	byAddr map[netip.Addr][]container // several entries only while the records of two hosts conflict
 	below  map[string]int             // the number of entries in byName and tasks below each domain
+
+	hostAddrs map[netip.Addr]cluster.HostID // the hosts' own addresses in the network
 }
 
 // container is an entry in the indexes.
@@ -67,6 +69,8 @@ func (d *Directory) index(networks ...uint32) {
 				tasks:  map[string][]container{},
 				byAddr: map[netip.Addr][]container{},
 				below:  map[string]int{},
+
+				hostAddrs: map[netip.Addr]cluster.HostID{},
 			}
 			d.networks[id] = added[id]
 		}
@@ -138,9 +142,15 @@ func (d *Directory) ownersOf(id uint32, addr netip.Addr) []container {
 	return nil
 }
 
-// add adds a container to the index. It does nothing if n is nil.
+// add adds a record to the index. It does nothing if n is nil.
 func (n *network) add(host cluster.HostID, r cluster.Record) {
-	if n == nil || r.Endpoint == (cluster.EndpointID{}) {
+	if n == nil {
+		return
+	}
+	if r.Endpoint == (cluster.EndpointID{}) {
+		n.hostAddrs[r.IPv4] = host
+		n.hostAddrs[r.IPv6] = host
+
 		return
 	}
 
@@ -166,7 +176,13 @@ func (n *network) add(host cluster.HostID, r cluster.Record) {
 }
 
 func (n *network) remove(r cluster.Record) {
-	if n == nil || r.Endpoint == (cluster.EndpointID{}) {
+	if n == nil {
+		return
+	}
+	if r.Endpoint == (cluster.EndpointID{}) {
+		delete(n.hostAddrs, r.IPv4)
+		delete(n.hostAddrs, r.IPv6)
+
 		return
 	}
 

@@ -40,18 +40,39 @@ func (p *Publisher) Publish(driver []cluster.Record) {
 	p.publish()
 }
 
-// Run republishes the records whenever the engine reports a container change, until ctx is canceled. It also notifies
-// the Service, because such a change can affect which names a sandbox sees.
+// Run republishes the records whenever the engine reports a container change or a drain ends, until ctx is canceled. It also
+// notifies the Service, because such a change can affect which names a sandbox sees.
 func (p *Publisher) Run(ctx context.Context, containersChanged <-chan struct{}) error {
+	var drainEnded <-chan time.Time
+
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-containersChanged:
+		case <-drainEnded:
 		}
+
+		drainEnded = p.nextDrainEnd() // Call it first, so that a drain that ends in between is published again.
 		p.Republish()
 		p.changed.Notify()
 	}
+}
+
+// nextDrainEnd returns a channel that is signaled when the next drain ends, or nil if no drain will end.
+func (p *Publisher) nextDrainEnd() <-chan time.Time {
+	var ends []time.Time
+	for _, e := range p.Local.Endpoints() {
+		if drain, isDraining := e.DrainAt(time.Now()); isDraining && !drain.Until.IsZero() {
+			ends = append(ends, drain.Until)
+		}
+	}
+
+	if len(ends) == 0 {
+		return nil
+	}
+
+	return time.After(time.Until(slices.MinFunc(ends, time.Time.Compare)))
 }
 
 // Republish publishes the records again with the current names.
@@ -100,7 +121,7 @@ func (p *Publisher) describe() []cluster.Record {
 		var facts identity.Facts
 		if e := known[r.Endpoint]; e != nil {
 			byNetwork := aliases[e.Task()]
-			facts = identity.Facts{Report: &e.Report, TaskAliases: byNetwork[e.Network], ManagerHasAnswered: byNetwork != nil}
+			facts = identity.Facts{Now: time.Now(), Report: &e.Report, TaskAliases: byNetwork[e.Network], ManagerHasAnswered: byNetwork != nil}
 		} else {
 			facts = identity.Facts{RequestedName: p.Local.NameFromRequest(r), SocketMasked: p.Local.SocketMasked()}
 		}

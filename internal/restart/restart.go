@@ -104,17 +104,35 @@ func (r *Restarter) Run(ctx context.Context) error {
 	return nil
 }
 
-// awaitChange waits for Wake, or until the user may have started or removed a reported container.
+// awaitChange waits until another scan is due. Meanwhile, it checks whether the user has started or removed a reported
+// container. It inspects only the failed containers for that, because a host can have thousands of stopped containers.
 func (r *Restarter) awaitChange(ctx context.Context) {
-	pause := idlePause
-	if len(r.Problems()) > 0 {
-		pause = longestPause / 2
-	}
+	idle := time.After(idlePause)
 
-	select {
-	case <-r.wake:
-	case <-time.After(pause):
-	case <-ctx.Done():
+	for !slices.ContainsFunc(r.failed, r.retries.allows) {
+		var recheck <-chan time.Time
+		if len(r.Problems()) > 0 {
+			recheck = time.After(longestPause / 2)
+		}
+
+		select {
+		case <-r.wake:
+			return
+		case <-idle:
+			return
+		case <-ctx.Done():
+			return
+		case <-recheck:
+		}
+
+		var ids []string
+		for _, c := range r.failed {
+			ids = append(ids, c.ID)
+		}
+
+		if err := r.inspect(ctx, ids); err != nil {
+			r.log.WithError(err).Debug("cannot examine all failed containers")
+		}
 	}
 }
 
@@ -134,13 +152,19 @@ func (r *Restarter) round(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// scan finds the failed containers. A container that cannot be inspected keeps its previous state.
+// scan finds the failed containers among all stopped containers.
 func (r *Restarter) scan(ctx context.Context) error {
 	ids, err := r.engine.Stopped(ctx)
 	if err != nil {
 		return err
 	}
 
+	return r.inspect(ctx, ids)
+}
+
+// inspect replaces the failed containers with those among ids and the stored retries. A container that cannot be inspected
+// keeps its previous state.
+func (r *Restarter) inspect(ctx context.Context, ids []string) error {
 	ids = slices.AppendSeq(ids, maps.Keys(r.retries))
 	slices.Sort(ids)
 

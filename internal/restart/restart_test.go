@@ -8,7 +8,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -29,16 +31,29 @@ type fakeEngine struct {
 	next       string // the error of the next starts
 	onStart    func()
 	started    []string
+
+	exited      []string // stopped containers without a failure
+	inspections int
+
+	mu sync.Mutex // for tests that change the engine while Run is active
 }
 
 func (e *fakeEngine) Booting(context.Context) bool                 { return e.booting }
 func (e *fakeEngine) Restarting(context.Context) ([]string, error) { return e.restarting, nil }
 
 func (e *fakeEngine) Stopped(context.Context) ([]string, error) {
-	return slices.Collect(maps.Keys(e.failed)), nil
+	e.mu.Lock()
+	defer e.mu.Unlock()
+
+	return slices.AppendSeq(slices.Clone(e.exited), maps.Keys(e.failed)), nil
 }
 
 func (e *fakeEngine) Failure(_ context.Context, id string) (*engine.FailedContainer, error) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+
+	e.inspections++
+
 	if id == e.hangs {
 		return nil, errors.New("timeout")
 	}
@@ -258,4 +273,46 @@ func TestDisconnected(t *testing.T) {
 	e.failed["web"].Disconnected = true
 
 	e.expect("", "", "container-disconnected web")
+}
+
+// TestWarningIsCheap checks that a reported container causes no repeated inspections of the other stopped containers.
+func TestWarningIsCheap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e := newEngine(t, "web")
+		e.expect(addressInUse, "", "container-down web")
+
+		for i := range 1000 {
+			e.exited = append(e.exited, fmt.Sprint("job", i))
+		}
+
+		e.mu.Lock()
+		defer e.mu.Unlock()
+
+		go e.Run(t.Context())
+		wait := func(d time.Duration) {
+			e.mu.Unlock()
+			defer e.mu.Lock()
+
+			time.Sleep(d)
+			synctest.Wait()
+		}
+
+		wait(4 * time.Minute)
+		if e.inspections > 1100 || len(e.Problems()) != 1 {
+			t.Errorf("%d inspections have found %v", e.inspections, e.Problems())
+		}
+
+		delete(e.failed, "web")
+		wait(10 * time.Second)
+		if len(e.Problems()) > 0 {
+			t.Error("a removed container is still reported")
+		}
+
+		// This failure causes no Wake.
+		e.fail("db", parentMissing+Marker)
+		wait(idlePause)
+		if len(e.Problems()) != 1 {
+			t.Errorf("the periodic scan has found %v", e.Problems())
+		}
+	})
 }

@@ -174,7 +174,7 @@ func (s *Service) Sandboxes() []names.Sandbox {
 	services := map[string][]vip.Service{}
 	storedNames := map[string]string{}
 	for _, n := range s.Driver.DockerNetworks() {
-		services[n.ID] = n.Services.Services()
+		services[n.ID], _ = s.Resolver.Unoccupied(n.Cluster, n.Services.Services())
 		storedNames[n.ID] = n.Name
 	}
 
@@ -264,6 +264,8 @@ func (s *Service) Problems() []problem.Problem {
 	if !s.cfg.Enabled {
 		return out
 	}
+
+	out = append(out, s.occupiedProblems()...)
 
 	if lost := s.Publisher.Unnamed(nameTimeout); lost > 0 {
 		out = append(out, missingNamesProblem(lost, s.cfg.Engine.SocketMasked(), s.Containers.Err()))

@@ -8,9 +8,11 @@ import (
 	"net/netip"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/names"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
@@ -31,7 +33,8 @@ func (s *Service) services() map[string][]vip.Service {
 	out := map[string][]vip.Service{}
 
 	for _, n := range s.Driver.DockerNetworks() {
-		for _, service := range n.Services.Services() {
+		usable, _ := s.Resolver.Unoccupied(n.Cluster, n.Services.Services())
+		for _, service := range usable {
 			out[n.ID] = append(out[n.ID], s.Resolver.WithBackends(n.Cluster, service))
 		}
 	}
@@ -82,6 +85,12 @@ func (s *Service) SyncServices(ctx context.Context, network uint32) error {
 	}
 	if err := s.Resolver.Sync(ctx); err != nil {
 		return fmt.Errorf("update service discovery: %w", err)
+	}
+
+	for _, n := range s.Driver.DockerNetworks() {
+		if _, occupants := s.Resolver.Unoccupied(n.Cluster, n.Services.Services()); n.Cluster == network && len(occupants) > 0 {
+			return fmt.Errorf("service address %s is in use by %s; see `isthmus status` there", occupants[0].Addr, s.occupantText(occupants[0]))
+		}
 	}
 
 	for _, e := range s.Driver.JoinedEndpoints() {
@@ -145,4 +154,46 @@ func (s *Service) serviceProblems() []problem.Problem {
 	facts := problem.Facts{Seen: errs[sandboxes[0]].Error(), Words: problem.Words{"containers": cluster.FormatList(containers)}}
 
 	return []problem.Problem{problem.New(problem.ServiceStale, facts)}
+}
+
+// occupiedProblems reports the service addresses that a container or a host has.
+func (s *Service) occupiedProblems() (out []problem.Problem) {
+	for _, n := range s.Driver.DockerNetworks() {
+		usable, occupants := s.Resolver.Unoccupied(n.Cluster, n.Services.Services())
+
+		for _, o := range occupants {
+			var pools []string
+			for _, pool := range s.cfg.State().Networks[n.Cluster].Pools {
+				pools = append(pools, pool.String())
+			}
+
+			var remaining string // the address in the other family
+			if i := slices.IndexFunc(usable, func(u vip.Service) bool { return u.Name == o.Service.Name }); i >= 0 {
+				remaining = usable[i].Addrs[0].String()
+			}
+
+			out = append(out, problem.New(problem.ServiceOccupied, problem.Facts{
+				Network:  strings.Join(pools, " + "),
+				Address:  o.Addr.String(),
+				Subject:  o.Service.Name,
+				Seen:     s.occupantText(o),
+				Settings: problem.Setting("vip."+o.Service.Name, remaining),
+			}))
+		}
+	}
+
+	return out
+}
+
+func (s *Service) occupantText(o names.Occupant) string {
+	host := s.cfg.State().HostName(o.Host)
+
+	switch {
+	case o.IsHost:
+		return "host " + host
+	case o.Container == "":
+		return "a container on " + host
+	}
+
+	return "container " + o.Container + " on " + host
 }
