@@ -66,6 +66,14 @@ func (c containerLookup) Name(pool cluster.PoolKey, a netip.Addr) string {
 	return c.ipam.NameOf(pool, a)
 }
 
+func (c containerLookup) IsBefore(ctx context.Context, version int) (bool, error) {
+	if c.Booting(ctx) {
+		return false, engine.ErrBooting
+	}
+
+	return c.Client.IsBefore(ctx, version)
+}
+
 func (c containerLookup) Attachments(ctx context.Context) (out []driver.Attachment, err error) {
 	all, err := c.Client.Attachments(ctx)
 	for _, a := range all {

@@ -37,6 +37,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
+	"github.com/isthmus-net/isthmus/plugin/traffic"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 	"github.com/isthmus-net/isthmus/plugin/update"
 )
@@ -84,6 +85,7 @@ type instance struct {
 	releaser   *reservation.Releaser
 	updater    *update.Coordinator
 	everywhere *everywhere.Loop
+	traffic    *traffic.Checker
 
 	// Administration.
 	rotator      *keys.Rotator
@@ -149,6 +151,7 @@ func (n *instance) tasks() map[string]func(context.Context) error {
 		"underlay":                    n.underlay.Run,
 		"probes":                      n.prober.Run,
 		"path prober":                 n.paths.Run,
+		"traffic check":               n.traffic.Run,
 		"relays":                      n.relays.Run,
 		"NAT detection":               n.natDetector.Run,
 		"underlay failover":           n.newUnderlayFailover().Run,

@@ -39,6 +39,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/peering"
 	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/stored"
+	"github.com/isthmus-net/isthmus/plugin/traffic"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -310,7 +311,7 @@ func (n *instance) openEngineClients() (err error) {
 	return err
 }
 
-// openDriver opens the network driver and the components that depend on it: path monitoring and BGP.
+// openDriver opens the network driver and the components that depend on it: the traffic check, path monitoring and BGP.
 func (n *instance) openDriver() (err error) {
 	u := n.underlay.Current()
 
@@ -372,6 +373,18 @@ func (n *instance) openDriver() (err error) {
 		return err
 	}
 
+	n.traffic = traffic.New(traffic.Config{
+		Self:      n.id,
+		IsOff:     n.cfg.NoTrafficCheck,
+		Driver:    n.driver,
+		Gossip:    n.gossip,
+		Transport: n.transport,
+		Address:   n.hosts.Address,
+		HostName:  func(id cluster.HostID) string { return n.ledger.State().HostName(id) },
+		OpenTap:   traffic.OpenTap,
+		Log:       n.componentLog("traffic"),
+	})
+
 	n.paths = paths.New(paths.Config{
 		Self:     n.id,
 		Addr:     u.Addr,
@@ -381,6 +394,7 @@ func (n *instance) openDriver() (err error) {
 		Driver:   n.driver,
 		Underlay: n.underlay,
 		Liveness: n.liveness,
+		LastTest: n.traffic.LastTest,
 		Log:      n.componentLog("prober"),
 	})
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/netip"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis"
 	"github.com/isthmus-net/isthmus/plugin/environment"
@@ -46,6 +47,7 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 			func(s diagnosis.Snapshot) []problem.Problem { return checker.Problems(s.Now, s.Status) },
 			diagnosis.Independent(n.key.Problems),
 			func(s diagnosis.Snapshot) []problem.Problem { return n.paths.Problems(s.Now) },
+			diagnosis.Independent(n.traffic.Problems),
 			func(s diagnosis.Snapshot) []problem.Problem { return s.Driver.Problems },
 			diagnosis.Independent(n.bgp.Problems),
 			diagnosis.Independent(n.names.Problems),
@@ -80,6 +82,7 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 		Driver:    n.driver,
 		Engine:    n.engine,
 		Kernel:    n.kernel,
+		Locate:    n.traffic.Locate,
 		Log:       n.log,
 		Instance: trace.Instance{
 			Registry:  n.ledger.State,
@@ -113,12 +116,14 @@ func (n *instance) openAdministration() {
 			Ledger:          n.ledger,
 			Driver:          n.driver,
 			IPAM:            n.ipam,
+			Traffic:         n.traffic,
 			IsEngineBefore:  n.engine.IsBefore,
 			PauseEverywhere: n.everywhere.Pause,
 			SyncServices:    n.names.SyncServices,
 		},
-		Call: n.hosts.Call,
-		Log:  n.log,
+		Call:    n.hosts.Call,
+		Streams: func() []cluster.Stream { return append(n.gossip.Streams(), n.gossip.LocalStream()) },
+		Log:     n.log,
 	}
 
 	n.departure = &membership.Departure{

@@ -89,8 +89,9 @@ var sourceFaults = map[problem.Code]func(h, other *host){
 func TestProblemSources(t *testing.T) {
 	t.Parallel()
 
-	// TestDuplicateAddressSource covers one more source, and TestPluginMounts in e2e covers the system files.
-	tested := len(sourceFaults) + 2
+	// TestDuplicateAddressSource covers one more source. In e2e, TestPluginMounts covers the system files, and TestTraffic
+	// the traffic check.
+	tested := len(sourceFaults) + 3
 
 	for code, provoke := range sourceFaults {
 		t.Run(string(code), func(t *testing.T) {

@@ -316,6 +316,39 @@ func TestUpdateAndRestore(t *testing.T) {
 	}
 }
 
+// TestRestoreOfRemovedService restores a service address that a container may have received since the backup.
+func TestRestoreOfRemovedService(t *testing.T) {
+	t.Parallel()
+
+	const service = "vip.web=10.1.0.200"
+
+	for name, repair := range map[string]string{"remove": "--unset vip.web", "accept": service} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			hosts := newUpdateCluster(t, 2)
+			voter, survivor := hosts[0], hosts[1]
+			backup := filepath.Join(t.TempDir(), "backup")
+
+			for _, command := range []string{updateApp + service, "backup " + backup, updateApp + "--unset vip.web"} {
+				voter.mustCommand(command)
+			}
+
+			restoreOn(voter, survivor, backup)
+
+			survivor.await("it prints the remedy", func() bool {
+				p, _ := problem.Find(survivor.status().Problems, problem.NetworkUnagreed)
+				return strings.Contains(p.Remedy, "`isthmus networks update app --unset vip.web`")
+			})
+			checkOptions(hosts[1:], "")
+
+			awaitOptions(hosts[:1], service)
+			voter.mustCommand(updateApp + repair)
+			awaitOptions(hosts, map[string]string{"accept": service}[name])
+		})
+	}
+}
+
 // A host shares its network again if the restored backup lacks it. Docker still has the original options.
 func TestUpdateSharedAgain(t *testing.T) {
 	t.Parallel()

@@ -235,6 +235,7 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 		fmt.Fprintln(w, text)
 	}
 	renderEchoes(w, t.Echoes)
+	renderTests(w, t)
 	fmt.Fprintln(w)
 	cause, remedy := t.Cause, t.Remedy
 	if t.First >= 0 && t.First < len(t.Hops) {
@@ -253,6 +254,18 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 		}
 		paragraph(w, "", "%s", printable(cause))
 		paragraph(w, "  ", "%s", printable(remedy)+codeText(t.Code))
+	}
+}
+
+// renderTests prints the results of the test packets, one line for each direction.
+func renderTests(w io.Writer, t report.Trace) {
+	for _, d := range t.Tests {
+		text := d.String()
+		if d.LastSeen != "" && !strings.Contains(t.Cause, d.LastSeen) { // The conclusion may name a hop instead.
+			text += ". " + d.LastSeen
+		}
+
+		paragraph(w, "  ", "%s", printable(text))
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"io"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -35,7 +36,8 @@ func updateCommand(c *console) *cobra.Command {
 		Example: "isthmus networks update app vip.web=10.32.0.200 encrypt=wireguard",
 		Long: "Change the options of a network with everywhere=on on all hosts, without restarting containers.\n" +
 			"The options are allow_from, allow_to, encrypt, fallback, fast, mtu, nat, route_to and vip.NAME.\n" +
-			"Exit status 0 means that all hosts have applied the options. A repeated command only waits for that.\n" + updateEndsDowngrades,
+			"Exit status 0 means that all hosts have applied the options, and that the tests found no traffic that has stopped.\n" +
+			"A repeated command only waits for the hosts.\n" + updateEndsDowngrades,
 		ValidArgsFunction: fromPlugin(c, "networks", dockerNames),
 		RunE:              u.run,
 	}
@@ -45,6 +47,7 @@ func updateCommand(c *console) *cobra.Command {
 	flags.StringSliceVar(&u.request.Unset, "unset", nil, "Return the option `KEY` to its default.")
 	toggle(flags, &u.request.DryRun, "dry-run", "Check the options on all hosts, but change nothing.")
 	toggle(flags, &u.request.Force, "force", "Continue without hosts that do not respond. They keep the old options until they return.")
+	toggle(flags, &u.request.SkipTests, "skip-tests", "Do not test the traffic between containers, and accept a change that cuts it.")
 	toggle(flags, &u.request.Confirmed, "yes", "Do not ask before downgrades become impossible.")
 	flags.DurationVar(&u.timeout, "timeout", time.Minute, "Stop asking hosts whether they have applied the options after `DURATION`.")
 
@@ -87,9 +90,16 @@ func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
 		}
 
 		res.Applied = len(res.Pending) == 0
+
+		if err := u.verify(cmd, plugin, &res); err != nil {
+			return fmt.Errorf("the update is committed, but the traffic could not be tested: %w", err)
+		}
 	}
 
 	err = u.show(cmd, res.UpdateResult, func(w io.Writer) { renderOutcome(w, res.UpdateResult) })
+	if err == nil && len(res.Lost) > 0 {
+		return lostTrafficError(res.UpdateResult)
+	}
 	if err != nil || res.Applied || res.DryRun {
 		return err
 	}
@@ -140,6 +150,34 @@ func (u *networkUpdate) await(cmd *cobra.Command, plugin *Client, res report.Upd
 	}
 }
 
+// verify adds the results of the tests after the update. A host with the old options may be unreachable until it catches up.
+func (u *networkUpdate) verify(cmd *cobra.Command, plugin *Client, res *report.UpdateResponse) error {
+	working := slices.DeleteFunc(res.Working, func(d report.Delivery) bool {
+		return slices.ContainsFunc(res.Pending, func(h report.PendingHost) bool { return h.ID == d.FromHost || h.ID == d.ToHost })
+	})
+	if len(working) == 0 || len(res.Changes) == 0 {
+		return nil
+	}
+
+	var tested report.VerifyResponse
+	err := plugin.Post(cmd.Context(), "networks/verify", report.VerifyRequest{SharedState: res.Await.SharedState, Working: working}, &tested)
+
+	res.Lost = tested.Lost
+	res.Untested = tested.Untested
+
+	return err
+}
+
+func lostTrafficError(r report.UpdateResult) error {
+	undo := "restore the old options"
+	if slices.ContainsFunc(r.Changes, func(c driver.OptionChange) bool { return c.Option == "encrypt" && c.Old == "off" }) {
+		undo += ", which ends the encryption,"
+	}
+
+	return fmt.Errorf("traffic that worked before the update has stopped, and the new options stay in force; locate the loss with `%s`, or %s with `%s`",
+		r.Lost[0].TraceCommand(), undo, r.Undo)
+}
+
 func renderChanges(w io.Writer, r report.UpdateResult) {
 	var rows [][]string
 	for _, c := range r.Changes {
@@ -147,6 +185,22 @@ func renderChanges(w io.Writer, r report.UpdateResult) {
 	}
 
 	table(w, "The cluster already has these options.", "OPTION OLD NEW", rows)
+	renderRecreated(w, r.Recreated)
+}
+
+func renderRecreated(w io.Writer, hosts []report.HostContainers) {
+	if len(hosts) == 0 {
+		return
+	}
+
+	var rows [][]string
+	for _, h := range hosts {
+		rows = append(rows, []string{h.Name, strings.Join(h.Containers, ", ")})
+	}
+
+	paragraph(w, "", "This change recreates the interfaces of the following containers. After the update, restart those that use "+
+		"multicast, packet sockets, tc filters or interfaces on top of that interface.")
+	table(w, "", "HOST CONTAINERS", rows)
 }
 
 func renderOutcome(w io.Writer, r report.UpdateResult) {
@@ -162,8 +216,25 @@ func renderOutcome(w io.Writer, r report.UpdateResult) {
 	if r.Applied {
 		paragraph(w, "", "All hosts have applied the options of network %s.", printable(r.Network))
 	}
+
+	renderDeliveries(w, "Before the update", r.LostBefore)
+	renderDeliveries(w, "After the update", slices.Concat(r.Lost, r.Untested))
+
 	if len(r.StillReserved) > 0 && !r.DryRun {
 		paragraph(w, "", "The reservation of %s remains until you run `isthmus ipam release ADDRESS`.", addrsText(r.StillReserved))
+	}
+}
+
+// renderDeliveries prints the first few results.
+func renderDeliveries(w io.Writer, prefix string, deliveries []report.Delivery) {
+	const most = 6
+
+	for _, d := range deliveries[:min(len(deliveries), most)] {
+		paragraph(w, "", "%s: %s (%s to %s).", prefix, printable(d.String()), d.From, d.To)
+	}
+
+	if more := len(deliveries) - most; more > 0 {
+		paragraph(w, "", "%s: %d more directions are affected, which --json lists.", prefix, more)
 	}
 }
 

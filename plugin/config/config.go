@@ -43,6 +43,7 @@ type Config struct {
 	Socket         string
 	State          string
 	Forward        bool
+	NoTrafficCheck bool
 	NoFast         bool       // disables the fast path
 	Encrypt        bool       // new networks are encrypted by default
 	BGP            bgp.Config // BGP is disabled if there are no peers
@@ -113,6 +114,8 @@ func (s Settings) Check() (Config, error) {
 	c.Forward = s.Forward == "on"
 	check(oneOf("FAST", &s.Fast, "auto", "off"))
 	c.NoFast = s.Fast == "off"
+	check(oneOf("TRAFFIC_CHECK", &s.TrafficCheck, "on", "off"))
+	c.NoTrafficCheck = s.TrafficCheck == "off"
 	check(oneOf("ENCRYPT", &s.Encrypt, "off", "on"))
 	c.Encrypt = s.Encrypt == "on"
 	check(oneOf("NAMES", &s.Names, "on", "off"))

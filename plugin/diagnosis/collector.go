@@ -63,6 +63,7 @@ func (c *Collector) Problems(st report.Status, local driver.Status) []problem.Pr
 		found = append(found, report.PoolProblems(pool)...)
 	}
 
+	found = problem.SummarizeLosses(found)
 	found = problem.OfferUpdates(found, c.State())
 
 	return c.Known.AddSince(snapshot.Now, problem.Explain(found))

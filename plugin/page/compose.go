@@ -45,15 +45,38 @@ func compose(s Snapshot, views map[cluster.HostID]View) Overview {
 	a.Networks, index = networksOf(registry, s.Status.Networks)
 	a.Endpoints = endpointsOf(s.Records, at, index, a.Networks)
 	a.Found = len(a.Endpoints)
-	for _, e := range a.Endpoints {
-		h := &a.Hosts[e.Host]
-		if h.Containers++; e.Name != "" && len(h.First) < maxNamesPerHost {
-			h.First = append(h.First, e.Name)
-		}
-	}
+	countContainers(a.Hosts, a.Endpoints)
 	a.Problems, a.Hidden = problemsOf(problem.Host{ID: s.Status.Host, Name: s.Status.Name}, views, a.Hosts, at, a.Networks)
 	a.Events = eventsOf(views, a.Hosts, at)
 	return a
+}
+
+// countContainers sets the number and the first names of each host's containers. A container has an endpoint in each of its
+// networks, and only its name shows that these endpoints belong together.
+func countContainers(hosts []Member, endpoints []Endpoint) {
+	type container struct {
+		host int
+		name string
+	}
+
+	isCounted := map[container]bool{}
+	for _, e := range endpoints {
+		if isCounted[container{e.Host, e.Name}] {
+			continue
+		}
+
+		h := &hosts[e.Host]
+		h.Containers++
+
+		if e.Name == "" {
+			continue
+		}
+
+		isCounted[container{e.Host, e.Name}] = true
+		if len(h.First) < maxNamesPerHost {
+			h.First = append(h.First, e.Name)
+		}
+	}
 }
 
 func hostsOf(members []cluster.Member) []Member {

@@ -1,5 +1,5 @@
-// Package paths monitors whether local containers can reach the containers on other hosts, and measures the quality of
-// each path.
+// Package paths monitors the underlay and the tunnels to other hosts, and measures the quality of each path. It finds the
+// causes of the losses that package traffic detects, and also works while no container runs.
 //
 //	paths.go     probes each host and stores the state of the path to it
 //	measure.go   measures packet loss and detects broken TCP segmentation offload

@@ -207,7 +207,8 @@ type Trace struct {
 	To     TraceEnd          `json:"to"`
 	Hops   []driver.TraceHop `json:"hops"`
 	Echoes []TraceEcho       `json:"echoes"`
-	First  int               `json:"first"` // index of the first faulty hop, or -1
+	Tests  []Delivery        `json:"tests,omitempty"` // between containers on different hosts
+	First  int               `json:"first"`           // index of the first faulty hop, or -1
 	Well   bool              `json:"well"`
 	Code   problem.Code      `json:"code,omitempty"`  // code of the first faulty hop, or of Cause
 	Cause  string            `json:"cause,omitempty"` // why the trace failed, if no hop is faulty

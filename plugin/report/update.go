@@ -17,7 +17,8 @@ type UpdateRequest struct {
 	Set       []string `json:"set,omitempty"` // KEY=VALUE
 	Unset     []string `json:"unset,omitempty"`
 	DryRun    bool     `json:"dryRun,omitempty"`
-	Force     bool     `json:"force,omitempty"`     // continue without the hosts that do not respond
+	Force     bool     `json:"force,omitempty"` // continue without the hosts that do not respond
+	SkipTests bool     `json:"skipTests,omitempty"`
 	Confirmed bool     `json:"confirmed,omitempty"` // the user accepts a later version of the Raft log
 }
 
@@ -30,6 +31,20 @@ type UpdateResult struct {
 	Applied        bool                  `json:"applied"` // all hosts use the new options
 	Pending        []PendingHost         `json:"pending"`
 	StillReserved  []netip.Addr          `json:"stillReserved,omitempty"` // the removed service addresses
+
+	LostBefore []Delivery `json:"lostBefore,omitempty"` // the traffic that did not work before the update
+	Lost       []Delivery `json:"lost,omitempty"`       // the traffic that has stopped
+	Untested   []Delivery `json:"untested,omitempty"`   // the traffic that worked before, and could not be tested again
+	Undo       string     `json:"undo,omitempty"`       // the command that restores the old options
+
+	Recreated []HostContainers `json:"recreated,omitempty"` // the containers that get a new interface
+}
+
+// HostContainers names some containers of one host.
+type HostContainers struct {
+	ID         cluster.HostID `json:"id"`
+	Name       string         `json:"name"`
+	Containers []string       `json:"containers"`
 }
 
 // PendingHost is a host that has not confirmed an update.
@@ -43,6 +58,20 @@ type PendingHost struct {
 type UpdateResponse struct {
 	UpdateResult
 	Await *AwaitRequest `json:"await,omitempty"` // nil after a dry run, and if the user must first confirm EndsDowngrades
+
+	Working []Delivery `json:"working,omitempty"` // the traffic that worked before the update
+}
+
+// VerifyRequest asks whether traffic still works after an update.
+type VerifyRequest struct {
+	SharedState
+	Working []Delivery `json:"working"`
+}
+
+// VerifyResponse contains the traffic of a VerifyRequest that is not known to work.
+type VerifyResponse struct {
+	Lost     []Delivery `json:"lost,omitempty"`
+	Untested []Delivery `json:"untested,omitempty"`
 }
 
 // AwaitRequest asks which hosts have not applied an update yet.

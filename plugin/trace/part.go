@@ -31,6 +31,7 @@ const (
 	findMethod    = "trace.find"    // look up a container in the engine
 	policyMethod  = "trace.policy"  // check a connection against the network policy of a container
 	serviceMethod = "trace.service" // list the backends of a service address in a container
+	trafficMethod = "trace.traffic" // send test packets to a container on another host
 )
 
 type (
@@ -82,6 +83,7 @@ func (t *Tracer) RegisterHandlers() {
 	transport.Handle(t.Transport, findMethod, anyCaller(t.localFind))
 	transport.Handle(t.Transport, policyMethod, anyCaller(t.localPolicy))
 	transport.Handle(t.Transport, serviceMethod, anyCaller(t.localService))
+	transport.Handle(t.Transport, trafficMethod, anyCaller(t.Locate))
 }
 
 // anyCaller adapts fn to an RPC handler that ignores the identity of the calling host.

@@ -95,6 +95,35 @@ func TestVerdict(t *testing.T) {
 	}
 }
 
+// TestVerdictOfTestPackets checks that test packets decide before pings, which a firewall may treat differently.
+func TestVerdictOfTestPackets(t *testing.T) {
+	answered, lost := report.TraceEcho{Millis: 1}, report.TraceEcho{}
+
+	for _, c := range []struct {
+		outcome report.Outcome
+		echo    report.TraceEcho
+		code    problem.Code
+		text    string
+	}{
+		{report.Arrived, answered, "", ""},
+		{report.Untested, answered, "", ""},
+		{report.LostTCP, answered, problem.TraceLost, "TCP test packets from a to b do not arrive. They reach b."},
+		{report.LostLarge, answered, problem.TraceBigLost, "of 1450 bytes from a to b do not arrive. They reach b."},
+		{report.LostAll, lost, problem.TraceLost, "They reach b."},
+		{report.Arrived, lost, problem.TraceNoEcho, "reach the interfaces of both containers"},
+		{report.Untested, lost, problem.TraceNoEcho, "cannot determine where"},
+	} {
+		test := report.Delivery{FromName: "a", ToName: "b", Outcome: c.outcome, Size: 1450, LastSeen: "They reach b."}
+		r := report.Trace{Echoes: []report.TraceEcho{c.echo}, Tests: []report.Delivery{{Outcome: report.Arrived}, test}}
+
+		setVerdict(&r, true)
+
+		if r.Code != c.code || r.Well != (c.code == "") || !strings.Contains(r.Cause, c.text) {
+			t.Errorf("%+v: got %s: %s", c, r.Code, r.Cause)
+		}
+	}
+}
+
 // TestTraceOfDeadHost checks that a trace to a container on a dead host blames the host rather than the container's
 // name.
 func TestTraceOfDeadHost(t *testing.T) {
@@ -119,7 +148,7 @@ func TestTraceOfDeadHost(t *testing.T) {
 	}
 }
 
-// TestSuggestKernelPath checks that fast=off is suggested only for loss that has no known cause.
+// TestSuggestKernelPath checks that fast=off is suggested only for occasional loss, which a trace cannot locate.
 func TestSuggestKernelPath(t *testing.T) {
 	hop := func(code problem.Code) []driver.TraceHop {
 		return []driver.TraceHop{driver.TraceHop{}.WithProblem(problem.New(code, problem.Facts{}))}
@@ -131,8 +160,8 @@ func TestSuggestKernelPath(t *testing.T) {
 		suggested bool
 	}{
 		{report.Trace{Echoes: []report.TraceEcho{answered, answered}}, false},
-		{report.Trace{Echoes: []report.TraceEcho{answered, lost}}, true},
-		{report.Trace{Echoes: []report.TraceEcho{lost, lost}}, true},
+		{report.Trace{Echoes: []report.TraceEcho{answered, lost}}, false},
+		{report.Trace{Echoes: []report.TraceEcho{lost, lost}}, false},
 		{report.Trace{Hops: hop(problem.TraceLoss)}, true},
 		{report.Trace{Hops: hop(problem.TraceRule), Echoes: []report.TraceEcho{lost, lost}}, false},
 	} {

@@ -97,6 +97,17 @@ func pending(answers []answer) []report.PendingHost {
 	return out
 }
 
+// recreated returns the containers that get a new interface.
+func recreated(answers []answer) (out []report.HostContainers) {
+	for _, a := range answers {
+		if len(a.Recreated) > 0 {
+			out = append(out, report.HostContainers{ID: a.Host, Name: a.name, Containers: a.Recreated})
+		}
+	}
+
+	return out
+}
+
 // firstObjection returns the first objection with all hosts that have raised it, or nil.
 func firstObjection(answers []answer) error {
 	hosts := pending(answers)

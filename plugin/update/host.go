@@ -1,7 +1,6 @@
 package update
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,8 +27,9 @@ var steps = map[string]func(*Host, context.Context, cluster.Network, request) (d
 
 type request struct {
 	report.SharedState
-	Update cluster.UpdateShared `json:"update,omitzero"`
-	DryRun bool                 `json:"dryRun,omitempty"`
+	Update    cluster.UpdateShared `json:"update,omitzero"`
+	DryRun    bool                 `json:"dryRun,omitempty"`
+	SkipTests bool                 `json:"skipTests,omitempty"`
 }
 
 // services returns the new service addresses with their pools.
@@ -52,6 +52,8 @@ type reply struct {
 type Driver interface {
 	DraftUpdate(n cluster.Network, set, unset []string) (driver.Draft, error)
 	CheckUpdate(ctx context.Context, current, proposed cluster.Network) (driver.UpdateCheck, error)
+	CheckTraffic(ctx context.Context, current, proposed cluster.Network) (driver.TunnelPort, error)
+	ConnectedNetworks() map[uint32][]uint32
 	ProbeServices(ctx context.Context, pool cluster.PoolKey, addrs map[netip.Addr]cluster.PoolKey) error
 	AwaitUpdate(ctx context.Context, network uint32) error
 	DockerNetworks() []driver.DockerNetwork
@@ -73,10 +75,11 @@ type Ledger interface {
 
 // Host performs the steps of an update on this host.
 type Host struct {
-	Self   cluster.HostID
-	Ledger Ledger
-	Driver Driver
-	IPAM   IPAM
+	Self    cluster.HostID
+	Ledger  Ledger
+	Driver  Driver
+	IPAM    IPAM
+	Traffic Traffic
 
 	IsEngineBefore  func(ctx context.Context, major int) (bool, error)
 	PauseEverywhere func(context.Context) (resume func(), err error)
@@ -90,6 +93,8 @@ func (h *Host) Serve(t *transport.Transport) {
 			return h.answer(ctx, method, req), nil
 		})
 	}
+
+	transport.Handle(t, trafficMethod, h.testTraffic)
 }
 
 func (h *Host) answer(ctx context.Context, method string, req request) reply {
@@ -126,7 +131,9 @@ func (h *Host) network(ctx context.Context, at report.SharedState) (cluster.Netw
 }
 
 func (h *Host) check(ctx context.Context, n cluster.Network, req request) (driver.UpdateCheck, error) {
-	found, err := h.Driver.CheckUpdate(ctx, n, req.Update.ApplyTo(n, req.Index+1))
+	proposed := req.Update.ApplyTo(n, req.Index+1)
+
+	found, err := h.Driver.CheckUpdate(ctx, n, proposed)
 	if err != nil || !found.HasNetwork {
 		return found, err
 	}
@@ -135,7 +142,14 @@ func (h *Host) check(ctx context.Context, n cluster.Network, req request) (drive
 		err = h.checkEngine(ctx)
 	}
 
-	return found, cmp.Or(err, h.IPAM.CheckServices(req.services()))
+	if err == nil {
+		err = h.IPAM.CheckServices(req.services())
+	}
+	if err == nil && !req.SkipTests {
+		err = h.checkTraffic(ctx, n, proposed)
+	}
+
+	return found, err
 }
 
 // checkEngine refuses default lists on an engine that could start no further container with them.

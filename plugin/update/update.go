@@ -2,6 +2,9 @@
 //
 // The Coordinator lets every Host check the new options, reserves new service addresses, and commits one Raft command.
 // Each host then adopts the options from the cluster state, so an update completes even if its coordinator fails.
+//
+// The traffic between containers is tested before and after. An update that cuts traffic is never reversed automatically,
+// because that could end encryption.
 package update
 
 import (
@@ -9,10 +12,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/sirupsen/logrus"
 
+	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -22,8 +28,9 @@ const maxAttempts = 5
 // Coordinator runs an update for the user of this host.
 type Coordinator struct {
 	Host
-	Call func(ctx context.Context, host cluster.HostID, method string, req, resp any) error
-	Log  logrus.FieldLogger
+	Call    func(ctx context.Context, host cluster.HostID, method string, req, resp any) error
+	Streams func() []cluster.Stream // the records of all hosts, including this host
+	Log     logrus.FieldLogger
 }
 
 // attempt is an update that is based on one revision of the network.
@@ -45,6 +52,11 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 			err = c.reserveOnHolder(ctx, a)
 		}
 
+		var working []report.Delivery
+		if err == nil && !req.SkipTests {
+			working, a.result.LostBefore = splitByOutcome(c.testBefore(ctx, a))
+		}
+
 		if err == nil && isPreview {
 			return report.UpdateResponse{UpdateResult: a.result}, nil
 		}
@@ -54,7 +66,7 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 
 		switch {
 		case err == nil:
-			return report.UpdateResponse{UpdateResult: a.result, Await: &report.AwaitRequest{SharedState: a.SharedState}}, nil
+			return report.UpdateResponse{UpdateResult: a.result, Await: &report.AwaitRequest{SharedState: a.SharedState}, Working: working}, nil
 		case errors.Is(err, errUnknownOutcome):
 			return report.UpdateResponse{}, fmt.Errorf("update network %s: %w", req.Network, err)
 		case number == maxAttempts || !c.isOutdated(ctx, a):
@@ -77,6 +89,7 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 
 	a.SharedState = report.SharedState{Network: n.ID, ID: n.Shared.ID, Gen: state.Gen, Index: state.Index}
 	a.Update = draft.Command
+	a.SkipTests = req.SkipTests
 	a.isNeeded = len(draft.Changes) > 0
 
 	var answered, silent []answer
@@ -101,6 +114,11 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 		EndsDowngrades: a.isNeeded && state.Version < cluster.UpdateVersion,
 		Pending:        pending(silent),
 		StillReserved:  draft.Unused,
+		Recreated:      recreated(answered),
+	}
+
+	if len(draft.Changes) > 0 {
+		a.result.Undo = strings.Trim(problem.UpdateCommand(n, driver.UndoSettings(draft.Changes)), "`")
 	}
 
 	if !a.isNeeded { // A repeated command only waits.

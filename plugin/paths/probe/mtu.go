@@ -12,6 +12,9 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // socketOptions sets how a socket fragments its datagrams.
@@ -46,6 +49,10 @@ func (pr *Prober) probeMTU(ctx context.Context, to netip.AddrPort, size int, how
 	rand.Read(p.nonce[:])
 	hex.Decode(p.host[:], []byte(pr.host()))
 	datagram := p.encode(pr.key())
+
+	if cluster.WireGuardNet.Contains(to.Addr()) {
+		how = insideWireGuard(how)
+	}
 
 	conn, err := pr.dial(ctx, to, how)
 	if err != nil {
@@ -101,6 +108,18 @@ func neverFragment(network, _ string, c syscall.RawConn) error {
 		}
 		return unix.SetsockoptInt(fd, unix.IPPROTO_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)
 	})
+}
+
+// insideWireGuard also binds the socket to the WireGuard device, and fails with ENODEV if there is none. A host can hold an
+// encrypted network in the cluster state before it has the device, and the probe would then follow the default route.
+func insideWireGuard(how socketOptions) socketOptions {
+	return func(network, address string, c syscall.RawConn) error {
+		if err := control(c, func(fd int) error { return unix.BindToDevice(fd, kernel.WireGuardLink) }); err != nil {
+			return err
+		}
+
+		return how(network, address, c)
+	}
 }
 
 // likeTunnels allows IPv4 datagrams to be fragmented, both locally and by routers, as tunnel packets are.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/sirupsen/logrus/hooks/test"
 	"go.uber.org/goleak"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/transport"
@@ -276,5 +278,43 @@ func FuzzParseProbe(f *testing.F) {
 		if made := p.encode(key); len(made) != len(b) || !bytes.Equal(made[:same], b[:same]) {
 			t.Errorf("accepted what was never made: % x", b)
 		}
+	})
+}
+
+// TestProbeWithoutWireGuard checks that a probe for an address inside WireGuard takes no other route.
+func TestProbeWithoutWireGuard(t *testing.T) {
+	n := start(t, "secret")
+
+	n.dial = func(_ context.Context, _ netip.AddrPort, how socketOptions) (net.Conn, error) {
+		conn, err := (&net.Dialer{Control: how}).Dial("udp4", "127.0.0.1:9")
+		if err == nil {
+			t.Cleanup(func() { conn.Close() })
+			return nil, checkBoundDevice(conn)
+		}
+
+		return nil, err
+	}
+
+	_, err := n.ProbeMTU(t.Context(), netip.AddrPortFrom(cluster.WireGuardAddr("peer"), 7950), 576)
+	if !errors.Is(err, syscall.ENODEV) && !errors.Is(err, errBound) {
+		t.Errorf("got %v, want a socket that is bound to the device", err)
+	}
+}
+
+var errBound = errors.New("the socket is bound to the WireGuard device")
+
+// checkBoundDevice covers a machine that has the device itself.
+func checkBoundDevice(conn net.Conn) error {
+	raw, err := conn.(*net.UDPConn).SyscallConn()
+	if err != nil {
+		return err
+	}
+
+	return control(raw, func(fd int) error {
+		if device, _ := unix.GetsockoptString(fd, unix.SOL_SOCKET, unix.SO_BINDTODEVICE); device != "is-w" {
+			return fmt.Errorf("the socket is bound to %q", device)
+		}
+
+		return errBound
 	})
 }

@@ -1,0 +1,154 @@
+//go:build kernel
+
+package traffic
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/lan/lantest"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// routedPair is two containers with a router between them.
+type routedPair struct {
+	a, router, b *lantest.Namespace
+	addrs        [2]netip.Addr
+	hasAllowTo   bool
+}
+
+func newRoutedPair(t *testing.T, isIPv6 bool) routedPair {
+	p := routedPair{a: lantest.NewNamespace(t), router: lantest.NewNamespace(t), b: lantest.NewNamespace(t)}
+	p.router.Sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 net.ipv6.conf.default.accept_dad=0")
+
+	for i, container := range []*lantest.Namespace{p.a, p.b} {
+		container.Sh("sysctl -qw net.ipv6.conf.default.accept_dad=0")
+		p.router.Sh(`ip link add r%[1]d type veth peer name eth0 netns %[2]s; ip link set r%[1]d up
+			ip address add 10.0.%[1]d.1/24 dev r%[1]d; ip address add fd00:%[1]d::1/64 dev r%[1]d nodad`, i+1, container.Path())
+		container.Sh(`ip link set eth0 up; ip address add 10.0.%[1]d.2/24 dev eth0; ip address add fd00:%[1]d::2/64 dev eth0 nodad
+			ip route add default via 10.0.%[1]d.1; ip route add default via fd00:%[1]d::1`, i+1)
+
+		p.addrs[i] = addr(fmt.Sprintf("10.0.%d.2", i+1))
+		if isIPv6 {
+			p.addrs[i] = addr(fmt.Sprintf("fd00:%d::2", i+1))
+		}
+	}
+
+	return p
+}
+
+func chain(hook, rules string) string {
+	return fmt.Sprintf("nft 'table inet t { chain %s { type filter hook %[1]s priority 0; %s; }; }'", hook, rules)
+}
+
+// TestRealPackets changes the router or the containers, and checks the outcome of real test packets.
+func TestRealPackets(t *testing.T) {
+	const arrived, untested = report.Arrived, report.Untested
+
+	closed := chain("input", "policy drop") + "; " + chain("output", "policy drop")
+
+	for name, c := range map[string]struct {
+		a, router, b string
+		isListening  bool
+		out, in      report.Outcome
+	}{
+		"healthy":          {out: arrived, in: arrived},
+		"one direction":    {router: chain("forward", "iifname r1 th dport 9 drop"), out: report.LostAll, in: arrived},
+		"TCP":              {router: chain("forward", "meta l4proto tcp drop"), out: report.LostTCP, in: report.LostTCP},
+		"UDP":              {router: chain("forward", "meta l4proto udp drop"), out: report.LostUDP, in: report.LostUDP},
+		"one byte too big": {router: chain("forward", "meta length 1500 drop"), out: report.LostLarge, in: report.LostLarge},
+		"silent next hop":  {router: "ip address flush dev r1 scope global; ip route add blackhole default", out: report.LostAll, in: report.LostAll},
+
+		"ICMP is dropped":   {router: chain("forward", "meta l4proto { icmp, icmpv6 } drop"), out: arrived, in: arrived},
+		"lower path MTU":    {router: "ip route change 10.0.2.0/24 dev r2 mtu 1400; ip route add fd00:2::2 dev r2 mtu lock 1400", out: arrived, in: arrived},
+		"lower MTU":         {b: "ip link set eth0 mtu 1300", out: arrived, in: arrived},
+		"masquerading":      {router: "nft 'table inet t { chain c { type nat hook postrouting priority 0; masquerade; }; }'", out: arrived, in: arrived},
+		"own input filter":  {b: chain("input", "th dport 9 drop"), out: arrived, in: arrived},
+		"own output filter": {a: chain("output", "th dport 9 drop"), out: untested, in: arrived},
+		"own route":         {a: "ip route add blackhole 10.0.2.2; ip route add blackhole fd00:2::2", out: untested, in: arrived},
+		"no neighbors":      {b: "ip link set eth0 arp off; " + closed, out: untested, in: untested},
+		"interface down":    {b: "ip link set eth0 down", out: untested, in: untested},
+		"port in use":       {isListening: true, out: untested, in: untested},
+	} {
+		for _, isIPv6 := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s/IPv6=%t", name, isIPv6), func(t *testing.T) {
+				t.Parallel()
+
+				p := newRoutedPair(t, isIPv6)
+				p.a.Sh("%s", c.a)
+				p.router.Sh("%s", c.router)
+				p.b.Sh("%s", c.b)
+
+				if c.isListening {
+					listen(t, p.b, func() (io.Closer, error) { return net.ListenPacket("udp", ":9") })
+				}
+
+				p.await(t, c.out, c.in)
+			})
+		}
+	}
+}
+
+func listen(t *testing.T, ns *lantest.Namespace, open func() (io.Closer, error)) {
+	err := ns.In(func() error {
+		socket, err := open()
+		if err == nil {
+			t.Cleanup(func() { _ = socket.Close() })
+		}
+
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// await repeats a test, because an overloaded machine can make it inconclusive.
+func (p routedPair) await(t *testing.T, out, in report.Outcome) {
+	t.Helper()
+
+	caller, _ := newHosts(t, func(a, b *host) {
+		a.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[0], Sandbox: p.a.Path(), Interface: "eth0", HasAllowTo: p.hasAllowTo})
+		b.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[1], Sandbox: p.b.Path(), Interface: "eth0"})
+	})
+
+	lantest.Await(t, "the expected outcome", func() error {
+		r, err := caller.test(t.Context(), exchangeRequest{})
+		if err == nil && (r.Out.Outcome != out || r.In.Outcome != in) {
+			return fmt.Errorf("got %s and %s, want %s and %s", r.Out.Outcome, r.In.Outcome, out, in)
+		}
+
+		return err
+	})
+}
+
+// TestExemption checks that only the flows of test packets have the conntrack status that an allow list accepts.
+func TestExemption(t *testing.T) {
+	for _, isIPv6 := range []bool{false, true} {
+		p := newRoutedPair(t, isIPv6)
+		p.a.Sh("%s", chain("postrouting", "ct status & 0x400 != 0 accept; meta l4proto { tcp, udp } drop"))
+		p.await(t, report.Untested, report.Arrived)
+
+		p.hasAllowTo = true
+		p.await(t, report.Arrived, report.Arrived)
+	}
+}
+
+// TestNoConnection checks that an application that listens on the TCP port of the test packets gets no connection.
+func TestNoConnection(t *testing.T) {
+	t.Parallel()
+
+	p := newRoutedPair(t, false)
+	listen(t, p.b, func() (io.Closer, error) { return net.Listen("tcp", ":9") })
+
+	p.await(t, report.Arrived, report.Arrived)
+
+	if counters := strings.Fields(p.b.Sh("nstat -asz TcpPassiveOpens")); counters[2] != "0" {
+		t.Errorf("the application got connections: %s", counters)
+	}
+}

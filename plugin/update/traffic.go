@@ -1,0 +1,269 @@
+package update
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// trafficMethod makes a host test the traffic of a network with another host.
+const trafficMethod = "network.traffic"
+
+type trafficRequest struct {
+	Network uint32         `json:"network"`
+	Peer    cluster.HostID `json:"peer"`
+}
+
+// Traffic tests the traffic between this host and other hosts.
+type Traffic interface {
+	TestNetwork(ctx context.Context, peer cluster.HostID, network uint32) ([]report.Delivery, error)
+	IsPortBlocked(ctx context.Context, peer cluster.HostID, port uint16, isSymmetric bool) (bool, error)
+}
+
+// allPairsLimit is the largest number of hosts in which an update tests every pair.
+const allPairsLimit = 16
+
+// recoveryTime is how long traffic may need to return after an update. A WireGuard handshake is repeated every 5 s.
+const recoveryTime = 20 * time.Second
+
+type hostPair struct{ caller, peer cluster.HostID }
+
+// pairsOf returns the pairs of hosts to test. Beyond allPairsLimit, each host is paired with two others.
+func pairsOf(hosts []cluster.HostID) (out []hostPair) {
+	hosts = slices.Compact(slices.Sorted(slices.Values(hosts)))
+
+	for i, host := range hosts {
+		if len(hosts) > allPairsLimit {
+			out = append(out, hostPair{host, hosts[(i+1)%len(hosts)]})
+			continue
+		}
+
+		for _, peer := range hosts[i+1:] {
+			out = append(out, hostPair{host, peer})
+		}
+	}
+
+	return out
+}
+
+// checkTraffic refuses an update that is known to cut the traffic of this host.
+func (h *Host) checkTraffic(ctx context.Context, current, proposed cluster.Network) error {
+	port, err := h.Driver.CheckTraffic(ctx, current, proposed)
+	if err == nil && port.Number != 0 {
+		err = h.checkPort(ctx, current.Holders, port)
+	}
+	if err != nil {
+		return fmt.Errorf("the update would cut traffic: %w, or add --skip-tests to update anyway", err)
+	}
+
+	return nil
+}
+
+// checkPort returns an error if a port is blocked to one of the hosts with which this host is paired.
+func (h *Host) checkPort(ctx context.Context, holders []cluster.HostID, port driver.TunnelPort) error {
+	pairs := slices.DeleteFunc(pairsOf(holders), func(p hostPair) bool { return p.caller != h.Self })
+	blocked := make([]string, len(pairs))
+
+	var tests errgroup.Group
+	for i, pair := range pairs {
+		tests.Go(func() error {
+			// A test that cannot tell refuses nothing. The tests after the update still apply.
+			if isBlocked, _ := h.Traffic.IsPortBlocked(ctx, pair.peer, port.Number, port.IsSymmetric); isBlocked {
+				blocked[i] = h.Ledger.State().HostName(pair.peer)
+			}
+
+			return nil
+		})
+	}
+
+	_ = tests.Wait() // The tests return no errors.
+
+	if blocked = slices.DeleteFunc(blocked, func(name string) bool { return name == "" }); len(blocked) == 0 {
+		return nil
+	}
+
+	slices.Sort(blocked)
+
+	return fmt.Errorf("UDP port %d is blocked between this host and %s; allow that port in both directions", port.Number, cluster.FormatList(blocked))
+}
+
+func (h *Host) testTraffic(ctx context.Context, _ cluster.HostID, req trafficRequest) ([]report.Delivery, error) {
+	return h.Traffic.TestNetwork(ctx, req.Peer, req.Network)
+}
+
+// testBefore tests the traffic of a network between the hosts that have containers. It skips hosts that do not respond.
+func (c *Coordinator) testBefore(ctx context.Context, a attempt) []report.Delivery {
+	networks := append(c.Driver.ConnectedNetworks()[a.Network], a.Network)
+
+	var hosts []cluster.HostID
+	for _, s := range c.Streams() {
+		isSilent := slices.ContainsFunc(a.result.Pending, func(h report.PendingHost) bool { return h.ID == s.Owner })
+		if !isSilent && hasContainers(s, networks) {
+			hosts = append(hosts, s.Owner)
+		}
+	}
+
+	return c.testPairs(ctx, a.Network, pairsOf(hosts))
+}
+
+func splitByOutcome(all []report.Delivery) (working, lost []report.Delivery) {
+	report.SortDeliveries(all)
+
+	for _, d := range all {
+		switch {
+		case d.Outcome == report.Arrived:
+			working = append(working, d)
+		case d.Outcome.IsLoss():
+			lost = append(lost, d)
+		}
+	}
+
+	return working, lost
+}
+
+func hasContainers(s cluster.Stream, networks []uint32) bool {
+	for key := range s.Records {
+		if key.Endpoint != (cluster.EndpointID{}) && slices.Contains(networks, key.Network) {
+			return true
+		}
+	}
+
+	return false
+}
+
+// testPairs returns no result for a pair whose test cannot run, as with a host of an earlier release.
+func (c *Coordinator) testPairs(ctx context.Context, network uint32, pairs []hostPair) []report.Delivery {
+	var calls errgroup.Group
+	calls.SetLimit(parallelCalls)
+
+	results := make([][]report.Delivery, len(pairs))
+	for i, pair := range pairs {
+		calls.Go(func() (err error) {
+			ctx, cancel := context.WithTimeout(ctx, callTimeout)
+			defer cancel()
+
+			req := trafficRequest{network, pair.peer}
+			if pair.caller == c.Self {
+				results[i], err = c.testTraffic(ctx, c.Self, req)
+			} else {
+				err = c.Call(ctx, pair.caller, trafficMethod, req, &results[i])
+			}
+
+			return err
+		})
+	}
+
+	if err := calls.Wait(); err != nil {
+		c.Log.WithError(err).Debug("cannot test all traffic of a network for an update")
+	}
+
+	return slices.Concat(results...)
+}
+
+// Verify tests the traffic that worked before an update, until it works again or for recoveryTime.
+func (c *Coordinator) Verify(ctx context.Context, req report.VerifyRequest) (report.VerifyResponse, error) {
+	if _, err := c.network(ctx, req.SharedState); err != nil {
+		return report.VerifyResponse{}, err
+	}
+
+	v := newVerification(req.Working, c.Ledger.State())
+	deadline := time.Now().Add(recoveryTime)
+
+	for {
+		isLast := time.Now().After(deadline)
+		v.add(c.testPairs(ctx, req.Network, v.pairs()))
+
+		if v.isFinished() || isLast {
+			return v.response(), nil
+		}
+		if !notify.Wait(ctx, nil, time.Second) {
+			return report.VerifyResponse{}, errors.New("the tests did not finish in time")
+		}
+	}
+}
+
+// maxUntested is how many tests in a row may be inconclusive before a verification gives up on a direction.
+const maxUntested = 5
+
+// verification tracks the directions in which packets have not arrived yet.
+type verification map[report.Direction]*awaited
+
+type awaited struct {
+	report.Delivery // the last conclusive result
+	untested        int
+}
+
+// newVerification omits the traffic between networks that the update has disconnected on purpose.
+func newVerification(working []report.Delivery, state *cluster.State) verification {
+	v := verification{}
+
+	for _, d := range working {
+		if d.FromNetwork == d.ToNetwork || driver.AreConnected(state.Networks[d.FromNetwork], state.Networks[d.ToNetwork]) {
+			d.Outcome = report.Untested
+			v[d.Direction] = &awaited{Delivery: d}
+		}
+	}
+
+	return v
+}
+
+func (v verification) pairs() []hostPair {
+	pairs := map[hostPair]bool{}
+	for d := range v {
+		pairs[hostPair{min(d.FromHost, d.ToHost), max(d.FromHost, d.ToHost)}] = true
+	}
+
+	return slices.Collect(maps.Keys(pairs))
+}
+
+func (v verification) add(results []report.Delivery) {
+	for _, a := range v {
+		a.untested++
+	}
+
+	for _, d := range results {
+		switch {
+		case v[d.Direction] == nil:
+		case d.Outcome == report.Arrived:
+			delete(v, d.Direction)
+		case d.Outcome.IsLoss():
+			v[d.Direction] = &awaited{Delivery: d}
+		}
+	}
+}
+
+func (v verification) isFinished() bool {
+	for _, a := range v {
+		if a.untested < maxUntested {
+			return false
+		}
+	}
+
+	return true
+}
+
+func (v verification) response() (out report.VerifyResponse) {
+	for _, a := range v {
+		if a.Outcome.IsLoss() && a.untested < maxUntested {
+			out.Lost = append(out.Lost, a.Delivery)
+		} else {
+			a.Outcome = report.Untested
+			out.Untested = append(out.Untested, a.Delivery)
+		}
+	}
+
+	report.SortDeliveries(out.Lost)
+	report.SortDeliveries(out.Untested)
+
+	return out
+}
