@@ -3,14 +3,11 @@
 package e2e
 
 import (
-	"errors"
-	"fmt"
 	"os"
 	"runtime"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -30,7 +27,9 @@ func TestBootOldestKernel(t *testing.T) {
 
 	t.Run("policy", func(t *testing.T) { // The kernel cannot filter packet sockets, which must be the only problem.
 		row := selectRows("policy")[0]
-		checkAttempts(t, row.attempts(s, row.start(t, s))...)
+		boxes := row.start(t, s)
+		checkAttempts(t, row.attempts(s, boxes)...)
+		awaitDelivered(t, boxes[0], boxes[1].ip4)
 		awaitProblem(t, s.Host(1), problem.PolicyUnguarded, "egress hook")
 
 		if found, err := problemsOn(t.Context(), s.Host(1), "status"); err != nil || len(found) != 1 {
@@ -88,41 +87,6 @@ func TestBootARM(t *testing.T) {
 	runFeatures(t, s, selectRows("macvlan", "ipvlan"))
 }
 
-// awaitBulkTransfer waits until a transfer arrives intact, and both hosts have used the expected path for it.
-func awaitBulkTransfer(t *testing.T, from, to *box, wantFast bool) {
-	hosts := []*lab.Host{from.host, to.host}
-
-	fastPackets := func() (sent [2]int) {
-		for i, h := range hosts {
-			var status struct{ Fast struct{ Out int } }
-
-			out, err := isthmus(t.Context(), h, "status", "--json")
-			if err := errors.Join(err, decode(out, &status)); err != nil {
-				t.Fatal(err)
-			}
-
-			sent[i] = status.Fast.Out
-		}
-
-		return sent
-	}
-
-	// The limit allows a busy host to repeat the self-test of the fast path.
-	eventually(t, 30*time.Second, func() error {
-		before := fastPackets()
-		from.must(t, "box", "tcp", to.ip4, "--size", "1000000", "--timeout", "1m")
-
-		for i, after := range fastPackets() {
-			if isFast := after > before[i]; isFast != wantFast {
-				status, _ := isthmus(t.Context(), hosts[i], "status")
-				return fmt.Errorf("%d packets took the fast path:\n%s", after-before[i], status)
-			}
-		}
-
-		return nil
-	})
-}
-
 // TestBootHardened is TestHardened on a stock kernel whose command line disables modules and sets global sysctls.
 func TestBootHardened(t *testing.T) {
 	if line, _ := os.ReadFile("/proc/cmdline"); !strings.Contains(string(line), "module_blacklist=") {
@@ -130,6 +94,16 @@ func TestBootHardened(t *testing.T) {
 	}
 
 	testHardened(t, lab.Config{}, slices.Concat(featureRows, stockRows))
+}
+
+// TestBootFirewalls runs the rows that need the modules of a stock kernel behind each firewall of the manual.
+func TestBootFirewalls(t *testing.T) {
+	for _, firewall := range []lab.Firewall{lab.Nftables, lab.UFW, lab.Firewalld} {
+		t.Run(string(firewall), func(t *testing.T) {
+			s := newSite(t, lab.Config{Hosts: 2, Firewall: firewall})
+			runFeatures(t, s, slices.Concat(stockRows, selectRows("encrypted")))
+		})
+	}
 }
 
 // TestBootWithoutIPv6 checks that IPv4 networks work after a boot with ipv6.disable=1, and that the others are refused.

@@ -255,7 +255,12 @@ func addressMoves(t *testing.T, s *site) {
 				removeBoxes(t, watchers...)
 				s.removeNetwork(t, "moving")
 			}()
-			for _, to := range []int{1, 2, 3, 1} {
+			for round, to := range []int{1, 2, 3, 1} {
+				if round == 2 { // Only the neighbor caches of the containers still contain the previous MAC address.
+					awaitPrints(t, s.Host(1), "ip neigh show 10.38.0.200 | grep .", "status=1")
+					sh(t, s.Host(1), "docker plugin disable -f isthmus && docker plugin enable isthmus")
+				}
+
 				b := run(t, s.Host(to), "nomad", "moving", "--ip", "10.38.0.200", "--ip6", "fd38::200")
 				took := make([]time.Duration, len(watchers))
 				each(t, s.Hosts(), func(h *lab.Host) error {

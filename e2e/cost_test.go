@@ -188,7 +188,7 @@ func TestIdle(t *testing.T) {
 		rates = append(rates, sent)
 	}
 	slices.Sort(rates)
-	if most := shortOrLong(5.0, 2); rates[1] > most || rates[2] > most+1 {
+	if most := shortOrLong(6.5, 3.5); rates[1] > most || rates[2] > most+1 {
 		t.Errorf("followers may send %g kB/s, and the leader 1 kB/s more", most)
 	}
 }

@@ -314,13 +314,15 @@ func (l *homeLAN) expiredLeases(t *testing.T) {
 	defer removeBoxes(t, b)
 
 	const showAddress = "ip -4 -br address show to " + homeSubnet
-	link, _, _ := strings.Cut(sh(t, h, showAddress), "@")
+	shown := strings.Fields(sh(t, h, showAddress))
+	link, _, _ := strings.Cut(shown[0], "@")
+	hostAddr, _, _ := strings.Cut(shown[2], "/")
 
 	l.stopServer()
 	docker(t, h, "plugin", "disable", "-f", driverName)
 	expireLeases(t, h)
 	docker(t, h, "plugin", "enable", driverName)
-	awaitProblem(t, h, problem.DHCPLost)
+	awaitProblem(t, h, problem.DHCPLost, hostAddr) // The container's lease can be reported first.
 	sh(t, h, "box tcp "+b.ip4)
 
 	sh(t, h, "ip link delete "+link)

@@ -424,6 +424,9 @@ func (n *diagnosisLab) sampleFacts(code problem.Code) problem.Facts {
 		f.Subject = "1450"
 	case problem.TraceRule:
 		f.Subject = "DOCKER-USER"
+	case problem.TrafficLost:
+		f.Words["from"] = n.boxes[0].name
+		f.Words["to"] = n.boxes[1].name
 	case problem.FormerSelf, problem.HostReplaced:
 		f.Subject = n.Host(2).Name
 	}

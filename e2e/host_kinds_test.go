@@ -3,16 +3,19 @@
 package e2e
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
 // This file runs each mode and feature once on the first two hosts of a lab. The tests for old kernels, other
-// architectures and hardened hosts share it.
+// architectures, hardened hosts and firewalls share it.
 
 // A featureRow is one network with one container on each host. The containers always connect to each other by name.
 type featureRow struct {
@@ -60,6 +63,7 @@ func runFeatures(t *testing.T, s *site, rows []featureRow) {
 			boxes := row.start(t, s)
 
 			checkAttempts(t, row.attempts(s, boxes)...)
+			awaitDelivered(t, boxes[0], cmp.Or(boxes[1].ip6, boxes[1].ip4))
 			s.awaitHealthy(t)
 		})
 	}
@@ -155,10 +159,48 @@ func quickStartSite(t *testing.T, c lab.Config) *site {
 
 	runQuickStart(t.Context(), t, s.Lab)
 	s.awaitHealthy(t)
+	s.removeQuickStart(t)
 
+	return s
+}
+
+func (s *site) removeQuickStart(t *testing.T) {
 	docker(t, s.Host(1), "rm", "-f", "web")
 	s.removeNetwork(t, "app", s.Host(1))
 	s.awaitNowhere(t, "app")
+}
 
-	return s
+// awaitBulkTransfer waits until a transfer arrives intact, and both hosts have used the expected path for it.
+func awaitBulkTransfer(t *testing.T, from, to *box, wantFast bool) {
+	hosts := []*lab.Host{from.host, to.host}
+
+	fastPackets := func() (sent [2]int) {
+		for i, h := range hosts {
+			var status struct{ Fast struct{ Out int } }
+
+			out, err := isthmus(t.Context(), h, "status", "--json")
+			if err := errors.Join(err, decode(out, &status)); err != nil {
+				t.Fatal(err)
+			}
+
+			sent[i] = status.Fast.Out
+		}
+
+		return sent
+	}
+
+	// The limit allows a busy host to repeat the self-test of the fast path.
+	eventually(t, 30*time.Second, func() error {
+		before := fastPackets()
+		from.must(t, "box", "tcp", to.ip4, "--size", "1000000", "--timeout", "1m")
+
+		for i, after := range fastPackets() {
+			if isFast := after > before[i]; isFast != wantFast {
+				status, _ := isthmus(t.Context(), hosts[i], "status")
+				return fmt.Errorf("%d packets took the fast path:\n%s", after-before[i], status)
+			}
+		}
+
+		return nil
+	})
 }

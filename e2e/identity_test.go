@@ -4,9 +4,11 @@ package e2e
 
 import (
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
@@ -26,7 +28,10 @@ func testIdentity(t *testing.T, engine string) {
 		s.part("first-query", answersFirstQuery),
 		s.part("starting", omitsStartingBackend),
 		s.part("stopping", omitsStoppingBackend),
+		s.part("surviving", readmitsSurvivingBackend),
 		s.part("inherited-labels", ignoresInheritedLabels),
+		s.part("rejected-port", keepsNamesBehindRejectedPort),
+		s.part("reinstalled", omitsReinstalledHost),
 	})
 }
 
@@ -127,6 +132,43 @@ func omitsStoppingBackend(t *testing.T, s *site) {
 	awaitPrints(t, h, "isthmus networks", "Backends: "+draining)
 }
 
+// readmitsSurvivingBackend uses backends that keep serving after SIGTERM. Their drain takes five minutes, so the test waits
+// for its end only if ISTHMUS_SOAK is set.
+func readmitsSurvivingBackend(t *testing.T, s *site) {
+	h := s.Host(2)
+	client := restricted(t, s.Host(1), "client", "app", nil)
+	near := backend(t, s.Host(1), "near", "app")
+
+	var survivors []*box
+	for name, args := range map[string]string{"checked": "--health-cmd true --health-interval 2s", "unchecked": ""} {
+		b := &box{host: h, name: name, network: "app"}
+		sh(t, h, fmt.Sprintf("docker run -d --name %s --hostname %[1]s --network name=app,alias=web %s %s ", name, args, lab.Image)+
+			`sh -c 'box serve & trap "" TERM; wait'`)
+		defer removeBoxes(t, b)
+
+		lab.Must(t)("", b.inspect(t.Context()))
+		survivors = append(survivors, b)
+	}
+
+	resolves(t, client, "tasks.web", append(survivors, near)...)
+
+	// The plugin learns of the second signal only from the engine's earlier events.
+	docker(t, h, "kill", "--signal", "TERM", "checked")
+	sh(t, h, "docker plugin disable -f isthmus && docker kill --signal TERM unchecked && docker plugin enable isthmus")
+
+	awaitPrints(t, h, "isthmus status", "Container checked still runs")
+	awaitPrints(t, h, "isthmus status", "Container unchecked still runs", "status=0")
+	resolves(t, client, "tasks.web", near)
+
+	if os.Getenv("ISTHMUS_SOAK") == "" {
+		return
+	}
+
+	eventually(t, 6*time.Minute, func() error { return checkBackends(t, client, "web", append(survivors, near)...) })
+	resolves(t, client, "tasks.web", append(survivors, near)...)
+	awaitPrints(t, h, "isthmus status | grep 'still runs'", "status=1")
+}
+
 func ignoresInheritedLabels(t *testing.T, s *site) {
 	h := s.Host(1)
 	p := startPolicyProject(t, h, "docs/policy.md", "app", "5432", "{allow_from: none, allow_to: none}", "{vip.web: 10.47.0.200}")
@@ -153,4 +195,58 @@ func ignoresInheritedLabels(t *testing.T, s *site) {
 	// Compose itself may use such an image.
 	sh(t, h, "sed -i 's|image: .*|image: one-off|' /srv/site/compose.yml")
 	p.compose("run --rm web box tcp --timeout 30s --port 5432 db")
+}
+
+// keepsNamesBehindRejectedPort stops the plugin of a host whose firewall rejects the VXLAN port, which host-gw does not use
+// on one LAN. The port then looks as it does after a reboot.
+func keepsNamesBehindRejectedPort(t *testing.T, s *site) {
+	const rule = " INPUT -p udp --dport 8475 -j REJECT"
+
+	h := s.Host(2)
+	s.createNetwork(t, "direct", strings.Fields("--subnet 10.49.0.0/24 -o mode=host-gw"))
+
+	client := restricted(t, s.Host(1), "client", "direct", nil)
+	restricted(t, h, "far", "direct", nil)
+
+	sh(t, h, "iptables -I"+rule)
+	defer sh(t, h, "iptables -D"+rule)
+
+	reachesFar := "docker exec client box get http://far"
+	awaitPrints(t, client.host, reachesFar, "status=0")
+
+	sh(t, h, "docker plugin disable -f isthmus")
+	defer sh(t, h, "docker plugin enable isthmus")
+
+	s.awaitMembers(t, 1, client.host)
+
+	for detected := time.Now(); time.Since(detected) < 6*time.Second; {
+		sh(t, client.host, reachesFar)
+	}
+}
+
+// omitsReinstalledHost restarts a plugin after a new installation has taken over the address of a failed host.
+func omitsReinstalledHost(t *testing.T, s *site) {
+	h := s.Host(2)
+	client := run(t, s.Host(1), "client", "app")
+	gone := run(t, h, "gone", "app")
+	resolves(t, client, gone.name, gone)
+
+	const isOmitted = "! docker exec client nslookup -type=a gone."
+
+	sh(t, h, "docker plugin disable -f isthmus")
+	lab.Must(t)("", h.PowerOff(t.Context()))
+	awaitPrints(t, client.host, isOmitted, "status=0")
+
+	lab.Must(t)("", h.Reboot(t.Context()))
+	lab.Must(t)("", loseState(t.Context(), h))
+	sh(t, h, "docker plugin enable isthmus && docker rm -f gone")
+	awaitPrints(t, h, "docker network rm app; ! docker network inspect app", "status=0")
+	previousIdentity(t, h)
+	s.createNetwork(t, "app", strings.Fields("--subnet 10.48.0.0/24"), h)
+
+	sh(t, client.host, "docker plugin disable -f isthmus && docker plugin enable isthmus")
+
+	fresh := run(t, h, "fresh", "app")
+	resolves(t, client, fresh.name, fresh)
+	awaitPrints(t, client.host, isOmitted, "status=0")
 }

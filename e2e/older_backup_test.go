@@ -86,3 +86,49 @@ func TestOlderBackup(t *testing.T) {
 		t.Errorf("unencrypted packets (%v):\n%s", err, strings.Join(packets, "\n"))
 	}
 }
+
+// TestOlderBackupWithService restores a service address that a container on another host has received since the backup.
+func TestOlderBackupWithService(t *testing.T) {
+	t.Parallel()
+
+	const release = "isthmus ipam release --yes " + webAddr
+
+	s := newSite(t, lab.Config{Hosts: 2})
+	voter, survivor := s.Host(1), s.Host(2)
+
+	s.createShared(t, "app", "--subnet 10.48.0.0/24 -o vip.web="+webAddr)
+	web := run(t, survivor, "web", "app")
+	near := run(t, survivor, "near", "app")
+	awaitBackends(t, near, webAddr, web)
+	sh(t, voter, "isthmus backup /root/isthmus.json")
+
+	updateNetwork(t, voter, "app --unset vip.web")
+	sh(t, voter, release)
+	db := run(t, survivor, "db", "app", "--ip", webAddr)
+
+	lab.Must(t)("", s.Isolate(survivor.Index))
+	lab.Must(t)("", swapState(t.Context(), voter, func() error { return loseState(t.Context(), voter) }))
+	awaitPrints(t, voter, "isthmus restore --force /root/isthmus.json", "status=0")
+	lab.Must(t)("", s.Heal())
+
+	sh(t, voter, "isthmus node rm --dead "+previousIdentity(t, voter))
+
+	awaitProblem(t, survivor, problem.NetworkUnagreed, "--unset vip.web")
+	remedy := awaitProblem(t, voter, problem.ServiceOccupied, webAddr, "container db on host2").Remedy
+	awaitPrints(t, voter, "docker network inspect app", "status=0")
+
+	far := run(t, voter, "far", "app")
+	for _, client := range []*box{near, far} {
+		awaitBackends(t, client, webAddr, db)
+		awaitBackends(t, client, db.name, db)
+		awaitBackends(t, client, "web", web)
+	}
+
+	// The backup predates the first update, so the command asks for confirmation again.
+	remedy = strings.Replace(remedy, "--unset", "--yes --unset", 1)
+	lab.Must(t)("", runRemedy(t.Context(), remedy, "isthmus networks update", voter))
+	sh(t, voter, release)
+	docker(t, survivor, "restart", db.name)
+	awaitBackends(t, far, webAddr, db)
+	s.awaitHealthy(t)
+}

@@ -95,7 +95,7 @@ func (b *box) tries(to, how string, want bool) attempt { return attempt{b.exec, 
 
 // unanswered matches the errors of a client that has run, and whose packets got no answer. docker-proxy accepts the
 // connection first, and a host refuses a port that is not published.
-var unanswered = regexp.MustCompile(`100% packet loss|ping: sendto: |box: .*(i/o timeout|deadline exceeded|received 0 of|not permitted|connection re(set|fused)|unreachable|no route|EOF)`)
+var unanswered = regexp.MustCompile(`100% packet loss|ping: sendto: |box: .*(i/o timeout|deadline exceeded|received 0 of|not permitted|(connect|read): permission denied|connection re(set|fused)|unreachable|no route|EOF)`)
 
 // isDenial reports whether the network, and not the test setup or DNS, has made an attempt fail.
 func isDenial(err error) bool {

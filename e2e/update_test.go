@@ -41,6 +41,8 @@ func testUpdate(t *testing.T, engine string) {
 	}
 
 	runParts(t, append(parts,
+		s.part("interfaces", updateKeepsSettings),
+		s.part("connected", updateConnectedNetworks),
 		s.part("restarts", updateAcrossRestarts), // The later parts leave unencrypted networks, whose probes a capture would show.
 		s.part("routes", updateRoutes),
 		s.part("remedies", updateRemedies),

@@ -7,8 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -66,6 +64,10 @@ func TestIPv6Underlay(t *testing.T) {
 	}
 	t.Run("routes", func(t *testing.T) { routesOverIPv6(t, s) })
 	t.Run("external-vteps", func(t *testing.T) { externalOverIPv6(t, s) })
+	t.Run("blocked-port", func(t *testing.T) {
+		s.createShared(t, "app", "--subnet 10.62.0.0/24")
+		refusesBlockedPort(t, s, "ip6tables", s.oneOnEach(t, "app"))
+	})
 }
 
 func snapshots(t *testing.T, s *site) map[string][]string {
@@ -339,18 +341,11 @@ func poolChoices(t *testing.T, s *site) {
 func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 	t.Helper()
 	started := time.Now()
-	docs, err := os.ReadFile("../docs/firewall.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	commands := regexp.MustCompile(`(?m)^    firewall-cmd .*`).FindAllString(string(docs), -1)
 	if err := h.StopEngine(t.Context()); err != nil { // the engine detects firewalld only at startup
 		t.Fatal(err)
 	}
-	for _, script := range []string{"mkdir /run/dbus; dbus-daemon --system --fork", firewalldStarts, strings.Join(commands, "\n")} {
-		if out, err := h.Exec(t.Context(), "sh", "-ec", script); err != nil {
-			t.Fatal(err, out)
-		}
+	if err := h.EnableFirewall(t.Context(), lab.Firewalld); err != nil {
+		t.Fatal(err)
 	}
 	if err := h.StartEngine(t.Context()); err != nil {
 		t.Fatal(err)
@@ -358,9 +353,6 @@ func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 	s.awaitMembers(t, len(s.Hosts()))
 	t.Logf("%s has firewalld after %s", h.Name, time.Since(started))
 }
-
-// firewalldStarts starts firewalld and waits until it responds.
-const firewalldStarts = "firewalld; timeout 20 sh -c 'until firewall-cmd -q --state; do sleep 0.05; done'"
 
 // noIPv6RPFilter applies the remedy that status gives if the return path uses another interface.
 const noIPv6RPFilter = "sed -i s/^IPv6_rpfilter=yes$/IPv6_rpfilter=no/ /etc/firewalld/firewalld.conf"
@@ -405,7 +397,7 @@ func (r *routes) firewalld(t *testing.T) {
 		t.Fatal(err)
 	}
 	eventually(t, 15*time.Second, reached)
-	for _, what := range []string{"firewall-cmd -q --reload", "kill $(cat /run/firewalld.pid); while [ -e /run/firewalld.pid ]; do sleep 0.05; done; " + firewalldStarts} {
+	for _, what := range []string{"firewall-cmd -q --reload", "kill $(cat /run/firewalld.pid); while [ -e /run/firewalld.pid ]; do sleep 0.05; done; " + lab.RunFirewalld} {
 		if out, err := h.Exec(t.Context(), "sh", "-ec", what); err != nil {
 			t.Fatal(err, out)
 		}

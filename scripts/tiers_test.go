@@ -196,8 +196,9 @@ type declaredTest struct{ name, file string }
 func declaredTests(t *testing.T) (tests []declaredTest) {
 	declaration := regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\(\w+ \*testing\.[TF]\)`)
 
-	err := fs.WalkDir(os.DirFS(".."), ".", func(file string, _ fs.DirEntry, err error) error {
-		if file == "build" || file == ".git" {
+	err := fs.WalkDir(os.DirFS(".."), ".", func(file string, entry fs.DirEntry, err error) error {
+		isIgnored := file == "build" || file == ".git"
+		if isIgnored && entry.IsDir() { // In a Git worktree, .git is a file.
 			return fs.SkipDir
 		}
 		if err != nil || !strings.HasSuffix(file, "_test.go") {

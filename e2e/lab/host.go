@@ -205,7 +205,10 @@ func (h *Host) powerCycle(ctx context.Context) error {
 	if err := h.PowerOff(ctx); err != nil {
 		return err
 	}
-	return h.powerOn(ctx)
+	if err := h.powerOn(ctx); err != nil || h.lab.config.Firewall == "" {
+		return err
+	}
+	return h.startFirewall(ctx, h.lab.config.Firewall)
 }
 
 const (

@@ -123,6 +123,10 @@ func (l *Lab) up(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	lower, err = tree.WithPackages(ctx, lower, firewallProfiles[l.config.Firewall].packages, l.config.Progress)
+	if err != nil {
+		return err
+	}
 	l.config.Progress("starting the switch and the registry")
 	if err := l.startSwitch(ctx); err != nil {
 		return err
@@ -137,6 +141,11 @@ func (l *Lab) up(ctx context.Context) error {
 			}
 			if err := h.powerOn(gctx); err != nil {
 				return err
+			}
+			if l.config.Firewall != "" {
+				if err := h.EnableFirewall(gctx, l.config.Firewall); err != nil {
+					return err
+				}
 			}
 			if err := h.StartEngine(gctx); err != nil {
 				return err
@@ -240,6 +249,8 @@ type Config struct {
 	Remapped int `json:"remapped,omitempty"`
 	// Hardened gives each host the sysctls, mount options and umask of common hardening guides.
 	Hardened bool `json:"hardened,omitempty"`
+	// Firewall runs on each host and denies all traffic that docs/firewall.md does not allow. It may be empty.
+	Firewall Firewall `json:"firewall,omitempty"`
 	// Systemd makes each host boot Debian trixie with systemd, which runs the engine as a service.
 	Systemd bool `json:"systemd,omitempty"`
 	// Packages are additional Debian packages for hosts with systemd.
@@ -262,6 +273,7 @@ func (c Config) checked() (Config, error) {
 	if c.Progress == nil {
 		c.Progress = func(string) {}
 	}
+	_, isKnownFirewall := firewallProfiles[c.Firewall]
 	switch {
 	case c.ID != "" && !idPattern.MatchString(c.ID):
 		return c, fmt.Errorf("create lab: invalid id %q; use up to 31 characters from a-z, 0-9 and -", c.ID)
@@ -275,6 +287,10 @@ func (c Config) checked() (Config, error) {
 		return c, errors.New("create lab: hosts with systemd always use the engine of Debian trixie; omit the engine")
 	case c.LXC && (c.Systemd || c.Remapped != 0):
 		return c, errors.New("create lab: LXC hosts support neither systemd nor userns-remap")
+	case c.Firewall != "" && !isKnownFirewall:
+		return c, fmt.Errorf("create lab: unknown firewall %q; use ufw, nftables or firewalld", c.Firewall)
+	case c.Firewall != "" && c.Systemd:
+		return c, errors.New("create lab: hosts with systemd do not support a firewall; omit one of the two")
 	case os.Geteuid() != 0:
 		return c, errors.New("create lab: root privileges are required for namespaces and mounts")
 	}

@@ -37,6 +37,10 @@ type Disk struct {
 // left out, because it would double the size and does not depend on the kernel.
 func packages(release string) []string {
 	list := slices.DeleteFunc(tree.HostPackages(release), func(p string) bool { return p == "docker-compose" })
+	if release == "sid" { // The tests of host kinds use the engine of this release.
+		list = append(list, "ufw", "firewalld", "dbus-daemon")
+	}
+
 	return append(list, "docker-registry", "busybox-static", "tcpdump", "ethtool", "dnsmasq-base", "iputils-ping", "conntrack", "frr", "bird2")
 }
 

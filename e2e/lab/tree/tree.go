@@ -13,7 +13,6 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 )
 
 // cacheDir returns the cache directory.
@@ -55,13 +54,16 @@ func Cached(name string, fill func(dir string) error) (string, error) {
 	return dir, os.Rename(half, dir)
 }
 
-// fillScript installs a Debian release and additional packages without starting their services. It accepts expired
-// package lists, because a mirror may be older than their validity of one week.
+// fillScript installs a Debian release and additional packages.
 const fillScript = `
 	dir=$1 release=$2 mirror=$3
 	shift 3
 	debootstrap --variant=minbase "$release" "$dir" "$mirror"
-	mount -t proc proc "$dir/proc"
+	mount -t proc proc "$dir/proc"` + installScript
+
+// installScript installs the packages in its arguments in $dir, without starting their services. It accepts expired
+// package lists, because a mirror may be older than their validity of one week.
+const installScript = `
 	printf '#!/bin/sh\nexit 101\n' >"$dir/usr/sbin/policy-rc.d"
 	chmod 755 "$dir/usr/sbin/policy-rc.d"
 	chroot "$dir" apt-get -q -o Acquire::Check-Valid-Until=false update
@@ -76,14 +78,8 @@ func Debian(ctx context.Context, release string, packages []string, dir string) 
 	}
 	// The script installs the packages with apt, because debootstrap does not resolve the pre-dependencies of included
 	// packages.
-	cmd := exec.CommandContext(ctx, "sh", append([]string{"-ec", fillScript, "sh", dir, release, mirror}, packages...)...)
-	cmd.Env = append(os.Environ(), "INITRD=No", "DEBIAN_FRONTEND=noninteractive") // skip the kernel package's initrd, which would take longer than everything else
-	// A private mount namespace makes the script's mounts disappear however it exits.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Setpgid: true}
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	cmd.WaitDelay = 5 * time.Second
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("install Debian %s: %w: %s", release, err, tail(string(out), 5))
+	if err := runInstaller(ctx, fillScript, append([]string{dir, release, mirror}, packages...)); err != nil {
+		return fmt.Errorf("install Debian %s: %w", release, err)
 	}
 	for _, downloads := range []string{"var/cache/apt", "var/lib/apt/lists"} {
 		if err := os.RemoveAll(filepath.Join(dir, downloads)); err != nil {
