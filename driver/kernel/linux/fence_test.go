@@ -41,9 +41,11 @@ func TestLinuxFence(t *testing.T) {
 	other.sh("ip addr add 10.0.0.32/24 dev is-c2; ip addr add fd02::32/64 nodad dev is-c2; ip link set is-c2 up")
 	reach := func() {
 		t.Helper()
-		// With -w, ping retries until it gets a reply. The kernel adds the routes for an interface's IPv6 addresses
-		// shortly after the interface comes up (addrconf_dad_work).
-		other.sh("ping -c 1 -w 5 -i 0.2 10.0.0.31; ping -c 1 -w 5 -i 0.2 fd02::31")
+		// The kernel adds the routes for an interface's IPv6 addresses after the interface comes up (addrconf_dad_work).
+		await(t, "a ping reply", func() error {
+			_, err := other.try("ping -c1 -W1 10.0.0.31 && ping -c1 -W1 fd02::31")
+			return err
+		})
 	}
 	reach()
 	for _, keeps := range []bool{true, false} {
@@ -87,6 +89,53 @@ func TestLinuxFence(t *testing.T) {
 	h.Link.Down = true
 	if made, err := k.RestoreInterface(ctx, h); made || err != nil {
 		t.Errorf("created an interface that must be down: %v, %v", made, err)
+	}
+}
+
+// IPv6 works after Reconnect even if the interface went down immediately after it came up. The fault depends on a race in
+// the kernel, so the test needs many rounds. The container's own addresses keep their order and their properties.
+func TestLinuxReconnectAfterFlap(t *testing.T) {
+	t.Parallel()
+	s, box := newSpace(t), newSpace(t)
+	k := s.open()
+	apply(t, k, networks("192.0.2.1", "192.0.2.9"))
+
+	h := interfaceOf(kernel.Macvlan, box)
+	if err := k.CreateInterface(t.Context(), h); err != nil {
+		t.Fatal(err)
+	}
+
+	moveToSandbox(s, box, "is-c1", "eth0", "10.0.0.31/24", "fd02::31/64")
+	box.sh(`ip addr add fd09::1/64 dev eth0 nodad noprefixroute preferred_lft 0
+		ip addr add fd0a::1/64 dev eth0 nodad metric 77
+		ip addr add fd0b::1 peer fd0b::2 dev eth0 nodad`)
+
+	awaitAddrs := func() string {
+		t.Helper()
+		await(t, "the local routes", func() error {
+			_, err := box.try(`test "$(ip -6 route show table local | grep -c '^local fd0')" = 4`)
+			return err
+		})
+
+		return box.sh("ip -6 -o addr show eth0 scope global")
+	}
+
+	before := awaitAddrs()
+
+	for range fullOrShort(50, 3) {
+		if changed, err := k.Fence(t.Context(), h); !changed || err != nil {
+			t.Fatalf("fence: %v, %v", changed, err)
+		}
+
+		box.sh("(echo link set eth0 up; echo link set eth0 down) | ip -batch -")
+
+		if changed, err := k.Reconnect(t.Context(), h); !changed || err != nil {
+			t.Fatalf("reconnect: %v, %v", changed, err)
+		}
+
+		if after := awaitAddrs(); after != before {
+			t.Fatalf("the addresses are\n%s\nbut were\n%s", after, before)
+		}
 	}
 }
 

@@ -416,63 +416,6 @@ func freeName(in *netlink.Handle, current string, h kernel.Interface) (string, e
 	return "", fmt.Errorf("no interface name %sN is free", prefix)
 }
 
-// fenceMark is appended to the alias of an interface that Fence took down. Reconnect brings up only interfaces that
-// have this mark.
-const fenceMark = " isthmus: cut off"
-
-// Fence implements Kernel. The mark is set first and removed last, so that the work can be resumed if the process is
-// killed partway.
-func (s sandboxes) Fence(ctx context.Context, h kernel.Interface) (bool, error) {
-	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
-		a := l.Attrs()
-		up, marked := a.RawFlags&unix.IFF_UP != 0, strings.HasSuffix(a.Alias, fenceMark)
-		if strings.HasPrefix(a.Name, kernel.Prefix) || !up && marked {
-			return false, nil
-		}
-		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, fenceMark)+fenceMark); err != nil {
-			return false, fmt.Errorf("mark interface as fenced: %w", err)
-		}
-		// Without this sysctl, the kernel removes the IPv6 addresses when the interface goes down. Reconnect restores
-		// only the addresses passed to it, along with the routes, which are always removed.
-		_ = setIPv6(a.Name, "keep_addr_on_down", "1")
-		if err := in.LinkSetDown(l); err != nil {
-			return false, fmt.Errorf("take interface down: %w", err)
-		}
-		return true, nil
-	})
-	if err != nil {
-		return false, fmt.Errorf("fence %s in network namespace %s: %w", describeInterface(h), h.Sandbox, err)
-	}
-	return changed, nil
-}
-
-// Reconnect implements Kernel.
-func (s sandboxes) Reconnect(ctx context.Context, h kernel.Interface) (bool, error) {
-	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
-		alias, marked := strings.CutSuffix(l.Attrs().Alias, fenceMark)
-		if !marked {
-			return false, nil
-		}
-		if err := addAddrs(in, l, l.Attrs().Name, h.Addrs); err != nil {
-			return false, err
-		}
-		if err := in.LinkSetUp(l); err != nil {
-			return false, fmt.Errorf("bring interface up: %w", err)
-		}
-		if err := addRoutes(in, l, h); err != nil {
-			return false, err
-		}
-		if err := in.LinkSetAlias(l, alias); err != nil {
-			return false, fmt.Errorf("remove fence mark: %w", err)
-		}
-		return true, nil
-	})
-	if err != nil {
-		return false, fmt.Errorf("reconnect %s in network namespace %s: %w", describeInterface(h), h.Sandbox, err)
-	}
-	return changed, nil
-}
-
 // withInterface calls fn for h's interface inside its sandbox. It does nothing if the interface does not exist.
 func (s sandboxes) withInterface(ctx context.Context, h kernel.Interface, fn func(*netlink.Handle, netlink.Link) (bool, error)) (changed bool, err error) {
 	err = s.inSandbox(h.Sandbox, func(_ *os.File, in *netlink.Handle) error {
