@@ -191,7 +191,7 @@ var reasons = []string{
 	"was removed from the cluster", "was copied from", "state is a copy", "fenced", "not respond", "does not answer", "not ready", "is starting",
 	"is restarting", "is not used by any network", "recalled", "been released", "connection refused", "EOF", "connection reset", "no such file", "timed out",
 	"is unknown to the plugin", // the state was rolled back or reset during a start
-	"still claims block",       // a rolled-back host whose block went to another host after node rm
+	"still claims block",       // the former holder of the block was rolled back, or stopped before it withdrew its claim
 	"empty body",               // the engine retried a call during which the plugin was killed
 }
 

@@ -211,17 +211,24 @@ func (b *blockManager) leaseFree(ctx context.Context, p *pool, a netip.Addr) err
 }
 
 // acquire requests a lease and adds its block (rule H2). If another host claims the block (rule H7), acquire releases
-// the block and requests a different one. The caller must hold the pool's proposal lock.
+// the block and requests a different one. It also requests a different block if a concurrent reconcile or recall has
+// already released the granted one. The caller must hold the pool's proposal lock.
 func (b *blockManager) acquire(ctx context.Context, p *pool, c cluster.Command) error {
-	var conflict *lease.ClaimConflict
+	var err error
 	for range claimConflictTries {
-		if err := b.acquireOnce(ctx, p, c); !errors.As(err, &conflict) {
-			return err
-		}
-		if c.GrantExact != nil {
-			break // no other block contains this address
+		err = b.acquireOnce(ctx, p, c)
+
+		isUnusable := errors.As(err, new(*lease.ClaimConflict)) || errors.Is(err, lease.ErrReleased)
+		if !isUnusable || c.GrantExact != nil { // No other block contains an exact address.
+			break
 		}
 	}
+
+	var conflict *lease.ClaimConflict
+	if !errors.As(err, &conflict) {
+		return err
+	}
+
 	return &claimConflictError{fmt.Sprintf("host %s still claims block %s of subnet %s, so this host does not use the overlapping block that the cluster granted to it; see the alarm in isthmus status",
 		b.cfg.Ledger.State().HostName(conflict.Host), conflict.Claim.Block, p.key)}
 }
@@ -246,6 +253,9 @@ func (b *blockManager) acquireOnce(ctx context.Context, p *pool, c cluster.Comma
 		conflict = &c
 	}
 	send, err := p.handleGrant(request, res, conflict)
+	if conflict != nil && errors.Is(err, lease.ErrReleased) {
+		return errors.Join(conflict, b.releaseDrained(ctx, p)) // A concurrent reconcile has found the same conflict first.
+	}
 	if len(send) > 0 {
 		err = errors.Join(err, b.send(ctx, send))
 	}

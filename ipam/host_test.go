@@ -37,7 +37,8 @@ type lab struct {
 // host is one host of a lab. It also simulates the parts of Docker and of the network driver that the IPAM interacts
 // with.
 type host struct {
-	afterRecall func() // runs after the host has handled a recall, if set
+	afterRecall      func() // runs after the host has handled a recall, if set
+	beforeClaimCheck func() // runs before the host asks another host about a claim, if set
 
 	*IPAM
 	*ledgertest.Host
@@ -145,6 +146,11 @@ func (a fakeEnv) Streams() (streams []cluster.Stream) {
 }
 
 func (a fakeEnv) StillClaims(ctx context.Context, host cluster.HostID, c cluster.Claim) (bool, error) {
+	if hook := a.h.beforeClaimCheck; hook != nil {
+		a.h.beforeClaimCheck = nil // The hook may check claims itself.
+		hook()
+		a.h.beforeClaimCheck = hook
+	}
 	if a.h.claimCheckFails {
 		return false, errDown
 	}

@@ -124,6 +124,36 @@ func TestDiskRollback(t *testing.T) {
 	}
 }
 
+// TestGrantIsReleasedBeforeUse lets a reconcile release a new block while the request for that block is in progress,
+// because a host denies its outdated claim too late. The request must lease another block.
+func TestGrantIsReleasedBeforeUse(t *testing.T) {
+	l := newLab(t, "h1", "h2")
+	h1, h2 := l.hosts[0], l.hosts[1]
+	id := must[string](t)(h2.network("10.0.0.0/24", "", ""))
+
+	next := prefix("10.0.0.16/28")
+	h2.claims = map[netip.Prefix]remoteClaim{next: {h1.ID(), cluster.Claim{Lease: 999, Pool: keyOf(id), Block: next}}}
+
+	wasGranted := false
+	h2.beforeClaimCheck = func() {
+		wasGranted = true
+
+		h1.unresponsive = true
+		h2.blocks.reconcile(t.Context(), h2.cfg.Ledger.State())
+		h1.unresponsive = false
+	}
+
+	for range 10 {
+		if a := must[netip.Addr](t)(h2.start(id, "", "")); next.Contains(a) {
+			t.Errorf("%s is in the released block", a)
+		}
+	}
+
+	if !wasGranted {
+		t.Errorf("the cluster never granted %s", next)
+	}
+}
+
 // TestGrantConflictsWithClaim makes the log lose a lease of h1 and grant the same block to h2, which must check the
 // grant against h1's claim.
 func TestGrantConflictsWithClaim(t *testing.T) {
@@ -135,6 +165,9 @@ func TestGrantConflictsWithClaim(t *testing.T) {
 		{"the holder still claims it", func(*lab, *host, *host) {}, false},
 		{"the holder does not answer", func(_ *lab, h1, _ *host) { h1.unresponsive = true }, false},
 		{"the claim check fails", func(_ *lab, _, h2 *host) { h2.claimCheckFails = true }, false},
+		{"a reconcile finds the conflict first", func(l *lab, _, h2 *host) {
+			h2.beforeClaimCheck = func() { h2.blocks.reconcile(l.t.Context(), h2.cfg.Ledger.State()) }
+		}, false},
 		{"the claim is out of date", func(l *lab, h1, _ *host) {
 			h1.remove(h1.id)
 			if err := h1.HandleRecall(l.t.Context(), keyOf(h1.id), netip.Addr{}); err != nil {
