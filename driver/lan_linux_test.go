@@ -236,7 +236,7 @@ func TestHostKeepsLAN(t *testing.T) {
 			s.until("the host reaches its router", "ip -n %H route get 10.1.0.1 | grep -q 'dev eth1' && ip netns exec %H ping -c1 -W1 10.1.0.1")
 			s.refused(s.create("again", []string{"10.1.0.0/24"}, options), "create network: subnet 10.1.0.0/24 overlaps 10.1.0.0/24 on eth1, which this host could no longer reach; choose another --subnet")
 			s.await("the problem is reported", s.problem(problem.SubnetNeeded, "10.1.0.0/24 on eth1"))
-			s.check(s.Status().Error == "", "the reconcile fails: "+s.Status().Error)
+			s.ok(s.loop.Sync(anyContext, 0)) // Only a reconcile that was running during these changes may fail.
 		})
 	}
 }

@@ -37,7 +37,7 @@ func TestParentGoesAndReturns(t *testing.T) {
 				err := h.endpoint("late", "lan", "10.1.0.3/16")
 				h.check(problem.IsTemporary(err) && strings.HasPrefix(err.Error(), "create endpoint: parent eth1") && strings.Contains(err.Error(), "does not exist on this host"), fmt.Sprint(err))
 			}
-			h.check(h.Status().Error == "", "the reconcile fails: "+h.Status().Error)
+			h.ok(h.loop.Sync(anyContext, 0)) // Only a reconcile that was running when the parent disappeared may fail.
 			h.restart(fastIntervals)
 			h.await("it still is a problem", h.problem(problem.ParentMissing))
 			h.kernel.SetDevice(nic("eth1"))
