@@ -209,6 +209,12 @@ func (k *Keeper) MarkIdle(key Key) {
 	if !ok || h.idle() {
 		return
 	}
+
+	// This must come first, because Run may request the address as soon as the lease is marked.
+	if k.deleteIfReplaced(key, h.ClientID) {
+		return
+	}
+
 	h.idleSince = time.Now()
 	h.releaseAt = h.idleSince.Add(k.cfg.Linger)
 	if h.loaded && time.Since(k.started) < 2*k.cfg.Linger {
@@ -216,26 +222,30 @@ func (k *Keeper) MarkIdle(key Key) {
 		h.releaseAt = h.idleSince.Add(20 * k.cfg.Linger)
 	}
 	k.replace(key, &h)
-
-	k.pruneReplaced(key.Group, h.ClientID)
 }
 
-// pruneReplaced deletes the unused leases of a client that uses another address. A server keeps one address per client,
-// so a request for an old address after a restart would end the current lease. Such a request may have been sent
-// already, so the current lease is confirmed again. The caller must hold k.writing.
-func (k *Keeper) pruneReplaced(group string, id []byte) {
+// deleteIfReplaced deletes the lease at key if its client uses another address, and reports whether it did. A server keeps
+// one address per client, so a request for the old address would end the current lease. Such a request may have been sent
+// after a restart, so the current lease is confirmed again. The caller must hold k.writing.
+func (k *Keeper) deleteIfReplaced(key Key, id []byte) (isDeleted bool) {
 	for _, s := range k.Status() {
-		if s.Key.Group != group || s.Idle || !bytes.Equal(s.Lease.ClientID, id) {
+		if s.Key == key || s.Key.Group != key.Group || s.Idle || !bytes.Equal(s.Lease.ClientID, id) {
 			continue
 		}
 
-		k.prune(s.Key, id)
+		if err := k.remove(key); err != nil {
+			k.cfg.Log.WithError(err).Warn("cannot delete an obsolete DHCP lease")
+		} else {
+			isDeleted = true
+		}
 
 		current, _ := k.get(s.Key)
 		current.confirmed = false
 		current.next = time.Time{}
 		k.replace(s.Key, &current)
 	}
+
+	return isDeleted
 }
 
 // Release returns a lease to its server and deletes it. Releasing an unknown lease is not an error.
