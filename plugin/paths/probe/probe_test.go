@@ -202,7 +202,7 @@ func TestProbeWithWrongKey(t *testing.T) {
 
 func TestProbeOfAClosedPort(t *testing.T) {
 	t.Parallel()
-	a, b := start(t, keyA), open(t, "127.0.0.1:0", keyA)
+	a, b := start(t, keyA), open(t, "127.0.0.99:0", keyA) // On 127.0.0.1, a parallel test could get the closed port.
 	run(t, b)()
 	_, err := a.ProbeMTU(t.Context(), b.Addr(), 1000)
 	if !errors.Is(err, syscall.ECONNREFUSED) {
