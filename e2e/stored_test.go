@@ -33,8 +33,10 @@ var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344", "8217bac"}
 // removed with node rm. 0.2.0 (4f32766) adds everywhere=on. 0.3.0 (8a99f6a) adds encryption, external VTEPs and a
 // rotated key. 0.4.0 (ab21344) adds KEY_FILE, an IPv6 subnet that the cluster chose, and a cluster state that is large
 // enough for a journal. 0.5.0 (8217bac) adds network policies, which need state format 2, and DHCP leases. 0.6.0
-// (2c40db0) adds service addresses, which need state format 3, and the features in checkAdditions. The engines lack the
-// archived containers, so the unit tests of driver and internal/restart check the saved lists and the retries.
+// (2c40db0) adds service addresses, which need state format 3, and the features in checkAdditions. 0.7.0 (b9477a8)
+// adds updated networks, which need version 3 of the Raft log, a low path MTU, and the records of a stopped host. The
+// engines lack the archived containers, so the unit tests of driver, internal/restart and internal/engine check the
+// saved lists, the retries and the stop signals.
 //
 // A host's state is bound to its machine: host N has the machine ID N, the MAC address
 // 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
@@ -50,6 +52,11 @@ func TestStoredState(t *testing.T) {
 			s.enable(t)
 			s.awaitGeneration(t, 1, s.voter(t))
 			s.awaitAnswers(t, "ipam")
+
+			if commit == "b9477a8" {
+				// This container runs on host2, so host1 knows it only from the stored records.
+				awaitPrints(t, s.Host(1), "isthmus endpoints", "reused2", "10.106.0.200")
+			}
 		})
 		t.Run(commit+"/connected", func(t *testing.T) {
 			s := newStoredSite(t, commit)
@@ -61,16 +68,21 @@ func TestStoredState(t *testing.T) {
 			s.awaitGeneration(t, generation, s.Hosts()...)
 			s.awaitAnswers(t, "networks", "endpoints", "ipam")
 
-			if commit == "2c40db0" {
-				s.checkAdditions(t)
+			switch commit {
+			case "2c40db0":
+				s.checkAdditions(t, "10.97.0.130/32")
+			case "b9477a8":
+				s.checkAdditions(t, "10.97.0.180/32")
+				s.checkUpdatedNetwork(t)
 			}
 		})
 	}
 }
 
-// checkAdditions checks the features that the state of release 0.6.0 adds.
-func (s *storedSite) checkAdditions(t *testing.T) {
-	awaitPrints(t, s.Host(1), "ip -4 address", "10.97.0.130/32") // from DHCP, for host_access=on
+// checkAdditions checks the features that the state of release 0.6.0 adds. hostAddress is the address that host1 leased
+// from DHCP for host_access=on.
+func (s *storedSite) checkAdditions(t *testing.T, hostAddress string) {
+	awaitPrints(t, s.Host(1), "ip -4 address", hostAddress)
 
 	const inSandboxes = "for ns in /run/docker/netns/*; do nsenter --net=$ns %s; done"
 	for _, h := range s.Hosts() {
@@ -80,6 +92,16 @@ func (s *storedSite) checkAdditions(t *testing.T) {
 		// Only the removed host had this shared network.
 		docker(t, h, "network", "rm", "inherited")
 		awaitPrints(t, h, "docker network inspect inherited", "10.103.0.0/24")
+	}
+}
+
+// checkUpdatedNetwork checks that a network that release 0.7.0 updated accepts a further update, which keeps the earlier
+// changes.
+func (s *storedSite) checkUpdatedNetwork(t *testing.T) {
+	sh(t, s.Host(1), "isthmus networks update 10.106.0.0/24 -o mtu=1290")
+
+	for _, h := range s.Hosts() {
+		awaitPrints(t, h, "isthmus networks --json | tr -d '[:space:]'", `{"encrypt":"wireguard","mtu":"1290","vip.new":"10.106.0.202"}`)
 	}
 }
 
@@ -94,8 +116,25 @@ func newStoredSite(t *testing.T, commit string) *storedSite {
 	s := &storedSite{site: &site{Lab: lab.New(t, lab.Config{Hosts: 2})}}
 	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
 	each(t, s.Hosts(), func(h *lab.Host) error { return s.restore(t, h, filepath.Join("testdata", commit, h.Name)) })
+
+	if commit == "b9477a8" {
+		for _, h := range s.Hosts() {
+			runScript(t, h, "nft -f -", storedLowPathMTU, true)
+		}
+	}
+
 	return s
 }
+
+// storedLowPathMTU recreates the low path MTU between the archived hosts of release 0.7.0. The archived output names this
+// chain as the reason why the fast path is off.
+const storedLowPathMTU = `table ip narrow {
+	chain in {
+		type filter hook prerouting priority -500
+		ip saddr 10.213.13.0/24 meta l4proto udp meta length > 1460 drop
+	}
+}
+`
 
 // enable starts host2 first, so that host1 always finds it during its startup check.
 func (s *storedSite) enable(t *testing.T) {
@@ -199,7 +238,7 @@ func (s *storedSite) restore(t *testing.T, h *lab.Host, archive string) error {
 		return err
 	}
 
-	// In the archive of 0.6.0, a network has the subnet of the lab, and a bridge network has the name of a shared network.
+	// In the archives since 0.6.0, a network has the subnet of the lab, and a bridge network has the name of a shared network.
 	if _, err := h.Exec(t.Context(), "sh", "-ec", "ip address delete "+h.IP().String()+"/24 dev eth0; docker network create inherited"); err != nil {
 		return err
 	}
@@ -236,7 +275,7 @@ func flat(path string, v any) []string {
 
 // fromEngine matches the fields that come from the engine, which has none of the archived containers and networks.
 // The unmatched names of a network policy and the backends of a service depend on the names of the containers.
-var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched|services\[\d+\]\.backends)`)
+var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched|services\[\d+\]\.(backends|omitted))`)
 
 // permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
 // the archives are older than that: pools without a network, single addresses that are unused on this host, and the
@@ -252,7 +291,7 @@ func permanentPools(pools any, networks string) map[string]any {
 				blocks[text] = block
 			}
 		}
-		delete(blocks, "10.102.0.0/29") // In the archive of 0.6.0, this empty block is surplus, so host1 releases it.
+		delete(blocks, "10.102.0.0/29") // In the archives since 0.6.0, this empty block is surplus, so host1 releases it.
 		delete(pool, "shares")
 		if pool["blocks"] = blocks; strings.Contains(networks, name) {
 			out[name] = pool

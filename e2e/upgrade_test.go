@@ -20,8 +20,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
-// releases are the commits of the published releases, 0.1.0 to 0.6.0.
-var releases = []string{"9081024", "4f32766", "8a99f6a", "ab21344", "8217bac", "2c40db0"}
+// releases are the commits of the published releases, 0.1.0 to 0.7.0.
+var releases = []string{"9081024", "4f32766", "8a99f6a", "ab21344", "8217bac", "2c40db0", "b9477a8"}
 
 // TestUpgrade upgrades a cluster from each release to the current commit and back, one host at a time, while containers
 // exchange traffic and users make changes. Everything that worked with the release must keep working.
