@@ -2,10 +2,12 @@ package driver
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/plugin/stored/storedtest"
 )
 
@@ -40,6 +42,56 @@ func TestStoredIntent(t *testing.T) {
 	} {
 		if !slices.Contains(got, want) {
 			t.Fatalf("the intent lacks %q:\n%s", want, strings.Join(got, "\n"))
+		}
+	}
+}
+
+// TestStoredUpdatesAndComposeLists reads the network names, updated options and Compose allow lists that release 0.7.0
+// stored. The container shop-fresh-1 has never run, and shop-db-1 runs without its network.
+func TestStoredUpdatesAndComposeLists(t *testing.T) {
+	s, err := openStore(storedtest.Open(t, "../e2e/testdata/b9477a8/host2.tar.gz"))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	in := s.Intent()
+
+	var got []string
+	for _, n := range in.Networks {
+		got = append(got,
+			fmt.Sprintf("%s revision %d: from %q to %q", n.Name, n.Revision, n.Options.Allow.From, n.Options.Allow.To),
+			fmt.Sprintf("%s encrypt=%s mtu=%d services %s", n.Name, n.Options.Encrypt, n.Options.MTU, n.Options.Services))
+	}
+	for _, l := range in.Saved {
+		got = append(got,
+			fmt.Sprintf("%s in %s: from %q to %q", l.Name, l.ComposeKey, l.Lists.From, l.Lists.To),
+			fmt.Sprintf("%s known=%q started=%t unenforced=%t", l.Name, l.Known, l.Sandbox != "", l.Unenforced))
+	}
+
+	for _, want := range []string{
+		`allguarded revision 358: from "" to "internet 10.0.0.0/8:123/udp"`,
+		`changed revision 356: from "" to ""`,
+		"changed encrypt=wireguard mtu=1300 services new=10.106.0.202",
+		`shop-fresh-1 in shop/app: from "web:6379" to "none"`,
+		`shop-fresh-1 known="shop/app" started=false unenforced=false`,
+		`shop-db-1 in shop/app: from "web:5432" to ""`,
+		`shop-db-1 known="" started=true unenforced=true`,
+	} {
+		if !slices.Contains(got, want) {
+			t.Fatalf("the intent lacks %q:\n%s", want, strings.Join(got, "\n"))
+		}
+	}
+}
+
+// TestStoredPathMTUs reads the path MTU that two hosts of release 0.7.0 stored for each other.
+func TestStoredPathMTUs(t *testing.T) {
+	for host, want := range map[string]map[cluster.HostID]int{
+		"host1": {"5487aa2964b8f289c494d7289d05d1be": 1460},
+		"host2": {"4e622f03aed98ca2da61882fd106e0db": 1460},
+	} {
+		got, err := loadPathMTUs(storedtest.Open(t, "../e2e/testdata/b9477a8/"+host+".tar.gz"))
+		if err != nil || !maps.Equal(got, want) {
+			t.Errorf("the path MTUs of %s are %v, want %v: %v", host, got, want, err)
 		}
 	}
 }
