@@ -52,6 +52,8 @@ type Pool struct {
 	Network uint32 // cluster.Network.ID; pools of the same network can reach each other
 	// NAT masquerades traffic from this pool to destinations outside the cluster's pools.
 	NAT bool
+	// Source, if valid, is the address that NAT uses instead of the address of the outgoing interface.
+	Source netip.Addr
 	// NATToHosts masquerades traffic to other hosts (AllowVTEP, IdleVTEP), even if NAT is false. Those hosts would
 	// otherwise reply directly through the overlay, and this host would see only one direction of the connection.
 	NATToHosts bool
@@ -82,7 +84,7 @@ type Passage struct {
 
 // PublishedPort forwards a port of this host to a container (DNAT). It applies to connections from other hosts, from
 // containers, and from this host itself. That includes connections from 127.0.0.1, but not from ::1, which the kernel
-// never routes to another interface.
+// never routes to another interface. Only this host can connect to a loopback address.
 type PublishedPort struct {
 	Proto string         // tcp, udp or sctp
 	Host  netip.AddrPort // an unspecified address matches all host addresses of its family
@@ -114,7 +116,7 @@ func (s Source) String() string { return fmt.Sprintf("source %s dev %s", s.IP, s
 // String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
 func (p Pool) String() string {
 	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + textIf(p.NAT, " nat") + textIf(p.NATToHosts, " nat-hosts") + textIf(p.Internal, " internal") + textIf(p.SNATPublished, " return") + textIf(p.Encrypted, " sealed") +
-		textIf(p.Bridge != "", " bridge "+p.Bridge)
+		textIf(p.Bridge != "", " bridge "+p.Bridge) + textIf(p.Source.IsValid(), " as "+p.Source.String())
 }
 
 // String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
@@ -199,11 +201,12 @@ type Guard struct {
 	Dev    string // can be empty in a dump; see nft.Damaged
 	Rule   GuardRule
 	Tunnel netip.AddrPort // replaces Dev: local VTEP and UDP port (NoTrack, DropUnknownVTEPs, OnlyEncrypted), or any VTEP (NoContainers)
-	Subnet netip.Prefix   // replaces Dev for OnlyInOverlay and ResetUnused
+	Subnet netip.Prefix   // replaces Dev for OnlyInOverlay, OnlyPublished and ResetUnused
 	Peer   netip.Addr     // replaces Dev for AllowVTEP and IdleVTEP: the VTEP of a remote host
 	Out    string         // AcceptForward only: the outgoing interface, if it differs from Dev
 	Kind   Kind           // NoTrack only: IPIP or GRE (Tunnel then has no port); empty for VXLAN
 	Port   uint16         // AcceptInput and AcceptOutput only: the UDP destination port, or 0 for ICMPv6
+	MTU    uint16         // ClampGwbridge only: an additional limit, or 0
 	// Replies replaces Port: the guard accepts the UDP packets of flows that are already established.
 	Replies bool
 	// Broken is set in a dump if the guard is only partly installed, for example because a chain was flushed. It is
@@ -217,6 +220,9 @@ const OverlayBridge = Prefix + "b"
 // HostLinkPrefix is the name prefix of the interfaces that host_access=on creates. If such an interface is an Uplink,
 // only replies and connections to published ports are forwarded from it to a Gateway.
 const HostLinkPrefix = Prefix + "h"
+
+// Gwbridge is Docker's bridge for containers whose networks provide no gateway.
+const Gwbridge = "docker_gwbridge"
 
 // GuardRule specifies what a Guard does.
 type GuardRule string
@@ -268,6 +274,13 @@ const (
 	// inet isthmus, chain forward). If Subnet belongs to a Pool, the rule is also installed in chain output. Otherwise,
 	// packets from Subnet are dropped as well.
 	OnlyInOverlay GuardRule = "only-in-overlay"
+	// OnlyPublished drops connections to the containers in Subnet that come from outside the pools, unless they are addressed
+	// to a published port of this host (table inet isthmus, chain inbound).
+	OnlyPublished GuardRule = "only-published"
+	// ClampGwbridge limits the TCP maximum segment size of connections through Gwbridge to the MTUs of their routes (table
+	// inet isthmus, chain clamp). Docker creates that bridge with an MTU of 1500, regardless of the host and of daemon.json
+	// (moby, daemon/libnetwork/default_gateway_linux.go).
+	ClampGwbridge GuardRule = "clamp-gwbridge"
 	// ResetUnused answers TCP connection requests with a reset if their destination is in Subnet and has no route
 	// (table inet isthmus, chain unused). An unreachable route alone is not enough, because the kernel sends each
 	// client only about one ICMP error per second, and a proxy opens many connections at once.
@@ -331,7 +344,7 @@ func (g Guard) String() string {
 	switch {
 	case g.Tunnel.IsValid():
 		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.tunnelEndpoint())
-	case g.Subnet.IsValid():
+	case g.Subnet.IsValid(), g.Rule == ClampGwbridge:
 		text = "guard " + g.Comment()
 	case g.Peer.IsValid():
 		text = fmt.Sprintf("guard %s peer %s", g.Rule, g.Peer)
@@ -349,8 +362,11 @@ func (g Guard) String() string {
 }
 
 // Comment returns the nftables rule comment from which a dump reconstructs g. It applies to guards that have a Tunnel
-// or a Subnet.
+// or a Subnet, and to ClampGwbridge.
 func (g Guard) Comment() string {
+	if g.Rule == ClampGwbridge {
+		return fmt.Sprintf("%s %d", g.Rule, g.MTU)
+	}
 	if g.Subnet.IsValid() {
 		return string(g.Rule) + " " + g.Subnet.String()
 	}

@@ -48,7 +48,7 @@ func flushNATFlows(before, after kernel.State) error {
 	var errs []error
 	for key, o := range after {
 		p, _ := o.(kernel.Pool)
-		if old, ok := before[key].(kernel.Pool); ok && (old.NAT != p.NAT || old.NATToHosts != p.NATToHosts) {
+		if old, ok := before[key].(kernel.Pool); ok && (old.NAT != p.NAT || old.NATToHosts != p.NATToHosts || old.Source != p.Source) {
 			errs = append(errs, conntrack.Delete(flowFamily(p.Prefix.Addr()), func(f conntrack.Flow) bool { return p.Prefix.Contains(f.Source) }))
 		}
 	}

@@ -12,6 +12,8 @@ import (
 // cannot match are omitted. Within a rule, cheap conditions that most packets fail come first, because a set lookup
 // costs as much as several comparisons.
 
+var loopback4 = netip.MustParsePrefix("127.0.0.0/8")
+
 func newRule(statements ...statement) rule { return rule{statements: statements} }
 
 // prerouting returns the rules for incoming packets, which apply before the host decides whether to deliver or forward
@@ -100,7 +102,7 @@ func (s objects) sentChain() []rule {
 	if len(s.gateways)+len(s.sources) == 0 {
 		return nil
 	}
-	return []rule{newRule(families[0].daddr(netip.MustParsePrefix("127.0.0.0/8"), true), drop())}
+	return []rule{newRule(families[0].daddr(loopback4, true), drop())}
 }
 
 // input returns the rules for packets that enter the host's own network stack, where they can reach its sockets and its
@@ -207,9 +209,10 @@ func (s objects) forward() (out []rule) {
 	if len(s.dropBridges) > 0 {
 		out = append(out, newRule(iifnamePrefix(s.dropBridges), iifname("drop_bridges"), oifnameNot("drop_bridges"), drop()))
 	}
-	if len(s.gateways) > 0 {
+	if len(s.clamp()) > 0 {
 		out = append(out, newRule(syn(), jump("clamp")))
 	}
+	out = append(out, s.inboundForward()...)
 	// These rules come before any rule that trusts the source address, because source addresses are not validated on
 	// third-party bridges or overlay bridges.
 	if len(s.acrossChain()) > 0 {
@@ -261,14 +264,6 @@ func (s objects) onlyPublished() []rule {
 	return out
 }
 
-// clamp limits the TCP maximum segment size to what the route's MTU allows.
-func (s objects) clamp() []rule {
-	if len(s.gateways) == 0 {
-		return nil
-	}
-	return []rule{newRule(iifname("gateways"), maxSegment()), newRule(oifname("gateways"), maxSegment())}
-}
-
 // output returns the rules for locally generated packets.
 //
 // These include dropping ICMP redirects to containers. A redirect tells a container that another container is directly
@@ -303,11 +298,13 @@ func (s objects) published() (out []rule) {
 	return out
 }
 
+// publish applies published ports to incoming packets. It excludes loopback addresses, because any neighbor can send packets
+// for them to this host's MAC address, and the kernel rejects such packets only after NAT. IPv6 rejects ::1 before NAT.
 func (s objects) publish() []rule {
 	if len(s.publishes) == 0 {
 		return nil
 	}
-	return []rule{newRule(jump("published"))}
+	return []rule{newRule(families[0].daddr(loopback4, true), returnVerdict()), newRule(jump("published"))}
 }
 
 // publishOwn applies published ports to locally generated packets. It excludes ::1, because the kernel would not route
@@ -326,7 +323,7 @@ func (s objects) masquerade() (out []rule) {
 		return nil
 	}
 	for _, port := range s.tunnelPorts() {
-		out = append(out, newRule(masqueradeFrom(port)))
+		out = append(out, newRule(udpFrom(port), masqueradeRandomly()))
 	}
 	return append(out, newRule(masquerade()))
 }
@@ -336,7 +333,7 @@ func translated(p kernel.Pool) bool { return p.NAT && !p.Internal }
 // egress returns the rules that select outgoing packets for source NAT.
 func (s objects) egress() (out []rule) {
 	if len(s.publishes) > 0 {
-		out = append(out, newRule(oifname("gateways"), families[0].saddr(netip.MustParsePrefix("127.0.0.0/8"), true), dnatted(), jump("translate")))
+		out = append(out, newRule(oifname("gateways"), families[0].saddr(loopback4, true), dnatted(), jump("translate")))
 		// Masquerade connections from a container to the published port of another container. If the two share a
 		// network, the target would otherwise reply directly, from an address that the client did not connect to.
 		for _, f := range families {
@@ -359,8 +356,7 @@ func (s objects) egress() (out []rule) {
 			for _, not := range f.notRouted {
 				r.statements = append(r.statements, f.daddr(not, false))
 			}
-			r.statements = append(r.statements, jump("translate"))
-			out = append(out, r)
+			out = append(out, s.translateSource(r.statements, p.Source)...)
 		}
 		if p.NATToHosts && !p.Internal {
 			for _, hosts := range []string{"admitted", "idle"} {
@@ -369,6 +365,22 @@ func (s objects) egress() (out []rule) {
 		}
 	}
 	return out
+}
+
+// translateSource returns the rules that give matching packets a source address, or masquerade them if the address is invalid.
+// Like chain translate, they keep flows off the ports of tunnels.
+func (s objects) translateSource(match []statement, source netip.Addr) (out []rule) {
+	with := func(more ...statement) rule { return newRule(slices.Concat(match, more)...) }
+
+	if !source.IsValid() {
+		return []rule{with(jump("translate"))}
+	}
+
+	for _, port := range s.tunnelPorts() {
+		out = append(out, with(udpFrom(port), snat(source, true)))
+	}
+
+	return append(out, with(snat(source, false)))
 }
 
 func familyOf(a netip.Addr) ipFamily {

@@ -169,6 +169,10 @@ func parsePool(text string) (kernel.Pool, bool) {
 	prefix, err := netip.ParsePrefix(words[1])
 	number, failed := strconv.ParseUint(words[3], 10, 32)
 	p = kernel.Pool{Prefix: prefix, Network: uint32(number)}
+	if n := len(words); n >= 6 && words[n-2] == "as" {
+		p.Source, _ = netip.ParseAddr(words[n-1]) // The comparison below detects an error.
+		words = words[:n-2]
+	}
 	if n := len(words); words[n-2] == "bridge" {
 		p.Bridge, words = words[n-1], words[:n-2]
 	}
@@ -186,6 +190,9 @@ func parsePassage(text string) (kernel.Passage, bool) {
 	return p, err == nil && p.String() == text
 }
 
+// subnetRules lists the rules of the guards that have a Subnet.
+var subnetRules = []kernel.GuardRule{kernel.OnlyInOverlay, kernel.ResetUnused, kernel.OnlyPublished}
+
 // readObject parses the object that is encoded in a rule comment.
 func readObject(text string) (kernel.Object, error) {
 	if p, ok := parsePool(text); ok {
@@ -195,8 +202,11 @@ func readObject(text string) (kernel.Object, error) {
 		return p, nil
 	}
 	word, end, _ := strings.Cut(text, " ")
-	if subnet, err := netip.ParsePrefix(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.OnlyInOverlay, kernel.ResetUnused}, kernel.GuardRule(word)) {
+	if subnet, err := netip.ParsePrefix(end); err == nil && slices.Contains(subnetRules, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Subnet: subnet}, nil
+	}
+	if mtu, err := strconv.ParseUint(end, 10, 16); err == nil && kernel.GuardRule(word) == kernel.ClampGwbridge {
+		return kernel.Guard{Rule: kernel.ClampGwbridge, MTU: uint16(mtu)}, nil
 	}
 	if kind, tunnel, err := parseTunnelEndpoint(end); err == nil && slices.Contains([]kernel.GuardRule{kernel.NoTrack, kernel.DropUnknownVTEPs, kernel.OnlyEncrypted, kernel.NoContainers}, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Kind: kind, Tunnel: tunnel}, nil
@@ -229,6 +239,8 @@ type objects struct {
 	untracked, closedPorts []kernel.Guard
 	openVTEPs, overlays    []kernel.Guard
 	onlyEncrypted, resets  []kernel.Guard
+	closedSubnets          []kernel.Guard
+	gwbridgeClamps         []kernel.Guard
 }
 
 // tunnelPorts returns the UDP ports of this host's tunnels.
@@ -279,6 +291,10 @@ func sortObjects(state kernel.State) (s objects) {
 				s.openVTEPs = append(s.openVTEPs, o)
 			case kernel.OnlyInOverlay:
 				s.overlays = append(s.overlays, o)
+			case kernel.OnlyPublished:
+				s.closedSubnets = append(s.closedSubnets, o)
+			case kernel.ClampGwbridge:
+				s.gwbridgeClamps = append(s.gwbridgeClamps, o)
 			case kernel.ResetUnused:
 				s.resets = append(s.resets, o)
 			case kernel.OnlyEncrypted:

@@ -111,6 +111,7 @@ func render(state kernel.State) []ruleset {
 		filter("input", nftables.ChainHookInput, s.input()),
 		filter("forward", nftables.ChainHookForward, s.forward()),
 		ruleChain{name: "clamp", rules: s.clamp()},
+		ruleChain{name: "inbound", rules: s.inboundChain()},
 		ruleChain{name: "across", rules: s.acrossChain()},
 		filter("output", nftables.ChainHookOutput, s.output()),
 		// Run before third-party NAT chains (priorities -100 and 100), because the first translation wins.
@@ -256,7 +257,9 @@ func Check(o kernel.Object, want kernel.State) error {
 		switch {
 		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge || o.Rule == kernel.HostAccess:
 			return checkDev(o.Dev)
-		case o.Rule == kernel.OnlyInOverlay || o.Rule == kernel.ResetUnused:
+		case o.Rule == kernel.ClampGwbridge:
+			return nil
+		case slices.Contains(subnetRules, o.Rule):
 			return Check(kernel.Pool{Prefix: o.Subnet}, want)
 		case o.Rule == kernel.NoContainers && o.Kind == "" && o.Tunnel.IsValid(), o.Rule == kernel.IdleVTEP && o.Peer.IsValid():
 			return nil

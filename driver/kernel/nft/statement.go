@@ -248,25 +248,35 @@ func syn() statement {
 	}}
 }
 
-// maxSegment lowers the MSS option of a SYN packet to fit the MTU of its route.
-func maxSegment() statement {
-	return statement{"tcp option maxseg size set rt mtu", []expr.Any{
-		&expr.Rt{Register: 1, Key: expr.RtTCPMSS},
-		&expr.Byteorder{SourceRegister: 1, DestRegister: 1, Op: expr.ByteorderHton, Len: 2, Size: 2},
-		&expr.Exthdr{SourceRegister: 1, Type: 2, Offset: 2, Len: 2, Op: expr.ExthdrOpTcpopt},
-	}}
-}
-
 // masquerade sets a packet's source to the address of the outgoing interface.
 func masquerade() statement { return statement{"masquerade", []expr.Any{&expr.Masq{}}} }
 
-// masqueradeFrom masquerades UDP packets with the given source port and assigns them a random port.
-func masqueradeFrom(port uint16) statement {
-	return statement{fmt.Sprintf("udp sport %d masquerade fully-random", port), []expr.Any{
+// masqueradeRandomly is like masquerade, and also assigns a random source port.
+func masqueradeRandomly() statement {
+	return statement{"masquerade fully-random", []expr.Any{&expr.Masq{FullyRandom: true}}}
+}
+
+// snat sets a packet's source address, and optionally assigns a random source port.
+func snat(to netip.Addr, isRandom bool) statement {
+	f := familyOf(to)
+
+	text := fmt.Sprintf("snat %s to %s", f.keyword, to)
+	if isRandom {
+		text += " fully-random"
+	}
+
+	return statement{text, []expr.Any{
+		&expr.Immediate{Register: 1, Data: to.AsSlice()},
+		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.proto), RegAddrMin: 1, FullyRandom: isRandom},
+	}}
+}
+
+// udpFrom matches UDP packets with the given source port.
+func udpFrom(port uint16) statement {
+	return statement{fmt.Sprintf("udp sport %d", port), []expr.Any{
 		&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equals(unix.IPPROTO_UDP),
 		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 0, Len: 2},
 		equals(binary.BigEndian.AppendUint16(nil, port)...),
-		&expr.Masq{FullyRandom: true},
 	}}
 }
 
