@@ -160,6 +160,10 @@ var sections = []section{
 	{title: "Networks and subnets", examples: []example{
 		{NetworkUnagreed, Facts{Network: overlay, Seen: "context deadline exceeded"}},
 		{ModeUnknown, Facts{Network: overlay, Subject: "geneve"}},
+		{OptionUnapplied, Facts{
+			Network: overlay, Subject: `com.docker.network.bridge.enable_ip_masquerade="false"`, Seen: "outbound connections are masqueraded",
+			Words: Words{"equivalent": "add -o nat=off"},
+		}},
 		{SubnetHidden, Facts{Network: overlay, Words: Words{"what": "10.32.8.0/24 on wg0"}}},
 		{SubnetNeeded, Facts{Network: overlay, Words: Words{"what": "10.32.8.0/24 on eth1"}}},
 		{OwnAddressLost, Facts{Network: overlay, Address: "10.32.0.2"}},

@@ -43,12 +43,20 @@ var (
 		Update: "Upgrade or start Docker, or change the setting that the message names. Only if no host needs the new lists, run {update} instead.",
 		More:   "The host was absent during a [forced update](update.md#exit-status). It has adopted the other options, and its containers can restart.",
 	})
+	OptionUnapplied = declare(Kind{
+		Code: "option-unapplied", Level: Warning,
+		Cause:  "The option {subject} does not work in this network: {seen}.",
+		Remedy: "Only if the containers can stop, create the network again, and {equivalent}.",
+		Harm:   "The containers of the network must stop, and connections that the option forbids no longer work.",
+		More:   "If you do not need the option, create the network without it. See [existing networks](bridge.md#existing-networks).",
+	})
 	PolicyDiffers = declare(Kind{
 		Code: "policy-differs", Level: Warning, CausedBy: []Code{PolicyUnsupported},
 		Cause:  "The default network policy differs on {hosts}, so a container's protection depends on its host; this host has {seen}.",
 		Remedy: "Compare the output of `isthmus networks` on these hosts. Only if a host's default is wrong, create the network again there with the right options.",
 		Harm:   "The containers of the network must stop on that host.",
 		More: "A host that has missed an [update](update.md) adopts it as soon as it reaches the cluster, unless it reports `policy-unsupported`. " +
+			"The comparison includes `inbound`, and whether a shared network applies [`host_binding_ipv4`](bridge.md#options). " +
 			"A host with release 0.5.0 or earlier is not compared. See [network policy](policy.md#setting-an-allow-list).",
 	})
 	TraceDenied = declare(Kind{
