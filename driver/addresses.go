@@ -152,7 +152,8 @@ func (d *Driver) AddressInUse(pool cluster.PoolKey, addr netip.Addr) bool {
 func (d *Driver) HasEndpoint(pool cluster.PoolKey, addr netip.Addr) bool {
 	in := d.store.Intent()
 	for _, e := range in.Endpoints {
-		if (e.IPv4.Addr() == addr || e.IPv6.Addr() == addr) && slices.Contains(in.Networks[e.Network].Pools, pool) {
+		hasAddr := e.IPv4.Addr() == addr || e.IPv6.Addr() == addr || e.UnusedIPv6 == addr
+		if hasAddr && slices.Contains(in.Networks[e.Network].Pools, pool) {
 			return true
 		}
 	}

@@ -6,6 +6,7 @@
 //	register.go               registers a new network in the cluster state
 //	registrar.go              keeps this host's networks in the cluster state up to date
 //	protection.go             keeps networks that an older cluster state would weaken
+//	restrictions.go           the options of Docker's bridge, and their defaults in daemon.json
 //	addresses.go              addresses that containers and the host may use
 //	store.go                  persistence of the intent
 //	inventory.go              interfaces found on this host and in its sandboxes

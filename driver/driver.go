@@ -6,12 +6,14 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/monitor"
 	"github.com/isthmus-net/isthmus/driver/plan"
@@ -150,9 +152,10 @@ type Config struct {
 	Enforcer   Enforcer
 	Names      Names    // if nil, names in allow_from and allow_to are rejected
 	Services   Services // if nil, service addresses are rejected
-	// MarkFeatures is called in each transaction that changes whether the stored intent has a network policy or a service
-	// address. It may be nil.
-	MarkFeatures func(tx *bbolt.Tx, hasPolicy, hasServices bool) error
+	// MarkFeatures is called in each transaction that changes the features of the stored intent. It may be nil.
+	MarkFeatures func(*bbolt.Tx, Features) error
+	// ReadHostFile reads a file below the host's /etc. It may be nil.
+	ReadHostFile func(path string) ([]byte, error)
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
 	ContainerName func(sandbox string) string
@@ -216,6 +219,7 @@ type Driver struct {
 	fast      *fastPath
 	owners    addressOwners
 	gossip    *gossipFilter
+	daemon    atomic.Pointer[intent.Daemon] // see daemonSettings
 
 	unidentified chan struct{} // wakes identifyEndpoints
 	identifying  sync.Mutex    // keeps an older list of containers from removing the saved lists of a new container
@@ -248,6 +252,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	}
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
 	d.unidentified = make(chan struct{}, 1)
+	d.loadDaemon()
 	d.inventory = newInventory(cfg, s, i)
 	d.leftovers = newLeftovers(d)
 	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: loopAdapter{d}, Log: cfg.Log, Intervals: i.Intervals})

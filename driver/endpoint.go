@@ -5,17 +5,13 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
-	"maps"
 	"net/netip"
-	"regexp"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
-	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
@@ -226,51 +222,9 @@ func parseEndpoint(r *network.CreateEndpointRequest) (e intent.Endpoint, hasMAC 
 		e.MAC = intent.LocalMAC(e.MAC)
 	}
 
-	for _, key := range slices.Sorted(maps.Keys(r.Options)) {
-		switch {
-		case key == ifnameKey:
-			if e.Name, e.Ifname, err = parseIfname(fmt.Sprint(r.Options[key])); err != nil {
-				return e, hasMAC, err
-			}
-		case slices.Contains(policy.Directions, policy.Direction(key)):
-			if err := e.Own.Set(policy.Direction(key), fmt.Sprint(r.Options[key])); err != nil {
-				return e, hasMAC, fmt.Errorf("option %s: %w", key, err)
-			}
-		case !strings.HasPrefix(key, "com.docker."):
-			return e, hasMAC, fmt.Errorf("unknown endpoint option %s; the supported options are allow_from, allow_to and Docker's own endpoint options", key)
-		}
-	}
+	err = parseEndpointOptions(&e, r.Options)
 
-	return e, hasMAC, nil
-}
-
-// validIfname matches the interface names that the kernel accepts (dev_valid_name in net/core/dev.c), except for name
-// templates that contain "%".
-var validIfname = regexp.MustCompile(`^[!-$&-.0-9;-~]+$`)
-
-// maxIfnameLen is IFNAMSIZ minus the terminating NUL.
-const maxIfnameLen = 15
-
-// parseIfname validates the interface name that a user requested, and returns the full name and its prefix. Engines
-// that do not accept a full name from a plugin append a number to the prefix, counting from 0 for each prefix. If the
-// name is too long for the kernel, only the prefix is returned.
-func parseIfname(name string) (whole, prefix string, err error) {
-	const longestPrefix = maxIfnameLen - 3
-	prefix = strings.TrimRight(name, "0123456789")
-
-	isMalformed := !validIfname.MatchString(name) || name == "." || name == ".."
-	isTooLong := len(name) > maxIfnameLen && (prefix == "" || len(prefix) > longestPrefix)
-
-	switch {
-	case isMalformed, isTooLong:
-		return "", "", fmt.Errorf("invalid interface name %q; use up to %d letters, digits or punctuation characters other than '/', ':' and '%%'", name, maxIfnameLen)
-	case strings.HasPrefix(name, kernel.Prefix):
-		return "", "", fmt.Errorf("interface name %q starts with %q, which is reserved for the interfaces of isthmus; choose another name", name, kernel.Prefix)
-	case len(name) > maxIfnameLen:
-		return "", prefix, nil
-	}
-
-	return name, prefix[:min(len(prefix), longestPrefix)], nil
+	return e, hasMAC, err
 }
 
 // admitEndpoint rejects an endpoint whose IP or MAC address is in use or does not fit the network. It removes stale

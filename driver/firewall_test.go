@@ -403,22 +403,21 @@ func TestPublishByFamily(t *testing.T) {
 	h.ok(h.publishPortsAt("", "e1", port))
 }
 
-// A port on a host address is left to another network if the endpoint has no address of that family. With engines that
-// use one gateway endpoint for both families, no other network would publish the port, so the call must fail.
+// A port on a host address is left to another network if the endpoint has no address of that family. The same applies to
+// engines that make the call before the sandbox exists.
 func TestPublishAnotherFamily(t *testing.T) {
 	h := startHost(t)
 	h.ok(h.create("gw", []string{"fd01::/64"}, "mode=routed"))
 	h.run("e1", "gw", " fd01::2/64")
 	h.ok(h.publishPorts("e1", 0))
-	if p, ok := h.store.Intent().Ports["e1"]; ok {
+	if p := h.store.Intent().Ports["e1"]; len(p.Published) > 0 {
 		t.Errorf("published %v", p)
 	}
 	h.ok(h.endpoint("e2", "gw", " fd01::3/64"))
 	_, err := h.callJoin("e2")
 	h.ok(err)
-	if err := h.publishPorts("e2", 0); err == nil || !strings.Contains(err.Error(), "the container has no ipv4 address in this network") {
-		t.Errorf("before there is a sandbox: %v", err)
-	}
+	h.ok(h.publishPorts("e2", 0))
+	h.check(h.hasNotice("the ports on 127.0.0.1"), "a skipped port causes no notice")
 }
 
 // free reports whether another program can listen on a port.

@@ -24,6 +24,7 @@ func (d *Driver) planInput() plan.Input {
 	w := plan.Input{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, LookupName: d.cfg.ContainerName}
 	w.FenceReason, _ = d.hostFence.state()
 	w.BehindNAT = d.cfg.PortForwarded
+	w.Daemon = d.daemonSettings()
 	w.NoIPv6 = !d.cfg.Kernel.HasIPv6()
 	w.WireGuard.Secret = d.cfg.Secret
 	w.WireGuard.Key, _ = d.cfg.Kernel.WireGuardKey()

@@ -61,6 +61,9 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 		return nil
 	}
 
+	if n, err = d.restrict(n, givenOptions(r)); err != nil {
+		return fmt.Errorf("create network: %w", err)
+	}
 	if err := d.createNetwork(ctx, n); err != nil {
 		return fmt.Errorf("create network: %w", err)
 	}
@@ -101,6 +104,9 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 
 	site, err := d.site(ctx, n)
 	if err != nil {
+		return err
+	}
+	if err := d.refuseGaps(site.MissingSources(n)); err != nil {
 		return err
 	}
 	if d.encryptsByDefault(n, site.Input) && n.Options.HasFallback() {
@@ -324,7 +330,10 @@ func (d *Driver) HasNetwork(network string) bool {
 func (d *Driver) dropNetwork(n intent.Network) error {
 	defer d.registrar.wake()
 
+	state := d.cfg.Ledger.State()
+
 	return d.store.Edit(func(in *intent.Intent) error {
+		in.NoteRemoval(n.ID, state, time.Now())
 		delete(in.Networks, n.ID)
 
 		for id, e := range in.Endpoints {
@@ -359,17 +368,10 @@ const JoinTimeout = 2 * time.Minute
 const (
 	genericKey  = intent.DockerPrefix + "generic"
 	internalKey = intent.DockerPrefix + "internal"
-	macKey      = intent.DockerPrefix + "endpoint.macaddress" // present only if the user specified the MAC address
-	ifnameKey   = intent.DockerPrefix + "endpoint.ifname"
 )
 
-// parseNetwork converts a request to a Network that is not yet registered in the cluster state.
-func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, error) {
-	n := intent.Network{ID: r.NetworkID}
-	if n.ID == "" {
-		return n, errors.New("the request has no network ID")
-	}
-
+// givenOptions returns the options that the user has set with -o.
+func givenOptions(r *network.CreateNetworkRequest) map[string]string {
 	texts := map[string]string{}
 	switch generic := r.Options[genericKey].(type) {
 	case map[string]any:
@@ -380,6 +382,17 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 		texts = generic
 	}
 
+	return texts
+}
+
+// parseNetwork converts a request to a Network that is not yet registered in the cluster state.
+func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, error) {
+	n := intent.Network{ID: r.NetworkID}
+	if n.ID == "" {
+		return n, errors.New("the request has no network ID")
+	}
+
+	texts := givenOptions(r)
 	input := d.planInput()
 	own := input.HostName(d.cfg.Host)
 
@@ -538,7 +551,13 @@ func (d *Driver) Reset(ctx context.Context) error {
 		}
 	}
 
-	if err := d.store.Edit(func(in *intent.Intent) error { clear(in.Endpoints); return nil }); err != nil {
+	err := d.store.Edit(func(in *intent.Intent) error {
+		clear(in.Endpoints)
+		clear(in.Removed)
+
+		return nil
+	})
+	if err != nil {
 		return fmt.Errorf("reset: %w", err)
 	}
 

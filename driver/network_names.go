@@ -10,14 +10,17 @@ import (
 type NetworkIdentity struct {
 	Name       string
 	ComposeKey string
+	Options    map[string]string // needed for networks of releases that did not store Docker's own options
 }
 
 func isUnnamed(n intent.Network) bool { return n.Name == "" }
 
-// nameNetworks stores the names of new networks. A container can ask for NAME.NETWORK before the engine has reported the
+func needsListing(n intent.Network) bool { return isUnnamed(n) || !n.HasKnownOptions }
+
+// nameNetworks stores the identities of networks. A container can ask for NAME.NETWORK before the engine has reported the
 // container, which at boot takes until all containers have started.
 func (d *Driver) nameNetworks(ctx context.Context) {
-	if !d.store.Intent().Any(isUnnamed) || d.cfg.Containers.SocketMasked() {
+	if !d.store.Intent().Any(needsListing) || d.cfg.Containers.SocketMasked() {
 		return
 	}
 
@@ -32,11 +35,19 @@ func (d *Driver) nameNetworks(ctx context.Context) {
 
 	err = d.store.Edit(func(in *intent.Intent) error {
 		for id, n := range in.Networks {
-			if isUnnamed(n) {
-				n.Name = listed[id].Name
-				n.ComposeKey = listed[id].ComposeKey
-				in.Networks[id] = n
+			identity, isListed := listed[id]
+			if !isListed {
+				continue
 			}
+
+			n.Name = identity.Name
+			n.ComposeKey = identity.ComposeKey
+
+			if !n.HasKnownOptions {
+				n = n.WithUnapplied(identity.Options, d.daemonSettings().BridgeDefaults)
+			}
+
+			in.Networks[id] = n
 		}
 
 		return nil

@@ -50,7 +50,7 @@ func (f *fakeEnforcer) Status(id string) policy.Status {
 
 func (f *fakeEnforcer) Denials(string) ([]policy.Denial, error) { return nil, nil }
 
-func (f *fakeEnforcer) mark(_ *bbolt.Tx, has, _ bool) error { f.marked.Store(has); return nil }
+func (f *fakeEnforcer) mark(_ *bbolt.Tx, has Features) error { f.marked.Store(has.Policy); return nil }
 
 func (f *fakeEnforcer) fail(err, unguarded error) {
 	f.mu.Lock()

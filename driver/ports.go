@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net/netip"
 	"slices"
 	"sync"
 
@@ -23,49 +22,54 @@ import (
 func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.ProgramExternalConnectivityRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, JoinTimeout)
 	defer cancel()
-	requests, err := portmap.ParseRequests(r.Options)
-	e, n, unknown := d.endpoint(r.EndpointID)
-	if unknown != nil && len(requests) > 0 {
-		err = unknown
-	}
-	_, hasPorts := d.store.Intent().Ports[r.EndpointID]
-	if err == nil && (!n.PublishesPorts() || len(requests) == 0 && !hasPorts) {
-		return nil
-	}
-	if err == nil {
-		requests, addrs := d.portsFor(ctx, e, requests)
-		err = d.ports.publish(e, requests, addrs)
-	}
-	if err == nil {
-		err = retryTimeouts(ctx, func() error { return problem.Temporary(d.loop.Sync(ctx, n.Cluster)) })
-	}
-	if err != nil {
+
+	if err := d.publishPorts(ctx, r); err != nil {
 		return fmt.Errorf("publish ports: %w", err)
 	}
+
 	return nil
 }
 
-// portsFor returns the ports that an endpoint must publish and the endpoint addresses to which they are forwarded.
-// Docker Engine 28 and later may choose different gateway endpoints for IPv4 and IPv6. They request all ports from both
-// endpoints, so only the routes in the sandbox reveal which endpoint serves which family. Older engines use one gateway
-// endpoint for both families and make the call before the sandbox exists.
-func (d *Driver) portsFor(ctx context.Context, e intent.Endpoint, requests []portmap.Request) ([]portmap.Request, []netip.Addr) {
-	four, six, err := d.cfg.Kernel.DefaultRouteElsewhere(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
-	if errors.Is(err, kernel.ErrNoSandbox) {
-		return requests, e.IPs()
-	}
+func (d *Driver) publishPorts(ctx context.Context, r *network.ProgramExternalConnectivityRequest) error {
+	requests, err := portmap.ParseRequests(r.Options)
 	if err != nil {
+		return err
+	}
+
+	if _, hasPorts := d.store.Intent().Ports[r.EndpointID]; len(requests) == 0 && !hasPorts {
+		return nil
+	}
+
+	e, n, err := d.endpoint(r.EndpointID)
+	if err != nil {
+		return err
+	}
+
+	if n.Kind() == intent.LAN { // Without addresses, all ports are recorded as skipped.
+		return d.ports.publish(e, portmap.Select(requests, portmap.Target{}))
+	}
+	if !n.PublishesPorts() {
+		return nil
+	}
+
+	if err := d.ports.publish(e, portmap.Select(requests, d.portTarget(ctx, e, n))); err != nil {
+		return err
+	}
+
+	return retryTimeouts(ctx, func() error { return problem.Temporary(d.loop.Sync(ctx, n.Cluster)) })
+}
+
+// portTarget determines the addresses to which an endpoint's ports are forwarded. Docker Engine 28 and later may choose
+// different gateway endpoints for IPv4 and IPv6. They request all ports from both endpoints, so only the routes in the
+// sandbox reveal which endpoint serves which family. Older engines use one gateway endpoint for both families and make the
+// call before the sandbox exists.
+func (d *Driver) portTarget(ctx context.Context, e intent.Endpoint, n intent.Network) portmap.Target {
+	four, six, err := d.cfg.Kernel.DefaultRouteElsewhere(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
+	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
 		d.log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("cannot determine which ports another network publishes; trying to publish all ports")
 	}
-	addrs := slices.DeleteFunc(e.IPs(), func(a netip.Addr) bool { return a.Is4() && four || a.Is6() && six })
-	if len(addrs) == 0 { // the engine calls only gateway endpoints, so something else set these routes
-		addrs = e.IPs()
-	}
-	// Leave ports on host addresses of the other family to the other network, which may be connected later.
-	others := func(w portmap.Request) bool {
-		return w.Host.IsValid() && !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return a.Is4() == w.Host.Is4() })
-	}
-	return slices.DeleteFunc(requests, others), addrs
+
+	return portmap.Target{Addrs: e.IPs(), Binding: n.Restrictions.Binding, IPv4Elsewhere: four, IPv6Elsewhere: six}
 }
 
 // ports manages the published ports of local containers.
@@ -79,11 +83,11 @@ type ports struct {
 }
 
 // publish binds the ports of an endpoint and stores them.
-func (p *ports) publish(e intent.Endpoint, requests []portmap.Request, addrs []netip.Addr) error {
+func (p *ports) publish(e intent.Endpoint, s portmap.Selection) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	before := p.store.Intent().Ports[e.ID]
-	got, err := p.Reserve(e.ID, requests, addrs, before.Published)
+	got, err := p.Reserve(e.ID, s.Requests, s.Addrs, before.Published)
 	if err != nil {
 		return err
 	}
@@ -91,10 +95,10 @@ func (p *ports) publish(e intent.Endpoint, requests []portmap.Request, addrs []n
 		switch _, ok := in.Endpoints[e.ID]; {
 		case !ok:
 			return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
-		case len(requests) == 0:
+		case len(got)+len(s.Skipped) == 0:
 			delete(in.Ports, e.ID)
 		default:
-			in.Ports[e.ID] = intent.Ports{Endpoint: e.ID, Published: got}
+			in.Ports[e.ID] = intent.Ports{Endpoint: e.ID, Published: got, Skipped: s.Skipped}
 		}
 		return nil
 	})

@@ -2,6 +2,7 @@ package driver
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -37,6 +38,13 @@ func (d *Driver) CheckProtection(network string, by cluster.Network) error {
 		return fmt.Errorf("compare the network with the cluster's definition: %w", err)
 	}
 	options.Internal = by.Shared.Internal
+
+	next := intent.Network{Pools: local.Pools, Options: options}
+	next = next.WithUnapplied(by.Shared.Options, d.daemonSettings().BridgeDefaults).Restricted(nil)
+
+	if local.LosesRestrictions(next) {
+		return errors.New("the cluster's definition lacks an option of Docker's bridge and may be less secure, so this host keeps its own")
+	}
 
 	return checkProtection(local, by.Def, options)
 }

@@ -122,6 +122,8 @@ func TestCheckProtection(t *testing.T) {
 		{ipvlan, ipvlan + "ipvlan_mode=l3s", "ipvlan_mode"},
 		{ipvlan + "ipvlan_flag=private", ipvlan, "ipvlan_flag"},
 		{"vni=9 vteps=192.0.2.8", "vni=9 vteps=192.0.2.8,192.0.2.9", "vteps"},
+		{"mode=routed inbound=published", "mode=routed", "inbound"},
+		{"mode=routed", "mode=routed inbound=published", ""},
 		{"--internal", "--internal", ""},
 		{"--internal", "", "--internal"},
 	} {

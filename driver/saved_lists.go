@@ -60,7 +60,7 @@ func (d *Driver) identifyEndpoints(ctx context.Context) error {
 
 	for pause := firstIdentifyPause; ; {
 		var due <-chan time.Time
-		if in := d.store.Intent(); in.NeedsIdentification() || in.Any(isUnnamed) {
+		if in := d.store.Intent(); in.NeedsIdentification() || in.Any(needsListing) {
 			due = time.After(pause)
 		}
 

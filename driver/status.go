@@ -74,6 +74,7 @@ type NetworkStatus struct {
 	Local         int               `json:"local"`
 	Remote        int               `json:"remote"`
 	NAT           string            `json:"nat,omitempty"`       // on or off, if this host routes for the network
+	Inbound       string            `json:"inbound,omitempty"`   // published, published-ipv4 or published-ipv6; empty for all
 	Fallback      string            `json:"fallback,omitempty"`  // fallback tunnel of a host-gw network
 	Paths         []plan.PathStatus `json:"ways,omitempty"`      // paths to other hosts' blocks, if this host routes for the network
 	Fast          string            `json:"fast,omitempty"`      // "on", or why the kernel path is used; empty for LAN networks
@@ -166,7 +167,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	s := Status{
 		VTEP: input.VTEP, Port: input.Port, MTU: input.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: input.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
-		Notices: input.ServiceNotices(p.Segments),
+		Notices: slices.Concat(input.ServiceNotices(p.Segments), input.OptionNotices(in, p.Segments)),
 	}
 	if err != nil {
 		s.Error = err.Error()
@@ -249,7 +250,10 @@ func (d *Driver) describe(segments []*plan.Segment, input plan.Input, problems [
 			}
 		}
 		if intent.HostGateway(s.Def) {
-			n.NAT, n.Host = intent.OnOff(!s.Options.NoNAT && !s.Options.Internal), s.HostAddrs
+			n.NAT, n.Host = intent.OnOff(s.HasNAT() && !s.Options.Internal), s.HostAddrs
+		}
+		if s.Inbound() != intent.InboundAll {
+			n.Inbound = s.Inbound()
 		}
 		if s.Kind() == intent.Routed {
 			n.Attach, n.ARP, n.BUM, n.Gateway = "veth", "", "", ""

@@ -21,8 +21,15 @@ type store struct {
 	mu      sync.Mutex // serializes edits
 	current atomic.Pointer[intent.Intent]
 
-	rebooted     bool                                                  // see noteBoot
-	markFeatures func(tx *bbolt.Tx, hasPolicy, hasServices bool) error // see Config.MarkFeatures
+	rebooted     bool                            // see noteBoot
+	markFeatures func(*bbolt.Tx, Features) error // see Config.MarkFeatures
+}
+
+// Features says which features the stored intent uses that earlier releases would ignore.
+type Features struct{ Policy, Services, Restrictions bool }
+
+func featuresOf(in *intent.Intent) Features {
+	return Features{in.HasPolicy(), in.HasServices(), in.HasRestrictions()}
 }
 
 var (
@@ -31,12 +38,14 @@ var (
 	detachingBucket = []byte("driver.parting")
 	portsBucket     = []byte("driver.ports")
 	savedBucket     = []byte("driver.lists")
+	removedBucket   = []byte("driver.removed")
 )
 
 // openStore loads the intent from the database.
 func openStore(db *bbolt.DB) (*store, error) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Detaching: map[cluster.PoolKey]cluster.PoolKey{}, Ports: map[string]intent.Ports{}}
 	in.Saved = map[string]intent.SavedLists{}
+	in.Removed = map[string]intent.RemovedNetwork{}
 	err := db.Update(func(tx *bbolt.Tx) error {
 		return firstError(
 			load(tx, networkBucket, func(n intent.Network) { in.Networks[n.ID] = n }),
@@ -44,6 +53,7 @@ func openStore(db *bbolt.DB) (*store, error) {
 			load(tx, detachingBucket, func(p cluster.PoolKey) { in.Detaching[p] = p }),
 			load(tx, portsBucket, func(p intent.Ports) { in.Ports[p.Endpoint] = p }),
 			load(tx, savedBucket, func(s intent.SavedLists) { in.Saved[s.Key()] = s }),
+			load(tx, removedBucket, func(r intent.RemovedNetwork) { in.Removed[r.Key()] = r }),
 		)
 	})
 	if err != nil {
@@ -64,6 +74,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	old := s.current.Load()
 	in := &intent.Intent{Networks: maps.Clone(old.Networks), Endpoints: maps.Clone(old.Endpoints), Detaching: maps.Clone(old.Detaching), Ports: maps.Clone(old.Ports)}
 	in.Saved = maps.Clone(old.Saved)
+	in.Removed = maps.Clone(old.Removed)
 	if err := fn(in); err != nil {
 		return err
 	}
@@ -74,6 +85,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	writes = changes(writes, detachingBucket, old.Detaching, in.Detaching, func(a, b cluster.PoolKey) bool { return a == b })
 	writes = changes(writes, portsBucket, old.Ports, in.Ports, func(a, b intent.Ports) bool { return reflect.DeepEqual(a, b) })
 	writes = changes(writes, savedBucket, old.Saved, in.Saved, func(a, b intent.SavedLists) bool { return a == b })
+	writes = changes(writes, removedBucket, old.Removed, in.Removed, func(a, b intent.RemovedNetwork) bool { return reflect.DeepEqual(a, b) })
 	if len(writes) == 0 {
 		return nil
 	}
@@ -83,9 +95,8 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 				return err
 			}
 		}
-		hasChanged := in.HasPolicy() != old.HasPolicy() || in.HasServices() != old.HasServices()
-		if hasChanged && s.markFeatures != nil {
-			return s.markFeatures(tx, in.HasPolicy(), in.HasServices())
+		if features := featuresOf(in); features != featuresOf(old) && s.markFeatures != nil {
+			return s.markFeatures(tx, features)
 		}
 		return nil
 	})

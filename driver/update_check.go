@@ -39,6 +39,11 @@ func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Netw
 		return found, err
 	}
 
+	isNamed := func(option string) bool { return proposed.Shared.NamedAt[option] > current.Shared.NamedAt[option] }
+	if err := next.CheckRestrictions(isNamed); err != nil {
+		return found, err
+	}
+
 	found.GetsLists = !next.Options.Allow.Without(local.Options.Allow).IsZero()
 	found.Recreated = d.recreatedContainers(local, next)
 

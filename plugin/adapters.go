@@ -92,7 +92,7 @@ func (c containerLookup) NetworkIdentities(ctx context.Context) (map[string]driv
 
 	out := map[string]driver.NetworkIdentity{}
 	for _, n := range listed {
-		out[n.ID] = driver.NetworkIdentity{Name: n.Name, ComposeKey: n.ComposeKey()}
+		out[n.ID] = driver.NetworkIdentity{Name: n.Name, ComposeKey: n.ComposeKey(), Options: n.Options}
 	}
 
 	return out, err

@@ -27,6 +27,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/environment"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/keys"
@@ -332,8 +333,8 @@ func (n *instance) openDriver() (err error) {
 		services = serviceAddresses{n.lan.Prober, n.ipam, n.names}
 	}
 
-	markFeatures := func(tx *bbolt.Tx, hasPolicy, hasServices bool) error {
-		return stored.MarkFeatures(tx, n.cfg.Version, hasPolicy, hasServices)
+	markFeatures := func(tx *bbolt.Tx, f driver.Features) error {
+		return stored.MarkFeatures(tx, n.cfg.Version, stored.Features(f))
 	}
 
 	n.driver, err = driver.Open(driver.Config{
@@ -354,6 +355,7 @@ func (n *instance) openDriver() (err error) {
 		Names:         names,
 		Services:      services,
 		MarkFeatures:  markFeatures,
+		ReadHostFile:  func(path string) ([]byte, error) { return os.ReadFile(disk.HostPath(path)) },
 		Prober:        n.prober,
 		Resolve:       resolve,
 		VTEP:          u.Addr,

@@ -43,7 +43,7 @@ func (o *Options) resolveExternalVXLAN() error {
 	for _, no := range []struct {
 		key  string
 		said bool
-	}{{"attach", o.Attach != ""}, {"arp", o.ARP != ""}, {"bum", o.BUM != ""}, {"gateway", o.Gateway != ""}, {"nat", o.NoNAT}, {"route_to", o.RouteTo != ""}, {"overlap", o.Overlap}, {"encrypt", o.Encrypt == EncryptWireGuard}} {
+	}{{"attach", o.Attach != ""}, {"arp", o.ARP != ""}, {"bum", o.BUM != ""}, {"gateway", o.Gateway != ""}, {"nat", o.NoNAT}, {"inbound", o.OnlyPublished}, {"route_to", o.RouteTo != ""}, {"overlap", o.Overlap}, {"encrypt", o.Encrypt == EncryptWireGuard}} {
 		if no.said {
 			return fmt.Errorf("option %s is not supported in a VXLAN with external VTEPs, which behaves like a LAN; omit the option", no.key)
 		}

@@ -24,12 +24,15 @@ type Intent struct {
 	Detaching map[cluster.PoolKey]cluster.PoolKey
 	// Saved contains the lists that containers have requested, keyed by SavedLists.Key.
 	Saved map[string]SavedLists
+	// Removed describes recently removed networks, keyed by RemovedNetwork.Key.
+	Removed map[string]RemovedNetwork
 }
 
 // Ports lists the published ports of an endpoint.
 type Ports struct {
 	Endpoint  string                 `json:"endpoint"` // Docker endpoint ID
 	Published []kernel.PublishedPort `json:"got"`
+	Skipped   []netip.Addr           `json:"skipped,omitempty"` // the host addresses on which requested ports are not published
 }
 
 // Merged is the local view of one cluster network. It combines all Docker networks on this host that have the same
@@ -161,8 +164,8 @@ func (in *Intent) Conflict(n Network) error {
 			continue
 		}
 
-		existing := other.Options.localSettings()
-		for i, requested := range n.Options.localSettings() {
+		existing := other.localSettings()
+		for i, requested := range n.localSettings() {
 			if requested != existing[i] {
 				remedy := "use the same value or different subnets"
 				if requested.key == "parent" {
@@ -219,6 +222,11 @@ type Endpoint struct {
 	Gone          bool         `json:"gone,omitempty"`      // the sandbox no longer exists
 	Allow         policy.Lists `json:"allow,omitzero"`      // the endpoint's own lists, or else those of its network
 	HadLists      bool         `json:"hadLists,omitempty"`  // an update has replaced or removed lists
+
+	// UnusedIPv6 replaces IPv6 if a sysctl disables IPv6. The address stays allocated, because Docker may still list it.
+	UnusedIPv6 netip.Addr `json:"unusedIPv6,omitzero"`
+	// VoidOptions lists the keys of the options without effect, separated by spaces.
+	VoidOptions string `json:"voidOptions,omitempty"`
 
 	// See saved.go for these fields.
 	Own         policy.Lists `json:"own,omitzero"`          // the lists in Docker's request

@@ -38,6 +38,12 @@ type Network struct {
 	ComposeKey string `json:"composeKey,omitempty"`
 	// Revision is the cluster.Shared.Revision of the updatable options. Unless it is 0, Docker's options may be outdated.
 	Revision uint64 `json:"revision,omitempty"`
+
+	// Restrictions result from the options of Docker's bridge, and Unapplied contains all other options with DockerPrefix.
+	Restrictions Restrictions      `json:"restrictions,omitzero"`
+	Unapplied    map[string]string `json:"unapplied,omitempty"`
+	// HasKnownOptions is false for a network of release 0.7.0 or earlier, until the engine has listed the network.
+	HasKnownOptions bool `json:"knownOptions,omitempty"`
 }
 
 // encryptedPrefix is prepended to the mode of an encrypted network on disk. Releases without encryption support do not
@@ -400,7 +406,7 @@ func (o Options) CheckSubnet(p netip.Prefix) error {
 	switch {
 	case p.Addr().Is6():
 		maxBits = 126
-	case o.HostAccess || KindOf(o.Mode) == Routed || IsHostGateway(o.Gateway):
+	case o.HostAccess || o.isHostRouted():
 		maxBits = 29
 		reserved = "the gateway and this host"
 	}

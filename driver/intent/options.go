@@ -63,10 +63,12 @@ type Options struct {
 	BGP      bool   `json:"bgp,omitempty"`
 	Overlap  bool   `json:"overlap,omitempty"` // the subnets may overlap third-party routes
 	RouteTo  string `json:"routeTo,omitempty"` // sorted, comma-separated subnets
+
+	OnlyPublished bool `json:"onlyPublished,omitempty"` // external machines reach only published ports
 }
 
 // ParseOptions parses the -o options of a network. It rejects keys and values that the mode does not support, but
-// ignores Docker's own keys (com.docker.network.*) that are irrelevant to isthmus. host is the name of this host, which
+// leaves most of Docker's own keys (com.docker.network.*) to Network.WithUnapplied. host is the name of this host, which
 // selects the parent.HOST option. It is empty if the options are only being validated.
 func ParseOptions(in map[string]string, host string) (Options, error) {
 	o := Options{Mode: modes[0].name} // parsed first, because it determines the valid options
@@ -103,8 +105,12 @@ func (o Options) checkConflicts() error {
 		return fmt.Errorf("option host_access=on does not apply to mode %s; omit it, because the hosts can reach the containers if the network has gateway=distributed or gateway=host:NAME", o.Mode)
 	case o.BGP && o.Mode == ModeIPvlan && (o.IPvlanMode == "" || o.IPvlanMode == "l2"):
 		return fmt.Errorf("option bgp=on does not work with ipvlan_mode=l2, in which containers are attached directly to the LAN; use ipvlan_mode=l3 or l3s")
-	case KindOf(o.Mode) != Routed && !IsHostGateway(o.Gateway) && (o.NoNAT || o.RouteTo != ""):
+	case !o.isHostRouted() && (o.NoNAT || o.RouteTo != ""):
 		return fmt.Errorf("options nat and route_to apply only to networks whose traffic the hosts route; add -o gateway=distributed")
+	case o.OnlyPublished && !o.isHostRouted():
+		return errors.New("option inbound applies only to networks whose traffic the hosts route; omit it, because no host routes external packets into this network")
+	case o.OnlyPublished && o.NoNAT && o.Gateway == gatewayDistributed:
+		return errors.New("options inbound=published and nat=off do not work together with gateway=distributed; " + symmetricModes)
 	case o.Gateway == gatewayDistributed && o.ARP == "flood":
 		return fmt.Errorf("option gateway=distributed does not work with arp=flood, because every host would answer ARP requests for the gateway; omit arp")
 	case IsHostGateway(o.Gateway) && o.Attach == "macvlan":
@@ -182,7 +188,9 @@ func keysOf(mode string) string {
 
 // localSettings returns the options that must match between two Docker networks with the same pools on one host. All of
 // them except the mode may differ between hosts.
-func (o Options) localSettings() []setting {
+func (n Network) localSettings() []setting {
+	o := n.Options
+
 	return []setting{
 		{"mode", o.Mode},
 		{"attach", o.Attach},
@@ -195,7 +203,10 @@ func (o Options) localSettings() []setting {
 		{"source", o.Source},
 		{"bcqueue", strconv.Itoa(cmp.Or(o.BCQueue, 1000))},
 		{"host_access", OnOff(o.HostAccess)},
-		{"nat", OnOff(!o.NoNAT)},
+		{"nat", OnOff(n.HasNAT())},
+		{"inbound", n.Inbound()},
+		{DockerPrefix + "host_ipv4", cmp.Or(n.Restrictions.IPv4.Source, netip.IPv4Unspecified()).String()},
+		{DockerPrefix + "host_ipv6", cmp.Or(n.Restrictions.IPv6.Source, netip.IPv6Unspecified()).String()},
 		{"bgp", OnOff(o.BGP)},
 		{"fast", map[bool]string{false: "auto", true: "off"}[o.NoFast]},
 	}
@@ -262,6 +273,7 @@ var OptionKeys = []option{
 	{Key: "host_access", Values: []string{"off", "on"}, Set: func(o *Options, v string) error { o.HostAccess = v == "on"; return nil }},
 	{Key: "fallback", modes: []string{"host-gw"}, Values: []string{"vxlan", "ipip", "gre", "none"}, Set: func(o *Options, v string) error { o.Fallback = v; return nil }},
 	{Key: "nat", modes: Modes(Overlay, Routed), Values: []string{"on", "off"}, Set: func(o *Options, v string) error { o.NoNAT = v == "off"; return nil }},
+	{Key: "inbound", modes: Modes(Overlay, Routed), Values: []string{InboundAll, "published"}, Set: func(o *Options, v string) error { o.OnlyPublished = v != InboundAll; return nil }},
 	{Key: "bgp", modes: []string{"routed", "host-gw", "ipvlan"}, Values: []string{"off", "on"}, Set: func(o *Options, v string) error { o.BGP = v == "on"; return nil }},
 	{Key: "overlap", modes: []string{"vxlan", "ipvlan", "host-gw", "routed"}, Values: []string{"off", "on"}, Set: func(o *Options, v string) error { o.Overlap = v == "on"; return nil }},
 	{Key: "route_to", modes: Modes(Overlay, Routed), Set: setRouteTo},

@@ -12,7 +12,7 @@ import (
 )
 
 func TestParseOptions(t *testing.T) {
-	const keys = "mode, mtu, vni, attach, discovery, group, vteps, port, arp, bum, encrypt, gateway, parent, host_access, nat, overlap, route_to, ipam, space, everywhere, fast, allow_from, allow_to, vip.NAME, com.docker.network.driver.mtu"
+	const keys = "mode, mtu, vni, attach, discovery, group, vteps, port, arp, bum, encrypt, gateway, parent, host_access, nat, inbound, overlap, route_to, ipam, space, everywhere, fast, allow_from, allow_to, vip.NAME, com.docker.network.driver.mtu"
 	for _, c := range []struct {
 		name string
 		in   map[string]string

@@ -30,6 +30,7 @@ func (n Network) WeakenedBy(def cluster.Definition, o Options) (options []string
 		"--internal":  n.Options.Internal && !o.Internal,
 		"host_access": o.HostAccess && !n.Options.HostAccess,
 		"bgp":         o.BGP && !n.Options.BGP,
+		"inbound":     n.Options.OnlyPublished && !o.OnlyPublished,
 		"parent":      o.Parent != n.Options.Parent,
 		"source":      addsItem(o.Source, n.Options.Source),
 		"vteps":       addsItem(o.VTEPs, n.Options.VTEPs),
@@ -42,6 +43,22 @@ func (n Network) WeakenedBy(def cluster.Definition, o Options) (options []string
 	slices.Sort(options)
 
 	return options
+}
+
+// LosesRestrictions reports whether a replacement of the network lacks something that an option of Docker's bridge has given it.
+func (n Network) LosesRestrictions(next Network) bool {
+	own := n.Restrictions
+
+	for _, v4 := range []bool{true, false} {
+		if own.Family(v4).OnlyPublished && !next.OnlyPublished(v4) {
+			return true
+		}
+	}
+
+	losesBinding := own.Binding.IsValid() && own.Binding != next.Restrictions.Binding
+	gainsNAT := own.NoNAT && next.HasNAT()
+
+	return losesBinding || gainsNAT
 }
 
 func mayAllowMore(next, own policy.List) bool {

@@ -35,6 +35,8 @@ type RoutedNetwork struct {
 	Tunnels []string               // tunnel devices to other hosts
 	Bridge  string                 // set only for overlays
 	Ports   []kernel.PublishedPort // ports that the network's containers publish
+
+	Restrictions intent.Restrictions // provides the source addresses for NAT
 }
 
 // addFirewall adds the firewall rules for the networks that this host routes for.
@@ -51,8 +53,9 @@ func (plan *Plan) addFirewall(input Input, in *intent.Intent) {
 				bridge = s.Announcer
 			}
 			here = append(here, RoutedNetwork{
-				Bridge:  bridge,
-				Cluster: s.Cluster, Pools: s.Prefixes(), NAT: isGateway && !s.Options.NoNAT, NATToHosts: isGateway && s.Options.NoNAT && s.Kind() != intent.Routed, Internal: s.Options.Internal,
+				Bridge:       bridge,
+				Restrictions: s.Restrictions,
+				Cluster:      s.Cluster, Pools: s.Prefixes(), NAT: isGateway && s.HasNAT(), NATToHosts: isGateway && !s.HasNAT() && s.Kind() != intent.Routed, Internal: s.Options.Internal,
 				Gateways: s.GatewayLinks, Tunnels: s.Tunnels, Sources: s.Sources, Ports: s.published(in), RemoteGateway: intent.GatewayHost(s.Def) != "", Direct: s.Kind() == intent.Routed && !encrypted, Encrypted: encrypted,
 				Asymmetric: !encrypted && len(s.Tunnels) > 0 && slices.ContainsFunc(s.hostAddrs, netip.Addr.Is4), Announced: s.UsesBGP() && s.HasFamily(true),
 			})
@@ -81,7 +84,17 @@ func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 		six := slices.ContainsFunc(n.Pools, func(p netip.Prefix) bool { return p.Addr().Is6() })
 		ipv6 = ipv6 || six
 		for _, p := range n.Pools {
-			state.Put(kernel.Pool{Prefix: p, Network: n.Cluster, NAT: n.NAT && !n.Internal, NATToHosts: n.NATToHosts && !n.Internal, Internal: n.Internal, SNATPublished: n.RemoteGateway, Bridge: n.Bridge, Encrypted: n.Encrypted})
+			state.Put(kernel.Pool{
+				Prefix:        p,
+				Network:       n.Cluster,
+				NAT:           n.NAT && !n.Internal,
+				Source:        n.Restrictions.Family(p.Addr().Is4()).Source,
+				NATToHosts:    n.NATToHosts && !n.Internal,
+				Internal:      n.Internal,
+				SNATPublished: n.RemoteGateway,
+				Bridge:        n.Bridge,
+				Encrypted:     n.Encrypted,
+			})
 		}
 		for _, dev := range n.Gateways {
 			state.Put(kernel.Gateway{Dev: dev, IPv6: six})
@@ -400,7 +413,7 @@ func (plan *Plan) guardTunnels(input Input) {
 		plan.State.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: vtep})
 	}
 
-	noNAT := slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.Options.NoNAT && s.Kind() == intent.Overlay })
+	noNAT := slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return !s.HasNAT() && s.Kind() == intent.Overlay })
 	if !noNAT {
 		return
 	}

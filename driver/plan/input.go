@@ -27,6 +27,7 @@ type Input struct {
 	BehindNAT   bool   // the VTEP address is not on this host, but is forwarded to it
 	NoIPv6      bool   // the kernel was booted without IPv6
 	WireGuard   WireGuard
+	Daemon      intent.Daemon
 	Links       []kernel.Device // sorted by name; empty while this host has no network
 	FenceReason string          // why all local containers are fenced; empty if they are not
 

@@ -276,15 +276,20 @@ func (plan *Plan) skipUnknownModes(input Input, networks []intent.Merged) []inte
 //   - all interfaces, until the sandboxes have been scanned once
 //   - everything, while this host has a network with an unknown mode
 //   - routes that the previous process imported through BGP, until the routers resend them
+//   - the guards that result from lost options
 func (plan *Plan) Keep(input Input) func(kernel.Object) kernel.Object {
 	routersSilent := input.BGPRoutesPending && slices.ContainsFunc(plan.Segments, func(s *Segment) bool { return s.UsesBGP() })
-	if !input.SandboxScanPending && !routersSilent && len(plan.KeepLinks) == 0 && !plan.KeepAll {
+	orphaned := plan.orphanedSubnets()
+	if !input.SandboxScanPending && !routersSilent && len(plan.KeepLinks)+len(orphaned) == 0 && !plan.KeepAll {
 		return nil
 	}
 	fenced := input.FenceReason != ""
 	return func(o kernel.Object) kernel.Object {
 		if r, ok := o.(kernel.Route); ok && (plan.KeepLinks[r.Dev] || routersSilent && r.Via.IsValid() && !plan.Covers(r.Dst)) {
 			return o
+		}
+		if g, ok := o.(kernel.Guard); ok && plan.orphansNeed(g, orphaned) {
+			return kernel.Repaired(g)
 		}
 		if dev := o.Key().Dev; !plan.KeepAll && (dev == "" || !input.SandboxScanPending && !plan.KeepLinks[dev]) {
 			return nil

@@ -2,6 +2,7 @@ package plan
 
 import (
 	"cmp"
+	"hash/crc32"
 	"net/netip"
 	"slices"
 	"strings"
@@ -129,11 +130,17 @@ func (s *Segment) checksSources() bool {
 
 // defaultsDigest returns the value of cluster.Record.DefaultLists for this host.
 func (s *Segment) defaultsDigest() uint32 {
-	if s.Options.Allow.IsZero() && len(s.hostsWithOtherDefaults()) == 0 {
+	if s.Options.Allow.IsZero() && s.restrictionsText() == "" && len(s.hostsWithOtherDefaults()) == 0 {
 		return 0
 	}
 
-	return s.Options.Allow.Digest()
+	return s.protectionDigest()
+}
+
+// protectionDigest equals the digest of the default lists unless the network has restrictions. Hosts compare their
+// digests, so future releases must compute the same number.
+func (s *Segment) protectionDigest() uint32 {
+	return max(1, crc32.Update(s.Options.Allow.Digest(), crc32.IEEETable, []byte(s.restrictionsText())))
 }
 
 func (s *Segment) hostsWithOtherDefaults() (out []cluster.HostID) {
@@ -141,7 +148,7 @@ func (s *Segment) hostsWithOtherDefaults() (out []cluster.HostID) {
 		return nil
 	}
 
-	own := s.Options.Allow.Digest()
+	own := s.protectionDigest()
 	for _, r := range s.Remotes {
 		if r.DefaultLists != 0 && r.DefaultLists != own {
 			out = append(out, r.Host)
@@ -160,7 +167,7 @@ func (plan *Plan) reportOtherDefaults(s *Segment, input Input) {
 	}
 
 	if len(hosts) > 0 {
-		plan.report(s.Pools, problem.New(problem.PolicyDiffers, problem.Facts{Hosts: hosts, Seen: s.Options.Allow.Text()}))
+		plan.report(s.Pools, problem.New(problem.PolicyDiffers, problem.Facts{Hosts: hosts, Seen: s.Options.Allow.Text() + s.restrictionsText()}))
 	}
 }
 

@@ -163,6 +163,9 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		if defaults := (policy.Lists{From: n.AllowFrom, To: n.AllowTo}); !defaults.IsZero() {
 			paragraph(w, "", "The default network policy in %s is %s.", report.PoolsText(n.Pools), defaults.Text())
 		}
+		if n.Inbound != "" {
+			paragraph(w, "", "Network %s has inbound=%s on this host.", report.PoolsText(n.Pools), n.Inbound)
+		}
 		if len(n.Options) > 0 {
 			paragraph(w, "", "The current options of %s are %s.", printable(networkNames(n)), report.OptionsText(n.Options))
 		}

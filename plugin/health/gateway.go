@@ -13,7 +13,7 @@ import (
 )
 
 // GatewayNetwork is the bridge network through which containers of an overlay reach external networks.
-const GatewayNetwork = "docker_gwbridge"
+const GatewayNetwork = kernel.Gwbridge
 
 // Options of Docker's bridge driver (moby, daemon/libnetwork/drivers/bridge/labels.go).
 const (

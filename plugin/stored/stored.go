@@ -30,17 +30,24 @@ var migrations []migration
 // instead. The format decreases when the feature is no longer used, so that a downgrade is possible again. The first
 // migration must therefore accept all of these formats.
 const (
-	policyFormat   = 2
-	servicesFormat = 3
+	policyFormat       = 2
+	servicesFormat     = 3
+	restrictionsFormat = 4
 )
 
-// MarkFeatures records whether the database contains a network policy or a service address.
-func MarkFeatures(tx *bbolt.Tx, release string, hasPolicy, hasServices bool) error {
+// Features says whether a database contains a network policy, a service address, or a network with inbound=published or
+// with an applied option of Docker's bridge.
+type Features struct{ Policy, Services, Restrictions bool }
+
+// MarkFeatures records the format that the features of the database need.
+func MarkFeatures(tx *bbolt.Tx, release string, f Features) error {
 	format := 1
 	switch {
-	case hasServices:
+	case f.Restrictions:
+		format = restrictionsFormat
+	case f.Services:
 		format = servicesFormat
-	case hasPolicy:
+	case f.Policy:
 		format = policyFormat
 	}
 
@@ -121,8 +128,8 @@ func migrate(db *bbolt.DB, path string, target formatInfo, steps []migration) er
 	switch {
 	case err != nil:
 		return err
-	case current.Format > max(target.Format, servicesFormat):
-		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, max(target.Format, servicesFormat), current.Release)
+	case current.Format > max(target.Format, restrictionsFormat):
+		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, max(target.Format, restrictionsFormat), current.Release)
 	case current.Format >= target.Format:
 		return nil
 	case empty:

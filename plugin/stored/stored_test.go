@@ -153,19 +153,20 @@ func TestMigration(t *testing.T) {
 func TestFeatureFormats(t *testing.T) {
 	dir := firstRelease(t)
 	for _, c := range []struct {
-		hasPolicy, hasServices bool
-		want                   string
+		features Features
+		want     string
 	}{
-		{false, true, `{"format":3,"release":"1.0.0"}`},
-		{true, true, `{"format":3,"release":"1.0.0"}`},
-		{true, false, `{"format":2,"release":"1.0.0"}`},
-		{false, false, `{"format":1,"release":"1.0.0"}`},
+		{Features{Services: true, Restrictions: true}, `{"format":4,"release":"1.0.0"}`},
+		{Features{Services: true}, `{"format":3,"release":"1.0.0"}`},
+		{Features{Policy: true, Services: true}, `{"format":3,"release":"1.0.0"}`},
+		{Features{Policy: true}, `{"format":2,"release":"1.0.0"}`},
+		{Features{}, `{"format":1,"release":"1.0.0"}`},
 	} {
 		db, err := Open(dir, "1.0.0")
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return MarkFeatures(tx, "1.0.0", c.hasPolicy, c.hasServices) }), db.Close()); err != nil {
+		if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return MarkFeatures(tx, "1.0.0", c.features) }), db.Close()); err != nil {
 			t.Fatal(err)
 		}
 		db, err = Open(dir, "1.0.1")

@@ -1,0 +1,131 @@
+package plan
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
+
+// The notices about requests that work in Docker's bridge, but have no effect here. Each takes a list of subjects.
+const (
+	noticeVoid      = "These options have no effect in isthmus: %s."
+	noticeUnchecked = "isthmus has not yet checked %s for options of Docker's bridge, which needs the Docker socket or a recreated network."
+	noticeLAN       = "A LAN network publishes no ports, and does not close the other ports. Clients must use the container's own address for %s."
+	noticeFamily    = "Ports are not published for an address family that the container lacks: %s. Give the network a subnet of that family, " +
+		"or publish on another address, such as 0.0.0.0."
+	noticeLoopback = "The host cannot connect to %s. Publish on 127.0.0.1 instead."
+	noticeMTU      = "The MTU in daemon.json is lower than the MTU of %s. If downloads hang, set the option mtu."
+	noticeIptables = "daemon.json disables iptables or ip6tables, but isthmus still publishes the ports of %s with NAT, which bypasses the host's INPUT rules."
+	noticeRouting  = "allow-direct-routing in daemon.json does not close %s. Use the option inbound=published."
+)
+
+// notices contains the subjects of each notice.
+type notices map[string][]string
+
+func (all notices) add(notice, subject string) { all[notice] = append(all[notice], subject) }
+
+func (all notices) addIf(applies bool, notice, subject string) {
+	if applies {
+		all.add(notice, subject)
+	}
+}
+
+// OptionNotices describes the options, settings and published ports that have no effect.
+func (input Input) OptionNotices(in *intent.Intent, segments []*Segment) (out []string) {
+	all := notices{}
+
+	for _, s := range segments {
+		for _, id := range s.DockerIDs {
+			input.noteNetwork(all, in.Networks[id], s.MTU)
+		}
+
+		for _, e := range s.Endpoints {
+			if e.Joined() {
+				input.noteEndpoint(all, in, e)
+			}
+		}
+	}
+
+	for notice, subjects := range all {
+		subjects = slices.Compact(slices.Sorted(slices.Values(subjects)))
+		out = append(out, fmt.Sprintf(notice, cluster.FormatList(subjects)))
+	}
+
+	slices.Sort(out)
+
+	return out
+}
+
+func networkSubject(n intent.Network) string {
+	return "network " + cmp.Or(n.Name, intent.PoolText(n.Pools))
+}
+
+func (input Input) noteNetwork(all notices, n intent.Network, mtu int) {
+	name := networkSubject(n)
+	daemon := input.Daemon
+
+	for _, key := range n.VoidOptions() {
+		all.add(noticeVoid, key+" of "+name)
+	}
+
+	all.addIf(!n.HasKnownOptions, noticeUnchecked, name)
+	all.addIf(n.PublishesPorts() && n.Def.MTU == 0 && 0 < daemon.MTU && daemon.MTU < mtu, noticeMTU, name)
+	all.addIf(daemon.NoDirectRouting && n.IsReachable(), noticeRouting, name)
+}
+
+func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoint) {
+	n := in.Networks[e.Network]
+	ports := in.Ports[e.ID]
+
+	if e.VoidOptions == "" && ports.Endpoint == "" {
+		return
+	}
+
+	of := " of container " + input.ContainerName(e)
+
+	for key := range strings.FieldsSeq(e.VoidOptions) {
+		all.add(noticeVoid, key+of)
+	}
+
+	all.addIf(input.Daemon.NoIptables && len(ports.Published) > 0, noticeIptables, networkSubject(n))
+
+	isLoopback6 := func(p kernel.PublishedPort) bool { return p.Host.Addr() == netip.IPv6Loopback() }
+	all.addIf(slices.ContainsFunc(ports.Published, isLoopback6), noticeLoopback, "the ports on ::1"+of)
+
+	for _, host := range ports.Skipped {
+		switch {
+		case n.Kind() == intent.LAN:
+			all.add(noticeLAN, "the ports"+of)
+		case host == netip.IPv6Unspecified() && !input.hasIPv6Clients():
+		case !publishesOn(in, e.Sandbox, host):
+			all.add(noticeFamily, "the ports on "+host.String()+of)
+		}
+	}
+}
+
+// hasIPv6Clients reports whether other machines can connect to this host over IPv6.
+func (input Input) hasIPv6Clients() bool {
+	isGlobal := func(p netip.Prefix) bool { return p.Addr().Is6() && p.Addr().IsGlobalUnicast() }
+	uplinks, _ := Uplinks(input.Links, input.VTEP)
+
+	return slices.ContainsFunc(uplinks, func(l kernel.Device) bool { return slices.ContainsFunc(l.Addrs, isGlobal) })
+}
+
+// publishesOn reports whether any endpoint of a container has a port on an address of the host.
+func publishesOn(in *intent.Intent, sandbox string, host netip.Addr) bool {
+	isOnHost := func(p kernel.PublishedPort) bool { return p.Host.Addr() == host }
+
+	for id, ports := range in.Ports {
+		if in.Endpoints[id].Sandbox == sandbox && slices.ContainsFunc(ports.Published, isOnHost) {
+			return true
+		}
+	}
+
+	return false
+}
