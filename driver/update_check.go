@@ -41,6 +41,8 @@ func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Netw
 
 	isNamed := func(option string) bool { return proposed.Shared.NamedAt[option] > current.Shared.NamedAt[option] }
 	if err := next.CheckRestrictions(isNamed); err != nil {
+		found.Disagrees = true // nat=on is no change for the cluster, but this host would not apply it.
+
 		return found, err
 	}
 
