@@ -38,8 +38,8 @@ func TestTwins(t *testing.T) {
 }
 
 var twinModes = [][2]string{
-	{"gw", "-o mode=host-gw"}, {"routed", "-o mode=routed"}, {"vxlan", "-o attach=macvlan"}, {"bridge", "-o attach=bridge"},
-	{"gw-encrypted", "-o mode=host-gw -o encrypt=wireguard"}, {"vxlan-encrypted", "-o encrypt=wireguard"},
+	{"gw", "-o mode=host-gw"}, {"routed", "-o mode=routed -o inbound=published"}, {"vxlan", "-o attach=macvlan"}, {"bridge", "-o attach=bridge"},
+	{"gw-encrypted", "-o mode=host-gw -o encrypt=wireguard -o inbound=published"}, {"vxlan-encrypted", "-o encrypt=wireguard"},
 }
 
 type twins struct {

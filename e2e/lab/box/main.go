@@ -51,6 +51,7 @@ func main() {
 		command("meet NAME [ADDR]...", "Exchange packets with other box meet processes until the input is closed, and print what arrives", new(meeting)),
 		command("stream ADDR", "Send a numbered stream to an echo server, and report loss, duplicates and gaps at the end", new(stream)),
 		program.Command("identify", "Run TCP and UDP servers that reply with the host name and the client's address", identify),
+		program.Command("try PROTOCOL/ADDR...", "Contact identify servers concurrently, and print the replies", try),
 		command("flows JSON", "Keep traffic to identify servers running, and print every disruption", new(flows)),
 		command("throughput ADDR", "Measure TCP throughput to the sink of serve", new(throughput)),
 		command("connections ADDR", "Measure TCP connections per second to the echo server", new(connections)),

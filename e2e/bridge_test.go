@@ -1,0 +1,258 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+)
+
+// publishingModes lists the options of each kind of network that publishes ports. All but the first are host-routed.
+var publishingModes = []string{"gateway=docker", "gateway=distributed", "gateway=host:host2", "mode=host-gw", "mode=routed"}
+
+// A bridgeCase describes a project that moves from Docker's bridge to isthmus.
+type bridgeCase struct {
+	name         string
+	flags        string // of docker network create, for both drivers
+	isthmusFlags string
+	endpoint     string // follows --network name=NETWORK for the server
+	isIPv4Only   bool
+	hasAllForms  bool // the server publishes all portForms instead of three
+	publishesAll bool // the server has -P instead
+
+	refusedIn string // a regular expression for the modes that refuse the network
+	remedy    string // a part of the refusal
+	notice    string // a part of the status
+
+	shortModes string // the modes in which TestBridge runs the case
+}
+
+const (
+	dockerOption = " -o com.docker.network."
+	bridgeOption = dockerOption + "bridge."
+)
+
+func gatewayModes(mode string) string {
+	return bridgeOption + "gateway_mode_ipv4=" + mode + bridgeOption + "gateway_mode_ipv6=" + mode
+}
+
+var bridgeCases = []bridgeCase{
+	{name: "default", hasAllForms: true, notice: "cannot connect to the ports on ::1", shortModes: "gateway=docker gateway=distributed mode=routed"},
+	{name: "ipv4", hasAllForms: true, isIPv4Only: true, notice: "address family that the container lacks"},
+	{name: "ipv6", hasAllForms: true, flags: "--ipv4=false"},
+	{name: "publish-all", publishesAll: true},
+	{name: "internal", flags: "--internal"},
+	{name: "closed", isthmusFlags: "-o inbound=published", refusedIn: "docker", remedy: "omit it", shortModes: "gateway=host:host2 mode=host-gw"},
+	{name: "closed-encrypted", isthmusFlags: "-o inbound=published -o encrypt=wireguard", refusedIn: "docker", remedy: "omit it"},
+	{name: "closed-nat", flags: gatewayModes("nat")},
+	{name: "closed-no-masquerade", flags: gatewayModes("nat") + bridgeOption + "enable_ip_masquerade=false", refusedIn: "docker|distributed", remedy: "gateway="},
+	{name: "unprotected", flags: gatewayModes("nat-unprotected")},
+	{name: "routed", flags: gatewayModes("routed"), refusedIn: ".", remedy: "nat=off"},
+	{name: "internal-isolated", flags: "--internal" + gatewayModes("isolated"), refusedIn: "distributed|host|routed", remedy: "gateway=none"},
+	{name: "inhibit", flags: bridgeOption + "inhibit_ipv4=true", refusedIn: ".", remedy: "gateway=none"},
+	{name: "trusted", flags: bridgeOption + "trusted_host_interfaces=eth9", refusedIn: "distributed|host|routed", remedy: "inbound=published"},
+	{name: "no-icc", flags: bridgeOption + "enable_icc=false", refusedIn: ".", remedy: "allow_from=none", shortModes: "gateway=docker"},
+	{name: "no-masquerade", flags: bridgeOption + "enable_ip_masquerade=false", refusedIn: "docker", remedy: "gateway=distributed"},
+	{name: "binding", flags: bridgeOption + "host_binding_ipv4=SECOND4", hasAllForms: true, refusedIn: "docker", remedy: "gateway=distributed"},
+	{name: "binding6", flags: bridgeOption + "host_binding_ipv4=::", refusedIn: "docker", remedy: "-p [::]:"},
+	{
+		name:      "loopback-and-source",
+		flags:     bridgeOption + "host_binding_ipv4=127.0.0.1" + dockerOption + "host_ipv4=SECOND4" + dockerOption + "host_ipv6=SECOND6",
+		refusedIn: "docker", remedy: "-p 127.0.0.1:", shortModes: "gateway=docker mode=host-gw",
+	},
+	{
+		name: "harmless",
+		flags: bridgeOption + "name=shop0" + bridgeOption + "default_bridge=false" + bridgeOption + "enable_icc=true" + dockerOption + "driver.mtu=1400" +
+			dockerOption + "container_iface_prefix=net" + dockerOption + "advertise_addr_nmsgs=1" + dockerOption + "advertise_addr_ms=200",
+		endpoint: ",driver-opt=com.docker.network.endpoint.ifname=lan0",
+		notice:   "no effect in isthmus: com.docker.network.bridge.default_bridge",
+	},
+	{name: "ipv4-by-sysctl", endpoint: withoutIPv6},
+}
+
+const withoutIPv6 = ",driver-opt=com.docker.network.endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1"
+
+// bridgeDifferences pairs sentences of docs/bridge.md with regular expressions for the differences that they explain. A
+// difference has the form "CASE MODE CLIENT FORM ADDRESS PROTOCOL: BRIDGE, ISTHMUS", which ends with the two results. ROUTED
+// stands for the host-routed modes.
+var bridgeDifferences = []struct{ sentence, pattern string }{
+	{
+		"a machine that has a route to the containers reaches all of their ports, unless the network has `inbound=published`.",
+		`(default|ipv\S+|publish-all|no-masquerade|binding6?|loopback-and-source|harmless) ROUTED lan direct .*: closed, open-own`,
+	},
+	{
+		"IPv6 clients reach a published port only if the container has an IPv6 address.",
+		`ipv4\S* ROUTED .* (FIRST|SECOND)6 ...: open, closed`,
+	},
+	{
+		"The host cannot connect to a published port at ::1.",
+		`\S+ ROUTED host \S+ LOOPBACK6 ...: open, closed`,
+	},
+	{
+		"Other machines reach no port at 127.0.0.1, even if the port is published on all addresses.",
+		`\S+ ROUTED lan \S+ LOOPBACK4 ...: open-own, closed`,
+	},
+	{
+		"With `gateway=host:NAME`, the clients of a published port appear with an address of the host.",
+		`\S+ gateway=host:host2 lan \S+ (FIRST|SECOND). ...: open-own, open`,
+	},
+	{
+		"Without masquerading, outbound connections work if the LAN has a route to the containers.",
+		`\S*no-masquerade ROUTED server direct .*: closed, open-own`,
+	},
+	{
+		"Neither the host nor the LAN reaches the containers at their addresses in the overlay.",
+		`\S+ gateway=docker (host|lan) direct .*, closed`,
+	},
+	{
+		"Containers reach external networks and published ports only over IPv4.",
+		`\S+ gateway=docker (server|neighbor) \S+ (lan|FIRST|SECOND)6 ...: open, closed`,
+	},
+	{
+		"Containers have IPv4 connectivity and IPv4 ports even with `--ipv4=false`.",
+		`ipv6 gateway=docker .*4 ...: closed, .*`,
+	},
+	{
+		"IPv6 clients of a published port pass through docker-proxy, and appear with an address of the host.",
+		`\S+ gateway=docker lan \S+ (FIRST|SECOND)6 ...: open-own, open`,
+	},
+	{
+		"containers in other networks reach only published ports, even with `nat-unprotected`.",
+		`unprotected \S+ other-\S+ direct .*: open, closed`,
+	},
+}
+
+// TestBridge is the short form of TestNewestBridge, followed by the cases that need no comparison.
+func TestBridge(t *testing.T) {
+	t.Parallel()
+
+	l := newBridgeLab(t, newSite(t, lab.Config{Hosts: 2, Engine: "sid"}))
+	l.startOthers(t)
+
+	for _, c := range bridgeCases {
+		if c.shortModes != "" {
+			t.Run(c.name, func(t *testing.T) { l.compare(t, c, strings.Fields(c.shortModes)) })
+		}
+	}
+
+	runAllParts(t, []part{
+		{"manual", checkBridgeManual},
+		{"daemon.json", l.bridgeDefaults},
+		{"icc-remedy", l.iccRemedy},
+		{"disabled-ipv6", l.disabledIPv6},
+		{"closed-on-one-host", l.closedOnOneHost},
+		{"shared", l.sharedRestrictions},
+		{"cloud-mtu", l.cloudMTU}, // This part changes the lab, so it comes last.
+	})
+}
+
+func checkBridgeManual(t *testing.T) {
+	page, err := os.ReadFile("../docs/bridge.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	text := strings.Join(strings.Fields(string(page)), " ")
+	for _, d := range bridgeDifferences {
+		if !strings.Contains(text, d.sentence) {
+			t.Errorf("docs/bridge.md lacks the sentence %q", d.sentence)
+		}
+	}
+}
+
+// compare runs a case in a bridge network and in the given modes.
+func (l *bridgeLab) compare(t *testing.T, c bridgeCase, modes []string) {
+	var projects []*bridgeProject
+
+	for _, mode := range append([]string{bridgeMode}, modes...) {
+		p, err := l.newProject(t, mode, c)
+
+		switch isRefused := mode != bridgeMode && c.refusedIn != "" && regexp.MustCompile(c.refusedIn).MatchString(mode); {
+		case isRefused && !strings.Contains(fmt.Sprint(err), c.remedy):
+			t.Errorf("%s: got %v, want a refusal with %q", mode, err, c.remedy)
+		case isRefused:
+		case err != nil:
+			t.Fatalf("%s: %v", mode, err)
+		default:
+			projects = append(projects, p)
+		}
+	}
+
+	if len(projects) == 1 {
+		return
+	}
+
+	var inbound []attempts
+	var results []map[string]string
+
+	for _, p := range projects {
+		l.startContainers(t, p, c)
+		inbound = append(inbound, p.inboundAttempts(t))
+		results = append(results, map[string]string{})
+	}
+
+	// A busy machine can make a connection time out, so a connection counts as open once it has worked in any round.
+	eventually(t, 10*time.Second, func() error {
+		var wait sync.WaitGroup
+		for i, p := range projects {
+			wait.Go(func() { maps.Copy(results[i], l.observe(t, p, inbound[i])) })
+		}
+		wait.Wait()
+
+		if len(results[0]) == 0 {
+			return errors.New("no connection works in the bridge network")
+		}
+
+		var errs []error
+		for i, p := range projects[1:] {
+			errs = append(errs, unexplained(c.name+" "+p.mode, results[0], results[i+1])...)
+		}
+
+		return errors.Join(errs...)
+	})
+
+	eventually(t, 20*time.Second, func() error { return isHealthyWith(t, l.Host(1), c.notice) })
+}
+
+// unexplained returns the differences between two results of observe that the manual does not explain.
+func unexplained(prefix string, bridge, isthmus map[string]string) (errs []error) {
+	var patterns []string
+	for _, d := range bridgeDifferences {
+		patterns = append(patterns, strings.ReplaceAll(d.pattern, "ROUTED", "("+strings.Join(publishingModes[1:], "|")+")"))
+	}
+
+	explained := regexp.MustCompile("^(" + strings.Join(patterns, "|") + ")$")
+
+	all := maps.Clone(bridge)
+	maps.Copy(all, isthmus)
+
+	for _, label := range slices.Sorted(maps.Keys(all)) {
+		difference := fmt.Sprintf("%s %s: %s, %s", prefix, label, cmp.Or(bridge[label], "closed"), cmp.Or(isthmus[label], "closed"))
+		if bridge[label] != isthmus[label] && !explained.MatchString(difference) {
+			errs = append(errs, errors.New(difference))
+		}
+	}
+
+	return errs
+}
+
+// isHealthyWith checks that isthmus status succeeds, and that it contains a text.
+func isHealthyWith(t *testing.T, h *lab.Host, text string) error {
+	out, err := onMachine(h)(t, "isthmus", "status")
+	if err != nil || !strings.Contains(strings.Join(strings.Fields(out), " "), text) {
+		return fmt.Errorf("want a healthy status with %q, got %v:\n%s", text, err, out)
+	}
+
+	return nil
+}
