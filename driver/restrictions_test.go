@@ -116,7 +116,6 @@ func TestEarlierNetworkStaysExempt(t *testing.T) {
 	h.restart(fastIntervals)
 
 	recreate := func(options ...string) {
-		h.await("the network has a name", func() bool { return !h.store.Intent().Any(needsListing) })
 		h.ok(h.delete("shop"))
 		h.restart(fastIntervals)
 		h.ok(h.create("shop", shopSubnets, options...))

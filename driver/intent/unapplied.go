@@ -126,6 +126,16 @@ type RemovedNetwork struct {
 // Key returns the key in Intent.Removed. Several Compose projects may use the same pools with different options.
 func (r RemovedNetwork) Key() string { return PoolText(r.Pools) + " " + r.Name }
 
+// replaces reports whether r makes an older record with another key obsolete. A network has no name if it is removed before
+// the engine has listed it.
+func (r RemovedNetwork) replaces(older RemovedNetwork) bool {
+	if !slices.Equal(r.Pools, older.Pools) {
+		return false
+	}
+
+	return r.Name == "" || older.Name == "" || slices.EqualFunc(r.Gaps, older.Gaps, Gap.SameOption)
+}
+
 // isCurrent reports whether the network still exists in the cluster, or existed on this host within the last day.
 func (r RemovedNetwork) isCurrent(state *cluster.State, now time.Time) bool {
 	if now.Sub(r.At) < 24*time.Hour {
@@ -147,9 +157,7 @@ func (in *Intent) NoteRemoval(id string, state *cluster.State, now time.Time) {
 	removed := RemovedNetwork{n.Pools, n.Name, now, n.Gaps()}
 
 	maps.DeleteFunc(in.Removed, func(_ string, r RemovedNetwork) bool {
-		isDuplicate := slices.Equal(r.Pools, n.Pools) && slices.EqualFunc(r.Gaps, removed.Gaps, Gap.SameOption)
-
-		return isDuplicate || !r.isCurrent(state, now)
+		return removed.replaces(r) || !r.isCurrent(state, now)
 	})
 
 	in.Removed[removed.Key()] = removed
