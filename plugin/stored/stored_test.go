@@ -114,6 +114,10 @@ func TestMigration(t *testing.T) {
 	}
 
 	steps := []migration{renameBucket("driver.networks", "networks"), renameBucket("networks", "nets"), renameBucket("nets", "driver.nets")}
+	for len(steps) < restrictionsFormat { // The result must exceed the formats that this release opens.
+		steps = append(steps, func(*bbolt.Tx) error { return nil })
+	}
+
 	db, err = open(dir, "v3", steps)
 	got := values(t, db, err)
 	networks := 0
