@@ -18,7 +18,7 @@ jobs:
         tier: [
           unit, kernel, nightly, fuzz,
           e2e 1/4, e2e 2/4, e2e 3/4, e2e 4/4, plain, night, times, twins, soak,
-          compose, engines 1/2, engines 2/2, release, upgrade,
+          compose, bridge, engines 1/2, engines 2/2, release, upgrade,
           links, stock, ipvlan, machine 1/2, machine 2/2, kernels 1/2, kernels 2/2, oldest, arm, hardened,
         ]
     uses: ./.github/workflows/tier.yml
