@@ -175,6 +175,9 @@ func TestGwbridgeLimit(t *testing.T) {
 
 	h.ok(h.create("small", []string{"10.2.0.0/16"}, "mtu=1300"))
 	h.contains("clamp-gwbridge 1300")
+
+	h.ok(h.create("tiny", []string{"10.3.0.0/16"}, "mtu=100"))
+	h.contains("clamp-gwbridge 576")
 }
 
 func TestOptionNotices(t *testing.T) {

@@ -185,7 +185,10 @@ func judgeNoMasquerade(n Network) verdict {
 	case !n.Options.leavesThroughHost(), !n.HasNAT():
 		return verdict{}
 	case !n.Options.isHostRouted():
-		return verdict{lack: lack, equivalent: "add -o gateway=distributed, or --internal if the containers need no external networks"}
+		return verdict{
+			lack:       lack,
+			equivalent: "add --internal if the containers need no external networks, or -o gateway=distributed if the LAN may reach all of their ports",
+		}
 	case n.Options.Gateway == gatewayDistributed && n.Options.OnlyPublished:
 		return verdict{lack: lack, equivalent: symmetricModes}
 	}
@@ -294,7 +297,7 @@ func judgeGatewayMode(n Network, v4 bool, value string) verdict {
 	case mode == "routed" && n.Options.leavesThroughHost():
 		return verdict{
 			lack:       "-p does not select the ports that are open at the addresses of the containers",
-			equivalent: "replace the option with -o mode=host-gw -o nat=off, and -p with an allow list such as allow_from=any:80",
+			equivalent: "replace the option with -o mode=host-gw -o nat=off -o allow_from=none, and -p with an allow list such as allow_from=any:80",
 		}
 	case !n.isReachableIn(v4):
 		return verdict{}

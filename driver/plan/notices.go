@@ -18,7 +18,7 @@ const (
 	noticeUnchecked = "isthmus has not yet checked %s for options of Docker's bridge, which needs the Docker socket or a recreated network."
 	noticeLAN       = "A LAN network publishes no ports, and does not close the other ports. Clients must use the container's own address for %s."
 	noticeFamily    = "Ports are not published for an address family that the container lacks: %s. Give the network a subnet of that family, " +
-		"or publish on another address, such as 0.0.0.0."
+		"or publish on the corresponding address of the other family."
 	noticeLoopback = "The host cannot connect to %s. Publish on 127.0.0.1 instead."
 	noticeMTU      = "The MTU in daemon.json is lower than the MTU of %s. If downloads hang, set the option mtu."
 	noticeIptables = "daemon.json disables iptables or ip6tables, but isthmus still publishes the ports of %s with NAT, which bypasses the host's INPUT rules."

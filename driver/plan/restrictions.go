@@ -60,6 +60,7 @@ func (plan *Plan) hasOptionsFor(subnet netip.Prefix) bool {
 
 // restrictionsText describes the restrictions on which all hosts should agree, or returns "" if there are none. One host
 // without inbound=published opens a whole overlay. A shared network has the same binding on all hosts that apply the option.
+// The text is part of protectionDigest, so its wording must not change.
 func (s *Segment) restrictionsText() (text string) {
 	if s.Inbound() != intent.InboundAll {
 		text += ", and inbound=" + s.Inbound()
