@@ -23,6 +23,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/internal/seed"
 )
 
@@ -447,10 +448,13 @@ func (h *history) check(t *testing.T) {
 			lost++
 		}
 	}
-	t.Logf("%d operations, of %d the answer is not known", len(h.ops), lost)
-	if len(h.ops) < 50 {
-		t.Errorf("only %d operations were recorded", len(h.ops))
+	t.Logf("%d operations, of which %d have an unknown outcome", len(h.ops), lost)
+
+	// The race detector needs real time, in which the number of operations depends on the load of the machine.
+	if answered := len(h.ops) - lost; answered < 500 && !race.Enabled {
+		t.Errorf("only %d operations were answered", answered)
 	}
+
 	slices.SortFunc(h.ops, func(a, b porcupine.Operation) int { return cmp.Compare(a.Call, b.Call) })
 	verdict, info := porcupine.CheckOperationsVerbose(model, h.ops, time.Minute)
 	if verdict != porcupine.Ok {
