@@ -78,6 +78,8 @@ type Addresses interface {
 	LeaseOf(cluster.PoolKey, netip.Addr) uint64
 	// Holds reports whether the local Docker Engine has requested the pool from isthmus.
 	Holds(cluster.PoolKey) bool
+	// IsAutomatic reports whether the pool may go to any local network that specifies no subnet.
+	IsAutomatic(cluster.PoolKey) bool
 	// Claims returns the address blocks that this host considers its own.
 	Claims() []cluster.Claim
 	// Unleased returns the locally used addresses for which this host has no lease, each with the name of its container

@@ -48,7 +48,7 @@ func (d *Driver) restrict(n intent.Network, given map[string]string) (intent.Net
 
 	state := d.cfg.Ledger.State()
 	agreed, exists := state.NetworkOf(n.Pools)
-	exempt, isKnown := d.store.Intent().Exemptions(n.Pools, state, time.Now())
+	exempt, isKnown := d.store.Intent().Exemptions(n.Pools, d.cfg.Addresses.IsAutomatic, state, time.Now())
 
 	n = n.WithUnapplied(given, d.daemonSettings().BridgeDefaults).Restricted(exempt)
 

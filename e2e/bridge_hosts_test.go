@@ -171,6 +171,10 @@ func TestUpgradeBridge(t *testing.T) {
 	downloader := run(t, h, "downloader", "overlay")
 	compose("up", "-d")
 
+	const withoutICC = "-o com.docker.network.bridge.enable_icc=false"
+	l.createNetwork(t, "front", nil, l.Host(2))
+	l.createNetwork(t, "back", strings.Fields(withoutICC), l.Host(2))
+
 	lan.awaitOpen(t, "10.99.0.1:8080 127.0.0.1:5432", "")
 	if download(t, downloader) == nil {
 		t.Fatal("the LAN delivers packets that exceed the MTU")
@@ -189,6 +193,14 @@ func TestUpgradeBridge(t *testing.T) {
 		compose("down", "-t", "1")
 		compose("up", "-d")
 	}
+
+	// Compose creates networks in any order, so networks without a fixed subnet can exchange their subnets.
+	lab.Must(t)("", replacePlugin(t.Context(), l.Host(2), m.current))
+	awaitProblem(t, l.Host(2), problem.OptionUnapplied, "enable_icc")
+
+	docker(t, l.Host(2), "network", "rm", "front", "back")
+	l.createNetwork(t, "back", strings.Fields(withoutICC), l.Host(2))
+	awaitProblem(t, l.Host(2), problem.OptionUnapplied, "enable_icc")
 
 	removeBoxes(t, run(t, h, "other-family", "shop_default", "-p", "[::1]:8081:80"))
 

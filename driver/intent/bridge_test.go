@@ -161,18 +161,88 @@ func TestExemptions(t *testing.T) {
 		delete(in.Networks, name)
 	}
 
-	if exempt, _ := in.Exemptions(pools, &cluster.State{}, now); len(exempt) != 1 || len(in.Removed) != 2 {
+	if exempt, _ := in.Exemptions(pools, isAutomatic, &cluster.State{}, now); len(exempt) != 1 || len(in.Removed) != 2 {
 		t.Errorf("got %v from the records %v", exempt, in.Removed)
 	}
 
 	later := now.Add(25 * time.Hour)
-	if _, isKnown := in.Exemptions(pools, &cluster.State{}, later); isKnown {
+	if _, isKnown := in.Exemptions(pools, isAutomatic, &cluster.State{}, later); isKnown {
 		t.Error("the records do not expire")
 	}
 
-	if exempt, _ := in.Exemptions(pools, &cluster.State{Networks: map[uint32]cluster.Network{1: {Pools: pools}}}, later); len(exempt) != 1 {
+	if exempt, _ := in.Exemptions(pools, isAutomatic, &cluster.State{Networks: map[uint32]cluster.Network{1: {Pools: pools}}}, later); len(exempt) != 1 {
 		t.Error("the records expire although the cluster has the network")
 	}
+}
+
+func isAutomatic(key cluster.PoolKey) bool {
+	return netip.MustParsePrefix("10.64.0.0/10").Overlaps(key.Prefix)
+}
+
+// TestAutomaticPools checks that an exemption follows a network to another automatic pool, but only until the network is back.
+func TestAutomaticPools(t *testing.T) {
+	const (
+		first, second, third = "10.64.0.0/24", "10.64.1.0/24", "10.64.2.0/24"
+		fixed                = "10.1.0.0/24"
+		noICC                = ".bridge.enable_icc=false"
+	)
+
+	in := &Intent{Networks: map[string]Network{}, Removed: map[string]RemovedNetwork{}}
+	now := time.Now()
+
+	poolsOf := func(subnet string) []cluster.PoolKey {
+		return []cluster.PoolKey{{Prefix: netip.MustParsePrefix(subnet)}}
+	}
+	create := func(name, subnet, args string) {
+		n := networkWith(t, args)
+		n.Name, n.Pools = name, poolsOf(subnet)
+		in.Networks[name] = n
+	}
+	remove := func(name string) {
+		in.NoteRemoval(name, &cluster.State{}, now)
+		delete(in.Networks, name)
+	}
+	expect := func(subnet string, want bool) {
+		t.Helper()
+
+		if exempt, _ := in.Exemptions(poolsOf(subnet), isAutomatic, &cluster.State{}, now); (len(exempt) > 0) != want {
+			t.Errorf("%s gets %v from the records %v", subnet, exempt, in.Removed)
+		}
+	}
+
+	create("shop", first, noICC)
+	create("blog", second, noICC)
+	expect(third, false)
+
+	remove("shop")
+	expect(third, true)
+	expect(fixed, false)
+
+	// Another network uses the pool in the meantime.
+	for range 2 {
+		remove("blog")
+		create("blog", first, noICC)
+		expect(third, true)
+	}
+
+	create("shop", third, noICC)
+	expect(second, false)
+
+	// The network is created once without the option.
+	remove("shop")
+	create("shop", second, "")
+	expect(third, false)
+
+	remove("shop")
+	expect(third, false)
+
+	remove("blog")
+	now = now.Add(25 * time.Hour)
+	expect(third, false)
+
+	create("wiki", fixed, noICC)
+	remove("wiki")
+	expect(third, false)
 }
 
 func TestParseDaemon(t *testing.T) {

@@ -129,16 +129,29 @@ func (r RemovedNetwork) Key() string { return PoolText(r.Pools) + " " + r.Name }
 // replaces reports whether r makes an older record with another key obsolete. A network has no name if it is removed before
 // the engine has listed it.
 func (r RemovedNetwork) replaces(older RemovedNetwork) bool {
-	if !slices.Equal(r.Pools, older.Pools) {
+	switch {
+	case older.hasName(r.Name):
+		return true
+	case !slices.Equal(r.Pools, older.Pools):
 		return false
+	case r.Name == "" || older.Name == "":
+		return true
+	case len(older.Gaps) > 0 && older.isRecent(r.At):
+		return false // The older network may return with other pools.
 	}
 
-	return r.Name == "" || older.Name == "" || slices.EqualFunc(r.Gaps, older.Gaps, Gap.SameOption)
+	return slices.EqualFunc(r.Gaps, older.Gaps, Gap.SameOption)
 }
+
+// hasName reports whether the network is known to have had the name.
+func (r RemovedNetwork) hasName(name string) bool { return name != "" && r.Name == name }
+
+// isRecent reports whether the network existed on this host within the last day.
+func (r RemovedNetwork) isRecent(now time.Time) bool { return now.Sub(r.At) < 24*time.Hour }
 
 // isCurrent reports whether the network still exists in the cluster, or existed on this host within the last day.
 func (r RemovedNetwork) isCurrent(state *cluster.State, now time.Time) bool {
-	if now.Sub(r.At) < 24*time.Hour {
+	if r.isRecent(now) {
 		return true
 	}
 
@@ -165,7 +178,10 @@ func (in *Intent) NoteRemoval(id string, state *cluster.State, now time.Time) {
 
 // Exemptions returns the gaps of the local networks that have or had the given pools. isKnown is false if this host does not
 // know the options of any such network.
-func (in *Intent) Exemptions(pools []cluster.PoolKey, state *cluster.State, now time.Time) (exempt []Gap, isKnown bool) {
+//
+// Networks with automatic pools can exchange them when they are recreated, and Docker does not pass the name of a new
+// network. Such a network therefore also gets the gaps of all recently removed ones that have not returned.
+func (in *Intent) Exemptions(pools []cluster.PoolKey, isAutomatic func(cluster.PoolKey) bool, state *cluster.State, now time.Time) (exempt []Gap, isKnown bool) {
 	for _, n := range in.Networks {
 		if n.HasKnownOptions && slices.Equal(n.Pools, pools) {
 			exempt = append(exempt, n.Gaps()...)
@@ -174,9 +190,16 @@ func (in *Intent) Exemptions(pools []cluster.PoolKey, state *cluster.State, now 
 	}
 
 	for _, r := range in.Removed {
-		if slices.Equal(r.Pools, pools) && r.isCurrent(state, now) {
+		hadPools := slices.Equal(r.Pools, pools) && r.isCurrent(state, now)
+		isKnown = isKnown || hadPools
+
+		if hasReturned := in.Any(func(n Network) bool { return r.hasName(n.Name) }); hasReturned {
+			continue
+		}
+
+		mayGetPools := r.isRecent(now) && slices.ContainsFunc(r.Pools, isAutomatic) && slices.ContainsFunc(pools, isAutomatic)
+		if hadPools || mayGetPools {
 			exempt = append(exempt, r.Gaps...)
-			isKnown = true
 		}
 	}
 
