@@ -79,6 +79,41 @@ func testDHCP(t *testing.T, engine string, count int) {
 	})
 }
 
+// TestUnreleasedLeases checks that a container with --mac-address keeps its address through an engine restart if Docker has
+// not released that address, as after a shutdown that timed out.
+func TestUnreleasedLeases(t *testing.T) {
+	t.Parallel()
+
+	l := newHomeLAN(t, 1, "")
+	h := l.Host(1)
+
+	l.startServer(t)
+	l.createNetwork(t, "lan", strings.Fields("--subnet "+homeSubnet+" --ipam-opt dhcp=on -o mode=macvlan -o parent=eth0"))
+
+	const database = "/var/lib/docker/network/files/local-kv.db"
+	sh(t, h, "cp "+database+" /root/empty.db")
+
+	c := &dhcpContainer{host: h, name: "printer", mac: "02:bb:00:00:00:01"}
+	l.clients = append(l.clients, c)
+
+	lab.Must(t)("", runPersistent(t.Context(), h, c.name, "lan", "--mac-address", c.mac))
+	l.check(t, time.Minute)
+
+	// Docker stops the container, forgets the endpoint and deletes it in the driver, but exits before it calls ReleaseAddress.
+	endpoint := docker(t, h, "inspect", "-f", `{{with .NetworkSettings.Networks.lan}}{"NetworkID": "{{.NetworkID}}", "EndpointID": "{{.EndpointID}}"}{{end}}`, c.name)
+	stop := docker(t, h, "inspect", "-f", "kill -KILL {{.State.Pid}}; {{with .NetworkSettings.SandboxKey}}umount -l {{.}}; rm {{.}}{{end}}", c.name)
+
+	lab.Must(t)("", h.KillEngine(t.Context()))
+	sh(t, h, stop+"; cp /root/empty.db "+database)
+
+	for _, call := range []string{"Leave", "DeleteEndpoint"} {
+		sh(t, h, "curl -fsS --unix-socket /run/docker/plugins/*/isthmus.sock -d '"+endpoint+"' http://plugin/NetworkDriver."+call)
+	}
+
+	lab.Must(t)("", h.StartEngine(t.Context()))
+	l.check(t, 2*time.Minute)
+}
+
 // TestUpgradeDHCP checks that the containers of release 0.4.0 keep their leases, addresses and MACs through the upgrade and
 // the next engine restart. That release handles at most eight leases on a host.
 func TestUpgradeDHCP(t *testing.T) {
@@ -244,9 +279,10 @@ func (l *homeLAN) startAll(t *testing.T, count int) {
 	}
 	each(t, l.Hosts(), func(h *lab.Host) error {
 		for _, m := range l.clients[first:] {
-			var args []string
+			// By default, the engine abandons its shutdown after 15 s, which is too short for so many containers on a busy machine.
+			args := []string{"--stop-timeout", "45"}
 			if m.mac != "" {
-				args = []string{"--mac-address", m.mac}
+				args = append(args, "--mac-address", m.mac)
 			}
 			if m.host == h {
 				if err := runPersistent(t.Context(), h, m.name, "lan", args...); err != nil {

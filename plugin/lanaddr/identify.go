@@ -29,10 +29,7 @@ func (d *DHCP) identify(ctx context.Context, pool cluster.PoolKey, e ipam.Endpoi
 	case e.Name == "":
 		c.Name = d.Restarter.ClaimName(d.usesPool(pool))
 
-		mustKeep := func(s dhcp.Status) bool {
-			return s.Idle && !s.Lease.UserMAC.IsZero() && s.Lease.Hostname != "" && !s.Lease.Exact
-		}
-		if c.Name == "" && slices.ContainsFunc(d.identities(pool).Leases, mustKeep) && d.Engine.Booting(ctx) {
+		if c.Name == "" && d.expectsUserMAC(pool) && d.Engine.Booting(ctx) {
 			err = errUnidentified
 		}
 	case !at.Shared && d.Engine.HasSocket() && !d.Engine.Booting(ctx):
@@ -48,6 +45,18 @@ func (d *DHCP) identify(ctx context.Context, pool cluster.PoolKey, e ipam.Endpoi
 	}
 
 	return c, err
+}
+
+// expectsUserMAC reports whether a stopped container with --mac-address has a lease in the pool that only its name identifies.
+func (d *DHCP) expectsUserMAC(pool cluster.PoolKey) bool {
+	return slices.ContainsFunc(d.identities(pool).Leases, func(s dhcp.Status) bool {
+		if s.Lease.UserMAC.IsZero() || s.Lease.Hostname == "" || s.Lease.Exact {
+			return false
+		}
+
+		// Docker does not release the address of a stopped container if its own shutdown times out.
+		return s.Idle || !d.Driver.AddressInUse(pool, s.Key.Addr)
+	})
 }
 
 // usesPool returns a function that reports whether a Docker network uses a pool.

@@ -14,12 +14,14 @@ import (
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
-// fakeHost is the engine, the restarter and the stored leases of a host.
+// fakeHost is the driver, the engine, the restarter and the stored leases of a host.
 type fakeHost struct {
+	Driver
 	Restarter
 	dhcp.Store
 
 	booting    bool
+	running    bool   // the containers of all leases are running
 	mac        string // the --mac-address of the container, according to the engine
 	restarting string // the container that the restarter is starting
 	leases     map[dhcp.Key]dhcp.Lease
@@ -29,6 +31,8 @@ func (fakeHost) HasSocket() bool                          { return true }
 func (h fakeHost) Booting(context.Context) bool           { return h.booting }
 func (h fakeHost) ClaimName(func(string) bool) string     { return h.restarting }
 func (h fakeHost) Load() (map[dhcp.Key]dhcp.Lease, error) { return h.leases, nil }
+
+func (h fakeHost) AddressInUse(cluster.PoolKey, netip.Addr) bool { return h.running }
 
 func (h fakeHost) FirstMAC(context.Context, string, func(string) bool) (string, bool, error) {
 	return h.mac, true, nil
@@ -40,6 +44,9 @@ func TestIdentify(t *testing.T) {
 	web := ipam.Endpoint{Name: "web"}
 	stoppedWithMAC := map[dhcp.Key]dhcp.Lease{
 		keyOf(pool, netip.MustParseAddr("192.0.2.10")): {Request: dhcp.Request{Hostname: "web", UserMAC: mac}, Released: true},
+	}
+	unreleased := map[dhcp.Key]dhcp.Lease{
+		keyOf(pool, netip.MustParseAddr("192.0.2.10")): {Request: dhcp.Request{Hostname: "web", UserMAC: mac}},
 	}
 
 	for name, c := range map[string]struct {
@@ -76,6 +83,13 @@ func TestIdentify(t *testing.T) {
 			host:      fakeHost{booting: true, leases: stoppedWithMAC},
 			wantError: errUnidentified,
 		},
+		"Docker has not released the reserved lease": {
+			host:      fakeHost{booting: true, leases: unreleased},
+			wantError: errUnidentified,
+		},
+		"the container of the reserved lease is running": {
+			host: fakeHost{booting: true, leases: unreleased, running: true},
+		},
 		"the restarter knows the name": {
 			host: fakeHost{booting: true, leases: stoppedWithMAC, restarting: "web"},
 			want: dhcp.Container{Name: "web"},
@@ -87,7 +101,7 @@ func TestIdentify(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		d := DHCP{Keeper: keeper, Engine: c.host, Restarter: c.host, Log: log}
+		d := DHCP{Keeper: keeper, Driver: c.host, Engine: c.host, Restarter: c.host, Log: log}
 
 		got, err := d.identify(t.Context(), pool, c.endpoint, c.lan)
 		if got != c.want || !errors.Is(err, c.wantError) {
