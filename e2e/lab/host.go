@@ -242,11 +242,27 @@ func (h *Host) StartEngine(ctx context.Context) error {
 			}
 		}
 		err = h.awaitEngine(ctx, pid)
+		if err != nil && ctx.Err() != nil {
+			return fmt.Errorf("%w%s", err, lastPluginFailure(h.Logs()))
+		}
+
 		output := tail(h.Logs(), logTailLines)
-		if err == nil || ctx.Err() != nil || !slices.ContainsFunc(transientErrors, func(words string) bool { return strings.Contains(output, words) }) {
+		if err == nil || !slices.ContainsFunc(transientErrors, func(words string) bool { return strings.Contains(output, words) }) {
 			return err
 		}
 	}
+}
+
+// lastPluginFailure returns a suffix for an error with the last reason why the engine could not start a plugin, or "". The
+// stack trace of the resulting crash does not contain that reason.
+func lastPluginFailure(log string) string {
+	for _, line := range slices.Backward(strings.Split(log, "\n")) {
+		if strings.Contains(line, "failed to enable plugin") || strings.Contains(line, "Failed to restore plugin") {
+			return "; " + line
+		}
+	}
+
+	return ""
 }
 
 // StartEngineAsync starts the host's engine without waiting for it to respond.
