@@ -199,17 +199,17 @@ func (r *routes) wire(t *testing.T) {
 	}
 }
 
+// pingFilter matches pings and their replies. The traffic check can send other packets between containers at any time.
+const pingFilter = "(icmp[icmptype] = icmp-echo or icmp[icmptype] = icmp-echoreply or icmp6[icmp6type] = icmp6-echo or icmp6[icmp6type] = icmp6-echoreply)"
+
 // native sends three pings between two containers. It returns an error unless exactly those requests and replies appear
 // on the underlay, without encapsulation.
 func native(t *testing.T, from, to *box, address func(*box) string) error {
 	t.Helper()
-	kind := "icmp"
-	if strings.Contains(address(to), ":") {
-		kind = "icmp6"
-	}
+
 	seen := capturePackets(t, from.host, func() { from.must(t, "ping", "-c", "3", "-i", "0.2", "-W", "2", address(to)) },
 		"udp port 8475 or ip proto 4 or ip proto 47 or ip6 proto 4 or ip6 proto 41 or ip6 proto 47",
-		kind+" and host "+address(to)+" and host "+address(from))
+		pingFilter+" and host "+address(to)+" and host "+address(from))
 	if len(seen[0]) != 0 || len(seen[1]) != 6 {
 		return fmt.Errorf("%s to %s: %d packets in a tunnel and %d plain ones, want 0 and 6: %v", from.name, address(to), len(seen[0]), len(seen[1]), seen[0])
 	}
@@ -349,7 +349,7 @@ func (r *routes) spoof(t *testing.T) {
 		t.Errorf("a neighbor in mode routed received a broadcast: %v %s", err, out)
 	}
 
-	c, err := to.host.Capture(t.Context(), "eth0", "src host 10.62.99.99 or src host "+neighbor.ip4+" or src host "+neighbor.ip6)
+	c, err := to.host.Capture(t.Context(), "eth0", "(src host 10.62.99.99 or src host "+neighbor.ip4+" or src host "+neighbor.ip6+") and "+pingFilter)
 	if err != nil {
 		t.Fatal(err)
 	}
