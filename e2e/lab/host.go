@@ -148,6 +148,9 @@ func (h *Host) powerOn(ctx context.Context) error {
 	if err := h.lab.saveNode(h.node); err != nil {
 		return err
 	}
+	if err := h.preparePlatform(ctx); err != nil {
+		return err
+	}
 	if err := h.lab.plugIn(ctx, h); err != nil || !h.lab.config.Hardened {
 		return err
 	}
@@ -237,7 +240,7 @@ func (h *Host) StartEngine(ctx context.Context) error {
 	for {
 		pid, err := h.enginePID()
 		if err != nil {
-			if pid, err = h.start(ctx, engineLog, "dockerd"); err != nil {
+			if pid, err = h.startDockerd(ctx); err != nil {
 				return fmt.Errorf("start engine of %s: %w", h.Name, err)
 			}
 		}
@@ -267,7 +270,7 @@ func lastPluginFailure(log string) string {
 
 // StartEngineAsync starts the host's engine without waiting for it to respond.
 func (h *Host) StartEngineAsync(ctx context.Context) error {
-	if _, err := h.start(ctx, engineLog, "dockerd"); err != nil {
+	if _, err := h.startDockerd(ctx); err != nil {
 		return fmt.Errorf("start engine of %s: %w", h.Name, err)
 	}
 	return nil

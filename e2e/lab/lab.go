@@ -249,6 +249,8 @@ type Config struct {
 	Remapped int `json:"remapped,omitempty"`
 	// Hardened gives each host the sysctls, mount options and umask of common hardening guides.
 	Hardened bool `json:"hardened,omitempty"`
+	// Platform gives each host the mounts of a platform that differs from an ordinary distribution. It may be empty.
+	Platform Platform `json:"platform,omitempty"`
 	// Firewall runs on each host and denies all traffic that docs/firewall.md does not allow. It may be empty.
 	Firewall Firewall `json:"firewall,omitempty"`
 	// Systemd makes each host boot Debian trixie with systemd, which runs the engine as a service.
@@ -274,6 +276,8 @@ func (c Config) checked() (Config, error) {
 		c.Progress = func(string) {}
 	}
 	_, isKnownFirewall := firewallProfiles[c.Firewall]
+	_, isKnownPlatform := platformProfiles[c.Platform]
+	hasOwnMounts := c.Systemd || c.LXC || c.Hardened
 	switch {
 	case c.ID != "" && !idPattern.MatchString(c.ID):
 		return c, fmt.Errorf("create lab: invalid id %q; use up to 31 characters from a-z, 0-9 and -", c.ID)
@@ -291,6 +295,10 @@ func (c Config) checked() (Config, error) {
 		return c, fmt.Errorf("create lab: unknown firewall %q; use ufw, nftables or firewalld", c.Firewall)
 	case c.Firewall != "" && c.Systemd:
 		return c, errors.New("create lab: hosts with systemd do not support a firewall; omit one of the two")
+	case !isKnownPlatform:
+		return c, fmt.Errorf("create lab: unknown platform %q; use private, ramdisk or snap", c.Platform)
+	case c.Platform != "" && hasOwnMounts:
+		return c, errors.New("create lab: a platform cannot be combined with systemd, LXC or hardening")
 	case os.Geteuid() != 0:
 		return c, errors.New("create lab: root privileges are required for namespaces and mounts")
 	}

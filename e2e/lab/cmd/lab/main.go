@@ -48,6 +48,7 @@ func upCommand() *cobra.Command {
 	cmd.Flags().BoolVar(&config.Systemd, "systemd", false, "Boot Debian trixie with systemd as PID 1.")
 	cmd.Flags().BoolVar(&config.Hardened, "hardened", false, "Apply the sysctls, mount options and umask of common hardening guides.")
 	cmd.Flags().StringVar((*string)(&config.Firewall), "firewall", "", "Deny all traffic that docs/firewall.md does not allow, with ufw, nftables or firewalld.")
+	cmd.Flags().StringVar((*string)(&config.Platform), "platform", "", "Simulate the mounts of a platform: private (Alpine), ramdisk (Unraid) or snap (Ubuntu).")
 	cmd.Flags().IntVar(&config.MTU, "mtu", 1500, "MTU of the underlay in bytes.")
 	cmd.Flags().BoolVar(&config.LXC, "lxc", false, "Run each host as an unprivileged LXC container with nesting, as on Proxmox (needs lxc).")
 	cmd.Flags().BoolVar(&config.Segmenting, "segmenting", false, "Segment packets, verify their checksums and merge them again, as physical links do (needs ethtool).")
