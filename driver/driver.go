@@ -19,6 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // AddressSpace is the address space of the isthmus IPAM driver. A network whose pools have any other address space gets
@@ -158,6 +159,8 @@ type Config struct {
 	MarkFeatures func(*bbolt.Tx, Features) error
 	// ReadHostFile reads a file below the host's /etc. It may be nil.
 	ReadHostFile func(path string) ([]byte, error)
+	// SandboxProblems returns the reasons why this host cannot open the sandboxes of new containers. It may be nil.
+	SandboxProblems func() []problem.Problem
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
 	ContainerName func(sandbox string) string

@@ -273,8 +273,8 @@ func TestInvisibleSandbox(t *testing.T) {
 		why     error
 		remedy  string // empty if the container may be gone
 	}{
-		{"/var/run/docker/netns/web", false, kernel.ErrUnmounted, "mount --make-rshared /"},
-		{"/var/run/docker/netns/web", true, kernel.ErrNoSandbox, "mount --make-rshared /"},
+		{"/var/run/docker/netns/web", false, kernel.ErrUnmounted, "mount --make-shared /run;"},
+		{"/var/run/docker/netns/web", true, kernel.ErrNoSandbox, "mount --make-shared /run;"},
 		{"/var/lib/exec/netns/web", true, kernel.ErrNoSandbox, "sandboxes.source=/var/lib/exec;"},
 		{"/run/snap.docker/netns/web", false, kernel.ErrNoSandbox, ""},
 	} {

@@ -38,6 +38,10 @@ func (d *Driver) checkLists(lists policy.Lists, def cluster.Definition) error {
 		return errors.New("options allow_from and allow_to do not work with ipvlan_mode=l3s, in which packets bypass the container's firewall; use ipvlan_mode=l3 or l2")
 	case len(names) > 0 && d.cfg.Names == nil:
 		return fmt.Errorf("the network policy contains the name %s, but this host has the setting NAMES=off; use addresses or prefixes, or set NAMES=on", names[0])
+	case d.cfg.SandboxProblems != nil:
+		if found := d.cfg.SandboxProblems(); len(found) > 0 {
+			return fmt.Errorf("cannot enforce allow_from and allow_to, because isthmus cannot access the network namespaces of containers. %s", found[0].Remedy)
+		}
 	}
 	return nil
 }

@@ -382,16 +382,15 @@ func commandOnHost(t *testing.T, s *site, h *lab.Host) {
 	works("reinstalled")
 }
 
-// hiddenSandboxes makes the engine mount sandboxes where the plugin cannot see them: once without shared mount
-// propagation, and once in a custom directory. Containers must still run, status must give a remedy, and service
-// discovery must work after that remedy.
+// hiddenSandboxes makes the engine mount sandboxes where the plugin's own mounts do not show them: once without shared
+// mount propagation, and once in a custom directory. Service discovery must work without any remedy.
 func hiddenSandboxes(t *testing.T, s *site, h *lab.Host) {
 	s.createNetwork(t, "app", []string{"--subnet", "10.32.0.0/24"})
 	far := run(t, s.Host(1), "far", "app")
 	config := lab.Must(t)(h.Exec(t.Context(), "cat", "/etc/docker/daemon.json"))
-	for _, c := range []struct{ name, config, mounts, remedy string }{
-		{"private", config, "private", "mount --make-rshared /"},
-		{"exec-root", strings.Replace(config, "{", `{"exec-root": "/run/snap.docker", `, 1), "shared", "docker plugin disable"},
+	for _, c := range []struct{ name, config, mounts string }{
+		{"private", config, "private"},
+		{"exec-root", strings.Replace(config, "{", `{"exec-root": "/run/snap.docker", `, 1), "shared"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if err := h.StopEngine(t.Context()); err != nil {
@@ -406,14 +405,8 @@ func hiddenSandboxes(t *testing.T, s *site, h *lab.Host) {
 			}
 			s.awaitMembers(t, 2, h)
 			near := run(t, h, "near", "app")
-			eventually(t, 10*time.Second, func() error { return execFunc(near.exec).reaches(t, far.ip4) })
-			if err := runStatusRemedy(t.Context(), h, "Local containers cannot resolve the names of containers on other hosts", c.remedy, h); err != nil {
-				t.Fatal(err)
-			}
-			next := run(t, h, "next", "app")
 			near.awaitLookup(t, "far", far.ip4)
-			next.awaitLookup(t, "far", far.ip4)
-			removeBoxes(t, near, next)
+			removeBoxes(t, near)
 		})
 	}
 }

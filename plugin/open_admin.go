@@ -39,7 +39,7 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 		Liveness:     n.liveness.Results,
 	}
 
-	checker := &health.Checker{Kernel: n.kernel, Networks: n.networks.Cached, Mounts: environment.NoexecProblems, State: n.cfg.State, Log: n.log}
+	checker := &health.Checker{Kernel: n.kernel, Networks: n.networks.Cached, Mounts: environment.MountProblems, State: n.cfg.State, Log: n.log}
 	n.collector = &diagnosis.Collector{
 		Sources: []diagnosis.Source{
 			diagnosis.Independent(n.duplicateDetector.Problems),

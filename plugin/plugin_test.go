@@ -283,7 +283,7 @@ func TestManifestRest(t *testing.T) {
 	if path.Base(config.PluginSocket) != c.Interface.Socket {
 		t.Errorf("the plugin listens on %s", config.PluginSocket)
 	}
-	want := []string{"CAP_NET_ADMIN", "CAP_NET_RAW", "CAP_SYS_ADMIN"}
+	want := []string{"CAP_NET_ADMIN", "CAP_NET_RAW", "CAP_SYS_ADMIN", "CAP_SYS_PTRACE"}
 	if !slices.Equal(c.Linux.Capabilities, want) {
 		t.Errorf("capabilities %v, want %v: every user must approve an additional capability", c.Linux.Capabilities, want)
 	}

@@ -405,7 +405,8 @@ func (r *restorer) noteInvisible(id, path string, why error) {
 }
 
 // invisibleProblems reports that the engine's sandboxes are not visible to the plugin. A missing sandbox file counts as
-// evidence only if no sandbox has ever been visible, because the container may simply be gone.
+// evidence only if no sandbox has ever been visible, because the container may simply be gone. If the mount tables
+// reveal the same problem, the status shows their more specific remedy instead.
 func (r *restorer) invisibleProblems(now time.Time) (out []problem.Problem) {
 	found := map[string]problem.Problem{}
 	for _, state := range r.interfaces {
@@ -420,9 +421,9 @@ func (r *restorer) invisibleProblems(now time.Time) (out []problem.Problem) {
 		case now.Sub(u.since) < 50*r.cfg.InterfacePoll || !u.unmounted && r.sandboxesVisible:
 			continue
 		case u.unmounted || root == "/run/docker" || root == "/var/run/docker":
-			p = problem.New(problem.SandboxesUnshared, problem.Facts{})
+			p = problem.New(problem.SandboxesUnshared, problem.Facts{Words: problem.Words{"share": problem.Shell("mount --make-shared /run; ")}})
 		default: // a managed plugin sees only the directory that its settings specify
-			p = problem.New(problem.SandboxesElsewhere, problem.Facts{Subject: root})
+			p = problem.New(problem.SandboxesElsewhere, problem.Facts{Subject: root, Words: problem.Words{"share": problem.Shell("")}})
 		}
 
 		found[p.Key()] = p

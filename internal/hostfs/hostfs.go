@@ -22,7 +22,7 @@ func Resolve(root, path string) string {
 		next := filepath.Join(resolved, rest[0]) // ".." is safe, because resolved contains no link.
 		rest = rest[1:]
 		target, err := os.Readlink(filepath.Join(root, next))
-		if err != nil || links == maxLinks {
+		if err != nil || links == maxLinks || next == "/" { // root itself may be a link.
 			resolved = next
 			continue
 		}

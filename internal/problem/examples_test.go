@@ -265,8 +265,8 @@ var sections = []section{
 		{NamesUntold, Facts{Seen: "Docker does not list them as running", Words: Words{"count": 2}}},
 		{NamesCut, Facts{Container: "web", Words: Words{"most": cluster.NamesMax >> 10, "total": cluster.HostNamesMax >> 20}}},
 		{NamesUnserved, Facts{Seen: "too many open files"}},
-		{SandboxesUnshared, Facts{}},
-		{SandboxesElsewhere, Facts{Subject: "/run/docker2"}},
+		{SandboxesUnshared, Facts{Words: Words{"share": Shell("mount --make-shared /run; ")}}},
+		{SandboxesElsewhere, Facts{Subject: "/run/snap.docker", Words: Words{"share": Shell("nsenter -t 812 -m mount --make-shared /run; ")}}},
 	}},
 	{
 		title: "Found only by isthmus doctor",

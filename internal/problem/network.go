@@ -266,18 +266,19 @@ var (
 	SandboxesUnshared = declare(Kind{
 		Code: "sandboxes-unshared", Level: Fault,
 		Cause:  "Local containers cannot resolve the names of containers on other hosts: isthmus cannot access their network namespaces.",
-		Remedy: "Remove MountFlags= from docker.service and restart Docker. If the unit has no such line, run {run}.",
-		Run:    "mount --make-rshared /; docker plugin disable -f isthmus; docker plugin enable isthmus", On: Here,
-		More: "isthmus also cannot restore a deleted interface in these containers. systemd makes all mounts shared by default. " +
-			"On hosts without systemd, run `mount --make-rshared /` at every boot, before Docker starts.",
+		Remedy: "With the managed plugin, run {run}, and repeat this after each reboot. Otherwise, give isthmus the capability CAP_SYS_PTRACE.",
+		Run:    "{share}docker plugin disable -f isthmus; docker plugin enable isthmus", On: Here,
+		More: "isthmus also cannot enforce allow lists, translate service addresses or restore a deleted interface in these containers. " +
+			"Docker's mounts do not propagate to isthmus, and isthmus [cannot access them through dockerd](requirements.md#mount-propagation) either. " +
+			"Do not make `/` shared instead: on Unraid, the next start of a plugin would unmount the host's `/proc`.",
 	})
 	SandboxesElsewhere = declare(Kind{
 		Code: "sandboxes-elsewhere", Level: Fault,
 		Cause:  "Local containers cannot resolve the names of containers on other hosts: their network namespaces are in {subject}, which isthmus cannot access.",
 		Remedy: "Run {run}.",
-		Run:    "docker plugin disable -f isthmus; docker plugin set isthmus sandboxes.source={subject}; docker plugin enable isthmus", On: Here,
-		More: "isthmus also cannot restore a deleted interface in these containers. " +
-			"Docker runs with a custom `--exec-root`, and a managed plugin can access only the directories in its settings.",
+		Run:    "{share}docker plugin disable -f isthmus; docker plugin set isthmus sandboxes.source={subject}; docker plugin enable isthmus", On: Here,
+		More: "The effects are those of `sandboxes-unshared`. Docker runs with a custom `--exec-root`, and a managed plugin that " +
+			"[cannot access that directory through dockerd](requirements.md#mount-propagation) needs it as a mount.",
 	})
 )
 

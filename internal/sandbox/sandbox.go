@@ -25,18 +25,72 @@ var ErrUnmounted = fmt.Errorf("%w: nothing is mounted at its path", ErrNone)
 
 // Open opens the network namespace of a sandbox for use with Enter. The caller must close the file. If path does not
 // exist, Open looks for the same file name in dir. This supports an engine with a custom --exec-root, whose sandbox
-// directory is mounted at dir in a managed plugin.
+// directory is mounted at dir in a managed plugin. Finally, Open looks for path in the mounts of each [Engine].
 func Open(path, dir string) (*os.File, error) {
+	ns, err := openMounted(path)
+	if err == ErrNone {
+		ns, err = openMounted(filepath.Join(dir, filepath.Base(path)))
+	}
+	if !errors.Is(err, ErrNone) {
+		return ns, err
+	}
+
+	engines.eachAccessible(searchAfterMiss, func(e Engine) {
+		if ns != nil {
+			return
+		}
+
+		if found, engineErr := openMounted(e.path(path)); engineErr != ErrNone {
+			ns, err = found, engineErr
+		}
+	})
+
+	return ns, err
+}
+
+// List returns the paths of the sandboxes in dirs and of the sandboxes of each [Engine]. Several paths can refer to one
+// sandbox.
+func List(dirs ...string) (paths []string, err error) {
+	listed := map[string]bool{}
+
+	add := func(dir, accessibleAt string) {
+		entries, readErr := os.ReadDir(accessibleAt)
+		if !isMissing(readErr) {
+			err = errors.Join(err, readErr)
+		}
+
+		for _, entry := range entries {
+			if path := filepath.Join(dir, entry.Name()); !listed[path] {
+				listed[path] = true
+				paths = append(paths, path)
+			}
+		}
+	}
+
+	for _, dir := range dirs {
+		add(dir, dir)
+	}
+
+	engines.eachAccessible(searchWhileIdle, func(e Engine) {
+		dir := filepath.Join(e.ExecRoot, "netns")
+		add(dir, e.path(dir))
+	})
+
+	return paths, err
+}
+
+func isMissing(err error) bool { return errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ENOTDIR) }
+
+// openMounted opens the namespace that is mounted at path.
+func openMounted(path string) (*os.File, error) {
 	ns, err := os.Open(path)
-	if errors.Is(err, os.ErrNotExist) {
-		ns, err = os.Open(filepath.Join(dir, filepath.Base(path)))
+	if isMissing(err) {
+		return nil, ErrNone
 	}
 	if err != nil {
-		if errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ENOTDIR) {
-			return nil, ErrNone
-		}
 		return nil, err
 	}
+
 	var fs unix.Statfs_t
 	if err = unix.Fstatfs(int(ns.Fd()), &fs); err == nil && fs.Type != unix.NSFS_MAGIC {
 		err = ErrUnmounted

@@ -11,6 +11,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/hostfs"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
@@ -18,6 +20,18 @@ import (
 // IsManaged reports whether this process is the managed plugin. It checks for a mount that only the plugin manifest
 // creates.
 func IsManaged() bool { return disk.Exists("/host/proc/1") }
+
+// HostRoot returns the directory in which this process finds the host's proc and etc.
+func HostRoot() string {
+	if IsManaged() {
+		return hostfs.Root
+	}
+
+	return "/"
+}
+
+// MountProblems returns the problems that the host's mounts cause for this managed plugin.
+func MountProblems() []problem.Problem { return append(NoexecProblems(), SandboxProblems()...) }
 
 // ProtectHostMounts makes the mounts below /host/etc and /host/proc read-only for this plugin. The option ro in the manifest
 // covers only the top mount. The recursive option rro is not usable there: runc fails to start the plugin on kernels before

@@ -105,6 +105,7 @@ type mount struct {
 	id, parent              string
 	device, dir, mountPoint string
 	noexec                  bool
+	shared, master          string // the peer groups to which and from which mounts propagate, if any
 }
 
 func mounts(mountinfo string) []mount {
@@ -120,9 +121,26 @@ func mounts(mountinfo string) []mount {
 				dir:        unescape.Replace(f[3]),
 				mountPoint: unescape.Replace(f[4]),
 				noexec:     strings.Contains(f[5], "noexec"),
+				shared:     optionalField(f[6:], "shared:"),
+				master:     optionalField(f[6:], "master:"),
 			})
 		}
 	}
 
 	return all
+}
+
+// optionalField returns the value of a tag among the optional fields of a mountinfo entry, which end with a hyphen.
+func optionalField(fields []string, tag string) string {
+	for _, field := range fields {
+		if field == "-" {
+			break
+		}
+
+		if value, ok := strings.CutPrefix(field, tag); ok {
+			return value
+		}
+	}
+
+	return ""
 }

@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -169,27 +168,30 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	if err := unix.Fstat(int(k.ns), &own); err != nil {
 		return nil, fmt.Errorf("inspect network namespaces of containers: %w", err)
 	}
-	var all []kernel.SandboxInterface
+
 	var errs []error
+
+	paths, err := sandbox.List(append([]string{k.sandboxes.dir}, dirs...)...)
+	if err != nil {
+		errs = append(errs, fmt.Errorf("inspect network namespaces of containers: %w", err))
+	}
+
+	var all []kernel.SandboxInterface
 	// Docker can list one namespace under two names, as it does for the host's.
 	seen := map[uint64]bool{own.Ino: true}
-	for _, dir := range append([]string{k.sandboxes.dir}, dirs...) {
-		entries, err := os.ReadDir(dir)
-		if err != nil && !errors.Is(err, os.ErrNotExist) && !errors.Is(err, unix.ENOTDIR) {
-			errs = append(errs, fmt.Errorf("inspect network namespaces of containers: %w", err))
+	for _, path := range paths {
+		if ctx.Err() != nil {
+			return all, errors.Join(append(errs, ctx.Err())...)
 		}
-		for _, e := range entries {
-			if ctx.Err() != nil {
-				return all, errors.Join(append(errs, ctx.Err())...)
-			}
-			path := filepath.Join(dir, e.Name())
-			found, err := k.interfacesOf(ctx, path, hostLinks, seen)
-			if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-				errs = append(errs, fmt.Errorf("inspect network namespace %s: %w", path, err))
-			}
-			all = append(all, found...)
+
+		found, err := k.interfacesOf(ctx, path, hostLinks, seen)
+		if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
+			errs = append(errs, fmt.Errorf("inspect network namespace %s: %w", path, err))
 		}
+
+		all = append(all, found...)
 	}
+
 	return all, errors.Join(errs...)
 }
 
