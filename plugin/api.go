@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/networks"
+	"github.com/isthmus-net/isthmus/plugin/portcheck"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
@@ -32,6 +33,7 @@ func (s *server) addAPI(mux *http.ServeMux) {
 		"networks/await":   jsonCommand(60*time.Second, onComponent(updaterOf, (*update.Coordinator).Await)),
 		"networks/verify":  jsonCommand(100*time.Second, onComponent(updaterOf, (*update.Coordinator).Verify)),
 		"ipam/release":     jsonCommand(60*time.Second, onComponent(releaserOf, (*reservation.Releaser).Release)),
+		"ports/check":      jsonCommand(15*time.Second, onComponent(portsOf, (*portcheck.Checker).Check)),
 		"trace":            jsonCommand(15*time.Second, onComponent(tracerOf, (*trace.Tracer).Trace)),
 		"leave":            jsonCommand(report.LeaveTimeout, exclusive((*server).leave)),
 		"reset":            jsonCommand(80*time.Second, exclusive((*server).reset)),
@@ -50,6 +52,7 @@ func recoveryOf(n *instance) *membership.Recovery  { return n.recovery }
 func forgetterOf(n *instance) *networks.Forgetter  { return n.forgetter }
 func releaserOf(n *instance) *reservation.Releaser { return n.releaser }
 func updaterOf(n *instance) *update.Coordinator    { return n.updater }
+func portsOf(n *instance) *portcheck.Checker       { return n.ports }
 func tracerOf(n *instance) *trace.Tracer           { return n.tracer }
 
 // A command handles a POST request, and returns the value to encode as the response.

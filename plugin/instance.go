@@ -34,6 +34,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/paths"
 	"github.com/isthmus-net/isthmus/plugin/paths/probe"
 	"github.com/isthmus-net/isthmus/plugin/peering"
+	"github.com/isthmus-net/isthmus/plugin/portcheck"
 	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
@@ -69,6 +70,7 @@ type instance struct {
 	liveness          *underlay.LivenessMonitor
 	prober            *probe.Prober
 	paths             *paths.Monitor
+	ports             *portcheck.Checker
 
 	// Networks and containers.
 	ipam       *ipam.IPAM
@@ -141,6 +143,7 @@ func (n *instance) Run(ctx context.Context) error {
 func (n *instance) tasks() map[string]func(context.Context) error {
 	return map[string]func(context.Context) error{
 		"cluster state": func(ctx context.Context) error {
+			n.preferPrivateLink(ctx)
 			n.natDetector.DetectBeforeJoin(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},

@@ -108,6 +108,8 @@ func (n *instance) closeCycles(forLedger *ledgerAdapter) {
 func (n *instance) serveHosts() {
 	remote.ServeIPAM(n.transport, n.ipam, n.kernel)
 	underlay.HandleObservedAddr(n.transport, n.key.IsSet())
+	underlay.HandleAdvertisedAddr(n.transport)
+	n.ports.Serve(n.transport)
 	n.departure.Serve(n.transport)
 	n.dhcp.Serve(n.transport)
 	n.names.Serve(n.transport)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/netip"
 
+	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis"
@@ -13,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/keys"
 	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/networks"
+	"github.com/isthmus-net/isthmus/plugin/portcheck"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/reservation"
 	"github.com/isthmus-net/isthmus/plugin/trace"
@@ -73,6 +75,16 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 			return st.Problems
 		},
 		Log: n.log,
+	}
+
+	n.ports = &portcheck.Checker{
+		Settings:  portcheck.Settings{VXLANPort: n.cfg.VXLANPort, WireGuardPort: driver.WireGuardPort(n.cfg.VXLANPort), EncryptsNew: n.cfg.Encrypt},
+		Name:      n.cfg.Name,
+		HasKey:    n.key.IsSet(),
+		Transport: n.transport,
+		Underlay:  n.underlay.Current,
+		State:     n.ledger.State,
+		Members:   n.gossip.Members,
 	}
 
 	n.tracer = &trace.Tracer{Config: trace.Config{

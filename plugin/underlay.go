@@ -36,14 +36,30 @@ func (n *instance) newUnderlayFailover() *underlay.Failover {
 		Self:     n.id,
 		Off:      n.cfg.Advertise != (config.Advertise{}),
 		Instance: n.underlayHost,
-		Moved: func(m underlay.Change) {
-			if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would use the old address again
-				n.log.WithError(err).WithField("address", m.To.Addr).Warn("cannot switch to the address at which other hosts can reach this host")
-				return
-			}
+		Moved:    func(m underlay.Change) { n.moveUnderlay(m) },
+	}
+}
 
-			n.stop(m)
-		},
+// moveUnderlay restarts the instance with another underlay address, and reports whether it can do so.
+func (n *instance) moveUnderlay(m underlay.Change) bool {
+	if err := underlay.Store(n.cfg.State, m.To); err != nil { // the next instance would use the old address again
+		n.log.WithError(err).WithField("address", m.To.Addr).Warn("cannot switch to the address at which other hosts can reach this host")
+		return false
+	}
+
+	n.stop(m)
+
+	return true
+}
+
+// preferPrivateLink moves a host that has no cluster yet to the private link that the hosts in JOIN use.
+func (n *instance) preferPrivateLink(ctx context.Context) {
+	if n.ledger.ID() != "" || n.cfg.Advertise != (config.Advertise{}) {
+		return
+	}
+
+	if m, found := underlay.PrivateLink(ctx, n.kernel, n.underlayHost); found && n.moveUnderlay(m) {
+		<-ctx.Done() // This instance must not join with the old address.
 	}
 }
 

@@ -391,9 +391,9 @@ func (input Input) CheckJoinedNetworks(in *intent.Intent, n intent.Network, sand
 	return nil
 }
 
-// usesPlaintextTunnels reports whether a network uses unencrypted tunnels, in which hosts are identified only by their
+// UsesPlaintextTunnels reports whether a network uses unencrypted tunnels, in which hosts are identified only by their
 // addresses.
-func usesPlaintextTunnels(def cluster.Definition) bool {
+func UsesPlaintextTunnels(def cluster.Definition) bool {
 	return !intent.Encrypted(def) && (intent.UsesVXLAN(def) || def.Fallback == "ipip" || def.Fallback == "gre")
 }
 
@@ -435,10 +435,10 @@ func (input Input) withoutTunnels(here []*Segment) map[cluster.HostID]bool {
 	idle := slices.Collect(maps.Keys(input.ClusterState.Hosts))
 	tunnels := map[uint32]bool{0: false} // by network ID; records that belong to no network have ID 0
 	for _, s := range here {
-		tunnels[s.Cluster] = usesPlaintextTunnels(s.Def)
+		tunnels[s.Cluster] = UsesPlaintextTunnels(s.Def)
 	}
 	for _, n := range input.ClusterState.Networks {
-		if tunnels[n.ID] = tunnels[n.ID] || usesPlaintextTunnels(n.Def); tunnels[n.ID] {
+		if tunnels[n.ID] = tunnels[n.ID] || UsesPlaintextTunnels(n.Def); tunnels[n.ID] {
 			idle = slices.DeleteFunc(idle, n.HeldBy)
 		}
 	}

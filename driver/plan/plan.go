@@ -100,7 +100,7 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 		}
 	}
 
-	if slices.ContainsFunc(networks, func(n intent.Merged) bool { return usesPlaintextTunnels(n.Def) }) || plan.keepsVXLAN() {
+	if slices.ContainsFunc(networks, func(n intent.Merged) bool { return UsesPlaintextTunnels(n.Def) }) || plan.keepsVXLAN() {
 		plan.guardTunnels(input)
 	}
 

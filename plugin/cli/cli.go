@@ -92,6 +92,7 @@ func (p Program) Command() *cobra.Command {
 		statusCommand(c), doctorCommand(c), membersCommand(c), networksCommand(c), endpointsCommand(c), ipamCommand(c), watchCommand(c), traceCommand(c),
 		inviteCommand(c), keyCommand(c), nodeCommand(c), leaveCommand(c), adoptCommand(c), recoverCommand(c), backupCommand(c), restoreCommand(c), resetCommand(c),
 		serveCommand(c), installCommand(c), uninstallCommand(c), completionCommand(), versionCommand(c), licensesCommand(c), metadataCommand(c),
+		inviteResultCommand(c),
 	)
 	configureCommand(root)
 	root.SetHelpCommand(helpCommand())

@@ -21,6 +21,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -50,9 +51,13 @@ func installCommand(c *console) *cobra.Command {
 			if err != nil {
 				return fmt.Errorf("find the Docker CLI plugin directory: %w", err)
 			}
-			i := installation{Program: program}
+			i := installation{Program: program, Problems: sandboxProblems(cmd.Context(), c)}
 			i.addLauncher(launcherDir)
 			if err := i.install(commandDir, append([]string{dir}, dockerPluginDirs...)); err != nil {
+				if !c.json {
+					i.renderProblems(screenOf(cmd.OutOrStdout()))
+				}
+
 				return fmt.Errorf("install: %w", err)
 			}
 			return errors.Join(c.show(cmd, i, i.render), i.checkPath())
@@ -83,6 +88,8 @@ type installation struct {
 	Command string `json:"command"`
 	Docker  string `json:"docker"`
 
+	Problems []problem.Problem `json:"problems,omitempty"` // the steps that this host still needs
+
 	launcher string // if not empty, Command links to this script instead of Program
 }
 
@@ -98,21 +105,34 @@ func (i *installation) addLauncher(dir string) {
 	}
 }
 
-// install creates a link in bin unless the program is already on PATH. It also creates a link in the first of
-// dockerDirs unless one of those directories already contains the program.
+// install creates both links. One of them is still useful if the directory of the other is read-only.
 func (i *installation) install(bin string, dockerDirs []string) error {
+	return errors.Join(i.linkCommand(bin), i.linkDockerPlugin(dockerDirs))
+}
+
+// linkCommand creates a link in bin unless the program is already on PATH.
+func (i *installation) linkCommand(bin string) error {
 	own := filepath.Join(bin, "isthmus")
 	i.Command, _ = exec.LookPath("isthmus")
 
 	target, _ := os.Readlink(own)
 	bypassesLauncher := i.launcher != "" && target == i.Program // as earlier releases install the command
-	if bypassesLauncher || !sameFile(i.Command, i.Program) {
-		i.Command = own
-		if err := link(cmp.Or(i.launcher, i.Program), own); err != nil {
-			return err
-		}
+	if !bypassesLauncher && sameFile(i.Command, i.Program) {
+		return nil
 	}
 
+	i.Command = own
+
+	err := link(cmp.Or(i.launcher, i.Program), own)
+	if errors.Is(err, unix.EROFS) {
+		return fmt.Errorf("%s is on a read-only file system; run the command as docker isthmus instead", bin)
+	}
+
+	return err
+}
+
+// linkDockerPlugin creates a link in the first of dockerDirs unless one of those directories already contains the program.
+func (i *installation) linkDockerPlugin(dockerDirs []string) error {
 	for _, dir := range dockerDirs {
 		if i.Docker = filepath.Join(dir, dockerName); sameFile(i.Docker, i.Program) {
 			return nil
@@ -124,6 +144,14 @@ func (i *installation) install(bin string, dockerDirs []string) error {
 
 func (i *installation) render(w io.Writer) {
 	fmt.Fprintf(w, "Installed for root:\n  isthmus         %s\n  docker isthmus  %s\n", i.Command, i.Docker)
+	i.renderProblems(w)
+}
+
+func (i *installation) renderProblems(w io.Writer) {
+	if len(i.Problems) > 0 {
+		fmt.Fprintln(w, "This host needs another step before you start containers:")
+		renderProblems(w, i.Problems, nil)
+	}
 }
 
 // checkPath returns an error if a shell would not find this program under the name isthmus.
@@ -349,15 +377,11 @@ var joinScript string
 // script returns a shell script that joins the host on which it runs to the cluster. The key appears neither in the
 // shell history nor in the process list.
 func (in invitation) script(key string) string {
-	release := in.Reference
-	for _, machine := range []string{"-arm64", "-armv7"} {
-		release = strings.TrimSuffix(release, machine)
-	}
 	var b strings.Builder
 	for _, v := range [][2]string{
 		{"plugin", in.Plugin}, {"file", in.KeyFile}, {"key", key}, {"machine", machine()},
 		{"cluster", string(in.Cluster)}, {"inviter", in.Inviter.String()},
-		{"reference", in.Reference}, {"amd64", release}, {"arm64", release + "-arm64"}, {"armv7", release + "-armv7"},
+		{"reference", in.Reference}, {"amd64", in.variant("")}, {"arm64", in.variant("-arm64")}, {"armv7", in.variant("-armv7")},
 	} {
 		fmt.Fprintf(&b, "%s=%s\n", v[0], quote(v[1]))
 	}
@@ -366,6 +390,19 @@ func (in invitation) script(key string) string {
 		b.WriteString(" " + quote(s))
 	}
 	return "{\n" + b.String() + "\n" + joinScript + "}\n"
+}
+
+// variant returns the reference of the same release with the tag suffix of another architecture. It returns "" if the
+// reference has a digest, which identifies the plugin of only one architecture.
+func (in invitation) variant(suffix string) string {
+	if strings.Contains(in.Reference, "@") {
+		return ""
+	}
+
+	release := strings.TrimSuffix(in.Reference, "-arm64")
+	release = strings.TrimSuffix(release, "-armv7")
+
+	return release + suffix
 }
 
 // quote returns s as a single shell word, quoted if necessary.

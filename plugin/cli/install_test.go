@@ -86,6 +86,15 @@ func TestJoinScript(t *testing.T) {
 		{name: "different architecture", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0-armv7", Settings: []string{"JOIN=a"}},
 			commands: map[string]string{"uname": "#!/bin/sh\necho aarch64\n"},
 			calls:    "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0-arm64 JOIN=a\nlinked install"},
+		{name: "different architecture and a digest", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus@sha256:0123"},
+			commands: map[string]string{"uname": "#!/bin/sh\necho armv8l\n"}, says: "docker plugin install --disable --alias isthmus REFERENCE"},
+		{name: "a digest", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus@sha256:0123"},
+			calls: "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus@sha256:0123\nlinked install"},
+		{name: "the command cannot be installed", in: invitation{Plugin: "isthmus", Reference: "registry/isthmus:1.0"},
+			commands: map[string]string{"linked": note(joins + "exit 1\n")},
+			calls:    "docker plugin install --grant-all-permissions --alias isthmus registry/isthmus:1.0"},
+		{name: "closed ports", in: plain, files: packaged, calls: restarts, says: "closed",
+			commands: map[string]string{"isthmus": note(joins + "[ \"$1\" = help ] && exit\necho closed >&2; exit 1\n")}},
 		{name: "already a member", in: managed,
 			commands: map[string]string{"linked": "#!/bin/sh\n[ \"$1\" != status ] || printf '{\\n  \"name\": \"host3\",\\n  \"cluster\": \"c1\",\\n'\nexit 1\n"}, member: true},
 		{name: "already joined before the first network", in: invitation{Inviter: netip.MustParseAddrPort("10.0.0.1:7950")},
@@ -163,7 +172,7 @@ func TestJoinScript(t *testing.T) {
 			if got := strings.TrimSpace(string(calls)); got != c.calls {
 				t.Errorf("the script called\n%s\nwant\n%s", got, c.calls)
 			}
-			if got := strings.HasSuffix(out.String(), " is already a member\n"); got != c.member {
+			if got := strings.Contains(out.String(), " is already a member\n"); got != c.member {
 				t.Errorf("unexpected output %q", out.String())
 			}
 			if c.says != "" || c.member {

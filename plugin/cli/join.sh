@@ -71,8 +71,15 @@ join_by_plugin() {
 	aarch64) reference=$arm64 ;;
 	armv7l | armv8l) reference=$armv7 ;;
 	esac
+	[ -n "$reference" ] || fail "the inviting host has installed the plugin by a digest for $machine, but this host is $(uname -m)." \
+		"Run docker plugin install --disable --alias $plugin REFERENCE on this host, with the tag or digest for its architecture, and try again"
 	docker plugin install --grant-all-permissions --alias "$plugin" "$reference" "$@" || explain_failed_start
-	/run/docker/isthmus install
+	install_command
+}
+
+# install_command puts the command of the managed plugin on the PATH. The host works without that step.
+install_command() {
+	/run/docker/isthmus install >/dev/null || echo "On $(uname -n), the command is available as /run/docker/isthmus."
 }
 
 # has_key reports whether the key file already contains the key of the cluster.
@@ -93,7 +100,7 @@ resume_plugin() {
 		docker plugin set "$installed" "$@"
 		docker plugin enable "$installed" || explain_failed_start
 	fi
-	/run/docker/isthmus install
+	install_command
 }
 
 join_by_service() {
@@ -122,10 +129,22 @@ await_membership() {
 	tries=60
 	until is_member "$command"; do
 		tries=$((tries - 1))
-		[ "$tries" -gt 0 ] || fail "isthmus is running on $(uname -n), but has not joined after a minute and keeps trying." \
-			'Run isthmus doctor there to see why'
+		if [ "$tries" = 0 ]; then
+			"$command" status >&2 || true
+			fail "isthmus is running on $(uname -n), but has not joined after a minute and keeps trying." \
+				'If the status above shows no cause, run isthmus doctor there'
+		fi
 		sleep 1
 	done
+}
+
+# report_result tests the connection to the inviting host. Its exit status becomes the status of the invitation.
+report_result() {
+	if "$command" help invite-result >/dev/null 2>&1; then
+		"$command" invite-result "$inviter"
+	else
+		echo "The ports were not tested, because $(uname -n) runs an earlier release. Run isthmus status there once it has a network."
+	fi
 }
 
 # join reuses the existing installation, if any. Two installations would compete for the same ports and interfaces.
@@ -134,7 +153,7 @@ join() {
 	socket=/run/docker/plugins/isthmus.sock
 	for command in /run/docker/isthmus isthmus; do
 		if is_member "$command"; then
-			[ "$command" = isthmus ] || "$command" install >/dev/null || true # An earlier run may have ended before this step.
+			[ "$command" = isthmus ] || install_command # An earlier run may have ended before this step.
 			echo "$(uname -n) is already a member"
 			return
 		fi
@@ -154,7 +173,9 @@ join() {
 		fail 'install the isthmus package on this host first'
 	fi
 	await_membership
+	echo "$(uname -n) has joined the cluster"
 }
 
 set -e
 join "$@" </dev/null
+report_result </dev/null
