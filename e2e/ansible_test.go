@@ -24,7 +24,75 @@ type ansibleSite struct {
 func TestAnsible(t *testing.T) {
 	t.Parallel()
 
-	config := lab.Config{Hosts: 3, Systemd: true, Packages: []string{"ansible-core", "openssh-server", "python3-apt", "sudo", "xz-utils"}}
+	s := newAnsibleSite(t, 3)
+	runParts(t, []part{
+		{"check", s.checkOnNewHosts},
+		{"install", s.firstRun},
+		{"only-a-new-host", s.onlyNewHost},
+		{"add-after-rotation", s.addAfterRotation},
+		{"second-run", s.secondRun},
+		{"unhealthy", s.stopsAtFailedHost},
+		{"upgrade", s.upgrade},
+		{"downgrade", s.downgrade},
+	})
+}
+
+const twoClusters = `[prod]
+host[1:3]
+[prod:vars]
+isthmus_key_file=/root/isthmus.key
+isthmus_join=host1
+[staging]
+host4
+[staging:vars]
+isthmus_key_file=/root/staging.key
+isthmus_join=host4
+`
+
+// TestAnsibleLimit runs the playbook on a part of an inventory.
+func TestAnsibleLimit(t *testing.T) {
+	t.Parallel()
+
+	const inventory = "host4,host1,host2,host3"
+
+	s := newAnsibleSite(t, 4)
+	s.release(t, "v1.2.0")
+
+	control, staging := s.Host(1), s.Host(4)
+	stagingKey := sh(t, control, "head -c 32 /dev/urandom | base64 | tee /root/staging.key")
+	wantStagingKey := func(t *testing.T) {
+		if sh(t, staging, "isthmus invite --key") != stagingKey {
+			t.Error("the host has the key of another cluster")
+		}
+	}
+
+	runParts(t, []part{
+		{"three-of-four", func(t *testing.T) {
+			lab.Must(t)(s.playOn(t, inventory, "--limit host1,host2,host3"))
+			gone(t, staging, "/etc/isthmus")
+
+			sh(t, control, "docker network create -d isthmus --ipam-driver isthmus app")
+			s.awaitMembers(t, 3, s.Hosts()[:3]...)
+		}},
+		{"extra-variables", func(t *testing.T) {
+			lab.Must(t)(s.playOn(t, inventory, "--limit host4 -e isthmus_key_file=/root/staging.key -e isthmus_join=host4"))
+			wantStagingKey(t)
+
+			sh(t, staging, "dpkg --purge isthmus; rm -rf /etc/isthmus /var/lib/isthmus")
+		}},
+		{"group-variables", func(t *testing.T) {
+			lab.Must(t)("", control.WriteFile("/root/inventory", twoClusters, 0o644))
+			s.command = strings.Replace(s.command, "-e isthmus_key_file=~/isthmus.key", "", 1)
+
+			lab.Must(t)(s.playOn(t, "/root/inventory", "--limit staging"))
+			wantStagingKey(t)
+		}},
+		{"both-clusters", func(t *testing.T) { lab.Must(t)(s.playOn(t, "/root/inventory", "--tags health")) }},
+	})
+}
+
+func newAnsibleSite(t *testing.T, hosts int) *ansibleSite {
+	config := lab.Config{Hosts: hosts, Systemd: true, Packages: []string{"ansible-core", "openssh-server", "python3-apt", "sudo", "xz-utils"}}
 	s := &ansibleSite{site: &site{Lab: lab.New(t, config)}}
 	control := s.Host(1)
 
@@ -37,16 +105,7 @@ func TestAnsible(t *testing.T) {
 		func(step *manualStep) { s.command = strings.TrimSpace(step.script()) },
 	)
 
-	runParts(t, []part{
-		{"check", s.checkOnNewHosts},
-		{"install", s.firstRun},
-		{"only-a-new-host", s.onlyNewHost},
-		{"add-after-rotation", s.addAfterRotation},
-		{"second-run", s.secondRun},
-		{"unhealthy", s.stopsAtFailedHost},
-		{"upgrade", s.upgrade},
-		{"downgrade", s.downgrade},
-	})
+	return s
 }
 
 // release replaces the package that the playbook installs.

@@ -1,10 +1,12 @@
 # Installs the Debian package on all hosts of an inventory, or changes its version. See docs/install.md.
 #
 #   isthmus_package      path of the package on the control node
-#   isthmus_key_file     path of the cluster key on the control node; used only if no host of the inventory provides the key
+#   isthmus_key_file     path of the cluster key on the control node; optional if the inventory contains a member
 #   isthmus_new_cluster  optional; true confirms that an inventory of only new hosts forms a new cluster
 #   isthmus_join         optional; hosts that a new host contacts, by default three names of the inventory
 #   isthmus_retries      optional; number of health checks, 2 s apart, before the run fails
+#
+# Hosts with different values of isthmus_key_file or isthmus_join count as different clusters.
 
 - name: Install isthmus on new hosts, in parallel
   hosts: all
@@ -13,31 +15,36 @@
   any_errors_fatal: true
   vars:
     new_hosts: "{{ ansible_play_hosts_all | map('extract', hostvars) | rejectattr('program.stat.exists') | map(attribute='inventory_hostname') | list }}"
-    members: "{{ groups['all'] | reject('in', new_hosts) | list }}" # Hosts that --limit excludes count as members.
-    unconfirmed_cluster: "{{ members == [] and isthmus_join is not defined and not isthmus_new_cluster | default(false) | bool }}"
+    # The remaining variables describe the cluster of one new host. A key file must exist if isthmus_join selects the cluster.
+    given_key: >-
+      {{ lookup('file', isthmus_key_file, errors='strict' if isthmus_join is defined else 'ignore') | default('', true)
+         if isthmus_key_file is defined else '' }}
+    answers: "{{ member_keys.results | default([]) | selectattr('item', 'in', peers) | selectattr('rc', 'defined') | list }}"
+    running: "{{ answers | selectattr('rc', 'eq', 0) | list }}"
+    members: "{{ running | selectattr('stdout', 'contains', given_key) | list + running | selectattr('stderr', 'contains', given_key) | list }}"
   tasks:
     - name: Look for an installed package
       ansible.builtin.stat:
         path: /usr/bin/isthmus
       register: program
 
-    - name: Refuse a single host that would join no cluster
-      ansible.builtin.fail:
-        msg: >-
-          {{ inventory_hostname }} would form a new cluster, because the inventory contains no other host.
-          To join an existing cluster, add its hosts to the inventory. To create a new cluster, add -e isthmus_new_cluster=true.
-      when: unconfirmed_cluster | bool and new_hosts | length == 1
+    - name: Find the hosts of the same cluster in the inventory
+      vars:
+        key_files: "{{ groups['all'] | map('extract', hostvars) | map(attribute='isthmus_key_file', default='') | list }}"
+        joins: "{{ groups['all'] | map('extract', hostvars) | map(attribute='isthmus_join', default='') | list }}"
+        alike: >-
+          {{ groups['all'] | zip(key_files, joins) | selectattr('1', 'eq', isthmus_key_file | default(''))
+             | selectattr('2', 'eq', isthmus_join | default('')) | map('first') | list }}
+      ansible.builtin.set_fact:
+        peers: "{{ groups['all'] | select('in', alike + (isthmus_join | default('')).split(',')) | list }}"
+      tags: always
 
-    - name: Confirm that these hosts form a NEW cluster, because none of them has isthmus
-      ansible.builtin.pause:
-        prompt: Press Enter to create a new cluster. To join an existing cluster, press Ctrl+C and A, and add its hosts to the inventory
-      when: unconfirmed_cluster | bool and not ansible_check_mode
-
-    # The key file on the control node is outdated after isthmus key rotate.
-    - name: Read the current key from the members
-      ansible.builtin.command: isthmus invite --key
+    # The key file on the control node is outdated after isthmus key rotate. A member's own key file keeps the old key, and
+    # thereby shows that the current key belongs to the same cluster.
+    - name: Read the keys of the other hosts, including those that --limit excludes
+      ansible.builtin.shell: cat /etc/isthmus/key /etc/isthmus.key >&2; isthmus invite --key
       delegate_to: "{{ item }}"
-      loop: "{{ members[:3] if new_hosts else [] }}"
+      loop: "{{ new_hosts | map('extract', hostvars, 'peers') | flatten | unique | reject('in', new_hosts) | list }}"
       register: member_keys
       run_once: true
       no_log: true
@@ -45,6 +52,28 @@
       changed_when: false
       failed_when: false
       ignore_unreachable: true
+
+    - name: Choose the hosts that a new host contacts
+      vars:
+        without_isthmus: "{{ answers | selectattr('rc', 'eq', 127) | map(attribute='item') | list }}"
+        candidates: "{{ ((members + answers) | map(attribute='item') | list + peers) | unique | reject('in', without_isthmus) | list }}"
+        is_confirmed: "{{ isthmus_join is defined or isthmus_new_cluster | default(false) | bool }}"
+      ansible.builtin.set_fact:
+        contacts: "{{ candidates[:3] }}"
+        unconfirmed_cluster: "{{ candidates[:3] is subset(new_hosts) and not is_confirmed | bool }}"
+      when: not program.stat.exists
+
+    - name: Refuse a single host that would join no cluster
+      ansible.builtin.fail:
+        msg: >-
+          {{ inventory_hostname }} would form a new cluster, because the inventory contains no member of its cluster.
+          To join an existing cluster, add its hosts to the inventory. To create a new cluster, add -e isthmus_new_cluster=true.
+      when: not program.stat.exists and unconfirmed_cluster | bool and contacts | length == 1
+
+    - name: Confirm that these hosts form a NEW cluster, because none of them has isthmus
+      ansible.builtin.pause:
+        prompt: Press Enter to create a new cluster. To join an existing cluster, press Ctrl+C and A, and add its hosts to the inventory
+      when: new_hosts | map('extract', hostvars, 'unconfirmed_cluster') | map('bool') is any and not ansible_check_mode
 
     - name: Copy the package
       ansible.builtin.copy:
@@ -63,11 +92,9 @@
             mode: "0755"
 
         - name: Write the cluster key
-          vars:
-            current: "{{ member_keys.results | default([]) | selectattr('rc', 'defined') | selectattr('rc', 'eq', 0) | list }}"
           ansible.builtin.copy:
-            content: "{{ current[0].stdout ~ '\n' if current else omit }}"
-            src: "{{ omit if current else isthmus_key_file }}"
+            content: "{{ members[0].stdout ~ '\n' if members else omit }}"
+            src: "{{ omit if members else isthmus_key_file }}"
             dest: /etc/isthmus/key
             mode: "0600"
             force: false # Another key would separate a member from its cluster.
@@ -76,7 +103,7 @@
         - name: Write the initial settings
           ansible.builtin.copy:
             content: |
-              JOIN={{ isthmus_join | default((members + new_hosts)[:3] | join(',')) }}
+              JOIN={{ isthmus_join | default(contacts | join(',')) }}
             dest: /etc/isthmus/isthmus.conf
             mode: "0644"
             force: false
@@ -96,7 +123,7 @@
       until: # A cluster exists once the first network has been created.
         - status.rc == 0
         - report.cluster is defined or report.ledger.waiting | default([]) | selectattr('error', 'defined') | list == []
-        - report.cluster is not defined or report.ledger.reachable and alive | length >= ansible_play_hosts_all | length
+        - report.cluster is not defined or report.ledger.reachable and alive | length >= ansible_play_hosts_all | intersect(peers) | length
       retries: "{{ isthmus_retries | default(60) }}"
       delay: 2
       changed_when: false
