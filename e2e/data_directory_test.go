@@ -74,12 +74,21 @@ func TestDataDirectory(t *testing.T) {
 	sh(t, d.h, "cp /run/docker/isthmus /root/isthmus") // as a program outside the data directory
 
 	runParts(t, []part{
+		{"in-container", d.inContainer},
 		{"noexec-while-running", d.noexecWhileRunning},
 		{"noexec-at-boot", d.noexecAtBoot},
 		{"remedy-at-boot", d.remedyAtBoot},
 		{"moved", d.moved},
 		{"uninstall", d.uninstall},
 	})
+}
+
+// inContainer runs the command where the data directory is not visible, as a monitoring agent does.
+func (d *dataDirectoryLab) inContainer(t *testing.T) {
+	const run = "docker run --rm -v /usr/local/bin/isthmus:/usr/local/bin/isthmus:ro "
+
+	runScript(t, d.h, run+"-v /run/docker/plugins:/run/docker/plugins "+lab.Image+" /usr/local/bin/isthmus members", "", true, "host1")
+	runScript(t, d.h, run+"--user 1000 "+lab.Image+" /usr/local/bin/isthmus version", "", true)
 }
 
 // noexecUnit mounts the data directory noexec at each boot. The lab mounts that directory itself, so /etc/fstab cannot.

@@ -42,6 +42,8 @@ type Program struct {
 
 // Main runs the command in os.Args, and exits with a non-zero status if the command fails.
 func (p Program) Main() {
+	launch()
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	name, args := calledAs(os.Args)

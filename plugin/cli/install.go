@@ -90,7 +90,7 @@ type installation struct {
 
 	Problems []problem.Problem `json:"problems,omitempty"` // the steps that this host still needs
 
-	launcher string // if not empty, Command links to this script instead of Program
+	launcher string // if not empty, Command links to this file instead of Program
 }
 
 // addLauncher writes a launcher below dir if the program belongs to a managed plugin. If dir is read-only or noexec, the

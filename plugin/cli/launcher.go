@@ -1,10 +1,16 @@
 package cli
 
 import (
-	_ "embed"
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
 	"fmt"
+	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -12,45 +18,133 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// launcherDir contains the launcher, a script through which the isthmus command runs the program of a managed plugin. A
-// direct link would stop working without an explanation when Docker's data directory moves or is mounted noexec.
+// launcherDir contains the launcher, through which the isthmus command runs the program of a managed plugin. A direct link
+// would stop working without an explanation when Docker's data directory moves or is mounted noexec.
+//
+// The launcher is a copy of the program, followed by a zero byte and the path of the original. Outside launcherDir, it
+// is the ordinary command, so that users can mount it into any container.
 const launcherDir = "/usr/local/lib/isthmus"
 
-//go:embed launcher.sh
-var launcherScript string
+// The exit statuses of a launcher that cannot run the program are those of a shell.
+const (
+	exitNotExecutable = 126
+	exitNotFound      = 127
+)
 
 // writeLauncher writes the launcher for the program of a managed plugin below dir, and returns its path. The path matches
 // managedProgram, so that the install and uninstall commands of all releases recognize a link to the launcher as their own.
 func writeLauncher(dir, program string) (string, error) {
+	content, err := os.ReadFile(program)
+	if err != nil {
+		return "", err
+	}
+
 	if err := removeLaunchers(dir); err != nil {
 		return "", err
 	}
 
-	plugin := strings.TrimSuffix(program, "/rootfs/isthmus")
-	plugins, id := filepath.Split(plugin)
-	script := fmt.Sprintf("#!/bin/sh\nplugins=%s\nid=%s\nnoexec=%s\n\n%s", quote(filepath.Clean(plugins)), id, quote(noexecMessage()), launcherScript)
-
-	launcher := filepath.Join(dir, "plugins", id, "rootfs", "isthmus")
-	if err := os.MkdirAll(filepath.Dir(launcher), 0o755); err != nil {
-		return "", err
-	}
-	if err := os.WriteFile(launcher, []byte(script), 0o700); err != nil {
-		return "", err
+	launcher := filepath.Join(dir, managedProgram.FindString(program))
+	if err := writeExecutable(launcher, append(content, "\x00"+program...)); err != nil {
+		return "", errors.Join(err, removeLaunchers(dir)) // The disk may be full.
 	}
 
-	return launcher, unix.Access(launcher, unix.X_OK)
+	return launcher, nil
 }
 
-// noexecMessage returns what the launcher prints if the program cannot run. The launcher fills in the directory.
-func noexecMessage() string {
-	const dir = "/PLUGINS"
+// writeExecutable creates a program for all users. The file becomes executable only when it is complete.
+func writeExecutable(path string, content []byte) error {
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	if err := os.WriteFile(path, content, 0o600); err != nil {
+		return err
+	}
+	if err := os.Chmod(path, 0o755); err != nil {
+		return err
+	}
 
+	return unix.Access(path, unix.X_OK)
+}
+
+// launch replaces this process with the program of the plugin if this program is the launcher. Only root can access the
+// plugin's program, so other users run the copy.
+func launch() {
+	self, _ := os.Executable()
+	isSelf := func(launcher string) bool { return sameFile(launcher, self) }
+	if os.Geteuid() != 0 || !slices.ContainsFunc(launchers(launcherDir), isSelf) {
+		return
+	}
+
+	program, status, err := findProgram("/", self)
+	if err == nil {
+		status = exitNotExecutable
+		err = fmt.Errorf("run %s: %w", program, unix.Exec(program, os.Args, os.Environ()))
+	}
+
+	fmt.Fprintf(escaper{to: os.Stderr}, "isthmus: %v\n", err)
+	os.Exit(status)
+}
+
+// findProgram returns the program that a launcher runs on the host below root, or else an exit status and an error.
+func findProgram(root, launcher string) (program string, status int, err error) {
+	original, err := originalOf(launcher)
+	if err != nil {
+		return "", exitNotExecutable, fmt.Errorf("read %s: %w; run /run/docker/isthmus install", launcher, err)
+	}
+
+	for _, program := range []string{
+		filepath.Join(root, "run/docker/isthmus"),
+		filepath.Join(dataRoot(root), managedProgram.FindString(original)), // The data directory may have moved.
+		original,
+		filepath.Join(root, "usr/bin/isthmus"), // The package may have replaced the plugin.
+	} {
+		switch err := unix.Access(program, unix.X_OK); {
+		case err == nil && !sameFile(program, launcher):
+			return program, 0, nil
+		case errors.Is(err, fs.ErrPermission):
+			return "", exitNotExecutable, noexecError(pluginsDirOf(canonical(program)))
+		}
+	}
+
+	return "", exitNotFound, fmt.Errorf("the managed plugin is no longer in %s. If Docker's data directory has moved, start Docker. "+
+		"If the plugin was removed, install it again", pluginsDirOf(original))
+}
+
+// originalOf returns the path at the end of a launcher.
+func originalOf(launcher string) (string, error) {
+	f, err := os.Open(launcher)
+	if err != nil {
+		return "", err
+	}
+	defer f.Close()
+
+	_, _ = f.Seek(-unix.PathMax, io.SeekEnd) // A shorter file is read from its start.
+	tail, err := io.ReadAll(f)
+
+	return string(tail[bytes.LastIndexByte(tail, 0)+1:]), err
+}
+
+// dataRoot returns Docker's data directory according to daemon.json.
+func dataRoot(root string) string {
+	var settings struct {
+		DataRoot string `json:"data-root"`
+	}
+
+	text, _ := os.ReadFile(filepath.Join(root, "etc/docker/daemon.json"))
+	_ = json.Unmarshal(text, &settings) // The file is optional.
+
+	return cmp.Or(settings.DataRoot, filepath.Join(root, "var/lib/docker"))
+}
+
+func pluginsDirOf(program string) string { return managedProgram.ReplaceAllString(program, "/plugins") }
+
+func noexecError(dir string) error {
 	p := problem.New(problem.PluginNoexec, problem.Facts{
 		Subject: dir,
 		Words:   problem.Words{"mend": problem.AllowExecCommand(dir), "then": problem.Shell("")},
 	})
 
-	return p.String() + " Then run isthmus doctor." + codeText(p.Code)
+	return errors.New(p.String() + " Then run isthmus doctor." + codeText(p.Code))
 }
 
 // launchers returns the launchers below dir.

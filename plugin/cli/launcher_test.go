@@ -1,8 +1,8 @@
 package cli
 
 import (
+	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -22,21 +22,17 @@ func newLauncherHost(t *testing.T) launcherHost {
 	h := launcherHost{root: canonical(t.TempDir())}
 	h.plugins = h.root + "/data/plugins"
 	h.program = file(t, filepath.Join(h.plugins, pluginID, "rootfs/isthmus"))
-	writeScript(t, h.program, "#!/bin/sh\necho \"plugin $*\"\n")
+	writeHostFile(t, h.program, strings.Repeat("ELF\x00", 2000))
 
 	var err error
 	if h.launcher, err = writeLauncher(h.root+"/lib/isthmus", h.program); err != nil {
 		t.Fatal(err)
 	}
 
-	script, _ := os.ReadFile(h.launcher)
-	inRoot := strings.NewReplacer("/run/docker/", h.root+"/run/", "/etc/docker/", h.root+"/", "/usr/bin/", h.root+"/usr/", "/var/lib/", h.root+"/")
-	writeScript(t, h.launcher, inRoot.Replace(string(script)))
-
 	return h
 }
 
-func writeScript(t *testing.T, path, text string) {
+func writeHostFile(t *testing.T, path, text string) {
 	if err := os.WriteFile(file(t, path), []byte(text), 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -54,28 +50,31 @@ func TestLauncher(t *testing.T) {
 		status int
 		prints string
 	}{
-		"unchanged": {func(*testing.T, launcherHost) {}, 0, "plugin status --json"},
+		"unchanged": {func(*testing.T, launcherHost) {}, 0, "/data/plugins/"},
 		"moved and started": {func(t *testing.T, h launcherHost) {
 			move(t, h)
-			symlink(t, filepath.Join(h.root, "moved/plugins", pluginID, "rootfs/isthmus"), h.root+"/run/isthmus")
-		}, 0, "plugin status --json"},
+			symlink(t, filepath.Join(h.root, "moved/plugins", pluginID, "rootfs/isthmus"), h.root+"/run/docker/isthmus")
+		}, 0, "/run/docker/isthmus"},
 		"moved and configured": {func(t *testing.T, h launcherHost) {
 			move(t, h)
-			writeScript(t, h.root+"/daemon.json", `{"data-root" : "`+h.root+`/moved", "debug": true}`)
-		}, 0, "plugin status --json"},
+			writeHostFile(t, h.root+"/etc/docker/daemon.json", `{"data-root" : "`+h.root+`/moved", "debug": true}`)
+		}, 0, "/moved/plugins/"},
 		"replaced by the package": {func(t *testing.T, h launcherHost) {
 			move(t, h)
-			writeScript(t, h.root+"/usr/isthmus", "#!/bin/sh\necho \"package $*\"\n")
-		}, 0, "package status --json"},
+			file(t, h.root+"/usr/bin/isthmus")
+		}, 0, "/usr/bin/isthmus"},
+		"linked from /usr/bin": {func(t *testing.T, h launcherHost) {
+			move(t, h)
+			symlink(t, h.launcher, h.root+"/usr/bin/isthmus")
+		}, 127, "the managed plugin is no longer in"},
 		"removed": {move, 127, "the managed plugin is no longer in"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := newLauncherHost(t)
 			tt.change(t, h)
 
-			cmd := exec.Command(h.launcher, "status", "--json")
-			out, _ := cmd.CombinedOutput()
-			if status := cmd.ProcessState.ExitCode(); status != tt.status || !strings.Contains(string(out), tt.prints) {
+			program, status, err := findProgram(h.root, h.launcher)
+			if out := fmt.Sprint(program, err); status != tt.status || !strings.Contains(out, tt.prints) {
 				t.Errorf("exit status %d and %q, want %d and %q", status, out, tt.status, tt.prints)
 			}
 		})
@@ -89,9 +88,10 @@ func TestLauncherRemedy(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	out, _ := exec.Command(h.launcher, "doctor").CombinedOutput()
+	_, _, err := findProgram(h.root, h.launcher)
+	out := fmt.Sprint(err)
 	for _, want := range []string{string(problem.PluginNoexec), string(problem.AllowExecCommand(h.plugins))} {
-		if !strings.Contains(string(out), want) {
+		if !strings.Contains(out, want) {
 			t.Errorf("the output lacks %s:\n%s", want, out)
 		}
 	}
