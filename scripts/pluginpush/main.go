@@ -10,6 +10,7 @@ import (
 	"bytes"
 	"compress/gzip"
 	"context"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -27,6 +28,7 @@ import (
 	"oras.land/oras-go/v2/registry/remote/auth"
 	"oras.land/oras-go/v2/registry/remote/credentials"
 	"oras.land/oras-go/v2/registry/remote/errcode"
+	"oras.land/oras-go/v2/registry/remote/retry"
 )
 
 func main() {
@@ -81,7 +83,16 @@ func repository(ref string) (*remote.Repository, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the credentials of docker login: %w", err)
 	}
+
+	transport := http.DefaultTransport.(*http.Transport).Clone()
+	if !repo.PlainHTTP {
+		if transport.TLSClientConfig, err = tlsConfig(repo.Reference.Registry); err != nil {
+			return nil, fmt.Errorf("read Docker's certificates: %w", err)
+		}
+	}
+
 	client := *auth.DefaultClient
+	client.Client = &http.Client{Transport: retry.NewTransport(transport)}
 	client.Cache = auth.NewCache()
 	client.Credential = credentials.Credential(logins)
 	repo.Client = &client
@@ -96,6 +107,8 @@ func explain(err error, registry string) error {
 		return fmt.Errorf("%s requires authentication; log in with: docker login %s (%w)", registry, registry, err)
 	case answer != nil && answer.StatusCode == http.StatusForbidden:
 		return fmt.Errorf("%s denied the push; log in as a user with write access, or choose another name (%w)", registry, err)
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		return fmt.Errorf("%s has a certificate from an unknown CA; save the CA's certificate as %s/%s/ca.crt (%w)", registry, certsDir, registry, err)
 	case errors.Is(err, http.ErrSchemeMismatch):
 		return fmt.Errorf("%s does not support TLS; to push without TLS, begin REF with http:// (%w)", registry, err)
 	}

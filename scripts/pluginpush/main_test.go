@@ -191,7 +191,11 @@ func (r *registry) ServeHTTP(w http.ResponseWriter, q *http.Request) {
 	}
 	switch scope := q.Header.Get("Authorization"); {
 	case scope == "":
-		w.Header().Set("WWW-Authenticate", fmt.Sprintf(`Bearer realm="http://%s/token",service="x",scope="repository:%s:pull,push"`, r.host, name))
+		scheme := "http"
+		if q.TLS != nil {
+			scheme = "https"
+		}
+		w.Header().Set("WWW-Authenticate", fmt.Sprintf(`Bearer realm="%s://%s/token",service="x",scope="repository:%s:pull,push"`, scheme, r.host, name))
 		w.WriteHeader(http.StatusUnauthorized)
 	case strings.HasPrefix(name, "closed/"), !strings.Contains(scope, "repository(plugin):"+name+":pull,push"):
 		w.WriteHeader(http.StatusForbidden)
