@@ -136,6 +136,34 @@ func TestPasswordFileMissing(t *testing.T) {
 	}
 }
 
+// TestPasswordFileEmpty checks that a file without a password is reported, unlike the default mount /dev/null.
+func TestPasswordFileEmpty(t *testing.T) {
+	h, file := newHosts(t, 1, "")[0], filepath.Join(t.TempDir(), "bgp")
+	peers := fmt.Sprintf("127.0.1.9 as=65000 port=%d", freePort(t))
+
+	for _, c := range []struct {
+		file, text, peers string
+		isReported        bool
+	}{
+		{file, "", peers, true},
+		{file, " \n", peers, true},
+		{file, "correct-horse\n", peers, false},
+		{file, "", "", false},
+		{os.DevNull, "", peers, false},
+	} {
+		if err := os.WriteFile(file, []byte(c.text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+
+		h.restartWith(config.Settings{BGPPasswordFile: c.file, BGPAS: "65001", BGPPeers: c.peers})
+		h.awaitUp()
+
+		if _, found := problem.Find(h.status().Problems, problem.PasswordEmpty); found != c.isReported {
+			t.Errorf("%+v: reported: %t", c, found)
+		}
+	}
+}
+
 func (h *host) key() string {
 	h.t.Helper()
 	var k report.Key

@@ -141,6 +141,7 @@ var sections = []section{
 		{SettingsRefused, Facts{Seen: `read LOG_LEVEL: "loud" is not one of trace, debug, info, warn, error`, Words: Words{
 			"where": "in /etc/isthmus/isthmus.conf", "start": Shell("systemctl restart isthmus"),
 		}}},
+		{PasswordEmpty, Facts{Subject: "/etc/isthmus.bgp"}},
 		{ScopeGlobal, Facts{}},
 		{KeyGone, Facts{Subject: keyFile, Words: Words{"then": enable}}},
 		{PasswordGone, Facts{Subject: "/etc/isthmus.bgp", Words: Words{"then": enable}}},

@@ -268,6 +268,12 @@ var (
 		Run:    "chmod 0600 {subject}", On: Here,
 		More: "If someone may have read the key, [replace it](encryption.md#rotating-keys) on all hosts.",
 	})
+	PasswordEmpty = declare(Kind{
+		Code: "bgp-password-empty", Level: Warning,
+		Cause:  "BGP sessions are not authenticated: the password file {subject} contains no password.",
+		Remedy: "Write the password of the routers into the file, and restart isthmus. If the routers need no password, remove the file from the settings.",
+		More:   "Routers that require a password do not accept the sessions. See [secret files](settings.md#secret-files).",
+	})
 	ScopeGlobal = declare(Kind{
 		Code: "scope-global", Level: Warning,
 		Cause:  "The setting SCOPE=global has no effect, and does not make networks available to Swarm services.",

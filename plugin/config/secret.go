@@ -123,6 +123,13 @@ func (f SecretFile) checkOutside(c *Config, mount string, needed bool) error {
 	return nil
 }
 
+// LacksBGPPassword reports whether BGP runs with a password file that contains no password. /dev/null is not such a file.
+func (c Config) LacksBGPPassword() bool {
+	passwords := strings.TrimSpace(DecodeText(c.Passwords))
+
+	return c.PasswordFile.Name != "" && len(c.BGP.Peers) > 0 && passwords == ""
+}
+
 func managed() bool { return disk.Exists(filepath.Join(hostRoot, "proc/1")) }
 
 // hostRoot is the directory under which a managed plugin sees the host's /etc. It does not exist in other

@@ -30,6 +30,10 @@ func (l Loaded) Problems() []problem.Problem {
 		out = append(out, problem.New(problem.KeyKept, problem.Facts{}))
 	}
 
+	if l.cfg.LacksBGPPassword() {
+		out = append(out, problem.New(problem.PasswordEmpty, problem.Facts{Subject: l.cfg.PasswordFile.Name}))
+	}
+
 	out = append(out, changedKeyProblems(key, l.cfg.State, l.Key)...)
 	return slices.Concat(out, fileProblems(key, l.cfg.State, config.KeyCopy), fileProblems(l.cfg.PasswordFile, l.cfg.State, config.PasswordCopy))
 }
