@@ -213,6 +213,36 @@ func TestManualUpgrade(t *testing.T) {
 	})
 }
 
+// TestOtherArchitecture checks that the manual contains Docker's error for a plugin that the CPU cannot run, and its remedy.
+func TestOtherArchitecture(t *testing.T) {
+	t.Parallel()
+
+	const message = "isthmus.sock: connect: no such file or directory"
+
+	foreign := t.TempDir()
+	lab.Must(t)("", os.CopyFS(foreign, os.DirFS(pluginDir(t))))
+
+	// An ELF header without a machine fails like a foreign one, even if this machine has emulators.
+	header := "\x7fELF\x02\x01\x01" + strings.Repeat("\x00", 57)
+	lab.Must(t)("", os.WriteFile(filepath.Join(foreign, "rootfs", "isthmus"), []byte(header), 0o755))
+
+	s := withoutPlugin(t, 1)
+	h := s.Host(1)
+	ref := lab.Must(t)(s.PushPluginAs(t.Context(), foreign, "foreign"))
+
+	runScript(t, h, "docker plugin install --grant-all-permissions --alias isthmus "+ref, "", false, message)
+	if !strings.Contains(h.Logs(), "exec format error") {
+		t.Error("Docker's log does not name the cause")
+	}
+
+	if page, err := os.ReadFile("../docs/troubleshooting.md"); !strings.Contains(string(page), message) {
+		t.Errorf("the manual lacks Docker's error: %v", err)
+	}
+
+	docker(t, h, "plugin", "rm", "isthmus")
+	installAs(t, s, h, "isthmus")
+}
+
 // block returns the code block of a manual page that contains the given command.
 func block(t *testing.T, page, command string) string {
 	t.Helper()
