@@ -11,7 +11,7 @@ is_member() {
 	if [ -n "$cluster" ]; then
 		"$1" status --json 2>/dev/null | grep -q "^  \"cluster\": \"$cluster\","
 	else
-		"$1" members --json 2>/dev/null | grep -q "\"address\": \"$inviter\""
+		"$1" members --json 2>/dev/null | grep -qF "\"address\": \"$inviter\""
 	fi
 }
 
