@@ -158,6 +158,10 @@ func TestUninstall(t *testing.T) {
 			runScript(t, three, "isthmus uninstall --yes --force", "", false, ": created running stopped.", "Nothing was deleted")
 			removeBoxes(t, running, &box{host: three, name: "created"})
 			docker(t, three, "network", "disconnect", "app", "stopped")
+			eventually(t, time.Minute, func() error { // The host creates more files when it becomes a voter.
+				_, err := three.Exec(t.Context(), "sh", "-c", "cd /var/lib/docker/plugins/*/propagated-mount/raft && ls log.db snapshots")
+				return err
+			})
 			installed := sh(t, three, describeHost)
 			runScript(t, three, "isthmus uninstall --dry-run --yes --delete-key", "", true, "leave the cluster", "network app from this host only", "network lan",
 				"plugin net:latest", "/usr/local/bin/isthmus", "docker-isthmus", "isthmus-dhcp.sock", "delete the key file /etc/isthmus.key")
