@@ -106,7 +106,8 @@ func TestBootFirewalls(t *testing.T) {
 	}
 }
 
-// TestBootWithoutIPv6 checks that IPv4 networks work after a boot with ipv6.disable=1, and that the others are refused.
+// TestBootWithoutIPv6 checks that IPv4 networks work after a boot with ipv6.disable=1, and that IPv6 subnets and
+// encrypted overlays are refused.
 func TestBootWithoutIPv6(t *testing.T) {
 	if lab.HasIPv6() {
 		t.Fatal("the kernel has IPv6")
@@ -115,7 +116,8 @@ func TestBootWithoutIPv6(t *testing.T) {
 	s := quickStartSite(t, lab.Config{})
 
 	for _, row := range slices.Concat(featureRows, stockRows) {
-		if !row.has("ipv6") && !strings.Contains(row.args, "encrypt=") {
+		isEncryptedOverlay := strings.Contains(row.args, "encrypt=") && !strings.Contains(row.args, "mode=")
+		if !row.has("ipv6") && !isEncryptedOverlay {
 			runFeatures(t, s, []featureRow{row})
 			continue
 		}

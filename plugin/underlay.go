@@ -116,5 +116,6 @@ func (n *instance) hostInfo(ctx context.Context, u kernel.UnderlayLink) cluster.
 		Relays:      n.key.IsSet() && !u.Relayed(),
 		PrivateAddr: u.Inside,
 		Router:      u.Router,
+		NoIPv6:      !n.kernel.HasIPv6(),
 	}
 }

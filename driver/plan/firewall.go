@@ -207,6 +207,10 @@ func forwardRules(state kernel.State) (out []kernel.Object) {
 //
 // The replies to probes need their own rule, because a firewall for IPv4 often drops all IPv6 packets, even replies.
 func (plan *Plan) acceptInsideWireGuard(input Input) {
+	if input.NoIPv6 {
+		return
+	}
+
 	pings, probes, replies := kernel.Guard{}, kernel.Guard{Port: input.Member(input.Host).Address.Port()}, kernel.Guard{Replies: true}
 
 	guards := []kernel.Guard{pings, probes, replies}
@@ -260,6 +264,10 @@ func (input Input) EncryptedTunnel() kernel.Packet {
 
 // InsideWireGuard returns p as it arrives from a host through WireGuard, and as it leaves for that host.
 func (input Input) InsideWireGuard(host cluster.HostID, p kernel.Packet) []kernel.Packet {
+	if !input.hasWireGuardAddrs(host) {
+		return nil
+	}
+
 	return p.BothWays(kernel.WireGuardLink, cluster.WireGuardAddr(input.Host), cluster.WireGuardAddr(host))
 }
 

@@ -5,11 +5,12 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// CheckIPv6 returns a problem if a network needs IPv6 and the kernel has none. Encryption needs IPv6 for the addresses of
-// the hosts inside the tunnels, whichever addresses the containers and the underlay use.
+// CheckIPv6 returns a problem if a network needs IPv6 and the kernel has none. The VTEPs of an encrypted overlay are
+// IPv6 addresses, whichever addresses the containers and the underlay use.
 func (input Input) CheckIPv6(n intent.Network) (p problem.Problem, isMissing bool) {
 	var user string
 
@@ -18,13 +19,18 @@ func (input Input) CheckIPv6(n intent.Network) (p problem.Problem, isMissing boo
 		return p, false
 	case n.HasFamily(false):
 		user = "its IPv6 subnet"
-	case intent.Encrypted(n.Def):
-		user = "encryption"
+	case intent.Encrypted(n.Def) && n.Kind() == intent.Overlay:
+		user = "encryption in mode vxlan"
 	default:
 		return p, false
 	}
 
 	return problem.New(problem.IPv6Missing, problem.Facts{Subject: user}), true
+}
+
+// hasWireGuardAddrs reports whether both this host and another host can use their IPv6 addresses inside WireGuard.
+func (input Input) hasWireGuardAddrs(other cluster.HostID) bool {
+	return !input.NoIPv6 && !input.Member(other).Info.NoIPv6
 }
 
 // omitIPv6 removes the IPv6 objects that the kernel would reject: all of them if it has no IPv6, and otherwise those on

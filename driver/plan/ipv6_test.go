@@ -1,8 +1,10 @@
 package plan_test
 
 import (
+	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/rogpeppe/go-internal/txtar"
@@ -44,7 +46,8 @@ func TestPlanWithoutIPv6(t *testing.T) {
 				return p.Code == problem.IPv6Missing && p.Network == intent.PoolText(s.Pools)
 			})
 
-			if want := s.HasFamily(false) || intent.Encrypted(s.Def); isReported != want {
+			isEncryptedOverlay := intent.Encrypted(s.Def) && s.Kind() == intent.Overlay
+			if want := s.HasFamily(false) || isEncryptedOverlay; isReported != want {
 				t.Errorf("%s: %s is reported: %t", file, intent.PoolText(s.Pools), isReported)
 			}
 		}
@@ -59,7 +62,26 @@ func needsIPv6(o kernel.Object) bool {
 		return o.IP.Is6()
 	case kernel.Route:
 		return o.Dst.Addr().Is6()
+	case kernel.Guard:
+		return o.Rule == kernel.AcceptInput || o.Rule == kernel.AcceptOutput
 	}
 
 	return false
+}
+
+// A host whose plugin is stopped must not count as failed because a ping needs IPv6.
+func TestHostProbesWithoutIPv6(t *testing.T) {
+	for _, isLocal := range []bool{true, false} {
+		in, input := parseScenario(t, strings.Replace(stoppedRouter, "fallback vxlan vni 4097", "encrypt wireguard", 1))
+
+		input.NoIPv6 = isLocal
+		for i := range input.Members {
+			input.Members[i].Info.NoIPv6 = !isLocal
+		}
+
+		p := input.HostProbes(plan.Make(in, input).Segments)[plan.HostCheck{Host: "host2"}]
+		if got := fmt.Sprint(p.Echo, p.Inside); got != "{10.1.0.2 10.1.0.15} [{10.1.0.2 10.1.0.15} {10.1.0.2 10.1.0.8}]" {
+			t.Errorf("this host lacks IPv6: %t; got %s", isLocal, got)
+		}
+	}
 }

@@ -100,7 +100,7 @@ func (input Input) insideEchoes(stream cluster.Stream, shared []*Segment) (out [
 
 	for _, s := range shared {
 		switch {
-		case intent.Encrypted(s.Def):
+		case intent.Encrypted(s.Def) && input.hasWireGuardAddrs(stream.Owner):
 			byMode[intent.EncryptWireGuard] = []kernel.Echo{input.wireGuardEcho(stream.Owner)}
 		case s.Kind() != intent.Overlay && len(byMode[s.Def.Mode]) == 0:
 			byMode[s.Def.Mode] = s.echoesTo(stream)
@@ -144,6 +144,22 @@ func (input Input) wireGuardEcho(host cluster.HostID) kernel.Echo {
 	return kernel.Echo{Src: cluster.WireGuardAddr(input.Host), Dst: cluster.WireGuardAddr(host)}
 }
 
+// encryptedEcho returns a ping that reaches a host through WireGuard, or the zero value. Without IPv6, the ping uses the
+// addresses of an encrypted network.
+func (input Input) encryptedEcho(s *Segment, host cluster.HostID) kernel.Echo {
+	if input.hasWireGuardAddrs(host) {
+		return input.wireGuardEcho(host)
+	}
+
+	for _, stream := range input.Streams {
+		if stream.Owner == host {
+			return cmp.Or(s.echoesTo(stream)...)
+		}
+	}
+
+	return kernel.Echo{}
+}
+
 // MachineProbe returns the probe that tests whether a host still runs. It cannot rely on the containers themselves,
 // because this host has no address in most networks, and a network policy may deny the packets.
 func (input Input) MachineProbe(host cluster.HostID, shared []*Segment) (p HostProbe) {
@@ -162,7 +178,7 @@ func (input Input) MachineProbe(host cluster.HostID, shared []*Segment) (p HostP
 	for _, s := range shared {
 		switch {
 		case intent.Encrypted(s.Def): // The underlay address may belong to a NAT router, which answers pings itself.
-			p.Echo = input.wireGuardEcho(host)
+			p.Echo = cmp.Or(input.encryptedEcho(s, host), p.Echo)
 		case intent.UsesVXLAN(s.Def) && !cluster.Relayed(vtep):
 			p.Tunnel = kernel.PortProbe{Src: src, Dst: netip.AddrPortFrom(vtep, input.Port), UDP: true}
 		}

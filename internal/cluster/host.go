@@ -80,6 +80,8 @@ type HostInfo struct {
 	// Stopped is true if the plugin shut down cleanly, for example for an upgrade. The containers that it published
 	// keep running.
 	Stopped bool `json:"stopped,omitempty"`
+	// NoIPv6 is true if the kernel has no IPv6, so that the host does not respond at its WireGuardAddr.
+	NoIPv6 bool `json:"noIPv6,omitempty"`
 }
 
 // MemberState is the liveness of a host as seen by the other hosts.

@@ -109,7 +109,7 @@ var sections = []section{
 		{ForwardOff, Facts{Subject: "net.ipv4.ip_forward"}},
 		{Forward6Off, Facts{Link: "eth0", Words: Words{"settings": Shell("net.ipv6.conf.eth0.force_forwarding=1")}}},
 		{ARPIgnored, Facts{}},
-		{IPv6Missing, Facts{Subject: "encryption"}},
+		{IPv6Missing, Facts{Subject: "encryption in mode vxlan"}},
 		{SourceStrict, Facts{Link: "eth0", Words: Words{"settings": Shell("net.ipv4.conf.eth0.rp_filter=2")}}},
 		{NeighboursFull, Facts{Subject: "net.ipv4.neigh.default.gc_thresh3", Words: Words{"entries": 1021, "most": 1024, "more": 8192}}},
 		{KernelRefuses, Facts{Seen: "add link is-v4096: address already in use"}},

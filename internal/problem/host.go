@@ -19,7 +19,8 @@ var (
 		Code: "ipv6-missing", Level: Fault,
 		Cause:  "This host cannot use the network: {subject} needs IPv6, but the kernel was booted with ipv6.disable=1 or built without IPv6.",
 		Remedy: "Replace ipv6.disable=1 on the kernel command line with ipv6.disable_ipv6=1, and reboot when containers can be stopped.",
-		More:   "With that option, IPv6 stays off on the host's own interfaces, and isthmus enables it only on the interfaces that it creates.",
+		More: "With that option, IPv6 stays off on the host's own interfaces, and isthmus enables it only on the interfaces that it creates. " +
+			"Encrypted IPv4 networks in `host-gw` and `routed` [work without IPv6](hardening.md#kernels-without-ipv6).",
 	})
 	ForwardDropped = declare(Kind{
 		Code: "forward-dropped", Level: Fault,
