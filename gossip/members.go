@@ -55,6 +55,9 @@ func (s *state) Members() []cluster.Member {
 		if stream := s.table.streams[id]; stream != nil {
 			m.Info = stream.view.Info
 		}
+		if former := registered[id]; former.Replaced != "" {
+			m.Info.Name = former.Name // The name that the host has published now belongs to its successor.
+		}
 		out = append(out, m)
 	}
 	slices.SortFunc(out, func(a, b cluster.Member) int {

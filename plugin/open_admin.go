@@ -160,6 +160,7 @@ func (n *instance) openAdministration() {
 		Ledger:        n.ledger,
 		Connectivity:  n.connectivity,
 		Members:       n.gossip.Members,
+		Streams:       n.gossip.Streams,
 		InheritShared: n.driver.InheritShared,
 		Log:           n.log,
 	}

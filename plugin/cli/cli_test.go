@@ -23,8 +23,8 @@ import (
 )
 
 // fakePlugin serves canned reports on a temporary socket, and returns the socket's path. It rejects every POST with an
-// error that echoes the request.
-func fakePlugin(t *testing.T) string {
+// error that echoes the request. overrides contains pairs of a request and its answer.
+func fakePlugin(t *testing.T, overrides ...string) string {
 	t.Helper()
 	socket := filepath.Join(t.TempDir(), "isthmus.sock")
 	l, err := net.Listen("unix", socket)
@@ -34,6 +34,9 @@ func fakePlugin(t *testing.T) string {
 	answers := map[string]string{
 		"GET status": `{"version":"v0","ready":true,"name":"host1","members":[{"info":{"name":"host1"}},{"info":{"name":"host2"}}]}`, "GET members": `[{"info":{"name":"host1"}}]`, "GET networks": `[]`, "GET endpoints": `[]`, "GET ipam": `[{"pool":"10.32.0.0/16","blocks":[{"here":true}]},{"pool":"10.40.0.0/16"}]`,
 		"GET backup": `{"copy":1}`,
+	}
+	for pair := range slices.Chunk(overrides, 2) {
+		answers[pair[0]] = pair[1]
 	}
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		name := strings.TrimPrefix(r.URL.Path, report.Path)

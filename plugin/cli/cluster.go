@@ -10,9 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sys/unix"
 
-	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
 	"github.com/isthmus-net/isthmus/plugin/config"
@@ -24,20 +22,47 @@ func nodeCommand(c *console) *cobra.Command {
 	node := &cobra.Command{Use: "node COMMAND", Short: "List hosts, or remove another host"}
 	list := membersCommand(c)
 	list.Use, list.Aliases, list.Short, list.Example = "ls", []string{"list"}, "List the hosts of the cluster (same as members)", "isthmus node ls"
-	var dead, force bool
+	var dead, force, yes bool
 	remove := &cobra.Command{
 		Use: "rm HOST", Aliases: []string{"remove"}, Short: "Permanently remove another host", Example: "isthmus node rm host3 --dead",
 		Long: "Permanently remove another host from the cluster and release its resources. The host must be reset before it can join again.\n" +
-			"HOST is the host's name, its ID, or the first eight characters of its ID.",
+			"HOST is the host's name, its ID, or the first eight characters of its ID. An ambiguous name is refused.\n" +
+			"In a terminal, the command asks before it disconnects containers.",
 		ValidArgsFunction: fromPlugin(c, "status", otherHosts),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return postAndShow(cmd, c, "node/rm", report.RemoveRequest{What: args[0], Dead: dead, Force: force}, renderRemove)
+			return removeHost(cmd, c, report.RemoveRequest{What: args[0], Dead: dead, Force: force, Ask: !yes && isInteractive(cmd)})
 		},
 	}
 	toggle(remove.Flags(), &dead, "dead", "Confirm that the host is off and will not return, so other hosts may reuse its addresses immediately.")
 	toggle(remove.Flags(), &force, "force", "With --dead, remove the host even if it still responds.")
+	toggle(remove.Flags(), &yes, "yes", yesHelp)
 	node.AddCommand(list, remove)
 	return node
+}
+
+func removeHost(cmd *cobra.Command, c *console, req report.RemoveRequest) error {
+	plugin, err := Connect(cmd.Context(), c.socket)
+	if err != nil {
+		return err
+	}
+
+	var res report.RemoveResult
+	if err := plugin.Post(cmd.Context(), "node/rm", req, &res); err != nil {
+		return err
+	}
+
+	isDone := !res.NeedsConfirmation
+	if err := confirmDisruption(cmd, res.Warning, isDone); err != nil {
+		return err
+	}
+	if isDone {
+		return c.show(cmd, res, func(w io.Writer) { renderRemove(w, res) })
+	}
+
+	req.What = string(res.Host) // Another host may have taken the name while the user answered.
+	req.Ask = false
+
+	return postAndShow(cmd, c, "node/rm", req, renderRemove)
 }
 
 func leaveCommand(c *console) *cobra.Command {
@@ -53,17 +78,41 @@ func leaveCommand(c *console) *cobra.Command {
 func keyCommand(c *console) *cobra.Command {
 	cmd := &cobra.Command{Use: "key COMMAND", Short: "Manage the cluster key"}
 	var req report.RotateRequest
+	var yes bool
 	rotate := &cobra.Command{
 		Use: "rotate", Short: "Rotate the cluster key and the WireGuard keys", Example: "isthmus key rotate --keep 48h",
 		Long: "Replace the cluster key and the keys of encrypted networks on all hosts, without interrupting container traffic.\n" +
 			"Offline hosts use the old key to fetch the new one, provided that they return within the --keep period.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			members, _ := get[[]cluster.Member](cmd.Context(), c, "members") // The rotation waits for a plugin that is not ready.
+			if err := confirmDisruption(cmd, rotationWarning(members), yes); err != nil {
+				return err
+			}
+
 			return postAndShow(cmd, c, "key/rotate", req, renderRotated)
 		},
 	}
 	rotate.Flags().DurationVar(&req.Keep, "keep", 7*24*time.Hour, "Accept the old key from returning hosts for this `TIME`, such as 48h.")
+	toggle(rotate.Flags(), &yes, "yes", yesHelp)
 	cmd.AddCommand(rotate)
 	return cmd
+}
+
+// rotationWarning names the hosts that will keep their old WireGuard keys, or returns "".
+func rotationWarning(members []cluster.Member) string {
+	var offline []string
+	for _, m := range members {
+		if m.State == cluster.Failed {
+			offline = append(offline, m.Info.Name)
+		}
+	}
+
+	if len(offline) == 0 {
+		return ""
+	}
+
+	return fmt.Sprintf("The plugin does not respond on %s. Until it returns, the rotation disconnects any containers there from encrypted networks.",
+		cluster.FormatList(offline))
 }
 
 func renderRotated(w io.Writer, r report.RotateResult) {
@@ -237,7 +286,7 @@ func rebuildCluster(cmd *cobra.Command, c *console, name string, body any, force
 		if err := plugin.Await(cmd.Context(), name+"/rehearse", body, &plan); err != nil {
 			return err
 		}
-		if err := confirmLost(cmd, plan.Lost); err != nil {
+		if err := confirmRebuild(cmd, plan.Lost); err != nil {
 			return err
 		}
 	}
@@ -248,53 +297,26 @@ func rebuildCluster(cmd *cobra.Command, c *console, name string, body any, force
 	return c.show(cmd, done, func(w io.Writer) { renderRebuilt(w, done) })
 }
 
-func isTerminalInput(r io.Reader) bool {
-	f, ok := r.(*os.File)
-	if !ok {
-		return false
-	}
-	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
-	return err == nil
-}
+// confirmRebuild returns an error unless the user accepts the effects of a rebuild without the given voters.
+func confirmRebuild(cmd *cobra.Command, lost []string) error {
+	const warning = "The rebuild disconnects the containers of hosts that do not respond, and containers whose addresses belong to another host."
 
-var errNotConfirmed = errors.New("nothing was changed")
-
-// confirmLost asks whether hosts are permanently lost, and returns an error unless the answer is yes.
-func confirmLost(cmd *cobra.Command, hosts []string) error {
-	if len(hosts) == 0 {
-		return nil
+	if len(lost) == 0 {
+		return confirmDisruption(cmd, warning, false)
 	}
-	if !confirm(cmd, fmt.Sprintf("No response from %s.\nIf these hosts are still running, the cluster will split in two and assign the same addresses twice.\nAre they permanently lost?",
-		printable(cluster.FormatList(hosts)))) {
+
+	question := fmt.Sprintf("%s\nNo response from %s.\n"+
+		"If these hosts are still running, the cluster will split in two and assign the same addresses twice.\nAre they permanently lost?",
+		warning, printable(cluster.FormatList(lost)))
+	if !confirm(cmd, question) {
 		return errNotConfirmed
 	}
+
 	return nil
 }
 
-// confirm asks a question and reports whether the answer is yes.
-func confirm(cmd *cobra.Command, question string) bool {
-	fmt.Fprintf(cmd.ErrOrStderr(), "%s [y/N] ", question)
-	typed := make(chan string, 1)
-	go func() { // Ctrl-C does not interrupt a blocked read.
-		var line string
-		for b := make([]byte, 1); !strings.HasSuffix(line, "\n"); line += string(b) { // Read byte by byte, because a buffered read would consume the next answer.
-			if _, err := io.ReadFull(cmd.InOrStdin(), b); err != nil {
-				break
-			}
-		}
-		typed <- strings.TrimSpace(line)
-	}()
-	select {
-	case line := <-typed:
-		word, _ := choice.Of(line, "off", "on")
-		return word == "on" || strings.EqualFold(line, "y")
-	case <-cmd.Context().Done():
-		return false
-	}
-}
-
 func resetCommand(c *console) *cobra.Command {
-	var force bool
+	var force, yes bool
 	var state string
 	cmd := &cobra.Command{
 		Use: "reset", Short: "Erase this host's state and give it a new identity", Example: "isthmus reset",
@@ -304,6 +326,11 @@ func resetCommand(c *console) *cobra.Command {
 			offline := errors.Is(err, ErrNoPlugin) && c.socket == ""
 			if err := verifyReset(state, offline); err != nil {
 				return fmt.Errorf("reset: %w. Nothing was changed", err)
+			}
+			if offline || force { // Otherwise, the plugin refuses while containers are attached.
+				if err := confirmDisruption(cmd, resetWarning(cmd, c), yes); err != nil {
+					return err
+				}
 			}
 			if !offline {
 				return postAndShow(cmd, c, "reset", report.ResetRequest{Force: force}, renderReset)
@@ -318,8 +345,18 @@ func resetCommand(c *console) *cobra.Command {
 		},
 	}
 	toggle(cmd.Flags(), &force, "force", "Reset even if containers are attached or the cluster needs this host's vote.")
+	toggle(cmd.Flags(), &yes, "yes", yesHelp)
 	cmd.Flags().StringVar(&state, "state", defaultState, "If the plugin is not running, clear `DIR`, the state directory of the package or binary.")
 	return cmd
+}
+
+// resetWarning returns "" only if the plugin confirms that no container is attached.
+func resetWarning(cmd *cobra.Command, c *console) string {
+	if s, err := get[report.Status](cmd.Context(), c, "status"); err == nil && s.Ready && s.Endpoints == 0 {
+		return ""
+	}
+
+	return "The reset disconnects any running containers on this host from their isthmus networks."
 }
 
 // verifyReset checks the value of --state. A running plugin resets its own state, but a wrong value shows that the user

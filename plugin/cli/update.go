@@ -48,7 +48,7 @@ func updateCommand(c *console) *cobra.Command {
 	toggle(flags, &u.request.DryRun, "dry-run", "Check the options on all hosts, but change nothing.")
 	toggle(flags, &u.request.Force, "force", "Continue without hosts that do not respond. They keep the old options until they return.")
 	toggle(flags, &u.request.SkipTests, "skip-tests", "Do not test the traffic between containers, and accept a change that cuts it.")
-	toggle(flags, &u.request.Confirmed, "yes", "Do not ask before downgrades become impossible.")
+	toggle(flags, &u.request.Confirmed, "yes", "Do not ask for confirmation.")
 	flags.DurationVar(&u.timeout, "timeout", time.Minute, "Stop asking hosts whether they have applied the options after `DURATION`.")
 
 	return cmd
@@ -72,6 +72,10 @@ func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
 
 	plugin, err := Connect(cmd.Context(), u.socket)
 	if err != nil {
+		return err
+	}
+
+	if err := confirmDisruption(cmd, updateWarning(u.request), u.request.Confirmed); err != nil {
 		return err
 	}
 
@@ -106,6 +110,20 @@ func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
 
 	return fmt.Errorf("the old options may still be in force on %s; each host applies the update as soon as it can, and the same command waits for that",
 		pendingNames(res.Pending))
+}
+
+// updateWarning describes the flags that override the plugin's refusal to disconnect containers, or returns "".
+func updateWarning(req report.UpdateRequest) string {
+	switch {
+	case req.DryRun:
+		return ""
+	case req.SkipTests:
+		return "With --skip-tests, the update is applied even if it disconnects running containers."
+	case req.Force:
+		return "With --force, the update may disconnect the containers of hosts that do not respond, until those hosts have applied it."
+	}
+
+	return ""
 }
 
 // submit sends the request, and sends it again once the user has accepted the end of downgrades.

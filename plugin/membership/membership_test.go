@@ -69,6 +69,8 @@ func TestFindHost(t *testing.T) {
 	for _, h := range []cluster.Host{
 		host("aaaaaaaa11", "web", false), host("bbbbbbbb22", "web", true), host("cccccccc33", "db", true),
 		host("dddddddd44", "old", true), host("eeeeeeee55", "old", true), host("ffffffff66", "app", false), host("gggggggg77", "app2", false),
+		host("iiiiiiii99", "new", false), {ID: "jjjjjjjj00", Name: "new-jjjjjjjj", Replaced: "iiiiiiii99"},
+		host("kkkkkkkk11", "lan", false), {ID: "llllllll22", Name: "lan", Tombstone: true, MissedRebuild: true},
 	} {
 		r.Hosts[h.ID] = h
 	}
@@ -87,12 +89,18 @@ func TestFindHost(t *testing.T) {
 		{"cccccccc33", false, "cccccccc33", ""},
 		{"db", false, "cccccccc33", ""},
 		{"old", false, "dddddddd44", ""},
-		{"old", true, "", "old is ambiguous: it matches dddddddd44 and eeeeeeee55; specify the host ID"},
+		{"old", true, "dddddddd44", ""},
+		{"web", true, "aaaaaaaa11", ""},
+		{"new", false, "", "it matches iiiiiiii99 (new) and jjjjjjjj00 (new-jjjjjjjj, replaced by iiiiiiii)"},
+		{"new-jjjjjjjj", true, "jjjjjjjj00", ""},
+		{"iiiiiiii", false, "iiiiiiii99", ""},
+		{"lan", false, "kkkkkkkk11", ""},
+		{"lan", true, "", "it matches kkkkkkkk11 (lan) and llllllll22 (lan, removed)"},
 		{"former", false, "", "former has already left the cluster"},
 		{"hhhhhhhh", false, "", "hhhhhhhh has already left the cluster"},
-		{"nobody", false, "", "unknown host nobody; the cluster has these hosts: app, app2, web"},
-		{"app", false, "", "app is ambiguous: it matches ffffffff66 (10.0.0.6) and gggggggg77 (10.0.0.7); specify the host ID"},
-		{"app", true, "", "app is ambiguous: it matches ffffffff66 (10.0.0.6) and gggggggg77 (10.0.0.7); specify the host ID"},
+		{"nobody", false, "", "unknown host nobody; the cluster has these hosts: app, app2, lan, new, web"},
+		{"app", false, "", "app is ambiguous: it matches ffffffff66 (app, 10.0.0.6, alive) and gggggggg77 (app2, 10.0.0.7, failed); specify the host ID"},
+		{"app", true, "", "app is ambiguous: it matches ffffffff66 (app, 10.0.0.6, alive) and gggggggg77 (app2, 10.0.0.7, failed); specify the host ID"},
 		{"app2", false, "gggggggg77", ""},
 		{"ffffffff", false, "ffffffff66", ""},
 		{"", false, "", "specify a host"},

@@ -35,6 +35,7 @@ type Recovery struct {
 	Ledger        ClusterState
 	Connectivity  Connectivity
 	Members       func() []cluster.Member
+	Streams       func() []cluster.Stream
 	InheritShared func(ctx context.Context, departing cluster.HostID) error
 	Log           logrus.FieldLogger
 }

@@ -1,11 +1,10 @@
 package membership
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/plugin/report"
@@ -22,10 +21,19 @@ func (r *Recovery) Remove(ctx context.Context, req report.RemoveRequest) (report
 		return report.RemoveResult{}, report.BadRequest(fmt.Errorf("remove host %s: a host cannot remove itself; use `isthmus leave`", h.Name))
 	}
 
+	done := report.RemoveResult{Host: h.ID, Name: h.Name, Freed: []cluster.Lease{}}
+
 	if req.Dead && !req.Force {
 		if err := r.checkDead(ctx, h); err != nil {
 			return report.RemoveResult{}, fmt.Errorf("remove host %s: %w", h.Name, err)
 		}
+	} else {
+		done.Warning = r.removalWarning(h)
+	}
+
+	if req.Ask && done.Warning != "" {
+		done.NeedsConfirmation = true
+		return done, nil
 	}
 
 	res, err := r.forgetHost(ctx, cluster.Forget{Host: h.ID, Dead: req.Dead})
@@ -33,7 +41,7 @@ func (r *Recovery) Remove(ctx context.Context, req report.RemoveRequest) (report
 		return report.RemoveResult{}, fmt.Errorf("remove host %s: %w", h.Name, err)
 	}
 
-	done := report.RemoveResult{Host: h.ID, Name: h.Name, Freed: []cluster.Lease{}, Quarantine: report.NonNil(res.Leases)}
+	done.Quarantine = report.NonNil(res.Leases)
 	for l := range before.Leases.OfHost(h.ID) {
 		if !slices.ContainsFunc(res.Leases, func(k cluster.Lease) bool { return k.ID == l.ID }) {
 			done.Freed = append(done.Freed, l)
@@ -62,51 +70,32 @@ func (r *Recovery) forgetHost(ctx context.Context, forget cluster.Forget) (res c
 	return res, err
 }
 
-// findHost looks up a host by name or ID, preferring members over removed hosts. If several removed hosts match, it
-// returns any of them, because removing a host again has no effect. The exception is dead, which frees the addresses
-// reserved for that host and therefore requires a unique match.
-func findHost(state *cluster.State, members []cluster.Member, what string, dead bool) (cluster.Host, error) {
-	if what == "" {
-		return cluster.Host{}, errors.New("specify a host by name or ID")
+// removalWarning says which containers the removal of a host disconnects. It returns "" only if there are known to be none.
+func (r *Recovery) removalWarning(h cluster.Host) string {
+	if h.Tombstone {
+		return ""
 	}
 
-	found := state.HostsByCurrentName(what, members)
-	if len(found) == 1 {
-		return found[0], nil
-	}
+	warning := fmt.Sprintf("Removing host %s disconnects any containers that run on it.", describeHost(h, r.Members()))
 
-	if len(found) > 1 {
-		hasOneMember := found[0].Tombstone != found[1].Tombstone
-		hasNoEffect := found[0].Tombstone && !dead
-		if hasOneMember || hasNoEffect {
-			return found[0], nil
-		}
-
-		return cluster.Host{}, fmt.Errorf("%s is ambiguous: it matches %s and %s; specify the host ID", what, describeHost(found[0], members), describeHost(found[1], members))
-	}
-
-	if slices.ContainsFunc(members, func(m cluster.Member) bool {
-		return m.State == cluster.Left && slices.Contains([]string{m.Info.Name, string(m.ID), m.ID.Short()}, what)
-	}) {
-		return cluster.Host{}, fmt.Errorf("%s has already left the cluster, so there is nothing to remove; `isthmus members` lists it for reference", what)
+	streams := r.Streams()
+	i := slices.IndexFunc(streams, func(s cluster.Stream) bool { return s.Owner == h.ID })
+	if i < 0 {
+		return warning
 	}
 
 	var names []string
-	for _, h := range state.Hosts {
-		if !h.Tombstone && h.Replaced == "" {
-			names = append(names, h.Name)
+	for _, record := range streams[i].Records {
+		if record.Endpoint != (cluster.EndpointID{}) {
+			names = append(names, cmp.Or(record.Name, cmp.Or(record.IPv4, record.IPv6).String()))
 		}
+	}
+
+	if len(names) == 0 {
+		return ""
 	}
 
 	slices.Sort(names)
 
-	return cluster.Host{}, fmt.Errorf("unknown host %s; the cluster has these hosts: %s", what, strings.Join(names, ", "))
-}
-
-// describeHost returns the ID and address of a host, to distinguish it from another host with the same name.
-func describeHost(h cluster.Host, members []cluster.Member) string {
-	if i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == h.ID }); i >= 0 {
-		return fmt.Sprintf("%s (%s)", h.ID, members[i].Address.Addr())
-	}
-	return string(h.ID)
+	return fmt.Sprintf("%s The host last reported these containers: %s.", warning, cluster.FormatList(slices.Compact(names)))
 }

@@ -1,0 +1,79 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// terminalWith returns a terminal into which the user has typed a line.
+func terminalWith(t *testing.T, line string) *os.File {
+	open := func(name string) *os.File {
+		f, err := os.OpenFile(name, os.O_RDWR|unix.O_NOCTTY, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { f.Close() })
+
+		return f
+	}
+
+	keyboard := open("/dev/ptmx")
+	if err := unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0); err != nil {
+		t.Fatal(err)
+	}
+
+	number, err := unix.IoctlGetUint32(int(keyboard.Fd()), unix.TIOCGPTN)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	terminal := open(fmt.Sprint("/dev/pts/", number))
+	fmt.Fprintln(keyboard, line)
+
+	return terminal
+}
+
+func TestDisruptionsAreConfirmed(t *testing.T) {
+	socket := fakePlugin(t, "GET status", `{"ready":true,"endpoints":1}`, "GET members", `[{"state":"failed"}]`)
+
+	stdin, stderr := os.Stdin, os.Stderr
+	defer func() { os.Stdin, os.Stderr = stdin, stderr }()
+
+	captured, err := os.Create(t.TempDir() + "/stderr")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer captured.Close()
+
+	for _, line := range []string{"reset --force", "key rotate", "networks update app mtu=1400 --force", "networks update app mtu=1400 --skip-tests"} {
+		for _, c := range []struct {
+			answer, flag, want string
+			isScript           bool
+		}{
+			{answer: "", want: "nothing was changed"},
+			{answer: "y", want: "asked"},
+			{answer: "n", flag: " --yes", want: "asked"},
+			{answer: "n", isScript: true, want: "asked"},
+		} {
+			os.Stdin = terminalWith(t, c.answer)
+			os.Stderr = os.Stdin
+			if c.isScript {
+				os.Stderr = captured
+			}
+
+			err := Program{}.Run(t.Context(), io.Discard, append(strings.Fields(line+c.flag), "--socket", socket)...)
+			if !strings.HasPrefix(fmt.Sprint(err), c.want) {
+				t.Errorf("%s with %+v: %v", line, c, err)
+			}
+		}
+	}
+
+	if text, _ := os.ReadFile(captured.Name()); strings.Count(string(text), "disconnect") != 4 {
+		t.Errorf("scripts got these warnings:\n%s", text)
+	}
+}
