@@ -329,3 +329,32 @@ func TestHostInfoKeepsIPv6Address(t *testing.T) {
 		}
 	}
 }
+
+// TestReplacementAtAnotherAddress checks that a host is admitted as soon as the failed host of the same name is removed.
+func TestReplacementAtAnotherAddress(t *testing.T) {
+	t.Parallel()
+
+	hosts := newHosts(t, 3, "a secret of the cluster")
+	first, lost, replacement := hosts[0], hosts[1], hosts[2]
+
+	for _, h := range hosts[:2] {
+		h.start()
+		h.awaitUp()
+		h.createNetwork(id64("01"), "10.32.0.0/16")
+	}
+
+	first.awaitAlive(2)
+	id := lost.status().Host
+	lost.stop()
+
+	replacement.cfg.Name = lost.cfg.Name
+	replacement.start()
+	replacement.awaitSocket()
+	replacement.await("it is not admitted", func() bool {
+		_, isReported := problem.Find(replacement.status().Problems, problem.NameTwice)
+		return isReported
+	})
+
+	first.mustCommand("node rm " + lost.cfg.Name)
+	replacement.awaitNewIdentity(id, first)
+}

@@ -64,11 +64,12 @@ var (
 	})
 	HostOff = declare(Kind{
 		Code: "host-off", Level: Warning, Event: "member", CausedBy: []Code{Alone, RouteDead, RouteMissing, HostReplaced},
-		Cause:  "Containers on {hosts} are unreachable: no response since {since}.",
-		Remedy: "Check power and network connectivity on {hosts}. If the machine is running, run {run} on it.",
-		Run:    "isthmus doctor", On: There,
+		Cause: "Containers on {hosts} are unreachable: no response since {since}.",
+		Remedy: "Check power and network connectivity on {hosts}, and run {run} there. " +
+			"Only if a host is permanently lost, run `isthmus node rm ID` with its ID from `isthmus members`.",
+		Run: "isthmus doctor", On: There,
 		More: "The containers of an offline host keep their addresses until the host returns. " +
-			"If it is permanently gone, [remove it](cluster.md#removing-hosts).",
+			"Removing a host that still runs disconnects its containers. See [replacing a host](cluster.md#replacing-a-host).",
 	})
 	PluginOff = declare(Kind{
 		Code: "plugin-off", Level: Warning, Event: "member", CausedBy: []Code{Alone},
@@ -186,7 +187,7 @@ var (
 	NameTwice = declare(Kind{
 		Code: "name-twice", Level: Warning,
 		Cause:  "Several hosts are named {subject}, so commands and options cannot tell them apart: {seen}.",
-		Remedy: "Give each of these hosts a unique NODE_NAME.",
+		Remedy: "Give each of these hosts a unique NODE_NAME. Only if one of them is permanently lost, remove it instead with `isthmus node rm ID` on another member.",
 		More: "See [how to change a setting](settings.md#settings). " +
 			"Until the names differ, the host that took the name last cannot create networks, and `isthmus node rm` needs a host ID instead of the name.",
 	})
