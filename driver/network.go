@@ -514,7 +514,12 @@ func (d *Driver) Forget(ctx context.Context, selector string) ([]cluster.PoolKey
 	case len(found) == 0:
 		return nil, fmt.Errorf("forget network %s: %w", selector, ErrNoNetwork)
 	case len(clusters) > 1:
-		return nil, fmt.Errorf("forget network %s: %d networks match; specify one by its VNI or subnet", selector, len(clusters))
+		var matches []string
+		for _, n := range found {
+			matches = append(matches, fmt.Sprintf("%s (%s)", intent.ShortID(n.ID), intent.PoolText(n.Pools)))
+		}
+
+		return nil, fmt.Errorf("forget network %s: %d networks match; specify one by its ID: %s", selector, len(clusters), strings.Join(matches, ", "))
 	}
 
 	for _, e := range in.Endpoints {

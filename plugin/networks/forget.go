@@ -1,6 +1,7 @@
 package networks
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -71,7 +72,6 @@ func (f *Forgetter) Forget(ctx context.Context, req report.ForgetRequest) (repor
 // that. forgetAbsent returns notFound if nothing matches.
 func (f *Forgetter) forgetAbsent(ctx context.Context, subnet string, notFound error) ([]cluster.PoolKey, error) {
 	state := f.Ledger.State()
-	matches := func(p cluster.PoolKey) bool { return p.String() == subnet || p.Prefix.String() == subnet }
 
 	for _, network := range state.SharedDependingOn(f.Self) {
 		// A prefix without its address space could match the networks of several spaces.
@@ -87,12 +87,39 @@ func (f *Forgetter) forgetAbsent(ctx context.Context, subnet string, notFound er
 		return network.Pools, nil
 	}
 
-	pools := relatedSparePools(f.IPAM.UnneededPools(), state, matches)
+	spare := f.IPAM.UnneededPools()
+
+	selected, err := qualifySubnet(spare, subnet)
+	if err != nil {
+		return nil, err
+	}
+
+	pools := relatedSparePools(spare, state, func(p cluster.PoolKey) bool { return p.String() == selected })
 	if len(pools) == 0 {
 		return nil, notFound
 	}
 
 	return pools, nil
+}
+
+// qualifySubnet returns the full name of the one pool that subnet refers to, or "". A subnet without an address space refers to the
+// default space if possible, because that space has no name.
+func qualifySubnet(pools []cluster.PoolKey, subnet string) (string, error) {
+	var matches []string
+	for _, p := range pools {
+		if p.String() == subnet {
+			return subnet, nil
+		}
+		if p.Prefix.String() == subnet {
+			matches = append(matches, p.String())
+		}
+	}
+
+	if len(matches) > 1 {
+		return "", fmt.Errorf("forget network %s: several address spaces have this subnet; specify one of %q", subnet, matches)
+	}
+
+	return cmp.Or(matches...), nil
 }
 
 // relatedSparePools returns the spare pools that match, plus the other spare pools of the same networks.

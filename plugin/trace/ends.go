@@ -3,6 +3,7 @@ package trace
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -110,7 +111,7 @@ func uniqueContainer(found []candidate, text string, local cluster.HostID, hostN
 	}
 	var list []string
 	for _, c := range found[:min(len(found), 8)] {
-		list = append(list, fmt.Sprintf("%s on %s", c.Addr, hostName(c.Host)))
+		list = append(list, fmt.Sprintf("%s on %s (endpoint %.12s)", c.Addr, hostName(c.Host), c.id))
 	}
 	return nil, fmt.Errorf("multiple containers are named %q; specify one by its address: %s", text, strings.Join(list, ", "))
 }
@@ -136,8 +137,8 @@ func (t *Tracer) resolveSource(ctx context.Context, req report.TraceRequest, kno
 	if len(found) > 0 {
 		return ends(found, req.IPv6), nil
 	}
-	if id, at, ok := t.host(req.From); ok {
-		return []driver.TraceEnd{{Name: t.Registry().HostName(id), Host: id, Addr: at}}, nil
+	if host, err := t.host(req.From); !errors.Is(err, errNoHost) {
+		return []driver.TraceEnd{host}, err
 	}
 	return nil, t.notFound(ctx, req.From)
 }
@@ -146,15 +147,18 @@ func (t *Tracer) resolveSource(ctx context.Context, req report.TraceRequest, kno
 // describes how the name resolves in the source container.
 func (t *Tracer) resolveDestination(ctx context.Context, req report.TraceRequest, from []driver.TraceEnd, known []candidate) (to []driver.TraceEnd, hop *driver.TraceHop, err error) {
 	found := match(known, req.To)
-	id, at, isHost := t.host(req.To)
+	host, hostErr := t.host(req.To)
 	a, notAddr := netip.ParseAddr(req.To)
 	switch {
-	case len(found) == 0 && isHost:
-		return []driver.TraceEnd{{Name: t.Registry().HostName(id), Host: id, Addr: at}}, nil, nil
+	case len(found) == 0 && !errors.Is(hostErr, errNoHost):
+		return []driver.TraceEnd{host}, nil, hostErr
 	case len(found) == 0 && notAddr == nil:
 		return []driver.TraceEnd{t.unassignedEnd(a.Unmap(), from)}, nil, nil
-	case len(found) > 0 && (notAddr == nil || !shareNetwork(from, ends(found, false))): // an IP address, or a name that the source cannot resolve
+	case notAddr == nil:
 		return ends(found, req.IPv6), nil, nil
+	case len(found) > 0 && !shareNetwork(from, ends(found, false)): // a name that the source cannot resolve
+		found, err = uniqueContainer(found, req.To, t.Self, t.Registry().HostName)
+		return ends(found, req.IPv6), nil, err
 	case from[0].Network == 0 || len(found) > 0 && !found[0].hasName(req.To): // the source is a host, or the destination is an ID
 		if found, err = uniqueContainer(found, req.To, t.Self, t.Registry().HostName); err == nil && len(found) == 0 {
 			err = t.notFound(ctx, req.To)
@@ -219,15 +223,39 @@ func shareNetwork(from, to []driver.TraceEnd) bool {
 	})
 }
 
-// host returns the ID and underlay address of the cluster host with the given name or address.
-func (t *Tracer) host(text string) (cluster.HostID, netip.Addr, bool) {
+var errNoHost = errors.New("no host in the cluster has the name or address")
+
+// host returns the end for the cluster host with the given name, ID or address. It ignores the former identities of
+// reinstalled hosts.
+func (t *Tracer) host(text string) (driver.TraceEnd, error) {
+	state := t.Registry()
 	a, _ := netip.ParseAddr(text)
+
+	var end driver.TraceEnd
+	var matches []string
+
 	for _, m := range t.Members() {
-		if at := m.Info.VTEP.Unmap(); m.State != cluster.Left && (m.Info.Name == text || at.IsValid() && at == a.Unmap()) {
-			return m.ID, at, true
+		if m.State == cluster.Left || state.Hosts[m.ID].Replaced != "" {
+			continue
+		}
+
+		at := m.Info.VTEP.Unmap()
+		hasAddress := at.IsValid() && at == a.Unmap()
+
+		if hasAddress || slices.Contains([]string{m.Info.Name, string(m.ID), m.ID.Short()}, text) {
+			end = driver.TraceEnd{Name: state.HostName(m.ID), Host: m.ID, Addr: at}
+			matches = append(matches, fmt.Sprintf("%s (%s, %s, %s)", m.ID.Short(), m.Info.Name, m.Address.Addr(), m.State))
 		}
 	}
-	return "", netip.Addr{}, false
+
+	switch len(matches) {
+	case 0:
+		return end, fmt.Errorf("%w %q; see isthmus members", errNoHost, text)
+	case 1:
+		return end, nil
+	}
+
+	return driver.TraceEnd{}, fmt.Errorf("%s is ambiguous: it matches %s; specify the host ID", text, strings.Join(matches, " and "))
 }
 
 // maxFindHosts limits how many hosts are queried for a container that is not in any cluster network.

@@ -39,7 +39,7 @@ func TestTraceEnds(t *testing.T) {
 		{"ba9", ""},
 		{"nobody", ""},
 		{"", ""},
-		{"db", `multiple containers are named "db"; specify one by its address: 10.1.0.5 on host2, 10.1.0.6 on host3`},
+		{"db", `multiple containers are named "db"; specify one by its address: 10.1.0.5 on host2 (endpoint 555555555555), 10.1.0.6 on host3 (endpoint 666666666666)`},
 	} {
 		found, err := uniqueContainer(match(known, c.text), c.text, "host1", func(id cluster.HostID) string { return string(id) })
 		var got []string
@@ -170,6 +170,32 @@ func TestSuggestKernelPath(t *testing.T) {
 
 		if strings.Contains(fmt.Sprint(c.trace), "fast=off") != c.suggested {
 			t.Errorf("fast=off should be suggested: %t; got %+v", c.suggested, c.trace)
+		}
+	}
+}
+
+func TestHostsOfOneName(t *testing.T) {
+	member := func(id cluster.HostID, name, ip string) cluster.Member {
+		at := netip.MustParseAddrPort(ip + ":7950")
+		return cluster.Member{ID: id, Address: at, State: cluster.Alive, Info: cluster.HostInfo{Name: name, VTEP: at.Addr()}}
+	}
+
+	var tracer Tracer
+	tracer.Registry = func() *cluster.State {
+		return &cluster.State{Hosts: map[cluster.HostID]cluster.Host{"a": {Replaced: "b"}}}
+	}
+	tracer.Members = func() []cluster.Member {
+		return []cluster.Member{member("a", "web-a", "192.0.2.1"), member("b", "web", "192.0.2.1"), member("c", "web", "192.0.2.2")}
+	}
+
+	for text, want := range map[string]string{
+		"192.0.2.1": "b <nil>",
+		"c":         "c <nil>",
+		"web":       "matches b (web, 192.0.2.1, alive) and c (web, 192.0.2.2, alive)",
+		"db":        "no host",
+	} {
+		if id, _, err := tracer.parsePort(text + ":80"); !strings.Contains(fmt.Sprintln(id, err), want) {
+			t.Errorf("%s: got %s, %v; want %s", text, id, err, want)
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
@@ -41,17 +42,26 @@ func selectNetwork(state *cluster.State, local []driver.DockerNetwork, selector 
 		return slices.ContainsFunc(n.Pools, func(p cluster.PoolKey) bool { return p.String() == selector })
 	}
 
-	var names []string
+	var found cluster.Network
+	var names, matches []string
+
 	for _, n := range state.Shared() {
-		switch {
-		case n.Shared.Name != selector && !hasSubnet(n):
-			names = append(names, n.Shared.Name)
-		case n.IsUpdatable():
-			return n, nil
-		default:
-			return n, errors.New("the network belongs to a Compose project, which would undo the update; " +
-				"edit the Compose file, or create the network outside Compose and declare it with `external: true`")
+		names = append(names, n.Shared.Name)
+
+		if n.Shared.Name == selector || hasSubnet(n) {
+			found = n
+			matches = append(matches, fmt.Sprintf("%q with the subnet %s", n.Shared.Name, n.Pools[0]))
 		}
+	}
+
+	switch {
+	case len(matches) > 1:
+		return cluster.Network{}, fmt.Errorf("the name is ambiguous: it matches %s; specify a unique name or subnet", strings.Join(matches, " and "))
+	case len(matches) == 1 && found.IsUpdatable():
+		return found, nil
+	case len(matches) == 1:
+		return found, errors.New("the network belongs to a Compose project, which would undo the update; " +
+			"edit the Compose file, or create the network outside Compose and declare it with `external: true`")
 	}
 
 	for _, d := range local {
