@@ -205,7 +205,12 @@ func (c *Client) events(ctx context.Context, filters string, since, until time.T
 type Info struct {
 	ServerVersion       string
 	DockerRootDir       string
-	DefaultAddressPools []struct{ Base netip.Prefix } // pools for networks without --subnet; empty means the built-in defaults
+	DefaultAddressPools []AddressPool // pools for networks without --subnet; empty means the built-in defaults
+}
+
+// AddressPool is an entry of default-address-pools.
+type AddressPool struct {
+	Base Lenient[netip.Prefix] // Docker Engine 28 reports "invalid Prefix" after a reload.
 }
 
 // Info returns system information about the engine.

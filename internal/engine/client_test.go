@@ -104,8 +104,22 @@ func TestInfo(t *testing.T) {
 		fmt.Fprint(w, `{"ServerVersion":"29.0.3","DefaultAddressPools":[{"Base":"10.200.0.0/16","Size":24}]}`)
 	})
 	info, err := client.Info(t.Context())
-	if err != nil || info.ServerVersion != "29.0.3" || len(info.DefaultAddressPools) != 1 || info.DefaultAddressPools[0].Base.String() != "10.200.0.0/16" {
+	if err != nil || info.ServerVersion != "29.0.3" || len(info.DefaultAddressPools) != 1 || info.DefaultAddressPools[0].Base.Value.String() != "10.200.0.0/16" {
 		t.Errorf("got %+v, %v", info, err)
+	}
+}
+
+func TestMalformedFields(t *testing.T) {
+	client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, `{"DefaultAddressPools":[{"Base":"invalid Prefix"}],"ServerVersion":"28.5.2",
+			"State":{"StartedAt":"","FinishedAt":0,"Running":true}}`)
+	})
+
+	if isOlder, err := client.IsBefore(t.Context(), 29); err != nil || !isOlder {
+		t.Errorf("IsBefore: %t, %v", isOlder, err)
+	}
+	if _, err := client.Failure(t.Context(), "web"); err != nil {
+		t.Errorf("Failure: %v", err)
 	}
 }
 

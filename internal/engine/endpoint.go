@@ -44,7 +44,7 @@ type inspection struct {
 	State struct {
 		Running   bool // also true while paused or restarting
 		Paused    bool
-		StartedAt time.Time
+		StartedAt Lenient[time.Time]
 		Health    struct{ Status string }
 	}
 	Config struct {
@@ -150,7 +150,7 @@ func (in *inspection) endpoints(networks []Network, imageLabels map[string]strin
 			Network:     at.NetworkID,
 			NetworkName: network,
 			Sandbox:     in.NetworkSettings.SandboxKey,
-			started:     in.State.StartedAt,
+			started:     in.State.StartedAt.Value,
 			Report: identity.Report{
 				Container:      in.ID,
 				Name:           name,

@@ -214,7 +214,7 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 		State struct {
 			Error                 string
 			Running, Restarting   bool
-			StartedAt, FinishedAt time.Time
+			StartedAt, FinishedAt Lenient[time.Time]
 		}
 	}
 
@@ -228,7 +228,7 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 
 	policy := in.HostConfig.RestartPolicy.Name
 	isRunning := in.State.Running && !in.State.Restarting
-	if policy == "" || policy == "no" || isRunning || in.State.Error == "" || in.State.StartedAt.IsZero() {
+	if policy == "" || policy == "no" || isRunning || in.State.Error == "" || in.State.StartedAt.Value.IsZero() {
 		return nil, nil
 	}
 
@@ -246,8 +246,8 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 		ID:               id,
 		Name:             strings.TrimPrefix(in.Name, "/"),
 		Error:            in.State.Error,
-		Started:          in.State.StartedAt,
-		Finished:         in.State.FinishedAt,
+		Started:          in.State.StartedAt.Value,
+		Finished:         in.State.FinishedAt.Value,
 		Networks:         in.networkIDs(networks),
 		NetworkContainer: in.networkContainer(),
 		Disconnected:     disconnected,

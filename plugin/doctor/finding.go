@@ -302,7 +302,7 @@ func subnets(f Facts) []Finding {
 	}
 	var pools []netip.Prefix
 	for _, p := range f.Engine.DefaultAddressPools {
-		pools = append(pools, p.Base)
+		pools = append(pools, p.Base.Value)
 	}
 	if len(pools) == 0 {
 		pools = dockerPools
@@ -313,6 +313,10 @@ func subnets(f Facts) []Finding {
 		if i := slices.IndexFunc(pools, p.Overlaps); i >= 0 {
 			out = append(out, failed(groupSubnets, problem.New(problem.SubnetOffered, problem.Facts{Network: has[p], Address: p.String(), Words: problem.Words{"from": pools[i]}}))...)
 		}
+	}
+	if len(out) == 0 && slices.Contains(pools, netip.Prefix{}) {
+		return unchecked(f, groupSubnets, "subnet conflicts with Docker",
+			"Docker does not report its address pools, which can happen after a reload. Compare default-address-pools with `isthmus networks`.")
 	}
 	if len(out) == 0 {
 		return passed(groupSubnets, "Docker's default address pools do not conflict with the subnets of the cluster.")
