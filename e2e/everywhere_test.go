@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // everywhereArgs are the options of a network that is created on all hosts.
@@ -65,6 +66,7 @@ func TestEverywhere(t *testing.T) {
 			if now := id(s.Host(2)); now != there {
 				t.Errorf("host2 has another network: %q, not %q", now, there)
 			}
+			awaitProblem(t, s.Host(1), problem.NetworkKept, "stopped containers on host2")
 			docker(t, s.Host(2), "start", "db")
 			removeBoxes(t, b)
 		}},

@@ -270,6 +270,10 @@ func (d *decision) replace(v view, n Network, by cluster.Network) {
 	d.problems = append(d.problems, otherNetwork(v.registry, by))
 }
 
+// keptSuffix ends the Shared.ID of a removed network that a host has shared again for its containers. It distinguishes
+// that network from a network that a user has created again. A new field would change the checksum of the cluster state.
+const keptSuffix = "-kept"
+
 // shareNetwork proposes to share a network once the cluster state lists this host as one of its holders.
 func (d *decision) shareNetwork(v view, n Network, own localNetwork) {
 	at, ok := v.registry.NetworkOf(own.Template.Pools())
@@ -288,7 +292,12 @@ func (d *decision) shareNetwork(v view, n Network, own localNetwork) {
 		return
 	}
 	if own.Shared == "" || own.Committed {
-		own = localNetwork{Shared: fmt.Sprintf("%.12s-%d", n.ID, v.registry.Index), Template: own.Template, Epoch: epochOf(v.registry)}
+		id := fmt.Sprintf("%.12s-%d", n.ID, v.registry.Index)
+		if v.keptInUse(n, own) {
+			id += keptSuffix
+		}
+
+		own = localNetwork{Shared: id, Template: own.Template, Epoch: epochOf(v.registry)}
 		d.state.Networks[n.ID] = own
 	}
 	d.share = append(d.share, cluster.Share{Network: at.ID, ID: own.Shared, Template: own.Template})
@@ -364,9 +373,19 @@ func (l *Loop) Problems() []problem.Problem {
 	out := slices.Concat(l.problems, l.failures)
 	for _, n := range shared {
 		last, removed := l.userRemovals[n.Shared.Name]
-		if _, removing := l.state.Removed[n.Shared.ID]; removed && !removing && time.Since(last.at) < keptNoticeTime && len(users[n.ID]) > 0 && !l.uses(n.ID) {
+		_, removing := l.state.Removed[n.Shared.ID]
+		if !removed || removing || time.Since(last.at) >= keptNoticeTime || l.uses(n.ID) {
+			continue
+		}
+
+		seen := list(users[n.ID])
+		if seen == "" && n.Shared.ID != last.shared && strings.HasSuffix(n.Shared.ID, keptSuffix) {
+			seen = "stopped containers on " + r.HostName(n.Shared.Host)
+		}
+
+		if seen != "" {
 			out = append(out, problem.New(problem.NetworkKept, problem.Facts{
-				Subject: n.Shared.Name, Seen: list(users[n.ID]), Words: problem.Words{"at": last.at.Format(time.TimeOnly)},
+				Subject: n.Shared.Name, Seen: seen, Words: problem.Words{"at": last.at.Format(time.TimeOnly)},
 			}))
 		}
 	}

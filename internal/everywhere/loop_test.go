@@ -112,6 +112,9 @@ func TestStoppedContainers(t *testing.T) {
 		if holds.networks[id] == nil || len(prunes.networks) != 1 {
 			t.Fatalf("there are %v, and on the other host %v", holds.networks, prunes.networks)
 		}
+		if p, _ := problem.Find(prunes.loop.Problems(), problem.NetworkKept); p.Seen != "stopped containers on host1" {
+			t.Errorf("the reason is %q", p.Seen)
+		}
 	}
 	holds.networks[id].stopped = false
 	for made := range prunes.networks {
@@ -120,6 +123,12 @@ func TestStoppedContainers(t *testing.T) {
 	w.converge(t.Context())
 	if len(holds.networks)+len(prunes.networks) > 0 {
 		t.Errorf("without containers there are %v, and on the other host %v", holds.networks, prunes.networks)
+	}
+
+	holds.add(app("everywhere"))
+	w.converge(t.Context())
+	if problems := prunes.loop.Problems(); len(prunes.networks) != 1 || len(problems) > 0 {
+		t.Errorf("after a user has created the network again, the host has %v and reports %v", prunes.networks, problems)
 	}
 }
 

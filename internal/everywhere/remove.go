@@ -16,8 +16,9 @@ import (
 
 // userRemoval describes the user's latest removal of a local network.
 type userRemoval struct {
-	at    time.Time
-	pools []cluster.PoolKey
+	at     time.Time
+	pools  []cluster.PoolKey
+	shared string // Shared.ID
 }
 
 // remove removes a local Docker network unless containers use it. duplicate is true if another network has the same
@@ -89,7 +90,7 @@ func (l *Loop) NetworkRemoved(network string) error {
 		}
 
 		m.Removed[own.Shared] = removal{Name: own.Template.Name, Docker: network, Committed: own.Committed}
-		l.userRemovals[own.Template.Name] = userRemoval{time.Now(), own.Template.Pools()}
+		l.userRemovals[own.Template.Name] = userRemoval{time.Now(), own.Template.Pools(), own.Shared}
 		time.AfterFunc(l.grace, func() { notify.Send(l.kick) })
 	})
 }

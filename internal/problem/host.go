@@ -367,6 +367,7 @@ var (
 		Remedy: "Only if you want to remove the network from all hosts, remove those containers and then run {run}.",
 		Run:    "docker network rm {subject}", On: Here,
 		Harm: "The network is removed from all hosts.",
+		More: "`docker ps -a --filter network=NAME` also lists the stopped containers of a host. The warning ends ten minutes after the removal at the latest.",
 	})
 	NetworkTwice = declare(Kind{
 		Code: "network-twice", Level: Warning,
