@@ -45,11 +45,10 @@ func TestReservations(t *testing.T) {
 	awaitPrints(t, h1, "isthmus status | grep 'different service'", "status=1")
 
 	recreate(h2, "-o vip.web="+webAddr)
-	if err := runRemedy(t.Context(), refusal.Error(), "isthmus ipam release", h1); !strings.Contains(fmt.Sprint(err), "downgraded") {
-		t.Fatalf("got %v, want a question about downgrades", err)
+	if err := runRemedy(t.Context(), refusal.Error(), "isthmus ipam release", h1); err != nil {
+		t.Fatal(err)
 	}
 
-	sh(t, h1, "echo y | "+command)
 	awaitPrints(t, h1, "docker start db", "status=0")
 	awaitPrints(t, h2, command, "is not reserved", "status=0")
 

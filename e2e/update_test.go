@@ -60,8 +60,7 @@ func updateAsInManual(t *testing.T, s *site) {
 
 	follow(t, "update.md", "Example",
 		func(step *manualStep) {
-			prints(step, "10.32.0.200", "nothing was changed", "downgraded")
-			runScript(t, h, "isthmus networks update app mtu=1400", "n\n", false, "downgraded", "--yes")
+			prints(step, "10.32.0.200", "nothing was changed")
 			sh(t, h, "isthmus networks | grep 'traffic is off'")
 		},
 		func(step *manualStep) {

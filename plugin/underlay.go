@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/lanaddr"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 
@@ -117,5 +118,7 @@ func (n *instance) hostInfo(ctx context.Context, u kernel.UnderlayLink) cluster.
 		PrivateAddr: u.Inside,
 		Router:      u.Router,
 		NoIPv6:      !n.kernel.HasIPv6(),
+
+		RecentInstall: stored.IsRecent(n.db),
 	}
 }

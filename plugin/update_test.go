@@ -2,6 +2,7 @@ package plugin
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -10,10 +11,13 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"go.etcd.io/bbolt"
+
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
 const updateApp = "networks update app --yes "
@@ -85,6 +89,36 @@ func (h *host) refuses(line, text string) {
 	})
 }
 
+func TestOnlyUpgradedClustersConfirmFirstUpdate(t *testing.T) {
+	t.Parallel()
+
+	const update = "networks update app fast=off"
+
+	newUpdateCluster(t, 1)[0].mustCommand(update)
+
+	hosts := newUpdateCluster(t, 2)
+	upgraded := hosts[1]
+	upgraded.stop()
+
+	db, err := stored.Open(upgraded.cfg.State, "")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	err = db.Update(func(tx *bbolt.Tx) error { return tx.DeleteBucket([]byte("origin")) })
+	if err := errors.Join(err, db.Close()); err != nil {
+		t.Fatal(err)
+	}
+
+	upgraded.start()
+	upgraded.awaitUp()
+	hosts[0].await("it knows the origin of the other host", func() bool { return !hosts[0].status().Members[1].Info.RecentInstall })
+
+	hosts[0].refuses(update, "add --yes")
+	checkOptions(hosts, "")
+	hosts[0].mustCommand(update + " --yes")
+}
+
 func TestUpdateChangesNothing(t *testing.T) {
 	t.Parallel()
 
@@ -111,7 +145,6 @@ func TestUpdateChangesNothing(t *testing.T) {
 
 	h.refuses("networks update apps mtu=1400", "the cluster has app")
 	h.refuses("networks update app", "specify KEY=VALUE")
-	h.refuses("networks update app vip.a=10.1.0.200", "add --yes")
 	h.mustCommand("networks update 10.1.0.0/16 -o vip.a=10.1.0.200 --dry-run")
 	h.mustCommand("networks update app nat=on --unset mtu")
 

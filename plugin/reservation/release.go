@@ -32,10 +32,11 @@ type Ledger interface {
 
 // Releaser coordinates the release of a reserved address.
 type Releaser struct {
-	Self   cluster.HostID
-	Ledger Ledger
-	Local  *Checker
-	Call   func(ctx context.Context, host cluster.HostID, method string, req, resp any) error
+	Self    cluster.HostID
+	Ledger  Ledger
+	Local   *Checker
+	Members func() []cluster.Member
+	Call    func(ctx context.Context, host cluster.HostID, method string, req, resp any) error
 }
 
 // Release ends the reservation of an address, provided that all hosts confirm that none of their networks needs it.
@@ -64,7 +65,7 @@ func (r *Releaser) release(ctx context.Context, req report.ReleaseRequest) (repo
 	if err := r.checkCluster(ctx, checkRequest{pool.Key, req.Addr, state.Index}); err != nil {
 		return report.ReleaseResult{}, err
 	}
-	if state.Version < cluster.UnreserveVersion && !req.Confirmed {
+	if state.Version < cluster.UnreserveVersion && !req.Confirmed && state.MayNeedDowngrade(r.Members()) {
 		return report.ReleaseResult{NeedsConfirmation: true}, nil
 	}
 

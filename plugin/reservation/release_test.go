@@ -67,11 +67,13 @@ func TestRelease(t *testing.T) {
 	for name, c := range map[string]struct {
 		peer        fakeHost
 		unconfirmed bool
+		isRecent    bool
 		want        string
 		version     uint64
 	}{
 		"unused":      {want: released, version: 3},
 		"unconfirmed": {unconfirmed: true, want: "NeedsConfirmation:true"},
+		"new cluster": {unconfirmed: true, isRecent: true, want: released, version: 3},
 		"service":     {peer: fakeHost{service: "web"}, want: "on h2, a network still has the address as vip.web"},
 		"new service": {peer: fakeHost{lateService: "web"}, want: "vip.web", version: 3},
 		"auxiliary":   {peer: fakeHost{auxiliary: "10.0.0.5"}, want: "network lan still has"},
@@ -95,6 +97,13 @@ func TestRelease(t *testing.T) {
 			}
 
 			r := Releaser{Self: self.ID(), Ledger: self, Local: self.checker(), Call: c.peer.call}
+			r.Members = func() []cluster.Member {
+				return []cluster.Member{
+					{ID: self.ID(), Info: cluster.HostInfo{RecentInstall: true}},
+					{ID: c.peer.ID(), Info: cluster.HostInfo{RecentInstall: c.isRecent}},
+				}
+			}
+
 			res, err := r.Release(t.Context(), report.ReleaseRequest{Addr: testAddr, Confirmed: !c.unconfirmed})
 
 			if got := fmt.Sprintf("%+v %v", res, err); !strings.Contains(got, c.want) {

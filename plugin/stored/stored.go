@@ -63,7 +63,19 @@ type formatInfo struct {
 var bucket, key = []byte("isthmus"), []byte("format")
 
 // Open opens the database in dir, creating or migrating it if necessary.
-func Open(dir, release string) (*bbolt.DB, error) { return open(dir, release, migrations) }
+func Open(dir, release string) (*bbolt.DB, error) {
+	db, err := open(dir, release, migrations)
+	if err != nil {
+		return nil, err
+	}
+
+	if err := markOrigin(db); err != nil {
+		db.Close()
+		return nil, fmt.Errorf("open state: %w", err)
+	}
+
+	return db, nil
+}
 
 // Check returns the error that would prevent Open from reading the database in dir. It changes nothing, and succeeds if
 // the database does not exist yet.

@@ -30,6 +30,7 @@ type Coordinator struct {
 	Host
 	Call    func(ctx context.Context, host cluster.HostID, method string, req, resp any) error
 	Streams func() []cluster.Stream // the records of all hosts, including this host
+	Members func() []cluster.Member
 	Log     logrus.FieldLogger
 }
 
@@ -107,11 +108,13 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 		}
 	}
 
+	isFirst := a.isNeeded && state.Version < cluster.UpdateVersion
+
 	a.result = report.UpdateResult{
 		Network:        n.Shared.Name,
 		Changes:        draft.Changes,
 		DryRun:         req.DryRun,
-		EndsDowngrades: a.isNeeded && state.Version < cluster.UpdateVersion,
+		EndsDowngrades: isFirst && state.MayNeedDowngrade(c.Members()),
 		Pending:        pending(silent),
 		StillReserved:  draft.Unused,
 		Recreated:      recreated(answered),
@@ -128,7 +131,7 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 		return a, err
 	}
 
-	return a, checkSilent(silent, req.Force, a.result.EndsDowngrades)
+	return a, checkSilent(silent, req.Force, isFirst)
 }
 
 // checkSilent returns an error unless the update may continue without the hosts that do not respond.
