@@ -334,6 +334,7 @@ func TestCreateEndpointRefusals(t *testing.T) {
 		{"MAC in use", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: h.mac("0123456789abcdef")}, nil, "create endpoint: MAC address " + h.mac("0123456789abcdef") + " is in use by another container on this host (endpoint 0123456789ab); choose another --mac-address"},
 		{"multicast MAC", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: "01:00:5e:00:00:01"}, nil, "create endpoint: MAC address 01:00:5e:00:00:01 is not a valid unicast address; choose another --mac-address"},
 		{"bad MAC", &network.EndpointInterface{Address: "10.1.0.3/16", MacAddress: "x"}, nil, `create endpoint: parse MAC address "x": need six hexadecimal pairs`},
+		{"mistyped option", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{"allow-to": "db"}, "create endpoint: unknown endpoint option allow-to (did you mean allow_to?); the supported options are allow_from, allow_to and Docker's own endpoint options"},
 		{"option", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{"ingress": "1"}, "create endpoint: unknown endpoint option ingress; the supported options are allow_from, allow_to and Docker's own endpoint options"},
 		{"name", &network.EndpointInterface{Address: "10.1.0.3/16"}, map[string]any{ifnameKey: "is-1"}, `create endpoint: interface name "is-1" starts with "is-", which is reserved for the interfaces of isthmus; choose another name`},
 	} {

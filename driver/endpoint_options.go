@@ -11,6 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/portmap"
+	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
@@ -57,7 +58,8 @@ func parseEndpointOption(e *intent.Endpoint, key, value string) (err error) {
 	case strings.HasPrefix(key, "com.docker."):
 		e.VoidOptions = strings.TrimSpace(e.VoidOptions + " " + key)
 	default:
-		return fmt.Errorf("unknown endpoint option %s; the supported options are allow_from, allow_to and Docker's own endpoint options", key)
+		suggestion := choice.Suggest(key, string(policy.From), string(policy.To))
+		return fmt.Errorf("unknown endpoint option %s%s; the supported options are allow_from, allow_to and Docker's own endpoint options", key, suggestion)
 	}
 
 	return err

@@ -23,7 +23,7 @@ func TestRequestPoolRejectsInvalidInput(t *testing.T) {
 		want string
 	}{
 		{"unknown option", docker.RequestPoolRequest{Pool: "10.0.0.0/24", Options: options{"spce": "x"}},
-			"--ipam-opt spce: unknown option; valid options are dhcp, network and space"},
+			"--ipam-opt spce: unknown option (did you mean space?); valid options are dhcp, network and space"},
 		{"bad name", docker.RequestPoolRequest{Options: options{"network": "a b"}},
 			"--ipam-opt network=a b: must be up to 64 letters, digits, '_', '.' or '-', starting with a letter or digit"},
 		{"bad space", docker.RequestPoolRequest{Options: options{"space": "a|b"}},

@@ -102,7 +102,7 @@ func parsePoolRequest(req *docker.RequestPoolRequest) (poolRequest, error) {
 		case key == "space" || key == "network":
 			return r, fmt.Errorf("--ipam-opt %s=%s: must be up to 64 letters, digits, '_', '.' or '-', starting with a letter or digit", key, value)
 		case !strings.HasPrefix(key, dockerPrefix):
-			return r, fmt.Errorf("--ipam-opt %s: unknown option; valid options are dhcp, network and space", key)
+			return r, fmt.Errorf("--ipam-opt %s: unknown option%s; valid options are dhcp, network and space", key, choice.Suggest(key, "dhcp", "network", "space"))
 		}
 	}
 	if req.Pool == "" {

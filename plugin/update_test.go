@@ -129,6 +129,7 @@ func TestUpdateChangesNothing(t *testing.T) {
 
 	for args, want := range map[string]string{
 		"mtu=9000":         "on host1, host2: mtu=9000",
+		"encrpyt=on":       "did you mean encrypt?",
 		"mode=routed":      "cannot be updated",
 		"vip.b=10.2.0.1":   "outside the network's subnets",
 		"vip.b=10.1.0.0":   "network or broadcast address",

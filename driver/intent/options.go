@@ -144,6 +144,8 @@ func (o *Options) parse(key, value string) error {
 	switch {
 	case i < 0 && strings.HasPrefix(key, DockerPrefix):
 		return nil
+	case i < 0 && nearestKey(key) != "":
+		return fmt.Errorf("unknown option %s (did you mean %s?)", key, nearestKey(key))
 	case i < 0:
 		return fmt.Errorf("unknown option %s; mode %s supports %s", key, o.Mode, keysOf(o.Mode))
 	}
@@ -173,6 +175,22 @@ func (o *Options) parse(key, value string) error {
 		return fmt.Errorf("%s: %w", label, err)
 	}
 	return nil
+}
+
+// nearestKey returns the network option that key most likely misspells, or "".
+func nearestKey(key string) string {
+	if name, suffix, hasSuffix := strings.Cut(key, "."); hasSuffix {
+		if nearest := choice.Nearest(name, "vip", "parent"); nearest != "" {
+			return nearest + "." + suffix
+		}
+	}
+
+	keys := []string{dockerMTU}
+	for _, p := range OptionKeys {
+		keys = append(keys, p.Key)
+	}
+
+	return choice.Nearest(key, keys...)
 }
 
 // keysOf returns a comma-separated list of the options that take effect in a mode, for use in error messages.

@@ -42,7 +42,8 @@ func TestParseOptions(t *testing.T) {
 		{"encrypt=on", map[string]string{"encrypt": "on"}, intent.Options{Mode: "vxlan", Encrypt: "wireguard"}, ""},
 
 		{"unknown key", map[string]string{"colour": "red"}, intent.Options{}, "unknown option colour; mode vxlan supports " + keys},
-		{"unknown key beside known", map[string]string{"attach": "bridge", "Attach": "bridge"}, intent.Options{}, "unknown option Attach; mode vxlan supports " + keys},
+		{"unknown key beside known", map[string]string{"attach": "bridge", "Attach": "bridge"}, intent.Options{}, "unknown option Attach (did you mean attach?)"},
+		{"mistyped service", map[string]string{"vips.web": "10.0.0.5"}, intent.Options{}, "unknown option vips.web (did you mean vip.web?)"},
 		{"unknown mode", map[string]string{"mode": "geneve"}, intent.Options{}, "option mode=geneve is invalid; valid values are vxlan, macvlan, ipvlan, host-gw, routed"},
 		{"host-gw", map[string]string{"mode": "host-gw", "fallback": "gre", "nat": "off"}, intent.Options{Mode: "host-gw", Fallback: "gre", NoNAT: true}, ""},
 		{"routed", map[string]string{"mode": "routed", "host_access": "on"}, intent.Options{Mode: "routed", HostAccess: true}, ""},

@@ -29,6 +29,10 @@ func UpdatableKey(key string) (string, error) {
 		return key, nil
 	}
 
+	if nearest := nearestKey(key); nearest != "" && nearest != key {
+		return "", fmt.Errorf("unknown option %q (did you mean %s?)", key, nearest)
+	}
+
 	return "", fmt.Errorf("option %q cannot be updated; only %s and vip.NAME can change without recreating the network", key, strings.Join(updatableKeys, ", "))
 }
 
