@@ -323,15 +323,17 @@ func TestPicture(t *testing.T) {
 	}
 }
 
-// testRemovedNetwork checks that a network that no longer exists on any host is marked as removed and is not counted.
+// testRemovedNetwork checks that a network that no longer exists on any host is not counted, and appears only in a search.
 func testRemovedNetwork(t *testing.T, in context.Context) {
 	s := plain("one", "two")
 	before := len(s.registry.Networks)
 	s.network("old", "10.50.0.0/24", "vxlan", nil)
 	b := open(t, in, s, 1600, 1000, "light")
-	if got := eval[string](b, `document.querySelector('#networks').textContent`); strings.Count(got, "removed") != 1 {
-		t.Errorf("the networks are %q, want one that is marked as removed", got)
+	if got := eval[string](b, `document.querySelector('#networks').textContent`); strings.Contains(got, "removed") {
+		t.Errorf("the networks are %q, want none that is removed", got)
 	}
+	b.do(chromedp.SendKeys(chromedp.CSS("#find"), "removed"))
+	b.until(`document.querySelector('#networks').textContent.includes('10.50.0.0/24')`)
 	if got := eval[string](b, `document.querySelector('#sum').textContent`); !strings.Contains(got, fmt.Sprintf(" in %d network", before)) {
 		t.Errorf("the headline is %q, want %d networks", got, before)
 	}

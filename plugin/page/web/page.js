@@ -68,7 +68,8 @@ function render() {
     const rank = (/** @type {number} */ i) => +(hosts[i].state === 'alive')
     listHosts(overview, shownHosts.sort((i, j) => rank(i) - rank(j) || i - j), choose)
   }
-  const shownNetworks = networks.map((n, i) => /** @type {[Network, number]} */ ([n, i])).filter(([n]) => matches(n.name, n.subnets, n.mode))
+  const shownNetworks = networks.map((n, i) => /** @type {[Network, number]} */ ([n, i]))
+    .filter(([n]) => searching ? matches(n.name, n.subnets, n.removed ? 'removed' : n.mode) : !n.removed)
   listNetworks(overview, shownNetworks.sort(([a], [b]) => b.used / b.size - a.used / a.size))
   const services = networks.flatMap(n => (n.services ?? []).map(s => ({ ...s, network: n.name || n.subnets })))
   const shownServices = services.filter(s => matches(s.name, s.network, ...s.addresses, ...s.backends.map(b => b.name)))
