@@ -139,7 +139,7 @@ func (r *registrar) conflictError(n intent.Network, requested cluster.Definition
 	}
 	// Compose has already disconnected its containers at this point, and would start them without the network unless
 	// they are recreated.
-	change := "first remove the network on those hosts. With Compose, run `docker compose up -d --force-recreate` on this host afterwards"
+	change := "first remove the network on those hosts. With Compose, run `docker compose up -d --force-recreate --no-deps SERVICE...` on this host afterwards"
 	if canUpdate {
 		change = "run " + problem.UpdateCommand(agreed, strings.Join(asks, " "))
 	}

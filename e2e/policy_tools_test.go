@@ -152,7 +152,7 @@ func policyInEditedNetwork(t *testing.T, s *site) {
 		sh(t, h, "sed -i 's/mtu: [0-9]*/mtu: "+mtu+"/' /srv/site/compose.yml")
 		p.compose("up -d")
 		expect(false)
-		awaitProblem(t, h, problem.PolicyLost, "site-db-1", "--force-recreate")
+		awaitProblem(t, h, problem.PolicyLost, "site-db-1", "--force-recreate --no-deps")
 	}
 
 	reconnect := func(options string) {

@@ -151,7 +151,7 @@ func TestMTUMismatch(t *testing.T) {
 	})
 	remove(creator)
 	const want = "create network: network 10.32.0.0/16 uses mtu=computed on host2, but this request specifies mtu=1400; " +
-		"to join the existing network, leave -o mtu out; to change the options, first remove the network on those hosts. With Compose, run `docker compose up -d --force-recreate` on this host afterwards"
+		"to join the existing network, leave -o mtu out; to change the options, first remove the network on those hosts. With Compose, run `docker compose up -d --force-recreate --no-deps SERVICE...` on this host afterwards"
 	if err := create(); err == nil || err.Error() != want {
 		t.Errorf("got %v\nwant %s", err, want)
 	}

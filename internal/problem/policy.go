@@ -18,23 +18,24 @@ var (
 	PolicyLost = declare(Kind{
 		Code: "policy-lost", Level: Warning,
 		Cause:  "Container {container} was connected to the network {subject} without its allow lists, so isthmus applies {seen}.",
-		Remedy: "Only if its data is in volumes, recreate the container. With Compose, run `docker compose up -d --force-recreate` in the directory of the project.",
-		Harm:   "The containers of the project restart, and lose the files outside their volumes.",
+		Remedy: "Only if its data is in volumes, recreate the container. With Compose, run `docker compose up -d --force-recreate --no-deps SERVICE` in the directory of the project.",
+		Harm:   "The containers of the service restart, and lose the files outside their volumes.",
 		More:   "See [Compose and network policy](policy.md#compose).",
 	})
 	PolicyUnenforced = declare(Kind{
 		Code: "policy-unenforced", Level: Warning,
 		Cause:  "Container {container} is no longer in the isthmus network {subject}, so nothing enforces {seen}.",
-		Remedy: "Check the network's driver in the Compose file. Only if the project's data is in volumes, run `docker compose up -d --force-recreate` in its directory.",
-		Harm:   "The containers of the project restart, and lose the files outside their volumes.",
+		Remedy: "Check the network's driver in the Compose file. Only if the container's data is in volumes, run `docker compose up -d --force-recreate --no-deps SERVICE` in its project.",
+		Harm:   "The containers of the service restart, and lose the files outside their volumes.",
 		More:   "See [Compose and network policy](policy.md#compose).",
 	})
 	PolicyDropped = declare(Kind{
 		Code: "policy-dropped", Level: Fault,
 		Cause:  "Container {container}, which Compose {seen} created, lacks an allow list that its Compose file {subject} contains.",
-		Remedy: "Install Compose 2.27.1 or later. Only if the project's data is in volumes, run `docker compose up -d --force-recreate` in its directory.",
-		Harm:   "The containers of the project restart, and lose the files outside their volumes. Before Docker Engine 28, containers with an allow list do not start.",
-		More:   "Only `isthmus doctor` reports this problem. See [Compose and network policy](policy.md#compose).",
+		Remedy: "First {step}. Only if the container's data is in volumes, run `docker compose up -d --force-recreate --no-deps {service}` in its project.",
+		Harm:   "The containers of the service restart, and lose the files outside their volumes. Before Docker Engine 28, containers with an allow list do not start.",
+		More: "Only `isthmus doctor` reports this problem. With Compose 2.27.1 or later, the usual cause is an edit that is not applied yet. " +
+			"See [Compose and network policy](policy.md#compose).",
 	})
 	PolicyUnsupported = declare(Kind{
 		Code: "policy-unsupported", Level: Fault,

@@ -53,8 +53,7 @@ func composePolicies(f Facts) (out []Finding) {
 		switch {
 		case slices.ContainsFunc(f.Status.Problems, isReported):
 		case s.Lists > s.actualLists():
-			facts := problem.Facts{Container: s.Name, Subject: strings.Join(s.Files, ", "), Seen: s.Version}
-			out = append(out, failed(groupPolicy, problem.New(problem.PolicyDropped, facts))...)
+			out = append(out, failed(groupPolicy, s.missingListProblem())...)
 		case s.Err != nil && dropsOptions(s.Version):
 			unknown = append(unknown, s.Name)
 		}
@@ -66,6 +65,20 @@ func composePolicies(f Facts) (out []Finding) {
 	}
 
 	return out
+}
+
+func (s ComposeService) missingListProblem() problem.Problem {
+	step := "review the edits to the file that are not applied yet"
+	if dropsOptions(s.Version) || strings.HasPrefix(s.Version, "1.") {
+		step = "install Compose 2.27.1 or later"
+	}
+
+	return problem.New(problem.PolicyDropped, problem.Facts{
+		Container: s.Name,
+		Subject:   strings.Join(s.Files, ", "),
+		Seen:      s.Version,
+		Words:     problem.Words{"step": step, "service": problem.Quote(s.Service)},
+	})
 }
 
 func (s ComposeService) actualLists() (n int) {

@@ -7,6 +7,9 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 func TestCountLists(t *testing.T) {
@@ -94,6 +97,17 @@ func TestDropsOptions(t *testing.T) {
 	for version, want := range map[string]bool{"2.26.1": true, "2.26.1-4": true, "v2.27.0": true, "2.27.1": false, "2.40.0": false, "5.0.0": false, "1.29.2": false, "": false} {
 		if dropsOptions(version) != want {
 			t.Errorf("%q: want %t", version, want)
+		}
+	}
+}
+
+func TestAdviceForMissingList(t *testing.T) {
+	for version, want := range map[string]string{"1.29.2": "install Compose", "2.26.1": "install Compose", "2.40.0": "not applied yet"} {
+		service := ComposeService{ComposeContainer: engine.ComposeContainer{Service: "db", Version: version}, Lists: 1}
+
+		got := composePolicies(Facts{Status: &report.Status{}, Compose: []ComposeService{service}})
+		if len(got) != 1 || !strings.Contains(got[0].Remedy, want) || !strings.Contains(got[0].Remedy, "--no-deps db`") {
+			t.Errorf("%s: got %+v", version, got)
 		}
 	}
 }
