@@ -10,6 +10,7 @@ import (
 
 	"github.com/sirupsen/logrus"
 
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -51,13 +52,29 @@ func hostsInsideWireGuard(input plan.Input) map[netip.Addr]problem.Host {
 // rejectionProblems returns the distinct problems for packets that the firewall drops. underlay is the interface on
 // which tunnel packets arrive.
 func rejectionProblems(input plan.Input, rejected []kernel.Packet, underlay string) (problems []problem.Problem) {
-	var encrypted []kernel.Packet
+	var encrypted, closed []kernel.Packet
+	senders := map[kernel.Packet][]netip.Addr{} // by element of closed
+
 	for _, c := range rejected {
-		if c.IsInsideWireGuard() {
+		switch {
+		case c.IsInsideWireGuard():
 			encrypted = append(encrypted, c)
-		} else if p := rejectionProblem(c, underlay); !slices.ContainsFunc(problems, p.Same) {
-			problems = append(problems, p)
+		case c.Chain == "" && c.Out == "":
+			port := kernel.Packet{Port: c.Port, TCP: c.TCP, Control: c.Control}
+			if senders[port] == nil {
+				closed = append(closed, port)
+			}
+
+			senders[port] = append(senders[port], c.Src)
+		default:
+			if p := rejectionProblem(c); !slices.ContainsFunc(problems, p.Same) {
+				problems = append(problems, p)
+			}
 		}
+	}
+
+	for _, port := range closed {
+		problems = append(problems, firewalldPortProblem(port, senders[port], underlay))
 	}
 
 	if len(encrypted) == 0 {
@@ -69,18 +86,11 @@ func rejectionProblems(input plan.Input, rejected []kernel.Packet, underlay stri
 
 // rejectionProblem returns the problem for one dropped packet. Users rely on DOCKER-USER to block outside access to
 // containers, so the remedy must not weaken that protection.
-func rejectionProblem(c kernel.Packet, underlay string) problem.Problem {
+func rejectionProblem(c kernel.Packet) problem.Problem {
 	program, forward := iptables(c.Src), strings.HasSuffix(c.Chain, " filter FORWARD")
 	switch {
 	case c.Chain == "" && c.Asymmetric:
 		return problem.New(problem.FirewalldForged, problem.Facts{Words: problem.Words{"from": c.Src, "to": c.Dst}})
-	case c.Chain == "" && c.IsInsideWireGuard(): // the port must not be opened for the underlay
-		rule := fmt.Sprintf("rule family=ipv6 source address=%s port port=%d protocol=udp accept", cluster.WireGuardNet, c.Port)
-		args := problem.Shell("--add-rich-rule=" + problem.Quote(rule))
-
-		return problem.New(problem.FirewalldDrops, problem.Facts{Link: c.In, Port: portText(c), Words: problem.Words{"ports": args}})
-	case c.Chain == "" && c.Out == "":
-		return problem.New(problem.FirewalldDrops, problem.Facts{Link: underlay, Port: portText(c), Words: problem.Words{"ports": addPortArgs(c)}})
 	case c.Chain == "":
 		return problem.New(problem.FirewalldForward, problem.Facts{Words: problem.Words{"from": c.In, "to": c.Out}})
 	case forward && c.Forward, strings.HasSuffix(c.Chain, " DOCKER-USER") && !c.Pool.IsValid():
@@ -119,13 +129,31 @@ func neededProtocols(p kernel.Packet) []string {
 	return []string{"udp"}
 }
 
-// addPortArgs returns the arguments with which firewall-cmd opens the destination port of p.
-func addPortArgs(p kernel.Packet) problem.Shell {
-	var args []string
-	for _, protocol := range neededProtocols(p) {
-		args = append(args, fmt.Sprintf("--add-port=%d/%s", p.Port, protocol))
+// firewalldPortProblem returns the problem for a port that firewalld closes. The remedy opens it only for the given hosts.
+func firewalldPortProblem(p kernel.Packet, hosts []netip.Addr, link string) problem.Problem {
+	var sources []string
+	for _, a := range hosts {
+		sources = append(sources, fmt.Sprintf("family=%s source address=%s", intent.Family(a), a))
 	}
-	return problem.Shell(strings.Join(args, " "))
+
+	if p.IsInsideWireGuard() {
+		link = p.In
+		sources = []string{"family=ipv6 source address=" + cluster.WireGuardNet.String()}
+	}
+
+	slices.Sort(sources)
+
+	var args []string
+	for _, source := range slices.Compact(sources) {
+		for _, protocol := range neededProtocols(p) {
+			rule := fmt.Sprintf("rule %s port port=%d protocol=%s accept", source, p.Port, protocol)
+			args = append(args, "--add-rich-rule="+problem.Quote(rule))
+		}
+	}
+
+	words := problem.Words{"ports": problem.Shell(strings.Join(args, " "))}
+
+	return problem.New(problem.FirewalldDrops, problem.Facts{Link: link, Port: portText(p), Words: words})
 }
 
 // chainArgs formats an nftables chain (family, table and name) as quoted shell arguments.
@@ -245,8 +273,13 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 		}
 	}
 	for _, rule := range rules {
+		isAboutPort := rule.Out == "" || rule.IsInsideWireGuard()
+		if rule.Chain == "" && isAboutPort {
+			out = append(out, firewalldPortProblem(rule, others[rule], link))
+			continue
+		}
 		if rule.Chain == "" {
-			out = append(out, rejectionProblem(rule, link))
+			out = append(out, rejectionProblem(rule))
 			continue
 		}
 		var about []problem.Host

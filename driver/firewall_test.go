@@ -29,7 +29,7 @@ func TestFirewalldIsAProblem(t *testing.T) {
 	h.app()
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ok(h.create("rt", []string{"10.2.0.0/16"}, "mode=routed"))
-	forwards, arrives := h.problem(problem.FirewalldForward), h.problem(problem.FirewalldDrops, "--add-port=8475/udp")
+	forwards, arrives := h.problem(problem.FirewalldForward), h.problem(problem.FirewalldDrops, "source address=192.0.2.2 port port=8475 protocol=udp")
 	h.kernel.SetRejecting(func(c kernel.Packet) bool { return c.Out != "" })
 	h.await("it is said", func() bool { return forwards() && !arrives() })
 	h.kernel.SetRejecting(func(c kernel.Packet) bool { return c.Out == "" })
@@ -49,7 +49,8 @@ func TestFirewalldIsAProblem(t *testing.T) {
 // TestFirewalldDropsControlPort checks that each protocol of the configured port is checked on a host without networks,
 // and that the remedy opens both.
 func TestFirewalldDropsControlPort(t *testing.T) {
-	const remedy = "firewall-cmd --permanent --add-port=7000/tcp --add-port=7000/udp; firewall-cmd --reload"
+	const remedy = "firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=192.0.2.2 port port=7000 protocol=tcp accept' " +
+		"--add-rich-rule='rule family=ipv4 source address=192.0.2.2 port port=7000 protocol=udp accept'; firewall-cmd --reload"
 
 	h := startHost(t)
 	h.gossip.announce("host2")

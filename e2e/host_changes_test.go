@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -22,8 +23,10 @@ func TestFirewalldControlPort(t *testing.T) {
 	s.startFirewalld(t, leader)
 
 	for _, port := range []string{"7950/tcp", "7950/udp"} {
-		sh(t, leader, "firewall-cmd --permanent --remove-port="+port+"; firewall-cmd --reload")
-		awaitProblem(t, leader, problem.FirewalldDrops, "drops port "+port, "--add-port=7950/tcp --add-port=7950/udp")
+		_, protocol, _ := strings.Cut(port, "/")
+		sh(t, leader, `firewall-cmd --list-rich-rules | grep '7950.*`+protocol+`' | xargs -d '\n' -n 1 firewall-cmd --permanent --remove-rich-rule`)
+		sh(t, leader, "firewall-cmd --reload")
+		awaitProblem(t, leader, problem.FirewalldDrops, "drops port "+port, "source address="+peer.IP().String())
 
 		if err := runStatusRemedy(t.Context(), leader, "drops port "+port, "firewall-cmd", leader); err != nil {
 			t.Fatal(err)

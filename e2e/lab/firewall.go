@@ -93,7 +93,7 @@ func (l *Lab) FirewallRules(heading string) (string, error) {
 	}
 
 	if l.config.IPv6Underlay {
-		return strings.NewReplacer(manualSubnet, underlay6.String(), "ip saddr", "ip6 saddr").Replace(rules), nil
+		return strings.NewReplacer(manualSubnet, underlay6.String(), "ip saddr", "ip6 saddr", "family=ipv4", "family=ipv6").Replace(rules), nil
 	}
 
 	return strings.ReplaceAll(rules, manualSubnet, underlay4.String()), nil

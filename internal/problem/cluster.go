@@ -31,7 +31,7 @@ var (
 	Alone = declare(Kind{
 		Code: "alone", Level: Fault, CausedBy: []Code{RouterSilent, Removed, Copied, KeyDiffers},
 		Cause:  "Local containers cannot reach other hosts: no other host is responding.",
-		Remedy: "If the other hosts are running, check the firewall with {run} and allow {port}.",
+		Remedy: "If the other hosts are running, check the firewall with {run} and allow {port} between the hosts.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Here,
 		More: "Open the [required ports](firewall.md#ports-and-protocols). " +
 			"If all other hosts are permanently lost, see [voters](cluster.md#voters).",
@@ -82,7 +82,7 @@ var (
 	HostFiltered = declare(Kind{
 		Code: "host-filtered", Level: Warning, Event: "member", CausedBy: []Code{Alone, PortDropped},
 		Cause:  "Containers on {hosts} have been unreachable since {since}: ping works, but port {port} does not respond.",
-		Remedy: "Check the firewall on both ends with {run}, and allow TCP and UDP port {port}.",
+		Remedy: "Check the firewall on both ends with {run}, and allow TCP and UDP port {port} between the hosts.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Both,
 		More: "Open the [required ports](firewall.md#ports-and-protocols). " +
 			"Another machine that has taken the host's address causes the same symptom.",
@@ -92,7 +92,7 @@ var (
 	GossipSilent = declare(Kind{
 		Code: "gossip-silent", Level: Warning, CausedBy: []Code{Alone, PortDropped, HostSilent, Translated},
 		Cause:  "The isthmus plugin on {hosts} responds, but has not taken part in gossip since {since}.",
-		Remedy: "If this persists for a minute, run {run} on {hosts}, and allow TCP and UDP port {port} in both directions.",
+		Remedy: "If this persists for a minute, run {run} on {hosts}, and allow TCP and UDP port {port} between the hosts in both directions.",
 		Run:    "isthmus status", On: There,
 		More: "Containers on that host may be unreachable. " +
 			"The host may be starting or overloaded, or a firewall may allow connections in only one direction.",

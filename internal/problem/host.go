@@ -122,7 +122,8 @@ var (
 		Cause:  "Traffic from other hosts is blocked: firewalld on this host drops port {port}.",
 		Remedy: "Run {run}. Add --zone=ZONE if {link} is not in the default zone.",
 		Run:    "firewall-cmd --permanent {ports}; firewall-cmd --reload", On: Here,
-		More: "If the port is `GOSSIP_PORT`, the command opens both TCP and UDP. " +
+		More: "The command opens the port only for the current hosts, so open it for a new host before you add that host. " +
+			"The reload discards firewalld's settings that are not permanent. If the port is `GOSSIP_PORT`, the command opens both TCP and UDP. " +
 			"Established connections can keep the cluster working until a host restarts. See [firewalld](firewall.md#firewalld).",
 	})
 	// isthmus never changes firewalld itself. The same commands are in docs/firewall.md. The policy is called to-isthmus
@@ -144,7 +145,7 @@ var (
 	FirewalldForged = declare(Kind{
 		Code: "firewalld-forged", Level: Fault,
 		Cause:  "Some packets do not reach local containers: firewalld's reverse-path filter on this host drops them as spoofed, for example from {from} to {to}.",
-		Remedy: "Set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf, then run {run}.",
+		Remedy: "Set IPv6_rpfilter=no in /etc/firewalld/firewalld.conf, then run {run}. This disables the IPv6 filter on all interfaces of this host.",
 		Run:    "firewall-cmd --reload", On: Here,
 		More: "The filter drops these packets because the route back to their sender uses a different interface. " +
 			"See [firewalld](firewall.md#firewalld).",
