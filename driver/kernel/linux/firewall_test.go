@@ -634,7 +634,8 @@ func TestLinuxReversePathFilter(t *testing.T) {
 		}
 	}
 	s.sh("echo 2 > %sall/rp_filter", conf)
-	contains(t, do(k, t, want).Error(), "sysctl -w net.ipv4.conf.eth1.rp_filter=0 net.ipv4.conf.all.rp_filter=0")
+	s.sh("ip link add wan0 type veth peer name sw2; ip address add 198.51.100.1/24 dev wan0; echo 0 > %swan0/rp_filter", conf)
+	contains(t, do(k, t, want).Error(), "sysctl -w net.ipv4.conf.eth1.rp_filter=0 net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.wan0.rp_filter=2")
 	s.sh("echo 0 > %sall/rp_filter", conf)
 	apply(t, k, want)
 	apply(t, k, stateOf())
