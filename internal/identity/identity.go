@@ -108,9 +108,8 @@ func (c *Report) splitNames(taskAliases []string) (names, services []string) {
 		return names, services
 
 	case composeReplica:
-		// Compose drops the aliases when it recreates a network (pkg/compose/executor_ops.go), so adding a service address
-		// would leave the service without backends.
-		if !c.hasName(service) && c.hasServiceAddress() {
+		// Adding a service address recreates the network, which would leave the service without backends.
+		if c.isConnectedWithoutName() && c.hasServiceAddress() {
 			return append(slices.Clone(c.Names), service), nil
 		}
 	}
@@ -120,17 +119,6 @@ func (c *Report) splitNames(taskAliases []string) (names, services []string) {
 
 func (c *Report) hasName(name string) bool {
 	return slices.ContainsFunc(c.Names, func(own string) bool { return strings.EqualFold(own, name) })
-}
-
-// hasServiceAddress reports whether the network belongs to the container's Compose project, and has an address for its service.
-func (c *Report) hasServiceAddress() bool {
-	for key := range c.NetworkOptions {
-		if strings.EqualFold(key, "vip."+c.Labels[ComposeService]) {
-			return c.NetworkLabels[ComposeProject] == c.Labels[ComposeProject]
-		}
-	}
-
-	return false
 }
 
 // ShortID truncates a container ID to the 12 characters that are also a name of the container.

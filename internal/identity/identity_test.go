@@ -80,6 +80,8 @@ func TestDecision(t *testing.T) {
 		copied      = created("copy", nil)
 		up          = created("shop-web-1", serviceLabels("False", "sha256:now"), "shop-web-1", "web")
 		reconnected = created("shop-web-1", serviceLabels("False", "sha256:now"))
+		oldEngine   = created("shop-web-1", serviceLabels("False", "sha256:now"), ShortID(containerID), "hostname")
+		optedOut    = created("shop-web-1", serviceLabels("False", "sha256:now"), "shop-web-1", ShortID(containerID))
 		oneOff      = created("web.debug", serviceLabels("True", "sha256:now"), "web.debug")
 		withAliases = created("debug", serviceLabels("True", "sha256:now"), "debug", "web")
 		hook        = created("random", fromHook, "shop-web-0", "web")
@@ -157,7 +159,9 @@ func TestDecision(t *testing.T) {
 		{"up: an image from a one-off container", []step{up, image(fromRun)}, ready},
 		{"up: an image from a hook", []step{up, image(fromHook)}, ready},
 		{"up: an image from a task", []step{up, image(fromTask)}, ready},
+		{"up: use_service_name_alias is false", []step{optedOut}, nothing},
 		{"edited or renamed network", []step{reconnected}, ready},
+		{"edited network: the engine adds aliases", []step{oldEngine}, ready},
 		{"edited network: a committed image", []step{reconnected, image(committed)}, ready},
 		{"edited network: the image is gone", []step{reconnected, imageGone}, ready},
 		{"edited network: no service address", []step{reconnected, noAddress}, nothing},

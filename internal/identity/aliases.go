@@ -1,0 +1,26 @@
+package identity
+
+import "strings"
+
+// When Compose recreates a network, it connects the existing containers without their aliases (pkg/compose/executor_ops.go).
+
+// isConnectedWithoutName reports whether the container lacks its service name in a network of its own project, because it was
+// connected without any alias. When Compose creates a container, the container name is always the first alias, even with
+// use_service_name_alias: false. Before API 1.45, the engine appends the short ID and the host name.
+func (c *Report) isConnectedWithoutName() bool {
+	hasRequestedAlias := len(c.Aliases) > 0 && c.Aliases[0] != ShortID(c.Container)
+	isOwnNetwork := c.NetworkLabels[ComposeProject] == c.Labels[ComposeProject]
+
+	return isOwnNetwork && !hasRequestedAlias && !c.hasName(c.Labels[ComposeService])
+}
+
+// hasServiceAddress reports whether the network has an address for the container's Compose service.
+func (c *Report) hasServiceAddress() bool {
+	for key := range c.NetworkOptions {
+		if strings.EqualFold(key, "vip."+c.Labels[ComposeService]) {
+			return true
+		}
+	}
+
+	return false
+}
