@@ -47,7 +47,7 @@ func TestEnginesComposeEdits(t *testing.T) {
 		{name: "mode", changes: []string{"#back", "driver_opts: {mode: host-gw}", "10.61.", "10.64."}, script: plain},
 		{name: "key", changes: []string{"back:", "data:"}, script: plain},
 		{name: "external", changes: toExternal, script: external + "; " + plain},
-		{name: "other-network", changes: []string{"#front", "labels: {a: b}"}, script: plain},
+		{name: "other-network", changes: []string{"#front", "labels: {a: b}"}, script: plain, losesNames: true},
 		{name: "both-networks", changes: []string{"#back", "name: site_z", "#front", "labels: {a: b}"}, script: plain},
 		{name: "only-network-renamed", changes: renameBack, script: "sed -i /priority/d *.yml; up; edit; up || true", check: isStoppedOrClosed},
 		{name: "renamed-with-subnet", changes: []string{"#back", "name: site_z", "10.61.", "10.63."}, script: plain},

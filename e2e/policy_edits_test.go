@@ -41,6 +41,8 @@ type composeEdit struct {
 	script  string
 	reboot  bool
 	check   func(*testing.T, *site) // replaces the usual check
+
+	losesNames bool // Compose reconnects the database only to the network in which it has no lists
 }
 
 var renameBack = []string{"#back", "name: site_renamed"}
@@ -76,6 +78,10 @@ func policyAfterEdits(t *testing.T, s *site, edits []composeEdit) {
 			} else if hasLostLists := checkEditedDatabase(t, h); hasLostLists {
 				t.Log("Compose has dropped the lists")
 				awaitProblem(t, h, problem.PolicyLost, "site-db-1")
+			} else if edit.losesNames {
+				p := awaitProblem(t, h, problem.NamesLost)
+				sh(t, h, functions+p.Run)
+				s.awaitHealthy(t)
 			} else {
 				s.awaitHealthy(t)
 			}

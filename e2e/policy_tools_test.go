@@ -185,6 +185,8 @@ func policyInEditedNetwork(t *testing.T, s *site) {
 
 	reconnect("")
 	expect(true)
+
+	sh(t, h, "cd /srv/site; "+awaitProblem(t, h, problem.NamesLost, "db, web").Run)
 	s.awaitHealthy(t)
 }
 

@@ -282,7 +282,8 @@ func encodeRecord(r cluster.Record) string {
 	b = binary.AppendUvarint(b, r.Lease6)
 	name := r.Name[:min(len(r.Name), maxName)]
 	b = appendText(b, name)
-	if r.Names == "" && flags(r) == 0 && r.ServiceDigest == "" {
+	hasTrailer := r.ServiceDigest != "" || r.LocalData
+	if r.Names == "" && flags(r) == 0 && !hasTrailer {
 		return string(b)
 	}
 	names, _ := r.Names.Cut(maxNames)
@@ -301,14 +302,17 @@ func encodeRecord(r cluster.Record) string {
 	if r.Gateway != cluster.GatewayUnknown {
 		b = append(b, byte(r.Gateway))
 	}
-	if r.ServiceDigest != "" {
+	if hasTrailer {
 		b = appendText(b, r.ServiceDigest)
+	}
+	if r.LocalData {
+		b = append(b, flagLocalData)
 	}
 	return string(b)
 }
 
 // Flag bits of an encoded record. The optional fields follow the flags in this order. All bits are in use, so the service
-// digest comes last without a flag. A record with a further field must include the digest even if it is empty.
+// digest follows them without a flag. A record with a further field must include the digest even if it is empty.
 const (
 	flagWaiting = 1 << iota
 	flagPathMTU
@@ -319,6 +323,9 @@ const (
 	flagDraining
 	flagGateway
 )
+
+// flagLocalData is a bit in a second, optional byte of flags, which follows the service digest.
+const flagLocalData = 1
 
 func flags(r cluster.Record) (set byte) {
 	if r.Waiting {
@@ -429,6 +436,7 @@ func decodeExtensions(r *cluster.Record, d decoder) {
 	}
 
 	r.ServiceDigest = d.text(maxValue)
+	r.LocalData = d.byte()&flagLocalData != 0
 }
 
 // viewOf returns the decoded form of a stream, decoding only the entries that changed since the previous view. It omits

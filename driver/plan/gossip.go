@@ -86,7 +86,7 @@ func (scope GossipScope) includesChange(key cluster.RecordKey, before, now clust
 	return !isInBoth(cluster.RecordKey{Network: key.Network})
 }
 
-// withoutNames clears the names and the readiness of a container.
+// withoutNames clears what only service discovery needs to know about a container.
 func withoutNames(r cluster.Record) cluster.Record {
 	r.Name = ""
 	r.Names = ""
@@ -94,6 +94,7 @@ func withoutNames(r cluster.Record) cluster.Record {
 	r.ServicesPending = false
 	r.Waiting = false
 	r.Draining = false
+	r.LocalData = false
 
 	return r
 }

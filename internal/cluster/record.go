@@ -107,6 +107,8 @@ type Record struct {
 	// does not answer in DNS. ServicesPending is set while some of these names may be missing.
 	Services        Names `json:"services,omitempty"`
 	ServicesPending bool  `json:"servicesPending,omitempty"`
+	// LocalData is set if the container can write to a volume that only its host has. Releases up to 0.7.0 never set it.
+	LocalData bool `json:"-"`
 	// DefaultLists is the policy.Lists.Digest of the network's default lists on this host, or 0 if it is unknown. It is
 	// set only in the host's own record for the network, and only while some host has such a list.
 	DefaultLists uint32 `json:"defaultLists,omitempty"`

@@ -246,7 +246,7 @@ func TestOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	endpoints := in.endpoints([]Network{{ID: "i", Internal: true}, {ID: "s", Scope: "swarm"}}, nil)
+	endpoints := in.endpoints([]datedNetwork{{Network: Network{ID: "i", Internal: true}}, {Network: Network{ID: "s", Scope: "swarm"}}}, nil)
 	slices.SortFunc(endpoints, Order)
 	var got string
 	for _, ep := range endpoints {

@@ -38,10 +38,12 @@ func Order(a, b Endpoint) int {
 
 // inspection contains the fields of a container inspect response that are needed to build Endpoints.
 type inspection struct {
-	ID    string `json:"Id"`
-	Name  string
-	Image string
-	State struct {
+	ID      string `json:"Id"`
+	Name    string
+	Image   string
+	Created time.Time
+	Mounts  []mount
+	State   struct {
 		Running   bool // also true while paused or restarting
 		Paused    bool
 		StartedAt Lenient[time.Time]
@@ -66,6 +68,12 @@ type inspection struct {
 	}
 }
 
+// datedNetwork is a network with the time of its creation.
+type datedNetwork struct {
+	Network
+	Created time.Time
+}
+
 // inspect returns the endpoints of a container and reports whether it is running.
 func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, error) {
 	var in inspection
@@ -80,9 +88,9 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 	dependsOnLabels := slices.ContainsFunc(in.endpoints(nil, nil), func(e Endpoint) bool { return e.DependsOnLabels() })
 	needsOrder := len(in.NetworkSettings.Networks) > 1
 
-	var networks []Network
+	var networks []datedNetwork
 	if dependsOnLabels || needsOrder {
-		if networks, err = c.Networks(ctx); err != nil {
+		if err := c.call(ctx, http.MethodGet, "/networks", nil, nil, &networks); err != nil {
 			return nil, true, err
 		}
 	}
@@ -94,7 +102,14 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 		}
 	}
 
-	return in.endpoints(networks, imageLabels), true, nil
+	endpoints := in.endpoints(networks, imageLabels)
+	if len(endpoints) > 0 && c.hasLocalData(ctx, &in) {
+		for i := range endpoints {
+			endpoints[i].HasLocalData = true
+		}
+	}
+
+	return endpoints, true, nil
 }
 
 func isNotFound(err error) bool {
@@ -126,9 +141,9 @@ func (c *Client) imageLabels(ctx context.Context, id string) (map[string]string,
 
 // endpoints returns the container's endpoints, sorted by ID. It omits Docker's predefined networks bridge, host and
 // none, because they have no name resolution. No other network can have these names.
-func (in *inspection) endpoints(networks []Network, imageLabels map[string]string) []Endpoint {
+func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]string) []Endpoint {
 	var out []Endpoint
-	known := map[string]Network{}
+	known := map[string]datedNetwork{}
 	for _, n := range networks {
 		known[n.ID] = n
 	}
@@ -161,6 +176,7 @@ func (in *inspection) endpoints(networks []Network, imageLabels map[string]strin
 				ImageLabels:    imageLabels,
 				NetworkLabels:  n.Labels,
 				NetworkOptions: n.Options,
+				IsNetworkNewer: n.Created.After(in.Created),
 				Health:         in.State.Health.Status,
 				Paused:         in.State.Paused,
 				StopSignal:     in.Config.StopSignal,

@@ -26,6 +26,7 @@ import (
 // fake is an engine whose containers the test starts and stops.
 type fake struct {
 	changed notify.List
+	objects map[string]string // fixed responses by path
 
 	mu        sync.Mutex
 	running   map[string]string        // inspect responses by container ID
@@ -84,6 +85,8 @@ func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			}
 			json.NewEncoder(w).Encode(ids)
 		})
+	case f.objects[r.URL.Path] != "":
+		fmt.Fprint(w, f.objects[r.URL.Path])
 	case r.URL.Path == "/networks":
 		fmt.Fprint(w, "[]")
 	case len(path) == 4 && path[1] == "containers" && path[3] == "json":

@@ -4,6 +4,12 @@ import "strings"
 
 // When Compose recreates a network, it connects the existing containers without their aliases (pkg/compose/executor_ops.go).
 
+// HasLostServiceName reports whether the name of the container's service stopped resolving to it when Compose recreated the
+// network. In a network that is older than the container, a user has connected the container.
+func (c *Report) HasLostServiceName() bool {
+	return c.origin() == composeReplica && c.IsNetworkNewer && c.isConnectedWithoutName() && !c.hasServiceAddress()
+}
+
 // isConnectedWithoutName reports whether the container lacks its service name in a network of its own project, because it was
 // connected without any alias. When Compose creates a container, the container name is always the first alias, even with
 // use_service_name_alias: false. Before API 1.45, the engine appends the short ID and the host name.

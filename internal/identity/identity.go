@@ -16,17 +16,19 @@ import (
 
 // Report is what the engine says about a running container in one network.
 type Report struct {
-	Container   string   // container ID
-	Name        string   // as shown by docker ps
-	Names       []string // the names that Docker's resolver answers, starting with Name
-	Aliases     []string // in the order in which they were requested
-	VolumesFrom []string
-	Labels      map[string]string // including those of the image
+	Container    string   // container ID
+	Name         string   // as shown by docker ps
+	Names        []string // the names that Docker's resolver answers, starting with Name
+	Aliases      []string // in the order in which they were requested
+	VolumesFrom  []string
+	Labels       map[string]string // including those of the image
+	HasLocalData bool              // the container can write to a volume that only its host has
 
 	// These fields are needed only if DependsOnLabels returns true.
 	ImageLabels    map[string]string // nil if the engine no longer has the image
 	NetworkLabels  map[string]string
 	NetworkOptions map[string]string
+	IsNetworkNewer bool // the network was created after the container
 
 	Health      string // status of the health check, if there is one
 	Paused      bool
@@ -67,6 +69,7 @@ func Describe(r cluster.Record, f Facts) (described cluster.Record, isCut bool) 
 	names, services := c.splitNames(f.TaskAliases)
 
 	r.Name = c.Name
+	r.LocalData = c.HasLocalData
 	r.Names = cluster.NamesOf(names)
 	r.Services, _ = cluster.NamesOf(Distinct(services)).Cut(cluster.ServicesMax)
 	r.ServicesPending = c.Task() != "" && !f.ManagerHasAnswered

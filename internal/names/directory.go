@@ -39,6 +39,7 @@ type container struct {
 	name      string // the container's first name; empty if its host has published none
 	host      cluster.HostID
 	readiness identity.Readiness // as published by the host
+	localData bool
 }
 
 // SetNetworks sets the networks that the directory indexes.
@@ -155,7 +156,7 @@ func (n *network) add(host cluster.HostID, r cluster.Record) {
 	}
 
 	names := r.Names.List()
-	c := container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, host: host, readiness: identity.ReadinessOf(r)}
+	c := container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, host: host, readiness: identity.ReadinessOf(r), localData: r.LocalData}
 	if len(names) > 0 {
 		c.name = names[0]
 	}

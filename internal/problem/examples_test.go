@@ -266,6 +266,7 @@ var sections = []section{
 	{title: "DNS and service discovery", examples: []example{
 		{NamesWithheld, Facts{Words: Words{"count": 3, "how": grantSocket}}},
 		{NamesUntold, Facts{Seen: "Docker does not list them as running", Words: Words{"count": 2}}},
+		{NamesLost, Facts{Subject: "shop", Seen: "db, web", Words: Words{"services": Shell("db web")}}},
 		{NamesCut, Facts{Container: "web", Words: Words{"most": cluster.NamesMax >> 10, "total": cluster.HostNamesMax >> 20}}},
 		{NamesUnserved, Facts{Seen: "too many open files"}},
 		{SandboxesUnshared, Facts{Words: Words{"share": Shell("mount --make-shared /run; ")}}},

@@ -335,6 +335,14 @@ var (
 		Cause:  "Some DNS names of container {container} are not published: a name is too long, or the names exceed {most} KiB per container or {total} MiB per host.",
 		Remedy: "Give the container fewer aliases, or spread the aliases over several containers and hosts.",
 	})
+	NamesLost = declare(Kind{
+		Code: "names-lost", Level: Warning,
+		Cause:  "The Compose project {subject} was reconnected to a network without its aliases, so these service names do not resolve to its local containers: {seen}.",
+		Remedy: "Only if the data of these services is in volumes, run {run} in the directory of the project, with your usual options such as `-f` and `--scale`.",
+		Run:    "docker compose -p {subject} up -d --no-deps --force-recreate {services}", On: Here,
+		Harm: "The containers of these services restart, and lose the files outside their volumes.",
+		More: "See [changing a network with Compose](compose.md#changing-a-network).",
+	})
 	NamesUnserved = declare(Kind{
 		Code: "names-unserved", Level: Warning,
 		Cause:  "A local container cannot resolve the names of containers on other hosts: {seen}.",

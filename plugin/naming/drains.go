@@ -15,9 +15,9 @@ const (
 	maxDrainNotices = 3
 )
 
-// Notices describes the local containers that have been draining for a long time. A drain is not a problem, because a slow
+// longDrains describes the local containers that have been draining for a long time. A drain is not a problem, because a slow
 // stop must not fail the health checks of a deployment.
-func (s *Service) Notices() []string {
+func (s *Service) longDrains() []string {
 	isDraining := map[cluster.EndpointID]bool{}
 	for key, r := range s.Publisher.Records() {
 		isDraining[key.Endpoint] = r.Draining

@@ -266,6 +266,7 @@ func (s *Service) Problems() []problem.Problem {
 	}
 
 	out = append(out, s.occupiedProblems()...)
+	out = append(out, lostNameProblems(s.reports())...)
 
 	if lost := s.Publisher.Unnamed(nameTimeout); lost > 0 {
 		out = append(out, missingNamesProblem(lost, s.cfg.Engine.SocketMasked(), s.Containers.Err()))
@@ -278,6 +279,11 @@ func (s *Service) Problems() []problem.Problem {
 	}
 
 	return out
+}
+
+// Notices describes possible mistakes that do not affect the exit status.
+func (s *Service) Notices() []string {
+	return append(s.longDrains(), splitNotices(s.Resolver.SplitNames(), s.cfg.State().HostName)...)
 }
 
 // missingNamesProblem explains why the engine has not reported the names of some containers.
