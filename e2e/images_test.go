@@ -87,9 +87,9 @@ func sharedLibraries(t *testing.T, program string) []string {
 	return append(libraries, strings.TrimRight(string(loader), "\x00"))
 }
 
-// commitImage adds files and one Dockerfile instruction to the lab's image. The result stands in for a public image,
+// commitImage adds files and Dockerfile instructions to the lab's image. The result stands in for a public image,
 // which the hosts of a lab cannot pull.
-func commitImage(t *testing.T, h *lab.Host, name string, files map[string]string, instruction string) {
+func commitImage(t *testing.T, h *lab.Host, name string, files map[string]string, instructions ...string) {
 	t.Helper()
 
 	for path, content := range files {
@@ -100,5 +100,5 @@ func commitImage(t *testing.T, h *lab.Host, name string, files map[string]string
 		docker cp /srv/image/. $id:/
 		docker commit -c 'ENV PATH=/usr/sbin:/usr/bin:/bin' -c '%s' $id %s
 		docker rm $id
-		rm -r /srv/image`, lab.Image, instruction, name))
+		rm -r /srv/image`, lab.Image, strings.Join(instructions, "' -c '"), name))
 }

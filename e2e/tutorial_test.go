@@ -1,0 +1,281 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+const (
+	inShop      = "export PATH=/usr/local/bin:$PATH; cd /srv/shop; "
+	splitNotice = "each have their own volume"
+)
+
+// A tutorial is a lab that follows docs/tutorial.md.
+type tutorial struct {
+	*lab.Lab
+	sections []string // the sections that have not run yet
+	live     []*lab.Host
+	customer *customer
+}
+
+// TestTutorial takes all files, commands and hosts from docs/tutorial.md, while a customer places orders. Only the images, ssh
+// and scp are substitutes.
+func TestTutorial(t *testing.T) {
+	t.Parallel()
+
+	u := newTutorial(t)
+	u.follow(t, "Start on one host")
+	u.customer = newCustomer(t, u.Host(1))
+	u.verify(t)
+
+	for _, stage := range []struct {
+		name            string
+		do              func(*testing.T)
+		mayFailRequests bool
+	}{
+		{"shared-network", func(t *testing.T) { u.follow(t, "Move to a shared network") }, true},
+		{"service-address", u.addServiceAddress, false},
+		{"three-hosts", u.addHosts, false},
+		{"deployment", u.deploy, false},
+		{"allow-list", u.restrict, false},
+		{"encryption", u.encrypt, true},
+		{"dead-host", u.replaceHost, true},
+	} {
+		passed := t.Run(stage.name, func(t *testing.T) {
+			_, before := u.customer.results()
+			stage.do(t)
+			u.verify(t)
+
+			accepted, failed := u.customer.results()
+			t.Logf("%d orders were accepted so far, and %d failed", len(accepted), len(failed))
+
+			if len(failed) > len(before) && !stage.mayFailRequests {
+				t.Errorf("requests have failed: %v", failed[len(before):])
+			}
+		})
+		if !passed {
+			return
+		}
+	}
+
+	if len(u.sections) > 0 {
+		t.Errorf("the test omits %q", u.sections)
+	}
+
+	u.customer.stop()
+	u.awaitStored(t)
+	t.Run("split-database", u.splitDatabase)
+}
+
+func newTutorial(t *testing.T) *tutorial {
+	content, err := os.ReadFile("../docs/tutorial.md")
+	page := lab.Must(t)(string(content), err)
+
+	l := lab.New(t, lab.Config{Hosts: 4, Engine: policyEngine})
+	runQuickStart(t.Context(), t, l)
+	lab.Must(t)("", l.Host(1).WriteFile("/usr/local/bin/scp", scpStandIn, 0o755))
+
+	for _, h := range l.Hosts() {
+		docker(t, h, "tag", lab.Image, "busybox")
+		buildNginx(t, h)
+		buildPostgres(t, h)
+		buildRedis(t, h)
+	}
+
+	return &tutorial{Lab: l, sections: strings.Split(page, "\n## ")[1:], live: l.Hosts()[:3]}
+}
+
+var (
+	stepHost   = regexp.MustCompile(`\bhost(\d)\b`)
+	stepFile   = regexp.MustCompile("(save|replace the last line of) `(/\\S+)`")
+	stepIndent = regexp.MustCompile(`(?m)^ {7}`)
+)
+
+// follow performs the next section, and returns its output. The first line of each step names the hosts, and the file if the
+// step edits one.
+func (u *tutorial) follow(t *testing.T, heading string) (out string) {
+	t.Helper()
+
+	if len(u.sections) == 0 || !strings.HasPrefix(u.sections[0], heading+"\n") {
+		t.Fatalf("the next section is not %q", heading)
+	}
+
+	steps := stepStart.Split(u.sections[0], -1)[1:]
+	u.sections = u.sections[1:]
+
+	for _, step := range steps {
+		instruction, _, _ := strings.Cut(step, "\n")
+		code := stepIndent.ReplaceAllString(strings.Join(stepCommand.FindAllString(step, -1), ""), "")
+
+		hosts := stepHost.FindAllStringSubmatch(instruction, -1)
+		if len(hosts) == 0 || code == "" {
+			t.Fatalf("the step %q lacks a host or a code block", instruction)
+		}
+
+		for _, host := range hosts {
+			h := u.Host(int(host[1][0] - '0'))
+
+			switch file := stepFile.FindStringSubmatch(instruction); {
+			case file == nil:
+				out += runScript(t, h, "set -e; "+inShop+code, "", true)
+			case file[1] == "save":
+				lab.Must(t)("", h.WriteFile(file[2], code, 0o644))
+			default:
+				runScript(t, h, fmt.Sprintf("sed -i '$d' %[1]s && cat >>%[1]s", file[2]), code, true)
+			}
+		}
+	}
+
+	return out
+}
+
+// verify checks that the shop works, that it has lost no order, and that only host1 has data.
+func (u *tutorial) verify(t *testing.T) {
+	t.Helper()
+
+	u.customer.awaitOrders(t)
+	u.awaitStored(t)
+
+	for _, h := range u.live {
+		eventually(t, time.Minute, func() error { return checkHealthy(t, h, nil) })
+		sh(t, h, "! isthmus status | grep '"+splitNotice+"'")
+
+		data := strings.Fields(sh(t, h, "docker ps -aq -f name=shop-db -f name=shop-redis; docker volume ls -q"))
+		if h != u.Host(1) && len(data) > 0 {
+			t.Errorf("%s has the databases or volumes %v", h.Name, data)
+		}
+	}
+}
+
+// awaitStored waits until the database on host1 contains all accepted orders.
+func (u *tutorial) awaitStored(t *testing.T) {
+	t.Helper()
+
+	const query = "PGPASSWORD=$POSTGRES_PASSWORD psql -h 127.0.0.1 -U postgres -Atc 'SELECT id FROM orders'"
+	accepted, _ := u.customer.results()
+
+	eventually(t, 30*time.Second, func() error {
+		out, err := u.Host(1).Docker(t.Context(), "exec", "shop-db-1", "sh", "-c", query)
+		stored := strings.Fields(out)
+
+		for _, order := range accepted {
+			if !slices.Contains(stored, order.id) {
+				return fmt.Errorf("order %s is missing: %v\n%s", order.id, err, sh(t, u.Host(1), inShop+"docker compose logs --tail 10 db worker"))
+			}
+		}
+
+		return nil
+	})
+}
+
+func (u *tutorial) addServiceAddress(t *testing.T) {
+	u.follow(t, "Add a service address")
+	awaitPrints(t, u.Host(1), "docker exec shop-proxy-1 ping -c 1 web", "(10.40.0.200)", "status=0")
+}
+
+// addHosts also runs the commands that could start a second database.
+func (u *tutorial) addHosts(t *testing.T) {
+	u.follow(t, "Add two hosts")
+	u.customer.use(u.live...)
+
+	for _, arguments := range []string{"up -d", "up -d web", "up -d worker", "run --rm worker true"} {
+		runScript(t, u.Host(2), inShop+"docker compose "+arguments, "", true)
+	}
+
+	for _, arguments := range []string{"up -d db", "up -d redis", "--profile data up -d"} {
+		runScript(t, u.Host(2), inShop+"docker compose "+arguments, "", false, "external volume")
+	}
+}
+
+func (u *tutorial) deploy(t *testing.T) {
+	u.follow(t, "Deploy a new version")
+
+	for _, order := range u.customer.awaitOrders(t) {
+		if order.reply != "Accepted by version 2" {
+			t.Errorf("order %s got the reply %q", order.id, order.reply)
+		}
+	}
+}
+
+func (u *tutorial) restrict(t *testing.T) {
+	docker(t, u.Host(2), "exec", "shop-web-1", "nc", "-w", "30", "db", "5432")
+
+	if out := u.follow(t, "Restrict access to the database"); !strings.Contains(out, "timed out\ndenied") {
+		t.Error("the connection from web to the database did not time out")
+	}
+}
+
+// encrypt looks for the commands of Redis and PostgreSQL in all packets that pass the switch.
+func (u *tutorial) encrypt(t *testing.T) {
+	plaintext := []string{"SADD orders", "INSERT INTO orders"}
+
+	capture := func(wanted ...string) (packets string) {
+		wire := begin(t, u.Switch(), "sh", "-c", "exec tcpdump --immediate-mode -lnA -i any 2>&1")
+		defer wire.cancel()
+
+		u.customer.awaitOrders(t)
+		eventually(t, 30*time.Second, func() error {
+			lines, err := wire.lines()
+			packets = strings.Join(lines, "\n")
+
+			for _, text := range wanted {
+				if !strings.Contains(packets, text) {
+					return fmt.Errorf("the switch does not see %q: %v", text, err)
+				}
+			}
+
+			return nil
+		})
+
+		return packets
+	}
+
+	capture(plaintext...)
+	u.follow(t, "Encrypt the traffic")
+
+	packets := capture(".8476: UDP")
+	for _, text := range plaintext {
+		if strings.Contains(packets, text) {
+			t.Errorf("the switch still sees %q", text)
+		}
+	}
+}
+
+func (u *tutorial) replaceHost(t *testing.T) {
+	u.customer.use(u.Host(1), u.Host(2))
+	lab.Must(t)("", u.Host(3).PowerOff(t.Context()))
+	awaitProblem(t, u.Host(1), problem.HostOff, "host3")
+	u.customer.awaitOrders(t)
+
+	u.follow(t, "Replace a dead host")
+
+	u.live = []*lab.Host{u.Host(1), u.Host(2), u.Host(4)}
+	u.customer.use(u.live...)
+	awaitPrints(t, u.Host(4), "docker exec shop-worker-1 psql -c 'SELECT count(*) FROM orders'", "status=0")
+	awaitPrints(t, u.Host(1), "echo backends=$(isthmus networks | grep -o shop-web-1 | wc -l)", "backends=3\n")
+}
+
+// splitDatabase removes the precautions of the tutorial on one host, so that depends_on starts second databases.
+func (u *tutorial) splitDatabase(t *testing.T) {
+	sh(t, u.Host(2), inShop+"sed -i '/^volumes:/,$d' compose.override.yml; docker compose up -d worker")
+
+	for _, h := range u.live {
+		awaitPrints(t, h, "isthmus status", splitNotice+": db (host1, host2), redis (host1, host2).", "status=0")
+	}
+
+	sh(t, u.Host(2), inShop+"docker compose kill db redis")
+
+	for _, h := range u.live {
+		awaitPrints(t, h, "isthmus status | grep '"+splitNotice+"'", "status=1")
+	}
+}
