@@ -1,5 +1,6 @@
 # An address that moves between containers in a macvlan network. Run the same file on each host; see
 # docs/floating-address.md.
+# If you add a database, run it on only one host; see docs/compose.md.
 name: floating-macvlan
 
 services:

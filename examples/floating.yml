@@ -1,5 +1,6 @@
 # A published port behind an address that moves between the hosts. Run the same file on each host; see
 # docs/floating-address.md.
+# If you add a database, run it on only one host; see docs/compose.md.
 name: floating
 
 services:

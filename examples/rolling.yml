@@ -1,5 +1,6 @@
 # A proxy and a web server that can be replaced without a failed request. Run the same file on each host; see
 # docs/services.md.
+# If you add a database, run it on only one host; see docs/compose.md.
 name: rolling
 
 services:

@@ -1,4 +1,5 @@
 # Traefik in front of a web server on several hosts. Run the same file on each host; see docs/reverse-proxy.md.
+# If you add a database, run it on only one host; see docs/compose.md.
 name: traefik
 
 services:
