@@ -97,6 +97,26 @@ func TestStartWithStalledPlugin(t *testing.T) {
 	web.must(t, "true")
 }
 
+// TestSlowStartAfterEnable enables the plugin as the status advises, and then delays a start beyond Docker's default timeout.
+func TestSlowStartAfterEnable(t *testing.T) {
+	t.Parallel()
+
+	s := newSite(t, lab.Config{Hosts: 1})
+	h := s.Host(1)
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+
+	advice := sh(t, h, "docker plugin disable -f isthmus; ! isthmus status 2>&1")
+	if err := runRemedy(t.Context(), advice, "docker plugin enable", h); err != nil {
+		t.Fatal(err)
+	}
+
+	web := run(t, h, "web", "app")
+	docker(t, h, "stop", "-t", "0", web.name)
+
+	sh(t, h, "pid=$(pidof isthmus); kill -STOP $pid; (sleep 40; kill -CONT $pid) & docker start web")
+	web.must(t, "true")
+}
+
 // TestPluginKilledDuringBoot checks that every container runs again if the plugin is killed during its start, unless Docker
 // has disconnected the container, which status must then report.
 func TestPluginKilledDuringBoot(t *testing.T) { testPluginKilledDuringBoot(t, "") }

@@ -31,7 +31,7 @@ const (
 	callTimeout         = 10 * time.Second
 	instanceWaitTimeout = 8 * time.Second
 	// dhcpExtraTime extends the timeout of a call that may wait for a busy DHCP server. The total stays below the 30 s
-	// after which the engine gives up on a plugin that was started by docker plugin enable.
+	// after which the engine gives up on a plugin that was started by docker plugin enable without --timeout 0.
 	dhcpExtraTime = 15 * time.Second
 	// responseMargin is the time reserved for sending the response within callTimeout.
 	responseMargin = 250 * time.Millisecond

@@ -42,9 +42,9 @@ func (c *Client) Attached(ctx context.Context, networks []Network) ([]string, er
 	return names, nil
 }
 
-// EnablePlugin starts a managed plugin.
+// EnablePlugin starts a managed plugin. Docker then waits for its responses without a time limit, as after an installation.
 func (c *Client) EnablePlugin(ctx context.Context, id string) error {
-	return c.changePlugin(ctx, http.MethodPost, id+"/enable", url.Values{"timeout": {"30"}})
+	return c.changePlugin(ctx, http.MethodPost, id+"/enable", url.Values{"timeout": {"0"}})
 }
 
 // DisablePlugin stops a managed plugin, even if networks use it.

@@ -26,8 +26,8 @@ const (
 	resolvConf  = "/etc/resolv.conf"
 	stubResolv  = "/run/systemd/resolve/stub-resolv.conf"
 	keyCopy     = "/var/lib/docker/plugins/3f9c1e7a/propagated-mount/key"
-	enable      = Shell(" && docker plugin enable isthmus:latest")
-	grantSocket = "run `docker plugin disable -f isthmus; docker plugin set isthmus docker.source=/var/run; docker plugin enable isthmus`"
+	enable      = Shell(" && docker plugin enable --timeout 0 isthmus:latest")
+	grantSocket = "run `docker plugin disable -f isthmus; docker plugin set isthmus docker.source=/var/run; docker plugin enable --timeout 0 isthmus`"
 	between     = "between 192.0.2.1 and 192.0.2.3"
 )
 
@@ -81,7 +81,7 @@ var sections = []section{
 	}},
 	{title: "Joining and membership", examples: []example{
 		{KeyDiffers, Facts{Words: Words{
-			"odd": "host3", "others": "host1", "member": "host1", "file": keyFile, "restart": "docker plugin disable -f isthmus; docker plugin enable isthmus",
+			"odd": "host3", "others": "host1", "member": "host1", "file": keyFile, "restart": "docker plugin disable -f isthmus; docker plugin enable --timeout 0 isthmus",
 		}}},
 		{KeyUnknown, Facts{Hosts: stranger}},
 		{TwoClusters, Facts{Hosts: host3, Subject: "9d41c7e2b6a05f13", Words: Words{"own": "5b08a3f6e17c94d2"}}},
@@ -137,7 +137,7 @@ var sections = []section{
 	}},
 	{title: "Startup, settings and keys", examples: []example{
 		{NotReady, Facts{Seen: "open state in /var/lib/isthmus: another isthmus process is using it; stop that process first"}},
-		{LeftCluster, Facts{Words: Words{"restart": "run `docker plugin disable isthmus; docker plugin enable isthmus`"}}},
+		{LeftCluster, Facts{Words: Words{"restart": "run `docker plugin disable isthmus; docker plugin enable --timeout 0 isthmus`"}}},
 		{PortTaken, Facts{Port: "7950/tcp", Seen: "another program"}},
 		{SettingsRefused, Facts{Seen: `read LOG_LEVEL: "loud" is not one of trace, debug, info, warn, error`, Words: Words{
 			"where": "in /etc/isthmus/isthmus.conf", "start": Shell("systemctl restart isthmus"),

@@ -259,7 +259,7 @@ var (
 		Code: "key-kept", Level: Warning,
 		Cause:  "No cluster key is configured, which can happen after docker plugin upgrade. This host is using its stored copy of the key.",
 		Remedy: "To configure the key file again, run {run}.",
-		Run:    "docker plugin disable -f isthmus; docker plugin set isthmus KEY_FILE=/etc/isthmus.key; docker plugin enable isthmus", On: Here,
+		Run:    "docker plugin disable -f isthmus; docker plugin set isthmus KEY_FILE=/etc/isthmus.key; docker plugin enable --timeout 0 isthmus", On: Here,
 		More: "Until then, isthmus does not notice a new key in the file. The `KEY_FILE` setting survives [upgrades](upgrade.md). " +
 			"A plugin that was created from the archive of an earlier release supports only `key.source`.",
 	})
@@ -431,13 +431,13 @@ var (
 		Code: "plugin-disabled", Level: Fault,
 		Cause:  "Containers cannot join networks on this host: plugin {subject} is disabled.",
 		Remedy: "Run {run}.",
-		Run:    "docker plugin enable {subject}", On: Here,
+		Run:    "docker plugin enable --timeout 0 {subject}", On: Here,
 	})
 	PluginSilent = declare(Kind{
 		Code: "plugin-silent", Level: Fault,
 		Cause:  "Containers cannot join networks on this host: plugin {subject} is enabled, but {seen}.",
 		Remedy: "Run {run}. Containers keep running in the meantime.",
-		Run:    "docker plugin disable -f {subject}; docker plugin enable {subject}", On: Here,
+		Run:    "docker plugin disable -f {subject}; docker plugin enable --timeout 0 {subject}", On: Here,
 	})
 	NoAnswer = declare(Kind{
 		Code: "no-answer", Level: Fault,

@@ -267,7 +267,7 @@ var (
 		Code: "sandboxes-unshared", Level: Fault,
 		Cause:  "Local containers cannot resolve the names of containers on other hosts: isthmus cannot access their network namespaces.",
 		Remedy: "With the managed plugin, run {run}, and repeat this after each reboot. Otherwise, give isthmus the capability CAP_SYS_PTRACE.",
-		Run:    "{share}docker plugin disable -f isthmus; docker plugin enable isthmus", On: Here,
+		Run:    "{share}docker plugin disable -f isthmus; docker plugin enable --timeout 0 isthmus", On: Here,
 		More: "isthmus also cannot enforce allow lists, translate service addresses or restore a deleted interface in these containers. " +
 			"Docker's mounts do not propagate to isthmus, and isthmus [cannot access them through dockerd](requirements.md#mount-propagation) either. " +
 			"Do not make `/` shared instead: on Unraid, the next start of a plugin would unmount the host's `/proc`.",
@@ -276,7 +276,7 @@ var (
 		Code: "sandboxes-elsewhere", Level: Fault,
 		Cause:  "Local containers cannot resolve the names of containers on other hosts: their network namespaces are in {subject}, which isthmus cannot access.",
 		Remedy: "Run {run}.",
-		Run:    "{share}docker plugin disable -f isthmus; docker plugin set isthmus sandboxes.source={subject}; docker plugin enable isthmus", On: Here,
+		Run:    "{share}docker plugin disable -f isthmus; docker plugin set isthmus sandboxes.source={subject}; docker plugin enable --timeout 0 isthmus", On: Here,
 		More: "The effects are those of `sandboxes-unshared`. Docker runs with a custom `--exec-root`, and a managed plugin that " +
 			"[cannot access that directory through dockerd](requirements.md#mount-propagation) needs it as a mount.",
 	})

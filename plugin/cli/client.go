@@ -66,7 +66,7 @@ func noPlugin() error {
 	if disk.Exists(packagedService) {
 		return fmt.Errorf("%w; run `systemctl start isthmus`", ErrNoPlugin)
 	}
-	return fmt.Errorf("%w; run `docker plugin enable isthmus`, or pass the socket of isthmus serve with --socket", ErrNoPlugin)
+	return fmt.Errorf("%w; run `docker plugin enable --timeout 0 isthmus`, or pass the socket of isthmus serve with --socket", ErrNoPlugin)
 }
 
 // Client sends requests to the plugin on this host.

@@ -96,9 +96,9 @@ resume_plugin() {
 		inspect '{{range .Settings.Env}}{{println .}}{{end}}' | grep '^JOIN=' | grep -qwF "$address" || refuse_plugin "$installed"
 	else
 		state="$(docker info -f '{{.DockerRootDir}}')/plugins/$(inspect '{{.Id}}')/propagated-mount"
-		[ ! -e "$state/identity" ] || fail "the plugin $installed is disabled. Run docker plugin enable $installed, and try again"
+		[ ! -e "$state/identity" ] || fail "the plugin $installed is disabled. Run docker plugin enable --timeout 0 $installed, and try again"
 		docker plugin set "$installed" "$@"
-		docker plugin enable "$installed" || explain_failed_start
+		docker plugin enable --timeout 0 "$installed" || explain_failed_start
 	fi
 	install_command
 }

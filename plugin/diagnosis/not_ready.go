@@ -38,7 +38,7 @@ func LeftCluster() []problem.Problem {
 	if environment.IsSystemdService() {
 		how = "run `systemctl restart isthmus`"
 	} else if environment.IsManaged() {
-		how = "run `docker plugin disable isthmus; docker plugin enable isthmus`"
+		how = "run `docker plugin disable isthmus; docker plugin enable --timeout 0 isthmus`"
 	}
 
 	return problem.Explain([]problem.Problem{
@@ -50,7 +50,7 @@ func LeftCluster() []problem.Problem {
 // SettingsProblem returns the problem for invalid settings. The remedy depends on how the plugin is installed.
 func SettingsProblem(why error) problem.Problem {
 	where := "with `docker plugin disable -f isthmus; docker plugin set isthmus NAME=value`"
-	start := "docker plugin enable isthmus"
+	start := "docker plugin enable --timeout 0 isthmus"
 	if environment.IsSystemdService() {
 		where = "in /etc/isthmus/isthmus.conf"
 		start = "systemctl restart isthmus"

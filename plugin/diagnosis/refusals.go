@@ -20,7 +20,7 @@ func (c *Connectivity) keyLocation() keyLocation {
 	if environment.IsSystemdService() {
 		return keyLocation{cmp.Or(c.KeyFile, "/etc/isthmus/key"), "systemctl restart isthmus"}
 	}
-	return keyLocation{cmp.Or(c.KeyFile, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable isthmus"}
+	return keyLocation{cmp.Or(c.KeyFile, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable --timeout 0 isthmus"}
 }
 
 // refusalProblems reports the hosts that this host rejects or is rejected by. Each host is reported once, regardless of

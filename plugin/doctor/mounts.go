@@ -150,7 +150,7 @@ func (f Facts) startCommand(plugin string, enabled bool) problem.Shell {
 	}
 
 	name := problem.Shell(problem.Quote(plugin))
-	enable := " && docker plugin enable " + name
+	enable := " && docker plugin enable --timeout 0 " + name
 	if enabled {
 		return " && docker plugin disable -f " + name + enable
 	}

@@ -18,7 +18,7 @@ func TestNoexec(t *testing.T) {
 		ends   string
 	}{
 		"running":  {func(*Facts) {}, problem.PluginNoexecAtRisk, "/data/plugins"},
-		"disabled": {func(f *Facts) { f.Status, f.Plugins[0].Enabled = nil, false }, problem.PluginNoexec, "docker plugin enable isthmus:latest"},
+		"disabled": {func(f *Facts) { f.Status, f.Plugins[0].Enabled = nil, false }, problem.PluginNoexec, "docker plugin enable --timeout 0 isthmus:latest"},
 		"panicked": {func(f *Facts) { f.Status, f.EngineErr = nil, engine.ErrStopped }, problem.PluginNoexec, "systemctl start docker"},
 	} {
 		f := healthy()

@@ -50,5 +50,5 @@ func settingRemedy(s string) string {
 	if IsSystemdService() {
 		return "add " + s + " to /etc/isthmus/isthmus.conf and run `systemctl restart isthmus`"
 	}
-	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable isthmus`"
+	return "run `docker plugin disable -f isthmus; docker plugin set isthmus " + s + "; docker plugin enable --timeout 0 isthmus`"
 }
