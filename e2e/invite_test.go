@@ -43,9 +43,9 @@ func TestInvitationPorts(t *testing.T) {
 			inviteHost(t, one, two, false, "host1 cannot connect to this host", "allow TCP and UDP port 7950 and UDP port 8475")
 			openPorts(t, two)
 		}},
-		{"unused-tunnel-closed", func(t *testing.T) {
+		{"tunnel-closed", func(t *testing.T) {
 			closePorts(t, two, "udp dport 8475")
-			inviteHost(t, one, two, true, "Warning", "UDP port 8475 of this host")
+			inviteHost(t, one, two, false, "UDP port 8475 of this host")
 			openPorts(t, two)
 		}},
 		{"repeated", func(t *testing.T) {

@@ -22,7 +22,7 @@ type Settings struct {
 type tunnel struct {
 	Kind     string `json:"kind"`
 	Port     uint16 `json:"port"`
-	Required bool   `json:"required"` // a network of both hosts cannot work without the tunnel
+	Required bool   `json:"required"` // a network of both hosts, or the default first network, cannot work without the tunnel
 
 	// A host with unencrypted tunnels drops the VXLAN packets of a host without them, so that direction cannot be tested.
 	InviterDrops bool `json:"inviterDrops"`
@@ -31,10 +31,10 @@ type tunnel struct {
 
 // tunnels returns the tunnels of the cluster's networks. Without a network, it returns the tunnel of a default network.
 func (s Settings) tunnels(state *cluster.State, inviter, invited cluster.HostID, behindNAT bool) (out []tunnel) {
-	vxlan := tunnel{Kind: "VXLAN", Port: s.VXLANPort}
-	wireGuard := tunnel{Kind: "WireGuard", Port: s.WireGuardPort}
-
 	isEmpty := len(state.Networks) == 0
+	vxlan := tunnel{Kind: "VXLAN", Port: s.VXLANPort, Required: isEmpty}
+	wireGuard := tunnel{Kind: "WireGuard", Port: s.WireGuardPort, Required: isEmpty}
+
 	usesVXLAN := isEmpty && !s.EncryptsNew
 	usesWireGuard := isEmpty && s.EncryptsNew
 
