@@ -41,7 +41,7 @@ type inspection struct {
 	ID      string `json:"Id"`
 	Name    string
 	Image   string
-	Created time.Time
+	Created Lenient[time.Time]
 	Mounts  []mount
 	State   struct {
 		Running   bool // also true while paused or restarting
@@ -71,7 +71,7 @@ type inspection struct {
 // datedNetwork is a network with the time of its creation.
 type datedNetwork struct {
 	Network
-	Created time.Time
+	Created Lenient[time.Time]
 }
 
 // inspect returns the endpoints of a container and reports whether it is running.
@@ -176,7 +176,7 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 				ImageLabels:    imageLabels,
 				NetworkLabels:  n.Labels,
 				NetworkOptions: n.Options,
-				IsNetworkNewer: n.Created.After(in.Created),
+				IsNetworkNewer: n.Created.Value.After(in.Created.Value),
 				Health:         in.State.Health.Status,
 				Paused:         in.State.Paused,
 				StopSignal:     in.Config.StopSignal,
