@@ -94,7 +94,8 @@ func reportsUnenforcedLists(t *testing.T, s *site) {
 	h := s.Host(1)
 	p := awaitProblem(t, h, problem.PolicyUnenforced, "site-db-1")
 
-	sh(t, h, "cd /srv/site; cp edited.yml compose.yml; "+strings.Split(p.Remedy, "`")[1])
+	remedy := strings.Replace(strings.Split(p.Remedy, "`")[1], "SERVICE", "db", 1)
+	sh(t, h, "cd /srv/site; cp edited.yml compose.yml; "+remedy)
 	checkEditedDatabase(t, h)
 	s.awaitHealthy(t)
 }
