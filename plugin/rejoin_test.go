@@ -19,6 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/cli"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
 func (h *host) post(name string, req, out any) {
@@ -310,6 +311,8 @@ func (f *forwarder) ForwardingAddrs6(context.Context, string) (near, far netip.A
 	return f.near, netip.Addr{}, f.err
 }
 
+func (f *forwarder) HasIPv6() bool { return true }
+
 // TestHostInfoKeepsIPv6Address checks that a failed kernel query does not change the IPv6 next hop that other hosts
 // use.
 func TestHostInfoKeepsIPv6Address(t *testing.T) {
@@ -317,7 +320,14 @@ func TestHostInfoKeepsIPv6Address(t *testing.T) {
 	log.SetOutput(io.Discard)
 	near := netip.MustParseAddr("fe80::1")
 	k := &forwarder{near: near}
-	n := &instance{kernel: k, log: log}
+
+	db, err := stored.Open(t.TempDir(), "test")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+
+	n := &instance{kernel: k, db: db, log: log}
 	for _, step := range []struct {
 		answer netip.Addr
 		err    error
