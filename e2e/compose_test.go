@@ -359,7 +359,7 @@ func (s *site) changedMTU(t *testing.T) {
 				t.Fatalf("%s: with another MTU: %v", k.name(), err)
 			}
 			rest, _, _ = strings.Cut(rest, "`")
-			return strings.Fields(rest)
+			return strings.Fields(strings.Replace(rest, "SERVICE...", "web", 1))
 		}
 		with("1400")
 		must(k.compose(first, "up", "-d"))

@@ -57,7 +57,9 @@ func TestReplaceHost(t *testing.T) {
 
 	s.awaitHealthy(t)
 
-	idOfFirst := func() string { return strings.Fields(sh(t, one, "isthmus members 2>/dev/null | grep '^host1 .*alive'"))[1] }
+	idOfFirst := func() string {
+		return strings.Fields(sh(t, one, "isthmus members 2>/dev/null | grep '^host1 .*alive'"))[1]
+	}
 
 	// This time, the replacement joins before the lost host is removed.
 	former := idOfFirst()
