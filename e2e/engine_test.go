@@ -410,3 +410,21 @@ func hiddenSandboxes(t *testing.T, s *site, h *lab.Host) {
 		})
 	}
 }
+
+// TestEngineReload reloads an engine that has default-address-pools, after which Docker Engine 28 reports malformed pools.
+func TestEngineReload(t *testing.T) {
+	t.Parallel()
+
+	s := newSite(t, lab.Config{Hosts: 1, Engine: policyEngine})
+	h := s.Host(1)
+
+	sh(t, h, `sed -i 's|{|{"default-address-pools": [{"base": "172.20.0.0/16", "size": 24}], |' /etc/docker/daemon.json`)
+	restartEngineOf(t, s, h)
+	s.createNetwork(t, "app", []string{"--subnet", "10.32.0.0/24", "-o", "everywhere=on"})
+
+	sh(t, h, "kill -HUP $(cat /run/docker.pid)")
+	awaitPrints(t, h, "grep 'Reloaded configuration' /var/log/dockerd.log", "status=0")
+
+	awaitPrints(t, h, "isthmus doctor", "status=0")
+	awaitPrints(t, h, "isthmus networks update app allow_from=any:80", "status=0")
+}

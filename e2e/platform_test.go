@@ -55,7 +55,7 @@ func findsContainerWithoutState(t *testing.T, h *lab.Host) {
 		t.Fatal(err)
 	}
 
-	awaitPrints(t, h, "isthmus endpoints", kept.ip4)
+	awaitPrints(t, h, "isthmus endpoints | grep -E 'found|cut off'", kept.ip4)
 }
 
 // TestBinaryWithSnap runs isthmus outside the snap's mount namespace, as the packaged service does. That process outlives
@@ -94,8 +94,8 @@ func TestBinaryWithSnap(t *testing.T) {
 	check()
 }
 
-// TestPlatformRemedies uses a plugin without CAP_SYS_PTRACE, as an upgrade from an archive leaves it. The status must report
-// one remedy before any container has run. That remedy must last, and must not share the root file system.
+// TestPlatformRemedies uses a plugin without CAP_SYS_PTRACE, as an upgrade from an archive leaves it. The installation must
+// report one remedy before any container has run. That remedy must last, and must not share the root file system.
 func TestPlatformRemedies(t *testing.T) {
 	t.Parallel()
 
@@ -131,6 +131,8 @@ func TestPlatformRemedies(t *testing.T) {
 
 			s.awaitMembers(t, 2)
 			awaitProblem(t, h, c.code, c.command)
+			awaitPrints(t, h, "/run/docker/isthmus install", c.command)
+			inviteHost(t, s.Host(1), h, false, c.command)
 
 			s.createNetwork(t, "app", []string{"--subnet", "10.33.0.0/24"})
 			far := run(t, s.Host(1), "far", "app")
