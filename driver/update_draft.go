@@ -22,9 +22,10 @@ type OptionChange struct {
 
 // Draft is an update of a shared network that no host has checked yet.
 type Draft struct {
-	Command cluster.UpdateShared
-	Changes []OptionChange
-	Unused  []netip.Addr // the service addresses that the network loses
+	Command    cluster.UpdateShared
+	Changes    []OptionChange
+	Unused     []netip.Addr // the service addresses that the network loses
+	Disruptive []string     // the options whose change can interrupt connections
 }
 
 // DraftUpdate applies the user's edits to the options of a shared network. set contains texts of the form KEY=VALUE.
@@ -49,8 +50,9 @@ func (d *Driver) DraftUpdate(n cluster.Network, set, unset []string) (Draft, err
 	after.Def = intent.Complete(plan.ModeOf(n.Def.Mode).Define(after, d.planInput()), n.Def)
 
 	draft := Draft{
-		Changes: DiffOptions(before.Updatable(), after.Updatable()),
-		Unused:  servicesOnlyIn(before, after),
+		Changes:    DiffOptions(before.Updatable(), after.Updatable()),
+		Unused:     servicesOnlyIn(before, after),
+		Disruptive: before.DisruptedBy(after),
 		Command: cluster.UpdateShared{
 			Network:  n.ID,
 			ID:       n.Shared.ID,

@@ -73,7 +73,7 @@ func updateAsInManual(t *testing.T, s *site) {
 			sh(t, h, "! docker network inspect app | grep wireguard")
 		},
 		func(step *manualStep) {
-			prints(step, "Released 10.32.0.200")
+			prints(step, "Changing vip.web can interrupt", "Released 10.32.0.200")
 			awaitBackends(t, client, "10.32.0.200", restricted(t, web.host, "successor", "app", nil, "--ip", "10.32.0.200"))
 		})
 
@@ -93,7 +93,11 @@ func updateRoutes(t *testing.T, s *site) {
 	server := restricted(t, s.Host(2), "server", "back", nil)
 	checkAttempts(t, denied(client, server.ip4, "tcp:7000"))
 
-	updateNetwork(t, h, "front route_to=10.61.0.0/24")
+	inTerminal := func(args string) string { return "script -qec 'isthmus networks update " + args + "' /dev/null" }
+
+	// Only a change that can interrupt connections needs an answer.
+	runScript(t, h, inTerminal("front route_to=10.61.0.0/24"), "n\n", true, "All hosts have applied")
+	runScript(t, h, inTerminal("front --unset route_to"), "n\n", false, "10.61.0.0/24", "Changing route_to can interrupt", "nothing was changed")
 	checkAttempts(t, allowed(client, server.ip4, "tcp:7000"))
 	refusesUpdate(t, h, "front route_to=10.61.0.0/24,10.62.0.0/24", "on host2", "internal network 10.62.0.0/24")
 
@@ -110,7 +114,7 @@ func updateRoutes(t *testing.T, s *site) {
 	}
 	eventually(t, 10*time.Second, hasOnlyFirstLine)
 
-	updateNetwork(t, h, "front --unset route_to")
+	runScript(t, h, inTerminal("front --unset route_to"), "y\n", true, "Continue?", "All hosts have applied")
 	client.must(t, "sh", "-c", "echo after >>/lines")
 	checkAttempts(t, denied(client, server.ip4, "tcp:7000"))
 	lab.Must(t)("", hasOnlyFirstLine())

@@ -119,6 +119,33 @@ func TestOnlyUpgradedClustersConfirmFirstUpdate(t *testing.T) {
 	hosts[0].mustCommand(update + " --yes")
 }
 
+// TestUpdateWarnings sends the requests of a command in a terminal.
+func TestUpdateWarnings(t *testing.T) {
+	t.Parallel()
+
+	hosts := newUpdateCluster(t, 2)
+	h := hosts[0]
+	h.mustCommand(updateApp + "fast=off")
+	hosts[1].stop()
+
+	for warning, req := range map[string]report.UpdateRequest{
+		"Changing encrypt, nat can interrupt": {Set: []string{"nat=off", "encrypt=on"}},
+		"With --skip-tests":                   {Set: []string{"mtu=1400"}, SkipTests: true},
+		"With --force":                        {Set: []string{"mtu=1400"}},
+	} {
+		req.Network = "app"
+		req.Force = true
+		req.Ask = true
+
+		var res report.UpdateResponse
+		if h.post("networks/update", req, &res); res.Await != nil || !strings.Contains(res.Warning, warning) {
+			t.Errorf("%+v: got %+v, want only the warning %q", req, res, warning)
+		}
+	}
+
+	checkOptions(hosts[:1], "fast=off")
+}
+
 func TestUpdateChangesNothing(t *testing.T) {
 	t.Parallel()
 

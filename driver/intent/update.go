@@ -3,7 +3,6 @@ package intent
 import (
 	"fmt"
 	"maps"
-	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -138,23 +137,44 @@ func (n Network) UpdatedTo(shared cluster.Network) (next Network, lost []string,
 
 	lost = slices.DeleteFunc(n.WeakenedBy(next.Def, next.Options), isRequested)
 
+	// A container may have received a service address of an earlier revision, and its clients would reach the service instead.
 	if next.Revision < n.Revision {
-		lost = append(lost, n.returningServices(next)...)
+		lost = append(lost, next.servicesLostIn(n)...)
 	}
 
 	return next, lost, nil
 }
 
-// returningServices returns the options of an earlier revision whose service addresses the network no longer has. A container
-// may have received such an address since, and its clients would reach the service instead.
-func (n Network) returningServices(earlier Network) (options []string) {
-	current := n.Options.Services.Addrs()
+// servicesLostIn returns the options vip.NAME of n that have an address which other lacks.
+func (n Network) servicesLostIn(other Network) (options []string) {
+	kept := other.Options.Services.Addrs()
 
-	for _, s := range earlier.Options.Services.Services() {
-		if slices.ContainsFunc(s.Addrs, func(a netip.Addr) bool { return !slices.Contains(current, a) }) {
+	for _, s := range n.Options.Services.Services() {
+		if !isSubset(s.Addrs, kept) {
 			options = append(options, ServicePrefix+s.Name)
 		}
 	}
+
+	return options
+}
+
+// DisruptedBy returns the options whose change to those of next can interrupt the connections of running containers.
+func (n Network) DisruptedBy(next Network) []string {
+	options := n.servicesLostIn(next)
+
+	for option, disrupts := range map[string]bool{
+		"allow_from": mayAllowMore(n.Options.Allow.From, next.Options.Allow.From),
+		"allow_to":   mayAllowMore(n.Options.Allow.To, next.Options.Allow.To),
+		"encrypt":    Encrypted(n.Def) != Encrypted(next.Def),
+		"nat":        n.Options.NoNAT != next.Options.NoNAT,
+		"route_to":   !isSubset(SplitPrefixes(n.Def.RouteTo), SplitPrefixes(next.Def.RouteTo)),
+	} {
+		if disrupts {
+			options = append(options, option)
+		}
+	}
+
+	slices.Sort(options)
 
 	return options
 }

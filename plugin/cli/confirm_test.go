@@ -50,7 +50,7 @@ func TestDisruptionsAreConfirmed(t *testing.T) {
 	}
 	defer captured.Close()
 
-	for _, line := range []string{"reset --force", "key rotate", "networks update app mtu=1400 --force", "networks update app mtu=1400 --skip-tests"} {
+	for _, line := range []string{"reset --force", "key rotate"} {
 		for _, c := range []struct {
 			answer, flag, want string
 			isScript           bool
@@ -73,7 +73,7 @@ func TestDisruptionsAreConfirmed(t *testing.T) {
 		}
 	}
 
-	if text, _ := os.ReadFile(captured.Name()); strings.Count(string(text), "disconnect") != 4 {
+	if text, _ := os.ReadFile(captured.Name()); strings.Count(string(text), "disconnect") != 2 {
 		t.Errorf("scripts got these warnings:\n%s", text)
 	}
 }

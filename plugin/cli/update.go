@@ -37,7 +37,7 @@ func updateCommand(c *console) *cobra.Command {
 		Long: "Change the options of a network with everywhere=on on all hosts, without restarting containers.\n" +
 			"The options are allow_from, allow_to, encrypt, fallback, fast, mtu, nat, route_to and vip.NAME.\n" +
 			"Exit status 0 means that all hosts have applied the options, and that the tests found no traffic that has stopped.\n" +
-			"A repeated command only waits for the hosts.\n" + updateEndsDowngrades,
+			"A repeated command only waits for the hosts. In a terminal, the command asks before it interrupts connections.\n" + updateEndsDowngrades,
 		ValidArgsFunction: fromPlugin(c, "networks", dockerNames),
 		RunE:              u.run,
 	}
@@ -75,9 +75,7 @@ func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 
-	if err := confirmDisruption(cmd, updateWarning(u.request), u.request.Confirmed); err != nil {
-		return err
-	}
+	u.request.Ask = !u.request.Confirmed && isInteractive(cmd)
 
 	res, err := u.submit(cmd, plugin)
 	if err != nil {
@@ -112,33 +110,35 @@ func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
 		pendingNames(res.Pending))
 }
 
-// updateWarning describes the flags that override the plugin's refusal to disconnect containers, or returns "".
-func updateWarning(req report.UpdateRequest) string {
-	switch {
-	case req.DryRun:
-		return ""
-	case req.SkipTests:
-		return "With --skip-tests, the update is applied even if it disconnects running containers."
-	case req.Force:
-		return "With --force, the update may disconnect the containers of hosts that do not respond, until those hosts have applied it."
-	}
-
-	return ""
-}
-
-// submit sends the request, and sends it again once the user has accepted the end of downgrades.
+// submit sends the request. If the plugin needs a confirmation, submit asks for it once, and sends the request again.
 func (u *networkUpdate) submit(cmd *cobra.Command, plugin *Client) (res report.UpdateResponse, err error) {
-	err = plugin.Post(cmd.Context(), "networks/update", u.request, &res)
-	if err != nil || res.DryRun || res.Await != nil {
+	if err := plugin.Post(cmd.Context(), "networks/update", u.request, &res); err != nil {
 		return res, err
 	}
-	if err := confirmNoDowngrades(cmd, updateEndsDowngrades); err != nil {
+
+	isDone := res.DryRun || res.Await != nil
+	if !isDone && u.request.Ask {
+		renderChanges(screenOf(cmd.ErrOrStderr()), res.UpdateResult)
+	}
+
+	err = confirmDisruption(cmd, res.Warning, isDone || res.EndsDowngrades)
+	if err != nil || isDone {
 		return res, err
+	}
+
+	if res.EndsDowngrades {
+		if err := confirmNoDowngrades(cmd, updateEndsDowngrades); err != nil {
+			return res, err
+		}
 	}
 
 	u.request.Confirmed = true
+	u.request.Ask = false
 
-	return u.submit(cmd, plugin)
+	var committed report.UpdateResponse
+	err = plugin.Post(cmd.Context(), "networks/update", u.request, &committed)
+
+	return committed, err
 }
 
 // await returns the hosts that have not applied the update in time. With --force, it does not wait for the hosts that

@@ -20,6 +20,7 @@ type UpdateRequest struct {
 	Force     bool     `json:"force,omitempty"` // continue without the hosts that do not respond
 	SkipTests bool     `json:"skipTests,omitempty"`
 	Confirmed bool     `json:"confirmed,omitempty"` // the user accepts a later version of the Raft log
+	Ask       bool     `json:"ask,omitempty"`       // change nothing if the response has a warning
 }
 
 // UpdateResult is the outcome of isthmus networks update.
@@ -57,7 +58,8 @@ type PendingHost struct {
 // UpdateResponse is the response to an UpdateRequest. Its pending hosts are those that did not respond to the check.
 type UpdateResponse struct {
 	UpdateResult
-	Await *AwaitRequest `json:"await,omitempty"` // nil after a dry run, and if the user must first confirm EndsDowngrades
+	Warning string        `json:"warning,omitempty"` // how the update can disconnect running containers
+	Await   *AwaitRequest `json:"await,omitempty"`   // nil after a dry run, and if the user must first confirm EndsDowngrades or Warning
 
 	Working []Delivery `json:"working,omitempty"` // the traffic that worked before the update
 }

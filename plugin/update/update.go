@@ -38,6 +38,7 @@ type Coordinator struct {
 type attempt struct {
 	request
 	result   report.UpdateResult
+	warning  string
 	isNeeded bool
 	holder   cluster.HostID // a host that has the network
 }
@@ -47,7 +48,10 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 	for number := 1; ; number++ {
 		a, err := c.check(ctx, req)
 
-		isPreview := req.DryRun || a.result.EndsDowngrades && !req.Confirmed
+		endsDowngrades := a.result.EndsDowngrades && !req.Confirmed
+		mustAsk := req.Ask && a.warning != ""
+		isPreview := req.DryRun || endsDowngrades || mustAsk
+
 		if err == nil {
 			a.DryRun = isPreview
 			err = c.reserveOnHolder(ctx, a)
@@ -58,8 +62,9 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 			working, a.result.LostBefore = splitByOutcome(c.testBefore(ctx, a))
 		}
 
+		res := report.UpdateResponse{UpdateResult: a.result, Warning: a.warning}
 		if err == nil && isPreview {
-			return report.UpdateResponse{UpdateResult: a.result}, nil
+			return res, nil
 		}
 		if err == nil && a.isNeeded {
 			a.Index, err = c.commit(ctx, a)
@@ -67,7 +72,10 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 
 		switch {
 		case err == nil:
-			return report.UpdateResponse{UpdateResult: a.result, Await: &report.AwaitRequest{SharedState: a.SharedState}, Working: working}, nil
+			res.Await = &report.AwaitRequest{SharedState: a.SharedState}
+			res.Working = working
+
+			return res, nil
 		case errors.Is(err, errUnknownOutcome):
 			return report.UpdateResponse{}, fmt.Errorf("update network %s: %w", req.Network, err)
 		case number == maxAttempts || !c.isOutdated(ctx, a):
@@ -131,7 +139,26 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 		return a, err
 	}
 
+	a.warning = warningOf(draft.Disruptive, req.SkipTests, len(silent) > 0)
+
 	return a, checkSilent(silent, req.Force, isFirst)
+}
+
+// warningOf describes how an update can disconnect running containers, or returns "".
+func warningOf(disruptive []string, skipsTests, skipsHosts bool) string {
+	var sentences []string
+
+	if len(disruptive) > 0 {
+		sentences = append(sentences, fmt.Sprintf("Changing %s can interrupt the connections of running containers.", cluster.FormatList(disruptive)))
+	}
+	if skipsTests {
+		sentences = append(sentences, "With --skip-tests, the update is applied even if it disconnects running containers.")
+	}
+	if skipsHosts {
+		sentences = append(sentences, "With --force, the update may disconnect the containers of hosts that do not respond, until those hosts have applied it.")
+	}
+
+	return strings.Join(sentences, " ")
 }
 
 // checkSilent returns an error unless the update may continue without the hosts that do not respond.
