@@ -25,6 +25,15 @@ func withNewestCompose(t *testing.T, hosts int, test func(*testing.T, *site)) {
 	}
 }
 
+// TestEnginesTutorial follows the tutorial with the newest engine and Compose.
+func TestEnginesTutorial(t *testing.T) {
+	t.Parallel()
+
+	l := lab.New(t, lab.Config{Hosts: 4, Engine: "moby"})
+	lab.Must(t)("", l.InstallCompose(t.Context()))
+	followTutorial(t, l)
+}
+
 // TestEnginesComposeEdits checks that no edit of a Compose file opens a service that has allow lists.
 func TestEnginesComposeEdits(t *testing.T) {
 	const (

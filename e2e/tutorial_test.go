@@ -33,7 +33,11 @@ type tutorial struct {
 func TestTutorial(t *testing.T) {
 	t.Parallel()
 
-	u := newTutorial(t)
+	followTutorial(t, lab.New(t, lab.Config{Hosts: 4, Engine: policyEngine}))
+}
+
+func followTutorial(t *testing.T, l *lab.Lab) {
+	u := newTutorial(t, l)
 	u.follow(t, "Start on one host")
 	u.customer = newCustomer(t, u.Host(1))
 	u.verify(t)
@@ -77,11 +81,10 @@ func TestTutorial(t *testing.T) {
 	t.Run("split-database", u.splitDatabase)
 }
 
-func newTutorial(t *testing.T) *tutorial {
+func newTutorial(t *testing.T, l *lab.Lab) *tutorial {
 	content, err := os.ReadFile("../docs/tutorial.md")
 	page := lab.Must(t)(string(content), err)
 
-	l := lab.New(t, lab.Config{Hosts: 4, Engine: policyEngine})
 	runQuickStart(t.Context(), t, l)
 	lab.Must(t)("", l.Host(1).WriteFile("/usr/local/bin/scp", scpStandIn, 0o755))
 
