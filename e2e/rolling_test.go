@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -11,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestRollingUpdate follows the manual with examples/rolling.yml, while clients send requests to both proxies.
+// TestRollingUpdate runs the commands in examples/rolling.yml, while clients send requests to both proxies.
 func TestRollingUpdate(t *testing.T) {
 	t.Parallel()
 	testRollingUpdate(t, newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}))
@@ -28,31 +29,36 @@ func testRollingUpdate(t *testing.T, s *site) {
 		lab.Must(t)("", h.WriteFile("/srv/rolling.yml", string(example), 0o644))
 	}
 
-	onEachHost := func(step *manualStep) {
+	commands := regexp.MustCompile(`(?m)^#   (docker .*)`).FindAllSubmatch(example, -1)
+	if len(commands) != 2 {
+		t.Fatalf("the example has the commands %q, want one to start and one to update", commands)
+	}
+
+	onEachHost := func(command []byte) {
 		for _, h := range s.Hosts() {
-			step.run(h, "rolling.yml", "/srv/rolling.yml")
+			runScript(t, h, "cd /srv; "+string(command), "", true)
 		}
 	}
 
-	follow(t, "services.md", "Rolling update", onEachHost, func(step *manualStep) {
-		var streams []func() []string
-		for _, h := range s.Hosts() {
-			url := "http://" + h.IP().String() + ":8080"
-			awaitPrints(t, h, "box get "+url, "status=0")
-			streams = append(streams, requestStream(t, run(t, h, "visitor", "host"), url))
-		}
+	onEachHost(commands[0][1])
 
-		const rounds = 3
-		for range rounds {
-			onEachHost(step)
-		}
+	var streams []func() []string
+	for _, h := range s.Hosts() {
+		url := "http://" + h.IP().String() + ":8080"
+		awaitPrints(t, h, "box get "+url, "status=0")
+		streams = append(streams, requestStream(t, run(t, h, "visitor", "host"), url))
+	}
 
-		for _, stop := range streams {
-			if backends := slices.Compact(slices.Sorted(slices.Values(stop()))); len(backends) < 2*rounds {
-				t.Errorf("only the backends %v have answered", backends)
-			}
+	const rounds = 3
+	for range rounds {
+		onEachHost(commands[1][1])
+	}
+
+	for _, stop := range streams {
+		if backends := slices.Compact(slices.Sorted(slices.Values(stop()))); len(backends) < 2*rounds {
+			t.Errorf("only the backends %v have answered", backends)
 		}
-	})
+	}
 
 	t.Run("add-service", func(t *testing.T) {
 		changed := strings.Replace(string(example), "{vip.web:", "{vip.proxy: 10.48.0.201, vip.web:", 1)

@@ -1,6 +1,10 @@
-# A proxy and a web server that can be replaced without a failed request. Run the same file on each host; see
-# docs/services.md.
-# If you add a database, run it on only one host; see docs/compose.md.
+# A proxy and a web server that can be replaced without a failed request; see docs/services.md. It needs Compose 2.23.1 or
+# later. If you add a database, run it on only one host; see docs/compose.md.
+#
+# Start the project on at least two hosts. Each serves the site on port 8080:
+#   docker compose -f rolling.yml up -d --wait
+# After you change the image of web, run this command on one host after another:
+#   docker compose -f rolling.yml up -d --wait --no-deps --force-recreate web
 name: rolling
 
 services:
