@@ -131,20 +131,21 @@ func TestEnginesRollingVariations(t *testing.T) {
 		example = strings.Replace(example, change[0], change[1], 1)
 	}
 
-	withNewestCompose(t, 2, func(t *testing.T, s *site) {
-		follow(t, "services.md", "Rolling update", func(step *manualStep) {
-			for _, h := range s.Hosts() {
-				buildNginx(t, h)
-				lab.Must(t)("", h.WriteFile("/srv/rolling.yml", example, 0o644))
-				step.run(h, "rolling.yml", "/srv/rolling.yml")
-			}
-		}, func(step *manualStep) { updateSlowBackends(t, s, step) })
+	start, update := rollingCommands(t, example)
 
+	withNewestCompose(t, 2, func(t *testing.T, s *site) {
+		for _, h := range s.Hosts() {
+			buildNginx(t, h)
+			lab.Must(t)("", h.WriteFile("/srv/rolling.yml", example, 0o644))
+			runScript(t, h, start, "", true)
+		}
+
+		updateSlowBackends(t, s, update)
 		s.awaitHealthy(t)
 	})
 }
 
-func updateSlowBackends(t *testing.T, s *site, step *manualStep) {
+func updateSlowBackends(t *testing.T, s *site, update string) {
 	proxy := func(h *lab.Host) string { return "http://" + h.IP().String() + ":8080/" }
 
 	var streams []func() []string
@@ -158,7 +159,7 @@ func updateSlowBackends(t *testing.T, s *site, step *manualStep) {
 
 	for _, h := range s.Hosts() {
 		slow := begin(t, h, "sh", "-c", "echo ready; for i in $(seq 12); do curl -s -o /dev/null -w '%{size_download}\n' "+proxy(h)+"slow & done | grep -cx 3501")
-		step.run(h, "rolling.yml", "/srv/rolling.yml")
+		runScript(t, h, update, "", true)
 		awaitPrints(t, h, "cat /srv/hooks/log", "ran\nran\n")
 
 		if complete, err := slow.wait(time.Minute); complete != "12" {

@@ -18,6 +18,16 @@ func TestRollingUpdate(t *testing.T) {
 	testRollingUpdate(t, newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}))
 }
 
+// rollingCommands returns the commands in the comment of examples/rolling.yml, for a copy of that file in /srv.
+func rollingCommands(t *testing.T, example string) (start, update string) {
+	commands := regexp.MustCompile(`(?m)^#   (docker .*)`).FindAllStringSubmatch(example, -1)
+	if len(commands) != 2 {
+		t.Fatalf("the example has the commands %q, want one to start and one to update", commands)
+	}
+
+	return "cd /srv; " + commands[0][1], "cd /srv; " + commands[1][1]
+}
+
 func testRollingUpdate(t *testing.T, s *site) {
 	example, err := os.ReadFile("../examples/rolling.yml")
 	if err != nil {
@@ -29,18 +39,14 @@ func testRollingUpdate(t *testing.T, s *site) {
 		lab.Must(t)("", h.WriteFile("/srv/rolling.yml", string(example), 0o644))
 	}
 
-	commands := regexp.MustCompile(`(?m)^#   (docker .*)`).FindAllSubmatch(example, -1)
-	if len(commands) != 2 {
-		t.Fatalf("the example has the commands %q, want one to start and one to update", commands)
-	}
-
-	onEachHost := func(command []byte) {
+	start, update := rollingCommands(t, string(example))
+	onEachHost := func(command string) {
 		for _, h := range s.Hosts() {
-			runScript(t, h, "cd /srv; "+string(command), "", true)
+			runScript(t, h, command, "", true)
 		}
 	}
 
-	onEachHost(commands[0][1])
+	onEachHost(start)
 
 	var streams []func() []string
 	for _, h := range s.Hosts() {
@@ -51,7 +57,7 @@ func testRollingUpdate(t *testing.T, s *site) {
 
 	const rounds = 3
 	for range rounds {
-		onEachHost(commands[1][1])
+		onEachHost(update)
 	}
 
 	for _, stop := range streams {
