@@ -268,7 +268,7 @@ func (m *mixed) downgradeWithServices(t *testing.T, h *lab.Host) {
 	awaitPrints(t, h, "docker network inspect shared", "vip.web")
 }
 
-// keepsSettings checks that the plugin requests the same mounts as the release and no additional privileges, and has all
+// keepsSettings checks that the plugin requests the same mounts as the release and no unannounced privileges, and has all
 // of its settings with the same defaults.
 func keepsSettings(t *testing.T, old, present string) {
 	var lines [2][]string
@@ -278,6 +278,7 @@ func keepsSettings(t *testing.T, old, present string) {
 			t.Fatal(err)
 		}
 		b = regexp.MustCompile(`,\s*"CAP_SYS_MODULE"`).ReplaceAll(b, nil) // No release uses this capability.
+		b = regexp.MustCompile(`,\s*"CAP_SYS_PTRACE"`).ReplaceAll(b, nil) // The changelog announces this additional capability.
 
 		var config struct {
 			Interface, Linux, Network   any
