@@ -3,8 +3,10 @@
 package e2e
 
 import (
+	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -47,7 +49,7 @@ func TestFirewalld(t *testing.T) {
 	t.Run("reboot", func(t *testing.T) { rebootFirewalled(t, s) })
 	t.Run("remedy", func(t *testing.T) {
 		const withoutZone = "firewall-cmd --permanent --zone=isthmus --remove-interface=is-+; firewall-cmd --reload"
-		remedyInsideWireGuard(t, s, withoutZone, problem.FirewalldDrops, "firewall-cmd", "8477/udp")
+		remedyInsideWireGuard(t, s, withoutZone, problem.FirewalldDrops, "firewall-cmd", "8477/udp", "7950/udp")
 	})
 }
 
@@ -185,7 +187,15 @@ func remedyInsideWireGuard(t *testing.T, s *site, script string, code problem.Co
 
 	sh(t, server.host, script)
 	awaitConclusion(t, server.host, []string{server.name, client.name}, code)
-	checkAttempts(t, denied(client, server.ip4, "tcp:7000"))
+
+	// The fast path may forward packets for another second.
+	eventually(t, 15*time.Second, func() error {
+		if err := denied(client, server.ip4, "tcp:7000").run(t.Context()); !isDenial(err) {
+			return fmt.Errorf("got %v, want a denied connection", err)
+		}
+
+		return nil
+	})
 
 	for _, port := range ports {
 		p := awaitProblem(t, server.host, code, port)
