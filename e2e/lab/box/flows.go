@@ -231,9 +231,25 @@ func (w *watchedFlow) exchange(request string) (string, error) {
 	return strings.TrimSpace(strings.TrimPrefix(line, request)), err
 }
 
+// listenUDP opens the socket of a UDP flow. A flow that may pause is bound to its source address. While its interface is
+// recreated, a datagram would otherwise take the address of another interface, and start a different flow.
+func (w *watchedFlow) listenUDP() (*net.UDPConn, error) {
+	if !w.MayPause || w.To.Addr().IsMulticast() {
+		return net.ListenUDP("udp", nil)
+	}
+
+	routed, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(w.To))
+	if err != nil {
+		return nil, err
+	}
+	defer routed.Close()
+
+	return net.ListenUDP("udp", &net.UDPAddr{IP: routed.LocalAddr().(*net.UDPAddr).IP})
+}
+
 func (w *watchedFlow) exchangeDatagram(request string) (_ string, err error) {
 	if w.udp == nil {
-		if w.udp, err = net.ListenUDP("udp", nil); err != nil {
+		if w.udp, err = w.listenUDP(); err != nil {
 			return "", err
 		}
 	}
