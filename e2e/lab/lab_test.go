@@ -166,7 +166,7 @@ func TestOwner(t *testing.T) {
 			if cmd.Wait() == nil {
 				t.Error("the owner exited with status 0")
 			}
-			within(t, 10*time.Second, "namespaces are gone", func() bool { return len(made.left(t)) == 0 })
+			within(t, 10*time.Second, "namespaces are gone", func() bool { return len(made.left()) == 0 })
 			if c.signal == os.Kill {
 				if _, err := lab.Sweep(t.Context()); err != nil {
 					t.Fatal(err)
@@ -216,15 +216,15 @@ func namespaces(t *testing.T, l *lab.Lab) []string {
 		out := lab.Must(t)(h.Exec(t.Context(), "lsns", "-n", "-o", "NS"))
 		list = append(list, strings.Fields(out)...)
 	}
-	shared := machineNamespaces(t)
+	shared := namespacesOf("self") // Hosts may share these with the machine.
 	return slices.DeleteFunc(list, func(ns string) bool { return slices.Contains(shared, ns) })
 }
 
-// machineNamespaces returns the namespaces of the machine, which hosts may share.
-func machineNamespaces(t *testing.T) []string {
-	t.Helper()
+// namespacesOf returns the namespaces of the processes whose directories in /proc match a pattern. Unlike lsns, it does not
+// fail if a process exits meanwhile.
+func namespacesOf(pattern string) []string {
 	var list []string
-	links, _ := filepath.Glob("/proc/self/ns/*")
+	links, _ := filepath.Glob("/proc/" + pattern + "/ns/*")
 	for _, link := range links {
 		if name, err := os.Readlink(link); err == nil {
 			_, inode, _ := strings.Cut(strings.Trim(name, "]"), "[")
@@ -235,13 +235,8 @@ func machineNamespaces(t *testing.T) []string {
 }
 
 // left returns the recorded namespaces that still exist.
-func (r *stackTrace) left(t *testing.T) []string {
-	t.Helper()
-	out, err := exec.Command("lsns", "-n", "-o", "NS").Output()
-	if err != nil {
-		t.Fatal(err)
-	}
-	now := strings.Fields(string(out))
+func (r *stackTrace) left() []string {
+	now := namespacesOf("[0-9]*")
 	return slices.DeleteFunc(slices.Clone(r.namespaces), func(ns string) bool { return !slices.Contains(now, ns) })
 }
 
@@ -251,7 +246,7 @@ func (r *stackTrace) gone(t *testing.T) {
 	if len(r.namespaces) < 5 {
 		t.Fatalf("saw only the namespaces %q of a lab", r.namespaces)
 	}
-	if left := r.left(t); len(left) > 0 {
+	if left := r.left(); len(left) > 0 {
 		t.Errorf("namespaces are left: %q", left)
 	}
 	mounts, err := os.ReadFile("/proc/self/mountinfo")
