@@ -124,7 +124,7 @@ func updateRoutes(t *testing.T, s *site) {
 	begin(t, external, "box", "serve")
 
 	for _, c := range []struct{ value, source string }{{"off", client.ip4}, {"on", h.IP().String()}} {
-		updateNetwork(t, h, "front nat="+c.value)
+		runScript(t, h, inTerminal("front --yes nat="+c.value), "n\n", true, "Changing nat can interrupt", "All hosts have applied")
 		runScript(t, h, "docker exec client box get --timeout 20s http://"+outside, "", true, c.source+":")
 	}
 }
