@@ -9,7 +9,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -58,7 +58,7 @@ func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Rec
 
 	add := func(r cluster.Record, addrs []netip.Addr) {
 		hasAllNames := r.HasAllNames()
-		names := identity.PolicyNames(r, services)
+		names := container.PolicyNames(r, services)
 		id := intent.ShortID(r.Endpoint.String())
 		for _, a := range addrs {
 			d.Add(policy.Member{Addr: a, Endpoint: id}, names, hasAllNames)

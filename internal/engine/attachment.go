@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // Attachment says that a container, running or stopped, is configured to use a network.
@@ -51,7 +51,7 @@ func (c *Client) Attachments(ctx context.Context) (out []Attachment, err error) 
 				NetworkName: networks[i].Name,
 				Endpoint:    at.EndpointID,
 				ComposeKey:  networks[i].ComposeKey(),
-				IsCompose:   ctr.Labels[identity.ComposeHash] != "",
+				IsCompose:   ctr.Labels[container.ComposeHash] != "",
 				IsNew:       at.NetworkID == "",
 			})
 		}

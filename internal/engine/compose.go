@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // Labels that Compose puts on its containers and networks.
@@ -25,7 +25,7 @@ func (n Network) ComposeKey() string {
 		return ""
 	}
 
-	return n.Labels[identity.ComposeProject] + "/" + n.Labels[composeNetwork]
+	return n.Labels[container.ComposeProject] + "/" + n.Labels[composeNetwork]
 }
 
 // ComposeContainer is a running container that Compose has created.
@@ -53,7 +53,7 @@ func (c *Client) ComposeContainers(ctx context.Context, matches func(networkID s
 
 		found := ComposeContainer{
 			Name:       strings.TrimPrefix(in.Name, "/"),
-			Service:    in.Config.Labels[identity.ComposeService],
+			Service:    in.Config.Labels[container.ComposeService],
 			Version:    in.Config.Labels[composeVersion],
 			Files:      strings.Split(in.Config.Labels[composeFiles], ","),
 			DriverOpts: map[string]map[string]string{},
@@ -70,7 +70,7 @@ func (c *Client) ComposeContainers(ctx context.Context, matches func(networkID s
 
 // composeEvents is the filter for the containers of Compose.
 const composeEvents = `{"type": {"container": true}, "event": {"create": true, "start": true, "destroy": true},
-	"label": {"` + identity.ComposeHash + `": true}}`
+	"label": {"` + container.ComposeHash + `": true}}`
 
 // EndpointOptions are the driver options with which a container is configured for a network.
 type EndpointOptions struct {
@@ -93,7 +93,7 @@ func (c *Client) FollowComposeOptions(ctx context.Context, handle func([]Endpoin
 				return handle(nil)
 			}
 
-			listed, err := c.listAll(ctx, map[string][]string{"label": {identity.ComposeHash}})
+			listed, err := c.listAll(ctx, map[string][]string{"label": {container.ComposeHash}})
 			if err != nil {
 				return err
 			}
@@ -120,7 +120,7 @@ func (c *Client) handleOptions(ctx context.Context, containers []containerSummar
 		cancel()
 
 		if err != nil && !isNotFound(err) {
-			errs = append(errs, fmt.Errorf("inspect container %s: %w", identity.ShortID(ctr.ID), err))
+			errs = append(errs, fmt.Errorf("inspect container %s: %w", container.ShortID(ctr.ID), err))
 		}
 
 		for name, at := range in.NetworkSettings.Networks {

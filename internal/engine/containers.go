@@ -14,7 +14,7 @@ import (
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
@@ -49,14 +49,14 @@ type Containers struct {
 	work           sync.WaitGroup // goroutines started for the current event stream
 
 	mu        sync.Mutex
-	running   map[string]*container // keyed by container ID
-	signals   map[string]signals    // keyed by container ID
-	endpoints map[string]Endpoint   // endpoints of the running containers
-	outdated  bool                  // endpoints must be rebuilt from running
-	err       error                 // why running may be incomplete
+	running   map[string]*trackedContainer // keyed by container ID
+	signals   map[string]signals           // keyed by container ID
+	endpoints map[string]Endpoint          // endpoints of the running containers
+	outdated  bool                         // endpoints must be rebuilt from running
+	err       error                        // why running may be incomplete
 }
 
-type container struct {
+type trackedContainer struct {
 	id        string
 	endpoints []Endpoint
 	stale     bool  // an event arrived after the last inspection started
@@ -115,7 +115,7 @@ func (c *Containers) Err() error {
 	}
 	for _, ctr := range c.running {
 		if ctr.err != nil {
-			return fmt.Errorf("inspect container %s: %w", identity.ShortID(ctr.id), ctr.err)
+			return fmt.Errorf("inspect container %s: %w", container.ShortID(ctr.id), ctr.err)
 		}
 	}
 	return nil
@@ -200,12 +200,12 @@ func (c *Containers) list(ctx context.Context, all bool) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	before := c.running
-	c.running = make(map[string]*container, len(listed))
+	c.running = make(map[string]*trackedContainer, len(listed))
 	var inspected sync.WaitGroup
 	for _, l := range listed {
 		ctr := before[l.ID]
 		if ctr == nil {
-			ctr = &container{id: l.ID, stale: true}
+			ctr = &trackedContainer{id: l.ID, stale: true}
 		}
 		c.running[l.ID] = ctr
 		if all {
@@ -263,7 +263,7 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 	ctr := c.running[id]
 	switch {
 	case e.Action == "start" && ctr == nil:
-		ctr = &container{id: id}
+		ctr = &trackedContainer{id: id}
 		c.running[id] = ctr
 	case ctr == nil: // the container's start event will follow
 		return
@@ -286,7 +286,7 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 }
 
 // set stores the endpoints of a container. The caller must hold c.mu.
-func (c *Containers) set(ctr *container, endpoints []Endpoint) {
+func (c *Containers) set(ctr *trackedContainer, endpoints []Endpoint) {
 	if !reflect.DeepEqual(ctr.endpoints, endpoints) {
 		ctr.endpoints = endpoints
 		c.markChanged()
@@ -295,7 +295,7 @@ func (c *Containers) set(ctr *container, endpoints []Endpoint) {
 
 // inspectSoon schedules the inspection of a container. It calls done once, when the inspection has finished or has
 // become slow. The caller must hold c.mu.
-func (c *Containers) inspectSoon(ctx context.Context, ctr *container, done func()) {
+func (c *Containers) inspectSoon(ctx context.Context, ctr *trackedContainer, done func()) {
 	ctr.stale = true
 	if ctr.busy {
 		done()
@@ -306,7 +306,7 @@ func (c *Containers) inspectSoon(ctx context.Context, ctr *container, done func(
 }
 
 // refresh inspects a container repeatedly until an inspection succeeds without a concurrent event.
-func (c *Containers) refresh(ctx context.Context, ctr *container, done func()) {
+func (c *Containers) refresh(ctx context.Context, ctr *trackedContainer, done func()) {
 	defer done()
 	for pause := inspectDelay; c.begin(ctx, ctr, pause); {
 		free := sync.OnceFunc(func() { <-c.slots })
@@ -332,7 +332,7 @@ func (c *Containers) refresh(ctx context.Context, ctr *container, done func()) {
 }
 
 // begin waits for pause and then for a free inspection slot. It returns false if the inspection is no longer needed.
-func (c *Containers) begin(ctx context.Context, ctr *container, pause time.Duration) bool {
+func (c *Containers) begin(ctx context.Context, ctr *trackedContainer, pause time.Duration) bool {
 	ready := notify.Wait(ctx, nil, pause)
 	if ready {
 		select {
@@ -356,7 +356,7 @@ func (c *Containers) begin(ctx context.Context, ctr *container, pause time.Durat
 
 // finish stores the result of an inspection. It returns false if an event arrived during the inspection, because the
 // result may not reflect that event.
-func (c *Containers) finish(ctr *container, endpoints []Endpoint, running bool) bool {
+func (c *Containers) finish(ctr *trackedContainer, endpoints []Endpoint, running bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if ctr.stale {
@@ -378,7 +378,7 @@ func (c *Containers) finish(ctr *container, endpoints []Endpoint, running bool) 
 }
 
 // failed records an inspection error and marks the container for another inspection.
-func (c *Containers) failed(ctx context.Context, ctr *container, err error) {
+func (c *Containers) failed(ctx context.Context, ctr *trackedContainer, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	ctr.stale = true
@@ -386,7 +386,7 @@ func (c *Containers) failed(ctx context.Context, ctr *container, err error) {
 		return
 	}
 	if ctr.err == nil || ctr.err == errNotInspected {
-		c.log.WithError(err).WithField("container", identity.ShortID(ctr.id)).Warn("cannot inspect a container; retrying")
+		c.log.WithError(err).WithField("container", container.ShortID(ctr.id)).Warn("cannot inspect a container; retrying")
 		c.markChanged()
 	}
 	ctr.err = err

@@ -14,7 +14,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/race"
 )
 
@@ -46,7 +46,7 @@ func TestContainersFollowEvents(t *testing.T) {
 		b.engine.stop("c2")
 		b.names("www on back")
 		want := Endpoint{ID: "c1 on back", Network: "id of back", NetworkName: "back", Sandbox: "/run/docker/netns/c1"}
-		want.Report = identity.Report{Container: "c1", Name: "www", Health: "healthy"}
+		want.Report = container.Report{Container: "c1", Name: "www", Health: "healthy"}
 		got := b.list.Endpoints()["c1 on back"]
 		if !slices.Equal(got.Names, []string{"www", "c1"}) {
 			t.Errorf("names are %q", got.Names)

@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // Endpoint is the engine's view of a container's connection to a network.
@@ -23,7 +23,7 @@ type Endpoint struct {
 	NetworkName string            // as shown by docker network ls
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
-	identity.Report
+	container.Report
 
 	rank    [4]int // sort key among the container's endpoints; see Order
 	started time.Time
@@ -156,7 +156,7 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 		// Engines before 25 report no DNSNames. After a restart with live-restore, a renamed container has its old DNSNames.
 		names := at.DNSNames
 		if len(names) == 0 || names[0] != name {
-			names = slices.Concat([]string{name}, at.Aliases, []string{identity.ShortID(in.ID), in.Config.Hostname})
+			names = slices.Concat([]string{name}, at.Aliases, []string{container.ShortID(in.ID), in.Config.Hostname})
 		}
 
 		n := known[at.NetworkID]
@@ -166,10 +166,10 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 			NetworkName: network,
 			Sandbox:     in.NetworkSettings.SandboxKey,
 			started:     in.State.StartedAt.Value,
-			Report: identity.Report{
+			Report: container.Report{
 				Container:      in.ID,
 				Name:           name,
-				Names:          identity.Distinct(names),
+				Names:          container.Distinct(names),
 				Aliases:        at.Aliases,
 				VolumesFrom:    in.HostConfig.VolumesFrom,
 				Labels:         in.Config.Labels,

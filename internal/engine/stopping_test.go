@@ -7,13 +7,13 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
-func readinessOf(e Endpoint) identity.Readiness {
-	r, _ := identity.Describe(cluster.Record{}, identity.Facts{Now: time.Now(), Report: &e.Report})
+func readinessOf(e Endpoint) container.Readiness {
+	r, _ := container.Describe(cluster.Record{}, container.Facts{Now: time.Now(), Report: &e.Report})
 
-	return identity.ReadinessOf(r)
+	return container.ReadinessOf(r)
 }
 
 func TestDraining(t *testing.T) {
@@ -26,8 +26,8 @@ func TestDraining(t *testing.T) {
 		f.set("c2", "db", "", "app")
 		edit(f, "{", `{"Config":{"StopSignal":"SIGQUIT"},`)
 	}, func(b *fixture) {
-		drains := func() bool { return readinessOf(b.list.Endpoints()["c1 on app"]) == identity.Draining }
-		isUnready := func() bool { return readinessOf(b.list.Endpoints()["c1 on app"]) == identity.Unready }
+		drains := func() bool { return readinessOf(b.list.Endpoints()["c1 on app"]) == container.Draining }
+		isUnready := func() bool { return readinessOf(b.list.Endpoints()["c1 on app"]) == container.Unready }
 		restart := func(meanwhile func()) {
 			b.stop()
 			meanwhile()
@@ -38,7 +38,7 @@ func TestDraining(t *testing.T) {
 
 		b.engine.emit([4]string{"container", "kill", "c2", "1"}, [4]string{"container", "kill", "c1", "3"})
 		b.await("the stop signal drains", drains)
-		if readinessOf(b.list.Endpoints()["c2 on app"]) == identity.Draining {
+		if readinessOf(b.list.Endpoints()["c2 on app"]) == container.Draining {
 			b.Error("SIGHUP drains a container")
 		}
 
@@ -51,7 +51,7 @@ func TestDraining(t *testing.T) {
 			edit(b.engine, `"Running"`, `"StartedAt":"`+time.Now().Format(time.RFC3339Nano)+`","Running"`)
 			b.engine.emit([4]string{"container", "kill", "c2", "15"})
 		})
-		b.await("a signal drains although the plugin was stopped", func() bool { return readinessOf(b.list.Endpoints()["c2 on app"]) == identity.Draining })
+		b.await("a signal drains although the plugin was stopped", func() bool { return readinessOf(b.list.Endpoints()["c2 on app"]) == container.Draining })
 		if drains() {
 			b.Error("the signal of an earlier run drains a container")
 		}
@@ -79,9 +79,9 @@ func TestReplayedSignals(t *testing.T) {
 		f.running["slow"] = strings.Replace(f.running["slow"], "{", `{"Config":{"StopTimeout":7200},`, 1)
 	}, func(b *fixture) {
 		b.names("slow on app", "survivor on app")
-		b.await("the stop timeout applies", func() bool { return readinessOf(b.list.Endpoints()["slow on app"]) == identity.Draining })
+		b.await("the stop timeout applies", func() bool { return readinessOf(b.list.Endpoints()["slow on app"]) == container.Draining })
 
-		if got := readinessOf(b.list.Endpoints()["survivor on app"]); got != identity.Ready {
+		if got := readinessOf(b.list.Endpoints()["survivor on app"]); got != container.Ready {
 			b.Errorf("a container that has survived its signal is %s", got)
 		}
 	})

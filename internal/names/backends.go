@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
@@ -16,7 +16,7 @@ func (s *Service) WithBackends(network uint32, service vip.Service) vip.Service 
 	service.Backends = toBackends(preferred)
 	service.Omitted = toBackends(omitted)
 
-	losesFlows := func(c container) bool { return c.readiness != identity.Unmonitored }
+	losesFlows := func(c entry) bool { return c.readiness != container.Unmonitored }
 	service.Retained = toBackends(slices.DeleteFunc(omitted, losesFlows))
 
 	return service
@@ -39,7 +39,7 @@ func (s *Service) LookupForHost(network uint32, name string) (addrs []netip.Addr
 	return addrs, len(found) > 0 || s.directory.hasNamesBelow(network, name)
 }
 
-func toBackends(found []container) []vip.Backend {
+func toBackends(found []entry) []vip.Backend {
 	out := []vip.Backend{}
 	for _, c := range found[:min(len(found), vip.MaxBackends)] {
 		out = append(out, vip.Backend{Name: c.name, IPv4: c.ipv4, IPv6: c.ipv6, State: c.readiness.String()})
@@ -49,19 +49,19 @@ func toBackends(found []container) []vip.Backend {
 }
 
 // backends returns the containers and Swarm tasks with a name, sorted by address.
-func (d *Directory) backends(id uint32, name string) []container {
+func (d *Directory) backends(id uint32, name string) []entry {
 	d.mu.Lock()
 	d.index(id) // The network may be newer than the last call of SetNetworks.
 	found := slices.Concat(d.networks[id].byName[name], d.networks[id].tasks[name])
 	d.mu.Unlock()
 
-	slices.SortFunc(found, func(a, b container) int { return cmp.Or(a.ipv4.Compare(b.ipv4), a.ipv6.Compare(b.ipv6)) })
+	slices.SortFunc(found, func(a, b entry) int { return cmp.Or(a.ipv4.Compare(b.ipv4), a.ipv6.Compare(b.ipv6)) })
 
 	return slices.Compact(found)
 }
 
 // findIn resolves a lowercase name in one network. A service counts as one container that has the service addresses.
-func (v View) findIn(n Network, name string) []container {
+func (v View) findIn(n Network, name string) []entry {
 	service, wantsBackends := strings.CutPrefix(name, vip.TasksPrefix)
 
 	i := slices.IndexFunc(n.Services, func(s vip.Service) bool { return s.Name == service })
@@ -72,7 +72,7 @@ func (v View) findIn(n Network, name string) []container {
 		return v.Directory.backends(n.ID, service)
 	}
 
-	c := container{name: service}
+	c := entry{name: service}
 	for _, a := range n.Services[i].Addrs {
 		if a.Is4() {
 			c.ipv4 = a
@@ -81,5 +81,5 @@ func (v View) findIn(n Network, name string) []container {
 		}
 	}
 
-	return []container{c}
+	return []entry{c}
 }

@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // Directory indexes the containers of a set of networks by name and by address. The zero Directory contains no
@@ -23,22 +23,22 @@ type records = map[cluster.RecordKey]cluster.Record
 
 // network is the index of one network's containers.
 type network struct {
-	byName map[string][]container     // keyed by lowercase name
-	tasks  map[string][]container     // Swarm tasks, by the lowercase names of their services
-	byAddr map[netip.Addr][]container // several entries only while the records of two hosts conflict
-	below  map[string]int             // the number of entries in byName and tasks below each domain
+	byName map[string][]entry     // keyed by lowercase name
+	tasks  map[string][]entry     // Swarm tasks, by the lowercase names of their services
+	byAddr map[netip.Addr][]entry // several entries only while the records of two hosts conflict
+	below  map[string]int         // the number of entries in byName and tasks below each domain
 
 	hostAddrs map[netip.Addr]cluster.HostID // the hosts' own addresses in the network
 }
 
-// container is an entry in the indexes.
-type container struct {
+// entry is a container in the indexes.
+type entry struct {
 	endpoint  cluster.EndpointID
 	ipv4      netip.Addr
 	ipv6      netip.Addr
 	name      string // the container's first name; empty if its host has published none
 	host      cluster.HostID
-	readiness identity.Readiness // as published by the host
+	readiness container.Readiness // as published by the host
 	localData bool
 }
 
@@ -66,9 +66,9 @@ func (d *Directory) index(networks ...uint32) {
 	for _, id := range networks {
 		if d.networks[id] == nil {
 			added[id] = &network{
-				byName: map[string][]container{},
-				tasks:  map[string][]container{},
-				byAddr: map[netip.Addr][]container{},
+				byName: map[string][]entry{},
+				tasks:  map[string][]entry{},
+				byAddr: map[netip.Addr][]entry{},
 				below:  map[string]int{},
 
 				hostAddrs: map[netip.Addr]cluster.HostID{},
@@ -114,7 +114,7 @@ func (d *Directory) Set(host cluster.HostID, published records) {
 }
 
 // find returns the containers with the given name in a network.
-func (d *Directory) find(id uint32, name string) []container {
+func (d *Directory) find(id uint32, name string) []entry {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if n := d.networks[id]; n != nil {
@@ -134,7 +134,7 @@ func (d *Directory) hasNamesBelow(id uint32, domain string) bool {
 }
 
 // ownersOf returns the containers with the given address in a network.
-func (d *Directory) ownersOf(id uint32, addr netip.Addr) []container {
+func (d *Directory) ownersOf(id uint32, addr netip.Addr) []entry {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if n := d.networks[id]; n != nil {
@@ -156,16 +156,16 @@ func (n *network) add(host cluster.HostID, r cluster.Record) {
 	}
 
 	names := r.Names.List()
-	c := container{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, host: host, readiness: identity.ReadinessOf(r), localData: r.LocalData}
+	c := entry{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, host: host, readiness: container.ReadinessOf(r), localData: r.LocalData}
 	if len(names) > 0 {
 		c.name = names[0]
 	}
 
-	for _, name := range identity.DNSNames(r) {
+	for _, name := range container.DNSNames(r) {
 		addEntry(n.byName, name, c)
 		n.countDomains(name, 1)
 	}
-	for _, name := range identity.TaskNames(r) {
+	for _, name := range container.TaskNames(r) {
 		addEntry(n.tasks, name, c)
 		n.countDomains(name, 1)
 	}
@@ -187,11 +187,11 @@ func (n *network) remove(r cluster.Record) {
 		return
 	}
 
-	for _, name := range identity.DNSNames(r) {
+	for _, name := range container.DNSNames(r) {
 		removeEntry(n.byName, name, r.Endpoint)
 		n.countDomains(name, -1)
 	}
-	for _, name := range identity.TaskNames(r) {
+	for _, name := range container.TaskNames(r) {
 		removeEntry(n.tasks, name, r.Endpoint)
 		n.countDomains(name, -1)
 	}
@@ -212,12 +212,12 @@ func (n *network) countDomains(name string, change int) {
 	}
 }
 
-func addEntry[K comparable](index map[K][]container, key K, c container) {
+func addEntry[K comparable](index map[K][]entry, key K, c entry) {
 	index[key] = append(index[key], c)
 }
 
-func removeEntry[K comparable](index map[K][]container, key K, endpoint cluster.EndpointID) {
-	index[key] = slices.DeleteFunc(index[key], func(c container) bool { return c.endpoint == endpoint })
+func removeEntry[K comparable](index map[K][]entry, key K, endpoint cluster.EndpointID) {
+	index[key] = slices.DeleteFunc(index[key], func(c entry) bool { return c.endpoint == endpoint })
 	if len(index[key]) == 0 {
 		delete(index, key)
 	}

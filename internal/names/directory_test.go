@@ -13,8 +13,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/engine"
-	"github.com/isthmus-net/isthmus/internal/identity"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
@@ -26,7 +26,7 @@ func containerRecord(network uint32, n byte, waiting bool, names ...string) clus
 }
 
 func reported(name string, aliases ...string) engine.Endpoint {
-	return engine.Endpoint{ID: name, Report: identity.Report{Name: name, Names: append([]string{name}, aliases...)}}
+	return engine.Endpoint{ID: name, Report: container.Report{Name: name, Names: append([]string{name}, aliases...)}}
 }
 
 func recordsOf(list ...cluster.Record) records {
@@ -209,7 +209,7 @@ func TestIncrementalUpdates(t *testing.T) {
 	})
 }
 
-func order(a, b container) int { return slices.Compare(a.endpoint[:], b.endpoint[:]) }
+func order(a, b entry) int { return slices.Compare(a.endpoint[:], b.endpoint[:]) }
 
 // sizes returns the number of entries for each name, to check that unused names are removed.
 func sizes(n *network) map[string]int {

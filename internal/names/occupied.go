@@ -71,7 +71,7 @@ func (d *Directory) remoteOccupant(id uint32, addr netip.Addr, self cluster.Host
 	d.index(id) // The network may be newer than the last call of SetNetworks.
 	n := d.networks[id]
 
-	if i := slices.IndexFunc(n.byAddr[addr], func(c container) bool { return c.host != self }); i >= 0 {
+	if i := slices.IndexFunc(n.byAddr[addr], func(c entry) bool { return c.host != self }); i >= 0 {
 		c := n.byAddr[addr][i]
 		return Occupant{Host: c.host, Container: c.name}, true
 	}

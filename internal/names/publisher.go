@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/engine"
-	"github.com/isthmus-net/isthmus/internal/identity"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
@@ -118,15 +118,15 @@ func (p *Publisher) describe() []cluster.Record {
 			continue
 		}
 
-		var facts identity.Facts
+		var facts container.Facts
 		if e := known[r.Endpoint]; e != nil {
 			byNetwork := aliases[e.Task()]
-			facts = identity.Facts{Now: time.Now(), Report: &e.Report, TaskAliases: byNetwork[e.Network], ManagerHasAnswered: byNetwork != nil}
+			facts = container.Facts{Now: time.Now(), Report: &e.Report, TaskAliases: byNetwork[e.Network], ManagerHasAnswered: byNetwork != nil}
 		} else {
-			facts = identity.Facts{RequestedName: p.Local.NameFromRequest(r), SocketMasked: p.Local.SocketMasked()}
+			facts = container.Facts{RequestedName: p.Local.NameFromRequest(r), SocketMasked: p.Local.SocketMasked()}
 		}
 
-		r, isCut := identity.Describe(r, facts)
+		r, isCut := container.Describe(r, facts)
 		if isCut {
 			p.truncated = r.Name
 		}

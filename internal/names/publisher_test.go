@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/engine"
-	"github.com/isthmus-net/isthmus/internal/identity"
 )
 
 // TestDrainEnds checks that containers return without an event from the engine.
@@ -17,7 +17,7 @@ func TestDrainEnds(t *testing.T) {
 		endpoints := map[string]engine.Endpoint{}
 
 		for name, timeout := range map[string]int{"quick": 10, "slow": 600, "unlimited": -1} {
-			report := identity.Report{Name: name, StopTimeout: &timeout, Signals: map[int]time.Time{15: time.Now()}}
+			report := container.Report{Name: name, StopTimeout: &timeout, Signals: map[int]time.Time{15: time.Now()}}
 			endpoints[name] = engine.Endpoint{Report: report}
 			records = append(records, cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf(name)})
 		}

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // SetStopped sets the hosts whose plugins do not respond. The directory retains the map.
@@ -17,12 +17,12 @@ func (d *Directory) SetStopped(hosts map[cluster.HostID]bool) {
 
 // preferReady divides containers into those that receive new connections and the others. The results have their current
 // readiness.
-func (d *Directory) preferReady(found []container) (preferred, omitted []container) {
+func (d *Directory) preferReady(found []entry) (preferred, omitted []entry) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 
-	var ranked [identity.Unready + 1][]container
-	best := identity.Unready
+	var ranked [container.Unready + 1][]entry
+	best := container.Unready
 
 	for _, c := range found {
 		if d.stopped[c.host] {

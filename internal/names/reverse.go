@@ -39,7 +39,7 @@ func (v View) Reverse(addr netip.Addr) string {
 }
 
 // ownersIn returns the service or the containers that have an address in a network.
-func (v View) ownersIn(n Network, addr netip.Addr) []container {
+func (v View) ownersIn(n Network, addr netip.Addr) []entry {
 	for _, s := range n.Services {
 		if slices.Contains(s.Addrs, addr) {
 			return v.findIn(n, s.Name)
@@ -82,7 +82,7 @@ func parseAddressLabel(label string) (netip.Addr, bool) {
 }
 
 // findByAddress returns the container that an address label names, in the given network or, if that is empty, in any.
-func (v View) findByAddress(name string) []container {
+func (v View) findByAddress(name string) []entry {
 	label, network, _ := strings.Cut(name, ".")
 	addr, ok := parseAddressLabel(label)
 	if !ok {

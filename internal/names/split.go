@@ -25,7 +25,7 @@ func (d *Directory) splitNames() []SplitName {
 
 	byGroup := map[string]SplitName{}
 
-	add := func(index map[string][]container) {
+	add := func(index map[string][]entry) {
 		for name, containers := range index {
 			hosts, group := withLocalData(containers)
 			if len(hosts) < 2 {
@@ -48,7 +48,7 @@ func (d *Directory) splitNames() []SplitName {
 
 // withLocalData returns the hosts of the containers that have local data, and a key that identifies these containers in all
 // networks.
-func withLocalData(containers []container) (hosts []cluster.HostID, group string) {
+func withLocalData(containers []entry) (hosts []cluster.HostID, group string) {
 	var members []string
 
 	for _, c := range containers {

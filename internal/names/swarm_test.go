@@ -14,8 +14,8 @@ import (
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/engine"
-	"github.com/isthmus-net/isthmus/internal/identity"
 )
 
 // TestTaskAliases publishes a Swarm task whose manager is unreachable at first, and whose aliases exceed the limit.
@@ -33,7 +33,7 @@ func TestTaskAliases(t *testing.T) {
 		}
 
 		task := engine.Endpoint{ID: "e", Network: "app"}
-		task.Report = identity.Report{
+		task.Report = container.Report{
 			Names:       []string{"web.1"},
 			Labels:      map[string]string{"com.docker.swarm.service.name": "web", "com.docker.swarm.task.id": "t"},
 			ImageLabels: map[string]string{},

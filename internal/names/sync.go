@@ -65,7 +65,7 @@ func (s *Service) awaitsRemoteNames() bool {
 // such deadline.
 //
 // The containers of a failed host do not resolve until the host returns. If only the host's plugin is stopped, its
-// containers still resolve; see identity.Readiness.
+// containers still resolve; see container.Readiness.
 func (s *Service) syncDirectory() (until time.Time) {
 	callAgainAt := func(t time.Time) {
 		if until.IsZero() || t.Before(until) {

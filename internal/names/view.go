@@ -55,7 +55,7 @@ func (v View) Lookup(name string, v6 bool) (addrs []netip.Addr, known bool) {
 // container names and network names may contain dots, so it first tries the whole name, and then each split into a
 // container name and a network name. A link alias takes precedence over container names, and hides them in its network.
 // Container names are case-insensitive, but link aliases and network names are not.
-func (v View) find(name string) []container {
+func (v View) find(name string) []entry {
 	if found := v.findByAddress(name); found != nil {
 		return found
 	}

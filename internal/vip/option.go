@@ -33,7 +33,7 @@ type Backend struct {
 	Name  string     `json:"name"`
 	IPv4  netip.Addr `json:"ipv4,omitzero"`
 	IPv6  netip.Addr `json:"ipv6,omitzero"`
-	State string     `json:"state,omitempty"` // see identity.Readiness
+	State string     `json:"state,omitempty"` // see container.Readiness
 }
 
 // StateReady is the State of a backend that is healthy and is not stopping.

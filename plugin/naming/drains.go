@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 const (
@@ -23,7 +23,7 @@ func (s *Service) longDrains() []string {
 		isDraining[key.Endpoint] = r.Draining
 	}
 
-	var draining []identity.Report
+	var draining []container.Report
 	for id, e := range s.Containers.Endpoints() {
 		if isDraining[cluster.EndpointIDOf(id)] {
 			draining = append(draining, e.Report)
@@ -33,8 +33,8 @@ func (s *Service) longDrains() []string {
 	return drainNotices(draining, time.Now())
 }
 
-func drainNotices(reports []identity.Report, now time.Time) (notices []string) {
-	drains := map[string]identity.Drain{} // by container name, because each endpoint has a report
+func drainNotices(reports []container.Report, now time.Time) (notices []string) {
+	drains := map[string]container.Drain{} // by container name, because each endpoint has a report
 	for _, c := range reports {
 		if drain, isDraining := c.DrainAt(now); isDraining && now.Sub(drain.Since) >= longDrain {
 			drains[c.Name] = drain

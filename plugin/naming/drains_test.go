@@ -5,16 +5,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 func TestDrainNotices(t *testing.T) {
 	now := time.Now()
-	signaled := func(name string, ago time.Duration, timeout int) identity.Report {
-		return identity.Report{Name: name, StopTimeout: &timeout, Signals: map[int]time.Time{15: now.Add(-ago)}}
+	signaled := func(name string, ago time.Duration, timeout int) container.Report {
+		return container.Report{Name: name, StopTimeout: &timeout, Signals: map[int]time.Time{15: now.Add(-ago)}}
 	}
 
-	got := drainNotices([]identity.Report{
+	got := drainNotices([]container.Report{
 		signaled("brief", 10*time.Second, 10),
 		signaled("returned", time.Hour, 10),
 		signaled("a", time.Minute, 10),

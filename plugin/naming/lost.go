@@ -6,12 +6,12 @@ import (
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // reports returns what the engine says about the local endpoints in isthmus networks.
-func (s *Service) reports() (out []identity.Report) {
+func (s *Service) reports() (out []container.Report) {
 	isOurs := map[string]bool{}
 	for _, n := range s.Driver.DockerNetworks() {
 		isOurs[n.ID] = true
@@ -28,13 +28,13 @@ func (s *Service) reports() (out []identity.Report) {
 
 // lostNameProblems returns one problem for each Compose project whose containers have lost their service names. The remedy
 // names the project and the services, so that it starts nothing that belongs on another host.
-func lostNameProblems(reports []identity.Report) (out []problem.Problem) {
+func lostNameProblems(reports []container.Report) (out []problem.Problem) {
 	lost := map[string][]string{}
 
 	for _, c := range reports {
 		if c.HasLostServiceName() {
-			project := c.Labels[identity.ComposeProject]
-			lost[project] = append(lost[project], c.Labels[identity.ComposeService])
+			project := c.Labels[container.ComposeProject]
+			lost[project] = append(lost[project], c.Labels[container.ComposeService])
 		}
 	}
 

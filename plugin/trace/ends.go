@@ -12,7 +12,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/identity"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -33,13 +33,13 @@ func (t *Tracer) candidates() []candidate {
 	}
 	for end, id := range t.Driver.TraceEnds() {
 		end.Name = records[id].Name
-		local = append(local, candidate{end, id, identity.PolicyNames(records[id], nil)})
+		local = append(local, candidate{end, id, container.PolicyNames(records[id], nil)})
 	}
 	for _, s := range t.Streams() {
 		for _, r := range s.Records {
 			for _, a := range []netip.Addr{r.IPv4, r.IPv6} {
 				if r.Endpoint != (cluster.EndpointID{}) && a.IsValid() && s.Owner != t.Self {
-					remote = append(remote, candidate{driver.TraceEnd{Name: r.Name, Host: s.Owner, Network: r.Network, Addr: a}, r.Endpoint, identity.PolicyNames(r, nil)})
+					remote = append(remote, candidate{driver.TraceEnd{Name: r.Name, Host: s.Owner, Network: r.Network, Addr: a}, r.Endpoint, container.PolicyNames(r, nil)})
 				}
 			}
 		}

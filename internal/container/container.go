@@ -1,10 +1,10 @@
-// Package identity decides who a container is, and whether it is ready for new connections. It is pure.
+// Package container decides who a container is, and whether it is ready for new connections. It is pure.
 //
 // The container's own host makes the decision with [Describe], and publishes it in the gossip record of each endpoint. DNS,
 // service addresses, allow lists and traces read the record with the other functions, so all features and all hosts agree.
 //
 // A container has no name until that name is known, and is not ready until its health is known.
-package identity
+package container
 
 import (
 	"slices"
