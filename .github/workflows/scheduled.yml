@@ -17,7 +17,7 @@ jobs:
       matrix:
         tier: [
           unit, kernel, nightly, fuzz,
-          e2e 1/4, e2e 2/4, e2e 3/4, e2e 4/4, plain, night, times, twins, soak,
+          e2e 1/4, e2e 2/4, e2e 3/4, e2e 4/4, kernel-path, diagnosis, times, twins, soak,
           compose, bridge, engines 1/2, engines 2/2, release, upgrade,
           links, stock, ipvlan, machine 1/2, machine 2/2, kernels 1/2, kernels 2/2, oldest, arm, hardened,
         ]
