@@ -24,7 +24,7 @@ import (
 
 // openDiagnosis creates the components behind isthmus status, events and trace.
 func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
-	prober := underlay.HostProber{Kernel: n.kernel, Instance: n.underlayHost, Log: n.componentLog("lookout")}
+	prober := underlay.HostProber{Kernel: n.kernel, Instance: n.underlayHost, Log: n.componentLog("liveness")}
 	n.connectivity = &diagnosis.Connectivity{
 		Self:         n.id,
 		Name:         n.cfg.Name,
