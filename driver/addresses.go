@@ -48,7 +48,7 @@ func (d *Driver) assignHostAddrs(ctx context.Context, n intent.Network) (intent.
 	err = d.store.Edit(func(in *intent.Intent) error {
 		now, ok := in.Networks[n.ID]
 		if !ok {
-			return fmt.Errorf("network %s was removed concurrently", intent.ShortID(n.ID))
+			return fmt.Errorf("network %s was removed concurrently", cluster.ShortID(n.ID))
 		}
 		now.HostAddrs = n.HostAddrs
 		in.Networks[n.ID] = now

@@ -44,7 +44,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	err = d.store.Edit(func(in *intent.Intent) error {
 		n, ok := in.Networks[e.Network]
 		if !ok {
-			return fmt.Errorf("network %s is unknown to the plugin because the plugin's state was lost; remove the network and create it again", intent.ShortID(e.Network))
+			return fmt.Errorf("network %s is unknown to the plugin because the plugin's state was lost; remove the network and create it again", cluster.ShortID(e.Network))
 		}
 		if !intent.IsKnownMode(n.Def.Mode) {
 			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
@@ -75,7 +75,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 		if old, ok := in.Endpoints[e.ID]; ok {
 			hasOtherMAC := hasMAC && old.MAC != e.MAC
 			if old.IPv4 != e.IPv4 || old.IPv6 != e.IPv6 || hasOtherMAC {
-				return fmt.Errorf("endpoint %s already exists with different addresses", intent.ShortID(e.ID))
+				return fmt.Errorf("endpoint %s already exists with different addresses", cluster.ShortID(e.ID))
 			}
 
 			e = old
@@ -248,9 +248,9 @@ func (d *Driver) admitEndpoint(in *intent.Intent, n intent.Network, e intent.End
 		case other.Gone, i >= 0 && !other.Joined():
 			delete(in.Endpoints, id) // Docker forgot the endpoint, and its address was reallocated
 		case i >= 0:
-			return fmt.Errorf("address %s is in use by another container on this host (endpoint %s)", e.IPs()[i], intent.ShortID(id))
+			return fmt.Errorf("address %s is in use by another container on this host (endpoint %s)", e.IPs()[i], cluster.ShortID(id))
 		default:
-			return fmt.Errorf("MAC address %s is in use by another container on this host (endpoint %s); choose another --mac-address", e.MAC, intent.ShortID(id))
+			return fmt.Errorf("MAC address %s is in use by another container on this host (endpoint %s); choose another --mac-address", e.MAC, cluster.ShortID(id))
 		}
 	}
 
@@ -274,7 +274,7 @@ func (d *Driver) endpoint(id string) (intent.Endpoint, intent.Network, error) {
 	in := d.store.Intent()
 	e, ok := in.Endpoints[id]
 	if !ok {
-		return e, intent.Network{}, problem.Temporary(fmt.Errorf("endpoint %s is unknown to the plugin; start the container again", intent.ShortID(id)))
+		return e, intent.Network{}, problem.Temporary(fmt.Errorf("endpoint %s is unknown to the plugin; start the container again", cluster.ShortID(id)))
 	}
 
 	return e, in.Networks[e.Network], nil
@@ -344,7 +344,7 @@ func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *in
 
 	if err := d.loop.Sync(ctx, network); err != nil {
 		// Docker continues regardless of the response, and the loop keeps retrying.
-		d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn(verb + " failed; retrying in the background")
+		d.log.WithError(err).WithField("endpoint", cluster.ShortID(id)).Warn(verb + " failed; retrying in the background")
 	}
 
 	return nil

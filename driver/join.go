@@ -142,7 +142,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		return d.store.Edit(func(in *intent.Intent) error {
 			now, ok := in.Endpoints[e.ID]
 			if !ok {
-				return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
+				return fmt.Errorf("endpoint %s was deleted concurrently", cluster.ShortID(e.ID))
 			}
 
 			if now.Sandbox != sandbox {
@@ -213,7 +213,7 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 	h, ok := plan.Make(in, input).ByEndpoint[id]
 	switch {
 	case !ok:
-		return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(id))
+		return fmt.Errorf("endpoint %s was deleted concurrently", cluster.ShortID(id))
 	case h.Fault != nil:
 		return h.Fault
 	}

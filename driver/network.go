@@ -46,7 +46,7 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 		}
 
 		if !slices.Equal(old.Pools, n.Pools) || old.Options != n.Options {
-			return fmt.Errorf("create network: %s already exists with different subnets or options; remove it first", intent.ShortID(n.ID))
+			return fmt.Errorf("create network: %s already exists with different subnets or options; remove it first", cluster.ShortID(n.ID))
 		}
 		if err := d.loop.Sync(ctx, old.Cluster); err != nil {
 			return err
@@ -128,7 +128,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	}
 
 	if d.store.Intent().HasNetwork(n.Pools) {
-		d.log.WithFields(logrus.Fields{"network": intent.ShortID(n.ID), "subnets": intent.PoolText(n.Pools)}).
+		d.log.WithFields(logrus.Fields{"network": cluster.ShortID(n.ID), "subnets": intent.PoolText(n.Pools)}).
 			Info("another Docker network on this host has the same subnets; both are treated as one network, and a container can join only one of them")
 	}
 
@@ -516,7 +516,7 @@ func (d *Driver) Forget(ctx context.Context, selector string) ([]cluster.PoolKey
 	case len(clusters) > 1:
 		var matches []string
 		for _, n := range found {
-			matches = append(matches, fmt.Sprintf("%s (%s)", intent.ShortID(n.ID), intent.PoolText(n.Pools)))
+			matches = append(matches, fmt.Sprintf("%s (%s)", cluster.ShortID(n.ID), intent.PoolText(n.Pools)))
 		}
 
 		return nil, fmt.Errorf("forget network %s: %d networks match; specify one by its ID: %s", selector, len(clusters), strings.Join(matches, ", "))
@@ -524,7 +524,7 @@ func (d *Driver) Forget(ctx context.Context, selector string) ([]cluster.PoolKey
 
 	for _, e := range in.Endpoints {
 		if e.Joined() && slices.ContainsFunc(found, func(n intent.Network) bool { return n.ID == e.Network }) {
-			return nil, fmt.Errorf("forget network %s: a container is still connected (endpoint %s); stop it first", selector, intent.ShortID(e.ID))
+			return nil, fmt.Errorf("forget network %s: a container is still connected (endpoint %s); stop it first", selector, cluster.ShortID(e.ID))
 		}
 	}
 

@@ -146,7 +146,7 @@ func (d *Driver) Policies() map[string]*PolicyStatus {
 		}
 		var err error
 		if s.Denied, err = d.cfg.Enforcer.Denials(id); err != nil {
-			d.log.WithError(err).WithField("endpoint", intent.ShortID(id)).Warn("cannot list the connections that a network policy has denied")
+			d.log.WithError(err).WithField("endpoint", cluster.ShortID(id)).Warn("cannot list the connections that a network policy has denied")
 		}
 
 		s.Denied = slices.DeleteFunc(s.Denied, status.Table.AllowsNow)

@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/portmap"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -66,7 +67,7 @@ func (d *Driver) publishPorts(ctx context.Context, r *network.ProgramExternalCon
 func (d *Driver) portTarget(ctx context.Context, e intent.Endpoint, n intent.Network) portmap.Target {
 	four, six, err := d.cfg.Kernel.DefaultRouteElsewhere(ctx, kernel.Interface{Sandbox: e.Sandbox, Link: kernel.Link{Name: e.LinkName(), MAC: e.MAC}})
 	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-		d.log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("cannot determine which ports another network publishes; trying to publish all ports")
+		d.log.WithError(err).WithField("endpoint", cluster.ShortID(e.ID)).Warn("cannot determine which ports another network publishes; trying to publish all ports")
 	}
 
 	return portmap.Target{Addrs: e.IPs(), Binding: n.Restrictions.Binding, IPv4Elsewhere: four, IPv6Elsewhere: six}
@@ -94,7 +95,7 @@ func (p *ports) publish(e intent.Endpoint, s portmap.Selection) error {
 	err = p.store.Edit(func(in *intent.Intent) error {
 		switch _, ok := in.Endpoints[e.ID]; {
 		case !ok:
-			return fmt.Errorf("endpoint %s was deleted concurrently", intent.ShortID(e.ID))
+			return fmt.Errorf("endpoint %s was deleted concurrently", cluster.ShortID(e.ID))
 		case len(got)+len(s.Skipped) == 0:
 			delete(in.Ports, e.ID)
 		default:

@@ -48,7 +48,7 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 			continue
 		}
 		if err := checkProtection(local, agreed.Def, local.Options); err != nil {
-			return agreed, fmt.Errorf("network %s has the same subnets, and %w; use that network, or choose other subnets", intent.ShortID(local.ID), err)
+			return agreed, fmt.Errorf("network %s has the same subnets, and %w; use that network, or choose other subnets", cluster.ShortID(local.ID), err)
 		}
 	}
 

@@ -227,7 +227,7 @@ func (v *vtepResolver) save(id string, found []netip.Addr) {
 		v.log.WithError(err).Warn("failed to store the addresses of external VTEPs")
 		return
 	}
-	v.log.WithField("network", intent.ShortID(id)).WithField("vteps", found).Info("the addresses of external VTEPs changed")
+	v.log.WithField("network", cluster.ShortID(id)).WithField("vteps", found).Info("the addresses of external VTEPs changed")
 	v.loop.Wake()
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 // OptionChange is the old and the new value of an option. An empty value means that the option is not set.
@@ -59,7 +60,7 @@ func (d *Driver) DraftUpdate(n cluster.Network, set, unset []string) (Draft, err
 			Revision: n.Shared.Revision,
 			Options:  after.TemplateOptions(options),
 			Def:      after.Def,
-			Named:    slices.DeleteFunc(named, func(key string) bool { return strings.HasPrefix(key, intent.ServicePrefix) }),
+			Named:    slices.DeleteFunc(named, func(key string) bool { return strings.HasPrefix(key, vip.KeyPrefix) }),
 		},
 	}
 

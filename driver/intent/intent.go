@@ -173,7 +173,7 @@ func (in *Intent) Conflict(n Network) error {
 				}
 
 				return fmt.Errorf("networks %s and %s on this host have the same subnets (%s) and are therefore one network, but the first has %s=%s and the second has %s=%s; %s",
-					ShortID(id), ShortID(n.ID), PoolText(n.Pools), existing[i].key, existing[i].value, requested.key, requested.value, remedy)
+					cluster.ShortID(id), cluster.ShortID(n.ID), PoolText(n.Pools), existing[i].key, existing[i].value, requested.key, requested.value, remedy)
 			}
 		}
 	}

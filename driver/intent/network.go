@@ -208,9 +208,6 @@ func PoolText(pools []cluster.PoolKey) string {
 	return strings.Join(names, " + ")
 }
 
-// ShortID truncates an ID to 12 characters, as the Docker CLI does.
-func ShortID(id string) string { return id[:min(len(id), 12)] }
-
 // Family returns the address family of an underlay address, either "ipv4" or "ipv6".
 func Family(a netip.Addr) string {
 	if a.Unmap().Is4() {

@@ -9,10 +9,8 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
-
-// ServicePrefix is the start of the key vip.NAME.
-const ServicePrefix = "vip."
 
 // updatableKeys lists the options other than vip.NAME that can change while containers run.
 var updatableKeys = []string{"allow_from", "allow_to", "encrypt", "fallback", "fast", "mtu", "nat", "route_to"}
@@ -24,7 +22,7 @@ func UpdatableKey(key string) (string, error) {
 		return "mtu", nil
 	case key == "encrypted":
 		return "encrypt", nil
-	case strings.HasPrefix(key, ServicePrefix), slices.Contains(updatableKeys, key):
+	case strings.HasPrefix(key, vip.KeyPrefix), slices.Contains(updatableKeys, key):
 		return key, nil
 	}
 
@@ -72,7 +70,7 @@ func (n Network) Updatable() map[string]string {
 
 	for service := range strings.FieldsSeq(string(n.Options.Services)) {
 		name, addrs, _ := strings.Cut(service, "=")
-		out[ServicePrefix+name] = addrs
+		out[vip.KeyPrefix+name] = addrs
 	}
 
 	maps.DeleteFunc(out, func(key, value string) bool { return value == "" || value == DefaultOf(key) })
@@ -151,7 +149,7 @@ func (n Network) servicesLostIn(other Network) (options []string) {
 
 	for _, s := range n.Options.Services.Services() {
 		if !isSubset(s.Addrs, kept) {
-			options = append(options, ServicePrefix+s.Name)
+			options = append(options, vip.KeyPrefix+s.Name)
 		}
 	}
 

@@ -207,7 +207,7 @@ func CheckExclusive(in *intent.Intent, n intent.Network, e intent.Endpoint) erro
 	if len(others) == 0 {
 		return nil
 	}
-	return fmt.Errorf("macvlan_mode=passthru allows only one container on parent %s, and endpoint %s already uses it; stop that container first, or use another mode", n.Options.Parent, intent.ShortID(slices.Min(others)))
+	return fmt.Errorf("macvlan_mode=passthru allows only one container on parent %s, and endpoint %s already uses it; stop that container first, or use another mode", n.Options.Parent, cluster.ShortID(slices.Min(others)))
 }
 
 // CheckMAC returns an error if the user requested a MAC address that cannot be used because containers have the MAC of

@@ -399,7 +399,7 @@ func (input Input) ContainerName(e intent.Endpoint) string {
 		return path.Base(e.Sandbox)
 	}
 
-	return intent.ShortID(e.ID)
+	return cluster.ShortID(e.ID)
 }
 
 // fault explains why a network cannot use its parent. It is returned as an error when the network is created, and

@@ -59,7 +59,7 @@ func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Rec
 	add := func(r cluster.Record, addrs []netip.Addr) {
 		hasAllNames := r.HasAllNames()
 		names := container.PolicyNames(r, services)
-		id := intent.ShortID(r.Endpoint.String())
+		id := cluster.ShortID(r.Endpoint.String())
 		for _, a := range addrs {
 			d.Add(policy.Member{Addr: a, Endpoint: id}, names, hasAllNames)
 		}

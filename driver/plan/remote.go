@@ -99,7 +99,7 @@ func (p *remote) lease(ip netip.Addr) uint64 {
 }
 
 // container returns the container's display name, or the endpoint ID if its host has not published a name.
-func (p *remote) container() string { return cmp.Or(p.Name, intent.ShortID(p.Endpoint.String())) }
+func (p *remote) container() string { return cmp.Or(p.Name, cluster.ShortID(p.Endpoint.String())) }
 
 // Remotes returns the records of other hosts by cluster network ID. It omits hosts that are not admitted and, for
 // networks that need a tunnel, hosts that no tunnel can reach.

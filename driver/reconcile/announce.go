@@ -119,7 +119,7 @@ func (a *announcements) readCaches(ctx context.Context, cfg *Config, want plan.P
 
 		cache, err := cfg.Kernel.CachedNeighbors(ctx, want.ByEndpoint[e.ID].Interface)
 		if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-			cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(e.ID)).Warn("a container may keep an outdated MAC address for half a minute")
+			cfg.Log.WithError(err).WithField("endpoint", cluster.ShortID(e.ID)).Warn("a container may keep an outdated MAC address for half a minute")
 		}
 
 		for ip, mac := range cache {

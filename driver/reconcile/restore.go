@@ -168,7 +168,7 @@ func (r *restorer) saveSettings(ctx context.Context, planned []plan.Interface, o
 
 		saved, err := r.cfg.Kernel.SaveSettings(ctx, h.Interface)
 		if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-			r.cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(h.Endpoint.ID)).Warn("a container may lose settings of its interface, which must be recreated")
+			r.cfg.Log.WithError(err).WithField("endpoint", cluster.ShortID(h.Endpoint.ID)).Warn("a container may lose settings of its interface, which must be recreated")
 		}
 		if saved == nil {
 			continue
@@ -287,7 +287,7 @@ func (r *restorer) fixLinkLocalScope(ctx context.Context, h plan.Interface) bool
 
 	done, err := r.cfg.Kernel.ScopeLinkLocal(ctx, h.Interface)
 	if err != nil && !errors.Is(err, kernel.ErrNoSandbox) {
-		r.cfg.Log.WithError(err).WithField("endpoint", intent.ShortID(h.Endpoint.ID)).Warn("failed to adjust the scope of a container's link-local address; the container may use it as the source address and get no replies")
+		r.cfg.Log.WithError(err).WithField("endpoint", cluster.ShortID(h.Endpoint.ID)).Warn("failed to adjust the scope of a container's link-local address; the container may use it as the source address and get no replies")
 	}
 
 	return done || err != nil
@@ -322,7 +322,7 @@ func (r *restorer) recreate(ctx context.Context, h plan.Interface, res *result) 
 	}
 	if made {
 		res.repairs = append(res.repairs, Repair{repairedInterface, "", "interface " + h.Name + " of a container was deleted; recreated by isthmus"})
-		r.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(h.Endpoint.ID), "interface": h.Name}).Info("recreated a container's interface")
+		r.cfg.Log.WithFields(logrus.Fields{"endpoint": cluster.ShortID(h.Endpoint.ID), "interface": h.Name}).Info("recreated a container's interface")
 	}
 	if h.Endpoint.Gone {
 		r.edit(h.Endpoint, func(e *intent.Endpoint) { e.Gone = false })
@@ -350,7 +350,7 @@ func (r *restorer) dropStale(notMoved map[string]bool, now time.Time) {
 
 		mayBeRunning := r.interfaces[id] != nil && r.interfaces[id].invisible.unmounted
 		if now.Sub(begin) >= limit && !mayBeRunning {
-			r.cfg.Log.WithField("endpoint", intent.ShortID(id)).Info("removing an endpoint whose container no longer exists")
+			r.cfg.Log.WithField("endpoint", cluster.ShortID(id)).Info("removing an endpoint whose container no longer exists")
 			r.edit(in.Endpoints[id], nil)
 		}
 	}
@@ -518,5 +518,5 @@ func (d *fencer) unfence(ctx context.Context, h plan.Interface, r *result) {
 }
 
 func (d *fencer) log(e intent.Endpoint) logrus.FieldLogger {
-	return d.cfg.Log.WithFields(logrus.Fields{"endpoint": intent.ShortID(e.ID), "sandbox": e.Sandbox})
+	return d.cfg.Log.WithFields(logrus.Fields{"endpoint": cluster.ShortID(e.ID), "sandbox": e.Sandbox})
 }

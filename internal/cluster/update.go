@@ -48,5 +48,5 @@ func (u UpdateShared) ApplyTo(n Network, revision uint64) Network {
 // IsUpdatable reports whether the cluster state is the only source of the network's options. Compose recreates its
 // networks from a file, which would undo an update.
 func (n Network) IsUpdatable() bool {
-	return n.Shared != nil && n.Shared.Labels["com.docker.compose.project"] == ""
+	return n.Shared != nil && n.Shared.Labels[ComposeProject] == ""
 }

@@ -1,6 +1,11 @@
 package container
 
-import "strings"
+import (
+	"strings"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/vip"
+)
 
 // When Compose recreates a network, it connects the existing containers without their aliases (pkg/compose/executor_ops.go).
 
@@ -14,8 +19,8 @@ func (c *Report) HasLostServiceName() bool {
 // connected without any alias. When Compose creates a container, the container name is always the first alias, even with
 // use_service_name_alias: false. Before API 1.45, the engine appends the short ID and the host name.
 func (c *Report) isConnectedWithoutName() bool {
-	hasRequestedAlias := len(c.Aliases) > 0 && c.Aliases[0] != ShortID(c.Container)
-	isOwnNetwork := c.NetworkLabels[ComposeProject] == c.Labels[ComposeProject]
+	hasRequestedAlias := len(c.Aliases) > 0 && c.Aliases[0] != cluster.ShortID(c.Container)
+	isOwnNetwork := c.NetworkLabels[cluster.ComposeProject] == c.Labels[cluster.ComposeProject]
 
 	return isOwnNetwork && !hasRequestedAlias && !c.hasName(c.Labels[ComposeService])
 }
@@ -23,7 +28,7 @@ func (c *Report) isConnectedWithoutName() bool {
 // hasServiceAddress reports whether the network has an address for the container's Compose service.
 func (c *Report) hasServiceAddress() bool {
 	for key := range c.NetworkOptions {
-		if strings.EqualFold(key, "vip."+c.Labels[ComposeService]) {
+		if strings.EqualFold(key, vip.KeyPrefix+c.Labels[ComposeService]) {
 			return true
 		}
 	}

@@ -1,6 +1,10 @@
 package container
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+)
 
 func TestLostServiceName(t *testing.T) {
 	replica := func(aliases ...string) step {
@@ -19,7 +23,7 @@ func TestLostServiceName(t *testing.T) {
 		want  bool
 	}{
 		{"reconnected", []step{replica(), newer, noAddress}, true},
-		{"reconnected, and the engine adds aliases", []step{replica(ShortID(containerID), "hostname"), newer, noAddress}, true},
+		{"reconnected, and the engine adds aliases", []step{replica(cluster.ShortID(containerID), "hostname"), newer, noAddress}, true},
 		{"restored for a service address", []step{replica(), newer}, false},
 		{"up", []step{replica("shop-web-1", "web"), newer, noAddress}, false},
 		{"use_service_name_alias is false", []step{replica("shop-web-1"), newer, noAddress}, false},

@@ -101,7 +101,7 @@ func (c *Report) splitNames(taskAliases []string) (names, services []string) {
 	case composeHook:
 		// A hook acts for its service, for example in a database migration, but does not run the server.
 		for _, name := range c.Names {
-			if name == c.Name || name == ShortID(c.Container) {
+			if name == c.Name || name == cluster.ShortID(c.Container) {
 				names = append(names, name)
 			} else {
 				services = append(services, name)
@@ -123,9 +123,6 @@ func (c *Report) splitNames(taskAliases []string) (names, services []string) {
 func (c *Report) hasName(name string) bool {
 	return slices.ContainsFunc(c.Names, func(own string) bool { return strings.EqualFold(own, name) })
 }
-
-// ShortID truncates a container ID to the 12 characters that are also a name of the container.
-func ShortID(id string) string { return id[:min(12, len(id))] }
 
 // Distinct removes case-insensitive duplicates from names. It also removes the empty name and "localhost", which always
 // refers to the querying container itself.

@@ -20,15 +20,15 @@ type labels = map[string]string
 
 // The labels of images. Docker merges them into the labels of each container.
 var (
-	built     = labels{ComposeProject: "shop", ComposeService: "web"}
+	built     = labels{cluster.ComposeProject: "shop", ComposeService: "web"}
 	committed = serviceLabels("False", "sha256:earlier")
 	fromRun   = serviceLabels("True", "sha256:earlier")
-	fromHook  = labels{ComposeProject: "shop", ComposeService: "web", composeHookStage: "pre_start"}
+	fromHook  = labels{cluster.ComposeProject: "shop", ComposeService: "web", composeHookStage: "pre_start"}
 	fromTask  = labels{swarmService: "shop_web", swarmTaskID: "earlier"}
 )
 
 func serviceLabels(oneOff, image string) labels {
-	return labels{ComposeProject: "shop", ComposeService: "web", ComposeHash: "1", composeIsOneOff: oneOff, composeImage: image}
+	return labels{cluster.ComposeProject: "shop", ComposeService: "web", ComposeHash: "1", composeIsOneOff: oneOff, composeImage: image}
 }
 
 // A step changes what the host knows.
@@ -39,11 +39,11 @@ func created(name string, own labels, aliases ...string) step {
 		f.Report = &Report{
 			Container:      containerID,
 			Name:           name,
-			Names:          Distinct(append([]string{name, ShortID(containerID)}, aliases...)),
+			Names:          Distinct(append([]string{name, cluster.ShortID(containerID)}, aliases...)),
 			Aliases:        aliases,
 			Labels:         own,
 			ImageLabels:    labels{},
-			NetworkLabels:  labels{ComposeProject: "shop"},
+			NetworkLabels:  labels{cluster.ComposeProject: "shop"},
 			NetworkOptions: labels{"vip.Web": "10.0.0.9"},
 		}
 	}
@@ -80,8 +80,8 @@ func TestDecision(t *testing.T) {
 		copied      = created("copy", nil)
 		up          = created("shop-web-1", serviceLabels("False", "sha256:now"), "shop-web-1", "web")
 		reconnected = created("shop-web-1", serviceLabels("False", "sha256:now"))
-		oldEngine   = created("shop-web-1", serviceLabels("False", "sha256:now"), ShortID(containerID), "hostname")
-		optedOut    = created("shop-web-1", serviceLabels("False", "sha256:now"), "shop-web-1", ShortID(containerID))
+		oldEngine   = created("shop-web-1", serviceLabels("False", "sha256:now"), cluster.ShortID(containerID), "hostname")
+		optedOut    = created("shop-web-1", serviceLabels("False", "sha256:now"), "shop-web-1", cluster.ShortID(containerID))
 		oneOff      = created("web.debug", serviceLabels("True", "sha256:now"), "web.debug")
 		withAliases = created("debug", serviceLabels("True", "sha256:now"), "debug", "web")
 		hook        = created("random", fromHook, "shop-web-0", "web")
@@ -96,7 +96,7 @@ func TestDecision(t *testing.T) {
 		signaledAgain  = func(f *Facts) { f.Report.Signals[15] = f.Now }
 		volumes        = func(f *Facts) { f.Report.VolumesFrom = []string{containerID} }
 		imageGone      = func(f *Facts) { f.Report.ImageLabels = nil }
-		foreignNetwork = func(f *Facts) { f.Report.NetworkLabels = labels{ComposeProject: "blog"} }
+		foreignNetwork = func(f *Facts) { f.Report.NetworkLabels = labels{cluster.ComposeProject: "blog"} }
 		noAddress      = func(f *Facts) { f.Report.NetworkOptions = nil }
 		managerAnswers = func(f *Facts) { f.TaskAliases, f.ManagerHasAnswered = []string{"Web"}, true }
 	)

@@ -3,12 +3,13 @@ package container
 import (
 	"slices"
 	"strings"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // Labels that Compose and Swarm put on their containers. A label alone proves nothing, because a container inherits the
 // labels of its image, and docker commit copies the labels of a container into the image.
 const (
-	ComposeProject = "com.docker.compose.project"
 	ComposeService = "com.docker.compose.service"
 	ComposeHash    = "com.docker.compose.config-hash"
 
@@ -82,7 +83,7 @@ func (c *Report) owns(label string) bool {
 		return strings.HasSuffix(c.Name, "."+c.Labels[swarmTaskID])
 	}
 
-	return strings.HasPrefix(c.Name, c.Labels[ComposeProject]+"-"+c.Labels[ComposeService]+"-") || slices.Contains(c.Aliases, c.Name)
+	return strings.HasPrefix(c.Name, c.Labels[cluster.ComposeProject]+"-"+c.Labels[ComposeService]+"-") || slices.Contains(c.Aliases, c.Name)
 }
 
 // resemblesHook recognizes the hooks of Compose before 5.5.1, which have no label of their own. A hook has the service name

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
 )
 
@@ -25,7 +26,7 @@ func (n Network) ComposeKey() string {
 		return ""
 	}
 
-	return n.Labels[container.ComposeProject] + "/" + n.Labels[composeNetwork]
+	return n.Labels[cluster.ComposeProject] + "/" + n.Labels[composeNetwork]
 }
 
 // ComposeContainer is a running container that Compose has created.
@@ -120,7 +121,7 @@ func (c *Client) handleOptions(ctx context.Context, containers []containerSummar
 		cancel()
 
 		if err != nil && !isNotFound(err) {
-			errs = append(errs, fmt.Errorf("inspect container %s: %w", container.ShortID(ctr.ID), err))
+			errs = append(errs, fmt.Errorf("inspect container %s: %w", cluster.ShortID(ctr.ID), err))
 		}
 
 		for name, at := range in.NetworkSettings.Networks {

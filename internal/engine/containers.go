@@ -14,7 +14,7 @@ import (
 	"github.com/sirupsen/logrus"
 	"go.etcd.io/bbolt"
 
-	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
@@ -115,7 +115,7 @@ func (c *Containers) Err() error {
 	}
 	for _, ctr := range c.running {
 		if ctr.err != nil {
-			return fmt.Errorf("inspect container %s: %w", container.ShortID(ctr.id), ctr.err)
+			return fmt.Errorf("inspect container %s: %w", cluster.ShortID(ctr.id), ctr.err)
 		}
 	}
 	return nil
@@ -386,7 +386,7 @@ func (c *Containers) failed(ctx context.Context, ctr *trackedContainer, err erro
 		return
 	}
 	if ctr.err == nil || ctr.err == errNotInspected {
-		c.log.WithError(err).WithField("container", container.ShortID(ctr.id)).Warn("cannot inspect a container; retrying")
+		c.log.WithError(err).WithField("container", cluster.ShortID(ctr.id)).Warn("cannot inspect a container; retrying")
 		c.markChanged()
 	}
 	ctr.err = err

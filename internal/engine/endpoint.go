@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
 )
 
@@ -156,7 +157,7 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 		// Engines before 25 report no DNSNames. After a restart with live-restore, a renamed container has its old DNSNames.
 		names := at.DNSNames
 		if len(names) == 0 || names[0] != name {
-			names = slices.Concat([]string{name}, at.Aliases, []string{container.ShortID(in.ID), in.Config.Hostname})
+			names = slices.Concat([]string{name}, at.Aliases, []string{cluster.ShortID(in.ID), in.Config.Hostname})
 		}
 
 		n := known[at.NetworkID]

@@ -14,7 +14,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 const (
@@ -151,7 +151,7 @@ func (c *Client) FirstMAC(ctx context.Context, name string, matches func(network
 func (c *Client) Restarting(ctx context.Context) (ids []string, err error) {
 	listed, err := c.listAll(ctx, map[string][]string{"status": {"restarting"}})
 	for _, l := range listed {
-		ids = append(ids, container.ShortID(l.ID))
+		ids = append(ids, cluster.ShortID(l.ID))
 	}
 
 	return ids, err
@@ -223,7 +223,7 @@ func (c *Client) Failure(ctx context.Context, id string) (*FailedContainer, erro
 		return nil, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("inspect container %s: %w", container.ShortID(id), err)
+		return nil, fmt.Errorf("inspect container %s: %w", cluster.ShortID(id), err)
 	}
 
 	policy := in.HostConfig.RestartPolicy.Name

@@ -16,6 +16,9 @@ import (
 // MaxServices is the maximum number of services in a network. All reservations must fit into one call from Docker.
 const MaxServices = 64
 
+// KeyPrefix is the start of the key vip.NAME.
+const KeyPrefix = "vip."
+
 // TasksPrefix turns the name of a service into the name of its backends, as in Swarm.
 const TasksPrefix = "tasks."
 

@@ -86,7 +86,7 @@ func networkRow(n driver.NetworkStatus, hosts string) []string {
 func networkNames(n driver.NetworkStatus) string {
 	var out []string
 	for _, id := range n.Docker {
-		out = append(out, cmp.Or(n.Names[id], report.ShortIDs([]string{id})))
+		out = append(out, cmp.Or(n.Names[id], cluster.ShortID(id)))
 	}
 	return strings.Join(out, ",")
 }
@@ -258,7 +258,7 @@ func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
 			addrs = append(addrs, e.IPv6.String())
 		}
 		rows = append(rows, []string{
-			strings.Join(addrs, ","), e.MAC.String(), e.Host, e.VTEP.String(), e.State, e.Name, e.Network, e.ID[:min(12, len(e.ID))],
+			strings.Join(addrs, ","), e.MAC.String(), e.Host, e.VTEP.String(), e.State, e.Name, e.Network, cluster.ShortID(e.ID),
 		})
 	}
 	table(w, "No endpoints.", "ADDRESS MAC HOST VTEP STATE NAME NETWORK ENDPOINT", rows)
@@ -282,7 +282,7 @@ func renderPolicies(w io.Writer, endpoints []driver.EndpointStatus, now time.Tim
 			continue
 		}
 		fmt.Fprintln(w)
-		paragraph(w, "", "Network policy of %s in %s:", printable(cmp.Or(e.Name, e.ID[:min(12, len(e.ID))])), e.Network)
+		paragraph(w, "", "Network policy of %s in %s:", printable(cmp.Or(e.Name, cluster.ShortID(e.ID))), e.Network)
 		line := func(label, text string) { paragraph(w, fmt.Sprintf("  %-10s  ", label), "%s", printable(text)) }
 		line(string(policy.From), cmp.Or(string(e.Policy.From), "(not set)"))
 		line(string(policy.To), cmp.Or(string(e.Policy.To), "(not set)"))

@@ -8,6 +8,7 @@ import (
 	"strconv"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -65,7 +66,7 @@ func masqueradedGateway(networks []engine.Network) (Bridge, bool) {
 func bridgeOf(n engine.Network) (Bridge, bool) {
 	for _, c := range n.IPAM.Config {
 		if subnet, err := netip.ParsePrefix(c.Subnet); err == nil && subnet.Addr().Is4() {
-			return Bridge{cmp.Or(n.Options[optionName], "br-"+n.ID[:min(12, len(n.ID))]), subnet.Masked()}, true
+			return Bridge{cmp.Or(n.Options[optionName], "br-"+cluster.ShortID(n.ID)), subnet.Masked()}, true
 		}
 	}
 	return Bridge{}, false

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
@@ -130,7 +131,7 @@ func (d *Departure) checkNoNetworksExcept(allowed []string) error {
 
 			name := d.NetworkNames([]string{id})[0]
 			names = append(names, fmt.Sprintf("%s (%s)", name, report.PoolsText(network.Pools)))
-			ids = append(ids, report.ShortIDs([]string{id})) // The command uses IDs, because a name can contain any text.
+			ids = append(ids, cluster.ShortID(id)) // The command uses IDs, because a name can contain any text.
 		}
 	}
 

@@ -33,7 +33,7 @@ func lostNameProblems(reports []container.Report) (out []problem.Problem) {
 
 	for _, c := range reports {
 		if c.HasLostServiceName() {
-			project := c.Labels[container.ComposeProject]
+			project := c.Labels[cluster.ComposeProject]
 			lost[project] = append(lost[project], c.Labels[container.ComposeService])
 		}
 	}

@@ -177,7 +177,7 @@ func (s *Service) occupiedProblems() (out []problem.Problem) {
 				Address:  o.Addr.String(),
 				Subject:  o.Service.Name,
 				Seen:     s.occupantText(o),
-				Settings: problem.Setting("vip."+o.Service.Name, remaining),
+				Settings: problem.Setting(vip.KeyPrefix+o.Service.Name, remaining),
 			}))
 		}
 	}

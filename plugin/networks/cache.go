@@ -5,8 +5,8 @@ import (
 	"sync"
 
 	"github.com/isthmus-net/isthmus/driver"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
-	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 // cache holds the engine's latest network list and the network names in it. Status reports use this cache
@@ -46,7 +46,7 @@ func (c *cache) DisplayNames(ids []string) []string {
 
 	var out []string
 	for _, id := range ids {
-		out = append(out, cmp.Or(c.byID[id], report.ShortIDs([]string{id})))
+		out = append(out, cmp.Or(c.byID[id], cluster.ShortID(id)))
 	}
 
 	return out

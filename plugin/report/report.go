@@ -243,15 +243,6 @@ func PoolsText(pools []cluster.PoolKey) string {
 	return strings.Join(out, ",")
 }
 
-// ShortIDs formats Docker network IDs as a comma-separated list, truncated as in docker network ls.
-func ShortIDs(ids []string) string {
-	var out []string
-	for _, id := range ids {
-		out = append(out, id[:min(12, len(id))])
-	}
-	return strings.Join(out, ",")
-}
-
 // TimeText formats t in UTC. It returns "" for the zero time.
 func TimeText(t time.Time) string {
 	if t.IsZero() {

@@ -12,6 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 const checkMethod = "ipam.unreserve"
@@ -66,7 +67,7 @@ func (c *Checker) check(ctx context.Context, req checkRequest) error {
 		return err
 	}
 	if name := c.ServiceName(req.Pool, req.Addr); name != "" {
-		return errNeeded("a network", "vip."+name)
+		return errNeeded("a network", vip.KeyPrefix+name)
 	}
 	if !c.IPAM.Holds(req.Pool) {
 		return nil
@@ -105,7 +106,7 @@ func checkShared(state *cluster.State, req checkRequest) error {
 
 		network := "the shared network " + n.Shared.Name
 		for key, value := range n.Shared.Options {
-			if !strings.HasPrefix(key, "vip.") || !containsAddr(strings.Split(value, ","), req.Addr) {
+			if !strings.HasPrefix(key, vip.KeyPrefix) || !containsAddr(strings.Split(value, ","), req.Addr) {
 				continue
 			}
 			if !n.IsUpdatable() {
