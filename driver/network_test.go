@@ -349,14 +349,11 @@ func TestDocsNameOptions(t *testing.T) {
 	// Option tables have three columns: the option, its values, and a description.
 	documented := map[string]string{}
 	for _, row := range regexp.MustCompile("(?m)^\\| (`.*?) \\| (.*?) \\| .+ \\|$").FindAllStringSubmatch(section, -1) {
-		for _, key := range regexp.MustCompile("`([a-z_]+)`").FindAllStringSubmatch(row[1], -1) {
+		for _, key := range regexp.MustCompile("`([a-z_]+)(?:\\.NAME)?`").FindAllStringSubmatch(row[1], -1) {
 			documented[key[1]] = row[2]
 		}
 	}
 	for _, o := range intent.OptionKeys {
-		if o.Set == nil {
-			continue // the option has no effect in this release
-		}
 		text, ok := documented[o.Key]
 		if !ok {
 			t.Errorf("no documentation names the option %s", o.Key)

@@ -29,6 +29,9 @@ type Draft struct {
 	Disruptive []string     // the options whose change can interrupt connections
 }
 
+// UpdatableKeys lists the options that an update can change, for use in messages.
+func UpdatableKeys() string { return intent.UpdatableKeys() }
+
 // DraftUpdate applies the user's edits to the options of a shared network. set contains texts of the form KEY=VALUE.
 func (d *Driver) DraftUpdate(n cluster.Network, set, unset []string) (Draft, error) {
 	before, err := intent.FromShared(n)

@@ -59,6 +59,7 @@ func TestStoppedRows(t *testing.T) {
 	for _, row := range slices.Concat(stoppedRows, stoppedMachineRows) {
 		for option := range strings.FieldsSeq(row.options) {
 			key, _, _ := strings.Cut(option, "=")
+			key, _, _ = strings.Cut(key, ".") // as in vip.NAME
 			used[key] = true
 			used[option] = true
 		}

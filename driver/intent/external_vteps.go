@@ -40,12 +40,9 @@ func (o *Options) resolveExternalVXLAN() error {
 	case o.VTEPs != "" && o.multicast && !o.Group.IsValid():
 		return errNoGroup
 	}
-	for _, no := range []struct {
-		key  string
-		said bool
-	}{{"attach", o.Attach != ""}, {"arp", o.ARP != ""}, {"bum", o.BUM != ""}, {"gateway", o.Gateway != ""}, {"nat", o.NoNAT}, {"inbound", o.OnlyPublished}, {"route_to", o.RouteTo != ""}, {"overlap", o.Overlap}, {"encrypt", o.Encrypt == EncryptWireGuard}} {
-		if no.said {
-			return fmt.Errorf("option %s is not supported in a VXLAN with external VTEPs, which behaves like a LAN; omit the option", no.key)
+	for _, p := range OptionKeys {
+		if p.NeedsOverlay != nil && p.NeedsOverlay(*o) {
+			return fmt.Errorf("option %s is not supported in a VXLAN with external VTEPs, which behaves like a LAN; omit the option", p.Key)
 		}
 	}
 	if o.Port == 0 {

@@ -1,79 +1,64 @@
 package intent
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
-	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
-// updatableKeys lists the options other than vip.NAME that can change while containers run.
-var updatableKeys = []string{"allow_from", "allow_to", "encrypt", "fallback", "fast", "mtu", "nat", "route_to"}
+// UpdatableKeys lists the options that can change while containers run, for use in messages.
+func UpdatableKeys() string {
+	var keys []string
+	for _, p := range OptionKeys {
+		if p.isUpdatable() {
+			keys = append(keys, p.String())
+		}
+	}
+
+	slices.Sort(keys)
+	last := len(keys) - 1
+
+	return strings.Join(keys[:last], ", ") + " and " + keys[last]
+}
 
 // UpdatableKey returns the option that a key or one of its aliases sets, or an error if that option cannot be updated.
 func UpdatableKey(key string) (string, error) {
-	switch {
-	case key == dockerMTU:
-		return "mtu", nil
-	case key == "encrypted":
-		return "encrypt", nil
-	case strings.HasPrefix(key, vip.KeyPrefix), slices.Contains(updatableKeys, key):
-		return key, nil
+	p, isKnown := optionOf(key)
+
+	lacksName := p.isNamed() && key == p.Key
+	if isKnown && p.isUpdatable() && !lacksName {
+		return cmp.Or(p.aliasOf, key), nil
 	}
 
 	if nearest := nearestKey(key); nearest != "" && nearest != key {
 		return "", fmt.Errorf("unknown option %q (did you mean %s?)", key, nearest)
 	}
 
-	return "", fmt.Errorf("option %q cannot be updated; only %s and vip.NAME can change without recreating the network", key, strings.Join(updatableKeys, ", "))
+	return "", fmt.Errorf("option %q cannot be updated; only %s can change without recreating the network", key, UpdatableKeys())
 }
 
 // DefaultOf returns the default value of an option, or "" if the option is unset by default.
 func DefaultOf(key string) string {
-	for _, o := range OptionKeys {
-		if o.Key == key && len(o.Values) > 0 {
-			return o.Values[0]
-		}
-	}
+	p, _ := optionOf(key)
 
-	return ""
+	return p.defaultValue()
 }
 
 // Updatable returns the updatable options that differ from their defaults, in canonical form. It includes the values
 // that the network has inherited from the cluster or from the setting ENCRYPT.
 func (n Network) Updatable() map[string]string {
-	out := map[string]string{
-		"allow_from": string(n.Options.Allow.From),
-		"allow_to":   string(n.Options.Allow.To),
-		"encrypt":    n.Def.Encrypt,
-		"nat":        OnOff(!n.Options.NoNAT),
-		"route_to":   n.Def.RouteTo,
-	}
+	out := map[string]string{}
 
-	if n.Options.NoFast {
-		out["fast"] = "off"
+	for _, p := range allOptions {
+		if p.isUpdatable() {
+			maps.Copy(out, p.SettingsIn(n))
+		}
 	}
-	if !Encrypted(n.Def) || n.Options.Fallback != "" { // Encryption implies fallback=none.
-		out["fallback"] = n.Def.Fallback
-	}
-
-	if n.Options.UnderlayMTU != 0 {
-		out[dockerMTU] = strconv.Itoa(n.Options.UnderlayMTU)
-	} else if n.Def.MTU != 0 {
-		out["mtu"] = strconv.Itoa(n.Def.MTU)
-	}
-
-	for service := range strings.FieldsSeq(string(n.Options.Services)) {
-		name, addrs, _ := strings.Cut(service, "=")
-		out[vip.KeyPrefix+name] = addrs
-	}
-
-	maps.DeleteFunc(out, func(key, value string) bool { return value == "" || value == DefaultOf(key) })
 
 	return out
 }
@@ -97,15 +82,11 @@ func (n Network) TemplateOptions(template map[string]string) map[string]string {
 
 // WithUpdatable returns o with the updatable options of from.
 func (o Options) WithUpdatable(from Options) Options {
-	o.Allow = from.Allow
-	o.Encrypt = from.Encrypt
-	o.Fallback = from.Fallback
-	o.MTU = from.MTU
-	o.NoFast = from.NoFast
-	o.NoNAT = from.NoNAT
-	o.RouteTo = from.RouteTo
-	o.Services = from.Services
-	o.UnderlayMTU = from.UnderlayMTU
+	for _, p := range OptionKeys {
+		if p.isUpdatable() {
+			p.Update.Copy(&o, from)
+		}
+	}
 
 	return o
 }
@@ -137,38 +118,17 @@ func (n Network) UpdatedTo(shared cluster.Network) (next Network, lost []string,
 
 	// A container may have received a service address of an earlier revision, and its clients would reach the service instead.
 	if next.Revision < n.Revision {
-		lost = append(lost, next.servicesLostIn(n)...)
+		lost = append(lost, serviceOption.keysWhere(change.removesServiceAddr, next, n)...)
 	}
 
 	return next, lost, nil
 }
 
-// servicesLostIn returns the options vip.NAME of n that have an address which other lacks.
-func (n Network) servicesLostIn(other Network) (options []string) {
-	kept := other.Options.Services.Addrs()
-
-	for _, s := range n.Options.Services.Services() {
-		if !isSubset(s.Addrs, kept) {
-			options = append(options, vip.KeyPrefix+s.Name)
-		}
-	}
-
-	return options
-}
-
 // DisruptedBy returns the options whose change to those of next can interrupt the connections of running containers.
-func (n Network) DisruptedBy(next Network) []string {
-	options := n.servicesLostIn(next)
-
-	for option, disrupts := range map[string]bool{
-		"allow_from": mayAllowMore(n.Options.Allow.From, next.Options.Allow.From),
-		"allow_to":   mayAllowMore(n.Options.Allow.To, next.Options.Allow.To),
-		"encrypt":    Encrypted(n.Def) != Encrypted(next.Def),
-		"nat":        n.Options.NoNAT != next.Options.NoNAT,
-		"route_to":   !isSubset(SplitPrefixes(n.Def.RouteTo), SplitPrefixes(next.Def.RouteTo)),
-	} {
-		if disrupts {
-			options = append(options, option)
+func (n Network) DisruptedBy(next Network) (options []string) {
+	for _, p := range OptionKeys {
+		if p.isUpdatable() {
+			options = append(options, p.keysWhere(p.Update.Disrupts, n, next)...)
 		}
 	}
 

@@ -35,7 +35,7 @@ func updateCommand(c *console) *cobra.Command {
 		Short:   "Change the options of a running network",
 		Example: "isthmus networks update app vip.web=10.32.0.200 encrypt=wireguard",
 		Long: "Change the options of a network with everywhere=on on all hosts, without restarting containers.\n" +
-			"The options are allow_from, allow_to, encrypt, fallback, fast, mtu, nat, route_to and vip.NAME.\n" +
+			"The options are " + driver.UpdatableKeys() + ".\n" +
 			"Exit status 0 means that all hosts have applied the options, and that the tests found no traffic that has stopped.\n" +
 			"A repeated command only waits for the hosts. In a terminal, the command asks before it interrupts connections.\n" + updateEndsDowngrades,
 		ValidArgsFunction: fromPlugin(c, "networks", dockerNames),
