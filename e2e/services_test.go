@@ -389,7 +389,7 @@ func servicesOfSwarm(t *testing.T, s *site) {
 }
 
 // TestUpgradeServices uses service addresses while one host runs release 0.5.0, and downgrades another host as
-// docs/compatibility.md describes.
+// docs/earlier-releases.md describes.
 func TestUpgradeServices(t *testing.T) {
 	t.Parallel()
 

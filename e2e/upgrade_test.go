@@ -234,7 +234,7 @@ func (m *mixed) downgradeWithServices(t *testing.T, h *lab.Host) {
 	var list *manualStep
 	var listed string
 
-	follow(t, "compatibility.md", "Removing service addresses before a downgrade",
+	follow(t, "earlier-releases.md", "Removing service addresses before a downgrade",
 		func(step *manualStep) {
 			list = step
 			listed = step.run(h)
