@@ -172,11 +172,6 @@ var sections = []section{
 		{OwnAddressMissing, Facts{Network: lanSubnet}},
 	}},
 	{title: "Network policy", examples: []example{
-		{ServiceStale, Facts{Seen: "too many open files", Words: Words{"containers": "proxy"}}},
-		{ServiceOccupied, Facts{Network: "10.32.0.0/16", Address: "10.32.0.200", Subject: "web", Seen: "container db on host2"}},
-		{ServiceNamesOff, Facts{}},
-		{DNSListen, Facts{Address: "127.0.0.1:7953", Seen: "address already in use"}},
-		{DNSNoNetworks, Facts{Seen: "Docker is not running"}},
 		{PolicyLost, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyUnenforced, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyDropped, Facts{Container: "shop-db-1", Subject: "/srv/shop/compose.yml", Seen: "2.26.1",
@@ -271,6 +266,13 @@ var sections = []section{
 		{NamesUnserved, Facts{Seen: "too many open files"}},
 		{SandboxesUnshared, Facts{Words: Words{"share": Shell("mount --make-shared /run; ")}}},
 		{SandboxesElsewhere, Facts{Subject: "/run/snap.docker", Words: Words{"share": Shell("nsenter -t 812 -m mount --make-shared /run; ")}}},
+		{DNSListen, Facts{Address: "127.0.0.1:7953", Seen: "address already in use"}},
+		{DNSNoNetworks, Facts{Seen: "Docker is not running"}},
+	}},
+	{title: "Service addresses", examples: []example{
+		{ServiceStale, Facts{Seen: "too many open files", Words: Words{"containers": "proxy"}}},
+		{ServiceOccupied, Facts{Network: "10.32.0.0/16", Address: "10.32.0.200", Subject: "web", Seen: "container db on host2"}},
+		{ServiceNamesOff, Facts{}},
 	}},
 	{
 		title: "Found only by isthmus doctor",
