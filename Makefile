@@ -31,7 +31,7 @@ vulncheck: ## check the code of the binary against the Go vulnerability database
 test: ## run unit, race and kernel tests, and each mode on real engines; ALSO='TIER...' adds tiers; needs root
 	@scripts/test default $(ALSO)
 
-test-all: ## run lint and all tests that need no other Debian release; needs root
+test-all: ## run lint, make test, and the tiers core, e2e, times, links, stock and release; scripts/test help lists all tiers; needs root
 	@scripts/test all
 
 test-unit: ## run the tests that need only Go
