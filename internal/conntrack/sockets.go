@@ -31,14 +31,19 @@ type connection struct{ client, server netip.AddrPort }
 //
 // Call finish after the rule is written. It corrects the connections that were opened in between, and returns all errors.
 func TrackSockets() (finish func() error) {
-	before, err := openConnections()
-	err = cmp.Or(err, before.track())
+	before, listErr := openConnections()
+	trackErr := before.track()
+	beforeErr := cmp.Or(listErr, trackErr)
 
 	return func() error {
 		opened, listErr := openConnections()
 		maps.DeleteFunc(opened, func(c connection, _ bool) bool { return before[c] })
 
-		return cmp.Or(err, listErr, opened.deleteReversed(), opened.track())
+		// Each step runs even if an earlier step has failed.
+		deleteErr := opened.deleteReversed()
+		trackErr := opened.track()
+
+		return cmp.Or(beforeErr, listErr, deleteErr, trackErr)
 	}
 }
 
