@@ -158,5 +158,7 @@ func (i *IPAM) reserveBatch(ctx context.Context, p *pool, addrs []netip.Addr) er
 	})
 
 	// Even after an error, the successful reservations must be stored before their pins are dropped.
-	return cmp.Or(err, p.setResult(latest))
+	storeErr := p.setResult(latest)
+
+	return cmp.Or(err, storeErr)
 }
