@@ -159,8 +159,12 @@ func (i *IPAM) allocateExactLocal(p *pool, a netip.Addr, name string) error {
 			return err
 		}
 
+		if i.isLive(p, a) {
+			return i.errInUse(p, a, user.Name)
+		}
+
 		isOtherContainer := name != "" && user.Name != "" && name != user.Name
-		if i.isLive(p, a) || isOtherContainer && !i.pastGracePeriod(user) {
+		if isOtherContainer && !i.pastGracePeriod(user) {
 			return i.errInUse(p, a, user.Name)
 		}
 

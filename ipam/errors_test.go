@@ -111,7 +111,9 @@ func TestNoCallHangs(t *testing.T) {
 					if took := time.Since(begin); took > callTimeout {
 						t.Errorf("%s answered after %s", name, took)
 					}
-					if err == nil || name != "gateway" && !strings.Contains(err.Error(), "reach the voter host2") && !strings.Contains(err.Error(), "wait for an earlier request on pool") {
+					namesCause := err != nil && (strings.Contains(err.Error(), "reach the voter host2") ||
+						strings.Contains(err.Error(), "wait for an earlier request on pool"))
+					if err == nil || (name != "gateway" && !namesCause) {
 						t.Errorf("%s: %v", name, err)
 					}
 				})

@@ -237,7 +237,13 @@ func (p *poolState) lastAddressOf(name string) (last netip.Addr) {
 		return last
 	}
 	for a, f := range p.Freed {
-		if f.Name == name && (!last.IsValid() || f.At.After(p.Freed[last].At) || f.At.Equal(p.Freed[last].At) && a.Less(last)) {
+		if f.Name != name {
+			continue
+		}
+
+		lastFreed := p.Freed[last].At
+		winsTie := f.At.Equal(lastFreed) && a.Less(last)
+		if !last.IsValid() || f.At.After(lastFreed) || winsTie {
 			last = a
 		}
 	}

@@ -295,7 +295,8 @@ func (c *creation) begin(ctx context.Context, pool cluster.PoolKey) {
 	for {
 		c.mu.Lock()
 		ended, left := c.ended.Changed(), creationTurnTimeout-time.Since(c.since)
-		if c.pool == pool && pool.Prefix.IsValid() || left <= 0 || ctx.Err() != nil {
+		isCurrent := c.pool == pool && pool.Prefix.IsValid()
+		if isCurrent || left <= 0 || ctx.Err() != nil {
 			c.pool, c.since = pool, time.Now()
 			c.mu.Unlock()
 			return
@@ -333,7 +334,10 @@ func (i *IPAM) pairWithIPv4(want poolRequest) poolRequest {
 	// A request for a specific pool may be for the second IPv6 subnet of any network, so it does not identify the
 	// current network.
 	automatic := !want.prefix.IsValid() && want.name == ""
-	v4Pool, ok := i.creation.end(func(key cluster.PoolKey) bool { return !key.Prefix.IsValid() || automatic && key.Space == want.space })
+	v4Pool, ok := i.creation.end(func(key cluster.PoolKey) bool {
+		isIPv6Only := !key.Prefix.IsValid()
+		return isIPv6Only || (automatic && key.Space == want.space)
+	})
 	if !ok || !v4Pool.Prefix.IsValid() {
 		return want
 	}
@@ -344,7 +348,14 @@ func (i *IPAM) pairWithIPv4(want poolRequest) poolRequest {
 		}
 		// If no host has the network and it is merely retained, another network may be about to take its pool.
 		held, fits := len(n.Holders) > 0, n.Pools[v6Index].Prefix.Bits() == want.bits
-		if held && (fits || !want.explicitBits) || !held && fits && !i.Holds(n.Pools[v6Index]) {
+		var isReusable bool
+		if held {
+			isReusable = fits || !want.explicitBits
+		} else {
+			isReusable = fits && !i.Holds(n.Pools[v6Index])
+		}
+
+		if isReusable {
 			want.prefix = n.Pools[v6Index].Prefix
 			return want
 		}

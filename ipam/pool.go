@@ -176,7 +176,9 @@ func (p *poolState) alarm(what problem.Problem, now time.Time, addr netip.Addr) 
 func (p *poolState) currentAlarms(now time.Time) (out []problem.Problem) {
 	maps.DeleteFunc(p.alarms, func(_ string, a alarm) bool {
 		_, used := p.Used[a.addr]
-		return now.Sub(a.raised) >= alarmRetention || a.addr.IsValid() && !used
+		isAddressFree := a.addr.IsValid() && !used
+
+		return now.Sub(a.raised) >= alarmRetention || isAddressFree
 	})
 	for _, key := range slices.Sorted(maps.Keys(p.alarms)) {
 		out = append(out, p.alarms[key].Problem)

@@ -395,7 +395,8 @@ func (h *holdings) adoptPools(r *cluster.State, unused []cluster.PoolKey) bool {
 			continue
 		}
 		if leased := ok && len(p.Blocks) > 0; !leased {
-			if !slices.Contains(unused, key) || ok && r.Index < p.detachedAt {
+			predatesDetach := ok && r.Index < p.detachedAt
+			if !slices.Contains(unused, key) || predatesDetach {
 				continue
 			}
 			since, seen := h.orphans[key]

@@ -369,7 +369,7 @@ func (i *IPAM) UnneededPools() []cluster.PoolKey {
 	var out []cluster.PoolKey
 	for _, p := range i.all() {
 		unused, orphan := p.idleState()
-		if unused || orphan && !i.cfg.Driver.UsesPool(p.key) {
+		if unused || (orphan && !i.cfg.Driver.UsesPool(p.key)) {
 			out = append(out, p.key)
 		}
 	}

@@ -79,7 +79,8 @@ func TestSubnetSizes(t *testing.T) {
 				if n == 0 && a.String() != c.first {
 					t.Errorf("first address %s, want %s", a, c.first)
 				}
-				if seen[a] || a == pool.Gateway || slices.Contains(pool.Reserved, a) || c.ipRange != "" && !prefix(c.ipRange).Contains(a) {
+				isOutOfRange := c.ipRange != "" && !prefix(c.ipRange).Contains(a)
+				if seen[a] || a == pool.Gateway || slices.Contains(pool.Reserved, a) || isOutOfRange {
 					t.Errorf("container %d got %s", n, a)
 				}
 				seen[a] = true

@@ -193,7 +193,9 @@ func (s *sim) run(h *host, e *engine, n *simNetwork) {
 		s.t.Fatalf("%s given to %s, while %s has it", key, who, other)
 	}
 	r := s.log.State()
-	if p := r.Pools[keyOf(n.id)]; a == p.Gateway || slices.Contains(p.Reserved, a) || lease.IsSubnetAddress(p.Key.Prefix, a) && p.Key.Prefix.IsValid() {
+	p := r.Pools[keyOf(n.id)]
+	isSubnetAddress := lease.IsSubnetAddress(p.Key.Prefix, a) && p.Key.Prefix.IsValid()
+	if a == p.Gateway || slices.Contains(p.Reserved, a) || isSubnetAddress {
 		s.t.Fatalf("%s given to %s is not for endpoints: %+v", a, who, p)
 	}
 	s.owner[key] = who

@@ -295,7 +295,11 @@ func (b *blockManager) releaseOnePool(ctx context.Context, p *pool) error {
 	// Check this before taking the proposal lock. A request on a pool in use may hold that lock while it waits for the
 	// same host that sent this recall. An unused pool that has a network but no blocks belongs to another IPAM driver.
 	networked := b.cfg.Driver.UsesPool(p.key)
-	if locked(p, func(s *poolState) bool { return s.rec != nil && (!s.unused() || networked && len(s.Blocks) == 0) }) {
+	isInUse := locked(p, func(s *poolState) bool {
+		hasOtherIPAM := networked && len(s.Blocks) == 0
+		return s.rec != nil && (!s.unused() || hasOtherIPAM)
+	})
+	if isInUse {
 		return p.errInUse()
 	}
 	done, err := b.lockProposals(ctx, p)

@@ -162,7 +162,10 @@ func IsSubnetAddress(pool netip.Prefix, a netip.Addr) bool {
 	if pool.Addr().BitLen()-pool.Bits() <= 1 {
 		return false
 	}
-	return a == pool.Masked().Addr() || a.Is4() && a == Last(pool)
+
+	isBroadcast := a.Is4() && a == Last(pool)
+
+	return a == pool.Masked().Addr() || isBroadcast
 }
 
 // Last returns the highest address of a prefix.
@@ -215,12 +218,15 @@ func choose(s Scope, blocks []Block, taken func(netip.Addr) bool, freed map[neti
 				if !fresh.IsValid() || a.Less(fresh) != s.Highest {
 					fresh = a
 				}
-			case !oldest.IsValid() || f.At.Before(freed[oldest].At) || f.At.Equal(freed[oldest].At) && a.Less(oldest):
+			case !oldest.IsValid(), f.At.Before(freed[oldest].At), f.At.Equal(freed[oldest].At) && a.Less(oldest):
 				oldest = a
 			}
-			if had && name != "" && f.Name == name &&
-				(!named.IsValid() || f.At.After(freed[named].At) || f.At.Equal(freed[named].At) && a.Less(named)) {
-				named = a
+			if had && name != "" && f.Name == name {
+				namedFreed := freed[named].At
+				winsTie := f.At.Equal(namedFreed) && a.Less(named)
+				if !named.IsValid() || f.At.After(namedFreed) || winsTie {
+					named = a
+				}
 			}
 			return true
 		})

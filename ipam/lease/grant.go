@@ -163,7 +163,7 @@ func (p Peak) Value() int { return max(p.now, p.last) }
 // Active returns the blocks from which addresses may be allocated, sorted by address. Blocks that were leased for a
 // single --ip are included only if exact is set.
 func (p *Pool) Active(exact bool) []Block {
-	return slices.DeleteFunc(p.Sorted(), func(b Block) bool { return !p.Usable(b) || b.Exact && !exact })
+	return slices.DeleteFunc(p.Sorted(), func(b Block) bool { return !p.Usable(b) || (b.Exact && !exact) })
 }
 
 // NextBlockSize returns the number of addresses to lease next.
