@@ -114,10 +114,15 @@ func (c *Cluster) addRegisteredHosts() {
 	defer c.mu.Unlock()
 	changed := false
 	for id, r := range registered {
-		h := c.book.hosts[id]
-		if id == c.self || r.Tombstone || !r.Address.IsValid() || h != nil && (h.alive || h.Left || slices.Contains(h.Addresses, r.Address)) {
+		if id == c.self || r.Tombstone || !r.Address.IsValid() {
 			continue
 		}
+
+		h := c.book.hosts[id]
+		if h != nil && (h.alive || h.Left || slices.Contains(h.Addresses, r.Address)) {
+			continue
+		}
+
 		h = c.book.edit(id)
 		h.Name = cmp.Or(h.Name, r.Name)
 		h.setAddress(r.Address)
@@ -177,7 +182,8 @@ func (c *Cluster) joinTargets(ctx context.Context) ([]string, error) {
 		// A member may be reachable at addresses other than the one that it advertises.
 		id := c.dialer.lastResult(a).peer
 		h := c.book.hosts[id]
-		if !present[a] && id != c.self && (h == nil || !h.alive && h.refused == nil) {
+		isAliveOrRefused := h != nil && (h.alive || h.refused != nil)
+		if !present[a] && id != c.self && !isAliveOrRefused {
 			out = append(out, a.String())
 		}
 	}

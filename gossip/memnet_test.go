@@ -67,7 +67,7 @@ func (n *memNet) setLoss(loss float64) {
 func (n *memNet) isPartitioned(a, b netip.AddrPort) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.down[a] || n.down[b] || n.partition != nil && n.partition(a, b)
+	return n.down[a] || n.down[b] || (n.partition != nil && n.partition(a, b))
 }
 
 // reset resets the traffic counters.
@@ -124,7 +124,8 @@ func (n *memNode) WritePacket(b []byte, to netip.AddrPort) (time.Time, error) {
 	m.mu.Lock()
 	m.datagrams++
 	m.datagramBytes += len(b) + 28
-	lost := m.down[to] || m.partition != nil && m.partition(n.addr, to) || m.rand.Float64() < m.loss
+	isUnreachable := m.down[to] || (m.partition != nil && m.partition(n.addr, to))
+	lost := isUnreachable || m.rand.Float64() < m.loss
 	m.mu.Unlock()
 	if !lost {
 		p := transport.Packet{Data: append([]byte(nil), b...), From: n.addr}

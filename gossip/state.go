@@ -352,7 +352,8 @@ func (s *state) recordAddress(owner cluster.HostID, stream *stream) {
 	addr, err := netip.ParseAddrPort(stream.get(addressKey))
 	h := s.book.hosts[owner]
 
-	moved := err == nil && (h == nil || !h.alive && !h.isAt(addr))
+	keepsAddress := h != nil && (h.alive || h.isAt(addr))
+	moved := err == nil && !keepsAddress
 	isKnown := h != nil && h.Left == left && h.Name == info.Name && h.MTU == info.MTU
 	isStored := h != nil && (h.Stream != nil || h.isOffline(stream))
 	if isKnown && !moved && !isStored {

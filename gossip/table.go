@@ -174,7 +174,7 @@ func (t *table) publish(entries []entry) bool {
 func difference(from, to []entry) (ops []entry) {
 	for len(from) > 0 || len(to) > 0 {
 		switch {
-		case len(to) == 0 || len(from) > 0 && from[0].key < to[0].key:
+		case len(to) == 0, len(from) > 0 && from[0].key < to[0].key:
 			ops = append(ops, entry{key: from[0].key})
 			from = from[1:]
 		case len(from) == 0 || to[0].key < from[0].key:

@@ -235,7 +235,7 @@ func TestMergeConvergesInAnyOrder(t *testing.T) {
 			if changed != (s != nil && s.compare(before) > 0) {
 				t.Fatalf("merge reports %v, version %v became %v", changed, before, s)
 			}
-			if again, err := got.merge(updates[i]); again || changed && err != nil {
+			if again, err := got.merge(updates[i]); again || (changed && err != nil) {
 				t.Fatalf("the same update again: changed %v, %v", again, err)
 			}
 			if s != nil && !slices.Equal(s.entries, signed[s.version]) {
