@@ -262,7 +262,8 @@ func TestLeave(t *testing.T) {
 			}
 			// The host does not rejoin automatically.
 			_, err := lead.Propose(t.Context(), attach(pool))
-			if why := (*cluster.Refusal)(nil); err == nil || !errors.As(err, &why) && !strings.Contains(err.Error(), "left the cluster") {
+			_, isRefusal := errors.AsType[*cluster.Refusal](err)
+			if err == nil || (!isRefusal && !strings.Contains(err.Error(), "left the cluster")) {
 				t.Errorf("propose after leaving: %v", err)
 			}
 			if _, known := rest[0].State().Hosts[lead.id()]; known || storage.LogExists(lead.cfg.Dir) {

@@ -45,8 +45,9 @@ func TestStalledCopyIsReported(t *testing.T) {
 			index := rest[0].must(attach(pool)).Index
 			stalled.await("it knows how far the leader is", func() bool {
 				s := stalled.Status()
+				reportsLag := s.Condition == Lagging && strings.Contains(s.Error, "behind")
 				return s.LeaderIndex >= index && s.Index < index && s.Error != "" && s.Age(time.Now()) >= timing.MaxLag &&
-					(!s.Reachable || s.Condition == Lagging && strings.Contains(s.Error, "behind"))
+					(!s.Reachable || reportsLag)
 			})
 			release()
 			for _, n := range others(nodes, victim) {

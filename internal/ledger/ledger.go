@@ -384,7 +384,10 @@ func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
 		changed := l.self.Changed()
 		available, _ := l.self.Available.Get()
 		needed := !available || slices.ContainsFunc(l.peers.Servers(), func(s Server) bool { return s.Host == l.cfg.Host })
-		if l.State().IsOnlyMember(l.cfg.Host) || !needed && l.self.Replica() == nil {
+		if l.State().IsOnlyMember(l.cfg.Host) {
+			return nil
+		}
+		if !needed && l.self.Replica() == nil {
 			return nil
 		}
 		if !needed { // the leader has removed this server

@@ -244,7 +244,10 @@ func (v *view) removeExtra() (Change, bool) {
 		if s.ID == v.Leader || !v.safe(s.ID, "") {
 			continue
 		}
-		if len(v.active) > v.target || len(v.active) == v.target && v.isDown(s) {
+
+		exceedsTarget := len(v.active) > v.target
+		isReplaced := len(v.active) == v.target && v.isDown(s)
+		if exceedsTarget || isReplaced {
 			return Change{Action: Remove, Host: s.Host, Server: s.ID, Reason: "the cluster has more voters than it needs"}, true
 		}
 	}

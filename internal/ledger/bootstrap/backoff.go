@@ -34,7 +34,7 @@ func (m *Machine) pause(i int, votersDown bool) int {
 	switch {
 	case m.isExtra(i) && pause > 0 && !(p.down && votersDown):
 		pause = idlePause * len(m.cfg.Join) / VoterLimit
-	case p.down || m.wanted && (i == 0 || m.mayBootstrap()):
+	case p.down, m.wanted && (i == 0 || m.mayBootstrap()):
 		pause = min(pause, shortPause)
 	}
 	return pause - int(p.jitter*float64(pause)/2)
@@ -63,7 +63,8 @@ func (m *Machine) askDue() (out []Effect) {
 // bootstrap a cluster.
 func (m *Machine) askNow() (out []Effect) {
 	for i := range m.peers {
-		if !m.isExtra(i) || m.wanted && m.mayBootstrap() {
+		isAboutToBootstrap := m.wanted && m.mayBootstrap()
+		if !m.isExtra(i) || isAboutToBootstrap {
 			out = append(out, m.ask(&m.peers[i])...)
 		}
 	}

@@ -51,7 +51,8 @@ func (m *Machine) conflictText(ids []cluster.ID) string {
 	for _, id := range ids {
 		var entries []string
 		for _, p := range m.peers {
-			if slices.Contains(p.conflict, id) || p.answered && p.answer.Cluster == id {
+			reportsCluster := p.answered && p.answer.Cluster == id
+			if slices.Contains(p.conflict, id) || reportsCluster {
 				entries = append(entries, p.name)
 			}
 		}

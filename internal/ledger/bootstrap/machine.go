@@ -226,7 +226,8 @@ func (m *Machine) markStale() {
 func (m *Machine) handleAnswer(e Answered) []Effect {
 	p := m.peer(e.Peer)
 	p.asking, p.stale = false, false
-	p.self = e.Self || e.Err == "" && e.Answer.Host == m.cfg.Host
+	isOwnAnswer := e.Err == "" && e.Answer.Host == m.cfg.Host
+	p.self = e.Self || isOwnAnswer
 	p.answered, p.answer, p.err = e.Err == "" || p.self, e.Answer, e.Err
 	if p.down {
 		p.pause = min(p.pause, shortPause)
@@ -317,7 +318,11 @@ func (m *Machine) decide() []Effect {
 		if len(a.waiting) > 0 {
 			return nil
 		}
-		if m.attempt = nil; a.refused || !m.cfg.Force && !m.majority(len(a.agreed)) {
+
+		m.attempt = nil
+
+		lacksMajority := !m.cfg.Force && !m.majority(len(a.agreed))
+		if a.refused || lacksMajority {
 			m.mayRetry = false
 			m.markStale()
 			return nil
@@ -342,7 +347,8 @@ func (m *Machine) decide() []Effect {
 func (m *Machine) beginAttempt() []Effect {
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.stale })
 	alone := !slices.ContainsFunc(m.peers, func(p contact) bool { return p.answered && !p.self })
-	if asking || alone && !m.cfg.Force && m.ticks < startupWaitTicks || m.nextID == "" || m.blocker() != "" {
+	awaitsPeers := alone && !m.cfg.Force && m.ticks < startupWaitTicks
+	if asking || awaitsPeers || m.nextID == "" || m.blocker() != "" {
 		return nil
 	}
 	a := &attempt{id: m.nextID, agreed: []cluster.HostID{m.cfg.Host}}

@@ -156,7 +156,9 @@ func (c *Client) propose(ctx context.Context, id cluster.ID, cmd cluster.Command
 			c.endSession(cmd.Session)
 			continue
 		}
-		c.left = c.left || cmd.Leave != nil && err == nil && res.Refused == nil
+		if cmd.Leave != nil && err == nil && res.Refused == nil {
+			c.left = true
+		}
 		return res, err
 	}
 }
@@ -214,7 +216,8 @@ func (c *Client) retry(ctx context.Context, try func() error) error {
 			return refusal
 		}
 		// If ctx interrupted this attempt, keep the previous error, which is more informative.
-		if last == nil || ctx.Err() == nil && !hitDeadline(ctx, err) {
+		isInterrupted := ctx.Err() != nil || hitDeadline(ctx, err)
+		if last == nil || !isInterrupted {
 			last = err
 		}
 		if !notify.Wait(ctx, changed, pause) {

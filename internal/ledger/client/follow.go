@@ -194,7 +194,10 @@ func (c *Client) check(ctx context.Context, at netip.AddrPort, r *cluster.State,
 	if r.Version > c.Self.Version {
 		return rules.ErrLaterRelease
 	}
-	if own := c.Cache.State(); own.Gen > r.Gen || own.Gen == r.Gen && own.Index > max(u.End, r.Index) {
+
+	own := c.Cache.State()
+	isPastLogEnd := own.Gen == r.Gen && own.Index > max(u.End, r.Index)
+	if own.Gen > r.Gen || isPastLogEnd {
 		return fmt.Errorf("the leader's Raft log ends at index %d, but this host has already seen index %d, so the leader's disk was rolled back; restore its newer state", u.End, own.Index)
 	}
 	servers := u.Servers

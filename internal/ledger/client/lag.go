@@ -77,7 +77,9 @@ func (c *Client) MonitorLag(ctx context.Context) {
 		}
 		// A host without a leader already reports that problem. Keep sampling while an update is being applied, because
 		// the first update of a stream can block before the host counts as available.
-		if available, _ := c.Self.Available.Get(); c.Self.IsLeader() || !available && !c.applying.Load() {
+		available, _ := c.Self.Available.Get()
+		hasNoLeader := !available && !c.applying.Load()
+		if c.Self.IsLeader() || hasNoLeader {
 			continue
 		}
 		newest := c.sampleLeader(ctx)

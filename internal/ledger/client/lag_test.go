@@ -31,7 +31,8 @@ func TestLag(t *testing.T) {
 			if want := tt.behind && now >= interval+limit; lag.Since.IsZero() == want {
 				t.Fatalf("%s: after %d s, the lag is %+v", tt.name, now, lag)
 			}
-			if tt.name == "stalled" && now >= interval+limit && !lag.Since.Equal(at(interval)) || len(s.pending) > maxSamples {
+			hasWrongStart := tt.name == "stalled" && now >= interval+limit && !lag.Since.Equal(at(interval))
+			if hasWrongStart || len(s.pending) > maxSamples {
 				t.Fatalf("%s: after %d s, the lag is %+v, with %d samples", tt.name, now, lag, len(s.pending))
 			}
 		}

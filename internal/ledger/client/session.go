@@ -46,9 +46,14 @@ func (c *Client) PrepareError() error {
 func (c *Client) setPrepareError(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err == c.prepareErr || err != nil && c.prepareErr != nil && err.Error() == c.prepareErr.Error() {
+
+	if err == c.prepareErr {
 		return
 	}
+	if err != nil && c.prepareErr != nil && err.Error() == c.prepareErr.Error() {
+		return
+	}
+
 	if c.prepareErr = err; err != nil {
 		c.Log.WithError(err).Error("this host cannot rejoin the cluster after the cluster state was rebuilt")
 	}

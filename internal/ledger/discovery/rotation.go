@@ -24,7 +24,8 @@ func (r *rotation) next(join []string) (entries []string) {
 	defer r.mu.Unlock()
 	from := bootstrap.VoterLimit + r.offset
 	for i, entry := range join {
-		if i < bootstrap.VoterLimit || i >= from && i < from+extrasPerRound || r.pinned[entry] {
+		isInRound := i >= from && i < from+extrasPerRound
+		if i < bootstrap.VoterLimit || isInRound || r.pinned[entry] {
 			entries = append(entries, entry)
 		}
 	}

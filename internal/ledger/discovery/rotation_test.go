@@ -17,7 +17,8 @@ func TestRotation(t *testing.T) {
 		seen := map[string]bool{}
 		for round := 0; !r.coveredAll() && round < 20; round++ {
 			entries := r.next(join)
-			if len(entries) > 9 || !slices.Equal(entries[:min(size, 5)], join[:min(size, 5)]) || size > 7 && !slices.Contains(entries, "host7") {
+			lacksPinned := size > 7 && !slices.Contains(entries, "host7")
+			if len(entries) > 9 || !slices.Equal(entries[:min(size, 5)], join[:min(size, 5)]) || lacksPinned {
 				t.Errorf("round %d of %d entries has %v", round, size, entries)
 			}
 			for _, entry := range entries {

@@ -75,7 +75,9 @@ func (d *Discovery) handleAnswer(ctx context.Context, a peers.Answer) {
 	switch {
 	case a.Info.Cluster == "":
 	case a.Info.Cluster == own:
-		if r := d.Self.Replica(); a.Info.Gen > d.Cache.State().Gen || r != nil && a.Info.Gen > r.Gen {
+		r := d.Self.Replica()
+		isLogSuperseded := r != nil && a.Info.Gen > r.Gen
+		if a.Info.Gen > d.Cache.State().Gen || isLogSuperseded {
 			d.Server.HandleNewGeneration(ctx, a.Info.Gen, a.Info.Servers)
 		}
 	default:
@@ -135,7 +137,10 @@ func (d *Discovery) watch(ctx context.Context) error {
 			if !available {
 				lastChange = time.Now()
 			}
-			if mayBeStale || available && time.Since(agreed) > min(max(time.Since(lastChange)/2, pollIntervalStable), pollIntervalMax)-pollInterval/2 {
+
+			interval := min(max(time.Since(lastChange)/2, pollIntervalStable), pollIntervalMax)
+			isDue := available && time.Since(agreed) > interval-pollInterval/2
+			if mayBeStale || isDue {
 				asked := time.Now()
 				if agreed = (time.Time{}); d.poll(ctx) {
 					agreed = asked

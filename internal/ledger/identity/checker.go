@@ -248,7 +248,8 @@ func (c *Checker) ask(ctx context.Context, from map[source][]netip.AddrPort) map
 // handleRecord compares another host's record of this host with the stored state.
 func (c *Checker) handleRecord(at netip.AddrPort, record rpc.HostRecord) {
 	state, own := c.Cache.State(), c.Self.Cluster()
-	if record.Nonce == c.Self.Hello.Nonce || record.Cluster != "" && own != "" && record.Cluster != own {
+	isOtherCluster := record.Cluster != "" && own != "" && record.Cluster != own
+	if record.Nonce == c.Self.Hello.Nonce || isOtherCluster {
 		return // the response is from this run itself, or from another cluster
 	}
 	who := at.String()
@@ -261,7 +262,7 @@ func (c *Checker) handleRecord(at netip.AddrPort, record rpc.HostRecord) {
 	}
 	c.mu.Lock()
 	w, was := record.PeerReport, c.initial
-	if w.Gen > c.report.Gen || w.Gen == c.report.Gen && w.Index > c.report.Index {
+	if isNewerThan(w, c.report.Gen, c.report.Index) {
 		c.report = w
 	}
 	switch {
@@ -269,7 +270,7 @@ func (c *Checker) handleRecord(at netip.AddrPort, record rpc.HostRecord) {
 		c.evidence = fmt.Sprintf("this host is already running at %s, so the local state is a copy; run `isthmus reset` on the copy", at)
 	case w.Host.Tombstone:
 		c.evidence = fmt.Sprintf("%s reports that this host was removed from the cluster", who)
-	case w.Host.ID == "" && was.Session != 0 && (w.Gen > state.Gen || w.Gen == state.Gen && w.Index > state.Index):
+	case w.Host.ID == "" && was.Session != 0 && isNewerThan(w, state.Gen, state.Index):
 		c.evidence = fmt.Sprintf("%s reports that this host is no longer registered in the cluster", who)
 	case w.Host.Session > was.Session && w.Host.Nonce != was.Nonce && w.Host.Nonce != c.Self.Hello.Nonce:
 		c.evidence = fmt.Sprintf("%s has seen session %d of this host, but the latest session on the local disk is %d, so the disk was rolled back or a copy of it ran elsewhere", who, w.Host.Session, was.Session)
@@ -278,6 +279,15 @@ func (c *Checker) handleRecord(at netip.AddrPort, record rpc.HostRecord) {
 	}
 	c.mu.Unlock()
 	c.Self.Notify()
+}
+
+// isNewerThan reports whether a report is based on a later cluster state than the given generation and index.
+func isNewerThan(report cluster.PeerReport, gen, index uint64) bool {
+	if report.Gen != gen {
+		return report.Gen > gen
+	}
+
+	return report.Index > index
 }
 
 // leasedLater returns a block in own that overlaps a claim with a later lease ID in others, or "". Such an overlap

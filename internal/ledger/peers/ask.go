@@ -70,8 +70,13 @@ func summarize(all []Answer) JoinAnswer {
 
 // Down reports whether the query failed before a connection was established.
 func (a Answer) Down() bool {
+	if !a.Address.IsValid() {
+		return true
+	}
+
 	dial, ok := errors.AsType[*transport.DialError](a.Err)
-	return !a.Address.IsValid() || ok && dial.NoConnection()
+
+	return ok && dial.NoConnection()
 }
 
 // Ask queries all addresses concurrently, regardless of the cluster to which they belong. Successful answers come first

@@ -334,7 +334,9 @@ func (s *Self) Refusal() *cluster.Refusal {
 func (s *Self) SetRefusal(why *cluster.Refusal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if why == s.refused || why != nil && s.refused != nil && why.Text == s.refused.Text {
+
+	hasSameText := why != nil && s.refused != nil && why.Text == s.refused.Text
+	if why == s.refused || hasSameText {
 		return
 	}
 	if s.refused = why; why != nil {

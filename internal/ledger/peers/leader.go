@@ -155,7 +155,9 @@ func (d *Directory) search(ctx context.Context, id cluster.ID, ask infoFunc) (ne
 			all = append(all, a)
 			answered, voters := d.count(d.responders(all))
 			majority := answered > voters/2
-			led = led || a.Err == nil && a.Info.IsLeader
+			if a.Err == nil && a.Info.IsLeader {
+				led = true
+			}
 			if done = led && majority; (led || majority) && enough == nil {
 				enough = time.After(graceTime)
 			}
@@ -250,7 +252,9 @@ func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
 	if unreachable != nil {
 		return netip.AddrPort{}, unreachable
 	}
-	if first == nil || voters > 1 && answered > voters/2 {
+
+	mayElectLeader := voters > 1 && answered > voters/2
+	if first == nil || mayElectLeader {
 		first = errors.New("the voters have not elected a leader yet")
 	}
 	return netip.AddrPort{}, first

@@ -137,9 +137,15 @@ type answer struct {
 func (r *Recovery) fetchFull(ctx context.Context, id cluster.ID, all []rpc.Inventory, places []netip.AddrPort, have *cluster.State) error {
 	best := newestCopy(all)
 	for n, i := range all {
-		if !i.Brief || len(i.Tail) == 0 && (n != best || !rules.Newer(i.State, have)) {
+		if !i.Brief {
 			continue
 		}
+
+		needsFull := len(i.Tail) > 0 || (n == best && rules.Newer(i.State, have))
+		if !needsFull {
+			continue
+		}
+
 		var pieces rpc.Pieces
 		var whole rpc.Inventory
 		err := rpc.TakeFullInventory.Call(ctx, r.Peers.Client, places[n], rpc.InventoryRequest{Cluster: id}, func(p rpc.Piece) error {
@@ -171,7 +177,11 @@ func newest(all []rpc.Inventory) (*cluster.State, string) {
 		if !ok || len(rest) == 0 {
 			continue
 		}
-		if len(tail) == 0 || i.Term > from.Term || i.Term == from.Term && rest[len(rest)-1].Index > tail[len(tail)-1].Index {
+
+		switch {
+		case len(tail) == 0, i.Term > from.Term:
+			tail, from = rest, i
+		case i.Term == from.Term && rest[len(rest)-1].Index > tail[len(tail)-1].Index:
 			tail, from = rest, i
 		}
 	}

@@ -353,7 +353,11 @@ func (r *Replica) watchDisk(ctx context.Context) {
 			return
 		case <-notify.Tick(diskTimeout / 5):
 		}
-		hangs := r.Store.Stalled() > diskTimeout && (paused || r.raft.State() == raft.Leader && !r.IsSoleVoter())
+
+		hangs := r.Store.Stalled() > diskTimeout
+		if hangs && !paused { // A pause starts only on a leader that is not the sole voter.
+			hangs = r.raft.State() == raft.Leader && !r.IsSoleVoter()
+		}
 		if hangs == paused {
 			continue
 		}

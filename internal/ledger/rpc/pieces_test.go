@@ -19,8 +19,11 @@ func TestPieces(t *testing.T) {
 		var got []byte
 		for _, piece := range pieces {
 			text, err := p.Add(piece)
-			if err != nil || (text != nil) != piece.Last || piece.Last && (json.Unmarshal(text, &got) != nil || !bytes.Equal(got, sent)) {
+			if err != nil || (text != nil) != piece.Last {
 				t.Fatalf("%d of %d bytes: %v", len(got), size, err)
+			}
+			if piece.Last && (json.Unmarshal(text, &got) != nil || !bytes.Equal(got, sent)) {
+				t.Fatalf("%d of %d bytes: the text differs from the text that was sent", len(got), size)
 			}
 		}
 		last := pieces[len(pieces)-1]

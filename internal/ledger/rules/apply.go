@@ -255,7 +255,10 @@ func (e Entry) Apply(r *cluster.State, version uint64) (*cluster.State, cluster.
 		c = cluster.Command{}
 	}
 
-	if c.Version > version || countOperations(c) == 0 && e.isLater(version) {
+	if c.Version > version {
+		return r, cluster.Result{}, ErrLaterRelease
+	}
+	if countOperations(c) == 0 && e.isLater(version) {
 		return r, cluster.Result{}, ErrLaterRelease
 	}
 
@@ -295,7 +298,11 @@ var commandFields = func() map[string]bool {
 
 // Newer reports whether state a is more recent than state b, by generation and then by index.
 func Newer(a, b *cluster.State) bool {
-	return a.Gen > b.Gen || a.Gen == b.Gen && a.Index > b.Index
+	if a.Gen != b.Gen {
+		return a.Gen > b.Gen
+	}
+
+	return a.Index > b.Index
 }
 
 // Version is the highest log version that this release supports. A release that adds a command, or a field that changes

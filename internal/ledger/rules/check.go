@@ -36,7 +36,7 @@ func checkHistory(r *cluster.State, bad func(string, ...any)) {
 		}
 		return
 	}
-	if r.Gen == 0 || r.Gen == 1 && r.Offset != 0 {
+	if r.Gen == 0 || (r.Gen == 1 && r.Offset != 0) {
 		bad("the cluster state has generation %d and offset %d", r.Gen, r.Offset)
 	}
 	if r.NextVNI < FirstVNI || r.NextVNI > MaxVNI || r.NextNet == 0 {
@@ -216,7 +216,7 @@ func checkNetworks(r *cluster.State, bad func(string, ...any)) {
 		if n.Def.Mode == "" || n.Def.Encrypt == "" || (n.Def.Underlay == "") == (n.Def.Mode == "vxlan") {
 			bad("network %d is not fully defined: %+v", id, n.Def)
 		}
-		if v := n.Def.VNI; v > MaxVNI || v == 0 && n.Def.Mode == "vxlan" {
+		if v := n.Def.VNI; v > MaxVNI || (v == 0 && n.Def.Mode == "vxlan") {
 			bad("network %d has VNI %d", id, v)
 		} else if other, ok := vnis[v]; ok && v != 0 {
 			bad("networks %d and %d share VNI %d", id, other, v)

@@ -249,7 +249,7 @@ func checkTransition(before, after *cluster.State, c cluster.Command, res cluste
 			}
 			continue
 		}
-		if c.Hello == nil && id != after.Index || id > after.Index {
+		if (c.Hello == nil && id != after.Index) || id > after.Index {
 			return fmt.Errorf("lease %d was made at number %d", id, after.Index)
 		}
 		if c.Hello != nil && before.Hosts[c.Host].Gen >= before.Gen {
@@ -267,9 +267,12 @@ func checkTransition(before, after *cluster.State, c cluster.Command, res cluste
 			continue
 		}
 		said := c.Release != nil && c.Release.Lease == id && c.Host == l.Holder
-		gone := c.Leave != nil && c.Host == l.Holder || c.Confirm != nil && c.Host == l.Holder && before.Hosts[l.Holder].Tombstone
-		forgotten := c.Forget != nil && c.Forget.Host == l.Holder && (c.Forget.Dead || !before.Hosts[l.Holder].Tombstone && !unfenced(before, l.Pool))
-		if res.Refused != nil || !said && !gone && !forgotten {
+		left := c.Leave != nil && c.Host == l.Holder
+		confirmed := c.Confirm != nil && c.Host == l.Holder && before.Hosts[l.Holder].Tombstone
+		skipsQuarantine := !before.Hosts[l.Holder].Tombstone && !unfenced(before, l.Pool)
+		forgotten := c.Forget != nil && c.Forget.Host == l.Holder && (c.Forget.Dead || skipsQuarantine)
+		mayEnd := said || left || confirmed || forgotten
+		if res.Refused != nil || !mayEnd {
 			return fmt.Errorf("lease %+v ended or shrank", l)
 		}
 	}

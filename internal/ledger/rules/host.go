@@ -226,7 +226,9 @@ func (d *draft) forget(by cluster.HostID, c cluster.Forget) cluster.Result {
 	if !h.Tombstone || c.Dead {
 		d.removeHost(c.Host, func(l cluster.Lease) bool { return !c.Dead && d.unfenced(l.Pool) })
 	}
-	h.MissedRebuild = !c.Dead && (h.MissedRebuild || !h.Tombstone && h.Gen < d.Gen)
+
+	isMemberOfOlderGen := !h.Tombstone && h.Gen < d.Gen
+	h.MissedRebuild = !c.Dead && (h.MissedRebuild || isMemberOfOlderGen)
 	h.Tombstone, h.Session = true, 0
 	d.hosts()[h.ID] = h
 	delete(d.requests(), h.ID)

@@ -114,12 +114,21 @@ func validAttach(c cluster.AttachPool) *cluster.Refusal {
 func validSpace(s string) *cluster.Refusal {
 	ok := len(s) <= 64
 	for _, c := range s {
-		ok = ok && c < 0x80 && (c == '.' || c == '_' || c == '-' || '0' <= c && c <= '9' || 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z')
+		ok = ok && isSpaceNameChar(c)
 	}
 	if !ok {
 		return cluster.Refuse(cluster.Invalid, "the address space name %q must consist of at most 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'", s)
 	}
 	return nil
+}
+
+// isSpaceNameChar reports whether the name of an address space may contain c.
+func isSpaceNameChar(c rune) bool {
+	isDigit := '0' <= c && c <= '9'
+	isLower := 'a' <= c && c <= 'z'
+	isUpper := 'A' <= c && c <= 'Z'
+
+	return isDigit || isLower || isUpper || c == '.' || c == '_' || c == '-'
 }
 
 // notForContainers lists the ranges that containers cannot use: "this network", loopback, multicast, IPv6 link-local

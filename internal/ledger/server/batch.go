@@ -23,7 +23,8 @@ func (s *Server) serveBatch(ctx context.Context, from cluster.HostID, req rpc.Ba
 // none of the checks in Commit.
 func (s *Server) CommitBatch(ctx context.Context, r *replica.Replica, from cluster.HostID, cmds []cluster.Command) (reply rpc.BatchReply, err error) {
 	isForbidden := func(c cluster.Command) bool {
-		return c.Host != from || c.Version != 0 || c.Reserve == nil && c.Release == nil
+		isReserveOrRelease := c.Reserve != nil || c.Release != nil
+		return c.Host != from || c.Version != 0 || !isReserveOrRelease
 	}
 	if len(cmds) > rpc.MaxBatch || slices.ContainsFunc(cmds, isForbidden) {
 		return reply, cluster.Refuse(cluster.Invalid, "a batch must consist of at most %d reservations and releases of its sender", rpc.MaxBatch)

@@ -195,7 +195,7 @@ func (s *Server) autopilotState(r *replica.Replica, committed uint64) autopilot.
 	for _, srv := range r.CommittedServers() {
 		id, host := string(srv.ID), storage.HostOf(srv.ID)
 		seen, known := s.Positions.Get(id)
-		current := srv.ID == r.ID || known && seen.Now.Index >= committed
+		current := srv.ID == r.ID || (known && seen.Now.Index >= committed)
 		healthy, since := r.Health.Update(srv.ID, current, s.Stable)
 		state.Servers = append(state.Servers, autopilot.Server{
 			ID: id, Host: host, Voter: srv.Suffrage == raft.Voter,

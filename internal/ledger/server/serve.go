@@ -137,10 +137,14 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 	before := s.Self.Replica()
 	if r := before; r != nil {
 		id := string(r.ID)
-		if r.IsNew() && r.Gen == req.Gen || slices.ContainsFunc(req.Servers, func(v rpc.Server) bool { return v.ID == id }) {
+		isEmptyInSameGen := r.IsNew() && r.Gen == req.Gen
+		if isEmptyInSameGen || slices.ContainsFunc(req.Servers, func(v rpc.Server) bool { return v.ID == id }) {
 			return rpc.CreateServerReply{Server: id}, nil
 		}
-		if term := r.Committed().Term; req.Gen < r.Gen || req.Gen == r.Gen && req.Term < term {
+
+		term := r.Committed().Term
+		hasOlderTerm := req.Gen == r.Gen && req.Term < term
+		if req.Gen < r.Gen || hasOlderTerm {
 			return rpc.CreateServerReply{}, fmt.Errorf("the Raft log on this host has seen term %d of generation %d, but host %s leads in term %d of generation %d", term, r.Gen, from.Short(), req.Term, req.Gen)
 		}
 	}

@@ -397,7 +397,7 @@ func (s *Server) CheckMembership(state *cluster.State, u rpc.Update) error {
 		if r.Overdue() {
 			r.Discard(errors.New("the leader did not finish adding this server"))
 		}
-	case end.Term < u.Committed.Term || end.Term == u.Committed.Term && end.Index <= u.Committed.Index:
+	case end.Term < u.Committed.Term, end.Term == u.Committed.Term && end.Index <= u.Committed.Index:
 		r.Discard(errors.New("this host is no longer a voter"))
 	default:
 		return errors.New("this host may no longer be a voter; querying the leader again")

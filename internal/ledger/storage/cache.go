@@ -98,9 +98,7 @@ func (f *Feed) Advance(from *cluster.State, entries []rules.Entry, to *cluster.S
 	if !rules.Newer(to, own) {
 		return
 	}
-	follows := from != nil && from.Gen == own.Gen &&
-		(from.Index <= own.Index && f.lineage == c.lineage || from.Index == own.Index && rules.Sum(from) == rules.Sum(own))
-	if !follows {
+	if !f.continuesLocalCopy(from) {
 		c.replaced, c.unsaved = true, nil
 		c.lineage++
 	}
@@ -112,6 +110,20 @@ func (f *Feed) Advance(from *cluster.State, entries []rules.Entry, to *cluster.S
 	c.state, f.lineage = to, c.lineage
 	notify.Send(c.dirty)
 	c.Notify()
+}
+
+// continuesLocalCopy reports whether the entries after the state from, which may be nil, can be appended to the local
+// copy. The caller must hold f.c.mu.
+func (f *Feed) continuesLocalCopy(from *cluster.State) bool {
+	own := f.c.state
+	if from == nil || from.Gen != own.Gen {
+		return false
+	}
+	if from.Index <= own.Index && f.lineage == f.c.lineage {
+		return true
+	}
+
+	return from.Index == own.Index && rules.Sum(from) == rules.Sum(own)
 }
 
 // Run writes changes of the local copy to disk until ctx is done. It then compacts the journal into the database,
@@ -241,7 +253,10 @@ func openJournal(db DB, path string) (*journal, *cluster.State, error) {
 	}
 	for raw := range bytes.Lines(text) {
 		var l Line
-		if !bytes.HasSuffix(raw, []byte("\n")) || json.Unmarshal(raw, &l) != nil || j.lines == 0 && l.BaseSum != j.sum {
+		if !bytes.HasSuffix(raw, []byte("\n")) || json.Unmarshal(raw, &l) != nil {
+			break
+		}
+		if j.lines == 0 && l.BaseSum != j.sum { // The journal belongs to a different full copy.
 			break
 		}
 		if l.Entry != nil {
