@@ -380,7 +380,7 @@ func (n *bootstrapSim) quiesce() string {
 			full[f.member] = true
 		}
 	}
-	if len(empty) > 1 || len(empty) > 0 && len(full) > 0 {
+	if len(empty) > 1 || (len(empty) > 0 && len(full) > 0) {
 		return fmt.Sprintf("quiet: clusters %v without networks beside %v with some\n%s", sortedKeys(empty), sortedKeys(full), n)
 	}
 	return ""

@@ -178,7 +178,8 @@ func (s *simCluster) draw(rng *rand.Rand) event {
 
 func (s *simCluster) do(e event) bool {
 	h, ok := eventKinds[e.op]
-	if !ok || h.fault != "" && !s.has(h.fault) || e.who >= len(s.cut) || e.whom >= len(s.cut) {
+	isDisabled := h.fault != "" && !s.has(h.fault)
+	if !ok || isDisabled || e.who >= len(s.cut) || e.whom >= len(s.cut) {
 		return false
 	}
 	if e.op != "cut" && e.op != "mend" && (e.who >= len(s.machines) || e.whom >= len(s.machines)) {
@@ -248,7 +249,7 @@ func (b *machine) snapshot() bool {
 // rollback restores the machine from its snapshot. If state is set, it restores only the plugin's state, and the
 // containers keep running.
 func (b *machine) rollback(state bool) bool {
-	if b.snap == nil || b.run != nil || b.on && !state || b.snap.id != b.id {
+	if b.snap == nil || b.run != nil || (b.on && !state) || b.snap.id != b.id {
 		return false
 	}
 	i := b.snap.clone()
@@ -316,7 +317,7 @@ func (b *machine) rebuild() bool {
 	base, gen := s.empty, uint64(0)
 	var claims []rules.HostClaims
 	for _, o := range s.machines {
-		if o.run == nil || o != b && !s.reaches(b.index, o.index) || o.disk.forgotten {
+		if o.run == nil || (o != b && !s.reaches(b.index, o.index)) || o.disk.forgotten {
 			continue
 		}
 		if newer(o.run.copy, base) {

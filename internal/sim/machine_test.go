@@ -280,7 +280,8 @@ func (b *machine) rollbackDetectable() bool {
 	seen := func(id uint64, a netip.Addr) bool {
 		for _, o := range b.sim.machines {
 			if said := b.run.witnessStates[o.index]; said != nil && o.id != b.id && said.Index >= id {
-				if l, ok := said.Leases.Get(id), said.Leases.Has(id); !ok || l.Holder != b.id || a.IsValid() && !l.Covers(a) {
+				l, ok := said.Leases.Get(id), said.Leases.Has(id)
+				if !ok || l.Holder != b.id || (a.IsValid() && !l.Covers(a)) {
 					return true
 				}
 			}
@@ -290,7 +291,8 @@ func (b *machine) rollbackDetectable() bool {
 	for _, stored := range b.disk.lease.Pools {
 		for id, block := range stored.Blocks {
 			l, ok := b.sim.log.Leases.Get(id), b.sim.log.Leases.Has(id)
-			if ok = ok && l.Holder == b.id; block.Draining || !ok && seen(id, netip.Addr{}) {
+			ok = ok && l.Holder == b.id
+			if block.Draining || (!ok && seen(id, netip.Addr{})) {
 				continue
 			}
 			if !ok {
@@ -313,7 +315,7 @@ func (b *machine) updateTrust() {
 	if r == nil {
 		return
 	}
-	if h, ok := r.copy.Hosts[b.id]; ok && h.Tombstone || r.refused == cluster.Forgotten {
+	if h, ok := r.copy.Hosts[b.id]; (ok && h.Tombstone) || r.refused == cluster.Forgotten {
 		b.disk.forgotten = true
 	}
 	r.keeper.ApplyBoot(cluster.Boot{Settled: r.keeper.BootChecked, Suspect: r.suspect, PeerReport: r.witness})
@@ -321,8 +323,9 @@ func (b *machine) updateTrust() {
 		r.distrusted = true
 		b.sim.tally["doubt"]++
 	}
-	fenced := r.suspect != "" && !r.keeper.Confirmed || r.keeper.DistrustReason != "" || r.refused == cluster.Clone ||
-		b.disk.leaving || b.disk.forgotten && b.sim.mutation != "confirm"
+	isSuspect := r.suspect != "" && !r.keeper.Confirmed
+	isRemoved := b.disk.forgotten && b.sim.mutation != "confirm"
+	fenced := isSuspect || r.keeper.DistrustReason != "" || r.refused == cluster.Clone || b.disk.leaving || isRemoved
 	for i := range b.containers {
 		c := &b.containers[i]
 		switch {
@@ -331,7 +334,8 @@ func (b *machine) updateTrust() {
 		case r.keeper.UntrustedReason() == "" && !c.attached:
 			_, used := r.keeper.Pool(c.key).Used[c.addr]
 			block, ok := r.keeper.Pool(c.key).Covering(c.addr)
-			c.attached = used && ok && !block.Draining || b.sim.mutation == "lost"
+			isLeased := used && ok && !block.Draining
+			c.attached = isLeased || b.sim.mutation == "lost"
 		}
 	}
 }

@@ -107,7 +107,10 @@ func (s *simCluster) sendsEarly(c cluster.Command) bool {
 	if c.Release == nil {
 		return false
 	}
-	return s.mutation == "release order" && !c.Release.Addr.IsValid() || s.mutation == "hole order" && c.Release.Addr.IsValid()
+	if c.Release.Addr.IsValid() {
+		return s.mutation == "hole order"
+	}
+	return s.mutation == "release order"
 }
 
 // alter applies the mutation to a command before the command is applied.
