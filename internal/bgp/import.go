@@ -75,7 +75,8 @@ func newCandidate(p *apiutil.Path, link Link, localAS uint32) candidate {
 // address is missing or outside of this host's subnets.
 func (l Link) chooseNextHop(global, linkLocal netip.Addr) netip.Addr {
 	onLink := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Contains(global) })
-	if linkLocal.IsLinkLocalUnicast() && (l.Name != "" && !onLink || global.IsUnspecified()) {
+	isOffLink := l.Name != "" && !onLink
+	if linkLocal.IsLinkLocalUnicast() && (isOffLink || global.IsUnspecified()) {
 		return linkLocal
 	}
 	return global

@@ -262,9 +262,15 @@ func (b *logBridge) Handle(_ context.Context, r slog.Record) error {
 	if _, ok := causes[r.Message]; ok {
 		b.notifyRouter(r)
 	}
-	if r.Level < slog.LevelInfo || r.Level < slog.LevelWarn && !b.debug {
+
+	minLevel := slog.LevelWarn
+	if b.debug {
+		minLevel = slog.LevelInfo
+	}
+	if r.Level < minLevel {
 		return nil
 	}
+
 	fields := logrus.Fields{}
 	add := func(a slog.Attr) bool {
 		fields[a.Key] = a.Value.String()

@@ -29,7 +29,8 @@ func (s *Speaker) updateSessions(ctx context.Context, lib *server.BgpServer) (lo
 		connecting := x.added && x.state == Connecting
 		// A router that restarts gracefully is left alone, since a reset would delete its routes.
 		stuck := connecting && x.library.received == 0 && min(now.Sub(x.since), now.Sub(x.addedAt)) > s.stuckTimeout
-		lookUp = lookUp || due || x.state == Established && x.families&ipv6 != 0 && !x.export.ipv6.IsValid()
+		lacksIPv6NextHop := x.state == Established && x.families&ipv6 != 0 && !x.export.ipv6.IsValid()
+		lookUp = lookUp || due || lacksIPv6NextHop
 		s.sessions.mu.Unlock()
 		switch {
 		case overLimit:

@@ -89,7 +89,8 @@ func newSessions(c Config, now func() time.Time) *sessions {
 // of returns the session with the given address, or nil. An interface peer also matches by the address's zone.
 func (s *sessions) of(addr netip.Addr) *session {
 	i := slices.IndexFunc(s.all, func(x *session) bool {
-		return x.addr == addr || x.peer.Interface != "" && x.peer.Interface == addr.Zone()
+		matchesZone := x.peer.Interface != "" && x.peer.Interface == addr.Zone()
+		return x.addr == addr || matchesZone
 	})
 	if i < 0 {
 		return nil

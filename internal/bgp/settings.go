@@ -175,7 +175,8 @@ func parseSeconds(text string, fallback time.Duration, low, high int) (time.Dura
 // parseRestart parses BGP_GRACEFUL_RESTART. Graceful restart and BFD are mutually exclusive, so with BFD it defaults to
 // off and cannot be enabled.
 func parseRestart(text string, bfd bool) (time.Duration, error) {
-	if _, off := choice.Of(text, "off"); off || text == "" && bfd {
+	isOffByDefault := text == "" && bfd
+	if _, off := choice.Of(text, "off"); off || isOffByDefault {
 		return 0, nil
 	}
 	d, err := parseSeconds(text, defaultRestart, 1, 4095)
@@ -291,7 +292,7 @@ func passwordWords(line string, peers []Peer) []string {
 	}
 	words := strings.Fields(line)
 	for i, word := range words {
-		if word == "#" && i > 0 || i > 1 && word[0] == '#' {
+		if (i > 0 && word == "#") || (i > 1 && word[0] == '#') {
 			return words[:i] // the rest is a comment
 		}
 	}

@@ -202,7 +202,7 @@ func TestRouteCheck(t *testing.T) {
 		{Route{prefix("10.0.0.0/24"), addr("fe80::1%eth0")}, "not an address that routers can use"},
 	} {
 		err := tt.route.check()
-		if tt.want == "" && err != nil || tt.want != "" && (err == nil || !strings.Contains(err.Error(), tt.want)) {
+		if (tt.want == "") != (err == nil) || (err != nil && !strings.Contains(err.Error(), tt.want)) {
 			t.Errorf("%v: %v, want %q", tt.route, err, tt.want)
 		}
 	}

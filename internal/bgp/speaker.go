@@ -199,7 +199,9 @@ func (s *Speaker) controlLoop(ctx context.Context, lib *server.BgpServer) error 
 			// A router that does not respond within the hold time is considered down, and must not delay the routes
 			// from other routers.
 			some, all := s.sessions.synced()
-			settled = all || some && time.Since(started) > s.config.Hold+connectRetry*time.Second || time.Since(started) > InitialSyncTimeout
+			waited := time.Since(started)
+			areOthersDown := some && waited > s.config.Hold+connectRetry*time.Second
+			settled = all || areOthersDown || waited > InitialSyncTimeout
 		}
 		if settled && s.dirty.Swap(false) {
 			err = errors.Join(err, s.importAll(lib))
