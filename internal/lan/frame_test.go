@@ -55,7 +55,8 @@ func TestClaims(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			frame := raw(t, c.frame)
 			ip, who, ok := parseClaim(frame, mac(1))
-			if ok != (c.ip != "") || ok && (ip != addr(c.ip) || who != c.mac) {
+			isWrongClaim := ok && (ip != addr(c.ip) || who != c.mac)
+			if ok != (c.ip != "") || isWrongClaim {
 				t.Errorf("claim: %s by %s, %v; want %q by %s", ip, who, ok, c.ip, c.mac)
 			}
 			vm, err := bpf.NewVM(probeFilter)
@@ -77,7 +78,8 @@ func FuzzClaim(f *testing.F) {
 	f.Add(frame.Probe(mac(2), addr("192.0.2.9")))
 	f.Add(frame.Probe(mac(2), addr("fd00::9")))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if ip, who, ok := parseClaim(b, mac(1)); ok && (!ip.IsValid() || ip.IsUnspecified() && ip.Is4() || who == mac(1)) {
+		ip, who, ok := parseClaim(b, mac(1))
+		if ok && (!ip.IsValid() || ip == netip.IPv4Unspecified() || who == mac(1)) {
 			t.Errorf("claim of %s by %s", ip, who)
 		}
 	})

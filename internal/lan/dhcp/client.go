@@ -154,7 +154,8 @@ func (c *Client) obtain(ctx context.Context, r Request, persist bool) (l Lease, 
 		}
 		l, err = c.requestLease(ctx, w, step{clientMessage: request(r, addr, offer), persist: persist && addr == offered}, Lease{})
 		_, refused := errors.AsType[*NAK](err)
-		if addr != offered && (refused || errors.Is(err, ErrNoResponse) && ctx.Err() == nil) {
+		isUnanswered := errors.Is(err, ErrNoResponse) && ctx.Err() == nil
+		if addr != offered && (refused || isUnanswered) {
 			return Lease{}, &NAK{offer.server(), fmt.Sprintf("it offered %s instead", offered)}
 		}
 		if !refused {

@@ -96,7 +96,11 @@ func byName(c Container, s Status) bool {
 	if c.Name == "" || c.Name != s.Lease.Hostname {
 		return false
 	}
-	return c.Origin == Unknown || s.Lease.UserMAC.IsZero() && (c.MAC.IsZero() || c.Origin == ChosenOrRandom)
+	if c.Origin == Unknown {
+		return true
+	}
+
+	return s.Lease.UserMAC.IsZero() && (c.MAC.IsZero() || c.Origin == ChosenOrRandom)
 }
 
 // anonymous matches the lease of a stopped container that could be the same container as c. As a result, a container
@@ -104,8 +108,10 @@ func byName(c Container, s Status) bool {
 // server is down.
 func (ids Identities) anonymous(c Container, s Status) bool {
 	l := s.Lease
+	hasUserMAC := c.Origin == Chosen && !c.MAC.IsZero()
+
 	switch {
-	case !s.Idle || c.Addr.IsValid() || c.Origin == Chosen && !c.MAC.IsZero():
+	case !s.Idle || c.Addr.IsValid() || hasUserMAC:
 		return false
 	case l.Exact || bytes.Equal(l.ClientID, Identity(ids.Host, ids.Group, nameForAddr(s.Key.Addr))): // Releases up to 0.4.0 did not store Exact.
 		return false

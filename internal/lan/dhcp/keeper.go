@@ -192,7 +192,10 @@ func (k *Keeper) prune(key Key, id []byte) {
 		if s.Lost {
 			remembered++
 		}
-		if bytes.Equal(s.Lease.ClientID, id) || s.Lost && remembered > maxRemembered {
+
+		isSuperseded := bytes.Equal(s.Lease.ClientID, id)
+		isExcess := s.Lost && remembered > maxRemembered
+		if isSuperseded || isExcess {
 			if err := k.remove(s.Key); err != nil {
 				k.cfg.Log.WithError(err).Warn("cannot delete an obsolete DHCP lease")
 			}

@@ -417,7 +417,8 @@ func TestKeeperWithoutServer(t *testing.T) {
 				}
 				l, err := k.Keeper.Obtain(k.Context(), "lab", r)
 				if c.want != "" {
-					if err == nil || !strings.Contains(err.Error(), c.want) || len(k.disk.leases) > 0 && c.name != "the lease ended meanwhile" {
+					hasUnexpectedLease := len(k.disk.leases) > 0 && c.name != "the lease ended meanwhile"
+					if err == nil || !strings.Contains(err.Error(), c.want) || hasUnexpectedLease {
 						k.Errorf("%+v, %v; on disk %v", l, err, k.disk.leases)
 					}
 					return

@@ -46,7 +46,7 @@ type Lease struct {
 
 // Expired reports whether the lease has expired or was released.
 func (l Lease) Expired(now time.Time) bool {
-	return l.Released || !l.Expires.IsZero() && reached(now, l.Expires)
+	return l.Released || (!l.Expires.IsZero() && reached(now, l.Expires))
 }
 
 // repeatRequest returns the request that asks for the same lease again.

@@ -203,7 +203,9 @@ func (k *Keeper) exchange(ctx context.Context, l Lease, what action) (fresh Leas
 	// A server that has lost the lease sends a NAK or does not reply (RFC 2131 section 4.3.2), but it does reply to a
 	// DISCOVER.
 	fresh, again := k.cfg.Client.Reacquire(ctx, l)
-	if nak, ok := errors.AsType[*NAK](again); again == nil || refused || ok && nak.Server == l.Server {
+	nak, isNAK := errors.AsType[*NAK](again)
+	isNAKFromSameServer := isNAK && nak.Server == l.Server
+	if again == nil || refused || isNAKFromSameServer {
 		return fresh, again != nil, again
 	}
 	return Lease{}, false, err

@@ -144,7 +144,9 @@ func TestAdjustToClock(t *testing.T) {
 	} {
 		now := zero.Add(c.now)
 		l := sampleLease.adjustToClock(c.then, c.today, now)
-		if left := l.Expires.Sub(now); left != c.left || l.Expired(now) != (c.left <= 0) || c.left != 0 && l.Expires.Sub(l.Granted) != time.Hour {
+		left := l.Expires.Sub(now)
+		hasWrongDuration := c.left != 0 && l.Expires.Sub(l.Granted) != time.Hour
+		if left != c.left || l.Expired(now) != (c.left <= 0) || hasWrongDuration {
 			t.Errorf("%s: %s are left of %+v", c.name, left, l)
 		}
 	}
@@ -260,7 +262,8 @@ func TestDecodeFrame(t *testing.T) {
 		{"cut short", good[:30], false, true},
 	} {
 		payload, from, ok := decodeFrame(c.frame)
-		if ok != c.passes || ok && (string(payload) != "hello" || from != e) {
+		isIntact := string(payload) == "hello" && from == e
+		if ok != c.passes || (ok && !isIntact) {
 			t.Errorf("%s: %q from %v, %v", c.name, payload, from, ok)
 		}
 		n, err := vm.Run(c.frame)

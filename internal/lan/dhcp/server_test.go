@@ -75,7 +75,9 @@ func (s *server) handleFrame(f []byte) [][]byte {
 	defer s.mu.Unlock()
 	dst := netip.AddrFrom4([4]byte(f[30:34]))
 	to := cluster.MAC(f[:6])
-	if to != s.mac && to[0] != 0xff || dst != s.ip && dst != addr("255.255.255.255") || binary.BigEndian.Uint16(f[36:]) != 67 {
+	acceptsMAC := to == s.mac || to[0] == 0xff
+	acceptsIP := dst == s.ip || dst == addr("255.255.255.255")
+	if !acceptsMAC || !acceptsIP || binary.BigEndian.Uint16(f[36:]) != 67 {
 		return nil
 	}
 	m, err := dhcpv4.FromBytes(f[42:])
@@ -111,7 +113,7 @@ func (s *server) handleFrame(f []byte) [][]byte {
 		line += ", WITHOUT IDENTIFIER"
 	}
 	s.received = append(s.received, line)
-	if s.silent || s.ignore != nil && s.ignore(m) {
+	if s.silent || (s.ignore != nil && s.ignore(m)) {
 		return nil
 	}
 	return s.answer(m, string(id))
