@@ -311,10 +311,14 @@ func (s *servedSandbox) isDone() bool {
 // container, which may send a query immediately, starts about 10 ms or more after that. await uses callbacks,
 // because a waiting goroutine would take 8 kB.
 func (s *Service) await(srv, before *servedSandbox, start time.Time) {
-	if srv.ctx.Err() == nil && (before != nil && !before.isDone() || !s.canServe(srv)) {
-		s.awaitAgain(srv, before, start)
-		return
+	if srv.ctx.Err() == nil {
+		isPreviousRunning := before != nil && !before.isDone()
+		if isPreviousRunning || !s.canServe(srv) {
+			s.awaitAgain(srv, before, start)
+			return
+		}
 	}
+
 	if srv.finder != nil {
 		_ = srv.finder.Close()
 	}

@@ -64,7 +64,8 @@ func (v View) find(name string) []entry {
 		for _, linked := range []bool{true, false} {
 			for _, n := range v.Networks {
 				called, link := n.Links[name]
-				if link != linked || network != "" && network != n.Name {
+				isOtherNetwork := network != "" && network != n.Name
+				if link != linked || isOtherNetwork {
 					continue
 				}
 				if !link {

@@ -95,7 +95,8 @@ func (r *forwarder) expect(q question) (uint16, error) {
 	id := q.id()
 	for {
 		other, taken := r.waiting[id]
-		if !taken || other.client == q.client && other.id() == q.id() { // a retransmission reuses its ID
+		isRetransmission := taken && other.client == q.client && other.id() == q.id()
+		if !taken || isRetransmission { // a retransmission reuses its ID
 			break
 		}
 		id = uint16(rand.Uint32())

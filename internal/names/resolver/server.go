@@ -189,7 +189,9 @@ func waitReadable(conn syscall.Conn) error {
 	return raw.Read(func(fd uintptr) bool {
 		// An error from poll is reported by the read that follows.
 		n, err := unix.Poll([]unix.PollFd{{Fd: int32(fd), Events: unix.POLLIN}}, 0)
-		return n != 0 || err != nil && err != unix.EINTR
+		hasFailed := err != nil && err != unix.EINTR
+
+		return n != 0 || hasFailed
 	})
 }
 
@@ -291,7 +293,8 @@ func countOptions(m *dns.Msg) int {
 // records of those domains.
 func lookup(names Names, q dns.Question) (records []dns.RR, known bool) {
 	name := unescape(strings.TrimSuffix(q.Name, "."))
-	if name == "" || q.Qclass != dns.ClassINET && q.Qclass != dns.ClassANY {
+	isInternetClass := q.Qclass == dns.ClassINET || q.Qclass == dns.ClassANY
+	if name == "" || !isInternetClass {
 		return nil, false
 	}
 	switch q.Qtype {
