@@ -79,7 +79,8 @@ func parseAddr(data []byte) (Addr, bool) {
 	var local []byte
 
 	for _, a := range attrs {
-		if a.Attr.Type == unix.IFA_LOCAL || a.Attr.Type == unix.IFA_ADDRESS && local == nil {
+		isFallback := a.Attr.Type == unix.IFA_ADDRESS && local == nil
+		if a.Attr.Type == unix.IFA_LOCAL || isFallback {
 			local = a.Value
 		}
 	}

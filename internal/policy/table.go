@@ -105,7 +105,13 @@ func (e Entry) grants(d Direction) []grant {
 
 func (g grant) allows(c Connection) bool {
 	p := g.Ports
-	return p == Ports{} || p.Protocol == c.Protocol && (p.Protocol == Ping || p.First <= c.Port && c.Port <= p.Last)
+	if p == (Ports{}) {
+		return true
+	}
+
+	isInRange := p.First <= c.Port && c.Port <= p.Last
+
+	return p.Protocol == c.Protocol && (p.Protocol == Ping || isInRange)
 }
 
 func (t Table) matches(e Entry, peer netip.Addr) bool {

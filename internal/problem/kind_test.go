@@ -53,7 +53,8 @@ func TestExamples(t *testing.T) {
 			k := e.code.Kind()
 			for _, name := range placeholder.FindAllString(k.Cause+k.Remedy+k.Run+strings.ReplaceAll(k.Update, "{update}", ""), -1) {
 				value := e.facts.value(strings.Trim(name, "{}"))
-				if name != "{run}" && (value == "" || value == "<nil>" || name == "{since}" && e.facts.Since.IsZero()) {
+				lacksTime := name == "{since}" && e.facts.Since.IsZero()
+				if name != "{run}" && (value == "" || value == "<nil>" || lacksTime) {
 					t.Errorf("the example of %s leaves %s empty", e.code, name)
 				}
 			}
@@ -167,7 +168,7 @@ func TestCallers(t *testing.T) {
 				return true
 			}
 			given := fields(call.Args[1])
-			if given == nil || given["Words"] != nil && fields(given["Words"]) == nil {
+			if given == nil || (given["Words"] != nil && fields(given["Words"]) == nil) {
 				return true // The facts are not a literal, so they cannot be checked.
 			}
 			k := codes[problemSelector(call.Args[0])].Kind()

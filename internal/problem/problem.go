@@ -361,8 +361,12 @@ func (p Problem) unrelatedTo(q Problem) bool {
 	if p.Address != "" && p.Address == q.Address {
 		return false // Possibly only one of the two problems knows which container has the address.
 	}
-	return p.Network != "" && p.Network != q.Network || p.Container != "" && p.Container != q.Container ||
-		p.Link != "" && q.Link != "" && !strings.HasPrefix(q.Link+".", p.Link+".")
+
+	isOtherNetwork := p.Network != "" && p.Network != q.Network
+	isOtherContainer := p.Container != "" && p.Container != q.Container
+	isOtherLink := p.Link != "" && q.Link != "" && !strings.HasPrefix(q.Link+".", p.Link+".")
+
+	return isOtherNetwork || isOtherContainer || isOtherLink
 }
 
 // possibleCauses returns all codes that can explain c, directly or indirectly. Each code precedes the codes that it

@@ -192,7 +192,8 @@ func FuzzForward(f *testing.F) {
 		table := tableOf(t, 3)
 		table.Forward(message(initiation, 11, 1), addressOf(2), start)
 		to := table.Forward(b, addressOf(1), start)
-		if slices.Contains(to, addressOf(1)) || len(to) > 2 || len(to) > 0 && (len(b) < 32 || b[0] < 1 || b[0] > 4) {
+		isMalformed := len(b) < 32 || b[0] < 1 || b[0] > 4
+		if slices.Contains(to, addressOf(1)) || len(to) > 2 || (len(to) > 0 && isMalformed) {
 			t.Errorf("% x goes to %v", b, to)
 		}
 		if again := table.Forward(b, addressOf(1), start); len(again) != len(to) {
@@ -253,7 +254,7 @@ func TestRegistration(t *testing.T) {
 		{"empty", [][]byte{old}, nil, false},
 	} {
 		got, ok := ParseRegistration(c.keys, c.b)
-		if ok != c.ok || ok && got != want || !ok && got != (Registration{}) {
+		if ok != c.ok || (ok && got != want) || (!ok && got != Registration{}) {
 			t.Errorf("%s: %+v, %v", c.name, got, ok)
 		}
 	}

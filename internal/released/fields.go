@@ -32,7 +32,8 @@ func Fields(prefix string, of reflect.Type) []string {
 func structFields(prefix string, of reflect.Type) (entries []string) {
 	for field := range of.Fields() {
 		name, options, _ := strings.Cut(field.Tag.Get("json"), ",")
-		if name == "-" || !field.IsExported() && !field.Anonymous {
+		isVisible := field.IsExported() || field.Anonymous
+		if name == "-" || !isVisible {
 			continue
 		}
 

@@ -217,8 +217,14 @@ func (t *Transport) Listener(p Protocol) net.Listener {
 func (t *Transport) serves(p Protocol) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	if !p.forMembers() {
+		return true
+	}
+
 	l := t.listeners[p]
-	return !p.forMembers() || l != nil && !l.stopped()
+
+	return l != nil && !l.stopped()
 }
 
 // offer passes c to a caller of Accept, and reports whether that succeeded within handshakeTime.

@@ -59,7 +59,8 @@ func TestUnknownKeys(t *testing.T) {
 			if _, err := Call[struct{}, struct{}](t.Context(), peer, own.Addr(), "ping", struct{}{}); (err == nil) != c.accepted {
 				t.Fatalf("call: %v", err)
 			}
-			if noticed := len(own.UnknownKeys()) > 0; noticed != c.notice || noticed && <-own.UnknownKeys() != peer.Host() {
+			noticed := len(own.UnknownKeys()) > 0
+			if noticed != c.notice || (noticed && <-own.UnknownKeys() != peer.Host()) {
 				t.Errorf("noticed: %t", noticed)
 			}
 		})

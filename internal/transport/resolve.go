@@ -127,7 +127,7 @@ func isName(host string) bool {
 	digits := true
 	for _, c := range host {
 		switch {
-		case c == '.' || c >= '0' && c <= '9':
+		case c == '.', '0' <= c && c <= '9':
 		case c == '-' || c == '_' || unicode.IsLetter(c):
 			digits = false
 		default:

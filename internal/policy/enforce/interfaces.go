@@ -86,7 +86,8 @@ func readInterfaces() (out []policy.Observed, err error) {
 		i := policy.Observed{Interface: policy.Interface{Index: a.Index, Name: a.Name, MAC: [6]byte(a.HardwareAddr)}}
 		for _, addr := range addrs {
 			p := ipconv.Prefix(addr.IPNet)
-			if addr.LinkIndex != a.Index || p.Addr().Is6() && p.Addr().IsLinkLocalUnicast() {
+			isIPv6LinkLocal := p.Addr().Is6() && p.Addr().IsLinkLocalUnicast()
+			if addr.LinkIndex != a.Index || isIPv6LinkLocal {
 				continue
 			}
 			if i.Addrs = append(i.Addrs, p); addr.Flags&unix.IFA_F_PERMANENT != 0 {
