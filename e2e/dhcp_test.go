@@ -339,7 +339,7 @@ func (l *homeLAN) running(t *testing.T, within time.Duration) map[string][2]stri
 				t.Errorf("%s on %s has %s instead of %s", m.name, m.host.Name, ip, m.ip)
 			}
 		}
-		if m.mac != "" && m.mac != mac || users[ip] != "" {
+		if (m.mac != "" && m.mac != mac) || users[ip] != "" {
 			t.Errorf("%s has %s with MAC %s; the other user of the address is %q", m.name, ip, mac, users[ip])
 		}
 		m.ip, users[ip] = ip, m.name

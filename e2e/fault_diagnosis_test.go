@@ -367,7 +367,8 @@ func (n *diagnosisLab) misappliedRemedies(t *testing.T) {
 		command := problem.New(k.Code, n.sampleFacts(k.Code)).Run
 		program, _, _ := strings.Cut(command, " ")
 		refuses := program == "isthmus" && (strings.Contains(command, "reset") || strings.Contains(command, "recover") || strings.Contains(command, "node rm"))
-		if command == "" || commands[command] || k.Harm != "" && !refuses {
+		doesHarm := k.Harm != "" && !refuses
+		if command == "" || commands[command] || doesHarm {
 			continue
 		}
 		commands[command] = true

@@ -81,7 +81,8 @@ func runQuickStart(ctx context.Context, t *testing.T, l *lab.Lab) {
 		}
 		err := do()
 		// A network takes a moment to appear on all hosts, and an emulated machine loads its modules slowly.
-		if err != nil && (h != l.Host(1) || testing.Short() && mayRetry(errors.New(out))) {
+		mayBeLoadingModules := testing.Short() && mayRetry(errors.New(out))
+		if err != nil && (h != l.Host(1) || mayBeLoadingModules) {
 			err = retry(10*time.Second, 50*time.Millisecond, do)
 		}
 		t.Logf("%s# %s\n%s", h.Name, command, out)

@@ -191,7 +191,7 @@ func (r reachTable) datagram(from, to, ip string, port uint16, f verdict) {
 func (r reachTable) addContainerTargets(all []probeBox, to probeBox) {
 	friend := all[slices.IndexFunc(all, func(d probeBox) bool { return d.network == to.network && d.host != to.host })]
 	for _, from := range all {
-		if from == to || to.kind.isDockerBridge() && from.host != to.host {
+		if from == to || (to.kind.isDockerBridge() && from.host != to.host) {
 			continue
 		}
 		for ip, forged := range map[string]string{to.ip4: friend.ip4, to.ip6: friend.ip6} {

@@ -264,7 +264,9 @@ func (f fabric) ipvlan(t *testing.T) {
 		if err := native(t, a, b, f.address); err != nil {
 			t.Error(err)
 		}
-		if out, err := isthmus(t.Context(), a.host, "status"); err != nil || f.family == "-4" && strings.Contains(out, "has no routes to containers") {
+		out, err := isthmus(t.Context(), a.host, "status")
+		lacksIPv4Routes := f.family == "-4" && strings.Contains(out, "has no routes to containers")
+		if err != nil || lacksIPv4Routes {
 			t.Errorf("status: %v\n%s", err, out)
 		}
 	}

@@ -176,7 +176,9 @@ func (u underlayLayout) compare(t *testing.T, w *twins, mode string) error {
 	in := after.In - before.In
 	mayUseDevice := mode == "vxlan" && !w.simple
 	wantFast := !u.kernelPath || mode == "encrypted"
-	if (out > 50) != wantFast || (in > 50) != wantFast && !mayUseDevice {
+	isOutWrong := (out > 50) != wantFast
+	isInWrong := (in > 50) != wantFast && !mayUseDevice
+	if isOutWrong || isInWrong {
 		return fmt.Errorf("the fast path sent %d packets and received %d", out, in)
 	}
 	return nil

@@ -55,7 +55,8 @@ func TestPluginMounts(t *testing.T) {
 		{"read-only", func(t *testing.T) {
 			all := mounts(t)
 			for line := range strings.Lines(all) {
-				if strings.HasPrefix(line, "/host/lib") || strings.HasPrefix(line, "/host/") && !strings.Contains(line, " ro") {
+				isWritableHostMount := strings.HasPrefix(line, "/host/") && !strings.Contains(line, " ro")
+				if strings.HasPrefix(line, "/host/lib") || isWritableHostMount {
 					t.Errorf("the plugin has the mount %s", line)
 				}
 			}

@@ -254,7 +254,9 @@ func (x *transfers) awaitMeasuredMTU(t *testing.T, carries int) {
 	for _, h := range x.Hosts() {
 		eventually(t, 90*time.Second, func() error {
 			paths, err := pathsOf(t.Context(), h)
-			if p := paths[x.Host(3-h.Index).Name]; err == nil && (p.MTUOut != carries || p.MTUIn > 0 && p.MTUIn < carries) {
+			p := paths[x.Host(3-h.Index).Name]
+			isInboundTooLow := p.MTUIn > 0 && p.MTUIn < carries
+			if err == nil && (p.MTUOut != carries || isInboundTooLow) {
 				err = fmt.Errorf("%s does not know that the path carries %d: %+v", h.Name, carries, p)
 			}
 			return err

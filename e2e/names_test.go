@@ -470,7 +470,7 @@ func (c *changer) change() string {
 			t.Fatal(err)
 		}
 		return "connect " + was.Name
-	case len(c.boxes) == 0 || len(free) > 0 && n < 10:
+	case len(c.boxes) == 0, len(free) > 0 && n < 10:
 		b := &named{aliases: some()}
 		args := []string{"--hostname", "steady"} // otherwise the first name would remain as the host name
 		for _, a := range b.aliases {

@@ -270,7 +270,7 @@ func (c combination) attempts(s *site, boxes []*box) (out []attempt) {
 			out = append(out, attempt{b.host.Exec, b.host.Name, b.ip4, "http:80", true})
 		}
 		if c.has("ports") {
-			isPublished := hasGateway && !isLAN || !hasGateway && hasSecond
+			isPublished := (hasGateway && !isLAN) || (!hasGateway && hasSecond)
 			out = append(out, attempt{s.Switch().Exec, "the switch", b.host.IP().String(), fmt.Sprint("http:808", number), isPublished})
 		}
 		if hasSecond {

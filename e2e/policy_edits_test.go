@@ -114,7 +114,9 @@ func checkEditedDatabase(t *testing.T, h *lab.Host) (hasLostLists bool) {
 
 	for name, at := range networks {
 		isFront := strings.HasPrefix(at.IPAddress, "10.62.")
-		hasLostLists = hasLostLists || !isFront && len(at.DriverOpts) == 0
+		if !isFront && len(at.DriverOpts) == 0 {
+			hasLostLists = true
+		}
 
 		visitor := run(t, h, "visitor", name)
 		checkAttempts(t, allowed(visitor, at.IPAddress, "tcp:5432"), visitor.tries(at.IPAddress, "http:80", isFront))

@@ -134,7 +134,7 @@ func checkAttempts(t *testing.T, attempts ...attempt) {
 				if want && err != nil {
 					err = retry(30*time.Second, 100*time.Millisecond, func() error { return a.run(t.Context()) })
 				}
-				if want && err != nil || !want && !isDenial(err) {
+				if (want && err != nil) || (!want && !isDenial(err)) {
 					t.Errorf("%s to %s by %s: got %v, want success: %t", a.who, a.to, a.how, err, want)
 				}
 			})
@@ -208,7 +208,8 @@ func whoReachesWhom(t *testing.T, s *site, network string) {
 	if err := decode(lab.Must(t)(isthmus(t.Context(), h1, "networks", "--json")), &networks); err != nil {
 		t.Fatal(err)
 	}
-	if fast := networks[len(networks)-1].Fast; network == "vxlan" && fast != "on" || network == "kernel-path" && fast == "on" {
+	fast := networks[len(networks)-1].Fast
+	if (network == "vxlan" && fast != "on") || (network == "kernel-path" && fast == "on") {
 		t.Errorf("the fast path is %q", fast)
 	}
 	eventually(t, time.Minute, func() error { _, err := h2.Exec(t.Context(), "isthmus", "status"); return err })
@@ -347,7 +348,8 @@ func killedDuringDisconnect(t *testing.T, s *site) {
 func expectTrace(t *testing.T, h *lab.Host, well bool, text string, args ...string) string {
 	t.Helper()
 	out, err := h.Command(t.Context(), append([]string{"isthmus", "trace"}, args...)...).CombinedOutput()
-	if (err == nil) != well || !strings.Contains(string(out), text) || !well && !strings.Contains(string(out), string(problem.TraceDenied)) {
+	lacksDenial := !well && !strings.Contains(string(out), string(problem.TraceDenied))
+	if (err == nil) != well || !strings.Contains(string(out), text) || lacksDenial {
 		t.Errorf("trace %v: got %v, want success: %t, and %q in:\n%s", args, err, well, text, out)
 	}
 	return string(out)

@@ -175,7 +175,10 @@ func (f fabric) routedVia(networks, host, address, by string) bool {
 		block, way, _ := strings.Cut(line, " on "+host+": ")
 		p, err := netip.ParsePrefix(block)
 		if err == nil && p.Contains(netip.MustParseAddr(address)) {
-			return strings.HasPrefix(way, by) && (by != "native" || strings.Contains(way, f.at.Addr().String()) || f.also.IsValid() && strings.Contains(way, f.also.Addr().String()))
+			namesRouter := strings.Contains(way, f.at.Addr().String()) ||
+				(f.also.IsValid() && strings.Contains(way, f.also.Addr().String()))
+
+			return strings.HasPrefix(way, by) && (by != "native" || namesRouter)
 		}
 	}
 	return false

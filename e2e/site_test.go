@@ -177,7 +177,7 @@ func (s *site) createNetwork(t *testing.T, name string, args []string, hosts ...
 func mayRetry(err error) bool {
 	return strings.Contains(err.Error(), "networks and address blocks must wait until") ||
 		strings.Contains(err.Error(), "networks and blocks wait until") || // releases up to 0.4.0
-		testing.Short() && strings.Contains(err.Error(), "timed out")
+		(testing.Short() && strings.Contains(err.Error(), "timed out"))
 }
 
 func createNetwork(ctx context.Context, h *lab.Host, name string, args ...string) (string, error) {

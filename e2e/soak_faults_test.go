@@ -239,7 +239,7 @@ func (k *soaker) clone(ctx context.Context, r *rand.Rand) error {
 	wants := statusPatterns{copy: {clonedPattern}}
 	for _, h := range k.site.Hosts() {
 		switch {
-		case h == copy || h == original && off:
+		case h == copy, h == original && off:
 		case off:
 			wants[h] = []string{offlinePattern(copy), offlinePattern(original)}
 		default:

@@ -137,7 +137,7 @@ func (k *soaker) churn(ctx context.Context, h *lab.Host, r *rand.Rand) {
 	}
 	var names []string
 	for n := 0; ctx.Err() == nil; n++ {
-		if len(names) == most || len(names) > 0 && r.IntN(3) == 0 {
+		if len(names) == most || (len(names) > 0 && r.IntN(3) == 0) {
 			i := r.IntN(len(names))
 			if k.end(ctx, h, names[i]) {
 				names = append(names[:i], names[i+1:]...)

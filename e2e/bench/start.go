@@ -260,7 +260,9 @@ func (c *pluginClient) forget(ctx context.Context, subnet string) error {
 		}
 		held := false
 		for _, p := range pools {
-			held = held || p.Pool == subnet && slices.Contains(p.Hosts, c.host.Name)
+			if p.Pool == subnet && slices.Contains(p.Hosts, c.host.Name) {
+				held = true
+			}
 		}
 		if !held {
 			return nil

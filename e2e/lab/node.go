@@ -267,9 +267,13 @@ func (l *Lab) startSwitch(ctx context.Context) error {
 func (l *Lab) addressLines(dev string, index int) []string {
 	var lines []string
 	for _, p := range []netip.Prefix{underlay4, underlay6} {
-		if p == underlay4 && l.config.IPv6Underlay || p == underlay6 && !HasIPv6() {
+		if p == underlay4 && l.config.IPv6Underlay {
 			continue
 		}
+		if p == underlay6 && !HasIPv6() {
+			continue
+		}
+
 		option := ""
 		if p == underlay6 {
 			option = " nodad"

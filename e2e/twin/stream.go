@@ -272,7 +272,7 @@ func (s *Stream) Sample() Sample {
 	s.sample++
 	s.sent, s.trips, s.arrived = 0, 0, map[string]int{}
 	clear(s.draining)
-	for s.sent < perSample+4 || len(s.draining) > 0 && s.sent < 2*perSample { // wait for the datagrams in transit
+	for s.sent < perSample+4 || (len(s.draining) > 0 && s.sent < 2*perSample) { // wait for the datagrams in transit
 		s.mu.Unlock()
 		time.Sleep(2 * pace)
 		s.mu.Lock()

@@ -186,7 +186,7 @@ func (w *watchedFlow) watch(interval time.Duration) error {
 }
 
 func (w *watchedFlow) toleratesLoss() bool {
-	return w.first == "" || w.MayPause && w.kind != tcpConnection
+	return w.first == "" || (w.MayPause && w.kind != tcpConnection)
 }
 
 func (w *watchedFlow) deadline() time.Time {
@@ -267,9 +267,10 @@ func (w *watchedFlow) exchangeDatagram(request string) (_ string, err error) {
 
 		answered, reply, _ := strings.Cut(strings.TrimSpace(string(b[:n])), " ")
 		isOtherMember := w.To.Addr().IsMulticast() && !strings.HasPrefix(reply, w.Servers[0]+" ")
+		isExpected := answered == request && !isOtherMember
 
 		// A reply to denied traffic counts even if it is late.
-		if answered == request && !isOtherMember || len(w.Servers) == 0 {
+		if isExpected || len(w.Servers) == 0 {
 			return reply, nil
 		}
 	}

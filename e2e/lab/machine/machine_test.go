@@ -79,7 +79,7 @@ func TestFollow(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			r := &recorder{fail: c.fail}
 			version, err := follow(t, c.says, c.jobs, r)
-			if (c.err == "") != (err == nil) || err != nil && !strings.Contains(err.Error(), c.err) {
+			if (c.err == "") != (err == nil) || (err != nil && !strings.Contains(err.Error(), c.err)) {
 				t.Errorf("error %v, want %q", err, c.err)
 			}
 			if !slices.Equal(r.calls, c.calls) {
