@@ -18,7 +18,7 @@ func TestPage(t *testing.T) {
 	}
 	request := regexp.MustCompile(`^\.(TH|SH|TP|B|I|br|RS|RE)\b`)
 	for line := range strings.Lines(page.String()) {
-		if strings.HasPrefix(line, "'") || strings.HasPrefix(line, ".") && !request.MatchString(line) {
+		if strings.HasPrefix(line, "'") || (strings.HasPrefix(line, ".") && !request.MatchString(line)) {
 			t.Errorf("roff takes this for a request: %s", line)
 		}
 	}

@@ -78,7 +78,9 @@ func repository(ref string) (*remote.Repository, error) {
 	}
 	host := (&url.URL{Host: repo.Reference.Registry}).Hostname()
 	ip := net.ParseIP(host)
-	repo.PlainHTTP = plain || host == "localhost" || ip != nil && ip.IsLoopback()
+	isLoopback := ip != nil && ip.IsLoopback()
+	repo.PlainHTTP = plain || host == "localhost" || isLoopback
+
 	logins, err := credentials.NewStoreFromDocker(credentials.StoreOptions{})
 	if err != nil {
 		return nil, fmt.Errorf("read the credentials of docker login: %w", err)
