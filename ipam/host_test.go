@@ -325,7 +325,7 @@ func (c faultyLedger) State() *cluster.State {
 	return c.h.seen
 }
 
-// Await waits for the local copy that Registry returns, which may lag.
+// Await waits for the local copy that State returns, which may lag.
 func (c faultyLedger) Await(ctx context.Context, index uint64) error {
 	for c.State().Index < index {
 		select {

@@ -39,7 +39,7 @@ type Ledger interface {
 	Boot() cluster.Boot
 	// Await blocks until the local copy includes the given Raft log index. It returns an error if ctx is done first.
 	Await(ctx context.Context, index uint64) error
-	// Subscribe returns a channel with a buffer of one that is signaled whenever the result of Registry, Fresh or Boot
+	// Subscribe returns a channel with a buffer of one that is signaled whenever the result of State, Fresh or Boot
 	// changes.
 	Subscribe() <-chan struct{}
 }
