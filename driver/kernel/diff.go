@@ -68,14 +68,16 @@ func Diff(have, want State, o Options) []Op {
 		h, ok := base[k]
 		switch w := w.(type) {
 		case Link:
-			if w.Ownership == HandedOver || !ok && w.Ownership == Adopted {
+			awaitsAdoption := !ok && w.Ownership == Adopted
+			if w.Ownership == HandedOver || awaitsAdoption {
 				continue
 			}
 			if ok && sameLink(h.(Link), w) {
 				continue
 			}
 		default:
-			if ok && h == w || awaitsVeth(base, want, w) {
+			isUnchanged := ok && h == w
+			if isUnchanged || awaitsVeth(base, want, w) {
 				continue
 			}
 		}
@@ -185,7 +187,12 @@ func withRemote(have, want State, stale func(Object) bool) State {
 
 		switch o := h.(type) {
 		case Guard:
-			keep = tunnels && o.Rule == AllowVTEP || o.Rule == NoContainers && guardedPorts[o.Tunnel.Port()]
+			switch o.Rule {
+			case AllowVTEP:
+				keep = tunnels
+			case NoContainers:
+				keep = guardedPorts[o.Tunnel.Port()]
+			}
 		case HostRule:
 			keep = len(wanted) > 0
 		case Pool:
@@ -287,7 +294,9 @@ func removedFirst(have, want State) []Link {
 
 			macIsTaken := !l.MAC.IsZero() && macs[macOnParent{l.Parent, l.MAC}]
 			hasOtherKind := uses[parentUse{l.Parent, other, false}] || uses[parentUse{l.Parent, other, true}]
-			cannotShare := uses[parentUse{l.Parent, l.Kind, true}] || l.exclusive() && uses[parentUse{l.Parent, l.Kind, false}]
+			hasExclusive := uses[parentUse{l.Parent, l.Kind, true}]
+			hasShared := uses[parentUse{l.Parent, l.Kind, false}]
+			cannotShare := hasExclusive || (l.exclusive() && hasShared)
 
 			return ports[l.Parent] || macIsTaken || hasOtherKind || cannotShare
 		}

@@ -306,7 +306,8 @@ func checkOrder(t *rapid.T, ops []kernel.Op) {
 		p := phase(op)
 		early := op.Action == kernel.Remove && p == 12 && at <= 1
 		for _, later := range ops[i:] {
-			early = early && (later.Action == kernel.Remove && phase(later) == 12 || phase(later) >= 2)
+			removesLink := later.Action == kernel.Remove && phase(later) == 12
+			early = early && (removesLink || phase(later) >= 2)
 		}
 		if early && slices.ContainsFunc(ops[i:], func(o kernel.Op) bool { return o.Action != kernel.Remove }) {
 			p = 1
@@ -357,10 +358,14 @@ func TestKeepRemoteLosesNothing(t *testing.T) {
 		after := dump(t, f)
 		for k, h := range have {
 			l, ok := want[kernel.Link{Name: k.Dev}.Key()].(kernel.Link)
-			if !ok || k.Type != "fdb" && k.Type != "neigh" {
+			if !ok || (k.Type != "fdb" && k.Type != "neigh") {
 				continue
 			}
-			if e, isFDB := h.(kernel.FDB); isFDB && e.Dst.Is4() != l.Local.Is4() || !isFDB && l.Down {
+
+			e, isFDB := h.(kernel.FDB)
+			isOtherFamily := isFDB && e.Dst.Is4() != l.Local.Is4()
+			isFlushed := !isFDB && l.Down
+			if isOtherFamily || isFlushed {
 				continue
 			}
 			if after[k] == nil {

@@ -107,7 +107,9 @@ func (f *Fake) Ping(ctx context.Context, echoes []kernel.Echo) ([]bool, error) {
 	for i, p := range echoes {
 		routed := f.routedDirectly(p.Dst)
 		_, src := f.connectedLink(p.Dst)
-		out[i] = (routed && f.local(p.Src) || src == p.Src) && !f.unanswered[p.Dst]
+		isOnSubnet := src == p.Src
+		isReachable := isOnSubnet || (routed && f.local(p.Src))
+		out[i] = isReachable && !f.unanswered[p.Dst]
 	}
 	return out, nil
 }

@@ -95,9 +95,10 @@ func (f *Fake) putLink(l kernel.Link) error {
 	case foreign:
 		return errors.New("an interface with this name already exists and was not created by isthmus")
 	case present:
+		changesTunnelEnds := old.Remote != l.Remote || (l.Remote.IsValid() && old.Local != l.Local)
 		if old.Kind != l.Kind || old.Parent != l.Parent || old.VNI != l.VNI || old.Port != l.Port ||
 			old.Proxy != l.Proxy || old.Local.Is4() != l.Local.Is4() || old.VID != l.VID || old.Proto != canonical(l).Proto ||
-			(old.Mode == "passthru") != (l.Mode == "passthru") || old.Remote != l.Remote || l.Remote.IsValid() && old.Local != l.Local {
+			(old.Mode == "passthru") != (l.Mode == "passthru") || changesTunnelEnds {
 			return fmt.Errorf("existing %s cannot be changed in place", old)
 		}
 		if l.MAC.IsZero() {
@@ -148,7 +149,9 @@ func (f *Fake) putLink(l kernel.Link) error {
 		}
 	}
 	f.lowerMTU(l.Name, l.MTU)
-	if present && old.MAC != l.MAC || l.Down {
+
+	hasNewMAC := present && old.MAC != l.MAC
+	if hasNewMAC || l.Down {
 		f.flushNeigh(l.Name)
 	}
 	if l.Down {
@@ -178,8 +181,10 @@ func (f *Fake) remove(k kernel.Key) {
 }
 
 func dependsOn(o, on kernel.Link) bool {
-	return o.Parent != "" && o.Parent == on.Name ||
-		o.Kind == kernel.Veth && on.Kind == kernel.Veth && o.Peer == on.Name
+	isChild := o.Parent != "" && o.Parent == on.Name
+	isPeer := o.Kind == kernel.Veth && on.Kind == kernel.Veth && o.Peer == on.Name
+
+	return isChild || isPeer
 }
 
 // checkParent returns an error if l cannot be added to its parent. A parent cannot have both macvlan and ipvlan

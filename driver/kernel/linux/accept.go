@@ -80,7 +80,7 @@ func (c chainRules) denies() bool { return c.policyDrops || c.end < len(c.rules)
 func (c chainRules) accepts(in, out string) bool {
 	fits := func(name, link string) bool {
 		begin, wildcard := strings.CutSuffix(name, "+")
-		return name == link || wildcard && strings.HasPrefix(link, begin)
+		return name == link || (wildcard && strings.HasPrefix(link, begin))
 	}
 	for _, r := range c.rules[c.begin:c.end] {
 		if g, _ := acceptOf(r.comment); fits(g.Dev, in) && fits(cmp.Or(g.Out, g.Dev), out) {
@@ -148,7 +148,9 @@ func (f filter) needs(g kernel.Guard) bool { return f.isNeeded && g.Chain() == f
 // state reports whether g's rule is correctly installed, and whether any rule for g is present.
 func (f filter) state(g kernel.Guard) (right, present bool) {
 	in := f.ours[g]
-	return len(in) == 1 && in[0] || !f.needs(g), len(in) > 0
+	isInstalled := len(in) == 1 && in[0]
+
+	return isInstalled || !f.needs(g), len(in) > 0
 }
 
 // dumpAccepts adds our accept rules to state. If no chain needs the rule of a guard, nothing drops the packets, so
@@ -245,7 +247,9 @@ func acceptRange(rules []rawRule, chain func(name string) []rawRule) (begin, end
 	// A drop-all rule that was inserted ahead of our rules is meant to override them, so it does not count as a policy.
 	first := slices.IndexFunc(rules, rawRule.ours)
 	for ; end < len(rules); end++ {
-		if r := rules[end]; r.dropsAll() && end > first || r.leadsToPolicy(chain) {
+		r := rules[end]
+		isPolicy := r.dropsAll() && end > first
+		if isPolicy || r.leadsToPolicy(chain) {
 			break
 		}
 	}

@@ -90,12 +90,17 @@ func (f legacyFilter) write(chain string, stale []string, accepts []kernel.Guard
 // accessing the table would create it and load modules that slow down every packet.
 func (f legacyFilter) open(table string, fn func(fd int) error) error {
 	names, err := os.ReadFile("/proc/thread-self/net/" + f.names)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && !slices.Contains(strings.Fields(string(names)), table) {
+	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
+
+	if !slices.Contains(strings.Fields(string(names)), table) {
+		return nil
+	}
+
 	fd, err := unix.Socket(f.domain, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.IPPROTO_RAW)
 	if err != nil {
 		return fmt.Errorf("open socket for iptables-legacy: %w", err)

@@ -75,7 +75,10 @@ func (m changedPorts) match(f conntrack.Flow) bool {
 			continue
 		}
 		// Keep flows that this host only forwards to the same port on another machine.
-		if host == p.Host.Addr() || p.Host.Addr().IsUnspecified() && (m.local[host] || host.IsLoopback()) {
+		if host == p.Host.Addr() {
+			return true
+		}
+		if p.Host.Addr().IsUnspecified() && (m.local[host] || host.IsLoopback()) {
 			return true
 		}
 	}

@@ -226,7 +226,11 @@ func (k *Kernel) defaultRoute(ctx context.Context, linkIndex int) (kernel.Underl
 		}
 		routes = slices.DeleteFunc(routes, func(r netlink.Route) bool {
 			// Ignore default routes that we imported by BGP. They depend on the underlay, so they cannot identify it.
-			return !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol || linkIndex != 0 && routeIndex(r) != linkIndex
+			if !isDefault(r) || r.Type != unix.RTN_UNICAST || r.Protocol == kernel.Protocol {
+				return true
+			}
+
+			return linkIndex != 0 && routeIndex(r) != linkIndex
 		})
 		if len(routes) == 0 {
 			continue

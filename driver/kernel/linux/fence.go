@@ -23,7 +23,8 @@ func (s sandboxes) Fence(ctx context.Context, h kernel.Interface) (bool, error) 
 	changed, err := s.withInterface(ctx, h, func(in *netlink.Handle, l netlink.Link) (bool, error) {
 		a := l.Attrs()
 		up, marked := a.RawFlags&unix.IFF_UP != 0, strings.HasSuffix(a.Alias, fenceMark)
-		if strings.HasPrefix(a.Name, kernel.Prefix) || !up && marked {
+		isFenced := !up && marked
+		if strings.HasPrefix(a.Name, kernel.Prefix) || isFenced {
 			return false, nil
 		}
 		if err := in.LinkSetAlias(l, strings.TrimSuffix(a.Alias, fenceMark)+fenceMark); err != nil {

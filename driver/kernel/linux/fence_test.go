@@ -356,7 +356,9 @@ func testLifecycle(t *testing.T, c linkMode) {
 			return
 		}
 		x := interfaces[0]
-		known := x.Link == h.Link.Name && h.Link.MAC.IsZero() || x.Link == "" && x.MAC == h.Link.MAC
+		knownByName := x.Link == h.Link.Name && h.Link.MAC.IsZero()
+		knownByMAC := x.Link == "" && x.MAC == h.Link.MAC
+		known := knownByName || knownByMAC
 		if !known || x.Kind != c.link.Kind || x.LowerLink != "eth0" || x.Name != "eth0" || !slices.Contains(x.Addrs, prefix("192.0.2.77/24")) {
 			t.Errorf("interface %+v", x)
 		}

@@ -187,7 +187,7 @@ func (fw *firewall) checkSettings(state kernel.State, links []netlink.Link) {
 	}
 
 	for _, u := range uplinks {
-		u.Broken = !forwards(u.Dev, u.IPv6) || u.Loose && fw.isStrict(u.Dev, u.Dev)
+		u.Broken = !forwards(u.Dev, u.IPv6) || (u.Loose && fw.isStrict(u.Dev, u.Dev))
 		state.Put(u)
 	}
 }

@@ -103,7 +103,11 @@ func shouldEvaluate(p kernel.Packet, chain *nftables.Chain) bool {
 	case p.Out == "":
 		hook = nftables.ChainHookInput
 	}
-	ofIP := family == nftables.TableFamilyIPv4 && p.Src.Is4() || family == nftables.TableFamilyIPv6 && p.Src.Is6()
+
+	ofIPv4 := family == nftables.TableFamilyIPv4 && p.Src.Is4()
+	ofIPv6 := family == nftables.TableFamilyIPv6 && p.Src.Is6()
+	ofIP := ofIPv4 || ofIPv6
+
 	switch {
 	case ofIP && chain.Table.Name == "filter" && chain.Name == dockerUser:
 		return hook == nftables.ChainHookForward && !strings.HasPrefix(p.In, kernel.Prefix)

@@ -132,7 +132,12 @@ func TestLinuxDockerUser(t *testing.T) {
 			ask := func() bool {
 				t.Helper()
 				got, err := k.DroppedPackets(context.Background(), []kernel.Packet{arrives, leaves})
-				if want := with(arrives, func(p *kernel.Packet) { p.Chain = "ip filter DOCKER-USER" }); err != nil || len(got) > 1 || len(got) == 1 && got[0] != want {
+				if err != nil || len(got) > 1 {
+					t.Fatal(got, err)
+				}
+
+				want := with(arrives, func(p *kernel.Packet) { p.Chain = "ip filter DOCKER-USER" })
+				if len(got) == 1 && got[0] != want {
 					t.Fatal(got, err)
 				}
 				return len(got) == 1

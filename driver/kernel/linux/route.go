@@ -55,7 +55,8 @@ func (k *Kernel) dumpRoutes(ctx context.Context, state kernel.State, names map[i
 		}
 		for _, r := range list {
 			dst := ipconv.Prefix(r.Dst)
-			if r.Priority != kernel.Metric || !dst.IsValid() || r.Table != unix.RT_TABLE_MAIN && r.Table != hostTable {
+			isInUsedTable := r.Table == unix.RT_TABLE_MAIN || r.Table == hostTable
+			if r.Priority != kernel.Metric || !dst.IsValid() || !isInUsedTable {
 				continue
 			}
 			switch r.Type {
@@ -200,7 +201,8 @@ func (k *Kernel) Destinations(ctx context.Context) ([]netip.Prefix, error) {
 				return nil, fmt.Errorf("list routes: %w", err)
 			}
 			for _, r := range routes {
-				if isDefault(r) || r.Type != unix.RTN_UNICAST && r.Type != unix.RTN_LOCAL {
+				delivers := r.Type == unix.RTN_UNICAST || r.Type == unix.RTN_LOCAL
+				if isDefault(r) || !delivers {
 					continue
 				}
 				if p := ipconv.Prefix(r.Dst); p.IsValid() && !p.Addr().IsLinkLocalUnicast() {

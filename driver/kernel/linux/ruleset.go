@@ -183,13 +183,20 @@ func (r *ruleset) lookup(set string, value []byte) (found *nftables.SetElement, 
 		if bytes.Compare(e.Key, value) > 0 {
 			continue
 		}
-		if found == nil || bytes.Compare(e.Key, found.Key) > 0 || !e.IntervalEnd && bytes.Equal(e.Key, found.Key) {
+		if found == nil || bytes.Compare(e.Key, found.Key) > 0 {
+			found = &elements[i]
+		} else if !e.IntervalEnd && bytes.Equal(e.Key, found.Key) { // an interval may start where another ends
 			found = &elements[i]
 		}
 	}
-	if found != nil && (found.IntervalEnd || !ranges && !bytes.Equal(found.Key, value)) {
-		found = nil
+
+	if found == nil || found.IntervalEnd {
+		return nil, true
 	}
+	if !ranges && !bytes.Equal(found.Key, value) {
+		return nil, true
+	}
+
 	return found, true
 }
 
@@ -232,9 +239,11 @@ func satisfies(op expr.CmpOp, result int) bool {
 }
 
 func (r *ruleset) meta(p packet, key expr.MetaKey) []byte {
-	if p.Published && (key == expr.MetaKeyL4PROTO || p.Out == "" && (key == expr.MetaKeyOIFNAME || key == expr.MetaKeyOIF)) {
+	needsUnknownOut := p.Out == "" && (key == expr.MetaKeyOIFNAME || key == expr.MetaKeyOIF)
+	if p.Published && (key == expr.MetaKeyL4PROTO || needsUnknownOut) {
 		return nil
 	}
+
 	switch key {
 	case expr.MetaKeyIIFNAME:
 		return append([]byte(p.In), make([]byte, unix.IFNAMSIZ-len(p.In))...)
@@ -284,16 +293,25 @@ func (p packet) matchXT(m *expr.Match) (matches, known bool) {
 	if u, is := m.Info.(*xt.Udp); is && p.Port != 0 {
 		isInRange := u.DstPorts[0] <= p.Port && p.Port <= u.DstPorts[1]
 		matches = isInRange == (u.InvFlags&xt.UdpInvDestPorts == 0)
-		return matches, !matches || u.SrcPorts == [2]uint16{0, math.MaxUint16} && u.InvFlags&xt.UdpInvSrcPorts == 0
+		allowsAnySource := u.SrcPorts == [2]uint16{0, math.MaxUint16} && u.InvFlags&xt.UdpInvSrcPorts == 0
+
+		return matches, !matches || allowsAnySource
 	}
 	if info, is := m.Info.(*xt.Unknown); is && m.Name == "multiport" && p.Port != 0 {
 		return matchPortList(*info, p.Port)
 	}
 	const translated = 1 << 7 // XT_CONNTRACK_STATE_DNAT
 	c, is := m.Info.(*xt.ConntrackMtinfo3)
-	if !is || p.Published && c.StateMask&translated != 0 || c.MatchFlags&^uint16(xt.ConntrackState|xt.ConntrackStateAlias) != 0 {
+	if !is {
 		return true, false
 	}
+
+	dependsOnDNAT := p.Published && c.StateMask&translated != 0
+	testsMoreThanState := c.MatchFlags&^uint16(xt.ConntrackState|xt.ConntrackStateAlias) != 0
+	if dependsOnDNAT || testsMoreThanState {
+		return true, false
+	}
+
 	state := expr.CtStateBitNEW
 	if p.Untracked {
 		state = 1 << 8 // XT_CONNTRACK_STATE_UNTRACKED
@@ -352,8 +370,10 @@ func (p packet) payload(e *expr.Payload) []byte {
 // reversePath evaluates a fib expression that performs a reverse-path check. The result is nonzero if the route back to
 // the source uses the incoming interface, and nil for other fib expressions.
 func (p packet) reversePath(e *expr.Fib) []byte {
+	isReversePathCheck := e.FlagSADDR && e.FlagIIF && (e.ResultOIF || e.FlagPRESENT)
+
 	switch {
-	case !e.FlagSADDR || !e.FlagIIF || !e.ResultOIF && !e.FlagPRESENT:
+	case !isReversePathCheck:
 		return nil
 	case p.Asymmetric:
 		return make([]byte, 4)

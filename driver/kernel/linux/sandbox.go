@@ -132,15 +132,25 @@ func findInterface(ctx context.Context, in *netlink.Handle, h kernel.Interface) 
 	if err != nil {
 		return nil, err
 	}
-	mac := h.Link.MAC
+
 	for _, l := range links {
-		a := l.Attrs()
-		if mac.IsZero() && (strings.TrimSuffix(a.Alias, fenceMark) == h.Link.Name || a.Name == h.Link.Name) ||
-			!mac.IsZero() && (a.Group == kernel.Group || a.Group == unfinishedGroup) && len(a.HardwareAddr) == len(mac) && cluster.MAC(a.HardwareAddr) == mac {
+		if matchesLink(l.Attrs(), h.Link) {
 			return l, nil
 		}
 	}
+
 	return nil, nil
+}
+
+// matchesLink reports whether the interface with attributes a is want, by the rules of findInterface.
+func matchesLink(a *netlink.LinkAttrs, want kernel.Link) bool {
+	if want.MAC.IsZero() {
+		return strings.TrimSuffix(a.Alias, fenceMark) == want.Name || a.Name == want.Name
+	}
+
+	isInOurGroup := a.Group == kernel.Group || a.Group == unfinishedGroup
+
+	return isInOurGroup && len(a.HardwareAddr) == len(want.MAC) && cluster.MAC(a.HardwareAddr) == want.MAC
 }
 
 func ipNet(p netip.Prefix) *net.IPNet {

@@ -60,7 +60,8 @@ func (fw *firewall) readTables(conn *nftconn.Conn) (map[nftables.TableFamily]nft
 
 	read := map[nftables.TableFamily]nft.Contents{}
 	for _, t := range tables {
-		if t.Name != nft.TableName || t.Family != nftables.TableFamilyINet && t.Family != nftables.TableFamilyARP {
+		isOurFamily := t.Family == nftables.TableFamilyINet || t.Family == nftables.TableFamilyARP
+		if t.Name != nft.TableName || !isOurFamily {
 			continue
 		}
 		if read[t.Family], err = fw.readTable(conn, t); err != nil {

@@ -73,8 +73,13 @@ func (s *linkStates) isRelevant(m syscall.NetlinkMessage) bool {
 
 		// Ignore the entries that a bridge learns for its ports, and the short-lived entries for probes, which have a
 		// multicast MAC address.
-		probe := len(n.HardwareAddr) > 0 && n.HardwareAddr[0]&1 != 0
-		return (n.Family != unix.AF_BRIDGE || n.Flags&netlink.NTF_SELF != 0 && !probe) && s.noteChange(s.links[n.LinkIndex])
+		isOfBridge := n.Flags&netlink.NTF_SELF == 0
+		isProbe := len(n.HardwareAddr) > 0 && n.HardwareAddr[0]&1 != 0
+		if n.Family == unix.AF_BRIDGE && (isOfBridge || isProbe) {
+			return false
+		}
+
+		return s.noteChange(s.links[n.LinkIndex])
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR:
 		if len(m.Data) < unix.SizeofIfAddrmsg {
 			return false
@@ -89,7 +94,10 @@ func (s *linkStates) isRelevant(m syscall.NetlinkMessage) bool {
 		if m.Header.Type == unix.RTM_NEWROUTE && r.Protocol == kernel.Protocol {
 			return !s.additions.takeRoute(m.Data)
 		}
-		return r.Protocol == kernel.Protocol || r.Dst_len == 0 && r.Table == unix.RT_TABLE_MAIN
+
+		isDefaultRoute := r.Dst_len == 0 && r.Table == unix.RT_TABLE_MAIN
+
+		return r.Protocol == kernel.Protocol || isDefaultRoute
 	case unix.RTM_NEWRULE, unix.RTM_DELRULE:
 		if len(m.Data) < unix.SizeofRtMsg { // rule and route headers have the same size
 			return false
@@ -162,8 +170,9 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 	wasOurs := s.noteChange(before)
 	isOurs := s.noteChange(after)
 	isWatched := s.watched(before.name) || s.watched(after.name)
+	isWatchedChange := isWatched && before != after
 
-	return wasOurs || isOurs || hasNewMTU || before != after && isWatched
+	return wasOurs || isOurs || hasNewMTU || isWatchedChange
 }
 
 // isPortDamaged records the flags of a bridge port, and reports whether they may need a repair. Most notifications about a
@@ -171,8 +180,9 @@ func (s *linkStates) link(m syscall.NetlinkMessage) bool {
 func (s *linkStates) isPortDamaged(index int, flags portFlags) bool {
 	hadHairpin := s.hairpin[index]
 	s.hairpin[index] = flags.has(unix.IFLA_BRPORT_MODE, true)
+	lostHairpin := hadHairpin && !s.hairpin[index]
 
-	return flags.blocking() != "" || hadHairpin && !s.hairpin[index]
+	return flags.blocking() != "" || lostHairpin
 }
 
 // isRelevantNftables reports whether an nftables notification concerns our tables, a chain that holds our accept rules,
@@ -207,5 +217,8 @@ func isRelevantNftables(m syscall.NetlinkMessage) bool {
 	default:
 		return false
 	}
-	return table == nft.TableName || table == "filter" && slices.Contains([]string{forwardChain, inputChain, outputChain}, chain)
+
+	holdsAccepts := table == "filter" && slices.Contains([]string{forwardChain, inputChain, outputChain}, chain)
+
+	return table == nft.TableName || holdsAccepts
 }

@@ -54,7 +54,8 @@ func TestLinuxUnderlay(t *testing.T) {
 			t.Errorf("%s: %v", c.to, err)
 			continue
 		}
-		if u.Name != c.name || u.Addr != addr(c.addr) || u.MTU != c.mtu || u.Name == "u0" && u.MAC != "02:00:00:00:00:0a" {
+		hasWrongMAC := u.Name == "u0" && u.MAC != "02:00:00:00:00:0a"
+		if u.Name != c.name || u.Addr != addr(c.addr) || u.MTU != c.mtu || hasWrongMAC {
 			t.Errorf("%s: %+v", c.to, u)
 		}
 	}

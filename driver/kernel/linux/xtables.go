@@ -344,9 +344,15 @@ func (fw *firewall) PerPacketRules(_ context.Context, flows []kernel.Flows) (map
 			return err
 		}
 		legacy, err := fw.legacyTables()
-		if err != nil || c.generation == generation && slices.Equal(c.flows, flows) && reflect.DeepEqual(c.legacy, legacy) {
+		if err != nil {
 			return err
 		}
+
+		isCached := c.generation == generation && slices.Equal(c.flows, flows) && reflect.DeepEqual(c.legacy, legacy)
+		if isCached {
+			return nil
+		}
+
 		found, err := nftconn.ReadConsistent(fw.querier().Generation, func() (map[kernel.Flows]string, error) { return findPerPacketRules(legacy, flows) })
 		if err == nil {
 			c.generation, c.legacy, c.flows, c.found = generation, legacy, flows, found

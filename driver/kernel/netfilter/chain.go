@@ -110,10 +110,17 @@ func (w *walk) follow(chain string) (ends bool) {
 			if o.match == somePackets {
 				w.found = chain
 			}
-			over := o.verdict >= final || o.chain != "" && w.found == "" && w.follow(o.chain)
+
+			over := o.verdict >= final
+			if !over && o.chain != "" && w.found == "" {
+				over = w.follow(o.chain)
+			}
+
 			back := !over && (o.verdict == unix.NFT_RETURN || o.verdict == unix.NFT_GOTO)
 			returned = returned || back
-			if w.found != "" || o.match == all && (over || back) {
+
+			allPacketsLeave := o.match == all && (over || back)
+			if w.found != "" || allPacketsLeave {
 				return !returned
 			}
 		}

@@ -32,7 +32,18 @@ func TestMatchIsSound(t *testing.T) {
 			said[c.match]++
 			for n := range 256 {
 				x := o.ones | byte(n)&open
-				if c.match == all && !c.holds(x) || c.match == none && c.holds(x) || c.match == someFlows && c.holds(x) != c.holds(x&^o.byPacket) {
+
+				isWrong := false
+				switch c.match {
+				case all:
+					isWrong = !c.holds(x)
+				case none:
+					isWrong = c.holds(x)
+				case someFlows:
+					isWrong = c.holds(x) != c.holds(x&^o.byPacket)
+				}
+
+				if isWrong {
 					t.Fatalf("%+v has match %d, which is not true of %d (%d, %d, %d, %d)", o, c.match, x, mask, xor, a, b)
 				}
 			}

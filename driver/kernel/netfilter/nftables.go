@@ -122,9 +122,10 @@ func (t *nftTable) set(name string) set {
 		attrs = parse(m[nl.SizeofNfgenmsg:])
 	}
 	flags := attrs.number(unix.NFTA_SET_FLAGS)
+	hasNonCounter := attrs.has(oneExpression) && attrs.in(oneExpression).text(unix.NFTA_EXPR_NAME) != "counter"
 	s = set{
 		anonymous: flags&unix.NFT_SET_ANONYMOUS != 0, ranges: flags&unix.NFT_SET_INTERVAL != 0,
-		stateful: attrs.has(expressions) || attrs.has(oneExpression) && attrs.in(oneExpression).text(unix.NFTA_EXPR_NAME) != "counter",
+		stateful: attrs.has(expressions) || hasNonCounter,
 	}
 	if s.anonymous || attrs.number(unix.NFTA_SET_DATA_TYPE) == unix.NFT_DATA_VERDICT {
 		for _, m := range t.request(unix.NFT_MSG_GETSETELEM, unix.NLM_F_DUMP, t.family, t.name, name) {
@@ -328,7 +329,9 @@ func (e expression) isHarmlessAction(p packet) bool {
 		return true
 	case "meta":
 		key := e.number(unix.NFTA_META_KEY)
-		return e.has(unix.NFTA_META_SREG) && (key == unix.NFT_META_MARK || key == unix.NFT_META_PRIORITY && !p.tunnel())
+		isHarmlessKey := key == unix.NFT_META_MARK || (key == unix.NFT_META_PRIORITY && !p.tunnel())
+
+		return e.has(unix.NFTA_META_SREG) && isHarmlessKey
 	case "ct":
 		return e.has(unix.NFTA_CT_SREG) && e.number(unix.NFTA_CT_KEY) != unix.NFT_CT_ZONE
 	case "objref":

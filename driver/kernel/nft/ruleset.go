@@ -263,7 +263,11 @@ func Check(o kernel.Object, want kernel.State) error {
 			return Check(kernel.Pool{Prefix: o.Subnet}, want)
 		case o.Rule == kernel.NoContainers && o.Kind == "" && o.Tunnel.IsValid(), o.Rule == kernel.IdleVTEP && o.Peer.IsValid():
 			return nil
-		case o.Rule == kernel.AllowVTEP && o.Peer.IsValid(), (o.Rule == kernel.NoTrack || (o.Rule == kernel.DropUnknownVTEPs || o.Rule == kernel.OnlyEncrypted) && o.Kind == "") && o.Tunnel.IsValid() && slices.Contains([]kernel.Kind{"", kernel.IPIP, kernel.GRE}, o.Kind):
+		case o.Rule == kernel.AllowVTEP && o.Peer.IsValid():
+			return nil
+		case o.Rule == kernel.NoTrack && o.Tunnel.IsValid() && slices.Contains([]kernel.Kind{"", kernel.IPIP, kernel.GRE}, o.Kind):
+			return nil
+		case (o.Rule == kernel.DropUnknownVTEPs || o.Rule == kernel.OnlyEncrypted) && o.Kind == "" && o.Tunnel.IsValid():
 			return nil
 		}
 		return errors.New("unknown rule")
