@@ -186,9 +186,13 @@ func pairSecret(secret cluster.WireGuardKey, a, b cluster.HostID) (out kernel.Se
 func (input Input) encryptedBlocks(segments []*Segment) map[cluster.HostID][]netip.Prefix {
 	out := map[cluster.HostID][]netip.Prefix{}
 	for _, s := range segments {
-		if !intent.Encrypted(s.Def) || s.Kind() != intent.Routed && overlapsOther(s, segments) || input.ClusterState == nil {
+		if !intent.Encrypted(s.Def) || input.ClusterState == nil {
 			continue
 		}
+		if s.Kind() != intent.Routed && overlapsOther(s, segments) {
+			continue
+		}
+
 		for _, pool := range s.Pools {
 			for _, l := range input.ClusterState.LeasesOf(pool, "") {
 				out[l.Holder] = append(out[l.Holder], l.Block)
@@ -274,10 +278,15 @@ func (plan *Plan) preventLeaks(input Input) {
 // protectedSubnets returns the subnets of an encrypted network, minus the addresses that this host must also reach
 // outside the network.
 func (input Input) protectedSubnets(s *Segment, segments []*Segment) (out []netip.Prefix) {
-	routed := intent.HostGateway(s.Def)
-	if !intent.Encrypted(s.Def) || !routed && s.Options.Overlap {
+	if !intent.Encrypted(s.Def) {
 		return nil
 	}
+
+	routed := intent.HostGateway(s.Def)
+	if !routed && s.Options.Overlap {
+		return nil
+	}
+
 	var elsewhere []netip.Prefix
 	for _, h := range input.reserved.overlapping(s.Prefixes()) {
 		elsewhere = append(elsewhere, h.Prefix)

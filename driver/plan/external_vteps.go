@@ -17,7 +17,7 @@ func (input Input) externalVXLANParent(n intent.Network) Parent {
 	o := n.Options
 	parent := Parent{Link: o.Parent, Base: o.MulticastParent, Watch: []string{o.Parent}}
 	i := slices.IndexFunc(input.Links, func(l kernel.Device) bool {
-		return l.Name == o.MulticastParent || o.MulticastParent == "" && hasAddr(l, input.VTEP)
+		return l.Name == o.MulticastParent || (o.MulticastParent == "" && hasAddr(l, input.VTEP))
 	})
 	switch {
 	case i < 0 && o.MulticastParent != "":

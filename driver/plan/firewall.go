@@ -119,7 +119,8 @@ func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 	if input.ClusterState != nil {
 		for _, id := range slices.Sorted(maps.Keys(input.ClusterState.Networks)) {
 			n := input.ClusterState.Networks[id]
-			if known[n.ID] || !intent.HostGateway(n.Def) && !(intent.Network{Def: n.Def}).L3() {
+			isExternal := !intent.HostGateway(n.Def) && !(intent.Network{Def: n.Def}).L3()
+			if known[n.ID] || isExternal {
 				continue
 			}
 			known[n.ID] = true
@@ -145,9 +146,13 @@ func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 		six := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool {
 			return p.Addr().Is6() && (input.Forward || onLoopback || !p.Addr().IsLinkLocalUnicast())
 		})
+
+		isLooseUnderlay := loose && (onLoopback || hasAddr(l, input.VTEP))
+		isAnnouncedOnSeveral := anywhere && len(uplinks) > 1
+
 		state.Put(kernel.Uplink{
 			Dev: l.Name, IPv6: ipv6 && six, Forward: input.Forward,
-			Loose: loose && (onLoopback || hasAddr(l, input.VTEP)) || anywhere && len(uplinks) > 1,
+			Loose: isLooseUnderlay || isAnnouncedOnSeveral,
 		})
 	}
 	state.Put(forwardRules(state)...)

@@ -133,7 +133,9 @@ func (input Input) gatewayCandidates(s *Segment, isNamed func(cluster.HostID) bo
 	roles := map[cluster.HostID]cluster.GatewayRole{}
 	for _, p := range s.Remotes {
 		roles[p.Host] = max(roles[p.Host], p.Gateway)
-		hasLiveGateway = hasLiveGateway || p.Gateway == cluster.GatewayActive && input.StateOf(p.Host) == cluster.Alive
+		if !hasLiveGateway && p.Gateway == cluster.GatewayActive {
+			hasLiveGateway = input.StateOf(p.Host) == cluster.Alive
+		}
 	}
 
 	// A host is not replaced just because neither gossip nor a probe has reported on it yet.
@@ -150,7 +152,7 @@ func (input Input) gatewayCandidates(s *Segment, isNamed func(cluster.HostID) bo
 		case member.State == cluster.Alive:
 			c.isUsable = !input.DeadGateways[h]
 		case role == cluster.GatewayActive, role == cluster.GatewayUnknown && isNamed(h):
-			c.isUsable = forwards || !isProbed && isPresumed(h)
+			c.isUsable = forwards || (!isProbed && isPresumed(h))
 		}
 
 		out[h] = c

@@ -139,7 +139,8 @@ func (s CheckInput) checkSubnets(n intent.Network) error {
 	for _, h := range s.hostSubnets(others) {
 		p := overlapping(n, h.Prefix)
 		switch {
-		case !p.IsValid() || n.L3() && n.Options.Overlap:
+		case !p.IsValid():
+		case n.L3() && n.Options.Overlap:
 		case n.L3():
 			return fmt.Errorf("subnet %s overlaps %s; choose another --subnet, or add -o overlap=on and an --ip-range that only containers use", p, s.hostSubnetText(h))
 		default:

@@ -93,7 +93,7 @@ func (input Input) onLink(a netip.Addr, preferred string) string {
 	for _, dev := range input.Links {
 		near, underlay := false, false
 		for _, p := range dev.Addrs {
-			near = near || dev.Up && p.Contains(a)
+			near = near || (dev.Up && p.Contains(a))
 			underlay = underlay || p.Addr() == input.VTEP
 		}
 		switch {
@@ -227,7 +227,11 @@ func (c Cluster) CheckHostName(option, name string) error {
 // from the local copy of the cluster state is new, and is accepted.
 func (c Cluster) Admits(host cluster.HostID) bool {
 	h, known := c.registered(host)
-	return !known || !h.Tombstone && h.Session != 0
+	if !known {
+		return true
+	}
+
+	return !h.Tombstone && h.Session != 0
 }
 
 // vteps returns the VTEPs of the other hosts in this host's address family, according to the cluster state and gossip.
@@ -338,9 +342,14 @@ func (s CheckInput) checkHostGateway(n intent.Network) error {
 	if n.Kind() != intent.Routed {
 		what = "gateway=" + n.Def.Gateway
 	}
-	if err := cmp.Or(s.checkSubnets(n), s.checkGatewayName(n)); err != nil {
+
+	if err := s.checkSubnets(n); err != nil {
 		return err
 	}
+	if err := s.checkGatewayName(n); err != nil {
+		return err
+	}
+
 	for _, p := range n.Pools {
 		if !n.GatewayOf(p.Prefix.Addr()).IsValid() {
 			return fmt.Errorf("%s needs a gateway in %s, but Docker did not request one; add --gateway, or use -o mode=routed", what, p)

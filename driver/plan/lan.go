@@ -42,7 +42,10 @@ func checkLAN(n intent.Network, s CheckInput) error {
 	if f := checkVTEPs(n, parent); f != nil {
 		return f
 	}
-	if err := cmp.Or(checkHostAccess(n), s.checkSubnets(n)); err != nil {
+	if err := checkHostAccess(n); err != nil {
+		return err
+	}
+	if err := s.checkSubnets(n); err != nil {
 		return err
 	}
 	who, drop := "", "omit the option"
@@ -123,10 +126,11 @@ func (plan *Plan) addLAN(s *Segment, input Input, link func(intent.Endpoint) ker
 	plan.addVTEPs(s, parent)
 	plan.guardExternalVTEPs(s, input, parent)
 	checksSources := s.checksSources()
+	isNetworkFenced := input.FenceReason != "" && !parent.Isolated
 	for _, e := range s.Endpoints {
 		l := link(e)
 		l.Name, l.Ownership, l.Parent, l.MTU = e.LinkName(), kernel.HandedOver, parent.Link, s.mtuOf(e)
-		l.Down = s.Fenced[e.ID] || input.FenceReason != "" && !parent.Isolated
+		l.Down = s.Fenced[e.ID] || isNetworkFenced
 		h := kernel.Interface{Link: l, Sandbox: e.Sandbox, Name: e.SandboxIfname, Addrs: e.Addrs(), Routes: s.LANRoutes(e), TableRoutes: s.TableRoutes(e)}
 		if checksSources {
 			h.Source6 = e.IPv6

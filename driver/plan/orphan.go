@@ -26,7 +26,8 @@ func (plan *Plan) AddOrphans(input Input, networks []intent.Merged) []intent.Mer
 	networks = slices.Clone(networks)
 	for _, t := range input.Orphans {
 		vni := t.vni()
-		if vni == 0 && !t.InLAN() && !t.routed() || known(t) {
+		hasKnownMode := vni != 0 || t.InLAN() || t.routed()
+		if !hasKnownMode || known(t) {
 			continue
 		}
 		n, ours := input.NetworkOf(t, networks)
@@ -285,15 +286,22 @@ func (plan *Plan) Keep(input Input) func(kernel.Object) kernel.Object {
 	}
 	fenced := input.FenceReason != ""
 	return func(o kernel.Object) kernel.Object {
-		if r, ok := o.(kernel.Route); ok && (plan.KeepLinks[r.Dev] || routersSilent && r.Via.IsValid() && !plan.Covers(r.Dst)) {
-			return o
+		if r, ok := o.(kernel.Route); ok {
+			mayBeResent := routersSilent && r.Via.IsValid() && !plan.Covers(r.Dst)
+			if plan.KeepLinks[r.Dev] || mayBeResent {
+				return o
+			}
 		}
 		if g, ok := o.(kernel.Guard); ok && plan.orphansNeed(g, orphaned) {
 			return kernel.Repaired(g)
 		}
-		if dev := o.Key().Dev; !plan.KeepAll && (dev == "" || !input.SandboxScanPending && !plan.KeepLinks[dev]) {
+
+		dev := o.Key().Dev
+		isOnKeptLink := dev != "" && (input.SandboxScanPending || plan.KeepLinks[dev])
+		if !plan.KeepAll && !isOnKeptLink {
 			return nil
 		}
+
 		switch o := o.(type) {
 		case kernel.Link:
 			if o.Kind == kernel.VXLAN {
@@ -330,9 +338,13 @@ func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
 		s := plan.Devices[o.Key().Dev]
 		switch o := o.(type) {
 		case kernel.Neighbor:
-			return s != nil && s.LocalIP[o.IP] != nil || refused[kernel.FDB{Dev: o.Dev, MAC: o.MAC}.Key()]
+			isLocal := s != nil && s.LocalIP[o.IP] != nil
+
+			return isLocal || refused[kernel.FDB{Dev: o.Dev, MAC: o.MAC}.Key()]
 		case kernel.FDB:
-			return s != nil && s.localMAC[o.MAC] != nil || plan.RefusedVTEPs[o.Dst]
+			isLocal := s != nil && s.localMAC[o.MAC] != nil
+
+			return isLocal || plan.RefusedVTEPs[o.Dst]
 		case kernel.Guard:
 			return plan.RefusedVTEPs[o.Peer]
 		case kernel.Peer:
@@ -341,7 +353,11 @@ func (plan *Plan) Stale(have kernel.State) func(kernel.Object) bool {
 			if o.Dev == kernel.WireGuardLink && cluster.WireGuardNet.Overlaps(o.Dst) {
 				return plan.RefusedVTEPs[o.Dst.Addr()]
 			}
-			return plan.RefusedVTEPs[o.Via] || !plan.sandboxScanPending && !plan.KeepAll && !plan.routes(o.Dst)
+			if plan.RefusedVTEPs[o.Via] {
+				return true
+			}
+
+			return !plan.sandboxScanPending && !plan.KeepAll && !plan.routes(o.Dst)
 		}
 		return false
 	}

@@ -129,9 +129,15 @@ func splitVLAN(name string) (below string, vid int, ok bool) {
 		return "", 0, false
 	}
 	n, err := strconv.Atoi(name[i+1:])
-	if err != nil || name[i+1] == '0' && n != 0 || name[i+1] == '+' {
+	if err != nil {
 		return "", 0, false
 	}
+
+	hasLeadingZero := name[i+1] == '0' && n != 0
+	if hasLeadingZero || name[i+1] == '+' {
+		return "", 0, false
+	}
+
 	return name[:i], n, true
 }
 
@@ -227,7 +233,8 @@ func (input Input) ParentConflict(n intent.Network, parent Parent, before []inte
 		return nil
 	}
 	for _, other := range before {
-		if other.Cluster == n.Cluster && slices.Equal(other.Pools, n.Pools) || other.Kind() != intent.LAN {
+		isSameNetwork := other.Cluster == n.Cluster && slices.Equal(other.Pools, n.Pools)
+		if isSameNetwork || other.Kind() != intent.LAN {
 			continue
 		}
 		otherParent := input.ParentOf(other.Network)

@@ -129,8 +129,8 @@ func (p *Planner) invalidateChanged(input Input, networks []intent.Merged, fence
 	cacheable, overlap := map[uint32]bool{}, overlappingEachOther(networks)
 	cache := map[uint32]*networkPlan{}
 	for i, n := range networks {
-		routed := n.Kind() == intent.Routed
-		if n.Kind() == intent.LAN || routed && overlap[n.Cluster] {
+		isOverlappingRouted := n.Kind() == intent.Routed && overlap[n.Cluster]
+		if n.Kind() == intent.LAN || isOverlappingRouted {
 			continue
 		}
 		cacheable[n.Cluster] = true

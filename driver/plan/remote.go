@@ -230,7 +230,10 @@ func (plan *Plan) checkLocal(s *Segment, input Input, leases Leases) {
 // lease, which comes from another IPAM driver, may be used unless some host leases it.
 func (h Leases) mayUse(host cluster.HostID, pool cluster.PoolKey, ip netip.Addr, lease uint64) (holder cluster.HostID, ok bool) {
 	holder = h.Holder(pool, ip)
-	return holder, holder == host || h.index < lease || holder == "" && lease == 0
+	isNewerLease := h.index < lease
+	isUnleased := holder == "" && lease == 0
+
+	return holder, holder == host || isNewerLease || isUnleased
 }
 
 // Holder returns the host that leases an address, or "" if there is none.

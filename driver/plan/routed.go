@@ -42,7 +42,10 @@ func defineRouted(n intent.Network, _ Input) cluster.Definition {
 }
 
 func checkRouted(n intent.Network, s CheckInput) error {
-	if err := cmp.Or(s.checkEncrypted(n), s.checkMTU(n, overhead(n.Def, s.VTEP))); err != nil {
+	if err := s.checkEncrypted(n); err != nil {
+		return err
+	}
+	if err := s.checkMTU(n, overhead(n.Def, s.VTEP)); err != nil {
 		return err
 	}
 	return s.checkHostGateway(n)
@@ -265,7 +268,8 @@ func (plan *Plan) routeBlock(s *Segment, input Input, l cluster.Lease, remoteAdd
 
 		plan.Echoes[at] = echo
 
-		if !native || path.OwnTable && !at.V4 {
+		needsIPv6Table := path.OwnTable && !at.V4
+		if !native || needsIPv6Table {
 			// Pings always take the direct path, because they test it. The containers' replies to that host must not
 			// take an untested path, so the route may need a separate table (Path.OwnTable). Without a fallback, only
 			// IPv6 needs the separate table.

@@ -205,8 +205,9 @@ func (input Input) gatewayProbe(s *Segment, gateway remote) HostProbe {
 func (input Input) hasFailed(host cluster.HostID) bool {
 	forwards, isProbed := input.Forwarding[HostCheck{Host: host}]
 	state := input.StateOf(host)
+	isKernelSilent := isProbed && !forwards
 
-	return state == cluster.Left || state == cluster.Failed && isProbed && !forwards
+	return state == cluster.Left || (state == cluster.Failed && isKernelSilent)
 }
 
 // overlayState contains the decisions that the existing devices of an overlay show.
@@ -221,8 +222,12 @@ func (input Input) overlayStates(networks []intent.Merged) map[uint32]overlaySta
 	out := map[uint32]overlayState{}
 
 	for _, n := range networks {
+		if n.Kind() != intent.Overlay {
+			continue
+		}
+
 		hasSingleGateway := intent.GatewayHost(n.Def) != ""
-		if n.Kind() != intent.Overlay || !hasSingleGateway && !input.GossipPending {
+		if !hasSingleGateway && !input.GossipPending {
 			continue
 		}
 

@@ -1,8 +1,6 @@
 package plan
 
 import (
-	"cmp"
-
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -42,11 +40,14 @@ func defineVXLAN(n intent.Network, input Input) cluster.Definition {
 }
 
 func checkVXLAN(n intent.Network, s CheckInput) error {
-	err := cmp.Or(s.checkEncrypted(n), s.checkMTU(n, overhead(n.Def, s.VTEP)))
-	switch {
-	case err != nil:
+	if err := s.checkEncrypted(n); err != nil {
 		return err
-	case intent.HostGateway(n.Def):
+	}
+	if err := s.checkMTU(n, overhead(n.Def, s.VTEP)); err != nil {
+		return err
+	}
+
+	if intent.HostGateway(n.Def) {
 		return s.checkHostGateway(n)
 	}
 
