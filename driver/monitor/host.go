@@ -42,7 +42,7 @@ func (c *hostCheck) observe(a answers) {
 	c.answersPing = a.ping
 	c.isTunnelClosed = c.isTunnelClosed || a.tunnel == kernel.PortClosed
 
-	isUp := a.inside || a.isMachineUp() && !c.isTunnelClosed
+	isUp := a.inside || (a.isMachineUp() && !c.isTunnelClosed)
 
 	switch {
 	case c.isTunnelClosed && len(c.probe.Inside) == 0:

@@ -181,8 +181,10 @@ func nextHop(ctx context.Context, k Kernel, to plan.Target, input plan.Input, la
 	}
 	separate6 := !to.V4 && vtep.Is4() // IPv6 needs a next hop other than the VTEP
 	// A host replies to pings at its IPv6 underlay address even if it does not forward, so rely on what it announces.
-	forwards := to.V4 || info.LinkLocal6.IsValid() || !separate6 && info.Global6.IsValid()
-	if !forwards && (info.VTEP.IsValid() || separate6 && !last.Via.IsValid()) {
+	forwards := to.V4 || info.LinkLocal6.IsValid() || (!separate6 && info.Global6.IsValid())
+	hasAnnounced := info.VTEP.IsValid()
+	lacksNextHop := separate6 && !last.Via.IsValid()
+	if !forwards && (hasAnnounced || lacksNextHop) {
 		return plan.Path{Why: "the host does not forward IPv6 packets that arrive on its underlay interface (set FORWARD=on on that host to enable forwarding)"}
 	}
 	hop, err := k.NextHop(ctx, vtep)
@@ -258,7 +260,8 @@ func (m *Paths) probe(ctx context.Context) {
 	reached, silent := map[plan.Target]bool{}, map[plan.Target]bool{}
 	for i, to := range targets {
 		reached[to] = reached[to] || answered[i]
-		silent[to] = silent[to] || !answered[i] && echoes[i] == watch[to].Echo
+		hostMissed := !answered[i] && echoes[i] == watch[to].Echo
+		silent[to] = silent[to] || hostMissed
 	}
 	for to, answers := range reached {
 		h := m.health[to].observe(watch[to].Via, answers)
@@ -311,7 +314,11 @@ func (h health) observe(via netip.Addr, answered bool) health {
 // IPv6 needs it immediately if net.ipv6.conf.all.forwarding is off, because the kernel then skips routes whose next hop
 // is unreachable (RFC 4191, section 3.2; rt6_check_neigh). Pings would be answered through the tunnel or, if there is
 // no tunnel, would not trigger neighbor discovery for the next hop for a minute.
-func (h health) ownTable(v4 bool) bool { return h.avoided || !v4 && h.known && !h.direct }
+func (h health) ownTable(v4 bool) bool {
+	isUnreachable := h.known && !h.direct
+
+	return h.avoided || (!v4 && isUnreachable)
+}
 
 // reason explains why the host is not directly reachable. It returns "" if the host is reachable.
 func (h health) reason() string {

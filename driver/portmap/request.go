@@ -105,7 +105,8 @@ func (r Request) String() string {
 func (r Request) candidates(pairs, before []kernel.PublishedPort) (out []uint16) {
 	for _, b := range before {
 		port := b.Host.Port()
-		fits := r.First == 0 || r.First <= port && port <= r.Last
+		isInRange := r.First <= port && port <= r.Last
+		fits := r.First == 0 || isInRange
 		if fits && b.Proto == r.Proto && slices.ContainsFunc(pairs, func(e kernel.PublishedPort) bool { return e.Host.Addr() == b.Host.Addr() && e.To.Port() == b.To.Port() }) {
 			out = append(out, port)
 		}

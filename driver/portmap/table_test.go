@@ -57,7 +57,9 @@ func TestParsePorts(t *testing.T) {
 			if !slices.Equal(got, c.want) {
 				t.Errorf("got %v, want %v", got, c.want)
 			}
-			if c.err == "" && err != nil || c.err != "" && (err == nil || !strings.Contains(err.Error(), c.err)) {
+
+			hasWantedError := err != nil && strings.Contains(err.Error(), c.err)
+			if (c.err == "" && err != nil) || (c.err != "" && !hasWantedError) {
 				t.Errorf("error %v, want %q", err, c.err)
 			}
 		})

@@ -67,7 +67,7 @@ func (a *announcements) queueChanges(want plan.Plan, now time.Time) {
 			joined[e.ID] = true
 
 			isNew := !begin && !a.joined[e.ID] // Docker Engine 27 and earlier send no announcements
-			if isNew || reattached && !e.Gone {
+			if isNew || (reattached && !e.Gone) {
 				changed = append(changed, plan.AddressesOf(s.Cluster, e)...)
 			}
 		}

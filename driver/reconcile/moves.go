@@ -24,8 +24,9 @@ func needsSetup(h plan.Interface) bool {
 // isWatched reports whether the move of an interface must cause a reconcile.
 func (r *restorer) isWatched(h plan.Interface) bool {
 	state := r.interfaces[h.Endpoint.ID]
+	hasUsedUpPolls := state != nil && state.polls >= namePolls
 
-	return needsSetup(h) || state != nil && state.polls >= namePolls
+	return needsSetup(h) || hasUsedUpPolls
 }
 
 // watchedLinks returns the names of both ends of the interfaces whose moves must cause a reconcile.

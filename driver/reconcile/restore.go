@@ -115,7 +115,10 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 		if e.SandboxIfname == "" {
 			hostEnd, isVeth := a.current[h.Host.Key()].(kernel.Link)
 			state.hasOldMTU = isVeth && hostEnd.MTU != h.Link.MTU
-			r.awaitingSetup = r.awaitingSetup || e.Joined() && needsSetup(h)
+
+			if e.Joined() && needsSetup(h) {
+				r.awaitingSetup = true
+			}
 		}
 
 		_, onHost := a.current[kernel.Link{Name: h.Link.Name}.Key()]
@@ -136,7 +139,7 @@ func (r *restorer) restore(ctx context.Context, want plan.Plan, a applyResult, p
 		case e.Gone && !all:
 		case e.SandboxIfname == "" && !r.observe(ctx, h):
 			notMoved[id] = r.sandboxesVisible
-		case h.Fault != nil || partial && h.Incomplete():
+		case h.Fault != nil, partial && h.Incomplete():
 			// The endpoint stays pending until its interface can be created and the necessary data from other hosts has
 			// arrived.
 		case state.pending:
@@ -202,7 +205,8 @@ func (r *restorer) rankTableRoutes(planned []plan.Interface) {
 // sysctls that RestoreInterface has to remember or correct.
 func (r *restorer) recheckDue(h plan.Interface, now time.Time) bool {
 	switch state := r.interfaces[h.Endpoint.ID]; {
-	case !h.InLAN && !h.SpansSubnets() || h.Endpoint.SandboxIfname == "" || state.rechecked:
+	case !h.InLAN && !h.SpansSubnets():
+	case h.Endpoint.SandboxIfname == "" || state.rechecked:
 	case state.recheckAt.IsZero():
 		state.recheckAt = now.Add(10 * r.cfg.InterfacePoll)
 	case now.After(state.recheckAt):
@@ -418,7 +422,9 @@ func (r *restorer) invisibleProblems(now time.Time) (out []problem.Problem) {
 		root := filepath.Dir(filepath.Dir(u.path)) // the engine's --exec-root
 		var p problem.Problem
 		switch {
-		case now.Sub(u.since) < 50*r.cfg.InterfacePoll || !u.unmounted && r.sandboxesVisible:
+		case now.Sub(u.since) < 50*r.cfg.InterfacePoll:
+			continue
+		case !u.unmounted && r.sandboxesVisible:
 			continue
 		case u.unmounted || root == "/run/docker" || root == "/var/run/docker":
 			p = problem.New(problem.SandboxesUnshared, problem.Facts{Words: problem.Words{"share": problem.Shell("mount --make-shared /run; ")}})

@@ -106,7 +106,7 @@ func (w *builder) nat() {
 	pool, ok := w.Plan.State[kernel.Pool{Prefix: key.Prefix}.Key()].(kernel.Pool)
 	switch {
 	case !ok || w.Reverse:
-	case pool.NAT || pool.NATToHosts && w.peer.Host != "":
+	case pool.NAT, pool.NATToHosts && w.peer.Host != "":
 		w.addObject("nat", "masquerades packets with this host's address", pool)
 	default:
 		w.addObject("nat", fmt.Sprintf("off; external networks need a route to %s", key.Prefix), pool)
