@@ -145,7 +145,12 @@ func plainDaemon(ctx context.Context, socket, state string) *daemon {
 // findSocket looks for the socket of a managed plugin, or of a service that was just started.
 func (d *daemon) findSocket(ctx context.Context) {
 	for _, socket := range listening(ctx, "") {
-		if d.managed() && filepath.Base(filepath.Dir(socket)) == d.plugin.ID || !d.managed() && socket == config.PluginSocket {
+		isOwn := socket == config.PluginSocket
+		if d.managed() {
+			isOwn = filepath.Base(filepath.Dir(socket)) == d.plugin.ID
+		}
+
+		if isOwn {
 			d.socket = socket
 		}
 	}

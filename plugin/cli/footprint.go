@@ -181,7 +181,11 @@ func hasType(path string, mode fs.FileMode) bool {
 func ownLinks(programs []string, paths ...string) []string {
 	return slices.DeleteFunc(existing(paths...), func(path string) bool {
 		target, err := os.Readlink(path)
-		return err != nil || !managedProgram.MatchString(target) && !slices.Contains(programs, target)
+		if err != nil {
+			return true
+		}
+
+		return !managedProgram.MatchString(target) && !slices.Contains(programs, target)
 	})
 }
 

@@ -268,7 +268,10 @@ func TestInstallation(t *testing.T) {
 					t.Errorf("%s does not point to the program", path)
 				}
 			}
-			if err := i.checkPath(); (err == nil) != (tt.found == "") || err != nil && !strings.Contains(err.Error(), tt.found) {
+
+			err = i.checkPath()
+			hasWrongText := err != nil && !strings.Contains(err.Error(), tt.found)
+			if (err == nil) != (tt.found == "") || hasWrongText {
 				t.Errorf("found: %v, want %q", err, tt.found)
 			}
 		})

@@ -435,7 +435,8 @@ func TestParseSince(t *testing.T) {
 		"": "", "soon": "", "25:00": "",
 	} {
 		got, err := parseSince(text, now)
-		if want == "" && err == nil || want != "" && (err != nil || got.Format(time.RFC3339) != want) {
+		isWantedTime := err == nil && got.Format(time.RFC3339) == want
+		if (want == "" && err == nil) || (want != "" && !isWantedTime) {
 			t.Errorf("%q: %s, %v; want %q", text, got, err, want)
 		}
 	}

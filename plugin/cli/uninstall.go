@@ -89,7 +89,8 @@ func (u *uninstallation) run(cmd *cobra.Command) error {
 		return unchanged(err)
 	}
 	obstacle := u.prepareLeave(ctx)
-	if obstacle != nil && !u.force || ctx.Err() != nil {
+	isBlocked := obstacle != nil && !u.force
+	if isBlocked || ctx.Err() != nil {
 		return unchanged(errors.Join(ctx.Err(), cannotLeave(obstacle)))
 	}
 	if err := u.remove(ctx, obstacle); err != nil {

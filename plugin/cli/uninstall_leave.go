@@ -30,7 +30,9 @@ func (u *uninstallation) findMember(ctx context.Context) *daemon {
 		if s, err := d.status(ctx); err == nil && s.Ready {
 			return d
 		}
-		if d.hasIdentity() && (best == nil || best.socket == "" && d.socket != "") {
+
+		isBetter := best == nil || (best.socket == "" && d.socket != "")
+		if d.hasIdentity() && isBetter {
 			best = d
 		}
 	}
