@@ -199,7 +199,12 @@ func TestSecretStaysSecret(t *testing.T) {
 func TestScope(t *testing.T) {
 	for scope, want := range map[string]int{"": 0, "local": 0, "global": 1} {
 		c, err := check(t, "--scope="+scope, "--node-name=a")
-		if err != nil || len(c.Warnings) != want || want > 0 && c.Warnings[0].Code != problem.ScopeGlobal {
+		if err != nil || len(c.Warnings) != want {
+			t.Errorf("SCOPE=%s: got %v, %v", scope, c.Warnings, err)
+			continue
+		}
+
+		if want > 0 && c.Warnings[0].Code != problem.ScopeGlobal {
 			t.Errorf("SCOPE=%s: got %v, %v", scope, c.Warnings, err)
 		}
 	}

@@ -17,7 +17,9 @@ func TestDNSListen(t *testing.T) {
 		"127.0.0.1:7950": "another purpose",
 	} {
 		got, err := parseDNSListen(text, Config{Names: true, GossipPort: 7950})
-		if err == nil && got.String() != want || err != nil && !strings.Contains(err.Error(), want) {
+		isWrongAddress := err == nil && got.String() != want
+		isWrongError := err != nil && !strings.Contains(err.Error(), want)
+		if isWrongAddress || isWrongError {
 			t.Errorf("%q: got %s, %v; want %s", text, got, err, want)
 		}
 	}

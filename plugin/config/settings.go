@@ -193,7 +193,10 @@ func parseAssignment(line string) (name, value string) {
 	name, value = strings.TrimSpace(strings.TrimPrefix(name, "export ")), strings.TrimSpace(value)
 	if end := trailingComment.FindStringIndex(value); end != nil {
 		before := value[:end[0]]
-		if quoted := unquote(before) != before; quoted || !strings.ContainsAny(value[:1], `"'`) && !strings.EqualFold(name, "CLUSTER_KEY") {
+		isQuoted := unquote(before) != before
+		startsWithQuote := strings.ContainsAny(value[:1], `"'`)
+		mayContainHash := startsWithQuote || strings.EqualFold(name, "CLUSTER_KEY")
+		if isQuoted || !mayContainHash {
 			value = before
 		}
 	}

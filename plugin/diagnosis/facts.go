@@ -63,7 +63,8 @@ func (s clusterFacts) problems() []problem.Problem {
 // since the check.
 func (s clusterFacts) livenessOf(m cluster.Member) (underlay.ProbeResult, bool) {
 	result, ok := s.liveness.Hosts[m.ID]
-	if !ok || m.State == cluster.Alive && m.Since.After(result.At) {
+	hasComeBack := m.State == cluster.Alive && m.Since.After(result.At)
+	if !ok || hasComeBack {
 		return underlay.ProbeResult{}, false
 	}
 

@@ -40,7 +40,7 @@ func newScene(hosts int) *scene {
 		id, name := sceneHost(i), fmt.Sprint("host", i)
 		s.state.Hosts[id] = cluster.Host{ID: id, Name: name}
 		s.members = append(s.members, cluster.Member{ID: id, Address: sceneAddr(i), State: cluster.Alive, Info: cluster.HostInfo{Name: name}})
-		if hosts == 2 && i == 2 || hosts > 2 && i <= 3 {
+		if (hosts == 2 && i == 2) || (hosts > 2 && i <= 3) {
 			s.ledger.Voters = append(s.ledger.Voters, ledger.Server{Host: id, Name: name, Suffrage: ledger.Voting, Healthy: true})
 		}
 	}

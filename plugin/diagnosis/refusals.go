@@ -43,7 +43,10 @@ func (s clusterFacts) refusalProblems() (out []problem.Problem) {
 		default: // if other hosts do not admit this one, clusterStateProblems reports that
 			by[r.Cause] = withHost(by[r.Cause], h)
 			seen[r.Cause] = r.Reason
-			keyRefused = keyRefused || r.Cause == transport.OtherKey && r.Outgoing
+
+			if r.Cause == transport.OtherKey && r.Outgoing {
+				keyRefused = true
+			}
 		}
 	}
 

@@ -100,5 +100,5 @@ func dropsOptions(version string) bool {
 		return false
 	}
 
-	return minor < 27 || minor == 27 && patch == 0
+	return minor < 27 || (minor == 27 && patch == 0)
 }

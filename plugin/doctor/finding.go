@@ -78,7 +78,10 @@ func Examine(f Facts) Report {
 	return Report{
 		Version: f.Version, Findings: found,
 		Well: !slices.ContainsFunc(found, func(f Finding) bool {
-			return f.Level == Fault || f.Level == Warning && f.Group == groupCluster || f.Level == NotChecked && f.Group == groupPlugin
+			isClusterWarning := f.Level == Warning && f.Group == groupCluster
+			isPluginUnchecked := f.Level == NotChecked && f.Group == groupPlugin
+
+			return f.Level == Fault || isClusterWarning || isPluginUnchecked
 		}),
 	}
 }

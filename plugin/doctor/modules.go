@@ -91,7 +91,7 @@ func blocksModule(config, name string) bool {
 
 		program := filepath.Base(words[len(words)-1])
 		doesNothing := len(words) == 3 && (program == "true" || program == "false")
-		if words[0] == "blacklist" || words[0] == "install" && doesNothing {
+		if words[0] == "blacklist" || (words[0] == "install" && doesNothing) {
 			return true
 		}
 	}

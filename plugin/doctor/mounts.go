@@ -44,7 +44,10 @@ func (h *Collector) checkMounts(f *Facts) {
 	f.Noexec = h.noexecProblems(*f, dir, plugins, mountedNoexec)
 	if f.EngineErr != nil { // Docker creates these paths when it starts.
 		f.LostMounts = slices.DeleteFunc(f.LostMounts, func(m LostMount) bool {
-			return m.Name == "sandboxes" && resolveVarRun(m.Source) == "/run/docker" || m.Name == "docker" && resolveVarRun(m.Source) == resolveVarRun(h.EngineSocket)
+			isExecRoot := m.Name == "sandboxes" && resolveVarRun(m.Source) == "/run/docker"
+			isEngineSocket := m.Name == "docker" && resolveVarRun(m.Source) == resolveVarRun(h.EngineSocket)
+
+			return isExecRoot || isEngineSocket
 		})
 	}
 }
@@ -140,7 +143,9 @@ func mounts(f Facts) (out []Finding) {
 func (f Facts) unmountable() bool {
 	_, fileGone := problem.Find(f.SystemFiles, problem.SystemFileGone)
 	_, noexec := problem.Find(f.Noexec, problem.PluginNoexec)
-	return fileGone || noexec || f.Status == nil && len(f.LostMounts) > 0
+	isDownWithLostMount := f.Status == nil && len(f.LostMounts) > 0
+
+	return fileGone || noexec || isDownWithLostMount
 }
 
 // startCommand returns the end of a remedy, which starts whatever a lost mount of a plugin has blocked.

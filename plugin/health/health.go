@@ -50,7 +50,8 @@ func (f Facts) forwarding() []problem.Problem {
 func (f Facts) firewall() (out []problem.Problem) {
 	for _, c := range f.Chains {
 		switch {
-		case !c.Drops || c.Rules > 0 || c.IPv6 && !f.IPv6:
+		case !c.Drops || c.Rules > 0:
+		case c.IPv6 && !f.IPv6:
 		case c.DockerElsewhere:
 			out = append(out, problem.New(problem.ForwardPolicy, problem.Facts{Subject: c.Program}))
 		default:
@@ -103,7 +104,8 @@ func (f Facts) UplinkStack(uplink string) (stack []kernel.Device) {
 // the highest MTU. Ports of virtual machines and containers are ignored, because they do not lead out of the host.
 func lowerLink(links []kernel.Device, upper kernel.Device) (lower kernel.Device, found bool) {
 	for _, d := range links {
-		isLower := d.Name == upper.Parent || d.Master == upper.Name && slices.Contains([]kernel.Kind{"device", "bond", "team", kernel.VLAN}, d.Kind)
+		isPort := d.Master == upper.Name && slices.Contains([]kernel.Kind{"device", "bond", "team", kernel.VLAN}, d.Kind)
+		isLower := d.Name == upper.Parent || isPort
 		if isLower && (!found || d.MTU > lower.MTU) {
 			lower, found = d, true
 		}
@@ -158,7 +160,10 @@ func CheckDisk(dir string) Disk {
 	var fs unix.Statfs_t
 	d := Disk{Dir: dir, Unwritable: unix.Statfs(dir, &fs)}
 	d.Free = fs.Bavail * uint64(fs.Bsize)
-	if d.Unwritable == nil && (d.Free < 1<<20 || fs.Files > 0 && fs.Ffree == 0 || !opensForWriting(dir)) {
+
+	isOutOfInodes := fs.Files > 0 && fs.Ffree == 0
+	isNearlyFull := d.Free < 1<<20 || isOutOfInodes
+	if d.Unwritable == nil && (isNearlyFull || !opensForWriting(dir)) {
 		d.Unwritable = testWrite(dir)
 	}
 	return d

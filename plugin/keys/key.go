@@ -86,7 +86,11 @@ type keyVersion struct {
 }
 
 func (v keyVersion) before(w keyVersion) bool {
-	return v.Number < w.Number || v.Number == w.Number && v.Number > 0 && v.Sum < w.Sum
+	if v.Number != w.Number {
+		return v.Number < w.Number
+	}
+
+	return v.Number > 0 && v.Sum < w.Sum
 }
 
 func (k Key) version() keyVersion { return keyVersion{k.Number, keyDigest(k.Key)} }

@@ -92,6 +92,11 @@ func (r *Rotator) dropAbandonedKey() error {
 // isAbandoned reports whether no host can need a pending key. Gossip reports a host that uses a newer key as failed, so the key is
 // kept while any member has failed.
 func isAbandoned(pending, current keyVersion, age time.Duration, members []cluster.Member) bool {
+	if !current.before(pending) {
+		return true
+	}
+
 	failed := slices.ContainsFunc(members, func(m cluster.Member) bool { return m.State == cluster.Failed })
-	return !current.before(pending) || age > pendingKeyLifetime && !failed
+
+	return age > pendingKeyLifetime && !failed
 }

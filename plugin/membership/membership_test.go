@@ -55,7 +55,10 @@ func TestCheckQuorumWithout(t *testing.T) {
 		}
 		st.Quorum.Voters = len(st.Voters) - strings.Count(c.others, "n")
 		st.Quorum.Needed = st.Quorum.Voters/2 + 1
-		if err := checkQuorumWithout(host1, st, members); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+
+		err := checkQuorumWithout(host1, st, members)
+		hasWrongText := err != nil && !strings.Contains(err.Error(), c.want)
+		if (err == nil) != (c.want == "") || hasWrongText {
 			t.Errorf("%s: %v, want %q", c.name, err, c.want)
 		}
 	}
@@ -106,7 +109,8 @@ func TestFindHost(t *testing.T) {
 		{"", false, "", "specify a host"},
 	} {
 		h, err := findHost(r, members, c.what, c.dead)
-		if string(h.ID) != c.id || (err == nil) != (c.err == "") || err != nil && !strings.Contains(err.Error(), c.err) {
+		hasWrongText := err != nil && !strings.Contains(err.Error(), c.err)
+		if string(h.ID) != c.id || (err == nil) != (c.err == "") || hasWrongText {
 			t.Errorf("%q: %s, %v; want %s, %q", c.what, h.ID, err, c.id, c.err)
 		}
 	}

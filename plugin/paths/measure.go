@@ -135,7 +135,8 @@ func (p *Monitor) SeriesReported(from cluster.HostID, by string, c probe.Count) 
 		return
 	}
 	for _, kind := range to.kinds() {
-		if by == kind || by == "direct" && kind != "vxlan" && kind != "wireguard" {
+		isOutsideTunnel := kind != "vxlan" && kind != "wireguard"
+		if by == kind || (by == "direct" && isOutsideTunnel) {
 			w := p.recordRoundTrip(to, kind, c.RTT, true)
 			w.out.Add(w.at, c.Arrived, c.Returned)
 			w.in.Add(w.at, c.Sent, c.Arrived)

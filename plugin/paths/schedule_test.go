@@ -126,14 +126,14 @@ func TestLoss(t *testing.T) {
 					}
 					s += next
 				}
-				if shown > 0 && shown <= 660 || c.never && shown > 0 {
+				if shown > 0 && (shown <= 660 || c.never) {
 					found++
 				}
 				if !l.Persistent() {
 					ended++
 				}
 			}
-			if part := float64(found) / runs; part < c.found || c.never && part > 0 {
+			if part := float64(found) / runs; part < c.found || (c.never && part > 0) {
 				t.Errorf("%.1f %% of the runs show it", part*100)
 			}
 			if part := float64(ended) / runs; part < c.ends {

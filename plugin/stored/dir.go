@@ -67,8 +67,9 @@ func Verify(dir string) (foreign []string, err error) {
 	hasStarted := slices.Contains(own, "underlay") && len(own) > 1 // The identity may be corrupt.
 	hasState := slices.ContainsFunc(own, func(name string) bool { return !stateless.MatchString(name) })
 	hasLeft := slices.Contains(own, FormerMembersFile)
+	isUnused := !hasState && (hasLeft || len(foreign) == 0)
 
-	if hasIdentity || hasStarted || !hasState && (hasLeft || len(foreign) == 0) {
+	if hasIdentity || hasStarted || isUnused {
 		return foreign, nil
 	}
 

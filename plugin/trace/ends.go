@@ -57,7 +57,11 @@ func (c candidate) container() string { return string(c.Host) + " " + cmp.Or(c.N
 
 // hasName reports whether text is the container's Docker name or one of its DNS names.
 func (c candidate) hasName(text string) bool {
-	return text != "" && c.Name == text || slices.ContainsFunc(c.names, func(name string) bool { return strings.EqualFold(name, text) })
+	if text != "" && c.Name == text {
+		return true
+	}
+
+	return slices.ContainsFunc(c.names, func(name string) bool { return strings.EqualFold(name, text) })
 }
 
 // hasID reports whether text is a prefix of the endpoint ID or the container ID. Only the first twelve digits of the
@@ -149,6 +153,8 @@ func (t *Tracer) resolveDestination(ctx context.Context, req report.TraceRequest
 	found := match(known, req.To)
 	host, hostErr := t.host(req.To)
 	a, notAddr := netip.ParseAddr(req.To)
+	isID := len(found) > 0 && !found[0].hasName(req.To)
+
 	switch {
 	case len(found) == 0 && !errors.Is(hostErr, errNoHost):
 		return []driver.TraceEnd{host}, nil, hostErr
@@ -159,7 +165,7 @@ func (t *Tracer) resolveDestination(ctx context.Context, req report.TraceRequest
 	case len(found) > 0 && !shareNetwork(from, ends(found, false)): // a name that the source cannot resolve
 		found, err = uniqueContainer(found, req.To, t.Self, t.Registry().HostName)
 		return ends(found, req.IPv6), nil, err
-	case from[0].Network == 0 || len(found) > 0 && !found[0].hasName(req.To): // the source is a host, or the destination is an ID
+	case from[0].Network == 0 || isID: // the source is a host, or the destination is an ID
 		if found, err = uniqueContainer(found, req.To, t.Self, t.Registry().HostName); err == nil && len(found) == 0 {
 			err = t.notFound(ctx, req.To)
 		}

@@ -118,9 +118,15 @@ func (d *Failover) check(ctx context.Context) {
 	others := d.others(ctx)
 	for _, to := range others[:min(len(others), failoverHosts)] {
 		u, err := d.Kernel.LinkTowards(ctx, to.Addr())
-		if err != nil || u.Addr == now.Addr || now.Addr.Is4() && u.Addr.Is6() || strings.HasPrefix(u.Name, kernel.Prefix) {
+		if err != nil {
 			continue
 		}
+
+		switchesToIPv6 := now.Addr.Is4() && u.Addr.Is6()
+		if u.Addr == now.Addr || switchesToIPv6 || strings.HasPrefix(u.Name, kernel.Prefix) {
+			continue
+		}
+
 		if d.Reaches(ctx, now.Addr, to) {
 			return
 		}

@@ -110,7 +110,7 @@ func pick(advertise config.Advertise, links []link, current netip.Addr) (kernel.
 			switch {
 			case advertise.Addr.IsValid():
 				// Every address in a loopback interface's subnet is local.
-				if advertise.Addr == p.Addr() || l.loopback && p.Contains(advertise.Addr) {
+				if advertise.Addr == p.Addr() || (l.loopback && p.Contains(advertise.Addr)) {
 					u.Addr = advertise.Addr
 					return u, nil
 				}

@@ -118,7 +118,7 @@ func TestMTUUnderLoad(t *testing.T) {
 					}
 				}
 				t.Logf("%s, MTU %d: of 100 measurements %d are correct, and Loses is true in %d", d.name, mtu, correct, refused)
-				if len(wrong) > 0 || mtu == 1500 && refused > 0 {
+				if len(wrong) > 0 || (mtu == 1500 && refused > 0) {
 					t.Errorf("%s, MTU %d: FitMTU reported %v, and Loses was true %d times", d.name, mtu, wrong, refused)
 				}
 				if mtu < 1500 && min(correct, refused) < d.detected {
