@@ -35,7 +35,8 @@ func (d *Driver) syncLeases(in *intent.Intent) {
 // assignHostAddrs allocates addresses to the host itself if the network requires them. The network must already exist
 // in the kernel, so that IPAM can probe the LAN for address conflicts.
 func (d *Driver) assignHostAddrs(ctx context.Context, n intent.Network) (intent.Network, error) {
-	if !n.Options.HostAccess && !intent.HostGateway(n.Def) || len(n.HostAddrs) > 0 {
+	needsAddrs := n.Options.HostAccess || intent.HostGateway(n.Def)
+	if !needsAddrs || len(n.HostAddrs) > 0 {
 		return n, nil
 	}
 	if err := d.inventory.refreshLinks(ctx, d.intervals.SandboxScan); err != nil { // the VLAN interface may have just been created

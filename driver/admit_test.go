@@ -153,7 +153,7 @@ func TestFenceEndpoint(t *testing.T) {
 				down := false
 				for _, o := range state {
 					l, ok := o.(kernel.Link)
-					down = down || ok && l.Kind == kernel.Veth && l.Down
+					down = down || (ok && l.Kind == kernel.Veth && l.Down)
 				}
 				web, ok := h.kernel.Interface("/s/web", "eth0")
 				bystander, exists := h.kernel.Interface("/s/bystander", "eth0")
@@ -286,7 +286,8 @@ func TestHostFence(t *testing.T) {
 			h.await("the previous state is restored", func() bool { return h.kernel.String() == before })
 			h.await("all is published again", func() bool { return h.gossip.summary() == "net 1, 10.1.0.2" && h.gossip.claims() == "10.1.0.0/29" })
 			for _, line := range h.kernel.Log() {
-				if strings.Contains(line, "link is-v4097") && !strings.HasPrefix(line, "set ") || strings.HasPrefix(line, "restore") {
+				replacesDevice := strings.Contains(line, "link is-v4097") && !strings.HasPrefix(line, "set ")
+				if replacesDevice || strings.HasPrefix(line, "restore") {
 					t.Errorf("recreated: %s", line)
 				}
 			}

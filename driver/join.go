@@ -159,7 +159,11 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 		return err
 	}
 
-	if err := cmp.Or(problem.Temporary(d.loop.Sync(ctx, n.Cluster)), d.checkEnforced(e)); err != nil {
+	err := problem.Temporary(d.loop.Sync(ctx, n.Cluster))
+	if err == nil {
+		err = d.checkEnforced(e)
+	}
+	if err != nil {
 		if undo := inSandbox(""); undo != nil {
 			d.log.WithError(undo).Warn("failed to roll back a join")
 		}

@@ -69,7 +69,8 @@ func (l *leftovers) run(ctx context.Context) error {
 
 	for notify.Wait(ctx, l.wake, intervals.SandboxScan) {
 		age := time.Since(l.scanned)
-		if age >= intervals.orphanScan || age >= intervals.SandboxScan && l.needsScan.Load() {
+		isRequested := age >= intervals.SandboxScan && l.needsScan.Load()
+		if isRequested || age >= intervals.orphanScan {
 			l.scan(ctx)
 		}
 

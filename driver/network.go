@@ -149,7 +149,11 @@ func (d *Driver) checkFeatures(n intent.Network) error {
 		return p
 	}
 
-	return cmp.Or(d.checkLists(n.Options.Allow, n.Def), d.checkServices(n))
+	if err := d.checkLists(n.Options.Allow, n.Def); err != nil {
+		return err
+	}
+
+	return d.checkServices(n)
 }
 
 // checkDefinition rejects a network that the interfaces of this host, or its paths to other hosts, cannot carry.
@@ -454,7 +458,8 @@ func (d *Driver) parsePool(n *intent.Network, data *network.IPAMData) error {
 	}
 
 	text, _, _ := strings.Cut(data.Gateway, "/")
-	if text == "" || intent.KindOf(n.Options.Mode) == intent.Overlay && !intent.IsHostGateway(n.Options.Gateway) {
+	isUnused := intent.KindOf(n.Options.Mode) == intent.Overlay && !intent.IsHostGateway(n.Options.Gateway)
+	if text == "" || isUnused {
 		return nil
 	}
 

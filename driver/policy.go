@@ -55,8 +55,13 @@ func bypassesPolicy(def cluster.Definition) bool {
 // checkPolicyBypass rejects an endpoint if its container would have both a list and a network that bypasses the list.
 func checkPolicyBypass(in *intent.Intent, e intent.Endpoint, sandbox string) error {
 	for _, other := range in.Endpoints {
-		if other.Joined() && other.Sandbox == sandbox &&
-			(!e.Allow.IsZero() && bypassesPolicy(in.Networks[other.Network].Def) || !other.Allow.IsZero() && bypassesPolicy(in.Networks[e.Network].Def)) {
+		if !other.Joined() || other.Sandbox != sandbox {
+			continue
+		}
+
+		isBypassed := !e.Allow.IsZero() && bypassesPolicy(in.Networks[other.Network].Def)
+		bypassesOther := !other.Allow.IsZero() && bypassesPolicy(in.Networks[e.Network].Def)
+		if isBypassed || bypassesOther {
 			return errors.New("a container with allow_from or allow_to cannot be in a network with ipvlan_mode=l3s, whose packets bypass the container's firewall; use ipvlan_mode=l3 or l2")
 		}
 	}

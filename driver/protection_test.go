@@ -134,7 +134,8 @@ func TestCheckProtection(t *testing.T) {
 		d.store.current.Store(&intent.Intent{Networks: map[string]intent.Network{"app": local}})
 
 		err := d.CheckProtection("app", shared)
-		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), "in "+c.want+" and may") {
+		hasWrongText := err != nil && !strings.Contains(err.Error(), "in "+c.want+" and may")
+		if (err == nil) != (c.want == "") || hasWrongText {
 			t.Errorf("from %q to %q: got %v, want %q", c.local, c.shared, err, c.want)
 		}
 	}

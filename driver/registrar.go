@@ -149,7 +149,9 @@ func (r *registrar) clusterState() (state *cluster.State, isStale bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	return state, state.Index < r.index || !isFresh && r.store.Intent().Any(isNewer)
+	lacksStoredUpdate := !isFresh && r.store.Intent().Any(isNewer)
+
+	return state, state.Index < r.index || lacksStoredUpdate
 }
 
 // inSync reports whether the cluster state matches the local definition of a network. This is true for almost all

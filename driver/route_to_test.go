@@ -138,7 +138,7 @@ func TestConnectedNetworks(t *testing.T) {
 // expectedConflict returns a part of the error for new networks, and the problem of existing networks.
 func expectedConflict(first, second string) (refusal, report string) {
 	subnet := "10.2.0.0/16"
-	if !strings.Contains(first, encrypted) || strings.Contains(first, "gateway=host:") && strings.Contains(second, encrypted) {
+	if !strings.Contains(first, encrypted) || (strings.Contains(first, "gateway=host:") && strings.Contains(second, encrypted)) {
 		first, second = second, first
 		subnet = "10.1.0.0/16"
 	}

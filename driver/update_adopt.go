@@ -46,7 +46,12 @@ func (r *registrar) adoptUpdates(ctx context.Context, state *cluster.State) (fai
 
 	for id, local := range r.store.Intent().Networks {
 		n := state.Networks[local.Cluster]
-		if n.Shared == nil || n.Shared.Revision == 0 && local.Revision == 0 || r.driver.cfg.Everywhere.SharedID(id) != n.Shared.ID {
+		if n.Shared == nil {
+			continue
+		}
+
+		wasUpdated := n.Shared.Revision != 0 || local.Revision != 0
+		if !wasUpdated || r.driver.cfg.Everywhere.SharedID(id) != n.Shared.ID {
 			continue
 		}
 
@@ -91,7 +96,11 @@ func (r *registrar) adoptUpdate(ctx context.Context, local intent.Network, n clu
 		return unsupported
 	}
 
-	return cmp.Or(r.storeUpdate(n.Shared.Name, next), unsupported)
+	if err := r.storeUpdate(n.Shared.Name, next); err != nil {
+		return err
+	}
+
+	return unsupported
 }
 
 // storeUpdate stores the options, the definition and the lists of the endpoints in one transaction.

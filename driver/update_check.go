@@ -1,7 +1,6 @@
 package driver
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,7 +26,13 @@ func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Netw
 	}
 
 	local, err := d.localCopy(current)
-	if err := cmp.Or(err, d.checkInternalRoutes(current, proposed), d.checkEnforceable(proposed)); err != nil || local.ID == "" {
+	if err != nil {
+		return UpdateCheck{}, err
+	}
+	if err := d.checkInternalRoutes(current, proposed); err != nil {
+		return UpdateCheck{}, err
+	}
+	if err := d.checkEnforceable(proposed); err != nil || local.ID == "" {
 		return UpdateCheck{}, err
 	}
 

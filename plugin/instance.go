@@ -248,7 +248,8 @@ func (n *instance) stop(reason error) {
 // runNetworkSweeper runs the sweeper only if the Docker socket is known to belong to the engine that this plugin
 // serves. A standalone installation may serve a different engine than the one at the default socket path.
 func (n *instance) runNetworkSweeper(ctx context.Context) error {
-	if n.engine.SocketMasked() || !environment.IsManaged() && n.cfg.DockerSocket == config.DockerSocketMount {
+	mayServeOtherEngine := !environment.IsManaged() && n.cfg.DockerSocket == config.DockerSocketMount
+	if n.engine.SocketMasked() || mayServeOtherEngine {
 		<-ctx.Done()
 		return nil
 	}

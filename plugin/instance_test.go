@@ -323,7 +323,10 @@ func (h *host) awaitUp() {
 	h.awaitSocket()
 	h.await("belongs to a cluster, or is ready to bootstrap one", func() bool {
 		s := h.status()
-		return s.Ready && (s.Cluster != "" && s.Ledger.Fresh || s.Ledger.Bootstrap != "" && s.Ledger.Error == "")
+		isMember := s.Cluster != "" && s.Ledger.Fresh
+		canBootstrap := s.Ledger.Bootstrap != "" && s.Ledger.Error == ""
+
+		return s.Ready && (isMember || canBootstrap)
 	})
 }
 

@@ -80,7 +80,7 @@ func (n Network) L3() bool {
 }
 
 // HasHostRoutes reports whether this host has routes to the network's remote containers or to its entire subnets.
-func (n Network) HasHostRoutes() bool { return HostGateway(n.Def) || n.L3() && !n.Options.Internal }
+func (n Network) HasHostRoutes() bool { return HostGateway(n.Def) || (n.L3() && !n.Options.Internal) }
 
 // ProvidesGateway reports whether Docker regards the network as having a gateway.
 func (n Network) ProvidesGateway() bool { return !n.Options.Internal && len(n.Gateways) > 0 && !n.L3() }
@@ -328,8 +328,9 @@ const EncryptWireGuard = "wireguard"
 // Contradicts reports whether the requested definition want conflicts with have, the definition in the cluster state.
 func Contradicts(want, have cluster.Definition) bool {
 	differ := func(a, b string) bool { return a != "" && b != "" && a != b }
-	return len(Differences(want, have)) > 0 || differ(want.VLAN, have.VLAN) ||
-		KindOf(have.Mode) != LAN && differ(want.Underlay, have.Underlay)
+	hasOtherUnderlay := KindOf(have.Mode) != LAN && differ(want.Underlay, have.Underlay)
+
+	return len(Differences(want, have)) > 0 || differ(want.VLAN, have.VLAN) || hasOtherUnderlay
 }
 
 // Differences returns the options in which the requested definition want conflicts with have, the definition in the

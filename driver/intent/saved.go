@@ -103,7 +103,9 @@ func (c *container) lostLists(a Attachment, sandbox string) (lists policy.Lists)
 
 		switch {
 		case s.belongsTo(a):
-			if s.Network != a.Network || !isSameRun && (s.Lost || a.IsCompose) {
+			isRecreated := s.Network != a.Network
+			outlastsRestart := s.Lost || a.IsCompose
+			if isRecreated || (outlastsRestart && !isSameRun) {
 				return s.Lists
 			}
 

@@ -45,12 +45,13 @@ func TestLeasesMatchMapModel(t *testing.T) {
 				t.Fatalf("%s, read as %v; want %s", written, read, want)
 			}
 			for id := range uint64(17) {
-				if l, held := s.Held("a", id); !s.Get(id).Equal(m[id]) || held != (m[id].Holder == "a") || held && !l.Equal(m[id]) {
+				if l, held := s.Held("a", id); !s.Get(id).Equal(m[id]) || held != (m[id].Holder == "a") || (held && !l.Equal(m[id])) {
 					t.Fatalf("lease %d is %v, want %v", id, s.Get(id), m[id])
 				}
 			}
 			list, a := slices.Collect(s.InPool(pools[0])), addr(t)
-			if l, ok := s.Covering(pools[0], a); ok != slices.ContainsFunc(list, func(l Lease) bool { return l.Covers(a) }) || ok && !l.Covers(a) {
+			isCovered := slices.ContainsFunc(list, func(l Lease) bool { return l.Covers(a) })
+			if l, ok := s.Covering(pools[0], a); ok != isCovered || (ok && !l.Covers(a)) {
 				t.Fatalf("%s is covered by %v of %v", a, l, list)
 			}
 			if i > 0 && slices.EqualFunc(list, slices.Collect(versions[i-1].InPool(pools[0])), Lease.Equal) != (s.Sum(pools[0]) == versions[i-1].Sum(pools[0])) {

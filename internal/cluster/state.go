@@ -332,7 +332,7 @@ func (r *State) HostsByCurrentName(name string, members []Member) []Host {
 
 	var out []Host
 	for id, h := range r.Hosts {
-		hasName := h.Name == name || name != "" && now[id] == name
+		hasName := h.Name == name || (name != "" && now[id] == name)
 		hasID := string(id) == name || id.Short() == name
 		if hasName || hasID {
 			out = append(out, h)

@@ -63,7 +63,9 @@ func (c *Client) Attachments(ctx context.Context) (out []Attachment, err error) 
 // isCalled reports whether a key in the networks of a container refers to n. Until the container starts, the key is the
 // name or ID prefix that the user entered.
 func (n Network) isCalled(key string) bool {
-	return key == n.Name || len(key) >= 12 && strings.HasPrefix(n.ID, key)
+	isIDPrefix := len(key) >= 12 && strings.HasPrefix(n.ID, key)
+
+	return key == n.Name || isIDPrefix
 }
 
 func (s containerSummary) name() string {

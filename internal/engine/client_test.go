@@ -253,7 +253,7 @@ func TestRemoveNetwork(t *testing.T) {
 		want   error
 	}{{http.StatusNoContent, nil}, {http.StatusNotFound, nil}, {http.StatusForbidden, engine.ErrInUse}} {
 		status = c.status
-		if err := client.RemoveNetwork(t.Context(), "77aa"); !errors.Is(err, c.want) || c.want == nil && err != nil {
+		if err := client.RemoveNetwork(t.Context(), "77aa"); !errors.Is(err, c.want) {
 			t.Errorf("answered %d: %v", c.status, err)
 		}
 	}

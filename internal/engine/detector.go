@@ -55,7 +55,8 @@ func (p *detector) check() (string, error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if id == "" || id == p.stopping && time.Since(p.since) < stopTimeout {
+	isStopping := id == p.stopping && time.Since(p.since) < stopTimeout
+	if id == "" || isStopping {
 		return "", ErrStopped
 	}
 	if id == p.stopping {

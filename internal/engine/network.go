@@ -131,7 +131,9 @@ func (c *Client) PendingNetworks(ctx context.Context, name string) (bridge bool,
 	listed, err := c.Networks(ctx)
 	for _, n := range listed {
 		if _, awaited := containers[0].NetworkSettings.Networks[n.Name]; awaited {
-			bridge, networks = bridge || n.Driver == "bridge" && !n.Internal, append(networks, n.ID)
+			isOpenBridge := n.Driver == "bridge" && !n.Internal
+			bridge = bridge || isOpenBridge
+			networks = append(networks, n.ID)
 		}
 	}
 	return bridge, networks, err

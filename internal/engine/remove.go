@@ -29,7 +29,7 @@ func (c *Client) Attached(ctx context.Context, networks []Network) ([]string, er
 			// A container that has never started has only the reference that the user entered, which is a name or a
 			// prefix of the ID.
 			attached = attached || slices.ContainsFunc(networks, func(n Network) bool {
-				return at.NetworkID == n.ID || key == n.Name || len(key) >= 12 && strings.HasPrefix(n.ID, key)
+				return at.NetworkID == n.ID || n.isCalled(key)
 			})
 		}
 		for _, name := range ctr.Names {

@@ -22,7 +22,11 @@ const maxVersionAttempts = 3
 func (v apiVersion) prefix() string { return fmt.Sprintf("/v%d.%d", v.major, v.minor) }
 
 func (v apiVersion) before(other apiVersion) bool {
-	return v.major < other.major || v.major == other.major && v.minor < other.minor
+	if v.major != other.major {
+		return v.major < other.major
+	}
+
+	return v.minor < other.minor
 }
 
 // send sends a request and returns the response, whose body the caller must close. It returns an *Error if the status

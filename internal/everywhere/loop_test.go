@@ -406,8 +406,10 @@ func TestUserAndLoop(t *testing.T) {
 				id, err := e.create(t.Context(), app("everywhere"), before)
 				loop.Wait()
 				problems := h.loop.Problems()
-				if e.double || len(h.networks) != 1 || err == nil && h.networks[id] == nil || err != nil && !strings.Contains(err.Error(), "name is taken") ||
-					len(problems) > 0 && !strings.Contains(problems[0].Cause, "name is taken") || len(h.loop.state.Removed) > 0 {
+				isLost := err == nil && h.networks[id] == nil
+				hasWrongError := err != nil && !strings.Contains(err.Error(), "name is taken")
+				hasWrongProblem := len(problems) > 0 && !strings.Contains(problems[0].Cause, "name is taken")
+				if e.double || len(h.networks) != 1 || isLost || hasWrongError || hasWrongProblem || len(h.loop.state.Removed) > 0 {
 					t.Errorf("the user begins after %s and requests %s later: got %q, %v; the host has %v, two at some time: %t; it says %v",
 						begins, before, id, err, h.networks, e.double, problems)
 				}

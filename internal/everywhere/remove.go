@@ -54,7 +54,7 @@ func (l *Loop) removeUnused(ctx context.Context, n Network, duplicate bool) erro
 		if err != nil {
 			return err
 		}
-		if byID || byName && !duplicate {
+		if byID || (byName && !duplicate) {
 			return ErrInUse
 		}
 	}

@@ -556,7 +556,7 @@ func (w *sim) removeOne(ctx context.Context) {
 				used = true // possibly through another Docker network, which may be removed
 				// If the host with a stopped container reacts late, another network with the same pool may be shared
 				// instead.
-				stays = stays || n.containers > 0 && n.Template.Equal(gone.Template)
+				stays = stays || (n.containers > 0 && n.Template.Equal(gone.Template))
 			case n.Template.Name != gone.Name || !n.shareable():
 			case !n.Template.Equal(gone.Template):
 				return // a conflicting network would replace it
