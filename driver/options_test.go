@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"errors"
 	"maps"
 	"slices"
 	"strings"
@@ -182,16 +183,61 @@ func TestOptionUpdates(t *testing.T) {
 	})
 }
 
+// TestFixedOptions changes each option that cannot be updated in the template, as a later release might.
+func TestFixedOptions(t *testing.T) {
+	h := startHost(t)
+
+	forEachOption(t, func(t *testing.T, key string, s optionSample) {
+		local, _ := h.createdWith(t, s.common, s.before)
+		_, shared := h.createdWith(t, s.common, s.after)
+		shared.Shared.Revision = 1
+
+		_, err := updatedCopy(local, shared)
+		refusal, _ := errors.AsType[intent.NotUpdatableError](err)
+
+		if slices.Contains(refusal.Options, key) == strings.Contains(s.effects, "updatable") {
+			t.Errorf("the host returns %v", err)
+		}
+	})
+}
+
+// TestOptionsThatHostsResolve checks that a value which differs from the template on purpose does not prevent an update.
+func TestOptionsThatHostsResolve(t *testing.T) {
+	h := startHost(t)
+
+	for _, c := range []struct{ template, local string }{
+		{"", "attach=macvlan"},
+		{"attach=AUTO", "attach=bridge"},
+		{"mode=macvlan parent=eth0 parent.host1=eth1 parent.host2=eth2", "mode=macvlan parent=eth1"},
+		{"mode=macvlan parent=eth0 parent.host2=eth2", "mode=macvlan parent=eth0"},
+		{"mode=macvlan parent.old-name=eth1 parent.z=eth2", "mode=macvlan parent=eth1"},
+		{"vni=9 group=239.1.2.3 parent=eth0 parent.host2=eth2", "vni=9 group=239.1.2.3 parent=eth0"},
+		{"vni=9 group=239.1.2.3 parent.host1=eth1 parent.host2=eth2", "vni=9 group=239.1.2.3 parent=eth1"},
+		{"gateway=docker arp=suppress com.docker.network.bridge.name=br0", ""},
+	} {
+		local, shared := h.createdWith(t, c.local)
+		shared.Shared.Options = optionMap(c.template)
+
+		if _, err := updatedCopy(local, shared); err != nil {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}
+
+func optionMap(options ...string) map[string]string {
+	out := map[string]string{}
+	for option := range strings.FieldsSeq(strings.Join(options, " ")) {
+		key, value, _ := strings.Cut(option, "=")
+		out[key] = value
+	}
+
+	return out
+}
+
 // TestOptionsWithExternalVTEPs checks that no option of overlays is ignored in a VXLAN that behaves like a macvlan network.
 func TestOptionsWithExternalVTEPs(t *testing.T) {
 	parse := func(options ...string) error {
-		texts := map[string]string{}
-		for option := range strings.FieldsSeq(strings.Join(options, " ")) {
-			key, value, _ := strings.Cut(option, "=")
-			texts[key] = value
-		}
-
-		_, err := intent.ParseOptions(texts, "")
+		_, err := intent.ParseOptions(optionMap(options...), "")
 
 		return err
 	}

@@ -76,7 +76,7 @@ func (r *registrar) adoptUpdates(ctx context.Context, state *cluster.State) (fai
 func needsUser(err error) bool {
 	isUnsupported := errors.As(err, new(unsupportedListsError)) && !errors.Is(err, errEngineUnknown)
 
-	return isUnsupported || errors.As(err, new(lostOptionsError))
+	return isUnsupported || errors.As(err, new(lostOptionsError)) || errors.As(err, new(intent.NotUpdatableError))
 }
 
 // adoptUpdate gives a local copy the cluster's options. If it keeps the default lists, it still adopts the other options,

@@ -231,6 +231,36 @@ func TestUnenforceableUpdate(t *testing.T) {
 	}
 }
 
+// TestUpdateOfLaterRelease commits updates that also change an option which this release cannot update.
+func TestUpdateOfLaterRelease(t *testing.T) {
+	const icc = "com.docker.network.bridge.enable_icc"
+
+	for key, value := range map[string]string{"gateway": "none", "bum": "none", "unknown": "on", icc: "false"} {
+		h := startShared(t)
+		before := h.ledger.State().Networks[1]
+
+		draft, err := h.DraftUpdate(before, []string{"fast=off"}, nil)
+		h.ok(err)
+
+		draft.Command.Options[key] = value
+		draft.Command.Named = append(draft.Command.Named, key)
+		proposed := draft.Command.ApplyTo(before, 11)
+
+		_, err = h.CheckUpdate(t.Context(), before, proposed)
+		h.check(strings.Contains(errorText(err), key), "the check returns: "+errorText(err))
+
+		// With --force, the update is committed while the host is absent.
+		h.setNetwork(proposed, 11)
+		h.await("the status names the option", func() bool {
+			p, _ := problem.Find(h.Status().Problems, problem.NetworkUnagreed)
+			return strings.Contains(p.Cause, key)
+		})
+
+		h.check(strings.Contains(errorText(h.checkAdopted(1)), key), "the update counts as applied")
+		h.check(h.store.Intent().Networks["app"].Revision == 0, "the host has stored the revision")
+	}
+}
+
 // versionedEngine has a major version, or does not respond while the version is 0.
 type versionedEngine struct {
 	absent

@@ -99,12 +99,62 @@ func FromShared(n cluster.Network) (Network, error) {
 	return Network{Pools: n.Pools, Options: options, Cluster: n.ID, Def: n.Def, Revision: n.Shared.Revision}, err
 }
 
+// NotUpdatableError says that an update changes options which this release cannot change in a running network.
+type NotUpdatableError struct{ Options []string }
+
+func (e NotUpdatableError) Error() string {
+	return fmt.Sprintf("the update changes %s, which this release cannot change in a running network; upgrade isthmus on this host",
+		cluster.FormatList(e.Options))
+}
+
+// fixedOptionsChangedIn returns the options that cannot be updated, but differ between a local copy and a shared network.
+// Only a later release can send such an update. wanted is the result of FromShared.
+func (n Network) fixedOptionsChangedIn(wanted Network, shared *cluster.Shared) (keys []string) {
+	// Each host resolves attach=auto and parent.HOST itself. Any parent of the template counts, because hosts can be renamed.
+	if wanted.Options.Attach == "" || wanted.Options.Attach == "auto" {
+		wanted.Options.Attach = n.Options.Attach
+	}
+	if hasParent(shared.Options, cmp.Or(n.Options.MulticastParent, n.Options.Parent)) {
+		wanted.Options.Parent = n.Options.Parent
+		wanted.Options.MulticastParent = n.Options.MulticastParent
+	}
+
+	for _, p := range OptionKeys {
+		if !p.isUpdatable() && !maps.Equal(p.SettingsIn(n), p.SettingsIn(wanted)) {
+			keys = append(keys, p.String())
+		}
+	}
+
+	// The options of Docker's bridge cannot be compared, because a host may be exempt from them.
+	for _, key := range slices.Sorted(maps.Keys(shared.NamedAt)) {
+		if _, isKnown := optionOf(key); !isKnown && shared.NamedAt[key] > n.Revision {
+			keys = append(keys, key)
+		}
+	}
+
+	return keys
+}
+
+// hasParent reports whether the options select an interface as the parent on any host.
+func hasParent(options map[string]string, name string) bool {
+	for key, value := range options {
+		if p, _ := optionOf(key); p.Key == "parent" && strings.TrimSpace(value) == name {
+			return true
+		}
+	}
+
+	return false
+}
+
 // UpdatedTo returns a local copy of a shared network with the cluster's options. lost lists the options that would become
 // less secure although no user has changed them since the copy's revision, as happens after an older backup is restored.
 func (n Network) UpdatedTo(shared cluster.Network) (next Network, lost []string, err error) {
 	current, err := FromShared(shared)
 	if err != nil {
 		return n, nil, err
+	}
+	if fixed := n.fixedOptionsChangedIn(current, shared.Shared); len(fixed) > 0 {
+		return n, nil, NotUpdatableError{fixed}
 	}
 
 	next = n
