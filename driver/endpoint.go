@@ -50,9 +50,7 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 			return fmt.Errorf("the network uses mode %s, which requires a newer release; upgrade isthmus on this host", n.Def.Mode)
 		}
 
-		e.Allow = e.Own.Or(assumed).Or(n.Options.Allow)
-		e.Assumed = !assumed.IsZero()
-
+		e = e.WithLists(assumed, n.Options.Allow)
 		if err := d.checkLists(e.Allow, n.Def); err != nil {
 			return err
 		}

@@ -228,7 +228,7 @@ type Endpoint struct {
 	// VoidOptions lists the keys of the options without effect, separated by spaces.
 	VoidOptions string `json:"voidOptions,omitempty"`
 
-	// See saved.go for these fields.
+	// saved.go has a table of the states that these fields encode.
 	Own         policy.Lists `json:"own,omitzero"`          // the lists in Docker's request
 	Assumed     bool         `json:"assumed,omitempty"`     // Allow has been derived from saved lists
 	NetworkName string       `json:"networkName,omitempty"` // empty until Identify

@@ -82,8 +82,7 @@ func (c *containerLife) join() {
 		assumed = c.in.AssumeLists(e.Network, name, c.attachments())
 	}
 
-	e.Allow = e.Own.Or(assumed).Or(c.defaults())
-	e.Assumed = !assumed.IsZero()
+	e = e.WithLists(assumed, c.defaults())
 	e.Sandbox = c.sandbox
 
 	c.in.Endpoints[e.ID] = e

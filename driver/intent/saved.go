@@ -16,6 +16,69 @@ import (
 // new network of the same name. The user drops the lists by reconnecting the container while it runs.
 //
 // Docker reveals the container of an endpoint only after its start. Until then, the endpoint has the lists from AssumeLists.
+//
+// An endpoint is in one of these states. In each direction without one of the lists below, Endpoint.Allow has the default
+// of the network.
+//
+//	State        Assumed  IsIdentified  Lists in force
+//	requested    false    either        those in Docker's request
+//	provisional  true     false         a guess from the saved lists, which an update of the defaults closes
+//	restored     true     true          the saved lists, if RestoredLists finds them; otherwise the guess was unnecessary
+//
+// Identify turns a provisional endpoint into a restored endpoint. It also restores the lists of a requested endpoint for
+// which nothing was assumed, as when a running container is connected.
+//
+// Saved lists have four independent properties:
+//
+//	Property          Field       Meaning
+//	hasRun            Sandbox     The container has run with the lists. Compose containers are saved before that.
+//	lost              Lost        Docker no longer has the lists, so only the saved copy protects the container.
+//	expectsSuccessor  Known       An unknown network of the container counts as the replacement of the lists' network.
+//	unenforced        Unenforced  The container has run without the lists, which the status reports.
+
+// WithLists returns a new endpoint with its first lists. assumed is the result of AssumeLists.
+func (e Endpoint) WithLists(assumed, defaults policy.Lists) Endpoint {
+	e.Allow = e.Own.Or(assumed).Or(defaults)
+	e.Assumed = !assumed.IsZero()
+
+	return e
+}
+
+// IsIdentified reports whether Identify has found the container of the endpoint.
+func (e Endpoint) IsIdentified() bool { return e.NetworkName != "" }
+
+func (e Endpoint) isProvisional() bool { return e.Assumed && !e.IsIdentified() }
+
+// requestedLists returns the lists in Docker's request for the endpoint.
+func (e Endpoint) requestedLists(defaults policy.Lists) policy.Lists {
+	if e.Assumed {
+		return e.Own
+	}
+
+	return e.Own.Or(e.Allow.Without(defaults)) // Release 0.5.0 did not store Own.
+}
+
+// OwnLists returns the lists of an endpoint that take precedence over the defaults of its network.
+func (in *Intent) OwnLists(e Endpoint) policy.Lists {
+	saved, _ := in.RestoredLists(e)
+	defaults := in.Networks[e.Network].Options.Allow
+
+	return e.Own.Or(saved.Lists).Or(e.Allow.Without(defaults))
+}
+
+// withDefaults returns an endpoint with new default lists. Its network must still have the previous defaults.
+func (in *Intent) withDefaults(e Endpoint, defaults policy.Lists) Endpoint {
+	own := in.OwnLists(e)
+	if e.isProvisional() { // An assumed list cannot be distinguished from an equal default, so both stay closed.
+		own = e.Allow.Closed()
+	}
+
+	e.Own = e.requestedLists(in.Networks[e.Network].Options.Allow)
+	e.HadLists = e.HadLists || !e.Allow.IsZero()
+	e.Allow = own.Or(defaults)
+
+	return e
+}
 
 // SavedLists are the lists that a container has requested in a network.
 type SavedLists struct {
@@ -28,8 +91,7 @@ type SavedLists struct {
 	// Unenforced is set if a Compose container has run without the network of the lists, or with another driver for it.
 	Unenforced bool `json:"unenforced,omitempty"`
 
-	// Known contains the networks of a Compose container, one per line. Any other network may replace the network of the
-	// lists. Known is empty once the container has run without that network.
+	// Known contains the networks of a Compose container, one per line. See expectsSuccessor.
 	Known string `json:"known,omitempty"`
 
 	// These fields describe the container's most recent endpoint.
@@ -41,6 +103,12 @@ type SavedLists struct {
 // Key returns the key of the lists in Intent.Saved.
 func (s SavedLists) Key() string { return s.Container + " " + s.NetworkName }
 
+func (s SavedLists) hasRun() bool { return s.Sandbox != "" }
+
+// expectsSuccessor reports whether a network that is not in Known may replace the network of the lists. That is false for a
+// container that Compose has not created, and once a Compose container has run without that network.
+func (s SavedLists) expectsSuccessor() bool { return s.Known != "" }
+
 // belongsTo reports whether an attachment of the container is to the network of the lists, or to its evident successor.
 func (s SavedLists) belongsTo(a Attachment) bool {
 	if s.ComposeKey != "" && s.ComposeKey == a.ComposeKey {
@@ -49,7 +117,7 @@ func (s SavedLists) belongsTo(a Attachment) bool {
 
 	// Two networks of a project can exchange their names.
 	project, _, _ := strings.Cut(s.ComposeKey, "/")
-	isSibling := s.Known != "" && strings.HasPrefix(a.ComposeKey, project+"/")
+	isSibling := s.expectsSuccessor() && strings.HasPrefix(a.ComposeKey, project+"/")
 
 	return s.NetworkName == a.NetworkName && !isSibling
 }
@@ -99,7 +167,7 @@ func (in *Intent) containers(attachments []Attachment) map[string]*container {
 func (c *container) lostLists(a Attachment, sandbox string) (lists policy.Lists) {
 	for _, s := range c.saved {
 		isSameRun := sandbox != "" && sandbox == s.Sandbox
-		isNewPlace := s.Known != "" && !slices.Contains(strings.Split(s.Known, "\n"), a.place())
+		isNewPlace := s.expectsSuccessor() && !slices.Contains(strings.Split(s.Known, "\n"), a.place())
 
 		switch {
 		case s.belongsTo(a):
@@ -123,7 +191,7 @@ func (c *container) lostLists(a Attachment, sandbox string) (lists policy.Lists)
 // hasOwnLists reports whether Docker still has the lists of a stopped container, as far as its container list shows.
 func (c *container) hasOwnLists(a Attachment) bool {
 	return slices.ContainsFunc(c.saved, func(s SavedLists) bool {
-		wasReconnected := a.IsNew && s.Sandbox != ""
+		wasReconnected := a.IsNew && s.hasRun()
 
 		return s.Network == a.Network && !s.Lost && !wasReconnected
 	})
@@ -168,7 +236,7 @@ func (in *Intent) MayLackLists() bool {
 func (in *Intent) LastAttachments() (out []Attachment) {
 	for _, s := range in.Saved {
 		for _, n := range in.Networks {
-			a := Attachment{Container: s.Container, Name: s.Name, Network: n.ID, NetworkName: n.Name, ComposeKey: n.ComposeKey, IsCompose: s.Known != ""}
+			a := Attachment{Container: s.Container, Name: s.Name, Network: n.ID, NetworkName: n.Name, ComposeKey: n.ComposeKey, IsCompose: s.expectsSuccessor()}
 			if n.ID == s.Network {
 				a.NetworkName = s.NetworkName // The network has no stored name directly after an upgrade.
 			}
@@ -205,7 +273,7 @@ func (in *Intent) AssumeLists(network, name string, attachments []Attachment) (l
 // NeedsIdentification reports whether the lists of an endpoint may depend on a call to Identify.
 func (in *Intent) NeedsIdentification() bool {
 	for _, e := range in.Endpoints {
-		if in.isUnidentified(e) {
+		if in.needsIdentification(e) {
 			return true
 		}
 	}
@@ -213,8 +281,10 @@ func (in *Intent) NeedsIdentification() bool {
 	return false
 }
 
-func (in *Intent) isUnidentified(e Endpoint) bool {
-	return e.Joined() && e.NetworkName == "" && (!e.Allow.IsZero() || len(in.Saved) > 0)
+func (in *Intent) needsIdentification(e Endpoint) bool {
+	mayHaveLists := !e.Allow.IsZero() || len(in.Saved) > 0
+
+	return e.Joined() && !e.IsIdentified() && mayHaveLists
 }
 
 // Identify saves or restores the lists of the endpoints whose containers have started, and forgets the lists of removed
@@ -239,7 +309,7 @@ func (in *Intent) identifyContainer(c *container, configured map[string]policy.L
 	for _, a := range c.attachments {
 		belongs := func(s SavedLists) bool { return s.belongsTo(a) }
 
-		if e := in.Endpoints[a.Endpoint]; in.isUnidentified(e) {
+		if e := in.Endpoints[a.Endpoint]; in.needsIdentification(e) {
 			kept = slices.DeleteFunc(kept, belongs)
 			added = append(added, in.identifyEndpoint(e, a, c))
 		} else if !slices.ContainsFunc(kept, belongs) {
@@ -260,12 +330,12 @@ func (in *Intent) currentSaved(c *container) (out []SavedLists) {
 		i := slices.IndexFunc(c.attachments, s.belongsTo)
 
 		isEnforced := i >= 0 && in.Networks[c.attachments[i].Network].ID != ""
-		if isRunning && !isEnforced && s.Known != "" && s.Sandbox != "" {
+		if isRunning && !isEnforced && s.expectsSuccessor() && s.hasRun() {
 			s.Unenforced = true
 		}
 
 		switch {
-		case i >= 0 && (isRunning || s.Known == ""):
+		case i >= 0 && (isRunning || !s.expectsSuccessor()):
 			now := c.save(c.attachments[i], s.Lists)
 			s.ComposeKey = now.ComposeKey
 			s.Known = now.Known
@@ -283,12 +353,8 @@ func (in *Intent) currentSaved(c *container) (out []SavedLists) {
 func (in *Intent) identifyEndpoint(e Endpoint, a Attachment, c *container) SavedLists {
 	defaults := in.Networks[e.Network].Options.Allow
 
-	s := c.save(a, e.Own)
+	s := c.save(a, e.requestedLists(defaults))
 	s.Sandbox = e.Sandbox
-
-	if !e.Assumed { // Release 0.5.0 did not store Own.
-		s.Lists = s.Lists.Or(e.Allow.Without(defaults))
-	}
 
 	if lost := c.lostLists(a, e.Sandbox); s.Lists.IsZero() && !lost.IsZero() {
 		s.Lists = lost

@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
 // UpdatableKeys lists the options that can change while containers run, for use in messages.
@@ -189,36 +188,13 @@ func (n Network) DisruptedBy(next Network) (options []string) {
 
 // Update replaces a network, and gives its endpoints the new default lists.
 func (in *Intent) Update(next Network) {
-	before := in.Networks[next.ID].Options.Allow
-	in.Networks[next.ID] = next
-
-	if before == next.Options.Allow {
-		return
-	}
+	hasNewDefaults := in.Networks[next.ID].Options.Allow != next.Options.Allow
 
 	for id, e := range in.Endpoints {
-		if e.Network != next.ID {
-			continue
+		if hasNewDefaults && e.Network == next.ID {
+			in.Endpoints[id] = in.withDefaults(e, next.Options.Allow)
 		}
-
-		if !e.Assumed { // Release 0.5.0 did not store Own.
-			e.Own = e.Own.Or(e.Allow.Without(before))
-		}
-
-		e.HadLists = e.HadLists || !e.Allow.IsZero()
-		e.Allow = in.overridingLists(e, before).Or(next.Options.Allow)
-		in.Endpoints[id] = e
-	}
-}
-
-// overridingLists returns the lists of an endpoint that take precedence over the defaults of its network.
-func (in *Intent) overridingLists(e Endpoint, defaults policy.Lists) policy.Lists {
-	// An assumed list cannot be distinguished from an equal default, so both stay closed until Identify has run.
-	if e.Assumed && e.NetworkName == "" {
-		return e.Allow.Closed()
 	}
 
-	saved, _ := in.RestoredLists(e)
-
-	return e.Own.Or(saved.Lists).Or(e.Allow.Without(defaults))
+	in.Networks[next.ID] = next
 }
