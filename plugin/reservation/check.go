@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/internal/vip"
+	"github.com/isthmus-net/isthmus/plugin/remote"
 )
 
 const checkMethod = "ipam.unreserve"
@@ -27,6 +28,9 @@ type checkReply struct {
 	Host      cluster.HostID `json:"host"`
 	Objection string         `json:"objection,omitempty"`
 }
+
+// Sender implements remote.Reply.
+func (r checkReply) Sender() cluster.HostID { return r.Host }
 
 // IPAM knows the pools of this host.
 type IPAM interface {
@@ -51,7 +55,7 @@ func (c *Checker) Serve(t *transport.Transport) {
 }
 
 func (c *Checker) answer(ctx context.Context, req checkRequest) checkReply {
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout/2) // The reason for a timeout must still reach the caller.
+	ctx, cancel := context.WithTimeout(ctx, remote.CallTimeout/2) // The reason for a timeout must still reach the caller.
 	defer cancel()
 
 	reply := checkReply{Host: c.Self}

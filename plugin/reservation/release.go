@@ -2,24 +2,16 @@
 package reservation
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
-	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/report"
-)
-
-const (
-	checkTimeout   = 10 * time.Second // for one host
-	parallelChecks = 64
 )
 
 // Ledger reads and changes the cluster state.
@@ -114,40 +106,39 @@ func (r *Releaser) checkCluster(ctx context.Context, req checkRequest) error {
 		return fmt.Errorf("the local copy of the cluster state is behind (%w); try again", err)
 	}
 
-	checks, ctx := errgroup.WithContext(ctx)
-	checks.SetLimit(parallelChecks)
-
-	for _, host := range r.Ledger.State().Hosts {
-		if !host.Tombstone && host.Replaced == "" {
-			checks.Go(func() error { return r.checkHost(ctx, host, req) })
-		}
+	poll := remote.Poll[checkReply]{
+		Self:    r.Self,
+		Call:    r.Call,
+		Method:  checkMethod,
+		Request: req,
+		Local:   func(ctx context.Context) checkReply { return r.Local.answer(ctx, req) },
 	}
 
-	objection := checks.Wait()
+	state := r.Ledger.State()
+	hosts := remote.AllMembers(state)
 
-	return cmp.Or(checkShared(r.Ledger.State(), req), objection)
+	objection := poll.Ask(ctx, hosts, func(i int, reply checkReply, err error) error {
+		return objectionOf(state.Hosts[hosts[i]].Name, reply, err)
+	})
+
+	if err := checkShared(r.Ledger.State(), req); err != nil {
+		return err
+	}
+
+	return objection
 }
 
-func (r *Releaser) checkHost(ctx context.Context, host cluster.Host, req checkRequest) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
-	defer cancel()
-
-	var reply checkReply
-	if host.ID == r.Self {
-		reply = r.Local.answer(ctx, req)
-	} else {
-		err = r.Call(ctx, host.ID, checkMethod, req, &reply)
-	}
-
+// objectionOf returns an error unless a host has confirmed that it does not need the address.
+func objectionOf(host string, reply checkReply, err error) error {
 	switch {
 	case errors.Is(err, transport.ErrNoMethod):
-		return fmt.Errorf("%s runs an earlier release; upgrade it first", host.Name)
+		return fmt.Errorf("%s runs an earlier release; upgrade it first", host)
+	case errors.Is(err, remote.ErrOtherHost):
+		return fmt.Errorf("another host responds at the address of %s; see `isthmus status`", host)
 	case err != nil:
-		return fmt.Errorf("%s does not respond and may still need the address (%w); try again when it is reachable", host.Name, err)
-	case reply.Host != host.ID:
-		return fmt.Errorf("another host responds at the address of %s; see `isthmus status`", host.Name)
+		return fmt.Errorf("%s does not respond and may still need the address (%w); try again when it is reachable", host, err)
 	case reply.Objection != "":
-		return fmt.Errorf("on %s, %s", host.Name, reply.Objection)
+		return fmt.Errorf("on %s, %s", host, reply.Objection)
 	}
 
 	return nil

@@ -4,22 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-const (
-	callTimeout   = 10 * time.Second
-	stepTimeout   = 7 * time.Second // The reason for a timeout must still reach the caller.
-	parallelCalls = 256
-)
+// stepTimeout is shorter than the timeout of a call, so that the reason for a timeout still reaches the caller.
+const stepTimeout = remote.CallTimeout - 3*time.Second
 
 // answer is the result of one step on one host. A failed call is also an objection.
 type answer struct {
@@ -28,55 +22,32 @@ type answer struct {
 	isSilent bool
 }
 
-// members returns all hosts, sorted by name. The holders of a network are not enough, because a host creates its copy
-// before it registers, and because route_to also affects the hosts of other networks.
-func members(state *cluster.State) (out []cluster.HostID) {
-	for id, host := range state.Hosts {
-		if !host.Tombstone && host.Replaced == "" {
-			out = append(out, id)
-		}
-	}
-
-	slices.SortFunc(out, func(a, b cluster.HostID) int { return strings.Compare(state.HostName(a), state.HostName(b)) })
-
-	return out
-}
-
 // ask runs a step on several hosts at once.
 func (c *Coordinator) ask(ctx context.Context, method string, req request, hosts ...cluster.HostID) []answer {
-	var calls errgroup.Group
-	calls.SetLimit(parallelCalls)
-
-	answers := make([]answer, len(hosts))
-	for i, host := range hosts {
-		calls.Go(func() error {
-			answers[i] = c.askHost(ctx, method, req, host)
-			return nil
-		})
+	poll := remote.Poll[reply]{
+		Self:    c.Self,
+		Call:    c.Call,
+		Method:  method,
+		Request: req,
+		Local:   func(ctx context.Context) reply { return c.answer(ctx, method, req) },
 	}
 
-	_ = calls.Wait() // The answers contain the errors.
+	answers := make([]answer, len(hosts))
+	_ = poll.Ask(ctx, hosts, func(i int, r reply, err error) error {
+		answers[i] = c.answerOf(hosts[i], r, err)
+		return nil // The answers contain the errors.
+	})
 
 	return answers
 }
 
-func (c *Coordinator) askHost(ctx context.Context, method string, req request, host cluster.HostID) answer {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-
-	a := answer{name: c.Ledger.State().HostName(host)}
-
-	var err error
-	if host == c.Self {
-		a.reply = c.answer(ctx, method, req)
-	} else {
-		err = c.Call(ctx, host, method, req, &a.reply)
-	}
+func (c *Coordinator) answerOf(host cluster.HostID, r reply, err error) answer {
+	a := answer{reply: r, name: c.Ledger.State().HostName(host)}
 
 	switch {
 	case errors.Is(err, transport.ErrNoMethod):
 		a.reply = reply{Host: host, Objection: "the plugin runs an earlier release; upgrade it first"}
-	case err != nil || a.Host != host:
+	case err != nil:
 		c.Log.WithError(err).WithField("host", a.name).Debug("a host did not answer a call for a network update")
 		a.reply = reply{Host: host, Objection: "the plugin does not respond"}
 		a.isSilent = true

@@ -48,6 +48,9 @@ type reply struct {
 	Objection string         `json:"objection,omitempty"`
 }
 
+// Sender implements remote.Reply.
+func (r reply) Sender() cluster.HostID { return r.Host }
+
 // Driver has the networks of this host.
 type Driver interface {
 	DraftUpdate(n cluster.Network, set, unset []string) (driver.Draft, error)

@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -144,12 +145,12 @@ func hasContainers(s cluster.Stream, networks []uint32) bool {
 // testPairs returns no result for a pair whose test cannot run, as with a host of an earlier release.
 func (c *Coordinator) testPairs(ctx context.Context, network uint32, pairs []hostPair) []report.Delivery {
 	var calls errgroup.Group
-	calls.SetLimit(parallelCalls)
+	calls.SetLimit(remote.ParallelCalls)
 
 	results := make([][]report.Delivery, len(pairs))
 	for i, pair := range pairs {
 		calls.Go(func() (err error) {
-			ctx, cancel := context.WithTimeout(ctx, callTimeout)
+			ctx, cancel := context.WithTimeout(ctx, remote.CallTimeout)
 			defer cancel()
 
 			req := trafficRequest{network, pair.peer}

@@ -19,6 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -84,7 +85,8 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 	}
 }
 
-// check drafts an update, and asks all hosts whether they can apply it.
+// check drafts an update, and asks all hosts whether they can apply it. The holders of the network are not enough, because a
+// host creates its copy before it registers, and because route_to also affects the hosts of other networks.
 func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a attempt, err error) {
 	state, n, err := c.find(ctx, req.Network)
 	if err != nil {
@@ -102,7 +104,7 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 	a.isNeeded = len(draft.Changes) > 0
 
 	var answered, silent []answer
-	for _, host := range c.ask(ctx, checkMethod, a.request, members(state)...) {
+	for _, host := range c.ask(ctx, checkMethod, a.request, remote.AllMembers(state)...) {
 		if host.isSilent {
 			silent = append(silent, host)
 			continue
@@ -224,7 +226,7 @@ func (c *Coordinator) Await(ctx context.Context, req report.AwaitRequest) ([]rep
 		return nil, err
 	}
 
-	hosts := members(c.Ledger.State())
+	hosts := remote.AllMembers(c.Ledger.State())
 	if len(req.Hosts) > 0 {
 		hosts = slices.DeleteFunc(hosts, func(h cluster.HostID) bool { return !slices.Contains(req.Hosts, h) })
 	}
