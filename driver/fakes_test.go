@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
@@ -445,6 +446,6 @@ func (absent) IsBefore(context.Context, int) (bool, error) { return false, nil }
 
 func (absent) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) { return nil, nil }
 
-func (absent) FollowComposeOptions(context.Context, func([]EndpointOptions) error) error {
+func (absent) FollowComposeOptions(context.Context, func([]container.EndpointOptions) error) error {
 	return errors.ErrUnsupported
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -320,13 +321,15 @@ func (s *fakeContainers) Name(cluster.PoolKey, netip.Addr) string { return s.nam
 
 func (s *fakeContainers) SocketMasked() bool { return false }
 
-func (s *fakeContainers) Attachments(context.Context) ([]Attachment, error) { return nil, nil }
+func (s *fakeContainers) Attachments(context.Context) ([]container.Attachment, error) {
+	return nil, nil
+}
 
 func (s *fakeContainers) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) {
 	return nil, nil
 }
 
-func (s *fakeContainers) FollowComposeOptions(context.Context, func([]EndpointOptions) error) error {
+func (s *fakeContainers) FollowComposeOptions(context.Context, func([]container.EndpointOptions) error) error {
 	return errors.ErrUnsupported
 }
 

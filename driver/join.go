@@ -16,6 +16,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -242,11 +243,11 @@ type Containers interface {
 	// Subnets returns the subnets of all Docker networks. It fails without delay while the engine is booting.
 	Subnets(ctx context.Context) ([]netip.Prefix, error)
 	// Attachments returns the attachments of all containers. It fails without delay while the engine is booting.
-	Attachments(ctx context.Context) ([]Attachment, error)
+	Attachments(ctx context.Context) ([]container.Attachment, error)
 	// NetworkIdentities describes all Docker networks, by ID. It fails without delay while the engine is booting.
 	NetworkIdentities(ctx context.Context) (map[string]NetworkIdentity, error)
 	// FollowComposeOptions passes the options of all existing and new Compose containers to handle, until it fails.
-	FollowComposeOptions(ctx context.Context, handle func([]EndpointOptions) error) error
+	FollowComposeOptions(ctx context.Context, handle func([]container.EndpointOptions) error) error
 	// IsBefore reports whether the engine is older than a major version. It fails without delay while the engine is booting.
 	IsBefore(ctx context.Context, version int) (bool, error)
 	// SocketMasked reports whether the user has disabled access to the engine API.

@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -115,7 +116,7 @@ func (l *leftovers) scan(ctx context.Context) {
 
 // sweep removes the tables that no longer apply.
 func (l *leftovers) sweep(ctx context.Context) {
-	attachments := sync.OnceValues(func() ([]Attachment, error) {
+	attachments := sync.OnceValues(func() ([]container.Attachment, error) {
 		ctx, cancel := context.WithTimeout(ctx, attachmentsTimeout)
 		defer cancel()
 
@@ -179,7 +180,7 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 }
 
 // hasEnded reports whether Docker has finished disconnecting the endpoint of an unused policy table.
-func (l *leftovers) hasEnded(table string, attachments func() ([]Attachment, error)) bool {
+func (l *leftovers) hasEnded(table string, attachments func() ([]container.Attachment, error)) bool {
 	canAsk := !l.driver.cfg.Containers.SocketMasked()
 
 	isStored := false
@@ -206,7 +207,7 @@ func (l *leftovers) hasEnded(table string, attachments func() ([]Attachment, err
 	}
 
 	listed, err := attachments()
-	isListed := slices.ContainsFunc(listed, func(a Attachment) bool { return policy.TableName(a.Endpoint) == table })
+	isListed := slices.ContainsFunc(listed, func(a container.Attachment) bool { return policy.TableName(a.Endpoint) == table })
 
 	return err == nil && !isListed
 }

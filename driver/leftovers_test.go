@@ -11,6 +11,7 @@ import (
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/vip"
@@ -25,8 +26,8 @@ type engineWith struct {
 
 func (engineWith) SocketMasked() bool { return false }
 
-func (e engineWith) Attachments(context.Context) ([]Attachment, error) {
-	return []Attachment{{Endpoint: e.endpoint}}, e.err
+func (e engineWith) Attachments(context.Context) ([]container.Attachment, error) {
+	return []container.Attachment{{Endpoint: e.endpoint}}, e.err
 }
 
 func (h *host) hasTable(sandbox, name string) bool {

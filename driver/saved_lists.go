@@ -8,21 +8,13 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // This file gets the information from the engine with which intent/saved.go keeps the lists of containers.
-
-// Attachment says that a container is configured to use a network.
-type Attachment = intent.Attachment
-
-// EndpointOptions are the driver options with which a container is configured for a network.
-type EndpointOptions struct {
-	Container, NetworkName string
-	Options                map[string]string
-}
 
 const (
 	attachmentsTimeout = 3 * time.Second
@@ -91,7 +83,7 @@ func (d *Driver) followComposeLists(ctx context.Context) error {
 		return nil
 	}
 
-	save := func(endpoints []EndpointOptions) error {
+	save := func(endpoints []container.EndpointOptions) error {
 		configured := configuredLists(endpoints)
 		if len(configured) == 0 && len(d.store.Intent().Saved) == 0 {
 			return nil
@@ -111,7 +103,7 @@ func (d *Driver) followComposeLists(ctx context.Context) error {
 }
 
 // configuredLists returns the lists among the options, by intent.SavedLists.Key. An invalid list allows nothing.
-func configuredLists(endpoints []EndpointOptions) map[string]policy.Lists {
+func configuredLists(endpoints []container.EndpointOptions) map[string]policy.Lists {
 	out := map[string]policy.Lists{}
 
 	for _, e := range endpoints {

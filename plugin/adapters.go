@@ -74,15 +74,6 @@ func (c containerLookup) IsBefore(ctx context.Context, version int) (bool, error
 	return c.Client.IsBefore(ctx, version)
 }
 
-func (c containerLookup) Attachments(ctx context.Context) (out []driver.Attachment, err error) {
-	all, err := c.Client.Attachments(ctx)
-	for _, a := range all {
-		out = append(out, driver.Attachment(a))
-	}
-
-	return out, err
-}
-
 func (c containerLookup) NetworkIdentities(ctx context.Context) (map[string]driver.NetworkIdentity, error) {
 	if c.Booting(ctx) {
 		return nil, engine.ErrBooting
@@ -96,17 +87,6 @@ func (c containerLookup) NetworkIdentities(ctx context.Context) (map[string]driv
 	}
 
 	return out, err
-}
-
-func (c containerLookup) FollowComposeOptions(ctx context.Context, handle func([]driver.EndpointOptions) error) error {
-	return c.Client.FollowComposeOptions(ctx, func(found []engine.EndpointOptions) error {
-		var converted []driver.EndpointOptions
-		for _, e := range found {
-			converted = append(converted, driver.EndpointOptions(e))
-		}
-
-		return handle(converted)
-	})
 }
 
 // ledgerAdapter gives the ledger access to components that are opened after it.

@@ -6,6 +6,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
@@ -18,11 +19,11 @@ type containerLife struct {
 	isCompose    bool
 	revealsNames bool // Docker Engine 29 and later
 
-	at       Attachment   // as the engine lists it
-	sandbox  string       // empty while the container is stopped
-	inDocker policy.Lists // the lists in Docker's configuration
-	intended policy.Lists // the lists that must override the network's defaults
-	isKnown  bool         // Identify has seen the current endpoint
+	at       container.Attachment // as the engine lists it
+	sandbox  string               // empty while the container is stopped
+	inDocker policy.Lists         // the lists in Docker's configuration
+	intended policy.Lists         // the lists that must override the network's defaults
+	isKnown  bool                 // Identify has seen the current endpoint
 }
 
 func drawLists(t *rapid.T) policy.Lists {
@@ -39,7 +40,7 @@ func (c *containerLife) newID(kind string) string {
 
 func (c *containerLife) isRunning() bool { return c.sandbox != "" }
 
-func (c *containerLife) attachments() []Attachment { return []Attachment{c.at} }
+func (c *containerLife) attachments() []container.Attachment { return []container.Attachment{c.at} }
 
 func (c *containerLife) defaults() policy.Lists { return c.in.Networks[c.at.Network].Options.Allow }
 
@@ -190,7 +191,7 @@ func TestListsOverContainerLife(t *testing.T) {
 			revealsNames: rapid.Bool().Draw(t, "names"),
 		}
 
-		c.at = Attachment{Name: "db", NetworkName: "app", IsCompose: c.isCompose}
+		c.at = container.Attachment{Name: "db", NetworkName: "app", IsCompose: c.isCompose}
 		if c.isCompose {
 			c.at.ComposeKey = "shop/app"
 		}

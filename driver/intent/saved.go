@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
@@ -110,7 +111,7 @@ func (s SavedLists) hasRun() bool { return s.Sandbox != "" }
 func (s SavedLists) expectsSuccessor() bool { return s.Known != "" }
 
 // belongsTo reports whether an attachment of the container is to the network of the lists, or to its evident successor.
-func (s SavedLists) belongsTo(a Attachment) bool {
+func (s SavedLists) belongsTo(a container.Attachment) bool {
 	if s.ComposeKey != "" && s.ComposeKey == a.ComposeKey {
 		return true
 	}
@@ -122,32 +123,22 @@ func (s SavedLists) belongsTo(a Attachment) bool {
 	return s.NetworkName == a.NetworkName && !isSibling
 }
 
-// Attachment says that a container, running or stopped, is configured to use a network. See engine.Attachment.
-type Attachment struct {
-	Container, Name      string
-	Network, NetworkName string
-	Endpoint             string
-	ComposeKey           string
-	IsCompose            bool
-	IsNew                bool
-}
+// placeOf identifies the network of an attachment in SavedLists.Known.
+func placeOf(a container.Attachment) string { return cmp.Or(a.ComposeKey, a.NetworkName) }
 
-// place identifies the network in SavedLists.Known.
-func (a Attachment) place() string { return cmp.Or(a.ComposeKey, a.NetworkName) }
-
-// container is what the engine and the intent know about one container.
-type container struct {
-	attachments []Attachment
+// knownContainer is what the engine and the intent know about one container.
+type knownContainer struct {
+	attachments []container.Attachment
 	saved       []SavedLists
 }
 
 // containers groups the attachments and the saved lists by container ID.
-func (in *Intent) containers(attachments []Attachment) map[string]*container {
-	out := map[string]*container{}
+func (in *Intent) containers(attachments []container.Attachment) map[string]*knownContainer {
+	out := map[string]*knownContainer{}
 
 	for _, a := range attachments {
 		if out[a.Container] == nil {
-			out[a.Container] = &container{}
+			out[a.Container] = &knownContainer{}
 		}
 		if a.Network != "" {
 			out[a.Container].attachments = append(out[a.Container].attachments, a)
@@ -164,10 +155,10 @@ func (in *Intent) containers(attachments []Attachment) map[string]*container {
 }
 
 // lostLists returns the lists for an attachment whose endpoint has none. sandbox is empty for a container that is starting.
-func (c *container) lostLists(a Attachment, sandbox string) (lists policy.Lists) {
+func (c *knownContainer) lostLists(a container.Attachment, sandbox string) (lists policy.Lists) {
 	for _, s := range c.saved {
 		isSameRun := sandbox != "" && sandbox == s.Sandbox
-		isNewPlace := s.expectsSuccessor() && !slices.Contains(strings.Split(s.Known, "\n"), a.place())
+		isNewPlace := s.expectsSuccessor() && !slices.Contains(strings.Split(s.Known, "\n"), placeOf(a))
 
 		switch {
 		case s.belongsTo(a):
@@ -189,7 +180,7 @@ func (c *container) lostLists(a Attachment, sandbox string) (lists policy.Lists)
 }
 
 // hasOwnLists reports whether Docker still has the lists of a stopped container, as far as its container list shows.
-func (c *container) hasOwnLists(a Attachment) bool {
+func (c *knownContainer) hasOwnLists(a container.Attachment) bool {
 	return slices.ContainsFunc(c.saved, func(s SavedLists) bool {
 		wasReconnected := a.IsNew && s.hasRun()
 
@@ -198,7 +189,7 @@ func (c *container) hasOwnLists(a Attachment) bool {
 }
 
 // save returns the entry for the lists of an attachment.
-func (c *container) save(a Attachment, lists policy.Lists) SavedLists {
+func (c *knownContainer) save(a container.Attachment, lists policy.Lists) SavedLists {
 	s := SavedLists{Container: a.Container, Name: a.Name, Lists: lists, Network: a.Network, NetworkName: a.NetworkName, ComposeKey: a.ComposeKey}
 	if !a.IsCompose {
 		return s
@@ -206,7 +197,7 @@ func (c *container) save(a Attachment, lists policy.Lists) SavedLists {
 
 	var places []string
 	for _, other := range c.attachments {
-		places = append(places, other.place())
+		places = append(places, placeOf(other))
 	}
 
 	slices.Sort(places)
@@ -233,10 +224,10 @@ func (in *Intent) MayLackLists() bool {
 
 // LastAttachments substitutes for the attachments of the engine while the engine does not respond. It assumes that each
 // container is in the networks to which its lists belong.
-func (in *Intent) LastAttachments() (out []Attachment) {
+func (in *Intent) LastAttachments() (out []container.Attachment) {
 	for _, s := range in.Saved {
 		for _, n := range in.Networks {
-			a := Attachment{Container: s.Container, Name: s.Name, Network: n.ID, NetworkName: n.Name, ComposeKey: n.ComposeKey, IsCompose: s.expectsSuccessor()}
+			a := container.Attachment{Container: s.Container, Name: s.Name, Network: n.ID, NetworkName: n.Name, ComposeKey: n.ComposeKey, IsCompose: s.expectsSuccessor()}
 			if n.ID == s.Network {
 				a.NetworkName = s.NetworkName // The network has no stored name directly after an upgrade.
 			}
@@ -252,7 +243,7 @@ func (in *Intent) LastAttachments() (out []Attachment) {
 
 // AssumeLists returns the lists for a new endpoint that has none of its own. name is the name of its container, which
 // engines before 29 do not reveal. Without a name, every direction is closed in which a stopped container has lost a list.
-func (in *Intent) AssumeLists(network, name string, attachments []Attachment) (lists policy.Lists) {
+func (in *Intent) AssumeLists(network, name string, attachments []container.Attachment) (lists policy.Lists) {
 	containers := in.containers(attachments)
 
 	for _, a := range attachments {
@@ -289,7 +280,7 @@ func (in *Intent) needsIdentification(e Endpoint) bool {
 
 // Identify saves or restores the lists of the endpoints whose containers have started, and forgets the lists of removed
 // containers. configured contains lists from Docker's configuration of containers, by SavedLists.Key.
-func (in *Intent) Identify(attachments []Attachment, configured map[string]policy.Lists) {
+func (in *Intent) Identify(attachments []container.Attachment, configured map[string]policy.Lists) {
 	saved := map[string]SavedLists{}
 
 	for _, c := range in.containers(attachments) {
@@ -302,7 +293,7 @@ func (in *Intent) Identify(attachments []Attachment, configured map[string]polic
 }
 
 // identifyContainer returns the new saved lists of a container.
-func (in *Intent) identifyContainer(c *container, configured map[string]policy.Lists) []SavedLists {
+func (in *Intent) identifyContainer(c *knownContainer, configured map[string]policy.Lists) []SavedLists {
 	kept := in.currentSaved(c)
 	var added []SavedLists
 
@@ -323,8 +314,8 @@ func (in *Intent) identifyContainer(c *container, configured map[string]policy.L
 
 // currentSaved returns the saved lists with the networks in which the container now runs. It also completes the entries of
 // release 0.6.0.
-func (in *Intent) currentSaved(c *container) (out []SavedLists) {
-	isRunning := slices.ContainsFunc(c.attachments, func(a Attachment) bool { return a.Endpoint != "" })
+func (in *Intent) currentSaved(c *knownContainer) (out []SavedLists) {
+	isRunning := slices.ContainsFunc(c.attachments, func(a container.Attachment) bool { return a.Endpoint != "" })
 
 	for _, s := range c.saved {
 		i := slices.IndexFunc(c.attachments, s.belongsTo)
@@ -350,7 +341,7 @@ func (in *Intent) currentSaved(c *container) (out []SavedLists) {
 }
 
 // identifyEndpoint gives an endpoint its final lists, and returns the entry for them.
-func (in *Intent) identifyEndpoint(e Endpoint, a Attachment, c *container) SavedLists {
+func (in *Intent) identifyEndpoint(e Endpoint, a container.Attachment, c *knownContainer) SavedLists {
 	defaults := in.Networks[e.Network].Options.Allow
 
 	s := c.save(a, e.requestedLists(defaults))

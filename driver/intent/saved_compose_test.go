@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
@@ -14,7 +15,7 @@ import (
 type composeHost struct {
 	t           *testing.T
 	in          *Intent
-	attachments []Attachment
+	attachments []container.Attachment
 	runs        int
 }
 
@@ -28,7 +29,7 @@ func (h *composeHost) connect(networks string) {
 	for text := range strings.FieldsSeq(networks) {
 		fields := strings.Split(text, ":")
 		n := Network{ID: fields[0], Name: fields[1], ComposeKey: fields[2]}
-		a := Attachment{Container: "c", Name: "db", Network: n.ID, NetworkName: n.Name, ComposeKey: n.ComposeKey, IsCompose: true, IsNew: true}
+		a := container.Attachment{Container: "c", Name: "db", Network: n.ID, NetworkName: n.Name, ComposeKey: n.ComposeKey, IsCompose: true, IsNew: true}
 
 		h.in.Networks[n.ID] = n
 		h.attachments = append(h.attachments, a)

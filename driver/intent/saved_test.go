@@ -3,6 +3,7 @@ package intent
 import (
 	"testing"
 
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
@@ -33,7 +34,7 @@ func TestSavedLists(t *testing.T) {
 	} {
 		in.Networks = map[string]Network{step.network: {ID: step.network}}
 		in.Endpoints = map[string]Endpoint{}
-		attachments := []Attachment{{Container: step.container, Name: "db", Network: step.network, NetworkName: "app"}}
+		attachments := []container.Attachment{{Container: step.container, Name: "db", Network: step.network, NetworkName: "app"}}
 		isLost := step.want != step.requested
 
 		for name, want := range map[string]policy.Lists{"db": own, "web": none, "": {From: policy.None}} {
@@ -75,7 +76,7 @@ func TestSavedListsOfEarlierRelease(t *testing.T) {
 	}
 	before := in.Endpoints["e"].Allow
 
-	in.Identify([]Attachment{{Container: "c", Network: "n", NetworkName: "app", Endpoint: "e"}}, nil)
+	in.Identify([]container.Attachment{{Container: "c", Network: "n", NetworkName: "app", Endpoint: "e"}}, nil)
 
 	if got := in.Saved["c app"].Lists; got != (policy.Lists{From: "web"}) || in.Endpoints["e"].Allow != before {
 		t.Errorf("saved %s; the endpoint has %s", got.Text(), in.Endpoints["e"].Allow.Text())

@@ -8,19 +8,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/container"
 )
 
-// Attachment says that a container, running or stopped, is configured to use a network.
-type Attachment struct {
-	Container, Name      string // ID and name of the container
-	Network, NetworkName string // empty in the one entry that each container has regardless of its networks
-	Endpoint             string // empty until the container has started
-	ComposeKey           string // of the network
-	IsCompose            bool   // the container has the labels of a Compose service
-	IsNew                bool   // the container has not run since it was connected to the network
-}
-
 // Attachments returns the attachments of all containers. It works while the engine is starting a container, and does not
 // wait for an engine that is booting.
-func (c *Client) Attachments(ctx context.Context) (out []Attachment, err error) {
+func (c *Client) Attachments(ctx context.Context) (out []container.Attachment, err error) {
 	if c.Booting(ctx) {
 		return nil, ErrBooting
 	}
@@ -36,7 +26,7 @@ func (c *Client) Attachments(ctx context.Context) (out []Attachment, err error) 
 	}
 
 	for _, ctr := range containers {
-		out = append(out, Attachment{Container: ctr.ID, Name: ctr.name()})
+		out = append(out, container.Attachment{Container: ctr.ID, Name: ctr.name()})
 
 		for key, at := range ctr.NetworkSettings.Networks {
 			i := slices.IndexFunc(networks, func(n Network) bool { return n.isCalled(key) })
@@ -44,7 +34,7 @@ func (c *Client) Attachments(ctx context.Context) (out []Attachment, err error) 
 				continue
 			}
 
-			out = append(out, Attachment{
+			out = append(out, container.Attachment{
 				Container:   ctr.ID,
 				Name:        ctr.name(),
 				Network:     networks[i].ID,

@@ -73,16 +73,10 @@ func (c *Client) ComposeContainers(ctx context.Context, matches func(networkID s
 const composeEvents = `{"type": {"container": true}, "event": {"create": true, "start": true, "destroy": true},
 	"label": {"` + container.ComposeHash + `": true}}`
 
-// EndpointOptions are the driver options with which a container is configured for a network.
-type EndpointOptions struct {
-	Container, NetworkName string
-	Options                map[string]string
-}
-
 // FollowComposeOptions passes the options of all Compose containers to handle, and then those of each new container. A driver
 // receives these options only if the container starts. handle is also called, without options, when such a container starts
 // or is removed. FollowComposeOptions runs until it fails or ctx is canceled.
-func (c *Client) FollowComposeOptions(ctx context.Context, handle func([]EndpointOptions) error) error {
+func (c *Client) FollowComposeOptions(ctx context.Context, handle func([]container.EndpointOptions) error) error {
 	hasListed := false
 
 	for {
@@ -109,8 +103,8 @@ func (c *Client) FollowComposeOptions(ctx context.Context, handle func([]Endpoin
 }
 
 // handleOptions inspects containers. A container that cannot be inspected does not hide the options of the others.
-func (c *Client) handleOptions(ctx context.Context, containers []containerSummary, handle func([]EndpointOptions) error) error {
-	var found []EndpointOptions
+func (c *Client) handleOptions(ctx context.Context, containers []containerSummary, handle func([]container.EndpointOptions) error) error {
+	var found []container.EndpointOptions
 	var errs []error
 
 	for _, ctr := range containers {
@@ -125,7 +119,7 @@ func (c *Client) handleOptions(ctx context.Context, containers []containerSummar
 		}
 
 		for name, at := range in.NetworkSettings.Networks {
-			found = append(found, EndpointOptions{ctr.ID, name, at.DriverOpts})
+			found = append(found, container.EndpointOptions{Container: ctr.ID, NetworkName: name, Options: at.DriverOpts})
 		}
 	}
 

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"slices"
 	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 func TestFollowComposeOptions(t *testing.T) {
@@ -11,7 +13,7 @@ func TestFollowComposeOptions(t *testing.T) {
 		errDone := errors.New("done")
 
 		var got []string
-		err := b.list.client.FollowComposeOptions(b.Context(), func(found []EndpointOptions) error {
+		err := b.list.client.FollowComposeOptions(b.Context(), func(found []container.EndpointOptions) error {
 			for _, e := range found {
 				got = append(got, e.Container+" "+e.NetworkName)
 			}
@@ -39,8 +41,8 @@ func TestComposeOptionsBesideBrokenContainer(t *testing.T) {
 		f.set("c2", "web", "", "front")
 		f.broken["c2"] = true
 	}, func(b *fixture) {
-		var got []EndpointOptions
-		err := b.list.client.FollowComposeOptions(b.Context(), func(found []EndpointOptions) error {
+		var got []container.EndpointOptions
+		err := b.list.client.FollowComposeOptions(b.Context(), func(found []container.EndpointOptions) error {
 			got = found
 			return nil
 		})
