@@ -2,10 +2,8 @@ package engine
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"reflect"
 	"sync"
@@ -142,35 +140,30 @@ func (c *Containers) Run(ctx context.Context) error {
 }
 
 // follow lists the containers and then processes events. It inspects all listed containers if all is true, and only new
-// ones otherwise. It returns nil if the engine closed the event stream at the requested time. Requesting an end time is
-// the only way to distinguish a dead connection from an idle engine.
+// ones otherwise. It returns nil when the event stream has reached its end time.
 func (c *Containers) follow(ctx context.Context, all bool) error {
-	until := time.Now().Add(c.streamLifetime)
-	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
 	defer c.work.Wait()
-	defer cancel()
+
 	since := time.Now().Add(-eventOverlap)
 	if all {
 		since = time.Unix(1, 0) // Only the engine's buffered events show the signals that were sent in the meantime.
 	}
-	stream, err := c.client.events(ctx, containerEvents, since, until)
-	if err != nil {
-		return fmt.Errorf("subscribe to Docker events: %w", err)
-	}
-	defer stream.Close()
-	listed := time.Now()
-	if err := c.list(ctx, all); err != nil {
-		return fmt.Errorf("list containers: %w", err)
-	}
-	for events := json.NewDecoder(stream); ; {
-		var e event
-		if err := events.Decode(&e); err == io.EOF && time.Until(until) < inspectDelay { // allow for clock skew between the two processes
+
+	var listed time.Time
+
+	return c.client.stream(ctx, containerEvents, since, c.streamLifetime, func(ctx context.Context, e event) error {
+		if !listed.IsZero() {
+			c.apply(ctx, e, e.TimeNano < listed.UnixNano())
 			return nil
-		} else if err != nil {
-			return fmt.Errorf("read Docker events: %w", err)
 		}
-		c.apply(ctx, e, e.TimeNano < listed.UnixNano())
-	}
+
+		listed = time.Now()
+		if err := c.list(ctx, all); err != nil {
+			return fmt.Errorf("list containers: %w", err)
+		}
+
+		return nil
+	})
 }
 
 // streamFailed records that updates from the engine have stopped.

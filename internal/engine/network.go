@@ -169,28 +169,41 @@ func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
 	})
 }
 
-// watch follows one event stream. It calls handle with the zero event when the subscription is active, and then with each event.
+// watch waits for the engine, and follows one stream of current events. See stream.
 func (c *Client) watch(ctx context.Context, filters string, handle func(event) error) error {
 	c.detector.await(ctx)
 
-	until := time.Now().Add(streamLifetime)
+	since := time.Now().Add(-eventOverlap)
+
+	return c.stream(ctx, filters, since, streamLifetime, func(_ context.Context, e event) error { return handle(e) })
+}
+
+// stream follows one event stream. It calls handle with the zero event when the subscription is active, and then with each
+// event. The context of handle ends with the stream.
+//
+// stream returns nil if the engine closes the stream after its lifetime. Requesting an end time is the only way to
+// distinguish a dead connection from an idle engine.
+func (c *Client) stream(ctx context.Context, filters string, since time.Time, lifetime time.Duration, handle func(context.Context, event) error) error {
+	until := time.Now().Add(lifetime)
 	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
 	defer cancel()
 
-	stream, err := c.events(ctx, filters, time.Now().Add(-eventOverlap), until)
+	body, err := c.events(ctx, filters, since, until)
 	if err != nil {
 		return fmt.Errorf("subscribe to Docker events: %w", err)
 	}
-	defer stream.Close()
+	defer body.Close()
 
 	var e event
-	for events := json.NewDecoder(stream); ; {
-		if err := handle(e); err != nil {
+	for events := json.NewDecoder(body); ; {
+		if err := handle(ctx, e); err != nil {
 			return err
 		}
 
+		e = event{} // Decode would keep the fields that the next event omits.
+
 		err := events.Decode(&e)
-		if err == io.EOF && time.Until(until) < inspectDelay {
+		if err == io.EOF && time.Until(until) < inspectDelay { // The clocks of the two processes may differ slightly.
 			return nil
 		}
 		if err != nil {
