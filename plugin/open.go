@@ -98,6 +98,7 @@ func (n *instance) closeCycles(forLedger *ledgerAdapter) {
 	n.dhcp.Driver = n.driver
 	n.dhcp.UsesDHCP = n.ipam.UsesDHCP
 	n.names.Driver = n.driver
+	n.everywhere.Driver = n.driver
 	n.underlayHost.HeldNetworks = n.driver.HeldNetworks
 	n.liveness.Hosts = n.connectivity
 
@@ -298,17 +299,9 @@ func (n *instance) openEngineClients() (err error) {
 		Engine:    n.networks,
 		Ledger:    n.ledger,
 		Gossip:    n.gossip,
-		DriverHas: func(network string) bool { return n.driver.HasNetwork(network) },
 		HoldsPool: n.ipam.Holds,
-		UsesPool:  func(pool cluster.PoolKey) bool { return n.driver.UsesPool(pool) },
 		Remedy:    environment.SocketRemedy(),
 		Log:       n.componentLog("everywhere"),
-
-		CheckProtection: func(network string, by cluster.Network) error { return n.driver.CheckProtection(network, by) },
-		Changed:         func() { n.driver.SharedChanged() },
-		CurrentOptions: func(network string, created map[string]string) map[string]string {
-			return n.driver.CurrentOptions(network, created)
-		},
 	})
 
 	return err

@@ -82,7 +82,7 @@ type view struct {
 
 	justRemoved map[string]bool // names of the networks that the user removed less than graceTime ago
 
-	// See Config for these functions.
+	// See Driver for these functions.
 	checkProtection func(network string, by cluster.Network) error
 	currentOptions  func(network string, created map[string]string) map[string]string
 }
@@ -358,7 +358,7 @@ func (l *Loop) Problems() []problem.Problem {
 	if !l.Engine.HasSocket() {
 		var missing []string
 		for _, n := range shared {
-			if !l.UsesPool(n.Pools[0]) {
+			if !l.Driver.UsesPool(n.Pools[0]) {
 				missing = append(missing, quoteName(n.Shared.Name))
 			}
 		}

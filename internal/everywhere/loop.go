@@ -60,6 +60,21 @@ type Gossip interface {
 	Subscribe() <-chan struct{}
 }
 
+// Driver has the networks of this host. Its methods do not block.
+type Driver interface {
+	// HasNetwork reports whether the driver knows a Docker network ID.
+	HasNetwork(network string) bool
+	// UsesPool reports whether a network of the driver uses a pool.
+	UsesPool(cluster.PoolKey) bool
+	// CheckProtection returns an error if a Docker network could lose encryption or isolation by being replaced with a
+	// network of the cluster.
+	CheckProtection(network string, by cluster.Network) error
+	// CurrentOptions applies the updates of a Docker network to the options from its template.
+	CurrentOptions(network string, created map[string]string) map[string]string
+	// SharedChanged is called when a result of SharedID may have changed.
+	SharedChanged()
+}
+
 // Config holds the dependencies of a Loop.
 type Config struct {
 	Host      cluster.HostID
@@ -67,19 +82,10 @@ type Config struct {
 	Engine    Engine
 	Ledger    Ledger
 	Gossip    Gossip
-	DriverHas func(network string) bool  // reports whether the driver knows a Docker network ID
+	Driver    Driver                     // may be set after Open, because the driver depends on the Loop
 	HoldsPool func(cluster.PoolKey) bool // reports whether the engine has requested a pool and not released it
-	UsesPool  func(cluster.PoolKey) bool // reports whether a network of the driver uses a pool
 	Remedy    string                     // instructions for giving the plugin access to the engine's socket
 	Log       logrus.FieldLogger
-
-	// CheckProtection returns an error if a Docker network could lose encryption or isolation by being replaced with a
-	// network of the cluster. It must not block.
-	CheckProtection func(network string, by cluster.Network) error
-	// CurrentOptions applies the updates of a Docker network to the options from its template. It must not block.
-	CurrentOptions func(network string, created map[string]string) map[string]string
-	// Changed is called when a result of SharedID may have changed. It must not block.
-	Changed func()
 }
 
 // Loop keeps the local Docker networks in sync with the cluster's shared networks. Its methods are safe for concurrent
@@ -234,7 +240,14 @@ func (l *Loop) step(ctx context.Context) (*decision, error) {
 // plan decides on the next actions and stores the state that must be persisted before they run. It returns nil while
 // the local copy of the cluster state is older than changes that this host has already seen.
 func (l *Loop) plan(ctx context.Context) (*decision, error) {
-	v := view{host: l.Host, registry: l.Ledger.State(), driver: map[string]bool{}, checkProtection: l.CheckProtection, currentOptions: l.CurrentOptions}
+	v := view{
+		host:            l.Host,
+		registry:        l.Ledger.State(),
+		driver:          map[string]bool{},
+		checkProtection: l.Driver.CheckProtection,
+		currentOptions:  l.Driver.CurrentOptions,
+	}
+
 	l.mu.Lock()
 	old := !l.Ledger.Fresh() || v.registry.Index < l.index
 	l.mu.Unlock()
@@ -252,13 +265,13 @@ func (l *Loop) plan(ctx context.Context) (*decision, error) {
 		v.inUse[network] = true
 	}
 	for _, n := range v.networks {
-		v.driver[n.ID] = l.DriverHas(n.ID)
+		v.driver[n.ID] = l.Driver.HasNetwork(n.ID)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, id := range l.state.dockerIDs() {
 		if _, listed := v.driver[id]; !listed {
-			v.driver[id] = l.DriverHas(id)
+			v.driver[id] = l.Driver.HasNetwork(id)
 		}
 	}
 	v.kept, v.justRemoved = l.kept, map[string]bool{}
@@ -284,7 +297,7 @@ func (l *Loop) saveState(m localState) error {
 		return fmt.Errorf("store networks: %w", err)
 	}
 	l.state = m
-	l.Changed()
+	l.Driver.SharedChanged()
 	return nil
 }
 

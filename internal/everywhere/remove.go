@@ -25,7 +25,7 @@ type userRemoval struct {
 // name.
 func (l *Loop) remove(ctx context.Context, n Network, duplicate bool) error {
 	err := l.removeUnused(ctx, n, duplicate)
-	if errors.Is(err, ErrInUse) && !duplicate && !l.DriverHas(n.ID) {
+	if errors.Is(err, ErrInUse) && !duplicate && !l.Driver.HasNetwork(n.ID) {
 		return errors.New("it belongs to the previous identity of this host and still has containers; remove only the containers, and isthmus replaces the network")
 	}
 	if errors.Is(err, ErrInUse) {
@@ -49,7 +49,7 @@ func (l *Loop) remove(ctx context.Context, n Network, duplicate bool) error {
 // stopped containers, which refer to the network by ID and could never start again. The check is skipped if the driver
 // does not know the network, because such a network is unusable anyway.
 func (l *Loop) removeUnused(ctx context.Context, n Network, duplicate bool) error {
-	if l.DriverHas(n.ID) {
+	if l.Driver.HasNetwork(n.ID) {
 		byID, byName, err := l.Engine.NetworkUsed(ctx, n.ID, n.Template.Name)
 		if err != nil {
 			return err

@@ -118,18 +118,21 @@ func (h *host) start() {
 	log.SetOutput(io.Discard)
 	var err error
 	h.off, h.fresh, h.session = false, false, 0
-	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, DriverHas: func(id string) bool { return h.driver[id] }, UsesPool: h.usesPool, Remedy: "give docker.source=", Log: log})
+	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, Driver: h, Remedy: "give docker.source=", Log: log})
 	if err != nil {
 		h.w.t.Fatal(err)
 	}
 	h.loop.grace = 0
-	h.loop.CheckProtection = h.checkProtection
-	h.loop.CurrentOptions = func(_ string, created map[string]string) map[string]string { return created }
-	h.loop.Changed = func() {}
 	h.sync()
 }
 
-func (h *host) checkProtection(id string, by cluster.Network) error {
+func (h *host) HasNetwork(id string) bool { return h.driver[id] }
+
+func (h *host) CurrentOptions(_ string, created map[string]string) map[string]string { return created }
+
+func (h *host) SharedChanged() {}
+
+func (h *host) CheckProtection(id string, by cluster.Network) error {
 	if by.Shared != nil && by.Shared.Options["encrypt"] == "" && h.networks[id].Template.Options["encrypt"] != "" {
 		return errors.New("encrypt differs")
 	}
@@ -137,7 +140,7 @@ func (h *host) checkProtection(id string, by cluster.Network) error {
 	return nil
 }
 
-func (h *host) usesPool(pool cluster.PoolKey) bool {
+func (h *host) UsesPool(pool cluster.PoolKey) bool {
 	for _, n := range h.networks {
 		if slices.Contains(n.Template.Pools(), pool) {
 			return true
