@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -207,27 +206,26 @@ type Driver struct {
 	hostFence // provides SetFenced
 	routers   // provides Announced, AnnouncedChanged, Import and LinkTo
 
-	cfg       Config
-	log       logrus.FieldLogger
-	intervals intervals
-	store     *store
-	loop      *reconcile.Loop
-	registrar *registrar
-	inventory *inventory
-	leftovers *leftovers
-	paths     *monitor.Paths
-	gateways  *monitor.Gateways
-	hosts     *monitor.Hosts
-	vteps     *vtepResolver
-	peers     peers
-	ports     ports
-	fast      *fastPath
-	owners    addressOwners
-	gossip    *gossipFilter
-	daemon    atomic.Pointer[intent.Daemon] // see daemonSettings
-
-	unidentified chan struct{} // wakes identifyEndpoints
-	identifying  sync.Mutex    // keeps an older list of containers from removing the saved lists of a new container
+	cfg        Config
+	log        logrus.FieldLogger
+	intervals  intervals
+	store      *store
+	loop       *reconcile.Loop
+	registrar  *registrar
+	inventory  *inventory
+	leftovers  *leftovers
+	names      *networkNames
+	savedLists *savedLists
+	paths      *monitor.Paths
+	gateways   *monitor.Gateways
+	hosts      *monitor.Hosts
+	vteps      *vtepResolver
+	peers      peers
+	ports      ports
+	fast       *fastPath
+	owners     addressOwners
+	gossip     *gossipFilter
+	daemon     atomic.Pointer[intent.Daemon] // see daemonSettings
 }
 
 // Open loads the stored intent and returns a Driver. The driver does nothing until Run is called.
@@ -256,11 +254,12 @@ func open(cfg Config, i intervals) (*Driver, error) {
 		return nil, err
 	}
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
-	d.unidentified = make(chan struct{}, 1)
 	d.loadDaemon()
 	d.inventory = newInventory(cfg, s, i)
 	d.leftovers = newLeftovers(d)
 	d.loop = reconcile.New(reconcile.Config{Kernel: cfg.Kernel, Store: s, Driver: loopAdapter{d}, Log: cfg.Log, Intervals: i.Intervals})
+	d.names = &networkNames{store: s, containers: cfg.Containers, daemon: d.daemonSettings, log: cfg.Log}
+	d.savedLists = &savedLists{store: s, containers: cfg.Containers, names: d.names, onChange: d.loop.Wake, log: cfg.Log, kick: make(chan struct{}, 1)}
 	d.registrar = &registrar{
 		host: cfg.Host, ledger: cfg.Ledger, store: s, driver: d, inventory: d.inventory, loop: d.loop, addresses: cfg.Addresses,
 		log: cfg.Log, retry: i.Retry, kick: make(chan struct{}, 1), creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
@@ -306,8 +305,8 @@ func (d *Driver) Run(ctx context.Context) error {
 	g.Go(func() error { return d.loop.Watch(ctx) })
 	g.Go(func() error { return d.registrar.run(ctx) })
 	g.Go(func() error { return d.vteps.run(ctx) })
-	g.Go(func() error { return d.identifyEndpoints(ctx) })
-	g.Go(func() error { return d.followComposeLists(ctx) })
+	g.Go(func() error { return d.savedLists.run(ctx) })
+	g.Go(func() error { return d.savedLists.followCompose(ctx) })
 	g.Go(func() error { return d.leftovers.run(ctx) })
 	g.Go(func() error { return d.fast.run(ctx) })
 	return g.Wait()

@@ -35,11 +35,11 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	}
 
 	if isUnnamed(d.store.Intent().Networks[e.Network]) {
-		d.nameNetworks(ctx)
+		d.names.refresh(ctx)
 	}
 
 	routes := d.initialRoutes(ctx, dhcp, e)
-	assumed := d.assumedLists(ctx, e)
+	assumed := d.savedLists.assume(ctx, e)
 
 	err = d.store.Edit(func(in *intent.Intent) error {
 		n, ok := in.Networks[e.Network]

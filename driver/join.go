@@ -51,7 +51,7 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		cancel()
 	}
 
-	notify.Send(d.unidentified)
+	d.savedLists.wake()
 	answer := &JoinResponse{}
 	answer.InterfaceName.SrcName = e.LinkName()
 	answer.InterfaceName.DstPrefix = cmp.Or(e.Ifname, "eth")

@@ -18,7 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
 // CreateNetwork stores the network and creates its interfaces. It contacts no other host if the local copy of the
@@ -258,7 +257,7 @@ func (d *Driver) storeNetwork(ctx context.Context, n intent.Network, requested c
 		}
 	}
 
-	defer notify.Send(d.unidentified)
+	defer d.savedLists.wake()
 
 	return n, d.store.Edit(func(in *intent.Intent) error {
 		for _, pool := range n.Pools {

@@ -1,6 +1,8 @@
 package driver
 
 import (
+	"github.com/sirupsen/logrus"
+
 	"context"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
@@ -17,23 +19,31 @@ func isUnnamed(n intent.Network) bool { return n.Name == "" }
 
 func needsListing(n intent.Network) bool { return isUnnamed(n) || !n.HasKnownOptions }
 
-// nameNetworks stores the identities of networks. A container can ask for NAME.NETWORK before the engine has reported the
+// networkNames stores what only the engine's list of networks reveals.
+type networkNames struct {
+	store      *store
+	containers Containers
+	daemon     func() intent.Daemon
+	log        logrus.FieldLogger
+}
+
+// refresh stores the identities of networks. A container can ask for NAME.NETWORK before the engine has reported the
 // container, which at boot takes until all containers have started.
-func (d *Driver) nameNetworks(ctx context.Context) {
-	if !d.store.Intent().Any(needsListing) || d.cfg.Containers.SocketMasked() {
+func (nn *networkNames) refresh(ctx context.Context) {
+	if !nn.store.Intent().Any(needsListing) || nn.containers.SocketMasked() {
 		return
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
 	defer cancel()
 
-	listed, err := d.cfg.Containers.NetworkIdentities(ctx)
+	listed, err := nn.containers.NetworkIdentities(ctx)
 	if err != nil {
-		d.log.WithError(err).Debug("cannot query Docker for the names of networks")
+		nn.log.WithError(err).Debug("cannot query Docker for the names of networks")
 		return
 	}
 
-	err = d.store.Edit(func(in *intent.Intent) error {
+	err = nn.store.Edit(func(in *intent.Intent) error {
 		for id, n := range in.Networks {
 			identity, isListed := listed[id]
 			if !isListed {
@@ -44,7 +54,7 @@ func (d *Driver) nameNetworks(ctx context.Context) {
 			n.ComposeKey = identity.ComposeKey
 
 			if !n.HasKnownOptions {
-				n = n.WithUnapplied(identity.Options, d.daemonSettings().BridgeDefaults)
+				n = n.WithUnapplied(identity.Options, nn.daemon().BridgeDefaults)
 			}
 
 			in.Networks[id] = n
@@ -53,6 +63,6 @@ func (d *Driver) nameNetworks(ctx context.Context) {
 		return nil
 	})
 	if err != nil {
-		d.log.WithError(err).Debug("cannot store the names of networks")
+		nn.log.WithError(err).Debug("cannot store the names of networks")
 	}
 }

@@ -1,6 +1,10 @@
 package driver
 
 import (
+	"sync"
+
+	"github.com/sirupsen/logrus"
+
 	"cmp"
 	"context"
 	"slices"
@@ -14,8 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// This file gets the information from the engine with which intent/saved.go keeps the lists of containers.
-
 const (
 	attachmentsTimeout = 3 * time.Second
 	// The pause between attempts to identify a new endpoint grows from firstIdentifyPause to longestIdentifyPause.
@@ -23,9 +25,25 @@ const (
 	longestIdentifyPause = 2 * time.Second
 )
 
-// assumedLists returns the lists for a new endpoint whose container may have lost its own lists.
-func (d *Driver) assumedLists(ctx context.Context, e intent.Endpoint) policy.Lists {
-	in := d.store.Intent()
+// savedLists keeps the allow lists of containers that Docker can lose. In the intent, it changes only what
+// intent.Intent.Identify changes: the saved lists, and the lists of endpoints.
+type savedLists struct {
+	store      *store
+	containers Containers
+	names      *networkNames // Saved lists refer to networks by name, so run also refreshes the names.
+	onChange   func()        // requests a reconcile
+	log        logrus.FieldLogger
+
+	kick        chan struct{}
+	identifying sync.Mutex // keeps an older list of containers from removing the saved lists of a new container
+}
+
+// wake tells run that an endpoint or a network may need to be identified.
+func (l *savedLists) wake() { notify.Send(l.kick) }
+
+// assume returns the lists for a new endpoint whose container may have lost its own lists.
+func (l *savedLists) assume(ctx context.Context, e intent.Endpoint) policy.Lists {
+	in := l.store.Intent()
 	if !e.Own.IsZero() || !in.MayLackLists() {
 		return policy.Lists{}
 	}
@@ -33,72 +51,72 @@ func (d *Driver) assumedLists(ctx context.Context, e intent.Endpoint) policy.Lis
 	ctx, cancel := context.WithTimeout(ctx, attachmentsTimeout)
 	defer cancel()
 
-	attachments, err := d.cfg.Containers.Attachments(ctx)
-	if err != nil && !d.cfg.Containers.SocketMasked() { // Without the socket, the endpoint would never be identified.
+	attachments, err := l.containers.Attachments(ctx)
+	if err != nil && !l.containers.SocketMasked() { // Without the socket, the endpoint would never be identified.
 		attachments = in.LastAttachments()
 	}
 
 	addr := e.IPs()[0]
 	pool, _ := in.Networks[e.Network].PoolOf(addr)
 
-	return in.AssumeLists(e.Network, d.cfg.Containers.Name(pool, addr), attachments)
+	return in.AssumeLists(e.Network, l.containers.Name(pool, addr), attachments)
 }
 
-// identifyEndpoints finds the container of each endpoint after its Join, and the name of each new network, until ctx is canceled.
-func (d *Driver) identifyEndpoints(ctx context.Context) error {
-	if d.cfg.Containers.SocketMasked() {
+// run finds the container of each endpoint after its Join, and the name of each new network, until ctx is canceled.
+func (l *savedLists) run(ctx context.Context) error {
+	if l.containers.SocketMasked() {
 		return nil
 	}
 
 	for pause := firstIdentifyPause; ; {
 		var due <-chan time.Time
-		if in := d.store.Intent(); in.NeedsIdentification() || in.Any(needsListing) {
+		if in := l.store.Intent(); in.NeedsIdentification() || in.Any(needsListing) {
 			due = time.After(pause)
 		}
 
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-d.unidentified:
+		case <-l.kick:
 			pause = firstIdentifyPause
 		case <-due:
 			pause = min(pause*3/2, longestIdentifyPause)
 
-			d.nameNetworks(ctx)
+			l.names.refresh(ctx)
 
-			if !d.store.Intent().NeedsIdentification() {
+			if !l.store.Intent().NeedsIdentification() {
 				continue
 			}
-			if err := d.identify(ctx, nil); err != nil {
-				d.log.WithError(err).Debug("cannot identify the containers of new endpoints")
+			if err := l.identify(ctx, nil); err != nil {
+				l.log.WithError(err).Debug("cannot identify the containers of new endpoints")
 			}
 		}
 	}
 }
 
-// followComposeLists saves the lists of each container that Compose creates, until ctx is canceled. Compose can drop the
+// followCompose saves the lists of each container that Compose creates, until ctx is canceled. Compose can drop the
 // lists before the container's first start.
-func (d *Driver) followComposeLists(ctx context.Context) error {
-	if d.cfg.Containers.SocketMasked() {
+func (l *savedLists) followCompose(ctx context.Context) error {
+	if l.containers.SocketMasked() {
 		return nil
 	}
 
 	save := func(endpoints []container.EndpointOptions) error {
 		configured := configuredLists(endpoints)
-		if len(configured) == 0 && len(d.store.Intent().Saved) == 0 {
+		if len(configured) == 0 && len(l.store.Intent().Saved) == 0 {
 			return nil
 		}
 
-		return d.identify(ctx, configured)
+		return l.identify(ctx, configured)
 	}
 
 	for {
-		err := d.cfg.Containers.FollowComposeOptions(ctx, save)
+		err := l.containers.FollowComposeOptions(ctx, save)
 		if !notify.Wait(ctx, nil, longestIdentifyPause) {
 			return nil
 		}
 
-		d.log.WithError(err).Debug("cannot save the allow lists of new Compose containers; retrying")
+		l.log.WithError(err).Debug("cannot save the allow lists of new Compose containers; retrying")
 	}
 }
 
@@ -127,22 +145,22 @@ func configuredLists(endpoints []container.EndpointOptions) map[string]policy.Li
 	return out
 }
 
-func (d *Driver) identify(ctx context.Context, configured map[string]policy.Lists) error {
-	d.identifying.Lock()
-	defer d.identifying.Unlock()
+func (l *savedLists) identify(ctx context.Context, configured map[string]policy.Lists) error {
+	l.identifying.Lock()
+	defer l.identifying.Unlock()
 
-	attachments, err := d.cfg.Containers.Attachments(ctx)
+	attachments, err := l.containers.Attachments(ctx)
 	if err != nil {
 		return err
 	}
 
-	before := d.store.Intent()
-	err = d.store.Edit(func(in *intent.Intent) error {
+	before := l.store.Intent()
+	err = l.store.Edit(func(in *intent.Intent) error {
 		in.Identify(attachments, configured)
 		return nil
 	})
-	if d.store.Intent() != before {
-		d.loop.Wake()
+	if l.store.Intent() != before {
+		l.onChange()
 	}
 
 	return err

@@ -125,7 +125,7 @@ func (r *registrar) storeUpdate(name string, next intent.Network) error {
 	r.log.WithField("network", name).WithField("revision", next.Revision).Info("stored the current options of a shared network")
 
 	r.loop.Wake() // The reconcile publishes new service addresses, which wakes service discovery.
-	notify.Send(r.driver.unidentified)
+	r.driver.savedLists.wake()
 
 	return nil
 }
