@@ -216,6 +216,7 @@ type Driver struct {
 	leftovers  *leftovers
 	names      *networkNames
 	savedLists *savedLists
+	updates    *Updates
 	paths      *monitor.Paths
 	gateways   *monitor.Gateways
 	hosts      *monitor.Hosts
@@ -274,6 +275,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 	d.paths, d.gateways = monitor.NewPaths(monitors), monitor.NewGateways(monitors)
 	d.hosts = monitor.NewHosts(monitors)
 	d.gossip = newGossipFilter(cfg.Gossip, d.loop.NotifyChange)
+	d.updates = newUpdates(d)
 	return d, nil
 }
 

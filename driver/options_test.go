@@ -138,7 +138,7 @@ func TestOptionUpdates(t *testing.T) {
 		local, shared := h.createdWith(t, s.common, s.before)
 
 		update := func(setting string) error {
-			draft, err := h.DraftUpdate(shared, strings.Fields(setting), nil)
+			draft, err := h.updates.Draft(shared, strings.Fields(setting), nil)
 			if err != nil {
 				return err
 			}

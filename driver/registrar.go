@@ -39,7 +39,6 @@ type registrar struct {
 	current  *proposal               // proposal that run has in flight, or nil
 	index    uint64                  // Raft index of the latest result; older copies of the cluster state are ignored
 	refusals map[uint32]string       // keyed by cluster network ID
-	outdated map[uint32]error        // why a shared network lacks the cluster's options, by cluster network ID
 
 	departures map[cluster.HostID]time.Time // see noteDeparture
 
@@ -115,7 +114,7 @@ func (r *registrar) sync(ctx context.Context) error {
 	if isStale {
 		return nil // a newer copy will arrive and trigger another sync
 	}
-	errs := []error{r.adoptUpdates(ctx, reg)}
+	errs := []error{r.driver.updates.adoptAll(ctx, reg)}
 	in := r.store.Intent()
 	agreed := map[uint32]bool{}
 	for _, m := range in.Merged() {
@@ -327,7 +326,7 @@ func (r *registrar) problems(held []*plan.Segment) []problem.Problem {
 	var out []problem.Problem
 	for _, s := range held {
 		facts := problem.Facts{Network: intent.PoolText(s.Pools), Seen: r.refusals[s.Cluster]}
-		err := r.outdated[s.Cluster]
+		err := r.driver.updates.whyOutdated(s.Cluster)
 
 		if unsupported, ok := errors.AsType[unsupportedListsError](err); ok {
 			out = append(out, unsupported.problem(facts.Network))

@@ -74,11 +74,11 @@ func (h *host) updateRouted(args string) error {
 	state := h.ledger.State()
 	n := state.Networks[100+uint32(name[1]-'0')]
 
-	draft, err := h.DraftUpdate(n, strings.Fields(set), strings.Fields(unset))
+	draft, err := h.updates.Draft(n, strings.Fields(set), strings.Fields(unset))
 	h.ok(err)
 
 	next := draft.Command.ApplyTo(n, state.Index+1)
-	if _, err := h.CheckUpdate(anyContext, n, next); err != nil {
+	if _, err := h.updates.Check(anyContext, n, next); err != nil {
 		return err
 	}
 

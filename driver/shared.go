@@ -29,6 +29,18 @@ func (d *Driver) SharedNetworks() (ids []string) {
 	return ids
 }
 
+// SharedChanged must be called when a result of Everywhere.SharedID has changed. It does not block.
+func (d *Driver) SharedChanged() { d.registrar.wake() }
+
+// CurrentOptions corrects the options with which a Docker network was created, if the network has been updated since.
+func (d *Driver) CurrentOptions(network string, created map[string]string) map[string]string {
+	if n := d.store.Intent().Networks[network]; n.Revision != 0 {
+		return n.TemplateOptions(created)
+	}
+
+	return created
+}
+
 // InheritShared registers this host as a holder of the shared networks that the cluster would lose together with the
 // departing host.
 func (d *Driver) InheritShared(ctx context.Context, departing cluster.HostID) error {

@@ -39,23 +39,23 @@ func updatedCopy(local intent.Network, shared cluster.Network) (intent.Network, 
 	return local, lostOptionsError{strings.Join(settings, " ")}
 }
 
-// adoptUpdates gives the local copies of shared networks their current options. It returns the errors that a retry can
+// adoptAll gives the local copies of shared networks their current options. It returns the errors that a retry can
 // resolve.
-func (r *registrar) adoptUpdates(ctx context.Context, state *cluster.State) (failed error) {
+func (u *Updates) adoptAll(ctx context.Context, state *cluster.State) (failed error) {
 	outdated := map[uint32]error{}
 
-	for id, local := range r.store.Intent().Networks {
+	for id, local := range u.store.Intent().Networks {
 		n := state.Networks[local.Cluster]
 		if n.Shared == nil {
 			continue
 		}
 
 		wasUpdated := n.Shared.Revision != 0 || local.Revision != 0
-		if !wasUpdated || r.driver.cfg.Everywhere.SharedID(id) != n.Shared.ID {
+		if !wasUpdated || u.sharedID(id) != n.Shared.ID {
 			continue
 		}
 
-		err := r.adoptUpdate(ctx, local, n)
+		err := u.adopt(ctx, local, n)
 		if err != nil {
 			outdated[n.ID] = err
 		}
@@ -64,30 +64,30 @@ func (r *registrar) adoptUpdates(ctx context.Context, state *cluster.State) (fai
 		}
 	}
 
-	r.mu.Lock()
-	defer r.mu.Unlock()
+	u.mu.Lock()
+	defer u.mu.Unlock()
 
-	r.outdated = outdated
+	u.outdated = outdated
 
 	return failed
 }
 
-// needsUser reports whether an error of adoptUpdate persists until a user acts.
+// needsUser reports whether an error of adopt persists until a user acts.
 func needsUser(err error) bool {
 	isUnsupported := errors.As(err, new(unsupportedListsError)) && !errors.Is(err, errEngineUnknown)
 
 	return isUnsupported || errors.As(err, new(lostOptionsError)) || errors.As(err, new(intent.NotUpdatableError))
 }
 
-// adoptUpdate gives a local copy the cluster's options. If it keeps the default lists, it still adopts the other options,
+// adopt gives a local copy the cluster's options. If it keeps the default lists, it still adopts the other options,
 // on which the traffic with other hosts depends.
-func (r *registrar) adoptUpdate(ctx context.Context, local intent.Network, n cluster.Network) error {
+func (u *Updates) adopt(ctx context.Context, local intent.Network, n cluster.Network) error {
 	next, err := updatedCopy(local, n)
 	if err != nil {
 		return err
 	}
 
-	unsupported := r.driver.checkNewLists(ctx, local, next)
+	unsupported := u.checkNewLists(ctx, local, next)
 	if unsupported != nil {
 		next.Options.Allow = local.Options.Allow
 	}
@@ -96,7 +96,7 @@ func (r *registrar) adoptUpdate(ctx context.Context, local intent.Network, n clu
 		return unsupported
 	}
 
-	if err := r.storeUpdate(n.Shared.Name, next); err != nil {
+	if err := u.storeUpdate(n.Shared.Name, next); err != nil {
 		return err
 	}
 
@@ -104,8 +104,8 @@ func (r *registrar) adoptUpdate(ctx context.Context, local intent.Network, n clu
 }
 
 // storeUpdate stores the options, the definition and the lists of the endpoints in one transaction.
-func (r *registrar) storeUpdate(name string, next intent.Network) error {
-	err := r.store.Edit(func(in *intent.Intent) error {
+func (u *Updates) storeUpdate(name string, next intent.Network) error {
+	err := u.store.Edit(func(in *intent.Intent) error {
 		stored, exists := in.Networks[next.ID]
 		if !exists {
 			return nil
@@ -122,62 +122,50 @@ func (r *registrar) storeUpdate(name string, next intent.Network) error {
 		return err
 	}
 
-	r.log.WithField("network", name).WithField("revision", next.Revision).Info("stored the current options of a shared network")
+	u.log.WithField("network", name).WithField("revision", next.Revision).Info("stored the current options of a shared network")
 
-	r.loop.Wake() // The reconcile publishes new service addresses, which wakes service discovery.
-	r.driver.savedLists.wake()
+	u.loop.Wake() // The reconcile publishes new service addresses, which wakes service discovery.
+	u.savedLists.wake()
 
 	return nil
 }
 
 // whyOutdated returns the error of the last attempt to adopt the options of a network.
-func (r *registrar) whyOutdated(network uint32) error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+func (u *Updates) whyOutdated(network uint32) error {
+	u.mu.Lock()
+	defer u.mu.Unlock()
 
-	return r.outdated[network]
+	return u.outdated[network]
 }
 
-// SharedChanged must be called when a result of Everywhere.SharedID has changed. It does not block.
-func (d *Driver) SharedChanged() { d.registrar.wake() }
-
-// CurrentOptions corrects the options with which a Docker network was created, if the network has been updated since.
-func (d *Driver) CurrentOptions(network string, created map[string]string) map[string]string {
-	if n := d.store.Intent().Networks[network]; n.Revision != 0 {
-		return n.TemplateOptions(created)
-	}
-
-	return created
-}
-
-// AwaitUpdate waits until the kernel, the fast path and the network policies use the options that a shared network has
+// Await waits until the kernel, the fast path and the network policies use the options that a shared network has
 // in the local copy of the cluster state.
-func (d *Driver) AwaitUpdate(ctx context.Context, network uint32) error {
+func (u *Updates) Await(ctx context.Context, network uint32) error {
 	const poll = 20 * time.Millisecond
 
-	d.registrar.wake()
+	u.registrar.wake()
 
-	for err := d.checkAdopted(network); err != nil; err = d.checkAdopted(network) {
+	for err := u.checkAdopted(network); err != nil; err = u.checkAdopted(network) {
 		if !notify.Wait(ctx, nil, poll) {
 			return err
 		}
 	}
 
 	// Errors in routes and in the interfaces of containers are not attributed to a network, so every error counts.
-	in := d.store.Intent()
-	if err := d.loop.Sync(ctx, 0); err != nil {
+	in := u.store.Intent()
+	if err := u.loop.Sync(ctx, 0); err != nil {
 		return err
 	}
 
-	d.fast.apply(ctx)
+	u.fast.apply(ctx)
 
 	for id, e := range in.Endpoints {
 		if in.Networks[e.Network].Cluster != network || !e.Joined() || !e.MayHaveTables() {
 			continue
 		}
 
-		if err := d.cfg.Enforcer.Status(id).Err; err != nil && d.store.Intent().Endpoints[id].Joined() {
-			return fmt.Errorf("update the allow lists of container %s: %w", loopAdapter{d}.ContainerName(e), err)
+		if err := u.enforcer.Status(id).Err; err != nil && u.store.Intent().Endpoints[id].Joined() {
+			return fmt.Errorf("update the allow lists of container %s: %w", u.containerName(e), err)
 		}
 	}
 
@@ -185,19 +173,19 @@ func (d *Driver) AwaitUpdate(ctx context.Context, network uint32) error {
 }
 
 // checkAdopted returns an error unless the next reconcile applies the current options of a shared network completely.
-func (d *Driver) checkAdopted(network uint32) error {
-	n := d.cfg.Ledger.State().Networks[network]
+func (u *Updates) checkAdopted(network uint32) error {
+	n := u.state().Networks[network]
 	if n.Shared == nil {
 		return errors.New("the network has been removed")
 	}
-	if !d.cfg.Gossip.Converged() { // Until then, the kernel keeps the routes and the permissions of remote containers.
+	if !u.converged() { // Until then, the kernel keeps the routes and the permissions of remote containers.
 		return errors.New("the plugin has not received the containers of all other hosts yet")
 	}
-	if err := d.checkEnforceable(n); err != nil {
+	if err := u.checkEnforceable(n); err != nil {
 		return err
 	}
 
-	local, err := d.localCopy(n)
+	local, err := u.localCopy(n)
 	if err != nil || local.ID == "" {
 		return err
 	}
@@ -207,8 +195,8 @@ func (d *Driver) checkAdopted(network uint32) error {
 		return err
 	}
 	if next.Revision != local.Revision || !maps.Equal(next.Updatable(), local.Updatable()) {
-		return cmp.Or(d.registrar.whyOutdated(network), errors.New("the new options are not stored yet; see `isthmus status` there"))
+		return cmp.Or(u.whyOutdated(network), errors.New("the new options are not stored yet; see `isthmus status` there"))
 	}
 
-	return d.checkFeatures(local) // A host that was absent during a forced update has not checked it.
+	return u.checks.checkFeatures(local) // A host that was absent during a forced update has not checked it.
 }

@@ -19,20 +19,20 @@ type UpdateCheck struct {
 	Recreated []string `json:"recreated,omitempty"` // the containers that get a new interface
 }
 
-// CheckUpdate returns an error if this host cannot change a shared network from current to proposed.
-func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Network) (UpdateCheck, error) {
-	if err := d.registrar.checkUpdatedRoutes(current, proposed); err != nil {
+// Check returns an error if this host cannot change a shared network from current to proposed.
+func (u *Updates) Check(ctx context.Context, current, proposed cluster.Network) (UpdateCheck, error) {
+	if err := u.registrar.checkUpdatedRoutes(current, proposed); err != nil {
 		return UpdateCheck{}, err
 	}
 
-	local, err := d.localCopy(current)
+	local, err := u.localCopy(current)
 	if err != nil {
 		return UpdateCheck{}, err
 	}
-	if err := d.checkInternalRoutes(current, proposed); err != nil {
+	if err := u.checkInternalRoutes(current, proposed); err != nil {
 		return UpdateCheck{}, err
 	}
-	if err := d.checkEnforceable(proposed); err != nil || local.ID == "" {
+	if err := u.checkEnforceable(proposed); err != nil || local.ID == "" {
 		return UpdateCheck{}, err
 	}
 
@@ -52,25 +52,25 @@ func (d *Driver) CheckUpdate(ctx context.Context, current, proposed cluster.Netw
 	}
 
 	found.GetsLists = !next.Options.Allow.Without(local.Options.Allow).IsZero()
-	found.Recreated = d.recreatedContainers(local, next)
+	found.Recreated = u.recreatedContainers(local, next)
 
 	// An existing fault, such as a missing parent interface, must not prevent a change of the lists or the services.
-	if err := d.checkFeatures(next); err != nil || next.Def == local.Def {
+	if err := u.checks.checkFeatures(next); err != nil || next.Def == local.Def {
 		return found, err
 	}
 
-	site, err := d.site(ctx, next)
+	site, err := u.checks.site(ctx, next)
 	if err != nil {
 		return found, err
 	}
 
-	return found, d.checkDefinition(ctx, next, site)
+	return found, u.checks.checkDefinition(ctx, next, site)
 }
 
 // localCopy returns this host's copy of a shared network, which is zero if there is none. It fails if another Docker
 // network has the same subnets, because the containers of that network would keep their options.
-func (d *Driver) localCopy(n cluster.Network) (found intent.Network, err error) {
-	for _, local := range d.store.Intent().Networks {
+func (u *Updates) localCopy(n cluster.Network) (found intent.Network, err error) {
+	for _, local := range u.store.Intent().Networks {
 		if !slices.Equal(local.Pools, n.Pools) {
 			continue
 		}
@@ -86,7 +86,7 @@ func (d *Driver) localCopy(n cluster.Network) (found intent.Network, err error) 
 }
 
 // checkInternalRoutes refuses a change of route_to that involves a local internal network.
-func (d *Driver) checkInternalRoutes(current, proposed cluster.Network) error {
+func (u *Updates) checkInternalRoutes(current, proposed cluster.Network) error {
 	before := intent.SplitPrefixes(current.Def.RouteTo)
 	after := intent.SplitPrefixes(proposed.Def.RouteTo)
 	if slices.Equal(before, after) {
@@ -98,7 +98,7 @@ func (d *Driver) checkInternalRoutes(current, proposed cluster.Network) error {
 		return isTarget || slices.Contains(current.Pools, p)
 	}
 
-	for _, n := range d.store.Intent().Networks {
+	for _, n := range u.store.Intent().Networks {
 		if n.Options.Internal && slices.ContainsFunc(n.Pools, isAffected) {
 			return fmt.Errorf("route_to cannot change, because the containers of the internal network %s get their routes only when they start; "+
 				"recreate the network with the new route_to", intent.PoolText(n.Pools))
@@ -109,16 +109,16 @@ func (d *Driver) checkInternalRoutes(current, proposed cluster.Network) error {
 }
 
 // checkEnforceable returns an error if a running container would escape the default lists of a shared network.
-func (d *Driver) checkEnforceable(shared cluster.Network) error {
+func (u *Updates) checkEnforceable(shared cluster.Network) error {
 	n, err := intent.FromShared(shared)
 	if err != nil || n.Options.Allow.IsZero() {
 		return err
 	}
-	if d.inventory.holdsNetwork(n.Cluster) {
+	if u.inventory.holdsNetwork(n.Cluster) {
 		return errors.New("the network may have containers that isthmus has no record of, which would not get the allow lists; see `isthmus status` there")
 	}
 
-	in := d.store.Intent()
+	in := u.store.Intent()
 	for _, e := range in.Endpoints {
 		if in.Networks[e.Network].Cluster != n.Cluster {
 			continue

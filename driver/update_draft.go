@@ -32,8 +32,8 @@ type Draft struct {
 // UpdatableKeys lists the options that an update can change, for use in messages.
 func UpdatableKeys() string { return intent.UpdatableKeys() }
 
-// DraftUpdate applies the user's edits to the options of a shared network. set contains texts of the form KEY=VALUE.
-func (d *Driver) DraftUpdate(n cluster.Network, set, unset []string) (Draft, error) {
+// Draft applies the user's edits to the options of a shared network. set contains texts of the form KEY=VALUE.
+func (u *Updates) Draft(n cluster.Network, set, unset []string) (Draft, error) {
 	before, err := intent.FromShared(n)
 	if err != nil {
 		return Draft{}, err
@@ -51,7 +51,7 @@ func (d *Driver) DraftUpdate(n cluster.Network, set, unset []string) (Draft, err
 		return Draft{}, err
 	}
 
-	after.Def = intent.Complete(plan.ModeOf(n.Def.Mode).Define(after, d.planInput()), n.Def)
+	after.Def = intent.Complete(plan.ModeOf(n.Def.Mode).Define(after, u.checks.planInput()), n.Def)
 
 	draft := Draft{
 		Changes:    DiffOptions(before.Updatable(), after.Updatable()),

@@ -33,14 +33,14 @@ func (e unsupportedListsError) problem(network string) problem.Problem {
 }
 
 // checkNewLists returns an unsupportedListsError if containers could not start with the default lists of next.
-func (d *Driver) checkNewLists(ctx context.Context, local, next intent.Network) error {
+func (u *Updates) checkNewLists(ctx context.Context, local, next intent.Network) error {
 	if next.Options.Allow == local.Options.Allow || next.Options.Allow.IsZero() {
 		return nil
 	}
 
-	cause := d.checkLists(next.Options.Allow, next.Def)
+	cause := u.checks.checkLists(next.Options.Allow, next.Def)
 	if cause == nil && local.Options.Allow.IsZero() { // Otherwise, the containers already depend on the version.
-		cause = d.checkPolicyEngine(ctx)
+		cause = u.checkPolicyEngine(ctx)
 	}
 	if cause == nil {
 		return nil
@@ -58,8 +58,8 @@ func (d *Driver) checkNewLists(ctx context.Context, local, next intent.Network) 
 
 var errEngineUnknown = errors.New("isthmus cannot ask Docker whether it supports allow lists")
 
-func (d *Driver) checkPolicyEngine(ctx context.Context) error {
-	switch isOld, err := d.cfg.Containers.IsBefore(ctx, firstPolicyEngine); {
+func (u *Updates) checkPolicyEngine(ctx context.Context) error {
+	switch isOld, err := u.containers.IsBefore(ctx, firstPolicyEngine); {
 	case err != nil:
 		return fmt.Errorf("%w (%w)", errEngineUnknown, err)
 	case isOld:

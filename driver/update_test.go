@@ -55,7 +55,7 @@ func TestDraftUpdate(t *testing.T) {
 		n.Def = intent.Complete(n.Def, n.Def)
 		n.Shared.Subnets = []cluster.Subnet{{Reserved: map[string]netip.Addr{"printer": netip.MustParseAddr("10.1.0.99")}}}
 
-		draft, err := h.DraftUpdate(n, strings.Fields(c.set), strings.Fields(c.unset))
+		draft, err := h.updates.Draft(n, strings.Fields(c.set), strings.Fields(c.unset))
 
 		got := fmt.Sprintln(draft.Changes, draft.Command.Options, "MTU", draft.Command.Def.MTU, "fallback", draft.Command.Def.Fallback, err)
 		if !strings.Contains(got, c.want) {
@@ -91,7 +91,7 @@ func (h *host) setNetwork(n cluster.Network, index uint64) {
 func (h *host) commitUpdate(set, unset string) {
 	state := h.ledger.State()
 
-	draft, err := h.DraftUpdate(state.Networks[1], strings.Fields(set), strings.Fields(unset))
+	draft, err := h.updates.Draft(state.Networks[1], strings.Fields(set), strings.Fields(unset))
 	h.ok(err)
 	h.setNetwork(draft.Command.ApplyTo(state.Networks[1], state.Index+1), state.Index+1)
 }
@@ -101,10 +101,10 @@ func TestAwaitUpdate(t *testing.T) {
 
 	h.enforcer.fail(errors.New("out of memory"), nil)
 	h.commitUpdate("allow_from=none mtu=1333", "")
-	h.check(strings.Contains(errorText(h.AwaitUpdate(t.Context(), 1)), "out of memory"), "an update counts as applied without its lists")
+	h.check(strings.Contains(errorText(h.updates.Await(t.Context(), 1)), "out of memory"), "an update counts as applied without its lists")
 
 	h.enforcer.fail(nil, nil)
-	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.ok(h.updates.Await(t.Context(), 1))
 	h.contains("1333")
 	h.check(h.enforcer.Status("web").Table.From == policy.None && h.enforcer.marked.Load(), "the list is not in force")
 
@@ -114,7 +114,7 @@ func TestAwaitUpdate(t *testing.T) {
 
 	// The next process must remove the tables as well, because this process may have been killed too early.
 	h.commitUpdate("", "allow_from")
-	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.ok(h.updates.Await(t.Context(), 1))
 	h.restart(fastIntervals)
 	h.ok(h.Sync(t.Context(), 0))
 
@@ -135,7 +135,7 @@ func TestUpdateKeepsInterfaceSettings(t *testing.T) {
 			h.start(fastIntervals)
 		} else {
 			h.commitUpdate("encrypt=wireguard", "")
-			h.ok(h.AwaitUpdate(t.Context(), 1))
+			h.ok(h.updates.Await(t.Context(), 1))
 		}
 
 		restoration := "restore " + h.store.Intent().Endpoints["web"].LinkName()
@@ -155,10 +155,10 @@ func TestUpdateNamesRecreatedContainers(t *testing.T) {
 	for set, want := range map[string]string{"encrypt=wireguard": "[web]", "mtu=1300": "[]"} {
 		n := h.ledger.State().Networks[1]
 
-		draft, err := h.DraftUpdate(n, []string{set}, nil)
+		draft, err := h.updates.Draft(n, []string{set}, nil)
 		h.ok(err)
 
-		found, err := h.CheckUpdate(t.Context(), n, draft.Command.ApplyTo(n, 11))
+		found, err := h.updates.Check(t.Context(), n, draft.Command.ApplyTo(n, 11))
 		if err != nil || fmt.Sprint(found.Recreated) != want {
 			t.Errorf("%s recreates the interfaces of %v (%v), want %s", set, found.Recreated, err, want)
 		}
@@ -171,7 +171,7 @@ func TestUpdateAndOlderState(t *testing.T) {
 	options := func() string { return fmt.Sprint(h.SharedOptions()[1]) }
 
 	h.commitUpdate("mtu=1333", "")
-	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.ok(h.updates.Await(t.Context(), 1))
 
 	// After a crash, the stored copy of the cluster state can be older than the update.
 	h.ledger.isBooting.Store(true)
@@ -182,17 +182,17 @@ func TestUpdateAndOlderState(t *testing.T) {
 	// A restored backup undoes an update that does not affect security.
 	h.ledger.isBooting.Store(false)
 	h.setNetwork(original, 100)
-	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.ok(h.updates.Await(t.Context(), 1))
 	h.check(options() == "map[]", "the host has "+options())
 
 	// A forced update of another option must not make the host accept a restored backup.
 	h.commitUpdate("allow_to=none", "")
-	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.ok(h.updates.Await(t.Context(), 1))
 	h.setNetwork(original, 200)
 	h.commitUpdate("fast=off", "")
 	h.ok(h.registrar.sync(t.Context()))
 	h.await("the disagreement is reported", func() bool { return h.reportsUnagreed("allow_to=none") })
-	h.check(options() == "map[allow_to:none]" && h.checkAdopted(1) != nil, "the host has "+options())
+	h.check(options() == "map[allow_to:none]" && h.updates.checkAdopted(1) != nil, "the host has "+options())
 
 	// The updates of another network with the same subnets do not apply.
 	other := cluster.UpdateShared{Options: original.Shared.Options, Def: original.Def, Named: []string{"allow_to"}}.ApplyTo(original, 300)
@@ -225,9 +225,9 @@ func TestUnenforceableUpdate(t *testing.T) {
 		before := h.ledger.State().Networks[1]
 		h.commitUpdate("allow_from=none", "")
 
-		_, err := h.CheckUpdate(t.Context(), before, h.ledger.State().Networks[1])
+		_, err := h.updates.Check(t.Context(), before, h.ledger.State().Networks[1])
 		h.check(strings.Contains(errorText(err), want), "the check returns: "+errorText(err))
-		h.check(strings.Contains(errorText(h.checkAdopted(1)), want), "a forced update counts as applied")
+		h.check(strings.Contains(errorText(h.updates.checkAdopted(1)), want), "a forced update counts as applied")
 	}
 }
 
@@ -239,14 +239,14 @@ func TestUpdateOfLaterRelease(t *testing.T) {
 		h := startShared(t)
 		before := h.ledger.State().Networks[1]
 
-		draft, err := h.DraftUpdate(before, []string{"fast=off"}, nil)
+		draft, err := h.updates.Draft(before, []string{"fast=off"}, nil)
 		h.ok(err)
 
 		draft.Command.Options[key] = value
 		draft.Command.Named = append(draft.Command.Named, key)
 		proposed := draft.Command.ApplyTo(before, 11)
 
-		_, err = h.CheckUpdate(t.Context(), before, proposed)
+		_, err = h.updates.Check(t.Context(), before, proposed)
 		h.check(strings.Contains(errorText(err), key), "the check returns: "+errorText(err))
 
 		// With --force, the update is committed while the host is absent.
@@ -256,7 +256,7 @@ func TestUpdateOfLaterRelease(t *testing.T) {
 			return strings.Contains(p.Cause, key)
 		})
 
-		h.check(strings.Contains(errorText(h.checkAdopted(1)), key), "the update counts as applied")
+		h.check(strings.Contains(errorText(h.updates.checkAdopted(1)), key), "the update counts as applied")
 		h.check(h.store.Intent().Networks["app"].Revision == 0, "the host has stored the revision")
 	}
 }
@@ -293,13 +293,13 @@ func TestForcedLists(t *testing.T) {
 			p, _ := problem.Find(h.Status().Problems, problem.PolicyUnsupported)
 			return strings.Contains(p.Cause, want) && p.Settings == "--unset allow_from"
 		})
-		h.check(strings.Contains(errorText(h.checkAdopted(1)), want), "the update counts as applied")
+		h.check(strings.Contains(errorText(h.updates.checkAdopted(1)), want), "the update counts as applied")
 		h.check(fmt.Sprint(h.SharedOptions()[1]) == "map[mtu:1333]", fmt.Sprint("the host has ", h.SharedOptions()[1]))
 		h.check(h.store.Intent().Endpoints["web"].Allow.IsZero(), "the container has a list with which it cannot restart")
 	}
 
 	engine.version.Store(28)
-	h.ok(h.AwaitUpdate(t.Context(), 1))
+	h.ok(h.updates.Await(t.Context(), 1))
 	h.check(h.enforcer.Status("web").Table.From == policy.None, "the list is not in force after the upgrade of Docker")
 
 	h.await("the problem is resolved", func() bool {
@@ -309,13 +309,13 @@ func TestForcedLists(t *testing.T) {
 }
 
 func TestForcedListsWithoutNames(t *testing.T) {
-	d := &Driver{}
+	u := &Updates{checks: &Driver{}}
 
 	var local, next intent.Network
 	local.Options.Allow.From = "10.0.0.0/8"
 	next.Options.Allow.From = "web"
 
-	got, _ := errors.AsType[unsupportedListsError](d.checkNewLists(t.Context(), local, next))
+	got, _ := errors.AsType[unsupportedListsError](u.checkNewLists(t.Context(), local, next))
 	if !strings.Contains(fmt.Sprint(got.cause), "NAMES=off") || got.settings != "allow_from=10.0.0.0/8" {
 		t.Errorf("got %v with the settings %q", got.cause, got.settings)
 	}

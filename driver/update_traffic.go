@@ -24,8 +24,8 @@ const directRouteRetries = 4
 
 // CheckTraffic returns an error if this host knows that an update would cut traffic. Otherwise, it returns the port that
 // the update would start to use, which is zero if there is none.
-func (d *Driver) CheckTraffic(ctx context.Context, current, proposed cluster.Network) (TunnelPort, error) {
-	local, err := d.localCopy(current)
+func (u *Updates) CheckTraffic(ctx context.Context, current, proposed cluster.Network) (TunnelPort, error) {
+	local, err := u.localCopy(current)
 	if err != nil || local.ID == "" {
 		return TunnelPort{}, err
 	}
@@ -36,19 +36,19 @@ func (d *Driver) CheckTraffic(ctx context.Context, current, proposed cluster.Net
 	}
 
 	for retries := 0; ; retries++ {
-		err = d.checkChange(next)
+		err = u.checkChange(next)
 
 		mayImprove := errors.As(err, new(plan.OnlyTunnelError)) && retries < directRouteRetries
 		if !mayImprove || !notify.Wait(ctx, nil, time.Second) {
-			return d.planInput().NewPort(local, next), err
+			return u.checks.planInput().NewPort(local, next), err
 		}
 	}
 }
 
-func (d *Driver) checkChange(next intent.Network) error {
-	input := d.planInputWithLeases()
+func (u *Updates) checkChange(next intent.Network) error {
+	input := u.checks.planInputWithLeases()
 
-	for _, s := range plan.Make(d.store.Intent(), input).Segments {
+	for _, s := range plan.Make(u.store.Intent(), input).Segments {
 		if s.Cluster == next.Cluster {
 			return input.CheckChange(s, next)
 		}

@@ -26,10 +26,10 @@ func TestUndoSettings(t *testing.T) {
 		before.Def = intent.Complete(before.Def, before.Def)
 
 		// The MTU of the definition depends on the underlay of this host.
-		unchanged, _ := h.DraftUpdate(before, nil, nil)
+		unchanged, _ := h.updates.Draft(before, nil, nil)
 		before.Def = unchanged.Command.Def
 
-		update, err := h.DraftUpdate(before, strings.Fields(c.set), strings.Fields(c.unset))
+		update, err := h.updates.Draft(before, strings.Fields(c.set), strings.Fields(c.unset))
 		if err != nil {
 			t.Fatalf("%+v: %v", c, err)
 		}
@@ -50,7 +50,7 @@ func TestUndoSettings(t *testing.T) {
 
 		updated := update.Command.ApplyTo(before, 1)
 
-		undo, err := h.DraftUpdate(updated, set, unset)
+		undo, err := h.updates.Draft(updated, set, unset)
 		if err != nil {
 			t.Fatalf("%+v: %v", c, err)
 		}

@@ -128,6 +128,7 @@ func (n *instance) openAdministration() {
 			Self:            n.id,
 			Ledger:          n.ledger,
 			Driver:          n.driver,
+			Updates:         n.driver.Updates(),
 			IPAM:            n.ipam,
 			Traffic:         n.traffic,
 			IsEngineBefore:  n.engine.IsBefore,

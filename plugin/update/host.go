@@ -53,13 +53,17 @@ func (r reply) Sender() cluster.HostID { return r.Host }
 
 // Driver has the networks of this host.
 type Driver interface {
-	DraftUpdate(n cluster.Network, set, unset []string) (driver.Draft, error)
-	CheckUpdate(ctx context.Context, current, proposed cluster.Network) (driver.UpdateCheck, error)
-	CheckTraffic(ctx context.Context, current, proposed cluster.Network) (driver.TunnelPort, error)
 	ConnectedNetworks() map[uint32][]uint32
 	ProbeServices(ctx context.Context, pool cluster.PoolKey, addrs map[netip.Addr]cluster.PoolKey) error
-	AwaitUpdate(ctx context.Context, network uint32) error
 	DockerNetworks() []driver.DockerNetwork
+}
+
+// Updates changes the networks of this host.
+type Updates interface {
+	Draft(n cluster.Network, set, unset []string) (driver.Draft, error)
+	Check(ctx context.Context, current, proposed cluster.Network) (driver.UpdateCheck, error)
+	CheckTraffic(ctx context.Context, current, proposed cluster.Network) (driver.TunnelPort, error)
+	Await(ctx context.Context, network uint32) error
 }
 
 // IPAM has the addresses of this host.
@@ -81,6 +85,7 @@ type Host struct {
 	Self    cluster.HostID
 	Ledger  Ledger
 	Driver  Driver
+	Updates Updates
 	IPAM    IPAM
 	Traffic Traffic
 
@@ -136,7 +141,7 @@ func (h *Host) network(ctx context.Context, at report.SharedState) (cluster.Netw
 func (h *Host) check(ctx context.Context, n cluster.Network, req request) (driver.UpdateCheck, error) {
 	proposed := req.Update.ApplyTo(n, req.Index+1)
 
-	found, err := h.Driver.CheckUpdate(ctx, n, proposed)
+	found, err := h.Updates.Check(ctx, n, proposed)
 	if err != nil || !found.HasNetwork {
 		return found, err
 	}
@@ -184,7 +189,7 @@ func (h *Host) await(ctx context.Context, n cluster.Network, _ request) (none dr
 
 	resume()
 
-	if err := h.Driver.AwaitUpdate(ctx, n.ID); err != nil {
+	if err := h.Updates.Await(ctx, n.ID); err != nil {
 		return none, err
 	}
 

@@ -59,7 +59,7 @@ func pairsOf(hosts []cluster.HostID) (out []hostPair) {
 
 // checkTraffic refuses an update that is known to cut the traffic of this host.
 func (h *Host) checkTraffic(ctx context.Context, current, proposed cluster.Network) error {
-	port, err := h.Driver.CheckTraffic(ctx, current, proposed)
+	port, err := h.Updates.CheckTraffic(ctx, current, proposed)
 	if err == nil && port.Number != 0 {
 		err = h.checkPort(ctx, current.Holders, port)
 	}

@@ -93,7 +93,7 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 		return a, err
 	}
 
-	draft, err := c.Driver.DraftUpdate(n, req.Set, req.Unset)
+	draft, err := c.Updates.Draft(n, req.Set, req.Unset)
 	if err != nil {
 		return a, err
 	}
