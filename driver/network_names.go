@@ -1,9 +1,9 @@
 package driver
 
 import (
-	"github.com/sirupsen/logrus"
-
 	"context"
+
+	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 )

@@ -1,15 +1,14 @@
 package driver
 
 import (
-	"sync"
-
-	"github.com/sirupsen/logrus"
-
 	"cmp"
 	"context"
 	"slices"
 	"strings"
+	"sync"
 	"time"
+
+	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/container"
