@@ -2,6 +2,8 @@ package driver
 
 import (
 	"context"
+	"errors"
+	"sync"
 
 	"github.com/sirupsen/logrus"
 
@@ -25,6 +27,26 @@ type networkNames struct {
 	containers Containers
 	daemon     func() intent.Daemon
 	log        logrus.FieldLogger
+
+	mu      sync.Mutex
+	listErr error // the result of the latest query
+}
+
+var errSocketMasked = errors.New("the plugin has no access to the Docker socket")
+
+// whyUnnamed returns the failure that keeps a network without a name, or nil.
+func (nn *networkNames) whyUnnamed(n intent.Network) error {
+	if !isUnnamed(n) {
+		return nil
+	}
+	if nn.containers.SocketMasked() {
+		return errSocketMasked
+	}
+
+	nn.mu.Lock()
+	defer nn.mu.Unlock()
+
+	return nn.listErr
 }
 
 // refresh stores the identities of networks. A container can ask for NAME.NETWORK before the engine has reported the
@@ -38,6 +60,11 @@ func (nn *networkNames) refresh(ctx context.Context) {
 	defer cancel()
 
 	listed, err := nn.containers.NetworkIdentities(ctx)
+
+	nn.mu.Lock()
+	nn.listErr = err
+	nn.mu.Unlock()
+
 	if err != nil {
 		nn.log.WithError(err).Debug("cannot query Docker for the names of networks")
 		return

@@ -138,6 +138,7 @@ func (d *Driver) ServiceName(pool cluster.PoolKey, a netip.Addr) string {
 type DockerNetwork struct {
 	ID         string
 	Name       string // empty until the engine has listed the network
+	NameErr    error  // why Name is empty, if the engine cannot be queried
 	Cluster    uint32
 	Internal   bool
 	Everywhere bool
@@ -152,6 +153,7 @@ func (d *Driver) DockerNetworks() (out []DockerNetwork) {
 		out = append(out, DockerNetwork{
 			ID:         id,
 			Name:       n.Name,
+			NameErr:    d.names.whyUnnamed(n),
 			Cluster:    n.Cluster,
 			Internal:   n.Options.Internal,
 			Everywhere: n.Options.Everywhere,

@@ -33,6 +33,16 @@ func TestHostNames(t *testing.T) {
 	lookup("web.secret.isthmus.internal", "127.0.0.1:7953", "NXDOMAIN")
 	lookup("example.com", "127.0.0.1:7953", "REFUSED")
 
+	// Without the socket, only the names of new networks are unknown.
+	restartWith(t, h, "docker.source=/dev/null")
+	s.createNetwork(t, "late", strings.Fields("--subnet 10.50.0.0/24"))
+	awaitProblem(t, h, problem.DNSNoNetworks)
+	lookup(name, "127.0.0.1:7953", "Address: "+web.ip4+"\n")
+	lookup("web.late.isthmus.internal", "127.0.0.1:7953", "SERVFAIL")
+
+	restartWith(t, h, "docker.source=/var/run")
+	lookup("web.late.isthmus.internal", "127.0.0.1:7953", "NXDOMAIN")
+
 	runStep := func(step *manualStep) { step.run(h) }
 
 	sh(t, h, "mkdir -p /etc/dnsmasq.d")

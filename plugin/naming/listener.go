@@ -5,18 +5,16 @@ import (
 	"errors"
 	"net"
 	"net/netip"
-	"slices"
 	"strings"
 	"sync"
 	"time"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/names/resolver"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// listenerInterval is the time between two attempts to listen, and between two checks for new networks.
+// listenerInterval is the time between two attempts to listen.
 const listenerInterval = time.Second
 
 var errIncomplete = errors.New("the names are not known yet")
@@ -26,9 +24,7 @@ type listener struct {
 	service *Service
 
 	mu        sync.Mutex
-	names     map[string]string // lowercase network names by Docker network ID; nil until the engine has listed them
 	listenErr error
-	listErr   error
 }
 
 // run serves until ctx is canceled. It retries after errors, because the host may get the address later.
@@ -66,65 +62,30 @@ func (l *listener) setListenErr(err error) {
 	l.listenErr = err
 }
 
-// followNetworks asks the engine for the names of new networks, which Docker does not pass to drivers.
-func (l *listener) followNetworks(ctx context.Context) error {
-	for ctx.Err() == nil {
-		names := l.networkNames()
-		isUnnamed := func(n driver.DockerNetwork) bool { return names[n.ID] == "" }
-
-		var err error
-		if names == nil || slices.ContainsFunc(l.service.Driver.DockerNetworks(), isUnnamed) {
-			names, err = l.listNetworks(ctx)
-		}
-
-		l.mu.Lock()
-		l.listErr = err
-		if err == nil {
-			l.names = names
-		}
-		l.mu.Unlock()
-
-		select {
-		case <-ctx.Done():
-		case <-notify.Tick(listenerInterval):
+// listErr returns the failure that keeps a network without a name, or nil.
+func (l *listener) listErr() error {
+	for _, n := range l.service.Driver.DockerNetworks() {
+		if n.NameErr != nil {
+			return n.NameErr
 		}
 	}
 
 	return nil
 }
 
-func (l *listener) listNetworks(ctx context.Context) (map[string]string, error) {
-	networks, err := l.service.cfg.Engine.Networks(ctx)
-
-	names := map[string]string{}
-	for _, n := range networks {
-		names[n.ID] = strings.ToLower(n.Name)
-	}
-
-	return names, err
-}
-
-func (l *listener) networkNames() map[string]string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	return l.names
-}
-
 // lookup resolves NAME.NETWORK. It never returns a service address, which works only in containers.
 func (l *listener) lookup(query string) (addrs []netip.Addr, exists bool, err error) {
-	names := l.networkNames()
-	if names == nil || !l.service.Resolver.IsComplete() {
+	if !l.service.Resolver.IsComplete() {
 		return nil, false, errIncomplete
 	}
 
 	for _, n := range l.service.Driver.DockerNetworks() {
-		if n.Internal || names[n.ID] == "" {
+		if n.Internal || n.Name == "" {
 			continue
 		}
 
 		// NXDOMAIN for the name of a network would also deny all names below it (RFC 8020).
-		domain := "." + names[n.ID]
+		domain := "." + strings.ToLower(n.Name)
 		exists = exists || strings.HasSuffix(domain, "."+query)
 
 		if name, ok := strings.CutSuffix(query, domain); ok && len(addrs) == 0 {
@@ -134,18 +95,28 @@ func (l *listener) lookup(query string) (addrs []netip.Addr, exists bool, err er
 		}
 	}
 
+	if !exists && l.listErr() != nil { // The name may belong to a network whose name is unknown.
+		return nil, false, errIncomplete
+	}
+
 	return addrs, exists, nil
 }
 
 func (l *listener) problems() (out []problem.Problem) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	if l.listenErr != nil {
-		out = append(out, problem.New(problem.DNSListen, problem.Facts{Address: l.service.cfg.Listen.String(), Seen: l.listenErr.Error()}))
+	cfg := l.service.cfg
+	if !cfg.Enabled || !cfg.Listen.IsValid() {
+		return nil
 	}
-	if l.listErr != nil {
-		out = append(out, problem.New(problem.DNSNoNetworks, problem.Facts{Seen: l.listErr.Error()}))
+
+	l.mu.Lock()
+	listenErr := l.listenErr
+	l.mu.Unlock()
+
+	if listenErr != nil {
+		out = append(out, problem.New(problem.DNSListen, problem.Facts{Address: cfg.Listen.String(), Seen: listenErr.Error()}))
+	}
+	if err := l.listErr(); err != nil {
+		out = append(out, problem.New(problem.DNSNoNetworks, problem.Facts{Seen: err.Error()}))
 	}
 
 	return out

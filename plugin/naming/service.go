@@ -249,7 +249,6 @@ func (s *Service) Run(ctx context.Context) error {
 
 	if s.cfg.Listen.IsValid() {
 		group.Go(func() error { return s.listener.run(ctx) })
-		group.Go(func() error { return s.listener.followNetworks(ctx) })
 	}
 
 	return group.Wait()
