@@ -1,24 +1,57 @@
 // Package driver implements Docker's NetworkDriver API. It stores what Docker has requested (the intent) and keeps the
 // kernel, this host's gossip records and the cluster state in sync with it.
 //
-//	network.go, endpoint.go,  handlers for Docker's calls; each edits the stored intent
-//	join.go, ports.go         and waits for a reconcile that includes the edit
-//	register.go               registers a new network in the cluster state
-//	registrar.go              keeps this host's networks in the cluster state up to date
-//	protection.go             keeps networks that an older cluster state would weaken
-//	restrictions.go           the options of Docker's bridge, and their defaults in daemon.json
-//	addresses.go              addresses that containers and the host may use
-//	store.go                  persistence of the intent
-//	inventory.go              interfaces found on this host and in its sandboxes
-//	input.go                  assembles the plan input; tracks whether this host is fenced
-//	underlay.go               local VTEP address and MTU, path MTUs, external VTEPs
-//	routers.go                routes announced and imported via BGP
-//	lan.go                    LAN networks and DHCP
-//	policy.go                 the options allow_from and allow_to
-//	leftovers.go              removes the tables of networks that containers have left
-//	plan                      pure function from intent and plan input to desired state
-//	reconcile                 control loop that applies plans
-//	monitor                   probes that determine how other hosts are reachable
+// These files handle Docker's calls. Each call edits the stored intent. A call that needs the edit in the kernel, such as
+// CreateNetwork or Join, also waits for a reconcile.
+//
+//	network.go           creates and deletes networks
+//	register.go          registers a new network in the cluster state
+//	restrictions.go      the options of Docker's bridge, and their defaults in daemon.json
+//	route_to.go          checks the networks that route_to connects
+//	services.go          reserves service addresses
+//	endpoint.go          creates and deletes endpoints
+//	endpoint_options.go  the options of a container
+//	lan.go               LAN networks and DHCP
+//	join.go              creates the interface of a container
+//	ports.go             published ports
+//
+// These files keep the state of the driver, and supply the loop:
+//
+//	driver.go            the dependencies, and the construction of the components
+//	store.go             persistence of the intent
+//	input.go             assembles the plan input; tracks whether this host is fenced
+//	inventory.go         interfaces found on this host and in its sandboxes
+//	addresses.go         addresses that containers and the host may use
+//	underlay.go          local VTEP address and MTU, path MTUs, external VTEPs
+//	routers.go           routes announced and imported via BGP
+//	gossip_filter.go     omits gossip on which the plan cannot depend
+//	fast.go              updates the fast path from each plan
+//	network_names.go     stores the names of networks, which Docker does not pass to drivers
+//
+// These files keep networks in the cluster state:
+//
+//	registrar.go         keeps this host's networks in the cluster state up to date
+//	shared.go            keeps a holder for each shared network
+//	protection.go        keeps networks that an older cluster state would weaken
+//	update*.go           the type Updates, which drafts, checks and adopts new options
+//
+// These files implement the network policy:
+//
+//	policy.go            the options allow_from and allow_to
+//	saved_lists.go       the type savedLists, which keeps the allow lists that Docker can lose
+//	leftovers.go         removes the tables of networks that containers have left
+//	owners.go            records since when an endpoint has had its address
+//
+// These files report on the driver:
+//
+//	status.go            networks, endpoints and problems
+//	firewall.go          problems that the host's firewall causes
+//	tunnel_use.go        the tunnels that a network needs
+//	trace.go             this host's part of isthmus trace
+//	traffic.go           the containers between which traffic is tested
+//
+// Package plan computes the desired state from the intent and the plan input, package reconcile applies it, and package
+// monitor probes how other hosts are reachable.
 //
 // Join is the only call that modifies the kernel directly: it creates the interface that Docker then moves into the
 // container. No call waits for another host if the necessary data is available locally.
