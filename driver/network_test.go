@@ -220,7 +220,7 @@ func TestRemovedHostBacksOff(t *testing.T) {
 		log.SetOutput(io.Discard)
 		r := &registrar{
 			host: "host1", ledger: l, store: s, log: log, retry: defaultIntervals.Retry, kick: make(chan struct{}, 1),
-			driver: &Driver{}, inventory: noOrphans(s, l),
+			driver: &Driver{updates: &Updates{store: s}}, inventory: noOrphans(s, l),
 			creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 		}
 		ctx, cancel := context.WithCancel(t.Context())
@@ -286,7 +286,7 @@ func syncFunc(t testing.TB, networks int) func() {
 	})
 	s.current.Store(&in)
 	r := &registrar{
-		host: "host1", ledger: l, store: s, driver: &Driver{}, inventory: noOrphans(s, l),
+		host: "host1", ledger: l, store: s, driver: &Driver{updates: &Updates{store: s}}, inventory: noOrphans(s, l),
 		creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 	}
 	return func() {
