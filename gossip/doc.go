@@ -26,5 +26,5 @@
 //     incarnation number. This happens at the next join at the latest.
 //   - An encoded stream is limited to 4 MiB, which is about 50,000 records.
 //   - All releases reject a message that contains an entry larger than 4 KiB. Longer values, such as the DNS names of a
-//     proxy, must be split across several entries (wire.go).
+//     proxy and the labels of a container, must be split across several entries (wire.go).
 package gossip

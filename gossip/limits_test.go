@@ -15,6 +15,8 @@ import (
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -93,12 +95,16 @@ func TestJoinAmongDeadHosts(t *testing.T) {
 	})
 }
 
-// largestRecords returns 5,000 endpoints that together use the maximum size of DNS names that one host may publish.
+// largestRecords returns 5,000 endpoints that together use the maximum size of DNS names and labels that one host may publish.
 func largestRecords() []cluster.Record {
 	records := recordsOf(1, 0, 5000)
 	name := strings.Repeat("n", cluster.HostNamesMax/len(records)/2-1)
+	report := container.Report{Container: strings.Repeat("0", 64), Labels: map[string]string{"traefik": strings.Repeat("x", 1000)}}
+
+	var budget labels.Budget
 	for i := range records {
 		records[i].Names, records[i].IPv6 = cluster.NamesOf([]string{name, name}), netip.MustParseAddr("fd00::1")
+		records[i].Listing = budget.Describe(&report, "proxy=traefik")
 	}
 	return records
 }

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -135,6 +136,7 @@ var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
 		LocalData:     rapid.Bool().Draw(t, "data"),
 		PathMTU:       rapid.Uint16().Draw(t, "path"),
 		ServiceDigest: string(rapid.SliceOfN(rapid.Byte(), 0, 24).Draw(t, "digest")),
+		Listing:       cluster.Listing(strings.Repeat(rapid.StringN(0, 5, 5).Draw(t, "listing"), rapid.SampledFrom([]int{1, 500, maxValue}).Draw(t, "size"))),
 	}
 	copy(r.Endpoint[:], rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "endpoint"))
 	copy(r.MAC[:], rapid.SliceOfN(rapid.Byte(), 6, 6).Draw(t, "mac"))

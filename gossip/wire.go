@@ -210,6 +210,7 @@ const (
 	leftKey    = "l" // the host left the cluster
 	recordKind = 'r'
 	namesKind  = 'n' // DNS names of an endpoint that do not fit into its record
+	listKind   = 'd' // a part of cluster.Record.Listing
 	claimKind  = 'c'
 	tunnelKey  = "w" // public key and port of the host's WireGuard interface
 )
@@ -231,12 +232,25 @@ func entriesOf(info cluster.HostInfo, records []cluster.Record) []entry {
 		for part := byte(0); rest != ""; part++ {
 			var names cluster.Names
 			names, rest = rest.Cut(maxNames)
-			entries = append(entries, entry{namesKey(r.Key(), part), string(names)})
+			entries = append(entries, entry{partKey(namesKind, r.Key(), part), string(names)})
 		}
+
+		entries = appendListing(entries, r)
 	}
 	// Marshaling a struct of strings, numbers and an address cannot fail.
 	b, _ := json.Marshal(info)
 	return sorted(append(entries, entry{infoKey, string(b)}))
+}
+
+// appendListing adds the listing of a record, in as many parts as it needs.
+func appendListing(entries []entry, r cluster.Record) []entry {
+	for part, rest := byte(0), string(r.Listing); rest != ""; part++ {
+		size := min(len(rest), maxValue)
+		entries = append(entries, entry{partKey(listKind, r.Key(), part), rest[:size]})
+		rest = rest[size:]
+	}
+
+	return entries
 }
 
 // sorted sorts entries by key and keeps only the last entry for each key.
@@ -259,10 +273,10 @@ func keyOf(k cluster.RecordKey) string {
 	return string(append(b, k.Endpoint[:]...))
 }
 
-// namesKey returns the key of an overflow entry for DNS names. It is the record's key with the kind replaced by
-// namesKind, followed by the part number.
-func namesKey(k cluster.RecordKey, part byte) string {
-	return string(append([]byte{namesKind}, keyOf(k)[1:]...)) + string([]byte{part})
+// partKey returns the key of an entry that continues a record. It is the record's key with another kind, followed by the part
+// number.
+func partKey(kind byte, k cluster.RecordKey, part byte) string {
+	return string(append([]byte{kind}, keyOf(k)[1:]...)) + string([]byte{part})
 }
 
 func encodeRecord(r cluster.Record) string {
@@ -373,9 +387,13 @@ func recordKeyOf(key string) (k cluster.RecordKey, ok bool) {
 		k.Claim = binary.BigEndian.Uint64([]byte(key[1:]))
 		return k, k.Claim != 0
 	}
-	if (len(key) != 21 || key[0] != recordKind) && (len(key) != 22 || key[0] != namesKind) {
+
+	isRecord := len(key) == 21 && key[0] == recordKind
+	isPart := len(key) == 22 && (key[0] == namesKind || key[0] == listKind)
+	if !isRecord && !isPart {
 		return k, false
 	}
+
 	k.Network = binary.BigEndian.Uint32([]byte(key[1:5]))
 	copy(k.Endpoint[:], key[5:21])
 	return k, true
@@ -454,7 +472,8 @@ func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes 
 		} else if k, ok := recordKeyOf(e.key); ok {
 			delete(s.Records, k)
 			if r, ok := decodeRecord(k, now.get(keyOf(k))); ok {
-				r.Names += now.overflowNames(k)
+				r.Names += cluster.Names(now.joinParts(namesKind, k, "\x00"))
+				r.Listing = cluster.Listing(now.joinParts(listKind, k, ""))
 				s.Records[k] = r
 			}
 		}
@@ -462,14 +481,16 @@ func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes 
 	return s
 }
 
-// overflowNames returns the DNS names that did not fit into a record.
-func (s *stream) overflowNames(k cluster.RecordKey) (names cluster.Names) {
+// joinParts returns the entries of one kind that continue a record, each preceded by the separator.
+func (s *stream) joinParts(kind byte, k cluster.RecordKey, separator string) (joined string) {
 	for part := range 256 {
-		rest := s.get(namesKey(k, byte(part)))
-		if rest == "" {
+		value := s.get(partKey(kind, k, byte(part)))
+		if value == "" {
 			break
 		}
-		names += cluster.Names("\x00" + rest)
+
+		joined += separator + value
 	}
-	return names
+
+	return joined
 }

@@ -95,6 +95,7 @@ func withoutNames(r cluster.Record) cluster.Record {
 	r.Waiting = false
 	r.Draining = false
 	r.LocalData = false
+	r.Listing = ""
 
 	return r
 }

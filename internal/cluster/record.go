@@ -109,6 +109,8 @@ type Record struct {
 	ServicesPending bool  `json:"servicesPending,omitempty"`
 	// LocalData is set if the container can write to a volume that only its host has. Releases up to 0.7.0 never set it.
 	LocalData bool `json:"-"`
+	// Listing is set only in a network with the option labels.NAME. Releases up to 0.7.0 never set it.
+	Listing Listing `json:"-"`
 	// DefaultLists is the policy.Lists.Digest of the network's default lists on this host, or 0 if it is unknown. It is
 	// set only in the host's own record for the network, and only while some host has such a list.
 	DefaultLists uint32 `json:"defaultLists,omitempty"`
@@ -126,6 +128,12 @@ type Record struct {
 	// Other hosts check newly granted leases against these claims.
 	Claim Claim `json:"claim,omitzero"`
 }
+
+// Listing is an encoded labels.Listing.
+type Listing string
+
+// String hides the labels from logs and messages, because labels can contain secrets.
+func (l Listing) String() string { return fmt.Sprintf("(%d bytes)", len(l)) }
 
 // GatewayRole states whether a host is the single gateway of a network. Releases up to 0.6.0 publish no role.
 type GatewayRole uint8
@@ -204,7 +212,7 @@ type Names string
 const NamesMax = 64 << 10
 
 // HostNamesMax is the maximum total size, in bytes, of the names that a host publishes for all its endpoints. Gossip
-// sends a host's records in one message of at most 4 MiB, and the other half of that is left for addresses and blocks.
+// sends a host's records in one message of at most 4 MiB, and the other half of that is left for labels, addresses and blocks.
 const HostNamesMax = 2 << 20
 
 // ServicesMax is the maximum total size, in bytes, of Record.Services.

@@ -22,6 +22,7 @@ type Report struct {
 	Aliases      []string // in the order in which they were requested
 	VolumesFrom  []string
 	Labels       map[string]string // including those of the image
+	Ports        []Port            // the exposed ports; see LowestPorts
 	HasLocalData bool              // the container can write to a volume that only its host has
 
 	// These fields are needed only if DependsOnLabels returns true.

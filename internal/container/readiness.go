@@ -20,6 +20,15 @@ const (
 	Unready  // starting, unhealthy, paused or not reported yet
 )
 
+// Member is a container in a network, as another host knows it.
+type Member struct {
+	cluster.Record
+	Host cluster.HostID
+
+	// IsOutranked is set if the container is draining or unready, and shares a name with a container that is more ready.
+	IsOutranked bool
+}
+
 // String returns the value of the JSON field "state" of a backend.
 func (r Readiness) String() string {
 	return [...]string{vip.StateReady, "unmonitored", "draining", "unready"}[r]

@@ -94,7 +94,7 @@ func (c *Containers) collect() {
 	c.endpoints = make(map[string]Endpoint, len(c.endpoints))
 	for _, ctr := range c.running {
 		for _, ep := range ctr.endpoints {
-			ep.Signals = c.signals[ctr.id].since(ep.started)
+			ep.Signals = c.signals[ctr.id].since(ep.Started)
 			c.endpoints[ep.ID] = ep
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -24,10 +25,10 @@ type Endpoint struct {
 	NetworkName string            // as shown by docker network ls
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
+	Started     time.Time         // when the container started
 	container.Report
 
-	rank    [4]int // sort key among the container's endpoints; see Order
-	started time.Time
+	rank [4]int // sort key among the container's endpoints; see Order
 }
 
 // Order compares two endpoints of a container in the order in which Docker searches their networks for a name (moby,
@@ -55,6 +56,8 @@ type inspection struct {
 		StopTimeout *int
 		Hostname    string
 		Labels      map[string]string
+
+		ExposedPorts map[container.Port]struct{}
 	}
 	HostConfig      struct{ VolumesFrom []string }
 	NetworkSettings struct {
@@ -166,7 +169,7 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 			Network:     at.NetworkID,
 			NetworkName: network,
 			Sandbox:     in.NetworkSettings.SandboxKey,
-			started:     in.State.StartedAt.Value,
+			Started:     in.State.StartedAt.Value,
 			Report: container.Report{
 				Container:      in.ID,
 				Name:           name,
@@ -174,6 +177,7 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 				Aliases:        at.Aliases,
 				VolumesFrom:    in.HostConfig.VolumesFrom,
 				Labels:         in.Config.Labels,
+				Ports:          container.LowestPorts(slices.Collect(maps.Keys(in.Config.ExposedPorts))),
 				ImageLabels:    imageLabels,
 				NetworkLabels:  n.Labels,
 				NetworkOptions: n.Options,

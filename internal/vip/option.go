@@ -68,10 +68,17 @@ var validName = regexp.MustCompile(`^[a-z0-9_][a-z0-9_-]{0,62}(\.[a-z0-9_][a-z0-
 // maxName leaves room for TasksPrefix in a DNS name.
 const maxName = 253 - len(TasksPrefix)
 
+// ParseName returns the canonical form of the NAME in a key such as vip.NAME, and whether it is a DNS name.
+func ParseName(text string) (name string, isValid bool) {
+	name = strings.ToLower(strings.TrimSpace(text))
+
+	return name, validName.MatchString(name) && len(name) <= maxName
+}
+
 // Add parses the option vip.NAME.
 func (o *Options) Add(name, value string) error {
-	name = strings.ToLower(strings.TrimSpace(name))
-	if !validName.MatchString(name) || len(name) > maxName {
+	name, isValid := ParseName(name)
+	if !isValid {
 		return errors.New("the key must end with the DNS name of the service, as in vip.web")
 	}
 	if name == "localhost" || strings.HasPrefix(name, TasksPrefix) {
