@@ -1,0 +1,259 @@
+package api
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/isthmus-net/isthmus/internal/labels"
+	"github.com/isthmus-net/isthmus/internal/notify"
+)
+
+const (
+	// holdTimeout limits the wait for a view. It exceeds the time that names.Service.IsComplete can take.
+	holdTimeout  = 6 * time.Minute
+	writeTimeout = 10 * time.Second
+
+	// maxRate limits the work that one sandbox causes, in containers per second. Each answer counts as at least one container.
+	maxRate = 10_000
+)
+
+// Access states what a sandbox may read. With the zero value, that is not known yet, and requests wait.
+type Access struct {
+	IsDenied bool
+	View     *labels.View
+}
+
+var errNoReader = errors.New("this container may not read labels; give it the name or alias of a reader, " +
+	"or add the option labels.NAME=PREFIX with its name to the network; `isthmus networks` lists the readers")
+
+var errUnsupported = errors.New("isthmus only lists and inspects containers and networks, and reports events; " +
+	"send other requests to the socket of the Docker Engine")
+
+var errNotReady = errors.New("isthmus has not learned the containers of the network yet; see `isthmus status` on this host")
+
+// handler answers the requests of one sandbox.
+type handler struct {
+	limiter *rate.Limiter
+	changed notify.Broadcast
+
+	mu       sync.Mutex
+	access   Access
+	active   int       // requests that are being answered, except for event streams
+	lastUsed time.Time // of the latest answer or event
+}
+
+func newHandler() *handler { return &handler{limiter: rate.NewLimiter(maxRate, maxRate)} }
+
+func (h *handler) set(access Access) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if h.access != access {
+		h.access = access
+		h.changed.Notify()
+	}
+}
+
+// current returns the access, and a channel that is closed when it changes.
+func (h *handler) current() (Access, <-chan struct{}) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	return h.access, h.changed.Changed()
+}
+
+// use records the start of an answer. The result records its end.
+func (h *handler) use() (done func()) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	h.active++
+
+	return func() {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+
+		h.active--
+		h.lastUsed = time.Now()
+	}
+}
+
+// isIdleFor reports whether the clients have received nothing for some time.
+func (h *handler) isIdleFor(d time.Duration) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	return h.active == 0 && time.Since(h.lastUsed) >= d
+}
+
+// awaitAccess returns the zero Access after a timeout.
+func (h *handler) awaitAccess(ctx context.Context) Access {
+	access, changed := h.current()
+
+	for deadline := time.Now().Add(holdTimeout); access == (Access{}) && time.Now().Before(deadline); access, changed = h.current() {
+		if !notify.Wait(ctx, changed, time.Until(deadline)) {
+			break
+		}
+	}
+
+	return access
+}
+
+var versionPrefix = regexp.MustCompile(`^/v[0-9]+\.[0-9]+/`)
+
+func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	access := h.awaitAccess(r.Context())
+	path := versionPrefix.ReplaceAllString(r.URL.Path, "/")
+
+	// A sandbox with the sysctl route_localnet accepts packets for loopback addresses from its neighbors.
+	client, _ := netip.ParseAddrPort(r.RemoteAddr)
+	isRead := (r.Method == http.MethodGet || r.Method == http.MethodHead) && r.ContentLength == 0
+
+	switch {
+	case access.IsDenied || !client.Addr().IsLoopback():
+		h.send(w, r, failure(http.StatusForbidden, errNoReader))
+	case !isRead:
+		h.send(w, r, failure(http.StatusForbidden, errUnsupported))
+	case access.View == nil:
+		h.send(w, r, failure(http.StatusServiceUnavailable, errNotReady))
+	case path == "/events":
+		h.streamEvents(w, r)
+	default:
+		h.send(w, r, answer(access.View, path, r))
+	}
+}
+
+// response is the answer to one request.
+type response struct {
+	status int
+	body   any // a string is sent as plain text, and anything else as JSON
+	cost   int // see maxRate
+}
+
+func success(body any) response { return response{http.StatusOK, body, 1} }
+
+func failure(status int, err error) response {
+	return response{status, object{"message": err.Error()}, 1}
+}
+
+// send delays a response that exceeds the rate, because a refusal would remove routes.
+func (h *handler) send(w http.ResponseWriter, r *http.Request, res response) {
+	defer h.use()()
+
+	_ = h.limiter.WaitN(r.Context(), min(res.cost, maxRate)) // It fails only if the client has left.
+	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(writeTimeout))
+
+	w.Header().Set("Api-Version", apiVersion)
+	w.Header().Set("Ostype", "linux")
+
+	if text, isText := res.body.(string); isText {
+		_, _ = fmt.Fprint(w, text)
+		return
+	}
+
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(res.status)
+	_ = json.NewEncoder(w).Encode(res.body)
+}
+
+var inspectPath = regexp.MustCompile(`^/(containers/[^/]+/json|networks/[^/]+)$`)
+
+func answer(v *labels.View, path string, r *http.Request) (res response) {
+	parts := strings.Split(path, "/")
+
+	switch {
+	case path == "/containers/json":
+		return listContainers(v, r)
+	case path == "/_ping":
+		res = success("OK")
+	case path == "/version":
+		res = success(version)
+	case path == "/info":
+		res = success(info)
+	case path == "/networks":
+		res = listNetworks(v)
+	case !inspectPath.MatchString(path):
+		return failure(http.StatusForbidden, errUnsupported)
+	case parts[1] == "containers":
+		res = inspectContainer(v, parts[2])
+	default:
+		res = inspectNetwork(v, parts[2])
+	}
+
+	if _, err := parseQuery(r.URL.Query()); err != nil {
+		refusal := failure(http.StatusForbidden, err)
+		refusal.cost = res.cost
+
+		return refusal
+	}
+
+	return res
+}
+
+func listContainers(v *labels.View, r *http.Request) response {
+	matches, err := parseContainerQuery(r.URL.Query())
+	if err != nil {
+		return failure(http.StatusForbidden, err)
+	}
+
+	list := []object{}
+	for _, id := range slices.Sorted(maps.Keys(v.Containers)) {
+		if c := v.Containers[id]; c.IsListed && matches(c) {
+			list = append(list, summaryOf(c))
+		}
+	}
+
+	return response{http.StatusOK, list, 1 + len(v.Containers)}
+}
+
+// inspectContainer finds a container by its ID, a prefix of its ID, or its name. Several hosts can have a container with the
+// same name, so the reader itself takes precedence.
+func inspectContainer(v *labels.View, reference string) response {
+	if c, exists := v.Containers[reference]; exists {
+		return success(inspectionOf(c))
+	}
+
+	res := failure(http.StatusNotFound, fmt.Errorf("no such container: %s", reference))
+
+	for _, id := range append([]string{v.Self}, slices.Sorted(maps.Keys(v.Containers))...) {
+		if c := v.Containers[id]; c.Name == reference || strings.HasPrefix(c.ID, reference) {
+			res = success(inspectionOf(c))
+			break
+		}
+	}
+
+	res.cost += len(v.Containers) / 10 // A search is cheaper than a list.
+
+	return res
+}
+
+func listNetworks(v *labels.View) response {
+	list := []object{}
+	for _, n := range v.Networks {
+		list = append(list, networkOf(n))
+	}
+
+	return success(list)
+}
+
+func inspectNetwork(v *labels.View, reference string) response {
+	for _, n := range v.Networks {
+		if n.Name == reference || strings.HasPrefix(n.ID, reference) {
+			return success(networkOf(n))
+		}
+	}
+
+	return failure(http.StatusNotFound, fmt.Errorf("network %s not found", reference))
+}
