@@ -142,7 +142,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	return err
 }
 
-// checkFeatures rejects a network that needs IPv6, lists or service addresses where they cannot work.
+// checkFeatures rejects a network that needs IPv6, lists, labels or service addresses where they cannot work.
 func (d *Driver) checkFeatures(n intent.Network) error {
 	if p, isMissing := d.planInput().CheckIPv6(n); isMissing {
 		return p
@@ -150,6 +150,10 @@ func (d *Driver) checkFeatures(n intent.Network) error {
 
 	if err := d.checkLists(n.Options.Allow, n.Def); err != nil {
 		return err
+	}
+
+	if n.Options.Readers != "" && d.cfg.Services == nil {
+		return errors.New("option labels.NAME finds its readers by name, but this host has the setting NAMES=off; set NAMES=on")
 	}
 
 	return d.checkServices(n)

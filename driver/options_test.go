@@ -57,6 +57,7 @@ var optionSamples = map[string]optionSample{
 	"allow_from":    {"", "allow_from=web", "allow_from=db", "updatable weakens"},
 	"allow_to":      {"", "allow_to=web", "allow_to=db", "updatable weakens"},
 	"vip":           {"", "vip.web=10.1.0.8", "vip.web=10.1.0.9", "updatable"},
+	"labels":        {"", "labels.proxy=caddy", "labels.proxy=traefik", "updatable weakens"},
 }
 
 // forEachOption runs a subtest with the sample of each option.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
@@ -21,7 +22,8 @@ type Services interface {
 	ReserveServices(ctx context.Context, addrs map[netip.Addr]cluster.PoolKey) error
 	// PrepareClient makes the service addresses work in a sandbox, as soon as the sandbox exists.
 	PrepareClient(ctx context.Context, sandbox string)
-	// AwaitResolver waits until isthmus answers the DNS queries of a sandbox for a cluster network.
+	// AwaitResolver waits until isthmus answers the DNS queries of a sandbox for a cluster network, and listens for its
+	// requests for labels.
 	AwaitResolver(ctx context.Context, sandbox string, network uint32)
 }
 
@@ -143,6 +145,7 @@ type DockerNetwork struct {
 	Internal   bool
 	Everywhere bool
 	Services   vip.Options
+	Readers    labels.Options
 }
 
 // DockerNetworks returns the local Docker networks, sorted by ID.
@@ -158,6 +161,7 @@ func (d *Driver) DockerNetworks() (out []DockerNetwork) {
 			Internal:   n.Options.Internal,
 			Everywhere: n.Options.Everywhere,
 			Services:   n.Options.Services,
+			Readers:    n.Options.Readers,
 		})
 	}
 

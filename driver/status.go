@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/vip"
@@ -83,6 +84,8 @@ type NetworkStatus struct {
 	Services      []vip.Service     `json:"services,omitempty"` // added by package naming
 	Options       map[string]string `json:"options,omitempty"`  // the updatable options of a shared network that differ from their defaults
 	Problems      []problem.Problem `json:"problems,omitempty"`
+
+	Readers []labels.ReaderStatus `json:"readers,omitempty"` // added by package naming
 }
 
 // EndpointStatus describes a local or remote endpoint.

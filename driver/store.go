@@ -26,10 +26,10 @@ type store struct {
 }
 
 // Features says which features the stored intent uses that earlier releases would ignore.
-type Features struct{ Policy, Services, Restrictions bool }
+type Features struct{ Policy, Services, Restrictions, Readers bool }
 
 func featuresOf(in *intent.Intent) Features {
-	return Features{in.HasPolicy(), in.HasServices(), in.HasRestrictions()}
+	return Features{in.HasPolicy(), in.HasServices(), in.HasRestrictions(), in.HasReaders()}
 }
 
 var (

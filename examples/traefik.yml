@@ -8,55 +8,37 @@ services:
     restart: always
     command:
       - --entryPoints.http.address=:80
-      - --providers.file.filename=/etc/traefik/routes.yml
+      - --providers.docker.endpoint=tcp://127.0.0.12:7954
+      - --providers.docker.exposedByDefault=false
     ports: ["80:80"]
     networks: [app]
-    # Each request uses a source port, which would otherwise be unavailable for a minute afterwards.
-    sysctls: {net.ipv4.tcp_tw_reuse: 1}
-    configs:
-      - {source: routes, target: /etc/traefik/routes.yml}
 
   web:
     image: nginx:alpine
     restart: always
     networks: [app]
-    # A new backend gets connections only after it is healthy.
+    labels:
+      - traefik.enable=true
+      - traefik.http.routers.web.rule=Host(`www.example.com`)
+    # A new backend gets requests only after it is healthy.
     healthcheck:
       test: wget -qO /dev/null http://127.0.0.1/
       interval: 2s
-    # A stopping backend continues to serve for 3 s, while the clients on all hosts remove it.
+    # A stopping backend continues to serve for 5 s, while the proxies on all hosts remove it.
     stop_signal: SIGTERM
     command:
       - sh
       - -c
       - |
-        trap 'sleep 3; nginx -s quit; wait' TERM
+        trap 'sleep 5; nginx -s quit; wait' TERM
         nginx -g 'daemon off;' &
         wait
-
-configs:
-  routes:
-    content: |
-      http:
-        routers:
-          web:
-            rule: Host(`www.example.com`)
-            service: web
-        services:
-          web:
-            loadBalancer:
-              serversTransport: no-reuse
-              servers:
-                - url: http://10.49.0.200:80 # vip.web
-        serversTransports:
-          # isthmus selects a backend for each connection, so each request needs its own connection.
-          no-reuse:
-            maxIdleConnsPerHost: -1
 
 networks:
   app:
     driver: ${DRIVER:-isthmus:latest}
-    driver_opts: {vip.web: 10.49.0.200}
+    # The service "proxy" may read the labels that start with "traefik".
+    driver_opts: {labels.proxy: traefik}
     ipam:
       driver: ${DRIVER:-isthmus:latest}
       config:

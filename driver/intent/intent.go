@@ -122,6 +122,11 @@ func (in *Intent) HasServices() bool {
 	return in.Any(func(n Network) bool { return n.Options.Services != "" })
 }
 
+// HasReaders reports whether a local network has the option labels.NAME.
+func (in *Intent) HasReaders() bool {
+	return in.Any(func(n Network) bool { return n.Options.Readers != "" })
+}
+
 // HasPolicy reports whether a local network or endpoint has a list.
 func (in *Intent) HasPolicy() bool {
 	for _, e := range in.Endpoints {

@@ -29,7 +29,7 @@ type option struct {
 	// Each option must state these three properties. An alias has the properties of its option.
 	Match   match
 	Update  *update
-	Weakens func(change) bool // whether the network could lose encryption or isolation
+	Weakens func(change) bool // whether the network could lose encryption or isolation, or reveal labels
 
 	// Effective replaces Get for matchOnHost, if an option of Docker's bridge can have the same effect.
 	Effective func(Network) string

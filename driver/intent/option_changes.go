@@ -59,6 +59,13 @@ func (c change) removesServiceAddr() bool {
 	return false
 }
 
+// revealsLabels reports whether a reader can read labels that it could not read before.
+func (c change) revealsLabels() bool {
+	return !c.before.Options.Readers.PrefixesOf(c.name).Covers(c.after.Options.Readers.PrefixesOf(c.name))
+}
+
+func (c change) hidesLabels() bool { return change{c.after, c.before, c.name}.revealsLabels() }
+
 func mayAllowMore(next, own policy.List) bool {
 	if own == "" || next == policy.None {
 		return false

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
@@ -361,13 +362,25 @@ var OptionKeys = []option{
 		Weakens: func(c change) bool { return mayAllowMore(c.after.Options.Allow.To, c.before.Options.Allow.To) },
 	},
 	serviceOption,
+	{
+		Key:      strings.TrimSuffix(labels.KeyPrefix, "."),
+		suffix:   "NAME",
+		SetNamed: func(o *Options, name, v string) error { return o.Readers.Add(name, v) },
+		GetNamed: func(n Network) map[string]string { return namedValues(string(n.Options.Readers)) },
+		Match:    matchNowhere,
+		Update: &update{
+			Copy:     func(to *Options, from Options) { to.Readers = from.Readers },
+			Disrupts: change.hidesLabels,
+		},
+		Weakens: change.revealsLabels,
+	},
 }
 
 var serviceOption = option{
 	Key:      strings.TrimSuffix(vip.KeyPrefix, "."),
 	suffix:   "NAME",
 	SetNamed: func(o *Options, name, v string) error { return o.Services.Add(name, v) },
-	GetNamed: getServices,
+	GetNamed: func(n Network) map[string]string { return namedValues(string(n.Options.Services)) },
 	Match:    matchNowhere,
 	Update: &update{
 		Copy:     func(to *Options, from Options) { to.Services = from.Services },

@@ -32,12 +32,13 @@ func getFallback(n Network) string {
 	return n.Def.Fallback
 }
 
-func getServices(n Network) map[string]string {
+// namedValues splits a text of the form "NAME=VALUE NAME=VALUE".
+func namedValues(text string) map[string]string {
 	out := map[string]string{}
 
-	for service := range strings.FieldsSeq(string(n.Options.Services)) {
-		name, addrs, _ := strings.Cut(service, "=")
-		out[name] = addrs
+	for entry := range strings.FieldsSeq(text) {
+		name, value, _ := strings.Cut(entry, "=")
+		out[name] = value
 	}
 
 	return out

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/choice"
+	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
@@ -34,8 +35,9 @@ type Options struct {
 	Everywhere bool   `json:"everywhere,omitempty"` // the network is created on all hosts
 	NoFast     bool   `json:"noFast,omitempty"`     // the fast path is disabled
 
-	Allow    policy.Lists `json:"allow,omitzero"` // default lists for the containers
-	Services vip.Options  `json:"services,omitempty"`
+	Allow    policy.Lists   `json:"allow,omitzero"` // default lists for the containers
+	Services vip.Options    `json:"services,omitempty"`
+	Readers  labels.Options `json:"readers,omitempty"`
 
 	// Options for a VXLAN with external VTEPs.
 	multicast       bool       // as requested; cleared by resolveExternalVXLAN

@@ -10,14 +10,17 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// Publisher adds container names to the endpoint records from the driver, and publishes the result through gossip.
+// Publisher adds container names and labels to the endpoint records from the driver, and publishes the result through gossip.
 type Publisher struct {
 	Local   Local
 	Gossip  Gossip
 	Aliases *Aliases // may be nil
+	// Readers returns the labels options of the Docker networks that have any, by network ID. It may be nil.
+	Readers func() map[string]labels.Options
 
 	changed notify.List
 
@@ -138,7 +141,30 @@ func (p *Publisher) describe() []cluster.Record {
 	}
 	p.unnamed = unnamed
 
+	if p.Readers != nil {
+		addListings(records, known, p.Readers())
+	}
+
 	return records
+}
+
+// addListings adds the labels of the containers in networks that have readers. The oldest containers come first, so that a new
+// container cannot take the budget of a running container.
+func addListings(records []cluster.Record, known map[cluster.EndpointID]*engine.Endpoint, readers map[string]labels.Options) {
+	var listed []*cluster.Record
+	for i, r := range records {
+		if e := known[r.Endpoint]; e != nil && readers[e.Network] != "" {
+			listed = append(listed, &records[i])
+		}
+	}
+
+	slices.SortStableFunc(listed, func(a, b *cluster.Record) int { return known[a.Endpoint].Started.Compare(known[b.Endpoint].Started) })
+
+	var budget labels.Budget
+	for _, r := range listed {
+		e := known[r.Endpoint]
+		r.Listing = budget.Describe(&e.Report, readers[e.Network])
+	}
 }
 
 // taskAliases returns the known aliases of the Swarm tasks in the driver's networks, and requests the missing aliases.

@@ -21,6 +21,11 @@ func (d *Directory) preferReady(found []entry) (preferred, omitted []entry) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 
+	return d.rank(found)
+}
+
+// rank implements preferReady. The caller must hold d.mu.
+func (d *Directory) rank(found []entry) (preferred, omitted []entry) {
 	var ranked [container.Unready + 1][]entry
 	best := container.Unready
 

@@ -38,7 +38,7 @@ type Local interface {
 	// SocketMasked reports whether the user has disabled access to the engine API.
 	SocketMasked() bool
 	Sandboxes() []Sandbox
-	// BackendNetworks returns the networks for which Service.WithBackends or Service.LookupForHost is called.
+	// BackendNetworks returns the networks for which Service.WithBackends, Service.LookupForHost or Service.Members is called.
 	BackendNetworks() []uint32
 	// Updated is called whenever the sandboxes or the backends may have changed.
 	Updated()

@@ -274,6 +274,11 @@ var sections = []section{
 		{ServiceOccupied, Facts{Network: "10.32.0.0/16", Address: "10.32.0.200", Subject: "web", Seen: "container db on host2"}},
 		{ServiceNamesOff, Facts{}},
 	}},
+	{title: "Container labels", examples: []example{
+		{LabelsMissing, Facts{Network: overlay, Hosts: host3, Subject: "proxy", Words: Words{"count": 2}}},
+		{LabelsTooLarge, Facts{Words: Words{"containers": "web on host2", "most": 16, "total": 1}}},
+		{LabelsUnserved, Facts{Address: "127.0.0.12:7954", Seen: "address already in use", Words: Words{"containers": "proxy"}}},
+	}},
 	{
 		title: "Found only by isthmus doctor",
 		intro: "These checks need Docker or the host's processes, or apply to a plugin that is not running. " +

@@ -147,7 +147,7 @@ func pathText(w driver.PathStatus) string {
 }
 
 // renderNetworkDetails prints the network table, followed by notes on encryption, this host's addresses, external
-// VTEPs, networks with several names, services, paths to other hosts, and problems.
+// VTEPs, networks with several names, services, readers of labels, paths to other hosts, and problems.
 func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 	renderNetworks(w, networks)
 	if len(networks) > 0 {
@@ -175,6 +175,7 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 	}
 	for _, n := range networks {
 		renderServices(w, n)
+		renderReaders(w, n)
 	}
 	for _, n := range networks {
 		renderRoutes(w, n)
@@ -206,6 +207,19 @@ func backendsText(w io.Writer, backends []vip.Backend) string {
 	}
 
 	return strings.Join(texts, ", ")
+}
+
+// renderReaders prints who may read the labels in a network.
+func renderReaders(w io.Writer, n driver.NetworkStatus) {
+	for _, r := range n.Readers {
+		noun := "containers"
+		if r.Sees == 1 {
+			noun = "container"
+		}
+
+		paragraph(w, "", "Reader %s sees %d %s in %s, with the label prefixes %s. Containers with that name: %s.",
+			r.Name, r.Sees, noun, report.PoolsText(n.Pools), r.Prefixes, cmp.Or(printable(cluster.FormatList(r.Containers)), "none"))
+	}
 }
 
 // renderRoutes prints how this host reaches the blocks of other hosts. A terminal shows at most maxRoutes of them.

@@ -1,5 +1,5 @@
 // Package naming supplies service discovery, package names, with what the engine and the driver know about the local
-// containers. It also connects the names to service addresses, and to the DNS listener of the host.
+// containers. It also connects the names to service addresses, to the readers of labels, and to the DNS listener of the host.
 package naming
 
 import (
@@ -19,6 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/internal/labels/api"
 	"github.com/isthmus-net/isthmus/internal/names"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
@@ -60,6 +61,7 @@ type Service struct {
 	cfg      Config
 	listener listener
 	balancer *balancer.Balancer
+	labels   *labelService
 	updating sync.Mutex // prevents older backends from replacing newer backends
 }
 
@@ -71,8 +73,9 @@ func New(cfg Config) *Service {
 	s := &Service{cfg: cfg}
 	s.listener.service = s
 	s.balancer = balancer.New(sandbox.Dir, log)
+	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1)}
 	s.Containers = engine.NewContainers(cfg.Engine, cfg.DB, cfg.Log.WithField("part", "engine"))
-	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log)}
+	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions}
 	s.Resolver = names.NewService(names.Config{
 		Host:      cfg.Self,
 		Local:     s,
@@ -100,8 +103,12 @@ func (s *Service) Resolves(sandbox, name string) bool {
 	return s.cfg.Enabled && s.Resolver.Resolves(sandbox, name)
 }
 
-// AwaitResolver waits until isthmus answers the DNS queries of a container that has joined a network.
+// AwaitResolver waits until isthmus answers the DNS queries of a container that has joined a network. If the network has readers,
+// it also waits until the container can connect to the port for labels.
 func (s *Service) AwaitResolver(ctx context.Context, sandbox string, network uint32) {
+	s.labels.update()
+	_ = s.labels.server.Await(ctx, sandbox) // The server retries after an error, and Problems reports it.
+
 	s.Resolver.AwaitServing(ctx, sandbox, network)
 }
 
@@ -246,6 +253,7 @@ func (s *Service) Run(ctx context.Context) error {
 	group.Go(func() error { return s.Publisher.Run(ctx, changed) })
 	group.Go(func() error { return s.Publisher.Aliases.Run(ctx, s.Publisher.Republish) })
 	group.Go(func() error { return s.Resolver.Run(ctx) })
+	group.Go(func() error { return s.labels.run(ctx) })
 
 	if s.cfg.Listen.IsValid() {
 		group.Go(func() error { return s.listener.run(ctx) })
@@ -259,7 +267,7 @@ const nameTimeout = 20 * time.Second
 
 // Problems reports containers whose names cannot be resolved, and containers that cannot resolve names.
 func (s *Service) Problems() []problem.Problem {
-	out := append(s.serviceProblems(), s.listener.problems()...)
+	out := slices.Concat(s.serviceProblems(), s.labelProblems(), s.listener.problems())
 	if !s.cfg.Enabled {
 		return out
 	}

@@ -13,14 +13,15 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/names"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
-// BackendNetworks returns the networks that have service addresses, or that the listener serves.
+// BackendNetworks returns the networks that have service addresses or readers, or that the listener serves.
 func (s *Service) BackendNetworks() (out []uint32) {
 	for _, n := range s.Driver.DockerNetworks() {
-		if n.Services != "" || s.cfg.Listen.IsValid() {
+		if n.Services != "" || n.Readers != "" || s.cfg.Listen.IsValid() {
 			out = append(out, n.Cluster)
 		}
 	}
@@ -42,8 +43,10 @@ func (s *Service) services() map[string][]vip.Service {
 	return out
 }
 
-// Updated passes the current clients and backends to the balancer.
+// Updated passes the current clients and backends to the balancer, and requests an update of the readers' views.
 func (s *Service) Updated() {
+	notify.Send(s.labels.changed)
+
 	s.updating.Lock()
 	defer s.updating.Unlock()
 
@@ -78,7 +81,8 @@ func (s *Service) PrepareClient(ctx context.Context, sandbox string) {
 	_ = s.balancer.Sync(ctx, sandbox) // The balancer retries a failed write, and reports the error.
 }
 
-// SyncServices waits until DNS and the tables of all local clients have the current service addresses of a network.
+// SyncServices waits until DNS and the tables of all local clients have the current service addresses of a network, and until
+// the current readers have their access.
 func (s *Service) SyncServices(ctx context.Context, network uint32) error {
 	if !s.cfg.Enabled {
 		return nil
@@ -102,16 +106,18 @@ func (s *Service) SyncServices(ctx context.Context, network uint32) error {
 		}
 	}
 
-	return nil
+	return s.syncLabels(ctx, network)
 }
 
-// AddServices adds the services to a report.
+// AddServices adds the services and the readers of labels to a report.
 func (s *Service) AddServices(networks []driver.NetworkStatus) []driver.NetworkStatus {
 	services := s.services()
+	readers := s.readerNetworks()
 
 	for i, n := range networks {
 		for _, id := range n.Docker {
 			networks[i].Services = append(networks[i].Services, services[id]...)
+			networks[i].Readers = append(networks[i].Readers, s.readerStatuses(readers[id])...)
 		}
 	}
 
@@ -140,10 +146,19 @@ func (s *Service) serviceProblems() []problem.Problem {
 		return []problem.Problem{problem.New(problem.ServiceNamesOff, problem.Facts{})}
 	}
 
-	errs := s.balancer.Errors()
+	containers, err := s.failedContainers(s.balancer.Errors())
+	if err == nil {
+		return nil
+	}
+
+	return []problem.Problem{problem.New(problem.ServiceStale, problem.Facts{Seen: err.Error(), Words: problem.Words{"containers": containers}})}
+}
+
+// failedContainers takes errors by sandbox, and returns the names of the containers and the first error, if any.
+func (s *Service) failedContainers(errs map[string]error) (string, error) {
 	sandboxes := slices.Sorted(maps.Keys(errs))
 	if len(sandboxes) == 0 {
-		return nil
+		return "", nil
 	}
 
 	var containers []string
@@ -151,9 +166,17 @@ func (s *Service) serviceProblems() []problem.Problem {
 		containers = append(containers, cmp.Or(s.ContainerIn(path), "sandbox "+filepath.Base(path)))
 	}
 
-	facts := problem.Facts{Seen: errs[sandboxes[0]].Error(), Words: problem.Words{"containers": cluster.FormatList(containers)}}
+	return cluster.FormatList(containers), errs[sandboxes[0]]
+}
 
-	return []problem.Problem{problem.New(problem.ServiceStale, facts)}
+// poolsText returns the subnets of a cluster network, as problems show them.
+func (s *Service) poolsText(network uint32) string {
+	var pools []string
+	for _, pool := range s.cfg.State().Networks[network].Pools {
+		pools = append(pools, pool.String())
+	}
+
+	return strings.Join(pools, " + ")
 }
 
 // occupiedProblems reports the service addresses that a container or a host has.
@@ -162,18 +185,13 @@ func (s *Service) occupiedProblems() (out []problem.Problem) {
 		usable, occupants := s.Resolver.Unoccupied(n.Cluster, n.Services.Services())
 
 		for _, o := range occupants {
-			var pools []string
-			for _, pool := range s.cfg.State().Networks[n.Cluster].Pools {
-				pools = append(pools, pool.String())
-			}
-
 			var remaining string // the address in the other family
 			if i := slices.IndexFunc(usable, func(u vip.Service) bool { return u.Name == o.Service.Name }); i >= 0 {
 				remaining = usable[i].Addrs[0].String()
 			}
 
 			out = append(out, problem.New(problem.ServiceOccupied, problem.Facts{
-				Network:  strings.Join(pools, " + "),
+				Network:  s.poolsText(n.Cluster),
 				Address:  o.Addr.String(),
 				Subject:  o.Service.Name,
 				Seen:     s.occupantText(o),

@@ -35,15 +35,15 @@ const (
 	restrictionsFormat = 4
 )
 
-// Features says whether a database contains a network policy, a service address, or a network with inbound=published or
-// with an applied option of Docker's bridge.
-type Features struct{ Policy, Services, Restrictions bool }
+// Features says whether a database contains a network policy, a service address, a network with inbound=published or
+// with an applied option of Docker's bridge, or a network with the option labels.NAME.
+type Features struct{ Policy, Services, Restrictions, Readers bool }
 
 // MarkFeatures records the format that the features of the database need.
 func MarkFeatures(tx *bbolt.Tx, release string, f Features) error {
 	format := 1
 	switch {
-	case f.Restrictions:
+	case f.Restrictions, f.Readers:
 		format = restrictionsFormat
 	case f.Services:
 		format = servicesFormat

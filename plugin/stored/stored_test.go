@@ -161,6 +161,7 @@ func TestFeatureFormats(t *testing.T) {
 		want     string
 	}{
 		{Features{Services: true, Restrictions: true}, `{"format":4,"release":"1.0.0"}`},
+		{Features{Readers: true}, `{"format":4,"release":"1.0.0"}`},
 		{Features{Services: true}, `{"format":3,"release":"1.0.0"}`},
 		{Features{Policy: true, Services: true}, `{"format":3,"release":"1.0.0"}`},
 		{Features{Policy: true}, `{"format":2,"release":"1.0.0"}`},

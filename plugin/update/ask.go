@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -51,6 +52,8 @@ func (c *Coordinator) answerOf(host cluster.HostID, r reply, err error) answer {
 		c.Log.WithError(err).WithField("host", a.name).Debug("a host did not answer a call for a network update")
 		a.reply = reply{Host: host, Objection: "the plugin does not respond"}
 		a.isSilent = true
+	case strings.HasPrefix(r.Objection, "unknown option "): // This host has accepted all options.
+		a.Objection = "the plugin runs an earlier release that lacks one of the options; upgrade it first"
 	}
 
 	return a
