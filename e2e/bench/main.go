@@ -68,7 +68,7 @@ func main() {
 	flag.IntVar(&o.idleHosts, "idle-hosts", 3, "number of idle hosts for each plugin version")
 	flag.StringVar(&o.idleAgainst, "idle-against", idleRelease, "commit to compare with in the idle benchmark")
 	flag.DurationVar(&o.idle, "idle", time.Minute, "duration of the idle benchmark, which compares with an earlier release; 0 skips it. With -paths density: duration of each idle measurement")
-	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or services for service addresses, or encrypted for encrypted networks, or density for the CPU time of the plugin with 100 containers, or guarantees for the times of repairs and refusals")
+	flag.StringVar(&o.paths, "paths", "vxlan,macvlan,ipvlan", "comma-separated modes to measure (vxlan includes host-gw and routed; modes that the kernel lacks are skipped), or names for DNS lookups, or policy for network policy, or services for service addresses, or labels for 1,000 containers with labels, or encrypted for encrypted networks, or density for the CPU time of the plugin with 100 containers, or guarantees for the times of repairs and refusals")
 	flag.StringVar(&o.modes, "modes", strings.Join(densityModes, ","), "with -paths density: comma-separated modes to measure")
 	flag.IntVar(&o.containers, "containers", 100, "with -paths density: number of containers on a full host")
 	flag.IntVar(&o.starts, "starts", maxStarts, "with -paths density: number of measured starts on each host")
@@ -111,6 +111,8 @@ func (o options) run(ctx context.Context, release string) error {
 		return guarantees(ctx, o)
 	case o.paths == "services":
 		return services(ctx, o)
+	case o.paths == "labels":
+		return labelChanges(ctx, o)
 	case o.paths == "policy":
 		return policies(ctx, o)
 	case o.paths == "encrypted" && release == "":

@@ -135,8 +135,8 @@ func backendChanges(ctx context.Context, o options, l *lab.Lab) error {
 }
 
 // startClient starts a container, and returns its network namespace.
-func startClient(ctx context.Context, h *lab.Host) (*os.File, error) {
-	id, err := h.Docker(ctx, "run", "-d", "--network", "app", lab.Image, "sleep", "100000")
+func startClient(ctx context.Context, h *lab.Host, args ...string) (*os.File, error) {
+	id, err := h.Docker(ctx, slices.Concat([]string{"run", "-d", "--network", "app"}, args, []string{lab.Image, "sleep", "100000"})...)
 	if err != nil {
 		return nil, err
 	}
