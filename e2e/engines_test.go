@@ -105,7 +105,7 @@ func TestEnginesRollingUpdate(t *testing.T) {
 
 func TestEnginesTraefik(t *testing.T) {
 	t.Parallel()
-	testTraefik(t, newSite(t, lab.Config{Hosts: 2, Engine: "moby"}))
+	testTraefik(t, newSite(t, lab.Config{Hosts: 3, Engine: "moby"}))
 }
 
 func TestEnginesPolicy(t *testing.T) {

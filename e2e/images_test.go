@@ -36,7 +36,7 @@ func buildNginx(t *testing.T, h *lab.Host) {
 	files["/etc/nginx/nginx.conf"] = "user root; pid /nginx.pid; events {} http { access_log off; include conf.d/*.conf; }"
 	files["/etc/nginx/conf.d/default.conf"] = nginxTestServer
 
-	commitImage(t, h, "nginx:alpine", files, `CMD ["nginx", "-g", "daemon off;"]`)
+	commitImage(t, h, "nginx:alpine", files, `CMD ["nginx", "-g", "daemon off;"]`, "EXPOSE 80")
 }
 
 // programFiles returns the files that a program of this machine needs in an image, by path. The program is in /usr/sbin.

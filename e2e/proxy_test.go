@@ -33,7 +33,7 @@ func TestReverseProxy(t *testing.T) {
 		awaitPrints(t, proxy, "docker exec "+backends[0]+" nslookup -type=a web. | grep -c 10.32", "2\n")
 	}
 
-	follow(t, "reverse-proxy.md", "Proxying to containers on other hosts", startBackends, configure, func(step *manualStep) { step.run(proxy) })
+	follow(t, "reverse-proxy.md", "Routing by DNS name", startBackends, configure, func(step *manualStep) { step.run(proxy) })
 
 	request := "curl -fsS --max-time 10 http://" + proxy.IP().String()
 	awaitPrints(t, proxy, request, backends[1])

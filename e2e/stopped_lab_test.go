@@ -24,6 +24,7 @@ type stoppedLab struct {
 
 	peers   map[string][]*box // by network, in the order of the hosts
 	clients []*flowClient
+	readers map[*lab.Host]*session // processes of box routes
 }
 
 // flowClient is one process of box flows.
@@ -155,6 +156,9 @@ func (l *stoppedLab) addRow(t *testing.T, number int, row stoppedRow) {
 	if row.has("services") {
 		args += " --health-cmd true --health-interval 5s"
 	}
+	if row.has("labels") {
+		args += " --label route=HOST"
+	}
 
 	peers := l.runOnEach(t, row.name, row.name, args)
 	l.peers[row.name] = peers
@@ -189,7 +193,7 @@ func (l *stoppedLab) addRow(t *testing.T, number int, row stoppedRow) {
 				external.add(identifyAt(b.ip4, b.name))
 			case "host":
 				l.client(b.host.Name, b.host).add(identifyAt(b.ip4, b.name))
-			case "dhcp", "denied", "services":
+			case "dhcp", "denied", "labels", "services":
 			default:
 				t.Fatalf("row %s has the unknown feature %s", row.name, feature)
 			}
@@ -201,6 +205,42 @@ func (l *stoppedLab) addRow(t *testing.T, number int, row stoppedRow) {
 	}
 	if row.has("services") {
 		l.addServices(t, number, peers)
+	}
+	if row.has("labels") {
+		l.startReaders(t, peers)
+	}
+}
+
+// startReaders makes each container read the labels of all containers continuously.
+func (l *stoppedLab) startReaders(t *testing.T, peers []*box) {
+	l.readers = map[*lab.Host]*session{}
+
+	for _, b := range peers {
+		awaitListed(t, b, namesOfBoxes(peers)...)
+		l.readers[b.host] = begin(t, b.host, slices.Concat(l.clientIn(t, b).prefix, []string{"box", "routes"}, namesOfBoxes(peers))...)
+	}
+}
+
+// checkReaders waits until the readers on some hosts have received another list, and fails if any list was ever incomplete.
+func (l *stoppedLab) checkReaders(t *testing.T, hosts ...*lab.Host) {
+	t.Helper()
+
+	for _, h := range hosts {
+		seen := len(l.readers[h].sniffed(t))
+
+		eventually(t, time.Minute, func() error {
+			if len(l.readers[h].sniffed(t)) < seen+2 { // The first line may describe an earlier list.
+				return fmt.Errorf("the reader on %s gets no list", h.Name)
+			}
+
+			return nil
+		})
+	}
+
+	for h, reader := range l.readers {
+		if faults := slices.DeleteFunc(slices.Clone(reader.sniffed(t)), func(line string) bool { return line == "ok" }); len(faults) > 0 {
+			t.Fatalf("the reader on %s: %s", h.Name, faults[0])
+		}
 	}
 }
 

@@ -32,6 +32,7 @@ var stoppedRows = []stoppedRow{
 	{"encrypted-gw", "encrypt=wireguard mode=host-gw", ""},
 	{"policy", "allow_from=peer allow_to=peer gateway=none", "ipv6 denied"},
 	{"services", "vip.peer=NET.200 vip.db1=NET.201 vip.db2=NET.202 vip.db3=NET.203 vip.last=NET.204 gateway=none", "services"},
+	{"labels", "labels.peer=route gateway=none", "labels"},
 }
 
 // stoppedMachineRows need kernel modules, so TestMachineStoppedPlugin runs them in the emulated machine.

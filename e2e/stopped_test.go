@@ -79,6 +79,10 @@ func (l *stoppedLab) interrupt(t *testing.T, h *lab.Host, outage pluginOutage) {
 	for detected := time.Now(); time.Since(detected) < 5*time.Second; {
 		l.checkTraffic(t, true)
 	}
+
+	if l.readers != nil {
+		l.checkReaders(t, others...)
+	}
 }
 
 func (l *stoppedLab) awaitRecovery(t *testing.T) {
@@ -89,6 +93,10 @@ func (l *stoppedLab) awaitRecovery(t *testing.T) {
 	}
 
 	l.checkTraffic(t, false)
+
+	if l.readers != nil {
+		l.checkReaders(t, l.Hosts()...)
+	}
 }
 
 // restartAll restarts the other plugins at the same time while one is stopped, so that no process keeps any record.
@@ -110,6 +118,7 @@ func (l *stoppedLab) restartAll(t *testing.T) {
 		awaitServiceBackends(t, h, "db1", l.peers["services"][0])
 	}
 	l.checkTraffic(t, true)
+	l.checkReaders(t, others...)
 
 	sh(t, l.Host(1), disabled.resume)
 	l.awaitRecovery(t)
@@ -164,6 +173,7 @@ func (l *stoppedLab) powerOffWhileStopped(t *testing.T) {
 
 	failed := time.Now()
 	awaitServiceBackends(t, client.host, "db2", l.peers["draining"][2])
+	awaitListed(t, l.peers["labels"][2], l.peers["labels"][2].name)
 	awaitPrints(t, client.host, fmt.Sprintf("docker exec %s ping -c 1 -W 1 %s", client.name, outside), "status=0")
 
 	t.Logf("the host was replaced %s after its failure", time.Since(failed).Round(100*time.Millisecond))

@@ -53,6 +53,7 @@ func main() {
 		program.Command("identify", "Run TCP and UDP servers that reply with the host name and the client's address", identify),
 		program.Command("try PROTOCOL/ADDR...", "Contact identify servers concurrently, and print the replies", try),
 		command("flows JSON", "Keep traffic to identify servers running, and print every disruption", new(flows)),
+		program.Command("routes NAME...", "List the containers repeatedly as a reader of labels, and print whether one of the names is missing", watchRoutes),
 		command("throughput ADDR", "Measure TCP throughput to the sink of serve", new(throughput)),
 		command("connections ADDR", "Measure TCP connections per second to the echo server", new(connections)),
 		command("datagrams ADDR", "Measure small datagrams per second returned by the echo server", new(datagrams)),
