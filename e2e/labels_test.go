@@ -31,6 +31,8 @@ func TestLabels(t *testing.T) {
 		{"firewall", s.reportsFirewall},
 		{"settings", s.reportsSettings},
 		{"unset", s.endsAccess},
+		{"compose", s.survivesCompose},
+		{"swarm", s.servesSwarm},
 	})
 }
 
@@ -266,6 +268,44 @@ func (s *labelSite) endsAccess(t *testing.T) {
 
 	updateNetwork(t, s.Host(2), "app --unset labels.metrics")
 	awaitPrints(t, h, s.reader.inSandbox()+"ss -Htln 'sport = 7954' | wc -l", "0\n")
+}
+
+// survivesCompose changes the option in a Compose file. Compose then reconnects the reader without its service name.
+func (s *labelSite) survivesCompose(t *testing.T) {
+	const project = `
+services:
+  proxy: {image: %s, command: box serve, stop_signal: KILL, labels: [a=1, b=2]}
+networks:
+  default:
+    driver: %[2]s
+    driver_opts: {labels.proxy: %[3]s}
+    ipam: {driver: "%[2]s", config: [{subnet: 10.51.0.0/24}]}
+`
+
+	h := s.Host(1)
+	reader := &box{host: h, name: "shop-proxy-1"}
+
+	for _, label := range []string{"a=1", "b=2"} {
+		lab.Must(t)("", h.WriteFile("/srv/shop.yml", fmt.Sprintf(project, lab.Image, driverName, label[:1]), 0o644))
+		sh(t, h, "docker compose -p shop -f /srv/shop.yml up -d")
+		awaitPrints(t, h, labelClient(reader)+"ps --format '{{.Labels}}'", label, "com.docker.compose.service=proxy")
+	}
+}
+
+func (s *labelSite) servesSwarm(t *testing.T) {
+	lab.Must(t)("", s.Swarm(t.Context()))
+	image := lab.Must(t)(s.PushImage(t.Context()))
+
+	for _, h := range s.Hosts() {
+		sh(t, h, "docker network create --config-only --ipam-driver "+driverName+" --subnet 10.52.0.0/24 -o labels.edge=traefik config")
+	}
+
+	sh(t, s.Host(1), "docker network create -d "+driverName+" --scope swarm --config-from config swarm")
+	sh(t, s.Host(1), "docker service create --detach --mode global --name edge --container-label traefik.a=1 --network swarm "+image+" box serve")
+
+	for _, task := range (&service{site: s.site, name: "edge", network: "swarm"}).tasks(t, 3) {
+		awaitPrints(t, task.host, labelClient(task)+"ps -q --filter label=traefik.a=1 --filter network=swarm | wc -l", "3\n")
+	}
 }
 
 // TestUpgradeLabels uses labels in a cluster that has a host with release 0.7.0.

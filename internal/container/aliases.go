@@ -12,7 +12,7 @@ import (
 // HasLostServiceName reports whether the name of the container's service stopped resolving to it when Compose recreated the
 // network. In a network that is older than the container, a user has connected the container.
 func (c *Report) HasLostServiceName() bool {
-	return c.origin() == composeReplica && c.IsNetworkNewer && c.isConnectedWithoutName() && !c.hasServiceAddress()
+	return c.origin() == composeReplica && c.IsNetworkNewer && c.isConnectedWithoutName() && !c.isNamedInOption()
 }
 
 // isConnectedWithoutName reports whether the container lacks its service name in a network of its own project, because it was
@@ -25,10 +25,15 @@ func (c *Report) isConnectedWithoutName() bool {
 	return isOwnNetwork && !hasRequestedAlias && !c.hasName(c.Labels[ComposeService])
 }
 
-// hasServiceAddress reports whether the network has an address for the container's Compose service.
-func (c *Report) hasServiceAddress() bool {
+// ReaderKeyPrefix is the start of the network option labels.NAME.
+const ReaderKeyPrefix = "labels."
+
+// isNamedInOption reports whether the network has an address for the container's Compose service, or makes that service a reader.
+func (c *Report) isNamedInOption() bool {
+	service := c.Labels[ComposeService]
+
 	for key := range c.NetworkOptions {
-		if strings.EqualFold(key, vip.KeyPrefix+c.Labels[ComposeService]) {
+		if strings.EqualFold(key, vip.KeyPrefix+service) || strings.EqualFold(key, ReaderKeyPrefix+service) {
 			return true
 		}
 	}

@@ -112,8 +112,8 @@ func (c *Report) splitNames(taskAliases []string) (names, services []string) {
 		return names, services
 
 	case composeReplica:
-		// Adding a service address recreates the network, which would leave the service without backends.
-		if c.isConnectedWithoutName() && c.hasServiceAddress() {
+		// Adding a service address or a reader recreates the network, after which no container would have that name.
+		if c.isConnectedWithoutName() && c.isNamedInOption() {
 			return append(slices.Clone(c.Names), service), nil
 		}
 	}

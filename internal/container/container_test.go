@@ -98,6 +98,7 @@ func TestDecision(t *testing.T) {
 		imageGone      = func(f *Facts) { f.Report.ImageLabels = nil }
 		foreignNetwork = func(f *Facts) { f.Report.NetworkLabels = labels{cluster.ComposeProject: "blog"} }
 		noAddress      = func(f *Facts) { f.Report.NetworkOptions = nil }
+		reader         = func(f *Facts) { f.Report.NetworkOptions = labels{"labels.web": "traefik"} }
 		managerAnswers = func(f *Facts) { f.TaskAliases, f.ManagerHasAnswered = []string{"Web"}, true }
 	)
 
@@ -164,6 +165,7 @@ func TestDecision(t *testing.T) {
 		{"edited network: the engine adds aliases", []step{oldEngine}, ready},
 		{"edited network: a committed image", []step{reconnected, image(committed)}, ready},
 		{"edited network: the image is gone", []step{reconnected, imageGone}, ready},
+		{"edited network: a reader", []step{reconnected, reader}, ready},
 		{"edited network: no service address", []step{reconnected, noAddress}, nothing},
 		{"the network of another project", []step{reconnected, foreignNetwork}, nothing},
 

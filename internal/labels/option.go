@@ -7,11 +7,12 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
 // KeyPrefix is the start of the key labels.NAME.
-const KeyPrefix = "labels."
+const KeyPrefix = container.ReaderKeyPrefix
 
 // maxOptions limits the size of Options in bytes, because every Listing contains them.
 const maxOptions = 1024
