@@ -30,6 +30,7 @@ func TestLabels(t *testing.T) {
 		{"other-options", s.omitsOtherOptions},
 		{"firewall", s.reportsFirewall},
 		{"settings", s.reportsSettings},
+		{"isolated", s.waitsForOtherHosts},
 		{"unset", s.endsAccess},
 		{"compose", s.survivesCompose},
 		{"swarm", s.servesSwarm},
@@ -257,6 +258,36 @@ func (s *labelSite) reportsSettings(t *testing.T) {
 	restartWith(t, s.Host(3), "NAMES=on")
 	awaitListed(t, s.reader, "proxy", "web2", "web3")
 	s.awaitHealthy(t)
+}
+
+// waitsForOtherHosts restarts the reader's plugin while only the control plane is cut, so that the routes still work.
+func (s *labelSite) waitsForOtherHosts(t *testing.T) {
+	h := s.Host(1)
+	watcher := begin(t, h, "sh", "-c", "exec "+s.reader.inSandbox()+"box routes web2 web3")
+
+	sh(t, h, `docker plugin disable -f isthmus
+		nft 'add table inet cut; add chain inet cut in { type filter hook input priority -10; }'
+		nft 'add rule inet cut in th dport 7950 drop; add rule inet cut in th sport 7950 drop'
+		docker plugin enable isthmus`)
+
+	awaitProblem(t, h, problem.LabelsWaiting, "to proxy")
+	lab.Must(t)("", execFunc(s.reader.exec).reaches(t, s.backends[0].ip4))
+
+	later := run(t, h, "later", "app", "--network-alias", "proxy")
+	awaitListed(t, later, "later", "proxy")
+	removeBoxes(t, later)
+
+	sh(t, h, "nft delete table inet cut")
+	awaitListed(t, s.reader, "proxy", "web2", "web3")
+	s.awaitHealthy(t)
+
+	eventually(t, 20*time.Second, func() error {
+		if lines := watcher.sniffed(t); !slices.Equal(slices.Compact(slices.Clone(lines)), []string{"ok"}) {
+			return fmt.Errorf("the reader has received %q", lines)
+		}
+
+		return nil
+	})
 }
 
 // endsAccess checks that an update has taken effect when the command returns.

@@ -82,6 +82,7 @@ type Service struct {
 	started    time.Time
 	graceStart time.Time // see startGrace
 	isComplete atomic.Bool
+	lacksHosts atomic.Bool
 	servers    map[string]*servedSandbox // by sandbox path
 	running    sync.WaitGroup
 	creations  creationWatcher
@@ -130,6 +131,7 @@ func (s *Service) Run(ctx context.Context) error {
 	var synced chan struct{}
 	for {
 		isComplete := s.sourcesAreComplete() // Check first, so that the directory is at least as new.
+		lacksHosts := s.sourcesLackHosts()
 
 		var expired <-chan time.Time
 		if until := s.syncDirectory(); !until.IsZero() {
@@ -139,6 +141,7 @@ func (s *Service) Run(ctx context.Context) error {
 			expired = time.After(completePoll)
 		}
 
+		s.lacksHosts.Store(lacksHosts)
 		s.isComplete.Store(isComplete)
 		s.serveSandboxes(ctx)
 		s.cfg.Local.Updated()

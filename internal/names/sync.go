@@ -35,6 +35,23 @@ func (s *Service) sourcesAreComplete() bool {
 	return s.cfg.Gossip.Converged() && s.cfg.Publisher.hasAllNames() && !s.awaitsRemoteNames()
 }
 
+// LacksHosts reports whether the directory lacks some host entirely, because gossip has not converged and has not stored the
+// records of that host. Unlike IsComplete, it has no time limit.
+func (s *Service) LacksHosts() bool { return s.lacksHosts.Load() }
+
+func (s *Service) sourcesLackHosts() bool {
+	if s.cfg.Gossip.Converged() {
+		return false
+	}
+
+	isKnown := map[cluster.HostID]bool{s.cfg.Host: true}
+	for _, stream := range s.cfg.Gossip.Streams() {
+		isKnown[stream.Owner] = true
+	}
+
+	return slices.ContainsFunc(s.cfg.Gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Left && !isKnown[m.ID] })
+}
+
 // awaitsEndpoints reports whether a running plugin has not finished its first reconcile, which is slow on an overloaded host.
 func (s *Service) awaitsEndpoints() bool {
 	hasPublished := map[cluster.HostID]bool{s.cfg.Host: s.cfg.Publisher.hasEndpoints()}

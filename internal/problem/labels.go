@@ -17,6 +17,13 @@ var (
 		Remedy: "Give the containers fewer or shorter labels, but keep the labels that set up authentication. If the host's total is exceeded, move containers to other hosts.",
 		More:   "The hosts of the containers and of the readers report this problem. See [what a reader sees](reverse-proxy.md#what-a-reader-sees).",
 	})
+	LabelsWaiting = declare(Kind{
+		Code: "labels-waiting", Level: Warning,
+		Cause:  "No changes of containers are reported to {containers}, because isthmus has not reached another host since it started.",
+		Remedy: "Restore the connection to the other hosts. Only if those hosts are down, restart the readers.",
+		Harm:   "A restarted reader has no routes to the containers of the other hosts until isthmus reaches those hosts.",
+		More:   "The readers keep their routes in the meantime. See [what a reader sees](reverse-proxy.md#what-a-reader-sees).",
+	})
 	LabelsUnserved = declare(Kind{
 		Code: "labels-unserved", Level: Warning,
 		Cause: "Labels cannot be read in {containers}: {seen}.",

@@ -25,6 +25,7 @@ type labelService struct {
 	service *Service
 	server  *api.Server
 	changed chan struct{}
+	started time.Time
 
 	mu              sync.Mutex
 	sources         labelSources
@@ -50,6 +51,7 @@ type labelClient struct {
 	record    cluster.Record
 	readers   []labels.Reader // those whose name the container has
 	isPending bool            // the container may have further names
+	isWaiting bool            // see labelService.waitingEndpoints
 }
 
 // readerOptions returns the labels options of the Docker networks that have any.
@@ -118,10 +120,15 @@ func (s *Service) labelSources() labelSources {
 	// The order ensures that the members are at least as new as the other fields.
 	out := labelSources{isComplete: s.Resolver.IsComplete(), networks: networks, members: map[uint32][]container.Member{}}
 
+	isWaiting := s.labels.waitingEndpoints()
+
 	for _, e := range s.Driver.JoinedEndpoints() {
 		if n, hasReaders := networks[e.Docker]; hasReaders {
 			record := s.Resolver.LocalRecord(cluster.RecordKey{Network: e.Network, Endpoint: e.Endpoint})
-			out.clients = append(out.clients, newLabelClient(e.Sandbox, n, record, s.SocketMasked()))
+
+			c := newLabelClient(e.Sandbox, n, record, s.SocketMasked())
+			c.isWaiting = isWaiting[e.Endpoint]
+			out.clients = append(out.clients, c)
 		}
 	}
 
@@ -133,6 +140,22 @@ func (s *Service) labelSources() labelSources {
 		if id := networks[c.network].Cluster; len(c.readers) > 0 && out.members[id] == nil {
 			out.members[id] = s.Resolver.Members(id)
 		}
+	}
+
+	return out
+}
+
+// waitingEndpoints returns the endpoints that get no list, because this plugin has not reached any other host since it started.
+// The kernel still forwards to the other hosts, so a reader that is older than the plugin must keep its routes. A newer reader has
+// no routes to lose, and must work even if its host is the only one that has returned from a power failure.
+func (l *labelService) waitingEndpoints() map[cluster.EndpointID]bool {
+	if !l.service.Resolver.LacksHosts() {
+		return nil
+	}
+
+	out := map[cluster.EndpointID]bool{}
+	for id, e := range l.service.Endpoints() {
+		out[cluster.EndpointIDOf(id)] = e.Started.Before(l.started)
 	}
 
 	return out
@@ -180,7 +203,7 @@ func (src labelSources) accesses(selections map[grant]labels.Selection) map[stri
 		mayRead := c.isPending || len(c.readers) > 0
 		access.IsDenied = !mayRead && (access.IsDenied || !exists)
 
-		if len(c.readers) > 0 && src.isComplete {
+		if len(c.readers) > 0 && src.isComplete && !c.isWaiting {
 			access.View = cmp.Or(access.View, &labels.View{})
 
 			for _, reader := range c.readers {

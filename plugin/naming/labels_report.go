@@ -59,6 +59,10 @@ func (s *Service) labelProblems() (out []problem.Problem) {
 		out = append(out, unservedProblem(containers, err.Error()))
 	}
 
+	if waiting := s.labels.waitingReaders(); len(waiting) > 0 {
+		out = append(out, problem.New(problem.LabelsWaiting, problem.Facts{Words: problem.Words{"containers": cluster.FormatList(waiting)}}))
+	}
+
 	missing, tooLarge := s.labels.omissions()
 	out = append(out, missing...)
 
@@ -81,6 +85,22 @@ func (s *Service) labelProblems() (out []problem.Problem) {
 
 func unservedProblem(containers, reason string) problem.Problem {
 	return problem.New(problem.LabelsUnserved, problem.Facts{Address: api.Address, Seen: reason, Words: problem.Words{"containers": containers}})
+}
+
+// waitingReaders returns the sorted names of the readers that wait for other hosts for longer than a normal start takes.
+func (l *labelService) waitingReaders() (names []string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	for _, c := range l.sources.clients {
+		if l.sources.isComplete && c.isWaiting && len(c.readers) > 0 {
+			names = append(names, c.record.Name)
+		}
+	}
+
+	slices.Sort(names)
+
+	return slices.Compact(names)
 }
 
 // omissions returns a problem for each local reader that lacks the labels of some hosts, and the containers whose labels are

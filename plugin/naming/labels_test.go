@@ -30,6 +30,7 @@ func TestLabelAccess(t *testing.T) {
 	for _, c := range []struct {
 		front, back            string
 		isIncomplete, isMasked bool
+		isWaiting              bool
 		want                   string // the containers that it sees
 	}{
 		{front: "Proxy self", back: "x self", want: "in-front self"},
@@ -41,6 +42,7 @@ func TestLabelAccess(t *testing.T) {
 		{front: "proxy", back: "x", want: "held"},
 		{front: "proxy self", back: "x self", isIncomplete: true, want: "held"},
 		{front: "x self", back: "x self", isIncomplete: true, want: "denied"},
+		{front: "proxy self", back: "x self", isWaiting: true, want: "held"},
 		{front: "proxy", back: "x", isMasked: true, want: "in-front"},
 		{front: "", back: "", isMasked: true, want: "denied"},
 	} {
@@ -50,7 +52,10 @@ func TestLabelAccess(t *testing.T) {
 			n := networks[i]
 			sources.networks[n.ID] = n
 			sources.members[n.Cluster] = []container.Member{{Record: record(n, "web in-"+n.ID)}}
-			sources.clients = append(sources.clients, newLabelClient("sandbox", n, record(n, names), c.isMasked))
+
+			client := newLabelClient("sandbox", n, record(n, names), c.isMasked)
+			client.isWaiting = c.isWaiting
+			sources.clients = append(sources.clients, client)
 		}
 
 		got := "held"

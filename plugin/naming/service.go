@@ -73,7 +73,7 @@ func New(cfg Config) *Service {
 	s := &Service{cfg: cfg}
 	s.listener.service = s
 	s.balancer = balancer.New(sandbox.Dir, log)
-	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1)}
+	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1), started: time.Now()}
 	s.Containers = engine.NewContainers(cfg.Engine, cfg.DB, cfg.Log.WithField("part", "engine"))
 	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions}
 	s.Resolver = names.NewService(names.Config{
@@ -107,7 +107,7 @@ func (s *Service) Resolves(sandbox, name string) bool {
 // it also waits until the container can connect to the port for labels.
 func (s *Service) AwaitResolver(ctx context.Context, sandbox string, network uint32) {
 	s.labels.update()
-	_ = s.labels.server.Await(ctx, sandbox) // The server retries after an error, and Problems reports it.
+	_ = s.labels.server.Await(ctx, sandbox) // After a timeout, the container starts anyway.
 
 	s.Resolver.AwaitServing(ctx, sandbox, network)
 }

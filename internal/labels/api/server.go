@@ -94,8 +94,7 @@ func (s *Server) apply(path string, access Access) {
 	l.set(access)
 }
 
-// Await waits until the port of a sandbox is open, or returns the reason why a reader cannot use it. It does not wait for a
-// sandbox that does not exist yet.
+// Await waits until the port of a sandbox is open, or has failed to open. It does not wait for a sandbox that does not exist yet.
 func (s *Server) Await(ctx context.Context, path string) error {
 	s.mu.Lock()
 	l := s.listeners[path]
@@ -107,13 +106,13 @@ func (s *Server) Await(ctx context.Context, path string) error {
 
 	ns, err := sandbox.Open(path, s.cfg.Dir)
 	if err != nil {
-		return nil // The listener reports any error other than a missing sandbox.
+		return nil // Errors reports any cause other than a missing sandbox.
 	}
 	ns.Close()
 
 	select {
 	case <-l.tried:
-		return s.Errors()[path]
+		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
