@@ -51,7 +51,9 @@ const (
 )
 
 // labelClient returns the start of a docker command that uses the port for labels in a container.
-func labelClient(b *box) string { return b.inSandbox() + "timeout 15 docker -H tcp://" + api.Address + " " }
+func labelClient(b *box) string {
+	return b.inSandbox() + "timeout 15 docker -H tcp://" + api.Address + " "
+}
 
 // awaitListed waits until a reader lists exactly the containers with the given names.
 func awaitListed(t *testing.T, reader *box, names ...string) {

@@ -32,7 +32,9 @@ func main() { caddy.Main() }
 // Caddy returns the path of caddy-docker-proxy. If it is not cached, building it takes minutes.
 func Caddy(ctx context.Context) (string, error) {
 	dir, err := Cached("caddy-docker-proxy-"+caddyVersion, func(dir string) error {
-		write := func(name, content string) error { return os.WriteFile(filepath.Join(dir, name), []byte(content), 0o644) }
+		write := func(name, content string) error {
+			return os.WriteFile(filepath.Join(dir, name), []byte(content), 0o644)
+		}
 		if err := errors.Join(os.MkdirAll(dir, 0o755), write("go.mod", caddyGoMod), write("main.go", caddyMain)); err != nil {
 			return err
 		}
