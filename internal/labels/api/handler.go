@@ -218,25 +218,39 @@ func listContainers(v *labels.View, r *http.Request) response {
 	return response{http.StatusOK, list, 1 + len(v.Containers)}
 }
 
-// inspectContainer finds a container by its ID, a prefix of its ID, or its name. Several hosts can have a container with the
+// inspectContainer finds a container by its ID, its name, or a prefix of its ID. Several hosts can have a container with the
 // same name, so the reader itself takes precedence.
 func inspectContainer(v *labels.View, reference string) response {
 	if c, exists := v.Containers[reference]; exists {
 		return success(inspectionOf(c))
 	}
 
+	ids := append([]string{v.Self}, slices.Sorted(maps.Keys(v.Containers))...)
 	res := failure(http.StatusNotFound, fmt.Errorf("no such container: %s", reference))
 
-	for _, id := range append([]string{v.Self}, slices.Sorted(maps.Keys(v.Containers))...) {
-		if c := v.Containers[id]; c.Name == reference || strings.HasPrefix(c.ID, reference) {
-			res = success(inspectionOf(c))
-			break
-		}
+	if id, ok := find(ids, reference, func(id string) (string, string) { return id, v.Containers[id].Name }); ok {
+		res = success(inspectionOf(v.Containers[id]))
 	}
 
 	res.cost += len(v.Containers) / 10 // A search is cheaper than a list.
 
 	return res
+}
+
+// find resolves a reference in Docker's order. Names come first, because a name such as "db" can also be the start of an ID.
+func find[T any](list []T, reference string, identify func(T) (id, name string)) (found T, ok bool) {
+	for _, item := range list {
+		id, name := identify(item)
+		if name == reference {
+			return item, true
+		}
+
+		if !ok && strings.HasPrefix(id, reference) {
+			found, ok = item, true
+		}
+	}
+
+	return found, ok
 }
 
 func listNetworks(v *labels.View) response {
@@ -249,10 +263,8 @@ func listNetworks(v *labels.View) response {
 }
 
 func inspectNetwork(v *labels.View, reference string) response {
-	for _, n := range v.Networks {
-		if n.Name == reference || strings.HasPrefix(n.ID, reference) {
-			return success(networkOf(n))
-		}
+	if n, ok := find(v.Networks, reference, func(n labels.Network) (string, string) { return n.ID, n.Name }); ok {
+		return success(networkOf(n))
 	}
 
 	return failure(http.StatusNotFound, fmt.Errorf("network %s not found", reference))

@@ -131,6 +131,20 @@ func TestRequests(t *testing.T) {
 	})
 }
 
+func TestNamePrecedesID(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		v := viewOf("id")
+		v.Networks = append(v.Networks, labels.Network{ID: "other", Name: "0123"})
+		r.set(Access{View: v})
+
+		for request, want := range map[string]string{"GET /containers/id/json": `"Name":"/id"`, "GET /networks/0123": `"Id":"other"`} {
+			if got := r.request(request, nil); !strings.Contains(got, want) {
+				t.Errorf("%s: got %s, want %s", request, got, want)
+			}
+		}
+	})
+}
+
 func TestFilters(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.set(Access{View: viewOf("db", "web")})

@@ -42,7 +42,7 @@ type listener struct {
 	stop  context.CancelFunc
 	tried chan struct{} // closed after the first attempt in an existing sandbox, or when the listener has stopped
 
-	closing *time.Timer // stops the listener of a container that is no reader; owned by the Server
+	closing *time.Timer // stops the listener of a container that is not a reader; owned by the Server
 
 	errMu sync.Mutex
 	err   error

@@ -21,7 +21,7 @@ const (
 type Config struct {
 	Dir string // directory that contains Docker's network namespaces
 
-	refusalTime   time.Duration // how long a container that is no reader gets an explanation, before its port closes
+	refusalTime   time.Duration // how long a container that is not a reader gets an explanation, before its port closes
 	probeInterval time.Duration
 	probeTimeout  time.Duration
 }

@@ -140,7 +140,7 @@ func TestListenerProblems(t *testing.T) {
 
 	s.Apply(map[string]Access{ns.Path(): {IsDenied: true}})
 	if err := errors.Join(s.Await(t.Context(), ns.Path()), s.Errors()[ns.Path()]); err != nil {
-		t.Errorf("a container that is no reader has the problem %v", err)
+		t.Errorf("a container that is not a reader has the problem %v", err)
 	}
 
 	s.Apply(map[string]Access{ns.Path(): {View: viewOf()}})
