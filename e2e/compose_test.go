@@ -117,7 +117,7 @@ func composeSite(t *testing.T, engine string) *site {
 		t.Fatal(err)
 	}
 	var first []string // options of the network that bootstraps the cluster
-	if engine != "" {
+	if engine != tree.OldEngine(t.Context()) {
 		first = []string{"--ipv4=false", "--ipv6"}
 	}
 	s.createNetwork(t, "first", first, s.Host(1))
@@ -217,12 +217,12 @@ func checkOutput(h *lab.Host, want string, command ...string) error {
 	return err
 }
 
-// TestComposeRounds runs thirty rounds on engine 29 and on the installed engine, because engines before 25 allow two
+// TestComposeRounds runs thirty rounds on engine 29 and on engine 20.10, because engines before 25 allow two
 // networks with the same name. Those engines also list a configured IPv6 gateway with its prefix length, which Compose
 // v5 cannot parse with any driver.
 func TestComposeRounds(t *testing.T) {
-	for name, engine := range map[string]string{"29": "moby", "installed": ""} {
-		t.Run(name, func(t *testing.T) { composeSite(t, engine).rounds(t, 30, engine != "") })
+	for name, engine := range map[string]string{"29": "moby", "20.10": tree.OldEngine(t.Context())} {
+		t.Run(name, func(t *testing.T) { composeSite(t, engine).rounds(t, 30, engine == "moby") })
 	}
 }
 

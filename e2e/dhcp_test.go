@@ -49,7 +49,8 @@ const (
 )
 
 func newHomeLAN(t *testing.T, hosts int, engine string) *homeLAN {
-	l := &homeLAN{lan: &lan{site: newSite(t, lab.Config{Hosts: hosts, Engine: engine})}, revealsNames: engine == "moby", dir: t.TempDir()}
+	l := &homeLAN{lan: &lan{site: newSite(t, lab.Config{Hosts: hosts, Engine: engine})}, dir: t.TempDir()}
+	l.revealsNames = engineRevealsNames(t, l.Host(1))
 	l.router = l.station(t, "router", homeRouter+"/24")
 
 	t.Cleanup(func() {

@@ -227,7 +227,7 @@ func TestOtherArchitecture(t *testing.T) {
 	header := "\x7fELF\x02\x01\x01" + strings.Repeat("\x00", 57)
 	lab.Must(t)("", os.WriteFile(filepath.Join(foreign, "rootfs", "isthmus"), []byte(header), 0o755))
 
-	s := withoutPlugin(t, 1)
+	s := withoutPlugin(t, lab.Config{Hosts: 1})
 	h := s.Host(1)
 	ref := lab.Must(t)(s.PushPluginAs(t.Context(), foreign, "foreign"))
 

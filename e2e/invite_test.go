@@ -118,7 +118,7 @@ func TestInvitationIPv6(t *testing.T) {
 func TestInvitationPrivateLink(t *testing.T) {
 	t.Parallel()
 
-	s := withoutPlugin(t, 2)
+	s := withoutPlugin(t, lab.Config{Hosts: 2})
 	one, two := s.Host(1), s.Host(2)
 
 	for _, h := range s.Hosts() {

@@ -297,8 +297,6 @@ func (l *lan) refusals(t *testing.T) {
 		do    func() error
 		wants []string
 	}{
-		{"kernel-lacks-ipvlan", create("-o", "mode=ipvlan", "-o", "parent=free0"), []string{"ipvlan", "modprobe ipvlan"}},
-		{"kernel-lacks-vlans", create("-o", "mode=macvlan", "-o", "parent=eth0.50"), []string{"vlan", "modprobe 8021q"}},
 		{"no-parent", create("-o", "mode=macvlan"), []string{"parent=", "eth0", "--internal"}},
 		{"parent-of-another-host", create("-o", "mode=macvlan", "-o", "parent.host2=eth0"), []string{"parent.host1="}},
 		{"missing", create("-o", "mode=macvlan", "-o", "parent=nope0"), []string{"nope0", "does not exist", "eth0"}},
@@ -326,6 +324,24 @@ func (l *lan) refusals(t *testing.T) {
 			t.Log(err)
 		})
 	}
+
+	for _, c := range []struct{ module, link, options string }{
+		{"ipvlan", "link free0 type ipvlan", "-o mode=ipvlan -o parent=free0"},
+		{"8021q", "link eth0 type vlan id 50", "-o mode=macvlan -o parent=eth0.50"},
+	} {
+		t.Run("module-"+c.module, func(t *testing.T) {
+			if kernelSupports(t, h, c.link) {
+				lab.Must(t)("", create(strings.Fields(c.options)...)())
+				forget(t, "10.92.9.0/24", h)
+				return
+			}
+
+			if err := create(strings.Fields(c.options)...)(); err == nil || !strings.Contains(err.Error(), "modprobe "+c.module) {
+				t.Errorf("got %v, want a refusal that names the module", err)
+			}
+		})
+	}
+
 	t.Run("published-port", func(t *testing.T) {
 		b := run(t, h, "published", "mine", "-p", "8082:80")
 		defer removeBoxes(t, b)

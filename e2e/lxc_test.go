@@ -30,7 +30,7 @@ func TestLXC(t *testing.T) {
 func featuresInLXC(t *testing.T, s *site) {
 	h := s.Host(1)
 
-	if _, err := h.Exec(t.Context(), "sh", "-c", "ip link add trial type wireguard && ip link delete trial"); err == nil {
+	if kernelSupports(t, h, "type wireguard") {
 		everyFeature(t, s)
 		return
 	}

@@ -341,11 +341,7 @@ func withoutSocket(t *testing.T, s *site) {
 	silent, far := run(t, h, "silent", "app"), run(t, s.Host(1), "far", "app")
 	defer removeBoxes(t, silent, far)
 	silent.awaitLookup(t, "far", far.ip4, far.ip6)
-	var api int // custom builds also report the API version
-	if _, err := fmt.Sscanf(docker(t, h, "version", "-f", "{{.Server.APIVersion}}"), "1.%d", &api); err != nil {
-		t.Fatal(err)
-	}
-	revealsNames := api >= 52 // the API version of engine 29
+	revealsNames := engineRevealsNames(t, h)
 	if revealsNames {
 		far.awaitLookup(t, "silent", silent.ip4, silent.ip6)
 	}
@@ -353,7 +349,7 @@ func withoutSocket(t *testing.T, s *site) {
 	eventually(t, time.Minute, func() error {
 		out, err := isthmus(t.Context(), h, "status")
 		if err == nil && strings.Contains(out, remedy) == revealsNames {
-			err = fmt.Errorf("with an engine of API 1.%d, status says of names:\n%s", api, out)
+			err = fmt.Errorf("the engine reveals names: %t, but the status is:\n%s", revealsNames, out)
 		}
 		return err
 	})

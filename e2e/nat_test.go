@@ -47,9 +47,9 @@ ip route add default via 192.168.1.1
 `
 
 // withoutPlugin starts hosts without the plugin, so that a test can change their network first.
-func withoutPlugin(t *testing.T, hosts int) *site {
+func withoutPlugin(t *testing.T, c lab.Config) *site {
 	t.Helper()
-	s := &site{Lab: lab.New(t, lab.Config{Hosts: hosts})}
+	s := &site{Lab: lab.New(t, c)}
 	var err error
 	if s.ref, err = s.PushPlugin(t.Context(), pluginDir(t)); err != nil {
 		t.Fatal(err)
@@ -87,7 +87,7 @@ func (s *site) joinPublic(t *testing.T) {
 // other through a relay, which sees no plaintext.
 func TestNAT(t *testing.T) {
 	t.Parallel()
-	s := withoutPlugin(t, 3)
+	s := withoutPlugin(t, lab.Config{Hosts: 3})
 	public, homes := s.Host(1), s.Hosts()[1:]
 	outside := func(h *lab.Host) string {
 		return strings.Fields(lab.Must(t)(h.Exec(t.Context(), "ip", "-4", "-o", "addr", "show", "dev", "eth0")))[3]
@@ -194,7 +194,7 @@ func TestNAT(t *testing.T) {
 // left.
 func TestSharedNAT(t *testing.T) {
 	t.Parallel()
-	s := withoutPlugin(t, 3)
+	s := withoutPlugin(t, lab.Config{Hosts: 3})
 	public, homes := s.Host(1), s.Hosts()[1:]
 	// The private and the public network share one segment, so the router must not send redirects.
 	address := public.IP().AsSlice()

@@ -54,7 +54,7 @@ func TestPackageFiles(t *testing.T) {
 	t.Run("rpm", func(t *testing.T) {
 		must := lab.Must(t)
 		must(runLocal(t, "rpm", "--root", t.TempDir(), "--ignorearch", "-i", "--test", rpm))
-		for _, file := range []string{"/usr/bin/isthmus", "/etc/isthmus/isthmus.conf", "/usr/lib/systemd/system/isthmus.service"} {
+		for _, file := range []string{"/usr/bin/isthmus", "/etc/isthmus", "/etc/isthmus/isthmus.conf", "/usr/share/doc/isthmus", "/usr/lib/systemd/system/isthmus.service"} {
 			if list := must(runLocal(t, "rpm", "-qpl", rpm)); !strings.Contains(list+"\n", file+"\n") {
 				t.Errorf("no %s in %s", file, list)
 			}
@@ -79,7 +79,7 @@ func TestPackageFiles(t *testing.T) {
 	})
 	t.Run("versions", func(t *testing.T) {
 		must, last := lab.Must(t), ""
-		for _, version := range []string{"ed9528f", "v0.1.0-rc.1", "v0.1.0", "v0.1.0-3-g0123456-dirty"} {
+		for _, version := range []string{"v0.1.0-rc.1", "v0.1.0", "0.1.0+1800000000.gf1234567", "0.1.0+1800000001.g01234567.dirty"} {
 			deb, rpm := makePackages(t, version, "arm", "LICENSE")
 			if strings.Contains(filepath.Base(deb)+filepath.Base(rpm), "~") {
 				t.Errorf("GitHub would rename %s or %s", deb, rpm)

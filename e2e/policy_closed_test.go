@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
@@ -132,7 +133,7 @@ func TestPolicyStarts(t *testing.T) {
 // TestPolicyRefusals checks that no container runs without its policy on an engine before 28, or after a downgrade.
 func TestPolicyRefusals(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, lab.Config{Hosts: 1})
+	s := newSite(t, lab.Config{Hosts: 1, Engine: tree.OldEngine(t.Context())})
 	h, ctx, must := s.Host(1), t.Context(), lab.Must(t)
 	s.createNetwork(t, "open", strings.Fields("--subnet 10.77.0.0/24"))
 	s.createNetwork(t, "closed", strings.Fields("--subnet 10.78.0.0/24 -o allow_to=none"))
@@ -142,10 +143,10 @@ func TestPolicyRefusals(t *testing.T) {
 			t.Fatalf("%s: got %q, %v, want an error with %q", network, out, err, want)
 		}
 	}
-	if version := docker(t, h, "version", "-f", "{{.Server.Version}}"); version < "28" {
-		refused("closed", "Docker Engine 28 or later")
-		refused(withOptions("open", "allow_from=any:80"), "Docker Engine 28 or later")
-	}
+
+	refused("closed", "Docker Engine 28 or later")
+	refused(withOptions("open", "allow_from=any:80"), "Docker Engine 28 or later")
+
 	const previous = "ab21344" // the last release without network policy
 	old := must(s.PushPluginAs(ctx, must(release.Build(ctx, previous, t.TempDir())), previous))
 	change := func(ref string) {

@@ -123,10 +123,8 @@ func newFullSite(t *testing.T, dir string) *fullSite {
 	s.ref = lab.Must(t)(s.PushPluginAs(t.Context(), dir, "isthmus:OLD"))
 
 	modes := []string{"mtu=1300", "encrypt=wireguard gateway=distributed", "mode=host-gw", "mode=routed encrypt=wireguard nat=off", "mode=macvlan parent=eth0"}
-	if _, err := s.Host(1).Exec(t.Context(), "sh", "-c", "ip link add probe link eth0 type ipvlan && ip link delete probe"); err == nil {
+	if kernelSupports(t, s.Host(1), "link eth0 type ipvlan") {
 		modes = append(modes, "mode=ipvlan parent=second0")
-	} else {
-		t.Log("the kernel does not support ipvlan:", err)
 	}
 
 	for i, options := range modes {

@@ -53,8 +53,7 @@ func newStoppedLab(t *testing.T, s *site) *stoppedLab {
 	l.router = l.station(t, "router", outside+"/24", homeRouter+"/24")
 	begin(t, l.router, "box", "identify")
 
-	_, err := l.router.Exec(t.Context(), "ip", "link", "add", "probe", "type", "wireguard")
-	l.hasWireGuard = err == nil
+	l.hasWireGuard = kernelSupports(t, l.Host(1), "type wireguard")
 
 	return l
 }

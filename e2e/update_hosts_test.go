@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -15,7 +16,7 @@ import (
 func TestUpdateBehindNAT(t *testing.T) {
 	t.Parallel()
 
-	s := withoutPlugin(t, 2)
+	s := withoutPlugin(t, lab.Config{Hosts: 2, Engine: tree.OldEngine(t.Context())})
 	public, home := s.Host(1), s.Host(2)
 
 	gateway := strings.Fields(sh(t, public, "ip -4 route show default"))[2]

@@ -13,8 +13,9 @@ func TestCheckEngine(t *testing.T) {
 	const other = "Package: docker-cli\nVersion: 27.0.0\n\n"
 
 	for _, c := range []struct{ release, status, want string }{
-		{"sid", "Package: docker.io\nSection: admin\nVersion: " + unstableEngine + ".5.2+dfsg3-1\n", "<nil>"},
-		{"sid", "Package: docker.io\nVersion: 1:99.0.0-1\n", "found Docker Engine 99"},
+		{"sid", "Package: docker.io\nSection: admin\nVersion: 28.5.2+dfsg3-1\n", "<nil>"},
+		{"sid", "Package: docker.io\nVersion: 1:100.0.0-1\n", "<nil>"},
+		{"sid", "Package: docker.io\nVersion: 27.5.1-1\n", "found Docker Engine 27"},
 		{"sid", "", "not installed"},
 		{"trixie", "Package: docker.io\nVersion: 26.1.5\n", "<nil>"},
 	} {
