@@ -14,6 +14,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/inherited"
 )
 
 // isolate moves the whole test process into its own network namespace. This is needed because the library opens sockets
@@ -36,11 +38,13 @@ func isolate() {
 		}
 		os.Exit(0)
 	}
-	if err := setUp("lo"); err != nil {
-		fmt.Fprintln(os.Stderr, "set lo up:", err)
+	if err := prepareNamespace(); err != nil {
+		fmt.Fprintln(os.Stderr, "prepare the namespace:", err)
 		os.Exit(1)
 	}
 }
+
+func prepareNamespace() error { return errors.Join(inherited.Reset(), setUp("lo")) }
 
 func setUp(link string) error {
 	l, err := netlink.LinkByName(link)
@@ -78,7 +82,7 @@ func newNamespace(t *testing.T) *namespace {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.in(t, func() error { return setUp("lo") })
+	s.in(t, prepareNamespace)
 	return s
 }
 

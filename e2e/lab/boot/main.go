@@ -14,6 +14,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/inherited"
 )
 
 // init keeps the second stage on the main thread, which only an init function can guarantee. If another thread executed
@@ -92,8 +94,8 @@ func bootHost() error {
 func runInit(c Config) error {
 	// Docker sets the FORWARD policy to DROP only if it enables forwarding itself, and a new namespace may inherit
 	// enabled forwarding.
-	if err := os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0); err != nil {
-		return fmt.Errorf("disable forwarding: %w", err)
+	if err := inherited.Reset(); err != nil {
+		return err
 	}
 	if c.Systemd {
 		return runSystemd(c)

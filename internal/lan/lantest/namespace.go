@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/inherited"
 )
 
 // Namespace is a network namespace that is removed when the test ends.
@@ -29,6 +31,9 @@ func NewNamespace(t testing.TB) *Namespace {
 		done <- func() (err error) {
 			if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 				return fmt.Errorf("unshare (these tests need root): %w", err)
+			}
+			if err := inherited.Reset(); err != nil {
+				return err
 			}
 			s.file, err = os.Open("/proc/thread-self/ns/net")
 			return err
