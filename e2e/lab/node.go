@@ -258,7 +258,7 @@ func (l *Lab) startSwitch(ctx context.Context) error {
 	// A switch must not pass bridged frames to iptables.
 	for _, family := range []string{"arptables", "iptables", "ip6tables"} {
 		if err := l.sw.setSysctl(ctx, "net.bridge.bridge-nf-call-"+family, "0"); err != nil {
-			return err
+			return fmt.Errorf("%w; run scripts/install lab, which loads the module br_netfilter", err)
 		}
 	}
 	return l.startRegistry(ctx)
