@@ -1,12 +1,12 @@
 # Builds the same root file system for the managed plugin as scripts/plugin does:
-#   docker build --output build/plugin/rootfs . && cp plugin/config.json build/plugin/
+#   docker build --build-arg VERSION=$(scripts/version) --output build/plugin/rootfs . && cp plugin/config.json build/plugin/
 FROM golang:1.26 AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
-ARG VERSION=dev
-RUN VERSION=$VERSION scripts/build
+ARG VERSION
+RUN scripts/build
 
 FROM scratch
 COPY --from=build /src/build/isthmus /isthmus

@@ -23,7 +23,7 @@ contents:
   - {src: isthmus.service, dst: /usr/lib/systemd/system/isthmus.service, file_info: {mode: 0644}}
   # This is not a conffile, because dpkg prompts if a conffile conflicts with the local file, which fails unattended installs.
   - {src: isthmus.conf, dst: /usr/share/isthmus/isthmus.conf, packager: deb, file_info: {mode: 0644}}
-  - {dst: /etc/isthmus, type: dir, packager: deb, file_info: {mode: 0755}}
+  - {dst: /etc/isthmus, type: dir, file_info: {mode: 0755}}
   - {src: isthmus.conf, dst: /etc/isthmus/isthmus.conf, type: config|noreplace, packager: rpm, file_info: {mode: 0644}}
   - {src: completion.bash, dst: /usr/share/bash-completion/completions/isthmus, file_info: {mode: 0644}}
   - {src: completion.zsh, dst: /usr/share/zsh/vendor-completions/_isthmus, packager: deb, file_info: {mode: 0644}}
@@ -31,6 +31,7 @@ contents:
   - {src: completion.fish, dst: /usr/share/fish/vendor_completions.d/isthmus.fish, file_info: {mode: 0644}}
   - {src: isthmus.1.gz, dst: /usr/share/man/man1/isthmus.1.gz, packager: deb, file_info: {mode: 0644}}
   - {src: isthmus.1.gz, dst: /usr/share/man/man1/isthmus.1.gz, packager: rpm, type: doc, file_info: {mode: 0644}}
+  - {dst: /usr/share/doc/isthmus, type: dir, packager: rpm, file_info: {mode: 0755}}
   - {src: copyright, dst: /usr/share/doc/isthmus/copyright, packager: deb, file_info: {mode: 0644}}
   - {src: copyright, dst: /usr/share/doc/isthmus/copyright, packager: rpm, type: license, file_info: {mode: 0644}}
   - {src: changelog.gz, dst: /usr/share/doc/isthmus/changelog.gz, packager: deb, file_info: {mode: 0644}}

@@ -150,7 +150,7 @@ func TestStatusWrapsAt80Columns(t *testing.T) {
 	t.Setenv("NO_COLOR", "1")
 	s := sampleStatus()
 	s.Ledger.Voters = append(s.Ledger.Voters, ledger.Server{Name: "host3"}, ledger.Server{Name: "host4", Healthy: true})
-	s.Members[0].Info.Version = "0.0.0+1234.g0123456789ab"
+	s.Members[0].Info.Version = "0.8.0+1800000000.g01234567"
 	s.BGP = sampleBGP()
 	const command = "`docker plugin disable -f isthmus; docker plugin set isthmus docker.source=/var/run/docker.sock; docker plugin enable --timeout 0 isthmus`"
 	s.Problems = append(s.Problems, problem.Problem{Cause: "The plugin has no access to the Docker socket.", Remedy: "Run " + command + ", and then check the status of this host again."})

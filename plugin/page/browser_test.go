@@ -224,7 +224,7 @@ func testProblemList(t *testing.T, in context.Context) {
 // testLabels checks that no label in the diagram of a small cluster overlaps a host or another label, and that a long
 // version does not wrap.
 func testLabels(t *testing.T, in context.Context) {
-	const release = "0.0.0+1234.g0123456789ab"
+	const release = "0.8.0+1800000000.g01234567"
 	for _, n := range []int{4, 6, 8} {
 		s := plain([]string{"host1", "host2", "host3", "host4", "host5", "host6", "host7", "host8"}[:n]...)
 		s.hosts[1].Info.Version = release
