@@ -9,12 +9,13 @@ import (
 	"testing/fstest"
 )
 
+// stub returns a shell script that replaces a program.
+func stub(text string) *fstest.MapFile {
+	return &fstest.MapFile{Data: []byte("#!/bin/sh\n" + text), Mode: 0o755}
+}
+
 // TestReleaseArchitectures runs scripts/release with stubs in place of the programs that it calls.
 func TestReleaseArchitectures(t *testing.T) {
-	stub := func(text string) *fstest.MapFile {
-		return &fstest.MapFile{Data: []byte("#!/bin/sh\n" + text), Mode: 0o755}
-	}
-
 	script, err := os.ReadFile("release")
 	if err != nil {
 		t.Fatal(err)

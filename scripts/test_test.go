@@ -125,6 +125,9 @@ func TestResults(t *testing.T) {
 			if c.summary == flaky && c.fault == "flaky" && !regexp.MustCompile(`\nTestModes/check: \S+ wrong result\n`).Match(out) {
 				t.Errorf("the output does not repeat the message of the failure:\n%s", out)
 			}
+			if isKnown := c.tier != "TestAbsent"; strings.HasPrefix(string(out), "Expected time on two cores: ") != isKnown {
+				t.Errorf("the output must begin with the expected time only if that time is known:\n%s", out)
+			}
 			if got := read(t, runs); got != c.runs {
 				t.Errorf("ran %q, want %q", got, c.runs)
 			}

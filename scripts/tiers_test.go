@@ -3,6 +3,7 @@ package scripts
 import (
 	"go/build"
 	"io/fs"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -50,14 +51,62 @@ func TestCoreTestsExist(t *testing.T) {
 	}
 }
 
-func TestPublishingNeedsTests(t *testing.T) {
+// TestPublishingNeedsRepeatableTiers checks that a release waits for the tiers of each commit, release and upgrade, and
+// for nothing else: a random or emulated tier must not block a security fix.
+func TestPublishingNeedsRepeatableTiers(t *testing.T) {
 	jobs := readWorkflow(t, "release.yml")
+	if needs := jobs["release"].Needs; !slices.Equal(needs, []string{"tiers"}) {
+		t.Errorf("the job release waits for %v", needs)
+	}
 
-	for _, file := range testWorkflows {
-		calls := func(job string) bool { return jobs[job].Uses == "./.github/workflows/"+file }
-		if !slices.ContainsFunc(jobs["release"].Needs, calls) {
-			t.Errorf("the job release does not wait for %s", file)
+	want := append(readWorkflow(t, "test.yml")["tiers"].Strategy.Matrix.Tier, "release", "upgrade")
+	if got := jobs["tiers"].Strategy.Matrix.Tier; !slices.Equal(got, want) {
+		t.Errorf("a release runs the tiers %v, want %v", got, want)
+	}
+}
+
+// TestCommitsRunTiersOfCI checks that test.yml and .ci/run select the same tests.
+func TestCommitsRunTiersOfCI(t *testing.T) {
+	onGitHub := selectedNames(t, readWorkflow(t, "test.yml")["tiers"].Strategy.Matrix.Tier...)
+
+	if !maps.Equal(onGitHub, selectedNames(t, "default", "core")) {
+		t.Error("test.yml runs other tests than make test and the tier core")
+	}
+}
+
+// TestDefaultRunsEveryUnitTest checks that make test omits from the tier unit only what the tier race runs in the same way.
+func TestDefaultRunsEveryUnitTest(t *testing.T) {
+	alone := dryRun(t, "unit")
+
+	var plain, race []testCommand
+	for _, command := range dryRun(t, "default") {
+		if slices.Contains(command.tags, "race") {
+			race = append(race, command)
+		} else {
+			plain = append(plain, command)
 		}
+	}
+
+	omitted := 0
+	for _, test := range declaredTests(t) {
+		if !slices.ContainsFunc(alone, test.isSelectedBy) || slices.ContainsFunc(plain, test.isSelectedBy) {
+			continue
+		}
+		omitted++
+
+		pkg, err := build.ImportDir("../"+filepath.Dir(test.file), 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		dependsOnDetector := slices.Contains(slices.Concat(pkg.TestImports, pkg.XTestImports), "github.com/isthmus-net/isthmus/internal/race")
+		if dependsOnDetector || !slices.ContainsFunc(race, test.isSelectedBy) {
+			t.Errorf("make test does not run %s in %s in full", test.name, test.file)
+		}
+	}
+
+	if omitted == 0 {
+		t.Error("make test runs the tests of the tier race twice")
 	}
 }
 
@@ -112,7 +161,6 @@ func table(t *testing.T, name string) []string {
 var testWorkflows = []string{"test.yml", "scheduled.yml"}
 
 type workflowJob struct {
-	Uses     string
 	Needs    []string
 	Strategy struct{ Matrix struct{ Tier []string } }
 }
@@ -140,8 +188,16 @@ type testCommand struct {
 	pattern  *regexp.Regexp
 }
 
+// dryRuns caches the results of dryRun, because each call searches the repository.
+var dryRuns = map[string][]testCommand{}
+
 // dryRun returns the commands of a tier, except those that select only some subtests.
-func dryRun(t *testing.T, job string) (commands []testCommand) {
+func dryRun(t *testing.T, job string) []testCommand {
+	commands, isCached := dryRuns[job]
+	if isCached {
+		return commands
+	}
+
 	tier, part, _ := strings.Cut(job, " ")
 
 	script := exec.CommandContext(t.Context(), "sh", "./test", "--dry-run", tier)
@@ -159,6 +215,10 @@ func dryRun(t *testing.T, job string) (commands []testCommand) {
 			switch {
 			case word == "-tags", word == "--tags":
 				command.tags = strings.Split(words[i+1], ",")
+			case word == "-race":
+				command.tags = append(command.tags, "race")
+			case word == ".":
+				command.packages = append(command.packages, "./.")
 			case word == "-run", word == "--run":
 				command.pattern = regexp.MustCompile(words[i+1])
 			case strings.HasPrefix(word, "./"):
@@ -171,6 +231,7 @@ func dryRun(t *testing.T, job string) (commands []testCommand) {
 		}
 	}
 
+	dryRuns[job] = commands
 	return commands
 }
 

@@ -1,34 +1,46 @@
-# Publishes a release with the output of make release for each version tag, after all tiers of tests have passed. If the repository has a variable
-# PLUGIN_REF, such as REGISTRY/isthmus, the plugins are pushed there, as the user in the secrets REGISTRY_USER and REGISTRY_PASSWORD.
+# Publishes a release for each version tag, after the repeatable tiers have passed: those of .ci/run, release and upgrade.
+# CONTRIBUTING.md lists the variable and the secrets that the repository needs.
 name: release
 on:
   push:
     tags: ['v*']
 
-permissions: {}
+permissions:
+  contents: read
 
 concurrency:
   group: release # run one release at a time, so that the newest release gets the tag latest
 
 jobs:
-  test:
-    uses: ./.github/workflows/test.yml
-    permissions:
-      contents: read
+  check: # reports a wrong tag or an incomplete setup before the tests start
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+        with:
+          persist-credentials: false
+      - run: scripts/publish --check "$GITHUB_REF_NAME"
+        env:
+          PLUGIN_REF: ${{ vars.PLUGIN_REF }}
+          REGISTRY_USER: ${{ secrets.REGISTRY_USER }}
+          REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
 
-  scheduled:
-    uses: ./.github/workflows/scheduled.yml
-    permissions:
-      contents: read
+  tiers:
+    needs: [check]
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [lint, unit, race, kernel, page, modes, core 1/4, core 2/4, core 3/4, core 4/4, release, upgrade]
+    uses: ./.github/workflows/tier.yml
+    with:
+      tier: ${{ matrix.tier }}
 
   release:
-    needs: [test, scheduled]
+    needs: [tiers]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
       contents: write
-    env:
-      VERSION: ${{ github.ref_name }} # git describe could select a prerelease tag of the same commit
     steps:
       - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
         with:
@@ -39,20 +51,10 @@ jobs:
           go-version: '1.26' # go.mod would select 1.26.0, which lacks Go's patches and is too old for nfpm
           check-latest: true
           cache: false # a release must not use a cache that other workflows can write
-      - run: make release
-      - name: upload to the release
+      - run: scripts/release
+      - run: scripts/publish "$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}
-          PRERELEASE: ${{ contains(github.ref_name, '-') }}
-        run: | # the second command handles a rerun of the workflow
-          gh release create "$VERSION" build/release/* --verify-tag --generate-notes --prerelease="$PRERELEASE" ||
-          gh release upload "$VERSION" build/release/* --clobber
-      - name: push the plugins
-        if: vars.PLUGIN_REF != ''
-        env:
           PLUGIN_REF: ${{ vars.PLUGIN_REF }}
           REGISTRY_USER: ${{ secrets.REGISTRY_USER }}
           REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
-        run: |
-          echo "$REGISTRY_PASSWORD" | docker login --username "$REGISTRY_USER" --password-stdin "${PLUGIN_REF%%/*}"
-          make push REF="$PLUGIN_REF"

@@ -1,11 +1,10 @@
 # Runs the tiers that are too long for each commit, with new random inputs every week. It also repeats the tiers of
-# test.yml that have random inputs. A release calls this workflow with the default seed.
+# test.yml that have random inputs. A release does not wait for this workflow.
 name: scheduled
 on:
   schedule:
     - cron: '23 2 * * 6'
   workflow_dispatch:
-  workflow_call:
 
 permissions:
   contents: read
@@ -24,4 +23,4 @@ jobs:
     uses: ./.github/workflows/tier.yml
     with:
       tier: ${{ matrix.tier }}
-      seed: ${{ github.ref_type == 'tag' && '1' || github.run_id }}
+      seed: ${{ github.run_id }}

@@ -1,4 +1,5 @@
-# Runs one tier of scripts/test, or one part of it, for the other workflows.
+# Runs one tier of scripts/test, or one part of it, for the other workflows. The tests run in a Debian container, so
+# the runner contributes only its kernel and Docker.
 name: tier
 on:
   workflow_call:
@@ -24,10 +25,8 @@ jobs:
         with:
           fetch-depth: 0 # tests build earlier commits
           persist-credentials: false
-      - uses: actions/setup-go@4dc6199c7b1a012772edbd06daecab0f50c9053c # v6.1.0
-        with:
-          go-version: '1.26'
-          check-latest: true
+      - name: unload the AppArmor profiles, which would confine programs such as tcpdump in the container
+        run: sudo aa-teardown || true # The command fails if a profile is already gone.
       - name: install micromamba, with which the tests install Traefik
         if: startsWith(inputs.tier, 'e2e') || startsWith(inputs.tier, 'engines')
         run: |
@@ -36,7 +35,8 @@ jobs:
       - name: run the tests
         env:
           TIER: ${{ inputs.tier }}
-          SEED: ${{ inputs.seed }}
-        run: | # sudo would reset PATH, which selects this Go, and HOME, which contains its caches
+          ISTHMUS_SEED: ${{ inputs.seed }}
+          RERUN: '1'
+        run: |
           read -r name part <<<"$TIER"
-          sudo env PATH="$PATH" HOME="$HOME" ISTHMUS_SEED="$SEED" PART="$part" RERUN=1 scripts/test "$name"
+          PART=$part scripts/container scripts/test "$name"

@@ -2,7 +2,8 @@
 //
 //	pluginpush REGISTRY/NAME ARCHIVE TAG...
 //
-// The prefix http:// selects a registry without TLS. Registries on loopback addresses never use TLS.
+// The prefix http:// selects a registry without TLS. Registries on loopback addresses never use TLS. The credentials
+// come from the variables REGISTRY_USER and REGISTRY_PASSWORD, or else from docker login.
 package main
 
 import (
@@ -69,7 +70,7 @@ func push(ctx context.Context, ref, archive string, tags []string) error {
 	return nil
 }
 
-// repository opens the repository that ref names, with the credentials that docker login stored.
+// repository opens the repository that ref names.
 func repository(ref string) (*remote.Repository, error) {
 	name, plain := strings.CutPrefix(ref, "http://")
 	repo, err := remote.NewRepository(name)
@@ -81,9 +82,9 @@ func repository(ref string) (*remote.Repository, error) {
 	isLoopback := ip != nil && ip.IsLoopback()
 	repo.PlainHTTP = plain || host == "localhost" || isLoopback
 
-	logins, err := credentials.NewStoreFromDocker(credentials.StoreOptions{})
+	credential, err := credentialOf(repo.Reference.Registry)
 	if err != nil {
-		return nil, fmt.Errorf("read the credentials of docker login: %w", err)
+		return nil, err
 	}
 
 	transport := http.DefaultTransport.(*http.Transport).Clone()
@@ -96,9 +97,28 @@ func repository(ref string) (*remote.Repository, error) {
 	client := *auth.DefaultClient
 	client.Client = &http.Client{Transport: retry.NewTransport(transport)}
 	client.Cache = auth.NewCache()
-	client.Credential = credentials.Credential(logins)
+	client.Credential = credential
 	repo.Client = &client
 	return repo, nil
+}
+
+// credentialOf returns the credentials for a registry from the environment, or else those that docker login stored.
+func credentialOf(registry string) (auth.CredentialFunc, error) {
+	user, password := os.Getenv("REGISTRY_USER"), os.Getenv("REGISTRY_PASSWORD")
+	if (user == "") != (password == "") {
+		return nil, errors.New("set both REGISTRY_USER and REGISTRY_PASSWORD, or neither to use the credentials of docker login")
+	}
+
+	if user != "" {
+		return auth.StaticCredential(registry, auth.Credential{Username: user, Password: password}), nil
+	}
+
+	logins, err := credentials.NewStoreFromDocker(credentials.StoreOptions{})
+	if err != nil {
+		return nil, fmt.Errorf("read the credentials of docker login: %w", err)
+	}
+
+	return credentials.Credential(logins), nil
 }
 
 // explain adds a remedy to an error from the registry.
@@ -106,7 +126,7 @@ func explain(err error, registry string) error {
 	var answer *errcode.ErrorResponse
 	switch {
 	case errors.Is(err, auth.ErrBasicCredentialNotFound), errors.As(err, &answer) && answer.StatusCode == http.StatusUnauthorized:
-		return fmt.Errorf("%s requires authentication; log in with: docker login %s (%w)", registry, registry, err)
+		return fmt.Errorf("%s requires authentication; set REGISTRY_USER and REGISTRY_PASSWORD, or unset them and log in with: docker login %s (%w)", registry, registry, err)
 	case answer != nil && answer.StatusCode == http.StatusForbidden:
 		return fmt.Errorf("%s denied the push; log in as a user with write access, or choose another name (%w)", registry, err)
 	case errors.As(err, new(x509.UnknownAuthorityError)):

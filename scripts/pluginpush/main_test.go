@@ -91,11 +91,29 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
+// TestCredentialsFromEnvironment checks that the variables of the release workflow take precedence over docker login.
+func TestCredentialsFromEnvironment(t *testing.T) {
+	r := newRegistry(t)
+	login(t, r.host, "user:outdated")
+	archive := archived(t, map[string]string{"config.json": "{}", "rootfs/": "", "rootfs/isthmus": "ELF"})
+
+	for password, want := range map[string]string{"right": "<nil>", "wrong": "requires authentication", "": "set both"} {
+		t.Setenv("REGISTRY_USER", "user")
+		t.Setenv("REGISTRY_PASSWORD", password)
+
+		if err := push(t.Context(), r.host+"/isthmus", archive, []string{"1"}); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("password %q: got %v, want %s", password, err, want)
+		}
+	}
+}
+
 // login stores USER:PASSWORD as docker login does.
 func login(t *testing.T, host, user string) {
 	t.Helper()
 	dir := t.TempDir()
 	t.Setenv("DOCKER_CONFIG", dir)
+	t.Setenv("REGISTRY_USER", "")
+	t.Setenv("REGISTRY_PASSWORD", "")
 	auths := map[string]any{}
 	if user != "" {
 		auths[host] = map[string]any{"auth": []byte(user)} // in base64
@@ -250,19 +268,26 @@ func TestTags(t *testing.T) {
 	// Replace the push command with a script that prints its arguments. The fake build scripts check that only the
 	// plugins are built, each immediately before it is pushed.
 	if out, err := sh(`
-		mkdir scripts && cp "$HERE/push" "$HERE/version" scripts
-		printf '#!/bin/sh\nshift 4; echo "$*"\n' >go
+		mkdir scripts && cp "$HERE/push" scripts
+		printf '#!/bin/sh\necho "${VERSION#v}"\n' >scripts/version
+		printf '#!/bin/sh\nshift 5; echo "$*"\n' >go
 		printf '#!/bin/sh\necho "$GOARCH" >>built\n' >scripts/build
 		printf '#!/bin/sh\n[ "$(wc -l <built)" = 1 ] || exit 1; mv built "$2"\n' >scripts/pluginarchive
 		printf '#!/bin/sh\necho "${MACHINE:-x86_64}"\n' >uname
-		chmod +x go uname scripts/build scripts/pluginarchive
-		git init -q
-		git -c user.name=x -c user.email=x commit -q --allow-empty -m x`, "HERE="+here); err != nil {
-		t.Fatalf("make the repository: %v: %s", err, out)
+		chmod +x go uname scripts/*`, "HERE="+here); err != nil {
+		t.Fatalf("write the scripts: %v: %s", err, out)
 	}
-	if got, err := sh("scripts/push registry.example/isthmus", "VERSION=0123456789ab"); err != nil || !strings.HasPrefix(got, "0.0.0-1.g0123456789ab latest\n") {
-		t.Errorf("before the first release: %v, pushed as %s", err, got)
+
+	for _, c := range []struct{ name, script string }{
+		{"in a source archive", ":"},
+		{"before the first release", "git init -q; git -c user.name=x -c user.email=x commit -q --allow-empty -m x; git tag v1.0.0-rc.1"},
+	} {
+		got, err := sh(c.script+"; scripts/push registry.example/isthmus", "VERSION=1.0.0+1800000000.g01234567")
+		if err != nil || !strings.HasPrefix(got, "1.0.0-1800000000.g01234567 latest\n") {
+			t.Errorf("%s: %v, pushed as %s", c.name, err, got)
+		}
 	}
+
 	if out, err := sh("for tag in v1.1.0 v1.1.1 v1.2.0 v1.10.0 v2.0.0-rc.1 other; do git tag $tag; done"); err != nil {
 		t.Fatalf("tag releases: %v: %s", err, out)
 	}
@@ -272,7 +297,7 @@ func TestTags(t *testing.T) {
 		{"v1.2.0", "1.2.0 1.2\n1.2.0-arm64 1.2-arm64\n1.2.0-armv7 1.2-armv7"},
 		{"v1.1.0", "1.1.0\n1.1.0-arm64\n1.1.0-armv7"},
 		{"v2.0.0-rc.1", said + "2.0.0-rc.1\n2.0.0-rc.1\n2.0.0-rc.1-arm64\n2.0.0-rc.1-armv7"},
-		{"v1.10.0-4-g0123456789ab", said + "1.10.0-4.g0123456789ab\n1.10.0-4.g0123456789ab\n1.10.0-4.g0123456789ab-arm64\n1.10.0-4.g0123456789ab-armv7"},
+		{"1.10.0+4.g0123456789ab", said + "1.10.0-4.g0123456789ab\n1.10.0-4.g0123456789ab\n1.10.0-4.g0123456789ab-arm64\n1.10.0-4.g0123456789ab-armv7"},
 	} {
 		if got, err := sh("scripts/push registry.example/isthmus", "VERSION="+c.version); err != nil || got != c.want {
 			t.Errorf("%s: %v, pushed as\n%s\nwant\n%s", c.version, err, got, c.want)
