@@ -193,6 +193,10 @@ func TestTwoLabs(t *testing.T) {
 	if swept, err := lab.Sweep(ctx); err != nil || slices.Contains(swept, a.ID()) || slices.Contains(swept, b.ID()) {
 		t.Errorf("swept %q, %v: labs that are up", swept, err)
 	}
+
+	// A paused container must not keep its lab from stopping.
+	lab.Must(t)(b.Host(1).Exec(ctx, "sh", "-ec", "docker pause $(docker run -d "+lab.Image+" sleep 1000)"))
+
 	if err := b.Down(); err != nil {
 		t.Fatal(err)
 	}

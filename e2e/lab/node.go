@@ -79,7 +79,7 @@ func (n *node) halt(ctx context.Context) error {
 	n.mu.RLock()
 	first, ended := n.first, n.ended
 	n.mu.RUnlock()
-	if err := first.kill(ctx); err != nil {
+	if err := errors.Join(boot.Thaw(n.cgroup), first.kill(ctx)); err != nil {
 		return fmt.Errorf("halt %s: %w", n.name, err)
 	}
 	if ended != nil {

@@ -193,6 +193,10 @@ func sweep(ctx context.Context) ([]string, error) {
 
 // remove kills every process of a lab and removes its files.
 func remove(ctx context.Context, id string, s state) error {
+	if err := boot.Thaw(cgroupPath(id)); err != nil {
+		return fmt.Errorf("remove lab %s: %w", id, err)
+	}
+
 	for name, first := range s.Nodes {
 		if err := first.kill(ctx); err != nil {
 			return fmt.Errorf("stop %s of lab %s: %w", name, id, err)

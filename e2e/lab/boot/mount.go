@@ -263,6 +263,19 @@ func RemoveCgroups(path string) error {
 	return errors.Join(errs...)
 }
 
+// Thaw resumes the paused containers in the group path. With cgroup version 1, a frozen process survives SIGKILL, and
+// its host would never stop.
+func Thaw(path string) error {
+	dirs, err := groups(path)
+
+	for _, dir := range dirs {
+		// Only the groups of one hierarchy have this file, and a container may remove its group concurrently.
+		os.WriteFile(filepath.Join(dir, "freezer.state"), []byte("THAWED"), 0)
+	}
+
+	return err
+}
+
 // CgroupProcesses returns the machine PIDs of the processes in the group path and its descendants.
 func CgroupProcesses(path string) ([]int, error) {
 	dirs, err := groups(path)
