@@ -266,6 +266,9 @@ func (h *Host) sysctlLines(ctx context.Context) ([]string, error) {
 		if !ok {
 			return nil, fmt.Errorf("read sysctls of %s: no value in %q", h.Name, setting)
 		}
+		if name == "net/ipv4/conf/all/send_redirects" { // The kernel's WireGuard clears it whenever an interface comes up.
+			continue
+		}
 		lines = append(lines, "sysctl "+strings.ReplaceAll(name, "/", ".")+" = "+value)
 	}
 	if len(lines) == 0 { // grep has the same exit status for one unreadable file as for a complete failure
