@@ -23,13 +23,18 @@ func kernelSupports(t *testing.T, h *lab.Host, link string) bool {
 	return err == nil
 }
 
-// engineRevealsNames reports whether a host's engine passes container names to the driver, as version 29 and later do.
-// It compares the API version, which custom builds also report.
-func engineRevealsNames(t *testing.T, h *lab.Host) bool {
+// engineAPI returns the minor API version of a host's engine. Custom builds report that version, but no release.
+func engineAPI(t *testing.T, h *lab.Host) int {
 	var minor int
 	if _, err := fmt.Sscanf(docker(t, h, "version", "-f", "{{.Server.APIVersion}}"), "1.%d", &minor); err != nil {
 		t.Fatal(err)
 	}
 
-	return minor >= 52
+	return minor
 }
+
+// engineRevealsNames reports whether a host's engine passes container names to the driver, as version 29 and later do.
+func engineRevealsNames(t *testing.T, h *lab.Host) bool { return engineAPI(t, h) >= 52 }
+
+// engineHasEndpointSysctls reports whether the sysctls of an interface are options of its endpoint, as in version 27 and later.
+func engineHasEndpointSysctls(t *testing.T, h *lab.Host) bool { return engineAPI(t, h) >= 46 }

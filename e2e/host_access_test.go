@@ -283,12 +283,20 @@ func (l *accessLab) advertisedRoutes(t *testing.T) func(*testing.T) {
 	addParent(t)
 	l.createNetwork(t, "four", []string{"--subnet", "10.81.0.0/24", "-o", "mode=macvlan", "-o", "parent=lan0"})
 	l.createNetwork(t, "dual", []string{"--subnet", "10.82.0.0/24", "--ipv6", "--subnet", "fd82::/64", "-o", "mode=macvlan", "-o", "parent=lan0"})
-	const conf = "--sysctl=net.ipv6.conf."
+
+	withSysctl := func(name, network, setting string, args ...string) *box {
+		if engineHasEndpointSysctls(t, l.host) {
+			return run(t, l.host, name, withOptions(network, "driver-opt=com.docker.network.endpoint.sysctls=net.ipv6.conf.IFNAME."+setting), args...)
+		}
+		return run(t, l.host, name, network, append(args, "--sysctl=net.ipv6.conf.eth0."+setting)...)
+	}
+
 	boxes := []*box{
 		run(t, l.host, "default-settings", "dual"),
-		run(t, l.host, "ipv6-enabled", "four", conf+"eth0.disable_ipv6=0"),
-		run(t, l.host, "forwarding", "dual", conf+"all.forwarding=1", conf+"eth0.accept_ra=2"),
+		withSysctl("ipv6-enabled", "four", "disable_ipv6=0"),
+		withSysctl("forwarding", "dual", "accept_ra=2", "--sysctl=net.ipv6.conf.all.forwarding=1"),
 	}
+
 	return func(t *testing.T) {
 		prefix := netip.MustParsePrefix("fd83::/64")
 		dir := t.TempDir()

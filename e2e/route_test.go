@@ -330,8 +330,14 @@ func (r *routes) dockerBridges(t *testing.T) {
 	removeBoxes(t, boxes...)
 	r.removeNetwork(t, "overlay", h)
 	r.removeNetwork(t, "docker", h)
-	// The engine enabled IPv6 forwarding on all interfaces and does not disable it again.
-	lab.Must(t)(h.Exec(t.Context(), "sysctl", "-qw", "net.ipv6.conf.all.forwarding=0"))
+
+	// The engine enabled IPv6 forwarding on all interfaces and does not disable it again. An engine that writes IPv6 rules
+	// also leaves its FORWARD policy and an empty chain.
+	sh(t, h, `sysctl -qw net.ipv6.conf.all.forwarding=0
+		if ip6tables -S FORWARD | grep -qx -- '-P FORWARD DROP'; then
+			ip6tables -P FORWARD ACCEPT
+			nft delete chain ip6 nat POSTROUTING
+		fi`)
 	r.forwardIPv6(t)
 }
 

@@ -355,7 +355,7 @@ func (s *site) startFirewalld(t *testing.T, h *lab.Host) {
 }
 
 // noIPv6RPFilter applies the remedy that status gives if the return path uses another interface.
-const noIPv6RPFilter = "sed -i s/^IPv6_rpfilter=yes$/IPv6_rpfilter=no/ /etc/firewalld/firewalld.conf"
+const noIPv6RPFilter = "sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf"
 
 // firewalld checks that status reports traffic that firewalld rejects, and that isthmus recovers within 15 s after
 // firewalld is reloaded or restarted.
