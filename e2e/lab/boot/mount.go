@@ -191,10 +191,8 @@ func join(dir string) error {
 }
 
 // inheritCpuset copies the parent's CPUs and memory nodes to a new version 1 cpuset, which starts empty and would
-// accept no process. It makes the kernel do the same for the groups that other programs, such as LXC, create below.
+// accept no process.
 func inheritCpuset(dir string) {
-	os.WriteFile(filepath.Join(dir, "cgroup.clone_children"), []byte("1"), 0) // Version 2 has no such file.
-
 	for _, file := range []string{"cpuset.cpus", "cpuset.mems"} {
 		own, err := os.ReadFile(filepath.Join(dir, file))
 		if err != nil || len(bytes.TrimSpace(own)) > 0 {
