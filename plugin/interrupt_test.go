@@ -322,8 +322,15 @@ func TestInterruptAdopt(t *testing.T) {
 	atEachStep(t, steps, func(t *testing.T, i interruption) {
 		h := newHosts(t, 1, "")[0]
 
-		// The host first reports another machine, and then its real one.
-		original := map[string]cluster.Machine{"Known": {ID: "old", UUID: "old", MAC: "02:00:00:00:00:ff"}, "Here": environment.ReadMachine("02:00:00:00:00:01")}
+		// The host first reports another machine, and then its real one. If the real machine has no ID, as in a
+		// container, the other machine must not have one either, so that the cluster compares the MAC addresses.
+		here := environment.ReadMachine("02:00:00:00:00:01")
+		known := cluster.Machine{UUID: "old", MAC: "02:00:00:00:00:ff"}
+		if here.ID != "" {
+			known.ID = "old"
+		}
+
+		original := map[string]cluster.Machine{"Known": known, "Here": here}
 		if err := errors.Join(os.Mkdir(h.cfg.State, 0o700), disk.WriteJSON(filepath.Join(h.cfg.State, "machine"), original)); err != nil {
 			t.Fatal(err)
 		}
