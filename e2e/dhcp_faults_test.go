@@ -23,11 +23,8 @@ import (
 // TestDHCPFaults combines DHCP with host access, other networks and retries, while the server changes or loses its state.
 func TestDHCPFaults(t *testing.T) {
 	t.Parallel()
-	testDHCPFaults(t, "")
-}
 
-func testDHCPFaults(t *testing.T, engine string) {
-	l := newHomeLAN(t, 2, engine)
+	l := newHomeLAN(t, 2, selectedEngine(""))
 	l.resetServer(t, firstRange)
 
 	// The host's own DHCP client registers its name.

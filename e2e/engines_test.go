@@ -1,4 +1,4 @@
-//go:build e2e && engines
+//go:build e2e
 
 package e2e
 
@@ -64,65 +64,6 @@ func TestEngines(t *testing.T) {
 			}
 		})
 	}
-}
-
-// TestEnginesDHCP repeats TestDHCP on engine 29, which reveals the name of a starting container.
-func TestEnginesDHCP(t *testing.T) {
-	t.Parallel()
-	testDHCP(t, "moby", 100)
-}
-
-func TestEnginesDHCPFaults(t *testing.T) {
-	t.Parallel()
-	testDHCPFaults(t, "moby")
-}
-
-func TestEnginesPairs(t *testing.T) {
-	t.Parallel()
-	testPairs(t, "moby", false)
-}
-
-func TestEnginesServices(t *testing.T) {
-	t.Parallel()
-	testServices(t, "moby")
-}
-
-func TestEnginesIdentity(t *testing.T) {
-	t.Parallel()
-	testIdentity(t, "moby")
-}
-
-func TestEnginesRollingUpdate(t *testing.T) {
-	t.Parallel()
-
-	s := newSite(t, lab.Config{Hosts: 2, Engine: "moby"})
-	if err := s.InstallCompose(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-
-	testRollingUpdate(t, s)
-}
-
-func TestEnginesTraefik(t *testing.T) {
-	t.Parallel()
-	testTraefik(t, newSite(t, lab.Config{Hosts: 3, Engine: "moby"}))
-}
-
-func TestEnginesPolicy(t *testing.T) {
-	t.Parallel()
-	testPolicy(t, "moby")
-}
-
-// TestEnginesPolicyTools repeats TestPolicyTools on engine 29 with the newest Compose.
-func TestEnginesPolicyTools(t *testing.T) {
-	t.Parallel()
-
-	s := newSite(t, lab.Config{Hosts: 2, Engine: "moby"})
-	if err := s.InstallCompose(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-
-	testPolicyTools(t, s)
 }
 
 // withEngineRules checks that the engine's own firewall rules do not block traffic that the hosts route.
@@ -290,9 +231,3 @@ func files(t *testing.T, dir string) map[string]string {
 	}
 	return all
 }
-
-// TestEnginesOverloadedBoot repeats TestOverloadedBoot on engine 29, on which a failed Join cannot be retried.
-func TestEnginesOverloadedBoot(t *testing.T) { testOverloadedBoot(t, "moby") }
-
-// TestEnginesPluginKilledDuringBoot repeats TestPluginKilledDuringBoot on engine 29.
-func TestEnginesPluginKilledDuringBoot(t *testing.T) { testPluginKilledDuringBoot(t, "moby") }

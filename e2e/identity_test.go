@@ -17,11 +17,8 @@ import (
 // whether it is ready.
 func TestIdentity(t *testing.T) {
 	t.Parallel()
-	testIdentity(t, policyEngine)
-}
 
-func testIdentity(t *testing.T, engine string) {
-	s := newSite(t, lab.Config{Hosts: 2, Engine: engine}, "DNS_LISTEN=127.0.0.1:7953")
+	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)}, "DNS_LISTEN=127.0.0.1:7953")
 	s.createNetwork(t, "app", strings.Fields("--subnet 10.48.0.0/24 -o vip.web="+webAddr))
 
 	runAllParts(t, []part{

@@ -26,10 +26,8 @@ import (
 // TestTraefik follows the manual with Traefik, first with docker run and then with examples/traefik.yml.
 func TestTraefik(t *testing.T) {
 	t.Parallel()
-	testTraefik(t, newSite(t, lab.Config{Hosts: 3, Engine: policyEngine}))
-}
 
-func testTraefik(t *testing.T, s *site) {
+	s := newSite(t, lab.Config{Hosts: 3, Engine: selectedEngine(policyEngine)})
 	p := newProxySite(t, s, "traefik")
 	p.buildImages(t, "traefik:v3.7", lab.Must(t)(tree.Traefik(t.Context())), `ENTRYPOINT ["traefik", "--global.checkNewVersion=false"]`)
 

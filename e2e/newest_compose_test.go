@@ -1,4 +1,4 @@
-//go:build e2e && engines
+//go:build e2e
 
 package e2e
 
@@ -23,15 +23,6 @@ func withNewestCompose(t *testing.T, hosts int, test func(*testing.T, *site)) {
 			test(t, s)
 		})
 	}
-}
-
-// TestEnginesTutorial follows the tutorial with the newest engine and Compose.
-func TestEnginesTutorial(t *testing.T) {
-	t.Parallel()
-
-	l := lab.New(t, lab.Config{Hosts: 4, Engine: "moby"})
-	lab.Must(t)("", l.InstallCompose(t.Context()))
-	followTutorial(t, l)
 }
 
 // TestEnginesComposeEdits checks that no edit of a Compose file opens a service that has allow lists.

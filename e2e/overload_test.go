@@ -26,12 +26,11 @@ for stall in 1 2 3 4; do
 done`
 
 // TestOverloadedBoot checks that all 100 containers with a restart policy run again after a reboot of an overloaded host.
-func TestOverloadedBoot(t *testing.T) { testOverloadedBoot(t, "") }
-
-func testOverloadedBoot(t *testing.T, engine string) {
+// On engine 29, a failed Join cannot be retried.
+func TestOverloadedBoot(t *testing.T) {
 	const containers = 100
 
-	s := newSite(t, lab.Config{Hosts: 1, Engine: engine})
+	s := newSite(t, lab.Config{Hosts: 1, Engine: selectedEngine("")})
 	h := s.Host(1)
 	s.createNetwork(t, "app", strings.Fields("--subnet 10.64.0.0/22 -o gateway=distributed"))
 
@@ -119,11 +118,9 @@ func TestSlowStartAfterEnable(t *testing.T) {
 
 // TestPluginKilledDuringBoot checks that every container runs again if the plugin is killed during its start, unless Docker
 // has disconnected the container, which status must then report.
-func TestPluginKilledDuringBoot(t *testing.T) { testPluginKilledDuringBoot(t, "") }
-
-func testPluginKilledDuringBoot(t *testing.T, engine string) {
+func TestPluginKilledDuringBoot(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, lab.Config{Hosts: 1, Engine: engine})
+	s := newSite(t, lab.Config{Hosts: 1, Engine: selectedEngine("")})
 	h := s.Host(1)
 	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
 

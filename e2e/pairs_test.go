@@ -111,7 +111,7 @@ func TestPairs(t *testing.T) {
 		}
 	}
 
-	testPairs(t, policyEngine, false)
+	testPairs(t, selectedEngine(policyEngine), false)
 }
 
 // The lab's switch and the LAN's router both have these addresses.

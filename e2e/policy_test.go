@@ -33,11 +33,8 @@ var policyNetworks = []struct{ name, args string }{
 // TestPolicy tests allow_from and allow_to on two hosts.
 func TestPolicy(t *testing.T) {
 	t.Parallel()
-	testPolicy(t, policyEngine)
-}
 
-func testPolicy(t *testing.T, engine string) {
-	s := newSite(t, lab.Config{Hosts: 2, Engine: engine}, "METRICS=127.0.0.1:7951")
+	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)}, "METRICS=127.0.0.1:7951")
 	(&routes{site: s}).forwardIPv6(t)
 	for _, n := range policyNetworks {
 		s.createNetwork(t, n.name, strings.Fields(n.args))

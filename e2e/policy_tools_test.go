@@ -17,10 +17,10 @@ import (
 // TestPolicyTools tests network policy with Compose and Swarm.
 func TestPolicyTools(t *testing.T) {
 	t.Parallel()
-	testPolicyTools(t, newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}))
-}
 
-func testPolicyTools(t *testing.T, s *site) {
+	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)})
+	installSelectedCompose(t, s.Lab)
+
 	runAllParts(t, []part{
 		s.part("example", policyExample),
 		s.part("one-off", policyOfOneOff),

@@ -15,7 +15,10 @@ import (
 // TestRollingUpdate runs the commands in examples/rolling.yml, while clients send requests to both proxies.
 func TestRollingUpdate(t *testing.T) {
 	t.Parallel()
-	testRollingUpdate(t, newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}))
+
+	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)})
+	installSelectedCompose(t, s.Lab)
+	testRollingUpdate(t, s)
 }
 
 // rollingCommands returns the commands in the comment of examples/rolling.yml, for a copy of that file in /srv.

@@ -33,10 +33,9 @@ type tutorial struct {
 func TestTutorial(t *testing.T) {
 	t.Parallel()
 
-	followTutorial(t, lab.New(t, lab.Config{Hosts: 4, Engine: policyEngine}))
-}
+	l := lab.New(t, lab.Config{Hosts: 4, Engine: selectedEngine(policyEngine)})
+	installSelectedCompose(t, l)
 
-func followTutorial(t *testing.T, l *lab.Lab) {
 	u := newTutorial(t, l)
 	u.follow(t, "Start on one host")
 	u.customer = newCustomer(t, u.Host(1))

@@ -17,11 +17,8 @@ import (
 // TestUpdate changes the options of shared networks while their containers exchange traffic.
 func TestUpdate(t *testing.T) {
 	t.Parallel()
-	testUpdate(t, policyEngine)
-}
 
-func testUpdate(t *testing.T, engine string) {
-	s := newSite(t, lab.Config{Hosts: 2, Engine: engine}, "FORWARD=on")
+	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)}, "FORWARD=on")
 	(&routes{site: s}).forwardIPv6(t)
 
 	parts := []part{s.part("manual", updateAsInManual)}

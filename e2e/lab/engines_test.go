@@ -1,17 +1,18 @@
-//go:build e2e && engines
+//go:build e2e
 
 package lab_test
 
 import (
+	"os"
 	"strings"
 	"testing"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// TestEngines runs each engine version other than the installed one. It has its own build tag because the first run
-// spends minutes on downloads and builds.
-func TestEngines(t *testing.T) {
+// TestEngineTrees runs each engine version other than the installed one. Only the long form requires a certain version
+// in Debian unstable, so that an upload to Debian cannot by itself block a commit or a release.
+func TestEngineTrees(t *testing.T) {
 	for _, c := range []struct{ engine, api string }{
 		{"trixie", "1.45"},
 		{"sid", "1.51"},
@@ -22,7 +23,8 @@ func TestEngines(t *testing.T) {
 			l := lab.New(t, lab.Config{Hosts: 1, Engine: c.engine})
 			h := l.Host(1)
 			got := must(h.Docker(ctx, "version", "--format", "{{.Server.APIVersion}}"))
-			if got != c.api {
+			isAcceptedUpload := c.engine == "sid" && got > c.api && os.Getenv("ISTHMUS_SOAK") == ""
+			if got != c.api && !isAcceptedUpload {
 				t.Errorf("the engine speaks API %s, want %s", got, c.api)
 			}
 			if policy := must(h.Exec(ctx, "iptables", "-S", "FORWARD")); !strings.HasPrefix(policy, "-P FORWARD DROP") {

@@ -1,8 +1,0 @@
-//go:build e2e && engines
-
-package e2e
-
-import "testing"
-
-// TestEnginesUpdate repeats TestUpdate on engine 29.
-func TestEnginesUpdate(t *testing.T) { testUpdate(t, "moby") }
