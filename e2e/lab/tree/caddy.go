@@ -39,9 +39,9 @@ func Caddy(ctx context.Context) (string, error) {
 			return err
 		}
 
-		build := exec.CommandContext(ctx, "go", "build", "-mod=mod", "-trimpath", "-ldflags", "-s -w", "-o", "caddy")
+		build := exec.CommandContext(ctx, "go", "build", "-mod=mod", "-ldflags", "-s -w", "-o", "caddy")
 		build.Dir = dir
-		build.Env = append(os.Environ(), "GOFLAGS=", "CGO_ENABLED=0")
+		build.Env = append(os.Environ(), buildFlags, "CGO_ENABLED=0")
 
 		if out, err := build.CombinedOutput(); err != nil {
 			return fmt.Errorf("build caddy-docker-proxy: %w: %s", err, tail(string(out), 5))

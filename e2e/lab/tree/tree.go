@@ -132,6 +132,9 @@ func tail(text string, n int) string {
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
 
+// buildFlags replaces the caller's flags for programs of other projects. It omits debug information, as scripts/goenv does.
+const buildFlags = "GOFLAGS=-trimpath -gcflags=all=-dwarf=false"
+
 // The newest engine is not in Debian yet. It is built from the Go module and runs on top of Debian sid.
 const (
 	mobyEngine  = "moby"
@@ -178,8 +181,8 @@ func Engine(ctx context.Context, engine string, progress func(string)) (string, 
 }
 
 func mobyTree(ctx context.Context, dir string) error {
-	cmd := exec.CommandContext(ctx, "go", "install", mobyModule+"/cmd/dockerd@"+mobyVersion, mobyModule+"/cmd/docker-proxy@"+mobyVersion)
-	cmd.Env = append(os.Environ(), "GOBIN="+filepath.Join(dir, "usr/sbin"), "GOFLAGS=", "CGO_ENABLED=1")
+	cmd := exec.CommandContext(ctx, "go", "install", "-ldflags", "-w", mobyModule+"/cmd/dockerd@"+mobyVersion, mobyModule+"/cmd/docker-proxy@"+mobyVersion)
+	cmd.Env = append(os.Environ(), "GOBIN="+filepath.Join(dir, "usr/sbin"), buildFlags, "CGO_ENABLED=1")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("go install: %w: %s", err, tail(string(out), 5))
 	}
@@ -219,9 +222,9 @@ func Compose(ctx context.Context, progress func(string)) (string, error) {
 		if err != nil {
 			return fmt.Errorf("go mod download: %w: %s", err, out)
 		}
-		build := exec.CommandContext(ctx, "go", "build", "-trimpath", "-ldflags", "-s -w -X "+composeModule+"/internal.Version="+ComposeVersion,
+		build := exec.CommandContext(ctx, "go", "build", "-ldflags", "-s -w -X "+composeModule+"/internal.Version="+ComposeVersion,
 			"-o", filepath.Join(dir, program), "./cmd")
-		build.Dir, build.Env = module.Dir, append(os.Environ(), "GOFLAGS=", "CGO_ENABLED=0")
+		build.Dir, build.Env = module.Dir, append(os.Environ(), buildFlags, "CGO_ENABLED=0")
 		if out, err := build.CombinedOutput(); err != nil {
 			return fmt.Errorf("go build: %w: %s", err, tail(string(out), 5))
 		}
