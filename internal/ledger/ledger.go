@@ -384,6 +384,9 @@ func (l *Ledger) handOver(ctx context.Context, id cluster.ID) error {
 		changed := l.self.Changed()
 		available, _ := l.self.Available.Get()
 		needed := !available || slices.ContainsFunc(l.peers.Servers(), func(s Server) bool { return s.Host == l.cfg.Host })
+		if r := l.self.Replica(); r != nil && r.Includes(r.ID) { // the leader's list may be older than the log
+			needed = true
+		}
 		if l.State().IsOnlyMember(l.cfg.Host) {
 			return nil
 		}

@@ -115,7 +115,7 @@ func (l *Ledger) Status() Status {
 	own := l.State()
 	s := Status{
 		Cluster: l.ID(), Gen: own.Gen, Index: own.Index, Fresh: l.Fresh(),
-		Voters: slices.Clone(l.peers.Servers()), Reachable: available, UnavailableSince: l.self.Available.UnavailableSince(),
+		Voters: slices.Clone(l.peers.QuorumServers()), Reachable: available, UnavailableSince: l.self.Available.UnavailableSince(),
 	}
 	lag := l.client.Lag(own)
 	s.BehindSince, s.LeaderIndex = lag.Since, lag.Index

@@ -279,7 +279,7 @@ func (c *Client) Unreachable(cause error) error {
 	u := &Unreachable{Cause: rpc.Explain(cause), last: rpc.Explain(cause)}
 	if c.Self.Cluster() != "" {
 		answered := c.Peers.LastResponders()
-		for _, s := range c.Peers.Servers() {
+		for _, s := range c.Peers.QuorumServers() {
 			if s.Suffrage == rpc.Nonvoting {
 				continue
 			}

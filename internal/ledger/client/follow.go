@@ -127,6 +127,7 @@ type stream struct {
 	at      netip.AddrPort
 	base    *cluster.State // the copy reported in the request; nil once current is set
 	current *cluster.State // the leader's state; nil until the leader has sent or confirmed it
+	servers []rpc.Server   // the servers that this leader sent last; other sources also write the list in the directory
 	feed    *storage.Feed
 	pieces  rpc.Pieces
 }
@@ -145,6 +146,9 @@ func (s *stream) handleUpdate(ctx context.Context, u rpc.Update) error {
 			return err
 		}
 	}
+	if u.Servers != nil {
+		s.servers = u.Servers
+	}
 	from := cmp.Or(u.State, s.current)
 	if from == nil && u.Sum != nil {
 		from = s.base
@@ -154,13 +158,10 @@ func (s *stream) handleUpdate(ctx context.Context, u rpc.Update) error {
 			return err
 		}
 	}
-	if u.Servers != nil {
-		s.Peers.SetServers(u.Servers)
-	}
 	if s.current != nil {
 		s.Self.Available.Set("")
 	}
-	return s.Server.CheckMembership(s.current, u)
+	return s.Server.CheckMembership(s.current, s.servers, u.Committed)
 }
 
 // advance applies the entries of an update to from, verifies the result and updates the local copy.
@@ -180,6 +181,9 @@ func (s *stream) advance(ctx context.Context, from *cluster.State, u rpc.Update)
 		if err := s.check(ctx, s.at, to, u); err != nil {
 			return err
 		}
+	}
+	if u.Servers != nil { // must come first, so that this host never reports a new generation with the old servers
+		s.Peers.SetServers(u.Servers)
 	}
 	if s.base, s.current, s.diverged = nil, to, false; u.State != nil {
 		s.feed.Replace(to)

@@ -55,7 +55,7 @@ func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
 	}
 	switch {
 	case id != "":
-		info.Empty, info.Servers = state.Empty(), slices.Clone(d.Peers.Servers())
+		info.Empty, info.Servers = state.Empty(), slices.Clone(d.Peers.LatestServers())
 	case search.Running:
 		info.Bootstrapping, info.Promise = search.Bootstrapping, search.Promise
 	default:

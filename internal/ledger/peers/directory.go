@@ -46,6 +46,7 @@ type Directory struct {
 	leader      netip.AddrPort                    // last known address of the leader; zero if unknown
 	leaderStale bool                              // the leader may have changed
 	answered    map[cluster.HostID]bool           // hosts that responded in the last leader search
+	blocking    []rpc.Server                      // in that search, a server's configuration that had no quorum; see QuorumServers
 	refused     bool                              // in that search, a host responded with a different key or release
 }
 

@@ -80,7 +80,7 @@ func (d *Directory) isLeaderStale() bool {
 func (d *Directory) SetLocalLeader() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.leader, d.answered, d.refused = netip.AddrPort{}, nil, false
+	d.leader, d.answered, d.blocking, d.refused = netip.AddrPort{}, nil, nil, false
 }
 
 // LastResponders returns the result of the last leader search. The value for a host is true if it responded and has a
@@ -153,8 +153,7 @@ func (d *Directory) search(ctx context.Context, id cluster.ID, ask infoFunc) (ne
 		select {
 		case a := <-answers:
 			all = append(all, a)
-			answered, voters := d.count(d.responders(all))
-			majority := answered > voters/2
+			majority := hasQuorum(d.Servers(), d.responders(all))
 			if a.Err == nil && a.Info.IsLeader {
 				led = true
 			}
@@ -194,33 +193,22 @@ func (d *Directory) responders(all []Answer) map[cluster.HostID]bool {
 // previous result, because the remaining hosts had no time to respond.
 func (d *Directory) record(all []Answer, complete bool) {
 	responders := d.responders(all)
+	blocking := d.findBlocking(all, responders)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if complete {
-		d.answered, d.refused = responders, false
+		d.answered, d.blocking, d.refused = responders, blocking, false
 	} else if d.answered != nil {
 		maps.Copy(d.answered, responders)
 	}
 	d.refused = d.refused || slices.ContainsFunc(all, isRefusal)
 }
 
-// count returns the number of voters among the responders, and the total number of voters.
-func (d *Directory) count(responders map[cluster.HostID]bool) (answered, voters int) {
-	for _, s := range d.Servers() {
-		if s.Suffrage == rpc.Voting {
-			if voters++; responders[s.Host] {
-				answered++
-			}
-		}
-	}
-	return answered, voters
-}
-
 // choose selects the leader from the answers. It prefers the host with the highest generation and term that claims to
 // be the leader. Otherwise it returns the leader that the most current server reports. That leader may have been
 // queried without having responded yet, because it is slow or far away.
 func (d *Directory) choose(all []Answer) (netip.AddrPort, error) {
-	answered, voters := d.count(d.responders(all))
+	answered, voters := countVoters(d.QuorumServers(), d.responders(all))
 	slices.SortStableFunc(all, func(a, b Answer) int {
 		return cmp.Or(cmp.Compare(b.Info.Gen, a.Info.Gen), cmp.Compare(b.Info.Term, a.Info.Term))
 	})

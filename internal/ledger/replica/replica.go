@@ -70,6 +70,7 @@ type Replica struct {
 	run       uint64
 	start     rpc.Position  // end of the log when it was opened
 	ready     atomic.Bool   // this server is the leader and has applied all earlier commits
+	readyTerm atomic.Uint64 // term in which this server last became ready
 	recheck   chan struct{} // signaled when a stalled disk recovers, so that this server may lead again
 	shared    followerCache
 	reloading sync.Mutex
@@ -308,10 +309,12 @@ func (r *Replica) watchLeadership(ctx context.Context) {
 			leader = r.raft.State() == raft.Leader
 		}
 		r.setHeartbeatRate(leader)
+		term := r.raft.CurrentTerm()
 		ready := leader && wait(ctx, r.raft.Barrier(0)) == nil
 		if ready {
 			r.Health.reset()
 			r.fsm.setCommitted(r.Servers())
+			r.readyTerm.Store(term)
 		}
 		r.ready.Store(ready)
 		r.cfg.Server.ReadyChanged()
@@ -388,7 +391,7 @@ func (r *Replica) exchangePositions(ctx context.Context) {
 			id := string(s.ID)
 			servers = append(servers, id)
 			if s.ID != r.ID && !r.hasSent(id, now) {
-				asking.Go(func() { r.exchange(ctx, id) })
+				asking.Go(func() { _ = r.exchange(ctx, id) }) // the handshake of the Raft connections enforces the result
 			}
 		}
 		asking.Wait()
@@ -403,12 +406,15 @@ func (r *Replica) exchangePositions(ctx context.Context) {
 }
 
 // exchange exchanges positions with one server.
-func (r *Replica) exchange(ctx context.Context, server string) {
+func (r *Replica) exchange(ctx context.Context, server string) error {
 	own := r.handshake(server)
-	if reply, err := r.cfg.Server.Exchange(ctx, own); err == nil {
-		r.sent(own)
-		_ = r.check(reply) // the handshake of the Raft connections enforces the result
+	reply, err := r.cfg.Server.Exchange(ctx, own)
+	if err != nil {
+		return err
 	}
+
+	r.sent(own)
+	return r.check(reply)
 }
 
 // ServeExchange responds to a position exchange from another server.

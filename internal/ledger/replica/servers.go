@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strconv"
 	"sync"
@@ -22,6 +23,31 @@ func (r *Replica) Servers() []raft.Server {
 // CommittedServers returns the latest configuration that is known to be committed. It is always current on a leader
 // that is ready.
 func (r *Replica) CommittedServers() []raft.Server { return r.fsm.committed() }
+
+// Membership returns the servers that must keep their logs, and a commit position at which no other server is a member.
+// The position is zero if this server cannot guarantee that, because it is not the leader of the current term.
+//
+// Raft advances the commit index before the FSM receives a configuration, so the committed configuration can lack a
+// server that was added at that index. The latest configuration can lack a server whose removal is never committed.
+// The result therefore contains the servers of both.
+func (r *Replica) Membership() ([]raft.Server, rpc.Position) {
+	at := rpc.Position{Term: r.readyTerm.Load(), Index: r.raft.CommitIndex()} // must be read before the configurations
+	latest := r.Servers()
+	servers := slices.Clone(r.CommittedServers())
+
+	for _, s := range latest {
+		isListed := slices.ContainsFunc(servers, func(listed raft.Server) bool { return listed.ID == s.ID })
+		if !isListed {
+			servers = append(servers, s)
+		}
+	}
+
+	if r.raft.CurrentTerm() != at.Term {
+		return servers, rpc.Position{}
+	}
+
+	return servers, at
+}
 
 // Includes reports whether a server is in the configuration.
 func (r *Replica) Includes(id raft.ServerID) bool {
@@ -82,6 +108,20 @@ const changeTimeout = 2 * time.Second
 // AddNonvoter adds a server as a non-voter. The leader then replicates the log to it.
 func (r *Replica) AddNonvoter(ctx context.Context, id raft.ServerID) error {
 	return wait(ctx, r.raft.AddNonvoter(id, storage.RaftAddress(id), 0, changeTimeout))
+}
+
+// Confirm returns an error unless a server is in the configuration and still has its log. Health and Positions cannot
+// show that, because they describe the server as it was up to a few seconds ago.
+func (r *Replica) Confirm(ctx context.Context, id raft.ServerID) error {
+	if err := r.exchange(ctx, string(id)); err != nil {
+		return fmt.Errorf("confirm the Raft log of server %s: %w", id, err)
+	}
+
+	if !r.Includes(id) {
+		return fmt.Errorf("confirm the Raft log of server %s: the server was removed", id)
+	}
+
+	return nil
 }
 
 // AddVoter promotes a server to voter.

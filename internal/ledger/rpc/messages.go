@@ -69,7 +69,8 @@ type FollowRequest struct {
 //   - otherwise, the state after the previous update;
 //   - in a first update with Sum, the follower's own copy.
 //
-// Servers is the Raft configuration as of the commit position Committed.
+// Servers is omitted if it is the same as in the previous update. It includes every server that is a member at the commit
+// position Committed, which is zero if the sender has lost leadership. Releases up to 0.8.0 can send an older list.
 type Update struct {
 	Servers   []Server       `json:"voters,omitempty"`
 	Committed Position       `json:"committed"`

@@ -38,10 +38,14 @@ func (s *Server) serveFollow(ctx context.Context, from cluster.HostID, req rpc.F
 		if err != nil {
 			return err
 		}
-		u.Committed = r.Committed() // read first, so that the servers are at least this recent
-		if servers := s.Peers.Servers(); !slices.Equal(sent, servers) {
+
+		// The list in the directory is not suitable, because it can be older than the commit position.
+		members, committed := r.Membership()
+		u.Committed = committed
+		if servers := s.describe(r, members); !slices.Equal(sent, servers) {
 			u.Servers, sent = servers, servers
 		}
+
 		if u.Servers != nil || u.State != nil || u.Piece != nil || u.Sum != nil || len(u.Entries) > 0 {
 			u.End = r.LastIndex()
 			if err := send(u); err != nil {

@@ -220,6 +220,10 @@ func (s *Server) change(ctx context.Context, r *replica.Replica, c autopilot.Cha
 		}
 		return err
 	case autopilot.Promote:
+		// A promotion takes effect before it is committed, and cannot be undone if it leaves no quorum.
+		if err := r.Confirm(ctx, id); err != nil {
+			return err
+		}
 		return r.AddVoter(ctx, id)
 	case autopilot.Remove:
 		return r.Remove(ctx, id)
@@ -233,7 +237,8 @@ func (s *Server) change(ctx context.Context, r *replica.Replica, c autopilot.Cha
 func (s *Server) createServer(ctx context.Context, r *replica.Replica, host cluster.HostID) (raft.ServerID, error) {
 	ctx, cancel := context.WithTimeout(ctx, createTimeout)
 	defer cancel()
-	req := rpc.CreateServerRequest{Cluster: r.State().Cluster, Gen: r.Gen, Term: r.Committed().Term, Servers: s.servers(r)}
+	members, committed := r.Membership()
+	req := rpc.CreateServerRequest{Cluster: r.State().Cluster, Gen: r.Gen, Term: committed.Term, Servers: s.describe(r, members)}
 	name := s.Cache.State().HostName(host)
 	err := errors.New("its address is not known")
 	for _, at := range s.Peers.AddressesOf(host) {
@@ -253,12 +258,18 @@ func (s *Server) createServer(ctx context.Context, r *replica.Replica, host clus
 	return "", err
 }
 
-// servers returns the committed configuration, with names, addresses and health as the leader sees them.
+// servers returns the current servers, with names, addresses and health as the leader sees them.
 func (s *Server) servers(r *replica.Replica) []rpc.Server {
+	members, _ := r.Membership()
+	return s.describe(r, members)
+}
+
+// describe adds names, addresses and health to the given servers.
+func (s *Server) describe(r *replica.Replica, members []raft.Server) []rpc.Server {
 	state, addresses := s.Cache.State(), s.Peers.Addresses()
 	leads := r.Ready()
 	var out []rpc.Server
-	for _, srv := range r.CommittedServers() {
+	for _, srv := range members {
 		host := state.Hosts[storage.HostOf(srv.ID)]
 		of := rpc.Server{
 			ID: string(srv.ID), Host: storage.HostOf(srv.ID), Name: host.Name, Address: host.Address,

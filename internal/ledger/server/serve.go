@@ -124,7 +124,7 @@ func (s *Server) serveRolledBack(_ context.Context, from cluster.HostID, req rpc
 
 // serveCreate creates an empty log on this host and returns its server ID. An existing log is kept if it is in the
 // leader's configuration or still empty. Otherwise it is replaced, provided that the leader's generation and term are
-// not older than the log's.
+// not older than the log's, and that the same leader has not added the server since it sent the request.
 func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.CreateServerRequest) (rpc.CreateServerReply, error) {
 	if own := s.Self.Cluster(); own != req.Cluster {
 		return rpc.CreateServerReply{}, fmt.Errorf("this host belongs to cluster %q, not to %q", own, req.Cluster)
@@ -133,7 +133,6 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 	if h := s.Cache.State().Hosts[from]; !named || h.ID == "" || h.Tombstone {
 		return rpc.CreateServerReply{}, fmt.Errorf("host %s is not the leader", from.Short())
 	}
-	s.Peers.SetServers(req.Servers)
 	before := s.Self.Replica()
 	if r := before; r != nil {
 		id := string(r.ID)
@@ -147,10 +146,26 @@ func (s *Server) serveCreate(ctx context.Context, from cluster.HostID, req rpc.C
 		if req.Gen < r.Gen || hasOlderTerm {
 			return rpc.CreateServerReply{}, fmt.Errorf("the Raft log on this host has seen term %d of generation %d, but host %s leads in term %d of generation %d", term, r.Gen, from.Short(), req.Term, req.Gen)
 		}
+
+		// The request has no index, so its servers may be older than this log. CheckMembership can decide that.
+		mayBeOutdated := req.Gen == r.Gen && r.Includes(r.ID) && r.End().Term >= req.Term
+		if mayBeOutdated {
+			return rpc.CreateServerReply{}, errors.New("the Raft log on this host still lists this host as a server")
+		}
 	}
-	if err := s.ReplaceLog(ctx, func(dir string) error { return storage.CreateLog(dir, s.Self.Host, req.Gen, nil) }); err != nil {
+
+	err := s.ReplaceLog(ctx, func(dir string) error {
+		if before == nil && storage.LogExists(dir) {
+			return errors.New("the Raft log on this host is not open yet") // so the checks above did not cover it
+		}
+
+		s.Peers.SetServers(req.Servers) // the new server accepts connections only from these servers
+		return storage.CreateLog(dir, s.Self.Host, req.Gen, nil)
+	})
+	if err != nil {
 		return rpc.CreateServerReply{}, err
 	}
+
 	for {
 		changed := s.Self.Changed()
 		if r := s.Self.Replica(); r != nil && r != before {

@@ -382,27 +382,40 @@ func (s *Server) StopServing(why error) {
 	}
 }
 
-// CheckMembership discards the local log if the leader's configuration does not include this server and is newer than
-// every entry of the log.
-func (s *Server) CheckMembership(state *cluster.State, u rpc.Update) error {
+// CheckMembership discards the local log if the leader's servers do not include this server and are newer than every
+// entry of the log. The state, the servers and their commit position must come from the same stream.
+func (s *Server) CheckMembership(state *cluster.State, servers []rpc.Server, committed rpc.Position) error {
 	r := s.Self.Replica()
-	if r == nil || state == nil || slices.ContainsFunc(s.Peers.Servers(), func(v rpc.Server) bool { return v.ID == string(r.ID) }) {
+	if r == nil || state == nil || slices.ContainsFunc(servers, func(v rpc.Server) bool { return v.ID == string(r.ID) }) {
 		return nil
 	}
-	end := r.End()
+
 	switch {
 	case state.Gen > r.Gen:
 		r.Discard(fmt.Errorf("the Raft log was superseded: the cluster state now has generation %d", state.Gen))
+	case state.Gen < r.Gen: // positions of different generations are not comparable
 	case !r.Includes(r.ID): // the server is being added, or was never added
 		if r.Overdue() {
 			r.Discard(errors.New("the leader did not finish adding this server"))
 		}
-	case end.Term < u.Committed.Term, end.Term == u.Committed.Term && end.Index <= u.Committed.Index:
+	case wasRemoved(r, committed):
 		r.Discard(errors.New("this host is no longer a voter"))
 	default:
 		return errors.New("this host may no longer be a voter; querying the leader again")
 	}
 	return nil
+}
+
+// wasRemoved reports whether a server was removed, given that its own log includes it and that the leader's servers at
+// the position committed do not.
+//
+// Leaders up to release 0.8.0 can send servers that are older than the position, so Raft must agree: the log must lack
+// a committed entry, which can be the removal, and no leader may still send heartbeats to the server.
+func wasRemoved(r *replica.Replica, committed rpc.Position) bool {
+	end := r.End()
+	lacksEntry := end.Term < committed.Term || (end.Term == committed.Term && end.Index < committed.Index)
+
+	return lacksEntry && r.Leader() == ""
 }
 
 // HandleNewGeneration handles the report that the cluster continues in generation gen with the given servers. A local
