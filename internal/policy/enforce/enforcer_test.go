@@ -303,8 +303,8 @@ func TestQueueInUse(t *testing.T) {
 	eventually(t, "the warning ends", func() bool { return unguarded() == nil })
 }
 
-// TestForgottenEndpoint checks that a running container keeps its tables if the plugin forgets its endpoint.
-func TestForgottenEndpoint(t *testing.T) {
+// TestTablesOutliveEndpoint checks that a running container keeps its tables if the plugin forgets its endpoint.
+func TestTablesOutliveEndpoint(t *testing.T) {
 	r := newRig(t).connect()
 	r.enforce(r.endpoint(policy.Lists{To: policy.None}, nil))
 	r.Apply(nil)
