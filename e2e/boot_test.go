@@ -14,7 +14,7 @@ import (
 )
 
 // Each test in this file needs its own boot of an emulated machine, with a certain kernel, architecture or command line.
-// scripts/test has a tier for each.
+// The tier vm of scripts/test starts them.
 
 // TestBootOldestKernel runs the quick start and every feature on Linux 5.10.
 func TestBootOldestKernel(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 
 const soakSubnet = "10.60.0.0/24"
 
-// shortOrLong returns long if ISTHMUS_SOAK is set (make soak), and usual otherwise.
+// shortOrLong returns long if ISTHMUS_SOAK is set (the parameter DURATION of scripts/test), and usual otherwise.
 func shortOrLong[T any](usual, long T) T {
 	if os.Getenv("ISTHMUS_SOAK") != "" {
 		return long

@@ -1,17 +1,18 @@
 package scripts
 
 import (
+	"fmt"
 	"go/build"
 	"io/fs"
 	"maps"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/google/go-cmp/cmp"
 	"go.yaml.in/yaml/v3"
 )
 
@@ -29,57 +30,144 @@ func TestEveryTestRuns(t *testing.T) {
 	}
 }
 
-// TestEveryTierRuns also covers the tiers that repeat tests with other settings.
+// TestEveryTierRuns also covers the parameters that repeat tests with other settings.
 func TestEveryTierRuns(t *testing.T) {
-	jobs := strings.Fields(strings.Join(workflowTiers(t), " "))
+	words := strings.Fields(strings.Join(workflowTiers(t), " "))
+	parameters := strings.Fields("RACE=1 ENGINE=moby FAST=off KERNEL=trixie KERNEL=sid KERNEL=bullseye KERNEL=arm64 KERNEL=armv7")
 
-	for _, tier := range table(t, "tiers") {
-		if !slices.Contains(jobs, tier) {
-			t.Errorf("no workflow runs the tier %s", tier)
+	for _, word := range append(table(t, "tiers"), parameters...) {
+		if !slices.Contains(words, word) {
+			t.Errorf("no workflow runs %s", word)
 		}
 	}
 }
 
-// TestCoreTestsExist guards the list that CI runs: go test ignores a name that matches no test.
-func TestCoreTestsExist(t *testing.T) {
-	selected := selectedNames(t, "core")
+// TestWeeklyRunsEachTestOnce checks that the weekly workflow runs every test, and never twice on the same engine, kernel
+// and data path.
+func TestWeeklyRunsEachTestOnce(t *testing.T) {
+	type run struct {
+		test     declaredTest
+		platform string
+	}
 
-	for _, name := range table(t, "core") {
+	jobOf := map[run]string{}
+	hasRun := map[declaredTest]bool{}
+	platformOfJob := regexp.MustCompile(`(ENGINE|FAST)=\w+`)
+
+	for _, job := range jobsOf(t, "scheduled.yml") {
+		for _, command := range dryRun(t, job) {
+			for _, test := range declaredTests(t) {
+				if !test.isSelectedBy(command) {
+					continue
+				}
+
+				r := run{test, platformOfJob.FindString(job) + command.platform}
+				if other, ok := jobOf[r]; ok {
+					t.Errorf("%s in %s runs in %q and again in %q", test.name, test.file, other, job)
+				}
+
+				jobOf[r] = job
+				hasRun[test] = true
+			}
+		}
+	}
+
+	for _, test := range declaredTests(t) {
+		if !hasRun[test] && !strings.HasPrefix(read(t, "../"+test.file), "//go:build race\n") {
+			t.Errorf("the weekly workflow omits %s in %s", test.name, test.file)
+		}
+	}
+}
+
+// TestTableListsEveryTest guards e2e/tests.txt, because a test without a row would never run, and a name without a test
+// would be ignored.
+func TestTableListsEveryTest(t *testing.T) {
+	row := regexp.MustCompile(`^(Test\w+) +(host|core|[1-4]) +\d+( +(alone|engine|fast|soak|twins|upgrade))*$`)
+
+	var listed []string
+	for line := range strings.Lines(read(t, "../e2e/tests.txt")) {
+		line, _, _ = strings.Cut(line, "#")
+		if line = strings.TrimSpace(line); line == "" {
+			continue
+		}
+
+		found := row.FindStringSubmatch(line)
+		if found == nil {
+			t.Fatalf("e2e/tests.txt has the invalid row %q", line)
+		}
+
+		listed = append(listed, found[1])
+	}
+
+	slices.Sort(listed)
+	if diff := cmp.Diff(endToEndTests(t), listed); diff != "" {
+		t.Errorf("e2e/tests.txt lacks tests (-), or has rows without a test (+):\n%s", diff)
+	}
+}
+
+// endToEndTests returns the sorted names of the tests that need only the build tag e2e.
+func endToEndTests(t *testing.T) (names []string) {
+	for _, test := range declaredTests(t) {
+		if strings.HasPrefix(read(t, "../"+test.file), "//go:build e2e\n") {
+			names = append(names, test.name)
+		}
+	}
+
+	slices.Sort(names)
+	return names
+}
+
+// TestRotationCoversEveryTest checks that any four successive runs of CI include each end-to-end test.
+func TestRotationCoversEveryTest(t *testing.T) {
+	selected := selectedNames(t, "host", rotation(7), rotation(8), rotation(9), rotation(10))
+
+	for _, name := range endToEndTests(t) {
 		if !selected[name] {
-			t.Errorf("the tier core lists %s, which is not an end-to-end test", name)
+			t.Errorf("four runs of CI omit %s", name)
 		}
 	}
 }
 
-// TestPublishingNeedsRepeatableTiers checks that a release waits for the tiers of each commit, release and upgrade, and
-// for nothing else: a random or emulated tier must not block a security fix.
+// rotation returns the end-to-end job of one run of CI, without the tests of recent commits.
+func rotation(run int) string { return fmt.Sprintf("e2e ROTATION=%d ISTHMUS_BASE=HEAD", run) }
+
+// TestPublishingNeedsRepeatableTiers checks that a release waits for the tiers of each commit with all end-to-end tests
+// and for the tier release, and for nothing else: a random or emulated tier must not block a security fix.
 func TestPublishingNeedsRepeatableTiers(t *testing.T) {
-	jobs := readWorkflow(t, "release.yml")
-	if needs := jobs["release"].Needs; !slices.Equal(needs, []string{"tiers"}) {
+	if needs := readWorkflow(t, "release.yml")["release"].Needs; !slices.Equal(needs, []string{"tiers"}) {
 		t.Errorf("the job release waits for %v", needs)
 	}
 
-	want := append(readWorkflow(t, "test.yml")["tiers"].Strategy.Matrix.Tier, "release", "upgrade")
-	if got := jobs["tiers"].Strategy.Matrix.Tier; !slices.Equal(got, want) {
+	var want []string
+	for _, job := range jobsOf(t, "test.yml") {
+		withoutRotation, _, _ := strings.Cut(job, " ROTATION=")
+		want = append(want, withoutRotation)
+	}
+	want = append(want, "release PART=1/2", "release PART=2/2")
+
+	if got := jobsOf(t, "release.yml"); !slices.Equal(got, want) {
 		t.Errorf("a release runs the tiers %v, want %v", got, want)
 	}
 }
 
 // TestCommitsRunTiersOfCI checks that test.yml and .ci/run select the same tests.
 func TestCommitsRunTiersOfCI(t *testing.T) {
-	onGitHub := selectedNames(t, readWorkflow(t, "test.yml")["tiers"].Strategy.Matrix.Tier...)
+	if !strings.Contains(read(t, "../.ci/run"), "make test ALSO='lint e2e' RACE=1 ROTATION=") {
+		t.Fatal(".ci/run has changed; update this test")
+	}
 
-	if !maps.Equal(onGitHub, selectedNames(t, "default", "core")) {
-		t.Error("test.yml runs other tests than make test and the tier core")
+	onGitHub := selectedNames(t, jobsOf(t, "test.yml")...)
+	if !maps.Equal(onGitHub, selectedNames(t, "unit RACE=1", "host", rotation(1))) {
+		t.Error("test.yml runs other tests than .ci/run")
 	}
 }
 
-// TestDefaultRunsEveryUnitTest checks that make test omits from the tier unit only what the tier race runs in the same way.
-func TestDefaultRunsEveryUnitTest(t *testing.T) {
+// TestRaceRunsEveryUnitTest checks that RACE=1 omits from the plain run only what the race detector runs in the same way.
+func TestRaceRunsEveryUnitTest(t *testing.T) {
 	alone := dryRun(t, "unit")
 
 	var plain, race []testCommand
-	for _, command := range dryRun(t, "default") {
+	for _, command := range dryRun(t, "unit RACE=1") {
 		if slices.Contains(command.tags, "race") {
 			race = append(race, command)
 		} else {
@@ -101,12 +189,12 @@ func TestDefaultRunsEveryUnitTest(t *testing.T) {
 
 		dependsOnDetector := slices.Contains(slices.Concat(pkg.TestImports, pkg.XTestImports), "github.com/isthmus-net/isthmus/internal/race")
 		if dependsOnDetector || !slices.ContainsFunc(race, test.isSelectedBy) {
-			t.Errorf("make test does not run %s in %s in full", test.name, test.file)
+			t.Errorf("RACE=1 does not run %s in %s in full", test.name, test.file)
 		}
 	}
 
 	if omitted == 0 {
-		t.Error("make test runs the tests of the tier race twice")
+		t.Error("RACE=1 runs all tests twice")
 	}
 }
 
@@ -121,7 +209,10 @@ func TestGuaranteesHaveTests(t *testing.T) {
 		t.Errorf("the README has %d guarantees, but CONTRIBUTING.md names tests for %d", guarantees, len(rows))
 	}
 
-	inCI := selectedNames(t, "default", "core")
+	inCI := selectedNames(t, "unit", "host", rotation(1))
+	inNextRun := selectedNames(t, "unit", "host", rotation(2))
+	maps.DeleteFunc(inCI, func(name string, _ bool) bool { return !inNextRun[name] })
+
 	scheduled := selectedNames(t, workflowTiers(t)...)
 
 	testName := regexp.MustCompile(`Test\w+`)
@@ -158,8 +249,6 @@ func table(t *testing.T, name string) []string {
 	return regexp.MustCompile(`(?m)^\w+`).FindAllString(rows, -1)
 }
 
-var testWorkflows = []string{"test.yml", "scheduled.yml"}
-
 type workflowJob struct {
 	Needs    []string
 	Strategy struct{ Matrix struct{ Tier []string } }
@@ -173,41 +262,43 @@ func readWorkflow(t *testing.T, file string) map[string]workflowJob {
 	return workflow.Jobs
 }
 
-// workflowTiers returns the tiers that the workflows run, in the form "unit" or "core 2/4".
-func workflowTiers(t *testing.T) (tiers []string) {
-	for _, file := range testWorkflows {
-		tiers = append(tiers, readWorkflow(t, file)["tiers"].Strategy.Matrix.Tier...)
+// jobsOf returns the arguments of scripts/test for each job of a workflow, as in its first run.
+func jobsOf(t *testing.T, file string) (jobs []string) {
+	for _, job := range readWorkflow(t, file)["tiers"].Strategy.Matrix.Tier {
+		jobs = append(jobs, strings.Replace(job, "${{ github.run_number }}", "1 ISTHMUS_BASE=HEAD", 1))
 	}
-	return tiers
+	return jobs
 }
 
-// A testCommand is the selection of one call of go test, or of lab machine test.
+// workflowTiers returns the jobs for each commit and the weekly jobs.
+func workflowTiers(t *testing.T) []string {
+	return slices.Concat(jobsOf(t, "test.yml"), jobsOf(t, "scheduled.yml"))
+}
+
+// A testCommand is the selection of one call of go test, of the scheduler, or of lab machine test.
 type testCommand struct {
 	tags     []string
 	packages []string
 	pattern  *regexp.Regexp
+	platform string // the options that select an emulated machine or architecture
 }
 
 // dryRuns caches the results of dryRun, because each call searches the repository.
 var dryRuns = map[string][]testCommand{}
 
-// dryRun returns the commands of a tier, except those that select only some subtests.
+// dryRun returns the commands that scripts/test runs for the given arguments.
 func dryRun(t *testing.T, job string) []testCommand {
 	commands, isCached := dryRuns[job]
 	if isCached {
 		return commands
 	}
 
-	tier, part, _ := strings.Cut(job, " ")
-
-	script := exec.CommandContext(t.Context(), "sh", "./test", "--dry-run", tier)
-	script.Env = append(os.Environ(), "PART="+part)
-	out, err := script.CombinedOutput()
+	out, err := runScript(t, "..", "--dry-run "+job)
 	if err != nil {
 		t.Fatalf("scripts/test --dry-run %s: %v: %s", job, err, out)
 	}
 
-	for line := range strings.Lines(string(out)) {
+	for line := range strings.Lines(out) {
 		command := testCommand{pattern: regexp.MustCompile("")}
 
 		words := strings.Fields(line)
@@ -221,12 +312,14 @@ func dryRun(t *testing.T, job string) []testCommand {
 				command.packages = append(command.packages, "./.")
 			case word == "-run", word == "--run":
 				command.pattern = regexp.MustCompile(words[i+1])
+			case slices.Contains([]string{"--release", "--kernel", "--arch", "-exec"}, word):
+				command.platform += " " + word + " " + words[i+1]
 			case strings.HasPrefix(word, "./"):
 				command.packages = append(command.packages, word)
 			}
 		}
 
-		if !strings.Contains(command.pattern.String(), "/") {
+		if command.packages != nil {
 			commands = append(commands, command)
 		}
 	}
@@ -254,7 +347,14 @@ func selectedNames(t *testing.T, jobs ...string) map[string]bool {
 // A declaredTest is a test function. Its file is relative to the root of the repository.
 type declaredTest struct{ name, file string }
 
+// allTests caches the result of declaredTests, which reads every test file.
+var allTests []declaredTest
+
 func declaredTests(t *testing.T) (tests []declaredTest) {
+	if allTests != nil {
+		return allTests
+	}
+
 	declaration := regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\(\w+ \*testing\.[TF]\)`)
 
 	err := fs.WalkDir(os.DirFS(".."), ".", func(file string, entry fs.DirEntry, err error) error {
@@ -275,6 +375,7 @@ func declaredTests(t *testing.T) (tests []declaredTest) {
 		t.Fatalf("found %d tests: %v", len(tests), err)
 	}
 
+	allTests = tests
 	return tests
 }
 

@@ -1,4 +1,5 @@
-# Publishes a release for each version tag, after the repeatable tiers have passed: those of .ci/run, release and upgrade.
+# Publishes a release for each version tag, after the repeatable tiers have passed: those of .ci/run with all
+# end-to-end tests, and release.
 # CONTRIBUTING.md lists the variable and the secrets that the repository needs.
 name: release
 on:
@@ -30,7 +31,16 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [lint, unit, race, kernel, page, modes, core 1/4, core 2/4, core 3/4, core 4/4, release, upgrade]
+        tier:
+          - lint
+          - unit RACE=1
+          - host
+          - e2e PART=1/4
+          - e2e PART=2/4
+          - e2e PART=3/4
+          - e2e PART=4/4
+          - release PART=1/2
+          - release PART=2/2
     uses: ./.github/workflows/tier.yml
     with:
       tier: ${{ matrix.tier }}

@@ -30,7 +30,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [lint, unit, race, kernel, page, modes, core 1/4, core 2/4, core 3/4, core 4/4]
+        tier:
+          - lint
+          - unit RACE=1
+          - host
+          - e2e PART=1/4 ROTATION=${{ github.run_number }}
+          - e2e PART=2/4 ROTATION=${{ github.run_number }}
+          - e2e PART=3/4 ROTATION=${{ github.run_number }}
+          - e2e PART=4/4 ROTATION=${{ github.run_number }}
     uses: ./.github/workflows/tier.yml
     with:
       tier: ${{ matrix.tier }}

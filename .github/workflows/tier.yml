@@ -5,13 +5,17 @@ on:
   workflow_call:
     inputs:
       tier:
-        description: The name of a tier, optionally followed by a part, such as "core 2/4"
+        description: The name of a tier with its parameters, such as "e2e PART=2/4"
         type: string
         required: true
       seed:
         description: The seed of the random inputs
         type: string
         default: '1'
+      untuned:
+        description: Runs Docker's programs with their own Go settings, which costs more CPU time but can expose their races
+        type: boolean
+        default: false
 
 permissions:
   contents: read
@@ -28,15 +32,28 @@ jobs:
       - name: unload the AppArmor profiles, which would confine programs such as tcpdump in the container
         run: sudo aa-teardown || true # The command fails if a profile is already gone.
       - name: install micromamba, with which the tests install Traefik
-        if: startsWith(inputs.tier, 'e2e') || startsWith(inputs.tier, 'engines')
+        if: startsWith(inputs.tier, 'e2e')
         run: |
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/micromamba" --override-channels --channel conda-forge micromamba
           sudo ln -s "$RUNNER_TEMP/micromamba/bin/micromamba" /usr/local/bin/
+      - name: name the cache after the tier, without its parameters
+        env:
+          TIER: ${{ inputs.tier }}
+        run: echo "CACHE=go-build-${TIER%% *}" >>"$GITHUB_ENV"
+      - name: keep the compiled packages between runs
+        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: ${{ runner.temp }}/go-build
+          key: ${{ env.CACHE }}-${{ hashFiles('go.sum', 'scripts/goenv') }}-${{ github.sha }}
+          restore-keys: ${{ env.CACHE }}-${{ hashFiles('go.sum', 'scripts/goenv') }}-
       - name: run the tests
         env:
           TIER: ${{ inputs.tier }}
           ISTHMUS_SEED: ${{ inputs.seed }}
+          ISTHMUS_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+          ISTHMUS_GOCACHE: ${{ runner.temp }}/go-build
+          ISTHMUS_LAB_UNTUNED: ${{ inputs.untuned && '1' || '' }}
           RERUN: '1'
         run: |
-          read -r name part <<<"$TIER"
-          PART=$part scripts/container scripts/test "$name"
+          read -ra arguments <<<"$TIER"
+          scripts/container scripts/test "${arguments[@]}"

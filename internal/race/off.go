@@ -1,7 +1,7 @@
 //go:build !race
 
 // Package race reports whether the race detector is enabled. Some tests cannot run under the race detector and run only
-// in the unit tier of scripts/test, for these reasons:
+// without it, for these reasons:
 //
 //   - Before Go 1.27, the detector crashes on synctest bubbles that have many timers.
 //   - BGP speakers in the same process share variables of the BGP library, which the detector reports as races.
