@@ -39,6 +39,8 @@ type node struct {
 	book   map[cluster.HostID]netip.AddrPort       // addresses that its gossip layer reports
 	secret string                                  // overrides the default cluster key
 	timing Timing                                  // overrides fastTiming
+	stalls *stalls                                 // nil if the host never pauses
+	onLog  func(*logrus.Entry)                     // if set, receives each log message in the goroutine that writes it
 	stop   func() error
 	ran    chan error // receives the result of Ledger.Run
 
@@ -70,6 +72,7 @@ func newNode(t *testing.T, name string) *node {
 		t.Fatal(err)
 	}
 	n := &node{t: t, name: name, dir: t.TempDir(), key: key, addr: nextAddr(), kept: map[uint64]cluster.Claim{}}
+	n.stalls = stallsOf(t)
 	t.Cleanup(n.kill)
 	return n
 }
@@ -81,6 +84,12 @@ func (n *node) logger() logrus.FieldLogger {
 	log.SetOutput(io.Discard)
 	if testing.Verbose() {
 		log.SetOutput(os.Stderr)
+	}
+	if n.stalls != nil {
+		addHook(log, n.stalls.logHook(n.name))
+	}
+	if n.onLog != nil {
+		addHook(log, n.onLog)
 	}
 	return log.WithField("host", n.name)
 }
@@ -118,7 +127,7 @@ func (n *node) listen() *transport.Transport {
 	n.t.Helper()
 	tr, err := transport.Listen(transport.Config{
 		Address: n.addr, Secret: []byte(cmp.Or(n.secret, "secret")), Identity: n.key, Log: n.logger(),
-		Cluster: nodeCluster{node: n}, Network: &underlay,
+		Cluster: nodeCluster{node: n}, Network: n.stalls.network(n.name),
 	})
 	if err != nil {
 		n.t.Fatal(err)
@@ -153,6 +162,7 @@ func (n *node) startWith(change func(*Config)) *node {
 		n.t.Fatal(err)
 	}
 	n.Ledger.peers.Client.Path = n.path
+	n.stalls.attach(n.name, n.Ledger)
 	n.Ledger.UpdateAddresses(n.book)
 	ctx, cancel := context.WithCancel(context.Background())
 	var g errgroup.Group

@@ -86,7 +86,7 @@ func (w *network) close() {
 // While the leader is partitioned, the other voters can commit and the old leader cannot. After the partition heals,
 // the old leader catches up.
 func TestLeaderIsPartitioned(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes, w := assembleIn(t, 3)
 		lead := leaderOf(t, nodes)
 		rest := others(nodes, lead)
@@ -145,7 +145,7 @@ func TestProposalSurvivesLeaderFailure(t *testing.T) {
 // The leader resigns while a voter is unresponsive. The new leader has not seen any heartbeat fail yet, but must not
 // rely on that voter for quorum.
 func TestResignWithUnresponsiveVoter(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes, _ := assembleWith(t, 3, Timing{Election: stableTiming.Election, Position: stableTiming.Position, Stable: 3 * time.Second})
 		lead := leaderOf(t, nodes)
 		successor, silent := others(nodes, lead)[0], others(nodes, lead)[1]
@@ -164,7 +164,7 @@ func TestResignWithUnresponsiveVoter(t *testing.T) {
 
 // The cluster keeps working when the link between two voters fails in one direction.
 func TestOneWayPartition(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes, w := assembleIn(t, 3)
 		lead := leaderOf(t, nodes)
 		rest := others(nodes, lead)
@@ -238,7 +238,7 @@ func (w *network) injectFaults(ctx context.Context, nodes []*node, members []*re
 
 // Hosts leave one at a time, each time starting with the leader. The remaining hosts keep the log.
 func TestLeave(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		for _, n := range nodes {
 			n.must(attach(pool))
@@ -317,7 +317,7 @@ func TestLeaveRefuses(t *testing.T) {
 // Two of three voters are lost, and the third recovers alone. The two then return, although they form a quorum of the
 // abandoned log.
 func TestRecoverFromAMinority(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		for _, n := range nodes {
 			n.must(attach(pool))

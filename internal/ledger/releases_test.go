@@ -192,7 +192,7 @@ func (n *node) otherFormat() {
 
 // A voter that cannot use its log gets a new one from the other voters.
 func TestUnreadableLog(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		for _, n := range nodes {
 			n.must(attach(pool))

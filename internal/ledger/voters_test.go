@@ -122,7 +122,7 @@ func assemble(t *testing.T, hostCount int) []*node {
 }
 
 func TestThreeVoters(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		for _, n := range nodes {
 			n.must(attach("10.1.0.0/16"))
@@ -138,7 +138,7 @@ func TestThreeVoters(t *testing.T) {
 }
 
 func TestLeaderDies(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		nodes[0].must(attach("10.1.0.0/16"))
 		var leases []cluster.Lease
@@ -177,7 +177,7 @@ func (n *node) crash() {
 
 // A leader transfers leadership before a clean shutdown.
 func TestLeaderStops(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		lead := leaderOf(t, nodes)
 		rest := others(nodes, lead)
@@ -190,7 +190,7 @@ func TestLeaderStops(t *testing.T) {
 
 // A leader whose disk stalls without an error is replaced, and rejoins once the disk recovers.
 func TestLeaderHangs(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		lead := leaderOf(t, nodes)
 		rest := others(nodes, lead)
@@ -214,7 +214,7 @@ func TestLeaderHangs(t *testing.T) {
 }
 
 func TestQuorumLost(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		lead := leaderOf(t, nodes)
 		rest := others(nodes, lead)
@@ -246,7 +246,7 @@ func TestQuorumLost(t *testing.T) {
 // In a cluster of four hosts, a voter that stays offline is replaced, and a voter that is removed from the cluster
 // loses its vote.
 func TestVotersAreReplaced(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 4)
 		lead := leaderOf(t, nodes)
 		var out, spare *node
@@ -299,7 +299,7 @@ func TestVotersAreReplaced(t *testing.T) {
 
 // The cluster shrinks to one voter when only two hosts remain.
 func TestVotersShrink(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		lead := leaderOf(t, nodes)
 		gone := others(nodes, lead)[0]
@@ -320,7 +320,7 @@ func TestLeaderIsForgotten(t *testing.T) {
 	t.Parallel()
 	for _, count := range []int{2, 3} {
 		t.Run(fmt.Sprint(count), func(t *testing.T) {
-			simulate(t, func(t *testing.T) {
+			simulateWithStalls(t, func(t *testing.T) {
 				nodes := assemble(t, count)
 				lead := leaderOf(t, nodes)
 				rest := others(nodes, lead)
@@ -335,7 +335,7 @@ func TestLeaderIsForgotten(t *testing.T) {
 // A voter's log directory is replaced by an older copy. The other voters detect the rollback, the host rejoins with a
 // new log, and no lease is lost.
 func TestVoterIsRolledBack(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		nodes[0].must(attach("10.1.0.0/16"))
 		victim := others(nodes, leaderOf(t, nodes))[0]
@@ -514,7 +514,7 @@ func TestAdoptNewHardware(t *testing.T) {
 
 // A voter changes its address, and the other voters find it through gossip.
 func TestVoterGetsAnotherAddress(t *testing.T) {
-	simulate(t, func(t *testing.T) {
+	simulateWithStalls(t, func(t *testing.T) {
 		nodes := assemble(t, 3)
 		mover := others(nodes, leaderOf(t, nodes))[0]
 		mover.kill()

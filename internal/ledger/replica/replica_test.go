@@ -150,6 +150,42 @@ func TestVoteForNewlyPromotedServer(t *testing.T) {
 	await(t, "the second one follows it", func() bool { return len(second.Voters()) == 3 })
 }
 
+// Membership lists a server from the commit of its addition until the commit of its removal.
+func TestMembership(t *testing.T) {
+	s := &testNet{hosts: map[cluster.HostID]*pipeListener{}, apart: map[cluster.HostID]cluster.HostID{}}
+	first := s.start(t, "a", &cluster.Command{Bootstrap: &cluster.Bootstrap{Cluster: "00000000c0ffee00"}})
+	second := s.start(t, "b", nil)
+	await(t, "the first one leads", first.Ready)
+
+	before := first.CommittedServers()
+	if err := first.AddNonvoter(t.Context(), second.ID); err != nil {
+		t.Fatal(err)
+	}
+	await(t, "the second one has the log", func() bool { return second.Includes(second.ID) })
+
+	first.fsm.setCommitted(before) // as if the FSM had not received the committed configuration yet
+	if servers, at := first.Membership(); len(servers) != 2 || at != first.Committed() {
+		t.Errorf("while the FSM lags, the leader lists %v at %+v", servers, at)
+	}
+
+	if _, at := second.Membership(); at != (rpc.Position{}) {
+		t.Errorf("a follower reports the position %+v", at)
+	}
+
+	before = first.Servers()
+	if err := first.Remove(t.Context(), second.ID); err != nil {
+		t.Fatal(err)
+	}
+	if servers, _ := first.Membership(); len(servers) != 1 {
+		t.Errorf("after the removal, the leader lists %v", servers)
+	}
+
+	first.fsm.setCommitted(before) // as if the removal were not committed yet
+	if servers, _ := first.Membership(); len(servers) != 2 {
+		t.Errorf("during the removal, the leader lists %v", servers)
+	}
+}
+
 func cacheIn(t *testing.T, db *bolt.DB) *storage.Cache {
 	t.Helper()
 	c, err := storage.OpenCache(storage.DB{DB: db}, db.Path()+".journal")

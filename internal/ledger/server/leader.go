@@ -150,6 +150,7 @@ func (s *Server) manageVoters(ctx context.Context, r *replica.Replica) {
 			log.WithField("cause", change.Reason).Info("changing the voters")
 			err := s.change(ctx, r, change)
 			if err == nil {
+				log.Debug("changed the voters") // tests pause here, while the list in the directory is outdated
 				s.Peers.SetServers(s.servers(r))
 				continue
 			}
