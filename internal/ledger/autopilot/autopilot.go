@@ -36,6 +36,7 @@ type Candidate struct {
 	Healthy bool // is following the leader
 	For     time.Duration
 	Gone    bool // removed, or about to leave
+	Removed bool // implies Gone; unlike a host that is about to leave, it does not wait for its server's removal
 	Relayed bool // reachable only through relays, so its vote would depend on other hosts
 }
 
@@ -141,6 +142,11 @@ func (v *view) unwanted(s Server) bool {
 	return s.Lost || gone || !member
 }
 
+// isRemoved reports whether the host of a server is no longer a member.
+func (v *view) isRemoved(s Server) bool {
+	return !slices.ContainsFunc(v.Hosts, func(h Candidate) bool { return h.ID == s.Host && !h.Removed })
+}
+
 // isDown reports whether a server has been unhealthy long enough to be replaced.
 func (v *view) isDown(s Server) bool { return !s.Healthy && s.For >= v.Replace }
 
@@ -240,8 +246,14 @@ func (v *view) candidates() []Candidate {
 
 // removeExtra removes a voter that has been replaced or that exceeds the target number.
 func (v *view) removeExtra() (Change, bool) {
+	hasRemovedVoter := slices.ContainsFunc(v.voters, v.isRemoved)
 	for _, s := range slices.Backward(v.voters) { // unhealthy servers first
 		if s.ID == v.Leader || !v.safe(s.ID, "") {
+			continue
+		}
+
+		// The quorum would depend on a removed host, which may have stopped too recently to appear unresponsive.
+		if s.Healthy && hasRemovedVoter {
 			continue
 		}
 

@@ -17,7 +17,7 @@ import (
 // non-voter, "!" unhealthy, "!!" unhealthy for a long time, "~" not caught up, "_" unresponsive, "?" log lost.
 //
 // The host of each server is a member. In hosts, a plain letter adds a candidate, and these suffixes modify it: "." not
-// stable yet, "!" unhealthy, "*" gone, ">" relayed, "0" not a member.
+// stable yet, "!" unhealthy, "*" gone, "x" gone and removed, ">" relayed, "0" not a member.
 func parse(t *testing.T, servers, hosts string) State {
 	t.Helper()
 	s := State{Stable: 10 * time.Second, Replace: time.Minute}
@@ -44,6 +44,8 @@ func parse(t *testing.T, servers, hosts string) State {
 			h.Healthy = false
 		case "*":
 			h.Gone = true
+		case "x":
+			h.Gone, h.Removed = true, true
 		case ">":
 			h.Relayed = true
 		case "0":
@@ -93,6 +95,9 @@ func TestNext(t *testing.T) {
 		{"a member is unknown", "a b c!", "c0", "remove c"},
 		{"not when the quorum needs it", "a b! c", "c* d!", ""},
 		{"unless one voter is enough then", "a b! c", "c*", "remove b"},
+		{"the quorum must not depend on a removed host", "a b_ c", "cx", ""},
+		{"or on an unknown host", "a b_ c", "c0", ""},
+		{"unless the other voter is unhealthy", "a b! c", "cx", "remove b"},
 		{"but once another took its place", "a b! c d", "c*", "remove c"},
 		{"another takes its place", "a b! c", "c* d", "enlist d"},
 		{"a log was lost", "a b c!?", "", "remove c"},

@@ -203,10 +203,10 @@ func (f *followers) setLeaving(host cluster.HostID) {
 func (f *followers) host(h cluster.Host, leader bool, leads, pause time.Duration) autopilot.Candidate {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	removed := h.Tombstone || !h.Address.IsValid() // a host without an address was replaced by a reinstallation
 	out := autopilot.Candidate{
 		ID: h.ID, Healthy: leader, For: leads, Relayed: cluster.Relayed(h.Address.Addr()),
-		// A host without an address was replaced by a reinstallation.
-		Gone: h.Tombstone || !h.Address.IsValid() || time.Since(f.leaving[h.ID]) < leaveTTL,
+		Removed: removed, Gone: removed || time.Since(f.leaving[h.ID]) < leaveTTL,
 	}
 	if of := f.hosts[h.ID]; of != nil {
 		out.Healthy, out.For = of.streams > 0 && time.Since(of.failedAt) > pause, time.Since(of.since)
