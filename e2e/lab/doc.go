@@ -26,7 +26,7 @@
 // # Traps
 //
 //   - The kernel cleans up network namespaces asynchronously, and any process inside a namespace keeps it alive. Enter
-//     a host only with [Host.Command] or [Host.Capture], whose processes exit with the host.
+//     a host only with [Host.Command], [Host.ExecIn] or [Host.Capture], whose processes exit with the host.
 //   - All hosts share the machine's kernel modules, clock, memory and kernel log.
 //   - With offloads, frames on a veth can be much larger than the MTU; see [Config] and [Lab.PathMTU].
 package lab

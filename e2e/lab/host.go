@@ -43,7 +43,12 @@ func (h *Host) IP6() netip.Addr { return address(underlay6, h.Index) }
 
 // Docker runs the docker command on the host and returns its output.
 func (h *Host) Docker(ctx context.Context, args ...string) (string, error) {
-	return h.Exec(ctx, append([]string{"docker"}, args...)...)
+	args = append([]string{"docker"}, args...)
+
+	cmd := h.Command(ctx, args...)
+	cmd.Env = append(cmd.Env, h.dockerEnv()...)
+
+	return h.run(cmd, args)
 }
 
 // Client returns an HTTP client for the host's Engine API, which avoids starting a process for each call. Use URLs of
@@ -363,8 +368,12 @@ Type=oneshot
 ExecStart=/bin/sh -c 'until ip -4 route show default | grep -q . || ip -6 route show default | grep -q .; do sleep 0.1; done'
 `
 
-// installSystemd adds onlineUnit to a host with systemd.
+// installSystemd adds onlineUnit and the tuning of Docker's services to a host with systemd.
 func (h *Host) installSystemd() error {
+	if err := h.tuneServices(); err != nil {
+		return err
+	}
+
 	const unit = "/etc/systemd/system/lab-online.service"
 	if err := h.WriteFile(unit, onlineUnit, 0o644); err != nil {
 		return err

@@ -257,6 +257,9 @@ type Config struct {
 	Systemd bool `json:"systemd,omitempty"`
 	// Packages are additional Debian packages for hosts with systemd.
 	Packages []string `json:"packages,omitempty"`
+	// Tuned makes Docker's programs collect garbage less often and run Go code on one CPU, which saves 10 to 25% of their
+	// CPU time. It does not affect isthmus. It can hide races in the engine, and would distort benchmarks.
+	Tuned bool `json:"tuned,omitempty"`
 	// Detached keeps the lab running after the process that created it exits.
 	Detached bool `json:"detached,omitempty"`
 	// Progress is called before each slow step. It may be nil.
@@ -343,9 +346,10 @@ func lockPath(id, part string) string { return filepath.Join(runDir, id, part+".
 
 // New creates a lab that is removed when the test ends or is interrupted. Progress goes to the test's log. If the test
 // fails, the last lines of the engine logs are printed. A Go crash in those logs fails the test, because the engine
-// would otherwise restart a crashed plugin unnoticed.
+// would otherwise restart a crashed plugin unnoticed. New sets Config.Tuned unless the variable ISTHMUS_LAB_UNTUNED is set.
 func New(t testing.TB, c Config) *Lab {
 	t.Helper()
+	c.Tuned = os.Getenv(untunedVariable) == ""
 	if c.Progress == nil {
 		c.Progress = func(step string) { t.Log(step) }
 	}

@@ -372,6 +372,10 @@ func testPlugin(t *testing.T, l *lab.Lab) {
 		if got := must(h.Docker(ctx, "plugin", "inspect", "-f", "{{.Enabled}} {{.Settings.Env}}", "isthmus")); got != "true [WHO="+h.Name+"]" {
 			t.Errorf("the plugin of %s is %s", h.Name, got)
 		}
+		env := must(h.Exec(ctx, "sh", "-ec", "cat /proc/$(pgrep -f '^/box serve --socket')/environ"))
+		if strings.Contains(env, "GOGC=") || strings.Contains(env, "GOMAXPROCS=") {
+			t.Errorf("the plugin of %s inherited the tuning of the engine: %q", h.Name, env)
+		}
 		must(h.Exec(ctx, "box", "tcp", h.IP().String())) // the plugin is in the host's network namespace
 		must(h.Docker(ctx, "run", "-d", "--name", "sandbox", lab.Image, "sleep", "1000"))
 		key := must(h.Docker(ctx, "inspect", "-f", "{{.NetworkSettings.SandboxKey}}", "sandbox"))

@@ -1,6 +1,9 @@
 package lab
 
-import "context"
+import (
+	"context"
+	"slices"
+)
 
 // Platform selects the mount propagation of the hosts, and how they start dockerd. By default, all mounts are shared, as
 // with systemd.
@@ -50,5 +53,8 @@ func (h *Host) preparePlatform(ctx context.Context) error {
 
 // startDockerd starts the engine of a host without systemd, and returns its PID.
 func (h *Host) startDockerd(ctx context.Context) (int, error) {
-	return h.start(ctx, engineLog, "sh", "-ec", platformProfiles[h.lab.config.Platform].engine)
+	script := platformProfiles[h.lab.config.Platform].engine
+	command := slices.Concat([]string{"env"}, h.dockerEnv(), []string{"sh", "-ec", script})
+
+	return h.start(ctx, engineLog, command...)
 }

@@ -31,6 +31,7 @@ func init() {
 //
 //	enter CMD ARG...        run a command in the host's cgroups
 //	enter -log FILE CMD...  start the command in the background and print its PID
+//	enter -container PID... run a command in a container; see [InContainer]
 func Main(args []string) bool {
 	if len(args) == 0 {
 		return false

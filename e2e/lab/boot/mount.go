@@ -238,6 +238,9 @@ func enter(args []string) error {
 	if len(args) > 2 && args[0] == "-log" {
 		return background(args[1], args[2:])
 	}
+	if len(args) > 0 && args[0] == containerFlag {
+		return runInContainer(args[1:])
+	}
 	if len(args) == 0 {
 		return errors.New("enter host: no command given")
 	}
