@@ -3,12 +3,9 @@
 package e2e
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -129,12 +126,12 @@ func startQuick(ctx context.Context, h *lab.Host, name, network string) (*box, e
 			Networks map[string]struct{ IPAddress, MacAddress string }
 		}
 	}
-	err := engineRequest(ctx, h, http.MethodPost, "/containers/create?name="+name, create, &made)
+	err := h.Request(ctx, http.MethodPost, "/containers/create?name="+name, create, &made)
 	if err == nil {
-		err = engineRequest(ctx, h, http.MethodPost, "/containers/"+made.ID+"/start", nil, nil)
+		err = h.Request(ctx, http.MethodPost, "/containers/"+made.ID+"/start", nil, nil)
 	}
 	if err == nil {
-		err = engineRequest(ctx, h, http.MethodGet, "/containers/"+made.ID+"/json", nil, &seen)
+		err = h.Request(ctx, http.MethodGet, "/containers/"+made.ID+"/json", nil, &seen)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("run %s on %s: %w", name, h.Name, err)
@@ -175,37 +172,6 @@ func collectJoinTimes(t *testing.T, h *lab.Host, since time.Time, joined map[str
 			joined[e.Actor.Attributes.Container] = time.Unix(0, e.TimeNano)
 		}
 	}
-}
-
-// engineRequest sends one request to the Engine API.
-func engineRequest(ctx context.Context, h *lab.Host, method, path string, request, response any) error {
-	var body bytes.Buffer
-	if request != nil {
-		if err := json.NewEncoder(&body).Encode(request); err != nil {
-			return err
-		}
-	}
-	req, err := http.NewRequestWithContext(ctx, method, "http://docker"+path, &body)
-	if err != nil {
-		return err
-	}
-	req.Header.Set("Content-Type", "application/json")
-	res, err := h.Client().Do(req)
-	if err != nil {
-		return err
-	}
-	defer res.Body.Close()
-	answer, err := io.ReadAll(res.Body)
-	if err != nil {
-		return err
-	}
-	if res.StatusCode >= http.StatusMultipleChoices {
-		return fmt.Errorf("%s %s: %s: %s", method, path, res.Status, answer)
-	}
-	if response == nil {
-		return nil
-	}
-	return decode(string(answer), response)
 }
 
 // checkPropagation checks that each container appeared in the FDB of every other host right after its Join. Time in

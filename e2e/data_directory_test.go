@@ -26,7 +26,7 @@ func TestHardenedInstallation(t *testing.T) {
 
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 2, Systemd: true})}
 	first, second := s.Host(1), s.Host(2)
-	ref := lab.Must(t)(s.PushPluginAs(t.Context(), pluginDir(t), "isthmus"))
+	ref := lab.Must(t)(s.StorePluginAs(pluginDir(t), "isthmus"))
 
 	sh(t, first, "mask=077; "+harden)
 	sh(t, second, "mask=027; "+harden)

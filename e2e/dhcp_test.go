@@ -23,7 +23,7 @@ import (
 // three seconds, and is not authoritative.
 func TestDHCP(t *testing.T) {
 	t.Parallel()
-	testDHCP(t, "", 100)
+	testDHCP(t, selectedEngine(""), 100)
 }
 
 // homeLAN is a LAN with a DHCP server. Its network "lan" uses the IPAM driver isthmus-dhcp on host3, and --ipam-opt dhcp=on
@@ -306,7 +306,7 @@ func (l *homeLAN) inspectAll(ctx context.Context) (map[string][2]string, error) 
 				Networks map[string]struct{ IPAddress, MacAddress string }
 			}
 		}
-		if err := engineRequest(ctx, h, "GET", "/containers/json", nil, &list); err != nil {
+		if err := h.Request(ctx, "GET", "/containers/json", nil, &list); err != nil {
 			return nil, err
 		}
 		for _, c := range list {

@@ -15,7 +15,7 @@ func TestPluginAlias(t *testing.T) {
 	const alias = "mesh:stable"
 	l := lab.New(t, lab.Config{Hosts: 1})
 	h := l.Host(1)
-	ref := lab.Must(t)(l.PushPlugin(t.Context(), pluginDir(t)))
+	ref := lab.Must(t)(l.StorePlugin(pluginDir(t)))
 	docker(t, h, "plugin", "install", "--grant-all-permissions", "--alias", alias, ref)
 
 	refusal := sh(t, h, "! docker network create -d "+alias+" app")

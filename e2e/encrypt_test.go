@@ -181,7 +181,7 @@ func TestPortForwarding(t *testing.T) {
 	t.Parallel()
 	const public = "203.0.113.2"
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 2})}
-	ref, err := s.PushPlugin(t.Context(), pluginDir(t))
+	ref, err := s.StorePlugin(pluginDir(t))
 	if err != nil {
 		t.Fatal(err)
 	}

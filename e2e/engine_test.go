@@ -21,7 +21,7 @@ func TestEngineStarts(t *testing.T) {
 	l := lab.New(t, lab.Config{Hosts: 1, Systemd: true})
 	s := &engineStartLab{h: l.Host(1)}
 	sh(t, s.h, "umask 077; echo "+clusterKey+" >/etc/isthmus.key; echo "+hostBGPPassword+" >/etc/isthmus.bgp")
-	ref := lab.Must(t)(l.PushPlugin(t.Context(), pluginDir(t)))
+	ref := lab.Must(t)(l.StorePlugin(pluginDir(t)))
 	if err := s.h.InstallPlugin(t.Context(), ref, "KEY_FILE=/etc/isthmus.key", "BGP_PASSWORD_FILE=/etc/isthmus.bgp"); err != nil {
 		t.Fatal(err)
 	}

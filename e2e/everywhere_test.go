@@ -140,7 +140,7 @@ func concurrentCreation(t *testing.T, s *site) {
 				<-created
 				time.Sleep(time.Duration(2*round+h.Index-2) * 5 * time.Millisecond) // vary the timing between rounds
 			}
-			err := engineRequest(t.Context(), h, http.MethodPost, "/networks/create", create, nil)
+			err := h.Request(t.Context(), http.MethodPost, "/networks/create", create, nil)
 			if h.Index == 1 {
 				close(created)
 			}

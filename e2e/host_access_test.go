@@ -87,9 +87,9 @@ func (l *accessLab) startMany(t *testing.T, network string, n int) []*box {
 
 // inEach runs a script in the network namespaces of containers, which is much faster than docker exec.
 func (l *accessLab) inEach(t *testing.T, boxes []*box, script string) error {
-	args := []string{"sh", "-ec", `for pid in $(docker inspect -f '{{.State.Pid}}' "$@"); do nsenter -n -t $pid sh -ec "$0"; done`, script}
+	args := []string{"sh", "-ec", `for pid in "$@"; do nsenter -n -t $pid sh -ec "$0"; done`, script}
 	for _, b := range boxes {
-		args = append(args, b.name)
+		args = append(args, b.pid(t))
 	}
 	_, err := l.host.Exec(t.Context(), args...)
 	return err

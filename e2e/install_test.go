@@ -25,7 +25,8 @@ func TestReadme(t *testing.T) {
 	defer cancel()
 
 	l := lab.New(t, lab.Config{Hosts: 4})
-	runQuickStart(ctx, t, l)
+	ref := lab.Must(t)(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus"))
+	runQuickStartWith(ctx, t, l, ref)
 	t.Run("output", func(t *testing.T) { checkShownStatus(t, l.Host(2)) })
 	t.Run("pasted-twice", func(t *testing.T) {
 		key := sh(t, l.Host(1), "cat /etc/isthmus.key")
@@ -46,6 +47,12 @@ func TestReadme(t *testing.T) {
 
 // runQuickStart runs the commands of the README's quick start on the first three hosts of a lab.
 func runQuickStart(ctx context.Context, t *testing.T, l *lab.Lab) {
+	ref := lab.Must(t)(l.StorePluginAs(pluginDir(t), "isthmus"))
+	runQuickStartWith(ctx, t, l, ref)
+}
+
+// runQuickStartWith is like runQuickStart for a plugin that is already in the lab's registry. ref has no tag.
+func runQuickStartWith(ctx context.Context, t *testing.T, l *lab.Lab, ref string) {
 	page, err := os.ReadFile("../README.md")
 	if err != nil {
 		t.Fatal(err)
@@ -64,13 +71,11 @@ func runQuickStart(ctx context.Context, t *testing.T, l *lab.Lab) {
 		t.Fatalf("the README has %d commands", len(commands))
 	}
 
-	must := lab.Must(t)
-	registry := strings.TrimSuffix(must(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus")), ":latest")
 	for _, h := range l.Hosts() {
 		installStandIns(t, h)
 	}
 	for _, line := range commands {
-		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "REGISTRY/isthmus", registry)
+		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "REGISTRY/isthmus", ref)
 		out := ""
 		do := func() error {
 			cmd := h.Command(ctx, "sh", "-c", "PATH=/usr/local/bin:$PATH; "+command) // as in a login shell
@@ -189,8 +194,8 @@ func TestManualUpgrade(t *testing.T) {
 	}
 	t.Run("registry", func(t *testing.T) {
 		h, must := l.Host(1), lab.Must(t)
-		old := must(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus:OLD"))
-		must(l.PushPluginAs(t.Context(), next, "isthmus:NEW"))
+		old := must(l.StorePluginAs(pluginDir(t), "isthmus:OLD"))
+		must(l.StorePluginAs(next, "isthmus:NEW"))
 		if err := h.WriteFile("/etc/isthmus.key", clusterKey, 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -229,7 +234,7 @@ func TestOtherArchitecture(t *testing.T) {
 
 	s := withoutPlugin(t, lab.Config{Hosts: 1})
 	h := s.Host(1)
-	ref := lab.Must(t)(s.PushPluginAs(t.Context(), foreign, "foreign"))
+	ref := lab.Must(t)(s.StorePluginAs(foreign, "foreign"))
 
 	runScript(t, h, "docker plugin install --grant-all-permissions --alias isthmus "+ref, "", false, message)
 	if !strings.Contains(h.Logs(), "exec format error") {

@@ -24,7 +24,7 @@ func openPorts(t *testing.T, h *lab.Host) { sh(t, h, "nft delete table inet clos
 // newInviter returns a lab in which only host1 has the plugin, and no network exists.
 func newInviter(t *testing.T, c lab.Config) *site {
 	s := &site{Lab: lab.New(t, c)}
-	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
+	s.ref = lab.Must(t)(s.StorePlugin(pluginDir(t)))
 	installAs(t, s, s.Host(1), "isthmus")
 
 	return s

@@ -363,7 +363,7 @@ func (l *lan) withNetwork(t *testing.T, network string, args, names, subnets []s
 	l.connect(t, network, boxes, names, func(h *lab.Host, name string) (*box, error) {
 		b := *l.isolated[name]
 		b.network = network
-		return &b, engineRequest(t.Context(), h, http.MethodPost, "/networks/"+network+"/connect", map[string]any{"Container": b.id}, nil)
+		return &b, h.Request(t.Context(), http.MethodPost, "/networks/"+network+"/connect", map[string]any{"Container": b.id}, nil)
 	})
 	test(boxes)
 }
@@ -390,7 +390,7 @@ func (l *lan) connect(t *testing.T, network string, boxes map[string]*box, names
 					Networks map[string]struct{ IPAddress, GlobalIPv6Address, MacAddress string }
 				}
 			}
-			if err := engineRequest(t.Context(), h, http.MethodGet, "/containers/"+b.id+"/json", nil, &seen); err != nil {
+			if err := h.Request(t.Context(), http.MethodGet, "/containers/"+b.id+"/json", nil, &seen); err != nil {
 				return err
 			}
 			n := seen.NetworkSettings.Networks[network]
@@ -408,7 +408,7 @@ func (l *lan) disconnect(t *testing.T, network string, boxes map[string]*box) {
 			if b.host != h {
 				continue
 			}
-			if err := engineRequest(context.Background(), h, http.MethodPost, "/networks/"+network+"/disconnect", map[string]any{"Container": b.id}, nil); err != nil {
+			if err := h.Request(context.Background(), http.MethodPost, "/networks/"+network+"/disconnect", map[string]any{"Container": b.id}, nil); err != nil {
 				return err
 			}
 		}

@@ -32,7 +32,7 @@ func TestMachineDoctor(t *testing.T) {
 	}
 
 	sh(t, h, "ip link delete br9; ip route add default dev eth0")
-	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
+	s.ref = lab.Must(t)(s.StorePlugin(pluginDir(t)))
 	lab.Must(t)("", s.install(t.Context(), h))
 	s.awaitMembers(t, 1)
 

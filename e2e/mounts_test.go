@@ -25,7 +25,7 @@ func TestPluginMounts(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(old, "config.json"), []byte(must(runLocal(t, "git", "show", "ab21344:plugin/config.json"))), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	s.ref = must(s.PushPluginAs(t.Context(), old, "isthmus:old"))
+	s.ref = must(s.StorePluginAs(old, "isthmus:old"))
 	installAs(t, s, h, "isthmus", "modules.source=/usr/lib")
 	set := func(t *testing.T, settings string) {
 		sh(t, h, "docker plugin disable -f isthmus; docker plugin set isthmus "+settings+"; docker plugin enable isthmus")
@@ -43,7 +43,7 @@ func TestPluginMounts(t *testing.T) {
 	mounts := func(t *testing.T) string { return sh(t, h, `cut -d' ' -f5,6 /proc/$(pidof isthmus)/mountinfo`) }
 	runParts(t, []part{
 		{"upgrade", func(t *testing.T) {
-			ref := must(s.PushPlugin(t.Context(), pluginDir(t)))
+			ref := must(s.StorePlugin(pluginDir(t)))
 			sh(t, h, `docker plugin disable -f isthmus
 				mkdir /etc/secrets; mount -t tmpfs tmpfs /etc/secrets; mv /etc/isthmus.key /etc/secrets/key; ln -s /etc/secrets /etc/current
 				docker plugin upgrade --skip-remote-check --grant-all-permissions isthmus `+ref+`

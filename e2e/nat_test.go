@@ -51,7 +51,7 @@ func withoutPlugin(t *testing.T, c lab.Config) *site {
 	t.Helper()
 	s := &site{Lab: lab.New(t, c)}
 	var err error
-	if s.ref, err = s.PushPlugin(t.Context(), pluginDir(t)); err != nil {
+	if s.ref, err = s.StorePlugin(pluginDir(t)); err != nil {
 		t.Fatal(err)
 	}
 	return s

@@ -350,7 +350,7 @@ func (p *packaged) invite(t *testing.T) {
 // upgrade.
 func (p *packaged) managed(t *testing.T) {
 	h := p.Host(2)
-	ref, err := p.PushPlugin(t.Context(), pluginDir(t))
+	ref, err := p.StorePlugin(pluginDir(t))
 	if err == nil {
 		err = h.InstallPlugin(t.Context(), ref)
 	}

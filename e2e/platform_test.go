@@ -118,7 +118,7 @@ func TestPlatformRemedies(t *testing.T) {
 			before := sh(t, h, hostMounts)
 
 			for i, dir := range []string{pluginDir(t), withoutPtrace(t)} {
-				s.ref = lab.Must(t)(s.PushPluginAs(t.Context(), dir, "isthmus:"+s.Host(i+1).Name))
+				s.ref = lab.Must(t)(s.StorePluginAs(dir, "isthmus:"+s.Host(i+1).Name))
 				if err := s.install(t.Context(), s.Host(i+1)); err != nil {
 					t.Fatal(err)
 				}
@@ -168,7 +168,7 @@ func TestSharedMountsWithoutPtrace(t *testing.T) {
 	for name, c := range map[string]lab.Config{"systemd": {Hosts: 1, Systemd: true}, "lxc": {Hosts: 1, LXC: true}} {
 		t.Run(name, func(t *testing.T) {
 			s := &site{Lab: lab.New(t, c)}
-			s.ref = lab.Must(t)(s.PushPlugin(t.Context(), withoutPtrace(t)))
+			s.ref = lab.Must(t)(s.StorePlugin(withoutPtrace(t)))
 
 			if err := s.install(t.Context(), s.Host(1)); err != nil {
 				t.Fatal(err)

@@ -148,7 +148,7 @@ func TestPolicyRefusals(t *testing.T) {
 	refused(withOptions("open", "allow_from=any:80"), "Docker Engine 28 or later")
 
 	const previous = "ab21344" // the last release without network policy
-	old := must(s.PushPluginAs(ctx, must(release.Build(ctx, previous, t.TempDir())), previous))
+	old := must(s.StorePluginAs(must(release.Build(ctx, previous, t.TempDir())), previous))
 	change := func(ref string) {
 		t.Helper()
 		if err := replacePlugin(ctx, h, ref); err != nil {

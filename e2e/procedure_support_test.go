@@ -120,7 +120,7 @@ func (n fullNetwork) arguments() []string {
 // newFullSite installs the plugin in dir on three hosts.
 func newFullSite(t *testing.T, dir string) *fullSite {
 	s := &fullSite{site: &site{Lab: lab.New(t, lab.Config{Hosts: 3})}}
-	s.ref = lab.Must(t)(s.PushPluginAs(t.Context(), dir, "isthmus:OLD"))
+	s.ref = lab.Must(t)(s.StorePluginAs(dir, "isthmus:OLD"))
 
 	modes := []string{"mtu=1300", "encrypt=wireguard gateway=distributed", "mode=host-gw", "mode=routed encrypt=wireguard nat=off", "mode=macvlan parent=eth0"}
 	if kernelSupports(t, s.Host(1), "link eth0 type ipvlan") {

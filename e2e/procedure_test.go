@@ -248,7 +248,7 @@ func TestUpgradeProcedure(t *testing.T) {
 	t.Parallel()
 	must := lab.Must(t)
 	s := newFullSite(t, must(release.Build(t.Context(), releases[len(releases)-1], t.TempDir())))
-	must(s.PushPluginAs(t.Context(), pluginDir(t), "isthmus:NEW"))
+	must(s.StorePluginAs(pluginDir(t), "isthmus:NEW"))
 
 	upgrade := func(h *lab.Host) {
 		sh(t, h, strings.ReplaceAll(block(t, "../docs/upgrade.md", "docker plugin upgrade"), "REGISTRY", s.Registry()))

@@ -119,7 +119,7 @@ func (f fabric) setUp(t *testing.T) *routed {
 	script += "\nip address add " + f.behind.Addr().Next().String() + " dev lo\n" + f.daemon
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", script, "sh", config, r.dir))
 
-	if r.ref, err = r.PushPlugin(t.Context(), pluginDir(t)); err != nil {
+	if r.ref, err = r.StorePlugin(pluginDir(t)); err != nil {
 		t.Fatal(err)
 	}
 	each(t, r.Hosts(), func(h *lab.Host) error {

@@ -670,7 +670,7 @@ func (s *site) next(t *testing.T) (ref string) {
 	must(err)
 	must(os.WriteFile(filepath.Join(dir, "config.json"), bytes.Replace(config, []byte(`"description": "`), []byte(`"description": "Next: `), 1), 0o644))
 	must(os.WriteFile(filepath.Join(dir, "rootfs", "next"), []byte("next"), 0o644))
-	ref, err = s.PushPluginAs(t.Context(), dir, "next")
+	ref, err = s.StorePluginAs(dir, "next")
 	must(err)
 	return ref
 }

@@ -8,10 +8,12 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -47,7 +49,7 @@ func pluginDir(t *testing.T) string {
 func newSite(t *testing.T, c lab.Config, settings ...string) *site {
 	t.Helper()
 	s := &site{Lab: lab.New(t, c)}
-	ref, err := s.PushPlugin(t.Context(), pluginDir(t))
+	ref, err := s.StorePlugin(pluginDir(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -198,7 +200,7 @@ func (s *site) removeNetwork(t *testing.T, name string, hosts ...*lab.Host) {
 func removeNetwork(h *lab.Host, name string) error {
 	ctx, restarted := context.Background(), false
 	for started := time.Now(); ; time.Sleep(200 * time.Millisecond) {
-		_, err := h.Docker(ctx, "network", "rm", name)
+		err := h.Request(ctx, http.MethodDelete, "/networks/"+name, nil, nil)
 		if err == nil || !strings.Contains(err.Error(), "has active endpoints") {
 			return err
 		}
@@ -257,22 +259,31 @@ func start(ctx context.Context, h *lab.Host, name, network string, args ...strin
 
 // inspect reads the current addresses of the container.
 func (b *box) inspect(ctx context.Context) error {
-	out, err := b.host.Docker(ctx, "inspect", "-f", "{{json .NetworkSettings.Networks}}", b.name)
+	c, err := b.host.Inspect(ctx, b.name)
 	if err != nil {
 		return err
 	}
-	var networks map[string]struct{ IPAddress, GlobalIPv6Address, MacAddress string }
-	if err := decode(out, &networks); err != nil {
-		return err
-	}
-	n := networks[b.network]
+
+	n := c.NetworkSettings.Networks[b.network]
 	b.ip4, b.ip6, b.mac = n.IPAddress, n.GlobalIPv6Address, n.MacAddress
 	return nil
 }
 
-// exec runs a command in the container.
+// pid returns the PID of the container's init process on its host, for commands such as nsenter.
+func (b *box) pid(t *testing.T) string {
+	t.Helper()
+
+	c, err := b.host.Inspect(t.Context(), b.name)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return strconv.Itoa(c.State.Pid)
+}
+
+// exec runs a command in the container. [lab.Host.ExecIn] describes how this differs from docker exec.
 func (b *box) exec(ctx context.Context, args ...string) (string, error) {
-	out, err := b.host.Docker(ctx, append([]string{"exec", b.name}, args...)...)
+	out, err := b.host.ExecIn(ctx, b.name, args...)
 	if err != nil {
 		err = fmt.Errorf("in %s on %s: %w", b.name, b.host.Name, err)
 		if strings.Contains(err.Error(), "is not running") {
@@ -304,7 +315,8 @@ type session struct {
 	done   chan struct{}
 }
 
-// begin starts a command in the container.
+// begin starts a command in the container. It uses docker exec, so that the command is in the container's cgroup and is
+// paused with the container.
 func (b *box) begin(t *testing.T, args ...string) *session {
 	t.Helper()
 	return begin(t, b.host, append([]string{"docker", "exec", b.name}, args...)...)
@@ -400,7 +412,7 @@ func removeBoxes(t *testing.T, boxes ...*box) {
 	var wait sync.WaitGroup
 	for _, b := range boxes {
 		wait.Go(func() {
-			if _, err := b.host.Docker(context.Background(), "rm", "-f", b.name); err != nil {
+			if err := b.host.Remove(context.Background(), b.name); err != nil {
 				t.Error(err)
 			}
 		})

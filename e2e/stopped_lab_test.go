@@ -83,7 +83,7 @@ func (l *stoppedLab) client(name string, on commander, prefix ...string) *flowCl
 
 // clientIn returns the client in a container. Unlike docker exec, it does not depend on the engine.
 func (l *stoppedLab) clientIn(t *testing.T, b *box) *flowClient {
-	return l.client(b.name, b.host, "nsenter", "-n", "-t", docker(t, b.host, "inspect", "-f", "{{.State.Pid}}", b.name))
+	return l.client(b.name, b.host, "nsenter", "-n", "-t", b.pid(t))
 }
 
 func (c *flowClient) add(d destination) { c.destinations = append(c.destinations, d) }

@@ -157,7 +157,7 @@ func echoAt(ip string) netip.AddrPort { return netip.AddrPortFrom(netip.MustPars
 // sniff starts box sniff in the sandbox of the container.
 func (b *box) sniff(t *testing.T, args ...string) *session {
 	t.Helper()
-	return begin(t, b.host, append([]string{"sh", "-c", `exec nsenter -n -t "$(docker inspect -f '{{.State.Pid}}' "$0")" box sniff "$@"`, b.name}, args...)...)
+	return begin(t, b.host, append([]string{"nsenter", "-n", "-t", b.pid(t), "box", "sniff"}, args...)...)
 }
 
 // sniffed lists what box sniff has printed so far.
@@ -172,8 +172,12 @@ func (s *session) sniffed(t *testing.T) []string {
 
 // stateDir returns the state directory of the managed plugin on a host.
 func stateDir(ctx context.Context, h *lab.Host) (string, error) {
-	dir, err := h.Docker(ctx, "plugin", "inspect", "-f", "/var/lib/docker/plugins/{{.Id}}/propagated-mount", driverName)
-	return strings.TrimSpace(dir), err
+	var plugin struct{ ID string }
+	if err := h.Request(ctx, http.MethodGet, "/plugins/"+driverName+"/json", nil, &plugin); err != nil {
+		return "", err
+	}
+
+	return "/var/lib/docker/plugins/" + plugin.ID + "/propagated-mount", nil
 }
 
 // saveState takes a consistent copy of a host's state, like a virtual machine snapshot, and returns its path.

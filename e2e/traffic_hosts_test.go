@@ -20,8 +20,8 @@ func TestTrafficWithOtherHosts(t *testing.T) {
 	t.Parallel()
 
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 3, Engine: "sid"})}
-	current := lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
-	earlier := lab.Must(t)(s.PushPluginAs(t.Context(), lab.Must(t)(release.Build(t.Context(), beforeTrafficCheck, t.TempDir())), beforeTrafficCheck))
+	current := lab.Must(t)(s.StorePlugin(pluginDir(t)))
+	earlier := lab.Must(t)(s.StorePluginAs(lab.Must(t)(release.Build(t.Context(), beforeTrafficCheck, t.TempDir())), beforeTrafficCheck))
 
 	for i, ref := range []string{current, current, earlier} {
 		s.ref = ref

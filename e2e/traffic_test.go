@@ -112,7 +112,7 @@ func TestTraffic(t *testing.T) {
 	t.Parallel()
 
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 3, Engine: "sid"})}
-	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
+	s.ref = lab.Must(t)(s.StorePlugin(pluginDir(t)))
 	each(t, s.Hosts(), func(h *lab.Host) error {
 		if h.Index == 3 {
 			return s.install(t.Context(), h, "TRAFFIC_CHECK=off")

@@ -72,7 +72,7 @@ func inviteHost(t *testing.T, member, h *lab.Host, succeeds bool, texts ...strin
 // firstHost returns a lab in which only host1 has the managed plugin and the network "app" with everywhere=on.
 func firstHost(t *testing.T, c lab.Config) (s *site, before map[*lab.Host][]string) {
 	s = &site{Lab: lab.New(t, c)}
-	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
+	s.ref = lab.Must(t)(s.StorePlugin(pluginDir(t)))
 	before = map[*lab.Host][]string{}
 	for _, h := range s.Hosts() {
 		before[h] = hostState(t, h)
@@ -214,7 +214,7 @@ func TestUninstall(t *testing.T) {
 func TestUninstallNetworks(t *testing.T) {
 	t.Parallel()
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 1})}
-	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
+	s.ref = lab.Must(t)(s.StorePlugin(pluginDir(t)))
 	h := s.Host(1)
 	installAs(t, s, h, "isthmus", "docker.source=/dev/null") // Without Docker's socket, the plugin cannot notice the loss.
 	s.createNetwork(t, "lost", []string{"--subnet", "10.32.0.0/16"})

@@ -85,7 +85,7 @@ func newUplinkLab(t *testing.T) *uplinkLab {
 	u.routers[1].sh(t, `/usr/sbin/bird -c "$2/bird.conf" -s "$2/bird.ctl" -P "$2/pid"`+logToFile)
 
 	var err error
-	if u.ref, err = u.PushPlugin(t.Context(), pluginDir(t)); err != nil {
+	if u.ref, err = u.StorePlugin(pluginDir(t)); err != nil {
 		t.Fatal(err)
 	}
 	peers := map[int]string{1: "10.97.1.0 as=65101,10.97.2.0 as=65102", 2: "eth1 as=65101,eth2 as=65102"}
