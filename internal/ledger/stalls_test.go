@@ -82,15 +82,27 @@ type stallPoint struct {
 	longest time.Duration
 }
 
-// The goroutines that change the membership pause for longer than an election. Those that carry heartbeats pause for
-// less, because the scenarios need a leader that stays in office.
+// longStall exceeds the election timeout of fastTiming.
+const longStall = 400 * time.Millisecond
+
+// With most seeds, the goroutines that carry heartbeats pause only briefly, so that the leader does not change.
 var (
-	atMembership = stallPoint{"membership", 2, 400 * time.Millisecond}
+	atMembership = stallPoint{"membership", 2, longStall}
 	atRaftLogger = stallPoint{"Raft logger", 4, 40 * time.Millisecond}
 	atLogWrite   = stallPoint{"log write", 4, 40 * time.Millisecond}
 	atRequest    = stallPoint{"request", 4, 100 * time.Millisecond}
 	atRead       = stallPoint{"read", 16, 40 * time.Millisecond}
 )
+
+// forSeed returns the point as it applies to a seed. With every fourth seed, short pauses become rarer but long, so that
+// voters miss heartbeats and elections interrupt the changes.
+func (p stallPoint) forSeed(seed uint64) stallPoint {
+	if seed%4 != 0 || p.longest == longStall {
+		return p
+	}
+
+	return stallPoint{p.name, 2 * p.oneIn, longStall}
+}
 
 // stalls pauses the goroutines of one test's hosts. It also checks that no member discards its log because it believes
 // that it was removed. The cluster usually repairs that loss, so a scenario would rarely notice it.
@@ -108,7 +120,7 @@ func newStalls(t *testing.T, seed uint64) *stalls {
 }
 
 // pause may block the caller, which must not hold a contended mutex; see simulateAlone.
-func (s *stalls) pause(host string, at stallPoint) { time.Sleep(s.nextPause(host, at)) }
+func (s *stalls) pause(host string, at stallPoint) { time.Sleep(s.nextPause(host, at.forSeed(s.seed))) }
 
 func (s *stalls) nextPause(host string, at stallPoint) time.Duration {
 	s.mu.Lock()
