@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
@@ -39,6 +40,14 @@ func TestStoredBackups(t *testing.T) {
 				now, err := backupOf(t, h)
 				if difference := lab.Difference(describe(&original.State), describe(&now.State)); err != nil || difference != "" {
 					t.Errorf("the cluster state differs from the backup: %v\n%.2000s", err, difference)
+				}
+			}
+
+			if commit == "aab5a6b" {
+				// Release 0.8.0 has added a reader to a shared network. The comparisons below cover it only if it was decoded.
+				shared := strings.Join(describeSharedNetworks(&original.State), "\n")
+				if !strings.Contains(shared, `"labels.metrics":"prometheus"`) {
+					t.Errorf("the shared networks of the backup lack the reader:\n%.2000s", shared)
 				}
 			}
 

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // voterArchivedEarly lists the releases whose two archives are not from the same moment. host1, the only voter, was
@@ -34,9 +35,10 @@ var voterArchivedEarly = []string{"9081024", "4f32766", "ab21344", "8217bac"}
 // rotated key. 0.4.0 (ab21344) adds KEY_FILE, an IPv6 subnet that the cluster chose, and a cluster state that is large
 // enough for a journal. 0.5.0 (8217bac) adds network policies, which need state format 2, and DHCP leases. 0.6.0
 // (2c40db0) adds service addresses, which need state format 3, and the features in checkAdditions. 0.7.0 (b9477a8)
-// adds updated networks, which need version 3 of the Raft log, a low path MTU, and the records of a stopped host. The
-// engines lack the archived containers, so the unit tests of driver, internal/restart and internal/engine check the
-// saved lists, the retries and the stop signals.
+// adds updated networks, which need version 3 of the Raft log, a low path MTU, and the records of a stopped host. 0.8.0
+// (aab5a6b) adds inbound=published, readers of labels and options of Docker's bridge, which need state format 4. The
+// engines lack the archived containers, so the unit tests of driver, internal/restart, internal/engine and gossip check
+// the saved lists, the retries, the stop signals and the labels.
 //
 // A host's state is bound to its machine: host N has the machine ID N, the MAC address
 // 02:da:00:00:00:0N, the address 10.213.13.N and the name dahN.
@@ -53,9 +55,13 @@ func TestStoredState(t *testing.T) {
 			s.awaitGeneration(t, 1, s.voter(t))
 			s.awaitAnswers(t, "ipam")
 
-			if commit == "b9477a8" {
+			switch commit {
+			case "b9477a8":
 				// This container runs on host2, so host1 knows it only from the stored records.
 				awaitPrints(t, s.Host(1), "isthmus endpoints", "reused2", "10.106.0.200")
+			case "aab5a6b":
+				// In this archive, the plugin of host1 stopped first, so host2 has stored the records of host1.
+				awaitPrints(t, s.Host(2), "isthmus endpoints", "boundport1", "10.123.0.3")
 			}
 		})
 		t.Run(commit+"/connected", func(t *testing.T) {
@@ -74,6 +80,10 @@ func TestStoredState(t *testing.T) {
 			case "b9477a8":
 				s.checkAdditions(t, "10.97.0.180/32")
 				s.checkUpdatedNetwork(t)
+			case "aab5a6b":
+				s.checkAdditions(t, "10.97.0.135/32")
+				s.checkUpdatedNetwork(t)
+				s.checkRestrictions(t)
 			}
 		})
 	}
@@ -105,6 +115,27 @@ func (s *storedSite) checkUpdatedNetwork(t *testing.T) {
 	}
 }
 
+// checkRestrictions checks that the kernel enforces the restrictions that the state of release 0.8.0 adds, and that a
+// network of release 0.7.0 stays exempt from the options of Docker's bridge.
+func (s *storedSite) checkRestrictions(t *testing.T) {
+	const rules = "nft list ruleset"
+
+	// The network closed has inbound=published, and the network bound has gateway_mode_ipv4=nat.
+	for _, h := range s.Hosts() {
+		awaitPrints(t, h, rules, "only-published 10.122.0.0/24", "only-published 10.123.0.0/24")
+	}
+
+	awaitPrints(t, s.Host(1), rules, "127.0.0.1 . tcp . 8082 : 10.123.0.3 . 80")         // host_binding_ipv4 in bound
+	awaitPrints(t, s.Host(1), rules, "pool 10.125.0.0/24 network 21 nat as 10.213.13.1") // host_ipv4 in sourced
+	awaitPrints(t, s.Host(2), rules, `pool 10.126.0.0/24 network 22"`)                   // enable_ip_masquerade=false in nonat
+
+	awaitProblem(t, s.Host(1), problem.OptionUnapplied, "host_binding_ipv4")
+	awaitProblem(t, s.Host(1), problem.OptionUnapplied, "enable_icc")
+
+	// The container four1 has disabled IPv6, but its address stays allocated.
+	awaitPrints(t, s.Host(1), "isthmus ipam --json", `"fd00:127::2"`)
+}
+
 // A storedSite has two hosts with the archived state of a release.
 type storedSite struct {
 	*site
@@ -114,10 +145,10 @@ type storedSite struct {
 // newStoredSite leaves the plugins disabled, so that no host meets a peer that still has an empty state.
 func newStoredSite(t *testing.T, commit string) *storedSite {
 	s := &storedSite{site: &site{Lab: lab.New(t, lab.Config{Hosts: 2})}}
-	s.ref = lab.Must(t)(s.PushPlugin(t.Context(), pluginDir(t)))
+	s.ref = lab.Must(t)(s.StorePlugin(pluginDir(t)))
 	each(t, s.Hosts(), func(h *lab.Host) error { return s.restore(t, h, filepath.Join("testdata", commit, h.Name)) })
 
-	if commit == "b9477a8" {
+	if commit == "b9477a8" || commit == "aab5a6b" {
 		for _, h := range s.Hosts() {
 			runScript(t, h, "nft -f -", storedLowPathMTU, true)
 		}
@@ -126,8 +157,8 @@ func newStoredSite(t *testing.T, commit string) *storedSite {
 	return s
 }
 
-// storedLowPathMTU recreates the low path MTU between the archived hosts of release 0.7.0. The archived output names this
-// chain as the reason why the fast path is off.
+// storedLowPathMTU recreates the low path MTU between the archived hosts of releases 0.7.0 and 0.8.0. The archived output
+// names this chain as the reason why the fast path is off.
 const storedLowPathMTU = `table ip narrow {
 	chain in {
 		type filter hook prerouting priority -500
@@ -274,8 +305,9 @@ func flat(path string, v any) []string {
 }
 
 // fromEngine matches the fields that come from the engine, which has none of the archived containers and networks.
-// The unmatched names of a network policy and the backends of a service depend on the names of the containers.
-var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched|services\[\d+\]\.(backends|omitted))`)
+// The unmatched names of a network policy, the backends of a service, and the containers that are readers or that a reader
+// sees depend on the names and labels of the containers.
+var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched|services\[\d+\]\.(backends|omitted)|readers\[\d+\]\.(containers|sees))`)
 
 // permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
 // the archives are older than that: pools without a network, single addresses that are unused on this host, and the

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -20,14 +21,46 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
-// releases are the commits of the published releases, 0.1.0 to 0.7.0.
-var releases = []string{"9081024", "4f32766", "8a99f6a", "ab21344", "8217bac", "2c40db0", "b9477a8"}
+// releases are the commits of the published releases, 0.1.0 to 0.8.0.
+var releases = []string{"9081024", "4f32766", "8a99f6a", "ab21344", "8217bac", "2c40db0", "b9477a8", "aab5a6b"}
+
+// rotationLength is the number of runs in which the rotation covers every release.
+const rotationLength = 4
+
+// releasesInRotation returns the releases that ISTHMUS_ROTATION selects. A number from 1 to rotationLength selects the
+// oldest release, the newest release and a quarter of the others. An empty value or "all" selects every release.
+func releasesInRotation(t *testing.T) []string {
+	t.Helper()
+
+	value := os.Getenv("ISTHMUS_ROTATION")
+	if value == "" || value == "all" {
+		return releases
+	}
+
+	rotation, err := strconv.Atoi(value)
+	if err != nil || rotation < 1 || rotation > rotationLength {
+		t.Fatalf("read ISTHMUS_ROTATION: %q is invalid; use a number from 1 to %d, or all", value, rotationLength)
+	}
+
+	var selected []string
+	for i, commit := range releases {
+		isOldestOrNewest := i == 0 || i == len(releases)-1
+		if isOldestOrNewest || i%rotationLength == rotation-1 {
+			selected = append(selected, commit)
+		}
+	}
+
+	t.Logf("ISTHMUS_ROTATION=%d selects the releases %s", rotation, strings.Join(selected, ", "))
+
+	return selected
+}
 
 // TestUpgrade upgrades a cluster from each release to the current commit and back, one host at a time, while containers
 // exchange traffic and users make changes. Everything that worked with the release must keep working.
+// ISTHMUS_ROTATION limits the test to some of the releases.
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
-	for _, commit := range releases {
+	for _, commit := range releasesInRotation(t) {
 		t.Run(commit, func(t *testing.T) {
 			source := t.TempDir()
 			old, err := release.Build(t.Context(), commit, source)
@@ -87,8 +120,8 @@ func newMixed(t *testing.T, commit string) *mixed {
 
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 3})}
 	m := &mixed{routes: &routes{site: s, boxes: map[string][]*box{}}, ports: map[string]string{}}
-	m.release = must(s.PushPluginAs(t.Context(), old, commit))
-	m.current = must(s.PushPlugin(t.Context(), pluginDir(t)))
+	m.release = must(s.StorePluginAs(old, commit))
+	m.current = must(s.StorePlugin(pluginDir(t)))
 	s.ref = m.release
 	each(t, s.Hosts(), func(h *lab.Host) error { return s.install(t.Context(), h, "FORWARD=on") })
 	s.awaitMembers(t, 3)

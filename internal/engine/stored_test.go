@@ -10,17 +10,23 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/stored/storedtest"
 )
 
-// TestStoredSignals reads the SIGTERM that release 0.7.0 stored for the draining container slow1.
+// TestStoredSignals reads the SIGTERM that releases 0.7.0 and 0.8.0 stored for the draining container slow1.
 func TestStoredSignals(t *testing.T) {
-	const slow1 = "1ca200bb6ba91cb8aee497bb10744d3c1b35aa6a84e6b72555e65a13bf1cb513"
+	for _, stored := range []struct {
+		commit, slow1 string
+		at            time.Time
+	}{
+		{"b9477a8", "1ca200bb6ba91cb8aee497bb10744d3c1b35aa6a84e6b72555e65a13bf1cb513", time.Date(2027, time.January, 1, 16, 42, 55, 947659780, time.UTC)},
+		{"aab5a6b", "23ce7756de15e9b1bb83260307f694bd5551320aecf1cbd3414b03f837d60919", time.Date(2027, time.January, 4, 5, 22, 13, 627268603, time.UTC)},
+	} {
+		c := &Containers{db: storedtest.Open(t, "../../e2e/testdata/"+stored.commit+"/host1.tar.gz")}
+		if err := c.loadSignals(); err != nil {
+			t.Fatal(err)
+		}
 
-	c := &Containers{db: storedtest.Open(t, "../../e2e/testdata/b9477a8/host1.tar.gz")}
-	if err := c.loadSignals(); err != nil {
-		t.Fatal(err)
-	}
-
-	want := signals{int(unix.SIGTERM): time.Date(2027, time.January, 1, 16, 42, 55, 947659780, time.UTC)}
-	if got := c.signals[slow1]; !maps.EqualFunc(got, want, time.Time.Equal) {
-		t.Errorf("the signals of slow1 are %v, want %v", got, want)
+		want := signals{int(unix.SIGTERM): stored.at}
+		if got := c.signals[stored.slow1]; !maps.EqualFunc(got, want, time.Time.Equal) {
+			t.Errorf("the signals of slow1 in %s are %v, want %v", stored.commit, got, want)
+		}
 	}
 }

@@ -10,11 +10,16 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/stored/storedtest"
 )
 
-// TestStoredRetries reads the retries that release 0.6.0 stored. Docker was restarting waiting1, and a user was starting
-// manual1. Both failed with the same error.
+// TestStoredRetries reads the retries that releases 0.6.0 and 0.8.0 stored. Docker was restarting waiting1, and a user
+// was starting manual1. Both failed with the same error.
 func TestStoredRetries(t *testing.T) {
-	const host = "../../e2e/testdata/2c40db0/host1"
+	for _, commit := range []string{"2c40db0", "aab5a6b"} {
+		t.Run(commit, func(t *testing.T) { checkStoredRetries(t, "../../e2e/testdata/"+commit+"/host1") })
+	}
+}
 
+// checkStoredRetries takes the path of a host's archive without the extension.
+func checkStoredRetries(t *testing.T, host string) {
 	stored, err := load(storedtest.Open(t, host+".tar.gz"))
 	if err != nil {
 		t.Fatal(err)

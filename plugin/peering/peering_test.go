@@ -17,15 +17,19 @@ func TestRouterID(t *testing.T) {
 	}
 }
 
-// TestStoredCapabilities reads the routers that accepted IPv6 next hops for IPv4 routes under release 0.6.0.
+// TestStoredCapabilities reads the routers that accepted IPv6 next hops for IPv4 routes under releases 0.6.0 and 0.8.0.
 func TestStoredCapabilities(t *testing.T) {
-	tx, err := storedtest.Open(t, "../../e2e/testdata/2c40db0/host2.tar.gz").Begin(false)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer tx.Rollback()
+	for _, commit := range []string{"2c40db0", "aab5a6b"} {
+		t.Run(commit, func(t *testing.T) {
+			tx, err := storedtest.Open(t, "../../e2e/testdata/"+commit+"/host2.tar.gz").Begin(false)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer tx.Rollback()
 
-	if got := extendedRouters(tx.Bucket(bgpBucket)); !slices.Equal(got, []string{"fd00:13::fe"}) {
-		t.Errorf("the routers are %q", got)
+			if got := extendedRouters(tx.Bucket(bgpBucket)); !slices.Equal(got, []string{"fd00:13::fe"}) {
+				t.Errorf("the routers are %q", got)
+			}
+		})
 	}
 }

@@ -97,6 +97,17 @@ func TestFormatsOfReleases(t *testing.T) {
 	}
 }
 
+// TestOriginOfReleases checks which hosts count as first installed with a release after 0.7.0. In the archives of 0.8.0,
+// host1 was upgraded from 0.7.0.
+func TestOriginOfReleases(t *testing.T) {
+	for host, want := range map[string]bool{"b9477a8/host2": false, "aab5a6b/host1": false, "aab5a6b/host2": true} {
+		db := storedtest.Open(t, "../../e2e/testdata/"+host+".tar.gz")
+		if got := IsRecent(db); got != want {
+			t.Errorf("IsRecent is %t for %s, want %t", got, host, want)
+		}
+	}
+}
+
 // TestMigration checks that migrations preserve the data and write a backup, and that older releases refuse to touch a
 // migrated database.
 func TestMigration(t *testing.T) {
