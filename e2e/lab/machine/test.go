@@ -89,9 +89,10 @@ func (s Suite) fill(ctx context.Context, arch architecture, dir string) (names [
 	return names, jobs, copyIfThere(s.Plugin, filepath.Join(dir, "build/plugin"))
 }
 
-// command returns the command that runs a test binary in the machine, with the random seeds of this process.
+// command returns the command that runs a test binary in the machine, with the random seeds of this process. Docker's
+// programs keep their own Go settings, because the machine has little memory.
 func (s Suite) command(binary string) []string {
-	args := []string{"env"}
+	args := []string{"env", "ISTHMUS_LAB_UNTUNED=1"}
 	for _, name := range []string{"ISTHMUS_SEED", "RAPID_SEED"} {
 		if value := os.Getenv(name); value != "" {
 			args = append(args, name+"="+value)
