@@ -43,8 +43,19 @@ func (n *node) breakAt(action autopilot.Action, message string) breakpoint {
 	return b
 }
 
-// growUntil starts a sole voter and two further hosts, and returns when the voter has reached the breakpoint.
-func growUntil(t *testing.T, action autopilot.Action, message string) ([]*node, breakpoint) {
+// await waits until the leader has reached the breakpoint.
+func (b breakpoint) await(t *testing.T) {
+	t.Helper()
+
+	select {
+	case <-b.reached:
+	case <-time.After(waitTimeout):
+		t.Fatal("the leader did not reach the breakpoint")
+	}
+}
+
+// grow starts a sole voter with a breakpoint, and two further hosts.
+func grow(t *testing.T, action autopilot.Action, message string) ([]*node, breakpoint) {
 	t.Helper()
 
 	nodes, join := hosts(t, 3)
@@ -52,12 +63,6 @@ func growUntil(t *testing.T, action autopilot.Action, message string) ([]*node, 
 	for _, n := range nodes {
 		n.timing = stableTiming
 		n.startFast(join[0]).fresh()
-	}
-
-	select {
-	case <-b.reached:
-	case <-time.After(waitTimeout):
-		t.Fatalf("the leader never logged %q for the action %q", message, action)
 	}
 
 	return nodes, b
@@ -82,7 +87,8 @@ func (n *node) keepsLog(server string) {
 // as soon as its addition is committed.
 func TestUpdateListsNewServer(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		nodes, _ := growUntil(t, autopilot.Add, "changed the voters")
+		nodes, b := grow(t, autopilot.Add, "changed the voters")
+		b.await(t)
 		lead := nodes[0]
 		client := newNode(t, "observer").start().peers.Client
 
@@ -149,20 +155,23 @@ func TestDelayedEnlistKeepsLog(t *testing.T) {
 // A voter that resigns deletes its log only after its removal, even if its list of servers is older than its server.
 func TestResignWithOutdatedList(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		nodes, _ := assembleWith(t, 3, stableTiming)
-		lead := leaderOf(t, nodes)
-		voter := others(nodes, lead)[0]
-		server := raft.ServerID(voter.server.ID())
+		nodes, b := grow(t, autopilot.Remove, "changing the voters")
+		awaitVoters(t, nodes, 3)
+		voter := nodes[1]
+		server := voter.server.ID()
 		voter.peers.SetServers(without(voter.peers.Servers(), voter))
 
 		ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 		defer cancel()
-		if err := voter.Resign(ctx); err != nil {
-			t.Fatal(err)
-		}
+		resigned := make(chan error, 1)
+		go func() { resigned <- voter.Resign(ctx) }()
 
-		if lead.self.Replica().Includes(server) {
-			t.Error("the host deleted its log before the leader removed its server")
+		b.await(t)
+		voter.keepsLog(server)
+		b.resume()
+
+		if err := <-resigned; err != nil {
+			t.Error(err)
 		}
 	})
 }
@@ -171,7 +180,8 @@ func TestResignWithOutdatedList(t *testing.T) {
 // because of an earlier leader. The promotion would leave the leader without a quorum.
 func TestLostLogIsNotPromoted(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		nodes, b := growUntil(t, autopilot.Promote, "changing the voters")
+		nodes, b := grow(t, autopilot.Promote, "changing the voters")
+		b.await(t)
 		for _, n := range nodes[1:] {
 			if err := n.server.ReplaceLog(t.Context(), storage.DeleteLog); err != nil {
 				t.Fatal(err)
