@@ -162,7 +162,8 @@ func checkContract(before, after *cluster.State, c cluster.Command, res cluster.
 		if after.Leases.Len() != before.Leases.Len() || len(after.Pools) != len(before.Pools) || len(after.Networks) != len(before.Networks) {
 			return fmt.Errorf("a refused command changed something")
 		}
-		if res.Refused.Code == cluster.Full && c.Grant != nil {
+		isStored := res.Index != after.Index // the result of an earlier command with the same request number
+		if res.Refused.Code == cluster.Full && c.Grant != nil && !isStored {
 			return verifyFull(before, c.Grant)
 		}
 		return nil
