@@ -53,7 +53,7 @@ func TestSample(t *testing.T) {
 // A search that is interrupted by its caller must not clear an earlier key mismatch. Otherwise the host would wrongly
 // advise `isthmus recover`.
 func TestRefusalSurvivesInterruptedSearch(t *testing.T) {
-	d := &Directory{Config: Config{Self: &Self{}}, hints: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7950")}}
+	d := &Directory{Config: Config{Self: &Self{Available: &Availability{}}}, hints: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7950")}}
 	over, cancel := context.WithCancel(t.Context())
 	cancel()
 	for _, step := range []struct {
