@@ -164,7 +164,7 @@ func TestSeedsReachMachine(t *testing.T) {
 	t.Setenv("RAPID_SEED", "8")
 
 	command := strings.Join(Suite{}.command("./tests"), " ")
-	if !strings.HasPrefix(command, "env ISTHMUS_SEED=7 RAPID_SEED=8 ./tests ") {
+	if !strings.HasPrefix(command, "env ISTHMUS_LAB_UNTUNED=1 ISTHMUS_SEED=7 RAPID_SEED=8 ./tests ") {
 		t.Errorf("the command is %s", command)
 	}
 }
