@@ -16,7 +16,7 @@ import (
 )
 
 // recent is how much older than HEAD a commit can be and still count as recent, if no base is given.
-const recent = 8 * time.Hour
+const recent = 6 * time.Hour
 
 // editedTests returns the end-to-end tests that differ between a base commit and the working tree.
 func editedTests(ctx context.Context, base string) ([]string, error) {

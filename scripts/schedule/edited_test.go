@@ -66,7 +66,7 @@ func TestRecentCommits(t *testing.T) {
 	commit(t, "2020-01-02T00:00:00Z")
 	write(t, "e2e/recent_test.go", header+"func TestRecent() {}\n")
 	commit(t, "2020-01-02T05:00:00Z")
-	commit(t, "2020-01-02T12:00:00Z")
+	commit(t, "2020-01-02T10:00:00Z")
 
 	wantEdited(t, "", "TestRecent")
 	wantEdited(t, "HEAD~3", "TestOld TestRecent")
