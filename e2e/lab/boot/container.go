@@ -31,7 +31,7 @@ func InContainer(pid int, env, command []string) []string {
 func runInContainer(args []string) error {
 	separator := slices.Index(args, "--")
 	if separator < 1 || separator == len(args)-1 {
-		return errors.New("enter container: want PID [NAME=VALUE]... -- CMD [ARG]...")
+		return errors.New("enter container: want a PID, optional variables, -- and a command")
 	}
 
 	env := args[1:separator]
