@@ -194,7 +194,11 @@ func (d deployment) postgres(t *testing.T) {
 
 // unusedAddresses checks that connections from containers and hosts to unused addresses fail instead of timing out.
 func (d deployment) unusedAddresses(t *testing.T) {
-	client := d.run(t, d.near, "client", nil, "box", "serve")
+	// If a neighbor does not answer, the client's own kernel reports that with ICMP errors, of which it sends only 50 at once.
+	// With that limit, chance decides whether all connections fail in time, also on Docker's bridge. The hosts keep the limit.
+	unlimitedErrors := []string{"--sysctl", "net.ipv4.icmp_ratemask=0", "--sysctl", "net.ipv6.icmp.ratemask=0"}
+
+	client := d.run(t, d.near, "client", unlimitedErrors, "box", "serve")
 	var urls []string
 	for i, h := range []*lab.Host{d.near, d.far} {
 		b := run(t, h, fmt.Sprint("removed", i), d.network)
