@@ -108,6 +108,7 @@ func testSnapshot(t *testing.T, l *lab.Lab) {
 	for _, c := range []struct{ do, undo, want string }{
 		{"ip link add x0 type vxlan id 7 dstport 8475", "ip link del x0", "link x0 vxlan"},
 		{"ip addr add 10.1.1.1/32 dev eth0", "ip addr del 10.1.1.1/32 dev eth0", "address eth0 10.1.1.1/32"},
+		{"ip addr add fd43::1/128 dev eth0", "ip addr del fd43::1/128 dev eth0", "route local fd43::1 dev eth0"},
 		{"ip route add 10.2.0.0/16 dev eth0 table 77 proto 201", "ip route del 10.2.0.0/16 table 77", "route 10.2.0.0/16 dev eth0 table 77 proto 201"},
 		{"ip -6 route add fd42::/64 dev eth0", "ip -6 route del fd42::/64 dev eth0", "route fd42::/64 dev eth0"},
 		{"ip rule add pref 99 lookup 77", "ip rule del pref 99", "rule -4 99: from all lookup 77"},

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 )
 
 // Snapshot returns the network state of the host's kernel: interfaces, addresses, routes of all tables, rules,
@@ -16,6 +17,10 @@ import (
 // The result has one sorted line per object. It omits counters, indexes and other volatile data, so that two snapshots
 // differ only in objects that were created or removed between them.
 func (h *Host) Snapshot(ctx context.Context) ([]string, error) {
+	if err := h.awaitAddresses(ctx); err != nil {
+		return nil, fmt.Errorf("take snapshot: %w", err)
+	}
+
 	var lines []string
 	for _, read := range []func(context.Context) ([]string, error){
 		h.linkLines, h.addrLines, h.routeLines, h.ruleLines, h.neighLines, h.fdbLines, h.nftLines, h.legacyLines, h.sysctlLines, h.programLines,
@@ -28,6 +33,34 @@ func (h *Host) Snapshot(ctx context.Context) ([]string, error) {
 	}
 	slices.Sort(lines)
 	return lines, nil
+}
+
+// awaitAddresses waits for duplicate address detection on eth0, after which the kernel adds routes for the address. An
+// engine can start before the detection of the link-local address has ended.
+func (h *Host) awaitAddresses(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+
+	return await(ctx, "wait for the addresses of eth0", func() (bool, error) {
+		pending, err := show(ctx, h.node, tentativeLines, "ip", "-j", "address", "show")
+		return len(pending) == 0, err
+	})
+}
+
+// tentativeLines returns the addresses of eth0 whose detection is in progress. Without a carrier, it does not start.
+func tentativeLines(a addrJSON) []string {
+	if a.Ifname != "eth0" || a.Operstate != "UP" {
+		return nil
+	}
+
+	var lines []string
+	for _, addr := range a.Addrs {
+		if addr.Tentative && !addr.Dadfailed {
+			lines = append(lines, addr.Local)
+		}
+	}
+
+	return lines
 }
 
 // Difference returns the lines that were removed ("- ") and added ("+ ") between two snapshots, or "" if they are
@@ -105,11 +138,12 @@ func (h *Host) linkLines(ctx context.Context) ([]string, error) {
 }
 
 type addrJSON struct {
-	Ifname string
-	Addrs  []struct {
-		Local     string
-		Prefixlen int
-		Scope     string
+	Ifname, Operstate string
+	Addrs             []struct {
+		Local                string
+		Prefixlen            int
+		Scope                string
+		Tentative, Dadfailed bool
 	} `json:"addr_info"`
 }
 
