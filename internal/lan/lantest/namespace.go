@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"strings"
 	"testing"
 	"time"
 
@@ -64,6 +65,10 @@ func (s *Namespace) In(fn func() error) error {
 	return <-done
 }
 
+// foreignWarning is printed by ip when it looks up the name of a peer's namespace while any other process on the machine
+// adds or deletes a named namespace. It says nothing about the namespace under test, and the command still succeeds.
+const foreignWarning = "Error: Peer netns reference is invalid.\n"
+
 // Try runs a shell command in the namespace and returns its combined output.
 func (s *Namespace) Try(command string) (string, error) {
 	var out []byte
@@ -71,7 +76,7 @@ func (s *Namespace) Try(command string) (string, error) {
 		out, err = exec.Command("sh", "-ec", command).CombinedOutput()
 		return err
 	})
-	return string(out), err
+	return strings.ReplaceAll(string(out), foreignWarning, ""), err
 }
 
 // Sh formats a shell command and runs it in the namespace. It fails the test if the command fails.
