@@ -235,6 +235,15 @@ func (n *node) await(what string, ok func() bool) {
 	}
 }
 
+// currentState returns the host's copy of the state once it includes every committed command. State alone can lag, even
+// if the host's status shows a leader and healthy voters.
+func (n *node) currentState() *cluster.State {
+	n.t.Helper()
+	n.await("it has the newest state", func() bool { return n.Sync(n.t.Context()) == nil }) // An election may have to finish first.
+
+	return n.State()
+}
+
 // fresh makes the host join or bootstrap a cluster, and waits until it has a session.
 func (n *node) fresh() *node {
 	n.t.Helper()

@@ -52,8 +52,7 @@ func (n *node) leasesNothing(seenBy *node) {
 	if res, err := n.Propose(ctx, grant(pool)); err == nil {
 		n.t.Errorf("%s was granted %v", n.name, res.Lease)
 	}
-	seenBy.await("it has the newest state", func() bool { return seenBy.Sync(n.t.Context()) == nil }) // An election may have to finish first.
-	if got := seenBy.State().Leases.Len(); got != before {
+	if got := seenBy.currentState().Leases.Len(); got != before {
 		n.t.Errorf("there are %d leases after %d", got, before)
 	}
 }
@@ -225,7 +224,7 @@ func TestUnreadableLog(t *testing.T) {
 				return err == nil
 			})
 			awaitVoters(t, nodes, 3)
-			if got := nodes[0].State().Leases.Len(); got != i+1 {
+			if got := nodes[0].currentState().Leases.Len(); got != i+1 {
 				t.Errorf("%d blocks are leased for %d", got, i+1)
 			}
 			if err := os.RemoveAll(kept); err != nil {

@@ -157,9 +157,10 @@ func TestLeaderDies(t *testing.T) {
 		}
 		for _, n := range nodes {
 			n.must(attach("10.1.0.0/16"))
+			state := n.currentState()
 			for _, l := range leases {
-				if !n.State().Leases.Get(l.ID).Equal(l) {
-					t.Errorf("%s: lease %d is %+v, granted was %+v", n.name, l.ID, n.State().Leases.Get(l.ID), l)
+				if !state.Leases.Get(l.ID).Equal(l) {
+					t.Errorf("%s: lease %d is %+v, granted was %+v", n.name, l.ID, state.Leases.Get(l.ID), l)
 				}
 			}
 		}
