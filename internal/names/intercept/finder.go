@@ -1,6 +1,7 @@
 package intercept
 
 import (
+	"bufio"
 	"bytes"
 	"encoding/binary"
 	"errors"
@@ -8,6 +9,7 @@ import (
 	"io"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -15,7 +17,8 @@ import (
 )
 
 // ErrNoResolver indicates that Docker's resolver is not listening in a sandbox, because it has not started yet or has
-// stopped.
+// stopped. In a container that opens and closes dozens of sockets, the kernel can also omit the resolver from one
+// listing, so callers check again.
 var ErrNoResolver = errors.New("the container has no Docker DNS resolver")
 
 // Ports are the ephemeral ports on which Docker's resolver listens in a sandbox.
@@ -122,6 +125,9 @@ func (f *Finder) Close() (err error) {
 func resolverPort(table socketTable) (uint16, error) {
 	ports, err := table.ports()
 
+	// A table is not a snapshot. The kernel repeats a row if the container opens a socket between two reads.
+	ports = slices.Compact(ports)
+
 	switch {
 	case err != nil:
 		return 0, fmt.Errorf("find Docker's resolver: %w", err)
@@ -153,26 +159,24 @@ func openProcTable(protocol string, state int) (socketTable, error) {
 func (t procTable) ports() (out []uint16, err error) {
 	const local, status, user = 1, 3, 7
 
-	text, err := io.ReadAll(io.NewSectionReader(t, 0, 1<<30))
-	if err != nil {
-		return nil, err
-	}
-
+	// Each read resumes at a row number, so a row is omitted if an earlier socket closes between two reads. The scanner
+	// requests a whole page, which holds the table of most containers.
+	lines := bufio.NewScanner(io.NewSectionReader(t, 0, 1<<30))
 	at := fmt.Sprintf("%08X:", binary.NativeEndian.Uint32(dockerIP[:]))
 
-	for line := range strings.Lines(string(text)) {
-		f := strings.Fields(line)
+	for lines.Scan() {
+		f := strings.Fields(lines.Text())
 		if len(f) <= user || !strings.HasPrefix(f[local], at) || f[status] != t.state || f[user] != "0" {
 			continue
 		}
 
 		port, err := strconv.ParseUint(f[local][len(at):], 16, 16)
 		if err != nil {
-			return nil, fmt.Errorf("parse %q: %w", line, err)
+			return nil, fmt.Errorf("parse %q: %w", lines.Text(), err)
 		}
 
 		out = append(out, uint16(port))
 	}
 
-	return out, nil
+	return out, lines.Err()
 }

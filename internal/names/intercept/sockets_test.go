@@ -218,6 +218,63 @@ func TestFinderInEmptySandbox(t *testing.T) {
 	}
 }
 
+// TestFinderInBusySandbox checks that the resolver is found while the container opens and closes other UDP sockets, as
+// it does for every DNS query.
+func TestFinderInBusySandbox(t *testing.T) {
+	ns := dockerSandbox(t)
+
+	f, err := NewFinder(ns)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+
+	want, err := f.Find()
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	ctx, stop := context.WithCancel(t.Context())
+	ended := make(chan error, 1)
+
+	go func() { ended <- sandbox.Enter(int(ns.Fd()), func() error { return reopenSockets(ctx) }) }()
+
+	for range 500 {
+		if got, err := f.Find(); err != nil || got != want {
+			t.Errorf("found %+v, %v; want %+v", got, err, want)
+			break
+		}
+	}
+
+	stop()
+
+	if err := <-ended; err != nil {
+		t.Error(err)
+	}
+}
+
+// reopenSockets replaces a few UDP sockets continuously, until ctx is canceled.
+func reopenSockets(ctx context.Context) error {
+	for ctx.Err() == nil {
+		var sockets [12]net.PacketConn
+
+		for i := range sockets {
+			c, err := net.ListenPacket("udp4", "127.0.0.1:0")
+			if err != nil {
+				return err
+			}
+
+			sockets[i] = c
+		}
+
+		for _, c := range sockets {
+			c.Close()
+		}
+	}
+
+	return nil
+}
+
 // openOtherTCPSockets opens sockets that differ from Docker's resolver in their address, owner or state.
 func openOtherTCPSockets(t *testing.T) error {
 	const nobody = 65534
