@@ -354,8 +354,12 @@ func TestParseEngineID(t *testing.T) {
 		t.Errorf("without an engine it finds %q, %v", id, err)
 	}
 	const one = "00000000563535ac: 00000002 00000000 00010000 0001 01 28908 /run/snap.docker/libnetwork/0d1e2f3a4b5c.sock\n"
-	if id, err := parseEngineID(strings.NewReader(list + one)); id == "" || err != nil {
+	id, err := parseEngineID(strings.NewReader(list + one))
+	if id == "" || err != nil {
 		t.Errorf("it finds no engine: %v", err)
+	}
+	if got, err := parseEngineID(strings.NewReader(list + one + one)); got != id || err != nil {
+		t.Errorf("with a repeated row it finds %q, %v; want %q", got, err, id)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -127,13 +128,14 @@ func findEngine() (string, error) {
 // returns the inodes of the matches. Every engine version listens on this socket (moby,
 // libnetwork/sandbox_externalkey_unix.go) from before its containers start until after they have stopped.
 func parseEngineID(list io.Reader) (string, error) {
-	id := ""
+	var inodes []string
 	lines := bufio.NewScanner(list)
 	for lines.Scan() {
 		f := strings.Fields(lines.Text()) // Num RefCount Protocol Flags Type St Inode Path
 		if len(f) > 7 && f[3] == flagListening && path.Base(path.Dir(f[7])) == "libnetwork" && path.Ext(f[7]) == ".sock" {
-			id += f[6] + " "
+			inodes = append(inodes, f[6])
 		}
 	}
-	return id, lines.Err()
+	inodes = slices.Compact(inodes) // The kernel can repeat a row while other sockets are opened.
+	return strings.Join(inodes, " "), lines.Err()
 }
