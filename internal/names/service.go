@@ -369,15 +369,18 @@ func (s *Service) canServe(srv *servedSandbox) bool {
 // keepServing serves a sandbox until ctx is canceled, retrying after errors.
 func (s *Service) keepServing(ctx context.Context, srv *servedSandbox) {
 	defer s.setFailed(srv.path, nil)
-	for ctx.Err() == nil {
+	for start := time.Now(); ctx.Err() == nil; {
 		err := s.serve(ctx, srv)
 		wait := retryDelay
 		switch {
 		case ctx.Err() != nil:
 			return
 		case err == nil: // Docker's resolver moved to other ports
+			start = time.Now()
 			continue
-		case errors.Is(err, sandbox.ErrNone), errors.Is(err, intercept.ErrNoResolver):
+		case errors.Is(err, intercept.ErrNoResolver):
+			wait = pollDelay(start)
+		case errors.Is(err, sandbox.ErrNone):
 			// The container has exited, and Docker will notify the driver.
 		case errors.Is(err, resolver.ErrBlocked):
 			wait = blockedRetryDelay
@@ -442,7 +445,8 @@ func (s *Service) open(path string) (*intercept.Sockets, error) {
 }
 
 // followResolvers restarts the servers whose Docker resolver has moved to other ports. If the new resolver is not
-// listening yet, the server keeps running and is checked again later.
+// listening yet, the server keeps running and is checked again later. After any other error, the server restarts too,
+// so that keepServing reports the error and retries.
 func (s *Service) followResolvers(servers []*servedSandbox, start time.Time) {
 	var left []*servedSandbox
 	for _, srv := range servers {
@@ -454,7 +458,7 @@ func (s *Service) followResolvers(servers []*servedSandbox, start time.Time) {
 		switch {
 		case errors.Is(err, intercept.ErrNoResolver):
 			left = append(left, srv)
-		case err == nil && now != f.docker:
+		case err != nil, now != f.docker:
 			f.cancel()
 		}
 	}

@@ -171,18 +171,67 @@ func TestService(t *testing.T) {
 	}
 }
 
-// TestServiceAwaitsSandbox checks that the service does not poll for a sandbox that Docker creates after Join.
-func TestServiceAwaitsSandbox(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "sandbox")
+// TestServiceReportsUnknownResolver checks that the service reports a resolver that it cannot identify after an engine
+// restart, and serves the sandbox again when the cause is gone.
+func TestServiceReportsUnknownResolver(t *testing.T) {
+	d := newDockerSandbox(t)
+	d.start(t)
+
+	s := serveWeb(t, d.path)
+	d.finds(t, "web.", "NOERROR 10.0.0.2")
+
+	d.stop()
+	d.start(t)
+
+	var other net.PacketConn
+
+	d.enter(t, func() (err error) {
+		other, err = net.ListenPacket("udp4", "127.0.0.11:0")
+		return err
+	})
+	defer other.Close()
+
+	s.EngineStarted()
+
+	lantest.Await(t, "wait for the report", func() error {
+		if report := fmt.Sprint(s.Err()); !strings.Contains(report, "several sockets") {
+			return fmt.Errorf("the service reports %s", report)
+		}
+
+		return nil
+	})
+
+	other.Close()
+	d.finds(t, "web.", "NOERROR 10.0.0.2")
+
+	if err := s.Err(); err != nil {
+		t.Error(err)
+	}
+}
+
+// serveWeb runs a service that resolves the name web in one sandbox, until the test ends.
+func serveWeb(t *testing.T, path string) *Service {
+	log := logrus.New()
+	log.SetOutput(io.Discard)
+
 	host := local{called: "web", sandboxes: []Sandbox{{Path: path, Networks: []Network{{ID: 1, Name: "app"}}}}}
 
 	p := &Publisher{Local: host, Gossip: emptyGossip{}}
 	p.Publish([]cluster.Record{{Network: 1, Endpoint: cluster.EndpointID{1}, IPv4: netip.MustParseAddr("10.0.0.2")}})
 
-	s := NewService(Config{Local: host, Gossip: emptyGossip{}, Publisher: p, Dir: t.TempDir(), Log: logrus.New()})
+	s := NewService(Config{Local: host, Gossip: emptyGossip{}, Publisher: p, Dir: t.TempDir(), Log: log})
 	ended := make(chan error, 1)
+
 	go func() { ended <- s.Run(t.Context()) }()
 	t.Cleanup(func() { <-ended })
+
+	return s
+}
+
+// TestServiceAwaitsSandbox checks that the service does not poll for a sandbox that Docker creates after Join.
+func TestServiceAwaitsSandbox(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "sandbox")
+	s := serveWeb(t, path)
 
 	lantest.Await(t, "wait for the sandbox", func() error {
 		s.creations.mu.Lock()
