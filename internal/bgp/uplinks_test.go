@@ -88,7 +88,7 @@ type uplink struct {
 const (
 	byIPv4     = "IPv4"       // the link has a /31 and a /64
 	unnumbered = "unnumbered" // the link has link-local addresses only, and the router is fe80::1 on every such link
-	byIPv6     = "IPv6"       // the link has a /64 only, and the router does not accept IPv6 next hops for IPv4
+	byIPv6     = "IPv6"       // the host has no IPv4 address on the link, and the router does not accept IPv6 next hops for IPv4
 )
 
 // uplinkCount keeps interface names unique when tests are repeated: package net caches the index of a zone for a minute.
@@ -106,7 +106,9 @@ func newUplink(t *testing.T, daemon, kind string, n int) *uplink {
 		at, host, u.host4, u.host6 = f("10.82.%d.0"), f("10.82.%d.1"), addr(f("10.82.%d.1")), addr(f("fd82:%d::2"))
 		u.peer = at
 	case byIPv6:
-		join(t, u.link, u.namespace, []string{f("fd82:%d::2/64")}, []string{f("fd82:%d::1/64")})
+		// The router has its IPv4 address from the start. While BIRD installs many routes, its netlink socket overflows,
+		// and BIRD then misses a new address for a minute.
+		join(t, u.link, u.namespace, []string{f("fd82:%d::2/64")}, []string{f("10.82.%d.0/31"), f("fd82:%d::1/64")})
 		at, host, u.host6 = f("fd82:%d::1"), f("fd82:%d::2"), addr(f("fd82:%d::2"))
 		u.peer = at
 	case unnumbered:
@@ -398,9 +400,8 @@ func TestNoExtendedNextHop(t *testing.T) {
 		return got.Announced == many && got.WithheldIPv4 == many+1 && len(s.Announced) == many && len(s.Unannounced) == many+1
 	})
 
-	// With an IPv4 subnet on the link, the same session carries IPv4.
+	// When the host has an IPv4 address on the link, the same session carries IPv4.
 	u.host4 = addr("10.82.8.1")
-	u.in(t, func() error { return address("host", []string{"10.82.8.0/31"}) })
 	if err := address(u.link, []string{"10.82.8.1/31"}); err != nil {
 		t.Fatal(err)
 	}
