@@ -552,7 +552,14 @@ func (r *routes) repair(t *testing.T, network, apart string) {
 	routes := func() string {
 		return lab.Must(t)(r.Host(1).Exec(t.Context(), "sh", "-ec", "ip route show proto 105; ip -6 route show proto 105"))
 	}
-	before := routes()
+	// A new host-gw network uses its fallback tunnel until the probes have confirmed the direct routes.
+	var before string
+	eventually(t, 10*time.Second, func() error {
+		if before = routes(); strings.Contains(before, " dev is-v") {
+			return fmt.Errorf("some routes still use the fallback tunnel:\n%s", before)
+		}
+		return nil
+	})
 	lab.Must(t)(r.Host(1).Exec(t.Context(), "sh", "-ec", "ip route flush proto 105; ip -6 route flush proto 105"))
 	took := eventually(t, 3*time.Second, func() error {
 		if now := routes(); now != before {
