@@ -167,6 +167,7 @@ type Config struct {
 	// together with an error.
 	Resolve       func(ctx context.Context, names []string) ([]netip.Addr, error)
 	VTEP          netip.Addr           // underlay address of this host
+	Link          string               // underlay interface
 	MTU           int                  // underlay MTU in bytes; if 0, this host's gossip metadata is used
 	Port          uint16               // VXLAN UDP port
 	PortForwarded bool                 // VTEP is the address of a NAT router, not of a local interface
@@ -266,7 +267,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 		log: cfg.Log, retry: i.Retry, kick: make(chan struct{}, 1), creating: map[cluster.PoolKey]int{}, refusals: map[uint32]string{},
 	}
 	d.inventory.registrar, d.inventory.loop = d.registrar, d.loop
-	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), mtu: cfg.MTU, pathMTU: pathMTU}
+	d.underlay = underlay{loop: d.loop, vtep: cfg.VTEP.Unmap(), link: cfg.Link, mtu: cfg.MTU, pathMTU: pathMTU}
 	d.hostFence = hostFence{loop: d.loop, log: cfg.Log, changed: make(chan struct{})}
 	d.routers = routers{loop: d.loop, kernel: cfg.Kernel, inventory: d.inventory, enabled: cfg.BGP, unnumbered: cfg.Unnumbered, changed: make(chan struct{}, 1)}
 	d.fast = &fastPath{kernel: cfg.Kernel, off: cfg.NoFast, changed: make(chan struct{}, 1), applying: make(chan struct{}, 1), log: cfg.Log}

@@ -32,6 +32,7 @@ type underlay struct {
 
 	mu      sync.Mutex
 	vtep    netip.Addr // underlay address of this host
+	link    string     // name of the underlay interface
 	mtu     int        // MTU of the underlay interface
 	pathMTU map[cluster.HostID]int
 }
@@ -50,6 +51,15 @@ func (u *underlay) SetUnderlay(addr netip.Addr, mtu int) error {
 	u.mtu = mtu
 	u.loop.Wake()
 	return nil
+}
+
+// SetUnderlayLink records the interface to which the underlay address has moved.
+func (u *underlay) SetUnderlayLink(name string) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	u.link = name
+	u.loop.Wake()
 }
 
 // SetPathMTU records the measured path MTU to a host, which is the size in bytes of the largest IP packet that arrives
@@ -111,6 +121,7 @@ func (u *underlay) addTo(input *plan.Input) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	input.VTEP, input.MTU, input.PathMTU = u.vtep, u.mtu, maps.Clone(u.pathMTU)
+	input.UnderlayLink = u.link
 }
 
 // checkPaths rejects a network if the path MTU to the hosts that already have it is smaller than the network requires.

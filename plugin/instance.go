@@ -143,7 +143,9 @@ func (n *instance) Run(ctx context.Context) error {
 func (n *instance) tasks() map[string]func(context.Context) error {
 	return map[string]func(context.Context) error{
 		"cluster state": func(ctx context.Context) error {
-			n.preferPrivateLink(ctx)
+			if n.ledger.ID() == "" {
+				n.preferPrivateLink(ctx, n.underlayHost.JoinAddrs(ctx))
+			}
 			n.natDetector.DetectBeforeJoin(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},

@@ -3,6 +3,7 @@ package plugin
 import (
 	"context"
 	"errors"
+	"net/netip"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -53,13 +54,14 @@ func (n *instance) moveUnderlay(m underlay.Change) bool {
 	return true
 }
 
-// preferPrivateLink moves a host that has no cluster yet to the private link that the hosts in JOIN use.
-func (n *instance) preferPrivateLink(ctx context.Context) {
-	if n.ledger.ID() != "" || n.cfg.Advertise != (config.Advertise{}) {
+// preferPrivateLink moves a host that has no cluster yet to the private link that other hosts use. It runs at startup for
+// the hosts in JOIN, and again for the voters of the cluster that the host is about to join, because JOIN may lead to no host.
+func (n *instance) preferPrivateLink(ctx context.Context, hosts []netip.AddrPort) {
+	if n.cfg.Advertise != (config.Advertise{}) {
 		return
 	}
 
-	if m, found := underlay.PrivateLink(ctx, n.kernel, n.underlayHost); found && n.moveUnderlay(m) {
+	if m, found := underlay.PrivateLink(ctx, n.kernel, n.underlayHost, hosts); found && n.moveUnderlay(m) {
 		<-ctx.Done() // This instance must not join with the old address.
 	}
 }
@@ -83,6 +85,7 @@ func (n *instance) openUnderlay(u kernel.UnderlayLink, interval time.Duration, s
 		Log:       n.log,
 		Changed: func(m underlay.Change) {
 			n.driver.SetUnderlay(m.To.Addr, m.To.MTU)
+			n.driver.SetUnderlayLink(m.To.Name)
 			recordUnderlayChange(n.eventLog, n.log, m)
 		},
 		Checked: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.hostInfo(ctx, u)) },
@@ -91,7 +94,7 @@ func (n *instance) openUnderlay(u kernel.UnderlayLink, interval time.Duration, s
 	prober := lan.New(lan.Config{Open: socks.lan, Log: n.componentLog("lan")})
 	n.lan = &lanaddr.Probe{Prober: prober, Log: n.componentLog("lan")}
 
-	n.underlayHost = &underlay.Host{Join: n.cfg.Join, Port: n.cfg.GossipPort, Watcher: n.underlay, LAN: prober, Log: n.log}
+	n.underlayHost = &underlay.Host{Join: n.cfg.Join, Port: n.cfg.GossipPort, Watcher: n.underlay, LinkState: n.kernel.LinkState, LAN: prober, Log: n.log}
 	n.duplicateDetector = &underlay.DuplicateAddressDetector{Instance: n.underlayHost, Log: n.componentLog("underlay")}
 	n.liveness = &underlay.LivenessMonitor{}
 }

@@ -203,9 +203,9 @@ type Guard struct {
 	Tunnel netip.AddrPort // replaces Dev: local VTEP and UDP port (NoTrack, DropUnknownVTEPs, OnlyEncrypted), or any VTEP (NoContainers)
 	Subnet netip.Prefix   // replaces Dev for OnlyInOverlay, OnlyPublished and ResetUnused
 	Peer   netip.Addr     // replaces Dev for AllowVTEP and IdleVTEP: the VTEP of a remote host
-	Out    string         // AcceptForward only: the outgoing interface, if it differs from Dev
+	Out    string         // AcceptForward: the outgoing interface, if it differs from Dev; see also OnlyOnLink
 	Kind   Kind           // NoTrack only: IPIP or GRE (Tunnel then has no port); empty for VXLAN
-	Port   uint16         // AcceptInput and AcceptOutput only: the UDP destination port, or 0 for ICMPv6
+	Port   uint16         // AcceptInput and AcceptOutput: the UDP destination port, or 0 for ICMPv6; see also OnlyOnLink
 	MTU    uint16         // ClampGwbridge only: an additional limit, or 0
 	// Replies replaces Port: the guard accepts the UDP packets of flows that are already established.
 	Replies bool
@@ -291,6 +291,11 @@ const (
 	// chains input and output). Chain forward drops such packets if other senders, such as local containers, try to
 	// route them through this host.
 	OnlyEncrypted GuardRule = "only-encrypted"
+	// OnlyOnLink keeps tunnel packets off the default route of another interface, which they would take as soon as the
+	// underlay interface Out loses its routes. It drops the packets to Subnet that leave through another interface to a
+	// next hop outside Subnet. If Subnet has length 0, it drops all that leave through another interface. Tunnel is the
+	// local VXLAN endpoint, which lies in Subnet, and Port is the port of WireGuard (table inet isthmus, chain off_link).
+	OnlyOnLink GuardRule = "only-on-link"
 	// AllowVTEP exempts the VTEP Peer from DropUnknownVTEPs, and makes NoTrack apply to its IPIP and GRE tunnels (sets
 	// admitted4 and admitted6 of table inet isthmus).
 	AllowVTEP GuardRule = "admit"
@@ -342,10 +347,10 @@ func (g Guard) Key() Key {
 func (g Guard) String() string {
 	text := fmt.Sprintf("guard %s dev %s", g.Rule, g.Dev)
 	switch {
-	case g.Tunnel.IsValid():
-		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.tunnelEndpoint())
 	case g.Subnet.IsValid(), g.Rule == ClampGwbridge:
 		text = "guard " + g.Comment()
+	case g.Tunnel.IsValid():
+		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.tunnelEndpoint())
 	case g.Peer.IsValid():
 		text = fmt.Sprintf("guard %s peer %s", g.Rule, g.Peer)
 	case g.Out != "":
@@ -366,6 +371,9 @@ func (g Guard) String() string {
 func (g Guard) Comment() string {
 	if g.Rule == ClampGwbridge {
 		return fmt.Sprintf("%s %d", g.Rule, g.MTU)
+	}
+	if g.Rule == OnlyOnLink {
+		return fmt.Sprintf("%s %s %d %d %s", g.Rule, g.Tunnel, g.Port, g.Subnet.Bits(), g.Out)
 	}
 	if g.Subnet.IsValid() {
 		return string(g.Rule) + " " + g.Subnet.String()

@@ -31,6 +31,8 @@ type Input struct {
 	Links       []kernel.Device // sorted by name; empty while this host has no network
 	FenceReason string          // why all local containers are fenced; empty if they are not
 
+	UnderlayLink string // the interface that has VTEP, or had it last
+
 	// State received through gossip.
 	Streams       []cluster.Stream // records that other hosts publish
 	GossipPending bool             // gossip has not converged yet

@@ -92,6 +92,7 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	plan.reportRouteConflicts(input)
 	plan.excludeReserved(input)
 	plan.preventLeaks(input)
+	plan.keepTunnelsOnLink(input)
 	plan.addBGP(input)
 
 	if input.FenceReason == "" {

@@ -12,8 +12,9 @@ import (
 
 // Addr is an address of the interface with the given index.
 type Addr struct {
-	Index  int
-	Prefix netip.Prefix
+	Index       int
+	Prefix      netip.Prefix
+	IsTemporary bool // an IPv6 privacy address (RFC 8981)
 }
 
 // AddrsOf returns the addresses of one interface, in the kernel's order.
@@ -88,5 +89,7 @@ func parseAddr(data []byte) (Addr, bool) {
 	header := nl.DeserializeIfAddrmsg(data)
 	ip, ok := netip.AddrFromSlice(local)
 
-	return Addr{Index: int(header.Index), Prefix: netip.PrefixFrom(ip, int(header.Prefixlen))}, ok
+	isTemporary := ip.Is6() && header.Flags&unix.IFA_F_TEMPORARY != 0 // In IPv4, the flag marks a secondary address.
+
+	return Addr{Index: int(header.Index), Prefix: netip.PrefixFrom(ip, int(header.Prefixlen)), IsTemporary: isTemporary}, ok
 }

@@ -11,8 +11,8 @@ var (
 	})
 	AddressLost = declare(Kind{
 		Code: "address-lost", Level: Fault, CausedBy: []Code{LinkDown},
-		Cause:  "Local containers cannot reach other hosts: this host has lost its address {address} or its outbound route.",
-		Remedy: "Check {run}. Restore that address and a default route on interface {link}, or set ADVERTISE to another address.",
+		Cause:  "Local containers cannot reach other hosts: this host has lost its address {address} or its outbound route, and does not switch to another link.",
+		Remedy: "Check {run}. Restore that address and its routes on interface {link}. Only if container traffic may use another link, set ADVERTISE to another address.",
 		Run:    "ip -brief address; ip route", On: Here,
 		More: "See [how a host chooses its address](underlay.md#underlay-address).",
 	})

@@ -90,6 +90,9 @@ const (
 // Failover switches the underlay to another local address if the current address still exists but no longer reaches any
 // host, and the other address does. A lack of replies alone is no reason to switch, because the other hosts may be
 // down. Working gossip is no reason to stay, because other hosts also connect to this host's former addresses.
+//
+// Failover corrects a first choice by the default route, such as a VPN. It never leaves a link that has failed, or a link
+// that was chosen against the default route.
 type Failover struct {
 	Kernel LinkFinder
 	Self   cluster.HostID
@@ -122,8 +125,7 @@ func (d *Failover) check(ctx context.Context) {
 			continue
 		}
 
-		switchesToIPv6 := now.Addr.Is4() && u.Addr.Is6()
-		if u.Addr == now.Addr || switchesToIPv6 || strings.HasPrefix(u.Name, kernel.Prefix) {
+		if !d.maySwitch(ctx, now, u, to.Addr()) {
 			continue
 		}
 
@@ -140,6 +142,24 @@ func (d *Failover) check(ctx context.Context) {
 		}
 		return
 	}
+}
+
+// maySwitch reports whether the host may use next, from which it has a route to peer.
+func (d *Failover) maySwitch(ctx context.Context, now, next kernel.UnderlayLink, peer netip.Addr) bool {
+	switch {
+	case next.Addr == now.Addr, strings.HasPrefix(next.Name, kernel.Prefix):
+		return false
+	case now.Addr.Is4() && next.Addr.Is6():
+		return false
+	case exposes(now.Addr, next.Addr) && !public(peer):
+		return false
+	case next.Name == now.Name:
+		return true
+	}
+
+	byDefault, err := d.Kernel.LinkTowards(ctx, netip.Addr{})
+
+	return err == nil && byDefault.Name == now.Name && d.HasLink()
 }
 
 func (d *Failover) reachesAny(ctx context.Context, from netip.Addr, others []netip.AddrPort) bool {

@@ -19,6 +19,12 @@ func candidateLinks(advertise config.Advertise) ([]link, error) {
 		return nil, err
 	}
 
+	// A temporary address expires within days, so it is the last choice.
+	isTemporary := func(a netif.Addr) bool { return a.IsTemporary }
+	isStable := func(a netif.Addr) bool { return !a.IsTemporary }
+	stable := slices.DeleteFunc(slices.Clone(addrs), isTemporary)
+	addrs = append(stable, slices.DeleteFunc(addrs, isStable)...)
+
 	var indexes []int
 	prefixes := map[int][]netip.Prefix{}
 

@@ -22,6 +22,7 @@ type Host struct {
 	Join         []string
 	Port         uint16 // default port of the entries in Join
 	Watcher      *Watcher
+	LinkState    func(name string) (kernel.LinkState, error)
 	Transport    *transport.Transport
 	Gossip       *gossip.Cluster
 	LAN          *lan.Prober
@@ -34,6 +35,13 @@ const joinResolveTimeout = 2 * time.Second
 
 // Now implements Instance.
 func (h *Host) Now() kernel.UnderlayLink { return h.Watcher.Current() }
+
+// HasLink implements Instance.
+func (h *Host) HasLink() bool {
+	state, err := h.LinkState(h.Now().Name)
+
+	return err == nil && state == kernel.Running && h.Watcher.Problem() == nil
+}
 
 // Members implements Instance.
 func (h *Host) Members() []cluster.Member { return h.Gossip.Members() }

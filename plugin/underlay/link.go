@@ -27,7 +27,11 @@ type link struct {
 	mtu      int
 	mac      string
 	loopback bool
-	addrs    []netip.Prefix // in the kernel's order
+	addrs    []netip.Prefix // in the kernel's order, but with temporary addresses last
+}
+
+func (l link) underlay(addr netip.Addr) kernel.UnderlayLink {
+	return kernel.UnderlayLink{Name: l.name, MTU: l.mtu, Addr: addr, MAC: l.mac}
 }
 
 // LinkFinder finds the interfaces that can serve as the underlay.
@@ -45,7 +49,8 @@ func Find(ctx context.Context, k LinkFinder, advertise config.Advertise, was ker
 		direct := was
 		direct.Addr, direct.Inside, direct.Router, direct.Forwarded = was.Inside, netip.Addr{}, netip.Addr{}, false
 		// Other hosts do not know a relayed host by a local address, so it can simply follow the best default route.
-		if best, err := k.LinkTowards(ctx, netip.Addr{}); err == nil && best.Name != was.Name && best.Addr.Is4() {
+		best, err := k.LinkTowards(ctx, netip.Addr{})
+		if isOther := best.Name != was.Name || public(best.Addr); err == nil && isOther && best.Addr.Is4() {
 			direct = best
 		}
 		u, err := Find(ctx, k, advertise, direct)
@@ -62,6 +67,9 @@ func Find(ctx context.Context, k LinkFinder, advertise config.Advertise, was ker
 		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay: %w", err)
 	}
 	u, err := pick(advertise, links, current)
+	if err == nil && u.Addr != current && stillSelects(advertise, was) {
+		u, err = successorAmong(links, was)
+	}
 	if err != nil && advertise.Addr.IsValid() {
 		via, failed := defaultRouteLink(ctx, k, was)
 		if failed != nil || !behindNAT(via.Addr, advertise.Addr) {
@@ -106,7 +114,7 @@ func pick(advertise config.Advertise, links []link, current netip.Addr) (kernel.
 	var found []kernel.UnderlayLink
 	for _, l := range links {
 		for _, p := range l.addrs {
-			u := kernel.UnderlayLink{Name: l.name, MTU: l.mtu, Addr: p.Addr(), MAC: l.mac}
+			u := l.underlay(p.Addr())
 			switch {
 			case advertise.Addr.IsValid():
 				// Every address in a loopback interface's subnet is local.
@@ -155,9 +163,9 @@ func Store(dir string, u kernel.UnderlayLink) error {
 	return nil
 }
 
-// unadvertised finds the underlay if ADVERTISE is not set. The default route selects the address at the first start,
-// and again if that address disappears. Otherwise, changes of the default route are ignored, because a VPN or a
-// tethered phone may take over the default route without leading to the other hosts. See also Failover.
+// unadvertised finds the underlay if ADVERTISE is not set. The default route selects the link at the first start. Later
+// changes of that route are ignored, because a VPN or a tethered phone may take it over without leading to the other
+// hosts. See also Failover.
 func unadvertised(ctx context.Context, k LinkFinder, was kernel.UnderlayLink) (kernel.UnderlayLink, error) {
 	u, err := defaultRouteLink(ctx, k, was)
 	if was.Addr.IsValid() && !was.Addr.IsLoopback() && (err != nil || u.Addr != was.Addr) {
@@ -179,13 +187,13 @@ func unadvertised(ctx context.Context, k LinkFinder, was kernel.UnderlayLink) (k
 	if err == nil && !u.Addr.IsValid() { // the interface still has a route, but no address
 		u, err = k.LinkTowards(ctx, netip.Addr{})
 	}
-	switch {
+	switch isLost := err != nil || u.Addr != was.Addr; {
+	case isLost && isChosen(was):
+		return successor(was, u)
 	case err != nil:
 		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay from the default route: %w; set ADVERTISE if this host has no default route", err)
 	case !u.Addr.IsValid():
 		return kernel.UnderlayLink{}, errors.New("find the underlay from the default route: there is no default route yet; set ADVERTISE if this host will not have one")
-	case was.Addr.Is4() && u.Addr.Is6(): // the other hosts could not be reached over IPv6
-		return kernel.UnderlayLink{}, fmt.Errorf("find the underlay from the default route: the default route of %s is gone; set ADVERTISE if this host should switch to %s", was.Addr, u.Addr)
 	}
 	return u, nil
 }
@@ -228,7 +236,7 @@ func ChangeFromFind(advertise config.Advertise, from, to kernel.UnderlayLink) Ch
 	if from.Relayed() {
 		return Change{from, to, "the default route changed"}
 	}
-	return Change{from, to, "the old address is gone, and the new address has a default route"}
+	return Change{from, to, "the old address is gone, and the new address is on the same link"}
 }
 
 // ChangeFromNAT returns the Change to an underlay that a NATDetector found.
@@ -265,7 +273,7 @@ const PollInterval = 2 * time.Second
 const changeConfirmations = 2
 
 // Watcher tracks the address and the interface that tunnels use. If the address changes, Run returns a Change, which
-// stops the plugin instance. While the host has no address at all, the last one stays in use.
+// stops the plugin instance. While the link has no address, the last one stays in use.
 type Watcher struct {
 	Kernel    LinkFinder
 	Advertise config.Advertise

@@ -82,7 +82,7 @@ func (routeless) LinkTowards(context.Context, netip.Addr) (kernel.UnderlayLink, 
 // TestFindUnderlayOnLoopback checks that an address on lo is paired with the outgoing interface, and keeps that
 // interface while there is no default route.
 func TestFindUnderlayOnLoopback(t *testing.T) {
-	was := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: netip.MustParseAddr("127.0.0.7")}
+	was := kernel.UnderlayLink{Name: "fake0", MTU: 1500, Addr: netip.MustParseAddr("127.0.0.7")}
 	advertise := config.Advertise{Addr: was.Addr}
 	if u, err := Find(context.Background(), addressed{addrs: []string{"192.0.2.1"}}, advertise, kernel.UnderlayLink{}); err != nil || u != was {
 		t.Errorf("got %+v, %v", u, err)
@@ -102,14 +102,14 @@ func TestFindUnderlayWithoutRoute(t *testing.T) {
 	}
 }
 
-// addressed simulates a host with addresses on eth0. The default route uses the first address.
+// addressed simulates a host with addresses on fake0. The default route uses the first address.
 type addressed struct {
 	kernel.Kernel
 	addrs []string
 }
 
 func (a addressed) LinkTowards(_ context.Context, to netip.Addr) (kernel.UnderlayLink, error) {
-	u := kernel.UnderlayLink{Name: "eth0", MTU: 1500, Addr: netip.MustParseAddr(a.addrs[0])}
+	u := kernel.UnderlayLink{Name: "fake0", MTU: 1500, Addr: netip.MustParseAddr(a.addrs[0])}
 	if to.IsValid() && slices.Contains(a.addrs, to.String()) {
 		u.Addr = to
 	}
@@ -121,7 +121,7 @@ func (a addressed) LinksWithAddr(_ context.Context, addr netip.Addr) ([]kernel.D
 		return nil, nil
 	}
 
-	return []kernel.Device{{Name: "eth0", MTU: 1500, Up: true}}, nil
+	return []kernel.Device{{Name: "fake0", MTU: 1500, Up: true}}, nil
 }
 
 // TestFindUnderlayAgain checks that the current address is kept as long as it exists, and that its address family is
@@ -133,10 +133,12 @@ func TestFindUnderlayAgain(t *testing.T) {
 		{"2001:db8::100 2001:db8::1", "2001:db8::1", "2001:db8::1"},
 		{"2001:db8::100", "2001:db8::1", "2001:db8::100"},
 		{"2001:db8::1", "192.0.2.1", "set ADVERTISE"},
-		{"192.0.2.1", "2001:db8::1", "192.0.2.1"},
+		{"192.0.2.1", "2001:db8::1", "set ADVERTISE"},
+		{"192.0.2.1", "10.0.0.2", "set ADVERTISE"},
+		{"10.0.0.2", "169.254.0.1", "10.0.0.2"},
 	} {
 		current, _ := netip.ParseAddr(c.current)
-		u, err := Find(context.Background(), addressed{addrs: strings.Fields(c.now)}, config.Advertise{}, kernel.UnderlayLink{Addr: current})
+		u, err := Find(context.Background(), addressed{addrs: strings.Fields(c.now)}, config.Advertise{}, kernel.UnderlayLink{Name: "fake0", Addr: current})
 		if got := fmt.Sprint(u.Addr, err); !strings.Contains(got, c.want) {
 			t.Errorf("host with %s, before %s: got %s, want %s", c.now, c.current, got, c.want)
 		}
@@ -205,7 +207,7 @@ func TestFailover(t *testing.T) {
 		d := Failover{
 			Kernel: addressed{addrs: []string{other}}, Self: "a",
 			Instance: fakeInstance{
-				now: kernel.UnderlayLink{Addr: netip.MustParseAddr(c.now)}, members: c.members, entries: []netip.AddrPort{peer},
+				now: kernel.UnderlayLink{Name: "fake0", Addr: netip.MustParseAddr(c.now)}, members: c.members, entries: []netip.AddrPort{peer},
 				reaches: func(from netip.Addr, to netip.AddrPort) bool {
 					if to == neighbour {
 						return true

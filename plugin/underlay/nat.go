@@ -74,6 +74,7 @@ func HandleObservedAddr(t *transport.Transport, key bool) {
 // Instance provides information about this host and the other hosts, and the means to probe them.
 type Instance interface {
 	Now() kernel.UnderlayLink
+	HasLink() bool // the underlay interface is running, and has its address
 	Members() []cluster.Member
 	JoinAddrs(context.Context) []netip.AddrPort // the resolved addresses in JOIN
 	// NeedsOwnAddress reports whether this host has networks that cannot work through relays.
@@ -141,6 +142,9 @@ func (w *NATDetector) check(ctx context.Context) bool {
 	}
 	if w.Off || !own.Is4() || own.IsLoopback() || public(own) {
 		return true
+	}
+	if !u.Relayed() && !w.HasLink() { // The queries would take another link, and relays would then keep the host there.
+		return false
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -29,6 +29,7 @@ type fakeInstance struct {
 	members []cluster.Member
 	entries []netip.AddrPort
 	bound   bool
+	noLink  bool
 	door    transport.PortState
 	who     cluster.HostID
 
@@ -38,6 +39,7 @@ type fakeInstance struct {
 }
 
 func (n fakeInstance) Now() kernel.UnderlayLink                   { return n.now }
+func (n fakeInstance) HasLink() bool                              { return !n.noLink }
 func (n fakeInstance) Members() []cluster.Member                  { return n.members }
 func (n fakeInstance) JoinAddrs(context.Context) []netip.AddrPort { return slices.Clone(n.entries) }
 func (n fakeInstance) NeedsOwnAddress() bool                      { return n.bound }
@@ -296,3 +298,28 @@ func (s fakeMissingHosts) Probe(ctx context.Context, at map[cluster.HostID]netip
 	return s.ask(ctx, at)
 }
 func (s fakeMissingHosts) Observe(signs ProbeResults) { s.found(signs) }
+
+// During an outage of the underlay link, another link may lead to the other hosts through a NAT router.
+func TestNoRelaysWithoutLink(t *testing.T) {
+	log, _ := test.NewNullLogger()
+
+	for _, noLink := range []bool{false, true} {
+		moved := false
+		w := NATDetector{Log: log, Moved: func(kernel.UnderlayLink) { moved = true }, Instance: fakeInstance{
+			now:     kernel.UnderlayLink{Addr: netip.MustParseAddr("10.0.0.2")},
+			entries: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.1:7950")},
+			noLink:  noLink,
+			seen: func(_, _ netip.AddrPort) (ObservedAddr, error) {
+				return ObservedAddr{From: netip.MustParseAddr("192.0.2.2")}, nil
+			},
+		}}
+
+		for range natConfirmations + 1 {
+			w.check(t.Context())
+		}
+
+		if moved == noLink {
+			t.Errorf("link is down: %t, switched to relays: %t", noLink, moved)
+		}
+	}
+}

@@ -32,15 +32,14 @@ func (h *Host) QueryAdvertisedAddr(ctx context.Context, to netip.AddrPort) (neti
 // Joiner is a host that has not joined a cluster yet.
 type Joiner interface {
 	Now() kernel.UnderlayLink
-	JoinAddrs(context.Context) []netip.AddrPort
 	QueryAdvertisedAddr(ctx context.Context, to netip.AddrPort) (netip.AddrPort, error)
 	Reaches(ctx context.Context, from netip.Addr, to netip.AddrPort) bool
 }
 
-// PrivateLink returns the change from the address of the default route to the address on a private link, if the hosts in
-// JOIN have their underlay on that link. The route to those hosts is not enough evidence, because JOIN may contain any of
+// PrivateLink returns the change from the address of the default route to the address on a private link, if the given
+// hosts have their underlay on that link. The route to those hosts is not enough evidence, because JOIN may contain any of
 // their addresses.
-func PrivateLink(ctx context.Context, k LinkFinder, h Joiner) (Change, bool) {
+func PrivateLink(ctx context.Context, k LinkFinder, h Joiner, hosts []netip.AddrPort) (Change, bool) {
 	ctx, cancel := context.WithTimeout(ctx, privateLinkTimeout)
 	defer cancel()
 
@@ -48,8 +47,6 @@ func PrivateLink(ctx context.Context, k LinkFinder, h Joiner) (Change, bool) {
 	if byDefault, err := k.LinkTowards(ctx, netip.Addr{}); err != nil || byDefault.Addr != now.Addr {
 		return Change{}, false
 	}
-
-	hosts := h.JoinAddrs(ctx)
 
 	private, found := linkToAll(ctx, k, hosts)
 	if !found || private.Addr == now.Addr || strings.HasPrefix(private.Name, kernel.Prefix) {
@@ -59,7 +56,7 @@ func PrivateLink(ctx context.Context, k LinkFinder, h Joiner) (Change, bool) {
 	for _, to := range hosts {
 		advertised, err := h.QueryAdvertisedAddr(ctx, to)
 		if err == nil && advertised == to && h.Reaches(ctx, private.Addr, to) {
-			return Change{From: now, To: private, Why: "the hosts in JOIN use the private link of the new address"}, true
+			return Change{From: now, To: private, Why: "the other hosts use the private link of the new address"}, true
 		}
 	}
 

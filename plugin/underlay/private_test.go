@@ -53,7 +53,7 @@ func TestPrivateLink(t *testing.T) {
 			h.entries = append(h.entries, netip.MustParseAddrPort(entry+":7950"))
 		}
 
-		if change, moves := PrivateLink(t.Context(), h, h); moves != c.moves || moves != (change.To.Name == "eth1") {
+		if change, moves := PrivateLink(t.Context(), h, h, h.entries); moves != c.moves || moves != (change.To.Name == "eth1") {
 			t.Errorf("%s: moves: %t, to %+v", name, moves, change.To)
 		}
 	}

@@ -199,9 +199,28 @@ func (k *Kernel) linkTowards(ctx context.Context, to netip.Addr) (kernel.Underla
 		if len(routes) == 0 {
 			return kernel.UnderlayLink{}, unix.ENETUNREACH
 		}
-		return k.describeLink(ctx, routeIndex(routes[0]), ipconv.Addr(routes[0].Src), routes[0].MTU, to)
+		return k.describeLink(ctx, routeIndex(routes[0]), stableSource(own, ipconv.Addr(routes[0].Src)), routes[0].MTU, to)
 	}
 	return k.defaultRoute(ctx, 0)
+}
+
+// stableSource replaces a temporary IPv6 address, which the kernel may prefer as a source, with the stable address in the
+// same prefix.
+func stableSource(own []netlink.Addr, src netip.Addr) netip.Addr {
+	isTemporary := func(a netlink.Addr) bool { return a.Flags&unix.IFA_F_TEMPORARY != 0 }
+
+	i := slices.IndexFunc(own, func(a netlink.Addr) bool { return ipconv.Addr(a.IP) == src })
+	if i < 0 || src.Is4() || !isTemporary(own[i]) {
+		return src
+	}
+
+	for _, a := range own {
+		if a.LinkIndex == own[i].LinkIndex && !isTemporary(a) && own[i].Contains(a.IP) {
+			return ipconv.Addr(a.IP)
+		}
+	}
+
+	return src
 }
 
 // DefaultRouteVia implements Kernel.

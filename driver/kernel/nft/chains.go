@@ -271,7 +271,7 @@ func (s objects) onlyPublished() []rule {
 // The per-interface sysctl send_redirects cannot prevent redirects, because it has no effect while the sysctl for "all"
 // is enabled.
 func (s objects) output() []rule {
-	out := append(s.untrack(false), s.dropUnencrypted(false)...)
+	out := slices.Concat(s.untrack(false), s.dropUnencrypted(false), s.offLinkOutput())
 	if len(s.gateways) > 0 {
 		out = append(out, newRule(icmpType(1, 5, "icmp type redirect"), oifname("gateways"), drop()),
 			newRule(icmpType(58, 137, "icmpv6 type nd-redirect"), oifname("gateways"), drop()))

@@ -201,6 +201,9 @@ func readObject(text string) (kernel.Object, error) {
 	if p, ok := parsePassage(text); ok {
 		return p, nil
 	}
+	if g, ok := parseOnlyOnLink(text); ok {
+		return g, nil
+	}
 	word, end, _ := strings.Cut(text, " ")
 	if subnet, err := netip.ParsePrefix(end); err == nil && slices.Contains(subnetRules, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Subnet: subnet}, nil
@@ -241,6 +244,7 @@ type objects struct {
 	onlyEncrypted, resets  []kernel.Guard
 	closedSubnets          []kernel.Guard
 	gwbridgeClamps         []kernel.Guard
+	underlayLinks          []kernel.Guard
 }
 
 // tunnelPorts returns the UDP ports of this host's tunnels.
@@ -295,6 +299,8 @@ func sortObjects(state kernel.State) (s objects) {
 				s.closedSubnets = append(s.closedSubnets, o)
 			case kernel.ClampGwbridge:
 				s.gwbridgeClamps = append(s.gwbridgeClamps, o)
+			case kernel.OnlyOnLink:
+				s.underlayLinks = append(s.underlayLinks, o)
 			case kernel.ResetUnused:
 				s.resets = append(s.resets, o)
 			case kernel.OnlyEncrypted:

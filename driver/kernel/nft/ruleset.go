@@ -114,6 +114,7 @@ func render(state kernel.State) []ruleset {
 		ruleChain{name: "inbound", rules: s.inboundChain()},
 		ruleChain{name: "across", rules: s.acrossChain()},
 		filter("output", nftables.ChainHookOutput, s.output()),
+		ruleChain{name: "off_link", rules: s.offLinkChain()},
 		// Run before third-party NAT chains (priorities -100 and 100), because the first translation wins.
 		ruleChain{name: "published", rules: s.published()},
 		nat("publish", nftables.ChainHookPrerouting, "prerouting", -105, s.publish()),
@@ -257,6 +258,8 @@ func Check(o kernel.Object, want kernel.State) error {
 		switch {
 		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge || o.Rule == kernel.HostAccess:
 			return checkDev(o.Dev)
+		case o.Rule == kernel.OnlyOnLink && o.Subnet.Contains(o.Tunnel.Addr()):
+			return checkDev(o.Out)
 		case o.Rule == kernel.ClampGwbridge:
 			return nil
 		case slices.Contains(subnetRules, o.Rule):

@@ -127,14 +127,14 @@ func (f ipFamily) load(offset, register uint32) expr.Any {
 
 // saddr and daddr match if the address is in the prefix p or, if member is false, if it is not.
 func (f ipFamily) saddr(p netip.Prefix, member bool) statement {
-	return f.within("saddr", f.src, p, member)
+	return f.within("saddr", f.load(f.src, 1), p, member)
 }
 
 func (f ipFamily) daddr(p netip.Prefix, member bool) statement {
-	return f.within("daddr", f.dst, p, member)
+	return f.within("daddr", f.load(f.dst, 1), p, member)
 }
 
-func (f ipFamily) within(field string, offset uint32, p netip.Prefix, member bool) statement {
+func (f ipFamily) within(field string, load expr.Any, p netip.Prefix, member bool) statement {
 	mask := make([]byte, f.size)
 	for i := range p.Bits() {
 		mask[i/8] |= 0x80 >> (i % 8)
@@ -147,7 +147,7 @@ func (f ipFamily) within(field string, offset uint32, p netip.Prefix, member boo
 	if p.IsSingleIP() {
 		value = p.Addr().String()
 	}
-	return statement{fmt.Sprintf("%s %s %s%s", f.keyword, field, not, value), append(f.ofFamily(), f.load(offset, 1),
+	return statement{fmt.Sprintf("%s %s %s%s", f.keyword, field, not, value), append(f.ofFamily(), load,
 		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: f.size, Mask: mask, Xor: make([]byte, f.size)},
 		&expr.Cmp{Op: op, Register: 1, Data: p.Addr().AsSlice()})}
 }

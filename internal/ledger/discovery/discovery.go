@@ -39,6 +39,8 @@ type Config struct {
 	Server   *server.Server
 	Client   *client.Client
 	Log      logrus.FieldLogger
+
+	BeforeJoin func(context.Context, []netip.AddrPort) // see ledger.Config
 }
 
 // Discovery searches for a cluster while this host has none. Afterwards, it watches for other clusters.
@@ -300,6 +302,13 @@ func (s *search) do(ctx context.Context, e bootstrap.Effect) {
 	case bootstrap.JoinCluster:
 		servers := s.serversOf(e.Peers)
 		s.tasks.Go(func() error {
+			if s.BeforeJoin != nil {
+				s.BeforeJoin(ctx, addressesOf(servers))
+			}
+			if ctx.Err() != nil {
+				return nil
+			}
+
 			err := s.Join(ctx, e.Cluster, servers)
 			if err == nil {
 				return nil
@@ -332,10 +341,7 @@ func errorText(err error) string {
 
 // Join opens a session with cluster id through the given servers, and records this host's membership.
 func (d *Discovery) Join(ctx context.Context, id cluster.ID, servers []rpc.Server) error {
-	var hints []netip.AddrPort
-	for _, s := range servers {
-		hints = append(hints, s.Address)
-	}
+	hints := addressesOf(servers)
 	if len(hints) > 0 && !slices.ContainsFunc(hints, func(a netip.AddrPort) bool { return a != d.Self.Hello.Address }) {
 		return fmt.Errorf("the Raft log of cluster %s was stored on this host and is lost; restore this host's state, or run `isthmus recover` on another member to rebuild the cluster from that member's copy", id)
 	}
@@ -348,6 +354,14 @@ func (d *Discovery) Join(ctx context.Context, id cluster.ID, servers []rpc.Serve
 	}
 	d.Peers.SetServers(servers)
 	return d.Self.SetCluster(id)
+}
+
+func addressesOf(servers []rpc.Server) (out []netip.AddrPort) {
+	for _, s := range servers {
+		out = append(out, s.Address)
+	}
+
+	return out
 }
 
 // serversOf returns the Raft servers that the given members reported for their cluster.
