@@ -74,9 +74,7 @@ func TestReplaceHost(t *testing.T) {
 
 	const inTerminal = "script -qec 'isthmus node rm host1' /dev/null"
 
-	runScript(t, two, inTerminal, "n\n", false, "alive", "web-host1", "nothing was changed")
 	s.awaitHealthy(t)
-
-	runScript(t, two, inTerminal, "y\n", true, "Removed host1")
+	runScript(t, two, inTerminal, "n\n", true, "alive", "web-host1", "Removed host1")
 	awaitProblem(t, one, problem.Removed)
 }

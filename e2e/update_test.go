@@ -92,9 +92,7 @@ func updateRoutes(t *testing.T, s *site) {
 
 	inTerminal := func(args string) string { return "script -qec 'isthmus networks update " + args + "' /dev/null" }
 
-	// Only a change that can interrupt connections needs an answer.
 	runScript(t, h, inTerminal("front route_to=10.61.0.0/24"), "n\n", true, "All hosts have applied")
-	runScript(t, h, inTerminal("front --unset route_to"), "n\n", false, "10.61.0.0/24", "Changing route_to can interrupt", "nothing was changed")
 	checkAttempts(t, allowed(client, server.ip4, "tcp:7000"))
 	refusesUpdate(t, h, "front route_to=10.61.0.0/24,10.62.0.0/24", "on host2", "internal network 10.62.0.0/24")
 
@@ -111,7 +109,7 @@ func updateRoutes(t *testing.T, s *site) {
 	}
 	eventually(t, 10*time.Second, hasOnlyFirstLine)
 
-	runScript(t, h, inTerminal("front --unset route_to"), "y\n", true, "Continue?", "All hosts have applied")
+	runScript(t, h, inTerminal("front --unset route_to"), "n\n", true, "Changing route_to can interrupt", "All hosts have applied")
 	client.must(t, "sh", "-c", "echo after >>/lines")
 	checkAttempts(t, denied(client, server.ip4, "tcp:7000"))
 	lab.Must(t)("", hasOnlyFirstLine())

@@ -135,7 +135,7 @@ func TestUpdateWarnings(t *testing.T) {
 	} {
 		req.Network = "app"
 		req.Force = true
-		req.Ask = true
+		req.DryRun = true
 
 		var res report.UpdateResponse
 		if h.post("networks/update", req, &res); res.Await != nil || !strings.Contains(res.Warning, warning) {

@@ -22,20 +22,19 @@ func nodeCommand(c *console) *cobra.Command {
 	node := &cobra.Command{Use: "node COMMAND", Short: "List hosts, or remove another host"}
 	list := membersCommand(c)
 	list.Use, list.Aliases, list.Short, list.Example = "ls", []string{"list"}, "List the hosts of the cluster (same as members)", "isthmus node ls"
-	var dead, force, yes bool
+	var dead, force bool
 	remove := &cobra.Command{
 		Use: "rm HOST", Aliases: []string{"remove"}, Short: "Permanently remove another host", Example: "isthmus node rm host3 --dead",
 		Long: "Permanently remove another host from the cluster and release its resources. The host must be reset before it can join again.\n" +
-			"HOST is the host's name, its ID, or the first eight characters of its ID. An ambiguous name is refused.\n" +
-			"In a terminal, the command asks before it disconnects containers.",
+			"HOST is the host's name, its ID, or the first eight characters of its ID. An ambiguous name is refused.",
 		ValidArgsFunction: fromPlugin(c, "status", otherHosts),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return removeHost(cmd, c, report.RemoveRequest{What: args[0], Dead: dead, Force: force, Ask: !yes && isInteractive(cmd)})
+			return removeHost(cmd, c, report.RemoveRequest{What: args[0], Dead: dead, Force: force})
 		},
 	}
 	toggle(remove.Flags(), &dead, "dead", "Confirm that the host is off and will not return, so other hosts may reuse its addresses immediately.")
 	toggle(remove.Flags(), &force, "force", "With --dead, remove the host even if it still responds.")
-	toggle(remove.Flags(), &yes, "yes", yesHelp)
+	toggle(remove.Flags(), new(bool), "yes", yesHelp)
 	node.AddCommand(list, remove)
 	return node
 }
@@ -51,18 +50,9 @@ func removeHost(cmd *cobra.Command, c *console, req report.RemoveRequest) error 
 		return err
 	}
 
-	isDone := !res.NeedsConfirmation
-	if err := confirmDisruption(cmd, res.Warning, isDone); err != nil {
-		return err
-	}
-	if isDone {
-		return c.show(cmd, res, func(w io.Writer) { renderRemove(w, res) })
-	}
+	warn(cmd, res.Warning)
 
-	req.What = string(res.Host) // Another host may have taken the name while the user answered.
-	req.Ask = false
-
-	return postAndShow(cmd, c, "node/rm", req, renderRemove)
+	return c.show(cmd, res, func(w io.Writer) { renderRemove(w, res) })
 }
 
 func leaveCommand(c *console) *cobra.Command {
@@ -78,22 +68,19 @@ func leaveCommand(c *console) *cobra.Command {
 func keyCommand(c *console) *cobra.Command {
 	cmd := &cobra.Command{Use: "key COMMAND", Short: "Manage the cluster key"}
 	var req report.RotateRequest
-	var yes bool
 	rotate := &cobra.Command{
 		Use: "rotate", Short: "Rotate the cluster key and the WireGuard keys", Example: "isthmus key rotate --keep 48h",
 		Long: "Replace the cluster key and the keys of encrypted networks on all hosts, without interrupting container traffic.\n" +
 			"Offline hosts use the old key to fetch the new one, provided that they return within the --keep period.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			members, _ := get[[]cluster.Member](cmd.Context(), c, "members") // The rotation waits for a plugin that is not ready.
-			if err := confirmDisruption(cmd, rotationWarning(members), yes); err != nil {
-				return err
-			}
+			warn(cmd, rotationWarning(members))
 
 			return postAndShow(cmd, c, "key/rotate", req, renderRotated)
 		},
 	}
 	rotate.Flags().DurationVar(&req.Keep, "keep", 7*24*time.Hour, "Accept the old key from returning hosts for this `TIME`, such as 48h.")
-	toggle(rotate.Flags(), &yes, "yes", yesHelp)
+	toggle(rotate.Flags(), new(bool), "yes", yesHelp)
 	cmd.AddCommand(rotate)
 	return cmd
 }
@@ -302,7 +289,8 @@ func confirmRebuild(cmd *cobra.Command, lost []string) error {
 	const warning = "The rebuild disconnects the containers of hosts that do not respond, and containers whose addresses belong to another host."
 
 	if len(lost) == 0 {
-		return confirmDisruption(cmd, warning, false)
+		warn(cmd, warning)
+		return nil
 	}
 
 	question := fmt.Sprintf("%s\nNo response from %s.\n"+
@@ -316,7 +304,7 @@ func confirmRebuild(cmd *cobra.Command, lost []string) error {
 }
 
 func resetCommand(c *console) *cobra.Command {
-	var force, yes bool
+	var force bool
 	var state string
 	cmd := &cobra.Command{
 		Use: "reset", Short: "Erase this host's state and give it a new identity", Example: "isthmus reset",
@@ -328,9 +316,7 @@ func resetCommand(c *console) *cobra.Command {
 				return fmt.Errorf("reset: %w. Nothing was changed", err)
 			}
 			if offline || force { // Otherwise, the plugin refuses while containers are attached.
-				if err := confirmDisruption(cmd, resetWarning(cmd, c), yes); err != nil {
-					return err
-				}
+				warn(cmd, resetWarning(cmd, c))
 			}
 			if !offline {
 				return postAndShow(cmd, c, "reset", report.ResetRequest{Force: force}, renderReset)
@@ -345,7 +331,7 @@ func resetCommand(c *console) *cobra.Command {
 		},
 	}
 	toggle(cmd.Flags(), &force, "force", "Reset even if containers are attached or the cluster needs this host's vote.")
-	toggle(cmd.Flags(), &yes, "yes", yesHelp)
+	toggle(cmd.Flags(), new(bool), "yes", yesHelp)
 	cmd.Flags().StringVar(&state, "state", defaultState, "If the plugin is not running, clear `DIR`, the state directory of the package or binary.")
 	return cmd
 }

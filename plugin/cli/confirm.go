@@ -13,28 +13,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/choice"
 )
 
-const yesHelp = "Do not ask before running containers are disconnected."
+const yesHelp = "Has no effect, because the command asks no question."
 
-// confirmDisruption prints a warning that a command disconnects containers, unless the warning is empty. In a terminal, it
-// also asks whether to continue, unless yes is set.
-func confirmDisruption(cmd *cobra.Command, warning string, yes bool) error {
-	if warning == "" {
-		return nil
+// warn prints a warning that a command disconnects containers, unless the warning is empty. It never waits for an answer,
+// because scripts also run in terminals.
+func warn(cmd *cobra.Command, warning string) {
+	if warning != "" {
+		fmt.Fprintln(cmd.ErrOrStderr(), printable(warning))
 	}
-
-	fmt.Fprintln(cmd.ErrOrStderr(), printable(warning))
-
-	if yes || !isInteractive(cmd) || confirm(cmd, "Continue?") {
-		return nil
-	}
-
-	return errNotConfirmed
-}
-
-// isInteractive reports whether a user can see a question and answer it. A script that captures the output may still have a
-// terminal as its input.
-func isInteractive(cmd *cobra.Command) bool {
-	return isTerminalInput(cmd.InOrStdin()) && isTerminalInput(os.Stderr)
 }
 
 func isTerminalInput(r io.Reader) bool {

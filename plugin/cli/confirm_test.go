@@ -38,7 +38,8 @@ func terminalWith(t *testing.T, line string) *os.File {
 	return terminal
 }
 
-func TestDisruptionsAreConfirmed(t *testing.T) {
+// Scripts also run in terminals, so the typed answer must be ignored.
+func TestDisruptionsOnlyWarn(t *testing.T) {
 	socket := fakePlugin(t, "GET status", `{"ready":true,"endpoints":1}`, "GET members", `[{"state":"failed"}]`)
 
 	stdin, stderr := os.Stdin, os.Stderr
@@ -50,30 +51,18 @@ func TestDisruptionsAreConfirmed(t *testing.T) {
 	}
 	defer captured.Close()
 
-	for _, line := range []string{"reset --force", "key rotate"} {
-		for _, c := range []struct {
-			answer, flag, want string
-			isScript           bool
-		}{
-			{answer: "", want: "nothing was changed"},
-			{answer: "y", want: "asked"},
-			{answer: "n", flag: " --yes", want: "asked"},
-			{answer: "n", isScript: true, want: "asked"},
-		} {
-			os.Stdin = terminalWith(t, c.answer)
-			os.Stderr = os.Stdin
-			if c.isScript {
-				os.Stderr = captured
-			}
+	for _, line := range []string{"reset --force", "key rotate", "reset --force --yes", "key rotate --yes"} {
+		os.Stdin = terminalWith(t, "n")
 
-			err := Program{}.Run(t.Context(), io.Discard, append(strings.Fields(line+c.flag), "--socket", socket)...)
-			if !strings.HasPrefix(fmt.Sprint(err), c.want) {
-				t.Errorf("%s with %+v: %v", line, c, err)
+		for _, os.Stderr = range []*os.File{os.Stdin, captured} {
+			err := Program{}.Run(t.Context(), io.Discard, append(strings.Fields(line), "--socket", socket)...)
+			if !strings.HasPrefix(fmt.Sprint(err), "asked") {
+				t.Errorf("%s has not reached the plugin: %v", line, err)
 			}
 		}
 	}
 
-	if text, _ := os.ReadFile(captured.Name()); strings.Count(string(text), "disconnect") != 2 {
+	if text, _ := os.ReadFile(captured.Name()); strings.Count(string(text), "disconnect") != 4 {
 		t.Errorf("scripts got these warnings:\n%s", text)
 	}
 }

@@ -37,7 +37,7 @@ func updateCommand(c *console) *cobra.Command {
 		Long: "Change the options of a network with everywhere=on on all hosts, without restarting containers.\n" +
 			"The options are " + driver.UpdatableKeys() + ".\n" +
 			"Exit status 0 means that all hosts have applied the options, and that the tests found no traffic that has stopped.\n" +
-			"A repeated command only waits for the hosts. In a terminal, the command asks before it interrupts connections.\n" + updateEndsDowngrades,
+			"A repeated command only waits for the hosts.\n" + updateEndsDowngrades,
 		ValidArgsFunction: fromPlugin(c, "networks", dockerNames),
 		RunE:              u.run,
 	}
@@ -48,7 +48,7 @@ func updateCommand(c *console) *cobra.Command {
 	toggle(flags, &u.request.DryRun, "dry-run", "Check the options on all hosts, but change nothing.")
 	toggle(flags, &u.request.Force, "force", "Continue without hosts that do not respond. They keep the old options until they return.")
 	toggle(flags, &u.request.SkipTests, "skip-tests", "Do not test the traffic between containers, and accept a change that cuts it.")
-	toggle(flags, &u.request.Confirmed, "yes", "Do not ask for confirmation.")
+	toggle(flags, &u.request.Confirmed, "yes", "Do not ask before downgrades become impossible.")
 	flags.DurationVar(&u.timeout, "timeout", time.Minute, "Stop asking hosts whether they have applied the options after `DURATION`.")
 
 	return cmd
@@ -74,8 +74,6 @@ func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-
-	u.request.Ask = !u.request.Confirmed && isInteractive(cmd)
 
 	res, err := u.submit(cmd, plugin)
 	if err != nil {
@@ -116,24 +114,16 @@ func (u *networkUpdate) submit(cmd *cobra.Command, plugin *Client) (res report.U
 		return res, err
 	}
 
-	isDone := res.DryRun || res.Await != nil
-	if !isDone && u.request.Ask {
-		renderChanges(screenOf(cmd.ErrOrStderr()), res.UpdateResult)
-	}
+	warn(cmd, res.Warning)
 
-	err = confirmDisruption(cmd, res.Warning, isDone || res.EndsDowngrades)
-	if err != nil || isDone {
+	if res.DryRun || res.Await != nil {
+		return res, nil
+	}
+	if err := confirmNoDowngrades(cmd, updateEndsDowngrades); err != nil {
 		return res, err
 	}
 
-	if res.EndsDowngrades {
-		if err := confirmNoDowngrades(cmd, updateEndsDowngrades); err != nil {
-			return res, err
-		}
-	}
-
 	u.request.Confirmed = true
-	u.request.Ask = false
 
 	var committed report.UpdateResponse
 	err = plugin.Post(cmd.Context(), "networks/update", u.request, &committed)

@@ -31,11 +31,6 @@ func (r *Recovery) Remove(ctx context.Context, req report.RemoveRequest) (report
 		done.Warning = r.removalWarning(h)
 	}
 
-	if req.Ask && done.Warning != "" {
-		done.NeedsConfirmation = true
-		return done, nil
-	}
-
 	res, err := r.forgetHost(ctx, cluster.Forget{Host: h.ID, Dead: req.Dead})
 	if err != nil {
 		return report.RemoveResult{}, fmt.Errorf("remove host %s: %w", h.Name, err)

@@ -154,7 +154,6 @@ type RemoveRequest struct {
 	What  string `json:"what"`
 	Dead  bool   `json:"dead"`            // the host is permanently off, so its addresses can be reused immediately
 	Force bool   `json:"force,omitempty"` // remove the host even if it still responds
-	Ask   bool   `json:"ask,omitempty"`   // change nothing if there is a warning
 }
 
 // RecoveryPlan lists the hosts that recover or restore would treat as lost.
@@ -170,7 +169,7 @@ type RemoveResult struct {
 	Quarantine []cluster.Lease `json:"quarantine"` // reserved until the host confirms or is removed with --dead
 
 	Warning           string `json:"warning,omitempty"`           // set if the removal may disconnect running containers
-	NeedsConfirmation bool   `json:"needsConfirmation,omitempty"` // nothing was changed
+	NeedsConfirmation bool   `json:"needsConfirmation,omitempty"` // set only by release 0.8.0
 }
 
 // LeaveTimeout limits a request to leave the cluster. Each step has a shorter limit, but Docker may have to remove

@@ -20,7 +20,6 @@ type UpdateRequest struct {
 	Force     bool     `json:"force,omitempty"` // continue without the hosts that do not respond
 	SkipTests bool     `json:"skipTests,omitempty"`
 	Confirmed bool     `json:"confirmed,omitempty"` // the user accepts a later version of the Raft log
-	Ask       bool     `json:"ask,omitempty"`       // change nothing if the response has a warning
 }
 
 // UpdateResult is the outcome of isthmus networks update.

@@ -50,8 +50,7 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 		a, err := c.check(ctx, req)
 
 		endsDowngrades := a.result.EndsDowngrades && !req.Confirmed
-		mustAsk := req.Ask && a.warning != ""
-		isPreview := req.DryRun || endsDowngrades || mustAsk
+		isPreview := req.DryRun || endsDowngrades
 
 		if err == nil {
 			a.DryRun = isPreview
