@@ -45,7 +45,7 @@ func TestInvitationPorts(t *testing.T) {
 		}},
 		{"tunnel-closed", func(t *testing.T) {
 			closePorts(t, two, "udp dport 8475")
-			inviteHost(t, one, two, false, "UDP port 8475 of this host")
+			inviteHost(t, one, two, true, "Warning: a tunnel is blocked", "UDP port 8475 of this host")
 			openPorts(t, two)
 		}},
 		{"repeated", func(t *testing.T) {

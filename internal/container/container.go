@@ -48,6 +48,8 @@ type Facts struct {
 	RequestedName string
 	// SocketMasked is set if the user withholds the Docker socket, so that no report will follow.
 	SocketMasked bool
+	// IsStillStopping is set if the container is overdue and has closed its ports, as during docker stop -t 3600.
+	IsStillStopping bool
 
 	// TaskAliases are the aliases of a Swarm task in the network. They are valid once a manager has answered.
 	TaskAliases        []string
@@ -75,7 +77,7 @@ func Describe(r cluster.Record, f Facts) (described cluster.Record, isCut bool) 
 	r.Services, _ = cluster.NamesOf(Distinct(services)).Cut(cluster.ServicesMax)
 	r.ServicesPending = c.Task() != "" && !f.ManagerHasAnswered
 
-	readiness := c.readiness(f.Now)
+	readiness := c.readiness(f)
 	r.Waiting = readiness != Ready
 	r.Draining = readiness == Draining
 

@@ -11,13 +11,13 @@ import (
 const (
 	defaultStopTimeout = 10 * time.Second
 
-	// drainMargin is how long a drain outlasts the container's stop timeout. The engine reports neither the timeout of
+	// drainMargin is how long a drain at least outlasts the container's stop timeout. The engine reports neither the timeout of
 	// docker stop -t, nor whether a signal comes from docker stop at all.
 	drainMargin = 5 * time.Minute
 )
 
-// Drain is the period in which a container is expected to exit. A container that still runs afterward has survived its
-// signal, for example because its entry point has restarted the server.
+// Drain is the period in which a container is expected to exit. A container that still listens afterward has survived
+// its signal, for example because its entry point has restarted the server.
 type Drain struct {
 	Since time.Time // the latest signal that is meant to end the container
 	Until time.Time // zero if the drain ends only with the container
@@ -46,6 +46,13 @@ func (c *Report) DrainAt(now time.Time) (d Drain, isDraining bool) {
 	d.Until = d.Since.Add(timeout + drainMargin)
 
 	return d, now.Before(d.Until)
+}
+
+// IsOverdue reports whether a container still runs after the period in which it was expected to exit.
+func (c *Report) IsOverdue(now time.Time) bool {
+	d, isDraining := c.DrainAt(now)
+
+	return !isDraining && !d.Since.IsZero()
 }
 
 // isStoppedBy reports whether a signal is meant to end the container. Other signals can also request a reload or a thread

@@ -1,8 +1,6 @@
 package container
 
 import (
-	"time"
-
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
@@ -49,14 +47,14 @@ func ReadinessOf(r cluster.Record) Readiness {
 // WithoutPlugin returns the readiness while the plugin of the container's host does not respond.
 func (r Readiness) WithoutPlugin() Readiness { return max(r, Unmonitored) }
 
-func (c *Report) readiness(now time.Time) Readiness {
+func (c *Report) readiness(f Facts) Readiness {
 	isHealthy := c.Health == "" || c.Health == "none" || c.Health == "healthy"
-	_, isDraining := c.DrainAt(now)
+	_, isDraining := c.DrainAt(f.Now)
 
 	switch {
 	case !isHealthy || c.Paused:
 		return Unready
-	case isDraining:
+	case isDraining, f.IsStillStopping:
 		return Draining
 	}
 

@@ -21,6 +21,8 @@ type Publisher struct {
 	Aliases *Aliases // may be nil
 	// Readers returns the labels options of the Docker networks that have any, by network ID. It may be nil.
 	Readers func() map[string]labels.Options
+	// IsClosed reports whether a container has closed its ports. It is called for overdue containers only, and may be nil.
+	IsClosed func(engine.Endpoint) bool
 
 	changed notify.List
 
@@ -125,6 +127,7 @@ func (p *Publisher) describe() []cluster.Record {
 		if e := known[r.Endpoint]; e != nil {
 			byNetwork := aliases[e.Task()]
 			facts = container.Facts{Now: time.Now(), Report: &e.Report, TaskAliases: byNetwork[e.Network], ManagerHasAnswered: byNetwork != nil}
+			facts.IsStillStopping = p.IsClosed != nil && e.IsOverdue(facts.Now) && p.IsClosed(*e)
 		} else {
 			facts = container.Facts{RequestedName: p.Local.NameFromRequest(r), SocketMasked: p.Local.SocketMasked()}
 		}

@@ -1,6 +1,7 @@
 package names
 
 import (
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -47,4 +48,25 @@ func TestDrainEnds(t *testing.T) {
 			}
 		}
 	})
+}
+
+// Docker does not report the timeout of docker stop -t, so only the ports show that a container is still stopping.
+func TestClosedContainerKeepsDraining(t *testing.T) {
+	id := strings.Repeat("a", 64)
+	report := container.Report{Name: "web", Signals: map[int]time.Time{15: time.Now().Add(-time.Hour)}}
+
+	for _, isClosed := range []bool{true, false} {
+		p := &Publisher{
+			Local:    local{endpoints: map[string]engine.Endpoint{id: {Report: report}}},
+			Gossip:   &fakeGossip{},
+			IsClosed: func(engine.Endpoint) bool { return isClosed },
+		}
+
+		record := cluster.Record{Network: 1, Endpoint: cluster.EndpointIDOf(id)}
+		p.Publish([]cluster.Record{record})
+
+		if got := p.Records()[record.Key()]; got.Name != "web" || got.Draining != isClosed {
+			t.Errorf("ports are closed: %t, and the record is %+v", isClosed, got)
+		}
+	}
 }

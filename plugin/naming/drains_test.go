@@ -16,11 +16,10 @@ func TestDrainNotices(t *testing.T) {
 
 	got := drainNotices([]container.Report{
 		signaled("brief", 10*time.Second, 10),
-		signaled("returned", time.Hour, 10),
 		signaled("a", time.Minute, 10),
 		signaled("a", time.Minute, 10),
 		signaled("b", time.Hour, -1),
-		signaled("c", time.Hour, 3600),
+		signaled("c", time.Hour, 10),
 		signaled("d", time.Minute, 10),
 		signaled("e", time.Minute, 10),
 	}, now)
@@ -28,7 +27,7 @@ func TestDrainNotices(t *testing.T) {
 	want := []string{
 		"Container a still runs 1m0s after its stop signal. DNS and service addresses prefer other containers for another 4m10s.",
 		"Container b still runs 1h0m0s after its stop signal. DNS and service addresses prefer other containers until it exits.",
-		"Container c still runs 1h0m0s after its stop signal. DNS and service addresses prefer other containers for another 5m0s.",
+		"Container c still runs 1h0m0s after its stop signal. DNS and service addresses prefer other containers until it listens on its ports again.",
 		"The same applies to d, e.",
 	}
 	if !slices.Equal(got, want) {

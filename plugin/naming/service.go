@@ -75,7 +75,7 @@ func New(cfg Config) *Service {
 	s.balancer = balancer.New(sandbox.Dir, log)
 	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1), started: time.Now()}
 	s.Containers = engine.NewContainers(cfg.Engine, cfg.DB, cfg.Log.WithField("part", "engine"))
-	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions}
+	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions, IsClosed: isClosed}
 	s.Resolver = names.NewService(names.Config{
 		Host:      cfg.Self,
 		Local:     s,

@@ -22,18 +22,19 @@ type Settings struct {
 type tunnel struct {
 	Kind     string `json:"kind"`
 	Port     uint16 `json:"port"`
-	Required bool   `json:"required"` // a network of both hosts, or the default first network, cannot work without the tunnel
+	Required bool   `json:"required"` // a network of both hosts cannot work without the tunnel
 
 	// A host with unencrypted tunnels drops the VXLAN packets of a host without them, so that direction cannot be tested.
 	InviterDrops bool `json:"inviterDrops"`
 	InvitedDrops bool `json:"invitedDrops"`
 }
 
-// tunnels returns the tunnels of the cluster's networks. Without a network, it returns the tunnel of a default network.
+// tunnels returns the tunnels of the cluster's networks. Without a network, it returns the tunnel of a default network,
+// which is not required, because the first network may use the LAN.
 func (s Settings) tunnels(state *cluster.State, inviter, invited cluster.HostID, behindNAT bool) (out []tunnel) {
 	isEmpty := len(state.Networks) == 0
-	vxlan := tunnel{Kind: "VXLAN", Port: s.VXLANPort, Required: isEmpty}
-	wireGuard := tunnel{Kind: "WireGuard", Port: s.WireGuardPort, Required: isEmpty}
+	vxlan := tunnel{Kind: "VXLAN", Port: s.VXLANPort}
+	wireGuard := tunnel{Kind: "WireGuard", Port: s.WireGuardPort}
 
 	usesVXLAN := isEmpty && !s.EncryptsNew
 	usesWireGuard := isEmpty && s.EncryptsNew

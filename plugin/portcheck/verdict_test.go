@@ -28,7 +28,7 @@ func TestVerdict(t *testing.T) {
 		result, says                string
 	}{
 		"no network":              {closedHere: 8476, says: "VXLAN tunnel to a is open (UDP port 8475)."},
-		"no network, closed":      {closedHere: 8475, result: "problem", says: "allow UDP port 8475 between 192.0.2.2 and 192.0.2.1"},
+		"no network, closed":      {closedHere: 8475, result: "warning", says: "allow UDP port 8475 between 192.0.2.2 and 192.0.2.1"},
 		"ENCRYPT":                 {encryptsNew: true, closedHere: 8475, says: "WireGuard tunnel to a is open"},
 		"no TCP":                  {noTCP: true, result: "problem", says: "allow TCP and UDP port 7950 and UDP port 8475"},
 		"no gossip here":          {closedHere: 7950, result: "problem", says: "7950 of this host"},

@@ -134,8 +134,8 @@ func CountLost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time
 	return session.Exchange(n, n, wait), ctx.Err()
 }
 
-// Listens reports whether a program in namespace ns listens on a TCP or UDP port. Sockets that are bound only to the
-// loopback address do not count.
+// Listens reports whether a program in namespace ns listens on a TCP or UDP port, or on any port if port is 0. Sockets
+// that are bound only to a loopback address do not count.
 func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
 	// The states are TCP_LISTEN and, for an unconnected UDP socket, TCP_CLOSE (include/net/tcp_states.h).
 	state := map[string]string{"tcp": "0A", "udp": "07"}[proto]
@@ -170,8 +170,10 @@ func listens(line, state string, port uint16) bool {
 	}
 	addr, digits, _ := strings.Cut(words[1], ":")
 	at, err := strconv.ParseUint(digits, 16, 16)
-	loopback := addr == "0100007F" || addr == "00000000000000000000000001000000"
-	return err == nil && uint16(at) == port && !loopback
+	loopback4 := len(addr) == 8 && strings.HasSuffix(addr, "7F") // Docker's resolver listens on 127.0.0.11.
+	loopback6 := addr == "00000000000000000000000001000000"
+	hasPort := port == 0 || uint16(at) == port
+	return err == nil && hasPort && !loopback4 && !loopback6
 }
 
 // Resolver is the address of Docker's embedded DNS server inside containers (moby,
