@@ -40,7 +40,7 @@ func (d *Driver) checkServices(n intent.Network) error {
 
 	for _, a := range n.Options.Services.Addrs() {
 		if _, ok := n.PoolOf(a); !ok {
-			return fmt.Errorf("service address %s is outside the network's subnets (%s); choose another address, or specify --subnet", a, intent.PoolText(n.Pools))
+			return fmt.Errorf("service address %s is outside the network's subnets (%s); choose an address in these subnets, which only docker network create can set with --subnet", a, intent.PoolText(n.Pools))
 		}
 	}
 

@@ -107,7 +107,7 @@ func omitsStoppingBackend(t *testing.T, s *site) {
 	awaitBackends(t, client, "web", near)
 	resolves(t, client, "tasks.web", near)
 
-	draining := fmt.Sprintf("old (%s, draining)", old.ip4)
+	draining := fmt.Sprintf("old on %s (%s, draining)", old.host.Name, old.ip4)
 	awaitPrints(t, h, "isthmus networks", "no new connections to "+draining, "status=0")
 	awaitPrints(t, h, "isthmus trace client web.app", "backends: near ("+near.ip4+");", "status=0")
 

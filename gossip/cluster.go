@@ -33,6 +33,9 @@ type Config struct {
 	DB        *bbolt.DB
 	Identity  ed25519.PrivateKey
 	Log       logrus.FieldLogger
+
+	// HasJoined, if not nil, reports whether Join has already led this host to its cluster.
+	HasJoined func() bool
 }
 
 // Ledger provides access to the replicated cluster state.

@@ -147,6 +147,10 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 	if m.ctx.Err() != nil {
 		return
 	}
+	if err != nil && c.isLastMember() {
+		err = nil
+		complete = true
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	alone := len(c.alivePeers()) == 0
@@ -161,6 +165,14 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 		c.converged = true
 		c.changed.Notify()
 	}
+}
+
+// isLastMember reports whether the hosts in JOIN, and all others, have left the cluster or were removed.
+func (c *Cluster) isLastMember() bool {
+	state := c.cfg.Ledger.State()
+	_, isMember := state.Hosts[c.self]
+
+	return isMember && state.IsOnlyMember(c.self) && c.cfg.HasJoined != nil && c.cfg.HasJoined()
 }
 
 // joinTargets returns the addresses in JOIN that belong neither to this host nor to a live member. The error lists the

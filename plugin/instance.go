@@ -60,6 +60,7 @@ type instance struct {
 	ledger    *ledger.Ledger
 	gossip    *gossip.Cluster
 	hosts     *remote.Client
+	join      membership.JoinSetting
 
 	// The underlay.
 	underlay          *underlay.Watcher
@@ -141,14 +142,17 @@ func (n *instance) Run(ctx context.Context) error {
 
 // tasks returns the background work of the components. The names appear in error messages.
 func (n *instance) tasks() map[string]func(context.Context) error {
+	wasMember := n.ledger.ID() != ""
+
 	return map[string]func(context.Context) error{
 		"cluster state": func(ctx context.Context) error {
-			if n.ledger.ID() == "" {
+			if !wasMember {
 				n.preferPrivateLink(ctx, n.underlayHost.JoinAddrs(ctx))
 			}
 			n.natDetector.DetectBeforeJoin(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},
+		"JOIN":                        func(ctx context.Context) error { return n.join.Record(ctx, n.ledger, wasMember) },
 		"gossip":                      n.runGossip,
 		"ipam":                        n.ipam.Run,
 		"driver":                      n.driver.Run,

@@ -165,6 +165,8 @@ func (n *instance) openCluster(local *ledgerAdapter) (err error) {
 		return err
 	}
 
+	n.join = membership.JoinSetting{State: n.cfg.State, Entries: n.cfg.Join, Log: n.log}
+
 	n.ledger, err = ledger.Open(ledger.Config{
 		Transport: n.transport,
 		DB:        n.db,
@@ -181,6 +183,7 @@ func (n *instance) openCluster(local *ledgerAdapter) (err error) {
 		Port:          n.cfg.GossipPort,
 		Force:         n.cfg.ForceBootstrap,
 		FormerMembers: membership.FormerMembers(n.cfg.State),
+		Rejoins:       n.join.HasServed(),
 		BeforeJoin:    n.preferPrivateLink,
 		Strict:        n.cfg.StrictBoot,
 		Local:         local,
@@ -198,6 +201,7 @@ func (n *instance) openCluster(local *ledgerAdapter) (err error) {
 		Ledger:    n.ledger,
 		Info:      n.hostInfo(context.Background(), u),
 		Join:      n.cfg.Join,
+		HasJoined: n.join.HasServed,
 		Port:      n.cfg.GossipPort,
 		DB:        n.db,
 		Identity:  n.identity,

@@ -105,7 +105,7 @@ func (l *Ledger) open() (err error) {
 		Self:    l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Log: log,
 	})
 	l.discovery, err = discovery.New(discovery.Config{
-		Force: cfg.Force, Former: cfg.FormerMembers, BeforeJoin: cfg.BeforeJoin,
+		Force: cfg.Force, Former: cfg.FormerMembers, Rejoins: cfg.Rejoins, BeforeJoin: cfg.BeforeJoin,
 		Self: l.self, Cache: l.cache, Peers: l.peers, Identity: l.identity, Server: l.server, Client: l.client, Log: log,
 	})
 	return err
@@ -292,6 +292,7 @@ type Config struct {
 	Port          uint16           // default port for entries of Join
 	Force         bool             // bootstrap a cluster even if hosts in Join do not respond
 	FormerMembers []netip.AddrPort // members of the cluster that this host left; queried before bootstrapping
+	Rejoins       bool             // Join has not changed since it led to that cluster
 	// BeforeJoin, if not nil, is called with the addresses of the voters before each attempt to join their cluster.
 	BeforeJoin func(context.Context, []netip.AddrPort)
 	// Strict makes Boot report the stored state as suspect until the cluster has confirmed this run.

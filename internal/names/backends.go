@@ -42,7 +42,7 @@ func (s *Service) LookupForHost(network uint32, name string) (addrs []netip.Addr
 func toBackends(found []entry) []vip.Backend {
 	out := []vip.Backend{}
 	for _, c := range found[:min(len(found), vip.MaxBackends)] {
-		out = append(out, vip.Backend{Name: c.name, IPv4: c.ipv4, IPv6: c.ipv6, State: c.readiness.String()})
+		out = append(out, vip.Backend{Name: c.name, IPv4: c.ipv4, IPv6: c.ipv6, State: c.readiness.String(), HostID: string(c.host)})
 	}
 
 	return out

@@ -37,6 +37,9 @@ type Backend struct {
 	IPv4  netip.Addr `json:"ipv4,omitzero"`
 	IPv6  netip.Addr `json:"ipv6,omitzero"`
 	State string     `json:"state,omitempty"` // see container.Readiness
+
+	HostID string `json:"-"`
+	Host   string `json:"host,omitempty"` // the name of that host; set only in reports
 }
 
 // StateReady is the State of a backend that is healthy and is not stopping.
@@ -44,6 +47,10 @@ const StateReady = "ready"
 
 // Text describes the backend with one of its addresses, and with its state unless it is ready.
 func (b Backend) Text(addr netip.Addr) string {
+	if b.Host != "" {
+		b.Name += " on " + b.Host
+	}
+
 	if b.State == "" || b.State == StateReady {
 		return fmt.Sprintf("%s (%s)", b.Name, addr)
 	}

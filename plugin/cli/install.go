@@ -203,10 +203,12 @@ type invitation struct {
 
 	Cluster cluster.ID     `json:"cluster,omitempty"` // empty until the first network bootstraps the cluster
 	Inviter netip.AddrPort `json:"inviter"`
+
+	replacesKey bool
 }
 
 func inviteCommand(c *console) *cobra.Command {
-	var keyOnly bool
+	var keyOnly, replacesKey bool
 	cmd := &cobra.Command{
 		Use: "invite", Short: "Add another host to the cluster", Example: "isthmus invite | ssh root@host2 sh",
 		Long: "Add another host to this host's cluster:\n\n    isthmus invite | ssh root@HOST sh\n\n" +
@@ -225,6 +227,9 @@ func inviteCommand(c *console) *cobra.Command {
 					"save the key file as plain text, copy it to all hosts, and restart their plugins")
 			}
 			out := cmd.OutOrStdout()
+			if replacesKey && (keyOnly || c.json || isTerminal(out) || secret.Key == "") {
+				return newUsageError(cmd, errors.New("--replace-key needs a cluster with a key, and a pipe: isthmus invite --replace-key | ssh root@HOST sh"))
+			}
 			if keyOnly {
 				if secret.Key == "" {
 					return errors.New("print the key: this cluster has no key")
@@ -239,11 +244,13 @@ func inviteCommand(c *console) *cobra.Command {
 			if c.json || isTerminal(out) {
 				return c.show(cmd, in, func(w io.Writer) { in.explain(w, cmd.CommandPath()) })
 			}
+			in.replacesKey = replacesKey
 			_, err = io.WriteString(out, in.script(secret.Key))
 			return err
 		},
 	}
 	toggle(cmd.Flags(), &keyOnly, "key", "Print only the cluster key.")
+	toggle(cmd.Flags(), &replacesKey, "replace-key", "Replace a different key on the invited host, unless that host has networks of another cluster.")
 	return cmd
 }
 
@@ -385,7 +392,7 @@ func (in invitation) script(key string) string {
 	} {
 		fmt.Fprintf(&b, "%s=%s\n", v[0], quote(v[1]))
 	}
-	b.WriteString("set --")
+	fmt.Fprintf(&b, "replace=%t\nset --", in.replacesKey)
 	for _, s := range in.Settings {
 		b.WriteString(" " + quote(s))
 	}

@@ -15,6 +15,24 @@ is_member() {
 	fi
 }
 
+# refuse_rejected ends the script if this host still has the ID of the cluster, but is no longer admitted.
+refuse_rejected() {
+	"$command" status --json 2>/dev/null | grep -qE '^      "code": "(removed|copied)",' || return 0
+	"$command" status >&2 || true
+	fail "the cluster rejects the identity of $(uname -n). Apply the remedy above on that host, and repeat the invitation"
+}
+
+# is_unused reports whether isthmus runs without any network, so that it loses nothing by joining another cluster.
+is_unused() { [ "$("$command" networks --json 2>/dev/null)" = '[]' ]; }
+
+# needs_new_key reports whether the user has asked to replace a key that differs from the key of the cluster.
+needs_new_key() { [ "$replace" = true ] && [ "$("$command" invite --key 2>/dev/null)" != "$key" ]; }
+
+refuse_other_key() {
+	[ ! -s "$file" ] || has_key || [ "$replace" = true ] ||
+		fail "$file contains a different key. Only if no cluster needs that key, repeat the invitation with isthmus invite --replace-key"
+}
+
 # managed_plugin prints the name of a managed isthmus plugin on this host, whatever its alias.
 managed_plugin() {
 	for id in $(docker plugin ls -q 2>/dev/null); do
@@ -63,7 +81,7 @@ To use another kind of installation, run isthmus uninstall, delete the binary, a
 
 join_by_plugin() {
 	command -v docker >/dev/null || fail 'install Docker on this host first'
-	[ ! -s "$file" ] || has_key || fail "$file contains a different key. Move it away, and try again"
+	refuse_other_key
 	save_key
 	case $(uname -m) in
 	"$machine") ;;
@@ -87,27 +105,36 @@ has_key() { [ "$(cat "$file" 2>/dev/null)" = "$key" ]; }
 
 inspect() { docker plugin inspect -f "$1" "$installed"; }
 
-# resume_plugin completes an installation that an interrupted invitation has left, and refuses any other plugin. Docker
-# pulls, configures and enables a plugin in separate steps.
+# contacts_inviter reports whether an earlier invitation from the same host has configured the plugin.
+contacts_inviter() {
+	address=$(echo "${inviter%:*}" | tr -d '[]')
+	has_key && inspect '{{range .Settings.Env}}{{println .}}{{end}}' | grep '^JOIN=' | grep -qwF "$address"
+}
+
+# resume_plugin configures and restarts a plugin that has not joined, and refuses a plugin that may serve another cluster.
+# Docker pulls, configures and enables a plugin in separate steps, so an interrupted invitation can leave it disabled.
 resume_plugin() {
-	[ "${installed%:latest}" = "$plugin" ] && has_key || refuse_plugin "$installed"
+	[ "${installed%:latest}" = "$plugin" ] || refuse_plugin "$installed"
 	if [ "$(inspect '{{.Enabled}}')" = true ]; then
-		address=$(echo "${inviter%:*}" | tr -d '[]')
-		inspect '{{range .Settings.Env}}{{println .}}{{end}}' | grep '^JOIN=' | grep -qwF "$address" || refuse_plugin "$installed"
+		contacts_inviter || is_unused || is_member "$command" || refuse_plugin "$installed"
+		refuse_other_key
+		docker plugin disable -f "$installed" >/dev/null
 	else
 		state="$(docker info -f '{{.DockerRootDir}}')/plugins/$(inspect '{{.Id}}')/propagated-mount"
 		[ ! -e "$state/identity" ] || fail "the plugin $installed is disabled. Run docker plugin enable --timeout 0 $installed, and try again"
-		docker plugin set "$installed" "$@"
-		docker plugin enable --timeout 0 "$installed" || explain_failed_start
+		refuse_other_key
 	fi
+	save_key
+	docker plugin set "$installed" "$@"
+	docker plugin enable --timeout 0 "$installed" || explain_failed_start
 	install_command
 }
 
 join_by_service() {
 	file=/etc/isthmus/key
 	if networks=$(isthmus networks --json 2>/dev/null); then
-		[ "$networks" = '[]' ] || fail 'this host already has isthmus networks. Run isthmus members to see which cluster it belongs to'
-	elif [ -e /var/lib/isthmus/identity ] && [ -s "$file" ] && ! has_key; then
+		[ "$networks" = '[]' ] || is_member isthmus || fail 'this host already has isthmus networks. Run isthmus members to see which cluster it belongs to'
+	elif [ -e /var/lib/isthmus/identity ] && [ -s "$file" ] && ! has_key && ! is_member isthmus; then
 		fail 'isthmus does not answer on this host, so its key may belong to another cluster. Run systemctl start isthmus,' \
 			"or move $file away, and try again"
 	fi
@@ -131,7 +158,7 @@ await_membership() {
 		tries=$((tries - 1))
 		if [ "$tries" = 0 ]; then
 			"$command" status >&2 || true
-			fail "isthmus is running on $(uname -n), but has not joined after a minute and keeps trying." \
+			fail "isthmus is running on $(uname -n), but has not joined after a minute. Remove the cause, and repeat the invitation." \
 				'If the status above shows no cause, run isthmus doctor there'
 		fi
 		sleep 1
@@ -152,7 +179,8 @@ join() {
 	[ "$(id -u)" = 0 ] || fail 'the invitation must be run as root: isthmus invite | ssh root@HOST sh'
 	socket=/run/docker/plugins/isthmus.sock
 	for command in /run/docker/isthmus isthmus; do
-		if is_member "$command"; then
+		if is_member "$command" && ! needs_new_key; then
+			refuse_rejected
 			[ "$command" = isthmus ] || install_command # An earlier run may have ended before this step.
 			echo "$(uname -n) is already a member"
 			return
@@ -179,3 +207,4 @@ join() {
 set -e
 join "$@" </dev/null
 report_result </dev/null
+refuse_rejected </dev/null # A removed host may have learned of its removal only now.

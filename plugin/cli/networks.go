@@ -25,7 +25,7 @@ func networksCommand(c *console) *cobra.Command {
 	}
 	networks := &cobra.Command{Use: "networks [COMMAND]", Short: "List the networks of this host", Example: "isthmus networks", RunE: list}
 	networks.AddCommand(
-		&cobra.Command{Use: "list", Short: "List the networks of this host", Hidden: true, RunE: list},
+		&cobra.Command{Use: "list", Aliases: []string{"ls"}, Short: "List the networks of this host", Hidden: true, RunE: list},
 		updateCommand(c),
 		&cobra.Command{
 			Use: "forget NETWORK", Short: "Remove a network that Docker no longer has", Example: "isthmus networks forget 10.32.0.0/16",
@@ -272,7 +272,7 @@ func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
 			addrs = append(addrs, e.IPv6.String())
 		}
 		rows = append(rows, []string{
-			strings.Join(addrs, ","), e.MAC.String(), e.Host, e.VTEP.String(), e.State, e.Name, e.Network, cluster.ShortID(e.ID),
+			strings.Join(addrs, ","), e.MAC.String(), e.Host, e.VTEP.String(), stateText(e), e.Name, e.Network, cluster.ShortID(e.ID),
 		})
 	}
 	table(w, "No endpoints.", "ADDRESS MAC HOST VTEP STATE NAME NETWORK ENDPOINT", rows)
@@ -286,6 +286,15 @@ func renderEndpoints(w io.Writer, endpoints []driver.EndpointStatus) {
 		}
 	}
 	renderPolicies(w, endpoints, time.Now())
+}
+
+// stateText gives a running container the same state on all hosts. The state of a remote endpoint is that of its host.
+func stateText(e driver.EndpointStatus) string {
+	if e.State == string(cluster.Alive) {
+		return "joined"
+	}
+
+	return e.State
 }
 
 // renderPolicies prints the lists of each local endpoint that has any, and the connections that they denied most recently.

@@ -196,6 +196,10 @@ func (d *Departure) retire(ctx context.Context, reason error) {
 // state. Of any two hosts that leave at the same time, the first then knows the second, so they do not bootstrap
 // separate clusters afterwards.
 func (d *Departure) rememberMembers() {
+	if d.Ledger.ID() == "" { // A repeated reset keeps the earlier list.
+		return
+	}
+
 	err := disk.WriteJSON(filepath.Join(d.State, stored.FormerMembersFile), d.Ledger.Members())
 	if err != nil {
 		d.Log.WithError(err).Warn("cannot store the list of former members; this host may bootstrap a second cluster at its next start")

@@ -116,12 +116,24 @@ func (s *Service) AddServices(networks []driver.NetworkStatus) []driver.NetworkS
 
 	for i, n := range networks {
 		for _, id := range n.Docker {
+			for _, service := range services[id] {
+				s.nameHosts(service.Backends)
+				s.nameHosts(service.Omitted)
+			}
+
 			networks[i].Services = append(networks[i].Services, services[id]...)
 			networks[i].Readers = append(networks[i].Readers, s.readerStatuses(readers[id])...)
 		}
 	}
 
 	return networks
+}
+
+// nameHosts lets users distinguish the replicas of a Compose service, which have the same name on all hosts.
+func (s *Service) nameHosts(backends []vip.Backend) {
+	for i, b := range backends {
+		backends[i].Host = s.cfg.State().HostName(cluster.HostID(b.HostID))
+	}
 }
 
 // ServiceAt returns the service that an address stands for in a sandbox, or nil. The error is the reason why the

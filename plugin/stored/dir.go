@@ -20,9 +20,11 @@ const (
 	IdentityFile = "identity"
 	IdentityType = "ISTHMUS IDENTITY"
 
-	// FormerMembersFile lists the members of the cluster that this host has left. It is the only file that Erase keeps.
+	// FormerMembersFile lists the members of the cluster that this host has left. Erase keeps it.
 	// Without it, a host whose settings allow bootstrapping would create a second cluster on the same subnets.
 	FormerMembersFile = "former"
+	// JoinedFile contains the value of JOIN with which this host has found other hosts. Erase keeps it.
+	JoinedFile = "joined"
 
 	// discardedFile is the name of IdentityFile from Discard until the end of Erase.
 	discardedFile = IdentityFile + ".gone"
@@ -30,7 +32,7 @@ const (
 
 // The names that isthmus creates in its state directory, including temporary files and copies.
 var (
-	ownFile = regexp.MustCompile(`^(identity|machine|former|name|underlay|events|key|rotated|bgp-passwords|wireguard|state\.db|registry\.journal|trial)` +
+	ownFile = regexp.MustCompile(`^(identity|machine|former|joined|name|underlay|events|key|rotated|bgp-passwords|wireguard|state\.db|registry\.journal|trial)` +
 		`(\.(new|next|renew|gone|format\d+|\d+))*$`)
 	ownDirectory = regexp.MustCompile(`^raft(\.(next|part|gone|kept))?$`)
 )
@@ -77,7 +79,7 @@ func Verify(dir string) (foreign []string, err error) {
 }
 
 // stateless matches the files of a plugin that has left its cluster or has never been ready.
-var stateless = regexp.MustCompile(`^(former|events|bgp-passwords|underlay)\b`)
+var stateless = regexp.MustCompile(`^(former|joined|events|bgp-passwords|underlay)\b`)
 
 func isIdentity(path string) bool {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
@@ -139,7 +141,7 @@ func erase(dir string) error {
 	}
 
 	for _, name := range own {
-		if name == FormerMembersFile || name == discardedFile {
+		if name == FormerMembersFile || name == JoinedFile || name == discardedFile {
 			continue
 		}
 		if err := os.RemoveAll(filepath.Join(dir, name)); err != nil {

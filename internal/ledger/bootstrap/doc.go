@@ -14,8 +14,8 @@
 //     If several clusters have networks, it joins none.
 //   - Instead of bootstrapping a new cluster, a host joins the cluster of a member that has queried it, or the cluster
 //     that it left earlier. A host that has no peers to query waits briefly for such an incoming query. Both hints are
-//     ignored if another host is responsible for bootstrapping or if JOIN leads to a cluster, so that users can move a
-//     host to another cluster.
+//     ignored if JOIN leads to a cluster, or if a new value of JOIN makes another host responsible for bootstrapping, so
+//     that users can move a host to another cluster.
 //
 // # Promises
 //

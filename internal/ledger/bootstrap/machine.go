@@ -13,6 +13,7 @@ type Config struct {
 	Join    []string         // entries of JOIN
 	Known   []netip.AddrPort // addresses of members of the cluster to join
 	Former  []netip.AddrPort // members of the cluster that this host left; rejoining is preferred to bootstrapping
+	Rejoins bool             // JOIN has not changed since it led to that cluster
 	Force   bool             // FOUND=force
 	Promise Promise          // promise stored on disk
 }
@@ -373,11 +374,12 @@ func (m *Machine) mayBootstrap() bool {
 
 // clusters returns the clusters that this host may join. If there is exactly one, it also returns the peers that belong
 // to it. If there are several, the user must choose. Clusters known only from hints are included only if JOIN leads to
-// no cluster and this host would otherwise bootstrap one.
+// no cluster, and if this host would otherwise bootstrap one or is returning to its former cluster.
 func (m *Machine) clusters() (ids []cluster.ID, peers []string) {
 	ids, peers = m.clustersOf(func(p contact) bool { return !p.hint })
 	asking := slices.ContainsFunc(m.peers, func(p contact) bool { return p.join && !p.answered && p.err == "" })
-	if len(ids) == 0 && m.mayBootstrap() && !asking {
+	usesHints := m.mayBootstrap() || m.cfg.Rejoins
+	if len(ids) == 0 && usesHints && !asking {
 		return m.clustersOf(func(contact) bool { return true })
 	}
 	return ids, peers

@@ -169,6 +169,24 @@ func TestFormerMembers(t *testing.T) {
 	}
 }
 
+// The hosts in JOIN may have been removed or replaced since they led a host to its cluster.
+func TestRejoinWithOutdatedJoin(t *testing.T) {
+	at := netip.MustParseAddrPort("10.0.0.3:7950")
+	other := Answered{Peer: "a", Answer: Answer{Host: "host-a", Cluster: "new"}}
+
+	for first, want := range map[*Answered]cluster.ID{{Peer: "a", Err: "no answer"}: "old", new(free("a")): "old", &other: "new"} {
+		m := New(Config{Host: "own", Join: []string{"a"}, Former: []netip.AddrPort{at}, Rejoins: true})
+		m.Step(Tick{NextID: "ff"})
+
+		effects := m.Step(Answered{Peer: at.String(), At: at, Answer: Answer{Host: "host-3", Cluster: "old"}})
+		effects = append(effects, m.Step(*first)...)
+
+		if e, _ := effect[JoinCluster](effects); e.Cluster != want {
+			t.Errorf("after %+v: joins %q, want %q", *first, e.Cluster, want)
+		}
+	}
+}
+
 func TestCompare(t *testing.T) {
 	for _, tt := range []struct {
 		own        cluster.ID

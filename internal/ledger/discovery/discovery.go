@@ -32,6 +32,7 @@ import (
 type Config struct {
 	Force    bool             // bootstrap a cluster even if hosts in JOIN do not respond
 	Former   []netip.AddrPort // members of the cluster that this host left
+	Rejoins  bool             // see bootstrap.Config
 	Self     *peers.Self
 	Cache    *storage.Cache
 	Peers    *peers.Directory
@@ -146,7 +147,7 @@ type search struct {
 // find searches until this host belongs to a cluster.
 func (d *Discovery) find(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
-	config := bootstrap.Config{Host: d.Self.Host, Join: d.Peers.Join, Force: d.Force, Former: d.Former}
+	config := bootstrap.Config{Host: d.Self.Host, Join: d.Peers.Join, Force: d.Force, Former: d.Former, Rejoins: d.Rejoins}
 	if err := errors.Join(d.Self.DB.Load(storage.Promise, &config.Promise), d.Self.DB.Load(storage.Known, &config.Known)); err != nil {
 		cancel()
 		return err

@@ -51,6 +51,7 @@ function heading({ hosts, networks }, { on, network, level, since, code }) {
  * @param {string} command @param {Problem} problem @param {string} key
  */
 const commandBox = (command, { run, runOn, harm }, key) => h('div', { class: 'command' },
+  command !== run && runOn && h('p', { class: 'small' }, 'Run only where and when the text above says'),
   command === run && runOn && h('p', { class: 'small' }, 'Run on ', h('b', {}, listNames(runOn))),
   command === run && harm && h('p', { class: 'warn small' }, 'Risk: ', harm),
   h('code', {}, command.split(/( +)/).map((word, k) => k % 2 ? word : h('span', {}, word))),
