@@ -134,3 +134,36 @@ func servicesOnlyIn(n, other intent.Network) []netip.Addr {
 
 	return slices.DeleteFunc(n.Options.Services.Addrs(), func(a netip.Addr) bool { return slices.Contains(common, a) })
 }
+
+// MissingUpdates returns the changes by which a shared network differs from the values that updates have given an earlier
+// network, and whether it therefore lacks encryption or isolation.
+func MissingUpdates(n cluster.Network, updates map[string]string) (changes []OptionChange, isWeaker bool) {
+	now, err := intent.FromShared(n)
+	if err != nil {
+		return nil, false
+	}
+
+	options := now.TemplateOptions(n.Shared.Options)
+	maps.Copy(options, updates)
+	maps.DeleteFunc(options, func(key, value string) bool { return value == "" && key != "encrypted" })
+
+	earlier := now
+	earlier.Options, err = intent.ParseOptions(options, "")
+	if err != nil { // The network has another mode, in which no update can restore the values.
+		return DiffOptions(updates, nil), false
+	}
+
+	earlier.Def.Encrypt = cmp.Or(earlier.Options.Encrypt, now.Def.Encrypt)
+	earlier.Def.RouteTo = earlier.Options.RouteTo
+	earlier.Def.MTU = earlier.Options.MTU
+	earlier.Def.Fallback = earlier.Options.Fallback
+
+	changes = DiffOptions(earlier.Updatable(), now.Updatable())
+	changes = slices.DeleteFunc(changes, func(c OptionChange) bool { _, isUpdated := updates[c.Option]; return !isUpdated })
+
+	isChanged := func(option string) bool {
+		return slices.ContainsFunc(changes, func(c OptionChange) bool { return c.Option == option })
+	}
+
+	return changes, slices.ContainsFunc(earlier.WeakenedBy(now.Def, now.Options), isChanged)
+}

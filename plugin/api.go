@@ -30,6 +30,7 @@ func (s *server) addAPI(mux *http.ServeMux) {
 		"node/rm":          jsonCommand(60*time.Second, onComponent(recoveryOf, (*membership.Recovery).Remove)),
 		"networks/forget":  jsonCommand(30*time.Second, onComponent(forgetterOf, (*networks.Forgetter).Forget)),
 		"networks/update":  jsonCommand(100*time.Second, onComponent(updaterOf, (*update.Coordinator).Update)),
+		"networks/export":  jsonCommand(30*time.Second, onComponent(instanceOf, (*instance).exportNetworks)),
 		"networks/await":   jsonCommand(60*time.Second, onComponent(updaterOf, (*update.Coordinator).Await)),
 		"networks/verify":  jsonCommand(100*time.Second, onComponent(updaterOf, (*update.Coordinator).Verify)),
 		"ipam/release":     jsonCommand(60*time.Second, onComponent(releaserOf, (*reservation.Releaser).Release)),

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/everywhere"
+	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/keys"
 	"github.com/isthmus-net/isthmus/plugin/membership"
@@ -59,6 +61,15 @@ func (n *instance) eventSnapshot() events.Snapshot {
 	}
 
 	return v
+}
+
+// recordRemoval adds the event for a shared network that was removed from all hosts.
+func (n *instance) recordRemoval(h everywhere.History) {
+	text := fmt.Sprintf("shared network %s was %s; its options were %s, and `isthmus networks export %[1]s` prints the command that creates it",
+		problem.Quote(h.Shared.Name), h.Removal(), report.OptionsText(h.Shared.Options))
+
+	n.log.Info(text)
+	n.eventLog.Add(report.Event{Kind: "network", Network: report.PoolsText(h.Shared.Pools()), Host: h.RemovedOn, Text: text})
 }
 
 // closeEventStreams records the stop event and then ends all event streams.

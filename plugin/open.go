@@ -307,6 +307,9 @@ func (n *instance) openEngineClients() (err error) {
 		HoldsPool: n.ipam.Holds,
 		Remedy:    environment.SocketRemedy(),
 		Log:       n.componentLog("everywhere"),
+
+		CompareOptions: networks.CompareOptions,
+		OnRemoval:      n.recordRemoval,
 	})
 
 	return err

@@ -133,6 +133,7 @@ func (n *instance) openAdministration() {
 			Traffic:         n.traffic,
 			IsEngineBefore:  n.engine.IsBefore,
 			PauseEverywhere: n.everywhere.Pause,
+			ConfirmsLost:    n.everywhere.Confirms,
 			SyncServices:    n.names.SyncServices,
 		},
 		Call:    n.hosts.Call,

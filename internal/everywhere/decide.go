@@ -37,6 +37,8 @@ type localState struct {
 	Removed  map[string]removal      `json:"removed"` // removals by the user that the cluster has yet to process, keyed by Shared.ID
 
 	Removing map[string]bool `json:"removing,omitempty"` // Docker networks that the loop has asked the engine to remove
+
+	History map[string]History `json:"history,omitempty"` // keyed by network name
 }
 
 // localNetwork links a Docker network to a shared network.
@@ -54,7 +56,7 @@ type removal struct {
 }
 
 func (m localState) clone() localState {
-	return localState{maps.Clone(m.Networks), maps.Clone(m.Removed), maps.Clone(m.Removing)}
+	return localState{maps.Clone(m.Networks), maps.Clone(m.Removed), maps.Clone(m.Removing), maps.Clone(m.History)}
 }
 
 // dockerIDs returns the sorted IDs of the Docker networks that the loop manages or is removing.
@@ -368,9 +370,10 @@ func (l *Loop) Problems() []problem.Problem {
 		return []problem.Problem{problem.New(problem.EverywhereWithheld, problem.Facts{Seen: strings.Join(missing, ", "), Words: problem.Words{"how": l.Remedy}})}
 	}
 	users := l.users(r)
+	lost, _ := l.reportLost()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	out := slices.Concat(l.problems, l.failures)
+	out := slices.Concat(l.problems, l.failures, lost)
 	for _, n := range shared {
 		last, removed := l.userRemovals[n.Shared.Name]
 		_, removing := l.state.Removed[n.Shared.ID]
@@ -474,6 +477,9 @@ func load(db *bbolt.DB) (m localState, err error) {
 	}
 	if m.Removing == nil {
 		m.Removing = map[string]bool{}
+	}
+	if m.History == nil {
+		m.History = map[string]History{}
 	}
 	return m, nil
 }

@@ -12,5 +12,6 @@
 // are known to all hosts. Stopped containers are known only to their own host, which shares the network again if the
 // other hosts have removed it. Networks without everywhere=on are never touched.
 //
-// If the user and the loop create the same network concurrently, the user's network wins (see race.go).
+// If the user and the loop create the same network concurrently, the user's network wins (see race.go). Each host
+// remembers the options of removed networks (see history.go).
 package everywhere

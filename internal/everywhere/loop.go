@@ -48,6 +48,8 @@ type Ledger interface {
 	Fresh() bool
 	// CheckVersion returns an error unless all hosts support commands of the given version.
 	CheckVersion(ctx context.Context, version uint64) error
+	// RemovedBy returns the host that has removed the network with a Shared.ID, or "" if that is unknown.
+	RemovedBy(shared string) cluster.HostID
 	Subscribe() <-chan struct{}
 }
 
@@ -86,6 +88,9 @@ type Config struct {
 	HoldsPool func(cluster.PoolKey) bool // reports whether the engine has requested a pool and not released it
 	Remedy    string                     // instructions for giving the plugin access to the engine's socket
 	Log       logrus.FieldLogger
+
+	CompareOptions func(n cluster.Network, updates map[string]string) LostOptions
+	OnRemoval      func(History) // called after a network has been removed from all hosts; must not call the Loop
 }
 
 // Loop keeps the local Docker networks in sync with the cluster's shared networks. Its methods are safe for concurrent
@@ -285,7 +290,17 @@ func (l *Loop) plan(ctx context.Context) (*decision, error) {
 		}
 	}
 	l.problems = d.problems
-	return &d, l.saveState(d.state)
+
+	removed := followHistory(d.state.History, v.registry, l.Ledger.RemovedBy, time.Now())
+	if err := l.saveState(d.state); err != nil {
+		return nil, err
+	}
+
+	for _, h := range removed {
+		l.OnRemoval(h)
+	}
+
+	return &d, nil
 }
 
 // saveState stores the state if it has changed. The caller must hold l.mu.

@@ -118,13 +118,15 @@ func (h *host) start() {
 	log.SetOutput(io.Discard)
 	var err error
 	h.off, h.fresh, h.session = false, false, 0
-	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, Driver: h, Remedy: "give docker.source=", Log: log})
+	h.loop, err = Open(Config{Host: h.id(), DB: h.db, Engine: h, Ledger: h, Gossip: h, Driver: h, Remedy: "give docker.source=", Log: log, OnRemoval: func(History) {}})
 	if err != nil {
 		h.w.t.Fatal(err)
 	}
 	h.loop.grace = 0
 	h.sync()
 }
+
+func (h *host) RemovedBy(string) cluster.HostID { return "" }
 
 func (h *host) HasNetwork(id string) bool { return h.driver[id] }
 

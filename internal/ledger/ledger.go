@@ -182,6 +182,9 @@ func (l *Ledger) Adopt(ctx context.Context) (cluster.Machine, error) {
 // reachable, it is the last known state.
 func (l *Ledger) State() *cluster.State { return l.cache.State() }
 
+// RemovedBy returns the host that has removed the network with a Shared.ID, or "" if that is unknown.
+func (l *Ledger) RemovedBy(shared string) cluster.HostID { return l.cache.RemovedBy(shared) }
+
 // Fresh reports whether the local copy includes the Hello of this run. If so, the copy is newer than any result that an
 // earlier run received.
 func (l *Ledger) Fresh() bool { return l.identity.Confirmed() }

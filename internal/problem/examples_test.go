@@ -186,6 +186,11 @@ var sections = []section{
 		{NetworkRefused, Facts{Subject: "app"}},
 		{NetworkFails, Facts{Subject: "app", Seen: "context deadline exceeded", Words: Words{"do": "create", "where": "(defined for all hosts)"}}},
 		{NetworkKept, Facts{Subject: "app", Seen: "db on host2, web on host3", Words: Words{"at": "14:05:00"}}},
+		{OptionsLost, Facts{Subject: "app", Seen: "encrypt=wireguard", Words: Words{
+			"removal": "removed on host2 (Jan 12 15:04 UTC)",
+			"restore": Shell("isthmus networks update app encrypt=wireguard"),
+			"confirm": "`isthmus networks update app encrypt=off`",
+		}}},
 		{NetworkTwice, Facts{Subject: "app", Seen: "1f0c6a2d94be, 8e57b3c0d21a"}},
 		{NetworkOther, Facts{Subject: "app", Address: overlay, Words: Words{"by": "host2"}}},
 		{NetworkLocal, Facts{Subject: "test", Address: overlay, Words: Words{"other": "app"}}},

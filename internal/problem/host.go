@@ -370,6 +370,13 @@ var (
 		Cause:  "This host cannot {do} network {subject} {where}: {seen}.",
 		Remedy: "Fix the cause; isthmus retries within a minute.",
 	})
+	OptionsLost = declare(Kind{
+		Code: "options-lost", Level: Warning,
+		Cause:  "Network {subject} is less protected than before: it was {removal}, and was created again without its updates ({seen}).",
+		Remedy: "Restore the options with {run}. Only if the network no longer needs them, confirm its current options with {confirm}.",
+		Run:    "{restore}", On: Here,
+		More: "See [recreating a network](update.md#recreating-a-network).",
+	})
 	NetworkKept = declare(Kind{
 		Code: "network-kept", Level: Warning,
 		Cause:  "Network {subject} was removed on this host at {at}, but remains on all hosts because it is in use by {seen}.",

@@ -27,6 +27,7 @@ func networksCommand(c *console) *cobra.Command {
 	networks.AddCommand(
 		&cobra.Command{Use: "list", Aliases: []string{"ls"}, Short: "List the networks of this host", Hidden: true, RunE: list},
 		updateCommand(c),
+		exportCommand(c),
 		&cobra.Command{
 			Use: "forget NETWORK", Short: "Remove a network that Docker no longer has", Example: "isthmus networks forget 10.32.0.0/16",
 			Long: "Remove a network that Docker no longer has, and release its addresses.\n" +

@@ -23,6 +23,7 @@ func TestReleasedFields(t *testing.T) {
 		"members":          []cluster.Member{},
 		"networks":         []driver.NetworkStatus{},
 		"networks forget":  report.ForgetResult{},
+		"networks export":  []report.Export{},
 		"networks update":  report.UpdateResult{},
 		"endpoints":        []driver.EndpointStatus{},
 		"ipam":             []report.Pool{},

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -97,4 +98,12 @@ func OptionsText(options map[string]string) string {
 	}
 
 	return strings.Join(settings, " ")
+}
+
+// Export is the command that creates a network with its current or last options.
+type Export struct {
+	Name      string    `json:"name"`
+	Command   string    `json:"command"`
+	RemovedAt time.Time `json:"removedAt,omitzero"`  // zero if the network exists
+	RemovedOn string    `json:"removedOn,omitempty"` // the host on which it was removed, if that is known
 }

@@ -91,6 +91,7 @@ type Host struct {
 
 	IsEngineBefore  func(ctx context.Context, major int) (bool, error)
 	PauseEverywhere func(context.Context) (resume func(), err error)
+	ConfirmsLost    func(current, proposed cluster.Network) bool // see everywhere.Loop.Confirms
 	SyncServices    func(ctx context.Context, network uint32) error
 }
 
@@ -142,6 +143,8 @@ func (h *Host) check(ctx context.Context, n cluster.Network, req request) (drive
 	proposed := req.Update.ApplyTo(n, req.Index+1)
 
 	found, err := h.Updates.Check(ctx, n, proposed)
+	found.Disagrees = found.Disagrees || h.ConfirmsLost(n, proposed)
+
 	if err != nil || !found.HasNetwork {
 		return found, err
 	}

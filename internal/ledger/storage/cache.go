@@ -34,6 +34,8 @@ type Cache struct {
 	replaced bool          // no such entries exist, so the full state must be written
 	lineage  uint64        // increases each time the state is replaced in that way
 	failure  error         // error of the last write
+
+	removedBy map[string]cluster.HostID // by Shared.ID
 }
 
 // saveEvery is the minimum interval between writes of the local copy. After a crash, the leader resends any changes
@@ -91,6 +93,7 @@ func (f *Feed) Advance(from *cluster.State, entries []rules.Entry, to *cluster.S
 	c := f.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.noteRemovals(entries)
 	own := c.state
 	if from == nil || from.Gen != to.Gen {
 		f.lineage, from = 0, nil
