@@ -163,6 +163,9 @@ type Config struct {
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
 	ContainerName func(sandbox string) string
+	// HasOpenPorts reports whether an endpoint's container publishes on all addresses because it specifies none. It is nil
+	// if the plugin does not follow the containers.
+	HasOpenPorts func(endpoint string) bool
 	// Resolve resolves host names to addresses. If some names fail to resolve, it returns the remaining addresses
 	// together with an error.
 	Resolve       func(ctx context.Context, names []string) ([]netip.Addr, error)
@@ -311,6 +314,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	g.Go(func() error { return d.savedLists.run(ctx) })
 	g.Go(func() error { return d.savedLists.followCompose(ctx) })
 	g.Go(func() error { return d.leftovers.run(ctx) })
+	g.Go(func() error { return d.followDefaults(ctx) })
 	g.Go(func() error { return d.fast.run(ctx) })
 	return g.Wait()
 }

@@ -19,7 +19,9 @@ type NetworkIdentity struct {
 
 func isUnnamed(n intent.Network) bool { return n.Name == "" }
 
-func needsListing(n intent.Network) bool { return isUnnamed(n) || !n.HasKnownOptions }
+func needsListing(n intent.Network) bool {
+	return isUnnamed(n) || !n.HasKnownOptions || !n.HasKnownOrigins()
+}
 
 // networkNames stores what only the engine's list of networks reveals.
 type networkNames struct {
@@ -82,6 +84,9 @@ func (nn *networkNames) refresh(ctx context.Context) {
 
 			if !n.HasKnownOptions {
 				n = n.WithUnapplied(identity.Options, nn.daemon().BridgeDefaults)
+			}
+			if !n.HasKnownOrigins() {
+				n = n.WithOrigins(identity.Options)
 			}
 
 			in.Networks[id] = n

@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -9,12 +10,37 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/portmap"
+	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
-// loadDaemon reads the engine's settings. After an error, the previous settings stay in effect, as they do in the engine.
+// loadDaemon reads the engine's settings, and logs a failure.
 func (d *Driver) loadDaemon() {
+	if err := d.readDaemon(); err != nil {
+		d.log.WithError(err).Warn("cannot read " + intent.DaemonFile + "; its defaults for bridge networks may not apply")
+	}
+}
+
+// followDefaults rereads the engine's settings while a gap depends on them, until ctx is canceled. The plugin can outlast a
+// restart of the engine.
+func (d *Driver) followDefaults(ctx context.Context) error {
+	hasInheritedGap := func(n intent.Network) bool {
+		return slices.ContainsFunc(n.Gaps(), func(g intent.Gap) bool { return n.IsInherited[g.Key] })
+	}
+
+	for notify.Wait(ctx, nil, d.intervals.Resync) {
+		if d.store.Intent().Any(hasInheritedGap) {
+			_ = d.readDaemon() // The file may be in the middle of an edit.
+		}
+	}
+
+	return nil
+}
+
+// readDaemon reads the engine's settings. After an error, the previous settings stay in effect, as they do in the engine.
+func (d *Driver) readDaemon() error {
 	if d.cfg.ReadHostFile == nil {
-		return
+		return nil
 	}
 
 	var daemon intent.Daemon
@@ -25,11 +51,12 @@ func (d *Driver) loadDaemon() {
 	}
 
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		d.log.WithError(err).Warn("cannot read " + intent.DaemonFile + "; its defaults for bridge networks may not apply")
-		return
+		return err
 	}
 
 	d.daemon.Store(&daemon)
+
+	return nil
 }
 
 // daemonSettings returns what loadDaemon has read.
@@ -59,11 +86,33 @@ func (d *Driver) restrict(n intent.Network, given map[string]string) (intent.Net
 		return isShared || isFromElsewhere || slices.ContainsFunc(exempt, g.SameOption)
 	}
 
-	if err := d.refuseGaps(slices.DeleteFunc(n.Gaps(), mayHaveRun)); err != nil {
+	// The default address for published ports is no reason to refuse an overlay, whose containers may publish none.
+	isDefaultBinding := func(g intent.Gap) bool { return g.Key == intent.BindingKey && n.IsInherited[g.Key] }
+
+	refused := slices.DeleteFunc(n.Gaps(), mayHaveRun)
+	n.ChecksPorts = slices.ContainsFunc(refused, isDefaultBinding)
+
+	if err := d.refuseGaps(slices.DeleteFunc(refused, isDefaultBinding)); err != nil {
 		return n, err
 	}
 
 	return n, n.CheckRestrictions(func(option string) bool { return given[option] != "" })
+}
+
+// checkPortAddresses refuses an endpoint whose ports Docker would publish on all addresses, despite the default for bridges.
+func (d *Driver) checkPortAddresses(n intent.Network, options map[string]any) error {
+	if !n.ChecksPorts {
+		return nil
+	}
+
+	requests, err := portmap.ParseRequests(options)
+	if err != nil || !slices.ContainsFunc(requests, func(r portmap.Request) bool { return !r.Host.IsValid() }) {
+		return err
+	}
+
+	d.loadDaemon()
+
+	return d.refuseGaps(slices.DeleteFunc(n.CurrentGaps(d.daemonSettings()), func(g intent.Gap) bool { return g.Key != intent.BindingKey }))
 }
 
 // refuseGaps returns an error that names all gaps and their remedies, or nil if there is no gap.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -85,6 +86,9 @@ func TestOptionOfExistingNetworkIsReported(t *testing.T) {
 	h.createOnHost2(cluster.Definition{Mode: "vxlan"})
 
 	h.ok(h.create("shop", shopSubnets, noICC))
+	h.check(!h.problem(problem.OptionUnapplied)(), "a network without containers is reported")
+
+	h.run("web", "shop", "10.1.0.2/16")
 	h.await("the option is reported", h.problem(problem.OptionUnapplied, "enable_icc", "allow_from=none"))
 }
 
@@ -122,6 +126,9 @@ func TestEarlierNetworkStaysExempt(t *testing.T) {
 	}
 
 	for range 3 {
+		h.await("the options are known", func() bool { return h.store.Intent().Networks["shop"].HasKnownOptions })
+		h.run("web", "shop", "10.1.0.2/16")
+
 		for _, key := range []string{"enable_icc", "host_binding_ipv4", "enable_ip_masquerade"} {
 			h.await(key+" is reported", h.problem(problem.OptionUnapplied, key))
 		}
@@ -146,14 +153,58 @@ func TestBridgeDefaults(t *testing.T) {
 
 	const override = "com.docker.network.bridge.host_binding_ipv4=0.0.0.0"
 
-	h.refusedWith(h.create("overlay", []string{"10.2.0.0/16"}), "daemon.json", "-o "+override)
+	for range 2 { // The network must not become exempt by being recreated.
+		h.ok(h.create("overlay", []string{"10.2.0.0/16"}))
+		h.ok(h.createPublishing("local", "overlay", "10.2.0.2/16", "127.0.0.1"))
+		h.ok(h.createPublishing("open", "overlay", "10.2.0.3/16", "0.0.0.0"))
+		h.refusedWith(h.createPublishing("default", "overlay", "10.2.0.4/16", ""), "-p 127.0.0.1:", "daemon.json", "-o "+override)
+		h.check(!h.problem(problem.OptionUnapplied)(), "a refused port is reported")
+		h.ok(h.delete("overlay"))
+	}
+
 	h.ok(h.create("overlay", []string{"10.2.0.0/16"}, override))
+	h.ok(h.createPublishing("default", "overlay", "10.2.0.4/16", ""))
 	h.ok(h.create("lan", []string{"10.3.0.0/16"}, "mode=macvlan", "parent=eth0"))
 
 	h.ok(h.create("shop", shopSubnets, "mode=routed"))
 	h.run("web", "shop", "10.1.0.2/16")
 	h.ok(h.publishPortsAt("", "web", 0))
 	h.contains("publish tcp 127.0.0.1:")
+}
+
+// createPublishing creates the endpoint of a container that publishes a port on an address of the host.
+func (h *host) createPublishing(id, networkID, address, hostIP string) error {
+	_, err := h.CreateEndpoint(anyContext, &network.CreateEndpointRequest{
+		NetworkID:  networkID,
+		EndpointID: id,
+		Interface:  &network.EndpointInterface{Address: address},
+		Options:    map[string]any{portmap.PortMapKey: []any{map[string]any{"Proto": 6, "Port": 80, "HostIP": hostIP}}},
+	})
+
+	return err
+}
+
+// Release 0.8.0 has stored the default like an option of the network.
+func TestRemovedDefaultIsNotReported(t *testing.T) {
+	h := hostWithDaemon(t, `{"default-network-opts": {"bridge": {"com.docker.network.bridge.host_binding_ipv4": "127.0.0.1"}}}`)
+	h.ok(h.create("shop", shopSubnets))
+	h.run("web", "shop", "10.1.0.2/16")
+	h.ok(h.store.Edit(func(in *intent.Intent) error {
+		n := in.Networks["shop"]
+		n.IsInherited = nil
+		n.ChecksPorts = false
+		in.Networks["shop"] = n
+
+		return nil
+	}))
+	h.await("the default is reported", h.problem(problem.OptionUnapplied, "host_binding_ipv4"))
+
+	h.stop()
+	h.daemonFile = ""
+	h.containers = &listingEngine{listed: map[string]NetworkIdentity{"shop": {Name: "shop"}}}
+	h.start(fastIntervals)
+
+	h.await("the report ends", func() bool { return !h.problem(problem.OptionUnapplied)() })
 }
 
 func TestSourceAddress(t *testing.T) {

@@ -5,6 +5,7 @@
 #   isthmus_new_cluster  optional; true confirms that an inventory of only new hosts forms a new cluster
 #   isthmus_join         optional; hosts that a new host contacts, by default three names of the inventory
 #   isthmus_retries      optional; number of health checks, 2 s apart, before the run fails
+#   isthmus_observe      optional; seconds between the upgrade of each of the first three hosts and its health check
 #
 # Hosts with different values of isthmus_key_file or isthmus_join count as different clusters.
 
@@ -15,13 +16,22 @@
   any_errors_fatal: true
   vars:
     new_hosts: "{{ ansible_play_hosts_all | map('extract', hostvars) | rejectattr('program.stat.exists') | map(attribute='inventory_hostname') | list }}"
-    # The remaining variables describe the cluster of one new host. A key file must exist if isthmus_join selects the cluster.
-    given_key: >-
-      {{ lookup('file', isthmus_key_file, errors='strict' if isthmus_join is defined else 'ignore') | default('', true)
-         if isthmus_key_file is defined else '' }}
+    # The remaining variables describe the cluster of one new host.
+    given_key: "{{ lookup('file', isthmus_key_file, errors='ignore') | default('', true) if isthmus_key_file is defined else '' }}"
     answers: "{{ member_keys.results | default([]) | selectattr('item', 'in', peers) | selectattr('rc', 'defined') | list }}"
     running: "{{ answers | selectattr('rc', 'eq', 0) | list }}"
-    members: "{{ running | selectattr('stdout', 'contains', given_key) | list + running | selectattr('stderr', 'contains', given_key) | list }}"
+    with_given_key: >-
+      {{ [] if isthmus_key_file is defined and not given_key else
+         running | selectattr('stdout', 'contains', given_key) | list + running | selectattr('stderr', 'contains', given_key) | list }}
+    # Each entry of isthmus_join may have a port.
+    join_names: >-
+      {{ (isthmus_join | default('')).split(',') | map('trim')
+         | map('regex_replace', '^[[](.*)].*$|^([^:]*):[0-9]+$', '\\1\\2') | select | list }}
+    in_join: >-
+      {{ running | selectattr('item', 'in', join_names) | list
+         + running | zip(running | map(attribute='stderr') | map('split') | map('intersect', join_names)) | selectattr('1') | map('first') | list }}
+    # A new host needs the key of the hosts that it contacts, whatever the key file contains.
+    members: "{{ in_join + with_given_key if isthmus_join is defined else with_given_key + running }}"
   tasks:
     - name: Look for an installed package
       ansible.builtin.stat:
@@ -40,9 +50,9 @@
       tags: always
 
     # The key file on the control node is outdated after isthmus key rotate. A member's own key file keeps the old key, and
-    # thereby shows that the current key belongs to the same cluster.
+    # thereby shows that the current key belongs to the same cluster. Its names and addresses show whether isthmus_join lists it.
     - name: Read the keys of the other hosts, including those that --limit excludes
-      ansible.builtin.shell: cat /etc/isthmus/key /etc/isthmus.key >&2; isthmus invite --key
+      ansible.builtin.shell: (cat /etc/isthmus/key /etc/isthmus.key; echo; hostname; hostname -f; hostname -I) >&2; isthmus invite --key
       delegate_to: "{{ item }}"
       loop: "{{ new_hosts | map('extract', hostvars, 'peers') | flatten | unique | reject('in', new_hosts) | list }}"
       register: member_keys
@@ -91,6 +101,11 @@
             state: directory
             mode: "0755"
 
+        - name: Report a key file that is not used
+          ansible.builtin.debug:
+            msg: "{{ isthmus_key_file }} does not contain a key of this cluster, so the host gets the key of {{ members[0].item }}."
+          when: isthmus_key_file is defined and members | length > 0 and members[0] not in with_given_key
+
         - name: Write the cluster key
           ansible.builtin.copy:
             content: "{{ members[0].stdout ~ '\n' if members else omit }}"
@@ -113,20 +128,41 @@
             deb: /var/cache/isthmus.deb
           when: not ansible_check_mode
 
+    # Problems of the configuration do not stop an upgrade, and neither does a path that the traffic check has never seen working.
+    # After the upgrade, a release that has --baseline decides itself.
     - &await_health
-      name: Wait until the host has no problems and reaches the other hosts
-      ansible.builtin.shell: systemctl is-active isthmus >&2 && isthmus status --json
+      name: Wait until the host has no outage and reaches the other hosts
+      ansible.builtin.shell:
+        cmd: |
+          systemctl is-active isthmus >&2 || exit
+          {% if baseline is defined %}
+          isthmus status --help | grep -q -e --baseline && echo compared >&2 && exec isthmus status --json --baseline -
+          {% endif %}
+          isthmus status --json
+        stdin: "{{ baseline | default({}) | to_json }}"
       register: status
       vars:
         report: "{{ status.stdout | from_json }}"
         alive: "{{ report.members | selectattr('state', 'eq', 'alive') | list }}"
+        tolerated: [bgp-password-empty, names-lost, option-unapplied, options-lost, route-to-blocked, route-to-plaintext, service-occupied, traffic-lost]
+        has_outage: >-
+          {{ 'compared' in status.stderr or not report.ready or report.problems | selectattr('worked', 'defined') | list != []
+             or report.problems | map(attribute='code', default='') | list is not subset(tolerated) }}
       until: # A cluster exists once the first network has been created.
-        - status.rc == 0
+        - status.stdout != ''
+        - status.rc == 0 or not has_outage | bool
         - report.cluster is defined or report.ledger.waiting | default([]) | selectattr('error', 'defined') | list == []
         - report.cluster is not defined or report.ledger.reachable and alive | length >= ansible_play_hosts_all | intersect(peers) | length
       retries: "{{ isthmus_retries | default(60) }}"
       delay: 2
       changed_when: false
+      failed_when: false
+      when: not ansible_check_mode
+      tags: health
+
+    - name: Keep the status from before the upgrade
+      ansible.builtin.set_fact:
+        baseline: "{{ status.stdout | from_json }}"
       when: not ansible_check_mode
       tags: health
 
@@ -142,5 +178,12 @@
         deb: /var/cache/isthmus.deb
         allow_downgrade: true
       when: not (ansible_check_mode and package is changed) # A check has not copied the package.
+      register: upgrade
+
+    - name: Give the first hosts time to detect an outage
+      ansible.builtin.wait_for:
+        timeout: "{{ isthmus_observe | default(60) }}"
+      when: upgrade | default({}) is changed and inventory_hostname in ansible_play_hosts_all[:3] and not ansible_check_mode
+      tags: health
 
     - *await_health

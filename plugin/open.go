@@ -336,6 +336,11 @@ func (n *instance) openDriver() (err error) {
 		services = serviceAddresses{n.lan.Prober, n.ipam, n.names}
 	}
 
+	var hasOpenPorts func(endpoint string) bool
+	if n.cfg.Names && !n.engine.SocketMasked() {
+		hasOpenPorts = func(id string) bool { return n.names.Containers.Endpoints()[id].HasOpenPorts }
+	}
+
 	markFeatures := func(tx *bbolt.Tx, f driver.Features) error {
 		return stored.MarkFeatures(tx, n.cfg.Version, stored.Features(f))
 	}
@@ -355,6 +360,7 @@ func (n *instance) openDriver() (err error) {
 		Everywhere:      n.everywhere,
 		Containers:      containerLookup{n.engine, n.ipam},
 		ContainerName:   n.names.ContainerIn,
+		HasOpenPorts:    hasOpenPorts,
 		Enforcer:        n.enforcer,
 		Names:           names,
 		Services:        services,

@@ -119,7 +119,7 @@ func TestOnlyUpgradedClustersConfirmFirstUpdate(t *testing.T) {
 	hosts[0].mustCommand(update + " --yes")
 }
 
-// TestUpdateWarnings sends the requests of a command in a terminal.
+// TestUpdateWarnings checks the warnings of a dry run.
 func TestUpdateWarnings(t *testing.T) {
 	t.Parallel()
 

@@ -75,6 +75,9 @@ type verdict struct {
 
 const bridgePrefix = DockerPrefix + "bridge."
 
+// BindingKey is the option that sets the host address for published ports that specify none.
+const BindingKey = bridgePrefix + "host_binding_ipv4"
+
 // restrictingOptions contains the options that can restrict access. Their functions must not read Network.Def, which is
 // empty until the network has been accepted.
 var restrictingOptions = map[string]struct {
@@ -84,7 +87,7 @@ var restrictingOptions = map[string]struct {
 	bridgePrefix + "enable_icc":              {"true", boolOption(false, judgeNoICC)},
 	bridgePrefix + "enable_ip_masquerade":    {"true", boolOption(false, judgeNoMasquerade)},
 	bridgePrefix + "inhibit_ipv4":            {"false", boolOption(true, judgeNoHostAddress)},
-	bridgePrefix + "host_binding_ipv4":       {"0.0.0.0", judgeBinding},
+	BindingKey:                               {"0.0.0.0", judgeBinding},
 	bridgePrefix + "trusted_host_interfaces": {"", judgeTrustedInterfaces},
 	bridgePrefix + "gateway_mode_ipv4":       {"nat-unprotected", familyOption(true, judgeGatewayMode)},
 	bridgePrefix + "gateway_mode_ipv6":       {"nat-unprotected", familyOption(false, judgeGatewayMode)},
@@ -217,7 +220,7 @@ func judgeBinding(n Network, value string) verdict {
 
 	v := verdict{
 		lack:       "published ports are open on all addresses of the host",
-		equivalent: "replace the option with an address in each published port, as in -p " + netip.AddrPortFrom(addr, 8080).String() + ":80",
+		equivalent: "specify an address in each published port instead, as in -p " + netip.AddrPortFrom(addr, 8080).String() + ":80",
 	}
 
 	switch {

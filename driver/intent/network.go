@@ -42,6 +42,10 @@ type Network struct {
 	// Restrictions result from the options of Docker's bridge, and Unapplied contains all other options with DockerPrefix.
 	Restrictions Restrictions      `json:"restrictions,omitzero"`
 	Unapplied    map[string]string `json:"unapplied,omitempty"`
+	// IsInherited says for each key of Unapplied whether it comes from the defaults for bridges. Release 0.8.0 did not store it.
+	IsInherited map[string]bool `json:"inherited,omitempty"`
+	// ChecksPorts is set if the network cannot apply the default of BindingKey, and refuses the ports that depend on it.
+	ChecksPorts bool `json:"checksPorts,omitempty"`
 	// HasKnownOptions is false for a network of release 0.7.0 or earlier, until the engine has listed the network.
 	HasKnownOptions bool `json:"knownOptions,omitempty"`
 }

@@ -52,8 +52,27 @@ func (n Network) WithUnapplied(given, bridgeDefaults map[string]string) Network 
 		n.Unapplied = nil // as after decoding
 	}
 
+	return n.WithOrigins(given)
+}
+
+// WithOrigins returns n with the origin of each unapplied option. given contains the network's own options.
+func (n Network) WithOrigins(given map[string]string) Network {
+	n.IsInherited = nil
+
+	for key := range n.Unapplied {
+		if n.IsInherited == nil {
+			n.IsInherited = map[string]bool{}
+		}
+
+		_, isGiven := given[key]
+		n.IsInherited[key] = !isGiven
+	}
+
 	return n
 }
+
+// HasKnownOrigins reports whether WithOrigins has been applied.
+func (n Network) HasKnownOrigins() bool { return len(n.Unapplied) == 0 || n.IsInherited != nil }
 
 // Restricted returns n with all unapplied options that can be applied, except for those that are skipped in exempt.
 func (n Network) Restricted(exempt []Gap) Network {
@@ -82,6 +101,21 @@ func (n Network) Gaps() (out []Gap) {
 	}
 
 	return out
+}
+
+// CurrentGaps returns the gaps without those whose default the operator has removed since the network was created.
+func (n Network) CurrentGaps(d Daemon) []Gap {
+	return slices.DeleteFunc(n.Gaps(), func(g Gap) bool {
+		value, isDefault := d.BridgeDefaults[g.Key]
+		isRemoved := !isDefault || value == restrictingOptions[g.Key].neutral
+
+		return n.IsInherited[g.Key] && isRemoved
+	})
+}
+
+// exemptGaps returns the gaps with which the network's containers may have run.
+func (n Network) exemptGaps() []Gap {
+	return slices.DeleteFunc(n.Gaps(), func(g Gap) bool { return n.ChecksPorts && g.Key == BindingKey })
 }
 
 // VoidOptions returns the sorted keys of the options that have no effect, and are no gaps.
@@ -167,7 +201,7 @@ func (in *Intent) NoteRemoval(id string, state *cluster.State, now time.Time) {
 		return
 	}
 
-	removed := RemovedNetwork{n.Pools, n.Name, now, n.Gaps()}
+	removed := RemovedNetwork{n.Pools, n.Name, now, n.exemptGaps()}
 
 	maps.DeleteFunc(in.Removed, func(_ string, r RemovedNetwork) bool {
 		return removed.replaces(r) || !r.isCurrent(state, now)
@@ -184,7 +218,7 @@ func (in *Intent) NoteRemoval(id string, state *cluster.State, now time.Time) {
 func (in *Intent) Exemptions(pools []cluster.PoolKey, isAutomatic func(cluster.PoolKey) bool, state *cluster.State, now time.Time) (exempt []Gap, isKnown bool) {
 	for _, n := range in.Networks {
 		if n.HasKnownOptions && slices.Equal(n.Pools, pools) {
-			exempt = append(exempt, n.Gaps()...)
+			exempt = append(exempt, n.exemptGaps()...)
 			isKnown = true
 		}
 	}

@@ -96,14 +96,17 @@ func (plan *Plan) clampGwbridge(input Input) {
 	plan.State.Put(guard)
 }
 
-// reportGaps reports the options that should restrict access to a network, but do not work.
+// reportGaps reports the options that should restrict access to local containers, but do not work.
 func (plan *Plan) reportGaps(input Input, in *intent.Intent) {
 	for _, s := range plan.Segments {
 		var reported []intent.Gap
 
 		for _, id := range s.DockerIDs {
-			for _, g := range in.Networks[id].Gaps() {
-				if !slices.ContainsFunc(reported, g.SameOption) {
+			n := in.Networks[id]
+
+			for _, g := range n.CurrentGaps(input.Daemon) {
+				isAffected := func(e intent.Endpoint) bool { return input.isExposedBy(g, n, e) }
+				if slices.ContainsFunc(s.Endpoints, isAffected) && !slices.ContainsFunc(reported, g.SameOption) {
 					reported = append(reported, g)
 				}
 			}
@@ -114,6 +117,20 @@ func (plan *Plan) reportGaps(input Input, in *intent.Intent) {
 			plan.report(s.Pools, problem.New(problem.OptionUnapplied, facts))
 		}
 	}
+}
+
+// isExposedBy reports whether a gap of network n affects the container of an endpoint.
+func (input Input) isExposedBy(g intent.Gap, n intent.Network, e intent.Endpoint) bool {
+	switch {
+	case e.Network != n.ID:
+		return false
+	case g.Key != intent.BindingKey, n.Kind() == intent.LAN:
+		return true
+	case input.HasOpenPorts == nil:
+		return !n.ChecksPorts
+	}
+
+	return input.HasOpenPorts(e.ID)
 }
 
 // MissingSources returns a gap for each source address of outbound connections that this host does not have.

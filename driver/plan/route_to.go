@@ -81,12 +81,13 @@ func (plan *Plan) reportRouteConflicts(input Input) {
 
 // reportRouteConflict reports a problem for s if a change of s would repair the traffic between s and other.
 func (plan *Plan) reportRouteConflict(input Input, s, other *Segment) {
-	if !intent.Encrypted(other.Def) {
+	leavesHost := input.isOnOtherHosts(s) || input.isOnOtherHosts(other)
+	if !intent.Encrypted(other.Def) || !leavesHost {
 		return
 	}
 
 	facts := problem.Facts{Address: intent.PoolText(other.Pools)}
-	isBlocked := checksSources(other.Def) && (input.isOnOtherHosts(s) || input.isOnOtherHosts(other))
+	isBlocked := checksSources(other.Def)
 
 	switch {
 	case !intent.Encrypted(s.Def) && !isBlocked:

@@ -26,6 +26,8 @@ type Endpoint struct {
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
 	Started     time.Time         // when the container started
+	// HasOpenPorts is set if the container publishes a port without an address, and no bridge applies a default address.
+	HasOpenPorts bool
 	container.Report
 
 	rank [4]int // sort key among the container's endpoints; see Order
@@ -59,9 +61,14 @@ type inspection struct {
 
 		ExposedPorts map[container.Port]struct{}
 	}
-	HostConfig      struct{ VolumesFrom []string }
+	HostConfig struct {
+		VolumesFrom     []string
+		PublishAllPorts bool
+		PortBindings    portBindings
+	}
 	NetworkSettings struct {
 		SandboxKey string
+		Ports      portBindings // empty if isthmus publishes the ports
 		Networks   map[string]struct {
 			EndpointID, NetworkID    string
 			Aliases, DNSNames, Links []string
@@ -70,6 +77,29 @@ type inspection struct {
 			GwPriority               int // Docker Engine 28 and later
 		}
 	}
+}
+
+// portBindings contains the host addresses of each container port.
+type portBindings map[string][]struct{ HostIP string }
+
+func (all portBindings) addresses() (out []string) {
+	for _, bindings := range all {
+		for _, b := range bindings {
+			out = append(out, b.HostIP)
+		}
+	}
+
+	return out
+}
+
+func (in *inspection) hasOpenPorts() bool {
+	publishesAll := in.HostConfig.PublishAllPorts && len(in.Config.ExposedPorts) > 0
+	usesDefault := publishesAll || slices.Contains(in.HostConfig.PortBindings.addresses(), "")
+
+	bound := in.NetworkSettings.Ports.addresses()
+	isOpen := len(bound) == 0 || slices.Contains(bound, "0.0.0.0") || slices.Contains(bound, "::")
+
+	return usesDefault && isOpen
 }
 
 // datedNetwork is a network with the time of its creation.
@@ -165,11 +195,12 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 
 		n := known[at.NetworkID]
 		ep := Endpoint{
-			ID:          at.EndpointID,
-			Network:     at.NetworkID,
-			NetworkName: network,
-			Sandbox:     in.NetworkSettings.SandboxKey,
-			Started:     in.State.StartedAt.Value,
+			ID:           at.EndpointID,
+			Network:      at.NetworkID,
+			NetworkName:  network,
+			Sandbox:      in.NetworkSettings.SandboxKey,
+			Started:      in.State.StartedAt.Value,
+			HasOpenPorts: in.hasOpenPorts(),
 			Report: container.Report{
 				Container:      in.ID,
 				Name:           name,

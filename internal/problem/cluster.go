@@ -65,8 +65,8 @@ var (
 	HostOff = declare(Kind{
 		Code: "host-off", Level: Warning, Event: "member", CausedBy: []Code{Alone, RouteDead, RouteMissing, HostReplaced},
 		Cause: "Containers on {hosts} are unreachable: no response since {since}.",
-		Remedy: "Check power and network connectivity on {hosts}, and run {run} there. " +
-			"Only if a host is permanently lost, run `isthmus node rm ID` on a remaining host, with the ID from `isthmus members`.",
+		Remedy: "Check power and network on {hosts}, and run {run} there. " +
+			"Only if a host is permanently lost, run `isthmus node rm ID` on another host, with the ID from `isthmus members`.",
 		Run: "isthmus doctor", On: There,
 		More: "The containers of an offline host keep their addresses until the host returns. " +
 			"Removing a host that still runs disconnects its containers. See [replacing a host](cluster.md#replacing-a-host).",

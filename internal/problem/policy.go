@@ -47,7 +47,7 @@ var (
 	OptionUnapplied = declare(Kind{
 		Code: "option-unapplied", Level: Warning,
 		Cause:  "The option {subject} does not work in this network: {seen}.",
-		Remedy: "Only if the containers can stop, create the network again, and {equivalent}.",
+		Remedy: "Only if the containers can stop, {equivalent}. To change an option, create the network again.",
 		Harm:   "The containers of the network must stop, and connections that the option forbids no longer work.",
 		More:   "If you do not need the option, create the network without it. See [existing networks](bridge.md#existing-networks).",
 	})

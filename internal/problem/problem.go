@@ -48,6 +48,8 @@ type Facts struct {
 	Seen  string    `json:"seen,omitempty"`
 	Words Words     `json:"-"` // values for additional placeholders
 
+	HasWorked bool `json:"worked,omitempty"` // TrafficLost only: test packets have arrived since both plugins started
+
 	Settings string `json:"-"` // the arguments for the command in Kind.Update, as shell syntax; empty if no update helps
 }
 

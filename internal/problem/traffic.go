@@ -55,6 +55,7 @@ func SummarizeLosses(found []Problem) []Problem {
 			out = append(out, loss)
 		case !out[i].About(host.ID):
 			facts := out[i].Facts
+			facts.HasWorked = facts.HasWorked || loss.HasWorked
 			facts.Hosts = append(slices.Clone(facts.Hosts), host)
 			out[i] = New(TrafficLost, facts)
 		}

@@ -192,6 +192,15 @@ func restoreCommand(c *console) *cobra.Command {
 }
 
 func readBackup(file string) (json.RawMessage, error) {
+	b, err := readText(file)
+	if err == nil && !json.Valid(b) {
+		err = fmt.Errorf("%s was not written by isthmus backup", file)
+	}
+	return b, err
+}
+
+// readText reads the saved output of a command from a file, or from standard input if file is -.
+func readText(file string) ([]byte, error) {
 	from := os.Stdin
 	if file != "-" {
 		f, err := os.Open(file)
@@ -202,11 +211,7 @@ func readBackup(file string) (json.RawMessage, error) {
 		from = f
 	}
 	b, err := io.ReadAll(io.LimitReader(from, report.MaxBackup))
-	b = []byte(config.DecodeText(b)) // The file may have been re-encoded by the shell that saved the output of ssh.
-	if err == nil && !json.Valid(b) {
-		err = fmt.Errorf("%s was not written by isthmus backup", file)
-	}
-	return b, err
+	return []byte(config.DecodeText(b)), err // The file may have been re-encoded by the shell that saved the output of ssh.
 }
 
 func renderRemove(w io.Writer, r report.RemoveResult) {

@@ -222,6 +222,8 @@ func (c *Checker) Problems() (out []problem.Problem) {
 			Words:   problem.Words{"own": c.HostName(c.Self), "others": "containers", "from": lost.From, "to": lost.To},
 		}
 
+		facts.HasWorked = c.hasWorked(r.Path)
+
 		if r.PeerNetwork != r.Network {
 			facts.Subject = c.Driver.NetworkText(r.PeerNetwork)
 			facts.Words["others"] = "containers of network " + facts.Subject
@@ -243,6 +245,24 @@ func (c *Checker) LastTest(host cluster.HostID) time.Time {
 	}
 
 	return time.Time{}
+}
+
+func (c *Checker) noteArrival(path Path) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if p := c.schedule.peers[path.Peer]; p != nil {
+		p.worked[path] = true
+	}
+}
+
+func (c *Checker) hasWorked(path Path) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	p := c.schedule.peers[path.Peer]
+
+	return p != nil && p.worked[path]
 }
 
 func (c *Checker) noteExchange(host cluster.HostID) {

@@ -112,6 +112,7 @@ type Tap interface {
 // side is this host's part in one test. Its tap is nil if this host cannot take part.
 type side struct {
 	sender
+	path               Path
 	tap                Tap
 	packets            tap.Test
 	outgoing, incoming *tap.Locator
@@ -124,7 +125,7 @@ func (c *Checker) openSide(ends localEnds, test Test, req exchangeRequest, index
 		return &side{}
 	}
 
-	s := &side{sender: sender{end, test.PeerNetwork}}
+	s := &side{sender: sender{end, test.PeerNetwork}, path: test.Path}
 
 	var otherTrailer tap.Token
 	s.packets, otherTrailer = req.packets(index, isCaller)
@@ -176,6 +177,10 @@ func (c *Checker) observe(sides []*side, deadline time.Time) []endResult {
 		if s.packets.Peer.IsValid() {
 			results[i].Observation = s.tap.Observe(deadline)
 			c.setSilent(s.sender, results[i].Sent != tap.AllKinds && !results[i].Unresolved)
+		}
+
+		if results[i].Arrived == tap.AllKinds {
+			c.noteArrival(s.path)
 		}
 
 		if s.outgoing != nil && s.incoming != nil {

@@ -33,7 +33,7 @@ const (
 	retestDelayPerHost = 100 * time.Millisecond
 )
 
-// schedule decides which paths to test, and remembers the losses. It stores nothing for a healthy path.
+// schedule decides which paths to test, and remembers the losses. For a healthy path, it stores only that it works.
 type schedule struct {
 	peers  map[cluster.HostID]*peer
 	losses map[Path]*loss
@@ -49,6 +49,8 @@ type peer struct {
 	started time.Time // when the current round over all paths began
 	done    int       // how many paths that round has tested
 	tested  time.Time // when an exchange with the host last ended
+
+	worked map[Path]bool // the paths on which all test packets of the host have arrived at some time
 }
 
 // loss is a path that has lost packets. Its containers are tested again until their packets arrive.
@@ -85,7 +87,7 @@ func (s *schedule) setPeers(now time.Time, alive map[cluster.HostID]bool) {
 
 	for id := range alive {
 		if s.peers[id] == nil {
-			s.peers[id] = &peer{}
+			s.peers[id] = &peer{worked: map[Path]bool{}}
 		}
 	}
 

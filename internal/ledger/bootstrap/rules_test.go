@@ -179,7 +179,9 @@ func TestRejoinWithOutdatedJoin(t *testing.T) {
 		m.Step(Tick{NextID: "ff"})
 
 		effects := m.Step(Answered{Peer: at.String(), At: at, Answer: Answer{Host: "host-3", Cluster: "old"}})
-		effects = append(effects, m.Step(*first)...)
+		for range 2 { // A silent entry gets a second query.
+			effects = append(effects, m.Step(*first)...)
+		}
 
 		if e, _ := effect[JoinCluster](effects); e.Cluster != want {
 			t.Errorf("after %+v: joins %q, want %q", *first, e.Cluster, want)

@@ -1,0 +1,29 @@
+package problem
+
+import "slices"
+
+// configurationCodes are the problems that an upgrade can reveal, but cannot cause. examples/ansible.yml has the same list.
+var configurationCodes = []Code{NamesLost, OptionUnapplied, OptionsLost, PasswordEmpty, RouteToBlocked, RouteToPlaintext, ServiceOccupied}
+
+// Baseline is what a host has reported before its upgrade.
+type Baseline struct {
+	Problems     []Problem
+	TestsTraffic bool // all hosts had the traffic check
+}
+
+// Regressions returns the problems in list that may be outages which began after the baseline.
+func (b Baseline) Regressions(list []Problem) []Problem {
+	known := map[string]bool{}
+	for _, p := range b.Problems {
+		for _, key := range p.Keys() {
+			known[key] = true
+		}
+	}
+
+	return slices.DeleteFunc(slices.Clone(list), func(p Problem) bool {
+		isNew := slices.ContainsFunc(p.Keys(), func(key string) bool { return !known[key] })
+		mayBeOld := p.Code == TrafficLost && !b.TestsTraffic && !p.HasWorked
+
+		return !isNew || mayBeOld || slices.Contains(configurationCodes, p.Code)
+	})
+}

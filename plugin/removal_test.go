@@ -1,0 +1,71 @@
+package plugin
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// TestRemovedNetworkIsRemembered repeats the original command after a prune, and restarts a host in between.
+func TestRemovedNetworkIsRemembered(t *testing.T) {
+	t.Parallel()
+
+	hosts := newUpdateCluster(t, 2)
+	h, pruner := hosts[0], hosts[1]
+	h.mustCommand(updateApp + "--skip-tests encrypt=wireguard vip.web=10.1.0.200")
+
+	remove := func() {
+		if err := pruner.engine.remove(pruner.engine.list()[0].ID); err != nil {
+			t.Fatal(err)
+		}
+
+		for _, h := range hosts {
+			h.await("the network is gone", func() bool { return h.options() == "no network" && len(h.engine.list()) == 0 })
+		}
+	}
+
+	create := func() {
+		h.await("it has created app again", func() bool {
+			_, err := h.engine.create(sharedNetwork("app", "10.1.0.0/16", "mode=host-gw"))
+			return err == nil
+		})
+
+		for _, h := range hosts {
+			h.await("it reports the loss", func() bool {
+				p, _ := problem.Find(h.status().Problems, problem.OptionsLost)
+				return p.Run == "isthmus networks update app encrypt=wireguard vip.web=10.1.0.200" && strings.Contains(p.Cause, "removed on host2")
+			})
+		}
+
+		awaitOptions(hosts, "")
+	}
+
+	remove()
+
+	h.stop()
+	h.start()
+	h.awaitUp()
+
+	out, err := runCommand(t, "--socket", h.cfg.Socket, "networks", "export", "app")
+	if err != nil || !strings.HasSuffix(out, "--subnet 10.1.0.0/16 -o encrypt=wireguard -o everywhere=on -o mode=host-gw -o vip.web=10.1.0.200 app\n") {
+		t.Errorf("export: %q, %v", out, err)
+	}
+
+	// The report survives the removal of the weaker network.
+	create()
+	remove()
+	create()
+
+	h.mustCommand(updateApp + "encrypt=off")
+
+	for _, h := range hosts {
+		h.await("the report ends", func() bool {
+			s := h.status()
+			_, isReported := problem.Find(s.Problems, problem.OptionsLost)
+
+			return !isReported && !slices.ContainsFunc(s.Notices, func(n string) bool { return strings.Contains(n, "its updates") })
+		})
+	}
+}
