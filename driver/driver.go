@@ -165,7 +165,7 @@ type Config struct {
 	ContainerName func(sandbox string) string
 	// HasOpenPorts reports whether an endpoint's container publishes on all addresses because it specifies none. It is nil
 	// if the plugin does not follow the containers.
-	HasOpenPorts func(endpoint string) bool
+	HasOpenPorts func(endpoint string) (isOpen, isKnown bool)
 	// Resolve resolves host names to addresses. If some names fail to resolve, it returns the remaining addresses
 	// together with an error.
 	Resolve       func(ctx context.Context, names []string) ([]netip.Addr, error)

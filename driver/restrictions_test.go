@@ -128,6 +128,7 @@ func TestEarlierNetworkStaysExempt(t *testing.T) {
 	for range 3 {
 		h.await("the options are known", func() bool { return h.store.Intent().Networks["shop"].HasKnownOptions })
 		h.run("web", "shop", "10.1.0.2/16")
+		h.ok(h.publishPortsAt("", "web", 0))
 
 		for _, key := range []string{"enable_icc", "host_binding_ipv4", "enable_ip_masquerade"} {
 			h.await(key+" is reported", h.problem(problem.OptionUnapplied, key))

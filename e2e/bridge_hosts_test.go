@@ -174,6 +174,7 @@ func TestUpgradeBridge(t *testing.T) {
 	const withoutICC = "-o com.docker.network.bridge.enable_icc=false"
 	l.createNetwork(t, "front", nil, l.Host(2))
 	l.createNetwork(t, "back", strings.Fields(withoutICC), l.Host(2))
+	exposed := run(t, l.Host(2), "exposed", "back")
 
 	lan.awaitOpen(t, "10.99.0.1:8080 127.0.0.1:5432", "")
 	if download(t, downloader) == nil {
@@ -198,8 +199,10 @@ func TestUpgradeBridge(t *testing.T) {
 	lab.Must(t)("", replacePlugin(t.Context(), l.Host(2), m.current))
 	awaitProblem(t, l.Host(2), problem.OptionUnapplied, "enable_icc")
 
+	removeBoxes(t, exposed)
 	docker(t, l.Host(2), "network", "rm", "front", "back")
 	l.createNetwork(t, "back", strings.Fields(withoutICC), l.Host(2))
+	run(t, l.Host(2), "exposed", "back")
 	awaitProblem(t, l.Host(2), problem.OptionUnapplied, "enable_icc")
 
 	removeBoxes(t, run(t, h, "other-family", "shop_default", "-p", "[::1]:8081:80"))

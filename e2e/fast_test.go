@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // TestFastPath checks that container packets bypass the hosts' network stack unless a rule or setting needs them there.
@@ -232,8 +233,17 @@ func TestUnderlay(t *testing.T) {
 		}},
 		part{"late-address", func(t *testing.T) {
 			must(t, swapState(t.Context(), h, func() error { return runOn(h, "ip -4 addr flush dev eth0") }))
-			awaitEvent(t, "from "+own+" on eth0 to 10.8.0.2 on vpn0: the old address is gone")
+			awaitProblem(t, h, problem.AddressLost, own)
 			must(t, runOn(h, "ip addr add "+own+"/24 dev eth0; "+lanRoute+" metric 100"))
+			worksBy(t, "eth0", own)
+
+			if all := awaitEvent(t, "the host went down"); strings.Contains(all, "address changed") {
+				t.Errorf("it moved:\n%s", all)
+			}
+		}},
+		part{"first-choice", func(t *testing.T) {
+			// Without a stored address, the host chooses that of the VPN.
+			must(t, swapState(t.Context(), h, func() error { return runOn(h, "rm /var/lib/docker/plugins/*/propagated-mount/underlay") }))
 			worksBy(t, "eth0", own)
 			awaitEvent(t, "to "+own+" on eth0: other hosts answer only when it uses the new address")
 			must(t, runOn(h, vpns[0].down))

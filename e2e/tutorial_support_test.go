@@ -97,8 +97,8 @@ type customer struct {
 
 type acceptedOrder struct{ id, reply string }
 
-func newCustomer(t *testing.T, h *lab.Host) *customer {
-	c := &customer{proxies: []*lab.Host{h}}
+func newCustomer(t *testing.T, h, proxy *lab.Host) *customer {
+	c := &customer{proxies: []*lab.Host{proxy}}
 	ctx, cancel := context.WithCancel(t.Context())
 
 	var running sync.WaitGroup

@@ -25,20 +25,22 @@ type tutorial struct {
 	*lab.Lab
 	sections []string // the sections that have not run yet
 	live     []*lab.Host
+	data     *lab.Host            // the host of the databases
+	public   map[*lab.Host]func() // see watchPublicLink
 	customer *customer
 }
 
 // TestTutorial takes all files, commands and hosts from docs/tutorial.md, while a customer places orders. Only the images, ssh
-// and scp are substitutes.
+// and scp are substitutes. The hosts have a private link, and no container packet may cross their public link.
 func TestTutorial(t *testing.T) {
 	t.Parallel()
 
-	l := lab.New(t, lab.Config{Hosts: 4, Engine: selectedEngine(policyEngine)})
+	l := lab.New(t, lab.Config{Hosts: 5, Engine: selectedEngine(policyEngine)})
 	installSelectedCompose(t, l)
 
 	u := newTutorial(t, l)
 	u.follow(t, "Start on one host")
-	u.customer = newCustomer(t, u.Host(1))
+	u.customer = newCustomer(t, u.Host(2), u.Host(1))
 	u.verify(t)
 
 	for _, stage := range []struct {
@@ -49,10 +51,13 @@ func TestTutorial(t *testing.T) {
 		{"shared-network", func(t *testing.T) { u.follow(t, "Move to a shared network") }, true},
 		{"service-address", u.addServiceAddress, false},
 		{"three-hosts", u.addHosts, false},
+		{"link-outage", u.loseLink, true},
 		{"deployment", u.deploy, false},
 		{"allow-list", u.restrict, false},
 		{"encryption", u.encrypt, true},
+		{"prune", u.prune, true},
 		{"dead-host", u.replaceHost, true},
+		{"first-host", u.replaceFirstHost, true},
 	} {
 		passed := t.Run(stage.name, func(t *testing.T) {
 			_, before := u.customer.results()
@@ -77,6 +82,11 @@ func TestTutorial(t *testing.T) {
 
 	u.customer.stop()
 	u.awaitStored(t)
+
+	for _, h := range u.live {
+		u.public[h]()
+	}
+
 	t.Run("split-database", u.splitDatabase)
 }
 
@@ -84,17 +94,21 @@ func newTutorial(t *testing.T, l *lab.Lab) *tutorial {
 	content, err := os.ReadFile("../docs/tutorial.md")
 	page := lab.Must(t)(string(content), err)
 
-	runQuickStart(t.Context(), t, l)
-	lab.Must(t)("", l.Host(1).WriteFile("/usr/local/bin/scp", scpStandIn, 0o755))
+	addPrivateLinks(t, l)
+	runQuickStartWith(t.Context(), t, l, lab.Must(t)(l.StorePluginAs(pluginDir(t), "isthmus"))+" ADVERTISE=eth1")
 
+	public := map[*lab.Host]func(){}
 	for _, h := range l.Hosts() {
+		public[h] = watchPublicLink(t, h)
+
+		lab.Must(t)("", h.WriteFile("/usr/local/bin/scp", scpStandIn, 0o755))
 		docker(t, h, "tag", lab.Image, "busybox")
 		buildNginx(t, h)
 		buildPostgres(t, h)
 		buildRedis(t, h)
 	}
 
-	return &tutorial{Lab: l, sections: strings.Split(page, "\n## ")[1:], live: l.Hosts()[:3]}
+	return &tutorial{Lab: l, sections: strings.Split(page, "\n## ")[1:], live: l.Hosts()[:3], data: l.Host(1), public: public}
 }
 
 var (
@@ -141,7 +155,7 @@ func (u *tutorial) follow(t *testing.T, heading string) (out string) {
 	return out
 }
 
-// verify checks that the shop works, that it has lost no order, and that only host1 has data.
+// verify checks that the shop works, that it has lost no order, and that only one host has data.
 func (u *tutorial) verify(t *testing.T) {
 	t.Helper()
 
@@ -153,13 +167,13 @@ func (u *tutorial) verify(t *testing.T) {
 		sh(t, h, "! isthmus status | grep '"+splitNotice+"'")
 
 		data := strings.Fields(sh(t, h, "docker ps -aq -f name=shop-db -f name=shop-redis; docker volume ls -q"))
-		if h != u.Host(1) && len(data) > 0 {
+		if h != u.data && len(data) > 0 {
 			t.Errorf("%s has the databases or volumes %v", h.Name, data)
 		}
 	}
 }
 
-// awaitStored waits until the database on host1 contains all accepted orders.
+// awaitStored waits until the database contains all accepted orders.
 func (u *tutorial) awaitStored(t *testing.T) {
 	t.Helper()
 
@@ -167,12 +181,12 @@ func (u *tutorial) awaitStored(t *testing.T) {
 	accepted, _ := u.customer.results()
 
 	eventually(t, 30*time.Second, func() error {
-		out, err := u.Host(1).Docker(t.Context(), "exec", "shop-db-1", "sh", "-c", query)
+		out, err := u.data.Docker(t.Context(), "exec", "shop-db-1", "sh", "-c", query)
 		stored := strings.Fields(out)
 
 		for _, order := range accepted {
 			if !slices.Contains(stored, order.id) {
-				return fmt.Errorf("order %s is missing: %v\n%s", order.id, err, sh(t, u.Host(1), inShop+"docker compose logs --tail 10 db worker"))
+				return fmt.Errorf("order %s is missing: %v\n%s", order.id, err, sh(t, u.data, inShop+"docker compose logs --tail 10 db worker"))
 			}
 		}
 
@@ -199,6 +213,13 @@ func (u *tutorial) addHosts(t *testing.T) {
 	}
 }
 
+func (u *tutorial) loseLink(t *testing.T) {
+	h := u.Host(2)
+
+	interruptLink(t, h, "ip link set eth1 down", "ip link set eth1 up", problem.LinkDown)
+	awaitUnderlay(t, h, "eth1", privateAddr(h))
+}
+
 func (u *tutorial) deploy(t *testing.T) {
 	u.follow(t, "Deploy a new version")
 
@@ -217,44 +238,84 @@ func (u *tutorial) restrict(t *testing.T) {
 	}
 }
 
-// encrypt looks for the commands of Redis and PostgreSQL in all packets that pass the switch.
-func (u *tutorial) encrypt(t *testing.T) {
-	plaintext := []string{"SADD orders", "INSERT INTO orders"}
+// plaintext contains commands of Redis and PostgreSQL.
+var plaintext = []string{"SADD orders", "INSERT INTO orders"}
 
-	capture := func(wanted ...string) (packets string) {
-		wire := begin(t, u.Switch(), "sh", "-c", "exec tcpdump --immediate-mode -lnA -i any 2>&1")
-		defer wire.cancel()
+// capture returns the packets that pass the switch until it has seen the wanted texts.
+func (u *tutorial) capture(t *testing.T, wanted ...string) (packets string) {
+	wire := begin(t, u.Switch(), "sh", "-c", "exec tcpdump --immediate-mode -lnA -i any 2>&1")
+	defer wire.cancel()
 
-		u.customer.awaitOrders(t)
-		eventually(t, 30*time.Second, func() error {
-			lines, err := wire.lines()
-			packets = strings.Join(lines, "\n")
+	u.customer.awaitOrders(t)
+	eventually(t, 30*time.Second, func() error {
+		lines, err := wire.lines()
+		packets = strings.Join(lines, "\n")
 
-			for _, text := range wanted {
-				if !strings.Contains(packets, text) {
-					return fmt.Errorf("the switch does not see %q: %v", text, err)
-				}
+		for _, text := range wanted {
+			if !strings.Contains(packets, text) {
+				return fmt.Errorf("the switch does not see %q: %v", text, err)
 			}
+		}
 
-			return nil
-		})
+		return nil
+	})
 
-		return packets
-	}
+	return packets
+}
 
-	capture(plaintext...)
-	u.follow(t, "Encrypt the traffic")
+func (u *tutorial) wantEncryption(t *testing.T) {
+	packets := u.capture(t, ".8476: UDP")
 
-	packets := capture(".8476: UDP")
 	for _, text := range plaintext {
 		if strings.Contains(packets, text) {
-			t.Errorf("the switch still sees %q", text)
+			t.Errorf("the switch sees %q", text)
 		}
 	}
 }
 
+func (u *tutorial) encrypt(t *testing.T) {
+	u.capture(t, plaintext...)
+	u.follow(t, "Encrypt the traffic")
+	u.wantEncryption(t)
+}
+
+// prune removes the network twice. It is created again with the tutorial's first command, and then with the saved command.
+func (u *tutorial) prune(t *testing.T) {
+	u.follow(t, "Save the network")
+
+	s := &site{Lab: u.Lab}
+	one := u.Host(1)
+
+	removeAndCreate := func(command string) {
+		sh(t, u.Host(2), "docker system prune -f")
+		s.awaitNowhere(t, "shop", u.live...)
+		sh(t, one, inShop+command)
+		s.awaitEverywhere(t, "shop", u.live...)
+	}
+
+	// The proxies stop first, so that no order is accepted and then lost.
+	for _, command := range []string{"stop -t 1 proxy", "--profile data down"} {
+		each(t, u.live, func(h *lab.Host) error { return runOn(h, inShop+"docker compose "+command) })
+	}
+
+	removeAndCreate(block(t, "../docs/tutorial.md", "docker network create"))
+	awaitPrints(t, u.Host(3), "timeout 2 isthmus watch --since 1m", "shop was removed on host2", "encrypt=wireguard")
+
+	for _, h := range u.live {
+		awaitProblem(t, h, problem.OptionsLost, "removed on host2", "encrypt=wireguard vip.web=10.40.0.200")
+	}
+
+	lab.Must(t)("", runProblemRemedy(t.Context(), one, "status", problem.OptionsLost, "isthmus networks update", ""))
+	removeAndCreate("sh network.sh")
+
+	sh(t, one, inShop+"docker compose --profile data up -d --wait")
+	each(t, u.live[1:], func(h *lab.Host) error { return runOn(h, inShop+"docker compose up -d --wait") })
+	u.wantEncryption(t)
+}
+
 func (u *tutorial) replaceHost(t *testing.T) {
 	u.customer.use(u.Host(1), u.Host(2))
+	u.public[u.Host(3)]()
 	lab.Must(t)("", u.Host(3).PowerOff(t.Context()))
 	awaitProblem(t, u.Host(1), problem.HostOff, "host3")
 	u.customer.awaitOrders(t)
@@ -264,7 +325,31 @@ func (u *tutorial) replaceHost(t *testing.T) {
 	u.live = []*lab.Host{u.Host(1), u.Host(2), u.Host(4)}
 	u.customer.use(u.live...)
 	awaitPrints(t, u.Host(4), "docker exec shop-worker-1 psql -c 'SELECT count(*) FROM orders'", "status=0")
-	awaitPrints(t, u.Host(1), "echo backends=$(isthmus networks | grep -o shop-web-1 | wc -l)", "backends=3\n")
+	awaitPrints(t, u.Host(1), "echo backends=$(isthmus networks | grep -o 'shop-web-1 on host[124]' | wc -l)", "backends=3\n")
+}
+
+// replaceFirstHost also checks that the copy of another host protects the database.
+func (u *tutorial) replaceFirstHost(t *testing.T) {
+	awaitPrints(t, u.Host(2), "isthmus status --json", `"reachable": 3`)
+	u.follow(t, "Copy the databases")
+
+	u.customer.use(u.Host(2), u.Host(4))
+	u.public[u.Host(1)]()
+	lab.Must(t)("", u.Host(1).PowerOff(t.Context()))
+	awaitProblem(t, u.Host(2), problem.HostOff, "host1")
+
+	u.follow(t, "Replace the host of the databases")
+
+	u.data = u.Host(5)
+	u.live = []*lab.Host{u.Host(2), u.Host(4), u.data}
+	u.customer.use(u.live...)
+	u.wantEncryption(t)
+
+	for _, h := range u.live {
+		awaitUnderlay(t, h, "eth1", privateAddr(h))
+		awaitPrints(t, h, "docker exec shop-worker-1 psql -c 'SELECT count(*) FROM orders'", "status=0")
+		runScript(t, h, "docker exec shop-web-1 nc -w 3 db 5432", "", false, "timed out")
+	}
 }
 
 // splitDatabase removes the precautions of the tutorial on one host, so that depends_on starts second databases.
@@ -272,7 +357,7 @@ func (u *tutorial) splitDatabase(t *testing.T) {
 	sh(t, u.Host(2), inShop+"sed -i '/^volumes:/,$d' compose.override.yml; docker compose up -d worker")
 
 	for _, h := range u.live {
-		awaitPrints(t, h, "isthmus status", splitNotice+": db (host1, host2), redis (host1, host2).", "status=0")
+		awaitPrints(t, h, "isthmus status", splitNotice+": db (host2, host5), redis (host2, host5).", "status=0")
 	}
 
 	sh(t, u.Host(2), inShop+"docker compose kill db redis")

@@ -336,9 +336,12 @@ func (n *instance) openDriver() (err error) {
 		services = serviceAddresses{n.lan.Prober, n.ipam, n.names}
 	}
 
-	var hasOpenPorts func(endpoint string) bool
+	var hasOpenPorts func(endpoint string) (bool, bool)
 	if n.cfg.Names && !n.engine.SocketMasked() {
-		hasOpenPorts = func(id string) bool { return n.names.Containers.Endpoints()[id].HasOpenPorts }
+		hasOpenPorts = func(id string) (bool, bool) {
+			e, isKnown := n.names.Containers.Endpoints()[id]
+			return e.HasOpenPorts, isKnown
+		}
 	}
 
 	markFeatures := func(tx *bbolt.Tx, f driver.Features) error {

@@ -46,7 +46,7 @@ type Input struct {
 	EndedHostLeases    map[cluster.PoolKey]netip.Addr            // the host's own addresses whose DHCP leases have ended
 	Orphans            []FoundInterface                          // interfaces in sandboxes that are not in the intent
 	LookupName         func(sandbox string) string               // returns a local container's name for problems, or ""; may be nil
-	HasOpenPorts       func(endpoint string) bool                // see driver.Config; may be nil
+	HasOpenPorts       func(endpoint string) (bool, bool)        // see driver.Config; may be nil
 	SandboxScanPending bool                                      // the sandboxes have not been scanned yet
 
 	// Paths to other hosts. These fields are set only if this host routes for a network.

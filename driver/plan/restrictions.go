@@ -105,7 +105,7 @@ func (plan *Plan) reportGaps(input Input, in *intent.Intent) {
 			n := in.Networks[id]
 
 			for _, g := range n.CurrentGaps(input.Daemon) {
-				isAffected := func(e intent.Endpoint) bool { return input.isExposedBy(g, n, e) }
+				isAffected := func(e intent.Endpoint) bool { return e.Network == id && input.isExposedBy(g, in, e) }
 				if slices.ContainsFunc(s.Endpoints, isAffected) && !slices.ContainsFunc(reported, g.SameOption) {
 					reported = append(reported, g)
 				}
@@ -119,18 +119,25 @@ func (plan *Plan) reportGaps(input Input, in *intent.Intent) {
 	}
 }
 
-// isExposedBy reports whether a gap of network n affects the container of an endpoint.
-func (input Input) isExposedBy(g intent.Gap, n intent.Network, e intent.Endpoint) bool {
-	switch {
-	case e.Network != n.ID:
-		return false
-	case g.Key != intent.BindingKey, n.Kind() == intent.LAN:
+// isExposedBy reports whether a gap of an endpoint's network affects its container.
+func (input Input) isExposedBy(g intent.Gap, in *intent.Intent, e intent.Endpoint) bool {
+	n := in.Networks[e.Network]
+	if g.Key != intent.BindingKey || n.Kind() == intent.LAN {
 		return true
-	case input.HasOpenPorts == nil:
-		return !n.ChecksPorts
 	}
 
-	return input.HasOpenPorts(e.ID)
+	if input.HasOpenPorts != nil {
+		if isOpen, isKnown := input.HasOpenPorts(e.ID); isKnown {
+			return isOpen
+		}
+	}
+
+	if n.PublishesPorts() {
+		return slices.ContainsFunc(in.Ports[e.ID].Published, func(p kernel.PublishedPort) bool { return p.Host.Addr().IsUnspecified() })
+	}
+
+	// Only Docker knows the ports of an overlay. If the plugin follows the containers, their report is about to arrive.
+	return input.HasOpenPorts == nil && !n.ChecksPorts
 }
 
 // MissingSources returns a gap for each source address of outbound connections that this host does not have.

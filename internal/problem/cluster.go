@@ -107,6 +107,7 @@ var (
 		Remedy: "Run {run} on {member}, and save the output as {file} on {odd}. Then run `{restart}` on {odd}. Containers keep running.",
 		Run:    "isthmus invite --key", On: Both,
 		More: "On the host with the wrong key, this problem is a fault. In a cluster of two hosts, the voter's key is the valid one. " +
+			"An invitation can also [repair the key in one step](install.md#repairing-a-wrong-key). " +
 			"If you supplied the key in `CLUSTER_KEY`, [change that setting](settings.md#settings) instead of the file. " +
 			"A host also has the wrong key if it was offline for too long after a [key rotation](encryption.md#rotating-keys). " +
 			"Hosts that run an early release may [treat quotes as part of the key](settings.md#key-file-format).",
