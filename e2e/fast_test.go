@@ -242,11 +242,12 @@ func TestUnderlay(t *testing.T) {
 			}
 		}},
 		part{"first-choice", func(t *testing.T) {
-			// Without a stored address, the host chooses that of the VPN.
+			// Without a stored address, the host chooses that of the phone.
+			must(t, runOn(h, vpns[0].down+"; "+vpns[4].up))
 			must(t, swapState(t.Context(), h, func() error { return runOn(h, "rm /var/lib/docker/plugins/*/propagated-mount/underlay") }))
 			worksBy(t, "eth0", own)
 			awaitEvent(t, "to "+own+" on eth0: other hosts answer only when it uses the new address")
-			must(t, runOn(h, vpns[0].down))
+			must(t, runOn(h, vpns[4].down))
 		}},
 		part{"second-uplink", func(t *testing.T) {
 			must(t, s.AddLink(t.Context(), h.Index, "eth1"))

@@ -155,7 +155,7 @@ func TestPrivateLink(t *testing.T) {
 			sh(t, two, disable+enable)
 
 			// An update completes only after gossip has converged.
-			awaitPrints(t, two, "isthmus status", "All is well")
+			eventually(t, time.Minute, func() error { return checkHealthy(t, two, nil) })
 			sh(t, two, "isthmus networks update n0 fast=off; isthmus status")
 		}},
 	})

@@ -147,21 +147,19 @@ func (c *Cluster) joinDone(m *membership, err error, complete bool) {
 	if m.ctx.Err() != nil {
 		return
 	}
-	if err != nil && c.isLastMember() {
-		err = nil
-		complete = true
-	}
+	isLast := c.isLastMember()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	alone := len(c.alivePeers()) == 0
 	c.joinError = nil
-	if alone && err != nil {
+	if alone && err != nil && !isLast {
 		c.joinError = err
 		if c.throttle.allow("no other host is responding") {
 			c.log.WithError(err).Warn("no other host is responding; retrying")
 		}
 	}
-	if alone && complete && err == nil && len(c.book.list((*contact).expected)) == 0 && !c.converged {
+	knowsNoHost := complete && err == nil && len(c.book.list((*contact).expected)) == 0
+	if alone && (knowsNoHost || isLast) && !c.converged {
 		c.converged = true
 		c.changed.Notify()
 	}

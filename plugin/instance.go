@@ -152,7 +152,9 @@ func (n *instance) tasks() map[string]func(context.Context) error {
 			n.natDetector.DetectBeforeJoin(ctx, n.ledger.ID() == "")
 			return n.ledger.Run(ctx)
 		},
-		"JOIN":                        func(ctx context.Context) error { return n.join.Record(ctx, n.ledger, wasMember) },
+		"JOIN": func(ctx context.Context) error {
+			return n.join.Record(ctx, n.ledger, wasMember, n.underlayHost.JoinAddrs)
+		},
 		"gossip":                      n.runGossip,
 		"ipam":                        n.ipam.Run,
 		"driver":                      n.driver.Run,

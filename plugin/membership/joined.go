@@ -2,8 +2,10 @@ package membership
 
 import (
 	"context"
+	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/sirupsen/logrus"
@@ -30,11 +32,18 @@ func (j JoinSetting) HasServed() bool {
 	return err == nil && string(used) == strings.Join(j.Entries, ",")
 }
 
-// Record stores the value once the cluster has another host. A value that was set while this host was a member has not
-// served, except that releases up to 0.8.0 stored none.
-func (j JoinSetting) Record(ctx context.Context, l *ledger.Ledger, wasMember bool) error {
-	if len(j.Entries) == 0 || (wasMember && disk.Exists(j.path())) {
+// Record stores the value once the cluster has another host. A value that was set while this host was a member counts only
+// if it lists another member, because it may be meant for another cluster. Releases up to 0.8.0 stored no value.
+func (j JoinSetting) Record(ctx context.Context, l *ledger.Ledger, wasMember bool, resolve func(context.Context) []netip.AddrPort) error {
+	if len(j.Entries) == 0 || j.HasServed() {
 		return nil
+	}
+
+	if wasMember && disk.Exists(j.path()) {
+		members := l.Members()
+		if !slices.ContainsFunc(resolve(ctx), func(a netip.AddrPort) bool { return slices.Contains(members, a) }) {
+			return nil
+		}
 	}
 
 	for changed := l.Subscribe(); len(l.State().Hosts) < 2; {

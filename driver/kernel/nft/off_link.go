@@ -27,12 +27,12 @@ func (s objects) offLinkOutput() (out []rule) {
 	return out
 }
 
-// offLinkChain drops the packets of all kinds of tunnel. WireGuard chooses its source address by the route.
+// offLinkChain drops the packets of all kinds of tunnel. WireGuard and the probes choose their source address by the route.
 func (s objects) offLinkChain() (out []rule) {
 	for _, g := range s.underlayLinks {
-		out = append(out, newRule(udpFrom(g.Port), drop()))
+		out = append(out, newRule(udpFrom(g.Port), drop()), newRule(append(tunnelPackets(g), drop())...))
 
-		for _, g.Kind = range []kernel.Kind{"", kernel.IPIP, kernel.GRE} {
+		for _, g.Kind = range []kernel.Kind{kernel.IPIP, kernel.GRE} {
 			for _, packet := range tunnelPackets(g) {
 				out = append(out, newRule(packet, tunnelAddr(g, "saddr"), drop()))
 			}
