@@ -285,6 +285,7 @@ func (u *tutorial) prune(t *testing.T) {
 
 	s := &site{Lab: u.Lab}
 	one := u.Host(1)
+	docker(t, one, "rm", "-f", "web") // The container of the quick start would keep its network.
 
 	removeAndCreate := func(command string) {
 		sh(t, u.Host(2), "docker system prune -f")

@@ -381,8 +381,13 @@ func (l *Loop) Problems() []problem.Problem {
 			continue
 		}
 
+		isSuccessor := n.Shared.ID != last.shared
+		if isSuccessor && !strings.HasSuffix(n.Shared.ID, keptSuffix) { // The removal has succeeded, and a user has created a new network.
+			continue
+		}
+
 		seen := list(users[n.ID])
-		if seen == "" && n.Shared.ID != last.shared && strings.HasSuffix(n.Shared.ID, keptSuffix) {
+		if seen == "" && isSuccessor {
 			seen = "stopped containers on " + r.HostName(n.Shared.Host)
 		}
 
@@ -421,11 +426,9 @@ func (l *Loop) users(r *cluster.State) map[uint32][]string {
 // uses reports whether local containers are running on a network, which shows that the user wants the network after
 // all.
 func (l *Loop) uses(network uint32) bool {
-	for _, s := range l.Gossip.Streams() {
-		for key := range s.Records {
-			if s.Owner == l.Host && key.Network == network && key.Endpoint != (cluster.EndpointID{}) {
-				return true
-			}
+	for key := range l.Gossip.LocalStream().Records {
+		if key.Network == network && key.Endpoint != (cluster.EndpointID{}) {
+			return true
 		}
 	}
 	return false

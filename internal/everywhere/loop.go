@@ -55,7 +55,8 @@ type Ledger interface {
 
 // Gossip provides the records that hosts publish about their containers.
 type Gossip interface {
-	Streams() []cluster.Stream
+	Streams() []cluster.Stream // of the other hosts
+	LocalStream() cluster.Stream
 	// Converged reports whether gossip has converged, so that a record that is missing from Streams is known not to
 	// exist.
 	Converged() bool

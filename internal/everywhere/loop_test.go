@@ -127,6 +127,10 @@ func TestStoppedContainers(t *testing.T) {
 
 	holds.add(app("everywhere"))
 	w.converge(t.Context())
+	for _, n := range holds.networks {
+		n.containers = 1
+	}
+	prunes.sync()
 	if problems := prunes.loop.Problems(); len(prunes.networks) != 1 || len(problems) > 0 {
 		t.Errorf("after a user has created the network again, the host has %v and reports %v", prunes.networks, problems)
 	}

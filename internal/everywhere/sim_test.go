@@ -224,6 +224,16 @@ func (h *host) Streams() []cluster.Stream                  { return h.streams }
 func (h *host) Converged() bool                            { return h.fresh }
 func (h *host) HasSocket() bool                            { return !h.noSocket }
 
+func (h *host) LocalStream() cluster.Stream {
+	for _, s := range h.streams {
+		if s.Owner == h.id() {
+			return s
+		}
+	}
+
+	return cluster.Stream{}
+}
+
 func (h *host) WatchNetworks(ctx context.Context, changed func()) error {
 	h.changed = changed
 	changed()
