@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // ansibleSite is a site whose first host is also Ansible's control node.
@@ -99,6 +100,14 @@ func TestAnsibleLimit(t *testing.T) {
 
 			lab.Must(t)(s.playOn(t, "/root/inventory", "--limit staging"))
 			wantStagingKey(t)
+		}},
+		{"repaired-key", func(t *testing.T) {
+			h := s.Host(2)
+			sh(t, h, "echo '"+stagingKey+"' >/etc/isthmus/key; systemctl restart isthmus")
+			awaitProblem(t, h, problem.KeyDiffers)
+
+			sh(t, control, block(t, "../docs/install.md", "--replace-key"))
+			eventually(t, time.Minute, func() error { return checkHealthy(t, h, nil) })
 		}},
 		{"both-clusters", func(t *testing.T) { lab.Must(t)(s.playOn(t, "/root/inventory", "--tags health")) }},
 	})

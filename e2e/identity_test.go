@@ -149,6 +149,13 @@ func readmitsSurvivingBackend(t *testing.T, s *site) {
 
 	resolves(t, client, "tasks.web", append(survivors, near)...)
 
+	// This container closes its port, and then needs an hour to stop.
+	stopping := &box{host: h, name: "stopping", network: "app"}
+	sh(t, h, "docker run -d --name stopping --network name=app,alias=web "+lab.Image+` sh -c 'box serve & trap "kill $!" TERM; wait; sleep 3600'`)
+	defer removeBoxes(t, stopping)
+	begin(t, h, "sh", "-c", "echo ready; exec docker stop -t 3600 stopping")
+	awaitPrints(t, h, "isthmus networks", "no new connections to stopping")
+
 	// The plugin learns of the second signal only from the engine's earlier events.
 	docker(t, h, "kill", "--signal", "TERM", "checked")
 	sh(t, h, "docker plugin disable -f isthmus && docker kill --signal TERM unchecked && docker plugin enable isthmus")
@@ -163,7 +170,8 @@ func readmitsSurvivingBackend(t *testing.T, s *site) {
 
 	eventually(t, 6*time.Minute, func() error { return checkBackends(t, client, "web", append(survivors, near)...) })
 	resolves(t, client, "tasks.web", append(survivors, near)...)
-	awaitPrints(t, h, "isthmus status | grep 'still runs'", "status=1")
+	awaitPrints(t, h, "isthmus status | grep 'checked still runs'", "status=1")
+	awaitPrints(t, h, "isthmus status", "until it listens on its ports again")
 }
 
 func ignoresInheritedLabels(t *testing.T, s *site) {

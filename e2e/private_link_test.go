@@ -229,4 +229,11 @@ func TestUpgradeMovedHost(t *testing.T) {
 	awaitUnderlay(t, two, "eth1", privateAddr(two))
 	awaitPings(t, pair)
 	s.awaitHealthy(t)
+
+	// The earlier release replaces the rules that it does not know.
+	awaitPrints(t, two, "nft list table inet isthmus | grep off_link", "status=0")
+	lab.Must(t)("", replacePlugin(t.Context(), two, s.ref))
+	awaitPrints(t, two, "nft list table inet isthmus | grep off_link", "status=1")
+	awaitPings(t, pair)
+	s.awaitHealthy(t)
 }
