@@ -135,28 +135,28 @@
       ansible.builtin.shell:
         cmd: |
           systemctl is-active isthmus >&2 || exit
-          {% if baseline is defined %}
-          isthmus status --help | grep -q -e --baseline && echo compared >&2 && exec isthmus status --json --baseline -
-          {% endif %}
-          isthmus status --json
+          if {{ 'true' if baseline is defined else 'false' }} && isthmus status --help | grep -q -e --baseline; then
+            isthmus status --json --baseline -
+          else
+            isthmus status --json || echo 'has problems' >&2
+          fi
         stdin: "{{ baseline | default({}) | to_json }}"
       register: status
       vars:
         report: "{{ status.stdout | from_json }}"
         alive: "{{ report.members | selectattr('state', 'eq', 'alive') | list }}"
         tolerated: [bgp-password-empty, names-lost, option-unapplied, options-lost, route-to-blocked, route-to-plaintext, service-occupied, traffic-lost]
-        has_outage: >-
-          {{ 'compared' in status.stderr or not report.ready or report.problems | selectattr('worked', 'defined') | list != []
-             or report.problems | map(attribute='code', default='') | list is not subset(tolerated) }}
+        is_tolerated: >-
+          {{ report.ready and report.problems | selectattr('worked', 'defined') | list == []
+             and report.problems | map(attribute='code', default='') | list is subset(tolerated) }}
       until: # A cluster exists once the first network has been created.
-        - status.stdout != ''
-        - status.rc == 0 or not has_outage | bool
+        - status.rc == 0 and status.stdout != ''
+        - "'has problems' not in status.stderr or is_tolerated | bool"
         - report.cluster is defined or report.ledger.waiting | default([]) | selectattr('error', 'defined') | list == []
         - report.cluster is not defined or report.ledger.reachable and alive | length >= ansible_play_hosts_all | intersect(peers) | length
       retries: "{{ isthmus_retries | default(60) }}"
       delay: 2
       changed_when: false
-      failed_when: false
       when: not ansible_check_mode
       tags: health
 
