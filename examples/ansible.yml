@@ -140,7 +140,7 @@
           else
             isthmus status --json || echo 'has problems' >&2
           fi
-        stdin: "{{ baseline | default({}) | to_json }}"
+        stdin: "{{ baseline.stdout | default('') | string }}"
       register: status
       vars:
         report: "{{ status.stdout | from_json }}"
@@ -162,7 +162,7 @@
 
     - name: Keep the status from before the upgrade
       ansible.builtin.set_fact:
-        baseline: "{{ status.stdout | from_json }}"
+        baseline: "{{ status }}"
       when: not ansible_check_mode
       tags: health
 
