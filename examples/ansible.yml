@@ -26,7 +26,7 @@
     # Each entry of isthmus_join may have a port.
     join_names: >-
       {{ (isthmus_join | default('')).split(',') | map('trim')
-         | map('regex_replace', '^[[](.*)].*$|^([^:]*):[0-9]+$', '\\1\\2') | select | list }}
+         | map('regex_search', '(?<=\[).*(?=])|^[^:]+(?=:[0-9]+$)|^[^[].*') | select | list }}
     in_join: >-
       {{ running | selectattr('item', 'in', join_names) | list
          + running | zip(running | map(attribute='stderr') | map('split') | map('intersect', join_names)) | selectattr('1') | map('first') | list }}
