@@ -51,7 +51,7 @@ func TestPublish(t *testing.T) {
 		{"release", account, "v1.2.0", true, pushes + `gh release create v1.2.0 .*SHA256SUMS.*/blob/v1.2.0/CHANGELOG.md.*example/isthmus:1.2.0.*--prerelease=false\n$`},
 		{"second attempt", account + "FAULT=exists", "v1.2.0", true, pushes + `gh release upload v1.2.0 .* --clobber\ngh release edit v1.2.0 --draft=false\n$`},
 		{"prerelease without plugins", "PLUGIN_REF=none SOURCE_VERSION=1.2.0-rc.1", "v1.2.0-rc.1", true, `^gh release create .*--prerelease=true\n$`},
-		{"first prerelease", account + "SOURCE_VERSION=1.2.0-rc.1", "v1.2.0-rc.1", true, `^push 1.2.0-rc.1\npush 1.2.0-rc.1-arm64\npush 1.2.0-rc.1-armv7\ngh `},
+		{"first prerelease", account + "SOURCE_VERSION=1.2.0-rc.1", "v1.2.0-rc.1", true, `^latest still [^\n]*\npush 1.2.0-rc.1\npush 1.2.0-rc.1-arm64\npush 1.2.0-rc.1-armv7\ngh `},
 		{"check", account, "--check v1.2.0", true, `^$`},
 		{"registry fails", account + "FAULT=registry", "v1.2.0", false, `^$`},
 		{"wrong tag", account, "--check v1.3.0", false, `^publish: .*cmd/isthmus/VERSION contains 1.3.0\n$`},
