@@ -149,6 +149,16 @@ func TestPrivateLink(t *testing.T) {
 			inviteHost(t, two, three, true, "host3 has joined")
 			awaitUnderlay(t, three, "eth1", privateAddr(three))
 		}},
+		{"new-host-with-other-key", func(t *testing.T) {
+			eventually(t, time.Minute, func() error { return checkHealthy(t, three, nil) })
+			sh(t, three, "isthmus leave; docker plugin rm -f isthmus; (umask 077; echo 'the key of another cluster' >/etc/other.key)")
+			installAs(t, s, three, "isthmus", "KEY_FILE=/etc/other.key")
+			awaitPrints(t, three, "isthmus status --json", `"ready": true`)
+
+			inviteHost(t, two, three, false, "uses a different key", "--replace-key")
+			runScript(t, three, "sh", sh(t, two, "isthmus invite --replace-key"), true, "host3 has joined")
+			awaitUnderlay(t, three, "eth1", privateAddr(three))
+		}},
 		{"last-host", func(t *testing.T) {
 			eventually(t, time.Minute, func() error { return checkHealthy(t, three, nil) })
 			sh(t, three, "isthmus leave;"+disable)

@@ -250,7 +250,7 @@ func inviteCommand(c *console) *cobra.Command {
 		},
 	}
 	toggle(cmd.Flags(), &keyOnly, "key", "Print only the cluster key.")
-	toggle(cmd.Flags(), &replacesKey, "replace-key", "Replace a different key on the invited host, unless that host has networks of another cluster.")
+	toggle(cmd.Flags(), &replacesKey, "replace-key", "Replace a different key on the invited host, unless that host serves another cluster.")
 	return cmd
 }
 

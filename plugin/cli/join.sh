@@ -22,16 +22,24 @@ refuse_rejected() {
 	fail "the cluster rejects the identity of $(uname -n). Apply the remedy above on that host, and repeat the invitation"
 }
 
-# is_unused reports whether isthmus runs without any network, so that it loses nothing by joining another cluster.
-is_unused() { [ "$("$command" networks --json 2>/dev/null)" = '[]' ]; }
+# is_unused reports whether isthmus runs without a cluster, so that it loses nothing by joining one.
+is_unused() {
+	report=$("$command" status --json 2>/dev/null || true)
+	printf '%s\n' "$report" | grep -q '^  "ready": true,' && ! printf '%s\n' "$report" | grep -q '^  "cluster":'
+}
 
-# needs_new_key reports whether the user has asked to replace a key that differs from the key of the cluster.
+# uses_other_key reports whether isthmus runs with a key that differs from the key of the cluster.
+uses_other_key() { used=$("$command" invite --key 2>/dev/null) && [ "$used" != "$key" ]; }
+
+# needs_new_key reports whether the user has asked to replace a wrong or missing key.
 needs_new_key() { [ "$replace" = true ] && [ "$("$command" invite --key 2>/dev/null)" != "$key" ]; }
 
-refuse_other_key() {
-	[ ! -s "$file" ] || has_key || [ "$replace" = true ] ||
-		fail "$file contains a different key. Only if no cluster needs that key, repeat the invitation with isthmus invite --replace-key"
+# refuse_key ends the script with the given reason, unless the user has asked to replace the key.
+refuse_key() {
+	[ "$replace" = true ] || fail "$1. Only if no cluster needs that key, repeat the invitation with isthmus invite --replace-key"
 }
+
+refuse_other_key() { [ ! -s "$file" ] || has_key || refuse_key "$file contains a different key"; }
 
 # managed_plugin prints the name of a managed isthmus plugin on this host, whatever its alias.
 managed_plugin() {
@@ -118,6 +126,7 @@ resume_plugin() {
 	if [ "$(inspect '{{.Enabled}}')" = true ]; then
 		contacts_inviter || is_unused || is_member "$command" || refuse_plugin "$installed"
 		refuse_other_key
+		! uses_other_key || refuse_key 'the plugin uses a different key'
 		docker plugin disable -f "$installed" >/dev/null
 	else
 		state="$(docker info -f '{{.DockerRootDir}}')/plugins/$(inspect '{{.Id}}')/propagated-mount"
