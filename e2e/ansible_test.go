@@ -81,19 +81,6 @@ func TestAnsibleLimit(t *testing.T) {
 
 			sh(t, staging, "dpkg --purge isthmus; rm -rf /etc/isthmus /var/lib/isthmus")
 		}},
-		{"wrong-key-file", func(t *testing.T) {
-			clusterKey := sh(t, control, "isthmus invite --key")
-
-			for _, join := range []string{"", "-e isthmus_join=" + s.Host(2).IP().String() + ":7950"} {
-				out := lab.Must(t)(s.playOn(t, inventory, "--limit host4 -e isthmus_key_file=/root/staging.key "+join))
-				if sh(t, staging, "isthmus invite --key") != clusterKey || !strings.Contains(out, "does not contain a key of this cluster") {
-					t.Errorf("with %q, the host has a wrong key, or the playbook does not say which key it uses:\n%s", join, out)
-				}
-
-				eventually(t, time.Minute, func() error { return checkHealthy(t, staging, nil) })
-				sh(t, staging, "isthmus leave; dpkg --purge isthmus; rm -rf /etc/isthmus /var/lib/isthmus")
-			}
-		}},
 		{"group-variables", func(t *testing.T) {
 			lab.Must(t)("", control.WriteFile("/root/inventory", twoClusters, 0o644))
 			s.command = strings.Replace(s.command, "-e isthmus_key_file=~/isthmus.key", "", 1)
@@ -110,6 +97,20 @@ func TestAnsibleLimit(t *testing.T) {
 			eventually(t, time.Minute, func() error { return checkHealthy(t, h, nil) })
 		}},
 		{"both-clusters", func(t *testing.T) { lab.Must(t)(s.playOn(t, "/root/inventory", "--tags health")) }},
+		{"wrong-key-file", func(t *testing.T) {
+			clusterKey := sh(t, control, "isthmus invite --key")
+
+			for _, join := range []string{"", "-e isthmus_join=" + s.Host(2).IP().String() + ":7950"} {
+				sh(t, staging, "isthmus leave; dpkg --purge isthmus; rm -rf /etc/isthmus /var/lib/isthmus")
+
+				out := lab.Must(t)(s.playOn(t, inventory, "--limit host4 -e isthmus_key_file=/root/staging.key "+join))
+				if sh(t, staging, "isthmus invite --key") != clusterKey || !strings.Contains(out, "does not contain a key of this cluster") {
+					t.Errorf("with %q, the host has a wrong key, or the playbook does not say which key it uses:\n%s", join, out)
+				}
+
+				eventually(t, time.Minute, func() error { return checkHealthy(t, staging, nil) })
+			}
+		}},
 	})
 }
 

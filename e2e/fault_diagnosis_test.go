@@ -411,7 +411,7 @@ func (n *diagnosisLab) sampleFacts(code problem.Code) problem.Facts {
 		"base": "eth0", "needs": 1500, "carries": 1500, "number": 7951, "to": n.Host(2).IP(), "module": "vxlan", "program": "iptables", "more": 1,
 		"chain": problem.Shell("inet own forward"), "settings": problem.Shell("net.ipv4.conf.eth0.rp_filter=2"),
 		"then": problem.Shell(""), "mend": problem.Shell(": mend"), "command": problem.Shell(": command"), "start": problem.Shell(": start"),
-		"share": problem.Shell("mount --make-shared /run; "),
+		"share": problem.Shell("mount --make-shared /run; "), "restore": problem.Shell(": restore"),
 	}}
 	switch code {
 	case problem.KeyGone, problem.PasswordGone, problem.KeyReadable:

@@ -79,7 +79,7 @@ func omitsStartingBackend(t *testing.T, s *site) {
 	lab.Must(t)("", h.StopEngine(t.Context()))
 	lab.Must(t)("", h.StartEngine(t.Context()))
 	s.awaitHealthy(t)
-	awaitPrints(t, client.host, "isthmus networks", "no new connections to web (", ", unready)")
+	awaitPrints(t, client.host, "isthmus networks", "no new connections to web on host2 (", ", unready)")
 
 	if slices.ContainsFunc(stop(), func(reply string) bool { return strings.HasPrefix(reply, "web ") }) {
 		t.Error("the starting backend has received a request")
