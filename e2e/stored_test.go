@@ -129,11 +129,18 @@ func (s *storedSite) checkRestrictions(t *testing.T) {
 	awaitPrints(t, s.Host(1), rules, "pool 10.125.0.0/24 network 21 nat as 10.213.13.1") // host_ipv4 in sourced
 	awaitPrints(t, s.Host(2), rules, `pool 10.126.0.0/24 network 22"`)                   // enable_ip_masquerade=false in nonat
 
-	awaitProblem(t, s.Host(1), problem.OptionUnapplied, "host_binding_ipv4")
-	awaitProblem(t, s.Host(1), problem.OptionUnapplied, "enable_icc")
-
 	// The container four1 has disabled IPv6, but its address stays allocated.
 	awaitPrints(t, s.Host(1), "isthmus ipam --json", `"fd00:127::2"`)
+
+	// The engine lacks the network legacy. A network with its subnet gets the stored exemption, so enable_icc is accepted.
+	const bridge = "com.docker.network.bridge."
+
+	options := "--subnet 10.120.0.0/24 -o mode=host-gw -o " + bridge + "enable_icc=false -o " + bridge + "host_binding_ipv4=127.0.0.1"
+	lab.Must(t)(createNetwork(t.Context(), s.Host(1), "legacy", strings.Fields(options)...))
+	run(t, s.Host(1), "exposed", "legacy", "-p", "8099:80")
+
+	awaitProblem(t, s.Host(1), problem.OptionUnapplied, "host_binding_ipv4")
+	awaitProblem(t, s.Host(1), problem.OptionUnapplied, "enable_icc")
 }
 
 // A storedSite has two hosts with the archived state of a release.
@@ -235,6 +242,9 @@ func (s *storedSite) awaitAnswers(t *testing.T, commands ...string) {
 				if networks := fmt.Sprint(answers["networks"]); name == "ipam" {
 					return checkSuperset(flat(name, permanentPools(answers[name], networks)), flat(name, permanentPools(now, networks)))
 				}
+				if name == "networks" {
+					deleteIdleGaps(answers[name])
+				}
 				return checkSuperset(slices.DeleteFunc(flat(name, answers[name]), fromEngine.MatchString), flat(name, now))
 			})
 			if err != nil {
@@ -308,6 +318,16 @@ func flat(path string, v any) []string {
 // The unmatched names of a network policy, the backends of a service, and the containers that are readers or that a reader
 // sees depend on the names and labels of the containers.
 var fromEngine = regexp.MustCompile(`^(endpoints|networks)\[\d+\]\.(name|policy\.unmatched|services\[\d+\]\.(backends|omitted)|readers\[\d+\]\.(containers|sees))`)
+
+// deleteIdleGaps deletes the problems that release 0.8.0 reported for the options of a network without local containers.
+func deleteIdleGaps(networks any) {
+	for _, n := range networks.([]any) {
+		network := n.(map[string]any)
+		if network["local"] == 0.0 && strings.Contains(fmt.Sprint(network["problems"]), string(problem.OptionUnapplied)) {
+			delete(network, "problems")
+		}
+	}
+}
 
 // permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
 // the archives are older than that: pools without a network, single addresses that are unused on this host, and the
