@@ -136,7 +136,13 @@ func TestPrivateLink(t *testing.T) {
 				return err
 			})
 
-			sh(t, three, "docker plugin inspect isthmus | grep '\"JOIN=192.168.77.1\"'; isthmus reset --force")
+			// Either host can have become the single voter, which a reset would remove. Leaving hands that role over.
+			eventually(t, time.Minute, func() error { return checkHealthy(t, three, nil) })
+			sh(t, three, "isthmus leave;"+disable+enable)
+			s.awaitMembers(t, 2, two, three)
+			eventually(t, time.Minute, func() error { return checkHealthy(t, three, nil) })
+
+			sh(t, three, "docker plugin inspect isthmus | grep '\"JOIN=192.168.77.1\"'; isthmus reset")
 			awaitUnderlay(t, three, "eth1", privateAddr(three))
 			s.awaitMembers(t, 2, two, three)
 			inviteHost(t, two, three, true, "already a member")
