@@ -135,6 +135,7 @@ func TestEarlierNetworkStaysExempt(t *testing.T) {
 		}
 
 		h.check(!h.store.Intent().HasRestrictions(), "an option is applied")
+		h.stopContainer("web")
 		recreate(options...)
 	}
 
