@@ -41,24 +41,3 @@ func (c *Client) Attached(ctx context.Context, networks []Network) ([]string, er
 	slices.Sort(names)
 	return names, nil
 }
-
-// EnablePlugin starts a managed plugin. Docker then waits for its responses without a time limit, as after an installation.
-func (c *Client) EnablePlugin(ctx context.Context, id string) error {
-	return c.changePlugin(ctx, http.MethodPost, id+"/enable", url.Values{"timeout": {"0"}})
-}
-
-// DisablePlugin stops a managed plugin, even if networks use it.
-func (c *Client) DisablePlugin(ctx context.Context, id string) error {
-	return c.changePlugin(ctx, http.MethodPost, id+"/disable", url.Values{"force": {"1"}})
-}
-
-// RemovePlugin deletes a managed plugin and its state.
-func (c *Client) RemovePlugin(ctx context.Context, id string) error {
-	return c.changePlugin(ctx, http.MethodDelete, id, url.Values{"force": {"1"}})
-}
-
-func (c *Client) changePlugin(ctx context.Context, method, path string, query url.Values) error {
-	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
-	defer cancel()
-	return c.do(ctx, method, "/plugins/"+path, query, nil, nil)
-}

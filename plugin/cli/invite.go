@@ -1,0 +1,264 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	_ "embed"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/plugin/report"
+)
+
+// invitation contains the information that another host needs to join the cluster.
+type invitation struct {
+	Plugin    string   `json:"plugin,omitempty"` // name of the managed plugin; empty if this host does not run one
+	Reference string   `json:"reference,omitempty"`
+	KeyFile   string   `json:"keyFile,omitempty"` // empty if the cluster has no key
+	Settings  []string `json:"settings"`
+
+	Cluster cluster.ID     `json:"cluster,omitempty"` // empty until the first network bootstraps the cluster
+	Inviter netip.AddrPort `json:"inviter"`
+
+	replacesKey bool
+}
+
+func inviteCommand(c *console) *cobra.Command {
+	var keyOnly, replacesKey bool
+	cmd := &cobra.Command{
+		Use: "invite", Short: "Add another host to the cluster", Example: "isthmus invite | ssh root@host2 sh",
+		Long: "Add another host to this host's cluster:\n\n    isthmus invite | ssh root@HOST sh\n\n" +
+			"In a terminal, the command prints instructions for joining by hand. Otherwise it prints a script that contains the cluster key, so do not save the output.",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			plugin, err := Connect(cmd.Context(), c.socket)
+			if err != nil {
+				return err
+			}
+			var secret report.Key
+			if err := plugin.Get(cmd.Context(), "key", &secret); err != nil {
+				return err
+			}
+			if strings.ContainsAny(secret.Key, "\x00\ufffd") { // JSON encoding replaces invalid UTF-8 with U+FFFD.
+				return errors.New("invite a host: the cluster key was read from a UTF-16 file by an earlier release and cannot be copied; " +
+					"save the key file as plain text, copy it to all hosts, and restart their plugins")
+			}
+			out := cmd.OutOrStdout()
+			if replacesKey && (keyOnly || c.json || isTerminal(out) || secret.Key == "") {
+				return newUsageError(cmd, errors.New("--replace-key needs a cluster with a key, and a pipe: isthmus invite --replace-key | ssh root@HOST sh"))
+			}
+			if keyOnly {
+				if secret.Key == "" {
+					return errors.New("print the key: this cluster has no key")
+				}
+				_, err := fmt.Fprintln(out, secret.Key)
+				return err
+			}
+			in, err := invite(cmd.Context(), plugin, secret.Key != "")
+			if err != nil {
+				return fmt.Errorf("invite a host: %w", err)
+			}
+			if c.json || isTerminal(out) {
+				return c.show(cmd, in, func(w io.Writer) { in.explain(w, cmd.CommandPath()) })
+			}
+			in.replacesKey = replacesKey
+			_, err = io.WriteString(out, in.script(secret.Key))
+			return err
+		},
+	}
+	toggle(cmd.Flags(), &keyOnly, "key", "Print only the cluster key.")
+	toggle(cmd.Flags(), &replacesKey, "replace-key", "Replace a different key on the invited host, unless that host serves another cluster.")
+	return cmd
+}
+
+// invite builds an invitation from the plugin's status and, for a managed plugin, its image reference in Docker.
+func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, error) {
+	var s report.Status
+	if err := plugin.Get(ctx, "status", &s); err != nil {
+		return invitation{}, err
+	}
+	if !s.Ready {
+		return invitation{}, errors.New("isthmus is not ready; run isthmus status to see why")
+	}
+	in := invitation{Settings: sharedSettings(s), Cluster: s.Cluster, Inviter: s.Address}
+	if encrypted {
+		in.KeyFile = "/etc/isthmus/key"
+	}
+	if managed, _ := filepath.Match(managedSockets, plugin.socket); !managed {
+		return in, nil
+	}
+	p, err := engine.New(engineSocket()).Plugin(ctx, filepath.Base(filepath.Dir(plugin.socket)))
+	if err != nil {
+		return in, fmt.Errorf("look up the plugin's image reference: %w", err)
+	}
+	in.Plugin, in.Reference = strings.TrimSuffix(p.Name, ":latest"), p.Reference
+	if !p.Pulled() {
+		return in, errors.New("the plugin was built on this host, so other hosts cannot install it; push it to a registry, and install it from there on all hosts")
+	}
+	if encrypted {
+		var setting string
+		setting, in.KeyFile = keySetting(p)
+		in.Settings = append([]string{setting + "=" + in.KeyFile}, in.Settings...)
+	}
+	return in, nil
+}
+
+// keySetting returns the setting and the path with which another host passes its key file to the same plugin. The path
+// is the same as on this host if it is under /etc, which the setting requires.
+func keySetting(p engine.Plugin) (setting, file string) {
+	file, known := p.Setting("KEY_FILE")
+	for _, m := range p.Config.Mounts {
+		if m.Name == "key" && file == "" {
+			file = m.Source
+		}
+	}
+	if !strings.HasPrefix(file, "/etc/") {
+		file = "/etc/isthmus.key"
+	}
+	if !known { // Earlier releases have no KEY_FILE setting.
+		return "key.source", file
+	}
+	return "KEY_FILE", file
+}
+
+// engineSocket returns the path of the Docker socket on this host.
+func engineSocket() string {
+	if socket, ok := strings.CutPrefix(os.Getenv("DOCKER_HOST"), "unix://"); ok {
+		return socket
+	}
+	return "/var/run/docker.sock"
+}
+
+// sharedSettings returns the settings that all hosts of a cluster have in common. JOIN lists up to three live hosts:
+// this host first, then voters, then other members.
+func sharedSettings(s report.Status) []string {
+	voters := map[cluster.HostID]bool{}
+	for _, v := range s.Ledger.Voters {
+		voters[cluster.HostID(v.ID)] = true
+	}
+	members := slices.Clone(s.Members)
+	rank := func(m cluster.Member) int {
+		switch {
+		case m.ID == s.Host:
+			return 0
+		case voters[m.ID]:
+			return 1
+		}
+		return 2
+	}
+	slices.SortStableFunc(members, func(a, b cluster.Member) int { return cmp.Compare(rank(a), rank(b)) })
+	var join []string
+	for _, m := range members {
+		at := m.Address.Addr().String()
+		if m.Address.Port() != s.Address.Port() {
+			at = m.Address.String()
+		}
+		if m.State == cluster.Alive && len(join) < 3 {
+			join = append(join, at)
+		}
+	}
+	out := []string{"JOIN=" + strings.Join(join, ",")}
+	if port := s.Address.Port(); port != 7950 { // Default ports are omitted.
+		out = append(out, fmt.Sprintf("GOSSIP_PORT=%d", port))
+	}
+	if s.VXLANPort != 8475 {
+		out = append(out, fmt.Sprintf("VXLAN_PORT=%d", s.VXLANPort))
+	}
+	if s.EncryptsNew { // Otherwise the new host would create unencrypted networks.
+		out = append(out, "ENCRYPT=on")
+	}
+	return out
+}
+
+// explain prints instructions for joining a host.
+func (in invitation) explain(w io.Writer, command string) {
+	fmt.Fprintf(w, "If you can log in to the other host as root with ssh, run this command here:\n\n    %s | ssh root@HOST sh\n\n", command)
+	if in.Plugin != "" {
+		fmt.Fprint(w, "The commands below install the managed plugin. Do not run them on a host that has the package or the binary.\n")
+	}
+	fmt.Fprint(w, "Or run these commands on that host, as root:\n\n")
+	if in.KeyFile != "" {
+		save := fmt.Sprintf("(umask 077; cat >%s)", quote(in.KeyFile))
+		if in.Plugin != "" { // Only the key that the package generates has to be replaced.
+			save = fmt.Sprintf("[ -s %s ] || %s", quote(in.KeyFile), save)
+		}
+		fmt.Fprintf(w, "    %s    # paste the output of %s --key from this host, then press Enter and Ctrl+D\n", save, command)
+	}
+	var settings []string
+	for _, s := range in.Settings {
+		settings = append(settings, quote(s))
+	}
+	if in.Plugin != "" {
+		fmt.Fprintf(w, "    docker plugin install --alias %s %s %s\n    /run/docker/isthmus install\n", in.Plugin, in.Reference, strings.Join(settings, " "))
+		return
+	}
+	fmt.Fprintf(w, "    printf '\\n%%s\\n' %s >>/etc/isthmus/isthmus.conf\n    systemctl enable isthmus\n    systemctl restart isthmus\n", strings.Join(settings, " "))
+}
+
+//go:embed join.sh
+var joinScript string
+
+// script returns a shell script that joins the host on which it runs to the cluster. The key appears neither in the
+// shell history nor in the process list.
+func (in invitation) script(key string) string {
+	var b strings.Builder
+	for _, v := range [][2]string{
+		{"plugin", in.Plugin}, {"file", in.KeyFile}, {"key", key}, {"machine", machine()},
+		{"cluster", string(in.Cluster)}, {"inviter", in.Inviter.String()},
+		{"reference", in.Reference}, {"amd64", in.variant("")}, {"arm64", in.variant("-arm64")}, {"armv7", in.variant("-armv7")},
+	} {
+		fmt.Fprintf(&b, "%s=%s\n", v[0], quote(v[1]))
+	}
+	fmt.Fprintf(&b, "replace=%t\nset --", in.replacesKey)
+	for _, s := range in.Settings {
+		b.WriteString(" " + quote(s))
+	}
+	return "{\n" + b.String() + "\n" + joinScript + "}\n"
+}
+
+// variant returns the reference of the same release with the tag suffix of another architecture. It returns "" if the
+// reference has a digest, which identifies the plugin of only one architecture.
+func (in invitation) variant(suffix string) string {
+	if strings.Contains(in.Reference, "@") {
+		return ""
+	}
+
+	release := strings.TrimSuffix(in.Reference, "-arm64")
+	release = strings.TrimSuffix(release, "-armv7")
+
+	return release + suffix
+}
+
+// quote returns s as a single shell word, quoted if necessary.
+func quote(s string) string {
+	if strings.Trim(s, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_./:=,-@%+") == "" && s != "" {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
+}
+
+// machine returns this host's CPU architecture, as printed by uname -m.
+func machine() string {
+	var u unix.Utsname
+	_ = unix.Uname(&u)
+	return unix.ByteSliceToString(u.Machine[:])
+}
+
+func isTerminal(w io.Writer) bool {
+	f, ok := w.(*os.File)
+	if !ok {
+		return false
+	}
+	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
+	return err == nil
+}
