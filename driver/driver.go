@@ -156,8 +156,8 @@ type Config struct {
 	Services   Services // if nil, service addresses are rejected
 	// MarkFeatures is called in each transaction that changes the features of the stored intent. It may be nil.
 	MarkFeatures func(*bbolt.Tx, Features) error
-	// ReadHostFile reads a file below the host's /etc. It may be nil.
-	ReadHostFile func(path string) ([]byte, error)
+	// ReadDaemon reads the configuration of the engine. It may be nil.
+	ReadDaemon func() (DaemonConfig, error)
 	// SandboxProblems returns the reasons why this host cannot open the sandboxes of new containers. It may be nil.
 	SandboxProblems func() []problem.Problem
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"slices"
 	"strings"
 	"time"
@@ -14,22 +13,29 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
 
+// DaemonConfig is how dockerd is configured.
+type DaemonConfig struct {
+	Args    []string // the command line
+	Content []byte   // the configuration file
+	Hidden  string   // the path of that file, if the plugin cannot access it
+}
+
 // loadDaemon reads the engine's settings, and logs a failure.
 func (d *Driver) loadDaemon() {
 	if err := d.readDaemon(); err != nil {
-		d.log.WithError(err).Warn("cannot read " + intent.DaemonFile + "; its defaults for bridge networks may not apply")
+		d.log.WithError(err).Warn("cannot read Docker's configuration; its defaults for bridge networks may not apply")
 	}
 }
 
-// followDefaults rereads the engine's settings while a gap depends on them, until ctx is canceled. The plugin can outlast a
-// restart of the engine.
+// followDefaults rereads the engine's settings while a problem depends on them, until ctx is canceled. The plugin can outlast
+// a restart of the engine.
 func (d *Driver) followDefaults(ctx context.Context) error {
 	hasInheritedGap := func(n intent.Network) bool {
 		return slices.ContainsFunc(n.Gaps(), func(g intent.Gap) bool { return n.IsInherited[g.Key] })
 	}
 
 	for notify.Wait(ctx, nil, d.intervals.Resync) {
-		if d.store.Intent().Any(hasInheritedGap) {
+		if d.store.Intent().Any(hasInheritedGap) || d.daemonSettings().HiddenFile != "" {
 			_ = d.readDaemon() // The file may be in the middle of an edit.
 		}
 	}
@@ -39,21 +45,21 @@ func (d *Driver) followDefaults(ctx context.Context) error {
 
 // readDaemon reads the engine's settings. After an error, the previous settings stay in effect, as they do in the engine.
 func (d *Driver) readDaemon() error {
-	if d.cfg.ReadHostFile == nil {
+	if d.cfg.ReadDaemon == nil {
 		return nil
 	}
 
-	var daemon intent.Daemon
-
-	content, err := d.cfg.ReadHostFile(intent.DaemonFile)
-	if err == nil {
-		daemon, err = intent.ParseDaemon(content)
-	}
-
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	config, err := d.cfg.ReadDaemon()
+	if err != nil {
 		return err
 	}
 
+	daemon, err := intent.ParseDaemon(config.Content, config.Args)
+	if err != nil {
+		return err
+	}
+
+	daemon.HiddenFile = config.Hidden
 	d.daemon.Store(&daemon)
 
 	return nil

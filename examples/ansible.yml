@@ -1,4 +1,4 @@
-# Installs the Debian package on all hosts of an inventory, or changes its version. See docs/install.md.
+# Installs the Debian package on all hosts of an inventory, or changes its version. See docs/ansible.md.
 #
 #   isthmus_package      path of the package on the control node
 #   isthmus_key_file     path of the cluster key on the control node; optional if the inventory contains a member
@@ -145,7 +145,7 @@
       vars:
         report: "{{ status.stdout | from_json }}"
         alive: "{{ report.members | selectattr('state', 'eq', 'alive') | list }}"
-        tolerated: [bgp-password-empty, names-lost, option-unapplied, options-lost, route-to-blocked, route-to-plaintext, service-occupied, traffic-lost]
+        tolerated: [bgp-password-empty, daemon-config-hidden, names-lost, option-unapplied, options-lost, route-to-blocked, route-to-plaintext, service-occupied, traffic-lost]
         is_tolerated: >-
           {{ report.ready and report.problems | selectattr('worked', 'defined') | list == []
              and report.problems | map(attribute='code', default='') | list is subset(tolerated) }}

@@ -10,6 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis"
@@ -111,4 +112,10 @@ type serviceAddresses struct {
 	*lan.Prober
 	*ipam.IPAM
 	*naming.Service
+}
+
+// readDaemon reads the configuration of the engine for the driver.
+func readDaemon() (driver.DaemonConfig, error) {
+	config, err := sandbox.ReadEngineConfig()
+	return driver.DaemonConfig(config), err
 }

@@ -27,7 +27,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
-	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/environment"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/keys"
@@ -368,7 +367,7 @@ func (n *instance) openDriver() (err error) {
 		Names:           names,
 		Services:        services,
 		MarkFeatures:    markFeatures,
-		ReadHostFile:    func(path string) ([]byte, error) { return os.ReadFile(disk.HostPath(path)) },
+		ReadDaemon:      readDaemon,
 		Prober:          n.prober,
 		Resolve:         resolve,
 		VTEP:            u.Addr,

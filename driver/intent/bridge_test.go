@@ -256,12 +256,28 @@ func TestParseDaemon(t *testing.T) {
 			MTU: 1400, BridgeDefaults: map[string]string{dockerMTU: "1400"},
 		},
 	} {
-		if got, err := ParseDaemon([]byte(content)); err != nil || !reflect.DeepEqual(got, want) {
+		if got, err := ParseDaemon([]byte(content), nil); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%q: got %+v (%v), want %+v", content, got, err, want)
 		}
 	}
 
-	if _, err := ParseDaemon([]byte(`{"mtu":`)); err == nil {
+	if _, err := ParseDaemon([]byte(`{"mtu":`), nil); err == nil {
 		t.Error("a truncated file is accepted")
+	}
+}
+
+func TestParseDaemonFlags(t *testing.T) {
+	const binding = "=bridge=" + BindingKey + "=127.0.0.1"
+
+	for line, want := range map[string]Daemon{
+		"dockerd -H fd:// --containerd=/run/containerd.sock --debug": {MTU: 1400},
+		"dockerd -D --iptables=false --mtu 1300 --group docker":      {MTU: 1300, NoIptables: true},
+		"dockerd --iptables --allow-direct-routing=false":            {MTU: 1400, NoDirectRouting: true},
+		"dockerd --default-network-opt overlay=a=b":                  {MTU: 1400},
+		"dockerd --debug --default-network-opt" + binding:            {MTU: 1400, BridgeDefaults: map[string]string{BindingKey: "127.0.0.1"}},
+	} {
+		if got, err := ParseDaemon([]byte(`{"mtu": 1400}`), strings.Fields(line)); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%s: %+v, %v; want %+v", line, got, err, want)
+		}
 	}
 }

@@ -4,27 +4,24 @@ import (
 	"bytes"
 	"encoding/json"
 	"strconv"
+	"strings"
+
+	"github.com/spf13/pflag"
 )
 
-// DaemonFile is the path of the engine's configuration on the host. The engine's API does not report these settings.
-const DaemonFile = "/etc/docker/daemon.json"
-
-// Daemon contains the settings of DaemonFile on which a project in a bridge network may rely.
+// Daemon contains the settings of dockerd on which a project in a bridge network may rely.
 type Daemon struct {
 	BridgeDefaults map[string]string // the default options of new bridge networks
 	MTU            int               // the MTU of bridge networks, or 0
 
 	NoIptables      bool // Docker publishes ports through proxies, to which the host's INPUT chain applies
 	NoDirectRouting bool // allow-direct-routing is explicitly false
+
+	HiddenFile string // a configuration file that the plugin cannot read, so that the other fields are incomplete
 }
 
-// ParseDaemon parses the content of DaemonFile, which may be empty.
-func ParseDaemon(content []byte) (Daemon, error) {
-	content = bytes.TrimSpace(bytes.TrimPrefix(content, []byte("\ufeff")))
-	if len(content) == 0 {
-		return Daemon{}, nil
-	}
-
+// ParseDaemon parses the content of daemon.json, which may be empty, and the command line of dockerd.
+func ParseDaemon(content []byte, args []string) (Daemon, error) {
 	file := struct {
 		Defaults      map[string]map[string]string `json:"default-network-opts"`
 		MTU           int                          `json:"mtu"`
@@ -33,8 +30,33 @@ func ParseDaemon(content []byte) (Daemon, error) {
 		DirectRouting bool                         `json:"allow-direct-routing"`
 	}{Iptables: true, IP6tables: true, DirectRouting: true}
 
-	if err := json.Unmarshal(content, &file); err != nil {
+	if content = bytes.TrimSpace(bytes.TrimPrefix(content, []byte("\ufeff"))); len(content) > 0 {
+		if err := json.Unmarshal(content, &file); err != nil {
+			return Daemon{}, err
+		}
+	}
+
+	flags := pflag.NewFlagSet("dockerd", pflag.ContinueOnError)
+	flags.ParseErrorsAllowlist.UnknownFlags = true
+	flags.IntVar(&file.MTU, "mtu", file.MTU, "")
+	flags.BoolVar(&file.Iptables, "iptables", file.Iptables, "")
+	flags.BoolVar(&file.IP6tables, "ip6tables", file.IP6tables, "")
+	flags.BoolVar(&file.DirectRouting, "allow-direct-routing", file.DirectRouting, "")
+	defaults := flags.StringArray("default-network-opt", nil, "")
+
+	if err := flags.Parse(args); err != nil {
 		return Daemon{}, err
+	}
+
+	// The flag has the form DRIVER=KEY=VALUE. dockerd does not start if the file contains the same setting.
+	for _, option := range *defaults {
+		if parts := strings.SplitN(option, "=", 3); len(parts) == 3 && parts[0] == "bridge" {
+			if file.Defaults["bridge"] == nil {
+				file.Defaults = map[string]map[string]string{"bridge": {}}
+			}
+
+			file.Defaults["bridge"][parts[1]] = parts[2]
+		}
 	}
 
 	d := Daemon{
@@ -57,6 +79,6 @@ func (d Daemon) Remedy(g Gap) string {
 		return g.Equivalent
 	}
 
-	return g.Equivalent + ". " + DaemonFile + " sets this option for all bridges, so removing it requires " +
+	return g.Equivalent + ". Docker's daemon.json or a flag of dockerd sets this option for all bridges, so removing it requires " +
 		"-o " + g.Key + "=" + restrictingOptions[g.Key].neutral
 }

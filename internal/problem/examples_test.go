@@ -162,6 +162,7 @@ var sections = []section{
 	{title: "Networks and subnets", examples: []example{
 		{NetworkUnagreed, Facts{Network: overlay, Seen: "context deadline exceeded"}},
 		{ModeUnknown, Facts{Network: overlay, Subject: "geneve"}},
+		{DaemonHidden, Facts{Subject: "/srv/config/daemon.json"}},
 		{OptionUnapplied, Facts{
 			Network: overlay, Subject: `com.docker.network.bridge.enable_ip_masquerade="false"`, Seen: "outbound connections are masqueraded",
 			Words: Words{"equivalent": "add -o nat=off"},

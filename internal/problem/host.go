@@ -208,7 +208,8 @@ var (
 		Remedy: "Run {run}. Paste the output of `isthmus invite --key` from another host, then press Enter and Ctrl+D.",
 		Run:    "(umask 077; set -C; cat >{subject}){then}", On: Here,
 		More: "isthmus has no stored copy of the key, and never runs without it. " +
-			"On the first host of a cluster, [generate a key](install.md#managed-plugin). " +
+			"On the first host of a cluster, [generate a key](install.md#from-a-registry). " +
+			"If the file exists, a plugin [without CAP_SYS_PTRACE](hardening.md#without-cap_sys_ptrace) cannot see it in the Docker snap, so move it to `/etc/default` and change `KEY_FILE`. " +
 			"If Docker does not start and you do not have the key at hand, an empty file allows Docker to start.",
 	})
 	PasswordGone = declare(Kind{
@@ -260,8 +261,7 @@ var (
 		Cause:  "No cluster key is configured, which can happen after docker plugin upgrade. This host is using its stored copy of the key.",
 		Remedy: "To configure the key file again, run {run}.",
 		Run:    "docker plugin disable -f isthmus; docker plugin set isthmus KEY_FILE=/etc/isthmus.key; docker plugin enable --timeout 0 isthmus", On: Here,
-		More: "Until then, isthmus does not notice a new key in the file. The `KEY_FILE` setting survives [upgrades](upgrade.md). " +
-			"A plugin that was created from the archive of an earlier release supports only `key.source`.",
+		More: "Until then, isthmus does not notice a new key in the file. The `KEY_FILE` setting survives [upgrades](upgrade.md).",
 	})
 	KeyReadable = declare(Kind{
 		Code: "key-readable", Level: Warning,

@@ -66,7 +66,7 @@ var (
 
 const (
 	allowsPlugins = "All managed plugins of Docker can run. The rest of the file system stays noexec."
-	seeNoexec     = "See [Data directory mounted noexec](troubleshooting.md#data-directory-mounted-noexec)."
+	seeNoexec     = "See [Data directory mounted noexec](hardening.md#data-directory-mounted-noexec)."
 )
 
 // AllowExecCommand returns the shell command that permanently allows programs to run from Docker's plugin directory.

@@ -51,6 +51,13 @@ var (
 		Harm:   "The containers of the network must stop, and connections that the option forbids no longer work.",
 		More:   "If you do not need the option, create the network without it. See [existing networks](bridge.md#existing-networks).",
 	})
+	DaemonHidden = declare(Kind{
+		Code: "daemon-config-hidden", Level: Warning,
+		Cause:  "Docker's defaults for bridges may not apply: without CAP_SYS_PTRACE, the plugin cannot read {subject}, which is outside /etc.",
+		Remedy: "Run `isthmus setup`, which adds that capability if Docker has it. Otherwise, move the file into /etc.",
+		More: "If the file sets `default-network-opts`, create the networks again afterwards. " +
+			"See the [settings of daemon.json](bridge.md#options) that isthmus applies.",
+	})
 	PolicyDiffers = declare(Kind{
 		Code: "policy-differs", Level: Warning, CausedBy: []Code{PolicyUnsupported},
 		Cause:  "The default network policy differs on {hosts}, so a container's protection depends on its host; this host has {seen}.",

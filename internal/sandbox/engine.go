@@ -1,8 +1,6 @@
 package sandbox
 
 import (
-	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -23,6 +21,8 @@ import (
 type Engine struct {
 	PID      string // in the host's PID namespace
 	ExecRoot string // the parent of the directory in which the engine mounts sandboxes
+
+	args []string // the command line
 
 	// root is nil if access is denied. It stays open after the process exits, because containers outlive an engine that
 	// uses live-restore.
@@ -88,7 +88,7 @@ func (c *engineCache) eachAccessible(maxAge time.Duration, fn func(Engine)) {
 }
 
 func (c *engineCache) refresh(maxAge time.Duration) {
-	hasExited := func(e Engine) bool { return !hasEngineName(filepath.Join(c.host, "proc", e.PID)) }
+	hasExited := func(e Engine) bool { return nameOf(filepath.Join(c.host, "proc", e.PID)) != engineName }
 	if len(c.found) == 0 || slices.ContainsFunc(c.found, hasExited) {
 		maxAge = searchWithoutEngine
 	}
@@ -112,19 +112,15 @@ func (c *engineCache) refresh(maxAge time.Duration) {
 }
 
 func findEngines(host string) (found []Engine) {
-	processes, _ := filepath.Glob(filepath.Join(host, "proc/[0-9]*"))
-
-	for _, process := range processes {
-		if !hasEngineName(process) || !belongsToHostRoot(process) {
-			continue
-		}
-
+	for _, process := range findProcesses(host, engineName) {
 		root, err := os.OpenFile(filepath.Join(process, "root"), unix.O_PATH, 0)
 		if err != nil && !errors.Is(err, os.ErrPermission) { // The process has exited.
 			continue
 		}
 
-		e := Engine{PID: filepath.Base(process), root: root}
+		cmdline, _ := os.ReadFile(filepath.Join(process, "cmdline"))
+
+		e := Engine{PID: filepath.Base(process), args: strings.Split(string(cmdline), "\x00"), root: root}
 		e.ExecRoot = e.readExecRoot(host)
 		found = append(found, e)
 	}
@@ -132,9 +128,20 @@ func findEngines(host string) (found []Engine) {
 	return found
 }
 
-func hasEngineName(process string) bool {
+const engineName = "dockerd"
+
+// findProcesses returns the directories in proc of the host's own processes that have the given name.
+func findProcesses(host, name string) []string {
+	processes, _ := filepath.Glob(filepath.Join(host, "proc/[0-9]*"))
+
+	return slices.DeleteFunc(processes, func(process string) bool {
+		return nameOf(process) != name || !belongsToHostRoot(process)
+	})
+}
+
+func nameOf(process string) string {
 	name, _ := os.ReadFile(filepath.Join(process, "comm"))
-	return string(name) == "dockerd\n"
+	return strings.TrimSuffix(string(name), "\n")
 }
 
 // belongsToHostRoot reports whether root runs a process outside any container. Any other process could call itself
@@ -146,37 +153,16 @@ func belongsToHostRoot(process string) bool {
 	return slices.Contains(lines, "Uid:\t0\t0\t0\t0") && slices.Contains(lines, "NSpid:\t"+filepath.Base(process))
 }
 
-// readExecRoot reads the option exec-root from the command line or the configuration file. Docker's API omits it.
-func (e Engine) readExecRoot(host string) string {
-	cmdline, _ := os.ReadFile(filepath.Join(host, "proc", e.PID, "cmdline"))
-	args := strings.Split(string(cmdline), "\x00")
+// CanGrantPtrace reports whether the engine can start a plugin with CAP_SYS_PTRACE. A plugin descends from containerd, so
+// the capabilities of dockerd matter only if containerd has inherited them.
+func CanGrantPtrace(host string) bool {
+	return !slices.ContainsFunc(findProcesses(host, "containerd"), func(process string) bool {
+		status, _ := os.ReadFile(filepath.Join(process, "status"))
+		_, rest, _ := strings.Cut(string(status), "\nCapBnd:")
 
-	file := cmp.Or(flagValue(args, "--config-file"), "/etc/docker/daemon.json")
-	if e.IsAccessible() {
-		file = e.path(file)
-	} else {
-		file = hostfs.Path(host, file)
-	}
+		var bounding uint64
+		_, err := fmt.Sscanf(rest, "%x", &bounding)
 
-	var config struct {
-		ExecRoot string `json:"exec-root"`
-	}
-
-	content, _ := os.ReadFile(file)
-	_ = json.Unmarshal(content, &config) // The file is optional.
-
-	return filepath.Clean(cmp.Or(flagValue(args, "--exec-root"), config.ExecRoot, filepath.Dir(Dir)))
-}
-
-// flagValue returns the last value of a flag, or "".
-func flagValue(args []string, flag string) (value string) {
-	for i, arg := range args {
-		if rest, ok := strings.CutPrefix(arg, flag+"="); ok {
-			value = rest
-		} else if i > 0 && args[i-1] == flag {
-			value = arg
-		}
-	}
-
-	return value
+		return err == nil && bounding&(1<<unix.CAP_SYS_PTRACE) == 0
+	})
 }

@@ -96,3 +96,67 @@ func TestEngineRestart(t *testing.T) {
 	start("8")
 	expect("8")
 }
+
+func TestEngineConfig(t *testing.T) {
+	for name, c := range map[string]struct {
+		command, link   string
+		isAccessible    bool
+		content, hidden string
+	}{
+		"default":                     {"dockerd", "", true, "default", ""},
+		"link":                        {"dockerd", "/srv/daemon.json", true, "outside", ""},
+		"flag":                        {"dockerd --config-file=/srv/daemon.json", "", true, "outside", ""},
+		"default without ptrace":      {"dockerd", "", false, "default", ""},
+		"link in /etc without ptrace": {"dockerd", "/etc/other.json", false, "inside", ""},
+		"link without ptrace":         {"dockerd", "../../srv/daemon.json", false, "", "/srv/daemon.json"},
+		"flag without ptrace":         {"dockerd --config-file /srv/daemon.json", "", false, "", "/srv/daemon.json"},
+		"no file without ptrace":      {"dockerd --config-file /dev/null", "", false, "", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			root := t.TempDir()
+			writeFiles(t, root, map[string]string{defaultConfig: "default", "etc/other.json": "inside", "srv/daemon.json": "outside"})
+
+			if c.link != "" {
+				if err := errors.Join(os.Remove(root+defaultConfig), os.Symlink(c.link, root+defaultConfig)); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			e := Engine{args: strings.Fields(c.command)}
+			if c.isAccessible {
+				e.root, _ = os.Open(root)
+				defer e.root.Close()
+
+				root = t.TempDir()
+			}
+
+			if got, err := e.readConfig(root); err != nil || string(got.Content) != c.content || got.Hidden != c.hidden {
+				t.Errorf("content %q, hidden %q, %v; want %q and %q", got.Content, got.Hidden, err, c.content, c.hidden)
+			}
+		})
+	}
+}
+
+func TestCanGrantPtrace(t *testing.T) {
+	const all, without = "000001ffffffffff", "000001fffff7ffff"
+
+	for _, c := range []struct {
+		name, bounding, nested string
+		want                   bool
+	}{
+		{"containerd", all, "", true},
+		{"dockerd", without, "", true},
+		{"containerd", without, "", false},
+		{"containerd", without, "\t1", true},
+	} {
+		host := t.TempDir()
+		writeFiles(t, host+"/proc/7", map[string]string{
+			"comm":   c.name + "\n",
+			"status": "Uid:\t0\t0\t0\t0\nNSpid:\t7" + c.nested + "\nCapBnd:\t" + c.bounding + "\nCapAmb:\t0\n",
+		})
+
+		if got := CanGrantPtrace(host); got != c.want {
+			t.Errorf("%+v: %t", c, got)
+		}
+	}
+}
