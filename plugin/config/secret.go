@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"strings"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/isthmus-net/isthmus/internal/hostfs"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/disk"
@@ -104,7 +106,7 @@ func (f SecretFile) Stat() (fs.FileInfo, error) { return os.Stat(f.resolved()) }
 
 func (f SecretFile) resolved() string {
 	if name, onHost := strings.CutPrefix(f.Path, hostRoot+"/"); onHost && managed() {
-		return hostfs.Path(hostRoot, name)
+		return hostfs.Path(secretRoot(), name)
 	}
 	return f.Path
 }
@@ -136,6 +138,20 @@ func managed() bool { return disk.Exists(filepath.Join(hostRoot, "proc/1")) }
 // installations.
 var hostRoot = hostfs.Root
 
+// secretRoot returns the directory in which a managed plugin finds the current content of the host's /etc. In the mount
+// namespace of the Docker snap, /etc is a tmpfs with the entries that existed when snapd created the namespace. The root
+// directory of the host's first process shows the original, but requires CAP_SYS_PTRACE.
+func secretRoot() string {
+	var etc unix.Statfs_t
+	isCopy := unix.Statfs(filepath.Join(hostRoot, "etc"), &etc) == nil && etc.Type == unix.TMPFS_MAGIC
+
+	if root := filepath.Join(hostRoot, "proc/1/root"); isCopy && disk.Exists(filepath.Join(root, "etc")) {
+		return root
+	}
+
+	return hostRoot
+}
+
 // readSecretFile reads the file that a setting names, or else the corresponding mount of a managed plugin.
 //
 // The setting is safer than the mount, because /etc always exists. If the source of a mount is missing, the engine
@@ -150,7 +166,7 @@ func readSecretFile(setting, name, mount string) (SecretFile, []byte, error) {
 			return SecretFile{}, nil, fmt.Errorf("read %s: the value must be the path of a file in /etc, because the plugin cannot access other files on the host", setting)
 		}
 		f.Path = hostRoot + name // not cleaned, because ".." may follow a link
-		if target := hostfs.Resolve(hostRoot, name); !strings.HasPrefix(target, "/etc/") {
+		if target := hostfs.Resolve(secretRoot(), name); !strings.HasPrefix(target, "/etc/") {
 			f.Missing, f.Outside = true, target
 			return f, nil, nil
 		}
