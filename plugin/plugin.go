@@ -2,6 +2,7 @@ package plugin
 
 import (
 	"context"
+	_ "embed"
 	"io"
 	"os"
 	"path/filepath"
@@ -17,6 +18,11 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/environment"
 	"github.com/isthmus-net/isthmus/plugin/membership"
 )
+
+// Manifest describes the managed plugin to Docker.
+//
+//go:embed config.json
+var Manifest []byte
 
 // Serve runs the plugin until ctx is canceled. settingsErr is the result of validating the settings. If it is not nil,
 // a standalone process exits with that error. A managed plugin or a systemd service stays up to report it instead,

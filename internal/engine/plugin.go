@@ -2,9 +2,13 @@ package engine
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
+	"io"
 	"net/http"
 	"net/url"
 	"strings"
+	"time"
 )
 
 // Plugin describes an installed managed plugin.
@@ -58,6 +62,75 @@ func (c *Client) Plugin(ctx context.Context, id string) (Plugin, error) {
 func (c *Client) Plugins(ctx context.Context) ([]Plugin, error) {
 	var out []Plugin
 	return out, c.call(ctx, http.MethodGet, "/plugins", nil, nil, &out)
+}
+
+// PluginManifest decodes the config.json of a managed plugin into manifest. Its mounts have their current sources.
+func (c *Client) PluginManifest(ctx context.Context, id string, manifest any) error {
+	return c.call(ctx, http.MethodGet, "/plugins/"+id+"/json", nil, nil, &struct{ Config any }{manifest})
+}
+
+// Privilege is a permission that a managed plugin needs.
+type Privilege struct {
+	Name  string
+	Value []string
+}
+
+// PluginPrivileges returns the privileges of a plugin in a registry. If the engine cannot fetch the plugin's manifest, it
+// returns no privileges and no error (moby, plugin/backend_linux.go, Privileges).
+func (c *Client) PluginPrivileges(ctx context.Context, reference string) ([]Privilege, error) {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+
+	var out []Privilege
+	err := c.do(ctx, http.MethodGet, "/plugins/privileges", url.Values{"remote": {reference}}, nil, &out)
+
+	return out, err
+}
+
+// PullPlugin installs a disabled plugin from a registry.
+func (c *Client) PullPlugin(ctx context.Context, name, reference string, granted []Privilege) error {
+	return c.download(ctx, "/plugins/pull", url.Values{"remote": {reference}, "name": {name}}, granted)
+}
+
+// UpgradePlugin replaces a disabled plugin with one from a registry. The ID, the state and the variables stay.
+func (c *Client) UpgradePlugin(ctx context.Context, name, reference string, granted []Privilege) error {
+	return c.download(ctx, "/plugins/"+name+"/upgrade", url.Values{"remote": {reference}}, granted)
+}
+
+// downloadTimeout allows for unpacking a plugin onto a slow memory card.
+const downloadTimeout = 5 * time.Minute
+
+// download sends a request whose response is a stream of progress messages. An error ends that stream.
+func (c *Client) download(ctx context.Context, path string, query url.Values, granted []Privilege) error {
+	ctx, cancel := context.WithTimeout(ctx, downloadTimeout)
+	defer cancel()
+
+	resp, err := c.send(ctx, http.MethodPost, path, query, granted)
+	if err != nil {
+		return err
+	}
+	defer drain(resp)
+
+	for stream := json.NewDecoder(resp.Body); ; {
+		var progress struct{ ErrorDetail *Error }
+
+		switch err := stream.Decode(&progress); {
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil:
+			return err
+		case progress.ErrorDetail != nil:
+			return errors.New(progress.ErrorDetail.Message)
+		}
+	}
+}
+
+// SetPlugin changes settings of a disabled plugin. Each assignment has the form NAME=value.
+func (c *Client) SetPlugin(ctx context.Context, id string, assignments []string) error {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+
+	return c.do(ctx, http.MethodPost, "/plugins/"+id+"/set", nil, assignments, nil)
 }
 
 // EnablePlugin starts a managed plugin. Docker then waits for its responses without a time limit, as after an installation.

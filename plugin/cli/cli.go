@@ -32,6 +32,8 @@ import (
 // Program provides the operations that the CLI performs itself instead of requesting them from a running plugin.
 type Program struct {
 	Version string
+	// Manifest is the config.json of the managed plugin.
+	Manifest []byte
 	// Serve runs the plugin. refused is the error from validating the settings, or nil.
 	Serve func(ctx context.Context, cfg config.Config, refused error) error
 	// Reset clears a host on which the plugin is not running.
@@ -93,7 +95,7 @@ func (p Program) Command() *cobra.Command {
 	root.AddCommand(
 		statusCommand(c), doctorCommand(c), membersCommand(c), networksCommand(c), endpointsCommand(c), ipamCommand(c), watchCommand(c), traceCommand(c),
 		inviteCommand(c), keyCommand(c), nodeCommand(c), leaveCommand(c), adoptCommand(c), recoverCommand(c), backupCommand(c), restoreCommand(c), resetCommand(c),
-		serveCommand(c), installCommand(c), uninstallCommand(c), completionCommand(), versionCommand(c), licensesCommand(c), metadataCommand(c),
+		setupCommand(c), serveCommand(c), installCommand(c), uninstallCommand(c), completionCommand(), versionCommand(c), licensesCommand(c), metadataCommand(c),
 		inviteResultCommand(c),
 	)
 	configureCommand(root)

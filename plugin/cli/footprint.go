@@ -74,7 +74,7 @@ func findFootprint(ctx context.Context, docker *engine.Client, socket, state str
 
 	base := strings.TrimSuffix(socket, filepath.Ext(socket))
 	f.drivers = []string{"isthmus", "isthmus:latest", driver.DHCPAddressSpace, filepath.Base(base), filepath.Base(base) + "-dhcp"}
-	programs, keys := []string{f.program}, []string{"/etc/isthmus.key", "/etc/isthmus/key"}
+	programs, keys := []string{f.program}, []string{defaultKeyFile, "/etc/isthmus/key"}
 	for _, d := range f.daemons {
 		if d.managed() {
 			f.drivers = append(f.drivers, d.plugin.Name)

@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"context"
-	_ "embed"
 	"errors"
 	"fmt"
 	"io"
@@ -18,28 +17,36 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/plugin/bundle"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
 // invitation contains the information that another host needs to join the cluster.
 type invitation struct {
-	Plugin    string   `json:"plugin,omitempty"` // name of the managed plugin; empty if this host does not run one
-	Reference string   `json:"reference,omitempty"`
-	KeyFile   string   `json:"keyFile,omitempty"` // empty if the cluster has no key
+	Plugin    string   `json:"plugin,omitempty"`    // name of the managed plugin; empty if this host does not run one
+	Reference string   `json:"reference,omitempty"` // empty if other hosts cannot pull the plugin
+	KeyFile   string   `json:"keyFile,omitempty"`   // empty if the cluster has no key
 	Settings  []string `json:"settings"`
 
 	Cluster cluster.ID     `json:"cluster,omitempty"` // empty until the first network bootstraps the cluster
 	Inviter netip.AddrPort `json:"inviter"`
 
+	// Architecture is that of the executable that the invitation carries. It is empty if the invitation carries none.
+	Architecture string `json:"architecture,omitempty"`
+
+	executable  []byte
+	version     string // of the inviting plugin
 	replacesKey bool
 }
 
 func inviteCommand(c *console) *cobra.Command {
 	var keyOnly, replacesKey bool
+	var executable string
 	cmd := &cobra.Command{
 		Use: "invite", Short: "Add another host to the cluster", Example: "isthmus invite | ssh root@host2 sh",
 		Long: "Add another host to this host's cluster:\n\n    isthmus invite | ssh root@HOST sh\n\n" +
-			"In a terminal, the command prints instructions for joining by hand. Otherwise it prints a script that contains the cluster key, so do not save the output.",
+			"In a terminal, the command prints instructions for joining by hand. Otherwise it prints a script that contains the cluster key, so do not save the output. " +
+			"If the managed plugin is not from a registry, the script also contains its executable.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			plugin, err := Connect(cmd.Context(), c.socket)
 			if err != nil {
@@ -57,6 +64,9 @@ func inviteCommand(c *console) *cobra.Command {
 			if replacesKey && (keyOnly || c.json || isTerminal(out) || secret.Key == "") {
 				return newUsageError(cmd, errors.New("--replace-key needs a cluster with a key, and a pipe: isthmus invite --replace-key | ssh root@HOST sh"))
 			}
+			if executable != "" && (keyOnly || isTerminal(out)) {
+				return newUsageError(cmd, errors.New("--executable needs a pipe: isthmus invite --executable FILE | ssh root@HOST sh"))
+			}
 			if keyOnly {
 				if secret.Key == "" {
 					return errors.New("print the key: this cluster has no key")
@@ -64,7 +74,7 @@ func inviteCommand(c *console) *cobra.Command {
 				_, err := fmt.Fprintln(out, secret.Key)
 				return err
 			}
-			in, err := invite(cmd.Context(), plugin, secret.Key != "")
+			in, err := invite(cmd.Context(), plugin, secret.Key != "", executable)
 			if err != nil {
 				return fmt.Errorf("invite a host: %w", err)
 			}
@@ -72,17 +82,18 @@ func inviteCommand(c *console) *cobra.Command {
 				return c.show(cmd, in, func(w io.Writer) { in.explain(w, cmd.CommandPath()) })
 			}
 			in.replacesKey = replacesKey
-			_, err = io.WriteString(out, in.script(secret.Key))
-			return err
+			return in.write(out, secret.Key)
 		},
 	}
 	toggle(cmd.Flags(), &keyOnly, "key", "Print only the cluster key.")
 	toggle(cmd.Flags(), &replacesKey, "replace-key", "Replace a different key on the invited host, unless that host serves another cluster.")
+	cmd.Flags().StringVar(&executable, "executable", "", "Send `FILE`, an executable or its archive, to a host with another architecture.")
 	return cmd
 }
 
-// invite builds an invitation from the plugin's status and, for a managed plugin, its image reference in Docker.
-func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, error) {
+// invite builds an invitation from the plugin's status and, for a managed plugin, its image reference or its executable.
+// If executable is not empty, the invitation carries that file.
+func invite(ctx context.Context, plugin *Client, encrypted bool, executable string) (invitation, error) {
 	var s report.Status
 	if err := plugin.Get(ctx, "status", &s); err != nil {
 		return invitation{}, err
@@ -90,27 +101,71 @@ func invite(ctx context.Context, plugin *Client, encrypted bool) (invitation, er
 	if !s.Ready {
 		return invitation{}, errors.New("isthmus is not ready; run isthmus status to see why")
 	}
-	in := invitation{Settings: sharedSettings(s), Cluster: s.Cluster, Inviter: s.Address}
+	in := invitation{Settings: sharedSettings(s), Cluster: s.Cluster, Inviter: s.Address, version: s.Version}
 	if encrypted {
 		in.KeyFile = "/etc/isthmus/key"
 	}
-	if managed, _ := filepath.Match(managedSockets, plugin.socket); !managed {
+
+	var p engine.Plugin
+	if managed, _ := filepath.Match(managedSockets, plugin.socket); managed {
+		var err error
+		var own string
+		if p, own, err = managedPlugin(ctx, filepath.Base(filepath.Dir(plugin.socket))); err != nil {
+			return in, fmt.Errorf("look up the plugin in Docker: %w", err)
+		}
+
+		if !p.Pulled() || bundle.IsTemporary(p.Reference) {
+			executable = cmp.Or(executable, own)
+		}
+	} else if executable == "" {
 		return in, nil
 	}
-	p, err := engine.New(engineSocket()).Plugin(ctx, filepath.Base(filepath.Dir(plugin.socket)))
-	if err != nil {
-		return in, fmt.Errorf("look up the plugin's image reference: %w", err)
+
+	in.Plugin = cmp.Or(strings.TrimSuffix(p.Name, ":latest"), "isthmus")
+	setting, file := keySetting(p)
+
+	if executable == "" {
+		in.Reference = p.Reference
+	} else if err := in.carry(executable); err != nil {
+		return in, err
+	} else {
+		setting = "KEY_FILE"
 	}
-	in.Plugin, in.Reference = strings.TrimSuffix(p.Name, ":latest"), p.Reference
-	if !p.Pulled() {
-		return in, errors.New("the plugin was built on this host, so other hosts cannot install it; push it to a registry, and install it from there on all hosts")
-	}
+
 	if encrypted {
-		var setting string
-		setting, in.KeyFile = keySetting(p)
-		in.Settings = append([]string{setting + "=" + in.KeyFile}, in.Settings...)
+		in.KeyFile = file
+		in.Settings = append([]string{setting + "=" + file}, in.Settings...)
 	}
+
 	return in, nil
+}
+
+// managedPlugin returns a managed plugin and the path of its executable.
+func managedPlugin(ctx context.Context, id string) (p engine.Plugin, executable string, err error) {
+	docker := engine.New(engineSocket())
+	defer docker.Close()
+
+	info, err := docker.Info(ctx)
+	if err != nil {
+		return p, "", err
+	}
+
+	p, err = docker.Plugin(ctx, id)
+
+	return p, filepath.Join(info.DockerRootDir, "plugins", id, pluginProgram), err
+}
+
+// carry adds an executable to the invitation, which then needs no registry.
+func (in *invitation) carry(file string) (err error) {
+	if _, in.executable, err = bundle.ReadFile(file); err != nil {
+		return err
+	}
+
+	if in.Architecture, err = bundle.Architecture(in.executable); err != nil {
+		return fmt.Errorf("read %s: %w", file, err)
+	}
+
+	return nil
 }
 
 // keySetting returns the setting and the path with which another host passes its key file to the same plugin. The path
@@ -123,7 +178,7 @@ func keySetting(p engine.Plugin) (setting, file string) {
 		}
 	}
 	if !strings.HasPrefix(file, "/etc/") {
-		file = "/etc/isthmus.key"
+		file = defaultKeyFile
 	}
 	if !known { // Earlier releases have no KEY_FILE setting.
 		return "key.source", file
@@ -186,6 +241,9 @@ func (in invitation) explain(w io.Writer, command string) {
 	if in.Plugin != "" {
 		fmt.Fprint(w, "The commands below install the managed plugin. Do not run them on a host that has the package or the binary.\n")
 	}
+	if in.executable != nil {
+		fmt.Fprintf(w, "They need the executable in the current directory. If that host has the architecture %s, copy %s from this host.\n", in.Architecture, programLink)
+	}
 	fmt.Fprint(w, "Or run these commands on that host, as root:\n\n")
 	if in.KeyFile != "" {
 		save := fmt.Sprintf("(umask 077; cat >%s)", quote(in.KeyFile))
@@ -198,45 +256,18 @@ func (in invitation) explain(w io.Writer, command string) {
 	for _, s := range in.Settings {
 		settings = append(settings, quote(s))
 	}
+	if in.executable != nil {
+		if in.KeyFile == "" {
+			settings = append(settings, "CLUSTER_KEY=none")
+		}
+		fmt.Fprintf(w, "    ./isthmus setup --alias %s %s\n", in.Plugin, strings.Join(settings, " "))
+		return
+	}
 	if in.Plugin != "" {
 		fmt.Fprintf(w, "    docker plugin install --alias %s %s %s\n    /run/docker/isthmus install\n", in.Plugin, in.Reference, strings.Join(settings, " "))
 		return
 	}
 	fmt.Fprintf(w, "    printf '\\n%%s\\n' %s >>/etc/isthmus/isthmus.conf\n    systemctl enable isthmus\n    systemctl restart isthmus\n", strings.Join(settings, " "))
-}
-
-//go:embed join.sh
-var joinScript string
-
-// script returns a shell script that joins the host on which it runs to the cluster. The key appears neither in the
-// shell history nor in the process list.
-func (in invitation) script(key string) string {
-	var b strings.Builder
-	for _, v := range [][2]string{
-		{"plugin", in.Plugin}, {"file", in.KeyFile}, {"key", key}, {"machine", machine()},
-		{"cluster", string(in.Cluster)}, {"inviter", in.Inviter.String()},
-		{"reference", in.Reference}, {"amd64", in.variant("")}, {"arm64", in.variant("-arm64")}, {"armv7", in.variant("-armv7")},
-	} {
-		fmt.Fprintf(&b, "%s=%s\n", v[0], quote(v[1]))
-	}
-	fmt.Fprintf(&b, "replace=%t\nset --", in.replacesKey)
-	for _, s := range in.Settings {
-		b.WriteString(" " + quote(s))
-	}
-	return "{\n" + b.String() + "\n" + joinScript + "}\n"
-}
-
-// variant returns the reference of the same release with the tag suffix of another architecture. It returns "" if the
-// reference has a digest, which identifies the plugin of only one architecture.
-func (in invitation) variant(suffix string) string {
-	if strings.Contains(in.Reference, "@") {
-		return ""
-	}
-
-	release := strings.TrimSuffix(in.Reference, "-arm64")
-	release = strings.TrimSuffix(release, "-armv7")
-
-	return release + suffix
 }
 
 // quote returns s as a single shell word, quoted if necessary.
@@ -245,13 +276,6 @@ func quote(s string) string {
 		return s
 	}
 	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
-}
-
-// machine returns this host's CPU architecture, as printed by uname -m.
-func machine() string {
-	var u unix.Utsname
-	_ = unix.Uname(&u)
-	return unix.ByteSliceToString(u.Machine[:])
 }
 
 func isTerminal(w io.Writer) bool {

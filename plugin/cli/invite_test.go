@@ -2,12 +2,14 @@ package cli
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -188,9 +190,12 @@ func TestJoinScript(t *testing.T) {
 	}
 }
 
-// TestTruncatedJoinScript checks that no command runs if the connection breaks after any line, or within the last lines.
+// TestTruncatedJoinScript checks that only the error message runs if the connection breaks after any line, or within the
+// last lines.
 func TestTruncatedJoinScript(t *testing.T) {
 	script := strings.TrimSpace(invitation{Plugin: "isthmus", Settings: []string{"JOIN=a"}}.script("key"))
+
+	onlyComplains := regexp.MustCompile(`(?s)^\+ trap [^+]*\+ echo [^+]*\nisthmus: the invitation is incomplete[^+]*\+ exit 1\n$`)
 
 	for length := 1; length < len(script); length++ {
 		if script[length] != '\n' && len(script)-length > 40 {
@@ -201,8 +206,66 @@ func TestTruncatedJoinScript(t *testing.T) {
 		sh.Stdin = strings.NewReader(script[:length])
 		sh.Env = []string{"PATH=" + t.TempDir()}
 
-		if out, err := sh.CombinedOutput(); err == nil || bytes.Contains(out, []byte("+ ")) {
+		if out, err := sh.CombinedOutput(); err == nil || !onlyComplains.Match(out) {
 			t.Fatalf("after %d bytes: %v: %s", length, err, out)
+		}
+	}
+}
+
+// TestInvitationWithExecutable checks that each shell leaves the executable to the script, and which file the script
+// asks for on other architectures.
+func TestInvitationWithExecutable(t *testing.T) {
+	const joins = `#!/bin/sh
+		case $1 in
+		setup) echo "$@" >"$NOTES" ;;
+		status) [ -e "$NOTES" ] && echo '  "cluster": "c1",' ;;
+		esac
+		exit
+	`
+
+	executable := []byte(joins)
+	for i := range 100_000 { // These bytes do not compress, so the executable exceeds all buffers.
+		sum := sha256.Sum256(fmt.Append(nil, i))
+		executable = append(executable, sum[0])
+	}
+
+	for _, c := range []struct{ shell, machine, says string }{
+		{"sh", "x86_64", "has joined the cluster"},
+		{"bash", "x86_64", "has joined the cluster"},
+		{"sh", "aarch64", "--executable isthmus_1.2.0_linux_arm64.tar.gz"},
+		{"sh", "armv8l", "--executable isthmus_1.2.0_linux_armv7.tar.gz"},
+		{"sh", "riscv64", "no executable for the architecture riscv64"},
+	} {
+		dir := t.TempDir()
+
+		for name, text := range map[string]string{
+			"id": "echo 0", "uname": "echo " + c.machine, "docker": `[ "$1" != info ] || echo ` + dir, "linked": joins, "plugins/keep": "",
+		} {
+			if err := os.WriteFile(file(t, filepath.Join(dir, name)), []byte("#!/bin/sh\n"+text+"\n"), 0o755); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for _, tool := range []string{"base64", "cat", "chmod", "grep", "gunzip", "gzip", "head", "mkdir", "rm", "sed", "sha256sum"} {
+			path, _ := exec.LookPath(tool)
+			symlink(t, path, filepath.Join(dir, tool))
+		}
+
+		var script strings.Builder
+		in := invitation{Plugin: "net", Cluster: "c1", KeyFile: dir + "/key", Settings: []string{"JOIN=a"}, Architecture: "amd64", executable: executable, version: "1.2.0"}
+		if err := in.write(&script, "secret"); err != nil {
+			t.Fatal(err)
+		}
+
+		sh := exec.CommandContext(t.Context(), c.shell)
+		sh.Env = []string{"PATH=" + dir, "NOTES=" + dir + "/notes"}
+		sh.Stdin = strings.NewReader(strings.NewReplacer("/run/docker/isthmus", "linked", "/usr/lib/systemd/system/", dir+"/", "/run/docker/plugins/", dir+"/").Replace(script.String()))
+
+		out, err := sh.CombinedOutput()
+		arguments, _ := os.ReadFile(dir + "/notes")
+
+		succeeds := c.machine == "x86_64"
+		if (err == nil) != succeeds || !strings.Contains(string(out), c.says) || (string(arguments) == "setup --alias net JOIN=a\n") != succeeds {
+			t.Errorf("%+v: %v, arguments %q:\n%s", c, err, arguments, out)
 		}
 	}
 }

@@ -1,5 +1,6 @@
 # isthmus invite prepends the variables and arguments of the invitation to this script, and encloses the result in braces.
 # A script that is truncated by a broken connection is therefore a syntax error, and changes nothing.
+# If the variable architecture is set, an executable follows the script on standard input.
 fail() {
 	echo "isthmus: $*" >&2
 	exit 1
@@ -66,14 +67,82 @@ has_binary() {
 	case $(readlink "$path") in */rootfs/isthmus) return 1 ;; esac
 }
 
-# explain_failed_start ends the script after Docker has failed to install or enable the plugin. Docker's own error does
-# not mention the mount option noexec.
-explain_failed_start() {
-	status=$?
-	plugins=$(docker info -f '{{.DockerRootDir}}')/plugins
-	findmnt -no VFS-OPTIONS -T "$plugins" 2>/dev/null | tail -n 1 | grep -qw noexec || exit "$status"
+# find_plugins sets the variable plugins to Docker's directory for managed plugins.
+find_plugins() {
+	root=$(docker info -f '{{.DockerRootDir}}' 2>/dev/null) && [ -n "$root" ] || fail "Docker does not answer on $(uname -n). Start Docker, and try again"
+	plugins=$root/plugins
+}
+
+refuse_noexec() {
 	fail "$plugins is mounted noexec, so the managed plugin cannot run on this host. Install the isthmus package instead," \
-		'or see "Data directory mounted noexec" in docs/troubleshooting.md. Then try again'
+		'or see "Data directory mounted noexec" in docs/hardening.md. Then try again'
+}
+
+# has_setup reports whether a program runs on this host, and can install itself.
+has_setup() { "$1" help setup >/dev/null 2>&1; }
+
+# run_setup installs the program as the managed plugin, with the settings in the arguments.
+run_setup() {
+	[ -n "$key" ] || set -- "$@" CLUSTER_KEY=none
+	"$program" setup --alias "$plugin" "$@"
+}
+
+# repair_start continues after Docker has failed to install or enable the plugin. Docker's own error does not mention the
+# mount option noexec. If Docker lacks a capability, isthmus setup installs the same program without that capability.
+repair_start() {
+	status=$?
+	find_plugins
+	! findmnt -no VFS-OPTIONS -T "$plugins" 2>/dev/null | tail -n 1 | grep -qw noexec || refuse_noexec
+	program=$plugins/$(docker plugin inspect -f '{{.Id}}' "$plugin" 2>/dev/null)/rootfs/isthmus || exit "$status"
+	has_setup "$program" || exit "$status"
+	run_setup "$@"
+}
+
+check_architecture() {
+	case $(uname -m) in
+	x86_64) needed=amd64 ;;
+	aarch64) needed=arm64 ;;
+	armv7l | armv8l) needed=armv7 ;;
+	*) fail "isthmus has no executable for the architecture $(uname -m)" ;;
+	esac
+	[ "$needed" = "$architecture" ] || fail "the invitation contains the executable for $architecture, but $(uname -n) needs $needed." \
+		"Get the following file from the release or from make release, and repeat the invitation with:" \
+		"isthmus invite --executable isthmus_${version}_linux_$needed.tar.gz"
+}
+
+# receive_program saves the executable in Docker's plugin directory, which must allow programs anyway. /tmp may not.
+receive_program() {
+	received=$plugins/isthmus-invitation
+	program=$received
+	[ ! -t 3 ] || fail 'the invitation must be piped into sh: isthmus invite | ssh root@HOST sh'
+	base64 -d <&3 2>/dev/null | gunzip 2>/dev/null | cat >"$program" || fail "cannot write to $plugins. If its disk is full, free some space, and try again"
+	[ "$(sha256sum <"$program")" = "$checksum  -" ] ||
+		fail 'the invitation is incomplete or damaged, and nothing was changed. Check the connection, and repeat the invitation'
+	chmod 700 "$program"
+	[ -x "$program" ] || refuse_noexec
+	has_setup "$program" || fail 'the executable in the invitation is from release 0.8.0 or earlier, and cannot install itself. Upgrade the inviting host first'
+}
+
+# join_by_executable installs the executable that follows this script.
+join_by_executable() {
+	for tool in docker base64 gunzip sha256sum; do
+		command -v "$tool" >/dev/null || fail "install $tool on this host first"
+	done
+	check_architecture
+	find_plugins
+	refuse_other_key
+	receive_program
+	[ -s "$file" ] || unused_key=$file
+	save_key
+	run_setup "$@"
+	unused_key=
+}
+
+# clean_up runs at the end. It reads the rest of the invitation, so that the sender does not fail with a broken pipe.
+clean_up() {
+	[ -z "$received" ] || rm -f "$received"
+	[ -z "$unused_key" ] || [ -n "$(managed_plugin)" ] || rm -f "$unused_key"
+	[ -z "$architecture" ] || [ -t 3 ] || cat <&3 >/dev/null
 }
 
 refuse_binary() {
@@ -99,7 +168,7 @@ join_by_plugin() {
 	esac
 	[ -n "$reference" ] || fail "the inviting host has installed the plugin by a digest for $machine, but this host is $(uname -m)." \
 		"Run docker plugin install --disable --alias $plugin REFERENCE on this host, with the tag or digest for its architecture, and try again"
-	docker plugin install --grant-all-permissions --alias "$plugin" "$reference" "$@" || explain_failed_start
+	docker plugin install --grant-all-permissions --alias "$plugin" "$reference" "$@" || repair_start "$@"
 	install_command
 }
 
@@ -135,7 +204,7 @@ resume_plugin() {
 	fi
 	save_key
 	docker plugin set "$installed" "$@"
-	docker plugin enable --timeout 0 "$installed" || explain_failed_start
+	docker plugin enable --timeout 0 "$installed" || repair_start "$@"
 	install_command
 }
 
@@ -159,7 +228,10 @@ join_by_service() {
 	[ -z "$plugin" ] || echo "$(uname -n) has the isthmus package, so its driver is called isthmus, without a tag"
 }
 
-save_key() { [ -z "$key" ] || has_key || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file"); }
+save_key() {
+	[ -z "$key" ] || has_key || (umask 077 && mkdir -p "${file%/*}" && printf '%s\n' "$key" >"$file") ||
+		fail "cannot write $file. If its disk is full, free some space, and try again"
+}
 
 await_membership() {
 	tries=60
@@ -185,7 +257,11 @@ report_result() {
 
 # join reuses the existing installation, if any. Two installations would compete for the same ports and interfaces.
 join() {
-	[ "$(id -u)" = 0 ] || fail 'the invitation must be run as root: isthmus invite | ssh root@HOST sh'
+	[ "$(id -u)" = 0 ] || fail 'the invitation must be run as root: isthmus invite | ssh root@HOST sh, or isthmus invite | ssh USER@HOST sudo sh'
+	case $architecture:${DOCKER_HOST:-unix://} in
+	:* | *:unix://*) ;;
+	*) fail "DOCKER_HOST may name another machine. Unset it on $(uname -n), and try again" ;;
+	esac
 	socket=/run/docker/plugins/isthmus.sock
 	for command in /run/docker/isthmus isthmus; do
 		if is_member "$command" && ! needs_new_key; then
@@ -203,6 +279,9 @@ join() {
 		join_by_service "$@"
 	elif has_binary || [ -S "$socket" ]; then
 		refuse_binary "$@"
+	elif [ -n "$architecture" ]; then
+		command=/run/docker/isthmus
+		join_by_executable "$@"
 	elif [ -n "$plugin" ]; then
 		command=/run/docker/isthmus
 		join_by_plugin "$@"
@@ -214,6 +293,11 @@ join() {
 }
 
 set -e
+received='' unused_key=''
+exec 3<&0
+trap clean_up EXIT
+trap 'exit 1' HUP INT TERM PIPE
 join "$@" </dev/null
 report_result </dev/null
 refuse_rejected </dev/null # A removed host may have learned of its removal only now.
+exit # The shell must not read the executable as commands.

@@ -75,6 +75,11 @@ func launch() {
 		return
 	}
 
+	// A user has copied a new executable to the command's path, and so has overwritten the launcher.
+	if original, err := originalOf(self); err == nil && !managedProgram.MatchString(original) {
+		return
+	}
+
 	program, status, err := findProgram("/", self)
 	if err == nil {
 		status = exitNotExecutable

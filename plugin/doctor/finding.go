@@ -388,11 +388,19 @@ func engineHealth(f Facts) []Finding {
 	case f.EngineErr != nil:
 		return failed(groupEngine, problem.New(problem.EngineSilent, problem.Facts{Seen: f.EngineErr.Error()}))
 	}
-	unfit := func(why, least string) []Finding {
-		return failed(groupEngine, problem.New(problem.EngineUnfit, problem.Facts{Subject: f.Engine.ServerVersion, Seen: why, Words: problem.Words{"least": least}}))
+	if p, isUnfit := UnfitEngine(f.Engine.ServerVersion); isUnfit {
+		return failed(groupEngine, p)
+	}
+	return passed(groupEngine, "Docker Engine "+f.Engine.ServerVersion+" responds.")
+}
+
+// UnfitEngine returns a problem if isthmus cannot work with a version of Docker Engine.
+func UnfitEngine(version string) (p problem.Problem, isUnfit bool) {
+	unfit := func(why, least string) (problem.Problem, bool) {
+		return problem.New(problem.EngineUnfit, problem.Facts{Subject: version, Seen: why, Words: problem.Words{"least": least}}), true
 	}
 	var v [3]int
-	if m := versionPattern.FindStringSubmatch(f.Engine.ServerVersion); m != nil {
+	if m := versionPattern.FindStringSubmatch(version); m != nil {
 		for i := range v {
 			v[i], _ = strconv.Atoi(m[i+1])
 		}
@@ -403,7 +411,7 @@ func engineHealth(f Facts) []Finding {
 			return unfit("panics with any network plugin", "29.0.3")
 		}
 	}
-	return passed(groupEngine, "Docker Engine "+f.Engine.ServerVersion+" responds.")
+	return p, false
 }
 
 // statusProblems returns the problems from isthmus status. It must be the last check, so that doctor's more detailed

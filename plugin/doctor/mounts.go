@@ -41,7 +41,7 @@ func (h *Collector) checkMounts(f *Facts) {
 	}
 	f.LostMounts = lostMounts(dir, plugins)
 	f.SystemFiles = h.systemFileProblems(*f, plugins, health.HostView{Root: "/"})
-	f.Noexec = h.noexecProblems(*f, dir, plugins, mountedNoexec)
+	f.Noexec = h.noexecProblems(*f, dir, plugins, MountedNoexec)
 	if f.EngineErr != nil { // Docker creates these paths when it starts.
 		f.LostMounts = slices.DeleteFunc(f.LostMounts, func(m LostMount) bool {
 			isExecRoot := m.Name == "sandboxes" && resolveVarRun(m.Source) == "/run/docker"

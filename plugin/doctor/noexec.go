@@ -31,7 +31,8 @@ func (h *Collector) noexecProblems(f Facts, dir string, plugins []engine.Plugin,
 	return out
 }
 
-func mountedNoexec(path string) bool {
+// MountedNoexec reports whether the file system of a path forbids running programs.
+func MountedNoexec(path string) bool {
 	var fs unix.Statfs_t
 	return unix.Statfs(path, &fs) == nil && fs.Flags&unix.ST_NOEXEC != 0
 }
