@@ -27,7 +27,7 @@ func TestReleaseArchitectures(t *testing.T) {
 		"LICENSE":                 {},
 		"plugin/cli/licenses.txt": {},
 	}
-	for _, name := range []string{"version", "archive", "package", "pluginarchive", "go", "git"} {
+	for _, name := range []string{"version", "archive", "installer", "package", "pluginarchive", "go", "git"} {
 		clone["scripts/"+name] = stub("")
 	}
 
