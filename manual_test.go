@@ -71,12 +71,13 @@ func TestLinks(t *testing.T) {
 	}
 }
 
-// TestReadmeListsPages checks that readers can reach every page of the manual from the README.
-func TestReadmeListsPages(t *testing.T) {
+// TestIndexListsPages checks that readers can reach every page of the manual from its index.
+func TestIndexListsPages(t *testing.T) {
 	files := markdownFiles(t)
+	const index = "docs/README.md"
 	for path := range files {
-		if filepath.Dir(path) == "docs" && !strings.Contains(files["README.md"], "]("+path+")") {
-			t.Errorf("README.md does not link to %s", path)
+		if filepath.Dir(path) == "docs" && path != index && !strings.Contains(files[index], "]("+filepath.Base(path)+")") {
+			t.Errorf("%s does not link to %s", index, path)
 		}
 	}
 }
