@@ -123,7 +123,7 @@ func newAnsibleSite(t *testing.T, hosts int) *ansibleSite {
 	each(t, s.Hosts(), func(h *lab.Host) error { return h.WriteFile("/root/.ssh/authorized_keys", key, 0o600) })
 	lab.Must(t)("", control.CopyDir("../examples", "/srv/my clone/examples"))
 
-	follow(t, "install.md", "Ansible",
+	follow(t, "ansible.md", "Ansible",
 		func(step *manualStep) { step.run(control) },
 		func(step *manualStep) { s.command = strings.TrimSpace(step.script()) },
 	)

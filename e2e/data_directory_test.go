@@ -20,7 +20,7 @@ const harden = `systemctl stop docker
 	systemctl daemon-reload
 	systemctl start docker`
 
-// TestHardenedInstallation runs the commands of the quick start on hosts that are hardened as the CIS benchmarks describe.
+// TestHardenedInstallation installs the plugin from a registry on hosts that are hardened as the CIS benchmarks describe.
 func TestHardenedInstallation(t *testing.T) {
 	t.Parallel()
 
@@ -40,7 +40,7 @@ func TestHardenedInstallation(t *testing.T) {
 	// The second host also has noexec on Docker's data directory, and follows the manual.
 	sh(t, second, "mount -o remount,bind,noexec,nosuid,nodev /var/lib/docker")
 	runScript(t, second, "umask 027; sh", invitation, false, "/var/lib/docker/plugins is mounted noexec")
-	sh(t, second, "umask 027\n"+strings.ReplaceAll("\n"+block(t, "../docs/troubleshooting.md", "ExecStartPre"), "\n    ", "\n"))
+	sh(t, second, "umask 027\n"+strings.ReplaceAll("\n"+block(t, "../docs/hardening.md", "ExecStartPre"), "\n    ", "\n"))
 
 	runScript(t, second, "umask 027; sh", invitation, true)
 	s.awaitMembers(t, 2)
@@ -179,7 +179,7 @@ func (d *dataDirectoryLab) uninstall(t *testing.T) {
 		systemctl reset-failed docker
 		! systemctl start docker`)
 
-	sh(t, d.h, strings.ReplaceAll(block(t, "../docs/troubleshooting.md", "isthmus uninstall --yes"), "/var/lib/docker", "/var/lib/docker/moved"))
+	sh(t, d.h, strings.ReplaceAll(block(t, "../docs/hardening.md", "isthmus uninstall --yes"), "/var/lib/docker", "/var/lib/docker/moved"))
 	gone(t, d.h, "/usr/local/bin/isthmus", "/usr/local/lib/isthmus")
 
 	d.restart(t, "true")

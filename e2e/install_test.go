@@ -24,35 +24,87 @@ func TestReadme(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 4*time.Minute) // the time that the README promises
 	defer cancel()
 
-	l := lab.New(t, lab.Config{Hosts: 4})
-	ref := lab.Must(t)(l.PushPluginAs(t.Context(), pluginDir(t), "isthmus"))
-	runQuickStartWith(ctx, t, l, ref)
+	l := lab.New(t, lab.Config{Hosts: 4, Engine: selectedEngine("")})
+	runQuickStart(ctx, t, l)
 	t.Run("output", func(t *testing.T) { checkShownStatus(t, l.Host(2)) })
 	t.Run("pasted-twice", func(t *testing.T) {
-		key := sh(t, l.Host(1), "cat /etc/isthmus.key")
+		const describe = "cat /etc/isthmus.key; pidof isthmus"
 
-		for _, page := range []string{"../README.md", "../docs/install.md"} {
-			createKey, _, _ := strings.Cut(block(t, page, "/dev/urandom"), "\n")
-			if now := sh(t, l.Host(1), createKey+"; cat /etc/isthmus.key"); now != key {
-				t.Errorf("the command in %s replaces the cluster key", page)
-			}
+		before := sh(t, l.Host(1), describe)
+		sh(t, l.Host(1), "cd /root; ./isthmus setup")
+
+		if now := sh(t, l.Host(1), describe); now != before {
+			t.Error("the second run has replaced the cluster key or restarted the plugin")
 		}
 	})
 	t.Run("host-access", func(t *testing.T) {
 		sh(t, l.Host(1), block(t, "../docs/host-access.md", "gateway=distributed"))
 		awaitPrints(t, l.Host(1), block(t, "../docs/host-access.md", "isthmus trace"), "status=0")
 	})
-	t.Run("manual-join", func(t *testing.T) { joinManually(t, l.Host(1), l.Host(4)) })
+	t.Run("manual-join", func(t *testing.T) { joinManually(t, l.Host(1), l.Host(4), 4) })
+}
+
+// TestRegistryInstallation follows the manual to install the plugin from a registry, and invites other hosts.
+func TestRegistryInstallation(t *testing.T) {
+	t.Parallel()
+
+	s := &site{Lab: lab.New(t, lab.Config{Hosts: 3})}
+	one := s.Host(1)
+	ref := lab.Must(t)(s.PushPluginAs(t.Context(), pluginDir(t), "isthmus"))
+
+	installFromRegistry(t, one, ref)
+
+	key := sh(t, one, "cat /etc/isthmus.key")
+	createKey, _, _ := strings.Cut(block(t, "../docs/install.md", "docker plugin install --alias"), "\n")
+	if now := sh(t, one, createKey+"; cat /etc/isthmus.key"); now != key {
+		t.Error("the command in the manual replaces the cluster key")
+	}
+
+	s.createNetwork(t, "app", []string{"--subnet", "10.32.0.0/16", "-o", "everywhere=on"}, one)
+	inviteHost(t, one, s.Host(2), true, vxlanIsOpen)
+	joinManually(t, one, s.Host(3), 3)
+
+	for _, h := range s.Hosts() {
+		awaitPrints(t, h, "docker plugin inspect -f {{.PluginReference}} isthmus", ref)
+	}
+
+	awaitApp(t, s.Hosts()...)
+	wantTraffic(t, s.Host(2), s.Host(3))
+
+	// A change of settings leaves the plugin as the registry has supplied it.
+	sh(t, one, "isthmus setup LOG_LEVEL=debug docker.source=/run")
+	awaitPrints(t, one, "isthmus invite --json", ref)
+}
+
+// installFromRegistry runs the commands of the manual for a first host.
+func installFromRegistry(t *testing.T, h *lab.Host, ref string) {
+	t.Helper()
+
+	install := strings.ReplaceAll(block(t, "../docs/install.md", "docker plugin install --alias"), "REGISTRY/isthmus", ref)
+	runScript(t, h, "set -e; "+install, "y\n", true)
+	(&site{}).awaitMembers(t, 1, h)
+}
+
+// executable returns the path of the program that scripts/test has built.
+func executable(t *testing.T) string { return filepath.Join(pluginDir(t), "rootfs", "isthmus") }
+
+// copyExecutable copies a program to /root/isthmus on a host.
+func copyExecutable(t *testing.T, h *lab.Host, program string) {
+	t.Helper()
+
+	content, err := os.ReadFile(program)
+	lab.Must(t)("", errors.Join(err, h.WriteFile("/root/isthmus", string(content), 0o755)))
 }
 
 // runQuickStart runs the commands of the README's quick start on the first three hosts of a lab.
 func runQuickStart(ctx context.Context, t *testing.T, l *lab.Lab) {
-	ref := lab.Must(t)(l.StorePluginAs(pluginDir(t), "isthmus"))
-	runQuickStartWith(ctx, t, l, ref)
+	runQuickStartWith(ctx, t, l, executable(t), "")
 }
 
-// runQuickStartWith is like runQuickStart for a plugin that is already in the lab's registry. ref has no tag.
-func runQuickStartWith(ctx context.Context, t *testing.T, l *lab.Lab, ref string) {
+// runQuickStartWith is like runQuickStart for another executable, and with settings for the first host.
+func runQuickStartWith(ctx context.Context, t *testing.T, l *lab.Lab, program, settings string) {
+	copyExecutable(t, l.Host(1), program)
+
 	page, err := os.ReadFile("../README.md")
 	if err != nil {
 		t.Fatal(err)
@@ -75,11 +127,10 @@ func runQuickStartWith(ctx context.Context, t *testing.T, l *lab.Lab, ref string
 		installStandIns(t, h)
 	}
 	for _, line := range commands {
-		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "REGISTRY/isthmus", ref)
+		h, command := l.Host(int(line[0][0]-'0')), strings.ReplaceAll(line[1], "setup", "setup "+settings)
 		out := ""
 		do := func() error {
-			cmd := h.Command(ctx, "sh", "-c", "PATH=/usr/local/bin:$PATH; "+command) // as in a login shell
-			cmd.Stdin = strings.NewReader("y\n")                                     // docker plugin install asks for confirmation
+			cmd := h.Command(ctx, "sh", "-c", "PATH=/usr/local/bin:$PATH; cd /root; "+command) // as in a login shell
 			text, err := cmd.CombinedOutput()
 			out = string(text)
 			return err
@@ -112,8 +163,8 @@ func checkShownStatus(t *testing.T, h *lab.Host) {
 	awaitPrints(t, h, "isthmus status", strings.Split(shown, "…")...)
 }
 
-// joinManually adds a host with the commands that isthmus invite prints in a terminal.
-func joinManually(t *testing.T, member, h *lab.Host) {
+// joinManually adds a host with the commands that isthmus invite prints in a terminal, and waits for n members.
+func joinManually(t *testing.T, member, h *lab.Host, n int) {
 	must := lab.Must(t)
 	printed := must(member.Exec(t.Context(), "script", "-qc", "isthmus invite", "/dev/null"))
 	_, lines, found := strings.Cut(strings.ReplaceAll(printed, "\r", ""), "Or run these commands on that host, as root:\n\n")
@@ -121,8 +172,11 @@ func joinManually(t *testing.T, member, h *lab.Host) {
 	if !found || strings.Contains(printed, strings.TrimSpace(key)) {
 		t.Fatalf("isthmus invite says\n%s", printed)
 	}
+	if strings.Contains(printed, "copy /run/docker/isthmus") {
+		copyExecutable(t, h, member.Path(strings.TrimSpace(sh(t, member, "readlink /run/docker/isthmus"))))
+	}
 	for command := range strings.Lines(lines) {
-		cmd := h.Command(t.Context(), "sh", "-c", command)
+		cmd := h.Command(t.Context(), "sh", "-c", "cd /root; "+command)
 		if cmd.Stdin = strings.NewReader("y\n"); strings.Contains(command, "cat >") {
 			cmd.Stdin = strings.NewReader(key)
 		}
@@ -130,7 +184,7 @@ func joinManually(t *testing.T, member, h *lab.Host) {
 			t.Fatalf("%s%v\n%s", command, err, out)
 		}
 	}
-	(&site{Lab: nil}).awaitMembers(t, 4, h)
+	(&site{Lab: nil}).awaitMembers(t, n, h)
 }
 
 // installStandIns provides substitutes for what the README assumes and the lab lacks: two images from Docker Hub, and
@@ -142,7 +196,7 @@ func installStandIns(t *testing.T, h *lab.Host) {
 	docker(t, h, "commit", "--change", `CMD ["box", "serve"]`, "original", "nginx")
 	docker(t, h, "cp", "original:/bin/busybox", "/usr/local/bin/busybox") // The trees of other engines lack it.
 	docker(t, h, "rm", "original")
-	if err := h.WriteFile("/usr/local/bin/ssh", "#!/bin/sh\n(cat; echo exit) | busybox nc \"${1#*@}\" 22\n", 0o755); err != nil {
+	if err := h.WriteFile("/usr/local/bin/ssh", "#!/bin/sh\nexec busybox nc \"${1#*@}\" 22\n", 0o755); err != nil {
 		t.Fatal(err)
 	}
 	sshd := h.Command(t.Context(), "busybox", "nc", "-ll", "-p", "22", "-e", "sh")
@@ -211,11 +265,8 @@ func TestManualUpgrade(t *testing.T) {
 			t.Fatal(err)
 		}
 		sh(t, h, "cd /root; "+block(t, "../docs/install.md", "docker plugin create"))
-		archive := h.Path("/root/isthmus-plugin_NEW_linux_amd64.tar.gz")
-		if out, err := exec.CommandContext(t.Context(), "../scripts/pluginarchive", program, archive).CombinedOutput(); err != nil {
-			t.Fatalf("make the archive: %v\n%s", err, out)
-		}
-		upgrade(t, h, "cd /root; "+block(t, "../docs/upgrade.md", "tar -xf"))
+		copyExecutable(t, h, program)
+		upgrade(t, h, "cd /root; "+block(t, "../docs/upgrade.md", "./isthmus setup"))
 	})
 }
 

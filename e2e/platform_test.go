@@ -48,14 +48,42 @@ func TestPlatforms(t *testing.T) {
 func findsContainerWithoutState(t *testing.T, h *lab.Host) {
 	kept := run(t, h, "kept", "app")
 
-	reference := docker(t, h, "plugin", "inspect", "-f", "{{.PluginReference}}", driverName)
-	docker(t, h, "plugin", "rm", "-f", driverName)
-
-	if err := errors.Join(h.InstallPlugin(t.Context(), reference, "KEY_FILE=/etc/isthmus.key", "JOIN=host1"), linkBinary(t.Context(), h)); err != nil {
-		t.Fatal(err)
-	}
+	sh(t, h, "cp /run/docker/isthmus /root/isthmus; docker plugin rm -f isthmus; /root/isthmus setup JOIN=host1")
 
 	awaitPrints(t, h, "isthmus endpoints | grep -E 'found|cut off'", kept.ip4)
+}
+
+// TestSnapFiles checks that a plugin from a registry sees the files that the mount namespace of the snap lacks or hides.
+func TestSnapFiles(t *testing.T) {
+	t.Parallel()
+
+	s := &site{Lab: lab.New(t, lab.Config{Hosts: 2, Platform: lab.Snap, Engine: policyEngine})}
+	one, two := s.Host(1), s.Host(2)
+
+	installFromRegistry(t, one, lab.Must(t)(s.StorePluginAs(pluginDir(t), "isthmus")))
+	runScript(t, one, "nsenter -m -t $(cat "+lab.SnapNamespace+") cat /etc/isthmus.key", "", false, "No such file")
+	inviteHost(t, one, two, true, vxlanIsOpen)
+	s.awaitHealthy(t)
+
+	// After a reboot, the namespace contains the key file, but not a file that replaces it.
+	lab.Must(t)("", two.Reboot(t.Context()))
+	s.awaitMembers(t, 2)
+	sh(t, two, "cp -p /etc/isthmus.key /etc/new.key; mv /etc/new.key /etc/isthmus.key; docker plugin disable isthmus; docker plugin enable isthmus")
+	s.awaitMembers(t, 2)
+	s.awaitHealthy(t)
+
+	sh(t, one, strings.ReplaceAll(addBindingDefault, "/etc/docker/daemon.json", lab.SnapConfig))
+	restartEngineOf(t, s, one)
+	wantBindingDefault(t, s, one)
+}
+
+// wantBindingDefault checks that a new overlay respects Docker's default address for published ports.
+func wantBindingDefault(t *testing.T, s *site, h *lab.Host) {
+	t.Helper()
+
+	s.createNetwork(t, "bound", []string{"--subnet", "10.39.0.0/24"}, h)
+	runScript(t, h, "docker run --rm --network bound -p 8080:80 "+lab.Image+" true", "", false, "host_binding_ipv4")
+	s.removeNetwork(t, "bound", h)
 }
 
 // TestBinaryWithSnap runs isthmus outside the snap's mount namespace, as the packaged service does. That process outlives
@@ -94,7 +122,7 @@ func TestBinaryWithSnap(t *testing.T) {
 	check()
 }
 
-// TestPlatformRemedies uses a plugin without CAP_SYS_PTRACE, as an upgrade from an archive leaves it. The installation must
+// TestPlatformRemedies uses a plugin without CAP_SYS_PTRACE, as on a host whose engine lacks that capability. The installation must
 // report one remedy before any container has run. That remedy must last, and must not share the root file system.
 func TestPlatformRemedies(t *testing.T) {
 	t.Parallel()

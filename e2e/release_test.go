@@ -25,6 +25,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 )
 
 const released = "../build/release" // written by scripts/release
@@ -151,6 +152,28 @@ func TestReleaseInstalls(t *testing.T) {
 		must(h.Docker(t.Context(), "run", "--rm", "--network", "app", lab.Image, "true"))
 		must(h.Docker(t.Context(), "network", "rm", "app"))
 	})
+}
+
+// TestReleaseQuickStart runs the quick start on the oldest and the newest engine, with the executable of the release and with
+// one that make build has produced in a new clone.
+func TestReleaseQuickStart(t *testing.T) {
+	dir := t.TempDir()
+	shell(t, `tar -C "$2" -xf "$1" isthmus`, artifact(t, "isthmus_*_linux_amd64.tar.gz"), dir)
+	shell(t, `git clone -q "file://$(git rev-parse --show-toplevel)" "$1/clone" && make -C "$1/clone" build`, dir)
+
+	for name, engine := range map[string]string{"oldest": tree.OldEngine(t.Context()), "newest": "moby"} {
+		for source, program := range map[string]string{"release": dir + "/isthmus", "clone": dir + "/clone/build/isthmus"} {
+			t.Run(name+"-"+source, func(t *testing.T) {
+				s := &site{Lab: lab.New(t, lab.Config{Hosts: 3, Engine: engine})}
+				runQuickStartWith(t.Context(), t, s.Lab, program, "")
+				s.awaitHealthy(t)
+
+				for _, h := range s.Hosts() {
+					awaitPrints(t, h, "docker plugin inspect -f {{.PluginReference}} isthmus", "127.0.0.1:")
+				}
+			})
+		}
+	}
 }
 
 // emulated runs the binary of another architecture under qemu user mode. It can only check that the plugin responds to

@@ -95,7 +95,7 @@ func newTutorial(t *testing.T, l *lab.Lab) *tutorial {
 	page := lab.Must(t)(string(content), err)
 
 	addPrivateLinks(t, l)
-	runQuickStartWith(t.Context(), t, l, lab.Must(t)(l.StorePluginAs(pluginDir(t), "isthmus"))+" ADVERTISE=eth1")
+	runQuickStartWith(t.Context(), t, l, executable(t), "ADVERTISE=eth1")
 
 	public := map[*lab.Host]func(){}
 	for _, h := range l.Hosts() {
