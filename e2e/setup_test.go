@@ -218,6 +218,7 @@ func TestSetupRefusals(t *testing.T) {
 		{"join-without-key", setup + " JOIN=host1", "isthmus invite --key"},
 		{"invalid-setting", setup + " VXLAN_PORT=0", "Nothing was installed"},
 		{"missing-mount", setup + " bgp.source=/etc/missing", "specify another bgp.source"},
+		{"missing-system-file", "trap 'mv /etc/resolv.saved /etc/resolv.conf' EXIT; mv /etc/resolv.conf /etc/resolv.saved; " + setup, "/etc/resolv.conf is missing"},
 		{"crash", setup + " --archive /root/crash.tar.gz", "Nothing was installed"},
 		{"wrong-archive", setup + " --archive /root/invitation", "contains no config.json"},
 		{"concurrent", "flock " + plugins + " " + setup, "another isthmus setup"},

@@ -76,6 +76,12 @@ func managedDaemons(ctx context.Context, docker *engine.Client) ([]*daemon, erro
 	if err != nil {
 		return nil, err
 	}
+
+	return managedDaemonsIn(ctx, docker, filepath.Join(info.DockerRootDir, "plugins"))
+}
+
+// managedDaemonsIn is like managedDaemons for a known plugin directory. Asking a busy engine for it can take seconds.
+func managedDaemonsIn(ctx context.Context, docker *engine.Client, dir string) ([]*daemon, error) {
 	plugins, err := docker.Plugins(ctx)
 	if err != nil {
 		return nil, err
@@ -86,7 +92,7 @@ func managedDaemons(ctx context.Context, docker *engine.Client) ([]*daemon, erro
 			continue
 		}
 		d := &daemon{
-			plugin: p, state: filepath.Join(info.DockerRootDir, "plugins", p.ID, "propagated-mount"),
+			plugin: p, state: filepath.Join(dir, p.ID, "propagated-mount"),
 			keyFile: secretOf(p, "KEY_FILE", "key"), passwordFile: secretOf(p, "BGP_PASSWORD_FILE", "bgp"),
 		}
 		d.findSocket(ctx)

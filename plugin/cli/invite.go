@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/bundle"
+	"github.com/isthmus-net/isthmus/plugin/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -109,13 +110,12 @@ func invite(ctx context.Context, plugin *Client, encrypted bool, executable stri
 	var p engine.Plugin
 	if managed, _ := filepath.Match(managedSockets, plugin.socket); managed {
 		var err error
-		var own string
-		if p, own, err = managedPlugin(ctx, filepath.Base(filepath.Dir(plugin.socket))); err != nil {
-			return in, fmt.Errorf("look up the plugin in Docker: %w", err)
+		if p, err = engine.New(engineSocket()).Plugin(ctx, filepath.Base(filepath.Dir(plugin.socket))); err != nil {
+			return in, fmt.Errorf("look up the plugin's image reference: %w", err)
 		}
 
 		if !p.Pulled() || bundle.IsTemporary(p.Reference) {
-			executable = cmp.Or(executable, own)
+			executable = cmp.Or(executable, doctor.Listener(plugin.socket).Path("exe")) // This command may be of another release.
 		}
 	} else if executable == "" {
 		return in, nil
@@ -126,10 +126,11 @@ func invite(ctx context.Context, plugin *Client, encrypted bool, executable stri
 
 	if executable == "" {
 		in.Reference = p.Reference
-	} else if err := in.carry(executable); err != nil {
-		return in, err
 	} else {
 		setting = "KEY_FILE"
+		if err := in.carry(executable); err != nil {
+			return in, err
+		}
 	}
 
 	if encrypted {
@@ -138,21 +139,6 @@ func invite(ctx context.Context, plugin *Client, encrypted bool, executable stri
 	}
 
 	return in, nil
-}
-
-// managedPlugin returns a managed plugin and the path of its executable.
-func managedPlugin(ctx context.Context, id string) (p engine.Plugin, executable string, err error) {
-	docker := engine.New(engineSocket())
-	defer docker.Close()
-
-	info, err := docker.Info(ctx)
-	if err != nil {
-		return p, "", err
-	}
-
-	p, err = docker.Plugin(ctx, id)
-
-	return p, filepath.Join(info.DockerRootDir, "plugins", id, pluginProgram), err
 }
 
 // carry adds an executable to the invitation, which then needs no registry.

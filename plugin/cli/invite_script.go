@@ -13,6 +13,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/plugin/bundle"
 )
 
 //go:embed join.sh
@@ -54,9 +56,15 @@ func (in invitation) write(w io.Writer, key string) error {
 // script returns a shell script that joins the host on which it runs to the cluster. The key appears neither in the
 // shell history nor in the process list.
 func (in invitation) script(key string) string {
+	// A host with the same machine can run the same plugin, even a 32-bit one on a 64-bit kernel.
+	own := machine()
+	if in.executable != nil && in.Architecture != bundle.OwnArchitecture() {
+		own = ""
+	}
+
 	var b strings.Builder
 	for _, v := range [][2]string{
-		{"plugin", in.Plugin}, {"file", in.KeyFile}, {"key", key}, {"machine", machine()},
+		{"plugin", in.Plugin}, {"file", in.KeyFile}, {"key", key}, {"machine", own},
 		{"cluster", string(in.Cluster)}, {"inviter", in.Inviter.String()},
 		{"architecture", in.Architecture}, {"checksum", fmt.Sprintf("%x", sha256.Sum256(in.executable))}, {"version", in.version},
 		{"reference", in.Reference}, {"amd64", in.variant("")}, {"arm64", in.variant("-arm64")}, {"armv7", in.variant("-armv7")},

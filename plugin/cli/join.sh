@@ -100,6 +100,7 @@ repair_start() {
 
 check_architecture() {
 	case $(uname -m) in
+	"$machine") needed=$architecture ;;
 	x86_64) needed=amd64 ;;
 	aarch64) needed=arm64 ;;
 	armv7l | armv8l) needed=armv7 ;;
@@ -294,10 +295,10 @@ join() {
 
 set -e
 received='' unused_key=''
-exec 3<&0
+[ -z "$architecture" ] || exec 3<&0
 trap clean_up EXIT
 trap 'exit 1' HUP INT TERM PIPE
 join "$@" </dev/null
 report_result </dev/null
 refuse_rejected </dev/null # A removed host may have learned of its removal only now.
-exit # The shell must not read the executable as commands.
+[ -z "$architecture" ] || exit 0 # The shell must not read the executable as commands.

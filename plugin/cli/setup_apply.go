@@ -42,7 +42,7 @@ func (s *setup) path(file string) string {
 
 // refresh asks Docker for the managed plugin.
 func (s *setup) refresh(ctx context.Context) error {
-	found, err := managedDaemons(ctx, s.docker)
+	found, err := managedDaemonsIn(ctx, s.docker, s.pluginDir)
 
 	switch {
 	case err != nil:

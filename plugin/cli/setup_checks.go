@@ -127,12 +127,13 @@ func (s *setup) checkHost(current, target revision) error {
 			s.pluginDir, problem.AllowExecCommand(canonical(s.pluginDir)))
 	}
 
-	for _, file := range (health.HostView{Root: "/"}).MissingFiles() {
-		return fmt.Errorf("%s is missing, but Docker mounts it into the plugin. Restore the file, or create it with `%s`", file.Name, problem.CreateCommand(file.Name))
+	if missing := (health.HostView{Root: "/"}).MissingFiles(); len(missing) > 0 {
+		file := missing[0].Name
+		return fmt.Errorf("%s is missing, but Docker mounts it into the plugin. Restore the file, or create it with `%s`", file, problem.CreateCommand(file))
 	}
 
 	for _, m := range target.Manifest.Mounts {
-		if m.Type == "bind" && !(filepath.IsAbs(m.Source) && disk.Exists(m.Source)) {
+		if exists := filepath.IsAbs(m.Source) && disk.Exists(m.Source); m.Type == "bind" && !exists {
 			return fmt.Errorf("%q is not the absolute path of an existing file, so Docker cannot mount it into the plugin. Create it, or specify another %s", m.Source, m.Setting())
 		}
 	}
@@ -141,11 +142,11 @@ func (s *setup) checkHost(current, target revision) error {
 	const megabyte = 1_000_000
 	needed := 3 * uint64(len(target.Executable))
 
-	var disk unix.Statfs_t
-	if target.hasFilesOf(current) || unix.Statfs(s.pluginDir, &disk) != nil {
+	var usage unix.Statfs_t
+	if target.hasFilesOf(current) || unix.Statfs(s.pluginDir, &usage) != nil {
 		return nil
 	}
-	if free := disk.Bfree * uint64(disk.Bsize); free < needed {
+	if free := usage.Bfree * uint64(usage.Bsize); free < needed {
 		return fmt.Errorf("the file system of %s has %d MB of free space, but %d MB are needed. Free some space, and try again", s.pluginDir, free/megabyte, needed/megabyte)
 	}
 
