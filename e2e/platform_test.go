@@ -147,7 +147,11 @@ func TestPlatformRemedies(t *testing.T) {
 
 			for i, dir := range []string{pluginDir(t), withoutPtrace(t)} {
 				s.ref = lab.Must(t)(s.StorePluginAs(dir, "isthmus:"+s.Host(i+1).Name))
-				if err := s.install(t.Context(), s.Host(i+1)); err != nil {
+
+				// Without the capability, the snap shows new files only in the existing directories of /etc.
+				sh(t, s.Host(i+1), "umask 077; echo '"+clusterKey+"' >/etc/default/isthmus.key")
+
+				if err := s.install(t.Context(), s.Host(i+1), "KEY_FILE=/etc/default/isthmus.key"); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -131,6 +131,9 @@ func TestSetup(t *testing.T) {
 			sh(t, h, "cmp /root/isthmus /run/docker/isthmus")
 			s.awaitHealthy(t)
 		}},
+		{"after-interrupted-engine", func(t *testing.T) {
+			sh(t, h, "cd /var/lib/docker/plugins/*/rootfs/..; mkdir -p rootfs-old/etc; echo newer >>/root/isthmus; /root/isthmus setup")
+		}},
 		{"copied-over-the-command", func(t *testing.T) {
 			sh(t, h, "echo newest >>/root/isthmus; cp /root/isthmus /usr/local/bin/isthmus; isthmus setup; cmp /root/isthmus /run/docker/isthmus")
 			sh(t, h, "rm /usr/local/bin/isthmus; cp /root/isthmus /usr/local/bin/; isthmus setup; test -L /usr/local/bin/isthmus")
@@ -232,7 +235,7 @@ func TestSetupRefusals(t *testing.T) {
 		{"invitation-cut-in-script", "head -c 3000 /root/invitation | sh", "repeat the invitation"},
 		{"invitation-cut-after-script", "head -c 30000 /root/invitation | sh", "repeat the invitation"},
 		{"invitation-cut-in-executable", "head -c 9000000 /root/invitation | sh", "repeat the invitation"},
-		{"invitation-damaged", "sed '100000y/ABCD/BCDA/' /root/invitation | sh", "incomplete or damaged"},
+		{"invitation-damaged", "sed '100000,100100y/ABCD/BCDA/' /root/invitation | sh", "incomplete or damaged"},
 		{"invitation-full", mounted("size=10m", invite), "free some space"},
 		{"invitation-almost-full", mounted("size=60m", invite), "Free some space"},
 		{"invitation-noexec", mounted("noexec", invite), "is mounted noexec"},

@@ -25,6 +25,7 @@ import (
 // so that the run after an interruption can still restore it. Docker deletes the directory together with the plugin.
 const (
 	pluginProgram    = "rootfs/isthmus"
+	dockerBackup     = "rootfs-old"
 	previousProgram  = "previous-isthmus" // a hard link, which needs no space
 	previousRevision = "previous.json"
 )
@@ -137,6 +138,11 @@ func (s *setup) replace(ctx context.Context, current, target revision) error {
 		download, name = s.docker.UpgradePlugin, s.installed.plugin.Name
 
 		if err := s.stop(ctx); err != nil {
+			return err
+		}
+
+		// If Docker was interrupted during an earlier upgrade, its backup would make every later upgrade fail.
+		if err := os.RemoveAll(s.path(dockerBackup)); err != nil {
 			return err
 		}
 

@@ -8,7 +8,9 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -65,6 +67,8 @@ func (s *setup) connect(ctx context.Context) (io.Closer, error) {
 
 // findInstallation finds the managed plugin, and refuses a host with any other installation.
 func (s *setup) findInstallation(ctx context.Context) error {
+	poll(ctx, settleTime, func() bool { return !s.mayBeUnpacking() })
+
 	if err := s.refresh(ctx); err != nil {
 		return err
 	}
@@ -96,6 +100,21 @@ func (s *setup) findInstallation(ctx context.Context) error {
 	s.isNew = isEmpty && !s.installed.plugin.Enabled
 
 	return nil
+}
+
+// mayBeUnpacking reports whether Docker may still be installing a plugin for an interrupted run. Docker would replace the files
+// even if the plugin had been enabled in the meantime. Only its temporary directory shows that work, and a canceled
+// upgrade leaves the directory behind (moby, plugin/backend_linux.go, Upgrade).
+func (s *setup) mayBeUnpacking() bool {
+	const quietTime = 5 * time.Second
+
+	dirs, _ := filepath.Glob(filepath.Join(s.pluginDir, "tmp", "*"))
+	programs, _ := filepath.Glob(filepath.Join(s.pluginDir, "tmp", "*", "isthmus"))
+
+	return slices.ContainsFunc(append(dirs, programs...), func(path string) bool {
+		info, err := os.Stat(path)
+		return err == nil && time.Since(info.ModTime()) < quietTime
+	})
 }
 
 // checkAlone refuses the package and the binary, which would compete with the plugin for ports and interfaces.
