@@ -161,6 +161,11 @@ func TestPlatformRemedies(t *testing.T) {
 				restartEngineOf(t, s, h)
 			}
 
+			if c.platform == lab.Snap { // Otherwise, the plugin also reports that it cannot read this file.
+				sh(t, h, "mv "+lab.SnapConfig+" /etc/default/; ln -s /etc/default/daemon.json "+lab.SnapConfig)
+				restartEngineOf(t, s, h)
+			}
+
 			s.awaitMembers(t, 2)
 			awaitProblem(t, h, c.code, c.command)
 			awaitPrints(t, h, "/run/docker/isthmus install", c.command)

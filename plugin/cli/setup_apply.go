@@ -141,10 +141,9 @@ func (s *setup) replace(ctx context.Context, current, target revision) error {
 			return err
 		}
 
-		// If Docker was interrupted during an earlier upgrade, its backup would make every later upgrade fail.
-		if err := os.RemoveAll(s.path(dockerBackup)); err != nil {
-			return err
-		}
+		// The backup from an interrupted upgrade would make this upgrade fail. Deleting it could descend into mounts.
+		backup := s.path(dockerBackup)
+		_ = os.Rename(backup, fmt.Sprint(backup, ".", time.Now().Unix())) // It rarely exists.
 
 		// Docker keeps the value of a setting that target lacks, and then offers no way to change it.
 		if err := s.configure(ctx, current, target); err != nil {
