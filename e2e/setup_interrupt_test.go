@@ -18,15 +18,15 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// interruption describes when isthmus setup gets a signal. Its steps are its requests that fetch or change the plugin.
+// interruption describes when a script interrupts isthmus setup. Its steps are its requests that fetch or change the plugin.
 type interruption struct {
 	step    int
-	isAfter bool // after Docker has completed the step; otherwise, while Docker is working on it
-	signal  string
+	isAfter bool   // after Docker has completed the step; otherwise, while Docker is working on it
+	script  string // $pid is the command
 }
 
-// interruptSetup runs isthmus setup through a proxy for Docker's socket, which sends the signal. It returns the output, and
-// the request at which it has sent the signal, or "" if the command had fewer steps.
+// interruptSetup runs isthmus setup through a proxy for Docker's socket, which runs the script. It returns the output, and
+// the request at which the script has run, or "" if the command had fewer steps.
 func interruptSetup(t *testing.T, h *lab.Host, arguments string, at interruption) (out, request string) {
 	var mu sync.Mutex
 	steps := 0
@@ -38,7 +38,7 @@ func interruptSetup(t *testing.T, h *lab.Host, arguments string, at interruption
 		Rewrite:       func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "http", "docker" },
 	}
 
-	signal := func() { h.Exec(t.Context(), "sh", "-c", "kill -"+at.signal+" $(cat /run/setup.pid)") }
+	interrupt := func() { h.Exec(t.Context(), "sh", "-c", "pid=$(cat /run/setup.pid); "+at.script) }
 
 	proxy := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// Without its version, the engine accepts each request at the first attempt.
@@ -61,13 +61,13 @@ func interruptSetup(t *testing.T, h *lab.Host, arguments string, at interruption
 		case isChosen && at.isAfter:
 			response := httptest.NewRecorder()
 			engine.ServeHTTP(response, r)
-			signal()
+			interrupt()
 
 			maps.Copy(w.Header(), response.Header())
 			w.WriteHeader(response.Code)
 			w.Write(response.Body.Bytes())
 		case isChosen:
-			trace := &httptrace.ClientTrace{WroteRequest: func(httptrace.WroteRequestInfo) { go signal() }}
+			trace := &httptrace.ClientTrace{WroteRequest: func(httptrace.WroteRequestInfo) { go interrupt() }}
 			engine.ServeHTTP(w, r.WithContext(httptrace.WithClientTrace(r.Context(), trace)))
 		default:
 			engine.ServeHTTP(w, r)
@@ -98,7 +98,7 @@ func atEachStep(t *testing.T, h *lab.Host, arguments string, wantSteps int, prep
 		for _, isAfter := range []bool{false, true} {
 			prepare()
 
-			out, request := interruptSetup(t, h, arguments, interruption{step, isAfter, "KILL"})
+			out, request := interruptSetup(t, h, arguments, interruption{step, isAfter, "kill -KILL $pid"})
 			if request == "" {
 				t.Fatalf("the command has only %d steps", step-1)
 			}
@@ -153,11 +153,32 @@ func TestSetupInterrupted(t *testing.T) {
 				})
 			})
 		}},
+		{"registry-address", func(t *testing.T) {
+			newer()
+			sh(t, h, "/bin/busybox httpd -p 127.0.0.1:1023 </dev/null >/dev/null 2>&1")
+			interruptSetup(t, h, "", interruption{1, true, `ss -Hltnp | awk "/pid=$pid,/ { print \$4 }" >/root/addresses`})
+
+			if got := sh(t, h, "cat /root/addresses"); got != "127.0.0.1:1022\n" {
+				t.Errorf("the command listens on %q, want the next free privileged port of the loopback address", got)
+			}
+		}},
+		{"other-files", func(t *testing.T) {
+			const tamper = "cd /var/lib/docker/plugins/*/rootfs && echo other >>isthmus"
+
+			wantUnchanged(t, h, describeFiles, func() {
+				newer()
+
+				out, _ := interruptSetup(t, h, "", interruption{3, true, tamper})
+				if !strings.Contains(out, "differs from the plugin") || strings.Count(out, "Starting the plugin") != 1 {
+					t.Error("the command must start only the previous plugin")
+				}
+			})
+		}},
 		{"other-signals", func(t *testing.T) {
 			for _, signal := range []string{"HUP", "INT", "TERM"} {
 				newer()
 
-				if out, _ := interruptSetup(t, h, "", interruption{2, true, signal}); !strings.Contains(out, "is running") {
+				if out, _ := interruptSetup(t, h, "", interruption{2, true, "kill -" + signal + " $pid"}); !strings.Contains(out, "is running") {
 					t.Errorf("the command has not completed after SIG%s", signal)
 				}
 			}

@@ -358,6 +358,11 @@ func TestSetupFromReleases(t *testing.T) {
 		{"registry", step(one, "./isthmus setup; cmp isthmus /run/docker/isthmus; "+describePlugin, true, " TRAFFIC_CHECK=off ", " /run ")},
 		{"archive", step(two, "./isthmus setup TRAFFIC_CHECK=off; "+describePlugin, true, "CAP_SYS_PTRACE", " TRAFFIC_CHECK=off", " /etc/isthmus.key ")},
 		{"healthy", func(t *testing.T) { s.awaitHealthy(t) }},
+		{"never-ready", func(t *testing.T) { // Release 0.7.0 refuses the state while this network exists.
+			s.createNetwork(t, "closed", []string{"--subnet", "10.33.0.0/24", "-o", "mode=host-gw", "-o", "inbound=published"}, two)
+			step(two, block(t, "../docs/upgrade.md", "--archive"), false, "has format 4", "previous settings")(t)
+			s.removeNetwork(t, "closed", two)
+		}},
 		{"downgrade", step(two, block(t, "../docs/upgrade.md", "--archive"), true, "setting TRAFFIC_CHECK", "isthmus "+beforeTrafficCheck+" is running")},
 	})
 }

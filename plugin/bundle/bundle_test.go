@@ -103,6 +103,12 @@ func TestReadFile(t *testing.T) {
 	}
 }
 
+func TestReadEndlessFile(t *testing.T) {
+	if _, _, err := ReadFile("/dev/zero"); err == nil || !strings.Contains(err.Error(), "too large") {
+		t.Errorf("got %v, want an error about the size", err)
+	}
+}
+
 // TestRegistry fetches a plugin as Docker does, and checks that the registry accepts nothing and ends when it is closed.
 func TestRegistry(t *testing.T) {
 	privileged := listen

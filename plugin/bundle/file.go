@@ -57,6 +57,9 @@ func ReadFile(name string) (manifest, executable []byte, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
+	if len(content) == maxFileSize {
+		return nil, nil, fmt.Errorf("%s is too large to be a file of isthmus; check the path", name)
+	}
 
 	z, err := gzip.NewReader(bytes.NewReader(content))
 	if err != nil {

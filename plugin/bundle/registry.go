@@ -82,8 +82,8 @@ func (b Bundle) Serve() (*Registry, error) {
 	return r, nil
 }
 
-// listen opens a privileged port. Docker remembers the address, and docker plugin upgrade uses it by default, so no other
-// user may be able to offer a plugin there.
+// listen opens a privileged port. Docker remembers the address, and docker plugin upgrade uses it by default, so other
+// users must not be able to offer a plugin there.
 var listen = func() (l net.Listener, err error) {
 	const first, last = 600, 1023
 

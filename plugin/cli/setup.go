@@ -30,7 +30,7 @@ import (
 const defaultKeyFile = "/etc/isthmus.key"
 
 // setup is one run of isthmus setup. A later run completes an interrupted one, because each run compares the installed
-// plugin with its target, and Docker performs each single step completely or not at all.
+// plugin with its target, and sends only the requests that are still necessary.
 type setup struct {
 	*console
 	out            io.Writer // for the progress
@@ -140,15 +140,13 @@ func (s *setup) run(ctx context.Context, given bundle.Settings) error {
 	if err := s.savePrevious(ctx, current, target); err != nil {
 		return unchanged(fmt.Errorf("keep a copy of the installed plugin: %w", err))
 	}
-
-	defer s.warnAboutInvitations(ctx)
-
 	if err := s.apply(ctx, target); err != nil {
 		return s.undo(ctx, err)
 	}
 
 	s.discardPrevious()
 	s.installCommand(ctx)
+	s.warnAboutInvitations(ctx)
 
 	return nil
 }
@@ -258,13 +256,14 @@ func (s *setup) installCommand(ctx context.Context) {
 }
 
 // warnAboutInvitations warns if the installed release would send other hosts to the temporary registry. Releases without
-// isthmus setup take every reference for a real one.
+// isthmus setup assume that every registry is permanent.
 func (s *setup) warnAboutInvitations(ctx context.Context) {
-	if s.installed == nil || !bundle.IsTemporary(s.installed.plugin.Reference) {
+	if !bundle.IsTemporary(s.installed.plugin.Reference) {
 		return
 	}
 
-	if out, _ := exec.CommandContext(ctx, s.path(pluginProgram), "--help").Output(); len(out) > 0 && !bytes.Contains(out, []byte(" setup ")) {
+	help, _ := exec.CommandContext(ctx, s.path(pluginProgram), "--help").Output()
+	if !bytes.Contains(help, []byte(" setup ")) {
 		s.say("Warning: this release needs a registry to invite new hosts. Invite them from another host, or upgrade this host first.")
 	}
 }

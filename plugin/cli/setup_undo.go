@@ -1,0 +1,131 @@
+package cli
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"strings"
+
+	"github.com/isthmus-net/isthmus/internal/engine"
+	"github.com/isthmus-net/isthmus/plugin/bundle"
+	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/disk"
+)
+
+// The previous revision stays in Docker's directory of the plugin until a plugin is ready, so that the run after an
+// interruption can still restore it. Docker deletes that directory together with the plugin.
+const (
+	previousProgram  = "previous-isthmus" // a hard link, which needs no space
+	previousRevision = "previous.json"
+)
+
+// savePrevious stores the revision that undo restores. It keeps the revision that an interrupted run has stored, unless
+// the installed plugin has proved to work since.
+func (s *setup) savePrevious(ctx context.Context, current, target revision) error {
+	if s.isNew {
+		return nil
+	}
+	if s.isReady(ctx) {
+		s.discardPrevious()
+	}
+	if current.matches(target) || disk.Exists(s.path(previousRevision)) {
+		return nil
+	}
+
+	previous := revision{Bundle: bundle.Bundle{Manifest: current.Manifest}, Settings: bundle.Settings{}}
+	for name := range target.Settings { // A setting that only target has must be cleared.
+		previous.Settings[name] = ""
+	}
+	maps.Copy(previous.Settings, current.Settings)
+
+	s.discardPrevious()
+
+	if err := os.Link(s.path(pluginProgram), s.path(previousProgram)); err != nil {
+		return err
+	}
+
+	return disk.WriteJSON(s.path(previousRevision), previous)
+}
+
+func (s *setup) readPrevious() (previous revision, err error) {
+	text, err := os.ReadFile(s.path(previousRevision))
+	if err != nil {
+		return previous, err
+	}
+	if err := json.Unmarshal(text, &previous); err != nil {
+		return previous, err
+	}
+
+	previous.Executable, err = os.ReadFile(s.path(previousProgram))
+
+	return previous, err
+}
+
+func (s *setup) discardPrevious() {
+	_ = removeFiles(s.path(previousRevision), s.path(previousProgram)) // The next run tries again.
+}
+
+// undo restores the host after a failure, and returns an error that states the cause and the condition of the host.
+func (s *setup) undo(ctx context.Context, cause error) error {
+	incomplete := func(err error) error {
+		return fmt.Errorf("%w. The plugin may be disabled or not ready: %w. Run isthmus doctor, remove the cause, and repeat the command", cause, err)
+	}
+
+	if err := s.refresh(ctx); err != nil {
+		return incomplete(err)
+	}
+
+	if s.isNew {
+		if err := s.removeNew(ctx); err != nil {
+			return incomplete(err)
+		}
+
+		return fmt.Errorf("%w. Nothing was installed", cause)
+	}
+
+	if s.installed == nil {
+		return cause
+	}
+
+	previous, err := s.readPrevious()
+	if err != nil {
+		return incomplete(errors.New("no earlier plugin is available"))
+	}
+
+	s.say("Restoring the previous plugin.")
+
+	err = s.apply(ctx, previous)
+	if errors.As(err, new(*engine.Error)) { // Docker may have been restarting the failed plugin.
+		err = s.apply(ctx, previous)
+	}
+	if err != nil {
+		return incomplete(fmt.Errorf("restore the previous plugin: %w", err))
+	}
+
+	s.discardPrevious()
+	s.warnAboutInvitations(ctx)
+
+	return fmt.Errorf("%w. Version %s is running with its previous settings", cause, s.result.Version)
+}
+
+// removeNew removes a plugin that has never been ready, and the key that this run has created for it.
+func (s *setup) removeNew(ctx context.Context) error {
+	if s.installed != nil {
+		if err := s.docker.RemovePlugin(ctx, s.installed.plugin.ID); err != nil {
+			return fmt.Errorf("remove the plugin: %w", err)
+		}
+	}
+
+	dhcpSocket := strings.TrimSuffix(config.PluginSocket, ".sock") + "-dhcp.sock"
+	left := footprint{sockets: []string{dhcpSocket}}
+
+	files := left.runtimeFiles()
+	if s.newKey != "" {
+		files = append(files, s.newKey)
+	}
+
+	return removeFiles(files...)
+}
