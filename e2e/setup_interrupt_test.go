@@ -158,7 +158,7 @@ func TestSetupInterrupted(t *testing.T) {
 			sh(t, h, "/bin/busybox httpd -p 127.0.0.1:1023 </dev/null >/dev/null 2>&1")
 			interruptSetup(t, h, "", interruption{1, true, `ss -Hltnp | awk "/pid=$pid,/ { print \$4 }" >/root/addresses`})
 
-			if got := sh(t, h, "cat /root/addresses"); got != "127.0.0.1:1022\n" {
+			if got := sh(t, h, "cat /root/addresses"); got != "127.0.0.1:1022" {
 				t.Errorf("the command listens on %q, want the next free privileged port of the loopback address", got)
 			}
 		}},
