@@ -239,8 +239,8 @@ func (s *storedSite) awaitAnswers(t *testing.T, commands ...string) {
 				if err := decode(out, &now); err != nil {
 					return err
 				}
-				if networks := fmt.Sprint(answers["networks"]); name == "ipam" {
-					return checkSuperset(flat(name, permanentPools(answers[name], networks)), flat(name, permanentPools(now, networks)))
+				if name == "ipam" {
+					return checkSuperset(flat(name, s.permanentPools(h, answers[name])), flat(name, s.permanentPools(h, now)))
 				}
 				if name == "networks" {
 					deleteIdleGaps(answers[name])
@@ -275,7 +275,7 @@ func (s *storedSite) restore(t *testing.T, h *lab.Host, archive string) error {
 	if err := errors.Join(h.WriteFile("/etc/machine-id", fmt.Sprintf("%032d\n", h.Index), 0o644), h.WriteFile("/etc/isthmus.key", storedKey, 0o600)); err != nil {
 		return err
 	}
-	if err := h.InstallPlugin(t.Context(), s.ref, "--disable", "key.source=/etc/isthmus.key", "JOIN=10.213.13.1,10.213.13.2", "ADVERTISE=10.213.13.0/24", fmt.Sprintf("NODE_NAME=dah%d", h.Index)); err != nil {
+	if err := h.InstallPlugin(t.Context(), s.ref, "--disable", "key.source=/etc/isthmus.key", "JOIN=10.213.13.1,10.213.13.2", "ADVERTISE=10.213.13.0/24", "NODE_NAME="+storedName(h)); err != nil {
 		return err
 	}
 
@@ -329,28 +329,48 @@ func deleteIdleGaps(networks any) {
 	}
 }
 
-// permanentPools returns the pools from isthmus ipam by name. It omits what expires a day after its last use, because
-// the archives are older than that: pools without a network, single addresses that are unused on this host, and the
-// shares that count them.
-func permanentPools(pools any, networks string) map[string]any {
+// permanentPools returns the pools from isthmus ipam on h by name. It omits what expires a day after its last use, because
+// the archives are older than that: the part that a host has in a pool without a network on that host, single addresses
+// that are unused on h, and the shares that count them.
+func (s *storedSite) permanentPools(h *lab.Host, pools any) map[string]any {
 	out := map[string]any{}
 	for _, p := range pools.([]any) {
 		pool, blocks := maps.Clone(p.(map[string]any)), map[string]any{}
 		name := pool["pool"].(string)
+
+		hasLeft := func(host any) bool { return s.lacksNetwork(host, name) }
+		if hasLeft(storedName(h)) {
+			continue
+		}
+
 		for _, b := range pool["blocks"].([]any) {
 			block := b.(map[string]any)
-			if text := block["block"].(string); block["used"] != 0.0 || !netip.MustParsePrefix(text).IsSingleIP() {
+			text := block["block"].(string)
+			isUnusedAddress := block["used"] == 0.0 && netip.MustParsePrefix(text).IsSingleIP()
+			if !isUnusedAddress && !hasLeft(block["host"]) {
 				blocks[text] = block
 			}
 		}
 		delete(blocks, "10.102.0.0/29") // In the archives since 0.6.0, this empty block is surplus, so host1 releases it.
 		delete(pool, "shares")
-		if pool["blocks"] = blocks; strings.Contains(networks, name) {
-			out[name] = pool
-		}
+
+		hosts, _ := pool["hosts"].([]any)
+		pool["hosts"] = slices.DeleteFunc(slices.Clone(hosts), hasLeft)
+		pool["blocks"] = blocks
+		out[name] = pool
 	}
 	return out
 }
+
+// lacksNetwork reports whether host names an archived host that had no network in the pool.
+func (s *storedSite) lacksNetwork(host any, pool string) bool {
+	return slices.ContainsFunc(s.Hosts(), func(h *lab.Host) bool {
+		return host == storedName(h) && !strings.Contains(fmt.Sprint(s.answers[h.Index-1]["networks"]), pool)
+	})
+}
+
+// storedName returns the name of a host in the archives.
+func storedName(h *lab.Host) string { return fmt.Sprint("dah", h.Index) }
 
 // storedKey is the cluster key of the archives in testdata. It is not a real secret.
 const storedKey = "a key for the archive of states"
