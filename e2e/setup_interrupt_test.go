@@ -114,6 +114,14 @@ func atEachStep(t *testing.T, h *lab.Host, arguments string, wantSteps int, prep
 	}
 }
 
+// delayRunc delays the creation of each container, as on an overloaded host. /run/creating shows that a creation has begun.
+const delayRunc = `
+	runc=$(command -v runc)
+	cp $runc /root/runc
+	printf '%s\n' '#!/bin/sh' 'case " $* " in *" create "*) touch /run/creating; sleep 3 ;; esac' 'exec /root/runc "$@"' >/root/slow-runc
+	chmod +x /root/slow-runc
+	mount --bind /root/slow-runc $runc`
+
 // TestSetupInterrupted kills isthmus setup at each step of an installation, an upgrade and a rollback, and then repeats it.
 func TestSetupInterrupted(t *testing.T) {
 	t.Parallel()
@@ -131,6 +139,13 @@ func TestSetupInterrupted(t *testing.T) {
 				awaitPrints(t, h, describePlugin+"; isthmus status", " LOG_LEVEL=debug ", "control plane: on", "All is well")
 				sh(t, h, "isthmus uninstall --yes --delete-key")
 			})
+		}},
+		{"slow-start", func(t *testing.T) {
+			sh(t, h, delayRunc)
+			interruptSetup(t, h, "LOG_LEVEL=debug", interruption{4, false, "until [ -e /run/creating ]; do sleep 0.1; done; kill -KILL $pid"})
+
+			runScript(t, h, "/root/isthmus setup LOG_LEVEL=debug", "", true, "is running")
+			sh(t, h, "umount -l $(command -v runc); isthmus uninstall --yes --delete-key")
 		}},
 		{"upgrade", func(t *testing.T) { // The steps are privileges, disable, upgrade and enable.
 			boxes = s.setUpPair(t, "docker.source=/run")

@@ -171,6 +171,18 @@ func (d *daemon) awaitRestart(ctx context.Context) {
 	})
 }
 
+// isSettled reports whether Docker is neither starting nor stopping a managed plugin. Docker reports a plugin as disabled
+// until its start is complete, but creates the directory for its socket first (moby, plugin/v2/plugin_linux.go, InitSpec).
+func (d *daemon) isSettled() bool {
+	if d.plugin.Enabled {
+		return d.socket != ""
+	}
+
+	socketDirs, _ := filepath.Glob(filepath.Dir(managedSockets)) // The pattern is valid.
+
+	return !slices.ContainsFunc(socketDirs, func(dir string) bool { return filepath.Base(dir) == d.plugin.ID })
+}
+
 // hasIdentity reports whether the state may belong to a member of a cluster. Leaving a cluster deletes the identity.
 func (d *daemon) hasIdentity() bool { return disk.Exists(filepath.Join(d.state, stored.IdentityFile)) }
 

@@ -89,7 +89,7 @@ func (s *setup) findInstallation(ctx context.Context) error {
 
 	// Docker may be restarting a plugin that was killed, or completing a request of an interrupted run.
 	poll(ctx, settleTime, func() bool {
-		return s.refresh(ctx) != nil || s.installed == nil || s.installed.plugin.Enabled == (s.installed.socket != "")
+		return s.refresh(ctx) != nil || s.installed == nil || s.installed.isSettled()
 	})
 	if s.installed == nil {
 		return s.findInstallation(ctx)
