@@ -172,7 +172,7 @@ func (d *daemon) awaitRestart(ctx context.Context) {
 }
 
 // isSettled reports whether Docker is neither starting nor stopping a managed plugin. Docker reports a plugin as disabled
-// until its start is complete, but creates the directory for its socket first (moby, plugin/v2/plugin_linux.go, InitSpec).
+// until its start is complete, but creates the directory for its socket first (moby, plugin/v2/plugin_linux.go).
 func (d *daemon) isSettled() bool {
 	if d.plugin.Enabled {
 		return d.socket != ""
