@@ -161,9 +161,14 @@ func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 // isolateBridges adds a firewall rule for each third-party container bridge, so that the firewall can recognize traffic
 // from those containers.
 func (input Input) isolateBridges(state kernel.State) {
-	_, others := Uplinks(input.Links, input.VTEP)
+	uplinks, others := Uplinks(input.Links, input.VTEP)
 	for _, l := range others {
 		state.Put(kernel.Guard{Rule: kernel.IsolateBridge, Dev: l.Name})
+	}
+
+	// Docker creates this bridge while it starts the first container that needs it, so the rule must already exist.
+	if !slices.ContainsFunc(uplinks, func(l kernel.Device) bool { return l.Name == kernel.Gwbridge }) {
+		state.Put(kernel.Guard{Rule: kernel.IsolateBridge, Dev: kernel.Gwbridge})
 	}
 }
 

@@ -56,6 +56,7 @@ func TestPlanEgress(t *testing.T) {
 	want := `gateway dev is-b1 ipv6
 gateway dev is-p7
 guard drop-across dev docker0
+guard drop-across dev docker_gwbridge
 guard accept-forward dev eth0 out is-+
 guard accept-forward dev is-+ out eth0
 guard accept-forward dev is-+ out is-+
@@ -86,13 +87,38 @@ guard accept-forward dev is-p+ out eth0
 guard accept-forward dev is-p+ out is-b+
 guard accept-forward dev is-p+ out is-p+
 `
-	if got := planned(state); !strings.Contains(got, "gateway dev is-p7\nguard drop-across dev docker0\n"+fine+"pool") {
+	if got := planned(state); !strings.Contains(got, "gateway dev is-p7\nguard drop-across dev docker0\nguard drop-across dev docker_gwbridge\n"+fine+"pool") {
 		t.Errorf("with %s: got\n%swant\n%s", shim, got, fine)
 	}
 	state = kernel.State{}
 	plan.Input{Cluster: plan.Cluster{ClusterState: registry}, Links: links}.PlanEgress(nil, nil, state)
 	if len(state) > 0 {
 		t.Errorf("a host that routes for no network has\n%s", planned(state))
+	}
+}
+
+// TestGwbridgeIsolation checks that the rule for docker_gwbridge precedes the bridge, but does not apply to an uplink.
+func TestGwbridgeIsolation(t *testing.T) {
+	here := []plan.RoutedNetwork{{Cluster: 1, Pools: prefixes("10.1.0.0/16"), Gateways: []string{"is-b1"}}}
+	guard := kernel.Guard{Rule: kernel.IsolateBridge, Dev: kernel.Gwbridge}
+	bridge := kernel.Device{Name: kernel.Gwbridge, Kind: kernel.Bridge, Up: true, Addrs: prefixes("172.18.0.1/16")}
+	port := kernel.Device{Name: "eth1", Kind: "device", Up: true, Master: kernel.Gwbridge}
+
+	for _, test := range []struct {
+		name  string
+		links []kernel.Device
+		want  bool
+	}{
+		{"missing", nil, true},
+		{"container bridge", []kernel.Device{bridge}, true},
+		{"uplink", []kernel.Device{bridge, port}, false},
+	} {
+		state := kernel.State{}
+		plan.Input{Links: test.links}.PlanEgress(here, nil, state)
+
+		if _, got := state[guard.Key()]; got != test.want {
+			t.Errorf("%s: the plan isolates the bridge: %t, want %t", test.name, got, test.want)
+		}
 	}
 }
 
