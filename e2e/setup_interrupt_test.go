@@ -170,7 +170,8 @@ func TestSetupInterrupted(t *testing.T) {
 		}},
 		{"registry-address", func(t *testing.T) {
 			newer()
-			sh(t, h, "/bin/busybox httpd -p 127.0.0.1:1023 </dev/null >/dev/null 2>&1")
+			sh(t, h, "box serve --http 1023 </dev/null >/dev/null 2>&1 &")
+			awaitPrints(t, h, "ss -Hltn", ":1023")
 			interruptSetup(t, h, "", interruption{1, true, `ss -Hltnp | awk "/pid=$pid,/ { print \$4 }" >/root/addresses`})
 
 			if got := sh(t, h, "cat /root/addresses"); got != "127.0.0.1:1022" {
