@@ -171,8 +171,8 @@ func (d *daemon) awaitRestart(ctx context.Context) {
 	})
 }
 
-// isSettled reports whether Docker is neither starting nor stopping a managed plugin. Docker reports a plugin as disabled
-// until its start is complete, but creates the directory for its socket first (moby, plugin/v2/plugin_linux.go).
+// isSettled reports whether a managed plugin is enabled and listening, or disabled and not starting. Docker reports a plugin
+// as disabled until its start is complete, but creates the directory for its socket first (moby, plugin/v2/plugin_linux.go).
 func (d *daemon) isSettled() bool {
 	if d.plugin.Enabled {
 		return d.socket != ""
