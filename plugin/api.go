@@ -11,12 +11,12 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/ledger"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/portcheck"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/trace"
 	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/networks"
-	"github.com/isthmus-net/isthmus/plugin/portcheck"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/reservation"
-	"github.com/isthmus-net/isthmus/plugin/trace"
 	"github.com/isthmus-net/isthmus/plugin/update"
 )
 

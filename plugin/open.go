@@ -27,6 +27,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths/probe"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic"
 	"github.com/isthmus-net/isthmus/plugin/environment"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/keys"
@@ -34,12 +37,9 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/membership"
 	"github.com/isthmus-net/isthmus/plugin/naming"
 	"github.com/isthmus-net/isthmus/plugin/networks"
-	"github.com/isthmus-net/isthmus/plugin/paths"
-	"github.com/isthmus-net/isthmus/plugin/paths/probe"
 	"github.com/isthmus-net/isthmus/plugin/peering"
 	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/stored"
-	"github.com/isthmus-net/isthmus/plugin/traffic"
 	"github.com/isthmus-net/isthmus/plugin/underlay"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
 	"github.com/isthmus-net/isthmus/plugin/config"
-	"github.com/isthmus-net/isthmus/plugin/doctor"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 	"github.com/isthmus-net/isthmus/plugin/environment"
 	"github.com/isthmus-net/isthmus/plugin/membership"
 )

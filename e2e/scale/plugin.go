@@ -57,7 +57,7 @@ func startPlugin(h *host) (*plugin, error) {
 		go func() { check(run(context.Background())) }()
 	}
 	go func() {
-		for range time.Tick(time.Second) { // as plugin/paths does
+		for range time.Tick(time.Second) { // as plugin/diagnosis/paths does
 			p.driver.PeerPaths()
 		}
 	}()

@@ -100,7 +100,7 @@ func (t *Transport) deliver(p Packet) {
 	}
 }
 
-// Prober handles the path probes that share the transport's port. It is implemented in plugin/paths/probe.
+// Prober handles the path probes that share the transport's port. It is implemented in plugin/diagnosis/paths/probe.
 type Prober interface {
 	// AnswerProbe returns the reply to a probe, or nil if there is none. It must not block or retain b.
 	AnswerProbe(b []byte, from netip.AddrPort) []byte

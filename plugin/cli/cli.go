@@ -25,7 +25,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/choice"
 	"github.com/isthmus-net/isthmus/plugin/config"
-	"github.com/isthmus-net/isthmus/plugin/doctor"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 

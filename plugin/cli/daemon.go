@@ -16,8 +16,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 	"github.com/isthmus-net/isthmus/plugin/disk"
-	"github.com/isthmus-net/isthmus/plugin/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/stored"
 )

@@ -18,7 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/plugin/bundle"
-	"github.com/isthmus-net/isthmus/plugin/doctor"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 

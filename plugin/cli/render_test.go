@@ -23,7 +23,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/ipam"
-	"github.com/isthmus-net/isthmus/plugin/doctor"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 

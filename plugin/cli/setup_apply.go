@@ -14,7 +14,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
-	"github.com/isthmus-net/isthmus/plugin/doctor"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 )
 
 // These files are in Docker's directory of the installed plugin.

@@ -11,8 +11,8 @@ import (
 	"strings"
 
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 	"github.com/isthmus-net/isthmus/plugin/disk"
-	"github.com/isthmus-net/isthmus/plugin/doctor"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/stored"
 )

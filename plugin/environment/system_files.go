@@ -7,8 +7,8 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/health"
 	"github.com/isthmus-net/isthmus/plugin/disk"
-	"github.com/isthmus-net/isthmus/plugin/health"
 )
 
 // SystemFileProblems warns if Docker will be unable to mount the host's system files into this managed plugin.

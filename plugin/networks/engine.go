@@ -19,7 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/everywhere"
 	"github.com/isthmus-net/isthmus/internal/problem"
-	"github.com/isthmus-net/isthmus/plugin/health"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/health"
 )
 
 // Engine presents the networks of the local engine as templates, which are identical on all hosts. It remembers the latest

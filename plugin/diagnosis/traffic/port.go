@@ -17,7 +17,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/transport"
-	"github.com/isthmus-net/isthmus/plugin/traffic/tap"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic/tap"
 )
 
 // A port test has the same steps as an exchange. It uses raw sockets, which receive a datagram after the host's firewall

@@ -24,7 +24,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
-	"github.com/isthmus-net/isthmus/plugin/health"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/health"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 

@@ -15,7 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/plugin/paths/probe"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths/probe"
 )
 
 // fakeWire simulates the paths to many hosts. It counts the bytes that this host sends, including the replies that it

@@ -12,8 +12,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/health"
 	"github.com/isthmus-net/isthmus/plugin/disk"
-	"github.com/isthmus-net/isthmus/plugin/health"
 )
 
 // LostMount is a mount of a managed plugin whose source no longer exists. Docker cannot start such a plugin, and fails

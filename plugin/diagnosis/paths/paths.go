@@ -18,7 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/plugin/paths/probe"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths/probe"
 )
 
 // A healthy path is probed every healthyInterval, and a suspect path every suspectInterval. A fault is reported after

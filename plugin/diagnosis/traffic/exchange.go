@@ -11,8 +11,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic/tap"
 	"github.com/isthmus-net/isthmus/plugin/report"
-	"github.com/isthmus-net/isthmus/plugin/traffic/tap"
 )
 
 // An exchange is one streaming call that tests several paths in both directions:

@@ -12,7 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// The evaluation of individual faults is tested by TestExamine in plugin/doctor.
+// The evaluation of individual faults is tested by TestExamine in plugin/diagnosis/doctor.
 
 type countingKernel struct {
 	natRules

@@ -8,7 +8,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/plugin/paths/probe"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths/probe"
 )
 
 const (

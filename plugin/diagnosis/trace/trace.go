@@ -21,8 +21,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/internal/vip"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic"
 	"github.com/isthmus-net/isthmus/plugin/report"
-	"github.com/isthmus-net/isthmus/plugin/traffic"
 )
 
 // Instance provides the state of the running plugin instance that a trace needs.

@@ -3,8 +3,8 @@ package traffic
 import (
 	"fmt"
 
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic/tap"
 	"github.com/isthmus-net/isthmus/plugin/report"
-	"github.com/isthmus-net/isthmus/plugin/traffic/tap"
 )
 
 // outcomeOf compares what one container has sent with what has arrived in the other container.

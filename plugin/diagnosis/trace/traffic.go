@@ -7,8 +7,8 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic"
 	"github.com/isthmus-net/isthmus/plugin/report"
-	"github.com/isthmus-net/isthmus/plugin/traffic"
 )
 
 // trafficTimeout is longer than hostTimeout, because the source's host waits for the destination's host.

@@ -15,8 +15,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic/tap"
 	"github.com/isthmus-net/isthmus/plugin/report"
-	"github.com/isthmus-net/isthmus/plugin/traffic/tap"
 )
 
 // host is a Checker on loopback with one container in network 1.

@@ -17,7 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/plugin/paths/probe"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths/probe"
 )
 
 // fakePath simulates the path to one host, which replies with a configurable Answer.
