@@ -45,6 +45,7 @@
 // These files report on the driver:
 //
 //	status.go            networks, endpoints and problems
+//	inspector.go         the type Inspector, whose methods only read state for diagnosis
 //	firewall.go          problems that the host's firewall causes
 //	tunnel_use.go        the tunnels that a network needs
 //	trace.go             this host's part of isthmus trace

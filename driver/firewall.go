@@ -171,17 +171,17 @@ var tunnelFaults = []problem.Code{problem.TunnelCut, problem.TrafficLost}
 // DroppedPorts returns problems for the local firewall rules that explain the broken paths in found. It checks no rules
 // unless a path is broken. A rule that appears to drop a port proves little on its own, because replies may be accepted
 // even if the first packet of a flow would be dropped.
-func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []problem.Problem {
+func (i *Inspector) DroppedPorts(ctx context.Context, found []problem.Problem) []problem.Problem {
 	if _, cut := problem.Find(found, append([]problem.Code{problem.HostSilent}, tunnelFaults...)...); !cut {
 		return nil
 	}
-	input := d.planInput()
+	input := i.planInput()
 	input.Index = plan.IndexOf(input.Members)
-	link, err := d.cfg.Kernel.LinkTowards(ctx, input.VTEP)
+	link, err := i.kernel.LinkTowards(ctx, input.VTEP)
 	if err != nil {
 		return nil // a missing underlay interface is the more serious problem
 	}
-	hosts, peers := map[netip.Addr]problem.Host{}, d.PeerPaths()
+	hosts, peers := map[netip.Addr]problem.Host{}, i.peerPaths()
 	dropped := func(found []problem.Problem) []kernel.Packet {
 		var packets []kernel.Packet
 		for _, p := range found {
@@ -190,9 +190,9 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 				packets = append(packets, suspectPackets(input, link.Name, p.Code, h.ID, peers[h.ID])...)
 			}
 		}
-		packets, err := d.cfg.Kernel.DroppedPackets(ctx, packets)
+		packets, err := i.kernel.DroppedPackets(ctx, packets)
 		if err != nil {
-			d.log.WithError(err).Debug("cannot determine which packets the firewall drops")
+			i.log.WithError(err).Debug("cannot determine which packets the firewall drops")
 		}
 		return packets
 	}
@@ -203,10 +203,10 @@ func (d *Driver) DroppedPorts(ctx context.Context, found []problem.Problem) []pr
 	// Paths are probed in turn, so some broken paths may not have been detected yet. Extend the remedy to all hosts
 	// that the same rule affects, so that the user has to run only one command.
 	wide := slices.Clone(found)
-	for i := range wide {
-		wide[i].Hosts = nil
+	for n := range wide {
+		wide[n].Hosts = nil
 		for _, id := range slices.Sorted(maps.Keys(peers)) {
-			wide[i].Hosts = append(wide[i].Hosts, problem.Host{ID: id, Name: input.HostName(id)})
+			wide[n].Hosts = append(wide[n].Hosts, problem.Host{ID: id, Name: input.HostName(id)})
 		}
 	}
 	alike := slices.DeleteFunc(dropped(wide), func(p kernel.Packet) bool {

@@ -143,13 +143,13 @@ func TestDroppedPorts(t *testing.T) {
 	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.kernel.SetRejecting(func(p kernel.Packet) bool { return p.PathBroken && p.In != "" && p.Port == 8475 })
-	if got := h.DroppedPorts(t.Context(), nil); len(got) > 0 {
+	if got := h.Inspector().DroppedPorts(t.Context(), nil); len(got) > 0 {
 		t.Errorf("without a cut: %v", got)
 	}
 	cut := []problem.Problem{problem.New(problem.TunnelCut, problem.Facts{
 		Hosts: h.planInput().ProblemHost("host2"), Seen: "no VXLAN packet arrives", Words: problem.Words{"pass": "UDP port 8475", "between": ""},
 	})}
-	got := h.DroppedPorts(t.Context(), cut)
+	got := h.Inspector().DroppedPorts(t.Context(), cut)
 	if causes, _ := problem.Causes(problem.Explain(append(cut, got...))); len(causes) != 1 || causes[0].Code != problem.FirewalldDrops || causes[0].Port != "8475/udp" {
 		t.Errorf("causes %v", causes)
 	}
@@ -173,11 +173,11 @@ func TestDroppedInsideWireGuard(t *testing.T) {
 		Hosts: h.planInput().ProblemHost("host2"), Seen: "WireGuard probes get no reply", Words: problem.Words{"pass": "UDP port 8476", "between": ""},
 	})
 
-	found := h.DroppedPorts(t.Context(), []problem.Problem{cut})
+	found := h.Inspector().DroppedPorts(t.Context(), []problem.Problem{cut})
 	if len(found) != 1 || found[0].Port != "8477/udp" {
 		t.Fatalf("the causes are %v", found)
 	}
-	if again := h.DroppedPorts(t.Context(), append(found, cut)); len(again) > 0 {
+	if again := h.Inspector().DroppedPorts(t.Context(), append(found, cut)); len(again) > 0 {
 		t.Errorf("the cause is repeated: %v", again)
 	}
 }

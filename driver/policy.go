@@ -173,13 +173,13 @@ type PolicyTable struct {
 }
 
 // PolicyTables returns the tables that are in force in a sandbox, sorted by network.
-func (d *Driver) PolicyTables(sandbox string) (out []PolicyTable) {
-	in := d.store.Intent()
+func (i *Inspector) PolicyTables(sandbox string) (out []PolicyTable) {
+	in := i.store.Intent()
 
 	for _, n := range in.Merged() {
 		for _, e := range n.Endpoints {
 			if e.Joined() && e.Sandbox == sandbox && !e.Allow.IsZero() {
-				t := d.cfg.Enforcer.Status(e.ID).Table
+				t := i.enforcer.Status(e.ID).Table
 				t.Lists = e.Allow // the table is empty until the first reconcile
 				out = append(out, PolicyTable{t, n.Cluster, intent.PoolText(n.Pools), in.OwnLists(e)})
 			}

@@ -21,9 +21,9 @@ type TrafficEnd struct {
 }
 
 // TrafficEnds returns the ends of all local containers, except those that are fenced or confined to this host.
-func (d *Driver) TrafficEnds() (out []TrafficEnd) {
-	in := d.store.Intent()
-	if fenced, _ := d.hostFence.state(); fenced != "" || len(in.Endpoints) == 0 {
+func (i *Inspector) TrafficEnds() (out []TrafficEnd) {
+	in := i.store.Intent()
+	if fenced, _ := i.fence.state(); fenced != "" || len(in.Endpoints) == 0 {
 		return nil
 	}
 
@@ -32,7 +32,7 @@ func (d *Driver) TrafficEnds() (out []TrafficEnd) {
 		hasAllowTo[e.Sandbox] = hasAllowTo[e.Sandbox] || e.Allow.To != ""
 	}
 
-	unleased := d.cfg.Addresses.Unleased()
+	unleased := i.unleased()
 	for _, e := range in.Endpoints {
 		n := in.Networks[e.Network]
 		if !e.Joined() || e.SandboxIfname == "" || isConfined(n) {
@@ -65,8 +65,8 @@ func isConfined(n intent.Network) bool {
 
 // ConnectedNetworks returns, for each local network, the other local networks that route_to connects to it. Networks
 // are identified by their cluster IDs.
-func (d *Driver) ConnectedNetworks() map[uint32][]uint32 {
-	networks := d.store.Intent().Networks
+func (i *Inspector) ConnectedNetworks() map[uint32][]uint32 {
+	networks := i.store.Intent().Networks
 
 	routed := map[cluster.PoolKey]uint32{}
 	for _, n := range networks {
@@ -92,8 +92,8 @@ func (d *Driver) ConnectedNetworks() map[uint32][]uint32 {
 }
 
 // NetworkText returns the subnets of a network in the form of problem.Facts.Network.
-func (d *Driver) NetworkText(network uint32) string {
-	return cmp.Or(intent.PoolText(d.cfg.Ledger.State().Networks[network].Pools), "unknown")
+func (i *Inspector) NetworkText(network uint32) string {
+	return cmp.Or(intent.PoolText(i.state().Networks[network].Pools), "unknown")
 }
 
 // AreConnected reports whether route_to connects two networks.

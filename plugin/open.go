@@ -391,7 +391,7 @@ func (n *instance) openDriver() (err error) {
 	n.traffic = traffic.New(traffic.Config{
 		Self:      n.id,
 		IsOff:     n.cfg.NoTrafficCheck,
-		Driver:    n.driver,
+		Driver:    n.driver.Inspector(),
 		Gossip:    n.gossip,
 		Transport: n.transport,
 		Address:   n.hosts.Address,

@@ -53,7 +53,6 @@ func (r reply) Sender() cluster.HostID { return r.Host }
 
 // Driver has the networks of this host.
 type Driver interface {
-	ConnectedNetworks() map[uint32][]uint32
 	ProbeServices(ctx context.Context, pool cluster.PoolKey, addrs map[netip.Addr]cluster.PoolKey) error
 	DockerNetworks() []driver.DockerNetwork
 }
@@ -89,6 +88,7 @@ type Host struct {
 	IPAM    IPAM
 	Traffic Traffic
 
+	Connected       func() map[uint32][]uint32 // see driver.Inspector.ConnectedNetworks
 	IsEngineBefore  func(ctx context.Context, major int) (bool, error)
 	PauseEverywhere func(context.Context) (resume func(), err error)
 	ConfirmsLost    func(current, proposed cluster.Network) bool // see everywhere.Loop.Confirms

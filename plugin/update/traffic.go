@@ -104,7 +104,7 @@ func (h *Host) testTraffic(ctx context.Context, _ cluster.HostID, req trafficReq
 
 // testBefore tests the traffic of a network between the hosts that have containers. It skips hosts that do not respond.
 func (c *Coordinator) testBefore(ctx context.Context, a attempt) []report.Delivery {
-	networks := append(c.Driver.ConnectedNetworks()[a.Network], a.Network)
+	networks := append(c.Connected()[a.Network], a.Network)
 
 	var hosts []cluster.HostID
 	for _, s := range c.Streams() {

@@ -49,7 +49,7 @@ type Config struct {
 	Self      cluster.HostID
 	Name      string // name of this host
 	Transport *transport.Transport
-	Driver    *driver.Driver
+	Driver    *driver.Inspector
 	Engine    *engine.Client
 	Kernel    Pinger
 	Locate    func(context.Context, traffic.Test) ([]report.Delivery, error) // sends test packets from a local container
