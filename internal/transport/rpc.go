@@ -126,6 +126,22 @@ func CallerAddr(ctx context.Context) netip.AddrPort {
 	return a
 }
 
+type responseKey struct{}
+
+// AwaitResponse returns the response that the caller of a streaming handler sends with CallDialog.
+func AwaitResponse[Resp any](ctx context.Context) (resp Resp, err error) {
+	response, _ := ctx.Value(responseKey{}).(chan []byte)
+
+	select {
+	case b := <-response:
+		err = json.Unmarshal(b, &resp)
+	case <-ctx.Done():
+		err = ctx.Err()
+	}
+
+	return resp, err
+}
+
 // serve handles the single request on an RPC stream.
 func (t *Transport) serve(ctx context.Context, c *Conn) {
 	defer c.Close()
@@ -149,11 +165,17 @@ func (t *Transport) serve(ctx context.Context, c *Conn) {
 		return
 	}
 
+	response := make(chan []byte, 1)
+	ctx = context.WithValue(ctx, responseKey{}, response)
+
 	ctx, cancel := context.WithCancel(context.WithValue(ctx, callerKey{}, addrPortOf(c.tcp.RemoteAddr())))
 	var wg sync.WaitGroup
-	// The caller sends nothing after the request, so any result from Read means that it is gone.
+	// The caller sends at most one response after the request, so any further result from Read means that it is gone.
 	wg.Go(func() {
-		c.Read(make([]byte, 1))
+		if b, err := readFrame(c, requestLimit); err == nil {
+			response <- b
+			c.Read(make([]byte, 1))
+		}
 		cancel()
 	})
 	if h.stream {
@@ -221,12 +243,12 @@ func (r *replies) sendHeartbeats(ctx context.Context, cancel context.CancelFunc)
 func Call[Req, Resp any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req) (Resp, error) {
 	var resp Resp
 	got := false
-	err := t.call(ctx, to, method, false, req, answerWait, func(body json.RawMessage) error {
+	err := t.call(ctx, to, method, false, req, answerWait, func(body json.RawMessage) (any, error) {
 		if err := json.Unmarshal(body, &resp); err != nil {
-			return fmt.Errorf("call %s at %s: read response: %w", method, to, err)
+			return nil, fmt.Errorf("call %s at %s: read response: %w", method, to, err)
 		}
 		got = true
-		return nil
+		return nil, nil
 	})
 	if err == nil && !got {
 		err = fmt.Errorf("call %s at %s: no response", method, to)
@@ -238,16 +260,22 @@ func Call[Req, Resp any](ctx context.Context, t *Transport, to netip.AddrPort, m
 // remote handler succeeded. An error from each is returned unchanged, and other errors are as for Call. A dead peer is
 // detected within ten seconds. A slow each function applies backpressure to the peer.
 func CallStream[Req, Msg any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req, each func(Msg) error) error {
-	return t.call(ctx, to, method, true, req, maxSilence, func(body json.RawMessage) error {
+	return CallDialog(ctx, t, to, method, req, func(msg Msg) (any, error) { return nil, each(msg) })
+}
+
+// CallDialog is like CallStream, but each can return one response for the handler, which receives it with
+// AwaitResponse. Releases up to 0.8.0 cancel the handler instead, so respond only to a message that asks for it.
+func CallDialog[Req, Msg any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req, each func(Msg) (any, error)) error {
+	return t.call(ctx, to, method, true, req, maxSilence, func(body json.RawMessage) (any, error) {
 		var msg Msg
 		if err := json.Unmarshal(body, &msg); err != nil {
-			return fmt.Errorf("call %s at %s: read message: %w", method, to, err)
+			return nil, fmt.Errorf("call %s at %s: read message: %w", method, to, err)
 		}
 		return each(msg)
 	})
 }
 
-func (t *Transport) call(ctx context.Context, to netip.AddrPort, method string, stream bool, req any, wait time.Duration, each func(json.RawMessage) error) error {
+func (t *Transport) call(ctx context.Context, to netip.AddrPort, method string, stream bool, req any, wait time.Duration, each func(json.RawMessage) (any, error)) error {
 	body, err := json.Marshal(req)
 	if err != nil {
 		return fmt.Errorf("call %s: write request: %w", method, err)
@@ -280,8 +308,15 @@ func (t *Transport) call(ctx context.Context, to netip.AddrPort, method string, 
 		switch kind, body := b[0], b[1:]; kind {
 		case isHeartbeat:
 		case isMessage:
-			if err := each(body); err != nil {
+			response, err := each(body)
+			if err != nil {
 				return err
+			}
+			if response == nil {
+				continue
+			}
+			if err := writeJSON(s, requestLimit, response); err != nil {
+				return fail(err)
 			}
 		case isRefusal:
 			refusal := &cluster.Refusal{}

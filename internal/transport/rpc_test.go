@@ -242,6 +242,35 @@ func (c *cable) pass(to, from net.Conn) {
 	}
 }
 
+func TestDialog(t *testing.T) {
+	t.Parallel()
+	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
+	HandleStream(b.Transport, "sum", func(ctx context.Context, _ cluster.HostID, first int, send func(any) error) error {
+		if err := send(0); err != nil {
+			return err
+		}
+
+		second, err := AwaitResponse[int](ctx)
+		if err != nil {
+			return err
+		}
+
+		return send(first + second)
+	})
+
+	var sum int
+	err := CallDialog(t.Context(), a.Transport, b.Addr(), "sum", 3, func(message int) (any, error) {
+		if sum = message; message == 0 {
+			return 4, nil
+		}
+
+		return nil, nil
+	})
+	if err != nil || sum != 7 {
+		t.Errorf("got %d, %v, want 7", sum, err)
+	}
+}
+
 func TestStreamNoticesADeadServer(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
