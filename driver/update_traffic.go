@@ -15,24 +15,21 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TunnelPort is a UDP port of the underlay that a network needs.
-type TunnelPort = plan.Port
-
 // directRouteRetries is how many rounds of pings CheckTraffic waits for a direct route. A new network uses its tunnel
 // until two pings have been answered.
 const directRouteRetries = 4
 
-// CheckTraffic returns an error if this host knows that an update would cut traffic. Otherwise, it returns the port that
-// the update would start to use, which is zero if there is none.
-func (u *Updates) CheckTraffic(ctx context.Context, current, proposed cluster.Network) (TunnelPort, error) {
+// CheckTraffic returns an error if this host knows that an update would cut traffic. Otherwise, it returns the UDP port
+// that the update would start to use, which is zero if there is none.
+func (u *Updates) CheckTraffic(ctx context.Context, current, proposed cluster.Network) (uint16, error) {
 	local, err := u.localCopy(current)
 	if err != nil || local.ID == "" {
-		return TunnelPort{}, err
+		return 0, err
 	}
 
 	next, err := updatedCopy(local, proposed)
 	if err != nil || next.Def == local.Def {
-		return TunnelPort{}, err
+		return 0, err
 	}
 
 	for retries := 0; ; retries++ {

@@ -16,10 +16,16 @@ const vxlanIsOpen = "The VXLAN tunnel to host1 is open (UDP port 8475)."
 // closePorts gives a host a stateful firewall that drops the matching packets.
 func closePorts(t *testing.T, h *lab.Host, match string) {
 	sh(t, h, fmt.Sprintf(`nft 'add table inet closed; add chain inet closed in { type filter hook input priority 0; };
-		add rule inet closed in ct state established accept; add rule inet closed in iifname eth0 %s drop'`, match))
+		add rule inet closed in ct state established accept; add rule inet closed in iifname eth0 %s counter drop'`, match))
 }
 
 func openPorts(t *testing.T, h *lab.Host) { sh(t, h, "nft delete table inet closed") }
+
+// wantNoBan checks that the firewall of closePorts has refused too few packets for a port-scan jail.
+func wantNoBan(t *testing.T, h *lab.Host) {
+	t.Helper()
+	runScript(t, h, "nft list table inet closed | tee /dev/stderr | grep -q 'counter packets [0-4] '", "", true)
+}
 
 // newInviter returns a lab in which only host1 has the plugin, and no network exists.
 func newInviter(t *testing.T, c lab.Config) *site {
@@ -44,9 +50,16 @@ func TestInvitationPorts(t *testing.T) {
 			openPorts(t, two)
 		}},
 		{"tunnel-closed", func(t *testing.T) {
-			closePorts(t, two, "udp dport 8475")
+			closePorts(t, two, "udp dport { 8475, 8476 }")
 			inviteHost(t, one, two, true, "Warning: a tunnel is blocked", "UDP port 8475 of this host")
+			wantNoBan(t, two)
 			openPorts(t, two)
+		}},
+		{"tunnel-closed-on-inviter-without-network", func(t *testing.T) {
+			closePorts(t, one, "udp dport { 8475, 8476 }")
+			inviteHost(t, one, two, true, "Warning: a tunnel is blocked", "UDP port 8475 of host1")
+			wantNoBan(t, one)
+			openPorts(t, one)
 		}},
 		{"repeated", func(t *testing.T) {
 			inviteHost(t, one, two, true, "host2 is already a member", vxlanIsOpen)
@@ -134,6 +147,29 @@ func TestInvitationPrivateLink(t *testing.T) {
 	awaitPrints(t, one, "isthmus members", "192.168.77.2")
 	awaitApp(t, two)
 	wantTraffic(t, two, one)
+}
+
+// TestPortsWithEarlierRelease runs both port tests between this commit and release 0.8.0, in both roles.
+func TestPortsWithEarlierRelease(t *testing.T) {
+	t.Parallel()
+
+	s := newInviter(t, lab.Config{Hosts: 2})
+	one, two := s.Host(1), s.Host(2)
+	earlier := lab.Must(t)(s.StorePluginAs(lab.Must(t)(release.Build(t.Context(), "aab5a6b", t.TempDir())), "aab5a6b"))
+
+	inviteHost(t, one, two, true)
+	s.createShared(t, "app", "--subnet 10.32.0.0/24")
+	lab.Must(t)("", replacePlugin(t.Context(), two, earlier))
+	s.awaitHealthy(t)
+
+	for h, other := range map[*lab.Host]*lab.Host{one: two, two: one} {
+		runScript(t, h, fmt.Sprintf("isthmus invite-result %s:7950", other.IP()), "", true, "is open (UDP port 8475).")
+		runScript(t, h, "isthmus networks update app encrypt=wireguard --dry-run", "", true)
+
+		closePorts(t, h, "udp dport 8476")
+		refusesUpdate(t, h, "app encrypt=wireguard --dry-run", "UDP port 8476 is blocked")
+		openPorts(t, h)
+	}
 }
 
 // TestInvitationEarlierPackage invites a host whose package cannot test the ports.

@@ -17,14 +17,14 @@ func TestUpdateTraffic(t *testing.T) {
 
 	s := newSite(t, lab.Config{Hosts: 3})
 	s.createShared(t, "app", "--subnet 10.62.0.0/24")
-	s.createShared(t, "gw", "--subnet 10.63.0.0/24 -o mode=host-gw")
 	app := s.oneOnEach(t, "app")
-	gw := s.oneOnEach(t, "gw")
 
 	runParts(t, []part{
 		{"blocked-port", func(t *testing.T) { refusesBlockedPort(t, s, "iptables", app) }},
+		{"stateful-firewall", func(t *testing.T) { refusesStatefulFirewall(t, s) }},
+		{"overlay-on-one-host", func(t *testing.T) { decryptsBesideOverlay(t, s, app) }},
 		{"undo", func(t *testing.T) { undoesUpdate(t, s, app) }},
-		{"only-tunnel", func(t *testing.T) { refusesTunnelRemoval(t, s, gw) }},
+		{"only-tunnel", func(t *testing.T) { refusesTunnelRemoval(t, s) }},
 		{"path-mtu", func(t *testing.T) { refusesLargeMTU(t, s) }},
 	})
 }
@@ -57,6 +57,29 @@ func refusesBlockedPort(t *testing.T, s *site, iptables string, app []*box) {
 	updateNetwork(t, s.Host(2), "app encrypt=off")
 }
 
+// refusesStatefulFirewall closes the port of WireGuard for everything but replies.
+func refusesStatefulFirewall(t *testing.T, s *site) {
+	closePorts(t, s.Host(3), "ip saddr "+s.Host(1).IP().String()+" udp dport 8476")
+	defer openPorts(t, s.Host(3))
+
+	refusesUpdate(t, s.Host(2), "app encrypt=wireguard", "UDP port 8476 is blocked")
+	wantNoBan(t, s.Host(3))
+}
+
+// decryptsBesideOverlay ends the encryption while host1 drops the VXLAN packets of the other hosts, because it alone has an
+// unencrypted overlay.
+func decryptsBesideOverlay(t *testing.T, s *site, app []*box) {
+	updateNetwork(t, s.Host(2), "app encrypt=wireguard")
+	s.createNetwork(t, "own", []string{"--subnet", "10.64.0.0/24"}, s.Host(1))
+
+	closePorts(t, s.Host(3), "ip saddr "+s.Host(1).IP().String()+" udp dport 8475")
+	refusesUpdate(t, s.Host(2), "app encrypt=off", "UDP port 8475 is blocked")
+	openPorts(t, s.Host(3))
+
+	updateNetwork(t, s.Host(2), "app encrypt=off")
+	checkAttempts(t, allowed(app[2], app[0].ip4, "tcp:7000"))
+}
+
 // undoesUpdate injects a fault that only the tests after the update can find: the port is open, but not for large packets.
 func undoesUpdate(t *testing.T, s *site, app []*box) {
 	h := s.Host(1)
@@ -80,7 +103,10 @@ func undoesUpdate(t *testing.T, s *site, app []*box) {
 	}
 }
 
-func refusesTunnelRemoval(t *testing.T, s *site, gw []*box) {
+func refusesTunnelRemoval(t *testing.T, s *site) {
+	s.createShared(t, "gw", "--subnet 10.63.0.0/24 -o mode=host-gw")
+	gw := s.oneOnEach(t, "gw")
+
 	heal := dropOnIngress(t, s.Host(3), "ip saddr 10.63.0.0/24") // as the source check of a cloud does
 	awaitPrints(t, s.Host(1), "isthmus networks | grep 'on host3'", "vxlan")
 

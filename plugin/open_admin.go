@@ -85,6 +85,9 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 		Underlay:  n.underlay.Current,
 		State:     n.ledger.State,
 		Members:   n.gossip.Members,
+		Open:      portcheck.OpenSocket,
+
+		NoTrafficCheck: n.cfg.NoTrafficCheck,
 	}
 
 	n.tracer = &trace.Tracer{Config: trace.Config{
@@ -132,6 +135,7 @@ func (n *instance) openAdministration() {
 			Updates:         n.driver.Updates(),
 			IPAM:            n.ipam,
 			Traffic:         n.traffic,
+			Ports:           n.ports,
 			IsEngineBefore:  n.engine.IsBefore,
 			PauseEverywhere: n.everywhere.Pause,
 			ConfirmsLost:    n.everywhere.Confirms,

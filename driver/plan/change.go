@@ -66,23 +66,17 @@ func (input Input) checkTunnelRemoval(s *Segment, next intent.Network, hosts []c
 	return nil
 }
 
-// Port is a UDP port of the underlay to which the tunnels of a network send.
-type Port struct {
-	Number      uint16
-	IsSymmetric bool // the tunnels also send from this port
-}
-
-// NewPort returns the port that all traffic of a network needs after a change, and did not need before. It is zero if
-// there is none.
-func (input Input) NewPort(current, next intent.Network) Port {
+// NewPort returns the UDP port of the underlay that all traffic of a network needs after a change, and did not need before.
+// It is zero if there is none.
+func (input Input) NewPort(current, next intent.Network) uint16 {
 	switch {
 	case intent.Encrypted(current.Def) == intent.Encrypted(next.Def):
-		return Port{}
+		return 0
 	case intent.Encrypted(next.Def):
-		return Port{Number: WireGuardPort(input.Port), IsSymmetric: true}
+		return WireGuardPort(input.Port)
 	case next.Kind() == intent.Overlay:
-		return Port{Number: input.Port}
+		return input.Port
 	}
 
-	return Port{}
+	return 0
 }

@@ -21,6 +21,9 @@ const (
 	// startTime is how long a plugin that was just enabled may need to become ready.
 	startTime  = 5 * time.Second
 	retryDelay = 250 * time.Millisecond
+	// maxLost is how many lost datagrams still allow another test, which can lose one for each of the two tunnels. A
+	// port-scan jail typically bans a host after five.
+	maxLost = 2
 )
 
 // inviteResultCommand returns the command with which an invitation ends on the invited host.
@@ -52,9 +55,11 @@ func inviteResultCommand(c *console) *cobra.Command {
 	}
 }
 
-// awaitOpenPorts repeats the test of the ports until they are open or settleTime has passed, and returns the last result.
+// awaitOpenPorts repeats the test of the ports until they are open, settleTime has passed, or too many datagrams
+// are lost. It returns the last result.
 func awaitOpenPorts(ctx context.Context, c *console, inviter netip.AddrPort) (report.PortCheck, error) {
 	deadline := time.Now().Add(settleTime)
+	lost := 0
 
 	for {
 		var result report.PortCheck
@@ -64,8 +69,10 @@ func awaitOpenPorts(ctx context.Context, c *console, inviter netip.AddrPort) (re
 			err = plugin.Post(ctx, "ports/check", report.PortCheckRequest{Inviter: inviter}, &result)
 		}
 
+		lost += result.Lost
+
 		isOpen := err == nil && !result.Pending && len(result.Problems) == 0 && len(result.Warnings) == 0
-		if isOpen || time.Now().After(deadline) || !notify.Wait(ctx, nil, retryDelay) {
+		if isOpen || lost > maxLost || time.Now().After(deadline) || !notify.Wait(ctx, nil, retryDelay) {
 			return result, err
 		}
 	}

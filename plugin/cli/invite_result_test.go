@@ -3,6 +3,7 @@ package cli
 import (
 	"encoding/json"
 	"errors"
+	"io"
 	"net"
 	"net/http"
 	"path/filepath"
@@ -16,14 +17,6 @@ import (
 
 // startingPlugin returns the socket of a plugin whose first status and first test of the ports are inconclusive.
 func startingPlugin(t *testing.T, p problem.Problem) string {
-	socket := filepath.Join(t.TempDir(), "s")
-
-	listener, err := net.Listen("unix", socket)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { listener.Close() })
-
 	mux := http.NewServeMux()
 	for name, answers := range map[string][2]any{
 		"status":      {report.Status{}, report.Status{Ready: true, Problems: []problem.Problem{p}}},
@@ -33,9 +26,40 @@ func startingPlugin(t *testing.T, p problem.Problem) string {
 		mux.HandleFunc(report.Path+name, func(w http.ResponseWriter, _ *http.Request) { json.NewEncoder(w).Encode(answers[next.Swap(1)]) })
 	}
 
+	return servePlugin(t, mux)
+}
+
+func servePlugin(t *testing.T, mux *http.ServeMux) string {
+	socket := filepath.Join(t.TempDir(), "s")
+
+	listener, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { listener.Close() })
+
 	go http.Serve(listener, mux)
 
 	return socket
+}
+
+// TestInvitationStopsBeforeBan checks that the repeated tests of an invitation lose fewer than five datagrams.
+func TestInvitationStopsBeforeBan(t *testing.T) {
+	for lostPerTest, want := range map[int]int32{1: 3, 2: 2, 3: 1} {
+		var tests atomic.Int32
+
+		mux := http.NewServeMux()
+		mux.HandleFunc(report.Path+"status", func(w http.ResponseWriter, _ *http.Request) { json.NewEncoder(w).Encode(report.Status{Ready: true}) })
+		mux.HandleFunc(report.Path+"ports/check", func(w http.ResponseWriter, _ *http.Request) {
+			tests.Add(1)
+			json.NewEncoder(w).Encode(report.PortCheck{Warnings: []problem.Problem{{Code: problem.TunnelCut}}, Lost: lostPerTest})
+		})
+
+		err := Program{}.Run(t.Context(), io.Discard, "--socket", servePlugin(t, mux), "invite-result", "192.0.2.1:7950")
+		if err != nil || tests.Load() != want {
+			t.Errorf("%d lost datagrams in each test: %d tests, want %d: %v", lostPerTest, tests.Load(), want, err)
+		}
+	}
 }
 
 // TestSandboxStep checks that invitations and install print inaccessible sandboxes, but no other problems.

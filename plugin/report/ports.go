@@ -17,4 +17,5 @@ type PortCheck struct {
 	Problems []problem.Problem `json:"problems,omitempty"` // closed ports that the hosts need now
 	Warnings []problem.Problem `json:"warnings,omitempty"` // closed ports that the hosts may need later
 	Pending  bool              `json:"pending,omitempty"`  // a later check may be able to test more
+	Lost     int               `json:"lost,omitempty"`     // how many datagrams a firewall may have refused, in the worse direction
 }

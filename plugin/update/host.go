@@ -61,7 +61,7 @@ type Driver interface {
 type Updates interface {
 	Draft(n cluster.Network, set, unset []string) (driver.Draft, error)
 	Check(ctx context.Context, current, proposed cluster.Network) (driver.UpdateCheck, error)
-	CheckTraffic(ctx context.Context, current, proposed cluster.Network) (driver.TunnelPort, error)
+	CheckTraffic(ctx context.Context, current, proposed cluster.Network) (port uint16, err error)
 	Await(ctx context.Context, network uint32) error
 }
 
@@ -87,6 +87,7 @@ type Host struct {
 	Updates Updates
 	IPAM    IPAM
 	Traffic Traffic
+	Ports   Ports
 
 	Connected       func() map[uint32][]uint32 // see driver.Inspector.ConnectedNetworks
 	IsEngineBefore  func(ctx context.Context, major int) (bool, error)

@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/portcheck"
 	"github.com/isthmus-net/isthmus/plugin/remote"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -28,7 +29,11 @@ type trafficRequest struct {
 // Traffic tests the traffic between this host and other hosts.
 type Traffic interface {
 	TestNetwork(ctx context.Context, peer cluster.HostID, network uint32) ([]report.Delivery, error)
-	IsPortBlocked(ctx context.Context, peer cluster.HostID, port uint16, isSymmetric bool) (bool, error)
+}
+
+// Ports tests the UDP port of a tunnel between this host and another host.
+type Ports interface {
+	Test(ctx context.Context, peer cluster.HostID, port uint16) portcheck.Verdict
 }
 
 // allPairsLimit is the largest number of hosts in which an update tests every pair.
@@ -60,7 +65,7 @@ func pairsOf(hosts []cluster.HostID) (out []hostPair) {
 // checkTraffic refuses an update that is known to cut the traffic of this host.
 func (h *Host) checkTraffic(ctx context.Context, current, proposed cluster.Network) error {
 	port, err := h.Updates.CheckTraffic(ctx, current, proposed)
-	if err == nil && port.Number != 0 {
+	if err == nil && port != 0 {
 		err = h.checkPort(ctx, current.Holders, port)
 	}
 	if err != nil {
@@ -71,7 +76,7 @@ func (h *Host) checkTraffic(ctx context.Context, current, proposed cluster.Netwo
 }
 
 // checkPort returns an error if a port is blocked to one of the hosts with which this host is paired.
-func (h *Host) checkPort(ctx context.Context, holders []cluster.HostID, port driver.TunnelPort) error {
+func (h *Host) checkPort(ctx context.Context, holders []cluster.HostID, port uint16) error {
 	pairs := slices.DeleteFunc(pairsOf(holders), func(p hostPair) bool { return p.caller != h.Self })
 	blocked := make([]string, len(pairs))
 
@@ -79,7 +84,7 @@ func (h *Host) checkPort(ctx context.Context, holders []cluster.HostID, port dri
 	for i, pair := range pairs {
 		tests.Go(func() error {
 			// A test that cannot tell refuses nothing. The tests after the update still apply.
-			if isBlocked, _ := h.Traffic.IsPortBlocked(ctx, pair.peer, port.Number, port.IsSymmetric); isBlocked {
+			if h.Ports.Test(ctx, pair.peer, port) == portcheck.Blocked {
 				blocked[i] = h.Ledger.State().HostName(pair.peer)
 			}
 
@@ -95,7 +100,7 @@ func (h *Host) checkPort(ctx context.Context, holders []cluster.HostID, port dri
 
 	slices.Sort(blocked)
 
-	return fmt.Errorf("UDP port %d is blocked between this host and %s; allow that port in both directions", port.Number, cluster.FormatList(blocked))
+	return fmt.Errorf("UDP port %d is blocked between this host and %s; allow that port in both directions", port, cluster.FormatList(blocked))
 }
 
 func (h *Host) testTraffic(ctx context.Context, _ cluster.HostID, req trafficRequest) ([]report.Delivery, error) {

@@ -1,9 +1,13 @@
-// Package portcheck tests the ports between an invited host and the inviting host. Unlike package paths, it needs no
-// network, and works before the cluster exists.
+// Package portcheck tests the ports between two hosts, for invitations and for updates. Unlike package paths, it needs no
+// network that uses the port.
 //
-//	checker.go    the call between the two hosts
-//	datagrams.go  sends and receives the test packets
-//	verdict.go    pure functions that select the tunnels and describe the result
+//	checker.go  tests the ports of an invited host, even before the cluster exists
+//	tunnel.go   tests one port between two members
+//	socket.go   sends and receives the datagrams
+//	verdict.go  pure functions that select the tunnels and describe the result
+//
+// A port-scan jail bans a host from all ports after about five refused packets. A test therefore sends at most three
+// datagrams in each direction, and none whose result it would not use.
 package portcheck
 
 import (
@@ -17,6 +21,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -24,15 +29,18 @@ import (
 const (
 	method         = "host.ports"
 	connectTimeout = 3 * time.Second
-	exchangeTime   = time.Second // how long the inviting host sends and receives test packets
+	exchangeTime   = time.Second // how long the inviting host listens before it responds
 )
 
-// request comes from the invited host, which sends test packets until the response arrives.
+// request comes from the invited host.
 type request struct {
 	Address   netip.AddrPort `json:"address"` // the caller's advertised address
 	BehindNAT bool           `json:"behindNAT"`
-	Token     token          `json:"token"`
+	Token     [16]byte       `json:"token"`
 }
+
+// payload is neither a valid probe, nor a valid VXLAN or WireGuard packet, so the owner of the port drops it.
+func (r request) payload() []byte { return append([]byte(transport.ProbeMagic), r.Token[:]...) }
 
 // response contains the observations of the inviting host.
 type response struct {
@@ -42,7 +50,7 @@ type response struct {
 	Tunnels   []tunnel `json:"tunnels"`
 }
 
-// Checker performs both sides of the test.
+// Checker performs both sides of the tests.
 type Checker struct {
 	Settings
 	Name      string
@@ -51,10 +59,16 @@ type Checker struct {
 	Underlay  func() kernel.UnderlayLink
 	State     func() *cluster.State
 	Members   func() []cluster.Member
+	Open      func(t *transport.Transport, peer netip.Addr, payload []byte) (Socket, error)
+
+	NoTrafficCheck bool // disables Test in both roles, but not Check
 }
 
-// Serve registers the handler for the tests of other hosts.
-func (c *Checker) Serve(t *transport.Transport) { transport.Handle(t, method, c.answer) }
+// Serve registers the handlers for the tests of other hosts.
+func (c *Checker) Serve(t *transport.Transport) {
+	transport.Handle(t, method, c.answer)
+	transport.HandleStream(t, tunnelMethod, c.answerTunnel)
+}
 
 // Check tests the ports between this host and the inviting host once.
 func (c *Checker) Check(ctx context.Context, in report.PortCheckRequest) (report.PortCheck, error) {
@@ -65,18 +79,17 @@ func (c *Checker) Check(ctx context.Context, in report.PortCheckRequest) (report
 
 	rand.Read(req.Token[:])
 
-	e, err := listen(req.Token, in.Inviter.Addr())
+	socket, err := c.Open(c.Transport, in.Inviter.Addr(), req.payload())
 	if err != nil {
 		return report.PortCheck{}, err
 	}
+	defer socket.Close()
 
-	c.send(ctx, e, in.Inviter)
-	resp, err := transport.Call[request, response](ctx, c.Transport, in.Inviter, method, req)
-	arrived := e.finish()
+	o, err := c.observe(ctx, socket, in.Inviter, req)
 
 	switch {
 	case err == nil:
-		return observation{response: resp, local: req.Address, remote: in.Inviter, arrivedHere: arrived}.verdict(), nil
+		return o.result(), nil
 	case errors.Is(err, transport.ErrNoMethod):
 		return untested("the inviting host runs an earlier release"), nil
 	case c.mayBeAbsent(in.Inviter):
@@ -87,6 +100,39 @@ func (c *Checker) Check(ctx context.Context, in report.PortCheckRequest) (report
 	}
 
 	return report.PortCheck{}, fmt.Errorf("contact the inviting host: %w", err)
+}
+
+// observe makes one call for each direction, because only the first response names the ports to test.
+func (c *Checker) observe(ctx context.Context, socket Socket, inviter netip.AddrPort, req request) (observation, error) {
+	called := time.Now()
+	first, err := transport.Call[request, response](ctx, c.Transport, inviter, method, req)
+
+	o := observation{response: first, local: req.Address, remote: inviter, arrivedHere: socket.Receive()}
+	if err != nil || o.inboundFault() != "" {
+		return o, err
+	}
+
+	// The inviting host does not signal when it listens, but it does so in the middle of a call.
+	delay := time.Since(called) / 2
+	o.sent = o.outboundPorts()
+
+	sentAt := make(chan time.Time)
+	go func() {
+		notify.Wait(ctx, nil, delay)
+		socket.Send(ctx, inviter.Addr(), o.sent...)
+		sentAt <- time.Now()
+	}()
+
+	req.Address = netip.AddrPortFrom(cluster.RelayedAddr(c.Transport.Host()), 0) // No release sends to a relayed address.
+	second, err := transport.Call[request, response](ctx, c.Transport, inviter, method, req)
+
+	responded := time.Now()
+	lead := responded.Sub(<-sentAt)
+
+	o.Arrived = second.Arrived
+	o.isMistimed = lead < exchangeTime/4 || lead > exchangeTime
+
+	return o, err
 }
 
 // mayBeAbsent reports whether this host has joined through other hosts, and knows no running member at an address. The
@@ -104,21 +150,16 @@ func (c *Checker) answer(ctx context.Context, from cluster.HostID, req request) 
 		Tunnels:   c.tunnels(c.State(), c.Transport.Host(), from, req.BehindNAT || c.Underlay().Forwarded),
 	}
 
-	e, err := listen(req.Token, transport.CallerAddr(ctx).Addr())
+	socket, err := c.Open(c.Transport, transport.CallerAddr(ctx).Addr(), req.payload())
 	if err != nil {
 		return response{}, err
 	}
+	defer socket.Close()
 
-	if resp.Connected { // Otherwise, the address may belong to any other machine.
-		c.send(ctx, e, req.Address)
-	}
+	socket.Send(ctx, req.Address.Addr(), resp.inboundPorts(req.Address.Port())...)
+	notify.Wait(ctx, nil, exchangeTime)
 
-	select {
-	case <-ctx.Done():
-	case <-time.After(exchangeTime):
-	}
-
-	resp.Arrived = e.finish()
+	resp.Arrived = slices.Compact(slices.Sorted(slices.Values(socket.Receive())))
 
 	return resp, nil
 }
@@ -137,15 +178,4 @@ func (c *Checker) connectsBack(ctx context.Context, caller cluster.HostID, at ne
 	state, host := c.Transport.CheckPort(ctx, at)
 
 	return state == transport.PortOpen && host == caller
-}
-
-// send starts sending test packets to all UDP ports of a host.
-func (c *Checker) send(ctx context.Context, e *exchange, to netip.AddrPort) {
-	for _, port := range []uint16{to.Port(), c.VXLANPort, c.WireGuardPort} {
-		// The source port is random, so that a stateful firewall cannot mistake the packets for replies. Without a route,
-		// no packet arrives, which the result shows.
-		if conn, err := c.Transport.DialUDP(ctx, netip.AddrPortFrom(to.Addr(), port), nil); err == nil {
-			e.send(conn)
-		}
-	}
 }

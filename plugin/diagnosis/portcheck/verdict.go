@@ -11,6 +11,27 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
+// Verdict is the result of the test of a port. The verdict for both directions is the greater of the two.
+type Verdict int
+
+// The verdicts.
+const (
+	Open Verdict = iota
+	Untestable
+	Blocked
+)
+
+func verdictOf(hasArrived, isTestable bool) Verdict {
+	switch {
+	case hasArrived:
+		return Open
+	case isTestable:
+		return Blocked
+	}
+
+	return Untestable
+}
+
 // Settings are the settings that determine the tunnels of a host.
 type Settings struct {
 	VXLANPort     uint16
@@ -24,9 +45,23 @@ type tunnel struct {
 	Port     uint16 `json:"port"`
 	Required bool   `json:"required"` // a network of both hosts cannot work without the tunnel
 
-	// A host with unencrypted tunnels drops the VXLAN packets of a host without them, so that direction cannot be tested.
-	InviterDrops bool `json:"inviterDrops"`
+	InviterDrops bool `json:"inviterDrops"` // see Settings.drops
 	InvitedDrops bool `json:"invitedDrops"`
+}
+
+// drops reports whether isthmus itself drops the packets to a port, so that this direction cannot be tested. A host with
+// unencrypted tunnels drops the VXLAN packets of a host without them.
+func (s Settings) drops(state *cluster.State, receiver, sender cluster.HostID, port uint16) bool {
+	var receiverGuards, senderGuards bool
+
+	for _, n := range state.Networks {
+		if driver.TunnelUseOf(n.Def).Guarded {
+			receiverGuards = receiverGuards || n.HeldBy(receiver)
+			senderGuards = senderGuards || n.HeldBy(sender)
+		}
+	}
+
+	return port == s.VXLANPort && receiverGuards && !senderGuards
 }
 
 // tunnels returns the tunnels of the cluster's networks. Without a network, it returns the tunnel of a default network,
@@ -39,8 +74,6 @@ func (s Settings) tunnels(state *cluster.State, inviter, invited cluster.HostID,
 	usesVXLAN := isEmpty && !s.EncryptsNew
 	usesWireGuard := isEmpty && s.EncryptsNew
 
-	var inviterGuards, invitedGuards bool
-
 	for _, n := range state.Networks {
 		use := driver.TunnelUseOf(n.Def)
 		usesVXLAN = usesVXLAN || use.VXLAN
@@ -50,15 +83,10 @@ func (s Settings) tunnels(state *cluster.State, inviter, invited cluster.HostID,
 			vxlan.Required = vxlan.Required || use.Overlay
 			wireGuard.Required = wireGuard.Required || use.WireGuard
 		}
-
-		if use.Guarded {
-			inviterGuards = inviterGuards || n.HeldBy(inviter)
-			invitedGuards = invitedGuards || n.HeldBy(invited)
-		}
 	}
 
-	vxlan.InviterDrops = inviterGuards && !invitedGuards
-	vxlan.InvitedDrops = invitedGuards && !inviterGuards
+	vxlan.InviterDrops = s.drops(state, inviter, invited, vxlan.Port)
+	vxlan.InvitedDrops = s.drops(state, invited, inviter, vxlan.Port)
 
 	if usesVXLAN && !behindNAT {
 		out = append(out, vxlan)
@@ -70,11 +98,52 @@ func (s Settings) tunnels(state *cluster.State, inviter, invited cluster.HostID,
 	return out
 }
 
+// inboundPorts returns the ports of the invited host to which the inviting host sends.
+func (r response) inboundPorts(control uint16) []uint16 {
+	if !r.Connected { // The address may belong to any other machine.
+		return nil
+	}
+
+	ports := []uint16{control}
+	for _, t := range r.Tunnels {
+		if !t.InvitedDrops {
+			ports = append(ports, t.Port)
+		}
+	}
+
+	return ports
+}
+
 // observation contains what both hosts have seen, from the viewpoint of the invited host.
 type observation struct {
 	response
 	local, remote netip.AddrPort
 	arrivedHere   []uint16
+	sent          []uint16 // the ports of the inviting host to which this host has sent
+	isMistimed    bool     // the inviting host may not have been listening at that time
+}
+
+// outboundPorts returns the ports of the inviting host whose result is still needed.
+func (o observation) outboundPorts() (ports []uint16) {
+	if !o.isRelayed() {
+		ports = append(ports, o.remote.Port())
+	}
+
+	for _, t := range o.Tunnels {
+		if !t.InviterDrops && o.inbound(t) != Blocked {
+			ports = append(ports, t.Port)
+		}
+	}
+
+	return ports
+}
+
+func (o observation) inbound(t tunnel) Verdict {
+	return verdictOf(slices.Contains(o.arrivedHere, t.Port) || o.isRelayed(), !t.InvitedDrops)
+}
+
+func countLost(sent, arrived []uint16) int {
+	return len(slices.DeleteFunc(slices.Clone(sent), func(port uint16) bool { return slices.Contains(arrived, port) }))
 }
 
 func untested(reason string) report.PortCheck {
@@ -84,8 +153,27 @@ func untested(reason string) report.PortCheck {
 // isRelayed reports whether this host is behind NAT, and is not meant to receive anything but replies.
 func (o observation) isRelayed() bool { return cluster.Relayed(o.local.Addr()) }
 
-func (o observation) verdict() (r report.PortCheck) {
-	if seen := o.controlFault(); seen != "" {
+func (o observation) result() report.PortCheck {
+	r := o.describe()
+	r.Lost = max(countLost(o.inboundPorts(o.local.Port()), o.arrivedHere), countLost(o.sent, o.Arrived))
+
+	return r
+}
+
+func (o observation) describe() (r report.PortCheck) {
+	if o.isMistimed && len(o.Arrived) == 0 {
+		r = untested("the response time of the inviting host varies too much")
+		r.Pending = true
+
+		return r
+	}
+
+	seen := o.inboundFault()
+	if seen == "" && !o.isRelayed() && !slices.Contains(o.Arrived, o.remote.Port()) {
+		seen = lost(o.remote.Port(), o.Name)
+	}
+
+	if seen != "" {
 		allow := fmt.Sprintf("TCP and UDP port %d", o.local.Port())
 		for _, t := range o.Tunnels {
 			allow += fmt.Sprintf(" and UDP port %d", t.Port)
@@ -105,8 +193,8 @@ func (o observation) verdict() (r report.PortCheck) {
 	return r
 }
 
-// controlFault describes what fails on the port of the control plane, or returns "".
-func (o observation) controlFault() string {
+// inboundFault describes what fails on this host's port of the control plane, or returns "".
+func (o observation) inboundFault() string {
 	switch {
 	case o.isRelayed():
 		return ""
@@ -114,16 +202,14 @@ func (o observation) controlFault() string {
 		return fmt.Sprintf("%s cannot connect to this host at %s", o.Name, o.local)
 	case !slices.Contains(o.arrivedHere, o.local.Port()):
 		return lost(o.local.Port(), "this host")
-	case !slices.Contains(o.Arrived, o.remote.Port()):
-		return lost(o.remote.Port(), o.Name)
 	}
 
 	return ""
 }
 
 func (o observation) addTunnel(r *report.PortCheck, t tunnel) {
-	inbound := slices.Contains(o.arrivedHere, t.Port) || o.isRelayed()
-	outbound := slices.Contains(o.Arrived, t.Port)
+	inbound := o.inbound(t)
+	outbound := verdictOf(slices.Contains(o.Arrived, t.Port), !t.InviterDrops)
 	allow := fmt.Sprintf("UDP port %d", t.Port)
 	open := fmt.Sprintf("The %s tunnel to %s is open (%s)", t.Kind, o.Name, allow)
 
@@ -133,11 +219,11 @@ func (o observation) addTunnel(r *report.PortCheck, t tunnel) {
 	}
 
 	switch {
-	case inbound && outbound:
+	case max(inbound, outbound) == Open:
 		r.Findings = append(r.Findings, open+".")
-	case !inbound && !t.InvitedDrops:
+	case inbound == Blocked:
 		*faults = append(*faults, o.closed(lost(t.Port, "this host"), allow))
-	case !outbound && !t.InviterDrops:
+	case outbound == Blocked:
 		*faults = append(*faults, o.closed(lost(t.Port, o.Name), allow))
 	default:
 		r.Findings = append(r.Findings, open+" in one direction. The other direction cannot be tested until both hosts have an overlay.")

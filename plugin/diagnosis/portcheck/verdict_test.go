@@ -60,7 +60,7 @@ func TestVerdict(t *testing.T) {
 			o.local = netip.AddrPortFrom(cluster.RelayedAddr(cluster.HostID(strings.Repeat("b", 32))), 7950)
 		}
 
-		r := o.verdict()
+		r := o.result()
 		result := strings.Repeat("problem", len(r.Problems)) + strings.Repeat("warning", len(r.Warnings))
 		if r.Pending {
 			result += "pending"

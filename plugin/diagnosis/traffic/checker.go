@@ -63,7 +63,6 @@ func New(c Config) *Checker {
 	checker := &Checker{Config: c, served: make(chan struct{}, maxServed), schedule: newSchedule(), isSilent: map[sender]bool{}}
 
 	transport.HandleStream(c.Transport, exchangeMethod, checker.serveExchange)
-	transport.HandleStream(c.Transport, portMethod, checker.servePort)
 
 	return checker
 }

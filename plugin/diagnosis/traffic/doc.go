@@ -6,7 +6,6 @@
 //	ends.go      pure code that lists the paths to a host, and chooses the containers
 //	exchange.go  the protocol in which two hosts test their paths in both directions
 //	outcome.go   pure functions that compare the observations of the two hosts
-//	port.go      tests a UDP port of the underlay before a network needs it
 //	tap/         sends and captures the packets inside a container
 //
 // A packet counts as lost only if the sender's host has seen it leave the container, and the receiver's host has watched

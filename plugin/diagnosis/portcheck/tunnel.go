@@ -1,0 +1,118 @@
+package portcheck
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/transport"
+)
+
+// In this streaming call, the peer sends its datagrams and replies, the caller sends its own, and the peer replies with the
+// result as soon as one has arrived, or after listenTime.
+const tunnelMethod = "traffic.port"
+
+const (
+	listenTime    = 3 * time.Second
+	minTravelTime = time.Second // a datagram counts as lost only if the receiver has listened for it this long
+	tunnelTimeout = 6 * time.Second
+
+	tunnelCopies  = 3     // enough for a path with moderate packet loss, and too few for a port-scan jail
+	firstHighPort = 49152 // of the dynamic ports (RFC 6335)
+)
+
+type tunnelRequest struct {
+	Port       uint16 `json:"port"`
+	SourcePort uint16 `json:"sourcePort"` // only release 0.8.0 sends from this port
+	Token      uint32 `json:"token"`
+}
+
+type tunnelReply struct {
+	IsResult   bool `json:"result,omitempty"`
+	HasArrived bool `json:"arrived,omitempty"`
+}
+
+// Test tests the UDP port of a tunnel between this host and another member, in both directions.
+func (c *Checker) Test(ctx context.Context, peer cluster.HostID, port uint16) Verdict {
+	ctx, cancel := context.WithTimeout(ctx, tunnelTimeout)
+	defer cancel()
+
+	req := tunnelRequest{Port: port, SourcePort: firstHighPort + rand.N[uint16](1<<16-firstHighPort), Token: rand.Uint32()}
+
+	socket, member, err := c.openTunnel(peer, req)
+	if err != nil {
+		return Untestable
+	}
+	defer socket.Close()
+
+	state := c.State()
+	peerDrops := c.drops(state, peer, c.Transport.Host(), port)
+	hostDrops := c.drops(state, c.Transport.Host(), peer, port)
+
+	var result tunnelReply
+	var isInTime bool
+
+	called := time.Now()
+	err = transport.CallStream(ctx, c.Transport, member.Address, tunnelMethod, req, func(reply tunnelReply) error {
+		if result = reply; !reply.IsResult && !peerDrops {
+			socket.Send(ctx, member.Info.VTEP.Unmap(), slices.Repeat([]uint16{port}, tunnelCopies)...)
+			isInTime = time.Since(called) <= listenTime-minTravelTime
+		}
+
+		return nil
+	})
+	if err != nil || !result.IsResult {
+		return Untestable
+	}
+
+	outbound := verdictOf(result.HasArrived, !peerDrops && isInTime)
+	inbound := verdictOf(arrives(ctx, socket, port, minTravelTime), !hostDrops)
+
+	return max(outbound, inbound)
+}
+
+func (c *Checker) answerTunnel(ctx context.Context, caller cluster.HostID, req tunnelRequest, reply func(any) error) error {
+	socket, member, err := c.openTunnel(caller, req)
+	if err != nil {
+		return err
+	}
+	defer socket.Close()
+
+	if !c.drops(c.State(), caller, c.Transport.Host(), req.Port) {
+		socket.Send(ctx, member.Info.VTEP.Unmap(), slices.Repeat([]uint16{req.Port}, tunnelCopies)...)
+	}
+
+	if err := reply(tunnelReply{}); err != nil {
+		return err
+	}
+
+	return reply(tunnelReply{IsResult: true, HasArrived: arrives(ctx, socket, req.Port, listenTime)})
+}
+
+func (c *Checker) openTunnel(peer cluster.HostID, req tunnelRequest) (Socket, cluster.Member, error) {
+	if c.NoTrafficCheck {
+		return nil, cluster.Member{}, errors.New("the host has TRAFFIC_CHECK=off")
+	}
+
+	members := c.Members()
+	own := c.Transport.Addr().Addr()
+
+	i := slices.IndexFunc(members, func(m cluster.Member) bool { return m.ID == peer && isDirect(own, m.Info.VTEP.Unmap()) })
+	if i < 0 {
+		return nil, cluster.Member{}, errors.New("the hosts have no direct path")
+	}
+
+	payload := binary.BigEndian.AppendUint32(make([]byte, 28), req.Token) // The zeros are neither VXLAN nor WireGuard.
+	socket, err := c.Open(c.Transport, own, payload)
+
+	return socket, members[i], err
+}
+
+func isDirect(own, other netip.Addr) bool {
+	return own.BitLen() == other.BitLen() && !cluster.Relayed(own) && !cluster.Relayed(other)
+}
