@@ -82,20 +82,21 @@ func decryptsBesideOverlay(t *testing.T, s *site, app []*box) {
 
 // undoesUpdate injects a fault that only the tests after the update can find: the port is open, but not for large packets.
 func undoesUpdate(t *testing.T, s *site, app []*box) {
+	const undo = "isthmus networks update app --unset vip.web encrypt=off"
+
 	h := s.Host(1)
 	heal := dropOnIngress(t, s.Host(3), "udp dport 8476 meta length > 1000")
 	defer heal()
 
-	out := runScript(t, h, "isthmus networks update app encrypt=wireguard vip.web=10.62.0.200", "", false,
-		"bytes from host2 to host3 do not arrive", "ends the encryption")
+	runScript(t, h, "isthmus networks update app encrypt=wireguard vip.web=10.62.0.200", "", false,
+		"bytes from host2 to host3 do not arrive", "ends the encryption", undo)
 
-	// The update stays in force, and a repeated command shows that the traffic is still lost.
-	runScript(t, h, "isthmus networks update app encrypt=wireguard", "", true, "already has these options", "Before the update", "do not arrive")
+	// The update stays in force, and a repeated command fails in the same way, also on a host that has forgotten it.
+	lab.Must(t)("", replacePlugin(t.Context(), h, s.ref))
+	awaitPrints(t, h, "isthmus networks update app encrypt=wireguard --dry-run", "do not arrive")
+	runScript(t, h, "isthmus networks update app encrypt=wireguard", "", false, "already has these options", "ends the encryption", undo)
 
-	if err := runRemedy(t.Context(), out, "isthmus networks update", h); err != nil {
-		t.Fatal(err)
-	}
-
+	runScript(t, h, undo, "", true, "Traffic has returned", "from host2 to host3 arrive")
 	awaitDelivered(t, app[1], app[2].ip4)
 
 	if options := lab.Must(t)(isthmus(t.Context(), h, "networks")); strings.Contains(options, "wireguard") || strings.Contains(options, "vip.web") {

@@ -37,7 +37,7 @@ func updateCommand(c *console) *cobra.Command {
 		Long: "Change the options of a network with everywhere=on on all hosts, without restarting containers.\n" +
 			"The options are " + driver.UpdatableKeys() + ".\n" +
 			"Exit status 0 means that all hosts have applied the options, and that the tests found no traffic that has stopped.\n" +
-			"A repeated command only waits for the hosts.\n" + updateEndsDowngrades,
+			"A repeated command changes nothing, but waits for the hosts and tests the traffic again.\n" + updateEndsDowngrades,
 		ValidArgsFunction: fromPlugin(c, "networks", dockerNames),
 		RunE:              u.run,
 	}
@@ -94,6 +94,10 @@ func (u *networkUpdate) run(cmd *cobra.Command, args []string) error {
 		if err := u.verify(cmd, plugin, &res); err != nil {
 			return fmt.Errorf("the update is committed, but the traffic could not be tested: %w", err)
 		}
+	}
+
+	if len(res.Changes) == 0 && len(res.Lost) == 0 { // There is nothing to undo.
+		res.Undo = ""
 	}
 
 	err = u.show(cmd, res.UpdateResult, func(w io.Writer) { renderOutcome(w, res.UpdateResult) })
@@ -160,25 +164,32 @@ func (u *networkUpdate) await(cmd *cobra.Command, plugin *Client, res report.Upd
 
 // verify adds the results of the tests after the update. A host with the old options may be unreachable until it catches up.
 func (u *networkUpdate) verify(cmd *cobra.Command, plugin *Client, res *report.UpdateResponse) error {
-	working := slices.DeleteFunc(res.Working, func(d report.Delivery) bool {
+	isPending := func(d report.Delivery) bool {
 		return slices.ContainsFunc(res.Pending, func(h report.PendingHost) bool { return h.ID == d.FromHost || h.ID == d.ToHost })
-	})
-	if len(working) == 0 || len(res.Changes) == 0 {
+	}
+
+	req := report.VerifyRequest{SharedState: res.Await.SharedState, Working: slices.DeleteFunc(res.Working, isPending)}
+	if len(res.Changes) > 0 { // Only a change can restore traffic.
+		req.LostBefore = slices.DeleteFunc(slices.Clone(res.LostBefore), isPending)
+	}
+	if len(req.Working)+len(req.LostBefore) == 0 {
 		return nil
 	}
 
 	var tested report.VerifyResponse
-	err := plugin.Post(cmd.Context(), "networks/verify", report.VerifyRequest{SharedState: res.Await.SharedState, Working: working}, &tested)
+	err := plugin.Post(cmd.Context(), "networks/verify", req, &tested)
 
 	res.Lost = tested.Lost
 	res.Untested = tested.Untested
+	res.Returned = tested.Returned
+	res.StillLost = tested.StillLost
 
 	return err
 }
 
 func lostTrafficError(r report.UpdateResult) error {
 	undo := "restore the old options"
-	if slices.ContainsFunc(r.Changes, func(c driver.OptionChange) bool { return c.Option == "encrypt" && c.Old == "off" }) {
+	if slices.Contains(strings.Fields(r.Undo), "encrypt=off") {
 		undo += ", which ends the encryption,"
 	}
 
@@ -227,6 +238,13 @@ func renderOutcome(w io.Writer, r report.UpdateResult) {
 
 	renderDeliveries(w, "Before the update", r.LostBefore)
 	renderDeliveries(w, "After the update", slices.Concat(r.Lost, r.Untested))
+	renderDeliveries(w, "Traffic has returned", r.Returned)
+	renderDeliveries(w, "Traffic has not returned", r.StillLost)
+
+	if r.CauseUnknown {
+		paragraph(w, "", "The latest update may have cut this traffic, but no host remembers its tests or the old options. "+
+			"Locate the loss with `%s`.", r.LostBefore[0].TraceCommand())
+	}
 
 	if len(r.StillReserved) > 0 && !r.DryRun {
 		paragraph(w, "", "The reservation of %s remains until you run `isthmus ipam release ADDRESS`.", addrsText(r.StillReserved))

@@ -35,8 +35,12 @@ type UpdateResult struct {
 
 	LostBefore []Delivery `json:"lostBefore,omitempty"` // the traffic that did not work before the update
 	Lost       []Delivery `json:"lost,omitempty"`       // the traffic that has stopped
-	Untested   []Delivery `json:"untested,omitempty"`   // the traffic that worked before, and could not be tested again
+	Untested   []Delivery `json:"untested,omitempty"`   // the traffic that could not be tested again
 	Undo       string     `json:"undo,omitempty"`       // the command that restores the old options
+
+	Returned     []Delivery `json:"returned,omitempty"`     // the part of LostBefore that works now
+	StillLost    []Delivery `json:"stillLost,omitempty"`    // the part of LostBefore that has not returned
+	CauseUnknown bool       `json:"causeUnknown,omitempty"` // no host remembers whether the latest update has cut LostBefore
 
 	Recreated []HostContainers `json:"recreated,omitempty"` // the containers that get a new interface
 }
@@ -64,16 +68,19 @@ type UpdateResponse struct {
 	Working []Delivery `json:"working,omitempty"` // the traffic that worked before the update
 }
 
-// VerifyRequest asks whether traffic still works after an update.
+// VerifyRequest asks whether traffic works after an update.
 type VerifyRequest struct {
 	SharedState
-	Working []Delivery `json:"working"`
+	Working    []Delivery `json:"working"`
+	LostBefore []Delivery `json:"lostBefore,omitempty"`
 }
 
-// VerifyResponse contains the traffic of a VerifyRequest that is not known to work.
+// VerifyResponse contains the traffic of a VerifyRequest that has changed, or that is not known to work.
 type VerifyResponse struct {
-	Lost     []Delivery `json:"lost,omitempty"`
-	Untested []Delivery `json:"untested,omitempty"`
+	Lost      []Delivery `json:"lost,omitempty"`
+	Untested  []Delivery `json:"untested,omitempty"`
+	Returned  []Delivery `json:"returned,omitempty"`
+	StillLost []Delivery `json:"stillLost,omitempty"`
 }
 
 // AwaitRequest asks which hosts have not applied an update yet.

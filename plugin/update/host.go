@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"sync"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -14,15 +15,17 @@ import (
 
 // The calls from the Coordinator to a Host.
 const (
-	checkMethod   = "network.check"
-	reserveMethod = "network.reserve"
-	awaitMethod   = "network.await"
+	checkMethod    = "network.check"
+	reserveMethod  = "network.reserve"
+	awaitMethod    = "network.await"
+	rememberMethod = "network.remember"
 )
 
 var steps = map[string]func(*Host, context.Context, cluster.Network, request) (driver.UpdateCheck, error){
-	checkMethod:   (*Host).check,
-	reserveMethod: (*Host).reserve,
-	awaitMethod:   (*Host).await,
+	checkMethod:    (*Host).check,
+	reserveMethod:  (*Host).reserve,
+	awaitMethod:    (*Host).await,
+	rememberMethod: (*Host).remember,
 }
 
 type request struct {
@@ -30,6 +33,7 @@ type request struct {
 	Update    cluster.UpdateShared `json:"update,omitzero"`
 	DryRun    bool                 `json:"dryRun,omitempty"`
 	SkipTests bool                 `json:"skipTests,omitempty"`
+	Last      *lastUpdate          `json:"last,omitempty"`
 }
 
 // services returns the new service addresses with their pools.
@@ -46,6 +50,7 @@ type reply struct {
 	driver.UpdateCheck
 	Host      cluster.HostID `json:"host"`
 	Objection string         `json:"objection,omitempty"`
+	Last      *lastUpdate    `json:"last,omitempty"`
 }
 
 // Sender implements remote.Reply.
@@ -94,6 +99,8 @@ type Host struct {
 	PauseEverywhere func(context.Context) (resume func(), err error)
 	ConfirmsLost    func(current, proposed cluster.Network) bool // see everywhere.Loop.Confirms
 	SyncServices    func(ctx context.Context, network uint32) error
+
+	last sync.Map // a *lastUpdate for each cluster.Shared.ID
 }
 
 // Serve registers the handlers for the Coordinators of other hosts.
@@ -116,6 +123,9 @@ func (h *Host) answer(ctx context.Context, method string, req request) reply {
 	n, err := h.network(ctx, req.SharedState)
 	if err == nil {
 		out.UpdateCheck, err = steps[method](h, ctx, n, req)
+	}
+	if err == nil && method == checkMethod {
+		out.Last = h.lastOf(n)
 	}
 	if err != nil {
 		out.Objection = err.Error()

@@ -176,26 +176,37 @@ func (c *Coordinator) testPairs(ctx context.Context, network uint32, pairs []hos
 	return slices.Concat(results...)
 }
 
-// Verify tests the traffic that worked before an update, until it works again or for recoveryTime.
+// Verify tests the traffic of a request, until all of it works or for recoveryTime.
 func (c *Coordinator) Verify(ctx context.Context, req report.VerifyRequest) (report.VerifyResponse, error) {
-	if _, err := c.network(ctx, req.SharedState); err != nil {
+	n, err := c.network(ctx, req.SharedState)
+	if err != nil {
 		return report.VerifyResponse{}, err
 	}
 
-	v := newVerification(req.Working, c.Ledger.State())
+	v := newVerification(slices.Concat(req.Working, req.LostBefore), c.Ledger.State())
 	deadline := time.Now().Add(recoveryTime)
 
+	var arrived []report.Delivery
 	for {
 		isLast := time.Now().After(deadline)
-		v.add(c.testPairs(ctx, req.Network, v.pairs()))
+		arrived = append(arrived, v.add(c.testPairs(ctx, req.Network, v.pairs()))...)
 
 		if v.isFinished() || isLast {
-			return v.response(), nil
+			break
 		}
 		if !notify.Wait(ctx, nil, time.Second) {
 			return report.VerifyResponse{}, errors.New("the tests did not finish in time")
 		}
 	}
+
+	report.SortDeliveries(arrived)
+
+	res := v.response()
+	res.StillLost, res.Lost = partition(res.Lost, req.LostBefore)
+	res.Returned, _ = partition(arrived, req.LostBefore)
+	c.confirm(ctx, req.SharedState, n, arrived, res.Lost)
+
+	return res, nil
 }
 
 // maxUntested is how many tests in a row may be inconclusive before a verification gives up on a direction.
@@ -210,10 +221,10 @@ type awaited struct {
 }
 
 // newVerification omits the traffic between networks that the update has disconnected on purpose.
-func newVerification(working []report.Delivery, state *cluster.State) verification {
+func newVerification(deliveries []report.Delivery, state *cluster.State) verification {
 	v := verification{}
 
-	for _, d := range working {
+	for _, d := range deliveries {
 		if d.FromNetwork == d.ToNetwork || driver.AreConnected(state.Networks[d.FromNetwork], state.Networks[d.ToNetwork]) {
 			d.Outcome = report.Untested
 			v[d.Direction] = &awaited{Delivery: d}
@@ -232,7 +243,8 @@ func (v verification) pairs() []hostPair {
 	return slices.Collect(maps.Keys(pairs))
 }
 
-func (v verification) add(results []report.Delivery) {
+// add returns the awaited traffic that has arrived.
+func (v verification) add(results []report.Delivery) (arrived []report.Delivery) {
 	for _, a := range v {
 		a.untested++
 	}
@@ -242,10 +254,13 @@ func (v verification) add(results []report.Delivery) {
 		case v[d.Direction] == nil:
 		case d.Outcome == report.Arrived:
 			delete(v, d.Direction)
+			arrived = append(arrived, d)
 		case d.Outcome.IsLoss():
 			v[d.Direction] = &awaited{Delivery: d}
 		}
 	}
+
+	return arrived
 }
 
 func (v verification) isFinished() bool {

@@ -42,6 +42,7 @@ type attempt struct {
 	warning  string
 	isNeeded bool
 	holder   cluster.HostID // a host that has the network
+	last     *lastUpdate    // nil if no host remembers the latest update
 }
 
 // Update checks and commits an update. It does not wait until the hosts have applied it.
@@ -73,7 +74,9 @@ func (c *Coordinator) Update(ctx context.Context, req report.UpdateRequest) (rep
 		switch {
 		case err == nil:
 			res.Await = &report.AwaitRequest{SharedState: a.SharedState}
-			res.Working = working
+			if !req.SkipTests {
+				c.track(a, working, &res)
+			}
 
 			return res, nil
 		case errors.Is(err, errUnknownOutcome):
@@ -117,6 +120,7 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 		}
 	}
 
+	a.last = newest(answered, n.Shared.Revision)
 	isFirst := a.isNeeded && state.Version < cluster.UpdateVersion
 
 	a.result = report.UpdateResult{
@@ -133,7 +137,7 @@ func (c *Coordinator) check(ctx context.Context, req report.UpdateRequest) (a at
 		a.result.Undo = strings.Trim(problem.UpdateCommand(n, driver.UndoSettings(draft.Changes)), "`")
 	}
 
-	if !a.isNeeded { // A repeated command only waits.
+	if !a.isNeeded { // A repeated command only waits and tests.
 		return a, nil
 	}
 	if err := firstObjection(answered); err != nil {
