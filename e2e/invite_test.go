@@ -166,9 +166,9 @@ func TestPortsWithEarlierRelease(t *testing.T) {
 		runScript(t, h, fmt.Sprintf("isthmus invite-result %s:7950", other.IP()), "", true, "is open (UDP port 8475).")
 		runScript(t, h, "isthmus networks update app encrypt=wireguard --dry-run", "", true)
 
-		closePorts(t, h, "udp dport 8476")
+		heal := dropOnIngress(t, h, "udp dport 8476")
 		refusesUpdate(t, h, "app encrypt=wireguard --dry-run", "UDP port 8476 is blocked")
-		openPorts(t, h)
+		heal()
 	}
 }
 

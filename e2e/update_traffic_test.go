@@ -20,8 +20,8 @@ func TestUpdateTraffic(t *testing.T) {
 	app := s.oneOnEach(t, "app")
 
 	runParts(t, []part{
+		{"stateful-firewall", func(t *testing.T) { passesStatefulFirewall(t, s, app) }},
 		{"blocked-port", func(t *testing.T) { refusesBlockedPort(t, s, "iptables", app) }},
-		{"stateful-firewall", func(t *testing.T) { refusesStatefulFirewall(t, s) }},
 		{"overlay-on-one-host", func(t *testing.T) { decryptsBesideOverlay(t, s, app) }},
 		{"undo", func(t *testing.T) { undoesUpdate(t, s, app) }},
 		{"only-tunnel", func(t *testing.T) { refusesTunnelRemoval(t, s) }},
@@ -57,13 +57,16 @@ func refusesBlockedPort(t *testing.T, s *site, iptables string, app []*box) {
 	updateNetwork(t, s.Host(2), "app encrypt=off")
 }
 
-// refusesStatefulFirewall closes the port of WireGuard for everything but replies.
-func refusesStatefulFirewall(t *testing.T, s *site) {
-	closePorts(t, s.Host(3), "ip saddr "+s.Host(1).IP().String()+" udp dport 8476")
-	defer openPorts(t, s.Host(3))
+// passesStatefulFirewall closes the port of WireGuard for everything but replies, which is enough for WireGuard.
+func passesStatefulFirewall(t *testing.T, s *site, app []*box) {
+	for _, h := range s.Hosts() {
+		closePorts(t, h, "udp dport 8476")
+		defer openPorts(t, h)
+	}
 
-	refusesUpdate(t, s.Host(2), "app encrypt=wireguard", "UDP port 8476 is blocked")
-	wantNoBan(t, s.Host(3))
+	updateNetwork(t, s.Host(2), "app encrypt=wireguard")
+	checkAttempts(t, allowed(app[0], app[2].ip4, "tcp:7000"))
+	updateNetwork(t, s.Host(2), "app encrypt=off")
 }
 
 // decryptsBesideOverlay ends the encryption while host1 drops the VXLAN packets of the other hosts, because it alone has an

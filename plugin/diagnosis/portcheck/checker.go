@@ -59,7 +59,7 @@ type Checker struct {
 	Underlay  func() kernel.UnderlayLink
 	State     func() *cluster.State
 	Members   func() []cluster.Member
-	Open      func(t *transport.Transport, peer netip.Addr, payload []byte) (Socket, error)
+	Open      func(t *transport.Transport, peer netip.Addr, payload []byte, wireGuardPort uint16) (Socket, error)
 
 	NoTrafficCheck bool // disables Test in both roles, but not Check
 }
@@ -79,7 +79,7 @@ func (c *Checker) Check(ctx context.Context, in report.PortCheckRequest) (report
 
 	rand.Read(req.Token[:])
 
-	socket, err := c.Open(c.Transport, in.Inviter.Addr(), req.payload())
+	socket, err := c.Open(c.Transport, in.Inviter.Addr(), req.payload(), c.WireGuardPort)
 	if err != nil {
 		return report.PortCheck{}, err
 	}
@@ -150,7 +150,7 @@ func (c *Checker) answer(ctx context.Context, from cluster.HostID, req request) 
 		Tunnels:   c.tunnels(c.State(), c.Transport.Host(), from, req.BehindNAT || c.Underlay().Forwarded),
 	}
 
-	socket, err := c.Open(c.Transport, transport.CallerAddr(ctx).Addr(), req.payload())
+	socket, err := c.Open(c.Transport, transport.CallerAddr(ctx).Addr(), req.payload(), c.WireGuardPort)
 	if err != nil {
 		return response{}, err
 	}

@@ -48,7 +48,7 @@ func (h *host) Dial(ctx context.Context, from netip.Addr, to netip.AddrPort) (ne
 	return h.memnet.Dial(ctx, from, to)
 }
 
-func (h *host) open(*transport.Transport, netip.Addr, []byte) (Socket, error) {
+func (h *host) open(*transport.Transport, netip.Addr, []byte, uint16) (Socket, error) {
 	h.Receive()
 	return h, nil
 }
@@ -154,7 +154,7 @@ func TestInvitationDatagrams(t *testing.T) {
 		"overlay of a":        {networks: []string{"overlay a"}, want: "[7950] [7950 8475] 0", says: "in one direction"},
 		"overlay of b":        {networks: []string{"overlay b"}, want: "[7950 8475] [7950] 0", says: "in one direction"},
 		"tunnels closed on a": {networks: both, closedA: tunnels, want: "[7950 8475 8476] [7950 8475 8476] 2", says: "8476 of a"},
-		"tunnels closed on b": {networks: both, closedB: tunnels, want: "[7950] [7950 8475 8476] 2", says: "8476 of this host"},
+		"tunnels closed on b": {networks: both, closedB: tunnels, want: "[7950 8476] [7950 8475 8476] 2", says: "8476 of this host"},
 		"all closed on a":     {networks: both, closedA: all, want: "[7950 8475 8476] [7950 8475 8476] 3", says: "7950 of a"},
 		"all closed on b":     {networks: both, closedB: all, want: "[] [7950 8475 8476] 3", says: "7950 of this host"},
 		"high latency":        {delays: []time.Duration{late, late}, want: "[7950 8475] [7950 8475] 0", says: "is open"},
@@ -187,7 +187,7 @@ func TestTunnel(t *testing.T) {
 	}{
 		"open":                      {port: vxlan, want: Open, toA: 3, toB: 3},
 		"closed on a":               {port: vxlan, closed: "a", want: Blocked, toA: 3, toB: 3},
-		"closed on b":               {port: wireGuard, closed: "b", want: Blocked, toA: 3, toB: 3},
+		"closed on b":               {port: wireGuard, closed: "b", want: Blocked, toA: 1, toB: 3},
 		"overlay of a":              {networks: onA, port: vxlan, closed: "a", want: Untestable, toB: 3},
 		"overlay of b":              {networks: onB, port: vxlan, closed: "b", want: Untestable, toA: 3},
 		"overlay of a, closed on b": {networks: onA, port: vxlan, closed: "ab", want: Blocked, toB: 3},

@@ -5,10 +5,12 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 	"time"
 
+	"golang.org/x/net/ipv6"
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/notify"
@@ -32,13 +34,14 @@ type Socket interface {
 // rawSocket gets a copy of each UDP packet that has passed the host's firewall. A test therefore works whether or not a
 // tunnel has bound the port, and never keeps a tunnel from binding it.
 type rawSocket struct {
-	fd        int
-	payload   []byte
-	transport *transport.Transport
+	fd            int
+	payload       []byte
+	wireGuardPort uint16
+	transport     *transport.Transport
 }
 
 // OpenSocket starts to receive the datagrams with a payload, in the address family of peer.
-func OpenSocket(t *transport.Transport, peer netip.Addr, payload []byte) (Socket, error) {
+func OpenSocket(t *transport.Transport, peer netip.Addr, payload []byte, wireGuardPort uint16) (Socket, error) {
 	family := unix.AF_INET6
 	if peer.Is4() {
 		family = unix.AF_INET
@@ -49,7 +52,7 @@ func OpenSocket(t *transport.Transport, peer netip.Addr, payload []byte) (Socket
 		return nil, fmt.Errorf("listen for test packets: %w", err)
 	}
 
-	s := rawSocket{fd: fd, payload: payload, transport: t}
+	s := rawSocket{fd: fd, payload: payload, wireGuardPort: wireGuardPort, transport: t}
 	if err := s.filter(); err != nil {
 		s.Close()
 		return nil, fmt.Errorf("filter test packets: %w", err)
@@ -75,18 +78,43 @@ func (s rawSocket) filter() error {
 	return unix.SetsockoptSockFprog(s.fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: uint16(len(program)), Filter: &program[0]})
 }
 
-// Send uses a new random source port for each datagram, although WireGuard sends from the port on which it listens. From
-// that port, a datagram would pass a stateful firewall as a reply, but only while the other host has sent recently. A
-// tunnel needs an open port, because either host can send first. The random port also leaves WireGuard's NAT mapping alone.
+// Send uses the source ports of the tunnels, so that a stateful firewall treats the datagrams like their packets. VXLAN
+// sends from random ports. WireGuard sends from the port on which it listens, so the packets of one host pass as replies.
 //
 // Send ignores errors, because a datagram without a route, or one that the local firewall refuses, is lost.
 func (s rawSocket) Send(ctx context.Context, to netip.Addr, ports ...uint16) {
 	for _, port := range ports {
-		if conn, err := s.transport.DialUDP(ctx, netip.AddrPortFrom(to, port), nil); err == nil {
-			_, _ = conn.Write(s.payload)
-			conn.Close()
+		conn, err := s.transport.DialUDP(ctx, netip.AddrPortFrom(to, port), nil)
+		if err != nil {
+			continue
 		}
+
+		if port == s.wireGuardPort {
+			s.sendFromPort(conn.LocalAddr().(*net.UDPAddr).IP, to, port)
+		} else {
+			_, _ = conn.Write(s.payload)
+		}
+
+		conn.Close()
 	}
+}
+
+// sendFromPort sends a datagram from a port to the same port. It does not bind the port, which a tunnel may need.
+func (s rawSocket) sendFromPort(from net.IP, to netip.Addr, port uint16) {
+	const checksumOffset = 6
+
+	conn, err := net.DialIP("ip:17", &net.IPAddr{IP: from}, &net.IPAddr{IP: to.AsSlice()})
+	if err != nil {
+		return
+	}
+	defer conn.Close()
+
+	if to.Is6() { // IPv4 allows a UDP checksum of zero.
+		_ = ipv6.NewPacketConn(conn).SetChecksum(true, checksumOffset)
+	}
+
+	header, _ := binary.Append(nil, binary.BigEndian, [4]uint16{port, port, uint16(udpHeader + len(s.payload))})
+	_, _ = conn.Write(append(header, s.payload...))
 }
 
 func (s rawSocket) Receive() (ports []uint16) {

@@ -43,6 +43,9 @@ func (c *Checker) Test(ctx context.Context, peer cluster.HostID, port uint16) Ve
 	defer cancel()
 
 	req := tunnelRequest{Port: port, SourcePort: firstHighPort + rand.N[uint16](1<<16-firstHighPort), Token: rand.Uint32()}
+	if port == c.WireGuardPort {
+		req.SourcePort = port
+	}
 
 	socket, member, err := c.openTunnel(peer, req)
 	if err != nil {
@@ -83,15 +86,30 @@ func (c *Checker) answerTunnel(ctx context.Context, caller cluster.HostID, req t
 	}
 	defer socket.Close()
 
-	if !c.drops(c.State(), caller, c.Transport.Host(), req.Port) {
-		socket.Send(ctx, member.Info.VTEP.Unmap(), slices.Repeat([]uint16{req.Port}, tunnelCopies)...)
+	send := func(copies int) {
+		socket.Send(ctx, member.Info.VTEP.Unmap(), slices.Repeat([]uint16{req.Port}, copies)...)
+	}
+
+	// The caller's firewall may admit WireGuard only as a reply, so most datagrams follow those of the caller.
+	isWireGuard := req.Port == c.WireGuardPort
+
+	switch {
+	case isWireGuard:
+		send(1)
+	case !c.drops(c.State(), caller, c.Transport.Host(), req.Port):
+		send(tunnelCopies)
 	}
 
 	if err := reply(tunnelReply{}); err != nil {
 		return err
 	}
 
-	return reply(tunnelReply{IsResult: true, HasArrived: arrives(ctx, socket, req.Port, listenTime)})
+	hasArrived := arrives(ctx, socket, req.Port, listenTime)
+	if isWireGuard && hasArrived {
+		send(tunnelCopies - 1)
+	}
+
+	return reply(tunnelReply{IsResult: true, HasArrived: hasArrived})
 }
 
 func (c *Checker) openTunnel(peer cluster.HostID, req tunnelRequest) (Socket, cluster.Member, error) {
@@ -108,7 +126,7 @@ func (c *Checker) openTunnel(peer cluster.HostID, req tunnelRequest) (Socket, cl
 	}
 
 	payload := binary.BigEndian.AppendUint32(make([]byte, 28), req.Token) // The zeros are neither VXLAN nor WireGuard.
-	socket, err := c.Open(c.Transport, own, payload)
+	socket, err := c.Open(c.Transport, own, payload, c.WireGuardPort)
 
 	return socket, members[i], err
 }

@@ -130,7 +130,8 @@ func (o observation) outboundPorts() (ports []uint16) {
 	}
 
 	for _, t := range o.Tunnels {
-		if !t.InviterDrops && o.inbound(t) != Blocked {
+		// After this host has sent, its stateful firewall admits WireGuard in the next test.
+		if !t.InviterDrops && (o.inbound(t) != Blocked || t.Kind == "WireGuard") {
 			ports = append(ports, t.Port)
 		}
 	}
