@@ -47,6 +47,7 @@
 //	status.go            networks, endpoints and problems
 //	inspector.go         the type Inspector, whose methods only read state for diagnosis
 //	firewall.go          problems that the host's firewall causes
+//	losses.go            how lost packets travel, which decides what can explain their loss
 //	tunnel_use.go        the tunnels that a network needs
 //	trace.go             this host's part of isthmus trace
 //	traffic.go           the containers between which traffic is tested

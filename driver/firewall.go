@@ -67,8 +67,13 @@ func rejectionProblems(input plan.Input, rejected []kernel.Packet, underlay stri
 
 			senders[port] = append(senders[port], c.Src)
 		default:
-			if p := rejectionProblem(c); !slices.ContainsFunc(problems, p.Same) {
+			p := rejectionProblem(c)
+			if !slices.ContainsFunc(problems, p.Same) {
 				problems = append(problems, p)
+			}
+
+			if same := &problems[slices.IndexFunc(problems, p.Same)]; c.Pool.IsValid() {
+				same.Subnets = append(same.Subnets, c.Pool)
 			}
 		}
 	}
@@ -151,9 +156,29 @@ func firewalldPortProblem(p kernel.Packet, hosts []netip.Addr, link string) prob
 		}
 	}
 
-	words := problem.Words{"ports": problem.Shell(strings.Join(args, " "))}
+	facts := problem.Facts{Link: link, Port: portText(p), Words: problem.Words{"ports": problem.Shell(strings.Join(args, " "))}}
 
-	return problem.New(problem.FirewalldDrops, problem.Facts{Link: link, Port: portText(p), Words: words})
+	// On the underlay, the port may be open for other hosts. The probes of the tunnel show which hosts are affected.
+	facts.Traffic = problem.NoTraffic
+	if p.IsInsideWireGuard() {
+		facts.Traffic = trafficOnPort(p)
+	}
+
+	return problem.New(problem.FirewalldDrops, facts)
+}
+
+// trafficOnPort returns the container traffic that needs the destination port of p. Only VXLAN packets are untracked.
+func trafficOnPort(p kernel.Packet) problem.Traffic {
+	switch {
+	case p.Untracked && p.IsInsideWireGuard():
+		return problem.ViaEncryptedVXLAN
+	case p.Untracked:
+		return problem.ViaVXLAN
+	case p.Control, p.IsInsideWireGuard():
+		return problem.NoTraffic
+	}
+
+	return problem.ViaWireGuard
 }
 
 // chainArgs formats an nftables chain (family, table and name) as quoted shell arguments.
@@ -261,7 +286,7 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 	var rules []kernel.Packet // dropped packets without the remote address
 	others := map[kernel.Packet][]netip.Addr{}
 	for _, p := range dropped {
-		rule, remote := kernel.Packet{In: p.In, Out: p.Out, Port: p.Port, Control: p.Control, Chain: p.Chain}, p.Src
+		rule, remote := kernel.Packet{In: p.In, Out: p.Out, Port: p.Port, Control: p.Control, Untracked: p.Untracked, Chain: p.Chain}, p.Src
 		if p.In == "" {
 			remote = p.Dst
 		}
@@ -288,6 +313,7 @@ func droppedPorts(dropped []kernel.Packet, hosts map[netip.Addr]problem.Host, li
 		}
 		out = append(out, problem.New(problem.PortDropped, problem.Facts{
 			Hosts: about, Port: portText(rule), Subject: rule.Chain, Words: problem.Words{"command": acceptCommands(rule, others[rule])},
+			Traffic: trafficOnPort(rule),
 		}))
 	}
 	return out

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // A fabric describes one BGP router implementation and the lab setup for it.
@@ -126,7 +127,7 @@ func (f fabric) setUp(t *testing.T) *routed {
 		if err := h.WriteFile("/etc/isthmus.bgp", bgpPassword+"\n", 0o600); err != nil {
 			return err
 		}
-		return r.install(t.Context(), h, "bgp.source=/etc/isthmus.bgp", "BGP_AS=65001", "BGP_PEERS="+f.at.Addr().String()+" as=65000", "BGP_IMPORT="+f.behind.String())
+		return r.install(t.Context(), h, "bgp.source=/etc/isthmus.bgp", "METRICS=127.0.0.1:7951", "BGP_AS=65001", "BGP_PEERS="+f.at.Addr().String()+" as=65000", "BGP_IMPORT="+f.behind.String())
 	})
 	r.awaitMembers(t, len(r.Hosts()))
 	return r
@@ -182,6 +183,29 @@ func (f fabric) routedVia(networks, host, address, by string) bool {
 		}
 	}
 	return false
+}
+
+// reportsUnrelatedLoss cuts an overlay while the BGP session is down. The session explains only the loss of the network that
+// needs the router.
+func (r *routed) reportsUnrelatedLoss(t *testing.T) {
+	const subnet = "10.63.0.0/24"
+
+	one, two := r.Host(1), r.Host(2)
+	r.createNetwork(t, "overlay", []string{"--subnet", subnet}, one, two)
+	run(t, one, "overlay-1", "overlay")
+	target := netip.MustParseAddr(run(t, two, "overlay-2", "overlay").ip4)
+
+	// The rule matches the destination inside VXLAN, so the probes of the tunnel still arrive.
+	sh(t, two, fmt.Sprintf("nft 'table netdev cut { chain in { type filter hook ingress device eth0 priority 0; udp dport 8475 @th,368,32 0x%x drop; }; }'", target.AsSlice()))
+	defer sh(t, two, "nft delete table netdev cut")
+
+	awaitProblem(t, one, problem.BGPDown)
+	awaitProblem(t, one, problem.TrafficLost, subnet)
+	awaitPrints(t, one, "box get http://127.0.0.1:7951/metrics", `code="bgp-down"`, `isthmus_traffic_lost{network="`+subnet+`",peer="host2"} 1`)
+
+	if p, err := findProblem(t.Context(), one, problem.TrafficLost, "10.62.0.0/16"); err == nil {
+		t.Errorf("the cause of this loss is known: %s", p)
+	}
 }
 
 func (f fabric) test(t *testing.T) {
@@ -271,6 +295,9 @@ func (f fabric) test(t *testing.T) {
 	// When the router's daemon stops, networks that have a fallback use it.
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", `p=$(cat "$1/pid"); kill $p; while kill -0 $p 2>&-; do sleep 0.1; done`, "sh", r.dir))
 	meet(map[string]string{"gw": "via vxlan", "refused": "via vxlan"})
+	if f.family == "-4" { // One router is enough, and the rule that cuts the overlay assumes IPv4.
+		r.reportsUnrelatedLoss(t)
+	}
 	lab.Must(t)(r.router.Exec(t.Context(), "sh", "-ec", f.daemon, "sh", "", r.dir))
 	r.awaitRoutes(t, 12)
 	meet(usual)

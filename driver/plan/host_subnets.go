@@ -103,7 +103,9 @@ func (plan *Plan) reportOverlap(input Input, n intent.Merged) {
 		}
 	}
 	for _, h := range input.reservedIn(n.Network) {
-		plan.report(n.Pools, problem.New(problem.SubnetNeeded, problem.Facts{Address: h.String(), Link: h.link, Words: problem.Words{"what": input.reservedText(h)}}))
+		plan.report(n.Pools, problem.New(problem.SubnetNeeded, problem.Facts{
+			Address: h.String(), Link: h.link, Subnets: []netip.Prefix{h.Prefix}, Words: problem.Words{"what": input.reservedText(h)},
+		}))
 	}
 }
 

@@ -253,6 +253,7 @@ func (plan *Plan) addBlockRoutes(s *Segment, input Input, parent Parent) {
 		link = ""
 	}
 	unreachable := map[cluster.HostID]string{} // why each host is unreachable
+	blocks := map[cluster.HostID][]netip.Prefix{}
 	for _, pool := range s.Pools {
 		for _, l := range input.ClusterState.LeasesOf(pool, "") {
 			if l.Holder == input.Host || !input.Admits(l.Holder) {
@@ -266,11 +267,13 @@ func (plan *Plan) addBlockRoutes(s *Segment, input Input, parent Parent) {
 				via, dev = path.Via, path.Dev
 			case via.IsValid() && via.Is4() != l.Block.Addr().Is4():
 				unreachable[l.Holder] = fmt.Sprintf("%s is not in the same address family as %s", via, pool)
+				blocks[l.Holder] = append(blocks[l.Holder], l.Block)
 				continue
 			case dev == "" && parent.Fault != nil:
 				continue
 			case dev == "":
 				unreachable[l.Holder] = fmt.Sprintf("%s is not in a subnet of parent %s", addrText(via), link)
+				blocks[l.Holder] = append(blocks[l.Holder], l.Block)
 				continue
 			}
 			plan.addRoute(s, kernel.Route{Dst: l.Block, Via: via, Dev: dev})
@@ -279,7 +282,7 @@ func (plan *Plan) addBlockRoutes(s *Segment, input Input, parent Parent) {
 	holders := s.holders()
 	maps.DeleteFunc(unreachable, func(host cluster.HostID, _ string) bool { return !holders[host] })
 	for _, host := range slices.SortedFunc(maps.Keys(unreachable), func(a, b cluster.HostID) int { return cmp.Compare(input.HostName(a), input.HostName(b)) }) {
-		plan.report(s.Pools, problem.New(problem.Unrouted, problem.Facts{Hosts: input.ProblemHost(host), Seen: unreachable[host]}))
+		plan.report(s.Pools, problem.New(problem.Unrouted, problem.Facts{Hosts: input.ProblemHost(host), Subnets: blocks[host], Seen: unreachable[host]}))
 	}
 }
 

@@ -270,7 +270,7 @@ func (plan *Plan) replaceUnreachable(s *Segment, r kernel.Route) {
 // is reported as a problem.
 func (plan *Plan) addRoute(s *Segment, r kernel.Route) {
 	if have, ok := plan.State[r.Key()]; ok && have != kernel.Object(r) {
-		plan.report(s.Pools, problem.New(problem.RouteTwice, problem.Facts{Address: r.Dst.String()}))
+		plan.report(s.Pools, problem.New(problem.RouteTwice, problem.Facts{Address: r.Dst.String(), Subnets: []netip.Prefix{r.Dst}}))
 		return
 	}
 

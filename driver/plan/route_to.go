@@ -86,7 +86,7 @@ func (plan *Plan) reportRouteConflict(input Input, s, other *Segment) {
 		return
 	}
 
-	facts := problem.Facts{Address: intent.PoolText(other.Pools)}
+	facts := problem.Facts{Address: intent.PoolText(other.Pools), Subnets: other.Prefixes()}
 	isBlocked := checksSources(other.Def)
 
 	switch {

@@ -211,19 +211,25 @@ func (plan *Plan) addUnencryptedPaths(s *Segment, input Input) {
 	containers := s.remoteContainers()
 	holders := s.holders()
 	reasons := map[cluster.HostID][]string{} // why each host is unreachable; IPv4 and IPv6 may have different reasons
+	blocks := map[cluster.HostID][]netip.Prefix{}
 
 	for _, l := range s.remoteBlocks(input) {
 		plan.addTunnel(s, input, l.Holder)
 		to := Target{Host: l.Holder, V4: l.Block.Addr().Is4()}
 
 		why := plan.routeBlock(s, input, l, hosts[to], containers[to])
-		if why != "" && holders[l.Holder] && !slices.Contains(reasons[l.Holder], why) {
+		if why == "" || !holders[l.Holder] {
+			continue
+		}
+
+		blocks[l.Holder] = append(blocks[l.Holder], l.Block)
+		if !slices.Contains(reasons[l.Holder], why) {
 			reasons[l.Holder] = append(reasons[l.Holder], why)
 		}
 	}
 
 	for host, why := range reasons {
-		plan.reportUnreachable(s, input.Cluster, host, strings.Join(why, "; "))
+		plan.reportUnreachable(s, input.Cluster, host, blocks[host], strings.Join(why, "; "))
 	}
 
 	if s.fallback() == "vxlan" {
@@ -332,13 +338,13 @@ const notProbed = "the host has not been probed yet"
 
 // reportUnreachable reports a host whose containers are unreachable. It skips networks that contain only orphaned
 // interfaces, because this host has no address to ping from in such a network, and AddOrphans already reports it.
-func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, why string) {
+func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, blocks []netip.Prefix, why string) {
 	if len(s.DockerIDs) == 0 {
 		return
 	}
 
 	if s.fallback() != "none" {
-		plan.report(s.Pools, problem.New(problem.FallbackFails, problem.Facts{Hosts: c.ProblemHost(host), Seen: why}))
+		plan.report(s.Pools, problem.New(problem.FallbackFails, problem.Facts{Hosts: c.ProblemHost(host), Subnets: blocks, Seen: why}))
 		return
 	}
 
@@ -351,6 +357,7 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 
 	plan.report(s.Pools, problem.New(problem.Unreached, problem.Facts{
 		Hosts:    c.ProblemHost(host),
+		Subnets:  blocks,
 		Seen:     why,
 		Words:    problem.Words{"options": options},
 		Settings: settings,
@@ -364,7 +371,7 @@ func (plan *Plan) reportOtherRoutes(s *Segment, input Input) {
 		for _, p := range s.Pools {
 			needed := slices.ContainsFunc(input.reserved.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // already reported by reportOverlap
 			if f.Dst.Overlaps(p.Prefix) && f.Dst.Bits() >= p.Prefix.Bits() && !needed {
-				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: f.Dst.String(), Subject: f.String()}))
+				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: f.Dst.String(), Subject: f.String(), Subnets: []netip.Prefix{f.Dst}}))
 			}
 		}
 	}
@@ -521,5 +528,5 @@ func (input Input) parentAddr(dev kernel.Device, like netip.Addr) (via netip.Add
 		family = "IPv6"
 	}
 
-	return netip.Addr{}, problem.New(problem.BlocksWithoutHop, problem.Facts{Link: dev.Name, Subject: family})
+	return netip.Addr{}, problem.New(problem.BlocksWithoutHop, problem.Facts{Link: dev.Name, Subject: family, Traffic: problem.FamilyOf(like.Is6())})
 }

@@ -10,6 +10,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"net/netip"
 	"regexp"
 	"slices"
 	"strings"
@@ -49,6 +50,12 @@ type Facts struct {
 	Words Words     `json:"-"` // values for additional placeholders
 
 	HasWorked bool `json:"worked,omitempty"` // TrafficLost only: test packets have arrived since both plugins started
+
+	// SummarizeLosses compares these fields. A loss has all properties of its packets, and the addresses of its two
+	// containers. A cause may have the properties and the subnets to which it is limited.
+	Traffic Traffic        `json:"-"`
+	Ends    []netip.Addr   `json:"-"`
+	Subnets []netip.Prefix `json:"-"`
 
 	Settings string `json:"-"` // the arguments for the command in Kind.Update, as shell syntax; empty if no update helps
 }

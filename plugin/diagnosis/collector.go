@@ -16,9 +16,10 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
-// Driver finds the published ports that a firewall drops.
+// Driver knows how the traffic of containers travels, and which of its ports a firewall drops.
 type Driver interface {
 	DroppedPorts(ctx context.Context, found []problem.Problem) []problem.Problem
+	DescribeLosses(found []problem.Problem)
 }
 
 // A Source returns the problems of one component. It can use the rest of the status.
@@ -63,6 +64,7 @@ func (c *Collector) Problems(st report.Status, local driver.Status) []problem.Pr
 		found = append(found, report.PoolProblems(pool)...)
 	}
 
+	c.Driver.DescribeLosses(found)
 	found = problem.SummarizeLosses(found)
 	found = problem.OfferUpdates(found, c.State())
 

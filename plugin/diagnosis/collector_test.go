@@ -17,6 +17,7 @@ import (
 type openFirewall struct{}
 
 func (openFirewall) DroppedPorts(context.Context, []problem.Problem) []problem.Problem { return nil }
+func (openFirewall) DescribeLosses([]problem.Problem)                                  {}
 
 // The problem of one component explains the problem of another, and keeps the time at which it was first seen.
 func TestCollector(t *testing.T) {

@@ -207,6 +207,14 @@ func (b *Routes) Problems() (out []problem.Problem) {
 		return nil
 	}
 
+	// While another session is established, the routers still have routes to local containers.
+	var stopped problem.Traffic
+	for _, peer := range s.Sessions {
+		if peer.State == bgp.Established {
+			stopped = problem.NoTraffic
+		}
+	}
+
 	for _, peer := range s.Sessions {
 		if peer.WithheldIPv4 > 0 {
 			out = append(out, problem.New(problem.BlocksWithoutIPv4, problem.Facts{Subject: peer.Peer}))
@@ -220,7 +228,7 @@ func (b *Routes) Problems() (out []problem.Problem) {
 		switch {
 		case peer.Problem == "":
 		case peer.NoCarrier:
-			out = append(out, problem.New(problem.BGPNoCarrier, problem.Facts{Subject: peer.Peer, Link: peer.Interface}))
+			out = append(out, problem.New(problem.BGPNoCarrier, problem.Facts{Subject: peer.Peer, Link: peer.Interface, Traffic: stopped}))
 		case peer.State == bgp.Established:
 			out = append(out, problem.New(problem.BGPStrained, problem.Facts{Subject: peer.Peer, Seen: peer.Problem}))
 		default:
@@ -228,6 +236,7 @@ func (b *Routes) Problems() (out []problem.Problem) {
 				Subject: peer.Peer,
 				Seen:    peer.Problem,
 				Words:   problem.Words{"as": s.AS},
+				Traffic: stopped,
 			}))
 		}
 	}

@@ -120,3 +120,13 @@ func TestDuplicateNames(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 }
+
+// TestTunnelCutNamesItsTraffic checks the property that limits the losses which a broken tunnel explains.
+func TestTunnelCutNamesItsTraffic(t *testing.T) {
+	for by, want := range map[string]problem.Traffic{"vxlan": problem.ViaVXLAN, "gre": problem.ViaGRE, "wireguard": problem.ViaWireGuard, "direct": problem.Direct} {
+		got := PathProblems(LocalEnd{}, []PathStatus{{Host: "b", By: by, Fault: "cut"}})
+		if len(got) != 1 || got[0].Traffic != want {
+			t.Errorf("%s: got %+v, want traffic %b", by, got, want)
+		}
+	}
+}

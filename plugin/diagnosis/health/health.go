@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -69,6 +70,7 @@ func (f Facts) neighbors() (out []problem.Problem) {
 		if t.Overflows > 0 && t.Entries > t.Limit*3/4 {
 			out = append(out, problem.New(problem.NeighboursFull, problem.Facts{
 				Subject: t.Sysctl, Words: problem.Words{"entries": t.Entries, "most": t.Limit, "more": 8 * t.Limit},
+				Traffic: problem.FamilyOf(strings.HasPrefix(t.Sysctl, "net.ipv6.")),
 			}))
 		}
 	}

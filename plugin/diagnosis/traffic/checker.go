@@ -209,8 +209,11 @@ func (c *Checker) Problems() (out []problem.Problem) {
 	c.mu.Unlock()
 
 	for _, r := range losses {
+		// A low MTU in one direction must not hide the loss of small packets in the other.
+		losesSmallIn := r.In.Outcome.IsLoss() && r.In.Outcome != report.LostLarge
+
 		lost := r.Out
-		if !lost.Outcome.IsLoss() {
+		if !lost.Outcome.IsLoss() || (lost.Outcome == report.LostLarge && losesSmallIn) {
 			lost = r.In
 		}
 
@@ -219,6 +222,12 @@ func (c *Checker) Problems() (out []problem.Problem) {
 			Hosts:   []problem.Host{{ID: r.Peer, Name: c.HostName(r.Peer)}},
 			Seen:    lost.String(),
 			Words:   problem.Words{"own": c.HostName(c.Self), "others": "containers", "from": lost.From, "to": lost.To},
+			Traffic: problem.FamilyOf(r.IPv6),
+			Ends:    []netip.Addr{lost.From, lost.To},
+		}
+
+		if lost.Outcome == report.LostLarge {
+			facts.Traffic |= problem.OnlyLarge
 		}
 
 		facts.HasWorked = c.hasWorked(r.Path)
