@@ -416,7 +416,7 @@ func (n *diagnosisLab) sampleFacts(code problem.Code) problem.Facts {
 	switch code {
 	case problem.KeyGone, problem.PasswordGone, problem.KeyReadable:
 		f.Subject = "/etc/isthmus.key"
-	case problem.ForwardOff, problem.NeighboursFull: // the real sysctls of the second problem would affect the test machine
+	case problem.ForwardOff, problem.NeighboursFull, problem.ConntrackFull: // the real sysctls of the two tables would affect the test machine
 		f.Subject = "net.ipv4.ip_forward"
 	case problem.PluginDisabled, problem.PluginSilent:
 		f.Subject = driverName

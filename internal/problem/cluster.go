@@ -29,7 +29,7 @@ var (
 		Run:    "ip neigh show dev {link}", On: Here,
 	})
 	Alone = declare(Kind{
-		Code: "alone", Level: Fault, CausedBy: []Code{RouterSilent, Removed, Copied, KeyDiffers},
+		Code: "alone", Level: Fault, CausedBy: []Code{RouterSilent, Removed, Copied, KeyDiffers, ConntrackFull},
 		Cause:  "Local containers cannot reach other hosts: no other host is responding.",
 		Remedy: "If the other hosts are running, check the firewall with {run} and allow {port} between the hosts.",
 		Run:    "nft list ruleset | grep -E 'table|chain|drop|reject'", On: Here,

@@ -112,6 +112,7 @@ var sections = []section{
 		{IPv6Missing, Facts{Subject: "encryption in mode vxlan"}},
 		{SourceStrict, Facts{Link: "eth0", Words: Words{"settings": Shell("net.ipv4.conf.eth0.rp_filter=2")}}},
 		{NeighboursFull, Facts{Subject: "net.ipv4.neigh.default.gc_thresh3", Words: Words{"entries": 1021, "most": 1024, "more": 8192}}},
+		{ConntrackFull, Facts{Subject: "net.netfilter.nf_conntrack_max", Words: Words{"most": 65536, "more": 131072}}},
 		{KernelRefuses, Facts{Seen: "add link is-v4096: address already in use"}},
 		{DiskFull, Facts{}},
 		{DiskLow, Facts{Words: Words{"left": 64}}},

@@ -63,6 +63,14 @@ var (
 		Run:    "sysctl -w {subject}={more}", On: Here,
 		More: "Programs in containers fail with `no buffer space available`, and the kernel logs `neighbor table overflow`.",
 	})
+	ConntrackFull = declare(Kind{
+		Code: "conntrack-full", Level: Fault,
+		Cause:  "New connections of this host and its containers are dropped: the kernel's connection tracking table is full ({most} entries).",
+		Remedy: "Run {run}, and add the setting to /etc/sysctl.d to make it permanent. If the table fills again, find the source with `conntrack -L`.",
+		Run:    "sysctl -w {subject}={more}", On: Here,
+		More: "The table counts as full from 99% of its limit. Each entry takes about 300 bytes. The kernel logs `nf_conntrack: table full, dropping packet`, " +
+			"and other hosts may report `host-silent` or `host-off` about this host.",
+	})
 	LinkNarrow = declare(Kind{
 		Code: "link-narrow", Level: Fault,
 		Cause:  "Large packets are dropped: {link} has an MTU of {sends}, but its underlying interface {lower} has an MTU of {carries}.",

@@ -87,3 +87,13 @@ func TestString(t *testing.T) {
 		t.Errorf("want a single final period: %q", cause)
 	}
 }
+
+// TestFullConntrackExplainsSilence checks that nobody is advised to open a port while the table drops the packets.
+func TestFullConntrackExplainsSilence(t *testing.T) {
+	for _, code := range []Code{Alone, HostSilent, HostFiltered, GossipSilent, RecordsCut, TunnelCut, Unreached, PacketsLost} {
+		list := Explain([]Problem{New(code, Facts{Link: "eth0", Hosts: []Host{{ID: "b"}}}), New(ConntrackFull, Facts{})})
+		if list[1].Because != ConntrackFull {
+			t.Errorf("%s is attributed to %q", code, list[1].Because)
+		}
+	}
+}

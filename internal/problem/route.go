@@ -162,7 +162,7 @@ var (
 		Remedy: "Check the firewall on both ends with {run}, and allow {pass} {between}.",
 		Run:    listFirewallDrops, On: Both,
 		More: "The other host is running, because a third host can reach it. " +
-			"All [required ports](firewall.md#ports-and-protocols) must be open.",
+			"All [required ports](firewall.md#ports-and-protocols) must be open. If they are, check whether the other host reports `conntrack-full`.",
 	})
 	TunnelCut = declare(Kind{
 		Code: "tunnel-cut", Level: Fault, Event: "path", CausedBy: []Code{HostSilent, FirewalldDrops, IPv6Missing},

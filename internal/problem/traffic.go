@@ -68,7 +68,7 @@ var lossCauses = map[Traffic][]Code{
 	ViaBGP:               {BGPDown, BGPNoCarrier, BlocksWithoutHop},
 	ViaBGP | OverIPv4:    {BlocksWithoutIPv4},
 	ViaBGP | OverIPv6:    {BlocksWithoutIPv6},
-	Filtered:             {FirewalldForward, RuleDrops, ForwardRuleDrops, ChainDrops},
+	Filtered:             {FirewalldForward, RuleDrops, ForwardRuleDrops, ChainDrops, ConntrackFull},
 	Filtered | OverIPv6:  {FirewalldForged},
 	Direct | OverIPv4:    {ForwardOff}, // isthmus enables forwarding on its own tunnels.
 	Forwarded | OverIPv4: {SourceStrict, ARPIgnored},

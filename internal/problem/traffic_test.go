@@ -86,6 +86,7 @@ func TestCausesExplainOnlyTheirLosses(t *testing.T) {
 		{New(ParentMissing, Facts{}), ""},
 		{New(ParentDown, Facts{Network: "macvlan"}), "macvlan"},
 		{New(NeighboursFull, Facts{Traffic: OverIPv6}), "bgp6 direct6 overlay6"},
+		{New(ConntrackFull, Facts{}), "bgp bgp6 direct direct6"},
 		{New(ChainDrops, Facts{Subnets: subnet("fd00::/64")}), "bgp6 direct6"},
 		{New(HostSilent, Facts{Hosts: peer}), "bgp bgp6 direct direct6 encrypted overlay overlay6"},
 		{New(HostSilent, Facts{Hosts: []Host{{ID: "c"}}}), ""},

@@ -25,6 +25,8 @@ func (k *Kernel) CheckHealth(ctx context.Context, uplink string) (h kernel.Healt
 	h.ClockUnsynced = clockUnsynced()
 	if err := k.inHost(func() error {
 		h.NotForwarding, h.IPv6, h.Neighbors = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighborTables()
+		h.Tracked, _ = strconv.Atoi(readSysctl(unix.AT_FDCWD, "/proc/sys/net/netfilter/nf_conntrack_count"))
+		h.TrackingLimit, _ = strconv.Atoi(readSysctl(unix.AT_FDCWD, "/proc/sys/net/netfilter/nf_conntrack_max"))
 		return nil
 	}); err != nil {
 		return h, err

@@ -62,6 +62,8 @@ func main() {
 		command("spray FILE", "Send labeled packets of various kinds to the targets in a JSON file", new(spray)),
 		command("sniff", "Print the labels of arriving spray packets, one per line", new(sniffer)),
 		command("ra IFACE PREFIX", "Send one IPv6 router advertisement with a prefix for SLAAC", new(advertisement)),
+		program.Command("fill-conntrack SECONDS", "Fill the connection tracking table with entries that last for that time", fillConntrack),
+		program.Command("flush-conntrack", "Delete all connection tracking entries", flushConntrack),
 		program.Command("programs", "Print the BPF programs that are attached to interfaces", programs),
 		program.Command("bystander LINK...", "Attach pass-through BPF programs to interfaces until the input is closed", bystander),
 		program.Command("record", "Print every change to interfaces and forwarding entries with a timestamp", record),

@@ -198,7 +198,8 @@ func fastPath(f Facts) (out []Finding) {
 
 // groups maps each problem of package health to its group.
 var groups = map[problem.Code]string{
-	problem.ForwardOff: groupKernel, problem.NeighboursFull: groupKernel, problem.ForwardDropped: groupFirewall, problem.ForwardPolicy: groupFirewall,
+	problem.ForwardOff: groupKernel, problem.NeighboursFull: groupKernel, problem.ConntrackFull: groupKernel,
+	problem.ForwardDropped: groupFirewall, problem.ForwardPolicy: groupFirewall,
 	problem.MasqueradeMissing: groupFirewall, problem.GatewayBridgeDown: groupLinks, problem.LinkNarrow: groupLinks, problem.ClockAdrift: groupClock,
 	problem.DiskFull: groupState, problem.DiskLow: groupState, problem.DiskReadOnly: groupState, problem.DiskFails: groupState,
 }

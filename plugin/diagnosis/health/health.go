@@ -34,7 +34,7 @@ type Facts struct {
 
 // Problems returns the problems that the facts indicate. s is nil if the plugin does not respond.
 func (f Facts) Problems(uplink string, s *report.Status) []problem.Problem {
-	return slices.Concat(f.forwarding(), f.firewall(), f.gateway(), f.masquerade(), f.neighbors(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
+	return slices.Concat(f.forwarding(), f.firewall(), f.gateway(), f.masquerade(), f.neighbors(), f.conntrack(), f.mtu(uplink), f.Disk.Problems(), f.clock(s))
 }
 
 // forwarding reports that IP forwarding is disabled. Docker normally enables it at startup.
@@ -75,6 +75,17 @@ func (f Facts) neighbors() (out []problem.Problem) {
 		}
 	}
 	return out
+}
+
+// conntrack reports a full connection tracking table. The margin covers the entries that have just expired. The kernel's
+// counter of drops is unsuitable, because it also counts the races between packets that every busy host has.
+func (f Facts) conntrack() []problem.Problem {
+	if f.TrackingLimit == 0 || f.Tracked < f.TrackingLimit-f.TrackingLimit/100 {
+		return nil
+	}
+	return []problem.Problem{problem.New(problem.ConntrackFull, problem.Facts{
+		Subject: "net.netfilter.nf_conntrack_max", Words: problem.Words{"most": f.TrackingLimit, "more": 2 * f.TrackingLimit},
+	})}
 }
 
 // mtu reports an interface in the uplink's stack whose MTU is lower than the MTU of the interface above it.
