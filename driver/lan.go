@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -149,12 +150,51 @@ type LAN struct {
 // returns false for networks that have no LAN or whose containers do not send Ethernet frames.
 func (d *Driver) LAN(pool cluster.PoolKey) (LAN, bool) {
 	for _, n := range d.store.Intent().Networks {
-		if slices.Contains(n.Pools, pool) && n.Kind() == intent.LAN && !n.L3() && n.Options.Parent != "" {
+		if slices.Contains(n.Pools, pool) && isOnLAN(n) {
 			dev, exists := d.planInput().Link(n.Options.Parent)
 			return LAN{n.Options.Parent, dev.MAC, n.SharesParentMAC(), !exists, dev.Up}, true
 		}
 	}
 	return LAN{}, false
+}
+
+func isOnLAN(n intent.Network) bool {
+	return n.Kind() == intent.LAN && !n.L3() && n.Options.Parent != ""
+}
+
+// LANAddress is an address that a running local container uses on the LAN of an interface.
+type LANAddress struct {
+	Network string // in the form of problem.Facts.Network
+	Link    string
+	Addr    netip.Addr
+	MAC     cluster.MAC
+}
+
+// LANAddresses returns the addresses of the containers in the pools for which LAN succeeds, in a stable order. It omits
+// fenced containers, whose addresses may belong to another host.
+func (d *Driver) LANAddresses() (out []LANAddress) {
+	in := d.store.Intent()
+	if fenced, _ := d.hostFence.state(); fenced != "" || !in.Any(isOnLAN) {
+		return nil
+	}
+
+	input := d.planInput()
+	unleased := d.cfg.Addresses.Unleased()
+	for _, id := range slices.Sorted(maps.Keys(in.Endpoints)) {
+		e := in.Endpoints[id]
+		n := in.Networks[e.Network]
+		if parent, exists := input.Link(n.Options.Parent); exists && n.SharesParentMAC() {
+			e.MAC = parent.MAC
+		}
+
+		for addr, pool := range n.PoolsOf(e) {
+			if _, isFenced := unleased[pool][addr]; isOnLAN(n) && e.Joined() && !isFenced {
+				out = append(out, LANAddress{intent.PoolText(n.Pools), n.Options.Parent, addr, e.MAC})
+			}
+		}
+	}
+
+	return out
 }
 
 // Routed reports whether the local containers that use a pool can reach each other only through their gateway.

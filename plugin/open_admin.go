@@ -55,6 +55,7 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 			diagnosis.Independent(n.names.Problems),
 			diagnosis.Independent(n.everywhere.Problems),
 			func(diagnosis.Snapshot) []problem.Problem { return report.LeaseProblems(n.dhcpReports()) },
+			diagnosis.Independent(n.lan.Problems),
 			diagnosis.Independent(webProblems),
 			diagnosis.Independent(n.restarter.Problems),
 			diagnosis.Independent(environment.SystemFileProblems),

@@ -89,9 +89,9 @@ var sourceFaults = map[problem.Code]func(h, other *host){
 func TestProblemSources(t *testing.T) {
 	t.Parallel()
 
-	// TestDuplicateAddressSource covers one more source. In e2e, TestPluginMounts covers the system files, and TestTraffic
-	// the traffic check.
-	tested := len(sourceFaults) + 3
+	// TestDuplicateAddressSource covers one more source. In e2e, TestPluginMounts covers the system files, TestTraffic
+	// the traffic check, and TestLateAddressConflict the addresses of LAN containers.
+	tested := len(sourceFaults) + 4
 
 	for code, provoke := range sourceFaults {
 		t.Run(string(code), func(t *testing.T) {

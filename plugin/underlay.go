@@ -91,8 +91,9 @@ func (n *instance) openUnderlay(u kernel.UnderlayLink, interval time.Duration, s
 		Checked: func(ctx context.Context, u kernel.UnderlayLink) { n.gossip.SetInfo(n.hostInfo(ctx, u)) },
 	}
 
-	prober := lan.New(lan.Config{Open: socks.lan, Log: n.componentLog("lan")})
-	n.lan = &lanaddr.Probe{Prober: prober, Log: n.componentLog("lan")}
+	n.lan = &lanaddr.Probe{Log: n.componentLog("lan")}
+	prober := lan.New(lan.Config{Open: socks.lan, Recheck: n.lan.CheckContainers, Log: n.componentLog("lan")})
+	n.lan.Prober = prober
 
 	n.underlayHost = &underlay.Host{Join: n.cfg.Join, Port: n.cfg.GossipPort, Watcher: n.underlay, LinkState: n.kernel.LinkState, LAN: prober, Log: n.log}
 	n.duplicateDetector = &underlay.DuplicateAddressDetector{Instance: n.underlayHost, Log: n.componentLog("underlay")}

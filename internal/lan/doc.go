@@ -9,7 +9,7 @@
 //   - A device may be asleep, so the absence of a response proves little. Probing takes 350 ms instead of several
 //     seconds, because a container is waiting to start.
 //   - The host does not receive its own responses, or the responses of macvlan and ipvlan interfaces on the same
-//     parent.
+//     parent, unless a switch reflects them.
 //   - Sockets listen for all protocols (ETH_P_ALL), because a macvlan parent diverts frames before protocol-specific
 //     sockets see them. Such sockets also receive the frames of VLANs on top of the interface, which the socket filter
 //     drops.

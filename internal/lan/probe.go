@@ -34,6 +34,8 @@ type Config struct {
 	// Open opens an interface for probing and subscribes to the multicast addresses in groups. The default opens a
 	// Socket in the network namespace of the thread that calls Probe or Run.
 	Open func(ifname string, groups ...cluster.MAC) (Wire, error)
+	// Recheck, if set, is called by Run about once a minute, so that other periodic probes need no timer.
+	Recheck func(context.Context)
 }
 
 // Prober detects addresses that are in use on a LAN. Its methods are safe for concurrent use.
@@ -83,9 +85,16 @@ func (p *Prober) FindOwners(ctx context.Context, ifname string, ips []netip.Addr
 	return p.probe(ctx, ifname, ips, probeOptions{includeLocal: true, ignoreProbes: true})
 }
 
+// FindOthers returns the addresses for which a device responds whose MAC address is not in own. It records no conflicts.
+func (p *Prober) FindOthers(ctx context.Context, ifname string, ips []netip.Addr, own map[cluster.MAC]bool) (map[netip.Addr]cluster.MAC, error) {
+	return p.probe(ctx, ifname, ips, probeOptions{ignoreProbes: true, own: own})
+}
+
 type probeOptions struct {
 	includeLocal bool // an address of this host is reported as in use without being probed
 	ignoreProbes bool // another device's probe for an address is not a claim
+
+	own map[cluster.MAC]bool // local containers, which respond if a switch or a bond reflects the probe
 }
 
 func (p *Prober) probe(ctx context.Context, ifname string, ips []netip.Addr, o probeOptions) (map[netip.Addr]cluster.MAC, error) {
@@ -149,12 +158,16 @@ func (o probeOptions) listen(ctx context.Context, w Wire, wait time.Duration, op
 			}
 			return err
 		}
-		if ip, mac, ok := parseClaim(frame, w.MAC()); ok && open[ip] && !(o.ignoreProbes && isProbe(frame)) {
+		if ip, mac, ok := parseClaim(frame, w.MAC()); ok && open[ip] && !o.ignores(frame, mac) {
 			held[ip] = mac
 			delete(open, ip)
 		}
 	}
 	return nil
+}
+
+func (o probeOptions) ignores(claim []byte, from cluster.MAC) bool {
+	return o.own[from] || (o.ignoreProbes && isProbe(claim))
 }
 
 // rateLimiter limits probes to an average of rate per second, with bursts of up to burst.
@@ -285,6 +298,9 @@ func (p *Prober) Run(ctx context.Context) error {
 			if _, err := p.Probe(ctx, ifname, by[ifname]...); err != nil && ctx.Err() == nil {
 				p.cfg.Log.WithField("interface", ifname).WithError(err).Debug("cannot probe conflicting addresses")
 			}
+		}
+		if p.cfg.Recheck != nil {
+			p.cfg.Recheck(ctx)
 		}
 	}
 }

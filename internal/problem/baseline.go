@@ -3,7 +3,9 @@ package problem
 import "slices"
 
 // configurationCodes are the problems that an upgrade can reveal, but cannot cause. examples/ansible.yml has the same list.
-var configurationCodes = []Code{ConntrackFull, DaemonHidden, NamesLost, OptionUnapplied, OptionsLost, PasswordEmpty, RouteToBlocked, RouteToPlaintext, ServiceOccupied}
+var configurationCodes = []Code{
+	AddressOnLAN, ConntrackFull, DaemonHidden, NamesLost, OptionUnapplied, OptionsLost, PasswordEmpty, RouteToBlocked, RouteToPlaintext, ServiceOccupied,
+}
 
 // Baseline is what a host has reported before its upgrade.
 type Baseline struct {

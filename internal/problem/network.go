@@ -1,5 +1,10 @@
 package problem
 
+import (
+	"fmt"
+	"net/netip"
+)
+
 // Problems that separate a network's local containers from its containers on other hosts.
 var (
 	HostCut = declare(Kind{
@@ -164,6 +169,8 @@ var (
 		Code: "address-on-lan", Level: Warning, Event: "address",
 		Cause:  "Address {address} cannot be assigned to a container: it is already in use on the LAN by {seen}.",
 		Remedy: "Exclude the address with --ip-range or --aux-address, or stop using it on the other device.",
+		More: "If a running container already has the address, this problem is a fault, and its message names the network. " +
+			"See [address conflicts](lan.md#address-conflicts).",
 	})
 	DHCPLate = declare(Kind{
 		Code: "dhcp-late", Level: Warning, Event: "address", CausedBy: []Code{LinkDown},
@@ -202,6 +209,16 @@ var (
 		Remedy: "Fix the cause; isthmus keeps retrying. To keep the container stopped, remove its restart policy, because `docker stop` has no effect now.",
 	})
 )
+
+// DuplicateOnLAN returns the form of AddressOnLAN for the address of a running container.
+func DuplicateOnLAN(network string, addr netip.Addr, device fmt.Stringer) Problem {
+	p := New(AddressOnLAN, Facts{Network: network, Address: addr.String(), Seen: device.String(), Subnets: []netip.Prefix{netip.PrefixFrom(addr, addr.BitLen())}})
+	p.Level = Fault
+	p.Cause = expand("Packets for the container with address {address} may be misdelivered: the device with MAC address {seen} also uses that address.", p.word)
+	p.Remedy = "Give that device a different address. Only if the container has no fixed address, you can instead restart the container to give it a new one."
+
+	return p
+}
 
 // containerIDNote is appended to the manual's entry for problems whose remedy names a container.
 const containerIDNote = " If Docker has not reported the container's name, the message shows an ID instead. Look it up with `isthmus endpoints --json`."

@@ -58,7 +58,7 @@ var cutsAllTraffic = []Code{LinkDown, AddressLost, Alone, Removed, Copied, HostC
 var lossCauses = map[Traffic][]Code{
 	0: {
 		IPv6Missing, NeighboursFull, HostKeyless, NotEncrypted, Unreached, FallbackFails, Unrouted, SubnetNeeded, RouteForeign, RouteTwice,
-		RouteToBlocked, ParentMissing, ParentDown, ParentUnplugged, BridgeVLANMissing, PortVLANMissing,
+		RouteToBlocked, ParentMissing, ParentDown, ParentUnplugged, BridgeVLANMissing, PortVLANMissing, AddressOnLAN,
 	},
 	ViaUnderlay: {
 		AddressTwice, RouteDead, RouteMissing, HostRemoved, HostUnconfirmed, HostSilent, HostFiltered, Translated, RecordsCut,

@@ -98,6 +98,9 @@ func TestCausesExplainOnlyTheirLosses(t *testing.T) {
 		{New(MTUFixed, Facts{Network: "overlay-large"}), "overlay-large"},
 		{New(Unrouted, Facts{Network: "direct", Hosts: peer, Subnets: subnet("fd00::2:0/112")}), ""},
 		{New(Unrouted, Facts{Network: "direct6", Hosts: peer, Subnets: subnet("fd00::2:0/112")}), "direct6"},
+		{New(AddressOnLAN, Facts{Address: "10.0.1.1"}), ""},
+		{DuplicateOnLAN("macvlan", ends[OverIPv4][0], cluster.MAC{}), "macvlan"},
+		{DuplicateOnLAN("macvlan", ends[OverIPv4][0].Next(), cluster.MAC{}), ""},
 		{New(RouteToAbsent, Facts{Network: "direct"}), ""},
 	} {
 		var explained []string

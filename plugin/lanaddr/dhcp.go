@@ -38,6 +38,7 @@ const (
 // Driver knows the LANs and the endpoints of this host.
 type Driver interface {
 	LAN(pool cluster.PoolKey) (driver.LAN, bool)
+	LANAddresses() []driver.LANAddress
 	AddressInUse(pool cluster.PoolKey, addr netip.Addr) bool
 	AddressOwner(pool cluster.PoolKey, addr netip.Addr) string
 	NetworkUsesPool(network string, pool cluster.PoolKey) bool

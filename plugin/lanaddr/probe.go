@@ -9,6 +9,7 @@ import (
 
 	"github.com/sirupsen/logrus"
 
+	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/lan"
 )
@@ -25,6 +26,9 @@ type Probe struct {
 
 	mu    sync.Mutex
 	links map[cluster.PoolKey]string // the interface on which each pool was probed
+
+	round      int // number of calls of CheckContainers
+	duplicates map[driver.LANAddress]cluster.MAC
 }
 
 // Probe implements ipam.LAN.
