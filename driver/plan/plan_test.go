@@ -19,6 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 var update = flag.Bool("update", false, "update the expected plans in testdata")
@@ -272,6 +273,22 @@ func TestFastLinksEncrypted(t *testing.T) {
 		links, why := plan.Input{}.FastLinks(overlay, []*plan.Segment{overlay, c.other})
 		if got := fmt.Sprint(links, " ", why); got != c.want {
 			t.Errorf("beside %v: %s, not %s", c.other.Pools, got, c.want)
+		}
+	}
+}
+
+// TestUnreachableBlocks checks that a host without routes is reported with the affected blocks. A dual-stack ipvlan
+// network always lacks the routes of one family, which must not hide a loss in the other family.
+func TestUnreachableBlocks(t *testing.T) {
+	for name, code := range map[string]problem.Code{"lan-l3": problem.Unrouted, "hostgw-none": problem.Unreached} {
+		archive, err := txtar.ParseFile("testdata/" + name + ".txtar")
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		p, _ := problem.Find(plan.Make(parseScenario(t, section(archive, "cluster"))).Problems, code)
+		if len(p.Subnets) != 1 || p.Subnets[0].Addr().Is6() != (code == problem.Unrouted) {
+			t.Errorf("%s: %s is limited to %v", name, p, p.Subnets)
 		}
 	}
 }
