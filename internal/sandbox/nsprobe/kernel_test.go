@@ -172,3 +172,38 @@ func TestCountLost(t *testing.T) {
 		}
 	}
 }
+
+func TestSockets(t *testing.T) {
+	a, _, _ := pair(t)
+
+	err := a.In(func() error {
+		for _, at := range []string{"127.0.0.1:80", "[::1]:81"} {
+			l, err := net.Listen("tcp", at)
+			if err != nil {
+				return err
+			}
+			defer l.Close()
+
+			c, err := net.Dial("tcp", at)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+
+			client := Socket{Local: netip.MustParseAddrPort(c.LocalAddr().String()), Remote: netip.MustParseAddrPort(at)}
+			isListener := func(s Socket) bool { return s.Local == client.Remote && s.Remote.Port() == 0 }
+
+			for _, maxConnections := range []int{0, 10} {
+				got, err := Sockets("tcp", maxConnections)
+				if err != nil || !slices.ContainsFunc(got, isListener) || slices.Contains(got, client) != (maxConnections > 0) {
+					t.Errorf("%s with up to %d connections: got %v, %v", at, maxConnections, got, err)
+				}
+			}
+		}
+
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,15 +1,12 @@
 package nsprobe
 
 import (
-	"bufio"
 	"context"
 	"fmt"
 	"net"
 	"net/netip"
 	"os"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/miekg/dns"
@@ -132,48 +129,6 @@ func CountLost(ctx context.Context, ns *os.File, to netip.Addr, n int, wait time
 	}
 
 	return session.Exchange(n, n, wait), ctx.Err()
-}
-
-// Listens reports whether a program in namespace ns listens on a TCP or UDP port, or on any port if port is 0. Sockets
-// that are bound only to a loopback address do not count.
-func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
-	// The states are TCP_LISTEN and, for an unconnected UDP socket, TCP_CLOSE (include/net/tcp_states.h).
-	state := map[string]string{"tcp": "0A", "udp": "07"}[proto]
-	if state == "" {
-		return false, fmt.Errorf("cannot list listening sockets for protocol %s", proto)
-	}
-	err = sandbox.Enter(int(ns.Fd()), func() error {
-		for _, name := range []string{proto, proto + "6"} {
-			f, err := os.Open("/proc/thread-self/net/" + name)
-			if os.IsNotExist(err) { // IPv6 is disabled
-				continue
-			}
-			if err != nil {
-				return err
-			}
-			defer f.Close()
-			for lines := bufio.NewScanner(f); lines.Scan(); {
-				found = found || listens(lines.Text(), state, port)
-			}
-		}
-		return nil
-	})
-	return found, err
-}
-
-// listens reports whether a line such as "0: 00000000:1F90 00000000:0000 0A ..." describes a non-loopback socket with
-// the given state and port. See get_tcp4_sock in net/ipv4/tcp_ipv4.c for the format.
-func listens(line, state string, port uint16) bool {
-	words := strings.Fields(line)
-	if len(words) < 4 || words[3] != state {
-		return false
-	}
-	addr, digits, _ := strings.Cut(words[1], ":")
-	at, err := strconv.ParseUint(digits, 16, 16)
-	loopback4 := len(addr) == 8 && strings.HasSuffix(addr, "7F") // Docker's resolver listens on 127.0.0.11.
-	loopback6 := addr == "00000000000000000000000001000000"
-	hasPort := port == 0 || uint16(at) == port
-	return err == nil && hasPort && !loopback4 && !loopback6
 }
 
 // Resolver is the address of Docker's embedded DNS server inside containers (moby,
