@@ -18,6 +18,12 @@ type TrafficEnd struct {
 	Interface  string
 	Parent     string // set if incoming packets appear only on this interface of the host
 	HasAllowTo bool   // an allow list of any of the container's networks restricts what the container sends
+
+	HasAllowFrom bool // the same for what the container receives
+
+	// IsShielded is set in an overlay whose frames bypass the host's firewall. Only the container's own firewall then
+	// sees the ports of packets to other containers in the network.
+	IsShielded bool
 }
 
 // TrafficEnds returns the ends of all local containers, except those that are fenced or confined to this host.
@@ -28,8 +34,10 @@ func (i *Inspector) TrafficEnds() (out []TrafficEnd) {
 	}
 
 	hasAllowTo := map[string]bool{}
+	hasAllowFrom := map[string]bool{}
 	for _, e := range in.Endpoints {
 		hasAllowTo[e.Sandbox] = hasAllowTo[e.Sandbox] || e.Allow.To != ""
+		hasAllowFrom[e.Sandbox] = hasAllowFrom[e.Sandbox] || e.Allow.From != ""
 	}
 
 	unleased := i.unleased()
@@ -40,6 +48,9 @@ func (i *Inspector) TrafficEnds() (out []TrafficEnd) {
 		}
 
 		end := TrafficEnd{Network: n.Cluster, Sandbox: e.Sandbox, Interface: e.SandboxIfname, HasAllowTo: hasAllowTo[e.Sandbox]}
+		end.HasAllowFrom = hasAllowFrom[e.Sandbox]
+		end.IsShielded = n.Kind() == intent.Overlay && n.Options.Attach == "macvlan"
+
 		if bypassesPolicy(n.Def) {
 			end.Parent = n.Options.Parent
 		}

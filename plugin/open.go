@@ -30,6 +30,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths/probe"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic/tap"
 	"github.com/isthmus-net/isthmus/plugin/environment"
 	"github.com/isthmus-net/isthmus/plugin/events"
 	"github.com/isthmus-net/isthmus/plugin/keys"
@@ -397,6 +398,7 @@ func (n *instance) openDriver() (err error) {
 		Address:   n.hosts.Address,
 		HostName:  func(id cluster.HostID) string { return n.ledger.State().HostName(id) },
 		OpenTap:   traffic.OpenTap,
+		SocketsOf: tap.SocketsOf,
 		Log:       n.componentLog("traffic"),
 	})
 

@@ -64,6 +64,8 @@ func (n *instance) openDiagnosis(webProblems func() []problem.Problem) {
 		Pools:  n.ipam.Status,
 		State:  n.ledger.State,
 		Known:  events.NewProblemTracker(n.eventLog.Newest()),
+
+		OnExplained: n.traffic.NoteExplained,
 	}
 
 	n.recorder = &events.Recorder{

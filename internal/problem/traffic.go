@@ -10,7 +10,7 @@ var TrafficLost = declare(Kind{
 	Code: "traffic-lost", Level: Fault, Event: "path",
 	Cause: "Containers on {own} cannot communicate with {others} on {hosts}, and the cause is unknown: {seen}.",
 	Remedy: "Locate the loss with {run}, and check `isthmus status` on {hosts}. " +
-		"If a firewall restricts these containers on purpose, allow TCP and UDP port 9 between them.",
+		"The trace also ends this report if the traffic has returned.",
 	Run: "isthmus trace {from} {to}", On: Here,
 	More: "The [traffic check](monitoring.md#traffic-check) reports this problem only if no other problem of this host explains the loss.",
 })

@@ -6,6 +6,7 @@ package diagnosis
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
@@ -44,6 +45,8 @@ type Collector struct {
 	Pools   func() []ipam.PoolStatus
 	State   func() *cluster.State
 	Known   *events.ProblemTracker // records since when each problem has existed
+
+	OnExplained func(losses []problem.Problem) // receives the losses of traffic that another problem replaces
 }
 
 // Problems returns all problems, with each consequence attributed to its cause.
@@ -65,8 +68,26 @@ func (c *Collector) Problems(st report.Status, local driver.Status) []problem.Pr
 	}
 
 	c.Driver.DescribeLosses(found)
-	found = problem.SummarizeLosses(found)
+	found = c.summarizeLosses(found)
 	found = problem.OfferUpdates(found, c.State())
 
 	return c.Known.AddSince(snapshot.Now, problem.Explain(found))
+}
+
+func (c *Collector) summarizeLosses(found []problem.Problem) []problem.Problem {
+	summary := problem.SummarizeLosses(found)
+
+	isListed := map[string]bool{}
+	for _, p := range summary {
+		for _, key := range p.Keys() {
+			isListed[key] = true
+		}
+	}
+
+	explained := slices.DeleteFunc(found, func(p problem.Problem) bool { return p.Code != problem.TrafficLost || isListed[p.Key()] })
+	if len(explained) > 0 {
+		c.OnExplained(explained)
+	}
+
+	return summary
 }

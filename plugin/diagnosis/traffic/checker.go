@@ -14,9 +14,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/transport"
-	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic/tap"
 )
 
 // ErrOff is returned by a host that takes no part in tests.
@@ -27,6 +26,7 @@ type Driver interface {
 	TrafficEnds() []driver.TrafficEnd
 	ConnectedNetworks() map[uint32][]uint32
 	NetworkText(network uint32) string
+	PolicyTables(sandbox string) []driver.PolicyTable
 }
 
 // Gossip has the other hosts and their containers.
@@ -44,7 +44,8 @@ type Config struct {
 	Transport *transport.Transport
 	Address   func(cluster.HostID) (netip.AddrPort, error)
 	HostName  func(cluster.HostID) string
-	OpenTap   func(driver.TrafficEnd) (Tap, error)
+	OpenTap   func(tap.Config) (Tap, error)
+	SocketsOf func(sandbox string) tap.Sockets
 	Log       logrus.FieldLogger
 }
 
@@ -53,14 +54,17 @@ type Checker struct {
 	Config
 	served chan struct{} // one element for each call that is being served
 
-	mu       sync.Mutex
-	schedule schedule
-	isSilent map[sender]bool // the containers whose last test packets did not leave
+	mu          sync.Mutex
+	schedule    schedule
+	isSilent    map[sender]bool        // the containers whose last test packets did not leave
+	ignored     map[listener]time.Time // until when a port is not tested, because the container has ignored a test packet
+	lastCommand time.Time              // when a test for a command last ended
+	budget      budget
 }
 
 // New returns a Checker that answers the calls of other hosts. Its own tests start with Run.
 func New(c Config) *Checker {
-	checker := &Checker{Config: c, served: make(chan struct{}, maxServed), schedule: newSchedule(), isSilent: map[sender]bool{}}
+	checker := &Checker{Config: c, served: make(chan struct{}, maxServed), schedule: newSchedule(), isSilent: map[sender]bool{}, ignored: map[listener]time.Time{}}
 
 	transport.HandleStream(c.Transport, exchangeMethod, checker.serveExchange)
 
@@ -121,126 +125,37 @@ func (c *Checker) currentPaths() func(cluster.HostID) []Path {
 	ends := c.localEnds()
 	streams := c.Gossip.Streams()
 
-	return func(peer cluster.HostID) []Path {
-		i := slices.IndexFunc(streams, func(s cluster.Stream) bool { return s.Owner == peer })
-		if i < 0 {
-			return nil
-		}
+	return func(peer cluster.HostID) []Path { return ends.pathsTo(streamOf(streams, peer)) }
+}
 
-		return ends.pathsTo(streams[i])
+func streamOf(streams []cluster.Stream, host cluster.HostID) cluster.Stream {
+	if i := slices.IndexFunc(streams, func(s cluster.Stream) bool { return s.Owner == host }); i >= 0 {
+		return streams[i]
 	}
+
+	return cluster.Stream{}
 }
 
 func (c *Checker) runJob(ctx context.Context, j job) {
-	results, err := c.exchange(ctx, j.peer, j.tests, exchangeRequest{IsRoutine: !j.isRetest, IsLosing: j.isLosing})
-	if err != nil {
+	switch {
+	case j.IsRoutine:
+		c.avoidFirewalls(j.tests, routineSearch)
+	case !j.IsCertain:
+		c.avoidFirewalls(j.tests, fullSearch)
+	}
+
+	failure := ""
+	if _, err := c.exchange(ctx, j.peer, j.tests, j.exchangeRequest); err != nil {
 		c.Log.WithField("host", c.HostName(j.peer)).WithError(err).Debug("cannot test the traffic to a host")
-		return
+		failure = err.Error()
 	}
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	for _, r := range results {
-		c.schedule.record(time.Now(), r)
+	if p := c.schedule.peers[j.peer]; p != nil {
+		p.failure = failure
 	}
-}
-
-// Locate tests the traffic between two containers in both directions, and finds where packets are lost.
-func (c *Checker) Locate(ctx context.Context, test Test) ([]report.Delivery, error) {
-	results, err := c.testNow(ctx, test.Peer, []Test{test}, exchangeRequest{Locate: true})
-	if err != nil || results[0].Test != test {
-		return nil, err
-	}
-
-	return []report.Delivery{results[0].Out, results[0].In}, nil
-}
-
-// TestNetwork tests the traffic of a network with one host, including the traffic to the connected networks.
-func (c *Checker) TestNetwork(ctx context.Context, peer cluster.HostID, network uint32) (out []report.Delivery, err error) {
-	var own, connected []Test
-
-	for _, path := range c.currentPaths()(peer) {
-		switch {
-		case path.Network == network && path.PeerNetwork == network:
-			own = append(own, Test{Path: path})
-		case path.Network == network || path.PeerNetwork == network:
-			connected = append(connected, Test{Path: path})
-		}
-	}
-
-	tests := slices.Concat(own, connected)
-	if len(tests) == 0 {
-		return nil, nil
-	}
-
-	results, err := c.testNow(ctx, peer, tests[:min(len(tests), maxTests)], exchangeRequest{})
-	for _, r := range results {
-		out = append(out, r.Out, r.In)
-	}
-
-	return out, err
-}
-
-// testNow runs tests for a command. The status should soon agree with the command, so losses are tested again.
-func (c *Checker) testNow(ctx context.Context, peer cluster.HostID, tests []Test, req exchangeRequest) ([]Result, error) {
-	if c.IsOff {
-		return nil, ErrOff
-	}
-
-	results, err := c.exchange(ctx, peer, tests, req)
-
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	for _, r := range results {
-		if r.IsLoss() {
-			c.schedule.suspect(time.Now(), r.Test)
-		}
-	}
-
-	return results, err
-}
-
-// Problems returns one problem for each path with a confirmed loss. problem.SummarizeLosses merges them.
-func (c *Checker) Problems() (out []problem.Problem) {
-	c.mu.Lock()
-	losses := c.schedule.confirmed()
-	c.mu.Unlock()
-
-	for _, r := range losses {
-		// A low MTU in one direction must not hide the loss of small packets in the other.
-		losesSmallIn := r.In.Outcome.IsLoss() && r.In.Outcome != report.LostLarge
-
-		lost := r.Out
-		if !lost.Outcome.IsLoss() || (lost.Outcome == report.LostLarge && losesSmallIn) {
-			lost = r.In
-		}
-
-		facts := problem.Facts{
-			Network: c.Driver.NetworkText(r.Network),
-			Hosts:   []problem.Host{{ID: r.Peer, Name: c.HostName(r.Peer)}},
-			Seen:    lost.String(),
-			Words:   problem.Words{"own": c.HostName(c.Self), "others": "containers", "from": lost.From, "to": lost.To},
-			Traffic: problem.FamilyOf(r.IPv6),
-			Ends:    []netip.Addr{lost.From, lost.To},
-		}
-
-		if lost.Outcome == report.LostLarge {
-			facts.Traffic |= problem.OnlyLarge
-		}
-
-		facts.HasWorked = c.hasWorked(r.Path)
-
-		if r.PeerNetwork != r.Network {
-			facts.Subject = c.Driver.NetworkText(r.PeerNetwork)
-			facts.Words["others"] = "containers of network " + facts.Subject
-		}
-
-		out = append(out, problem.New(problem.TrafficLost, facts))
-	}
-
-	return out
 }
 
 // LastTest returns when containers last exchanged test packets with a host.
@@ -255,24 +170,6 @@ func (c *Checker) LastTest(host cluster.HostID) time.Time {
 	return time.Time{}
 }
 
-func (c *Checker) noteArrival(path Path) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	if p := c.schedule.peers[path.Peer]; p != nil {
-		p.worked[path] = true
-	}
-}
-
-func (c *Checker) hasWorked(path Path) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	p := c.schedule.peers[path.Peer]
-
-	return p != nil && p.worked[path]
-}
-
 func (c *Checker) noteExchange(host cluster.HostID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -284,18 +181,18 @@ func (c *Checker) noteExchange(host cluster.HostID) {
 
 // noteCall adapts the schedule to the tests that another host runs. Of two hosts, the one with the lower ID runs the
 // routine tests.
-func (c *Checker) noteCall(caller cluster.HostID, req exchangeRequest, tests []Test) {
+func (c *Checker) noteCall(caller cluster.HostID, req exchangeRequest, sides []*side) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if req.IsRoutine && caller < c.Self {
-		c.schedule.postpone(time.Now(), caller)
+	for _, s := range sides {
+		if req.IsDialog {
+			c.schedule.yield(time.Now(), s.Path)
+		}
 	}
 
-	for _, test := range tests {
-		if req.IsLosing && test.Remote.IsValid() {
-			c.schedule.suspect(time.Now(), test)
-		}
+	if req.IsRoutine && caller < c.Self {
+		c.schedule.postpone(time.Now(), caller)
 	}
 }
 
@@ -306,15 +203,9 @@ func (c *Checker) localEnds() localEnds {
 	defer c.mu.Unlock()
 
 	maps.DeleteFunc(c.isSilent, func(s sender, _ bool) bool { return !ends.has(s.end) })
+	maps.DeleteFunc(c.ignored, func(l listener, _ time.Time) bool { return !ends.has(l.end) })
 
 	return ends
-}
-
-func (c *Checker) choose(ends localEnds, test Test) (driver.TrafficEnd, bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	return ends.choose(test, c.isSilent)
 }
 
 func (c *Checker) setSilent(s sender, isSilent bool) {

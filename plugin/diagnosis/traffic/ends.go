@@ -24,6 +24,7 @@ type Test struct {
 	Path
 	Local  netip.Addr `json:"local,omitzero"`
 	Remote netip.Addr `json:"remote,omitzero"`
+	Port   uint16     `json:"port,omitempty"` // the only TCP port of Remote to test, for a trace
 }
 
 func comparePaths(a, b Path) int {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
+	"fmt"
 	"net/netip"
 	"strings"
 	"sync"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/sandbox/nsprobe"
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/traffic/tap"
 	"github.com/isthmus-net/isthmus/plugin/report"
@@ -42,8 +44,9 @@ func (h *host) setEnds(ends ...driver.TrafficEnd) {
 	h.ends = ends
 }
 
-func (h *host) ConnectedNetworks() map[uint32][]uint32 { return nil }
-func (h *host) NetworkText(uint32) string              { return "10.0.0.0/24" }
+func (h *host) ConnectedNetworks() map[uint32][]uint32   { return nil }
+func (h *host) PolicyTables(string) []driver.PolicyTable { return nil }
+func (h *host) NetworkText(uint32) string                { return "10.0.0.0/24" }
 func (h *host) Members() []cluster.Member {
 	return []cluster.Member{{ID: h.other.Self, State: cluster.Alive}}
 }
@@ -65,7 +68,7 @@ func newHosts(t *testing.T, configure func(a, b *host)) (a, b *host) {
 		}
 
 		h.Checker = New(Config{
-			Self: wire.Host(), Driver: h, Gossip: h, Transport: wire, OpenTap: OpenTap, Log: log,
+			Self: wire.Host(), Driver: h, Gossip: h, Transport: wire, OpenTap: OpenTap, SocketsOf: tap.SocketsOf, Log: log,
 			Address:  func(cluster.HostID) (netip.AddrPort, error) { return h.other.Transport.Addr(), nil },
 			HostName: func(id cluster.HostID) string { return map[bool]string{true: "a", false: "b"}[id == a.Self] },
 		})
@@ -100,13 +103,17 @@ func (h *host) test(ctx context.Context, req exchangeRequest) (Result, error) {
 // lossyTap is a container whose packets leave, and to which no packet arrives.
 type lossyTap struct{ onSend func() }
 
-func (l lossyTap) MTU() int                          { return 1500 }
-func (l lossyTap) Send(tap.Test) error               { l.onSend(); return nil }
-func (l lossyTap) Observe(time.Time) tap.Observation { return tap.Observation{Sent: tap.AllKinds} }
-func (l lossyTap) Close()                            {}
+func (l lossyTap) MTU() int             { return 1500 }
+func (l lossyTap) Sockets() tap.Sockets { return tap.Sockets{} }
+func (l lossyTap) Send(tap.Test) error  { l.onSend(); return nil }
+func (l lossyTap) Close()               {}
+
+func (l lossyTap) Observe(tap.Kinds, time.Time) tap.Observation {
+	return tap.Observation{Sent: tap.Discarded}
+}
 
 func (h *host) loseAll(onSend func()) {
-	h.OpenTap = func(driver.TrafficEnd) (Tap, error) { return lossyTap{onSend}, nil }
+	h.OpenTap = func(tap.Config) (Tap, error) { return lossyTap{onSend}, nil }
 }
 
 func TestExchange(t *testing.T) {
@@ -114,53 +121,54 @@ func TestExchange(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		configure func(a, b *host)
-		out, in   report.Outcome
+		want      report.Outcome
 	}{
-		"loss":                  {func(a, b *host) {}, lost, lost},
-		"the caller sends late": {func(a, b *host) { a.loseAll(func() { time.Sleep(listenTime - minTravelTime) }) }, untested, lost},
-		"a container stops":     {func(a, b *host) { b.loseAll(func() { b.setEnds() }) }, untested, untested},
-		"no container":          {func(a, b *host) { b.setEnds() }, untested, untested},
+		"loss":              {func(a, b *host) {}, lost},
+		"a container stops": {func(a, b *host) { b.loseAll(func() { b.setEnds() }) }, untested},
+		"no container":      {func(a, b *host) { b.setEnds() }, untested},
 		"no access to the container": {func(a, b *host) {
-			a.OpenTap = func(driver.TrafficEnd) (Tap, error) { return nil, errors.New("denied") }
-		}, untested, untested},
+			a.OpenTap = func(tap.Config) (Tap, error) { return nil, errors.New("denied") }
+		}, untested},
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-
-			a, _ := newHosts(t, func(a, b *host) {
-				a.loseAll(func() {})
-				b.loseAll(func() {})
-				c.configure(a, b)
-			})
-
-			var r Result
-			var err error
-
-			for range 5 { // An overloaded machine makes any test inconclusive.
-				if r, err = a.test(t.Context(), exchangeRequest{}); err == nil && r.Out.Outcome == c.out && r.In.Outcome == c.in {
-					return
-				}
-			}
-
-			t.Errorf("got %s and %s (%v), want %s and %s", r.Out.Outcome, r.In.Outcome, err, c.out, c.in)
+		a, _ := newHosts(t, func(a, b *host) {
+			a.loseAll(func() {})
+			b.loseAll(func() {})
+			c.configure(a, b)
 		})
+
+		if r, err := a.test(t.Context(), exchangeRequest{IsCertain: true}); err != nil || r.Out.Outcome != c.want || r.In.Outcome != c.want {
+			t.Errorf("%s: got %s and %s (%v), want %s", name, r.Out.Outcome, r.In.Outcome, err, c.want)
+		}
 	}
 }
 
-// TestPeerLearnsOfLoss checks that the called host tests the same containers, so that both hosts report a loss.
-func TestPeerLearnsOfLoss(t *testing.T) {
-	a, b := newHosts(t, func(a, b *host) {
-		a.loseAll(func() {})
-		b.loseAll(func() {})
-	})
+// TestLegacyCaller calls a host as release 0.8.0 does, on a path that loses all packets.
+func TestLegacyCaller(t *testing.T) {
+	for _, isShielded := range []bool{false, true} {
+		a, b := newHosts(t, func(a, b *host) {
+			b.setEnds(driver.TrafficEnd{Network: 1, Addr: addr("10.0.0.2"), IsShielded: isShielded})
+			b.loseAll(func() {})
+		})
 
-	if _, err := a.test(t.Context(), exchangeRequest{IsLosing: true}); err != nil {
-		t.Fatal(err)
-	}
+		test := Test{Path: Path{Peer: b.Self, Network: 1, PeerNetwork: 1}, Local: addr("10.0.0.1")}
+		req := exchangeRequest{Offers: []offer{{Test: test, MTU: 1500}}, IsLosing: true}
 
-	jobs := b.due()
-	if len(jobs) != 1 || jobs[0].isLosing || jobs[0].tests[0].Remote != addr("10.0.0.1") {
-		t.Errorf("got %+v, want one test that does not claim a loss yet", jobs)
+		// Outside an overlay, a firewall may be the cause, so the second call gets no container.
+		for _, wantsContainer := range []bool{true, isShielded} {
+			var replies []exchangeReply
+
+			err := transport.CallStream(t.Context(), a.Transport, b.Transport.Addr(), exchangeMethod, req, func(r exchangeReply) error {
+				replies = append(replies, r)
+				return nil
+			})
+			if err != nil || len(replies) != 2 || replies[0].IsDialog || replies[0].Ends[0].Addr.IsValid() != wantsContainer {
+				t.Fatalf("shielded=%t: got %+v, %v", isShielded, replies, err)
+			}
+		}
+
+		if jobs := b.due(); len(jobs) != 1 || jobs[0].IsLosing || jobs[0].tests[0].Remote != test.Local {
+			t.Errorf("got %+v, want one test that does not claim a loss yet", jobs)
+		}
 	}
 }
 
@@ -187,28 +195,67 @@ func TestRefusedExchanges(t *testing.T) {
 }
 
 func TestOutcome(t *testing.T) {
-	const all, small = tap.AllKinds, tap.SYN | tap.SmallUDP
+	const all, small = tap.Discarded, tap.SYN | tap.SmallUDP
 	type seen = tap.Observation
 
 	for _, c := range []struct {
 		sender, receiver seen
+		required         tap.Kinds
 		want             report.Outcome
 	}{
-		{seen{Sent: all}, seen{Arrived: all}, report.Arrived},
-		{seen{Sent: all}, seen{}, report.LostAll},
-		{seen{Sent: all}, seen{Arrived: small}, report.LostLarge},
-		{seen{Sent: all}, seen{Arrived: tap.SYN}, report.LostUDP},
-		{seen{Sent: all}, seen{Arrived: all &^ tap.SYN}, report.LostTCP},
-		{seen{Unresolved: true}, seen{}, report.LostAll},
-		{seen{Unresolved: true}, seen{Unreliable: true}, report.Untested},
-		{seen{Sent: all}, seen{Unreliable: true}, report.Untested},
-		{seen{}, seen{}, report.Untested},
-		{seen{Sent: tap.SYN}, seen{Arrived: tap.SYN}, report.Arrived},
-		{seen{Sent: all, TooBig: true}, seen{Arrived: small}, report.Arrived},
-		{seen{Sent: all, TooBig: true}, seen{}, report.LostAll},
+		{seen{Sent: all}, seen{Arrived: all}, all, report.Arrived},
+		{seen{Sent: all}, seen{}, all, report.LostAll},
+		{seen{Sent: all}, seen{}, 0, report.Untested},
+		{seen{Sent: all}, seen{Arrived: small}, 0, report.LostLarge},
+		{seen{Sent: all}, seen{Arrived: tap.SYN}, all, report.LostUDP},
+		{seen{Sent: all}, seen{Arrived: tap.SYN}, tap.SYN, report.Untested},
+		{seen{Sent: all}, seen{Arrived: tap.SYN, Corrupt: tap.Datagrams}, 0, report.LostUDP},
+		{seen{Sent: all}, seen{Arrived: all &^ tap.SYN}, all, report.LostTCP},
+		{seen{Unresolved: true}, seen{}, 0, report.LostAll},
+		{seen{Unresolved: true}, seen{Unreliable: true}, all, report.Untested},
+		{seen{Sent: all}, seen{Unreliable: true}, all, report.Untested},
+		{seen{}, seen{}, all, report.Untested},
+		{seen{Sent: tap.SYN}, seen{Arrived: tap.SYN}, all, report.Arrived},
+		{seen{Sent: tap.Handshake, Connected: true}, seen{}, tap.Handshake, report.Arrived},
+		{seen{Sent: all, TooBig: true}, seen{Arrived: small}, all, report.Arrived},
+		{seen{Sent: all, TooBig: true}, seen{}, all, report.LostAll},
 	} {
-		if got := outcomeOf(c.sender, c.receiver); got != c.want {
-			t.Errorf("%+v: got %s", c, got)
+		var r Result
+		r.judge(endResult{Observation: c.sender, Plan: plan{Kinds: all, Required: c.required}}, endResult{Observation: c.receiver})
+
+		if r.Out.Outcome != c.want {
+			t.Errorf("%+v: got %s", c, r.Out.Outcome)
 		}
+	}
+}
+
+func TestTarget(t *testing.T) {
+	socket := func(local, remote string) nsprobe.Socket {
+		return nsprobe.Socket{Local: netip.MustParseAddrPort(local), Remote: netip.MustParseAddrPort(remote)}
+	}
+	listener := func(local string) nsprobe.Socket { return socket(local, "0.0.0.0:0") }
+
+	sockets := tap.Sockets{
+		TCP: []nsprobe.Socket{
+			listener("0.0.0.0:22"), listener("[::]:22"), listener("[::]:443"), listener("10.0.0.2:5432"), listener("0.0.0.0:6379"),
+			listener("0.0.0.0:9"), listener("127.0.0.11:40000"), listener("172.18.0.2:25"), listener("0.0.0.0:23"),
+			socket("10.0.0.2:6379", "10.0.0.1:40000"), socket("10.0.0.2:5432", "10.0.0.7:40000"),
+		},
+		UDP: []nsprobe.Socket{listener("127.0.0.11:53"), listener("0.0.0.0:40000")},
+	}
+
+	got := newTarget(addr("10.0.0.2"), addr("10.0.0.1"), sockets, func(port uint16) bool { return port != 23 })
+	if fmt.Sprint(got.Ports, got.Used, got.HasUDP) != "[6379 5432 443 22] [6379] false" {
+		t.Errorf("got %+v", got)
+	}
+
+	client := tap.Sockets{TCP: []nsprobe.Socket{socket("10.0.0.1:40001", "10.0.0.2:22"), socket("10.0.0.1:40002", "10.0.0.2:81")}}
+	got = got.seenBy(client, addr("10.0.0.2"), 443, func(port uint16) bool { return port != 6379 })
+	if fmt.Sprint(got.Ports, got.Used) != "[443 22 5432] [22]" {
+		t.Errorf("got %+v for the client", got)
+	}
+
+	if got := newTarget(addr("fd00::2"), netip.Addr{}, sockets, func(uint16) bool { return true }); fmt.Sprint(got.Ports) != "[443 22]" {
+		t.Errorf("got %+v for IPv6", got)
 	}
 }

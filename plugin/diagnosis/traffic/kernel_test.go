@@ -52,22 +52,44 @@ func TestRealPackets(t *testing.T) {
 
 	closed := chain("input", "policy drop") + "; " + chain("output", "policy drop")
 
+	// The kernel verifies no checksum that is left to the hardware, and this hook does not correct a checksum.
+	const noOffload = "ethtool -K eth0 tx off >/dev/null"
+	damage := func(rule string) string {
+		return fmt.Sprintf("nft 'table netdev t { chain c { type filter hook ingress device r1 priority 0; %s; }; }'", rule)
+	}
+
 	for name, c := range map[string]struct {
 		a, router, b string
 		isListening  bool
+		hasServer    bool // b listens on TCP port 80
+		says         string
 		out, in      report.Outcome
 	}{
 		"healthy":          {out: arrived, in: arrived},
 		"one direction":    {router: chain("forward", "iifname r1 th dport 9 drop"), out: report.LostAll, in: arrived},
 		"TCP":              {router: chain("forward", "meta l4proto tcp drop"), out: report.LostTCP, in: report.LostTCP},
-		"UDP":              {router: chain("forward", "meta l4proto udp drop"), out: report.LostUDP, in: report.LostUDP},
 		"one byte too big": {router: chain("forward", "meta length 1500 drop"), out: report.LostLarge, in: report.LostLarge},
 		"silent next hop":  {router: "ip address flush dev r1 scope global; ip route add blackhole default", out: report.LostAll, in: report.LostAll},
+		"SYN-ACK": {
+			router: chain("forward", "tcp flags & (syn|ack) == syn|ack drop"), hasServer: true,
+			out: arrived, in: report.LostTCP, says: "SYN-ACK from port 80",
+		},
+		"rejected port": {router: chain("forward", "tcp dport 80 reject with tcp reset"), hasServer: true, out: report.LostTCP, in: arrived},
+
+		"no offloading":      {a: noOffload, b: noOffload, hasServer: true, out: arrived, in: arrived, says: "1500 bytes"},
+		"wrong UDP checksum": {a: noOffload, router: damage("udp dport 9 @th,96,8 set 1"), out: report.LostLarge, in: arrived, says: "wrong checksums"},
+		"wrong TCP checksum": {a: noOffload, router: damage("tcp dport 80 @th,112,16 set 1"), hasServer: true, out: report.LostTCP, in: arrived, says: "wrong checksums"},
+
+		"only port 80": {
+			router: chain("forward", "ct state established accept; tcp dport 80 accept; meta l4proto { tcp, udp } drop"), hasServer: true,
+			out: arrived, in: arrived, says: "small test packets",
+		},
 
 		"ICMP is dropped":   {router: chain("forward", "meta l4proto { icmp, icmpv6 } drop"), out: arrived, in: arrived},
 		"lower path MTU":    {router: "ip route change 10.0.2.0/24 dev r2 mtu 1400; ip route add fd00:2::2 dev r2 mtu lock 1400", out: arrived, in: arrived},
 		"lower MTU":         {b: "ip link set eth0 mtu 1300", out: arrived, in: arrived},
 		"masquerading":      {router: "nft 'table inet t { chain c { type nat hook postrouting priority 0; masquerade; }; }'", out: arrived, in: arrived},
+		"random ports":      {router: "nft 'table inet t { chain c { type nat hook postrouting priority 0; masquerade fully-random; }; }'", hasServer: true, out: arrived, in: arrived},
 		"own input filter":  {b: chain("input", "th dport 9 drop"), out: arrived, in: arrived},
 		"own output filter": {a: chain("output", "th dport 9 drop"), out: untested, in: arrived},
 		"own route":         {a: "ip route add blackhole 10.0.2.2; ip route add blackhole fd00:2::2", out: untested, in: arrived},
@@ -80,6 +102,10 @@ func TestRealPackets(t *testing.T) {
 				t.Parallel()
 
 				p := newRoutedPair(t, isIPv6)
+				if c.hasServer {
+					listen(t, p.b, func() (io.Closer, error) { return net.Listen("tcp", ":80") })
+				}
+
 				p.a.Sh("%s", c.a)
 				p.router.Sh("%s", c.router)
 				p.b.Sh("%s", c.b)
@@ -88,7 +114,9 @@ func TestRealPackets(t *testing.T) {
 					listen(t, p.b, func() (io.Closer, error) { return net.ListenPacket("udp", ":9") })
 				}
 
-				p.await(t, c.out, c.in)
+				if r := p.await(t, c.out, c.in); !strings.Contains(fmt.Sprint(r.Out, r.In), c.says) {
+					t.Errorf("got %q and %q, want %q", r.Out, r.In, c.says)
+				}
 			})
 		}
 	}
@@ -108,23 +136,31 @@ func listen(t *testing.T, ns *lantest.Namespace, open func() (io.Closer, error))
 	}
 }
 
-// await repeats a test, because an overloaded machine can make it inconclusive.
-func (p routedPair) await(t *testing.T, out, in report.Outcome) {
+// await traces the path until it has the expected outcome, because an overloaded machine can make a test inconclusive.
+func (p routedPair) await(t *testing.T, out, in report.Outcome) (r Result) {
 	t.Helper()
 
-	caller, _ := newHosts(t, func(a, b *host) {
+	caller, peer := newHosts(t, func(a, b *host) {
 		a.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[0], Sandbox: p.a.Path(), Interface: "eth0", HasAllowTo: p.hasAllowTo})
 		b.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[1], Sandbox: p.b.Path(), Interface: "eth0"})
 	})
 
+	test := Test{Path: Path{Peer: peer.Self, Network: 1, PeerNetwork: 1, IPv6: p.addrs[0].Is6()}, Local: p.addrs[0], Remote: p.addrs[1]}
+
 	lantest.Await(t, "the expected outcome", func() error {
-		r, err := caller.test(t.Context(), exchangeRequest{})
-		if err == nil && (r.Out.Outcome != out || r.In.Outcome != in) {
+		results, err := caller.testNow(t.Context(), peer.Self, []Test{test}, exchangeRequest{Locate: true, IsCertain: true})
+		if err != nil {
+			return err
+		}
+
+		if r = results[0]; r.Out.Outcome != out || r.In.Outcome != in {
 			return fmt.Errorf("got %s and %s, want %s and %s", r.Out.Outcome, r.In.Outcome, out, in)
 		}
 
-		return err
+		return nil
 	})
+
+	return r
 }
 
 // TestExemption checks that only the flows of test packets have the conntrack status that an allow list accepts.
@@ -139,16 +175,47 @@ func TestExemption(t *testing.T) {
 	}
 }
 
-// TestNoConnection checks that an application that listens on the TCP port of the test packets gets no connection.
+// TestNoConnection checks that an application gets no connection, although its port answers.
 func TestNoConnection(t *testing.T) {
 	t.Parallel()
 
 	p := newRoutedPair(t, false)
-	listen(t, p.b, func() (io.Closer, error) { return net.Listen("tcp", ":9") })
+	listen(t, p.b, func() (io.Closer, error) { return net.Listen("tcp", ":80") })
+	listen(t, p.a, func() (io.Closer, error) { return net.Listen("tcp", ":9") })
 
-	p.await(t, report.Arrived, report.Arrived)
+	if r := p.await(t, report.Arrived, report.Arrived); !r.isServed {
+		t.Errorf("no handshake was tested: %+v", r)
+	}
 
-	if counters := strings.Fields(p.b.Sh("nstat -asz TcpPassiveOpens")); counters[2] != "0" {
-		t.Errorf("the application got connections: %s", counters)
+	for _, container := range []*lantest.Namespace{p.a, p.b} {
+		if counters := strings.Fields(container.Sh("nstat -asz TcpPassiveOpens")); counters[2] != "0" {
+			t.Errorf("the application got connections: %s", counters)
+		}
+	}
+}
+
+// TestIgnoredPackets checks that a container's own firewall gets no further test packets after the first.
+func TestIgnoredPackets(t *testing.T) {
+	for _, isIPv6 := range []bool{false, true} {
+		p := newRoutedPair(t, isIPv6)
+		listen(t, p.b, func() (io.Closer, error) { return net.Listen("tcp", ":22") })
+		listen(t, p.b, func() (io.Closer, error) { return net.Listen("tcp", ":5432") })
+		p.b.Sh("%s", chain("input", "tcp dport 5432 accept; meta l4proto { tcp, udp } counter drop"))
+
+		caller, _ := newHosts(t, func(a, b *host) {
+			a.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[0], Sandbox: p.a.Path(), Interface: "eth0", IsShielded: true})
+			b.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[1], Sandbox: p.b.Path(), Interface: "eth0", IsShielded: true})
+		})
+
+		var r Result
+		for range 8 {
+			r, _ = caller.test(t.Context(), exchangeRequest{IsRetest: true})
+		}
+
+		var refused int
+		_, counter, _ := strings.Cut(p.b.Sh("nft list table inet t"), "packets ")
+		if _, err := fmt.Sscan(counter, &refused); err != nil || refused == 0 || refused >= jailLimit || r.Out.Port != 5432 {
+			t.Errorf("IPv6=%t: got %+v after %d refused packets (%v)", isIPv6, r, refused, err)
+		}
 	}
 }

@@ -33,7 +33,7 @@ const (
 	retestDelayPerHost = 100 * time.Millisecond
 )
 
-// schedule decides which paths to test, and remembers the losses. For a healthy path, it stores only that it works.
+// schedule decides which paths to test, and remembers the results.
 type schedule struct {
 	peers  map[cluster.HostID]*peer
 	losses map[Path]*loss
@@ -49,24 +49,16 @@ type peer struct {
 	started time.Time // when the current round over all paths began
 	done    int       // how many paths that round has tested
 	tested  time.Time // when an exchange with the host last ended
+	failure string    // why the last exchange that this host started has failed
 
-	worked map[Path]bool // the paths on which all test packets of the host have arrived at some time
-}
-
-// loss is a path that has lost packets. Its containers are tested again until their packets arrive.
-type loss struct {
-	Result
-	count       int // 0 if only the peer or a command has seen the loss
-	first, last time.Time
-	due         time.Time
+	paths map[Path]*history
 }
 
 // job is one exchange with a host.
 type job struct {
-	peer     cluster.HostID
-	tests    []Test
-	isRetest bool
-	isLosing bool // a test of this host has seen a loss on these paths
+	peer  cluster.HostID
+	tests []Test
+	exchangeRequest
 }
 
 func (s *schedule) interval() time.Duration {
@@ -87,7 +79,7 @@ func (s *schedule) setPeers(now time.Time, alive map[cluster.HostID]bool) {
 
 	for id := range alive {
 		if s.peers[id] == nil {
-			s.peers[id] = &peer{worked: map[Path]bool{}}
+			s.peers[id] = &peer{paths: map[Path]*history{}}
 		}
 	}
 
@@ -97,9 +89,44 @@ func (s *schedule) setPeers(now time.Time, alive map[cluster.HostID]bool) {
 		}
 	}
 
-	// A loss that no test confirms any longer is unknown.
-	maxAge := max(time.Minute, 3*s.retestDelay())
-	maps.DeleteFunc(s.losses, func(path Path, l *loss) bool { return !alive[path.Peer] || now.Sub(l.last) > maxAge })
+	maps.DeleteFunc(s.losses, func(path Path, l *loss) bool { return !alive[path.Peer] || now.After(l.expires) })
+}
+
+// historyOf returns the history of a path. Nothing is stored for a host that does not count as running.
+func (s *schedule) historyOf(now time.Time, path Path) *history {
+	p := s.peers[path.Peer]
+	if p == nil {
+		return newHistory()
+	}
+
+	if p.paths[path] == nil {
+		maps.DeleteFunc(p.paths, func(_ Path, h *history) bool { return now.Sub(h.needed) > laterRetry })
+		p.paths[path] = newHistory()
+	}
+
+	h := p.paths[path]
+	h.needed = now
+	h.expire(now)
+
+	return h
+}
+
+func (s *schedule) isRecent(now time.Time, h *history) bool {
+	return now.Sub(h.tested) < 3*s.interval()
+}
+
+// hasSibling reports whether another path of the same local network has recently shown a property.
+func (s *schedule) hasSibling(now time.Time, path Path, has func(*history) bool) bool {
+	for _, p := range s.peers {
+		for other, h := range p.paths {
+			isSibling := other != path && other.Network == path.Network && other.IPv6 == path.IPv6
+			if isSibling && has(h) && s.isRecent(now, h) {
+				return true
+			}
+		}
+	}
+
+	return false
 }
 
 func (s *schedule) isRoutineDue(now time.Time) bool {
@@ -133,18 +160,21 @@ func (s *schedule) takeRetests(now time.Time) (jobs []job) {
 	slices.SortFunc(due, func(a, b *loss) int { return cmp.Or(a.due.Compare(b.due), comparePaths(a.Path, b.Path)) })
 
 	for _, l := range due {
-		isLosing := l.count > 0
+		req := exchangeRequest{IsRetest: true, IsLosing: l.count > 0, IsCertain: l.isCertain}
 
-		i := slices.IndexFunc(jobs, func(j job) bool { return j.peer == l.Peer && j.isLosing == isLosing && len(j.tests) < maxTests })
+		i := slices.IndexFunc(jobs, func(j job) bool {
+			isAlike := j.IsLosing == req.IsLosing && j.IsCertain == req.IsCertain
+			return j.peer == l.Peer && isAlike && len(j.tests) < maxTests
+		})
 		if i < 0 && len(jobs) == maxRetests {
 			continue
 		}
 		if i < 0 {
 			i = len(jobs)
-			jobs = append(jobs, job{peer: l.Peer, isRetest: true, isLosing: isLosing})
+			jobs = append(jobs, job{peer: l.Peer, exchangeRequest: req})
 		}
 
-		jobs[i].tests = append(jobs[i].tests, l.Test)
+		jobs[i].tests = append(jobs[i].tests, l.next)
 		l.due = now.Add(s.retestDelay())
 	}
 
@@ -165,7 +195,7 @@ func (s *schedule) takeRoutine(now time.Time, pathsTo func(cluster.HostID) []Pat
 	})
 
 	for _, id := range due {
-		next := job{peer: id}
+		next := job{peer: id, exchangeRequest: exchangeRequest{IsRoutine: true}}
 		for _, path := range s.peers[id].advance(now, pathsTo(id), s.interval()) {
 			if s.losses[path] == nil {
 				next.tests = append(next.tests, Test{Path: path})
@@ -206,50 +236,4 @@ func (s *schedule) postpone(now time.Time, id cluster.HostID) {
 		p.done = 0
 		p.due = now.Add(s.interval() + minRetestDelay)
 	}
-}
-
-// suspect makes this host test two containers, between which the peer or a command has seen a loss.
-func (s *schedule) suspect(now time.Time, test Test) {
-	if s.losses[test.Path] == nil && s.peers[test.Peer] != nil {
-		s.losses[test.Path] = &loss{Result: Result{Test: test}, last: now, due: now}
-	}
-}
-
-// record updates the losses with the result of a scheduled test.
-func (s *schedule) record(now time.Time, r Result) {
-	known := s.losses[r.Path]
-
-	// A container that starts or stops loses packets briefly, so the losses of different containers do not add up.
-	if known != nil && known.Test != r.Test {
-		delete(s.losses, r.Path)
-		known = nil
-	}
-
-	switch {
-	case r.IsLoss() && known == nil:
-		s.losses[r.Path] = &loss{Result: r, count: 1, first: now, last: now, due: now}
-	case r.IsLoss():
-		if known.count == 0 {
-			known.first = now
-		}
-
-		known.Result = r
-		known.count++
-		known.last = now
-	case known != nil && r.resolves(known.Result):
-		delete(s.losses, r.Path)
-	}
-}
-
-// confirmed returns the losses that count as problems, sorted by path.
-func (s *schedule) confirmed() (out []Result) {
-	for _, l := range s.losses {
-		if l.count >= minLosses && l.last.Sub(l.first) >= minLossTime {
-			out = append(out, l.Result)
-		}
-	}
-
-	slices.SortFunc(out, func(a, b Result) int { return comparePaths(a.Path, b.Path) })
-
-	return out
 }

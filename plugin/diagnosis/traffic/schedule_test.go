@@ -42,7 +42,7 @@ func newSimulation(hosts, networks int) *simulation {
 func withOutcome(out report.Outcome) func(Test) Result {
 	return func(test Test) Result {
 		test.Local, test.Remote = addr("10.0.0.1"), addr("10.0.0.2")
-		return Result{Test: test, Out: report.Delivery{Outcome: out}, In: report.Delivery{Outcome: report.Arrived}}
+		return Result{Test: test, Out: report.Delivery{Outcome: out}, In: report.Delivery{Outcome: report.Arrived}, passes: out == report.Arrived}
 	}
 }
 
@@ -85,7 +85,7 @@ func (s *simulation) runUntil(t *testing.T, limit time.Duration, isDone func() b
 		}
 
 		for _, r := range s.pending[s.now] {
-			s.record(s.now, r)
+			s.record(s.now, r, true, true)
 		}
 
 		delete(s.pending, s.now)
@@ -171,12 +171,6 @@ func TestNoFalseAlarm(t *testing.T) {
 
 			return withOutcome(report.Arrived)(test)
 		},
-		"containers that stop during each test": func(s *simulation, test Test) Result {
-			r := withOutcome(report.LostAll)(test)
-			r.Remote = netip.AddrFrom4([4]byte{10, 0, 1, byte(s.now.Unix())})
-
-			return r
-		},
 		"tests that cannot tell": func(_ *simulation, test Test) Result { return withOutcome(report.Untested)(test) },
 	} {
 		s := newSimulation(3, 2)
@@ -195,7 +189,7 @@ func TestUnconfirmedLossEnds(t *testing.T) {
 		within time.Duration
 	}{
 		"the plugin stops":        {func(s *simulation) { clear(s.alive) }, tick},
-		"the containers are gone": {func(s *simulation) { s.result = func(t Test) Result { return Result{Test: Test{Path: t.Path}} } }, 10 * time.Second},
+		"the containers are gone": {func(s *simulation) { s.result = func(t Test) Result { return Result{Test: Test{Path: t.Path}} } }, 15 * time.Second},
 		"the tests cannot tell":   {func(s *simulation) { s.result = withOutcome(report.Untested) }, 70 * time.Second},
 	} {
 		s := newSimulation(1, 1)

@@ -3,12 +3,14 @@
 //	tap.go      opens a tap and waits for packets
 //	send.go     sends the test packets
 //	observe.go  pure functions that interpret the captured packets
-//	capture.go  packet sockets and their filters
+//	packet.go   pure functions that parse a packet, and verify its checksums
+//	capture.go  packet sockets
+//	filter.go   their filters
 //	locate.go   finds the last interface of the host on which a test packet appears
 //
 // The packets come from ordinary sockets, so they use the container's routes, neighbor discovery, path MTU and checksum
 // offloading. A packet socket sees them after the sender's own firewall and before the receiver's. Nothing that a container
-// does in its own namespace therefore looks like a loss on the path.
+// does in its own namespace therefore looks like a loss on the path. The same holds for the SYN-ACK of a handshake.
 //
 // # Traps
 //

@@ -20,7 +20,7 @@ type Locator struct{ capture *capture }
 
 // OpenLocator starts to watch for the datagrams with the given Test.Trailer.
 func OpenLocator(trailer Token) (*Locator, error) {
-	c, err := openCapture(0, TrailerFilter(trailer))
+	c, err := openCapture(0, 1, TrailerFilter(trailer))
 	if err != nil {
 		return nil, err
 	}

@@ -12,17 +12,27 @@ type Kinds uint8
 
 // The kinds of test packets. Their values are part of the protocol between hosts.
 const (
-	SYN      Kinds = 1 << iota // a TCP segment that requests a connection
-	SmallUDP                   // a datagram that fits any MTU
-	LargeUDP                   // a datagram of the full MTU
+	SYN       Kinds = 1 << iota // a TCP segment that requests a connection to Port
+	SmallUDP                    // a datagram to Port that fits any MTU
+	LargeUDP                    // a datagram to Port of the full MTU
+	Handshake                   // a TCP segment that requests a connection to a port of an application
 
-	AllKinds = SYN | SmallUDP | LargeUDP
+	Datagrams = SmallUDP | LargeUDP
+	Discarded = SYN | Datagrams // the packets to Port
 )
 
 // Observation is what a tap has seen on a container's interface during one test.
 type Observation struct {
 	Sent    Kinds `json:"sent,omitempty"` // the packets that have left the container
 	Arrived Kinds `json:"arrived,omitempty"`
+	Corrupt Kinds `json:"corrupt,omitempty"` // the packets that came with a wrong checksum, and so do not count as arrived
+
+	// Accepted is set if the container has answered the peer's Handshake with a SYN-ACK.
+	Accepted bool `json:"accepted,omitempty"`
+	// Connected is set if such an answer has arrived for the container's own Handshake.
+	Connected bool `json:"connected,omitempty"`
+	// Ignored are the arrived packets that the container has not answered, probably because of its own firewall.
+	Ignored Kinds `json:"-"`
 
 	// Unresolved is set if the container asked for the MAC address of its next hop, and no answer arrived.
 	Unresolved bool `json:"unresolved,omitempty"`
@@ -33,20 +43,32 @@ type Observation struct {
 	Unreliable bool `json:"unreliable,omitempty"`
 }
 
-// Token distinguishes the datagrams of one test from those of simultaneous tests.
+// Token distinguishes the packets of one test from those of simultaneous tests.
 type Token uint32
+
+// A TCP segment has no room for a token, so the token selects a block of eight source ports. The blocks lie in Linux's
+// default range for clients, because a stateless firewall admits replies only to that range.
+const (
+	firstSourcePort = 49152
+	portBlocks      = 1480
+	portBlockMask   = 0xfff8
+)
+
+func (t Token) portBlock() uint16 { return firstSourcePort + uint16(t%portBlocks)*8 }
 
 // packet is a captured packet, starting at its network header.
 type packet struct {
-	data     []byte
-	protocol uint16 // the EtherType
-	kind     uint8  // PACKET_HOST, PACKET_OUTGOING and so on
+	data      []byte
+	protocol  uint16 // the EtherType
+	kind      uint8  // PACKET_HOST, PACKET_OUTGOING and so on
+	isTrusted bool   // the kernel does not verify the TCP or UDP checksum, because of offloading
 }
 
 // ICMP types (RFC 792, RFC 4443, RFC 4861) and the ARP operation of a request (RFC 826).
 const (
 	icmpUnreachable       = 3
 	icmpNeedsFragments    = 4 // a code of icmpUnreachable
+	icmp6Unreachable      = 1
 	icmpTooBig            = 2
 	neighborSolicitation  = 135
 	neighborAdvertisement = 136
@@ -61,6 +83,14 @@ const (
 	smallSize  = 80 // the IP length of SmallUDP
 )
 
+// The offset of the flags in a TCP header, and their bits.
+const (
+	tcpFlags = 13
+	flagSYN  = 0x02
+	flagRST  = 0x04
+	flagACK  = 0x10
+)
+
 // observer derives an Observation from the packets of one interface.
 type observer struct {
 	own, peer netip.Addr
@@ -69,10 +99,12 @@ type observer struct {
 
 	seen Observation
 
-	// A router may translate the peer's address. A SYN has no token, so the datagrams show which source to expect.
+	// Release 0.8.0 sends its SYN from any port. A router may translate the peer's address, so the datagrams show which
+	// source to expect.
 	datagramSource netip.Addr
 	synSources     map[netip.Addr]bool
 
+	hasRejected           bool // the container has answered a packet to Port
 	hasAsked, gotAnswer   bool // about the next hop
 	wasAsked, hasAnswered bool // about the container's own address
 }
@@ -86,6 +118,16 @@ func (o *observer) observation() Observation {
 	out.Unresolved = out.Sent == 0 && o.hasAsked && !o.gotAnswer
 	if o.wasAsked && !o.hasAnswered {
 		out.Unreliable = true
+	}
+
+	if !o.hasRejected {
+		out.Ignored |= out.Arrived & Discarded
+	}
+	if !out.Accepted {
+		out.Ignored |= out.Arrived & Handshake
+	}
+	if o.hasAsked && !o.gotAnswer { // The answers wait for the MAC address of the next hop.
+		out.Ignored = 0
 	}
 
 	return out
@@ -112,6 +154,7 @@ func (o *observer) add(p packet) {
 		o.addICMP(ip, isOutgoing)
 	case unix.IPPROTO_TCP, unix.IPPROTO_UDP:
 		o.addTestPacket(ip, isOutgoing)
+		o.addReply(ip, isOutgoing)
 	}
 }
 
@@ -135,14 +178,18 @@ func (o *observer) addICMP(ip ipPacket, isOutgoing bool) {
 	}
 
 	isIPv6 := ip.protocol == unix.IPPROTO_ICMPV6
-	isTooBig := ip.payload[0] == icmpUnreachable && ip.payload[1] == icmpNeedsFragments
+	isUnreachable := ip.payload[0] == icmpUnreachable
+	isTooBig := isUnreachable && ip.payload[1] == icmpNeedsFragments
 	if isIPv6 {
+		isUnreachable = ip.payload[0] == icmp6Unreachable
 		isTooBig = ip.payload[0] == icmpTooBig
 	}
 
 	switch about := netip.AddrFrom16([16]byte(ip.payload[target:])); {
 	case isTooBig && ip.dst == o.own:
 		o.seen.TooBig = true
+	case isUnreachable && isOutgoing:
+		o.hasRejected = true
 	case isIPv6 && ip.payload[0] == neighborSolicitation:
 		o.addRequest(about, isOutgoing)
 	case isIPv6 && ip.payload[0] == neighborAdvertisement:
@@ -180,66 +227,59 @@ func (o *observer) addTestPacket(ip ipPacket, isOutgoing bool) {
 			o.seen.Sent |= kind
 		}
 	case ip.dst != o.own:
-	case kind == SYN:
+	case !ip.isIntact():
+		o.seen.Corrupt |= kind
+	case kind == SYN && !o.isTestPort(ip.sourcePort()):
 		if o.synSources == nil {
 			o.synSources = map[netip.Addr]bool{}
 		}
 
 		o.synSources[ip.src] = true
-	default:
+	case kind&Datagrams != 0:
 		o.seen.Arrived |= kind
 		o.datagramSource = ip.src
+	default:
+		o.seen.Arrived |= kind
 	}
 }
 
-// kindOf returns the kind of a packet, or 0 if it does not belong to this test.
-func (o *observer) kindOf(ip ipPacket) Kinds {
-	if len(ip.payload) < udpHeader+tokenSize || binary.BigEndian.Uint16(ip.payload[2:]) != Port {
-		return 0
+// addReply records the answer to a SYN. An incoming RST proves nothing, because a firewall may have sent it.
+func (o *observer) addReply(ip ipPacket, isOutgoing bool) {
+	if ip.flags() == 0 || !o.isTestPort(ip.destinationPort()) {
+		return
 	}
 
 	switch {
-	case ip.protocol == unix.IPPROTO_TCP:
+	case ip.sourcePort() == Port:
+		o.hasRejected = o.hasRejected || isOutgoing
+	case ip.flags() != flagSYN|flagACK:
+	case isOutgoing:
+		o.seen.Accepted = true
+	case ip.dst == o.own && ip.isIntact():
+		o.seen.Connected = true
+	}
+}
+
+func (o *observer) isTestPort(port uint16) bool { return port&portBlockMask == o.token.portBlock() }
+
+// kindOf returns the kind of a packet, or 0 if it does not belong to this test.
+func (o *observer) kindOf(ip ipPacket) Kinds {
+	if len(ip.payload) < udpHeader+tokenSize {
+		return 0
+	}
+
+	switch isDiscarded := ip.destinationPort() == Port; {
+	case ip.flags() == flagSYN && isDiscarded:
 		return SYN
+	case ip.flags() == flagSYN && o.isTestPort(ip.sourcePort()):
+		return Handshake
+	case ip.protocol != unix.IPPROTO_UDP || !isDiscarded:
+		return 0
 	case Token(binary.BigEndian.Uint32(ip.payload[udpHeader:])) != o.token:
 		return 0
-	case ip.length > smallSize:
+	case len(ip.header)+len(ip.payload) > smallSize:
 		return LargeUDP
 	}
 
 	return SmallUDP
-}
-
-type ipPacket struct {
-	src, dst netip.Addr
-	protocol uint8
-	length   int
-	payload  []byte // truncated by the capture
-}
-
-func parseIP(p packet) (ipPacket, bool) {
-	b := p.data
-
-	switch {
-	case p.protocol == unix.ETH_P_IP && len(b) >= ipv4Header:
-		header := min(int(b[0]&0xf)*4, len(b))
-
-		return ipPacket{
-			src:      netip.AddrFrom4([4]byte(b[12:])),
-			dst:      netip.AddrFrom4([4]byte(b[16:])),
-			protocol: b[9],
-			length:   int(binary.BigEndian.Uint16(b[2:])),
-			payload:  b[header:],
-		}, true
-	case p.protocol == unix.ETH_P_IPV6 && len(b) >= ipv6Header:
-		return ipPacket{
-			src:      netip.AddrFrom16([16]byte(b[8:])),
-			dst:      netip.AddrFrom16([16]byte(b[24:])),
-			protocol: b[6],
-			length:   ipv6Header + int(binary.BigEndian.Uint16(b[4:])),
-			payload:  b[ipv6Header:],
-		}, true
-	}
-
-	return ipPacket{}, false
 }

@@ -20,29 +20,33 @@ import (
 // of the peer's kernel, which would otherwise count as a denied packet.
 const exemptionTime = 2 * time.Second
 
-// Test describes the packets that two containers send to each other.
+// Test describes the packets that a container sends to another container.
 type Test struct {
 	Peer    netip.Addr
-	MTU     int   // the lower MTU of the two interfaces
-	Copies  int   // how many packets of each kind to send
-	Token   Token // the same at both ends
-	Trailer Token // ends the large datagram, for a Locator; differs between the ends
+	Kinds   Kinds
+	Port    uint16 // the destination of Handshake
+	MTU     int    // the lower MTU of the two interfaces
+	Copies  int    // how many packets of each kind to send, at most four
+	Trailer Token  // ends the large datagram, for a Locator; differs between the ends
 }
 
 // Send sends the test packets. An error means that the container cannot send all of them, for example because of its
 // own routes or firewall. It can still receive the peer's packets.
 func (t *Tap) Send(test Test) error {
 	t.observer.peer = test.Peer
-	t.observer.token = test.Token
 
 	return sandbox.Enter(int(t.ns.Fd()), func() (failed error) {
 		if err := t.findNextHop(test.Peer); err != nil {
 			return err
 		}
 
-		for range test.Copies {
-			for _, kind := range []Kinds{SYN, SmallUDP, LargeUDP} {
-				if err := t.send(kind, test); err != nil {
+		for number := range test.Copies {
+			for _, kind := range []Kinds{Handshake, SYN, SmallUDP, LargeUDP} {
+				if test.Kinds&kind == 0 {
+					continue
+				}
+
+				if err := t.send(kind, number, test); err != nil {
 					failed = fmt.Errorf("send a test packet to %s: %w", test.Peer, err)
 				} else {
 					t.queued |= kind
@@ -73,9 +77,15 @@ func (t *Tap) findNextHop(peer netip.Addr) error {
 }
 
 // send sends one packet from a new port, so that firewalls and NAT rules on the path treat it as a new connection.
-func (t *Tap) send(kind Kinds, test Test) error {
-	if kind == SYN {
-		return t.sendSYN(test.Peer)
+func (t *Tap) send(kind Kinds, number int, test Test) error {
+	// The kernel prefers even ports for the connections of applications.
+	source := t.config.Token.portBlock() + uint16(2*number+1)
+
+	switch kind {
+	case Handshake:
+		return t.sendSYN(source, netip.AddrPortFrom(test.Peer, test.Port))
+	case SYN:
+		return t.sendSYN(source, netip.AddrPortFrom(test.Peer, Port))
 	}
 
 	fd, err := openSocket(test.Peer, unix.SOCK_DGRAM)
@@ -86,7 +96,7 @@ func (t *Tap) send(kind Kinds, test Test) error {
 	// The kernel learns the path MTU from an ICMP message only while the socket exists.
 	t.sockets = append(t.sockets, fd)
 
-	if err := t.connect(fd, unix.IPPROTO_UDP, test.Peer); err != nil {
+	if err := t.connect(fd, unix.IPPROTO_UDP, 0, netip.AddrPortFrom(test.Peer, Port)); err != nil {
 		return err
 	}
 
@@ -100,7 +110,7 @@ func (t *Tap) send(kind Kinds, test Test) error {
 		size = max(min(test.MTU, pathMTU, maxIPLength), smallSize+1)
 	}
 
-	_, err = unix.Write(fd, datagram(kind, size, test))
+	_, err = unix.Write(fd, datagram(kind, size, t.config.Token, test))
 
 	return err
 }
@@ -108,14 +118,14 @@ func (t *Tap) send(kind Kinds, test Test) error {
 const maxIPLength = 1<<16 - 1
 
 // datagram returns the UDP payload of an IP packet of the given size.
-func datagram(kind Kinds, size int, test Test) []byte {
+func datagram(kind Kinds, size int, token Token, test Test) []byte {
 	headers := ipv6Header + udpHeader
 	if test.Peer.Is4() {
 		headers = ipv4Header + udpHeader
 	}
 
 	payload := make([]byte, size-headers)
-	binary.BigEndian.PutUint32(payload, uint32(test.Token))
+	binary.BigEndian.PutUint32(payload, uint32(token))
 
 	if kind == LargeUDP {
 		binary.BigEndian.PutUint32(payload[len(payload)-tokenSize:], uint32(test.Trailer))
@@ -126,8 +136,8 @@ func datagram(kind Kinds, size int, test Test) []byte {
 
 // sendSYN starts a handshake that cannot complete, because the socket discards all replies. No application therefore
 // gets a connection, even if it listens on the port.
-func (t *Tap) sendSYN(peer netip.Addr) error {
-	fd, err := openSocket(peer, unix.SOCK_STREAM)
+func (t *Tap) sendSYN(source uint16, peer netip.AddrPort) error {
+	fd, err := openSocket(peer.Addr(), unix.SOCK_STREAM)
 	if err != nil {
 		return err
 	}
@@ -136,7 +146,7 @@ func (t *Tap) sendSYN(peer netip.Addr) error {
 	if err := attachFilter(fd, []bpf.Instruction{reject}); err != nil {
 		return err
 	}
-	if err := t.connect(fd, unix.IPPROTO_TCP, peer); !errors.Is(err, unix.EINPROGRESS) {
+	if err := t.connect(fd, unix.IPPROTO_TCP, source, peer); !errors.Is(err, unix.EINPROGRESS) {
 		return err
 	}
 
@@ -144,18 +154,19 @@ func (t *Tap) sendSYN(peer netip.Addr) error {
 }
 
 // connect connects a socket from the container's address to the peer.
-func (t *Tap) connect(fd int, protocol byte, peer netip.Addr) error {
-	if err := unix.Bind(fd, socketAddress(t.config.Addr, 0)); err != nil {
+func (t *Tap) connect(fd int, protocol byte, source uint16, peer netip.AddrPort) error {
+	if err := unix.Bind(fd, socketAddress(t.config.Addr, int(source))); err != nil {
 		return err
 	}
 
-	if t.config.HasAllowTo {
-		if err := t.exempt(fd, protocol, peer); err != nil {
+	// A program could use an exemption for the port of an application to open a connection that the lists deny.
+	if t.config.HasAllowTo && peer.Port() == Port {
+		if err := t.exempt(fd, protocol, peer.Addr()); err != nil {
 			return err
 		}
 	}
 
-	return unix.Connect(fd, socketAddress(peer, Port))
+	return unix.Connect(fd, socketAddress(peer.Addr(), int(peer.Port())))
 }
 
 // exempt lets the flow of a bound socket pass the container's allow lists.

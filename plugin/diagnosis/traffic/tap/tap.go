@@ -12,10 +12,14 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
+	"github.com/isthmus-net/isthmus/internal/sandbox/nsprobe"
 )
 
-// Port is the destination port of the test packets.
+// Port is the destination port of the test packets that no application receives.
 const Port = policy.TestPort
+
+// answerTime is how long the kernel of a container may need to answer a packet.
+const answerTime = 100 * time.Millisecond
 
 // Config describes one address of a container.
 type Config struct {
@@ -24,6 +28,41 @@ type Config struct {
 	Addr       netip.Addr
 	Parent     string // the interface of the host on which to observe arrivals, if they do not appear on Interface
 	HasAllowTo bool   // an allow list restricts what the container sends
+	Token      Token  // the same at both ends
+	IsThorough bool   // Sockets also lists TCP connections and UDP sockets
+}
+
+// maxConnections limits the time that a container with many connections costs.
+const maxConnections = 500
+
+// Sockets are the sockets of a container's applications.
+type Sockets struct{ TCP, UDP []nsprobe.Socket }
+
+// readSockets reads the sockets in the namespace of the calling thread. Without them, the tests only use Port.
+func readSockets(isThorough bool) (s Sockets) {
+	if !isThorough {
+		s.TCP, _ = nsprobe.Sockets("tcp", 0)
+		return s
+	}
+
+	s.TCP, _ = nsprobe.Sockets("tcp", maxConnections)
+	s.UDP, _ = nsprobe.Sockets("udp", 0)
+
+	return s
+}
+
+// SocketsOf returns the sockets in a sandbox, or none if the sandbox is gone.
+func SocketsOf(path string) (s Sockets) {
+	if ns, err := sandbox.Open(path, sandbox.Dir); err == nil {
+		defer ns.Close()
+
+		_ = sandbox.Enter(int(ns.Fd()), func() error {
+			s = readSockets(true)
+			return nil
+		})
+	}
+
+	return s
 }
 
 // Tap takes part in one test. It is not safe for concurrent use.
@@ -34,6 +73,7 @@ type Tap struct {
 	mtu      int
 	captures []*capture // on Config.Parent if it is set, and on Config.Interface
 	sockets  []int
+	programs Sockets
 	queued   Kinds // the packets that the container's kernel has accepted for sending
 	observer observer
 }
@@ -45,7 +85,7 @@ func Open(c Config) (*Tap, error) {
 		return nil, err
 	}
 
-	t := &Tap{config: c, ns: ns, observer: observer{own: c.Addr}}
+	t := &Tap{config: c, ns: ns, observer: observer{own: c.Addr, token: c.Token}}
 	if c.Parent != "" {
 		_, _, err = t.capture(c.Parent)
 	}
@@ -65,6 +105,7 @@ func (t *Tap) openInside() (err error) {
 		return err
 	}
 
+	t.programs = readSockets(t.config.IsThorough)
 	t.index, t.mtu, err = t.capture(t.config.Interface)
 
 	return err
@@ -97,7 +138,7 @@ func (t *Tap) capture(name string) (index, mtu int, err error) {
 		return 0, 0, fmt.Errorf("look up interface %s: %w", name, err)
 	}
 
-	c, err := openCapture(index, observerFilter(t.config.Addr))
+	c, err := openCapture(index, mtu, observerFilter(t.config.Addr, t.config.Token))
 	if err != nil {
 		return 0, 0, err
 	}
@@ -140,12 +181,25 @@ func lookUp(name string) (index, mtu int, err error) {
 // MTU returns the MTU of the container's interface.
 func (t *Tap) MTU() int { return t.mtu }
 
-// Observe waits until the container's packets have left and the peer's packets have arrived, or until the deadline.
-// Call Send first.
-func (t *Tap) Observe(deadline time.Time) Observation {
+// Sockets returns the sockets that the container had when the tap was opened.
+func (t *Tap) Sockets() Sockets { return t.programs }
+
+// Observe waits until the container's packets have left, the expected packets of the peer have arrived, and the
+// handshakes are answered, or until the deadline. Call Send first.
+func (t *Tap) Observe(expected Kinds, deadline time.Time) Observation {
 	add := func(p packet, _ int) { t.observer.add(p) }
-	hasArrived := func() bool { return t.observer.observation().Arrived == AllKinds }
-	isDone := func() bool { return hasArrived() && t.observer.seen.Sent&t.queued == t.queued }
+
+	hasArrived := func() bool {
+		seen := t.observer.observation()
+		isAnswered := seen.Connected || t.queued&Handshake == 0
+
+		return seen.Arrived&expected == expected && isAnswered
+	}
+
+	isDone := func() bool {
+		seen := t.observer.observation()
+		return hasArrived() && seen.Sent&t.queued == t.queued
+	}
 
 	isComplete := true
 	if t.config.Parent != "" {
@@ -153,7 +207,13 @@ func (t *Tap) Observe(deadline time.Time) Observation {
 	}
 
 	inside := t.captures[len(t.captures)-1]
-	if !inside.read(deadline, add, isDone) || !isComplete {
+	isComplete = inside.read(deadline, add, isDone) && isComplete
+
+	if hasAnswered := func() bool { return t.observer.observation().Ignored == 0 }; !hasAnswered() {
+		isComplete = inside.read(time.Now().Add(answerTime), add, hasAnswered) && isComplete
+	}
+
+	if !isComplete {
 		return Observation{Unreliable: true}
 	}
 
