@@ -157,8 +157,9 @@ type Packet struct {
 	PathBroken bool
 	// Untracked indicates a tunnel packet, which is exempt from connection tracking.
 	Untracked bool
-	// Published indicates a packet from any client to a published port. Src and Dst only determine the address family,
-	// and if Out is empty, the outgoing interface is unknown. Only rules that drop all such packets are reported.
+	// Published indicates a packet from any client to a published port. Src only determines the address family, as
+	// does Dst if Port is 0. If Out is empty, the outgoing interface is unknown. Only rules that drop all such packets are
+	// reported.
 	Published bool
 	// Chain is the nftables chain that drops the packet. Kernel.DroppedPackets sets it, and leaves it empty if
 	// firewalld drops the packet.

@@ -21,6 +21,9 @@ import (
 func (w *builder) bridged(s *plan.Segment) {
 	w.addLink("vxlan", s.Device)
 	if w.peerIsLocal() {
+		if s.Options.Attach == "bridge" && w.own.Network == w.peer.Network {
+			w.checkForward(s.Announcer, s.Announcer)
+		}
 		return
 	}
 	mac, known := w.Plan.Owners[plan.Address{Network: s.Cluster, IP: w.peer.Addr}]

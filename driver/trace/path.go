@@ -121,7 +121,10 @@ func (w *builder) egress() {
 	case w.peer.Network == s.Cluster && s.Kind() == intent.Overlay:
 		w.bridged(s)
 	case w.peer.Network == s.Cluster && w.peerIsLocal():
-		w.delivery()
+		in := w.delivery()
+		if r, ok := w.longestMatch(); ok && r.Dev != "" {
+			w.checkForward(in, r.Dev)
+		}
 	case !intent.HostGateway(s.Def):
 		w.viaDockerBridge()
 	case s.Options.Internal && !w.connected():

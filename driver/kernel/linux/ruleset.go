@@ -240,7 +240,8 @@ func satisfies(op expr.CmpOp, result int) bool {
 
 func (r *ruleset) meta(p packet, key expr.MetaKey) []byte {
 	needsUnknownOut := p.Out == "" && (key == expr.MetaKeyOIFNAME || key == expr.MetaKeyOIF)
-	if p.Published && (key == expr.MetaKeyL4PROTO || needsUnknownOut) {
+	needsUnknownProtocol := p.Port == 0 && key == expr.MetaKeyL4PROTO
+	if p.Published && (needsUnknownProtocol || needsUnknownOut) {
 		return nil
 	}
 
@@ -351,8 +352,11 @@ func (p packet) payload(e *expr.Payload) []byte {
 	if p.Src.Is6() {
 		first, protocol = 8, 6
 	}
+	if p.Published {
+		known, first = p.Dst.AsSlice(), first+uint32(p.Src.BitLen()/8)
+	}
 	switch {
-	case p.Published:
+	case p.Published && p.Port == 0:
 		return nil
 	case e.Base == expr.PayloadBaseTransportHeader && p.Port != 0:
 		known, first = binary.BigEndian.AppendUint16(nil, p.Port), 2

@@ -266,15 +266,15 @@ func (t *Tracer) localPort(ctx context.Context, req portRequest) (out portReply,
 		return out, err
 	}
 	if !port.Host.Addr().IsLoopback() {
-		path.Hops = slices.Insert(path.Hops, 1, t.inboundHops(ctx, known, path.DeliveryDev)...)
+		path.Hops = slices.Insert(path.Hops, 1, t.inboundHops(ctx, known, path.DeliveryDev, req.Proto, port.To)...)
 	}
 	path.Hops = append(path.Hops, t.publishedPolicy(req, portTarget{own.String(), t.Driver.TraceSandbox(own), port.To})...)
 	return portReply{append(path.Hops, t.listener(ns, nsErr, own.String(), req.Proto, port.To.Port())), own.String(), port.To.String()}, nil
 }
 
 // inboundHops returns the hop that blocks all external access to a published port, or nil if there is none.
-func (t *Tracer) inboundHops(ctx context.Context, known driver.TraceProblems, deliveryDev string) []driver.TraceHop {
-	hop, wrong := t.Driver.TraceInbound(ctx, known, deliveryDev)
+func (t *Tracer) inboundHops(ctx context.Context, known driver.TraceProblems, deliveryDev, proto string, to netip.AddrPort) []driver.TraceHop {
+	hop, wrong := t.Driver.TraceInbound(ctx, known, deliveryDev, proto, to)
 	if !wrong {
 		return nil
 	}
@@ -297,8 +297,14 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 		defer ns.Close()
 	}
 
+	var addr netip.Addr // Docker forwards the port to the interface that has the default route.
+	if nsErr == nil {
+		addr, _ = nsprobe.Source(ns, t.Underlay())
+	}
+
+	to := netip.AddrPortFrom(addr, p.Port)
 	known := driver.TraceProblems(t.Problems())
-	hops := append([]driver.TraceHop{hop}, t.inboundHops(ctx, known, "")...)
+	hops := append([]driver.TraceHop{hop}, t.inboundHops(ctx, known, "", req.Proto, to)...)
 
 	gateway := known.DockerGatewayHop(inspectNamespace(ns, nsErr, netip.Addr{}, t.Underlay()))
 	if gateway.Failed() {
@@ -306,12 +312,7 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 		hops = append(hops, gateway)
 	}
 
-	var addr netip.Addr // Docker forwards the port to the interface that has the default route.
-	if nsErr == nil {
-		addr, _ = nsprobe.Source(ns, t.Underlay())
-	}
-
-	hops = append(hops, t.publishedPolicy(req, portTarget{p.Name, p.Sandbox, netip.AddrPortFrom(addr, p.Port)})...)
+	hops = append(hops, t.publishedPolicy(req, portTarget{p.Name, p.Sandbox, to})...)
 	return portReply{append(hops, t.listener(ns, nsErr, p.Name, req.Proto, p.Port)), p.Name, ""}, nil
 }
 
