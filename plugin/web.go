@@ -319,6 +319,7 @@ func (n *instance) fillMetrics(h *metrics.Snapshot) {
 	h.Work = n.driver.Stats()
 	h.Pools = n.ipam.Status()
 	h.Paths = n.paths.Statuses(time.Now())
+	h.Traffic = n.traffic.Paths()
 	h.Queries.Isthmus, h.Queries.Docker = n.names.Resolver.Queries()
 	h.Denied = n.enforcer.Dropped()
 }

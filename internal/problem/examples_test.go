@@ -362,7 +362,7 @@ var sections = []section{
 			{TraceLost, Facts{Seen: "test packets from host1 to host2 do not arrive"}},
 			{TraceBigLost, Facts{Seen: "test packets of 1450 bytes from host1 to host2 do not arrive"}},
 			{TraceSomeLost, Facts{}},
-			{TraceNoEcho, Facts{Seen: "TCP and UDP test packets reach the interfaces of both containers"}},
+			{TraceNoEcho, Facts{Seen: "test packets reach the interfaces of both containers", Words: Words{"where": "inside both containers"}}},
 			{TraceNoEchoOutside, Facts{}},
 		},
 	},

@@ -203,7 +203,7 @@ var (
 	TraceNoEcho = declare(Kind{
 		Code: "trace-no-echo", Level: Fault,
 		Cause:  "Pings get no reply, and {seen}.",
-		Remedy: "Check whether a firewall or the container drops ICMP. If applications cannot connect either, check the firewall inside both containers.",
+		Remedy: "Check whether a firewall or the container drops ICMP. If applications cannot connect either, check the firewall rules {where}.",
 	})
 	TraceNoEchoOutside = declare(Kind{
 		Code: "trace-no-echo-outside", Level: Fault,

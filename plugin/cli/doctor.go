@@ -175,7 +175,7 @@ func traceCommand(c *console) *cobra.Command {
 			if err := plugin.Post(cmd.Context(), "trace", req, &t); err != nil {
 				return err
 			}
-			if err := c.show(cmd, t, func(w io.Writer) { renderTrace(w, t, req.Probe) }); err != nil {
+			if err := c.show(cmd, t, func(w io.Writer) { renderTrace(w, t) }); err != nil {
 				return err
 			}
 			if !t.Well {
@@ -208,7 +208,7 @@ func completeContainers(c *console) cobra.CompletionFunc {
 }
 
 // renderTrace prints one line for each hop, followed by the problem of the first faulty hop.
-func renderTrace(w io.Writer, t report.Trace, probed bool) {
+func renderTrace(w io.Writer, t report.Trace) {
 	if t.To == (report.TraceEnd{}) {
 		fmt.Fprintf(w, "%s\n\n", traceEndText(t.From))
 	} else {
@@ -243,10 +243,13 @@ func renderTrace(w io.Writer, t report.Trace, probed bool) {
 		cause, remedy = fmt.Sprintf("%s, %s: %s", h.Host, h.Kind, h.Fault), h.Remedy
 	}
 	switch {
-	case t.Well && t.To.Addr != "" && t.To.Host == "" && !probed:
-		fmt.Fprintln(w, "All is well on this side. Use --probe to also ping the destination.")
+	case t.Well && len(t.Untested) == 0:
+		fmt.Fprintln(w, "No fault was found.")
 	case t.Well:
-		fmt.Fprintln(w, "All is well.")
+		fmt.Fprintln(w, "No fault was found. The trace has not tested:")
+		for _, text := range t.Untested {
+			paragraph(w, "  - ", "%s", printable(text))
+		}
 	default:
 		if columns(w) == 0 || remedy == "" { // Print a single line for grep.
 			paragraph(w, "", "%s", problem.Join(printable(cause), printable(remedy))+codeText(t.Code))

@@ -103,14 +103,22 @@ func TestRender(t *testing.T) {
 				b.WriteString(p.String() + "\n")
 			}
 		},
+		"traffic": func(b *bytes.Buffer) {
+			tested := time.Date(2027, 1, 12, 15, 4, 5, 0, time.UTC)
+			renderTraffic(b, []report.TrafficPath{
+				{Network: "10.32.0.0/16", Name: "host2", Result: report.TrafficComplete, Tested: tested},
+				{Network: "10.32.0.0/16", PeerNetwork: "10.33.0.0/16", Name: "host3", IPv6: true, Result: report.TrafficUntested, Detail: "no recent test was conclusive"},
+			})
+		},
 		"trace": func(b *bytes.Buffer) {
 			t := sampleTrace()
-			renderTrace(b, t, false)
+			renderTrace(b, t)
 			t.Hops[3].Fault, t.First, t.Well = "", -1, true
-			renderTrace(b, t, false)
+			renderTrace(b, t)
+			t.Untested = []string{"The path beyond the first router. Add --probe to ping the destination.", "TCP and UDP, because only pings were sent."}
 			t.To, t.Hops, t.Echoes = report.TraceEnd{Name: "example.com", Addr: "198.51.100.7"}, t.Hops[1:2], nil
-			renderTrace(b, t, false)
-			renderTrace(b, report.Trace{From: report.TraceEnd{Name: "host1:80"}, Hops: []driver.TraceHop{{Host: "host1", Kind: "port", Text: "tcp 80", Fault: "No running container publishes that port."}}}, false)
+			renderTrace(b, t)
+			renderTrace(b, report.Trace{From: report.TraceEnd{Name: "host1:80"}, Hops: []driver.TraceHop{{Host: "host1", Kind: "port", Text: "tcp 80", Fault: "No running container publishes that port."}}})
 		},
 		"forget": func(b *bytes.Buffer) {
 			renderForget(b, report.ForgetResult{Pools: []cluster.PoolKey{pool("10.32.0.0/16")}})
@@ -412,7 +420,7 @@ func TestTraceHighlightsFault(t *testing.T) {
 	for _, none := range []string{"", "1"} {
 		t.Setenv("NO_COLOR", none)
 		var b bytes.Buffer
-		renderTrace(screen{&b, 80}, sampleTrace(), false)
+		renderTrace(screen{&b, 80}, sampleTrace())
 		if got := strings.Contains(b.String(), "\x1b[31m! host1  fdb"); got != (none == "") {
 			t.Errorf("with NO_COLOR=%q: %q", none, b.String())
 		}

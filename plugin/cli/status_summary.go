@@ -25,7 +25,8 @@ const (
 type brevity int
 
 const (
-	complete      brevity = iota
+	everything    brevity = iota
+	complete              // without the table of the traffic check
 	briefHosts            // one line instead of the table of hosts
 	briefNetworks         // one line instead of the table of networks
 	briefRouting          // counts instead of relays, BGP sessions and prefixes

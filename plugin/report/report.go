@@ -45,6 +45,7 @@ type Status struct {
 	Relayed     []driver.Relayed       `json:"relayed,omitempty"`   // see driver.Status
 	Rotated     *KeyStatus             `json:"rotated,omitempty"`   // nil if the user-supplied key has never been rotated
 	BGP         *bgp.Status            `json:"bgp,omitempty"`
+	Traffic     []TrafficPath          `json:"traffic,omitempty"`
 	Notices     []string               `json:"notices,omitempty"` // possible mistakes that are not problems and do not affect the exit status
 	Problems    []problem.Problem      `json:"problems"`
 }
@@ -216,6 +217,8 @@ type Trace struct {
 	Code   problem.Code      `json:"code,omitempty"`  // code of the first faulty hop, or of Cause
 	Cause  string            `json:"cause,omitempty"` // why the trace failed, if no hop is faulty
 	Remedy string            `json:"remedy,omitempty"`
+
+	Untested []string `json:"untested,omitempty"` // the traffic about which the trace says nothing
 }
 
 // TraceEnd is the source or the destination of a trace.

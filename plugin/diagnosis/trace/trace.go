@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -102,16 +101,20 @@ func (t *Tracer) Trace(ctx context.Context, req report.TraceRequest) (report.Tra
 	ends := [2]traceEnd{{own, entryName(own, req.From, known)}, {peer, entryName(peer, req.To, known)}}
 	rules := t.checkPolicies(ctx, ends, port)
 
-	var tests []report.Delivery
-	var testing sync.WaitGroup
-	testing.Go(func() { tests = t.testTraffic(ctx, own, peer) })
+	tests := t.testTraffic(ctx, own, peer, port)
+
+	// A firewall for certain ports may also refuse pings, and may ban their source.
+	if isFiltered(tests) {
+		rules.noPing = true
+		rules.noReversePing = true
+	}
 
 	path := t.traceBothEnds(ctx, own, peer, req.Probe, rules)
-	testing.Wait()
 
 	out.Hops = slices.Concat(out.Hops, rules.source, path.Hops, rules.destination)
 	out.Echoes = report.NonNil(path.Echoes)
 	out.Tests = tests
+	out.Untested = untested(out, req.Probe)
 
 	setVerdict(&out, peer.Host != "")
 	if path.Fast {
@@ -169,13 +172,17 @@ func setVerdict(t *report.Trace, inside bool) {
 	case !slices.ContainsFunc(t.Echoes, lost):
 		t.Well = true
 	case !anyAnswered && haveArrived(t.Tests):
-		p = problem.New(problem.TraceNoEcho, problem.Facts{Seen: "TCP and UDP test packets reach the interfaces of both containers"})
+		p = problem.New(problem.TraceNoEcho, problem.Facts{
+			Seen: "test packets reach the interfaces of both containers", Words: problem.Words{"where": "inside both containers"},
+		})
 	case anyAnswered && smallLost:
 		p = problem.New(problem.TraceSomeLost, problem.Facts{})
 	case anyAnswered:
 		p = problem.New(problem.TraceBigLost, problem.Facts{Seen: "only small pings get a reply"})
 	case inside:
-		p = problem.New(problem.TraceNoEcho, problem.Facts{Seen: "the trace cannot determine where they are lost"})
+		p = problem.New(problem.TraceNoEcho, problem.Facts{
+			Seen: "the trace cannot determine where they are lost", Words: problem.Words{"where": "of the hosts, including DOCKER-USER, and of the containers"},
+		})
 	default:
 		p = problem.New(problem.TraceNoEchoOutside, problem.Facts{})
 	}
@@ -236,6 +243,7 @@ func (t *Tracer) port(ctx context.Context, text string) (report.Trace, error) {
 			out.To = report.TraceEnd{Name: found.Container, Addr: found.Addr, Host: name}
 		}
 	}
+	out.Untested = []string{untestedPort}
 	setVerdict(&out, true)
 	return out, nil
 }

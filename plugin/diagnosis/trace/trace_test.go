@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 
@@ -196,6 +197,34 @@ func TestHostsOfOneName(t *testing.T) {
 	} {
 		if id, _, err := tracer.parsePort(text + ":80"); !strings.Contains(fmt.Sprintln(id, err), want) {
 			t.Errorf("%s: got %s, %v; want %s", text, id, err, want)
+		}
+	}
+}
+
+func TestUntested(t *testing.T) {
+	inside := report.TraceEnd{Host: "host2"}
+	pings := []report.TraceEcho{{Millis: 1}}
+
+	full := report.Delivery{Outcome: report.Arrived, Size: 1500}
+	answered := report.Delivery{Outcome: report.Arrived, Size: 1500, IsAnswered: true}
+	filtered := report.Delivery{Outcome: report.Arrived, IsAnswered: true, IsFiltered: true}
+	reply := report.Delivery{Outcome: report.Arrived, IsReply: true}
+	unknown := report.Delivery{Outcome: report.Untested}
+
+	for name, c := range map[string]struct {
+		trace report.Trace
+		want  []string // the start of each item
+	}{
+		"external":        {report.Trace{Echoes: pings}, []string{"The path beyond", "TCP and UDP"}},
+		"one host":        {report.Trace{To: inside, Echoes: pings}, []string{"TCP and UDP"}},
+		"nothing":         {report.Trace{To: inside, Tests: []report.Delivery{unknown, unknown}}, []string{"Any traffic"}},
+		"complete":        {report.Trace{To: inside, Tests: []report.Delivery{answered, full}}, []string{"Other ports", "Long flows"}},
+		"no listener":     {report.Trace{To: inside, Tests: []report.Delivery{full, full}}, []string{"Connections to", "Long flows"}},
+		"one direction":   {report.Trace{To: inside, Tests: []report.Delivery{answered, unknown}}, []string{"Other ports", "UDP of", "Long flows"}},
+		"only the return": {report.Trace{To: inside, Tests: []report.Delivery{reply, filtered}}, []string{"Other ports", "Connections from", "UDP, pings", "Long flows"}},
+	} {
+		if got := untested(c.trace, false); !slices.EqualFunc(got, c.want, strings.HasPrefix) {
+			t.Errorf("%s: got %q", name, got)
 		}
 	}
 }
