@@ -19,7 +19,7 @@ func TestMachineTraffic(t *testing.T) {
 			s.createNetwork(t, mode, strings.Fields(fmt.Sprintf("--subnet 10.8%d.0.0/24 -o mode=ipvlan -o parent=eth0 -o ipvlan_mode=%s", i, mode)))
 			t.Cleanup(func() { s.removeNetwork(t, mode) })
 
-			c := trafficCase{name: mode, place: "switch", family: "bridge", hook: bridgeHook, rule: "ip daddr {b} th dport 9 drop"}
+			c := trafficCase{name: mode, place: "switch", family: "bridge", hook: bridgeHook, rule: "ip daddr {b} meta l4proto { tcp, udp } drop"}
 			c.boxes = [2]*box(s.oneOnEach(t, mode))
 			t.Cleanup(func() { removeBoxes(t, c.boxes[:]...) })
 

@@ -38,7 +38,7 @@ func TestTrace(t *testing.T) {
 		}},
 		{"one-line-per-hop", func(t *testing.T) {
 			out, err := isthmus(t.Context(), s.Host(1), "trace", "web", "db")
-			if err != nil || !strings.Contains(out, "All is well.") || !strings.Contains(out, "db resolves to "+db.ip4+" (answered by isthmus)") {
+			if err != nil || !strings.Contains(out, "No fault was found. The trace has not tested:") || !strings.Contains(out, "db resolves to "+db.ip4+" (answered by isthmus)") {
 				t.Errorf("%v: %s", err, out)
 			}
 			for line := range strings.Lines(out) {

@@ -66,6 +66,11 @@ var unknownFaults = []trafficCase{
 		evidence: "test packets from host1 to host2 do not arrive",
 	},
 	{
+		name: "allow-to", args: "-o allow_to=nobody",
+		place: "switch", family: "bridge", hook: bridgeHook, rule: innerAddress + " drop",
+		evidence: "test packets from host1 to host2 do not arrive",
+	},
+	{
 		name: "lan", args: "-o mode=macvlan -o parent=eth0",
 		place: "switch", family: "bridge", hook: bridgeHook, rule: "arp saddr ip { {a}, {b} } drop",
 		evidence: "do not arrive", location: "gets no answer when it asks for the MAC address",

@@ -34,7 +34,7 @@ func configureAsOperator(t *testing.T, s *site, driver string) (boxes [][]*box) 
 	for _, h := range s.Hosts() {
 		sh(t, h, addBindingDefault)
 
-		// This access list admits the applications, but not the packets of the traffic check.
+		// This access list admits the applications, but not the test packets of release 0.8.0.
 		sh(t, h, `nft 'table inet acl { chain acl { type filter hook forward priority 0; ip daddr 10.33.1.0/24 th dport 9 drop; }; }'`)
 	}
 
@@ -100,7 +100,7 @@ func upgradeConfigured(t *testing.T, via string) {
 	}
 
 	// The check also passes once everything has been revealed.
-	awaitLoss(t, one)
+	awaitPartial(t, one, 2)
 	awaitProblem(t, one, problem.RouteToPlaintext)
 	awaitProblem(t, one, problem.OptionUnapplied, "enable_icc")
 	awaitPrints(t, one, check, "status=0")
@@ -134,7 +134,7 @@ func upgradeConfigured(t *testing.T, via string) {
 	inSilentTerminal(t, three, "isthmus reset --force", true, "disconnects", "was reset")
 }
 
-// awaitLoss waits until the traffic check has noticed the access list of configureAsOperator.
+// awaitLoss waits until release 0.8.0 reports the access list of configureAsOperator.
 func awaitLoss(t *testing.T, h *lab.Host) {
 	t.Helper()
 
@@ -169,7 +169,12 @@ func TestAnsibleConfigured(t *testing.T) {
 			lab.Must(t)(play(t, version, program, ""))
 			s.wantVersions(t, version, version)
 			awaitPings(t, boxes...)
-			awaitLoss(t, s.Host(1))
+
+			if version == "0.8.0" {
+				awaitLoss(t, s.Host(1))
+			} else {
+				awaitPartial(t, s.Host(1), 1)
+			}
 		}
 	}
 
