@@ -60,12 +60,15 @@ func (c *Checker) testNow(ctx context.Context, peer cluster.HostID, tests []Test
 	began := time.Now()
 	results, err := c.exchange(ctx, peer, tests, req)
 
-	for range 2 * maxPorts {
+	for round := range 2 * maxPorts {
 		var indexes []int
 		var again []Test
 
 		for i, r := range results {
-			if r.isPending {
+			// For a second after its last request for a MAC address, the kernel discards packets without asking again.
+			mayBeUnlucky := round == 0 && req.Locate && r.hasContainers() && !r.isConclusive()
+
+			if r.isPending || mayBeUnlucky {
 				indexes = append(indexes, i)
 				again = append(again, Test{Path: r.Path, Local: r.Local, Remote: r.Remote, Port: tests[i].Port})
 			}
@@ -79,8 +82,12 @@ func (c *Checker) testNow(ctx context.Context, peer cluster.HostID, tests []Test
 		}
 
 		next, _ := c.exchange(ctx, peer, again, req) // After an error, the earlier results still hold.
-		for i, r := range next {
-			results[indexes[i]] = r
+		for i, index := range indexes {
+			results[index].isPending = false
+
+			if next != nil && next[i].isConclusive() {
+				results[index] = next[i]
+			}
 		}
 	}
 

@@ -30,7 +30,7 @@ func (c *Checker) conclude(sides []*side, own, other []endResult, req exchangeRe
 		out := direction{own[i], other[i]}
 
 		switch {
-		case !r.passes && !r.fails:
+		case !r.isConclusive():
 		case s.isLegacy:
 			s.history.learnLegacy(now, r, s.plan, out.missing()|out.reverse().missing())
 		default:

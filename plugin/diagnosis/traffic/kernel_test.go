@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 
@@ -161,6 +162,27 @@ func (p routedPair) await(t *testing.T, out, in report.Outcome) (r Result) {
 	})
 
 	return r
+}
+
+// TestSilentNextHop checks that every trace finds the loss, at any point of the kernel's cycle of ARP requests.
+func TestSilentNextHop(t *testing.T) {
+	t.Parallel()
+
+	p := newRoutedPair(t, false)
+	p.router.Sh("for link in r1 r2; do ip link set $link arp off; done")
+
+	caller, peer := newHosts(t, func(a, b *host) {
+		a.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[0], Sandbox: p.a.Path(), Interface: "eth0"})
+		b.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[1], Sandbox: p.b.Path(), Interface: "eth0"})
+	})
+
+	test := Test{Path: Path{Peer: peer.Self, Network: 1, PeerNetwork: 1}, Local: p.addrs[0], Remote: p.addrs[1]}
+	for range 3 {
+		got, err := caller.Locate(t.Context(), test)
+		if err != nil || !slices.ContainsFunc(got, func(d report.Delivery) bool { return strings.Contains(d.LastSeen, "MAC address") }) {
+			t.Errorf("got %+v, %v", got, err)
+		}
+	}
 }
 
 // TestExemption checks that only the flows of test packets have the conntrack status that an allow list accepts.

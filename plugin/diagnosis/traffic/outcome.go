@@ -41,6 +41,8 @@ func (r Result) resolves(earlier Result) bool {
 	return isOutResolved && isInResolved
 }
 
+func (r Result) isConclusive() bool { return r.passes || r.fails }
+
 func (r Result) hasContainers() bool { return r.Local.IsValid() && r.Remote.IsValid() }
 
 // direction is the part of a test in which one container sends.
