@@ -194,9 +194,11 @@ func TestSockets(t *testing.T) {
 			isListener := func(s Socket) bool { return s.Local == client.Remote && s.Remote.Port() == 0 }
 
 			for _, maxConnections := range []int{0, 10} {
-				got, err := Sockets("tcp", maxConnections)
-				if err != nil || !slices.ContainsFunc(got, isListener) || slices.Contains(got, client) != (maxConnections > 0) {
-					t.Errorf("%s with up to %d connections: got %v, %v", at, maxConnections, got, err)
+				for _, list := range []func(string, int) ([]Socket, error){Sockets, readSockets} {
+					got, err := list("tcp", maxConnections)
+					if err != nil || !slices.ContainsFunc(got, isListener) || slices.Contains(got, client) != (maxConnections > 0) {
+						t.Errorf("%s with up to %d connections: got %v, %v", at, maxConnections, got, err)
+					}
 				}
 			}
 		}

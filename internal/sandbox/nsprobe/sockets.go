@@ -46,7 +46,18 @@ func Listens(ns *os.File, proto string, port uint16) (found bool, err error) {
 
 // Sockets returns the "tcp" or "udp" sockets in the namespace of the calling thread. For each address family, it returns
 // at most maxConnections of the TCP connections, which the kernel lists after the listening sockets.
-func Sockets(proto string, maxConnections int) (out []Socket, err error) {
+func Sockets(proto string, maxConnections int) ([]Socket, error) {
+	if proto == "tcp" {
+		if sockets, err := diagTCP(maxConnections); err == nil {
+			return sockets, nil
+		}
+	}
+
+	return readSockets(proto, maxConnections)
+}
+
+// readSockets reads the sockets from /proc.
+func readSockets(proto string, maxConnections int) (out []Socket, err error) {
 	for _, name := range []string{proto, proto + "6"} {
 		f, err := os.Open("/proc/thread-self/net/" + name)
 		if os.IsNotExist(err) { // IPv6 is disabled.
