@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -51,6 +52,10 @@ func (c *Checker) TestNetwork(ctx context.Context, peer cluster.HostID, network 
 // commandTime is how long a command starts further exchanges to reach a conclusion.
 const commandTime = 7 * time.Second
 
+// For a second after its last request for a MAC address, a kernel discards packets without asking again, which makes a
+// test inconclusive. neighborPause keeps the second attempt out of that period.
+const neighborPause = 1500 * time.Millisecond
+
 // testNow runs tests for a command, and repeats those whose result is only a step.
 func (c *Checker) testNow(ctx context.Context, peer cluster.HostID, tests []Test, req exchangeRequest) ([]Result, error) {
 	if c.IsOff {
@@ -65,8 +70,10 @@ func (c *Checker) testNow(ctx context.Context, peer cluster.HostID, tests []Test
 		var again []Test
 
 		for i, r := range results {
-			// For a second after its last request for a MAC address, the kernel discards packets without asking again.
 			mayBeUnlucky := round == 0 && req.Locate && r.hasContainers() && !r.isConclusive()
+			if mayBeUnlucky {
+				notify.Wait(ctx, nil, neighborPause)
+			}
 
 			if r.isPending || mayBeUnlucky {
 				indexes = append(indexes, i)
