@@ -67,7 +67,6 @@ func (c *Checker) learn(now time.Time, s *side, r Result, out direction) {
 	switch wasOutage := h.learn(now, r, s.plan, reached); {
 	case wasOutage:
 		c.budget.refund(s.Path, tap.Handshake|tap.SYN|tap.LargeUDP, 0)
-		h.unbudgeted = 0
 	case r.passes: // A firewall may have refused the packets that seemed safe.
 		c.budget = append(c.budget, slices.Repeat([]debit{{source: s.Local, sent: now}}, min(h.unbudgeted, 2))...)
 		h.unbudgeted = 0

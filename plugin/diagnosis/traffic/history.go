@@ -68,13 +68,15 @@ func (h *history) learn(now time.Time, r Result, own plan, delivered tap.Kinds) 
 	wasOutage = h.isDown && r.passes && slices.ContainsFunc(own.probes(), func(each probe) bool {
 		return delivered&each.kind != 0 && h.lost[each] > 0 && r.Test == h.last.Test
 	})
-	switch {
-	case wasOutage && own.IsFiltered: // The firewall may have refused the other packets.
-		wasOutage = false
+	if wasOutage {
 		h.unbudgeted = 0
-	case wasOutage:
+	}
+	if wasOutage && !own.IsFiltered {
 		clear(h.lost)
 	}
+
+	// On a path that was not open, a firewall may have refused the other packets.
+	wasOutage = wasOutage && h.wasOpen && !own.IsFiltered
 
 	for _, each := range own.probes() {
 		if delivered&each.kind == 0 {
