@@ -70,12 +70,12 @@ func (c *Checker) testNow(ctx context.Context, peer cluster.HostID, tests []Test
 		var again []Test
 
 		for i, r := range results {
-			mayBeUnlucky := round == 0 && req.Locate && r.hasContainers() && !r.isConclusive()
-			if mayBeUnlucky {
+			needsRetry := round == 0 && req.Locate && r.hasContainers() && !r.isConclusive()
+			if needsRetry {
 				notify.Wait(ctx, nil, neighborPause)
 			}
 
-			if r.isPending || mayBeUnlucky {
+			if r.isPending || needsRetry {
 				indexes = append(indexes, i)
 				again = append(again, Test{Path: r.Path, Local: r.Local, Remote: r.Remote, Port: tests[i].Port})
 			}
