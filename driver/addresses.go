@@ -92,6 +92,17 @@ func (d *Driver) IsHostAddr(a netip.Addr) bool {
 	return d.store.Intent().Any(func(n intent.Network) bool { return slices.Contains(n.HostAddrs, a) })
 }
 
+// VacateHostAddr replaces an address that the host has because it routes for a network. An address in a LAN stays, because other
+// machines may depend on it.
+func (d *Driver) VacateHostAddr(ctx context.Context, pool cluster.PoolKey, a netip.Addr) error {
+	isRouted := func(n intent.Network) bool { return intent.HostGateway(n.Def) && slices.Contains(n.Pools, pool) }
+	if !d.store.Intent().Any(isRouted) {
+		return nil
+	}
+
+	return d.ReplaceHostAddr(ctx, pool, a)
+}
+
 // ReplaceHostAddr gives the host a new address in a pool, and then releases the old address.
 func (d *Driver) ReplaceHostAddr(ctx context.Context, pool cluster.PoolKey, old netip.Addr) error {
 	if !d.store.Intent().HasHostAddr(pool, old) {

@@ -40,6 +40,8 @@ type host struct {
 	afterRecall      func() // runs after the host has handled a recall, if set
 	beforeClaimCheck func() // runs before the host asks another host about a claim, if set
 
+	vacate func(context.Context, cluster.PoolKey, netip.Addr) error // implements Driver.VacateHostAddr, if set
+
 	*IPAM
 	*ledgertest.Host
 	lab  *lab
@@ -169,6 +171,13 @@ func (a fakeEnv) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {
 	return !a.h.orphans && a.h.isLive(k, at)
 }
 func (a fakeEnv) AddressOwner(_ cluster.PoolKey, at netip.Addr) string { return a.h.holders[at] }
+func (a fakeEnv) VacateHostAddr(ctx context.Context, k cluster.PoolKey, at netip.Addr) error {
+	if a.h.vacate == nil {
+		return nil
+	}
+
+	return a.h.vacate(ctx, k, at)
+}
 
 func (h *host) open() {
 	h.lab.t.Helper()

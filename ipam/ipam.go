@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -79,6 +80,8 @@ type Driver interface {
 	// AddressOwner returns the name of the host that uses an address, for itself or for a container. It returns "" if no
 	// such host is known.
 	AddressOwner(cluster.PoolKey, netip.Addr) string
+	// VacateHostAddr gives the host another address in place of the given one, unless the host must keep that address.
+	VacateHostAddr(context.Context, cluster.PoolKey, netip.Addr) error
 }
 
 // LAN detects external devices that share a subnet with containers.
@@ -121,6 +124,7 @@ type IPAM struct {
 	blocks    *blockManager
 	lan       *lan
 	creation  creation
+	hostMove  sync.Mutex                // keeps the host from returning to an address that it has just vacated
 	idle      map[lease.Address]idleUse // used only by sweep, on the goroutine of Run
 }
 

@@ -167,25 +167,33 @@ func (b *blockManager) explainRecall(p *pool, a netip.Addr, holder cluster.HostI
 
 // HandleRecall handles a request from another host that needs addresses. If a is valid, it releases that address.
 // Otherwise it releases the first of the following that is available: the whole pool if no local network uses it, the
-// empty blocks, or one free address. Addresses in use are never released; in that case the error is a *cluster.Refusal
+// empty blocks, or one free address. The addresses of containers are never released; in that case the error is a *cluster.Refusal
 // that names the user.
 func (i *IPAM) HandleRecall(ctx context.Context, key cluster.PoolKey, a netip.Addr) error {
 	if !a.IsValid() {
 		return i.HandleRecallBatch(ctx, key, nil)
 	}
 
-	return i.HandleRecallBatch(ctx, key, []netip.Addr{a})
+	err := i.takeFromHost(ctx, key, a, func() error { return i.HandleRecallBatch(ctx, key, []netip.Addr{a}) })
+
+	return i.recallAnswer(err)
 }
 
-// HandleRecallBatch is like HandleRecall for any number of addresses. If one of them is in use, it releases none.
+// HandleRecallBatch is like HandleRecall for any number of addresses. If one of them is in use, even by the host, it releases none.
 func (i *IPAM) HandleRecallBatch(ctx context.Context, key cluster.PoolKey, addrs []netip.Addr) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	err := i.releaseForRecall(ctx, key, addrs)
+
+	return i.recallAnswer(i.releaseForRecall(ctx, key, addrs))
+}
+
+// recallAnswer turns an error into a refusal, because the other host would treat any other error as no response.
+func (i *IPAM) recallAnswer(err error) error {
 	if err == nil || isRefusal(err) {
 		return err
 	}
-	return refuseRecall(i.cfg.Host, err) // The caller would treat any other error as no response.
+
+	return refuseRecall(i.cfg.Host, err)
 }
 
 func (i *IPAM) releaseForRecall(ctx context.Context, key cluster.PoolKey, addrs []netip.Addr) error {
