@@ -383,4 +383,57 @@ func TestNamedInterface(t *testing.T) {
 	}
 }
 
+// TestNamedInterfacesInTwoOverlays checks that only the last overlay adds docker_gwbridge, which would otherwise take a name.
+func TestNamedInterfacesInTwoOverlays(t *testing.T) {
+	h, engine := newHost(t, t.TempDir()), &fakeContainers{}
+	h.containers = engine
+	h.start(fastIntervals)
+	t.Cleanup(func() { h.stop() })
+	h.app()
+	h.ok(h.CreateNetwork(t.Context(), request("back", []string{"10.2.0.0/16"})))
+
+	addresses := map[string]string{"app": "10.1.0.2/16", "back": "10.2.0.2/16"}
+	both := fakeContainers{name: "web", networks: []string{"app", "back"}}
+	booting := fakeContainers{name: "web", err: errors.New("no answer")}
+
+	for _, c := range []struct {
+		what, prefix string
+		engine       fakeContainers
+		order, want  string // the networks, and those that ask for docker_gwbridge
+	}{
+		{"first start", "eth", both, "app back", "back"},
+		{"the other order", "eth", both, "back app", "app"},
+		{"the engine starts", "eth", booting, "app back", "back"},
+		{"the engine starts in the other order", "eth", booting, "back app", "app"},
+		{"names that cannot collide", "lan", both, "app back", "app back"},
+		{"one overlay", "eth", fakeContainers{name: "web", networks: []string{"app"}}, "app", "app"},
+		{"the engine starts after that", "eth", booting, "app", "app"},
+	} {
+		*engine = c.engine
+		h.restart(fastIntervals)
+
+		var got []string
+		for i, id := range strings.Fields(c.order) {
+			_, err := h.CreateEndpoint(t.Context(), &network.CreateEndpointRequest{
+				NetworkID: id, EndpointID: id, Interface: &network.EndpointInterface{Address: addresses[id]},
+				Options: map[string]any{ifnameKey: fmt.Sprint(c.prefix, i)},
+			})
+			h.ok(err)
+
+			answer, err := h.Join(t.Context(), &network.JoinRequest{NetworkID: id, EndpointID: id, SandboxKey: "/netns/web"})
+			if h.ok(err); !answer.DisableGatewayService {
+				got = append(got, id)
+			}
+		}
+
+		if strings.Join(got, " ") != c.want {
+			t.Errorf("%s: %v ask for docker_gwbridge, want %s", c.what, got, c.want)
+		}
+
+		for id := range strings.FieldsSeq(c.order) {
+			h.ok(h.DeleteEndpoint(t.Context(), &network.DeleteEndpointRequest{EndpointID: id}))
+		}
+	}
+}
+
 func (*fakeContainers) IsBefore(context.Context, int) (bool, error) { return false, nil }

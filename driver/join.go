@@ -61,7 +61,7 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		// A LAN whose DHCP server names no router must not get a default route through docker_gwbridge.
 		answer.DisableGatewayService = n.Options.Internal || n.L3() || d.usesDHCP(n.Pools)
 	} else {
-		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.getsOtherGateway(ctx, e, n)
+		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.postponesGwbridge(ctx, e, n, r.SandboxKey)
 	}
 
 	v := d.planInput()
@@ -226,12 +226,6 @@ func (d *Driver) createInterface(ctx context.Context, id string) error {
 	return d.cfg.Kernel.CreateInterface(ctx, h.Interface)
 }
 
-// The engine connects a container to its networks in random order (moby, daemon/container_operations.go,
-// allocateNetwork). If an overlay comes first, the engine adds a docker_gwbridge interface under the first free name
-// and keeps it until a network with a gateway is connected. If the user assigned that same name to the other network's
-// interface, the container fails to start. For containers with explicit interface names, the driver therefore disables
-// docker_gwbridge whenever the engine would remove it again anyway.
-
 // Containers queries the engine about a container that is being started.
 type Containers interface {
 	// Name returns the name of the container to which an address was allocated. Docker Engine versions before 29 do not
@@ -252,65 +246,4 @@ type Containers interface {
 	IsBefore(ctx context.Context, version int) (bool, error)
 	// SocketMasked reports whether the user has disabled access to the engine API.
 	SocketMasked() bool
-}
-
-const (
-	networksQueryTimeout = 2 * time.Second
-	maxNoGwbridge        = 256 // maximum length of Network.NoGwbridge
-)
-
-// getsOtherGateway reports whether the container of an endpoint with an explicit interface name is about to get a
-// gateway from another network. While the engine boots, it starts containers but does not answer API requests. In that
-// case, the result from the container's previous start is used.
-func (d *Driver) getsOtherGateway(ctx context.Context, e intent.Endpoint, n intent.Network) bool {
-	if e.Name == "" || !n.UsesDockerGateway() {
-		return false
-	}
-
-	pool, _ := n.PoolOf(e.IPs()[0])
-	name := d.cfg.Containers.Name(pool, e.IPs()[0])
-	if name == "" {
-		return false
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
-	defer cancel()
-
-	hasGateway, networks, err := d.cfg.Containers.PendingNetworks(ctx, name)
-	if err != nil {
-		d.log.WithError(err).WithField("container", name).Debug("cannot query Docker for the networks of a container")
-		return slices.Contains(n.NoGwbridge, name)
-	}
-
-	for _, id := range networks {
-		other, ours := d.store.Intent().Networks[id]
-		if ours && other.ProvidesGateway() {
-			hasGateway = true
-		}
-	}
-
-	if hasGateway != slices.Contains(n.NoGwbridge, name) {
-		d.rememberGateway(n.ID, name, hasGateway)
-	}
-
-	return hasGateway
-}
-
-func (d *Driver) rememberGateway(network, container string, hasGateway bool) {
-	err := d.store.Edit(func(in *intent.Intent) error {
-		if n, ok := in.Networks[network]; ok {
-			names := slices.DeleteFunc(slices.Clone(n.NoGwbridge), func(name string) bool { return name == container })
-			if hasGateway {
-				names = append(names, container)
-			}
-
-			n.NoGwbridge = names[max(0, len(names)-maxNoGwbridge):]
-			in.Networks[network] = n
-		}
-
-		return nil
-	})
-	if err != nil {
-		d.log.WithError(err).WithField("container", container).Warn("failed to record whether a container needs docker_gwbridge")
-	}
 }

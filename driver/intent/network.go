@@ -33,6 +33,8 @@ type Network struct {
 	// NoGwbridge lists the names of the containers that did not need docker_gwbridge at their last start, because
 	// another network provided a gateway.
 	NoGwbridge []string `json:"ownGateway,omitempty"`
+	// WithOtherOverlays lists the names of the containers that were in further networks with docker_gwbridge at their last start.
+	WithOtherOverlays []string `json:"withOtherOverlays,omitempty"`
 	// Name and ComposeKey are empty until the engine has listed the network. See engine.Network.
 	Name       string `json:"name,omitempty"`
 	ComposeKey string `json:"composeKey,omitempty"`
