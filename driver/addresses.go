@@ -184,8 +184,22 @@ func (d *Driver) AddressOwner(pool cluster.PoolKey, addr netip.Addr) string {
 	return d.remoteOwner(pool, addr)
 }
 
+// IsRemoteHostAddr reports whether another host uses an address for itself.
+func (d *Driver) IsRemoteHostAddr(pool cluster.PoolKey, addr netip.Addr) bool {
+	host, r := d.remoteRecord(pool, addr)
+
+	return host != "" && r.Endpoint == cluster.EndpointID{}
+}
+
 // remoteOwner returns the name of the remote host whose endpoint has the address, or "" if there is none.
 func (d *Driver) remoteOwner(pool cluster.PoolKey, addr netip.Addr) string {
+	host, _ := d.remoteRecord(pool, addr)
+
+	return host
+}
+
+// remoteRecord returns the record that has an address, and the name of the remote host that publishes it.
+func (d *Driver) remoteRecord(pool cluster.PoolKey, addr netip.Addr) (string, cluster.Record) {
 	networks := map[uint32]bool{}
 	for id, n := range d.cfg.Ledger.State().Networks {
 		if slices.Contains(n.Pools, pool) {
@@ -196,11 +210,11 @@ func (d *Driver) remoteOwner(pool cluster.PoolKey, addr netip.Addr) string {
 	for _, s := range input.Streams {
 		for _, r := range s.Records {
 			if input.Admits(s.Owner) && networks[r.Network] && (r.IPv4 == addr || r.IPv6 == addr) {
-				return input.HostName(s.Owner)
+				return input.HostName(s.Owner), r
 			}
 		}
 	}
-	return ""
+	return "", cluster.Record{}
 }
 
 // AttachedContainers counts the containers that have an isthmus interface. It ignores endpoints whose containers are

@@ -48,6 +48,8 @@ func TestHostsVacateTheirAddresses(t *testing.T) {
 			hostAddrs = append(hostAddrs, h.routeFor(t, id))
 		}
 
+		l.hosts[0].holders = map[netip.Addr]string{hostAddrs[1](): "h2"}
+
 		wanted := []string{"10.0.0.254", "10.0.0.253", "10.0.0.252", "10.0.0.251"}
 
 		var starts sync.WaitGroup

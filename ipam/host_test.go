@@ -171,6 +171,7 @@ func (a fakeEnv) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {
 	return !a.h.orphans && a.h.isLive(k, at)
 }
 func (a fakeEnv) AddressOwner(_ cluster.PoolKey, at netip.Addr) string { return a.h.holders[at] }
+func (a fakeEnv) IsRemoteHostAddr(cluster.PoolKey, netip.Addr) bool    { return a.h.vacate != nil }
 func (a fakeEnv) VacateHostAddr(ctx context.Context, k cluster.PoolKey, at netip.Addr) error {
 	if a.h.vacate == nil {
 		return nil

@@ -80,6 +80,8 @@ type Driver interface {
 	// AddressOwner returns the name of the host that uses an address, for itself or for a container. It returns "" if no
 	// such host is known.
 	AddressOwner(cluster.PoolKey, netip.Addr) string
+	// IsRemoteHostAddr reports whether another host uses an address for itself.
+	IsRemoteHostAddr(cluster.PoolKey, netip.Addr) bool
 	// VacateHostAddr gives the host another address in place of the given one, unless the host must keep that address.
 	VacateHostAddr(context.Context, cluster.PoolKey, netip.Addr) error
 }

@@ -114,7 +114,7 @@ func (b *blockManager) recallUntilOne(ctx context.Context, key cluster.PoolKey, 
 // recallExact asks the host whose block contains an address to release that address. An error names the user of the
 // address, or the host that did not respond.
 func (b *blockManager) recallExact(ctx context.Context, p *pool, a netip.Addr, holder cluster.HostID) error {
-	if err := b.checkNoOwner(p, a); err != nil {
+	if err := b.checkNoOwner(p, a); err != nil && !b.cfg.Driver.IsRemoteHostAddr(p.key, a) {
 		return err
 	}
 
