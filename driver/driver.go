@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -163,9 +164,9 @@ type Config struct {
 	// ContainerName returns the name of the container in a sandbox as reported by the engine, or "" if it is unknown.
 	// It must not block. It may be nil.
 	ContainerName func(sandbox string) string
-	// HasOpenPorts reports whether an endpoint's container publishes on all addresses because it specifies none. It is nil
-	// if the plugin does not follow the containers.
-	HasOpenPorts func(endpoint string) (isOpen, isKnown bool)
+	// Publication returns what the engine has reported about the ports of an endpoint's container. It is nil if the plugin does
+	// not follow the containers.
+	Publication func(endpoint string) (p container.Publication, isKnown bool)
 	// Resolve resolves host names to addresses. If some names fail to resolve, it returns the remaining addresses
 	// together with an error.
 	Resolve       func(ctx context.Context, names []string) ([]netip.Addr, error)
@@ -210,27 +211,28 @@ type Driver struct {
 	hostFence // provides SetFenced
 	routers   // provides Announced, AnnouncedChanged, Import and LinkTo
 
-	cfg        Config
-	log        logrus.FieldLogger
-	intervals  intervals
-	store      *store
-	loop       *reconcile.Loop
-	registrar  *registrar
-	inventory  *inventory
-	leftovers  *leftovers
-	names      *networkNames
-	savedLists *savedLists
-	updates    *Updates
-	paths      *monitor.Paths
-	gateways   *monitor.Gateways
-	hosts      *monitor.Hosts
-	vteps      *vtepResolver
-	peers      peers
-	ports      ports
-	fast       *fastPath
-	owners     addressOwners
-	gossip     *gossipFilter
-	daemon     atomic.Pointer[intent.Daemon] // see daemonSettings
+	cfg         Config
+	log         logrus.FieldLogger
+	intervals   intervals
+	store       *store
+	loop        *reconcile.Loop
+	registrar   *registrar
+	inventory   *inventory
+	leftovers   *leftovers
+	names       *networkNames
+	savedLists  *savedLists
+	updates     *Updates
+	paths       *monitor.Paths
+	gateways    *monitor.Gateways
+	hosts       *monitor.Hosts
+	vteps       *vtepResolver
+	peers       peers
+	ports       ports
+	fast        *fastPath
+	unpublished unpublishedPorts
+	owners      addressOwners
+	gossip      *gossipFilter
+	daemon      atomic.Pointer[intent.Daemon] // see daemonSettings
 }
 
 // Open loads the stored intent and returns a Driver. The driver does nothing until Run is called.

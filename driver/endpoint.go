@@ -28,6 +28,9 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if err := d.checkPortAddresses(d.store.Intent().Networks[e.Network], r.Options); err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
+	if e.ClosedPorts, err = closedPorts(d.store.Intent().Networks[e.Network], r.Options); err != nil {
+		return nil, fmt.Errorf("create endpoint: %w", err)
+	}
 	if err := d.checkAddresses(ctx, e); err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}

@@ -23,6 +23,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -35,7 +36,8 @@ type testT interface {
 // host is a driver with fakes for all of its dependencies. It can be stopped and restarted like a plugin, and the fakes
 // and the database persist across restarts.
 type host struct {
-	daemonFile string // the content of daemon.json
+	daemonFile  string                                     // the content of daemon.json
+	publication func(string) (container.Publication, bool) // optional
 
 	services     fakeServices
 	enforcer     fakeEnforcer
@@ -107,7 +109,8 @@ func (h *host) start(p intervals) {
 		DB: db, Host: "host1", Boot: h.boot, Kernel: h.driverKernel, Ledger: h.ledger, Gossip: h.gossip, Publisher: h.gossip, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
 		VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, BGP: h.routers, Everywhere: h.everywhere, Containers: h.containers, Port: 8475, Secret: h.secret, Encrypt: h.encrypt, Log: log,
 		Enforcer: &h.enforcer, Names: &h.names, Services: &h.services, MarkFeatures: h.enforcer.mark, OnReconcile: h.onReconcile, Prober: absent{}, Resolve: absent{}.resolve,
-		ReadDaemon: func() (DaemonConfig, error) { return DaemonConfig{Content: []byte(h.daemonFile)}, nil },
+		Publication: h.publication,
+		ReadDaemon:  func() (DaemonConfig, error) { return DaemonConfig{Content: []byte(h.daemonFile)}, nil },
 	}, p)
 	if err != nil {
 		h.t.Fatalf("open driver: %v", err)

@@ -23,7 +23,7 @@ func (d *Driver) planInput() plan.Input {
 	// contain that newer state.
 	w := plan.Input{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, LookupName: d.cfg.ContainerName}
 	w.FenceReason, _ = d.hostFence.state()
-	w.HasOpenPorts = d.cfg.HasOpenPorts
+	w.Publication = d.cfg.Publication
 	w.BehindNAT = d.cfg.PortForwarded
 	w.Daemon = d.daemonSettings()
 	w.NoIPv6 = !d.cfg.Kernel.HasIPv6()

@@ -60,7 +60,7 @@ func (d *Driver) CreateNetwork(ctx context.Context, r *network.CreateNetworkRequ
 		return nil
 	}
 
-	if n, err = d.restrict(n, givenOptions(r)); err != nil {
+	if n, err = d.restrict(ctx, n, givenOptions(r)); err != nil {
 		return fmt.Errorf("create network: %w", err)
 	}
 	if err := d.createNetwork(ctx, n); err != nil {

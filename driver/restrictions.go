@@ -1,14 +1,17 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
@@ -76,7 +79,7 @@ func (d *Driver) daemonSettings() intent.Daemon {
 
 // restrict applies the options of Docker's bridge to a network that is being created. It refuses an option that cannot be
 // applied, unless the network may already have run with it.
-func (d *Driver) restrict(n intent.Network, given map[string]string) (intent.Network, error) {
+func (d *Driver) restrict(ctx context.Context, n intent.Network, given map[string]string) (intent.Network, error) {
 	d.loadDaemon()
 
 	state := d.cfg.Ledger.State()
@@ -84,6 +87,8 @@ func (d *Driver) restrict(n intent.Network, given map[string]string) (intent.Net
 	exempt, isKnown := d.store.Intent().Exemptions(n.Pools, d.cfg.Addresses.IsAutomatic, state, time.Now())
 
 	n = n.WithUnapplied(given, d.daemonSettings().BridgeDefaults).Restricted(exempt)
+
+	n.ClosesProxy = n.NeedsProxy() && !slices.ContainsFunc(exempt, intent.ProxyGap.SameOption) && d.bridgeKeepsIPv6Clients(ctx)
 
 	mayHaveRun := func(g intent.Gap) bool {
 		isShared := agreed.Shared != nil && agreed.Shared.Options[g.Key] == given[g.Key]
@@ -103,6 +108,43 @@ func (d *Driver) restrict(n intent.Network, given map[string]string) (intent.Net
 	}
 
 	return n, n.CheckRestrictions(func(option string) bool { return given[option] != "" })
+}
+
+// bridgeKeepsIPv6Clients reports whether a dual-stack bridge network would preserve the addresses of IPv6 clients. It assumes
+// so if the engine does not answer.
+func (d *Driver) bridgeKeepsIPv6Clients(ctx context.Context) bool {
+	const firstWithIPv6NAT = 27
+
+	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
+	defer cancel()
+
+	isOld, _ := d.cfg.Containers.IsBefore(ctx, firstWithIPv6NAT)
+
+	return !isOld && !d.daemonSettings().NoIptables
+}
+
+// closedPorts returns the ports of a new endpoint that its network keeps IPv6 clients from. A port that Docker has yet to
+// choose cannot be closed.
+func closedPorts(n intent.Network, options map[string]any) (intent.PortRanges, error) {
+	if !n.ClosesProxy {
+		return "", nil
+	}
+
+	requests, err := portmap.ParseRequests(options)
+
+	var ranges []kernel.PortRange
+	for _, r := range requests {
+		host := cmp.Or(r.Host, netip.IPv6Unspecified())
+		if isFixed := r.First != 0 && r.First == r.Last; isFixed && host.Is6() && !host.IsLoopback() {
+			ranges = append(ranges, kernel.PortRange{Proto: r.Proto, Addr: host, First: r.First, Last: r.Last})
+		}
+	}
+
+	slices.SortFunc(ranges, func(a, b kernel.PortRange) int {
+		return cmp.Or(cmp.Compare(a.Proto, b.Proto), a.Addr.Compare(b.Addr), cmp.Compare(a.First, b.First))
+	})
+
+	return intent.JoinPortRanges(ranges), err
 }
 
 // checkPortAddresses refuses an endpoint whose ports Docker would publish on all addresses, despite the default for bridges.

@@ -88,6 +88,11 @@ type NetworkStatus struct {
 	Readers []labels.ReaderStatus `json:"readers,omitempty"` // added by package naming
 }
 
+// UsesDockerGateway reports whether the network's containers reach external networks through docker_gwbridge.
+func (n NetworkStatus) UsesDockerGateway() bool {
+	return n.Gateway == intent.GatewayDocker && !n.Internal
+}
+
 // EndpointStatus describes a local or remote endpoint.
 type EndpointStatus struct {
 	Network       string        `json:"network"` // pools of the network
@@ -166,7 +171,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	in, input := d.store.Intent(), d.planInputWithLeases()
 	p := plan.Make(in, input)
 	made, err := d.loop.Last()
-	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made)
+	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made, d.unpublished.problems(in, &d.cfg, time.Now()))
 	s := Status{
 		VTEP: input.VTEP, Port: input.Port, MTU: input.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: input.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
@@ -197,7 +202,8 @@ func (d *Driver) CachedStatus() Status {
 	for _, n := range in.Merged() {
 		held = append(held, &plan.Segment{Merged: n})
 	}
-	s := Status{Converged: d.cfg.Gossip.Converged(), Endpoints: len(in.Endpoints), Problems: slices.Concat(d.loop.Problems(), d.registrar.problems(held))}
+	problems := slices.Concat(d.loop.Problems(), d.registrar.problems(held), d.unpublished.problems(in, &d.cfg, time.Now()))
+	s := Status{Converged: d.cfg.Gossip.Converged(), Endpoints: len(in.Endpoints), Problems: problems}
 	if err != nil {
 		s.Error = err.Error()
 	}

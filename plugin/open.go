@@ -336,14 +336,6 @@ func (n *instance) openDriver() (err error) {
 		services = serviceAddresses{n.lan.Prober, n.ipam, n.names}
 	}
 
-	var hasOpenPorts func(endpoint string) (bool, bool)
-	if n.cfg.Names && !n.engine.SocketMasked() {
-		hasOpenPorts = func(id string) (bool, bool) {
-			e, isKnown := n.names.Containers.Endpoints()[id]
-			return e.HasOpenPorts, isKnown
-		}
-	}
-
 	markFeatures := func(tx *bbolt.Tx, f driver.Features) error {
 		return stored.MarkFeatures(tx, n.cfg.Version, stored.Features(f))
 	}
@@ -363,7 +355,7 @@ func (n *instance) openDriver() (err error) {
 		Everywhere:      n.everywhere,
 		Containers:      containerLookup{n.engine, n.ipam},
 		ContainerName:   n.names.ContainerIn,
-		HasOpenPorts:    hasOpenPorts,
+		Publication:     n.names.Publications(),
 		Enforcer:        n.enforcer,
 		Names:           names,
 		Services:        services,

@@ -155,6 +155,7 @@ func TestExemptions(t *testing.T) {
 	for name, args := range map[string]string{"shop": ".bridge.enable_icc=false", "blog": "", "wiki": ""} {
 		n := networkWith(t, args)
 		n.Name = name
+		n.ClosesProxy = true
 
 		in.Networks[name] = n
 		in.NoteRemoval(name, &cluster.State{}, now)

@@ -14,6 +14,8 @@ type Daemon struct {
 	BridgeDefaults map[string]string // the default options of new bridge networks
 	MTU            int               // the MTU of bridge networks, or 0
 
+	AddressPools []AddressPool // default-address-pools, or nil for DockerPools
+
 	NoIptables      bool // Docker publishes ports through proxies, to which the host's INPUT chain applies
 	NoDirectRouting bool // allow-direct-routing is explicitly false
 
@@ -28,6 +30,7 @@ func ParseDaemon(content []byte, args []string) (Daemon, error) {
 		Iptables      bool                         `json:"iptables"`
 		IP6tables     bool                         `json:"ip6tables"`
 		DirectRouting bool                         `json:"allow-direct-routing"`
+		Pools         []AddressPool                `json:"default-address-pools"`
 	}{Iptables: true, IP6tables: true, DirectRouting: true}
 
 	if content = bytes.TrimSpace(bytes.TrimPrefix(content, []byte("\ufeff"))); len(content) > 0 {
@@ -43,6 +46,7 @@ func ParseDaemon(content []byte, args []string) (Daemon, error) {
 	flags.BoolVar(&file.IP6tables, "ip6tables", file.IP6tables, "")
 	flags.BoolVar(&file.DirectRouting, "allow-direct-routing", file.DirectRouting, "")
 	defaults := flags.StringArray("default-network-opt", nil, "")
+	pools := flags.StringArray("default-address-pool", nil, "")
 
 	if err := flags.Parse(args); err != nil {
 		return Daemon{}, err
@@ -62,8 +66,13 @@ func ParseDaemon(content []byte, args []string) (Daemon, error) {
 	d := Daemon{
 		BridgeDefaults:  file.Defaults["bridge"],
 		MTU:             file.MTU,
+		AddressPools:    file.Pools,
 		NoIptables:      !file.Iptables || !file.IP6tables,
 		NoDirectRouting: !file.DirectRouting,
+	}
+
+	for _, text := range *pools {
+		d.AddressPools = append(d.AddressPools, parseAddressPool(text))
 	}
 
 	if mtu, err := strconv.Atoi(d.BridgeDefaults[dockerMTU]); err == nil {

@@ -230,6 +230,8 @@ type Endpoint struct {
 
 	// UnusedIPv6 replaces IPv6 if a sysctl disables IPv6. The address stays allocated, because Docker may still list it.
 	UnusedIPv6 netip.Addr `json:"unusedIPv6,omitzero"`
+	// ClosedPorts are the published ports that IPv6 clients must not reach through docker-proxy.
+	ClosedPorts PortRanges `json:"closedPorts,omitempty"`
 	// VoidOptions lists the keys of the options without effect, separated by spaces.
 	VoidOptions string `json:"voidOptions,omitempty"`
 

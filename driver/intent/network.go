@@ -48,6 +48,8 @@ type Network struct {
 	IsInherited map[string]bool `json:"inherited,omitempty"`
 	// ChecksPorts is set if the network cannot apply the default of BindingKey, and refuses the ports that depend on it.
 	ChecksPorts bool `json:"checksPorts,omitempty"`
+	// ClosesProxy is set if the network keeps IPv6 clients from its published ports. See NeedsProxy.
+	ClosesProxy bool `json:"closesProxy,omitempty"`
 	// HasKnownOptions is false for a network of release 0.7.0 or earlier, until the engine has listed the network.
 	HasKnownOptions bool `json:"knownOptions,omitempty"`
 }

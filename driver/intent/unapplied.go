@@ -115,7 +115,12 @@ func (n Network) CurrentGaps(d Daemon) []Gap {
 
 // exemptGaps returns the gaps with which the network's containers may have run.
 func (n Network) exemptGaps() []Gap {
-	return slices.DeleteFunc(n.Gaps(), func(g Gap) bool { return n.ChecksPorts && g.Key == BindingKey })
+	gaps := slices.DeleteFunc(n.Gaps(), func(g Gap) bool { return n.ChecksPorts && g.Key == BindingKey })
+	if n.NeedsProxy() && !n.ClosesProxy {
+		gaps = append(gaps, ProxyGap)
+	}
+
+	return gaps
 }
 
 // VoidOptions returns the sorted keys of the options that have no effect, and are no gaps.

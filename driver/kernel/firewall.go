@@ -208,6 +208,7 @@ type Guard struct {
 	Kind   Kind           // NoTrack only: IPIP or GRE (Tunnel then has no port); empty for VXLAN
 	Port   uint16         // AcceptInput and AcceptOutput: the UDP destination port, or 0 for ICMPv6; see also OnlyOnLink
 	MTU    uint16         // ClampGwbridge only: an additional limit, or 0
+	Ports  PortRange      // replaces Dev for DropProxied
 	// Replies replaces Port: the guard accepts the UDP packets of flows that are already established.
 	Replies bool
 	// Broken is set in a dump if the guard is only partly installed, for example because a chain was flushed. It is
@@ -282,6 +283,11 @@ const (
 	// inet isthmus, chain clamp). Docker creates that bridge with an MTU of 1500, regardless of the host and of daemon.json
 	// (moby, daemon/libnetwork/default_gateway_linux.go).
 	ClampGwbridge GuardRule = "clamp-gwbridge"
+	// DropProxied drops new IPv6 connections from other machines to Ports, on which docker-proxy would hide the client's address
+	// from a container (table inet isthmus, chain proxied). A connection that is translated to a container does not enter that chain.
+	DropProxied GuardRule = "drop-proxied"
+	// ResetProxied answers the TCP connections of all DropProxied guards with a reset, so that clients try IPv4 at once.
+	ResetProxied GuardRule = "reset-proxied"
 	// ResetUnused answers TCP connection requests with a reset if their destination is in Subnet and has no route
 	// (table inet isthmus, chain unused). An unreachable route alone is not enough, because the kernel sends each
 	// client only about one ICMP error per second, and a proxy opens many connections at once.
@@ -333,7 +339,7 @@ func (g Guard) Chain() string {
 
 func (g Guard) Key() Key {
 	switch {
-	case g.Tunnel.IsValid(), g.Subnet.IsValid():
+	case g.Tunnel.IsValid(), g.Subnet.IsValid(), g.Rule == DropProxied:
 		return Key{"guard", g.Dev, g.Comment()}
 	case g.Peer.IsValid():
 		return Key{"guard", g.Dev, string(g.Rule) + " " + g.Peer.String()}
@@ -348,7 +354,7 @@ func (g Guard) Key() Key {
 func (g Guard) String() string {
 	text := fmt.Sprintf("guard %s dev %s", g.Rule, g.Dev)
 	switch {
-	case g.Subnet.IsValid(), g.Rule == ClampGwbridge:
+	case g.Subnet.IsValid(), g.Rule == ClampGwbridge, g.Rule == DropProxied, g.Rule == ResetProxied:
 		text = "guard " + g.Comment()
 	case g.Tunnel.IsValid():
 		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.tunnelEndpoint())
@@ -368,8 +374,14 @@ func (g Guard) String() string {
 }
 
 // Comment returns the nftables rule comment from which a dump reconstructs g. It applies to guards that have a Tunnel
-// or a Subnet, and to ClampGwbridge.
+// or a Subnet, and to ClampGwbridge, DropProxied and ResetProxied.
 func (g Guard) Comment() string {
+	if g.Rule == ResetProxied {
+		return string(g.Rule)
+	}
+	if g.Rule == DropProxied {
+		return fmt.Sprintf("%s %s", g.Rule, g.Ports)
+	}
 	if g.Rule == ClampGwbridge {
 		return fmt.Sprintf("%s %d", g.Rule, g.MTU)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -41,13 +42,13 @@ type Input struct {
 	Forwarding map[HostCheck]bool
 
 	// Local containers and their addresses.
-	Claims             []cluster.Claim                           // blocks that this host leases
-	Unleased           map[cluster.PoolKey]map[netip.Addr]string // addresses in use without a lease, mapped to container names
-	EndedHostLeases    map[cluster.PoolKey]netip.Addr            // the host's own addresses whose DHCP leases have ended
-	Orphans            []FoundInterface                          // interfaces in sandboxes that are not in the intent
-	LookupName         func(sandbox string) string               // returns a local container's name for problems, or ""; may be nil
-	HasOpenPorts       func(endpoint string) (bool, bool)        // see driver.Config; may be nil
-	SandboxScanPending bool                                      // the sandboxes have not been scanned yet
+	Claims             []cluster.Claim                                     // blocks that this host leases
+	Unleased           map[cluster.PoolKey]map[netip.Addr]string           // addresses in use without a lease, mapped to container names
+	EndedHostLeases    map[cluster.PoolKey]netip.Addr                      // the host's own addresses whose DHCP leases have ended
+	Orphans            []FoundInterface                                    // interfaces in sandboxes that are not in the intent
+	LookupName         func(sandbox string) string                         // returns a local container's name for problems, or ""; may be nil
+	Publication        func(endpoint string) (container.Publication, bool) // see driver.Config; may be nil
+	SandboxScanPending bool                                                // the sandboxes have not been scanned yet
 
 	// Paths to other hosts. These fields are set only if this host routes for a network.
 	Paths            map[Target]Path         // direct paths, without a tunnel

@@ -23,6 +23,11 @@ const (
 	noticeMTU      = "The MTU in daemon.json is lower than the MTU of %s. If downloads hang, set the option mtu."
 	noticeIptables = "daemon.json disables iptables or ip6tables, but isthmus still publishes the ports of %s with NAT, which bypasses the host's INPUT rules."
 	noticeRouting  = "allow-direct-routing in daemon.json does not close %s. Use the option inbound=published."
+	noticeProxy    = "IPv6 clients appear to %s with an address of the host" + trustsHost
+	noticeGateway  = "With gateway=host:NAME, all clients appear to %s with an address of the host" + trustsHost
+	trustsHost     = ", so a server that trusts its own subnets trusts them too. The option gateway=distributed preserves their addresses."
+	noticeTraefik  = "Traefik cannot get a port from the Docker socket for %s. Add the label traefik.http.services.NAME.loadbalancer.server.port, " +
+		"or let Traefik read the labels from isthmus with the option labels.NAME."
 )
 
 // notices contains the subjects of each notice.
@@ -83,17 +88,26 @@ func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoin
 	n := in.Networks[e.Network]
 	ports := in.Ports[e.ID]
 
-	if e.VoidOptions == "" && ports.Endpoint == "" {
+	p, _ := input.publicationOf(e)
+
+	if e.VoidOptions == "" && ports.Endpoint == "" && !p.IsRequested && !p.IsHiddenFromTraefik {
 		return
 	}
 
-	of := " of container " + input.ContainerName(e)
+	name := "container " + input.ContainerName(e)
+	of := " of " + name
+
+	all.addIf(n.NeedsProxy() && input.proxyStateOf(e) == proxyAsBridge, noticeProxy, name)
+	all.addIf(p.IsHiddenFromTraefik && !hasReaders(in, e.Sandbox), noticeTraefik, name)
 
 	for key := range strings.FieldsSeq(e.VoidOptions) {
 		all.add(noticeVoid, key+of)
 	}
 
 	all.addIf(input.Daemon.NoIptables && len(ports.Published) > 0, noticeIptables, networkSubject(n))
+
+	isExternal := func(p kernel.PublishedPort) bool { return !p.Host.Addr().IsLoopback() }
+	all.addIf(intent.GatewayHost(n.Def) != "" && slices.ContainsFunc(ports.Published, isExternal), noticeGateway, name)
 
 	isLoopback6 := func(p kernel.PublishedPort) bool { return p.Host.Addr() == netip.IPv6Loopback() }
 	all.addIf(slices.ContainsFunc(ports.Published, isLoopback6), noticeLoopback, "the ports on ::1"+of)
@@ -109,12 +123,22 @@ func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoin
 	}
 }
 
+// hasReaders reports whether any network of a container serves its labels.
+func hasReaders(in *intent.Intent, sandbox string) bool {
+	for _, e := range in.Endpoints {
+		if e.Sandbox == sandbox && in.Networks[e.Network].Options.Readers != "" {
+			return true
+		}
+	}
+
+	return false
+}
+
 // hasIPv6Clients reports whether other machines can connect to this host over IPv6.
 func (input Input) hasIPv6Clients() bool {
-	isGlobal := func(p netip.Prefix) bool { return p.Addr().Is6() && p.Addr().IsGlobalUnicast() }
 	uplinks, _ := Uplinks(input.Links, input.VTEP)
 
-	return slices.ContainsFunc(uplinks, func(l kernel.Device) bool { return slices.ContainsFunc(l.Addrs, isGlobal) })
+	return slices.ContainsFunc(uplinks, func(l kernel.Device) bool { return slices.ContainsFunc(l.Addrs, isGlobalIPv6) })
 }
 
 // publishesOn reports whether any endpoint of a container has a port on an address of the host.

@@ -88,6 +88,8 @@ func (p *Planner) Make(in *intent.Intent, input Input) Plan {
 	plan.addFirewall(input, in)
 	plan.closeSubnets()
 	plan.clampGwbridge(input)
+	plan.keepSubnetsFromDocker(input)
+	plan.closeProxies(input, in)
 	plan.reportGaps(input, in)
 	plan.reportRouteConflicts(input)
 	plan.excludeReserved(input)

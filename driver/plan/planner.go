@@ -83,7 +83,7 @@ func sameCommon(a, b Input) bool {
 		input.DeadGateways = nil
 		input.PathMTU = nil
 		input.reserved = subnetIndex{}
-		input.HasOpenPorts = nil
+		input.Publication = nil
 		input.LookupName = nil // container names appear only in problems, which prevent caching
 	}
 

@@ -40,7 +40,7 @@ func (plan *Plan) orphansNeed(g kernel.Guard, orphaned []netip.Prefix) bool {
 	mayHaveUnknown := plan.sandboxScanPending || len(plan.KeepLinks) > 0
 
 	switch g.Rule {
-	case kernel.ClampGwbridge:
+	case kernel.ClampGwbridge, kernel.DropProxied, kernel.ResetProxied:
 		return mayHaveUnknown
 	case kernel.OnlyPublished:
 		mayBeInUse := mayHaveUnknown || slices.Contains(orphaned, g.Subnet)
@@ -131,10 +131,8 @@ func (input Input) isExposedBy(g intent.Gap, in *intent.Intent, e intent.Endpoin
 		return true
 	}
 
-	if input.HasOpenPorts != nil {
-		if isOpen, isKnown := input.HasOpenPorts(e.ID); isKnown {
-			return isOpen
-		}
+	if p, isKnown := input.publicationOf(e); isKnown {
+		return p.IsOpen
 	}
 
 	if n.PublishesPorts() {
@@ -142,7 +140,7 @@ func (input Input) isExposedBy(g intent.Gap, in *intent.Intent, e intent.Endpoin
 	}
 
 	// Only Docker knows the ports of an overlay. If the plugin follows the containers, their report is about to arrive.
-	return input.HasOpenPorts == nil && !n.ChecksPorts
+	return input.Publication == nil && !n.ChecksPorts
 }
 
 // MissingSources returns a gap for each source address of outbound connections that this host does not have.

@@ -273,7 +273,11 @@ func (c *Containers) apply(ctx context.Context, e event, old bool) {
 	case e.Action == "disconnect" && !old:
 		c.set(ctr, without(ctr.endpoints, e.Actor.ID))
 		ctr.stale = ctr.busy
-		return
+
+		// Another network may now publish the ports.
+		if hasPorts := len(ctr.endpoints) > 0 && ctr.endpoints[0].Publication.IsRequested; !hasPorts {
+			return
+		}
 	}
 	c.inspectSoon(ctx, ctr, func() {})
 }

@@ -47,6 +47,7 @@ func TestContainersFollowEvents(t *testing.T) {
 		b.names("www on back")
 		want := Endpoint{ID: "c1 on back", Network: "id of back", NetworkName: "back", Sandbox: "/run/docker/netns/c1"}
 		want.Report = container.Report{Container: "c1", Name: "www", Health: "healthy"}
+		want.Publication.HasIPv6NAT = true
 		got := b.list.Endpoints()["c1 on back"]
 		if !slices.Equal(got.Names, []string{"www", "c1"}) {
 			t.Errorf("names are %q", got.Names)

@@ -26,8 +26,7 @@ type Endpoint struct {
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
 	Started     time.Time         // when the container started
-	// HasOpenPorts is set if the container publishes a port without an address, and no bridge applies a default address.
-	HasOpenPorts bool
+	Publication container.Publication
 	container.Report
 
 	rank [4]int // sort key among the container's endpoints; see Order
@@ -42,6 +41,8 @@ func Order(a, b Endpoint) int {
 
 // inspection contains the fields of a container inspect response that are needed to build Endpoints.
 type inspection struct {
+	version apiVersion // of the response
+
 	ID      string `json:"Id"`
 	Name    string
 	Image   string
@@ -79,29 +80,6 @@ type inspection struct {
 	}
 }
 
-// portBindings contains the host addresses of each container port.
-type portBindings map[string][]struct{ HostIP string }
-
-func (all portBindings) addresses() (out []string) {
-	for _, bindings := range all {
-		for _, b := range bindings {
-			out = append(out, b.HostIP)
-		}
-	}
-
-	return out
-}
-
-func (in *inspection) hasOpenPorts() bool {
-	publishesAll := in.HostConfig.PublishAllPorts && len(in.Config.ExposedPorts) > 0
-	usesDefault := publishesAll || slices.Contains(in.HostConfig.PortBindings.addresses(), "")
-
-	bound := in.NetworkSettings.Ports.addresses()
-	isOpen := len(bound) == 0 || slices.Contains(bound, "0.0.0.0") || slices.Contains(bound, "::")
-
-	return usesDefault && isOpen
-}
-
 // datedNetwork is a network with the time of its creation.
 type datedNetwork struct {
 	Network
@@ -117,6 +95,10 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 	}
 	if err != nil || !in.State.Running {
 		return nil, false, err
+	}
+
+	if last := c.version.Load(); last != nil {
+		in.version = *last
 	}
 
 	dependsOnLabels := slices.ContainsFunc(in.endpoints(nil, nil), func(e Endpoint) bool { return e.DependsOnLabels() })
@@ -195,12 +177,12 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 
 		n := known[at.NetworkID]
 		ep := Endpoint{
-			ID:           at.EndpointID,
-			Network:      at.NetworkID,
-			NetworkName:  network,
-			Sandbox:      in.NetworkSettings.SandboxKey,
-			Started:      in.State.StartedAt.Value,
-			HasOpenPorts: in.hasOpenPorts(),
+			ID:          at.EndpointID,
+			Network:     at.NetworkID,
+			NetworkName: network,
+			Sandbox:     in.NetworkSettings.SandboxKey,
+			Started:     in.State.StartedAt.Value,
+			Publication: in.publication(),
 			Report: container.Report{
 				Container:      in.ID,
 				Name:           name,

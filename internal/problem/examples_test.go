@@ -263,6 +263,9 @@ var sections = []section{
 		{ContainerUnknown, Facts{Network: overlay, Container: "web", Link: "eth0", Address: "10.32.1.5"}},
 		{NetworkUnknown, Facts{Network: overlay, Container: "web", Link: "eth0", Address: "10.32.1.5"}},
 		{InterfaceLost, Facts{Container: "web", Link: "eth0", Seen: "file exists"}},
+		{PortUnpublished, Facts{Container: "web"}},
+		{SubnetTaken, Facts{Network: "172.18.0.0/16", Address: "172.18.0.0/16"}},
+		{RuleBypassed, Facts{Network: overlay, Address: overlay, Subject: "ip filter DOCKER-USER"}},
 		{PortLost, Facts{Network: overlay, Container: "web", Port: "8080/tcp", Seen: "192.0.2.11 is not an address of this host", Words: Words{"number": 8080}}},
 	}},
 	{title: "DNS and service discovery", examples: []example{

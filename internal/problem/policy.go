@@ -51,6 +51,14 @@ var (
 		Harm:   "The containers of the network must stop, and connections that the option forbids no longer work.",
 		More:   "If you do not need the option, create the network without it. See [existing networks](bridge.md#existing-networks).",
 	})
+	RuleBypassed = declare(Kind{
+		Code: "rule-bypassed", Level: Warning,
+		Cause: "A rule for {address} in the chain {subject} has no effect, because the containers use docker_gwbridge for external traffic.",
+		Remedy: "Only if the containers can stop, create the network again with -o gateway=distributed -o inbound=published. " +
+			"If you no longer need the rule, delete it instead.",
+		Harm: "The containers of the network must stop on all hosts.",
+		More: "The rule drops packets or sets their source address. See [the host's own rules](bridge.md#the-hosts-own-rules).",
+	})
 	DaemonHidden = declare(Kind{
 		Code: "daemon-config-hidden", Level: Warning,
 		Cause:  "Docker's defaults for bridges may not apply: without CAP_SYS_PTRACE, the plugin cannot read {subject}, which is outside /etc.",
@@ -75,3 +83,16 @@ var (
 		More:   "See [network policy](policy.md).",
 	})
 )
+
+// ProxiedIPv6 returns the form of OptionUnapplied for a container whose IPv6 clients need docker-proxy. isOpen is false if isthmus
+// refuses those clients.
+func ProxiedIPv6(container string, isOpen bool) Problem {
+	result := "IPv6 clients cannot reach the published ports of container " + container + ", because docker-proxy would hide their addresses"
+	if isOpen {
+		result = "IPv6 clients appear to container " + container + " with an address of the host, so a server that trusts its own subnets trusts them too"
+	}
+
+	return New(OptionUnapplied, Facts{Subject: "enable_ipv6", Container: container, Seen: result, Words: Words{
+		"equivalent": "add -o gateway=distributed -o inbound=published, or publish the ports only on 0.0.0.0",
+	}})
+}

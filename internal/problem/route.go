@@ -44,6 +44,14 @@ var (
 		More: "See [choosing a subnet](settings.md#subnets). " +
 			"This warning is not shown for networks with `-o overlap=on`, where the overlap is intended.",
 	})
+	SubnetTaken = declare(Kind{
+		Code: "subnet-taken", Level: Fault,
+		Cause:  "Containers cannot start in this network, because docker_gwbridge has the overlapping subnet {address}.",
+		Remedy: "Only if the containers on that bridge can stop, stop them and run {run}. Otherwise, create the network with another subnet.",
+		Run:    "docker network rm docker_gwbridge", On: Here,
+		Harm: "The containers of all default overlays on this host must stop.",
+		More: "Docker creates the bridge again with a free subnet when the next container starts.",
+	})
 	SubnetNeeded = declare(Kind{
 		Code: "subnet-needed", Level: Fault,
 		Cause:  "Part of this network does not work on this host: it overlaps {what}, which the host itself needs.",

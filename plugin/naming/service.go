@@ -18,6 +18,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/labels/api"
 	"github.com/isthmus-net/isthmus/internal/names"
@@ -90,6 +91,19 @@ func New(cfg Config) *Service {
 
 // Endpoints returns the endpoints that the engine has reported, by ID.
 func (s *Service) Endpoints() map[string]engine.Endpoint { return s.Containers.Endpoints() }
+
+// Publications returns a function that looks up the ports of an endpoint's container, or nil if the engine will report none.
+func (s *Service) Publications() func(endpoint string) (container.Publication, bool) {
+	if !s.cfg.Enabled || s.SocketMasked() {
+		return nil
+	}
+
+	return func(endpoint string) (container.Publication, bool) {
+		e, isKnown := s.Endpoints()[endpoint]
+
+		return e.Publication, isKnown
+	}
+}
 
 // SocketMasked reports whether the user has disabled access to the engine API.
 func (s *Service) SocketMasked() bool { return s.cfg.Engine.SocketMasked() }

@@ -35,15 +35,8 @@ func (k *Kernel) LacksMasquerade(ctx context.Context, bridge string, subnet neti
 // mayTranslate reports whether a third-party source NAT rule in nftables or iptables-legacy can apply to flows.
 func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error) {
 	err = fw.inHost(func() error {
-		var legacy []netfilter.Chain
-		f := legacyFilter{fw, xtables4}
-		if err := f.open("nat", func(fd int) error {
-			t, err := f.read(fd, "nat")
-			if err == nil {
-				legacy = netfilter.Legacy{Name: "nat", Rules: t.parts()}.Chains()
-			}
-			return err
-		}); err != nil {
+		legacy, err := fw.legacyChains("nat")
+		if err != nil {
 			return err
 		}
 		translated, err = nftconn.ReadConsistent(fw.querier().Generation, func() (bool, error) {
@@ -54,4 +47,51 @@ func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error
 		return err
 	})
 	return translated, err
+}
+
+// BypassedRules implements Kernel.
+func (fw *firewall) BypassedRules(_ context.Context, bridge string, bridgeSubnet netip.Prefix, subnets []netip.Prefix) (found map[netip.Prefix]string, err error) {
+	err = fw.inHost(func() error {
+		legacy, err := fw.legacyChains("filter", "nat")
+		if err != nil {
+			return err
+		}
+
+		found, err = nftconn.ReadConsistent(fw.querier().Generation, func() (map[netip.Prefix]string, error) {
+			var nftables netfilter.Nftables
+			chains := slices.Concat(nftables.Chains(nft.TableName), nftables.NATChains(nft.TableName), legacy)
+
+			bySubnet := map[netip.Prefix]string{}
+			for _, subnet := range subnets {
+				bySubnet[subnet] = netfilter.FindBypassedRule(chains, subnet, bridge, bridgeSubnet)
+			}
+
+			return bySubnet, nftables.Err
+		})
+
+		return err
+	})
+
+	return found, err
+}
+
+// legacyChains returns the built-in chains of those IPv4 tables of iptables-legacy that exist.
+func (fw *firewall) legacyChains(tables ...string) (chains []netfilter.Chain, err error) {
+	f := legacyFilter{fw, xtables4}
+
+	for _, name := range tables {
+		err := f.open(name, func(fd int) error {
+			t, err := f.read(fd, name)
+			if err == nil {
+				chains = append(chains, netfilter.Legacy{Name: name, Rules: t.parts()}.Chains()...)
+			}
+
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	return chains, nil
 }

@@ -74,3 +74,59 @@ func TestLinuxLacksMasquerade(t *testing.T) {
 		})
 	}
 }
+
+// TestLinuxBypassedRules evaluates real rules for the subnet 10.48.0.0/24. Each case has the expected chain, if any.
+func TestLinuxBypassedRules(t *testing.T) {
+	iptables := map[string]string{
+		"-A FORWARD -j OWN; -A OWN -s 10.48.0.0/24 -d 192.168.0.0/16 -j REJECT":       "filter OWN",
+		"-A FORWARD -s 10.48.0.7 -p tcp --dport 25 -j DROP":                           "filter FORWARD",
+		"-A FORWARD -s 10.48.0.0/24 -j OWN; -A OWN -j LOG; -A OWN -j DROP":            "filter OWN",
+		"-A FORWARD -i eth0 -d 10.48.0.0/24 -m conntrack --ctstate NEW -j DROP":       "filter FORWARD",
+		"-A INPUT -s 10.48.0.0/24 -j DROP":                                            "filter INPUT",
+		"-t nat -A POSTROUTING -s 10.48.0.0/24 -j SNAT --to-source 203.0.113.1":       "nat POSTROUTING",
+		"-t nat -A POSTROUTING -s 10.48.0.0/24 -j MASQUERADE":                         "",
+		"-t nat -A POSTROUTING -o eth0 -j SNAT --to-source 203.0.113.1":               "",
+		"-A FORWARD -s 10.48.0.0/24 -j ACCEPT; -A FORWARD -j DROP":                    "",
+		"-A FORWARD -s 10.48.0.0/24 -d 10.48.0.9 -j DROP":                             "",
+		"-A FORWARD -i eth0 -s 10.48.0.0/24 -j DROP":                                  "",
+		"-A FORWARD -s 10.0.0.0/8 -j DROP":                                            "",
+		"-A FORWARD ! -s 172.18.0.0/16 -j DROP":                                       "",
+		"-A FORWARD -s 10.48.0.0/24 -j LOG; -A OWN -s 10.48.0.0/24 -j DROP":           "",
+		"-A FORWARD -m limit --limit 1/s -j DROP; -A FORWARD -s 10.49.0.0/24 -j DROP": "",
+	}
+
+	const forward = "chain f { type filter hook forward priority 0; "
+
+	nftables := map[string]string{
+		forward + "ip saddr { 10.48.0.0/24, 10.60.0.0/24 } tcp dport 25 counter drop; }":                "own f",
+		forward + "ip saddr 10.48.0.0/24 reject; }":                                                     "own f",
+		"chain p { type nat hook postrouting priority 0; ip saddr 10.48.0.0/24 snat ip to 192.0.2.9; }": "own p",
+		forward + "ip saddr { 10.48.0.0/24, 172.18.0.0/16 } drop; }":                                    "",
+		forward + "ip saddr 10.48.0.0/24 accept; drop; }":                                               "",
+		"set banned { type ipv4_addr; }; " + forward + "ip saddr @banned drop; }":                       "",
+	}
+
+	subnet := netip.MustParsePrefix("10.48.0.0/24")
+
+	for program, cases := range map[string]map[string]string{"iptables-nft": iptables, "iptables-legacy": iptables, "nft": nftables} {
+		t.Run(program, func(t *testing.T) {
+			t.Parallel()
+
+			s := newSpace(t)
+			k := s.open()
+
+			for rules, want := range cases {
+				if program == "nft" {
+					s.sh("nft 'flush ruleset; table inet own { %s; }'", rules)
+				} else {
+					s.sh("true%s", strings.ReplaceAll(";-F; -X; -t nat -F; -N OWN; "+rules, ";", "; "+program+" -w "))
+				}
+
+				found, err := k.BypassedRules(t.Context(), "gwbridge", netip.MustParsePrefix("172.18.0.0/16"), []netip.Prefix{subnet})
+				if got := found[subnet]; err != nil || !strings.HasSuffix(got, want) || (got == "") != (want == "") {
+					t.Errorf("%s: got %q, %v; want %q", rules, got, err, want)
+				}
+			}
+		})
+	}
+}

@@ -10,16 +10,16 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// omittedResets holds the ResetUnused guards that the kernel does not support. They need the module nft_reject_inet,
+// omittedResets holds the ResetUnused and ResetProxied guards that the kernel does not support. They need the module nft_reject_inet,
 // and Linux 5.11 or later for a reject statement in prerouting. Networks work without these guards, so dumps include
 // them as if they were present. Kernel.mu protects the value.
 type omittedResets struct{ guards kernel.State }
 
-// write calls write with want, and repeats the call without the ResetUnused guards if the kernel does not support them.
+// write calls write with want, and repeats the call without those guards if the kernel does not support them.
 func (o *omittedResets) write(log logrus.FieldLogger, want kernel.State, write func(kernel.State) error) error {
 	resets, rest := kernel.State{}, maps.Clone(want)
 	for key, object := range want {
-		if g, ok := object.(kernel.Guard); ok && g.Rule == kernel.ResetUnused {
+		if g, ok := object.(kernel.Guard); ok && (g.Rule == kernel.ResetUnused || g.Rule == kernel.ResetProxied) {
 			resets[key] = g
 			delete(rest, key)
 		}
@@ -34,7 +34,7 @@ func (o *omittedResets) write(log logrus.FieldLogger, want kernel.State, write f
 		return err
 	}
 	if unsupported != nil {
-		log.WithError(unsupported).Warn("the kernel cannot reset TCP connections to unused addresses, so many simultaneous connections to them fail slowly; this needs Linux 5.11 and the module nft_reject_inet")
+		log.WithError(unsupported).Warn("the kernel cannot reset TCP connections, so connections to unused addresses and closed ports can fail slowly; this needs Linux 5.11 and the module nft_reject_inet")
 	}
 	o.guards = resets
 	return nil

@@ -29,6 +29,8 @@ type rule interface {
 	// evaluate returns the possible outcomes of the rule for the given packets. A verdict map can produce more than
 	// one.
 	evaluate(packet) []outcome
+	// restricts reports whether the rule drops packets, or gives them a fixed source address.
+	restricts() bool
 }
 
 // outcome is a verdict together with the set of packets to which it applies.

@@ -7,5 +7,6 @@
 // depend on a bit of the last kind, or if it counts, logs or modifies packets. Matches and actions that this package
 // does not know are assumed to need every packet.
 //
-// The same evaluation, applied to the NAT chains, shows whether any rule masquerades a subnet.
+// The same evaluation, applied to the NAT chains, shows whether any rule masquerades a subnet. It also finds the
+// rules for the subnet of an overlay that its containers bypass.
 package netfilter

@@ -111,7 +111,7 @@ func (s objects) input() (out []rule) {
 	if len(s.dropBridges) > 0 {
 		out = append(out, newRule(iifnamePrefix(s.dropBridges), iifname("drop_bridges"), drop()))
 	}
-	return slices.Concat(out, s.tunnelInput(), s.hostAccessInput())
+	return slices.Concat(out, s.proxiedInput(), s.tunnelInput(), s.hostAccessInput())
 }
 
 // dropUnencrypted returns the rules that drop packets that must be encrypted but would bypass WireGuard. The rules are
@@ -347,40 +347,70 @@ func (s objects) egress() (out []rule) {
 		if len(s.publishes) > 0 && p.SNATPublished && !p.Internal {
 			out = append(out, newRule(f.daddr(p.Prefix, true), dnatted(), jump("translate")))
 		}
-		from := []statement{f.saddr(p.Prefix, true)}
-		if p.Bridge != "" {
-			from = append(from, oifnameIsNot(p.Bridge))
-		}
 		if translated(p) {
-			r := newRule(slices.Concat(from, []statement{f.daddrIn("pools"+f.digit, false)})...)
-			for _, not := range f.notRouted {
-				r.statements = append(r.statements, f.daddr(not, false))
-			}
-			out = append(out, s.translateSource(r.statements, p.Source)...)
+			out = append(out, s.translateEarly(outbound(p), p.Source)...)
 		}
 		if p.NATToHosts && !p.Internal {
 			for _, hosts := range []string{"admitted", "idle"} {
-				out = append(out, newRule(slices.Concat(from, []statement{f.daddrIn(hosts+f.digit, true), jump("translate")})...))
+				out = append(out, newRule(slices.Concat(leaving(p), []statement{f.daddrIn(hosts+f.digit, true), jump("translate")})...))
 			}
 		}
 	}
 	return out
 }
 
-// translateSource returns the rules that give matching packets a source address, or masquerade them if the address is invalid.
-// Like chain translate, they keep flows off the ports of tunnels.
-func (s objects) translateSource(match []statement, source netip.Addr) (out []rule) {
+// egressLast masquerades the outbound connections that no other rule has translated.
+func (s objects) egressLast() (out []rule) {
+	for _, p := range s.pools {
+		if translated(p) && !p.Source.IsValid() {
+			out = append(out, newRule(append(outbound(p), jump("translate"))...))
+		}
+	}
+
+	return out
+}
+
+// leaving matches the packets from a pool that are not bridged within its network.
+func leaving(p kernel.Pool) []statement {
+	match := []statement{familyOf(p.Prefix.Addr()).saddr(p.Prefix, true)}
+	if p.Bridge != "" {
+		match = append(match, oifnameIsNot(p.Bridge))
+	}
+
+	return match
+}
+
+// outbound matches the packets from a pool to external networks.
+func outbound(p kernel.Pool) []statement {
+	f := familyOf(p.Prefix.Addr())
+
+	match := append(leaving(p), f.daddrIn("pools"+f.digit, false))
+	for _, not := range f.notRouted {
+		match = append(match, f.daddr(not, false))
+	}
+
+	return match
+}
+
+// translateEarly returns the rules that must precede third-party rules. They keep matching flows off the ports of tunnels, like
+// chain translate, and apply the source address if it is valid.
+func (s objects) translateEarly(match []statement, source netip.Addr) (out []rule) {
 	with := func(more ...statement) rule { return newRule(slices.Concat(match, more)...) }
 
-	if !source.IsValid() {
-		return []rule{with(jump("translate"))}
+	toRandomPort := masqueradeRandomly()
+	if source.IsValid() {
+		toRandomPort = snat(source, true)
 	}
 
 	for _, port := range s.tunnelPorts() {
-		out = append(out, with(udpFrom(port), snat(source, true)))
+		out = append(out, with(udpFrom(port), toRandomPort))
 	}
 
-	return append(out, with(snat(source, false)))
+	if source.IsValid() {
+		out = append(out, with(snat(source, false)))
+	}
+
+	return out
 }
 
 func familyOf(a netip.Addr) ipFamily {

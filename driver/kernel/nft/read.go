@@ -205,6 +205,12 @@ func readObject(text string) (kernel.Object, error) {
 		return g, nil
 	}
 	word, end, _ := strings.Cut(text, " ")
+	if ports, ok := kernel.ParsePortRange(end); ok && kernel.GuardRule(word) == kernel.DropProxied {
+		return kernel.Guard{Rule: kernel.DropProxied, Ports: ports}, nil
+	}
+	if kernel.GuardRule(text) == kernel.ResetProxied {
+		return kernel.Guard{Rule: kernel.ResetProxied}, nil
+	}
 	if subnet, err := netip.ParsePrefix(end); err == nil && slices.Contains(subnetRules, kernel.GuardRule(word)) {
 		return kernel.Guard{Rule: kernel.GuardRule(word), Subnet: subnet}, nil
 	}
@@ -245,6 +251,7 @@ type objects struct {
 	closedSubnets          []kernel.Guard
 	gwbridgeClamps         []kernel.Guard
 	underlayLinks          []kernel.Guard
+	proxied, proxyResets   []kernel.Guard
 }
 
 // tunnelPorts returns the UDP ports of this host's tunnels.
@@ -301,6 +308,10 @@ func sortObjects(state kernel.State) (s objects) {
 				s.gwbridgeClamps = append(s.gwbridgeClamps, o)
 			case kernel.OnlyOnLink:
 				s.underlayLinks = append(s.underlayLinks, o)
+			case kernel.DropProxied:
+				s.proxied = append(s.proxied, o)
+			case kernel.ResetProxied:
+				s.proxyResets = append(s.proxyResets, o)
 			case kernel.ResetUnused:
 				s.resets = append(s.resets, o)
 			case kernel.OnlyEncrypted:

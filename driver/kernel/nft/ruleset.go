@@ -121,8 +121,11 @@ func render(state kernel.State) []ruleset {
 		nat("publish_own", nftables.ChainHookOutput, "output", -105, s.publishOwn()),
 		ruleChain{name: "translate", rules: s.masquerade()},
 		nat("egress", nftables.ChainHookPostrouting, "postrouting", 95, s.egress()),
+		// A rule that the user has inserted for a subnet precedes masquerading, as it does on Docker's bridge.
+		nat("egress_last", nftables.ChainHookPostrouting, "postrouting", 105, s.egressLast()),
 	)
 	inet.addUsed(s.unusedChains()...)
+	inet.addUsed(s.proxiedChains()...)
 	inet.addUsed(s.tunnelChains()...)
 	inet.addUsed(s.networkChains()...)
 	inet.addUsed(s.hostAccessChains()...)
@@ -260,7 +263,9 @@ func Check(o kernel.Object, want kernel.State) error {
 			return checkDev(o.Dev)
 		case o.Rule == kernel.OnlyOnLink && o.Subnet.Contains(o.Tunnel.Addr()):
 			return checkDev(o.Out)
-		case o.Rule == kernel.ClampGwbridge:
+		case o.Rule == kernel.ClampGwbridge, o.Rule == kernel.ResetProxied:
+			return nil
+		case o.Rule == kernel.DropProxied && o.Ports.Addr.Is6() && Protocols[o.Ports.Proto] != 0:
 			return nil
 		case slices.Contains(subnetRules, o.Rule):
 			return Check(kernel.Pool{Prefix: o.Subnet}, want)

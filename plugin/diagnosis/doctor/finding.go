@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -290,13 +291,6 @@ func ports(f Facts) []Finding {
 	return passed(groupPorts, text+".")
 }
 
-// dockerPools are Docker's default address pools, from which it allocates a subnet if the user specifies none (moby,
-// daemon/libnetwork/ipamutils/utils.go).
-var dockerPools = []netip.Prefix{
-	netip.MustParsePrefix("172.17.0.0/16"), netip.MustParsePrefix("172.18.0.0/15"), netip.MustParsePrefix("172.20.0.0/14"),
-	netip.MustParsePrefix("172.24.0.0/13"), netip.MustParsePrefix("192.168.0.0/16"),
-}
-
 // subnets reports cluster subnets that Docker may also assign to one of its own networks. Docker avoids subnets that
 // the host has a route to, so only the other subnets are checked. The plugin itself reports overlaps with routes and
 // VPNs.
@@ -309,7 +303,9 @@ func subnets(f Facts) []Finding {
 		pools = append(pools, p.Base.Value)
 	}
 	if len(pools) == 0 {
-		pools = dockerPools
+		for _, p := range intent.DockerPools {
+			pools = append(pools, p.Base)
+		}
 	}
 	var out []Finding
 	has := unroutedSubnets(*f.Status)

@@ -227,6 +227,7 @@ const (
 type Checker struct {
 	Kernel interface {
 		NATReader
+		RuleReader
 		LinkReader
 		CheckHealth(ctx context.Context, uplink string) (kernel.Health, error)
 	}
@@ -237,7 +238,7 @@ type Checker struct {
 
 	mu      sync.Mutex
 	facts   Facts
-	mounts  []problem.Problem
+	others  []problem.Problem // those that do not result from facts
 	expires time.Time
 }
 
@@ -246,21 +247,22 @@ func (w *Checker) Problems(now time.Time, s *report.Status) []problem.Problem {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if now.Before(w.expires) {
-		return append(w.facts.Problems(s.Underlay.Link, s), w.mounts...)
+		return append(w.facts.Problems(s.Underlay.Link, s), w.others...)
 	}
 
 	networks := w.Networks()
 	found, err := w.Kernel.CheckHealth(context.Background(), s.Underlay.Link)
 	unmasqueraded, natErr := FindUnmasqueraded(context.Background(), w.Kernel, networks)
 	brokenGateway, gatewayErr := FindBrokenGateway(context.Background(), w.Kernel, networks)
-	if err := errors.Join(err, natErr, gatewayErr); err != nil {
+	bypassed, rulesErr := findBypassedRules(context.Background(), w.Kernel, networks, s)
+	if err := errors.Join(err, natErr, gatewayErr, rulesErr); err != nil {
 		w.Log.WithError(err).Debug("some host checks failed")
 	}
 
 	w.facts = Facts{Health: found, Disk: CheckDisk(w.State), Unmasqueraded: unmasqueraded, BrokenGateway: brokenGateway}
-	w.mounts = w.Mounts()
+	w.others = append(bypassed, w.Mounts()...)
 	w.expires = now.Add(healthyTTL)
-	problems := append(w.facts.Problems(s.Underlay.Link, s), w.mounts...)
+	problems := append(w.facts.Problems(s.Underlay.Link, s), w.others...)
 	if len(problems) > 0 {
 		w.expires = now.Add(unhealthyTTL)
 	}

@@ -17,6 +17,7 @@ import (
 type countingKernel struct {
 	natRules
 	oneLink
+	RuleReader
 	health kernel.Health
 	checks int
 }

@@ -1,0 +1,85 @@
+package plan
+
+import (
+	"maps"
+	"net/netip"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+// This file keeps IPv6 clients away from docker-proxy, and reports the result. See intent.Network.NeedsProxy.
+
+// proxyState says what happens to the IPv6 clients of a container's published ports.
+type proxyState int
+
+const (
+	proxyUnused   proxyState = iota // there are no such clients, or they keep their addresses
+	proxyClosed                     // they cannot connect
+	proxyOpen                       // they appear with an address of the host
+	proxyAsBridge                   // like proxyOpen, but this engine would treat a dual-stack bridge network in the same way
+)
+
+// closeProxies closes the ports of joined endpoints. Docker starts its proxy only after Join has returned.
+func (plan *Plan) closeProxies(input Input, in *intent.Intent) {
+	for _, s := range plan.Segments {
+		for _, e := range s.Endpoints {
+			if !e.Joined() || !in.Networks[e.Network].NeedsProxy() {
+				continue
+			}
+
+			for _, ports := range e.ClosedPorts.List() {
+				plan.State.Put(kernel.Guard{Rule: kernel.DropProxied, Ports: ports}, kernel.Guard{Rule: kernel.ResetProxied})
+			}
+
+			if state := input.proxyStateOf(e); state == proxyClosed || state == proxyOpen {
+				plan.report(s.Pools, problem.ProxiedIPv6(input.ContainerName(e), state == proxyOpen))
+			}
+		}
+	}
+}
+
+// proxyStateOf returns the state of an endpoint in a network that needs the proxy.
+func (input Input) proxyStateOf(e intent.Endpoint) proxyState {
+	p, isKnown := input.publicationOf(e)
+
+	mayHavePorts := p.WantsIPv6 || e.ClosedPorts != ""
+	if !mayHavePorts || !input.hasIPv6Clients() {
+		return proxyUnused
+	}
+
+	isOnGwbridge := len(p.Gateways) == 0
+	_, hasIPv6Gwbridge := input.gwbridgeSubnet(isGlobalIPv6)
+	hasIPv6Gateway := slices.Contains(slices.Collect(maps.Values(p.Gateways)), true) || (isOnGwbridge && hasIPv6Gwbridge)
+	isOpen := slices.ContainsFunc(p.BoundIPv6, func(port container.Port) bool { return !e.ClosedPorts.Has(port.Split()) })
+	isLikeBridge := !p.HasIPv6NAT || input.Daemon.NoIptables
+
+	switch {
+	case hasIPv6Gateway:
+		return proxyUnused
+	case !isKnown && input.Publication != nil: // The report is about to arrive.
+		return proxyUnused
+	case isOpen && isLikeBridge:
+		return proxyAsBridge
+	case isOpen:
+		return proxyOpen
+	case e.ClosedPorts != "" && (isOnGwbridge || len(p.BoundIPv6) > 0):
+		return proxyClosed
+	}
+
+	return proxyUnused
+}
+
+func isGlobalIPv6(p netip.Prefix) bool { return p.Addr().Is6() && p.Addr().IsGlobalUnicast() }
+
+// publicationOf returns what the engine has reported about the ports of an endpoint's container.
+func (input Input) publicationOf(e intent.Endpoint) (p container.Publication, isKnown bool) {
+	if input.Publication == nil {
+		return p, false
+	}
+
+	return input.Publication(e.ID)
+}

@@ -1,0 +1,213 @@
+package driver
+
+import (
+	"context"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/docker/go-plugins-helpers/network"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/driver/portmap"
+	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/problem"
+)
+
+var dualStackSubnets = []string{"10.1.0.0/16", "fd01::/64"}
+
+func binding(proto int, hostIP string, first, last int) any {
+	return map[string]any{"Proto": proto, "Port": 80, "HostIP": hostIP, "HostPort": first, "HostPortEnd": last}
+}
+
+// runMail starts a container in the network shop, with the given ports.
+func (h *host) runMail(bindings ...any) {
+	h.t.Helper()
+
+	_, err := h.CreateEndpoint(anyContext, &network.CreateEndpointRequest{
+		NetworkID:  "shop",
+		EndpointID: "mail",
+		Interface:  &network.EndpointInterface{Address: "10.1.0.2/16"},
+		Options:    map[string]any{portmap.PortMapKey: bindings},
+	})
+	h.ok(err)
+
+	_, err = h.callJoin("mail")
+	h.ok(err)
+}
+
+func TestPortsAreClosedBeforeJoinReturns(t *testing.T) {
+	h := hostWithDaemon(t, "")
+	h.ok(h.create("shop", dualStackSubnets))
+
+	h.runMail(
+		binding(17, "", 5001, 0), binding(6, "", 25, 25), binding(17, "::", 5000, 0), binding(6, "2001:db8::1", 26, 0),
+		binding(6, "0.0.0.0", 27, 0), binding(6, "::1", 28, 0), binding(6, "", 0, 0), binding(6, "", 30, 39),
+	)
+
+	for _, ports := range []string{"tcp :: 25 25", "tcp 2001:db8::1 26 26", "udp :: 5000 5001"} {
+		h.contains("drop-proxied " + ports)
+	}
+
+	h.check(strings.Count(h.kernel.String(), "drop-proxied") == 3, "further ports are closed")
+	h.await("the ports are reported", h.problem(problem.OptionUnapplied, "cannot reach the published ports", "gateway=distributed"))
+
+	h.stopContainer("mail")
+	h.lacks("proxied")
+}
+
+// oldEngine is an engine whose bridges also pass IPv6 clients through a proxy.
+type oldEngine struct{ absent }
+
+func (oldEngine) IsBefore(context.Context, int) (bool, error) { return true, nil }
+
+func TestPortsStayOpen(t *testing.T) {
+	for name, create := range map[string]func(*host){
+		"IPv4 only":       func(h *host) { h.ok(h.create("shop", shopSubnets)) },
+		"chosen gateway":  func(h *host) { h.ok(h.create("shop", dualStackSubnets, "gateway=docker")) },
+		"without gateway": func(h *host) { h.ok(h.create("shop", dualStackSubnets, "gateway=none")) },
+		"no ip6tables": func(h *host) {
+			h.daemonFile = `{"ip6tables": false}`
+			h.ok(h.create("shop", dualStackSubnets))
+		},
+		"old engine": func(h *host) {
+			h.containers = oldEngine{}
+			h.restart(fastIntervals)
+			h.ok(h.create("shop", dualStackSubnets))
+		},
+		"recreated network of an earlier release": func(h *host) {
+			h.ok(h.create("shop", dualStackSubnets))
+			h.ok(h.store.Edit(func(in *intent.Intent) error {
+				n := in.Networks["shop"]
+				n.ClosesProxy = false
+				in.Networks["shop"] = n
+
+				return nil
+			}))
+
+			h.ok(h.delete("shop"))
+			h.ok(h.create("shop", dualStackSubnets))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := hostWithDaemon(t, "")
+			create(h)
+
+			h.runMail(binding(6, "", 25, 0))
+			h.lacks("proxied")
+		})
+	}
+}
+
+// A network that has been closed must not become exempt when it is recreated, or when another host has created it first.
+func TestRecreatedNetworkStaysClosed(t *testing.T) {
+	h := hostWithDaemon(t, "")
+
+	for range 2 {
+		h.ok(h.create("shop", dualStackSubnets))
+		h.check(h.store.Intent().Networks["shop"].ClosesProxy, "the network is exempt")
+		h.ok(h.delete("shop"))
+	}
+}
+
+// reportingHost returns a host whose engine reports the stored value for all containers.
+func reportingHost(t *testing.T) (*host, *atomic.Pointer[container.Publication]) {
+	var report atomic.Pointer[container.Publication]
+	report.Store(&container.Publication{})
+
+	h := hostWithDaemon(t, "")
+	h.publication = func(string) (container.Publication, bool) { return *report.Load(), true }
+	h.restart(fastIntervals)
+
+	return h, &report
+}
+
+func TestProxyIsReported(t *testing.T) {
+	const closed, open, notice = "cannot reach the published ports", "appear to container", "The option gateway=distributed"
+
+	h, report := reportingHost(t)
+	h.ok(h.create("shop", dualStackSubnets))
+	h.runMail(binding(6, "", 25, 0))
+
+	fixed, random := []container.Port{"25/tcp"}, []container.Port{"25/tcp", "32768/tcp"}
+
+	for name, c := range map[string]struct {
+		report container.Publication
+		want   string
+	}{
+		"docker_gwbridge":        {container.Publication{BoundIPv6: fixed, HasIPv6NAT: true}, closed},
+		"without docker-proxy":   {container.Publication{HasIPv6NAT: true}, closed},
+		"a random port":          {container.Publication{BoundIPv6: random, HasIPv6NAT: true}, open},
+		"an old engine":          {container.Publication{BoundIPv6: random}, notice},
+		"a dual-stack gateway":   {container.Publication{BoundIPv6: random, HasIPv6NAT: true, Gateways: map[string]bool{"other": true}}, ""},
+		"an IPv4 bridge":         {container.Publication{BoundIPv6: fixed, HasIPv6NAT: true, Gateways: map[string]bool{"other": false}}, closed},
+		"a gateway without IPv6": {container.Publication{HasIPv6NAT: true, Gateways: map[string]bool{"other": false}}, ""},
+	} {
+		c.report.IsRequested, c.report.IsBound, c.report.WantsIPv6 = true, true, true
+		report.Store(&c.report)
+
+		h.await(name, func() bool {
+			isClosed, isOpen := h.problem(problem.OptionUnapplied, closed)(), h.problem(problem.OptionUnapplied, open)()
+
+			return isClosed == (c.want == closed) && isOpen == (c.want == open) && h.hasNotice(notice) == (c.want == notice)
+		})
+	}
+}
+
+func TestUnpublishedPorts(t *testing.T) {
+	in := &intent.Intent{
+		Networks:  map[string]intent.Network{"overlay": {}, "routed": {}},
+		Endpoints: map[string]intent.Endpoint{},
+	}
+	for id, mode := range map[string]string{"overlay": intent.ModeVXLAN, "routed": intent.ModeRouted} {
+		n := intent.Network{ID: id}
+		n.Def.Mode = mode
+
+		in.Networks[id] = n
+		in.Endpoints[id] = intent.Endpoint{ID: id, Network: id, Sandbox: "/s/web"}
+	}
+
+	routed := map[string]bool{"routed": false}
+
+	for name, c := range map[string]struct {
+		report      container.Publication
+		isPublished bool
+		want        int
+	}{
+		"no ports":                  {container.Publication{Gateways: routed}, false, 0},
+		"published by isthmus":      {container.Publication{IsRequested: true, Gateways: routed}, true, 0},
+		"published by nothing":      {container.Publication{IsRequested: true, Gateways: routed}, false, 1},
+		"beside another driver":     {container.Publication{IsRequested: true, Gateways: map[string]bool{"routed": false, "macvlan": false}}, false, 0},
+		"on docker_gwbridge":        {container.Publication{IsRequested: true, IsBound: true}, false, 0},
+		"docker_gwbridge is absent": {container.Publication{IsRequested: true}, false, 1},
+	} {
+		in.Ports = map[string]intent.Ports{}
+		if c.isPublished {
+			in.Ports["routed"] = intent.Ports{}
+		}
+
+		var u unpublishedPorts
+		cfg := &Config{Publication: func(string) (container.Publication, bool) { return c.report, true }}
+		start := time.Unix(1, 0)
+
+		early, late := u.problems(in, cfg, start), u.problems(in, cfg, start.Add(unpublishedGrace))
+		if len(early) > 0 || len(late) != c.want {
+			t.Errorf("%s: first %v, then %v", name, early, late)
+		}
+	}
+}
+
+func TestSubnetIsKeptFromDocker(t *testing.T) {
+	h := hostWithDaemon(t, "")
+
+	h.ok(h.create("kept", []string{"172.18.0.0/16"}))
+	h.ok(h.create("other", shopSubnets))
+	h.contains("172.18.0.0/32 dev")
+	h.lacks("10.1.0.0/32")
+
+	h.kernel.SetDevice(nic(kernel.Gwbridge, func(d *kernel.Device) { d.Addrs = prefixes("172.18.0.1/16") }))
+	h.await("the conflict is reported", h.problem(problem.SubnetTaken, "172.18.0.0/16"))
+	h.awaitNot("172.18.0.0/32")
+}
