@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"fmt"
+	"maps"
 	"net/netip"
 	"regexp"
 	"slices"
@@ -120,6 +121,7 @@ var portForms = []struct{ name, publish, port string }{
 type bridgeProject struct {
 	mode, network    string
 	number           int
+	subnets          []netip.Prefix // those of the server, including docker_gwbridge
 	server, neighbor *box
 	remote           *box // the neighbor on host2; in a bridge network, the local neighbor stands in for it
 }
@@ -158,6 +160,9 @@ func (l *bridgeLab) newProject(t *testing.T, mode string, c bridgeCase) (*bridge
 		t.Cleanup(func() { l.removeNetwork(t, p.network, h) })
 	}
 
+	p.subnets = []netip.Prefix{netip.MustParsePrefix(subnet4), netip.MustParsePrefix(subnet6)}
+	l.addRules(t, c.rules, subnet4, subnet6)
+
 	router := l.Host(1)
 	if strings.Contains(mode, "host:host2") {
 		router = l.Host(2)
@@ -167,6 +172,18 @@ func (l *bridgeLab) newProject(t *testing.T, mode string, c bridgeCase) (*bridge
 	lab.Must(t)(l.lan.Exec(t.Context(), "ip", "route", "add", subnet6, "via", router.IP6().String()))
 
 	return p, nil
+}
+
+// addRules inserts rules for the subnets of a project on all hosts, until the test ends.
+func (l *bridgeLab) addRules(t *testing.T, rules []string, subnet4, subnet6 string) {
+	for _, h := range l.Hosts() {
+		for _, rule := range rules {
+			rule = strings.NewReplacer("SUBNET4", subnet4, "SUBNET6", subnet6).Replace(withAddrsOf(h, rule))
+			sh(t, h, rule)
+
+			t.Cleanup(func() { lab.Must(t)(h.Exec(uncanceled, "sh", "-c", strings.Replace(rule, " -I ", " -D ", 1))) })
+		}
+	}
 }
 
 // startContainers runs the containers of a project until the test ends.
@@ -199,6 +216,11 @@ func (l *bridgeLab) startContainers(t *testing.T, p *bridgeProject, c bridgeCase
 
 	p.server = add(h, "server", p.network+c.endpoint, ports...)
 	p.neighbor = add(h, "neighbor", p.network)
+
+	if usesGwbridge := p.mode == "gateway=docker" || p.mode == "mode=vxlan"; usesGwbridge && !strings.Contains(c.flags, "--internal") {
+		subnet := docker(t, h, "network", "inspect", "-f", "{{(index .IPAM.Config 0).Subnet}}", "docker_gwbridge")
+		p.subnets = append(p.subnets, netip.MustParsePrefix(subnet))
+	}
 
 	p.remote = p.neighbor
 	if p.mode != bridgeMode {
@@ -328,15 +350,30 @@ func (c origin) try(t *testing.T, all attempts) map[string]string {
 	return seen
 }
 
-// observe tries all connections of a project. It maps "CLIENT LABEL" to a result for each connection that works. Between the
-// LAN and a container, the result says which source address the server has seen.
-func (l *bridgeLab) observe(t *testing.T, p *bridgeProject, inbound attempts) map[string]string {
-	sources := map[string]string{lanClient4: "own", lanClient6: "own", p.server.ip4: "own", p.server.ip6: "own"}
-	for _, h := range l.Hosts() {
-		sources[hostAddrs(h)["SECOND4"]] = "second"
-		sources[hostAddrs(h)["SECOND6"]] = "second"
+// identity says who a client appears to be. own contains the client's addresses.
+func (l *bridgeLab) identity(p *bridgeProject, source string, own []string) string {
+	if slices.Contains(own, source) {
+		return "own"
 	}
 
+	for _, h := range l.Hosts() {
+		for placeholder, addr := range hostAddrs(h) {
+			if addr == source {
+				return strings.ToLower(strings.TrimRight(placeholder, "46"))
+			}
+		}
+	}
+
+	// A server may trust such a client.
+	if slices.ContainsFunc(p.subnets, func(subnet netip.Prefix) bool { return subnet.Contains(netip.MustParseAddr(source)) }) {
+		return "inside"
+	}
+
+	return "other"
+}
+
+// observe tries all connections of a project. It maps "CLIENT LABEL" to the identity of the client for each connection that works.
+func (l *bridgeLab) observe(t *testing.T, p *bridgeProject, inbound attempts) map[string]string {
 	var (
 		mu   sync.Mutex
 		wait sync.WaitGroup
@@ -344,7 +381,7 @@ func (l *bridgeLab) observe(t *testing.T, p *bridgeProject, inbound attempts) ma
 
 	results := map[string]string{}
 
-	from := func(name string, c origin, all attempts) {
+	from := func(name string, c origin, all attempts, own ...string) {
 		wait.Go(func() {
 			seen := c.try(t, all)
 
@@ -352,24 +389,19 @@ func (l *bridgeLab) observe(t *testing.T, p *bridgeProject, inbound attempts) ma
 			defer mu.Unlock()
 
 			for label, source := range seen {
-				result := "open"
-				if crossesLAN := name == "lan" || name == "server"; crossesLAN && sources[source] != "" {
-					result += "-" + sources[source]
-				}
-
-				results[name+" "+label] = result
+				results[name+" "+label] = l.identity(p, source, own)
 			}
 		})
 	}
 
-	from("host", onMachine(l.Host(1)), inbound)
-	from("lan", onMachine(l.lan), inbound)
-	from("neighbor", inContainer(p.neighbor), inbound)
-	from("remote", inContainer(p.remote), attempts{}.direct("server", p.server.ip4, p.server.ip6))
-	from("server", inContainer(p.server), attempts{}.direct("lan", lanClient4, lanClient6))
+	from("host", onMachine(l.Host(1)), inbound, slices.Collect(maps.Values(hostAddrs(l.Host(1))))...)
+	from("lan", onMachine(l.lan), inbound, lanClient4, lanClient6)
+	from("neighbor", inContainer(p.neighbor), inbound, p.neighbor.ip4, p.neighbor.ip6)
+	from("remote", inContainer(p.remote), attempts{}.direct("server", p.server.ip4, p.server.ip6), p.remote.ip4, p.remote.ip6)
+	from("server", inContainer(p.server), attempts{}.direct("lan", lanClient4, lanClient6), p.server.ip4, p.server.ip6)
 
 	for name, b := range l.others {
-		from(name, inContainer(b), inbound)
+		from(name, inContainer(b), inbound, b.ip4, b.ip6)
 	}
 
 	wait.Wait()

@@ -28,12 +28,14 @@ type bridgeCase struct {
 	isthmusFlags string
 	endpoint     string // follows --network name=NETWORK for the server
 	isIPv4Only   bool
-	hasAllForms  bool // the server publishes all portForms instead of three
-	publishesAll bool // the server has -P instead
+	hasAllForms  bool     // the server publishes all portForms instead of three
+	publishesAll bool     // the server has -P instead
+	rules        []string // commands that insert rules of the host
 
-	refusedIn string // a regular expression for the modes that refuse the network
-	remedy    string // a part of the refusal
-	notice    string // a part of the status
+	refusedIn  string // a regular expression for the modes that refuse the network
+	remedy     string // a part of the refusal
+	notice     string // a part of the status
+	reportedIn string // a mode that has a problem with the remedy
 
 	shortModes string // the modes in which TestBridge runs the case
 }
@@ -53,7 +55,10 @@ var bridgeCases = []bridgeCase{
 	{name: "ipv6", hasAllForms: true, flags: "--ipv4=false"},
 	{name: "publish-all", publishesAll: true},
 	{name: "internal", flags: "--internal"},
-	{name: "closed", isthmusFlags: "-o inbound=published", refusedIn: "docker", remedy: "omit it", shortModes: "gateway=host:host2 mode=host-gw"},
+	{
+		name: "closed", isthmusFlags: "-o inbound=published", refusedIn: "docker", remedy: "omit it",
+		notice: "all clients appear to container", shortModes: "gateway=host:host2 mode=host-gw",
+	},
 	{name: "closed-encrypted", isthmusFlags: "-o inbound=published -o encrypt=wireguard", refusedIn: "docker", remedy: "omit it"},
 	{name: "closed-nat", flags: gatewayModes("nat")},
 	{name: "closed-no-masquerade", flags: gatewayModes("nat") + bridgeOption + "enable_ip_masquerade=false", refusedIn: "docker|distributed", remedy: "gateway="},
@@ -79,57 +84,94 @@ var bridgeCases = []bridgeCase{
 		notice:   "no effect in isthmus: com.docker.network.bridge.default_bridge",
 	},
 	{name: "ipv4-by-sysctl", endpoint: withoutIPv6},
+	{name: "only-drivers", hasAllForms: true, reportedIn: "mode=vxlan", remedy: "gateway=distributed", shortModes: "mode=vxlan"},
+	{
+		name: "own-filter",
+		rules: []string{
+			"iptables -I DOCKER-USER -s SUBNET4 -d " + lanClient4 + " -m conntrack --ctstate NEW -j REJECT",
+			"ip6tables -I DOCKER-USER -s SUBNET6 -d " + lanClient6 + " -m conntrack --ctstate NEW -j REJECT",
+		},
+		reportedIn: "gateway=docker", remedy: "gateway=distributed", shortModes: "gateway=docker gateway=distributed",
+	},
+	{
+		name: "own-source",
+		rules: []string{
+			"iptables -t nat -I POSTROUTING -s SUBNET4 -d " + lanClient4 + " -j SNAT --to-source SECOND4",
+			"ip6tables -t nat -I POSTROUTING -s SUBNET6 -d " + lanClient6 + " -j SNAT --to-source SECOND6",
+		},
+		reportedIn: "gateway=docker", remedy: "gateway=distributed", shortModes: "gateway=distributed mode=host-gw",
+	},
 }
 
 const withoutIPv6 = ",driver-opt=com.docker.network.endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1"
 
 // bridgeDifferences pairs sentences of docs/bridge.md with regular expressions for the differences that they explain. A
-// difference has the form "CASE MODE CLIENT FORM ADDRESS PROTOCOL: BRIDGE, ISTHMUS", which ends with the two results. ROUTED
-// stands for the host-routed modes.
+// difference has the form "CASE MODE CLIENT FORM ADDRESS PROTOCOL: BRIDGE, ISTHMUS", which ends with the two results: closed, or
+// the identity of the client. ROUTED stands for the host-routed modes, and DEFAULT for the default overlay.
 var bridgeDifferences = []struct{ sentence, pattern string }{
 	{
 		"a machine that has a route to the containers reaches all of their ports, unless the network has `inbound=published`.",
-		`(default|ipv\S+|publish-all|no-masquerade|binding6?|loopback-and-source|harmless) ROUTED lan direct .*: closed, open-own`,
+		`(default|ipv\S+|publish-all|no-masquerade|binding6?|loopback-and-source|harmless|own-\S+) ROUTED lan direct .*: closed, own`,
 	},
 	{
 		"IPv6 clients reach a published port only if the container has an IPv6 address.",
-		`ipv4\S* ROUTED .* (FIRST|SECOND)6 ...: open, closed`,
+		`ipv4\S* ROUTED .* (FIRST|SECOND)6 ...: inside, closed`,
 	},
 	{
 		"The host cannot connect to a published port at ::1.",
-		`\S+ ROUTED host \S+ LOOPBACK6 ...: open, closed`,
+		`\S+ ROUTED host \S+ LOOPBACK6 ...: inside, closed`,
 	},
 	{
 		"Other machines reach no port at 127.0.0.1, even if the port is published on all addresses.",
-		`\S+ ROUTED lan \S+ LOOPBACK4 ...: open-own, closed`,
+		`\S+ ROUTED lan \S+ LOOPBACK4 ...: own, closed`,
 	},
 	{
-		"With `gateway=host:NAME`, the clients of a published port appear with an address of the host.",
-		`\S+ gateway=host:host2 lan \S+ (FIRST|SECOND). ...: open-own, open`,
+		"With `gateway=host:NAME`, all clients of a published port appear with the host's address in the network's subnet.",
+		`\S+ gateway=host:host2 (lan|host) \S+ (FIRST|SECOND). ...: own, inside`,
+	},
+	{
+		"In `routed`, the host and containers that connect to a published port can appear with the host's address on the LAN.",
+		`\S+ mode=routed (host|neighbor|other-\S+) \S+ (FIRST|SECOND|LOOPBACK). ...: inside, (own|first)`,
 	},
 	{
 		"Without masquerading, outbound connections work if the LAN has a route to the containers.",
-		`\S*no-masquerade ROUTED server direct .*: closed, open-own`,
+		`\S*no-masquerade ROUTED server direct .*: closed, own`,
 	},
 	{
 		"Neither the host nor the LAN reaches the containers at their addresses in the overlay.",
-		`\S+ gateway=docker (host|lan) direct .*, closed`,
+		`\S+ DEFAULT (host|lan) direct .*, closed`,
 	},
 	{
 		"Containers reach external networks and published ports only over IPv4.",
-		`\S+ gateway=docker (server|neighbor) \S+ (lan|FIRST|SECOND)6 ...: open, closed`,
+		`\S+ DEFAULT (server|neighbor) \S+ (lan|FIRST|SECOND)6 ...: \S+, closed`,
 	},
 	{
 		"Containers have IPv4 connectivity and IPv4 ports even with `--ipv4=false`.",
-		`ipv6 gateway=docker .*4 ...: closed, .*`,
+		`ipv6 DEFAULT .*4 ...: closed, .*`,
 	},
 	{
-		"IPv6 clients of a published port pass through docker-proxy, and appear with an address of the host.",
-		`\S+ gateway=docker lan \S+ (FIRST|SECOND)6 ...: open-own, open`,
+		"isthmus therefore closes the published ports of a dual-stack default overlay to IPv6 clients",
+		`\S+ mode=vxlan (lan|other-\S+) \S+ (FIRST|SECOND)6 ...: \S+, closed`,
+	},
+	{
+		"A port whose host port Docker chooses stays open",
+		`\S+ mode=vxlan lan (choice|random) (FIRST|SECOND)6 ...: own, inside`,
+	},
+	{
+		"The host's own IPv6 connections still pass through the proxy.",
+		`\S+ DEFAULT host \S+ (FIRST|SECOND)6 ...: own, inside`,
+	},
+	{
+		"Specify `gateway=docker`, if the server does not depend on the addresses of its clients.",
+		`\S+ gateway=docker lan \S+ (FIRST|SECOND)6 ...: own, inside`,
+	},
+	{
+		"**In a default overlay, the host's rules for the network's subnet have no effect**",
+		`own-\S+ DEFAULT server direct lan4 ...: (closed|second), first`,
 	},
 	{
 		"containers in other networks reach only published ports, even with `nat-unprotected`.",
-		`unprotected \S+ other-\S+ direct .*: open, closed`,
+		`unprotected \S+ other-\S+ direct .*: \S+, closed`,
 	},
 }
 
@@ -222,14 +264,21 @@ func (l *bridgeLab) compare(t *testing.T, c bridgeCase, modes []string) {
 		return errors.Join(errs...)
 	})
 
+	if slices.Contains(modes, c.reportedIn) {
+		awaitPrints(t, l.Host(1), "isthmus status", c.remedy, "status=1")
+		return
+	}
+
 	eventually(t, 20*time.Second, func() error { return isHealthyWith(t, l.Host(1), c.notice) })
 }
 
 // unexplained returns the differences between two results of observe that the manual does not explain.
 func unexplained(prefix string, bridge, isthmus map[string]string) (errs []error) {
+	modes := strings.NewReplacer("ROUTED", "("+strings.Join(publishingModes[1:], "|")+")", "DEFAULT", "(gateway=docker|mode=vxlan)")
+
 	var patterns []string
 	for _, d := range bridgeDifferences {
-		patterns = append(patterns, strings.ReplaceAll(d.pattern, "ROUTED", "("+strings.Join(publishingModes[1:], "|")+")"))
+		patterns = append(patterns, modes.Replace(d.pattern))
 	}
 
 	explained := regexp.MustCompile("^(" + strings.Join(patterns, "|") + ")$")

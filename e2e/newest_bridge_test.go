@@ -17,6 +17,11 @@ func TestNewestBridge(t *testing.T) {
 	l.startOthers(t)
 
 	for _, c := range bridgeCases {
-		t.Run(c.name, func(t *testing.T) { l.compare(t, c, publishingModes) })
+		modes := publishingModes
+		if c.reportedIn == "mode=vxlan" { // The other modes have the same case under another name.
+			modes = []string{c.reportedIn}
+		}
+
+		t.Run(c.name, func(t *testing.T) { l.compare(t, c, modes) })
 	}
 }

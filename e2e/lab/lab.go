@@ -117,13 +117,16 @@ func (l *Lab) up(ctx context.Context) error {
 		return err
 	}
 	lower, err := tree.Engine(ctx, l.config.Engine, l.config.Progress)
+	packages := firewallProfiles[l.config.Firewall].packages
 	if l.config.Systemd {
 		lower, err = tree.Systemd(ctx, "trixie", l.config.Packages, l.config.Progress)
+	} else {
+		packages = slices.Concat(packages, l.config.Packages)
 	}
 	if err != nil {
 		return err
 	}
-	lower, err = tree.WithPackages(ctx, lower, firewallProfiles[l.config.Firewall].packages, l.config.Progress)
+	lower, err = tree.WithPackages(ctx, lower, packages, l.config.Progress)
 	if err != nil {
 		return err
 	}
@@ -255,7 +258,7 @@ type Config struct {
 	Firewall Firewall `json:"firewall,omitempty"`
 	// Systemd makes each host boot Debian trixie with systemd, which runs the engine as a service.
 	Systemd bool `json:"systemd,omitempty"`
-	// Packages are additional Debian packages for hosts with systemd.
+	// Packages are additional Debian packages for hosts with systemd, or with an Engine other than that of the machine.
 	Packages []string `json:"packages,omitempty"`
 	// Tuned makes Docker's programs collect garbage less often and run Go code on one CPU, which saves 10 to 25% of their
 	// CPU time. It does not affect isthmus. It can hide races in the engine, and would distort benchmarks.
