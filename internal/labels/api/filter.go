@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"net/url"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/labels"
@@ -19,9 +21,7 @@ type filters map[string][]string
 // parseQuery returns the filters of a request. It refuses everything that would otherwise be ignored.
 func parseQuery(query url.Values, supported ...string) (filters, error) {
 	for key := range query {
-		// There are no stopped containers for "all" to add, and older clients always send a limit.
-		isUnlimited := key == "limit" && slices.Contains([]string{"0", "-1"}, query.Get(key))
-		if key != "filters" && key != "all" && !isUnlimited {
+		if key != "filters" && !hasNoEffect(key, query.Get(key)) {
 			return nil, fmt.Errorf("isthmus does not support the parameter %q; omit it", key)
 		}
 	}
@@ -38,6 +38,25 @@ func parseQuery(query url.Values, supported ...string) (filters, error) {
 	}
 
 	return f, nil
+}
+
+// hasNoEffect reports whether Docker's answer is the same without a parameter. Many clients send all parameters with their defaults.
+func hasNoEffect(key, value string) bool {
+	switch key {
+	case "all", "trunc_cmd": // There are no stopped containers to add, and Docker ignores trunc_cmd.
+		return true
+	case "size", "verbose": // Docker reads all other values as true (moby, daemon/server/httputils/form.go).
+		return slices.Contains([]string{"", "0", "no", "false", "none"}, strings.ToLower(value))
+	case "limit":
+		limit, err := strconv.Atoi(cmp.Or(value, "0"))
+		return err == nil && limit <= 0
+	case "scope":
+		return value == "" || value == "local"
+	case "since", "before", "until":
+		return value == ""
+	}
+
+	return false
 }
 
 // decodeFilters accepts both of Docker's formats, in which the values are a list or the keys of an object.
@@ -88,6 +107,23 @@ func parseContainerQuery(query url.Values) (func(labels.Container) bool, error) 
 
 		return hasName && hasState && f.accepts("network", networks...) && hasLabels(c, f["label"])
 	}, nil
+}
+
+// parseNetworkQuery returns the test that the query of a list of networks describes. vmagent sends its filters for containers
+// with this request too, and these two are valid for both lists.
+func parseNetworkQuery(query url.Values) (func(labels.Network) bool, error) {
+	f, err := parseQuery(query, "label", "name")
+	if err != nil {
+		return nil, err
+	}
+
+	name, err := compileNames(f["name"])
+	if err != nil {
+		return nil, err
+	}
+
+	// A reader sees no labels of networks, so no network matches a label.
+	return func(n labels.Network) bool { return name.MatchString(n.Name) && len(f["label"]) == 0 }, nil
 }
 
 // maxPattern limits the filter "name". Counted repetitions are refused too, because they multiply the cost of a pattern.

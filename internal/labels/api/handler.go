@@ -183,7 +183,7 @@ func answer(v *labels.View, path string, r *http.Request) (res response) {
 	case path == "/info":
 		res = success(info)
 	case path == "/networks":
-		res = listNetworks(v)
+		return listNetworks(v, r)
 	case !inspectPath.MatchString(path):
 		return failure(http.StatusForbidden, errUnsupported)
 	case parts[1] == "containers":
@@ -253,10 +253,17 @@ func find[T any](list []T, reference string, identify func(T) (id, name string))
 	return found, ok
 }
 
-func listNetworks(v *labels.View) response {
+func listNetworks(v *labels.View, r *http.Request) response {
+	matches, err := parseNetworkQuery(r.URL.Query())
+	if err != nil {
+		return failure(http.StatusForbidden, err)
+	}
+
 	list := []object{}
 	for _, n := range v.Networks {
-		list = append(list, networkOf(n))
+		if matches(n) {
+			list = append(list, networkOf(n))
+		}
 	}
 
 	return success(list)
