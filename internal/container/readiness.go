@@ -24,6 +24,7 @@ type Member struct {
 	Host cluster.HostID
 
 	// IsOutranked is set if the container is draining or unready, and shares a name with a container that is more ready.
+	// For an unready container, only the containers of the same Compose project count.
 	IsOutranked bool
 }
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/labels"
 )
 
 // Members returns the containers of a network on all hosts that have not failed, sorted by address. It omits the local
@@ -20,48 +21,79 @@ func (s *Service) LocalRecord(key cluster.RecordKey) cluster.Record {
 	return s.directory.hosts[s.cfg.Host][key]
 }
 
-func (d *Directory) members(id uint32) (out []container.Member) {
+func (d *Directory) members(id uint32) []container.Member {
+	members := d.containersIn(id)
+
+	slices.SortFunc(members, func(a, b container.Member) int {
+		return cmp.Or(a.IPv4.Compare(b.IPv4), a.IPv6.Compare(b.IPv6), cmp.Compare(a.Host, b.Host))
+	})
+
+	for _, group := range groupByName(members) {
+		markOutranked(group)
+	}
+
+	return members
+}
+
+func (d *Directory) containersIn(id uint32) (out []container.Member) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	d.index(id) // The network may be newer than the last call of SetNetworks.
-	n := d.networks[id]
 
-	isOutranked := map[cluster.EndpointID]bool{}
-	for name := range n.byName {
-		d.markOutranked(n, name, isOutranked)
-	}
-	for name := range n.tasks {
-		d.markOutranked(n, name, isOutranked)
-	}
-
-	for addr, owners := range n.byAddr {
+	for addr, owners := range d.networks[id].byAddr {
 		for _, c := range owners {
 			if addr == cmp.Or(c.ipv4, c.ipv6) {
 				r := d.hosts[c.host][cluster.RecordKey{Network: id, Endpoint: c.endpoint}]
-				out = append(out, container.Member{Host: c.host, Record: r, IsOutranked: isOutranked[c.endpoint]})
+				out = append(out, container.Member{Host: c.host, Record: r})
 			}
 		}
 	}
 
-	slices.SortFunc(out, func(a, b container.Member) int {
-		return cmp.Or(a.IPv4.Compare(b.IPv4), a.IPv6.Compare(b.IPv6), cmp.Compare(a.Host, b.Host))
-	})
-
 	return out
 }
 
-// markOutranked marks the containers that DNS omits for a name, except those that only lack their plugin. The caller must hold
-// d.mu.
-func (d *Directory) markOutranked(n *network, name string, marks map[cluster.EndpointID]bool) {
-	if len(n.byName[name])+len(n.tasks[name]) < 2 {
-		return
+func groupByName(members []container.Member) map[string][]*container.Member {
+	groups := map[string][]*container.Member{}
+
+	for i, m := range members {
+		for _, name := range slices.Concat(container.DNSNames(m.Record), container.TaskNames(m.Record)) {
+			groups[name] = append(groups[name], &members[i])
+		}
 	}
 
-	_, omitted := d.rank(slices.Concat(n.byName[name], n.tasks[name]))
-	for _, c := range omitted {
-		if c.readiness != container.Unmonitored {
-			marks[c.endpoint] = true
+	return groups
+}
+
+// markOutranked marks the containers of one name that have a better replacement.
+//
+// Unrelated Compose projects use the same service names, so only its own project replaces an unready container. Any project
+// replaces a draining container, because a deployment can start the new version under another project name.
+func markOutranked(group []*container.Member) {
+	if len(group) < 2 || !slices.ContainsFunc(group, func(m *container.Member) bool { return m.Waiting }) {
+		return // This avoids decoding the listings.
+	}
+
+	hasReady := slices.ContainsFunc(group, func(m *container.Member) bool { return !m.Waiting })
+	isServing := map[string]bool{}            // by project
+	unready := map[*container.Member]string{} // the project of each container
+
+	for _, m := range group {
+		l, _ := labels.Decode(m.Record)
+		project := l.Labels[cluster.ComposeProject]
+
+		if container.ReadinessOf(m.Record) == container.Unready {
+			unready[m] = project
+		} else {
+			isServing[project] = true
 		}
+
+		if m.Draining && hasReady {
+			m.IsOutranked = true
+		}
+	}
+
+	for m, project := range unready {
+		m.IsOutranked = m.IsOutranked || isServing[project]
 	}
 }

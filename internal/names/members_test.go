@@ -47,6 +47,41 @@ func TestMembers(t *testing.T) {
 	}
 }
 
+func TestMembersOfSeveralProjects(t *testing.T) {
+	var published []cluster.Record
+
+	add := func(name, project, service string, readiness container.Readiness) {
+		r := containerRecord(1, byte(len(published)+1), readiness != container.Ready, name, service)
+		r.Draining = readiness == container.Draining
+		r.Listing = cluster.Listing(fmt.Sprintf(`{"id":%q,"labels":{%q:%q}}`, name, cluster.ComposeProject, project))
+
+		published = append(published, r)
+	}
+
+	add("blog-web", "blog", "web", container.Ready)
+	add("blog-web-sick", "blog", "web", container.Unready)
+	add("shop-web-sick", "shop", "web", container.Unready)
+	add("plain-web-sick", "", "web", container.Unready)
+	add("blog-db-draining", "blog", "db", container.Draining)
+	add("shop-db-sick", "shop", "db", container.Unready)
+	add("blue-draining", "blue", "site", container.Draining)
+	add("green", "green", "site", container.Ready)
+
+	var d Directory
+	d.Set("host", recordsOf(published...))
+
+	var got []string
+	for _, m := range d.members(1) {
+		if m.IsOutranked {
+			got = append(got, m.Names.List()[0])
+		}
+	}
+
+	if want := "[blog-web-sick blue-draining]"; fmt.Sprint(got) != want {
+		t.Errorf("%v are outranked, want %s", got, want)
+	}
+}
+
 // TestPublishedListings checks that new containers never displace older ones, and that other networks publish nothing.
 func TestPublishedListings(t *testing.T) {
 	endpoints := map[string]engine.Endpoint{"plain": {Network: "plain", Report: container.Report{Container: "plain"}}}
