@@ -31,6 +31,15 @@ func TaskNames(r cluster.Record) []string {
 	return lowercase(r.Services)
 }
 
+// ReplicaNames returns the lowercase names that a container shares with its replacements.
+func ReplicaNames(r cluster.Record) []string {
+	if isGuest := r.Names == ""; isGuest {
+		return lowercase(r.Services)
+	}
+
+	return slices.Concat(DNSNames(r), TaskNames(r))
+}
+
 // PolicyNames returns the lowercase names by which allow lists and traces can refer to a container, whether or not it is
 // ready. As in DNS, tasks.NAME exists only for Swarm services and for the given services.
 func PolicyNames(r cluster.Record, services []vip.Service) []string {

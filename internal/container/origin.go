@@ -59,6 +59,16 @@ func (c *Report) Task() string {
 	return c.Labels[swarmTaskID]
 }
 
+// GuestNames returns the names that identify the replicas of a container in the network namespace of another container. Such a
+// guest has no DNS names.
+func (c *Report) GuestNames() []string {
+	if c.Labels[composeIsOneOff] != "False" {
+		return []string{c.Name}
+	}
+
+	return Distinct([]string{c.Name, c.Labels[ComposeService]})
+}
+
 // DependsOnLabels reports whether the container may have other names than Docker gives it. Most containers do not, which
 // saves the requests for their images and networks.
 func (c *Report) DependsOnLabels() bool {

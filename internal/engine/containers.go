@@ -92,12 +92,18 @@ func (c *Containers) collect() {
 		return
 	}
 	c.endpoints = make(map[string]Endpoint, len(c.endpoints))
+	var guests []Endpoint
 	for _, ctr := range c.running {
 		for _, ep := range ctr.endpoints {
 			ep.Signals = c.signals[ctr.id].since(ep.Started)
-			c.endpoints[ep.ID] = ep
+			if ep.owner != "" {
+				guests = append(guests, ep)
+			} else {
+				c.endpoints[ep.ID] = ep
+			}
 		}
 	}
+	addGuests(c.endpoints, guests)
 	c.outdated = false
 }
 

@@ -29,7 +29,11 @@ type Endpoint struct {
 	Publication container.Publication
 	container.Report
 
-	rank [4]int // sort key among the container's endpoints; see Order
+	// Guests are the other containers in the network namespace, oldest first. They have no ID and no network of their own.
+	Guests []Endpoint
+
+	rank  [4]int // sort key among the container's endpoints; see Order
+	owner string // of a guest: the ID or name of the container whose namespace it has joined
 }
 
 // Order compares two endpoints of a container in the order in which Docker searches their networks for a name (moby,
@@ -63,6 +67,7 @@ type inspection struct {
 		ExposedPorts map[container.Port]struct{}
 	}
 	HostConfig struct {
+		NetworkMode     string
 		VolumesFrom     []string
 		PublishAllPorts bool
 		PortBindings    portBindings
@@ -86,7 +91,7 @@ type datedNetwork struct {
 	Created Lenient[time.Time]
 }
 
-// inspect returns the endpoints of a container and reports whether it is running.
+// inspect returns the endpoints of a container, or the container as a guest, and reports whether it is running.
 func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, error) {
 	var in inspection
 	err := c.do(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
@@ -99,6 +104,10 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 
 	if last := c.version.Load(); last != nil {
 		in.version = *last
+	}
+
+	if g, isGuest := in.guest(); isGuest {
+		return []Endpoint{g}, true, nil
 	}
 
 	dependsOnLabels := slices.ContainsFunc(in.endpoints(nil, nil), func(e Endpoint) bool { return e.DependsOnLabels() })
@@ -183,24 +192,15 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 			Sandbox:     in.NetworkSettings.SandboxKey,
 			Started:     in.State.StartedAt.Value,
 			Publication: in.publication(),
-			Report: container.Report{
-				Container:      in.ID,
-				Name:           name,
-				Names:          container.Distinct(names),
-				Aliases:        at.Aliases,
-				VolumesFrom:    in.HostConfig.VolumesFrom,
-				Labels:         in.Config.Labels,
-				Ports:          container.LowestPorts(slices.Collect(maps.Keys(in.Config.ExposedPorts))),
-				ImageLabels:    imageLabels,
-				NetworkLabels:  n.Labels,
-				NetworkOptions: n.Options,
-				IsNetworkNewer: n.Created.Value.After(in.Created.Value),
-				Health:         in.State.Health.Status,
-				Paused:         in.State.Paused,
-				StopSignal:     in.Config.StopSignal,
-				StopTimeout:    in.Config.StopTimeout,
-			},
+			Report:      in.report(),
 		}
+
+		ep.Names = container.Distinct(names)
+		ep.Aliases = at.Aliases
+		ep.ImageLabels = imageLabels
+		ep.NetworkLabels = n.Labels
+		ep.NetworkOptions = n.Options
+		ep.IsNetworkNewer = n.Created.Value.After(in.Created.Value)
 
 		for _, link := range at.Links { // CONTAINER:NAME, CONTAINER, or /CONTAINER:/OWN/NAME
 			called, given, found := strings.Cut(link, ":")
@@ -218,6 +218,21 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 	}
 	slices.SortFunc(out, func(a, b Endpoint) int { return cmp.Compare(a.ID, b.ID) })
 	return out
+}
+
+// report returns the facts that are the same in all networks of the container.
+func (in *inspection) report() container.Report {
+	return container.Report{
+		Container:   in.ID,
+		Name:        strings.TrimPrefix(in.Name, "/"),
+		VolumesFrom: in.HostConfig.VolumesFrom,
+		Labels:      in.Config.Labels,
+		Ports:       container.LowestPorts(slices.Collect(maps.Keys(in.Config.ExposedPorts))),
+		Health:      in.State.Health.Status,
+		Paused:      in.State.Paused,
+		StopSignal:  in.Config.StopSignal,
+		StopTimeout: in.Config.StopTimeout,
+	}
 }
 
 // count returns the number of arguments that are true.

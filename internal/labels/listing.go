@@ -26,6 +26,8 @@ type Listing struct {
 	Ports    []container.Port  `json:"ports,omitempty"`
 	Health   string            `json:"health,omitempty"`
 	Paused   bool              `json:"paused,omitempty"`
+
+	Guests []Guest `json:"guests,omitempty"` // present even with TooLarge
 }
 
 // Budget tracks how much of HostMax is used. The zero value has all of it available.

@@ -9,8 +9,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/labels"
 )
 
-// Members returns the containers of a network on all hosts that have not failed, sorted by address. It omits the local
-// containers that have no name yet.
+// Members returns the containers of a network on all hosts that have not failed, sorted by address and followed by their
+// guests. It omits the local containers that have no name yet.
 func (s *Service) Members(network uint32) []container.Member { return s.directory.members(network) }
 
 // LocalRecord returns the record of a local container as Members has it, or the zero record.
@@ -27,6 +27,12 @@ func (d *Directory) members(id uint32) []container.Member {
 	slices.SortFunc(members, func(a, b container.Member) int {
 		return cmp.Or(a.IPv4.Compare(b.IPv4), a.IPv6.Compare(b.IPv6), cmp.Compare(a.Host, b.Host))
 	})
+
+	for _, owner := range members {
+		for _, r := range labels.Guests(owner.Record) {
+			members = append(members, container.Member{Host: owner.Host, Record: r})
+		}
+	}
 
 	for _, group := range groupByName(members) {
 		markOutranked(group)
@@ -57,7 +63,7 @@ func groupByName(members []container.Member) map[string][]*container.Member {
 	groups := map[string][]*container.Member{}
 
 	for i, m := range members {
-		for _, name := range slices.Concat(container.DNSNames(m.Record), container.TaskNames(m.Record)) {
+		for _, name := range container.ReplicaNames(m.Record) {
 			groups[name] = append(groups[name], &members[i])
 		}
 	}

@@ -68,8 +68,10 @@ func (p *Publisher) Run(ctx context.Context, containersChanged <-chan struct{}) 
 func (p *Publisher) nextDrainEnd() <-chan time.Time {
 	var ends []time.Time
 	for _, e := range p.Local.Endpoints() {
-		if drain, isDraining := e.DrainAt(time.Now()); isDraining && !drain.Until.IsZero() {
-			ends = append(ends, drain.Until)
+		for _, c := range append([]engine.Endpoint{e}, e.Guests...) {
+			if drain, isDraining := c.DrainAt(time.Now()); isDraining && !drain.Until.IsZero() {
+				ends = append(ends, drain.Until)
+			}
 		}
 	}
 
@@ -126,8 +128,9 @@ func (p *Publisher) describe() []cluster.Record {
 		var facts container.Facts
 		if e := known[r.Endpoint]; e != nil {
 			byNetwork := aliases[e.Task()]
-			facts = container.Facts{Now: time.Now(), Report: &e.Report, TaskAliases: byNetwork[e.Network], ManagerHasAnswered: byNetwork != nil}
-			facts.IsStillStopping = p.IsClosed != nil && e.IsOverdue(facts.Now) && p.IsClosed(*e)
+			facts = p.factsOf(e)
+			facts.TaskAliases = byNetwork[e.Network]
+			facts.ManagerHasAnswered = byNetwork != nil
 		} else {
 			facts = container.Facts{RequestedName: p.Local.NameFromRequest(r), SocketMasked: p.Local.SocketMasked()}
 		}
@@ -145,28 +148,58 @@ func (p *Publisher) describe() []cluster.Record {
 	p.unnamed = unnamed
 
 	if p.Readers != nil {
-		addListings(records, known, p.Readers())
+		p.addListings(records, known, p.Readers())
 	}
 
 	return records
 }
 
+func (p *Publisher) factsOf(e *engine.Endpoint) container.Facts {
+	now := time.Now()
+	isStillStopping := p.IsClosed != nil && e.IsOverdue(now) && p.IsClosed(*e)
+
+	return container.Facts{Now: now, Report: &e.Report, IsStillStopping: isStillStopping}
+}
+
 // addListings adds the labels of the containers in networks that have readers. The oldest containers come first, so that a new
 // container cannot take the budget of a running container.
-func addListings(records []cluster.Record, known map[cluster.EndpointID]*engine.Endpoint, readers map[string]labels.Options) {
-	var listed []*cluster.Record
+func (p *Publisher) addListings(records []cluster.Record, known map[cluster.EndpointID]*engine.Endpoint, readers map[string]labels.Options) {
+	type listedContainer struct {
+		*engine.Endpoint
+		record *cluster.Record // for a guest, the record of its owner
+	}
+
+	var listed []listedContainer
 	for i, r := range records {
 		if e := known[r.Endpoint]; e != nil && readers[e.Network] != "" {
-			listed = append(listed, &records[i])
+			listed = append(listed, listedContainer{e, &records[i]})
+
+			for j := range e.Guests {
+				listed = append(listed, listedContainer{&e.Guests[j], &records[i]})
+			}
 		}
 	}
 
-	slices.SortStableFunc(listed, func(a, b *cluster.Record) int { return known[a.Endpoint].Started.Compare(known[b.Endpoint].Started) })
+	slices.SortStableFunc(listed, func(a, b listedContainer) int { return a.Started.Compare(b.Started) })
 
 	var budget labels.Budget
-	for _, r := range listed {
-		e := known[r.Endpoint]
-		r.Listing = budget.Describe(&e.Report, readers[e.Network])
+	guests := map[*cluster.Record][]labels.Guest{}
+
+	for _, c := range listed {
+		owner := known[c.record.Endpoint]
+		options := readers[owner.Network]
+
+		if c.Endpoint == owner {
+			c.record.Listing = budget.Describe(&c.Report, options)
+			continue
+		}
+
+		described, _ := container.Describe(cluster.Record{}, p.factsOf(c.Endpoint))
+		guests[c.record] = append(guests[c.record], budget.DescribeGuest(described, &c.Report, options))
+	}
+
+	for r := range guests {
+		r.Listing = labels.WithGuests(*r, guests[r])
 	}
 }
 

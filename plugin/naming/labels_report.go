@@ -66,9 +66,11 @@ func (s *Service) labelProblems() (out []problem.Problem) {
 	missing, tooLarge := s.labels.omissions()
 	out = append(out, missing...)
 
-	for _, r := range s.Publisher.Records() {
-		if labels.IsTooLarge(r) {
-			tooLarge = append(tooLarge, container.Member{Host: s.cfg.Self, Record: r})
+	for _, owner := range s.Publisher.Records() {
+		for _, r := range append(labels.Guests(owner), owner) {
+			if labels.IsTooLarge(r) {
+				tooLarge = append(tooLarge, container.Member{Host: s.cfg.Self, Record: r})
+			}
 		}
 	}
 
