@@ -233,7 +233,12 @@ func (c combination) works(t *testing.T, s *site) {
 
 func (c combination) start(t *testing.T, h *lab.Host, number int, args ...string) *box {
 	if c.has("ports") {
-		args = append(args, "-p", fmt.Sprintf("808%d:80", number))
+		port := fmt.Sprintf("808%d:80", number)
+		if c.has("vxlan") && !c.has("distributed", "one-gateway") {
+			port = onlyIPv4 + port
+		}
+
+		args = append(args, "-p", port)
 	}
 
 	return restricted(t, h, fmt.Sprint("box", number), "pair", []string{"alias=peer"}, args...)

@@ -25,6 +25,9 @@ type projectLab struct {
 // closestEquivalent contains the options that docs/bridge.md and the remedies recommend.
 const closestEquivalent = "gateway: distributed, inbound: published"
 
+// onlyIPv4 precedes a port of a dual-stack default overlay, whose IPv6 clients isthmus would otherwise refuse and report.
+const onlyIPv4 = "0.0.0.0:"
+
 func projectHosts(count int) lab.Config {
 	return lab.Config{Hosts: count, Engine: "moby", Packages: []string{"postfix"}}
 }

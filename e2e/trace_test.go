@@ -22,7 +22,7 @@ func TestTrace(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 3})
 	s.createNetwork(t, "app", []string{"--subnet", "10.60.0.0/24", "--ipv6", "--subnet", "fd60::/64"})
 	s.createNetwork(t, "gw", []string{"--subnet", "10.61.0.0/24", "-o", "mode=host-gw", "-o", "fallback=vxlan"})
-	web, db := run(t, s.Host(1), "web", "app", "-p", "8081:80"), run(t, s.Host(2), "db", "app")
+	web, db := run(t, s.Host(1), "web", "app", "-p", onlyIPv4+"8081:80"), run(t, s.Host(2), "db", "app")
 	shop, till := run(t, s.Host(1), "shop", "gw", "-p", "8080:80"), run(t, s.Host(2), "till", "gw")
 	runParts(t, []part{
 		{"healthy", func(t *testing.T) {

@@ -166,7 +166,7 @@ func (m *mixed) create(t *testing.T, first *lab.Host, options string) string {
 	m.createNetwork(t, name, args, first)
 	m.createNetwork(t, name, args, slices.DeleteFunc(m.Hosts(), func(h *lab.Host) bool { return h == first })...)
 	m.ports[name] = fmt.Sprint(8080 + m.made)
-	m.boxes[name] = m.oneOnEach(t, name, "-p", m.ports[name]+":80")
+	m.boxes[name] = m.oneOnEach(t, name, "-p", onlyIPv4+m.ports[name]+":80")
 	return name
 }
 
