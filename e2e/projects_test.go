@@ -207,10 +207,19 @@ func (l *projectLab) mailServer(t *testing.T) {
 
 // highestAddresses requests the addresses of the local host and of another host.
 func (l *projectLab) highestAddresses(t *testing.T) {
-	for _, options := range []string{closestEquivalent, "mode: host-gw", "mode: routed"} {
+	for _, options := range []string{closestEquivalent, "mode: host-gw", "mode: routed", "mode: host-gw, encrypt: wireguard"} {
 		t.Run(options, func(t *testing.T) {
 			l.project(t, l.Host(2), "resolver", driverName, options).compose(t, "up -d client")
-			l.project(t, l.Host(1), "resolver", driverName, options).compose(t, "up -d")
+
+			p := l.project(t, l.Host(1), "resolver", driverName, options)
+			p.compose(t, "up -d client")
+
+			// The traffic between containers continues while their hosts change their addresses.
+			remote := "http://" + docker(t, l.Host(2), "inspect", "-f", "{{.NetworkSettings.Networks.resolver_default.IPAddress}}", "resolver-client-1")
+			awaitPrints(t, l.Host(1), "docker exec resolver-client-1 box get "+remote, "status=0")
+			defer requestStream(t, &box{host: l.Host(1), name: "resolver-client-1"}, remote)()
+
+			p.compose(t, "up -d")
 
 			for _, h := range l.Hosts() {
 				for service, address := range map[string]string{"resolver": "10.71.0.254", "filter": "10.71.0.253"} {
@@ -283,7 +292,11 @@ func (l *projectLab) portsAfterLiveRestore(t *testing.T) {
 	l.createNetwork(t, "second", strings.Fields("--subnet 10.78.0.0/24 -o mode=host-gw"), h)
 
 	run(t, h, "restored", "first", "--network", "second", "-p", "8082:80")
+
+	l.createNetwork(t, "ahead", strings.Fields("--subnet 10.79.0.0/24 -o mode=host-gw"), h)
+	run(t, h, "connected", "first")
 	restartDocker(t, h)
+	runScript(t, h, "docker network connect ahead connected", "", false, "not found")
 
 	// Docker passes on the ports of a container that has started since.
 	run(t, h, "later", "first", "--network", "second", "-p", "8083:80")
