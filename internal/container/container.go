@@ -23,7 +23,8 @@ type Report struct {
 	VolumesFrom  []string
 	Labels       map[string]string // including those of the image
 	Ports        []Port            // the exposed ports; see LowestPorts
-	HasLocalData bool              // the container can write to a volume that only its host has
+	Created      time.Time
+	HasLocalData bool // the container can write to a volume that only its host has
 
 	// These fields are needed only if DependsOnLabels returns true.
 	ImageLabels    map[string]string // nil if the engine no longer has the image
@@ -36,6 +37,12 @@ type Report struct {
 	StopSignal  string
 	StopTimeout *int              // in seconds; nil for the default, and negative for no limit
 	Signals     map[int]time.Time // when the engine last sent each signal since the container started
+}
+
+// Process describes how the main process of a container was started.
+type Process struct {
+	Args, Env []string
+	Dir       string
 }
 
 // Facts is everything that a host knows about the container of an endpoint.

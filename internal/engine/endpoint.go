@@ -228,6 +228,7 @@ func (in *inspection) report() container.Report {
 		VolumesFrom: in.HostConfig.VolumesFrom,
 		Labels:      in.Config.Labels,
 		Ports:       container.LowestPorts(slices.Collect(maps.Keys(in.Config.ExposedPorts))),
+		Created:     in.Created.Value,
 		Health:      in.State.Health.Status,
 		Paused:      in.State.Paused,
 		StopSignal:  in.Config.StopSignal,
