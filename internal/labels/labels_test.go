@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
@@ -73,12 +74,12 @@ func member(name string, options Options, labels ...string) container.Member {
 // TestListingFormat pins the encoding, which hosts of different releases exchange.
 func TestListingFormat(t *testing.T) {
 	report := container.Report{
-		Container: "abc", Health: "healthy", Paused: true, Ports: []container.Port{"80/tcp"}, VolumesFrom: []string{"secret"},
+		Container: "abc", Health: "healthy", Paused: true, Ports: []container.Port{"80/tcp"}, VolumesFrom: []string{"secret"}, Created: time.UnixMilli(1500),
 		Labels: map[string]string{"Traefik.rule": "a && b", "secret": "x", cluster.ComposeProject: "shop", "com.docker.compose.project.config_files": "x"},
 	}
 
 	const want = `{"id":"abc","options":"proxy=traefik","labels":{"Traefik.rule":"a && b","com.docker.compose.project":"shop"},` +
-		`"ports":["80/tcp"],"health":"healthy","paused":true}`
+		`"ports":["80/tcp"],"health":"healthy","paused":true,"created":1500,"withheld":"EWOAOSu4DcY="}`
 
 	got := new(Budget).Describe(&report, "proxy=traefik")
 	if string(got) != want {

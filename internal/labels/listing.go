@@ -28,6 +28,10 @@ type Listing struct {
 	Paused   bool              `json:"paused,omitempty"`
 
 	Guests []Guest `json:"guests,omitempty"` // present even with TooLarge
+
+	// Only networks in which Traefik may be a reader have these fields. Release 0.8.0 omits them.
+	Created  int64  `json:"created,omitempty"` // in Unix milliseconds
+	Withheld Digest `json:"withheld,omitempty"`
 }
 
 // Budget tracks how much of HostMax is used. The zero value has all of it available.
@@ -41,6 +45,10 @@ func (b *Budget) Describe(c *container.Report, options Options) cluster.Listing 
 	}
 
 	l := Listing{ID: c.Container, Options: options, Labels: prefixes.selectFrom(c.Labels), Ports: c.Ports, Health: c.Health, Paused: c.Paused}
+	if prefixes.SelectsTraefik() {
+		l.Created = max(0, c.Created.UnixMilli())
+		l.Withheld = digestOf(c.Labels, l.Labels)
+	}
 
 	if sizeOf(l.Labels) <= ContainerMax {
 		if encoded := l.encode(); b.used+len(encoded) <= HostMax {
@@ -57,13 +65,21 @@ func (p Prefixes) selectFrom(labels map[string]string) map[string]string {
 	out := map[string]string{}
 
 	for key, value := range labels {
-		if key == cluster.ComposeProject || key == container.ComposeService || p.match(key) {
+		if p.Selects(key) {
 			out[key] = value
 		}
 	}
 
 	return out
 }
+
+// Selects reports whether a reader with these prefixes sees a label.
+func (p Prefixes) Selects(key string) bool {
+	return key == cluster.ComposeProject || key == container.ComposeService || p.match(key)
+}
+
+// SelectsTraefik reports whether a reader with these prefixes sees Traefik's routers, middlewares and services.
+func (p Prefixes) SelectsTraefik() bool { return p.match("traefik.http.") }
 
 func sizeOf(labels map[string]string) (size int) {
 	for key, value := range labels {

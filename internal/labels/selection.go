@@ -18,6 +18,7 @@ type Network struct {
 
 // Selection divides the containers of a network for one reader.
 type Selection struct {
+	Reader     Reader
 	Containers []Container
 
 	// The reader does not see these containers.
@@ -28,6 +29,8 @@ type Selection struct {
 
 // Select returns what a reader sees of the containers in a network.
 func Select(n Network, reader Reader, members []container.Member) (s Selection) {
+	s.Reader = reader
+
 	routesOf := map[int]string{} // the draining containers, by their index in s.Containers
 	isServed := map[string]bool{}
 

@@ -9,6 +9,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/container"
 )
 
+// Port is the TCP port at which a reader finds its view.
+const Port = "7954"
+
 // Container is what a reader sees of a container.
 type Container struct {
 	ID, Name    string
@@ -21,6 +24,12 @@ type Container struct {
 	// IsListed is false if other containers are preferred. The container can still be inspected, because a reader may have
 	// listed it a moment ago.
 	IsListed bool
+
+	// The reader does not see these fields.
+	Host       cluster.HostID
+	Created    int64 // see Listing
+	IsDraining bool
+	Withheld   Digest
 }
 
 // Attachment is the connection of a container to a network.
@@ -30,7 +39,7 @@ type Attachment struct {
 }
 
 func newContainer(n Network, m container.Member, l Listing, prefixes Prefixes) Container {
-	return Container{
+	c := Container{
 		ID:          l.ID,
 		Name:        m.Name,
 		Labels:      prefixes.selectFrom(l.Labels),
@@ -39,7 +48,15 @@ func newContainer(n Network, m container.Member, l Listing, prefixes Prefixes) C
 		Paused:      l.Paused,
 		Attachments: []Attachment{{n, m.IPv4, m.IPv6}},
 		IsListed:    !m.IsOutranked,
+		Host:        m.Host,
+		Created:     l.Created,
+		IsDraining:  m.Draining,
 	}
+
+	// The listing also contains the labels of other readers.
+	c.Withheld = append(digestOf(l.Labels, c.Labels), l.Withheld...)
+
+	return c
 }
 
 // View is everything that one container may read. It combines the selections of all reader names that the container has, in
@@ -47,7 +64,23 @@ func newContainer(n Network, m container.Member, l Listing, prefixes Prefixes) C
 type View struct {
 	Self       string // ID of the reader; empty if its engine has not reported it
 	Networks   []Network
+	Grants     []Grant
 	Containers map[string]Container // by ID
+}
+
+// Grant is an option labels.NAME that applies to the reader.
+type Grant struct {
+	Network Network
+	Reader  Reader
+}
+
+// Prefixes returns the prefixes of all grants.
+func (v *View) Prefixes() (out Prefixes) {
+	for _, g := range v.Grants {
+		out = append(out, g.Reader.Prefixes...)
+	}
+
+	return out
 }
 
 // Add adds a selection. own is the record of the reader in that network.
@@ -58,6 +91,8 @@ func (v *View) Add(n Network, own cluster.Record, s Selection) {
 	if !slices.Contains(v.Networks, n) {
 		v.Networks = append(v.Networks, n)
 	}
+
+	v.Grants = append(v.Grants, Grant{n, s.Reader})
 
 	for _, c := range s.Containers {
 		v.merge(c)
@@ -83,6 +118,8 @@ func (v *View) merge(c Container) {
 	maps.Copy(combined, c.Labels)
 
 	known.Labels = combined
+	known.Withheld = slices.Concat(known.Withheld, c.Withheld)
+	known.Created = max(known.Created, c.Created)
 	known.IsListed = known.IsListed || c.IsListed
 
 	if at := c.Attachments[0]; !slices.Contains(known.Attachments, at) {

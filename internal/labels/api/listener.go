@@ -15,13 +15,14 @@ import (
 	"golang.org/x/net/netutil"
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 )
 
 // Address is where readers connect. The IP address is that of the resolver in package intercept. The port is not Docker's 2375,
 // because Docker in Docker binds that port on all addresses.
-const Address = "127.0.0.12:7954"
+const Address = "127.0.0.12:" + labels.Port
 
 const (
 	maxConnections = 32 // per sandbox; further connections wait
