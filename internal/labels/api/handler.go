@@ -41,6 +41,9 @@ var errNoReader = errors.New("this container may not read labels; give it the na
 var errUnsupported = errors.New("isthmus only lists and inspects containers and networks, and reports events; " +
 	"send other requests to the socket of the Docker Engine")
 
+var errForwarded = errors.New("isthmus does not answer requests that a proxy has forwarded, because labels can contain secrets; " +
+	"connect from the reader itself")
+
 var errNotReady = errors.New("isthmus has not learned the containers of the network yet; see `isthmus status` on this host")
 
 // handler answers the requests of one sandbox.
@@ -48,13 +51,16 @@ type handler struct {
 	limiter *rate.Limiter
 	changed notify.Broadcast
 
-	mu       sync.Mutex
-	access   Access
-	active   int       // requests that are being answered, except for event streams
-	lastUsed time.Time // of the latest answer or event
+	mu        sync.Mutex
+	access    Access
+	snapshots map[string]*snapshot // by User-Agent
+	active    int                  // requests that are being answered, except for event streams
+	lastUsed  time.Time            // of the latest answer or event
 }
 
-func newHandler() *handler { return &handler{limiter: rate.NewLimiter(maxRate, maxRate)} }
+func newHandler() *handler {
+	return &handler{limiter: rate.NewLimiter(maxRate, maxRate), snapshots: map[string]*snapshot{}}
+}
 
 func (h *handler) set(access Access) {
 	h.mu.Lock()
@@ -124,6 +130,8 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case access.IsDenied || !client.Addr().IsLoopback():
 		h.send(w, r, failure(http.StatusForbidden, errNoReader))
+	case isForwarded(r):
+		h.send(w, r, failure(http.StatusForbidden, errForwarded))
 	case !isRead:
 		h.send(w, r, failure(http.StatusForbidden, errUnsupported))
 	case access.View == nil:
@@ -131,8 +139,19 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case path == "/events":
 		h.streamEvents(w, r)
 	default:
-		h.send(w, r, answer(access.View, path, r))
+		h.send(w, r, answer(h.viewFor(r, path, access.View), path, r))
 	}
+}
+
+// isForwarded reports whether a proxy in the sandbox has sent a request for one of its own clients.
+func isForwarded(r *http.Request) bool {
+	for key := range r.Header {
+		if strings.HasPrefix(key, "X-Forwarded-") || slices.Contains([]string{"Forwarded", "Via", "X-Real-Ip"}, key) {
+			return true
+		}
+	}
+
+	return false
 }
 
 // response is the answer to one request.
