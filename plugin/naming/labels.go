@@ -26,11 +26,13 @@ type labelService struct {
 	server  *api.Server
 	changed chan struct{}
 	started time.Time
+	unread  chan struct{} // a proxy needs its settings
 
 	mu              sync.Mutex
 	sources         labelSources
 	selections      map[grant]labels.Selection
 	unreportedSince map[cluster.EndpointID]time.Time
+	proxies         map[string]*proxy // by sandbox
 }
 
 // grant is a reader name in a Docker network.
@@ -108,7 +110,15 @@ func (l *labelService) update() {
 	l.sources = sources
 	l.selections = sources.selections()
 	l.noteUnreported()
-	l.server.Apply(sources.accesses(l.selections))
+	l.apply()
+}
+
+// apply builds the views from the selections. The caller must hold l.mu.
+func (l *labelService) apply() {
+	accesses := l.sources.accesses(l.selections)
+
+	l.adaptToTraefik(accesses)
+	l.server.Apply(accesses)
 }
 
 func (s *Service) labelSources() labelSources {

@@ -75,6 +75,7 @@ func New(cfg Config) *Service {
 	s.listener.service = s
 	s.balancer = balancer.New(sandbox.Dir, log)
 	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1), started: time.Now()}
+	s.labels.unread = make(chan struct{}, 1)
 	s.Containers = engine.NewContainers(cfg.Engine, cfg.DB, cfg.Log.WithField("part", "engine"))
 	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions, IsClosed: isClosed}
 	s.Resolver = names.NewService(names.Config{
@@ -268,6 +269,7 @@ func (s *Service) Run(ctx context.Context) error {
 	group.Go(func() error { return s.Publisher.Aliases.Run(ctx, s.Publisher.Republish) })
 	group.Go(func() error { return s.Resolver.Run(ctx) })
 	group.Go(func() error { return s.labels.run(ctx) })
+	group.Go(func() error { return s.labels.readSettings(ctx) })
 
 	if s.cfg.Listen.IsValid() {
 		group.Go(func() error { return s.listener.run(ctx) })
@@ -304,7 +306,7 @@ func (s *Service) Problems() []problem.Problem {
 
 // Notices describes possible mistakes that do not affect the exit status.
 func (s *Service) Notices() []string {
-	return append(s.longDrains(), splitNotices(s.Resolver.SplitNames(), s.cfg.State().HostName)...)
+	return slices.Concat(s.longDrains(), splitNotices(s.Resolver.SplitNames(), s.cfg.State().HostName), s.labels.proxyNotices())
 }
 
 // missingNamesProblem explains why the engine has not reported the names of some containers.
