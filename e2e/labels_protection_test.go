@@ -1,0 +1,359 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"crypto/sha1"
+	"encoding/base64"
+	"fmt"
+	"io"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/e2e/lab/tree"
+	"github.com/isthmus-net/isthmus/internal/labels/api"
+)
+
+// TestTraefikProtection checks with Traefik 2 and 3 that differences between hosts never publish what labels protect.
+func TestTraefikProtection(t *testing.T) {
+	t.Parallel()
+
+	s := &protectedSite{proxySite: newProxySite(t, newSite(t, lab.Config{Hosts: 3, Engine: policyEngine}), "shop")}
+	s.client.Timeout = 3 * time.Second
+
+	runParts(t, []part{
+		{"start", s.start},
+		{"password", s.changePassword},
+		{"middleware", s.addMiddleware},
+		{"constraints", s.keepsConstraints},
+		{"equal-names", s.separatesSites},
+		{"forwarded", s.hidesAPI},
+		{"failed-host", s.failDefiningHost},
+	})
+}
+
+// A protectedSite has both releases of Traefik on host1, a replica on each host, and a container with shared definitions on host3.
+type protectedSite struct{ *proxySite }
+
+// The published HTTP ports of Traefik 2 and 3. Each TCP entry point has the port number plus 10.
+var traefikPorts = []int{8002, 8003}
+
+// Traefik 2 has its settings in flags, and Traefik 3 in a file behind a symbolic link.
+const proxiesFile = `name: proxies
+services:
+  two:
+    image: traefik:2
+    command:
+      - --global.checkNewVersion=false
+      - --entryPoints.http.address=:80
+      - --entryPoints.raw.address=:81
+      - --providers.providersThrottleDuration=100ms
+      - --providers.docker.endpoint=tcp://127.0.0.12:7954
+      - --providers.docker.exposedByDefault=false
+      - --providers.docker.constraints=!Label("zone", "internal")
+    ports: ["8002:80", "8012:81"]
+    networks: {app: {aliases: [proxy]}}
+  three:
+    image: traefik:3
+    volumes: ["/srv/traefik:/etc/traefik:ro"]
+    ports: ["8003:80", "8013:81"]
+    networks: {app: {aliases: [proxy]}}
+networks:
+  app: {external: true}
+`
+
+const traefikFile = `global: {checkNewVersion: false}
+entryPoints:
+  http: {address: ":80"}
+  raw: {address: ":81"}
+providers:
+  providersThrottleDuration: 100ms
+  docker:
+    endpoint: tcp://127.0.0.12:7954
+    exposedByDefault: false
+    constraints: '!Label("zone", "internal")'
+`
+
+// In each pair of routers, the public one would take the requests of the protected one.
+const shopFile = `name: shop
+services:
+  web:
+    image: nginx:alpine
+    networks: [app]
+    labels:
+      traefik.enable: "true"
+      traefik.http.routers.public.rule: Host("shop.test")
+      traefik.http.routers.admin.rule: Host("shop.test") && PathPrefix("/admin")
+      traefik.http.routers.admin.middlewares: password${MORE:+,$MORE}
+      traefik.http.routers.staff.rule: Host("staff.test")
+      traefik.http.routers.staff.middlewares: ${MORE:+password}
+      traefik.http.routers.login.rule: Host("shop.test") && PathPrefix("/login")
+      traefik.http.routers.login.middlewares: secured
+      traefik.http.routers.tools.rule: Host("shop.test") && PathPrefix("/tools")
+      traefik.http.routers.tools.middlewares: pages,password
+      traefik.http.routers.tools.service: tools
+      traefik.http.middlewares.password.basicauth.users: ${USERS}
+      traefik.http.middlewares.compress.compress: "true"
+      traefik.http.middlewares.secured.chain.middlewares: login@docker
+      traefik.http.middlewares.pages.errors.status: "404"
+      traefik.http.middlewares.pages.errors.service: tools
+      traefik.tcp.routers.public.entrypoints: raw
+      traefik.tcp.routers.public.rule: HostSNI("*")
+      traefik.tcp.routers.public.priority: "1"
+      traefik.tcp.routers.office.entrypoints: raw
+      traefik.tcp.routers.office.rule: ClientIP("0.0.0.0/0")
+      traefik.tcp.routers.office.middlewares: office
+  login:
+    image: nginx:alpine
+    networks: [app]
+    labels:
+      traefik.enable: "true"
+      traefik.http.middlewares.login.basicauth.users: ${USERS}
+      traefik.http.services.tools.loadbalancer.server.port: "80"
+      traefik.tcp.middlewares.office.inflightconn.amount: "100"
+networks:
+  app: {external: true}
+`
+
+func htpasswd(password string) string {
+	hash := sha1.Sum([]byte(password))
+
+	return "admin:{SHA}" + base64.StdEncoding.EncodeToString(hash[:])
+}
+
+func deployShop(t *testing.T, h *lab.Host, service, password, more string) {
+	sh(t, h, fmt.Sprintf("USERS='%s' MORE=%s docker compose -f /srv/shop.yml up -d --wait %s", htpasswd(password), more, service))
+}
+
+func (s *protectedSite) start(t *testing.T) {
+	h := s.Host(1)
+
+	for image, find := range map[string]func(context.Context) (string, error){"traefik:2": tree.Traefik2, "traefik:3": tree.Traefik} {
+		program := lab.Must(t)(find(t.Context()))
+		commitImage(t, h, image, programFiles(t, program), fmt.Sprintf("ENTRYPOINT [%q]", filepath.Base(program)))
+	}
+
+	lab.Must(t)("", s.InstallCompose(t.Context()))
+	s.createShared(t, "app", "--subnet 10.48.0.0/24 -o labels.proxy=traefik")
+
+	for _, h := range s.Hosts() {
+		buildNginx(t, h)
+		lab.Must(t)("", h.WriteFile("/srv/shop.yml", shopFile, 0o644))
+		deployShop(t, h, "web", "old", "")
+	}
+
+	deployShop(t, s.Host(3), "login", "login", "")
+
+	lab.Must(t)("", h.WriteFile("/srv/proxies.yml", proxiesFile, 0o644))
+	lab.Must(t)("", h.WriteFile("/srv/traefik/current", traefikFile, 0o644))
+	sh(t, h, "ln -s current /srv/traefik/traefik.yml; docker compose -f /srv/proxies.yml up -d --wait")
+
+	s.awaitSite(t, "shop.test/", s.backendsOn(t, s.Hosts())...)
+	s.awaitStatus(t, "shop.test/admin", "old", http.StatusOK)
+	s.awaitStatus(t, "shop.test/login", "login", http.StatusOK)
+	s.awaitStatus(t, "shop.test/tools", "old", http.StatusOK)
+	s.awaitStatus(t, "staff.test/", "", http.StatusOK)
+
+	for _, port := range traefikPorts {
+		eventually(t, 20*time.Second, func() error { return s.checkStatus(port+10, "raw.test/", "", http.StatusOK) })
+	}
+}
+
+// get requests a target such as "shop.test/admin" from a port of host1.
+func (s *protectedSite) get(port int, target, password string) (status int, body string, err error) {
+	host, path, _ := strings.Cut(target, "/")
+
+	req, err := http.NewRequest(http.MethodGet, fmt.Sprintf("http://%s:%d/%s", s.Host(1).IP(), port, path), nil)
+	if err != nil {
+		return 0, "", err
+	}
+
+	req.Host = host
+	if password != "" {
+		req.SetBasicAuth("admin", password)
+	}
+
+	res, err := s.client.Do(req)
+	if err != nil {
+		return 0, "", err
+	}
+	defer res.Body.Close()
+
+	text, err := io.ReadAll(res.Body)
+
+	return res.StatusCode, strings.TrimSpace(string(text)), err
+}
+
+func (s *protectedSite) checkStatus(port int, target, password string, want int) error {
+	if status, _, err := s.get(port, target, password); status != want {
+		return fmt.Errorf("%s on port %d with password %q has status %d, want %d: %v", target, port, password, status, want, err)
+	}
+
+	return nil
+}
+
+func (s *protectedSite) awaitStatus(t *testing.T, target, password string, want int) {
+	t.Helper()
+
+	for _, port := range traefikPorts {
+		eventually(t, time.Minute, func() error { return s.checkStatus(port, target, password, want) })
+	}
+}
+
+// awaitSite waits until consecutive requests reach exactly the given backends. Traefik uses them in turn.
+func (s *protectedSite) awaitSite(t *testing.T, target string, backends ...string) {
+	t.Helper()
+
+	want := map[string]int{}
+	for _, backend := range backends {
+		want[backend] = 6 / len(backends)
+	}
+
+	for _, port := range traefikPorts {
+		eventually(t, time.Minute, func() error {
+			got := map[string]int{}
+			for range 6 {
+				_, body, _ := s.get(port, target, "")
+				got[body]++
+			}
+
+			if fmt.Sprint(got) != fmt.Sprint(want) {
+				return fmt.Errorf("%s on port %d answers %v, want %v", target, port, got, want)
+			}
+
+			return nil
+		})
+	}
+}
+
+// neverServes sends anonymous requests until the result is called. None of them may succeed.
+func (s *protectedSite) neverServes(t *testing.T, targets ...string) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+
+	var streams sync.WaitGroup
+	for _, port := range traefikPorts {
+		for _, target := range targets {
+			streams.Go(func() {
+				statuses := map[int]int{}
+				for ; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
+					status, _, _ := s.get(port, target, "")
+					statuses[status]++
+				}
+
+				t.Logf("anonymous requests for %s on port %d, by status: %v", target, port, statuses)
+				if statuses[http.StatusOK] > 0 || len(statuses) == 0 {
+					t.Errorf("%s on port %d is not protected", target, port)
+				}
+			})
+		}
+	}
+
+	return func() {
+		cancel()
+		streams.Wait()
+	}
+}
+
+// roll updates one host after another. Each step must move the site to the updated replicas.
+func (s *protectedSite) roll(t *testing.T, password, more string, check func()) {
+	for i, h := range s.Hosts() {
+		deployShop(t, h, "web", password, more)
+		check()
+		s.awaitSite(t, "shop.test/", s.backendsOn(t, s.Hosts()[:i+1])...)
+		s.awaitStatus(t, "shop.test/admin", password, http.StatusOK)
+
+		if i == 0 {
+			awaitPrints(t, h, "isthmus status", "does not see shop-web-1 on host2, shop-web-1 on host3", "status=0")
+		}
+	}
+}
+
+func (s *protectedSite) changePassword(t *testing.T) {
+	defer s.neverServes(t, "shop.test/admin")()
+
+	s.roll(t, "new", "", func() { s.awaitStatus(t, "shop.test/admin", "old", http.StatusUnauthorized) })
+}
+
+// addMiddleware extends a protected router, and protects a router that was public.
+func (s *protectedSite) addMiddleware(t *testing.T) {
+	defer s.neverServes(t, "shop.test/admin")()
+
+	s.roll(t, "new", "compress", func() { s.awaitStatus(t, "staff.test/", "", http.StatusUnauthorized) })
+	s.awaitStatus(t, "staff.test/", "new", http.StatusOK)
+}
+
+// runSite starts a container with a router for NAME.test, and returns its host name.
+func runSite(t *testing.T, h *lab.Host, container, site string, labels ...string) string {
+	args := []string{"run", "-d", "--name", container, "--network", "app", "-l", "traefik.enable=true"}
+	for _, label := range append(labels, fmt.Sprintf("traefik.http.routers.%s.rule=Host(`%[1]s.test`)", site)) {
+		args = append(args, "-l", label)
+	}
+
+	docker(t, h, append(args, "nginx:alpine")...)
+
+	return containerHostname(t, h, container)
+}
+
+func (s *protectedSite) keepsConstraints(t *testing.T) {
+	defer s.neverServes(t, "private.test/")()
+
+	runSite(t, s.Host(2), "private", "private", "zone=internal")
+	s.awaitSite(t, "open.test/", runSite(t, s.Host(2), "open", "open", "zone=public"))
+
+	awaitPrints(t, s.Host(1), "isthmus status", "proxies-two-1 does not see private on host2", "proxies-three-1 does not see private on host2",
+		"labels.proxy=traefik,zone", "status=0")
+
+	updateNetwork(t, s.Host(1), "app labels.proxy=traefik,zone")
+	awaitPrints(t, s.Host(1), "isthmus status | grep -c Reader", "0\nstatus=1")
+}
+
+func (s *protectedSite) separatesSites(t *testing.T) {
+	backends := map[string]string{}
+
+	for i, site := range []string{"blog", "wiki"} {
+		tcp := "traefik.tcp.routers." + site
+		backends[site] = runSite(t, s.Host(i+1), "site", site, tcp+".rule=HostSNI(`"+site+".test`)", tcp+".tls=true", tcp+".entrypoints=http")
+	}
+
+	for site, backend := range backends {
+		s.awaitSite(t, site+".test/", backend)
+	}
+
+	awaitPrints(t, s.Host(1), "isthmus status", "gets site on host1 as a separate site", "status=0")
+}
+
+func (s *protectedSite) hidesAPI(t *testing.T) {
+	defer s.neverServes(t, "mirror.test/containers/json")()
+
+	runSite(t, s.Host(2), "mirror", "mirror", "traefik.http.services.mirror.loadbalancer.server.url=http://"+api.Address)
+	awaitPrints(t, s.Host(1), "isthmus status", "does not see mirror on host2")
+	s.awaitSite(t, "later.test/", runSite(t, s.Host(2), "later", "later"))
+
+	reader := &box{host: s.Host(1), name: "proxies-three-1"}
+	awaitPrints(t, s.Host(1), reader.inSandbox()+"curl -sH 'X-Forwarded-For: 10.99.0.90' "+api.Address+"/containers/json", "a proxy has forwarded")
+}
+
+func (s *protectedSite) failDefiningHost(t *testing.T) {
+	defer s.neverServes(t, "shop.test/admin", "shop.test/login", "shop.test/tools")()
+
+	lab.Must(t)("", s.HostDown(3))
+
+	s.awaitStatus(t, "shop.test/login", "login", http.StatusInternalServerError)
+	s.awaitStatus(t, "shop.test/tools", "new", http.StatusTeapot)
+	s.awaitSite(t, "shop.test/", s.backendsOn(t, s.Hosts()[:2])...)
+	s.awaitStatus(t, "shop.test/admin", "new", http.StatusOK)
+	awaitPrints(t, s.Host(1), "isthmus status", "defines the http middleware login", "defines the tcp middleware office")
+
+	for _, port := range traefikPorts {
+		lab.Must(t)("", s.checkStatus(port+10, "raw.test/", "", 0))
+	}
+
+	lab.Must(t)("", s.HostUp(3))
+	s.awaitStatus(t, "shop.test/login", "login", http.StatusOK)
+}
