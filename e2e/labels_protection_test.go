@@ -15,6 +15,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/crypto/bcrypt"
+
 	"github.com/isthmus-net/isthmus/e2e/lab"
 	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 	"github.com/isthmus-net/isthmus/internal/labels/api"
@@ -24,7 +26,7 @@ import (
 func TestTraefikProtection(t *testing.T) {
 	t.Parallel()
 
-	s := &protectedSite{proxySite: newProxySite(t, newSite(t, lab.Config{Hosts: 3, Engine: policyEngine}), "shop")}
+	s := &protectedSite{newProxySite(t, newSite(t, lab.Config{Hosts: 3, Engine: policyEngine}), "shop"), []int{8002, 8003}}
 	s.client.Timeout = 3 * time.Second
 
 	runParts(t, []part{
@@ -38,11 +40,11 @@ func TestTraefikProtection(t *testing.T) {
 	})
 }
 
-// A protectedSite has both releases of Traefik on host1, a replica on each host, and a container with shared definitions on host3.
-type protectedSite struct{ *proxySite }
-
-// The published HTTP ports of Traefik 2 and 3. Each TCP entry point has the port number plus 10.
-var traefikPorts = []int{8002, 8003}
+// A protectedSite has its proxies on host1, and a replica on each host. With Traefik, host3 also has shared definitions.
+type protectedSite struct {
+	*proxySite
+	ports []int // the proxies' published HTTP ports; each TCP entry point has the number plus 10
+}
 
 // Traefik 2 has its settings in flags, and Traefik 3 in a file behind a symbolic link.
 const proxiesFile = `name: proxies
@@ -160,7 +162,7 @@ func (s *protectedSite) start(t *testing.T) {
 	s.awaitStatus(t, "shop.test/tools", "old", http.StatusOK)
 	s.awaitStatus(t, "staff.test/", "", http.StatusOK)
 
-	for _, port := range traefikPorts {
+	for _, port := range s.ports {
 		eventually(t, 20*time.Second, func() error { return s.checkStatus(port+10, "raw.test/", "", http.StatusOK) })
 	}
 }
@@ -201,7 +203,7 @@ func (s *protectedSite) checkStatus(port int, target, password string, want int)
 func (s *protectedSite) awaitStatus(t *testing.T, target, password string, want int) {
 	t.Helper()
 
-	for _, port := range traefikPorts {
+	for _, port := range s.ports {
 		eventually(t, time.Minute, func() error { return s.checkStatus(port, target, password, want) })
 	}
 }
@@ -215,7 +217,7 @@ func (s *protectedSite) awaitSite(t *testing.T, target string, backends ...strin
 		want[backend] = 6 / len(backends)
 	}
 
-	for _, port := range traefikPorts {
+	for _, port := range s.ports {
 		eventually(t, time.Minute, func() error {
 			got := map[string]int{}
 			for range 6 {
@@ -237,7 +239,7 @@ func (s *protectedSite) neverServes(t *testing.T, targets ...string) (stop func(
 	ctx, cancel := context.WithCancel(t.Context())
 
 	var streams sync.WaitGroup
-	for _, port := range traefikPorts {
+	for _, port := range s.ports {
 		for _, target := range targets {
 			streams.Go(func() {
 				statuses := map[int]int{}
@@ -350,10 +352,40 @@ func (s *protectedSite) failDefiningHost(t *testing.T) {
 	s.awaitStatus(t, "shop.test/admin", "new", http.StatusOK)
 	awaitPrints(t, s.Host(1), "isthmus status", "defines the http middleware login", "defines the tcp middleware office")
 
-	for _, port := range traefikPorts {
+	for _, port := range s.ports {
 		lab.Must(t)("", s.checkStatus(port+10, "raw.test/", "", 0))
 	}
 
 	lab.Must(t)("", s.HostUp(3))
 	s.awaitStatus(t, "shop.test/login", "login", http.StatusOK)
+}
+
+// TestCaddyProtection starts a replica whose matcher and password differ from those of the running replica.
+func TestCaddyProtection(t *testing.T) {
+	t.Parallel()
+
+	program := lab.Must(t)(tree.Caddy(t.Context()))
+
+	s := &protectedSite{newProxySite(t, newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}), "shop"), []int{80}}
+	s.buildImages(t, "caddy", program, `ENTRYPOINT ["caddy", "docker-proxy", "--docker-sockets=tcp://`+api.Address+`"]`)
+	s.createShared(t, "app", "--subnet 10.48.0.0/24 -o labels.proxy=caddy")
+
+	deploy := func(h *lab.Host, matcher, password string) {
+		hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.MinCost)
+
+		docker(t, h, "run", "-d", "--name", "web", "--network", "app", "-l", "caddy=http://shop.test", "-l", "caddy.reverse_proxy={{upstreams 80}}",
+			"-l", "caddy.@admin."+matcher, "-l", "caddy.basic_auth=@admin", "-l", "caddy.basic_auth.admin="+lab.Must(t)(string(hash), err), "nginx:alpine")
+	}
+
+	deploy(s.Host(1), "path=/admin*", "old")
+	docker(t, s.Host(1), "run", "-d", "--name", "proxy", "--network", "app", "-p", "80:80", "caddy")
+	s.awaitSite(t, "shop.test/", containerHostname(t, s.Host(1), "web"))
+
+	defer s.neverServes(t, "shop.test/admin")()
+
+	deploy(s.Host(2), "path_regexp=^/(admin|staff)", "new")
+	s.awaitStatus(t, "shop.test/staff", "", http.StatusUnauthorized)
+	s.awaitStatus(t, "shop.test/admin", "new", http.StatusOK)
+	s.awaitSite(t, "shop.test/", containerHostname(t, s.Host(2), "web"))
+	awaitPrints(t, s.Host(1), "isthmus status", "does not see web on host1", "status=0")
 }

@@ -27,11 +27,10 @@ type Listing struct {
 	Health   string            `json:"health,omitempty"`
 	Paused   bool              `json:"paused,omitempty"`
 
-	Guests []Guest `json:"guests,omitempty"` // present even with TooLarge
-
-	// Only networks in which Traefik may be a reader have these fields. Release 0.8.0 omits them.
-	Created  int64  `json:"created,omitempty"` // in Unix milliseconds
-	Withheld Digest `json:"withheld,omitempty"`
+	// Release 0.8.0 omits these fields.
+	Created  int64   `json:"created,omitempty"`  // in Unix milliseconds
+	Withheld Digest  `json:"withheld,omitempty"` // only if Traefik may be a reader
+	Guests   []Guest `json:"guests,omitempty"`   // present even with TooLarge
 }
 
 // Budget tracks how much of HostMax is used. The zero value has all of it available.
@@ -45,8 +44,9 @@ func (b *Budget) Describe(c *container.Report, options Options) cluster.Listing 
 	}
 
 	l := Listing{ID: c.Container, Options: options, Labels: prefixes.selectFrom(c.Labels), Ports: c.Ports, Health: c.Health, Paused: c.Paused}
+	l.Created = max(0, c.Created.UnixMilli())
+
 	if prefixes.SelectsTraefik() {
-		l.Created = max(0, c.Created.UnixMilli())
 		l.Withheld = digestOf(c.Labels, l.Labels)
 	}
 

@@ -25,6 +25,7 @@ type Selection struct {
 	Unpublished []container.Member // their hosts publish other labels, or none
 	Unreported  []container.Member // their engines have not reported them
 	TooLarge    []container.Member
+	Superseded  []Container // see omitCaddyConflicts
 }
 
 // Select returns what a reader sees of the containers in a network.
@@ -63,6 +64,10 @@ func Select(n Network, reader Reader, members []container.Member) (s Selection) 
 		if isServed[routes] {
 			s.Containers[i].IsListed = false
 		}
+	}
+
+	if reader.Prefixes.match("caddy") {
+		s.omitCaddyConflicts()
 	}
 
 	return s

@@ -2,14 +2,9 @@ package naming
 
 import (
 	"context"
-	"fmt"
-	"maps"
-	"slices"
-	"strings"
 	"sync"
 	"time"
 
-	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/labels/api"
 	"github.com/isthmus-net/isthmus/internal/labels/traefik"
@@ -20,8 +15,6 @@ const (
 	// settingsTimeout limits one attempt to read the settings of a proxy. The proxy waits only for the first attempt.
 	settingsTimeout = 30 * time.Second
 	settingsRetry   = time.Minute
-
-	maxProxyNotices = 10
 )
 
 // proxy is a local reader of Traefik's labels. labelService.mu guards its fields.
@@ -138,69 +131,4 @@ func (l *labelService) setSettings(sandbox string, p *proxy, settings traefik.Se
 	}
 
 	return true
-}
-
-// proxyNotices describes how the views of the local proxies differ from the labels. These are not problems, because a rolling
-// update causes some of them.
-func (l *labelService) proxyNotices() (notices []string) {
-	hostName := l.service.cfg.State().HostName
-
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	for _, p := range l.proxies {
-		if p.view != nil {
-			notices = append(notices, p.notices(hostName)...)
-		}
-	}
-
-	slices.Sort(notices)
-
-	if more := len(notices) - maxProxyNotices; more > 1 {
-		return append(notices[:maxProxyNotices], fmt.Sprintf("%d more notices about readers are omitted.", more))
-	}
-
-	return notices
-}
-
-// changeTexts contains the notice for each kind of change. The arguments are the reader, the containers and the subject.
-var changeTexts = map[traefik.ChangeKind]string{
-	traefik.Superseded: "Reader %[1]s does not see %[2]s, because another container of the same site defines the %[3]s differently. " +
-		"Finish the rolling update, or give all replicas the same labels.",
-	traefik.Separated: "Reader %[1]s gets %[2]s as a separate site, because a container with other labels also has the %[3]s. " +
-		"Unless a rolling update is in progress, give each site its own names.",
-	traefik.Undefined: "Reader %[1]s refuses some requests for %[2]s, because no available container defines the %[3]s. " +
-		"Start the container that defines it, or correct the name.",
-	traefik.Constrained: "Reader %[1]s does not see %[2]s, because its constraints may exclude them by a label that is not selected.",
-	traefik.Reflecting: "Reader %[1]s does not see %[2]s, because a server with port " + labels.Port + " could show all labels to visitors. " +
-		"Use another port.",
-}
-
-func (p *proxy) notices(hostName func(cluster.HostID) string) (out []string) {
-	reader := p.view.Grants[0].Reader.Name
-	if own, exists := p.view.Containers[p.id]; exists {
-		reader = own.Name
-	}
-
-	for change, containers := range p.report {
-		names := map[string]bool{}
-		for _, c := range containers {
-			names[c.Name+" on "+hostName(c.Host)] = true
-		}
-
-		out = append(out, fmt.Sprintf(changeTexts[change.Kind], reader, cluster.FormatList(slices.Sorted(maps.Keys(names))), change.Subject))
-	}
-
-	if keys := slices.DeleteFunc(p.settings.ConstraintKeys(), p.view.Prefixes().Selects); len(keys) > 0 {
-		g := p.view.Grants[slices.IndexFunc(p.view.Grants, func(g labels.Grant) bool { return g.Reader.Prefixes.SelectsTraefik() })]
-
-		out = append(out, fmt.Sprintf("Reader %s has constraints on labels that it cannot see. Set the option labels.%s=%s,%s of network %s.",
-			reader, g.Reader.Name, g.Reader.Prefixes, strings.ToLower(strings.Join(keys, ",")), g.Network.Name))
-	}
-
-	if p.err != nil {
-		out = append(out, fmt.Sprintf("Reader %s may have constraints that isthmus cannot check: %v. Select every label that they use.", reader, p.err))
-	}
-
-	return out
 }

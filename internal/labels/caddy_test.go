@@ -1,0 +1,47 @@
+package labels
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
+)
+
+func TestCaddyConflicts(t *testing.T) {
+	const options = Options("proxy=caddy")
+
+	// A text contains the name of the container and its labels.
+	replica := func(text string, created int64) container.Member {
+		words := strings.Fields(text)
+		report := container.Report{Container: text, Labels: map[string]string{}, Created: time.Unix(created, 0)}
+
+		for _, word := range words[1:] {
+			key, value, _ := strings.Cut(word, "=")
+			report.Labels[key] = value
+		}
+
+		return container.Member{Record: cluster.Record{Name: words[0], Listing: new(Budget).Describe(&report, options)}}
+	}
+
+	for _, c := range []struct {
+		older, newer string
+		isOmitted    bool
+	}{
+		{"web caddy=a caddy.basic_auth.admin=1", "web caddy=a caddy.basic_auth.admin=2", true},
+		{"web caddy_1=a caddy_1.route.0_basicauth.admin=1", "web caddy=a caddy.route.0_basicauth.admin=2", true},
+		{"web caddy=a caddy.@p.path=/a", "web caddy=a caddy.@p.path_regexp=/b", true},
+		{"web caddy=a caddy.handle.1_@p=x", "web caddy=a caddy.handle.1_@p=y", true},
+		{"web caddy=a caddy.@p.path=/a", "web caddy=a caddy.@p.path=/a caddy.basic_auth.admin=1", false},
+		{"web caddy=a caddy.basic_auth=/a caddy.basic_auth.admin=1", "web caddy=a caddy.basic_auth=/b caddy.basic_auth.admin=2", false},
+		{"web caddy=a caddy.@p.path=/a", "web caddy=b caddy.@p.path=/b", false},
+		{"web caddy=a caddy.@p.path=/a", "api caddy=a caddy.@p.path=/b", false},
+	} {
+		s := Select(Network{}, options.Readers()[0], []container.Member{replica(c.older, 1), replica(c.newer, 2)})
+
+		if s.Containers[0].IsListed == c.isOmitted || !s.Containers[1].IsListed {
+			t.Errorf("%+v: omitted %v", c, s.Superseded)
+		}
+	}
+}
