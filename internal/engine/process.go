@@ -17,6 +17,9 @@ import (
 // maxFileSize is the size, in bytes, of the largest file that ReadFile returns.
 const maxFileSize = 256 << 10
 
+// ErrNoSmallFile is returned for a file that ReadFile does not read.
+var ErrNoSmallFile = fmt.Errorf("it is not a regular file of at most %d KiB", maxFileSize>>10)
+
 // Process returns the command line and the environment of a container. They can contain secrets.
 func (c *Client) Process(ctx context.Context, id string) (container.Process, error) {
 	var in struct {
@@ -61,7 +64,7 @@ func (c *Client) readArchive(ctx context.Context, id, path string) (content []by
 	}
 
 	if header.Typeflag != tar.TypeReg || header.Size > maxFileSize {
-		return nil, linkTarget(resp.Header), fmt.Errorf("it is not a regular file of at most %d KiB", maxFileSize>>10)
+		return nil, linkTarget(resp.Header), ErrNoSmallFile
 	}
 
 	content, err = io.ReadAll(archive)

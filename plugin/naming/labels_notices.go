@@ -24,6 +24,9 @@ func (l *labelService) proxyNotices() (notices []string) {
 	for _, p := range l.proxies {
 		if p.view != nil {
 			notices = append(notices, p.notices(hostName)...)
+		} else if p.isUnanswered {
+			text := "Reader %s gets no list of containers until Docker answers the request for its settings. Check that docker inspect and docker cp work for it."
+			notices = append(notices, fmt.Sprintf(text, cluster.ShortID(p.id)))
 		}
 	}
 

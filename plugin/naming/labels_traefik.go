@@ -2,9 +2,12 @@ package naming
 
 import (
 	"context"
+	"errors"
+	"io/fs"
 	"sync"
 	"time"
 
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/labels"
 	"github.com/isthmus-net/isthmus/internal/labels/api"
 	"github.com/isthmus-net/isthmus/internal/labels/traefik"
@@ -12,18 +15,21 @@ import (
 )
 
 const (
-	// settingsTimeout limits one attempt to read the settings of a proxy. The proxy waits only for the first attempt.
-	settingsTimeout = 30 * time.Second
-	settingsRetry   = time.Minute
+	settingsTimeout = 30 * time.Second // for one attempt to read the settings of a proxy
+	settingsRetry   = time.Minute      // after an attempt that has found incomplete settings
 )
+
+// errNoAnswer means that nothing is known about the settings of a proxy, so that it must wait for its list.
+var errNoAnswer = errors.New("the engine does not answer")
 
 // proxy is a local reader of Traefik's labels. labelService.mu guards its fields.
 type proxy struct {
-	id          string // of the container; empty without the Docker socket
-	hasStarted  bool   // a goroutine reads the settings
-	hasSettings bool
-	settings    traefik.Settings
-	err         error // why the settings may be incomplete
+	id           string // of the container; empty without the Docker socket
+	hasStarted   bool   // a goroutine reads the settings
+	hasSettings  bool
+	isUnanswered bool // an attempt has ended with errNoAnswer
+	settings     traefik.Settings
+	err          error // why the settings may be incomplete
 
 	view   *labels.View
 	report traefik.Report
@@ -90,7 +96,15 @@ func (l *labelService) readUntilKnown(ctx context.Context, sandbox string, p *pr
 		}
 
 		isCurrent := l.setSettings(sandbox, p, settings, err)
-		if err == nil || !isCurrent || !notify.Wait(ctx, nil, settingsRetry) {
+		if err == nil || !isCurrent {
+			return
+		}
+
+		pause := settingsRetry
+		if errors.Is(err, errNoAnswer) {
+			pause = time.Second
+		}
+		if !notify.Wait(ctx, nil, pause) {
 			return
 		}
 	}
@@ -100,17 +114,21 @@ func (l *labelService) settingsOf(ctx context.Context, id string) (traefik.Setti
 	ctx, cancel := context.WithTimeout(ctx, settingsTimeout)
 	defer cancel()
 
-	engine := l.service.cfg.Engine
-
-	process, err := engine.Process(ctx, id)
-	for err != nil && notify.Wait(ctx, nil, time.Second) {
-		process, err = engine.Process(ctx, id)
-	}
+	process, err := l.service.cfg.Engine.Process(ctx, id)
 	if err != nil {
-		return traefik.Settings{}, err
+		return traefik.Settings{}, errNoAnswer
 	}
 
-	return traefik.ReadSettings(process, func(path string) ([]byte, error) { return engine.ReadFile(ctx, id, path) })
+	return traefik.ReadSettings(process, func(path string) ([]byte, error) {
+		content, err := l.service.cfg.Engine.ReadFile(ctx, id, path)
+
+		_, isRefused := errors.AsType[*engine.Error](err)
+		if err == nil || isRefused || errors.Is(err, engine.ErrNoSmallFile) || err == fs.ErrNotExist { // A missing socket wraps that error.
+			return content, err
+		}
+
+		return nil, errNoAnswer
+	})
 }
 
 // setSettings returns false if the container is no longer a reader.
@@ -122,8 +140,10 @@ func (l *labelService) setSettings(sandbox string, p *proxy, settings traefik.Se
 		return false
 	}
 
-	// A repeated failure must not discard what the first attempt has found.
-	if err == nil || !p.hasSettings {
+	switch {
+	case errors.Is(err, errNoAnswer):
+		p.isUnanswered = true
+	case err == nil || !p.hasSettings: // A repeated failure must not discard what the first attempt has found.
 		p.hasSettings = true
 		p.settings = settings
 		p.err = err
