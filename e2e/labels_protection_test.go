@@ -26,7 +26,7 @@ import (
 func TestTraefikProtection(t *testing.T) {
 	t.Parallel()
 
-	s := &protectedSite{newProxySite(t, newSite(t, lab.Config{Hosts: 3, Engine: policyEngine}), "shop"), []int{8002, 8003}}
+	s := &protectedSite{newProxySite(t, newSite(t, lab.Config{Hosts: 3, Engine: selectedEngine(policyEngine)}), "shop"), []int{8002, 8003}}
 	s.client.Timeout = 3 * time.Second
 
 	runParts(t, []part{
