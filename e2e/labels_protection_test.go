@@ -208,21 +208,21 @@ func (s *protectedSite) awaitStatus(t *testing.T, target, password string, want 
 	}
 }
 
-// awaitSite waits until consecutive requests reach exactly the given backends. Traefik uses them in turn.
+// awaitSite waits until consecutive requests reach exactly the given backends. Traefik uses each once per round, in a changing order.
 func (s *protectedSite) awaitSite(t *testing.T, target string, backends ...string) {
 	t.Helper()
 
-	want := map[string]int{}
+	want := map[string]bool{}
 	for _, backend := range backends {
-		want[backend] = 6 / len(backends)
+		want[backend] = true
 	}
 
 	for _, port := range s.ports {
 		eventually(t, time.Minute, func() error {
-			got := map[string]int{}
-			for range 6 {
+			got := map[string]bool{}
+			for range 9 {
 				_, body, _ := s.get(port, target, "")
-				got[body]++
+				got[body] = true
 			}
 
 			if fmt.Sprint(got) != fmt.Sprint(want) {
