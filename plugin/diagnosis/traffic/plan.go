@@ -196,8 +196,11 @@ func (h *history) planSYN(s situation) (p plan) {
 
 // addDatagrams adds one packet to tap.Port for a path that passes. If that packet is lost, the next tests find out why.
 func (h *history) addDatagrams(p *plan, s situation) {
+	// The stricter limit has no room for a repeated step, and would then hide an outage of UDP for an hour.
+	mayBeOutage := s.to.HasUDP && h.arrived[large] && h.lost[large] > 0
+
 	add := func(each probe, hasNext bool) {
-		if !s.spend(each, true) {
+		if !s.spend(each, !mayBeOutage) {
 			p.IsFiltered = p.IsFiltered || !h.wasOpen
 			return
 		}
