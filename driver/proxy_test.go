@@ -97,6 +97,10 @@ func TestPortsStayOpen(t *testing.T) {
 
 			h.runMail(binding(6, "", 25, 0))
 			h.lacks("proxied")
+
+			// This host gets no reports from the engine, so it can only name the network.
+			isExposed := h.store.Intent().Networks["shop"].NeedsProxy()
+			h.await("the notice is correct", func() bool { return h.hasNotice("any container with a published port") == isExposed })
 		})
 	}
 }

@@ -1,17 +1,14 @@
 package driver
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
-	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/notify"
 )
@@ -108,43 +105,6 @@ func (d *Driver) restrict(ctx context.Context, n intent.Network, given map[strin
 	}
 
 	return n, n.CheckRestrictions(func(option string) bool { return given[option] != "" })
-}
-
-// bridgeKeepsIPv6Clients reports whether a dual-stack bridge network would preserve the addresses of IPv6 clients. It assumes
-// so if the engine does not answer.
-func (d *Driver) bridgeKeepsIPv6Clients(ctx context.Context) bool {
-	const firstWithIPv6NAT = 27
-
-	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
-	defer cancel()
-
-	isOld, _ := d.cfg.Containers.IsBefore(ctx, firstWithIPv6NAT)
-
-	return !isOld && !d.daemonSettings().NoIptables
-}
-
-// closedPorts returns the ports of a new endpoint that its network keeps IPv6 clients from. A port that Docker has yet to
-// choose cannot be closed.
-func closedPorts(n intent.Network, options map[string]any) (intent.PortRanges, error) {
-	if !n.ClosesProxy {
-		return "", nil
-	}
-
-	requests, err := portmap.ParseRequests(options)
-
-	var ranges []kernel.PortRange
-	for _, r := range requests {
-		host := cmp.Or(r.Host, netip.IPv6Unspecified())
-		if isFixed := r.First != 0 && r.First == r.Last; isFixed && host.Is6() && !host.IsLoopback() {
-			ranges = append(ranges, kernel.PortRange{Proto: r.Proto, Addr: host, First: r.First, Last: r.Last})
-		}
-	}
-
-	slices.SortFunc(ranges, func(a, b kernel.PortRange) int {
-		return cmp.Or(cmp.Compare(a.Proto, b.Proto), a.Addr.Compare(b.Addr), cmp.Compare(a.First, b.First))
-	})
-
-	return intent.JoinPortRanges(ranges), err
 }
 
 // checkPortAddresses refuses an endpoint whose ports Docker would publish on all addresses, despite the default for bridges.

@@ -81,6 +81,7 @@ func (input Input) noteNetwork(all notices, n intent.Network, mtu int) {
 
 	all.addIf(!n.HasKnownOptions, noticeUnchecked, name)
 	all.addIf(n.PublishesPorts() && n.Def.MTU == 0 && 0 < daemon.MTU && daemon.MTU < mtu, noticeMTU, name)
+	all.addIf(input.mayHaveUnknownProxy(n), noticeProxy, "any container with a published port in "+name)
 	all.addIf(daemon.NoDirectRouting && n.IsReachable(), noticeRouting, name)
 }
 

@@ -73,6 +73,11 @@ func (input Input) proxyStateOf(e intent.Endpoint) proxyState {
 	return proxyUnused
 }
 
+// mayHaveUnknownProxy reports whether a network leaves its ports open, and the engine does not report which containers have any.
+func (input Input) mayHaveUnknownProxy(n intent.Network) bool {
+	return input.Publication == nil && n.NeedsProxy() && !n.ClosesProxy && input.hasIPv6Clients()
+}
+
 func isGlobalIPv6(p netip.Prefix) bool { return p.Addr().Is6() && p.Addr().IsGlobalUnicast() }
 
 // publicationOf returns what the engine has reported about the ports of an endpoint's container.
