@@ -133,6 +133,7 @@ var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
 		Waiting: rapid.Bool().Draw(t, "waiting"), Restricted: rapid.Bool().Draw(t, "restricted"),
 		Services:        cluster.NamesOf(rapid.SliceOfN(rapid.StringMatching(`[a-z]{1,200}`), 0, 3).Draw(t, "services")),
 		ServicesPending: rapid.Bool().Draw(t, "pending"), DefaultLists: rapid.Uint32().Draw(t, "lists"),
+		VPN:           rapid.SampledFrom([]cluster.VPNFault{{}, {Kind: cluster.NoTunnel}, {Kind: cluster.TunnelFiltered, Tunnel: "tun0"}}).Draw(t, "vpn"),
 		LocalData:     rapid.Bool().Draw(t, "data"),
 		PathMTU:       rapid.Uint16().Draw(t, "path"),
 		ServiceDigest: string(rapid.SliceOfN(rapid.Byte(), 0, 24).Draw(t, "digest")),

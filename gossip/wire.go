@@ -296,7 +296,7 @@ func encodeRecord(r cluster.Record) string {
 	b = binary.AppendUvarint(b, r.Lease6)
 	name := r.Name[:min(len(r.Name), maxName)]
 	b = appendText(b, name)
-	hasTrailer := r.ServiceDigest != "" || r.LocalData
+	hasTrailer := r.ServiceDigest != "" || moreFlags(r) != 0
 	if r.Names == "" && flags(r) == 0 && !hasTrailer {
 		return string(b)
 	}
@@ -319,8 +319,11 @@ func encodeRecord(r cluster.Record) string {
 	if hasTrailer {
 		b = appendText(b, r.ServiceDigest)
 	}
-	if r.LocalData {
-		b = append(b, flagLocalData)
+	if moreFlags(r) != 0 {
+		b = append(b, moreFlags(r))
+	}
+	if r.VPN.Kind != 0 {
+		b = appendText(append(b, byte(r.VPN.Kind)), r.VPN.Tunnel)
 	}
 	return string(b)
 }
@@ -338,8 +341,21 @@ const (
 	flagGateway
 )
 
-// flagLocalData is a bit in a second, optional byte of flags, which follows the service digest.
-const flagLocalData = 1
+// Bits in a second, optional byte of flags, which follows the service digest.
+const (
+	flagLocalData = 1 << iota
+	flagVPN
+)
+
+func moreFlags(r cluster.Record) (set byte) {
+	if r.LocalData {
+		set |= flagLocalData
+	}
+	if r.VPN.Kind != 0 {
+		set |= flagVPN
+	}
+	return set
+}
 
 func flags(r cluster.Record) (set byte) {
 	if r.Waiting {
@@ -454,7 +470,13 @@ func decodeExtensions(r *cluster.Record, d decoder) {
 	}
 
 	r.ServiceDigest = d.text(maxValue)
-	r.LocalData = d.byte()&flagLocalData != 0
+
+	flags = d.byte()
+	r.LocalData = flags&flagLocalData != 0
+
+	if flags&flagVPN != 0 {
+		r.VPN = cluster.VPNFault{Kind: cluster.VPNFaultKind(d.byte()), Tunnel: d.text(maxName)}
+	}
 }
 
 // viewOf returns the decoded form of a stream, decoding only the entries that changed since the previous view. It omits

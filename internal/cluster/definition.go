@@ -35,7 +35,7 @@ type Definition struct {
 	// ipip, gre or none.
 	Fallback string `json:"fallback,omitempty"`
 	// Gateway selects what routes traffic for the containers of a vxlan network: docker (Docker's gateway, or none),
-	// distributed (each host routes for its own containers) or host:NAME.
+	// distributed (each host routes for its own containers), host:NAME or vpn:ADDRESS.
 	Gateway string `json:"gateway,omitempty"`
 	// RouteTo is the sorted, comma-separated list of subnets of other networks that are routed to and from this
 	// network.

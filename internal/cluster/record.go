@@ -122,6 +122,8 @@ type Record struct {
 	PathMTU uint16 `json:"pathMTU,omitempty"`
 	// Gateway is set only in the host's own record for a network with gateway=host:NAME.
 	Gateway GatewayRole `json:"gateway,omitempty"`
+	// VPN is set only for the gateway of a network with gateway=vpn:ADDRESS.
+	VPN VPNFault `json:"-"`
 	// Tunnel is set in the record that describes the host's WireGuard device. All other fields of that record are zero.
 	Tunnel TunnelEnd `json:"tunnel,omitzero"`
 	// Claim is set in a record that describes an address block of the host. All other fields of that record are zero.
@@ -143,6 +145,22 @@ const (
 	GatewayUnknown GatewayRole = iota
 	GatewayStandby
 	GatewayActive
+)
+
+// VPNFault says why a VPN gateway does not carry the traffic of its clients. The zero value means that no fault is known.
+type VPNFault struct {
+	Kind   VPNFaultKind
+	Tunnel string // the name of the interface, if there is one
+}
+
+// VPNFaultKind is the cause of a VPNFault.
+type VPNFaultKind uint8
+
+// The causes of a VPNFault. Their values are part of the gossip protocol.
+const (
+	NoTunnel       VPNFaultKind = iota + 1
+	TunnelFiltered              // the gateway's own firewall drops the packets
+	TunnelSilent                // nothing arrives from the tunnel
 )
 
 // HasAllNames reports whether the host has learned all names of the container. Docker gives every container at least its

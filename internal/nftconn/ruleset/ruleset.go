@@ -40,7 +40,12 @@ func (c *Chain) Add(parts ...[]expr.Any) {
 }
 
 // Drop appends a rule that counts the matching packets under a label, and drops them.
-func (c *Chain) Drop(label string, parts ...[]expr.Any) {
-	exprs := append(slices.Concat(parts...), &expr.Counter{}, &expr.Verdict{Kind: expr.VerdictDrop})
+func (c *Chain) Drop(label string, parts ...[]expr.Any) { c.count(label, expr.VerdictDrop, parts) }
+
+// Accept appends a rule that counts the matching packets under a label, and accepts them.
+func (c *Chain) Accept(label string, parts ...[]expr.Any) { c.count(label, expr.VerdictAccept, parts) }
+
+func (c *Chain) count(label string, verdict expr.VerdictKind, parts [][]expr.Any) {
+	exprs := append(slices.Concat(parts...), &expr.Counter{}, &expr.Verdict{Kind: verdict})
 	c.Rules = append(c.Rules, Rule{Exprs: exprs, Counts: label})
 }

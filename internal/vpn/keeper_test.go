@@ -1,0 +1,290 @@
+//go:build kernel
+
+package vpn
+
+import (
+	"errors"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/lan/lantest"
+)
+
+func TestTraffic(t *testing.T) {
+	r := newRig(t)
+	r.startTunnel()
+	r.serve(r.provider, 80)
+	r.serve(r.client, 80)
+	r.serve(r.host, 80)
+
+	// The provider forwards a port.
+	r.gateway.Sh("nft 'table ip own { chain in { type nat hook prerouting priority -100; iifname tun0 th dport 80 dnat to 10.60.0.2; }; }'")
+
+	for _, network := range []string{"tcp", "udp"} {
+		r.expect(r.client, network, "", external4+":80", "10.8.0.2")
+		r.expect(r.provider, network, external4, "10.8.0.2:80", external4)
+		r.expect(r.host, network, "192.168.1.9", "172.18.0.2:80", "192.168.1.9")
+		r.expect(r.host, network, "", "172.18.0.2:80", "172.18.0.1")
+		r.expect(r.client, network, "", "172.18.0.1:80", "172.18.0.2")
+	}
+
+	r.expect(r.host, "tcp", "fd99::9", "[fd18::2]:80", "fd99::9")
+	r.host.Sh("ping -c1 -I 192.168.1.9 172.18.0.2")
+	r.expectNoLeak("with a tunnel")
+}
+
+// TestDeletions deletes each object while there is no tunnel. Nothing may leak, and the object must return.
+func TestDeletions(t *testing.T) {
+	r := newRig(t)
+	r.expectNoLeak("without a tunnel")
+
+	for s, commands := range map[*lantest.Namespace][]string{
+		r.client: {
+			"ip rule del pref 10", "ip rule del pref 11", "ip rule del pref 12", "ip -6 rule del pref 10", "ip -6 rule del pref 11", "ip -6 rule del pref 12",
+			"ip route flush table 122", "ip -6 route flush table 122", "nft flush ruleset", "ip link set eth0 down; ip link set eth0 up",
+			"ip rule del pref 12; ip route del default via 10.60.0.254 table 122",
+		},
+		r.gateway: {
+			"ip rule del pref 32760", "ip rule del pref 32761", "nft flush ruleset", "nft flush table inet isthmus_vpn_gateway",
+			"nft flush chain inet isthmus_vpn_gateway forward",
+		},
+	} {
+		for _, command := range commands {
+			before := objects(s)
+
+			s.Sh("%s", command)
+			r.expectNoLeak(command)
+			r.keep()
+
+			if after := objects(s); after != before {
+				t.Errorf("after %s:\n%s\nwant:\n%s", command, after, before)
+			}
+		}
+	}
+
+	r.gateway.Sh("ip rule del pref 32761; nft flush ruleset")
+	if r.leaks() == 0 {
+		t.Error("nothing leaks through a gateway without any protection, so the test proves nothing")
+	}
+}
+
+func TestIntactTablesStay(t *testing.T) {
+	r := newRig(t)
+
+	for _, s := range []*lantest.Namespace{r.client, r.gateway} {
+		before := s.Sh("nft -a list ruleset")
+
+		r.Keeper = NewKeeper(r.dir)
+		r.keep()
+
+		if after := s.Sh("nft -a list ruleset"); after != before {
+			t.Errorf("a new process has replaced\n%s\nwith\n%s", before, after)
+		}
+	}
+}
+
+func TestStaticRoutesFromDHCP(t *testing.T) {
+	r := newRig(t)
+	r.client.Sh("ip route add 198.51.100.0/24 via 172.18.0.1 table 121; ip rule add pref 32763 table 121")
+	r.expectNoLeak("with a static route")
+}
+
+func TestQueriesToOtherNetworks(t *testing.T) {
+	r := newRig(t)
+	r.serve(r.host, 53)
+	r.serve(r.gateway, 53)
+	r.startTunnel()
+	r.expect(r.client, "udp", "", "10.60.0.254:53", "10.60.0.2")
+
+	if r.keep(); r.StatusOf("client").DropsDNS {
+		t.Error("a query to the gateway is reported")
+	}
+
+	for _, network := range []string{"tcp", "udp"} {
+		for _, server := range []string{"172.18.0.1:53", "[fd18::1]:53"} {
+			if _, err := ask(r.client, network, "", server, 100*time.Millisecond); err == nil {
+				t.Errorf("%s answers over %s", server, network)
+			}
+		}
+	}
+
+	if r.keep(); !r.StatusOf("client").DropsDNS {
+		t.Error("the dropped queries are not reported")
+	}
+
+	r.clock = r.clock.Add(dnsMemory)
+	if r.keep(); r.StatusOf("client").DropsDNS {
+		t.Error("the report does not end")
+	}
+}
+
+func TestResolverInGateway(t *testing.T) {
+	r := newRig(t)
+	r.serve(r.gateway, 53)
+	r.gateway.Sh("ping -c1 10.60.0.2")
+
+	expectSilence := func() {
+		for _, network := range []string{"tcp", "udp"} {
+			if _, err := ask(r.client, network, "", "10.60.0.254:53", 100*time.Millisecond); err == nil {
+				t.Errorf("the gateway answers over %s without a tunnel", network)
+			}
+		}
+	}
+
+	expectSilence()
+	r.expect(r.gateway, "udp", "", "10.60.0.254:53", "10.60.0.254")
+
+	if r.keep(); r.StatusOf("gateway").ServesDNS {
+		t.Error("the gateway has not served a client yet")
+	}
+
+	stop := r.startTunnel()
+	r.expect(r.client, "udp", "", "10.60.0.254:53", "10.60.0.2")
+	r.expect(r.client, "tcp", "", "10.60.0.254:53", "10.60.0.2")
+
+	if r.keep(); !r.StatusOf("gateway").ServesDNS {
+		t.Error("the queries are not reported")
+	}
+
+	stop()
+	r.gateway.Sh("ip route flush table 51820")
+	expectSilence()
+}
+
+func TestFaults(t *testing.T) {
+	r := newRig(t)
+	r.serve(r.provider, 80)
+
+	expect := func(kind cluster.VPNFaultKind, when string) {
+		t.Helper()
+
+		lantest.Await(t, when, func() error {
+			_, _ = ask(r.client, "udp", "", external4+":80", 50*time.Millisecond)
+
+			if r.keep(); r.StatusOf("gateway").Fault.Kind != kind {
+				return errors.New("the gateway has another fault")
+			}
+			return nil
+		})
+	}
+
+	expect(cluster.NoTunnel, "at the start")
+
+	stop := r.startTunnel()
+	expect(0, "with a tunnel")
+
+	r.gateway.Sh("nft 'table ip own { chain out { type filter hook forward priority 0; policy drop; }; }'")
+	expect(cluster.TunnelFiltered, "with a firewall")
+
+	r.gateway.Sh("nft add rule ip own out oifname tun0 accept")
+	for range 2 {
+		expect(cluster.TunnelFiltered, "with a firewall that drops the replies")
+	}
+
+	r.gateway.Sh("nft add rule ip own out iifname tun0 accept")
+	expect(0, "with an open firewall")
+
+	r.provider.Sh("nft 'table ip own { chain in { type filter hook input priority 0; policy drop; }; }'")
+	expect(cluster.TunnelSilent, "with a silent provider")
+
+	stop()
+	expect(cluster.NoTunnel, "after the tunnel")
+	r.expectNoLeak("after the tunnel")
+}
+
+func TestTunnelAsDefaultRoute(t *testing.T) {
+	r := newRig(t)
+	r.startTunnel()
+	r.serve(r.provider, 80)
+	r.gateway.Sh("ip route flush table 51820; ip route replace default dev tun0")
+	r.keep()
+	r.expect(r.client, "tcp", "", external4+":80", "10.8.0.2")
+
+	r.gateway.Sh("ip route replace default via 172.18.1.1")
+	r.expectNoLeak("after the default route has returned")
+}
+
+func TestEndOfProtection(t *testing.T) {
+	r := newRig(t)
+	clean := objects(r.provider)
+	client := r.want["client"]
+
+	delete(r.want, "client")
+	r.keep()
+	r.keep()
+	r.expectNoLeak("after the endpoint has disappeared")
+
+	r.want["client"] = client
+	r.keep()
+
+	r.want = map[string]Endpoint{"client": {}, "gateway": {}}
+	r.keep()
+
+	if err := r.Release(client.Sandbox, tableName("client")); err != nil {
+		t.Fatal(err)
+	}
+
+	r.expectNoLeak("directly after the endpoint has left")
+
+	r.client.Sh("ip link del eth0")
+	r.want = nil
+	r.keep()
+
+	for _, s := range []*lantest.Namespace{r.client, r.gateway} {
+		if left := objects(s); left != clean {
+			t.Errorf("these objects remain:\n%s", left)
+		}
+	}
+
+	if r.leaks() == 0 {
+		t.Error("nothing leaks without the protection, so the tests prove nothing")
+	}
+}
+
+func TestNextEndpointTakesOver(t *testing.T) {
+	r := newRig(t)
+
+	next := r.want["client"]
+	next.IPv4 = netip.MustParseAddr("10.60.0.3")
+
+	r.want["client"], r.want["next"] = Endpoint{}, next
+	r.keep()
+	delete(r.want, "client")
+
+	r.clock = r.clock.Add(releaseDelay)
+	r.Keep(r.want)
+
+	if got := objects(r.client); strings.Contains(got, "isthmus_vpn_client") || !strings.Contains(got, "isthmus_vpn_next") {
+		t.Errorf("the client has\n%s", got)
+	}
+
+	r.expectNoLeak("after the previous endpoint has ended")
+}
+
+func TestWithoutIPv6(t *testing.T) {
+	r := newRig(t)
+
+	s := lantest.NewNamespace(t)
+	s.Sh("sysctl -w net.ipv6.conf.all.disable_ipv6=1")
+
+	e := r.want["client"]
+	e.Sandbox = s.Path()
+	r.want["other"] = e
+	r.keep()
+
+	if err := NewKeeper(r.dir).Release(s.Path(), tableName("other")); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestNoSandbox(t *testing.T) {
+	k := NewKeeper(t.TempDir())
+	k.Keep(map[string]Endpoint{"client": {Sandbox: t.TempDir() + "/missing"}})
+
+	if err := k.StatusOf("client").Err; !errors.Is(err, ErrNoSandbox) {
+		t.Errorf("got %v", err)
+	}
+}

@@ -1,0 +1,253 @@
+package vpn
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/ipconv"
+	"github.com/isthmus-net/isthmus/internal/sandbox"
+)
+
+// The functions of this file must run in the sandbox.
+
+const (
+	// protocol identifies the rules and routes. It differs from that of the rules for DHCP routes, which are replaced as a set.
+	protocol = 0x6a
+
+	routeTable = 122
+
+	// The rules of a client precede those for static routes from DHCP, so that a DHCP server cannot divert its traffic. The rules
+	// of the gateway follow those of its VPN program.
+	clientPriority  = 10
+	gatewayPriority = 32758
+)
+
+// clientRules lets unmarked packets use only the specific routes of the main table, and routeTable.
+func clientRules(family int) []netlink.Rule {
+	unmarked := newRule(family)
+	unmarked.Invert = true
+	unmarked.Mark = ReplyMark
+
+	return []netlink.Rule{
+		withoutDefaultRoute(unmarked, clientPriority),
+		lookup(unmarked, clientPriority+1, routeTable),
+		unreachable(unmarked, clientPriority+2),
+	}
+}
+
+// gatewayRules keeps forwarded packets, and the lookups of resolverChain, from the default route of the main table.
+func gatewayRules() []netlink.Rule {
+	forwarded := newRule(unix.AF_INET)
+	forwarded.Invert = true
+	forwarded.IifName = "lo"
+
+	marked := newRule(unix.AF_INET)
+	marked.Mark = lookupMark
+
+	return []netlink.Rule{
+		withoutDefaultRoute(marked, gatewayPriority),
+		unreachable(marked, gatewayPriority+1),
+		withoutDefaultRoute(forwarded, gatewayPriority+2),
+		unreachable(forwarded, gatewayPriority+3),
+	}
+}
+
+func newRule(family int) netlink.Rule {
+	r := *netlink.NewRule()
+	r.Family = family
+	r.Protocol = protocol
+
+	return r
+}
+
+func lookup(r netlink.Rule, priority, table int) netlink.Rule {
+	r.Priority = priority
+	r.Table = table
+
+	return r
+}
+
+func withoutDefaultRoute(r netlink.Rule, priority int) netlink.Rule {
+	r.SuppressPrefixlen = 0
+	return lookup(r, priority, unix.RT_TABLE_MAIN)
+}
+
+func unreachable(r netlink.Rule, priority int) netlink.Rule {
+	r.Priority = priority
+	r.Type = unix.FR_ACT_UNREACHABLE
+
+	return r
+}
+
+// setRules makes want the only rules of this package in an address family. It adds before it deletes.
+func setRules(h *netlink.Handle, family int, want []netlink.Rule) error {
+	have, err := h.RuleList(family)
+	if err != nil {
+		return fmt.Errorf("list routing rules: %w", err)
+	}
+
+	have = slices.DeleteFunc(have, func(r netlink.Rule) bool { return r.Protocol != protocol })
+
+	for _, r := range missing(want, have) {
+		if err := h.RuleAdd(&r); err != nil {
+			return fmt.Errorf("add routing rule %d, which needs CONFIG_IP_MULTIPLE_TABLES and CONFIG_IPV6_MULTIPLE_TABLES: %w", r.Priority, err)
+		}
+	}
+
+	for _, r := range missing(have, want) {
+		if err := h.RuleDel(&r); err != nil {
+			return fmt.Errorf("delete routing rule %d: %w", r.Priority, err)
+		}
+	}
+
+	return nil
+}
+
+// missing returns the rules that others lacks.
+func missing(rules, others []netlink.Rule) []netlink.Rule {
+	return slices.DeleteFunc(slices.Clone(rules), func(r netlink.Rule) bool {
+		return slices.ContainsFunc(others, func(o netlink.Rule) bool { return o.Priority == r.Priority })
+	})
+}
+
+// families returns the address families of the kernel.
+func families() []int {
+	if _, err := os.Stat("/proc/thread-self/net/if_inet6"); errors.Is(err, os.ErrNotExist) {
+		return []int{unix.AF_INET}
+	}
+
+	return []int{unix.AF_INET, unix.AF_INET6}
+}
+
+// unreachableRoute ends the lookup in routeTable if the route to the gateway is missing.
+func unreachableRoute(family int) *netlink.Route {
+	const lastMetric = 1 << 16
+
+	all := &net.IPNet{IP: net.IPv4zero, Mask: net.CIDRMask(0, 32)}
+	if family == unix.AF_INET6 {
+		all = &net.IPNet{IP: net.IPv6zero, Mask: net.CIDRMask(0, 128)}
+	}
+
+	return &netlink.Route{Dst: all, Table: routeTable, Protocol: protocol, Priority: lastMetric, Type: unix.RTN_UNREACHABLE}
+}
+
+// confineClient keeps a client from all default routes. It does not need the interface, so it can run before Docker adds it.
+func confineClient(h *netlink.Handle) error {
+	for _, family := range families() {
+		if err := setRules(h, family, clientRules(family)); err != nil {
+			return err
+		}
+
+		// The kernel refuses the route if a sysctl has disabled IPv6.
+		if err := h.RouteAdd(unreachableRoute(family)); err != nil && !errors.Is(err, unix.EEXIST) && !errors.Is(err, unix.EACCES) {
+			return fmt.Errorf("add an unreachable route: %w", err)
+		}
+	}
+
+	// The route to the source of a connection to a published port leads to the gateway, so strict filtering would drop it.
+	return errors.Join(setSysctl("conf/all/rp_filter", "2"), setSysctl("tcp_fwmark_accept", "1"))
+}
+
+// routeToGateway adds the default route of a client, and reports whether the interface was ready for it.
+func (e Endpoint) routeToGateway(h *netlink.Handle) (isRouted bool, err error) {
+	index, err := interfaceWith(h, e.IPv4)
+	if err != nil || index == 0 {
+		return false, err
+	}
+
+	route := &netlink.Route{LinkIndex: index, Gw: e.Gateway.AsSlice(), Src: e.IPv4.AsSlice(), Table: routeTable, Protocol: protocol}
+	route.SetFlag(netlink.FLAG_ONLINK) // The gateway may be in another subnet of the network.
+
+	switch err := h.RouteReplace(route); {
+	case errors.Is(err, unix.ENETDOWN), errors.Is(err, unix.ENODEV):
+		return false, nil
+	case err != nil:
+		return false, fmt.Errorf("add the route to %s: %w", e.Gateway, err)
+	}
+
+	return true, nil
+}
+
+// interfaceWith returns the index of the interface that has an IPv4 address, or 0.
+func interfaceWith(h *netlink.Handle, a netip.Addr) (int, error) {
+	addrs, err := h.AddrList(nil, unix.AF_INET)
+	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
+		return 0, fmt.Errorf("list addresses: %w", err)
+	}
+
+	for _, addr := range addrs {
+		if ipconv.Addr(addr.IP) == a {
+			return addr.LinkIndex, nil
+		}
+	}
+
+	return 0, nil
+}
+
+// confineGateway adds the rules of the gateway, unless the VPN program has made its tunnel the default route.
+func confineGateway(h *netlink.Handle) error {
+	routes, err := h.RouteList(nil, unix.AF_INET)
+	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
+		return fmt.Errorf("list routes: %w", err)
+	}
+
+	rules := gatewayRules()
+
+	isDefault := func(r netlink.Route) bool { return r.Dst == nil || ipconv.Prefix(r.Dst).Bits() == 0 }
+	if i := slices.IndexFunc(routes, isDefault); i >= 0 && tunnelOf(h, routes[i]) != nil {
+		rules = nil
+	}
+
+	for _, family := range families() {
+		if err := setRules(h, family, rules); err != nil {
+			return err
+		}
+
+		rules = nil // The container may have been a client, which has rules for IPv6 too.
+	}
+
+	return setSysctl("ip_forward", "1")
+}
+
+// tunnelOf returns the interface of a route, or nil if that is no tunnel.
+func tunnelOf(h *netlink.Handle, r netlink.Route) *netlink.LinkAttrs {
+	link, err := h.LinkByIndex(r.LinkIndex)
+	if err != nil || link.Attrs().EncapType == "ether" || link.Attrs().RawFlags&unix.IFF_LOOPBACK != 0 {
+		return nil
+	}
+
+	return link.Attrs()
+}
+
+// release removes the rules and routes of both roles.
+func release(h *netlink.Handle) error {
+	for _, family := range families() {
+		if err := setRules(h, family, nil); err != nil {
+			return err
+		}
+
+		// The route to the gateway ends with its interface.
+		if err := h.RouteDel(unreachableRoute(family)); err != nil && !errors.Is(err, unix.ESRCH) {
+			return fmt.Errorf("delete an unreachable route: %w", err)
+		}
+	}
+
+	return nil
+}
+
+func setSysctl(name, value string) error {
+	file := "/proc/sys/net/ipv4/" + name
+	if have, _ := os.ReadFile(file); strings.TrimSpace(string(have)) == value {
+		return nil
+	}
+
+	return sandbox.WriteSysctl(file, value)
+}

@@ -1,0 +1,129 @@
+package vpn
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
+)
+
+// ReplyMark is the mark of the packets to which the routing rules of a client do not apply. It avoids the bits that
+// Tailscale, Kubernetes and Calico use, because a macvlan interface passes the mark on to the host.
+const ReplyMark = 0x1d69
+
+// lookupMark is the mark of a route lookup in the gateway that must find a tunnel.
+const lookupMark = ReplyMark + 1
+
+// anyExternal stands for all external addresses in route lookups. It is reserved for documentation (RFC 5737), so no VPN has a
+// specific route to it.
+var anyExternal = netip.MustParseAddr("192.0.2.1")
+
+const dnsPort = 53
+
+// The labels of the counters.
+const (
+	droppedDNS, servedDNS = "dropped-dns", "served-dns"
+
+	offeredOut, passedOut = "offered-out", "passed-out" // toward the tunnel, before and after the gateway's own firewall
+	offeredIn, passedIn   = "offered-in", "passed-in"   // from the tunnel
+)
+
+// clientTable marks the connections that arrive through another network, such as those to a published port, so that their
+// replies return the same way. A rule for the source address would also let out each program that binds to all addresses.
+func (e Endpoint) clientTable() ruleset.Ruleset {
+	const mangle = -150 // after connection tracking, and before NAT
+
+	arrivals := baseChain("arrivals", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, mangle)
+	arrivals.Add(addrIs(destination, e.IPv4), accept())
+	arrivals.Add(isReply(false), markConnection())
+
+	// An accepted TCP connection inherits the mark. IPv6 depends on that, because it has no route without the mark.
+	requests := baseChain("requests", nftables.ChainTypeFilter, nftables.ChainHookInput, mangle)
+	requests.Add(isReply(false), markPacket())
+
+	replies := baseChain("replies", nftables.ChainTypeRoute, nftables.ChainHookOutput, mangle)
+	replies.Add(isReply(true), markPacket())
+
+	// Most UDP servers let the route choose the source of a reply. For a remote peer, that is the address in this network,
+	// so the request must appear to have been sent there.
+	datagrams := baseChain("datagrams", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, -90)
+	datagrams.Add(familyOf(e.IPv4), protocolIs(unix.IPPROTO_UDP), isForThisContainer(), hasAsymmetricRoute(), translateTo(e.IPv4))
+
+	return ruleset.Ruleset{Chains: []ruleset.Chain{arrivals, requests, replies, datagrams, e.queriesChain()}}
+}
+
+// queriesChain drops the DNS queries to servers in the client's other networks, which would resolve them outside the VPN.
+func (e Endpoint) queriesChain() ruleset.Chain {
+	c := baseChain("queries", nftables.ChainTypeFilter, nftables.ChainHookOutput, 0)
+
+	for _, own := range []netip.Addr{e.IPv4, e.IPv6} {
+		if own.IsValid() {
+			c.Add(addrIs(source, own), accept())
+		}
+	}
+
+	for _, protocol := range []byte{unix.IPPROTO_UDP, unix.IPPROTO_TCP} {
+		c.Drop(droppedDNS, protocolIs(protocol), portIs(dnsPort), isEthernet(outgoing), isReply(false), lacksStatus(isTestFlow))
+	}
+
+	return c
+}
+
+// gatewayTable forwards packets only between the network and tunnels. The container's own firewall runs between the chains
+// forward and forwarded, so their counters show whether that firewall drops the packets. canRewrite enables the rules
+// that change packets.
+func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
+	forward := baseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, -200)
+	forwarded := baseChain("forwarded", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, 90)
+	masquerade := baseChain("masquerade", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, 95)
+
+	var chains []ruleset.Chain
+	if canRewrite {
+		forward.Add(limitMSS())
+		chains = append(chains, e.resolverChain())
+	}
+
+	forwarded.Add(addrIs(source, e.IPv4), accept())
+	masquerade.Add(addrIs(source, e.IPv4), accept())
+
+	for _, subnet := range e.Subnets {
+		from, to := addrIn(source, subnet), addrIn(destination, subnet)
+
+		forward.Accept(offeredOut, from, isTunnel(outgoing))
+		forward.Accept(offeredIn, to, isTunnel(incoming), isReply(true))
+		forward.Accept(offeredIn, to, isTunnel(incoming), hasStatus(isTranslated))
+
+		forwarded.Accept(passedOut, from)
+		forwarded.Accept(passedIn, to)
+
+		masquerade.Add(from, exprs{&expr.Masq{}})
+	}
+
+	forward.Drop("")
+
+	return ruleset.Ruleset{Chains: append(chains, forward, forwarded, masquerade)}
+}
+
+// resolverChain drops the DNS queries to the gateway itself while there is no tunnel, because a resolver in the gateway would
+// pass them on through the host. nftables can look up only the addresses of a packet, so each query has an external address
+// between two rules.
+func (e Endpoint) resolverChain() ruleset.Chain {
+	c := baseChain("resolver", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, -300)
+
+	for _, protocol := range []byte{unix.IPPROTO_UDP, unix.IPPROTO_TCP} {
+		isQuery := slices.Concat(addrIs(destination, e.IPv4), protocolIs(protocol), portIs(dnsPort), isEthernet(incoming))
+		c.Drop("", isQuery, readdress(anyExternal, lookupMark), hasNoRoute())
+	}
+
+	c.Accept(servedDNS, familyOf(e.IPv4), hasMark(lookupMark), readdress(e.IPv4, 0))
+
+	return c
+}
+
+func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
+	return ruleset.Chain{Chain: nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: &priority}}
+}
