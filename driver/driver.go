@@ -155,6 +155,7 @@ type Config struct {
 	Enforcer   Enforcer
 	Names      Names    // if nil, names in allow_from and allow_to are rejected
 	Services   Services // if nil, service addresses are rejected
+	VPN        VPN      // if nil, VPN gateways are rejected
 	// MarkFeatures is called in each transaction that changes the features of the stored intent. It may be nil.
 	MarkFeatures func(*bbolt.Tx, Features) error
 	// ReadDaemon reads the configuration of the engine. It may be nil.
@@ -232,6 +233,7 @@ type Driver struct {
 	unpublished unpublishedPorts
 	owners      addressOwners
 	gossip      *gossipFilter
+	vpnStarts   chan struct{}                 // wakes followVPNMembers
 	daemon      atomic.Pointer[intent.Daemon] // see daemonSettings
 }
 
@@ -261,6 +263,7 @@ func open(cfg Config, i intervals) (*Driver, error) {
 		return nil, err
 	}
 	d := &Driver{cfg: cfg, log: cfg.Log, intervals: i, store: s, ports: ports{store: s, container: plan.Input{LookupName: cfg.ContainerName}.ContainerName}}
+	d.vpnStarts = make(chan struct{}, 1)
 	d.loadDaemon()
 	d.inventory = newInventory(cfg, s, i)
 	d.leftovers = newLeftovers(d)
@@ -315,6 +318,7 @@ func (d *Driver) Run(ctx context.Context) error {
 	g.Go(func() error { return d.vteps.run(ctx) })
 	g.Go(func() error { return d.savedLists.run(ctx) })
 	g.Go(func() error { return d.savedLists.followCompose(ctx) })
+	g.Go(func() error { return d.followVPNMembers(ctx) })
 	g.Go(func() error { return d.leftovers.run(ctx) })
 	g.Go(func() error { return d.followDefaults(ctx) })
 	g.Go(func() error { return d.fast.run(ctx) })

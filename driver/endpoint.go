@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -29,6 +30,10 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
 	if e.ClosedPorts, err = closedPorts(d.store.Intent().Networks[e.Network], r.Options); err != nil {
+		return nil, fmt.Errorf("create endpoint: %w", err)
+	}
+	e.UsesHostDNS = d.store.Intent().Networks[e.Network].HasVPN() && r.Options[dnsKey] == nil
+	if err := d.checkVPNEndpoint(d.store.Intent().Networks[e.Network], e); err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
 	if err := d.checkAddresses(ctx, e); err != nil {
@@ -108,6 +113,8 @@ func (d *Driver) CreateEndpoint(ctx context.Context, r *network.CreateEndpointRe
 	if err != nil {
 		return nil, fmt.Errorf("create endpoint: %w", err)
 	}
+
+	notify.Send(d.vpnStarts)
 
 	// No reconcile is needed yet. Join waits for one, which removes the entries of other hosts for this address.
 	response := &network.CreateEndpointResponse{Interface: &network.EndpointInterface{}}
@@ -358,6 +365,7 @@ func (d *Driver) remove(ctx context.Context, verb, id string, change func(in *in
 func (d *Driver) EndpointOperInfo(ctx context.Context, r *network.InfoRequest) (*network.InfoResponse, error) {
 	info := &network.InfoResponse{Value: map[string]string{}}
 	if e, n, err := d.endpoint(r.EndpointID); err == nil {
+		d.awaitVPNRoute(ctx, e, n)
 		d.awaitResolver(ctx, e, n)
 
 		info.Value["mac"] = e.MAC.String()

@@ -22,10 +22,11 @@ const (
 	macKey     = endpointPrefix + "macaddress" // present only if the user specified the MAC address
 	ifnameKey  = endpointPrefix + "ifname"
 	sysctlsKey = endpointPrefix + "sysctls"
+	dnsKey     = endpointPrefix + "dnsservers" // present only if --dns or daemon.json specifies servers
 )
 
 // engineKeys lists the endpoint options that the engine derives from the configuration of a container.
-var engineKeys = []string{macKey, portmap.PortMapKey, endpointPrefix + "exposedports", endpointPrefix + "dnsservers", endpointPrefix + "name"}
+var engineKeys = []string{macKey, portmap.PortMapKey, endpointPrefix + "exposedports", dnsKey, endpointPrefix + "name"}
 
 // parseEndpointOptions applies the options of a request to an endpoint that already has its addresses.
 func parseEndpointOptions(e *intent.Endpoint, options map[string]any) error {

@@ -113,8 +113,9 @@ func (d *Driver) forwardClusterChanges(ctx context.Context, changed <-chan struc
 	}
 }
 
-// Planned passes a new plan to the monitors, the BGP state, the fast path and the network policy. It returns problems
-// for the planned traffic that the host's firewall rejects, and for policies that are not fully enforced.
+// Planned passes a new plan to the monitors, the BGP state, the fast path, the network policy and the VPN gateways. It
+// returns problems for the planned traffic that the host's firewall rejects, for policies that are not fully enforced, and
+// for VPN gateways that do not work.
 func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan) []problem.Problem {
 	d.gossip.planned(input, p)
 	d.paths.Watch(p.Echoes)
@@ -123,7 +124,7 @@ func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan)
 	d.routers.announce(p.BGP, input.Member(input.Host).Info.Global6)
 	d.fast.plan(ctx, input, p.Segments)
 
-	return append(d.enforce(input, p.Segments), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments)...)
+	return slices.Concat(d.enforce(input, p.Segments), d.keepVPNs(input, p.Segments), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments))
 }
 
 // Reconciled notifies the components and Config.OnReconcile that a reconcile has finished.
@@ -141,7 +142,10 @@ func (d loopAdapter) Reconciled(repairs []Repair, changed map[string]bool) {
 
 // Publish passes the records to names.Publisher, which adds container names and forwards the records to gossip. With
 // NAMES=off, the records go directly to gossip.
-func (d loopAdapter) Publish(records []cluster.Record) { d.cfg.Publisher.Publish(records) }
+func (d loopAdapter) Publish(records []cluster.Record) {
+	d.addVPNFaults(records)
+	d.cfg.Publisher.Publish(records)
+}
 
 func (d loopAdapter) LeaseOf(pool cluster.PoolKey, a netip.Addr) uint64 {
 	return d.cfg.Addresses.LeaseOf(pool, a)

@@ -120,12 +120,15 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 	if err := checkPolicyBypass(d.store.Intent(), e, sandbox); err != nil {
 		return err
 	}
+	if err := checkSingleVPN(d.store.Intent(), e, sandbox); err != nil {
+		return err
+	}
 
 	return d.planInput().CheckJoinedNetworks(d.store.Intent(), n, sandbox)
 }
 
 // join creates the interface and records that the endpoint is in the sandbox. It succeeds only once the endpoint's
-// network policy is in force there.
+// network policy and its VPN rules are in force there.
 func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) error {
 	if e.Sandbox != sandbox || !d.inSandbox(ctx, e) {
 		if err := d.createInterface(ctx, e.ID); err != nil {
@@ -162,7 +165,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 
 	err := problem.Temporary(d.loop.Sync(ctx, n.Cluster))
 	if err == nil {
-		err = d.checkEnforced(e)
+		err = cmp.Or(d.checkEnforced(e), d.checkConfined(e, n))
 	}
 	if err != nil {
 		if undo := inSandbox(""); undo != nil {

@@ -13,11 +13,13 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/vip"
+	"github.com/isthmus-net/isthmus/internal/vpn"
 )
 
 // leftoverKernel lists and removes the nftables tables of containers.
@@ -26,11 +28,11 @@ type leftoverKernel interface {
 	RemoveSandboxTable(ctx context.Context, t kernel.SandboxTable) error
 }
 
-// leftovers removes the policy tables and service tables that a container keeps if it leaves a network while the plugin
-// is stopped. The enforcer and the balancer know only the tables that this process has written.
+// leftovers removes the policy tables, VPN tables and service tables that a container keeps if it leaves a network while the plugin
+// is stopped. The components that write those tables know only the ones that this process has written.
 //
 // An endpoint is also missing from the intent after the state was lost or reset, and its policy must then stay in force.
-// A policy table is therefore removed only if Docker has confirmed the end of its endpoint.
+// A policy table or a VPN table is therefore removed only if Docker has confirmed the end of its endpoint.
 type leftovers struct {
 	driver *Driver
 	wake   chan struct{}
@@ -43,7 +45,7 @@ type leftovers struct {
 	needsScan  atomic.Bool    // tables may be missing from the last scan
 
 	mu       sync.Mutex
-	left     map[string]time.Time // when endpoints were known to have left, by the name of their policy tables
+	left     map[string]time.Time // when endpoints were known to have left, by short ID
 	failures []problem.Problem
 }
 
@@ -57,7 +59,7 @@ func (l *leftovers) reconciled() {
 	before := l.lastIntent
 	l.lastIntent = l.driver.store.Intent()
 
-	if before != l.lastIntent && (before.HasPolicy() || before.HasServices()) {
+	if before != l.lastIntent && (before.HasPolicy() || before.HasServices() || before.HasVPN()) {
 		l.needsScan.Store(true)
 	}
 
@@ -87,10 +89,19 @@ func (l *leftovers) noteLeft(endpoint string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	l.left[policy.TableName(endpoint)] = time.Now()
+	l.left[cluster.ShortID(endpoint)] = time.Now()
 }
 
-func isPolicyTable(t kernel.SandboxTable) bool { return strings.HasPrefix(t.Name, policy.TablePrefix) }
+// endpointOf returns the short ID of the endpoint that a policy table or a VPN table protects, or "" for any other table.
+func endpointOf(t kernel.SandboxTable) string {
+	for _, prefix := range []string{policy.TablePrefix, vpn.TablePrefix} {
+		if id, hasPrefix := strings.CutPrefix(t.Name, prefix); hasPrefix {
+			return id
+		}
+	}
+
+	return ""
+}
 
 // scan finds the tables in all sandboxes, including those that are in no isthmus network.
 func (l *leftovers) scan(ctx context.Context) {
@@ -103,13 +114,13 @@ func (l *leftovers) scan(ctx context.Context) {
 		l.driver.log.WithError(err).Warn("cannot check all containers for outdated nftables tables; retrying")
 	}
 
-	l.tables = slices.DeleteFunc(all, func(t kernel.SandboxTable) bool { return !isPolicyTable(t) && t.Name != vip.TableName })
+	l.tables = slices.DeleteFunc(all, func(t kernel.SandboxTable) bool { return endpointOf(t) == "" && t.Name != vip.TableName })
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	maps.DeleteFunc(l.left, func(name string, at time.Time) bool {
-		hasTable := slices.ContainsFunc(l.tables, func(t kernel.SandboxTable) bool { return t.Name == name })
+	maps.DeleteFunc(l.left, func(id string, at time.Time) bool {
+		hasTable := slices.ContainsFunc(l.tables, func(t kernel.SandboxTable) bool { return endpointOf(t) == id })
 		return !hasTable && at.Before(l.scanned)
 	})
 }
@@ -125,7 +136,7 @@ func (l *leftovers) sweep(ctx context.Context) {
 
 	var failures []problem.Problem
 	for _, t := range l.unused(l.tables...) {
-		if isPolicyTable(t) && !l.hasEnded(t.Name, attachments) {
+		if id := endpointOf(t); id != "" && !l.hasEnded(id, attachments) {
 			continue
 		}
 
@@ -146,12 +157,12 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 		return nil
 	}
 
-	policies := map[string]bool{} // by table name
-	clients := map[string]bool{}  // by the file name of the sandbox
+	joined := map[string]bool{}  // by short ID
+	clients := map[string]bool{} // by the file name of the sandbox
 
 	in := l.driver.store.Intent()
 	for id, e := range in.Endpoints {
-		policies[policy.TableName(id)] = e.Sandbox != ""
+		joined[cluster.ShortID(id)] = e.Sandbox != ""
 
 		if in.Networks[e.Network].Options.Services != "" {
 			clients[filepath.Base(e.Sandbox)] = true
@@ -166,8 +177,8 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 	}
 
 	for _, t := range tables {
-		isUsed := policies[t.Name]
-		if !isPolicyTable(t) {
+		isUsed := joined[endpointOf(t)]
+		if endpointOf(t) == "" {
 			isUsed = found.SandboxScanPending || clients[filepath.Base(t.Sandbox)]
 		}
 
@@ -179,13 +190,13 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 	return out
 }
 
-// hasEnded reports whether Docker has finished disconnecting the endpoint of an unused policy table.
-func (l *leftovers) hasEnded(table string, attachments func() ([]container.Attachment, error)) bool {
+// hasEnded reports whether Docker has finished disconnecting the endpoint of an unused table.
+func (l *leftovers) hasEnded(shortID string, attachments func() ([]container.Attachment, error)) bool {
 	canAsk := !l.driver.cfg.Containers.SocketMasked()
 
 	isStored := false
 	for id := range l.driver.store.Intent().Endpoints {
-		if policy.TableName(id) != table {
+		if cluster.ShortID(id) != shortID {
 			continue
 		}
 
@@ -196,7 +207,7 @@ func (l *leftovers) hasEnded(table string, attachments func() ([]container.Attac
 	}
 
 	l.mu.Lock()
-	_, hasLeft := l.left[table]
+	_, hasLeft := l.left[shortID]
 	l.mu.Unlock()
 
 	if hasLeft && !isStored {
@@ -207,7 +218,7 @@ func (l *leftovers) hasEnded(table string, attachments func() ([]container.Attac
 	}
 
 	listed, err := attachments()
-	isListed := slices.ContainsFunc(listed, func(a container.Attachment) bool { return policy.TableName(a.Endpoint) == table })
+	isListed := slices.ContainsFunc(listed, func(a container.Attachment) bool { return cluster.ShortID(a.Endpoint) == shortID })
 
 	return err == nil && !isListed
 }
@@ -223,7 +234,14 @@ func (l *leftovers) remove(ctx context.Context, t kernel.SandboxTable) error {
 	if len(l.unused(t)) == 0 {
 		return nil
 	}
-	if err := l.driver.cfg.Kernel.RemoveSandboxTable(ctx, t); err != nil {
+
+	var err error
+	if strings.HasPrefix(t.Name, vpn.TablePrefix) && l.driver.cfg.VPN != nil {
+		err = l.driver.cfg.VPN.Release(t.Sandbox, t.Name)
+	} else {
+		err = l.driver.cfg.Kernel.RemoveSandboxTable(ctx, t)
+	}
+	if err != nil {
 		return err
 	}
 
@@ -234,7 +252,7 @@ func (l *leftovers) remove(ctx context.Context, t kernel.SandboxTable) error {
 
 func (l *leftovers) problemOf(t kernel.SandboxTable, err error) problem.Problem {
 	container := loopAdapter{l.driver}.ContainerName(intent.Endpoint{Sandbox: t.Sandbox, Discovered: true})
-	if isPolicyTable(t) {
+	if endpointOf(t) != "" {
 		return problem.New(problem.PolicyStale, problem.Facts{Container: container, Seen: err.Error()})
 	}
 

@@ -142,7 +142,7 @@ func (d *Driver) createNetwork(ctx context.Context, n intent.Network) error {
 	return err
 }
 
-// checkFeatures rejects a network that needs IPv6, lists, labels or service addresses where they cannot work.
+// checkFeatures rejects a network that needs IPv6, lists, labels, a VPN gateway or service addresses where they cannot work.
 func (d *Driver) checkFeatures(n intent.Network) error {
 	if p, isMissing := d.planInput().CheckIPv6(n); isMissing {
 		return p
@@ -154,6 +154,10 @@ func (d *Driver) checkFeatures(n intent.Network) error {
 
 	if n.Options.Readers != "" && d.cfg.Services == nil {
 		return errors.New("option labels.NAME finds its readers by name, but this host has the setting NAMES=off; set NAMES=on")
+	}
+
+	if err := d.checkVPNSupport(n); err != nil {
+		return err
 	}
 
 	return d.checkServices(n)
@@ -429,7 +433,7 @@ func (d *Driver) parseNetwork(r *network.CreateNetworkRequest) (intent.Network, 
 	n.Pools = cluster.PoolSet(n.Pools)
 	slices.SortFunc(n.Gateways, netip.Addr.Compare)
 
-	return n, nil
+	return n, n.CheckVPN(auxiliaryAddrs(r.IPv4Data))
 }
 
 // parsePool adds a subnet to the network. It also adds the subnet's gateway, unless the network uses docker_gwbridge
@@ -567,6 +571,7 @@ func (d *Driver) Reset(ctx context.Context) error {
 	err := d.store.Edit(func(in *intent.Intent) error {
 		clear(in.Endpoints)
 		clear(in.Removed)
+		in.VPNMembers = nil
 
 		return nil
 	})

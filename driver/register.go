@@ -120,7 +120,7 @@ func (r *registrar) conflictError(n intent.Network, requested cluster.Definition
 	var has, asks, remedies, hosts []string
 	canUpdate := agreed.IsUpdatable()
 	for _, d := range agreed.Def.Differences(requested) {
-		has, asks, remedies = append(has, d.Option+"="+d.Actual), append(asks, d.Option+"="+d.Requested), append(remedies, d.Remedy())
+		has, asks, remedies = append(has, d.Option+"="+d.Actual), append(asks, d.Option+"="+d.Requested), append(remedies, intent.JoinRemedy(requested, d))
 		if _, err := intent.UpdatableKey(d.Option); err != nil {
 			canUpdate = false
 		}

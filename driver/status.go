@@ -88,6 +88,9 @@ type NetworkStatus struct {
 	Readers []labels.ReaderStatus `json:"readers,omitempty"` // added by package naming
 }
 
+// HasVPN reports whether the network has a VPN gateway.
+func (n NetworkStatus) HasVPN() bool { return intent.IsVPNGateway(n.Gateway) }
+
 // UsesDockerGateway reports whether the network's containers reach external networks through docker_gwbridge.
 func (n NetworkStatus) UsesDockerGateway() bool {
 	return n.Gateway == intent.GatewayDocker && !n.Internal
@@ -175,7 +178,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	s := Status{
 		VTEP: input.VTEP, Port: input.Port, MTU: input.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: input.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
-		Notices: slices.Concat(input.ServiceNotices(p.Segments), input.OptionNotices(in, p.Segments)),
+		Notices: slices.Concat(input.ServiceNotices(p.Segments), input.OptionNotices(in, p.Segments), d.vpnNotices(input, p.Segments)),
 	}
 	if err != nil {
 		s.Error = err.Error()

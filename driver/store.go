@@ -26,10 +26,10 @@ type store struct {
 }
 
 // Features says which features the stored intent uses that earlier releases would ignore.
-type Features struct{ Policy, Services, Restrictions, Readers bool }
+type Features struct{ Policy, Services, Restrictions, Readers, VPN bool }
 
 func featuresOf(in *intent.Intent) Features {
-	return Features{in.HasPolicy(), in.HasServices(), in.HasRestrictions(), in.HasReaders()}
+	return Features{in.HasPolicy(), in.HasServices(), in.HasRestrictions(), in.HasReaders(), in.HasVPN()}
 }
 
 var (
@@ -39,6 +39,7 @@ var (
 	portsBucket     = []byte("driver.ports")
 	savedBucket     = []byte("driver.lists")
 	removedBucket   = []byte("driver.removed")
+	vpnBucket       = []byte("driver.vpn")
 )
 
 // openStore loads the intent from the database.
@@ -46,6 +47,7 @@ func openStore(db *bbolt.DB) (*store, error) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}, Detaching: map[cluster.PoolKey]cluster.PoolKey{}, Ports: map[string]intent.Ports{}}
 	in.Saved = map[string]intent.SavedLists{}
 	in.Removed = map[string]intent.RemovedNetwork{}
+	in.VPNMembers = map[string]intent.VPNMember{}
 	err := db.Update(func(tx *bbolt.Tx) error {
 		return firstError(
 			load(tx, networkBucket, func(n intent.Network) { in.Networks[n.ID] = n }),
@@ -54,6 +56,7 @@ func openStore(db *bbolt.DB) (*store, error) {
 			load(tx, portsBucket, func(p intent.Ports) { in.Ports[p.Endpoint] = p }),
 			load(tx, savedBucket, func(s intent.SavedLists) { in.Saved[s.Key()] = s }),
 			load(tx, removedBucket, func(r intent.RemovedNetwork) { in.Removed[r.Key()] = r }),
+			load(tx, vpnBucket, func(m intent.VPNMember) { in.VPNMembers[m.Container] = m }),
 		)
 	})
 	if err != nil {
@@ -75,6 +78,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	in := &intent.Intent{Networks: maps.Clone(old.Networks), Endpoints: maps.Clone(old.Endpoints), Detaching: maps.Clone(old.Detaching), Ports: maps.Clone(old.Ports)}
 	in.Saved = maps.Clone(old.Saved)
 	in.Removed = maps.Clone(old.Removed)
+	in.VPNMembers = old.VPNMembers
 	if err := fn(in); err != nil {
 		return err
 	}
@@ -86,6 +90,7 @@ func (s *store) Edit(fn func(in *intent.Intent) error) error {
 	writes = changes(writes, portsBucket, old.Ports, in.Ports, func(a, b intent.Ports) bool { return reflect.DeepEqual(a, b) })
 	writes = changes(writes, savedBucket, old.Saved, in.Saved, func(a, b intent.SavedLists) bool { return a == b })
 	writes = changes(writes, removedBucket, old.Removed, in.Removed, func(a, b intent.RemovedNetwork) bool { return reflect.DeepEqual(a, b) })
+	writes = changes(writes, vpnBucket, old.VPNMembers, in.VPNMembers, func(a, b intent.VPNMember) bool { return a == b })
 	if len(writes) == 0 {
 		return nil
 	}

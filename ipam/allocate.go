@@ -71,7 +71,8 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 	if a, ok, err := i.reuseByName(p, name); ok || err != nil {
 		return a, err
 	}
-	a, err := p.allocate(within, name, false)
+	manual := i.cfg.Driver.VPNGateway(p.key)
+	a, err := p.allocate(within, name, false, manual)
 	if !errors.Is(err, lease.ErrNoFreeAddress) {
 		return a, err
 	}
@@ -80,7 +81,7 @@ func (i *IPAM) allocate(ctx context.Context, p *pool, within netip.Prefix, name 
 		return a, nil
 	}
 	// As a last resort, use an address that is retained for an earlier --ip.
-	if a, err := p.allocate(within, name, true); err == nil {
+	if a, err := p.allocate(within, name, true, manual); err == nil {
 		return a, nil
 	}
 	if full := (*poolFullError)(nil); errors.As(err, &full) {
@@ -97,7 +98,7 @@ func (i *IPAM) allocateFromNewBlock(ctx context.Context, p *pool, within netip.P
 	}
 	defer done()
 	for {
-		if a, err := p.allocate(within, name, false); !errors.Is(err, lease.ErrNoFreeAddress) {
+		if a, err := p.allocate(within, name, false, i.cfg.Driver.VPNGateway(p.key)); !errors.Is(err, lease.ErrNoFreeAddress) {
 			return a, err
 		}
 		if err := i.blocks.leaseOrRecall(ctx, p, within); err != nil {
@@ -114,7 +115,7 @@ func (i *IPAM) reuseByName(p *pool, name string) (netip.Addr, bool, error) {
 	}
 	old := p.filterUses(func(u lease.Use) bool { return u.Name == name && i.pastGracePeriod(u) })
 	for _, a := range slices.SortedFunc(maps.Keys(old), netip.Addr.Compare) {
-		if i.isLive(p, a) {
+		if i.isLive(p, a) || a == i.cfg.Driver.VPNGateway(p.key) {
 			continue
 		}
 		switch err := p.reassign(a, old[a].Seq, name); {
@@ -206,8 +207,8 @@ func countLeased(s lease.Scope, l cluster.Lease) int {
 }
 
 // allocate allocates a free address from the active blocks. If exact is set, it may also use blocks that are retained
-// for an earlier --ip.
-func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Addr, error) {
+// for an earlier --ip. It never allocates the address except.
+func (p *pool) allocate(within netip.Prefix, name string, exact bool, except netip.Addr) (netip.Addr, error) {
 	h := p.holdings
 	h.mu.Lock()
 	if err := p.checkAttached(); err != nil {
@@ -216,6 +217,9 @@ func (p *pool) allocate(within netip.Prefix, name string, exact bool) (netip.Add
 	}
 	scope := p.scope(h.cfg.Ledger.State(), within)
 	scope.Highest = name == HostEndpointName
+	if except.IsValid() {
+		scope.Reserved = append(slices.Clip(scope.Reserved), except)
+	}
 	s, a, err := h.keeper.Allocate(p.key, scope, name, exact, h.cfg.Now())
 	if err != nil {
 		h.mu.Unlock()

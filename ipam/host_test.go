@@ -165,6 +165,7 @@ func (a fakeEnv) UsesPool(k cluster.PoolKey) bool {
 	return a.h.networked[k]
 }
 
+func (a fakeEnv) VPNGateway(cluster.PoolKey) netip.Addr              { return netip.Addr{} }
 func (a fakeEnv) Routed(cluster.PoolKey) bool                        { return false }
 func (a fakeEnv) AddressInUse(k cluster.PoolKey, at netip.Addr) bool { return a.h.isLive(k, at) }
 func (a fakeEnv) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {

@@ -72,6 +72,8 @@ type Driver interface {
 	// Routed reports whether this host acts as the router for the pool's containers. Such containers have no on-link
 	// neighbors, so their addresses are returned as /32 or /128.
 	Routed(cluster.PoolKey) bool
+	// VPNGateway returns the address in a pool that only a container with --ip may get, or the zero Addr.
+	VPNGateway(cluster.PoolKey) netip.Addr
 	// AddressInUse reports whether a local endpoint uses the address. This includes endpoints that the driver found only by
 	// scanning sandboxes.
 	AddressInUse(cluster.PoolKey, netip.Addr) bool

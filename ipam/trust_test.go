@@ -494,7 +494,7 @@ func TestMarkRebuilt(t *testing.T) {
 		if why := h.UntrustedReason(); !strings.Contains(why, "rebuilt (generation 2)") {
 			t.Errorf("%s: suspect %q", when, why)
 		}
-		if _, err := h.pools[keyOf(id)].allocate(netip.Prefix{}, "", false); !errors.As(err, new(*lease.UntrustedError)) {
+		if _, err := h.pools[keyOf(id)].allocate(netip.Prefix{}, "", false, netip.Addr{}); !errors.As(err, new(*lease.UntrustedError)) {
 			t.Errorf("%s: handed out: %v", when, err)
 		}
 	}

@@ -25,6 +25,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/restart"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/internal/vpn"
 	"github.com/isthmus-net/isthmus/ipam"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/paths"
@@ -357,6 +358,7 @@ func (n *instance) openDriver() (err error) {
 		ContainerName:   n.names.ContainerIn,
 		Publication:     n.names.Publications(),
 		Enforcer:        n.enforcer,
+		VPN:             vpn.NewKeeper(sandbox.Dir),
 		Names:           names,
 		Services:        services,
 		MarkFeatures:    markFeatures,

@@ -71,6 +71,8 @@ type verdict struct {
 	lack       string              // the protection that the network lacks
 	equivalent string              // how to get that protection without the option
 	apply      func(*Restrictions) // nil if the option cannot be applied
+
+	replacesGateway bool // equivalent would end the protection of a VPN gateway
 }
 
 const bridgePrefix = DockerPrefix + "bridge."
@@ -98,7 +100,12 @@ var restrictingOptions = map[string]struct {
 // judge returns the verdict for an option that starts with DockerPrefix.
 func (n Network) judge(key, value string) verdict {
 	if option, restricts := restrictingOptions[key]; restricts {
-		return option.judge(n, strings.TrimSpace(value))
+		v := option.judge(n, strings.TrimSpace(value))
+		if v.replacesGateway && n.HasVPN() {
+			v.equivalent = "do without the option, which has no equivalent in a network with a VPN gateway"
+		}
+
+		return v
 	}
 
 	switch key {
@@ -191,6 +198,8 @@ func judgeNoMasquerade(n Network) verdict {
 		return verdict{
 			lack:       lack,
 			equivalent: "add --internal if the containers need no external networks, or -o gateway=distributed if the LAN may reach all of their ports",
+
+			replacesGateway: true,
 		}
 	case n.Options.Gateway == gatewayDistributed && n.Options.OnlyPublished:
 		return verdict{lack: lack, equivalent: symmetricModes}
@@ -207,7 +216,7 @@ func judgeNoHostAddress(n Network) verdict {
 
 	switch o := n.Options; {
 	case o.isHostRouted(), o.leavesThroughHost():
-		return verdict{lack: lack, equivalent: "use -o mode=vxlan -o gateway=none"}
+		return verdict{lack: lack, equivalent: "use -o mode=vxlan -o gateway=none", replacesGateway: true}
 	case o.HostAccess:
 		return verdict{lack: lack, equivalent: "omit host_access"}
 	}
@@ -232,6 +241,7 @@ func judgeBinding(n Network, value string) verdict {
 		return openLAN
 	case !n.Options.leavesThroughHost():
 		return verdict{}
+	case n.HasVPN():
 	case !n.Options.isHostRouted():
 		v.equivalent += ", or " + addGateway
 	default:
@@ -262,7 +272,7 @@ func judgeSource(n Network, v4 bool, value string) verdict {
 	case !n.Options.leavesThroughHost():
 		return verdict{}
 	case !n.Options.isHostRouted():
-		return verdict{lack: lack, equivalent: addGateway}
+		return verdict{lack: lack, equivalent: addGateway, replacesGateway: true}
 	case !n.HasNAT():
 		return verdict{isVoid: true}
 	case n.Options.Everywhere:
@@ -301,6 +311,8 @@ func judgeGatewayMode(n Network, v4 bool, value string) verdict {
 		return verdict{
 			lack:       "-p does not select the ports that are open at the addresses of the containers",
 			equivalent: "replace the option with -o mode=host-gw -o nat=off -o allow_from=none, and -p with an allow list such as allow_from=any:80",
+
+			replacesGateway: true,
 		}
 	case !n.isReachableIn(v4):
 		return verdict{}

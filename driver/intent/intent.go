@@ -26,6 +26,8 @@ type Intent struct {
 	Saved map[string]SavedLists
 	// Removed describes recently removed networks, keyed by RemovedNetwork.Key.
 	Removed map[string]RemovedNetwork
+	// VPNMembers is keyed by Docker's container ID. An edit replaces the whole map.
+	VPNMembers map[string]VPNMember
 }
 
 // Ports lists the published ports of an endpoint.
@@ -232,6 +234,9 @@ type Endpoint struct {
 	UnusedIPv6 netip.Addr `json:"unusedIPv6,omitzero"`
 	// ClosedPorts are the published ports that IPv6 clients must not reach through docker-proxy.
 	ClosedPorts PortRanges `json:"closedPorts,omitempty"`
+	// UsesHostDNS is set in a network with a VPN gateway if the container lacks --dns. Docker then sends its queries from the
+	// host's network namespace (moby, daemon/libnetwork/internal/resolvconf).
+	UsesHostDNS bool `json:"hostDNS,omitempty"`
 	// VoidOptions lists the keys of the options without effect, separated by spaces.
 	VoidOptions string `json:"voidOptions,omitempty"`
 

@@ -93,7 +93,8 @@ func (n Network) HasHostRoutes() bool { return HostGateway(n.Def) || (n.L3() && 
 // ProvidesGateway reports whether Docker regards the network as having a gateway.
 func (n Network) ProvidesGateway() bool { return !n.Options.Internal && len(n.Gateways) > 0 && !n.L3() }
 
-// UsesDockerGateway reports whether the network's containers reach external networks through docker_gwbridge.
+// UsesDockerGateway reports whether Docker connects the network's containers to docker_gwbridge. The clients of a VPN
+// gateway use that bridge only for their published ports.
 func (n Network) UsesDockerGateway() bool {
 	return n.Kind() == Overlay && !HostGateway(n.Def) && n.Options.Gateway != "none" && !n.Options.Internal
 }
@@ -298,6 +299,7 @@ const (
 	GatewayDocker      = "docker"      // containers use docker_gwbridge
 	gatewayDistributed = "distributed" // each host is the gateway for its own containers
 	gatewayHost        = "host:"       // followed by the name of the host that is the gateway for all containers
+	gatewayVPN         = "vpn:"        // followed by the address of the container that is the gateway for all others
 )
 
 // HostGateway reports whether cluster hosts act as the gateways of a network's containers. If so, this host manages the

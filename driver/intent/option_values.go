@@ -105,9 +105,12 @@ func setGateway(o *Options, value string) error {
 		o.Gateway = gatewayHost + strings.TrimSpace(value[n:])
 		return nil
 	}
+	if kind, addr, _ := strings.Cut(value, ":"); strings.EqualFold(strings.TrimSpace(kind)+":", gatewayVPN) {
+		return setVPNGateway(o, addr)
+	}
 	var ok bool
 	if o.Gateway, ok = choice.Of(value, GatewayDocker, gatewayDistributed, "none"); !ok {
-		return fmt.Errorf("valid values are docker, distributed, host:NAME, none")
+		return fmt.Errorf("valid values are docker, distributed, host:NAME, vpn:ADDRESS, none")
 	}
 	return nil
 }

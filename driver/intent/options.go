@@ -97,6 +97,10 @@ func (o Options) HasFallback() bool { return o.Fallback != "" && o.Fallback != "
 
 // checkConflicts rejects invalid combinations of options.
 func (o Options) checkConflicts() error {
+	if err := o.checkVPNConflicts(); err != nil { // The following remedies would replace the gateway.
+		return err
+	}
+
 	switch {
 	case o.Source != "" && o.MacvlanMode != "source":
 		return fmt.Errorf("option source requires -o macvlan_mode=source")

@@ -19,7 +19,7 @@ var ProxyGap = Gap{Key: DockerPrefix + "enable_ipv6", Value: "true", IsSkipped: 
 func (n Network) NeedsProxy() bool {
 	hasDefaultGateway := KindOf(n.Options.Mode) == Overlay && n.Options.Gateway == "" && !n.Options.Internal
 
-	return hasDefaultGateway && n.HasFamily(false)
+	return (hasDefaultGateway || n.HasVPN()) && n.HasFamily(false)
 }
 
 // PortRanges is a list of kernel.PortRange in a comparable form.

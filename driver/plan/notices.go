@@ -23,9 +23,10 @@ const (
 	noticeMTU      = "The MTU in daemon.json is lower than the MTU of %s. If downloads hang, set the option mtu."
 	noticeIptables = "daemon.json disables iptables or ip6tables, but isthmus still publishes the ports of %s with NAT, which bypasses the host's INPUT rules."
 	noticeRouting  = "allow-direct-routing in daemon.json does not close %s. Use the option inbound=published."
-	noticeProxy    = "IPv6 clients appear to %s with an address of the host" + trustsHost
-	noticeGateway  = "With gateway=host:NAME, all clients appear to %s with an address of the host" + trustsHost
-	trustsHost     = ", so a server that trusts its own subnets trusts them too. The option gateway=distributed preserves their addresses."
+	noticeProxy    = "IPv6 clients appear to %s" + trustsHost
+	noticeGateway  = "With gateway=host:NAME, all clients appear to %s" + trustsHost + useDistributed
+	trustsHost     = " with an address of the host, so a server that trusts its own subnets trusts them too."
+	useDistributed = " The option gateway=distributed preserves their addresses."
 	noticeTraefik  = "Traefik cannot get a port from the Docker socket for %s. Add the label traefik.http.services.NAME.loadbalancer.server.port, " +
 		"or let Traefik read the labels from isthmus with the option labels.NAME."
 )
@@ -67,6 +68,15 @@ func (input Input) OptionNotices(in *intent.Intent, segments []*Segment) (out []
 	return out
 }
 
+// proxyNotice returns noticeProxy with a remedy that keeps a VPN gateway.
+func proxyNotice(n intent.Network) string {
+	if n.HasVPN() {
+		return noticeProxy + " To refuse them, publish the ports only on 0.0.0.0."
+	}
+
+	return noticeProxy + useDistributed
+}
+
 func networkSubject(n intent.Network) string {
 	return "network " + cmp.Or(n.Name, intent.PoolText(n.Pools))
 }
@@ -81,7 +91,7 @@ func (input Input) noteNetwork(all notices, n intent.Network, mtu int) {
 
 	all.addIf(!n.HasKnownOptions, noticeUnchecked, name)
 	all.addIf(n.PublishesPorts() && n.Def.MTU == 0 && 0 < daemon.MTU && daemon.MTU < mtu, noticeMTU, name)
-	all.addIf(input.mayHaveUnknownProxy(n), noticeProxy, "any container with a published port in "+name)
+	all.addIf(input.mayHaveUnknownProxy(n), proxyNotice(n), "any container with a published port in "+name)
 	all.addIf(daemon.NoDirectRouting && n.IsReachable(), noticeRouting, name)
 }
 
@@ -98,7 +108,7 @@ func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoin
 	name := "container " + input.ContainerName(e)
 	of := " of " + name
 
-	all.addIf(n.NeedsProxy() && input.proxyStateOf(e) == proxyAsBridge, noticeProxy, name)
+	all.addIf(n.NeedsProxy() && input.proxyStateOf(e) == proxyAsBridge, proxyNotice(n), name)
 	all.addIf(p.IsHiddenFromTraefik && !hasReaders(in, e.Sandbox), noticeTraefik, name)
 
 	for key := range strings.FieldsSeq(e.VoidOptions) {

@@ -36,7 +36,7 @@ func (plan *Plan) closeProxies(input Input, in *intent.Intent) {
 			}
 
 			if state := input.proxyStateOf(e); state == proxyClosed || state == proxyOpen {
-				plan.report(s.Pools, problem.ProxiedIPv6(input.ContainerName(e), state == proxyOpen))
+				plan.report(s.Pools, problem.ProxiedIPv6(input.ContainerName(e), state == proxyOpen, s.HasVPN()))
 			}
 		}
 	}

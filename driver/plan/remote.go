@@ -36,6 +36,7 @@ type remoteDetails struct {
 	DefaultLists    uint32
 	PathMTU         uint16
 	Gateway         cluster.GatewayRole
+	VPN             cluster.VPNFault
 	ServicesPending bool
 }
 
@@ -63,6 +64,7 @@ func newRemote(r cluster.Record, host cluster.HostID, vtep netip.Addr) remote {
 		DefaultLists:    r.DefaultLists,
 		PathMTU:         r.PathMTU,
 		Gateway:         r.Gateway,
+		VPN:             r.VPN,
 		ServicesPending: r.ServicesPending,
 	}
 	if details != noDetails {

@@ -29,7 +29,7 @@ func defineVXLAN(n intent.Network, input Input) cluster.Definition {
 		Gateway:  intent.GatewayDocker,
 		RouteTo:  o.RouteTo,
 	}
-	if intent.IsHostGateway(o.Gateway) {
+	if intent.IsHostGateway(o.Gateway) || intent.IsVPNGateway(o.Gateway) {
 		def.Gateway = o.Gateway
 	}
 	if o.UnderlayMTU != 0 && o.MTU == 0 {

@@ -108,6 +108,8 @@ func (w *builder) finish() Path {
 // egress adds the hops that follow the container's interface.
 func (w *builder) egress() {
 	s := w.segment
+	gateway, isViaVPN := w.VPNGateway(w.own)
+
 	switch {
 	case w.peer.Network != 0 && w.peer.Network != s.Cluster && !w.connected():
 		other := w.Input.ClusterState.Networks[w.peer.Network]
@@ -125,6 +127,8 @@ func (w *builder) egress() {
 		if r, ok := w.longestMatch(); ok && r.Dev != "" {
 			w.checkForward(in, r.Dev)
 		}
+	case isViaVPN:
+		w.viaVPN(gateway)
 	case !intent.HostGateway(s.Def):
 		w.viaDockerBridge()
 	case s.Options.Internal && !w.connected():
@@ -274,6 +278,8 @@ func (w *builder) container() bool {
 		w.addFault("container", fmt.Sprintf("%s, %s", w.own, a), problem.New(problem.TraceNoInterface, problem.Facts{}))
 	case !in.Up:
 		w.addFault("container", text, problem.New(problem.TraceDown, problem.Facts{Link: in.Name}))
+	case in.Dev == "" && s.HasVPN() && w.peer.Addr.Is6():
+		w.addFault("container", text, problem.VPNWithoutIPv6(problem.Facts{Address: s.VPNGateway().String()}))
 	case in.Dev == "":
 		w.addFault("container", text, problem.New(problem.TraceNoRoute, problem.Facts{Address: to}))
 	case w.peer.Network != 0 && w.connected() && in.Dev != in.Name:
@@ -300,6 +306,9 @@ func (w *builder) container() bool {
 // assigned.
 func (w *builder) gatewayOverridden(e intent.Endpoint) bool {
 	s, in := w.segment, w.Namespace
+	if _, isViaVPN := w.VPNGateway(w.own); isViaVPN {
+		return false
+	}
 	if in.Dev != in.Name { // the route uses a Docker bridge, whose gateway should be this host
 		_, bridges := plan.Uplinks(w.Input.Links, w.Input.VTEP)
 		return slices.ContainsFunc(bridges, func(l kernel.Device) bool {

@@ -176,6 +176,7 @@ var sections = []section{
 	{title: "Network policy", examples: []example{
 		{PolicyLost, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
 		{PolicyUnenforced, Facts{Container: "shop-db-1", Subject: "shop_app", Seen: `allow_from="web:5432"`}},
+		{VPNDown, VPNFaulty(Facts{Network: overlay, Address: "10.32.0.254"}, "vpn on host2", cluster.VPNFault{Kind: cluster.TunnelFiltered, Tunnel: "tun0"}).Facts},
 		{PolicyDropped, Facts{Container: "shop-db-1", Subject: "/srv/shop/compose.yml", Seen: "2.26.1",
 			Words: Words{"step": "install Compose 2.27.1 or later", "service": "db"}}},
 		{PolicyUnsupported, Facts{Network: "10.32.0.0/16", Seen: "allow lists require Docker Engine 28 or later"}},

@@ -85,14 +85,17 @@ var (
 )
 
 // ProxiedIPv6 returns the form of OptionUnapplied for a container whose IPv6 clients need docker-proxy. isOpen is false if isthmus
-// refuses those clients.
-func ProxiedIPv6(container string, isOpen bool) Problem {
+// refuses those clients. hasVPN excludes the remedy that replaces the gateway.
+func ProxiedIPv6(container string, isOpen, hasVPN bool) Problem {
 	result := "IPv6 clients cannot reach the published ports of container " + container + ", because docker-proxy would hide their addresses"
 	if isOpen {
 		result = "IPv6 clients appear to container " + container + " with an address of the host, so a server that trusts its own subnets trusts them too"
 	}
 
-	return New(OptionUnapplied, Facts{Subject: "enable_ipv6", Container: container, Seen: result, Words: Words{
-		"equivalent": "add -o gateway=distributed -o inbound=published, or publish the ports only on 0.0.0.0",
-	}})
+	equivalent := "publish the ports only on 0.0.0.0"
+	if !hasVPN {
+		equivalent = "add -o gateway=distributed -o inbound=published, or " + equivalent
+	}
+
+	return New(OptionUnapplied, Facts{Subject: "enable_ipv6", Container: container, Seen: result, Words: Words{"equivalent": equivalent}})
 }

@@ -92,7 +92,7 @@ var (
 	RouteToUnrouted = declare(Kind{
 		Code: "route-to-unrouted", Level: Warning,
 		Cause:  "The route_to option has no effect: the network with subnet {address} is not routed by the hosts.",
-		Remedy: "Recreate that network with -o gateway=distributed, or in mode host-gw or routed.",
+		Remedy: "Unless that network has a VPN gateway, recreate it with -o gateway=distributed, or in mode host-gw or routed.",
 		More:   "`route_to` requires that both networks are [routed by the hosts](routing.md#routing-between-networks).",
 	})
 	RouteToAbsent = declare(Kind{

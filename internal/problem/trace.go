@@ -137,7 +137,7 @@ var (
 	TraceHostOutside = declare(Kind{
 		Code: "trace-host-outside", Level: Fault,
 		Cause:  "The host itself is not attached to the network {address}.",
-		Remedy: "Publish a port of the container, or create the network with -o gateway=distributed.",
+		Remedy: "Publish a port of the container. Unless the network has a VPN gateway, you can instead create it with -o gateway=distributed.",
 	})
 	TraceUnanswered = declare(Kind{
 		Code: "trace-unanswered", Level: Fault,

@@ -33,16 +33,19 @@ const (
 	policyFormat       = 2
 	servicesFormat     = 3
 	restrictionsFormat = 4
+	vpnFormat          = 5
 )
 
 // Features says whether a database contains a network policy, a service address, a network with inbound=published or
-// with an applied option of Docker's bridge, or a network with the option labels.NAME.
-type Features struct{ Policy, Services, Restrictions, Readers bool }
+// with an applied option of Docker's bridge, a network with the option labels.NAME, or a network with a VPN gateway.
+type Features struct{ Policy, Services, Restrictions, Readers, VPN bool }
 
 // MarkFeatures records the format that the features of the database need.
 func MarkFeatures(tx *bbolt.Tx, release string, f Features) error {
 	format := 1
 	switch {
+	case f.VPN:
+		format = vpnFormat
 	case f.Restrictions, f.Readers:
 		format = restrictionsFormat
 	case f.Services:
@@ -140,8 +143,8 @@ func migrate(db *bbolt.DB, path string, target formatInfo, steps []migration) er
 	switch {
 	case err != nil:
 		return err
-	case current.Format > max(target.Format, restrictionsFormat):
-		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, max(target.Format, restrictionsFormat), current.Release)
+	case current.Format > max(target.Format, vpnFormat):
+		return fmt.Errorf("the database has format %d, but this release only supports formats up to %d; run release %s, which wrote it, or a later release", current.Format, max(target.Format, vpnFormat), current.Release)
 	case current.Format >= target.Format:
 		return nil
 	case empty:

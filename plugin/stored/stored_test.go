@@ -125,7 +125,7 @@ func TestMigration(t *testing.T) {
 	}
 
 	steps := []migration{renameBucket("driver.networks", "networks"), renameBucket("networks", "nets"), renameBucket("nets", "driver.nets")}
-	for len(steps) < restrictionsFormat { // The result must exceed the formats that this release opens.
+	for len(steps) < vpnFormat { // The result must exceed the formats that this release opens.
 		steps = append(steps, func(*bbolt.Tx) error { return nil })
 	}
 
@@ -171,6 +171,7 @@ func TestFeatureFormats(t *testing.T) {
 		features Features
 		want     string
 	}{
+		{Features{VPN: true, Readers: true}, `{"format":5,"release":"1.0.0"}`},
 		{Features{Services: true, Restrictions: true}, `{"format":4,"release":"1.0.0"}`},
 		{Features{Readers: true}, `{"format":4,"release":"1.0.0"}`},
 		{Features{Services: true}, `{"format":3,"release":"1.0.0"}`},

@@ -68,9 +68,12 @@ func Inspect(ns *os.File, from, to netip.Addr) (v View, err error) {
 }
 
 // Source returns the source address that namespace ns chooses for packets to an address.
-func Source(ns *os.File, to netip.Addr) (from netip.Addr, err error) {
+func Source(ns *os.File, to netip.Addr) (netip.Addr, error) { return MarkedSource(ns, to, 0) }
+
+// MarkedSource is like Source for packets with a firewall mark.
+func MarkedSource(ns *os.File, to netip.Addr, mark uint32) (from netip.Addr, err error) {
 	err = sandbox.Enter(int(ns.Fd()), func() error {
-		routes, err := netlink.RouteGet(to.AsSlice())
+		routes, err := netlink.RouteGetWithOptions(to.AsSlice(), &netlink.RouteGetOptions{Mark: mark})
 		if err == nil && len(routes) > 0 {
 			from = ipconv.Addr(routes[0].Src)
 		}

@@ -332,7 +332,7 @@ func unroutedSubnets(s report.Status) map[netip.Prefix]string {
 	out := map[netip.Prefix]string{}
 	for _, n := range s.Networks {
 		for _, p := range n.Pools {
-			if n.Mode == "vxlan" && n.NAT == "" && !n.UsesDockerGateway() {
+			if n.Mode == "vxlan" && n.NAT == "" && !n.UsesDockerGateway() && !n.HasVPN() {
 				out[p.Prefix] = report.PoolsText(n.Pools)
 			}
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 	"github.com/isthmus-net/isthmus/internal/sandbox/nsprobe"
 	"github.com/isthmus-net/isthmus/internal/transport"
+	"github.com/isthmus-net/isthmus/internal/vpn"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
 
@@ -229,7 +230,10 @@ func (t *Tracer) localName(ctx context.Context, req nameRequest) (nameReply, err
 	if t.Resolves(t.Driver.TraceSandbox(req.Own), req.Name) {
 		by = "isthmus"
 	}
+	outage, isVPNDown := t.Driver.TraceVPN(req.Own, t.Problems())
 	switch {
+	case err != nil && isVPNDown:
+		*hop = hop.WithProblem(outage)
 	case err != nil:
 		*hop = hop.WithProblem(problem.New(problem.TraceNameUnknown, problem.Facts{Container: req.Own.String(), Subject: by, Seen: err.Error()}))
 	case len(addrs) == 0:
@@ -299,7 +303,7 @@ func (t *Tracer) dockerPort(ctx context.Context, req portRequest) (out portReply
 
 	var addr netip.Addr // Docker forwards the port to the interface that has the default route.
 	if nsErr == nil {
-		addr, _ = nsprobe.Source(ns, t.Underlay())
+		addr, _ = nsprobe.MarkedSource(ns, t.Underlay(), vpn.ReplyMark)
 	}
 
 	to := netip.AddrPortFrom(addr, p.Port)

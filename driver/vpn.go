@@ -1,0 +1,127 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/docker/go-plugins-helpers/network"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/vpn"
+)
+
+// VPN applies the option gateway=vpn:ADDRESS in the sandboxes. See vpn.Keeper for its methods.
+type VPN interface {
+	Keep(map[string]vpn.Endpoint)
+	StatusOf(endpoint string) vpn.Status
+	Release(sandbox, table string) error
+}
+
+// VPNGateway returns the address of the VPN gateway of the local network that uses a pool, or the zero Addr.
+func (d *Driver) VPNGateway(pool cluster.PoolKey) netip.Addr {
+	for _, n := range d.store.Intent().Networks {
+		if n.HasVPN() && slices.Contains(n.Pools, pool) {
+			return n.VPNGateway()
+		}
+	}
+
+	return netip.Addr{}
+}
+
+// auxiliaryAddrs returns the addresses that Docker has reserved in the subnets of a new network.
+func auxiliaryAddrs(subnets []*network.IPAMData) (out []netip.Addr) {
+	add := func(text any) {
+		if p, err := netip.ParsePrefix(fmt.Sprint(text)); err == nil {
+			out = append(out, p.Addr())
+		}
+	}
+
+	for _, s := range subnets {
+		add(s.Gateway)
+
+		for _, text := range s.AuxAddresses {
+			add(text)
+		}
+	}
+
+	return out
+}
+
+// checkVPNSupport rejects a network with a VPN gateway if this host cannot protect its containers.
+func (d *Driver) checkVPNSupport(n intent.Network) error {
+	switch {
+	case !n.HasVPN():
+	case d.cfg.VPN == nil:
+		return errors.New("this driver does not support VPN gateways")
+	case d.cfg.SandboxProblems != nil:
+		if found := d.cfg.SandboxProblems(); len(found) > 0 {
+			return fmt.Errorf("cannot apply gateway=%s, because isthmus cannot access the network namespaces of containers. %s", n.Options.Gateway, found[0].Remedy)
+		}
+	}
+
+	return nil
+}
+
+// checkVPNEndpoint rejects a client whose DNS queries would bypass the VPN.
+func (d *Driver) checkVPNEndpoint(n intent.Network, e intent.Endpoint) error {
+	if e.UsesHostDNS && e.IPv4.Addr() != n.VPNGateway() {
+		return fmt.Errorf("the network has gateway=%s, but Docker would resolve the container's DNS queries outside the VPN; "+
+			"add --dns (in Compose, dns) with the resolver of the VPN provider or of the gateway, or --ip %s if this container is the gateway", n.Options.Gateway, n.VPNGateway())
+	}
+
+	return d.checkVPNSupport(n)
+}
+
+// checkSingleVPN rejects an endpoint if its container would be in two networks with a VPN gateway.
+func checkSingleVPN(in *intent.Intent, e intent.Endpoint, sandbox string) error {
+	if !in.Networks[e.Network].HasVPN() {
+		return nil
+	}
+
+	if other, exists := in.VPNEndpointIn(sandbox); exists && other.ID != e.ID {
+		return fmt.Errorf("the container is already in network %s, and can be in only one network with a VPN gateway; create the container with one of the two",
+			intent.PoolText(in.Networks[other.Network].Pools))
+	}
+
+	return nil
+}
+
+// checkConfined returns an error unless the VPN rules of an endpoint are in force in its sandbox.
+func (d *Driver) checkConfined(e intent.Endpoint, n intent.Network) error {
+	if !n.HasVPN() {
+		return nil
+	}
+
+	switch err := d.cfg.VPN.StatusOf(e.ID).Err; {
+	case errors.Is(err, vpn.ErrNoSandbox):
+		return fmt.Errorf("option gateway=%s requires Docker Engine 28 or later, because earlier versions create the container's network namespace too late; "+
+			"upgrade Docker, or run isthmus doctor if this host already has such a version", n.Options.Gateway)
+	case err != nil:
+		return fmt.Errorf("cannot apply gateway=%s: %w", n.Options.Gateway, err)
+	}
+
+	return nil
+}
+
+// awaitVPNRoute completes the routes of a starting client, which need the interface that Docker adds after Join. It waits for
+// each network of the client, because a reconcile also moves the routes from DHCP behind the VPN rules.
+func (d *Driver) awaitVPNRoute(ctx context.Context, e intent.Endpoint, n intent.Network) {
+	in := d.store.Intent()
+	if !in.HasVPN() {
+		return
+	}
+	if _, isMember := in.VPNEndpointIn(e.Sandbox); !isMember {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, JoinTimeout)
+	defer cancel()
+
+	if err := d.loop.Sync(ctx, n.Cluster); err != nil {
+		d.log.WithError(err).WithField("endpoint", cluster.ShortID(e.ID)).Warn("a container may start before it has the route to its VPN gateway")
+	}
+}
