@@ -41,6 +41,7 @@ type host struct {
 
 	services     fakeServices
 	enforcer     fakeEnforcer
+	vpn          fakeVPN
 	names        fakeNames
 	t            testT
 	path         string
@@ -109,6 +110,7 @@ func (h *host) start(p intervals) {
 		DB: db, Host: "host1", Boot: h.boot, Kernel: h.driverKernel, Ledger: h.ledger, Gossip: h.gossip, Publisher: h.gossip, Addresses: h.addresses, Hosts: h.hosts, DHCP: h.dhcp,
 		VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, BGP: h.routers, Everywhere: h.everywhere, Containers: h.containers, Port: 8475, Secret: h.secret, Encrypt: h.encrypt, Log: log,
 		Enforcer: &h.enforcer, Names: &h.names, Services: &h.services, MarkFeatures: h.enforcer.mark, OnReconcile: h.onReconcile, Prober: absent{}, Resolve: absent{}.resolve,
+		VPN:         &h.vpn,
 		Publication: h.publication,
 		ReadDaemon:  func() (DaemonConfig, error) { return DaemonConfig{Content: []byte(h.daemonFile)}, nil },
 	}, p)

@@ -137,6 +137,11 @@ func (d loopAdapter) Reconciled(repairs []Repair, changed map[string]bool) {
 		d.paths.Reroute()
 	}
 
+	if len(repairs) > 0 && d.cfg.VPN != nil && d.store.Intent().HasVPN() { // A recreated interface has no route to the gateway.
+		d.cfg.VPN.Expire()
+		d.loop.NotifyChange()
+	}
+
 	d.cfg.OnReconcile(repairs)
 }
 

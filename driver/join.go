@@ -67,6 +67,7 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	v := d.planInput()
 	elsewhere := v.RoutesOfOtherInterfaces(d.store.Intent(), r.SandboxKey, e.ID)
 	routes := slices.DeleteFunc(v.ContainerRoutes(n, e), func(r kernel.SandboxRoute) bool { return elsewhere[r.Dst] })
+	routes = withoutBypasses(d.store.Intent(), n, r.SandboxKey, routes)
 
 	for _, r := range routes {
 		switch {

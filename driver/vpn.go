@@ -10,6 +10,7 @@ import (
 	"github.com/docker/go-plugins-helpers/network"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/vpn"
 )
@@ -17,6 +18,7 @@ import (
 // VPN applies the option gateway=vpn:ADDRESS in the sandboxes. See vpn.Keeper for its methods.
 type VPN interface {
 	Keep(map[string]vpn.Endpoint)
+	Expire()
 	StatusOf(endpoint string) vpn.Status
 	Release(sandbox, table string) error
 }
@@ -107,8 +109,18 @@ func (d *Driver) checkConfined(e intent.Endpoint, n intent.Network) error {
 	return nil
 }
 
-// awaitVPNRoute completes the routes of a starting client, which need the interface that Docker adds after Join. It waits for
-// each network of the client, because a reconcile also moves the routes from DHCP behind the VPN rules.
+// withoutBypasses removes the static routes from DHCP that would take precedence over a VPN gateway until the loop has moved them
+// out of the main table.
+func withoutBypasses(in *intent.Intent, n intent.Network, sandbox string, routes []kernel.SandboxRoute) []kernel.SandboxRoute {
+	if _, isMember := in.VPNEndpointIn(sandbox); !isMember || n.Kind() != intent.LAN {
+		return routes
+	}
+
+	return slices.DeleteFunc(routes, func(r kernel.SandboxRoute) bool { return r.Via.IsValid() && r.Dst.Bits() > 0 })
+}
+
+// awaitVPNRoute completes the routes of a starting client, which need the interface that Docker adds after Join. Docker asks
+// about each network of the client, so further reconciles move the routes from DHCP out of the main table.
 func (d *Driver) awaitVPNRoute(ctx context.Context, e intent.Endpoint, n intent.Network) {
 	in := d.store.Intent()
 	if !in.HasVPN() {

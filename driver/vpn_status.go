@@ -60,6 +60,8 @@ func (d *Driver) memberProblems(input plan.Input, s *plan.Segment) (problems []p
 		case !e.Joined(), errors.Is(status.Err, vpn.ErrNoSandbox):
 		case status.Err != nil:
 			problems = append(problems, problem.VPNStale(facts(), status.Err))
+		case status.DropsDNS && e.UsesHostDNS:
+			problems = append(problems, problem.VPNAsksHost(facts()))
 		case status.DropsDNS:
 			problems = append(problems, problem.VPNDropsDNS(facts()))
 		}
@@ -85,27 +87,13 @@ func (d *Driver) addVPNFaults(records []cluster.Record) {
 	}
 }
 
-// The notices about the leaks and outages that isthmus cannot prevent in a gateway.
-const (
-	noticeHostDNS = "Clients send DNS queries to the VPN gateway %s, which has no --dns. If its resolver passes names on to Docker, as gluetun does with " +
-		"local names, the host resolves them outside the VPN. Give the gateway --dns as well."
-	noticeNoRewrite = "The kernel does not let isthmus change packets in the VPN gateway %s. Set the network's mtu to that of the tunnel, " +
-		"and let the clients use the provider's resolver instead of the gateway's."
-)
+const noticeNoRewrite = "In a user namespace, isthmus cannot keep DNS queries from a resolver in the VPN gateway %s while the tunnel is down. " +
+	"Unless that container has its own kill switch, as gluetun does, let the clients use the provider's resolver."
 
 // vpnNotices returns the notices about the local gateways.
 func (d *Driver) vpnNotices(input plan.Input, segments []*plan.Segment) (out []string) {
 	for _, s := range segments {
-		e := s.LocalIP[s.VPNGateway()]
-		if e == nil || d.cfg.VPN == nil {
-			continue
-		}
-
-		status := d.cfg.VPN.StatusOf(e.ID)
-		if status.ServesDNS && e.UsesHostDNS {
-			out = append(out, fmt.Sprintf(noticeHostDNS, input.ContainerName(*e)))
-		}
-		if status.CannotRewrite {
+		if e := s.LocalIP[s.VPNGateway()]; e != nil && d.cfg.VPN != nil && d.cfg.VPN.StatusOf(e.ID).CannotRewrite {
 			out = append(out, fmt.Sprintf(noticeNoRewrite, input.ContainerName(*e)))
 		}
 	}

@@ -1,6 +1,7 @@
 package ipam
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -53,6 +54,7 @@ type host struct {
 	unresponsive    bool   // the host does not respond to other hosts
 	claimCheckFails bool   // the host's StillClaims calls fail
 	id              string // pool ID, for tests that use a single network
+	vpnGateway      atomic.Pointer[netip.Addr]
 
 	mu          sync.Mutex
 	live        map[string]bool
@@ -165,7 +167,10 @@ func (a fakeEnv) UsesPool(k cluster.PoolKey) bool {
 	return a.h.networked[k]
 }
 
-func (a fakeEnv) VPNGateway(cluster.PoolKey) netip.Addr              { return netip.Addr{} }
+func (a fakeEnv) VPNGateway(cluster.PoolKey) netip.Addr {
+	return *cmp.Or(a.h.vpnGateway.Load(), &netip.Addr{})
+}
+
 func (a fakeEnv) Routed(cluster.PoolKey) bool                        { return false }
 func (a fakeEnv) AddressInUse(k cluster.PoolKey, at netip.Addr) bool { return a.h.isLive(k, at) }
 func (a fakeEnv) HasEndpoint(k cluster.PoolKey, at netip.Addr) bool {

@@ -21,7 +21,10 @@ func VPNEndpoints(segments []*Segment) map[string]vpn.Endpoint {
 
 		for _, e := range s.Endpoints {
 			if !e.Gone && !e.Discovered {
-				out[e.ID] = vpn.Endpoint{Sandbox: e.Sandbox, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(), Gateway: s.VPNGateway(), Subnets: subnets}
+				out[e.ID] = vpn.Endpoint{
+					Sandbox: e.Sandbox, IPv4: e.IPv4.Addr(), IPv6: e.IPv6.Addr(),
+					Gateway: s.VPNGateway(), Subnets: subnets, UsesHostDNS: e.UsesHostDNS,
+				}
 			}
 		}
 	}

@@ -52,6 +52,12 @@ func VPNDropsDNS(f Facts) Problem {
 		"give the container only the resolver of the VPN provider or of the gateway with --dns")
 }
 
+// VPNAsksHost reports a gateway whose resolver depends on that of the host.
+func VPNAsksHost(f Facts) Problem {
+	return vpnDown(f, "dns", "container "+f.Container+" passes DNS queries to the resolver of its host, and isthmus drops them",
+		"give that container a resolver that it reaches through its tunnel with --dns")
+}
+
 // VPNStale reports a container whose rules cannot be updated.
 func VPNStale(f Facts, err error) Problem {
 	return vpnDown(f, "rules", fmt.Sprintf("the rules in container %s may be missing (%v)", f.Container, err), "correct that error, and wait 15 seconds for isthmus to retry")

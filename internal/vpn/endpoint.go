@@ -19,6 +19,8 @@ type Endpoint struct {
 	IPv4, IPv6 netip.Addr
 	Gateway    netip.Addr
 	Subnets    []netip.Prefix // the IPv4 subnets of the network
+
+	UsesHostDNS bool // Docker resolves the queries of the container from the host
 }
 
 func (e Endpoint) isGateway() bool { return e.IPv4 == e.Gateway }
@@ -27,8 +29,7 @@ func (e Endpoint) isGateway() bool { return e.IPv4 == e.Gateway }
 type Status struct {
 	Err      error            // why the protection may be incomplete
 	Fault    cluster.VPNFault // of a gateway
-	DropsDNS bool             // a client has recently sent DNS queries to a server in another network
+	DropsDNS bool             // the container has recently sent DNS queries that would have bypassed the VPN
 
-	ServesDNS     bool // a gateway has received DNS queries from clients
-	CannotRewrite bool // the kernel refuses the rules of a gateway that change packets
+	CannotRewrite bool // the kernel refuses the rules that keep queries from a gateway without a tunnel
 }

@@ -4,8 +4,12 @@ package vpn
 
 import (
 	"errors"
+	"fmt"
 	"net/netip"
+	"os"
+	"os/exec"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -137,16 +141,20 @@ func TestResolverInGateway(t *testing.T) {
 	expectSilence()
 	r.expect(r.gateway, "udp", "", "10.60.0.254:53", "10.60.0.254")
 
-	if r.keep(); r.StatusOf("gateway").ServesDNS {
-		t.Error("the gateway has not served a client yet")
-	}
+	r.expect(r.gateway, "tcp", "", "127.0.0.11:53", "127.0.0.1")
 
 	stop := r.startTunnel()
 	r.expect(r.client, "udp", "", "10.60.0.254:53", "10.60.0.2")
 	r.expect(r.client, "tcp", "", "10.60.0.254:53", "10.60.0.2")
 
-	if r.keep(); !r.StatusOf("gateway").ServesDNS {
-		t.Error("the queries are not reported")
+	for _, network := range []string{"tcp", "udp"} {
+		if _, err := ask(r.gateway, network, "127.0.0.11", "127.0.0.11:53", 100*time.Millisecond); !errors.Is(err, syscall.EPERM) && !os.IsTimeout(err) {
+			t.Errorf("a query to Docker's resolver over %s: %v", network, err)
+		}
+	}
+
+	if r.keep(); !r.StatusOf("gateway").DropsDNS {
+		t.Error("the dropped queries are not reported")
 	}
 
 	stop()
@@ -278,6 +286,28 @@ func TestWithoutIPv6(t *testing.T) {
 	if err := NewKeeper(r.dir).Release(s.Path(), tableName("other")); err != nil {
 		t.Error(err)
 	}
+}
+
+// TestUserNamespace uses the sandboxes of an engine with userns-remap, or of a host in an unprivileged container.
+func TestUserNamespace(t *testing.T) {
+	r := newRig(t)
+
+	for id, e := range r.want {
+		root := []syscall.SysProcIDMap{{Size: 1}}
+
+		holder := exec.CommandContext(t.Context(), "sleep", "infinity")
+		holder.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUSER | syscall.CLONE_NEWNET, UidMappings: root, GidMappings: root}
+		if err := holder.Start(); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = holder.Wait() })
+
+		e.Sandbox = fmt.Sprintf("/proc/%d/ns/net", holder.Process.Pid)
+		r.want[id] = e
+	}
+
+	r.keep()
+	t.Logf("the kernel refuses to change packets: %t", r.StatusOf("gateway").CannotRewrite)
 }
 
 func TestNoSandbox(t *testing.T) {

@@ -17,6 +17,9 @@ type exprs = []expr.Any
 // The addresses of a packet, in the order of its header.
 const source, destination = 0, 1
 
+// destinationOffset is the position of the destination in the IPv4 header.
+const destinationOffset = 16
+
 // The types of the interfaces of a packet.
 const incoming, outgoing = expr.MetaKeyIIFTYPE, expr.MetaKeyOIFTYPE
 
@@ -96,7 +99,7 @@ func hasMark(mark uint32) exprs { return exprs{meta(expr.MetaKeyMARK), equals(na
 func readdress(to netip.Addr, mark uint32) exprs {
 	return exprs{
 		&expr.Immediate{Register: 1, Data: to.AsSlice()},
-		&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: 16, Len: 4},
+		&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: destinationOffset, Len: 4},
 		&expr.Immediate{Register: 1, Data: native32(mark)},
 		&expr.Meta{Key: expr.MetaKeyMARK, Register: 1, SourceRegister: true},
 	}

@@ -39,7 +39,7 @@ func newRig(t *testing.T) *rig {
 	gateway, subnets := netip.MustParseAddr("10.60.0.254"), []netip.Prefix{netip.MustParsePrefix("10.60.0.0/24")}
 	r.want = map[string]Endpoint{
 		"client":  {Sandbox: r.client.Path(), IPv4: netip.MustParseAddr("10.60.0.2"), Gateway: gateway, Subnets: subnets},
-		"gateway": {Sandbox: r.gateway.Path(), IPv4: gateway, Gateway: gateway, Subnets: subnets},
+		"gateway": {Sandbox: r.gateway.Path(), IPv4: gateway, Gateway: gateway, Subnets: subnets, UsesHostDNS: true},
 	}
 
 	r.client.Sh("sysctl -w net.ipv4.conf.all.rp_filter=1")

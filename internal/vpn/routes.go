@@ -43,7 +43,7 @@ func clientRules(family int) []netlink.Rule {
 	}
 }
 
-// gatewayRules keeps forwarded packets, and the lookups of resolverChain, from the default route of the main table.
+// gatewayRules keeps forwarded packets, and the lookups of resolverRules, from the default route of the main table.
 func gatewayRules() []netlink.Rule {
 	forwarded := newRule(unix.AF_INET)
 	forwarded.Invert = true

@@ -1,9 +1,6 @@
 package vpn
 
 import (
-	"net/netip"
-	"slices"
-
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
@@ -15,18 +12,9 @@ import (
 // Tailscale, Kubernetes and Calico use, because a macvlan interface passes the mark on to the host.
 const ReplyMark = 0x1d69
 
-// lookupMark is the mark of a route lookup in the gateway that must find a tunnel.
-const lookupMark = ReplyMark + 1
-
-// anyExternal stands for all external addresses in route lookups. It is reserved for documentation (RFC 5737), so no VPN has a
-// specific route to it.
-var anyExternal = netip.MustParseAddr("192.0.2.1")
-
-const dnsPort = 53
-
 // The labels of the counters.
 const (
-	droppedDNS, servedDNS = "dropped-dns", "served-dns"
+	droppedDNS = "dropped-dns"
 
 	offeredOut, passedOut = "offered-out", "passed-out" // toward the tunnel, before and after the gateway's own firewall
 	offeredIn, passedIn   = "offered-in", "passed-in"   // from the tunnel
@@ -53,40 +41,17 @@ func (e Endpoint) clientTable() ruleset.Ruleset {
 	datagrams := baseChain("datagrams", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, -90)
 	datagrams.Add(familyOf(e.IPv4), protocolIs(unix.IPPROTO_UDP), isForThisContainer(), hasAsymmetricRoute(), translateTo(e.IPv4))
 
-	return ruleset.Ruleset{Chains: []ruleset.Chain{arrivals, requests, replies, datagrams, e.queriesChain()}}
-}
-
-// queriesChain drops the DNS queries to servers in the client's other networks, which would resolve them outside the VPN.
-func (e Endpoint) queriesChain() ruleset.Chain {
-	c := baseChain("queries", nftables.ChainTypeFilter, nftables.ChainHookOutput, 0)
-
-	for _, own := range []netip.Addr{e.IPv4, e.IPv6} {
-		if own.IsValid() {
-			c.Add(addrIs(source, own), accept())
-		}
-	}
-
-	for _, protocol := range []byte{unix.IPPROTO_UDP, unix.IPPROTO_TCP} {
-		c.Drop(droppedDNS, protocolIs(protocol), portIs(dnsPort), isEthernet(outgoing), isReply(false), lacksStatus(isTestFlow))
-	}
-
-	return c
+	return ruleset.Ruleset{Chains: []ruleset.Chain{arrivals, requests, replies, datagrams, e.clientQueries()}}
 }
 
 // gatewayTable forwards packets only between the network and tunnels. The container's own firewall runs between the chains
-// forward and forwarded, so their counters show whether that firewall drops the packets. canRewrite enables the rules
-// that change packets.
+// forward and forwarded, so their counters show whether that firewall drops the packets.
 func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
 	forward := baseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, -200)
 	forwarded := baseChain("forwarded", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, 90)
 	masquerade := baseChain("masquerade", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, 95)
 
-	var chains []ruleset.Chain
-	if canRewrite {
-		forward.Add(limitMSS())
-		chains = append(chains, e.resolverChain())
-	}
-
+	forward.Add(limitMSS())
 	forwarded.Add(addrIs(source, e.IPv4), accept())
 	masquerade.Add(addrIs(source, e.IPv4), accept())
 
@@ -105,23 +70,10 @@ func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
 
 	forward.Drop("")
 
-	return ruleset.Ruleset{Chains: append(chains, forward, forwarded, masquerade)}
-}
+	out := e.resolverRules(canRewrite)
+	out.Chains = append(out.Chains, forward, forwarded, masquerade)
 
-// resolverChain drops the DNS queries to the gateway itself while there is no tunnel, because a resolver in the gateway would
-// pass them on through the host. nftables can look up only the addresses of a packet, so each query has an external address
-// between two rules.
-func (e Endpoint) resolverChain() ruleset.Chain {
-	c := baseChain("resolver", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, -300)
-
-	for _, protocol := range []byte{unix.IPPROTO_UDP, unix.IPPROTO_TCP} {
-		isQuery := slices.Concat(addrIs(destination, e.IPv4), protocolIs(protocol), portIs(dnsPort), isEthernet(incoming))
-		c.Drop("", isQuery, readdress(anyExternal, lookupMark), hasNoRoute())
-	}
-
-	c.Accept(servedDNS, familyOf(e.IPv4), hasMark(lookupMark), readdress(e.IPv4, 0))
-
-	return c
+	return out
 }
 
 func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
