@@ -11,7 +11,7 @@ var VPNDown = declare(Kind{
 	Code: "vpn-down", Level: Fault,
 	Cause:  "Traffic through the VPN gateway {address} fails: {seen}.",
 	Remedy: "To restore it, {step}.",
-	More:   "The traffic does not use another way in the meantime. See [the causes of an outage](vpn.md#outages).",
+	More:   "The traffic does not use another path in the meantime. See [the causes of an outage](vpn.md#outages).",
 })
 
 func vpnDown(f Facts, subject, seen, step string) Problem {
@@ -36,7 +36,7 @@ func VPNFaulty(f Facts, gateway string, fault cluster.VPNFault) Problem {
 	switch fault.Kind {
 	case cluster.TunnelFiltered:
 		const lines = "add `iptables -A FORWARD -o %[1]s -j ACCEPT` and `iptables -A FORWARD -i %[1]s -j ACCEPT` to that container's rules " +
-			"(for gluetun, to the file /iptables/post-rules.txt), and restart the container"
+			"(for gluetun, to the file /iptables/post-rules.txt), and create the container again"
 
 		return vpnDown(f, "firewall", "the firewall in container "+gateway+" drops the packets", fmt.Sprintf(lines, tunnel))
 	case cluster.TunnelSilent:

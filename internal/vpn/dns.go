@@ -28,7 +28,8 @@ var (
 	// has a specific route to it.
 	anyExternal = netip.MustParseAddr("192.0.2.1")
 
-	dockerResolver = netip.MustParseAddr("127.0.0.11")
+	dockerResolver    = netip.MustParseAddr("127.0.0.11")
+	tailscaleResolver = netip.MustParseAddr("100.100.100.100") // in the gateway, although its route leads into the tunnel
 
 	queries = []exprs{
 		slices.Concat(protocolIs(unix.IPPROTO_UDP), portIs(53)),
@@ -67,23 +68,25 @@ func (e Endpoint) resolverRules(canRewrite bool) ruleset.Ruleset {
 	closeResolver := slices.Concat(loadResolver, exprs{&expr.Dynset{SrcRegKey: 1, SetName: closed.Name, Operation: unix.NFT_DYNSET_OP_UPDATE}})
 	isClosed := exprs{load(expr.PayloadBaseNetworkHeader, destinationOffset, 4), &expr.Lookup{SourceRegister: 1, SetName: closed.Name}}
 
-	received := baseChain("resolver", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, raw)
-	sent := baseChain(queriesChain, nftables.ChainTypeFilter, nftables.ChainHookOutput, raw)
+	incomingQueries := baseChain("resolver", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, raw)
+	ownQueries := baseChain(queriesChain, nftables.ChainTypeFilter, nftables.ChainHookOutput, raw)
 
 	for _, isQuery := range queries {
-		isFromClient := slices.Concat(addrIs(destination, e.IPv4), isQuery, isEthernet(incoming))
+		isQueryTo := func(a netip.Addr) exprs { return slices.Concat(addrIs(destination, a), isQuery, isEthernet(incoming)) }
 
-		if canRewrite {
-			received.Drop("", isFromClient, readdress(anyExternal, lookupMark), hasNoRoute())
-			received.Add(familyOf(e.IPv4), isQuery, hasMark(lookupMark), readdress(e.IPv4, 0))
+		for _, resolver := range []netip.Addr{e.IPv4, tailscaleResolver} {
+			if canRewrite {
+				incomingQueries.Drop("", isQueryTo(resolver), readdress(anyExternal, lookupMark), hasNoRoute())
+				incomingQueries.Add(isQueryTo(anyExternal), hasMark(lookupMark), readdress(resolver, 0))
+			}
 		}
 
-		received.Add(isFromClient, closeResolver)
+		incomingQueries.Accept(asked, isQueryTo(e.IPv4), closeResolver)
 
 		if e.UsesHostDNS {
-			sent.Drop(droppedDNS, familyOf(dockerResolver), isQuery, isClosed)
+			ownQueries.Drop(droppedDNS, familyOf(dockerResolver), isQuery, isClosed)
 		}
 	}
 
-	return ruleset.Ruleset{Sets: []ruleset.Set{{Set: closed}}, Chains: []ruleset.Chain{received, sent}}
+	return ruleset.Ruleset{Sets: []ruleset.Set{{Set: closed}}, Chains: []ruleset.Chain{incomingQueries, ownQueries}}
 }

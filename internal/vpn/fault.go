@@ -9,14 +9,14 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// silenceLimit is how long clients must send into a tunnel from which nothing arrives.
-const silenceLimit = 30 * time.Second
+// silenceLimit is how long clients must use a tunnel from which nothing arrives. Their only peer may be down, so the limit exceeds
+// the interval of gluetun's health check.
+const silenceLimit = 70 * time.Second
 
 // sample is one observation of a gateway.
 type sample struct {
-	at       time.Time
-	tunnel   string // the interface to which the gateway routes the external packets of clients, if it is a tunnel
-	received uint64 // packets from that tunnel, including those for the gateway itself
+	at     time.Time
+	tunnel string // the interface to which the gateway routes the external packets of clients, if it is a tunnel
 
 	// The counters are read twice, because they are not read at one instant. The packets that are counted after the second
 	// reading of one sample, and before the first reading of the next, have had the time to pass all counters.
@@ -24,7 +24,7 @@ type sample struct {
 }
 
 // findTunnel asks the kernel where it would forward a client's packet. It sends nothing, and must run in the sandbox.
-func (e Endpoint) findTunnel(h *netlink.Handle, index int) (name string, received uint64) {
+func (e Endpoint) findTunnel(h *netlink.Handle, index int) string {
 	client := e.Subnets[0].Addr().Next()
 	if client == e.Gateway {
 		client = client.Next()
@@ -32,15 +32,15 @@ func (e Endpoint) findTunnel(h *netlink.Handle, index int) (name string, receive
 
 	routes, err := h.RouteGetWithOptions(anyExternal.AsSlice(), &netlink.RouteGetOptions{IifIndex: index, SrcAddr: client.AsSlice()})
 	if err != nil || len(routes) == 0 {
-		return "", 0
+		return ""
 	}
 
 	tunnel := tunnelOf(h, routes[0])
-	if tunnel == nil || tunnel.RawFlags&unix.IFF_LOWER_UP == 0 || tunnel.Statistics == nil {
-		return "", 0
+	if tunnel == nil || tunnel.RawFlags&unix.IFF_LOWER_UP == 0 {
+		return ""
 	}
 
-	return tunnel.Name, tunnel.Statistics.RxPackets
+	return tunnel.Name
 }
 
 // diagnosis derives the fault of a gateway from consecutive samples.
@@ -57,12 +57,15 @@ func (d *diagnosis) add(now sample) cluster.VPNFault {
 	d.dropsOut = d.drops(now, offeredOut, passedOut, d.dropsOut)
 	d.dropsIn = d.drops(now, offeredIn, passedIn, d.dropsIn)
 
-	isAnswered := now.tunnel == "" || now.received != d.last.received
-	if isAnswered || now.at.Sub(d.lastUnanswered) > 2*silenceLimit {
+	hasCounted := func(label string) bool { return now.second[label] != d.last.second[label] }
+	isUsed := hasCounted(passedOut) || (hasCounted(asked) && hasCounted(sentOwn))
+	isAnswered := hasCounted(received)
+
+	if isAnswered || now.at.Sub(d.lastUnanswered) > silenceLimit {
 		d.firstUnanswered, d.lastUnanswered = time.Time{}, time.Time{}
 	}
 
-	if !isAnswered && now.second[passedOut] > d.last.second[passedOut] {
+	if isUsed && !isAnswered {
 		d.lastUnanswered = now.at
 		if d.firstUnanswered.IsZero() {
 			d.firstUnanswered = now.at

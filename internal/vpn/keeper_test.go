@@ -198,9 +198,50 @@ func TestFaults(t *testing.T) {
 	r.provider.Sh("nft 'table ip own { chain in { type filter hook input priority 0; policy drop; }; }'")
 	expect(cluster.TunnelSilent, "with a silent provider")
 
+	r.clock = r.clock.Add(silenceLimit)
+	if r.keep(); r.StatusOf("gateway").Fault.Kind != 0 {
+		t.Error("an unused tunnel is reported")
+	}
+
+	// The clients only ask the gateway's resolver, which asks the provider once it has no cached answer.
+	r.serve(r.gateway, 53)
+	for _, isCached := range []bool{true, false} {
+		for range 9 {
+			r.expect(r.client, "udp", "", "10.60.0.254:53", "10.60.0.2")
+			if !isCached {
+				_, _ = ask(r.gateway, "udp", "", external4+":53", time.Millisecond)
+			}
+
+			r.keep()
+		}
+
+		if fault := r.StatusOf("gateway").Fault; (fault.Kind == 0) != isCached {
+			t.Errorf("with cached answers (%t), the fault is %v", isCached, fault)
+		}
+	}
+
 	stop()
 	expect(cluster.NoTunnel, "after the tunnel")
 	r.expectNoLeak("after the tunnel")
+}
+
+// TestTailscaleRoutes uses the rules of Tailscale, which take precedence over all routes of the main table.
+func TestTailscaleRoutes(t *testing.T) {
+	r := newRig(t)
+	r.startTunnel()
+	r.serve(r.provider, 53)
+	r.provider.Sh("ip addr add 100.100.100.100/32 dev lo")
+	r.gateway.Sh(`ip rule del table 51820; ip rule del table main suppress_prefixlength 0 pref 8
+		ip rule add pref 5270 table 51820; ip route add 100.100.100.100 dev tun0 table 51820`)
+
+	for _, server := range []string{external4, "100.100.100.100"} {
+		r.expect(r.client, "tcp", "", server+":53", "10.8.0.2")
+	}
+
+	r.gateway.Sh("ip route del default table 51820")
+	if _, err := ask(r.client, "tcp", "", "100.100.100.100:53", 100*time.Millisecond); err == nil {
+		t.Error("Tailscale's resolver is reachable without an exit node")
+	}
 }
 
 func TestTunnelAsDefaultRoute(t *testing.T) {

@@ -59,10 +59,13 @@ func portIs(port uint16) exprs {
 func isEthernet(side expr.MetaKey) exprs { return exprs{meta(side), equals(ethernet...)} }
 
 func isTunnel(side expr.MetaKey) exprs {
-	return exprs{meta(side), &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: ethernet}}
+	return exprs{meta(side), differs(ethernet...), differs(loopback...)}
 }
 
-var ethernet = binary.NativeEndian.AppendUint16(nil, unix.ARPHRD_ETHER)
+var (
+	ethernet = binary.NativeEndian.AppendUint16(nil, unix.ARPHRD_ETHER)
+	loopback = binary.NativeEndian.AppendUint16(nil, unix.ARPHRD_LOOPBACK)
+)
 
 func isReply(reply bool) exprs {
 	direction := byte(0)
@@ -144,5 +147,6 @@ func mask(bits ...byte) expr.Any {
 
 func meta(key expr.MetaKey) expr.Any { return &expr.Meta{Key: key, Register: 1} }
 func equals(value ...byte) expr.Any  { return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: value} }
+func differs(value ...byte) expr.Any { return &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: value} }
 func accept() exprs                  { return exprs{&expr.Verdict{Kind: expr.VerdictAccept}} }
 func native32(n uint32) []byte       { return binary.NativeEndian.AppendUint32(nil, n) }

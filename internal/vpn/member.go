@@ -90,7 +90,7 @@ func (m *member) updateClient(h *netlink.Handle) (isComplete bool, err error) {
 }
 
 func (m *member) updateGateway(c *nftconn.Conn, h *netlink.Handle, now time.Time) (isComplete bool, err error) {
-	if err := confineGateway(h); err != nil {
+	if err := m.confineGateway(h); err != nil {
 		return false, err
 	}
 
@@ -102,7 +102,7 @@ func (m *member) updateGateway(c *nftconn.Conn, h *netlink.Handle, now time.Time
 	chains := c.Chains(m.table)
 	s := sample{at: now, first: c.Counters(m.table, chains...), second: c.Counters(m.table, chains...)}
 	if index != 0 {
-		s.tunnel, s.received = m.findTunnel(h, index)
+		s.tunnel = m.findTunnel(h, index)
 	}
 
 	m.status.Fault = m.diagnosis.add(s)

@@ -24,10 +24,10 @@ const (
 
 	routeTable = 122
 
-	// The rules of a client precede those for static routes from DHCP, so that a DHCP server cannot divert its traffic. The rules
-	// of the gateway follow those of its VPN program.
-	clientPriority  = 10
-	gatewayPriority = 32758
+	// The rules of a client precede those for static routes from DHCP, so that a DHCP server cannot divert its traffic. The last
+	// rules of the gateway follow those of its VPN program.
+	firstPriority = 10
+	lastPriority  = 32758
 )
 
 // clientRules lets unmarked packets use only the specific routes of the main table, and routeTable.
@@ -37,9 +37,9 @@ func clientRules(family int) []netlink.Rule {
 	unmarked.Mark = ReplyMark
 
 	return []netlink.Rule{
-		withoutDefaultRoute(unmarked, clientPriority),
-		lookup(unmarked, clientPriority+1, routeTable),
-		unreachable(unmarked, clientPriority+2),
+		withoutDefaultRoute(unmarked, firstPriority),
+		lookup(unmarked, firstPriority+1, routeTable),
+		unreachable(unmarked, firstPriority+2),
 	}
 }
 
@@ -53,11 +53,23 @@ func gatewayRules() []netlink.Rule {
 	marked.Mark = lookupMark
 
 	return []netlink.Rule{
-		withoutDefaultRoute(marked, gatewayPriority),
-		unreachable(marked, gatewayPriority+1),
-		withoutDefaultRoute(forwarded, gatewayPriority+2),
-		unreachable(forwarded, gatewayPriority+3),
+		withoutDefaultRoute(marked, lastPriority),
+		unreachable(marked, lastPriority+1),
+		withoutDefaultRoute(forwarded, lastPriority+2),
+		unreachable(forwarded, lastPriority+3),
 	}
+}
+
+// returnRules keep the packets for clients out of the tunnel, into which Tailscale would otherwise route them.
+func (e Endpoint) returnRules() (out []netlink.Rule) {
+	for _, subnet := range e.Subnets {
+		toClients := newRule(unix.AF_INET)
+		toClients.Dst = &net.IPNet{IP: subnet.Addr().AsSlice(), Mask: net.CIDRMask(subnet.Bits(), 32)}
+
+		out = append(out, withoutDefaultRoute(toClients, firstPriority))
+	}
+
+	return out
 }
 
 func newRule(family int) netlink.Rule {
@@ -114,7 +126,7 @@ func setRules(h *netlink.Handle, family int, want []netlink.Rule) error {
 // missing returns the rules that others lacks.
 func missing(rules, others []netlink.Rule) []netlink.Rule {
 	return slices.DeleteFunc(slices.Clone(rules), func(r netlink.Rule) bool {
-		return slices.ContainsFunc(others, func(o netlink.Rule) bool { return o.Priority == r.Priority })
+		return slices.ContainsFunc(others, func(o netlink.Rule) bool { return o.Priority == r.Priority && o.Dst.String() == r.Dst.String() })
 	})
 }
 
@@ -192,18 +204,18 @@ func interfaceWith(h *netlink.Handle, a netip.Addr) (int, error) {
 	return 0, nil
 }
 
-// confineGateway adds the rules of the gateway, unless the VPN program has made its tunnel the default route.
-func confineGateway(h *netlink.Handle) error {
+// confineGateway adds the rules of the gateway. It omits gatewayRules if the VPN program has made its tunnel the default route.
+func (e Endpoint) confineGateway(h *netlink.Handle) error {
 	routes, err := h.RouteList(nil, unix.AF_INET)
 	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
 		return fmt.Errorf("list routes: %w", err)
 	}
 
-	rules := gatewayRules()
+	rules := e.returnRules()
 
 	isDefault := func(r netlink.Route) bool { return r.Dst == nil || ipconv.Prefix(r.Dst).Bits() == 0 }
-	if i := slices.IndexFunc(routes, isDefault); i >= 0 && tunnelOf(h, routes[i]) != nil {
-		rules = nil
+	if i := slices.IndexFunc(routes, isDefault); i < 0 || tunnelOf(h, routes[i]) == nil {
+		rules = append(rules, gatewayRules()...)
 	}
 
 	for _, family := range families() {

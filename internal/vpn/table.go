@@ -18,6 +18,10 @@ const (
 
 	offeredOut, passedOut = "offered-out", "passed-out" // toward the tunnel, before and after the gateway's own firewall
 	offeredIn, passedIn   = "offered-in", "passed-in"   // from the tunnel
+
+	asked    = "asked"    // queries to the gateway's resolver
+	sentOwn  = "sent-own" // the gateway's own packets into the tunnel
+	received = "received" // all packets from the tunnel; the interface would also count the handshakes of WireGuard
 )
 
 // clientTable marks the connections that arrive through another network, such as those to a published port, so that their
@@ -47,10 +51,12 @@ func (e Endpoint) clientTable() ruleset.Ruleset {
 // gatewayTable forwards packets only between the network and tunnels. The container's own firewall runs between the chains
 // forward and forwarded, so their counters show whether that firewall drops the packets.
 func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
+	arrivals := baseChain("arrivals", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, -400)
 	forward := baseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, -200)
 	forwarded := baseChain("forwarded", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, 90)
 	masquerade := baseChain("masquerade", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, 95)
 
+	arrivals.Accept(received, isTunnel(incoming))
 	forward.Add(limitMSS())
 	forwarded.Add(addrIs(source, e.IPv4), accept())
 	masquerade.Add(addrIs(source, e.IPv4), accept())
@@ -69,9 +75,10 @@ func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
 	}
 
 	forward.Drop("")
+	forwarded.Accept(sentOwn, isTunnel(outgoing))
 
 	out := e.resolverRules(canRewrite)
-	out.Chains = append(out.Chains, forward, forwarded, masquerade)
+	out.Chains = append(out.Chains, arrivals, forward, forwarded, masquerade)
 
 	return out
 }
