@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // This file runs each mode and feature once on the first two hosts of a lab. The tests for old kernels, other
@@ -27,6 +28,7 @@ type featureRow struct {
 const (
 	switchAddr     = "10.99.0.254"
 	featureService = "10.70.0.200"
+	featureGateway = "10.70.0.254"
 	featureLAN     = "--subnet " + lanSubnet4 + " --gateway " + switchAddr + " --ip-range 10.99.0.128/26"
 )
 
@@ -37,6 +39,7 @@ var featureRows = []featureRow{
 	{"subnets", "--subnet 10.71.0.0/24 --subnet 10.72.0.0/24 -o attach=bridge -o arp=flood", "subnets"},
 	{"distributed", "-o gateway=distributed", "external published host"},
 	{"one-gateway", "-o gateway=host:host1", "external published host"},
+	{"vpn", "-o gateway=vpn:" + featureGateway, "vpn published"},
 	{"host-gw", "-o mode=host-gw -o vip.peer=" + featureService, "external published host service"},
 	{"routed", "-o mode=routed", "external published host"},
 	{"macvlan", featureLAN + " -o mode=macvlan -o parent=eth0 -o host_access=on", "external host"},
@@ -64,6 +67,12 @@ func runFeatures(t *testing.T, s *site, rows []featureRow) {
 
 			checkAttempts(t, row.attempts(s, boxes)...)
 			awaitDelivered(t, boxes[0], cmp.Or(boxes[1].ip6, boxes[1].ip4))
+
+			if row.has("vpn") { // The gateway has no tunnel, because not every kind of host offers a TUN device.
+				awaitProblem(t, boxes[1].host, problem.VPNDown, "has no tunnel")
+				removeBoxes(t, boxes...)
+			}
+
 			s.awaitHealthy(t)
 		})
 	}
@@ -108,6 +117,12 @@ func (row featureRow) start(t *testing.T, s *site) []*box {
 		if row.has("published") {
 			args = append(args, "-p", "8080:80")
 		}
+		if row.has("vpn") {
+			args = append(args, "--dns", featureGateway)
+		}
+		if row.has("vpn") && h.Index == 1 {
+			args = append(args, "--ip", featureGateway)
+		}
 		if row.has("subnets") {
 			args = append(args, "--ip", fmt.Sprintf("10.%d.0.100", 70+h.Index)) // in a block that no host leases yet
 		}
@@ -139,6 +154,9 @@ func (row featureRow) attempts(s *site, boxes []*box) (out []attempt) {
 		}
 		if row.has("denied") {
 			out = append(out, denied(b, peer.ip4, "udp"), denied(b, switchAddr, "ping"))
+		}
+		if row.has("vpn") && b.ip4 != featureGateway {
+			out = append(out, denied(b, switchAddr, "ping"))
 		}
 		if row.has("published") {
 			out = append(out, attempt{s.Switch().Exec, "the switch", b.host.IP().String(), "http:8080", true})
