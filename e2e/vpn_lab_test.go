@@ -173,19 +173,22 @@ func wireGuardKeys(t *testing.T, name string) (private, public string) {
 	return base64.StdEncoding.EncodeToString(key.Bytes()), base64.StdEncoding.EncodeToString(key.PublicKey().Bytes())
 }
 
-// buildWireGuard builds the gateway's image from this machine's wg-quick.
+// buildWireGuard builds the gateway's image from this machine's wg-quick. Like gluetun, the image also has a DNS forwarder that
+// passes some names to Docker's resolver.
 func buildWireGuard(t *testing.T, h *lab.Host) {
+	const forwarder = "dnsmasq --user=root --group=root --cache-size=0 --no-resolv --server=" + publicResolver4 + " --server=/lan/127.0.0.11"
+
 	script, err := os.ReadFile("/usr/bin/wg-quick")
 
 	files := map[string]string{
 		"/usr/sbin/wg-quick": strings.Replace(lab.Must(t)(string(script), err), "#!/bin/bash", "#!/usr/sbin/bash", 1),
-		"/start":             "#!/usr/sbin/bash -e\nwg-quick up " + vpnConfig + "\nexec box serve\n",
+		"/start":             "#!/usr/sbin/bash -e\nwg-quick up " + vpnConfig + "\n" + forwarder + "\nexec box serve\n",
 
 		// wg-quick sets this sysctl, but /proc/sys is read-only in a container.
 		"/usr/sbin/sysctl": "#!/bin/sh\ngrep -q 1 /proc/sys/net/ipv4/conf/all/src_valid_mark\n",
 	}
 
-	for _, program := range []string{"/bin/bash", "/bin/ip", "/usr/sbin/nft", "/usr/bin/wg", "/usr/bin/wireguard-go"} {
+	for _, program := range []string{"/bin/bash", "/bin/ip", "/usr/sbin/dnsmasq", "/usr/sbin/nft", "/usr/bin/wg", "/usr/bin/wireguard-go"} {
 		maps.Copy(files, programFiles(t, program))
 	}
 

@@ -39,6 +39,7 @@ func TestVPN(t *testing.T) {
 		l.step("dhcp-network", l.dhcpNetwork),
 		l.step("shared-namespace", l.sharedNamespace),
 		l.step("gateway-firewall", l.gatewayFirewall),
+		l.step("gateway-resolver", l.gatewayResolver),
 		l.step("deleted-objects", l.deletedObjects),
 		l.step("replaced-gateway", l.replacedGateway),
 		l.step("restarts", l.restarts),
@@ -173,8 +174,28 @@ func (l *vpnLab) gatewayFirewall(t *testing.T) {
 	awaitTunnel(t, l.apps...)
 }
 
-// vpnObjects prints the objects that isthmus keeps in a client or a gateway.
-const vpnObjects = `for family in -4 -6; do ip $family rule; ip $family route show table all | grep 'table 122' || true; done; nft -s list ruleset inet`
+// gatewayResolver queries the DNS forwarder in the gateway, which must use neither the host's resolver nor the host's route.
+func (l *vpnLab) gatewayResolver(t *testing.T) {
+	client := startContainer(t, l.Host(2), "client", "--network "+vpnNetwork+" --dns "+vpnGateway+" "+lab.Image+" box serve")
+	awaitTunnel(t, client)
+
+	client.must(t, "box", "lookup", "printer.lan")
+	awaitProblem(t, l.gateway.host, problem.VPNDown, "resolver of its host")
+
+	l.gateway.must(t, "wg-quick", "down", vpnConfig)
+	sendOnce(t, client)
+
+	l.gateway.must(t, "wg-quick", "up", vpnConfig)
+	awaitTunnel(t, client)
+}
+
+// vpnObjects prints the objects that isthmus keeps in a client or a gateway, without counters and the contents of sets.
+const vpnObjects = `for family in -4 -6; do
+		ip $family rule
+		ip $family route show table all | sed -n '/table 122/p'
+	done
+	tables=$(nft --stateless --terse list ruleset inet)
+	echo "$tables" | sed 's/[[:space:]]*# count.*//'`
 
 // deletedObjects stops the tunnel. It then deletes one object in each of several clients, and each object of the gateway in
 // turn. The objects stay absent while the plugin is disabled.
