@@ -146,3 +146,17 @@ func TestSourceReferences(t *testing.T) {
 		}
 	}
 }
+
+// TestVPNPageShowsExample checks that the page contains the Compose file that the end-to-end test runs.
+func TestVPNPageShowsExample(t *testing.T) {
+	page, pageErr := os.ReadFile("docs/vpn.md")
+	example, exampleErr := os.ReadFile("examples/vpn.yml")
+	if pageErr != nil || exampleErr != nil {
+		t.Fatal(pageErr, exampleErr)
+	}
+
+	_, project, _ := strings.Cut(string(example), "\nname:")
+	if project == "" || !strings.Contains(string(page), "```yaml\nname:"+project+"```") {
+		t.Error("docs/vpn.md does not show examples/vpn.yml")
+	}
+}

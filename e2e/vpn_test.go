@@ -294,7 +294,7 @@ func (l *vpnLab) restarts(t *testing.T) {
 	}
 }
 
-// silentProvider drops the tunnel's packets at the provider. The plugin needs 30 s to report that, so the checks that need
+// silentProvider drops the tunnel's packets at the provider. The plugin needs 70 s to report that, so the checks that need
 // no tunnel run in the meantime.
 func (l *vpnLab) silentProvider(t *testing.T) {
 	runOnStation(t, l.provider, "iptables -A INPUT -p udp --dport 51820 -j DROP; iptables -A OUTPUT -p udp --sport 51820 -j DROP")
