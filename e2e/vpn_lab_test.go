@@ -134,8 +134,8 @@ type vpnLab struct {
 	apps     []*box // the service app of each host
 }
 
-func newVPNLab(t *testing.T) *vpnLab {
-	l := &vpnLab{lan: &lan{site: newSite(t, lab.Config{Hosts: 2, Engine: "moby"})}}
+func newVPNLab(t *testing.T, engine string) *vpnLab {
+	l := &vpnLab{lan: &lan{site: newSite(t, lab.Config{Hosts: 2, Engine: engine})}}
 	l.router, l.machine, l.provider = l.Switch(), l.station(t, "machine", "10.99.0.50/24"), l.station(t, "provider")
 
 	providerPrivate, providerPublic := wireGuardKeys(t, "provider")

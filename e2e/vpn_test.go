@@ -28,7 +28,7 @@ const (
 func TestVPN(t *testing.T) {
 	t.Parallel()
 
-	l := newVPNLab(t)
+	l := newVPNLab(t, "moby")
 
 	runParts(t, []part{
 		l.step("example", l.example),

@@ -17,7 +17,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
 
-func TestTraffic(t *testing.T) {
+func TestConnections(t *testing.T) {
 	r := newRig(t)
 	r.startTunnel()
 	r.serve(r.provider, 80)
