@@ -391,7 +391,7 @@ func (l *vpnLab) otherOptions(t *testing.T) {
 
 	l.createNetwork(t, "closed", strings.Fields("--subnet 10.65.0.0/24 -o gateway=vpn:10.65.0.254 -o encrypt=wireguard -o attach=bridge"))
 
-	startContainer(t, l.Host(1), "vpn", "--network closed --ip 10.65.0.254 --cap-add NET_ADMIN --device /dev/net/tun "+
+	startContainer(t, l.Host(1), "vpn", "--network 'name=closed,ip=10.65.0.254,driver-opt=allow_from=db web worker' --cap-add NET_ADMIN --device /dev/net/tun "+
 		"--sysctl net.ipv4.conf.all.src_valid_mark=1 -v /srv/wg0.conf:"+vpnConfig+" "+vpnImage)
 
 	client := func(h *lab.Host, name, list string) *box {
@@ -405,6 +405,10 @@ func (l *vpnLab) otherOptions(t *testing.T) {
 	awaitTunnel(t, db, web)
 	checkAttempts(t, allowed(web, "db", "tcp:7000"), denied(worker, "db", "tcp:7000"), denied(worker, publicServer4, "tcp:7000"))
 	sendOnce(t, db, web, worker)
+
+	client(l.Host(2), "stranger", "allow_to=internet")
+	awaitConclusion(t, web.host, []string{"stranger", publicServer4 + ":80"}, problem.TraceDenied)
+	awaitConclusion(t, web.host, []string{"web", publicServer4 + ":80"})
 }
 
 // control runs a client in a network without the option, and expects the router to record every kind of packet.

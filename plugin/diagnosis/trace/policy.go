@@ -31,6 +31,7 @@ type (
 		Hops       []driver.TraceHop `json:"hops"`
 		Source     netip.Addr        `json:"source,omitzero"` // the address from which Own sends to Peer
 		Client     portClient        `json:"client,omitzero"` // set if Peer is a host
+		Via        netip.Addr        `json:"via,omitzero"`    // the gateway through which Own sends to Peer
 		NoPingTo   bool              `json:"noPingTo,omitempty"`
 		NoPingFrom bool              `json:"noPingFrom,omitempty"`
 	}
@@ -96,10 +97,17 @@ func (t *Tracer) checkPolicies(ctx context.Context, ends [2]traceEnd, port polic
 		from.name = ""
 	}
 
+	known := t.candidates()
+	gateway := slices.IndexFunc(known, func(c candidate) bool { return c.Network == from.Network && c.Addr == source.Via })
+
 	var destination policyReply
-	if to.Network != 0 {
+	switch {
+	case to.Network != 0:
 		destination = ask(to, from, policy.From)
-	} else if to.Host != "" && port.Protocol != policy.Ping {
+	case gateway >= 0: // A container, such as a VPN gateway, forwards the connection.
+		destination = ask(traceEnd{TraceEnd: known[gateway].TraceEnd}, from, policy.From)
+		destination.Hops = slices.DeleteFunc(destination.Hops, func(h driver.TraceHop) bool { return h.Kind != "policy" })
+	case to.Host != "" && port.Protocol != policy.Ping:
 		destination.Hops = t.publishedHops(ctx, to.Host, port, source.Client)
 	}
 
@@ -123,7 +131,10 @@ func (t *Tracer) localPolicy(_ context.Context, req policyRequest) (out policyRe
 		return out, nil
 	}
 
-	c := policy.Connection{Direction: req.Direction, Peer: req.Peer.Addr, Protocol: req.Protocol, Port: req.Port, Interface: interfaceToward(ns, req.Peer.Addr)}
+	route, _ := nsprobe.Inspect(ns, netip.Addr{}, req.Peer.Addr)
+	out.Via = route.Via
+
+	c := policy.Connection{Direction: req.Direction, Peer: req.Peer.Addr, Protocol: req.Protocol, Port: req.Port, Interface: route.Dev}
 	tables := t.Driver.PolicyTables(t.Driver.TraceSandbox(req.Own))
 	if req.Own.Addr == req.Peer.Addr { // the packets stay on the loopback interface
 		tables = nil
