@@ -25,7 +25,7 @@ const (
 )
 
 // clientTable marks the connections that arrive through another network, such as those to a published port, so that their
-// replies return the same way. A rule for the source address would also let out each program that binds to all addresses.
+// replies use the same path. A rule for the source address would also let out each program that binds to all addresses.
 func (e Endpoint) clientTable() ruleset.Ruleset {
 	const mangle = -150 // after connection tracking, and before NAT
 
