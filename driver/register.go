@@ -79,7 +79,7 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 	if refusal, refused := errors.AsType[*cluster.Refusal](err); refused && refusal.Code == cluster.Overlap {
 		return r.replaceUnused(ctx, n, requested, refusal)
 	} else if refused && refusal.Code == cluster.Contradiction {
-		err = cmp.Or(r.conflictError(n, requested, refusal.Holders), err)
+		err = cmp.Or(r.conflictError(n, requested, refusal.Holders), vpnConflict(n), err)
 	}
 	if err != nil {
 		return agreed, err

@@ -78,6 +78,17 @@ func (d *Driver) checkVPNEndpoint(n intent.Network, e intent.Endpoint) error {
 	return d.checkVPNSupport(n)
 }
 
+// vpnConflict replaces the cluster's refusal of a network with a VPN gateway, which can advise another gateway. It returns nil for
+// all other networks.
+func vpnConflict(n intent.Network) error {
+	if !n.HasVPN() {
+		return nil
+	}
+
+	return fmt.Errorf("network %s already exists with other options; use the same options if that network has a VPN gateway, and otherwise choose other subnets",
+		intent.PoolText(n.Pools))
+}
+
 // checkSingleVPN rejects an endpoint if its container would be in two networks with a VPN gateway.
 func checkSingleVPN(in *intent.Intent, e intent.Endpoint, sandbox string) error {
 	if !in.Networks[e.Network].HasVPN() {

@@ -138,9 +138,12 @@ func TestVPNMustMatchCluster(t *testing.T) {
 	h.registerRouted(1, withVPN, "host2")
 	h.registerRouted(2, "", "host2")
 
-	for _, options := range []string{"", "gateway=none", "gateway=distributed", "gateway=vpn:10.1.0.253"} {
+	for _, options := range []string{"", "gateway=none", "gateway=distributed"} {
 		h.failsWith(h.createRouted(1, options), "vpn:10.1.0.254")
 	}
+
+	h.failsWith(h.createRouted(1, "gateway=vpn:10.1.0.253"), "other options")
+	h.failsWith(h.createRouted(2, "gateway=vpn:10.2.0.254"), "choose other subnets")
 
 	for subnet, want := range map[string]string{"10.1.0.0/16": "use -o " + withVPN, "10.2.0.0/16": "choose other subnets"} {
 		requested := cluster.Definition{Mode: "vxlan", Gateway: "vpn:10.2.0.254"}
@@ -237,6 +240,21 @@ func TestVPNRouteFollowsInterface(t *testing.T) {
 
 	h.ok(h.kernel.Do(anyContext, []kernel.Op{{Action: kernel.Remove, Object: kernel.Link{Name: "is-v4097"}}}))
 	h.await("the sandboxes are checked again", h.vpn.isExpired.Load)
+}
+
+func TestVPNOmitsStaticRoutes(t *testing.T) {
+	h := startHost(t)
+	h.app(withVPN)
+	h.runClient()
+
+	lan := intent.Network{Def: cluster.Definition{Mode: intent.ModeMacvlan}}
+	router := netip.MustParseAddr("192.168.1.1")
+
+	for sandbox, want := range map[string]int{"/s/client": 1, "/s/other": 2} {
+		routes := []kernel.SandboxRoute{{Dst: prefixes("0.0.0.0/0")[0], Via: router}, {Dst: prefixes("198.51.100.0/24")[0], Via: router}}
+		routes = withoutBypasses(h.store.Intent(), lan, sandbox, routes)
+		h.check(len(routes) == want && routes[0].Dst.Bits() == 0, fmt.Sprint(sandbox, " gets ", routes))
+	}
 }
 
 func TestVPNLeftovers(t *testing.T) {

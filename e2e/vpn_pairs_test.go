@@ -22,6 +22,7 @@ func TestVPNPairs(t *testing.T) {
 		l.step("subnets", l.severalSubnets),
 		l.step("trace", l.traces),
 		l.step("service", l.serviceAddress),
+		l.step("labels", l.labelReader),
 		l.step("ipv6-clients", l.ipv6Clients),
 		l.step("routed-networks", l.routedNetworks),
 		l.step("lost-interface", l.lostInterface),
@@ -36,7 +37,7 @@ const runGateway = "docker run -d --name vpn --cap-add NET_ADMIN --device /dev/n
 
 func (l *vpnLab) severalSubnets(t *testing.T) {
 	l.createNetwork(t, vpnNetwork, strings.Fields("--subnet 10.59.0.0/24 --subnet 10.60.0.0/24 --ipv6 --subnet fd60::/64 "+
-		"-o everywhere=on -o vip.web=10.59.0.200 -o gateway=vpn:"+vpnGateway), l.Host(1))
+		"-o everywhere=on -o labels.reader=route -o vip.web=10.59.0.200 -o gateway=vpn:"+vpnGateway), l.Host(1))
 	l.awaitEverywhere(t, vpnNetwork)
 
 	sh(t, l.Host(1), runGateway+" --network "+vpnNetwork+" --ip "+vpnGateway+" "+vpnImage)
@@ -73,6 +74,13 @@ func (l *vpnLab) traces(t *testing.T) {
 func (l *vpnLab) serviceAddress(t *testing.T) {
 	startContainer(t, l.Host(1), "web", asVPNClient+lab.Image+" box serve")
 	checkAttempts(t, allowed(l.apps[1], "10.59.0.200", "tcp:7000"))
+}
+
+func (l *vpnLab) labelReader(t *testing.T) {
+	startContainer(t, l.Host(1), "labeled", "-l route.host=example.org "+asVPNClient+lab.Image+" box serve")
+	reader := startContainer(t, l.Host(2), "reader", asVPNClient+lab.Image+" box serve")
+
+	awaitPrints(t, reader.host, "docker exec reader box get http://127.0.0.12:7954/containers/json", "example.org")
 }
 
 func (l *vpnLab) ipv6Clients(t *testing.T) {

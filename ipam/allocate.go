@@ -207,7 +207,7 @@ func countLeased(s lease.Scope, l cluster.Lease) int {
 }
 
 // allocate allocates a free address from the active blocks. If exact is set, it may also use blocks that are retained
-// for an earlier --ip. It never allocates the address except.
+// for an earlier --ip. It skips the address in except, if there is one.
 func (p *pool) allocate(within netip.Prefix, name string, exact bool, except netip.Addr) (netip.Addr, error) {
 	h := p.holdings
 	h.mu.Lock()

@@ -97,7 +97,7 @@ func (o Options) HasFallback() bool { return o.Fallback != "" && o.Fallback != "
 
 // checkConflicts rejects invalid combinations of options.
 func (o Options) checkConflicts() error {
-	if err := o.checkVPNConflicts(); err != nil { // The following remedies would replace the gateway.
+	if err := o.checkVPNConflicts(); err != nil { // This check comes first, because the remedies below replace the gateway.
 		return err
 	}
 

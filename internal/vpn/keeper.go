@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// resyncInterval limits how often Apply compares a sandbox with the desired state. The next call can be ten seconds away,
+	// resyncInterval limits how often Keep compares a sandbox with the desired state. The next call can be ten seconds away,
 	// and a deleted object must return within 15 s.
 	resyncInterval = 4 * time.Second
 

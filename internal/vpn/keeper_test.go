@@ -157,6 +157,11 @@ func TestResolverInGateway(t *testing.T) {
 		t.Error("the dropped queries are not reported")
 	}
 
+	// The kernel ends the block after forwardingTime, which a test cannot advance.
+	if set := r.gateway.Sh("nft list set inet isthmus_vpn_gateway closed"); !strings.Contains(set, "127.0.0.11 expires") {
+		t.Errorf("the block does not expire:\n%s", set)
+	}
+
 	stop()
 	r.gateway.Sh("ip route flush table 51820")
 	expectSilence()

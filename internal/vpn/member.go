@@ -24,7 +24,7 @@ type member struct {
 	Endpoint
 	table   *nftables.Table
 	sandbox nftconn.Sandbox
-	left    time.Time // when the endpoint was first seen without its sandbox
+	left    time.Time // when the endpoint was last seen without its sandbox
 
 	status     Status
 	due        time.Time // of the next update; zero while the last one is incomplete
