@@ -31,3 +31,23 @@ func TestVPNGatewayIsSkipped(t *testing.T) {
 		}
 	}
 }
+
+// TestVPNGatewayIsNotReusedByName replaces the gateway with a container of the same name after an unclean shutdown, in
+// which Docker has not released the address.
+func TestVPNGatewayIsNotReusedByName(t *testing.T) {
+	h := newLab(t, "h1").hosts[0]
+	gateway := addr("10.0.0.3")
+
+	h.vpnGateway.Store(&gateway)
+	id := must[string](t)(h.network("10.0.0.0/28", "", ""))
+	must[netip.Addr](t)(h.start(id, gateway.String(), "vpn"))
+
+	h.reboot()
+	h.setLive(id, gateway, false)
+
+	if a := must[netip.Addr](t)(h.start(id, "", "vpn")); a == gateway {
+		t.Fatal("a container without --ip got the gateway's address")
+	}
+
+	must[netip.Addr](t)(h.start(id, gateway.String(), "next"))
+}
