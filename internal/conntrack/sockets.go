@@ -1,3 +1,5 @@
+//lint:file-ignore SA1019 The alternative to the lists in /proc, sock_diag, needs a kernel module that some hosts lack.
+
 package conntrack
 
 import (
@@ -7,6 +9,7 @@ import (
 	"io/fs"
 	"maps"
 	"net/netip"
+	"slices"
 
 	"github.com/prometheus/procfs"
 	"github.com/vishvananda/netlink/nl"
@@ -20,14 +23,16 @@ const (
 	beLiberal          = 0x08             // IP_CT_TCP_FLAG_BE_LIBERAL; the window scale of the connection is unknown
 )
 
+var dockerResolver = netip.MustParseAddr("127.0.0.11")
+
 // connections is a set of TCP connections.
 type connections map[connection]bool
 
 type connection struct{ client, server netip.AddrPort }
 
-// TrackSockets creates entries for the existing TCP connections over IPv6. Call it before the first rule that enables
-// connection tracking, because the kernel would otherwise treat the next sender as the client. Docker's resolver already
-// enables tracking for IPv4.
+// TrackSockets creates entries for the existing TCP connections. Call it before the first rule that enables connection
+// tracking, because the kernel would otherwise treat the next sender as the client. It omits IPv4 if Docker's resolver has
+// already enabled tracking, as it does in every container that is not only in the default bridge network.
 //
 // Call finish after the rule is written. It corrects the connections that were opened in between, and returns all errors.
 func TrackSockets() (finish func() error) {
@@ -49,8 +54,8 @@ func TrackSockets() (finish func() error) {
 
 // openConnections treats a connection as incoming if its local port is listening.
 func openConnections() (connections, error) {
-	sockets, err := tcp6Sockets()
-	if err != nil && !errors.Is(err, fs.ErrNotExist) { // The files are missing if IPv6 is disabled.
+	sockets, err := untrackedSockets()
+	if err != nil {
 		return nil, fmt.Errorf("list TCP sockets: %w", err)
 	}
 
@@ -67,7 +72,7 @@ func openConnections() (connections, error) {
 		remote := netip.AddrPortFrom(ipconv.Addr(s.RemAddr), uint16(s.RemPort))
 
 		switch {
-		case !carriesData(s.St), remote.Addr().Is4(), remote.Addr().IsLoopback():
+		case !carriesData(s.St), remote.Addr().IsLoopback():
 		case listens[s.LocalPort]:
 			out[connection{client: remote, server: local}] = true
 		default:
@@ -84,7 +89,7 @@ func (set connections) deleteReversed() error {
 		return nil
 	}
 
-	return Delete(unix.AF_INET6, func(f Flow) bool {
+	return Delete(unix.AF_UNSPEC, func(f Flow) bool {
 		return f.Protocol == unix.IPPROTO_TCP && set[connection{client: f.Dest, server: netip.AddrPortFrom(f.Source, f.SourcePort)}]
 	})
 }
@@ -108,25 +113,63 @@ func carriesData(state uint64) bool {
 	return false
 }
 
-func tcp6Sockets() (procfs.NetTCP, error) {
+// untrackedSockets lists the TCP sockets whose connections may have no entries. Each list costs a scan of all sockets of the
+// machine, so the function first checks the counts. A container that is starting has at most the sockets of Docker's resolver.
+func untrackedSockets() (sockets procfs.NetTCP, err error) {
 	proc, err := procfs.NewFS("/proc/thread-self")
 	if err != nil {
 		return nil, err
 	}
 
-	counts, err := proc.NetSockstat6()
+	has4, err4 := hasSockets(proc.NetSockstat, "TCP")
+	has6, err6 := hasSockets(proc.NetSockstat6, "TCP6")
+	if err := cmp.Or(err4, err6); err != nil || (!has4 && !has6) {
+		return nil, err
+	}
+
+	if has6 {
+		if sockets, err = proc.NetTCP6(); err != nil {
+			return nil, err
+		}
+	}
+
+	datagrams, err := proc.NetUDP()
 	if err != nil {
 		return nil, err
 	}
 
-	// The list costs a scan of all sockets of the machine, and a container that is starting has no sockets.
-	for _, p := range counts.Protocols {
-		if p.Protocol == "TCP6" && p.InUse > 0 {
-			return proc.NetTCP6() //lint:ignore SA1019 The alternative, sock_diag, needs a kernel module that some hosts lack.
+	for _, s := range datagrams {
+		if ipconv.Addr(s.LocalAddr) == dockerResolver {
+			return withoutIPv4(sockets), nil
 		}
 	}
 
-	return nil, nil
+	sockets4, err := proc.NetTCP()
+
+	return append(sockets, sockets4...), err
+}
+
+func hasSockets(read func() (*procfs.NetSockstat, error), protocol string) (bool, error) {
+	counts, err := read()
+	if errors.Is(err, fs.ErrNotExist) { // The file is missing if IPv6 is disabled.
+		return false, nil
+	}
+	if err != nil {
+		return false, err
+	}
+
+	return slices.ContainsFunc(counts.Protocols, func(p procfs.NetSockstatProtocol) bool { return p.Protocol == protocol && p.InUse > 0 }), nil
+}
+
+// withoutIPv4 omits the IPv6 sockets that are connected to an IPv4 address.
+func withoutIPv4(sockets procfs.NetTCP) (out procfs.NetTCP) {
+	for _, s := range sockets {
+		if !ipconv.Addr(s.RemAddr).Is4() {
+			out = append(out, s)
+		}
+	}
+
+	return out
 }
 
 // track creates the entry of an established connection. An existing entry keeps its direction, but no longer checks the
@@ -138,7 +181,9 @@ func track(client, server netip.AddrPort) error {
 	tcp.AddRtAttr(nl.CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, []byte{beLiberal, beLiberal}) // value and mask
 	tcp.AddRtAttr(nl.CTA_PROTOINFO_TCP_FLAGS_REPLY, []byte{beLiberal, beLiberal})
 
-	r := request(nl.IPCTNL_MSG_CT_NEW, unix.NLM_F_CREATE|unix.NLM_F_ACK, unix.AF_INET6)
+	family := uint8(nl.GetIPFamily(client.Addr().AsSlice()))
+
+	r := request(nl.IPCTNL_MSG_CT_NEW, unix.NLM_F_CREATE|unix.NLM_F_ACK, family)
 	r.AddData(tuple(nl.CTA_TUPLE_ORIG, unix.IPPROTO_TCP, client, server))
 	r.AddData(tuple(nl.CTA_TUPLE_REPLY, unix.IPPROTO_TCP, server, client))
 	r.AddData(nl.NewRtAttr(nl.CTA_TIMEOUT, nl.BEUint32Attr(establishedSeconds)))

@@ -59,32 +59,36 @@ func (c connection) isStopped() bool {
 	return !delivers(c.server, c.client, 1, 100*time.Millisecond) && !delivers(c.client, c.server, 1, 100*time.Millisecond)
 }
 
-// TestExistingConnections gives a container its first list, removes the list, and sets it again.
+// TestExistingConnections gives a container its first list, removes the list, and sets it again. Like a container in Docker's
+// default bridge network, the container has no connection tracking for either address family.
 func TestExistingConnections(t *testing.T) {
 	for _, lists := range []policy.Lists{{From: "any:80"}, {To: "any:80"}, {From: "any:80", To: "none"}, {From: "none", To: "any:80"}} {
-		t.Run(lists.Text(), func(t *testing.T) {
-			r := newRig(t).connect()
+		t.Run(lists.Text()+" IPv4", func(t *testing.T) { checkExistingConnections(t, lists, own4, peer4) })
+		t.Run(lists.Text()+" IPv6", func(t *testing.T) { checkExistingConnections(t, lists, own6, peer6) })
+	}
+}
 
-			from, to, server := r.peer, r.container, own6
-			if lists.To == "any:80" {
-				from, to, server = r.container, r.peer, peer6
-			}
+func checkExistingConnections(t *testing.T, lists policy.Lists, own, peer netip.Addr) {
+	r := newRig(t).connect()
 
-			allowed := establish(t, from, to, server, 80)
-			denied := establish(t, from, to, server, 81)
+	from, to, server := r.peer, r.container, own
+	if lists.To == "any:80" {
+		from, to, server = r.container, r.peer, peer
+	}
 
-			r.enforce(r.endpoint(lists, nil))
-			if !denied.isStopped() {
-				t.Error("the denied connection delivers data")
-			}
+	allowed := establish(t, from, to, server, 80)
+	denied := establish(t, from, to, server, 81)
 
-			for i, next := range []policy.Lists{lists, {}, lists} {
-				r.enforce(r.endpoint(next, nil))
-				if !allowed.works() {
-					t.Fatalf("the allowed connection hangs in step %d", i+1)
-				}
-			}
-		})
+	r.enforce(r.endpoint(lists, nil))
+	if !denied.isStopped() {
+		t.Error("the denied connection delivers data")
+	}
+
+	for i, next := range []policy.Lists{lists, {}, lists} {
+		r.enforce(r.endpoint(next, nil))
+		if !allowed.works() {
+			t.Fatalf("the allowed connection hangs in step %d", i+1)
+		}
 	}
 }
 

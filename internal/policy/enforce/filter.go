@@ -248,7 +248,7 @@ func (f *filter) replace(k *kernel, t policy.Table) error {
 	}
 
 	if err := finish(); err != nil {
-		f.log.WithError(err).Warn("the network policy of a container may mistake the direction of its existing IPv6 connections")
+		f.log.WithError(err).Warn("the network policy of a container may mistake the direction of its existing connections")
 	}
 
 	return nil
