@@ -25,6 +25,7 @@ func TestVPNPairs(t *testing.T) {
 		l.step("labels", l.labelReader),
 		l.step("ipv6-clients", l.ipv6Clients),
 		l.step("routed-networks", l.routedNetworks),
+		l.step("running-container", l.runningContainer),
 		l.step("lost-interface", l.lostInterface),
 		l.step("update", l.updateEncryption),
 		l.step("live-restore", l.liveRestore),
@@ -90,6 +91,35 @@ func (l *vpnLab) ipv6Clients(t *testing.T) {
 	if p := awaitProblem(t, h, problem.OptionUnapplied, "only on 0.0.0.0"); strings.Contains(p.Remedy, "gateway=") {
 		t.Errorf("the remedy replaces the gateway: %s", p.Remedy)
 	}
+}
+
+// runningContainer connects a container of Docker's default bridge network that already has an external connection. The host
+// must no longer pass the server's packets to the container, which would answer them outside the VPN.
+func (l *vpnLab) runningContainer(t *testing.T) {
+	const server = "203.0.113.2" // the provider's echo server replies from this address
+
+	h := l.Host(2)
+
+	b := &box{host: h, name: "running"}
+	t.Cleanup(func() { removeBoxes(t, b) })
+
+	docker(t, h, "run", "-d", "--name", b.name, "--dns", vpnResolver, lab.Image, "box", "serve")
+	b.begin(t, "box", "stream", "--over", "udp", server)
+
+	isTranslated := func() bool { return strings.Contains(lab.Must(t)(h.Flows(t.Context(), server)), "dport=7000") }
+	if !isTranslated() {
+		t.Fatal("the host does not track the connection, so the test proves nothing")
+	}
+
+	docker(t, h, "network", "connect", vpnNetwork, b.name)
+
+	if isTranslated() {
+		t.Error("the host still translates the earlier connection")
+	}
+
+	runOnStation(t, l.router, "nft flush set inet router leaks4")
+	awaitTunnel(t, b)
+	sendOnce(t, b)
 }
 
 // routedNetworks lets isthmus supply the default route of a client, and publish its port.

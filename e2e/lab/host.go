@@ -67,6 +67,14 @@ func (h *Host) Client() *http.Client {
 	}}
 }
 
+// Flows returns the host's conntrack entries for connections to an IPv4 address. It runs this machine's conntrack, which
+// the files of other engines lack.
+func (h *Host) Flows(ctx context.Context, to string) (string, error) {
+	args := []string{"conntrack", "-L", "--orig-dst", to}
+
+	return h.run(h.tool(ctx, args...), args)
+}
+
 // SetMTU sets the MTU of the host's underlay interface and of its switch port.
 func (h *Host) SetMTU(ctx context.Context, mtu int) error {
 	if _, err := h.ip(ctx, "link", "set", "eth0", "mtu", strconv.Itoa(mtu)); err != nil {

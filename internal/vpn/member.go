@@ -26,6 +26,8 @@ type member struct {
 	sandbox nftconn.Sandbox
 	left    time.Time // when the endpoint was last seen without its sandbox
 
+	isPrepared bool // endEarlierConnections has succeeded
+
 	status     Status
 	due        time.Time // of the next update; zero while the last one is incomplete
 	diagnosis  diagnosis
@@ -35,6 +37,14 @@ type member struct {
 
 // update restores the objects of an endpoint, and reads its counters.
 func (m *member) update(now time.Time) {
+	if !m.isGateway() && !m.isPrepared {
+		if m.status.Err = m.endEarlierConnections(); m.status.Err != nil {
+			return
+		}
+
+		m.isPrepared = true
+	}
+
 	isComplete := false
 
 	m.status.Err = m.sandbox.Update(true, func(c *nftconn.Conn, untouched bool) error {
@@ -135,7 +145,7 @@ func (m *member) writeTable(c *nftconn.Conn) error {
 		return err
 	}
 
-	// A running client may have outgoing connections. If they counted as incoming, they would continue outside the VPN.
+	// The table enables connection tracking, and a later network policy depends on the direction of each entry.
 	finish := conntrack.TrackSockets()
 	if err := c.Flush(); err != nil {
 		return err

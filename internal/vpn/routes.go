@@ -213,7 +213,6 @@ func (e Endpoint) confineGateway(h *netlink.Handle) error {
 
 	rules := e.returnRules()
 
-	isDefault := func(r netlink.Route) bool { return r.Dst == nil || ipconv.Prefix(r.Dst).Bits() == 0 }
 	if i := slices.IndexFunc(routes, isDefault); i < 0 || tunnelOf(h, routes[i]) == nil {
 		rules = append(rules, gatewayRules()...)
 	}
@@ -228,6 +227,8 @@ func (e Endpoint) confineGateway(h *netlink.Handle) error {
 
 	return setSysctl("ip_forward", "1")
 }
+
+func isDefault(r netlink.Route) bool { return r.Dst == nil || ipconv.Prefix(r.Dst).Bits() == 0 }
 
 // tunnelOf returns the interface of a route, or nil if that is no tunnel.
 func tunnelOf(h *netlink.Handle, r netlink.Route) *netlink.LinkAttrs {
