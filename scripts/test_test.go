@@ -61,7 +61,7 @@ func sampleProject(t *testing.T, buildTag string) string {
 	t.Helper()
 	dir := t.TempDir()
 	files := map[string]string{
-		"go.mod":                   "module sample\n\ngo 1.26.0\n",
+		"go.mod":                   "module sample\n\ngo 1.27.0\n",
 		"e2e/sample_test.go":       buildTag + sampleTests,
 		"e2e/tests.txt":            "TestModes core 2 alone\nTestReadme core 1\n",
 		"e2e/lab/lab_test.go":      "package lab\n",

@@ -58,7 +58,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@4dc6199c7b1a012772edbd06daecab0f50c9053c # v6.1.0
         with:
-          go-version: '1.26' # go.mod would select 1.26.0, which lacks Go's patches and is too old for nfpm
+          go-version: '1.27' # go.mod would select 1.27.0, which lacks Go's patches and is too old for nfpm
           check-latest: true
           cache: false # a release must not use a cache that other workflows can write
       - run: scripts/release

@@ -36,7 +36,7 @@ const sampleRepository = `
 	echo '$Format:%H %ct %(describe:tags=true,match=v*)$' >cmd/isthmus/COMMIT
 	echo 1.2.0 >cmd/isthmus/VERSION
 	echo 'package main; func main() { println(ownVersion()) }' >cmd/isthmus/main.go
-	printf 'module example.org/sample\ngo 1.26.0\n' >go.mod
+	printf 'module example.org/sample\ngo 1.27.0\n' >go.mod
 
 	git init -q
 	git add .

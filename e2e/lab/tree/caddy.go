@@ -16,7 +16,7 @@ const (
 
 // The module is a plugin for Caddy, so it has no main package.
 const (
-	caddyGoMod = "module caddy\ngo 1.26\nrequire " + caddyModule + " " + caddyVersion + "\n"
+	caddyGoMod = "module caddy\ngo 1.27\nrequire " + caddyModule + " " + caddyVersion + "\n"
 	caddyMain  = `package main
 
 import (
