@@ -31,8 +31,8 @@ jobs:
           persist-credentials: false
       - name: unload the AppArmor profiles, which would confine programs such as tcpdump in the container
         run: sudo aa-teardown || true # The command fails if a profile is already gone.
-      - name: install micromamba, with which the tests install Traefik
-        if: startsWith(inputs.tier, 'e2e')
+      - name: install micromamba, with which the tests install Traefik and Node.js
+        if: startsWith(inputs.tier, 'e2e') || inputs.tier == 'lint'
         run: |
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/micromamba" --override-channels --channel conda-forge micromamba
           sudo ln -s "$RUNNER_TEMP/micromamba/bin/micromamba" /usr/local/bin/
