@@ -124,21 +124,21 @@ func (input Input) isolatedParent(n intent.Network) Parent {
 
 // splitVLAN splits a name such as "eth0.50" into the underlying interface and the VLAN ID.
 func splitVLAN(name string) (below string, vid int, ok bool) {
-	i := strings.LastIndexByte(name, '.')
-	if i < 1 {
+	below, id, found := strings.CutLast(name, ".")
+	if !found || below == "" {
 		return "", 0, false
 	}
-	n, err := strconv.Atoi(name[i+1:])
+	n, err := strconv.Atoi(id)
 	if err != nil {
 		return "", 0, false
 	}
 
-	hasLeadingZero := name[i+1] == '0' && n != 0
-	if hasLeadingZero || name[i+1] == '+' {
+	hasLeadingZero := id[0] == '0' && n != 0
+	if hasLeadingZero || id[0] == '+' {
 		return "", 0, false
 	}
 
-	return name[:i], n, true
+	return below, n, true
 }
 
 // VLANOf returns the VLAN tags that this host adds to frames on the parent, separated by dots, outer tag first.

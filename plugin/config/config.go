@@ -259,9 +259,9 @@ func parseMetrics(s string, c Config) (netip.AddrPort, error) {
 	if emptyIfOff(s) == "" {
 		return netip.AddrPort{}, nil
 	}
-	host, port := "", s
-	if i := strings.LastIndexByte(s, ':'); i >= 0 {
-		host, port = s[:i], s[i+1:]
+	host, port, found := strings.CutLast(s, ":")
+	if !found {
+		host, port = "", s
 	}
 	n, err := parsePort("METRICS", port)
 	if err != nil {

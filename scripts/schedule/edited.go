@@ -119,8 +119,8 @@ func testsOf(file string) ([]string, error) {
 	}
 
 	subject := strings.TrimSuffix(file, "_test.go")
-	if end := strings.LastIndex(subject, "_"); names == nil && end > 0 {
-		return testsOf(subject[:end] + "_test.go")
+	if parent, _, found := strings.CutLast(subject, "_"); names == nil && found {
+		return testsOf(parent + "_test.go")
 	}
 
 	return names, nil

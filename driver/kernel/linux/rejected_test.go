@@ -235,12 +235,12 @@ func TestLinuxForwardChain(t *testing.T) {
 				}
 				return strings.Join(out, " ")
 			}
-			i := strings.LastIndex(c.chain, " ")
+			table, chain, _ := strings.CutLast(c.chain, " ")
 			others := "chain inside { accept; }"
 			if strings.Contains(c.rules, "@friends") {
 				others = "set friends { type ipv4_addr; }"
 			}
-			s.sh("nft -f - <<'END'\ntable %s { %s\nchain %s { type filter hook forward priority 0%s; }\n}\nEND", c.chain[:i], others, c.chain[i+1:], c.rules)
+			s.sh("nft -f - <<'END'\ntable %s { %s\nchain %s { type filter hook forward priority 0%s; }\n}\nEND", table, others, chain, c.rules)
 			if got := named(); got != c.want {
 				t.Errorf("%q are named, want %q", got, c.want)
 			}

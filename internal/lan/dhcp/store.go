@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"strings"
 	"time"
 
 	"go.etcd.io/bbolt"
@@ -79,15 +80,15 @@ func (s Bolt) Load() (map[Key]Lease, error) {
 		}
 		return b.ForEach(func(name, value []byte) error {
 			var e entry
-			cut := bytes.LastIndexByte(name, 0)
-			addr, err := netip.ParseAddr(string(name[cut+1:]))
-			if err != nil || cut < 0 {
+			group, text, _ := strings.CutLast(string(name), "\x00")
+			addr, err := netip.ParseAddr(text)
+			if err != nil {
 				return fmt.Errorf("invalid lease key %q", name)
 			}
 			if err := json.Unmarshal(value, &e); err != nil {
 				return fmt.Errorf("key %q: %w", name, err)
 			}
-			out[Key{string(name[:cut]), addr}] = e.adjustToClock(e.clock, current, now)
+			out[Key{group, addr}] = e.adjustToClock(e.clock, current, now)
 			return nil
 		})
 	})
