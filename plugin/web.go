@@ -20,7 +20,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
-	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/metrics"
 	"github.com/isthmus-net/isthmus/plugin/page"
 )
@@ -269,7 +268,7 @@ func (s pageSource) FetchView(ctx context.Context, host cluster.Member) (page.Vi
 		return page.View{}, err
 	}
 
-	return transport.Call[struct{}, page.View](ctx, n.transport, host.Address, viewMethod, struct{}{})
+	return n.transport.Call[struct{}, page.View](ctx, host.Address, viewMethod, struct{}{})
 }
 
 // snapshot returns the local data for the status page.
@@ -286,7 +285,7 @@ func (n *instance) snapshot() page.Snapshot {
 // registerPageRPC registers the handler for viewMethod, which other hosts call while a user views their status page.
 func (n *instance) registerPageRPC() {
 	var recent page.Cached[page.View]
-	transport.Handle(n.transport, viewMethod, func(context.Context, cluster.HostID, struct{}) (page.View, error) {
+	n.transport.Handle(viewMethod, func(context.Context, cluster.HostID, struct{}) (page.View, error) {
 		return recent.Get(page.CacheTTL, func() page.View { return n.snapshot().View() }), nil
 	})
 }

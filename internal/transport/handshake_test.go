@@ -315,7 +315,7 @@ func TestRejectedHostHasOnlyRPC(t *testing.T) {
 		return nil
 	}
 	run(t, member)
-	Handle(member.Transport, "hello", func(context.Context, cluster.HostID, struct{}) (string, error) { return "hi", nil })
+	member.Transport.Handle("hello", func(context.Context, cluster.HostID, struct{}) (string, error) { return "hi", nil })
 	for _, p := range []Protocol{Gossip, Sync, Raft} {
 		for _, d := range []struct {
 			from, to node
@@ -341,7 +341,7 @@ func TestRejectedHostHasOnlyRPC(t *testing.T) {
 		}
 		return false
 	})
-	if got, err := Call[struct{}, string](t.Context(), gone.Transport, member.Addr(), "hello", struct{}{}); got != "hi" || err != nil {
+	if got, err := gone.Transport.Call[struct{}, string](t.Context(), member.Addr(), "hello", struct{}{}); got != "hi" || err != nil {
 		t.Errorf("RPC: %q, %v", got, err)
 	}
 	if c, err := member.Dial(t.Context(), member.Addr(), Gossip); err != nil {
@@ -356,12 +356,12 @@ func TestRejectedHostHasOnlyRPC(t *testing.T) {
 func TestAnonymousCallCrossesClusters(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c2")
-	Handle(b.Transport, "hello", func(context.Context, cluster.HostID, struct{}) (string, error) { return "hi", nil })
+	b.Transport.Handle("hello", func(context.Context, cluster.HostID, struct{}) (string, error) { return "hi", nil })
 	var failed *DialError
-	if _, err := Call[struct{}, string](t.Context(), a.Transport, b.Addr(), "hello", struct{}{}); !errors.As(err, &failed) || failed.Cause != OtherCluster {
+	if _, err := a.Transport.Call[struct{}, string](t.Context(), b.Addr(), "hello", struct{}{}); !errors.As(err, &failed) || failed.Cause != OtherCluster {
 		t.Errorf("by name: %v", err)
 	}
-	if got, err := Call[struct{}, string](Anonymous(t.Context()), a.Transport, b.Addr(), "hello", struct{}{}); got != "hi" || err != nil {
+	if got, err := a.Transport.Call[struct{}, string](Anonymous(t.Context()), b.Addr(), "hello", struct{}{}); got != "hi" || err != nil {
 		t.Errorf("anonymously: %q, %v", got, err)
 	}
 	b.Listener(Gossip)

@@ -38,7 +38,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 	s := lantest.NewSite(t)
 	near, far := openIn(t, s.Near, "10.0.1.2:7950"), openIn(t, s.Far, "10.0.2.2:7950")
 	alive, left, done := make(chan struct{}), make(chan struct{}), make(chan error, 1)
-	HandleStream(far.Transport, "follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
+	far.Transport.HandleStream("follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
 		defer close(left)
 		if err := send(1); err != nil {
 			return err
@@ -48,7 +48,7 @@ func TestCutCableIsNoticedOnBothEnds(t *testing.T) {
 	})
 	go func() {
 		done <- s.Near.In(func() error {
-			return CallStream(context.Background(), near.Transport, far.Addr(), "follow", 0, func(int) error {
+			return near.Transport.CallStream(context.Background(), far.Addr(), "follow", 0, func(int) error {
 				close(alive)
 				return nil
 			})

@@ -34,7 +34,7 @@ func TestUnknownKeys(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		Handle(tr, "ping", func(context.Context, cluster.HostID, struct{}) (struct{}, error) { return struct{}{}, nil })
+		tr.Handle("ping", func(context.Context, cluster.HostID, struct{}) (struct{}, error) { return struct{}{}, nil })
 		ended := make(chan error)
 		go func() { ended <- tr.Run(t.Context()) }()
 		t.Cleanup(func() { <-ended })
@@ -56,7 +56,7 @@ func TestUnknownKeys(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			own, peer := listen(t, c.own, c.member), listen(t, c.peer, true)
-			if _, err := Call[struct{}, struct{}](t.Context(), peer, own.Addr(), "ping", struct{}{}); (err == nil) != c.accepted {
+			if _, err := peer.Call[struct{}, struct{}](t.Context(), own.Addr(), "ping", struct{}{}); (err == nil) != c.accepted {
 				t.Fatalf("call: %v", err)
 			}
 			noticed := len(own.UnknownKeys()) > 0

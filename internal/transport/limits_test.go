@@ -38,9 +38,9 @@ func TestUplinkQueueOverflows(t *testing.T) {
 func TestManyCallsThroughOneUplink(t *testing.T) {
 	relay, far := start(t, keyA, "c1"), relayedNode(t, func(netip.Addr) RelayRoutes { return RelayRoutes{} })
 	far.keepUplink(t, relay)
-	Handle(far.Transport, "echo", func(_ context.Context, _ cluster.HostID, n int) (int, error) { return n, nil })
+	far.Transport.Handle("echo", func(_ context.Context, _ cluster.HostID, n int) (int, error) { return n, nil })
 	call := func(n int) bool {
-		got, err := Call[int, int](t.Context(), relay.Transport, far.Addr(), "echo", n)
+		got, err := relay.Transport.Call[int, int](t.Context(), far.Addr(), "echo", n)
 		if err == nil && got != n {
 			t.Errorf("call %d got the answer %d", n, got)
 		}

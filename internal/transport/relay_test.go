@@ -53,7 +53,7 @@ func TestRelayed(t *testing.T) {
 	lost := far.keepUplink(t, two)
 	other.keepUplink(t, two)
 	for _, n := range []node{far, other, one, two, near} {
-		Handle(n.Transport, "echo", func(_ context.Context, from cluster.HostID, b []byte) ([]byte, error) { return append(b, from...), nil })
+		n.Transport.Handle("echo", func(_ context.Context, from cluster.HostID, b []byte) ([]byte, error) { return append(b, from...), nil })
 	}
 	large := make([]byte, 100<<10)
 	rand.Read(large)
@@ -61,7 +61,7 @@ func TestRelayed(t *testing.T) {
 		t.Helper()
 		for _, pair := range [][2]node{{near, far}, {one, far}, {two, other}, {far, other}, {other, far}, {far, near}} {
 			from, to := pair[0], pair[1]
-			got, err := Call[[]byte, []byte](t.Context(), from.Transport, to.Addr(), "echo", large)
+			got, err := from.Transport.Call[[]byte, []byte](t.Context(), to.Addr(), "echo", large)
 			if err != nil || !bytes.Equal(got, append(bytes.Clone(large), from.Host()...)) {
 				t.Errorf("%s to %s: %d bytes, %v", from.Addr(), to.Addr(), len(got), err)
 			}
@@ -80,12 +80,12 @@ func TestRelayed(t *testing.T) {
 
 	lost()
 	eventually(t, "the relay forgets it", func() bool { return two.uplinks.of(far.Addr().Addr()) == nil })
-	if _, err := Call[[]byte, []byte](t.Context(), near.Transport, far.Addr(), "echo", nil); err != nil {
+	if _, err := near.Transport.Call[[]byte, []byte](t.Context(), far.Addr(), "echo", nil); err != nil {
 		t.Errorf("with one of its relays: %v", err)
 	}
 
 	defer one.uplinks.set(far.Addr().Addr(), two.uplinks.of(other.Addr().Addr()))()
-	_, err := Call[[]byte, []byte](t.Context(), near.Transport, far.Addr(), "echo", nil)
+	_, err := near.Transport.Call[[]byte, []byte](t.Context(), far.Addr(), "echo", nil)
 	if err == nil {
 		t.Fatal("another host answers in its place")
 	}

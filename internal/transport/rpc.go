@@ -62,7 +62,7 @@ type handler struct {
 // from is the authenticated caller. ctx is canceled after ten seconds, when the caller gives up, or when Run returns.
 // If the error wraps a *cluster.Refusal, the caller receives that value; for other errors, it receives only the text.
 // Handle panics if the method already has a handler.
-func Handle[Req, Resp any](t *Transport, method string, fn func(ctx context.Context, from cluster.HostID, req Req) (Resp, error)) {
+func (t *Transport) Handle[Req, Resp any](method string, fn func(ctx context.Context, from cluster.HostID, req Req) (Resp, error)) {
 	signature := Signature{Request: reflect.TypeFor[Req](), Response: reflect.TypeFor[Resp]()}
 
 	t.handle(method, handler{signature: signature, serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
@@ -84,7 +84,7 @@ func Handle[Req, Resp any](t *Transport, method string, fn func(ctx context.Cont
 // canceled immediately when the caller gives up or Run returns, and within about ten seconds if the caller dies. send
 // blocks while the caller is slow, and fails once the caller is gone. It may be called concurrently, but not after fn
 // has returned. Errors are transmitted as for Handle.
-func HandleStream[Req any](t *Transport, method string, fn func(ctx context.Context, from cluster.HostID, req Req, send func(any) error) error) {
+func (t *Transport) HandleStream[Req any](method string, fn func(ctx context.Context, from cluster.HostID, req Req, send func(any) error) error) {
 	signature := Signature{Request: reflect.TypeFor[Req]()}
 
 	t.handle(method, handler{signature: signature, stream: true, serve: func(ctx context.Context, from cluster.HostID, body json.RawMessage, send func(any) error) error {
@@ -240,7 +240,7 @@ func (r *replies) sendHeartbeats(ctx context.Context, cancel context.CancelFunc)
 // Call calls a method on a peer and waits for the response, until ctx is canceled or nothing has been received for 15
 // s. The error wraps a *cluster.Refusal if the handler refused the request, or a *DialError if the peer could not be
 // reached. After any other error, it is unknown whether the handler ran.
-func Call[Req, Resp any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req) (Resp, error) {
+func (t *Transport) Call[Req, Resp any](ctx context.Context, to netip.AddrPort, method string, req Req) (Resp, error) {
 	var resp Resp
 	got := false
 	err := t.call(ctx, to, method, false, req, answerWait, func(body json.RawMessage) (any, error) {
@@ -259,13 +259,13 @@ func Call[Req, Resp any](ctx context.Context, t *Transport, to netip.AddrPort, m
 // CallStream calls a streaming method on a peer, and calls each sequentially for every message. It returns nil if the
 // remote handler succeeded. An error from each is returned unchanged, and other errors are as for Call. A dead peer is
 // detected within ten seconds. A slow each function applies backpressure to the peer.
-func CallStream[Req, Msg any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req, each func(Msg) error) error {
-	return CallDialog(ctx, t, to, method, req, func(msg Msg) (any, error) { return nil, each(msg) })
+func (t *Transport) CallStream[Req, Msg any](ctx context.Context, to netip.AddrPort, method string, req Req, each func(Msg) error) error {
+	return t.CallDialog(ctx, to, method, req, func(msg Msg) (any, error) { return nil, each(msg) })
 }
 
 // CallDialog is like CallStream, but each can return one response for the handler, which receives it with
 // AwaitResponse. Releases up to 0.8.0 cancel the handler instead, so respond only to a message that asks for it.
-func CallDialog[Req, Msg any](ctx context.Context, t *Transport, to netip.AddrPort, method string, req Req, each func(Msg) (any, error)) error {
+func (t *Transport) CallDialog[Req, Msg any](ctx context.Context, to netip.AddrPort, method string, req Req, each func(Msg) (any, error)) error {
 	return t.call(ctx, to, method, true, req, maxSilence, func(body json.RawMessage) (any, error) {
 		var msg Msg
 		if err := json.Unmarshal(body, &msg); err != nil {

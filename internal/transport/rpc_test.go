@@ -24,31 +24,31 @@ type answer struct {
 func TestCall(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, ""), start(t, keyA, "c1")
-	Handle(b.Transport, "echo", func(_ context.Context, from cluster.HostID, q question) (answer, error) {
+	b.Transport.Handle("echo", func(_ context.Context, from cluster.HostID, q question) (answer, error) {
 		return answer{q.Text, from}, nil
 	})
-	Handle(b.Transport, "nothing", func(context.Context, cluster.HostID, struct{}) (*answer, error) { return nil, nil })
-	Handle(b.Transport, "refuse", func(context.Context, cluster.HostID, question) (answer, error) {
+	b.Transport.Handle("nothing", func(context.Context, cluster.HostID, struct{}) (*answer, error) { return nil, nil })
+	b.Transport.Handle("refuse", func(context.Context, cluster.HostID, question) (answer, error) {
 		r := cluster.Refuse(cluster.Held, "address is held")
 		r.Holders = []cluster.HostID{"h1"}
 		return answer{}, errors.Join(errors.New("apply"), r)
 	})
-	Handle(b.Transport, "fail", func(context.Context, cluster.HostID, question) (answer, error) {
+	b.Transport.Handle("fail", func(context.Context, cluster.HostID, question) (answer, error) {
 		return answer{}, errors.New("disk full")
 	})
-	Handle(b.Transport, "large", func(_ context.Context, _ cluster.HostID, n int) (string, error) {
+	b.Transport.Handle("large", func(_ context.Context, _ cluster.HostID, n int) (string, error) {
 		return strings.Repeat("x", n), nil
 	})
 
-	got, err := Call[question, answer](t.Context(), a.Transport, b.Addr(), "echo", question{"hi"})
+	got, err := a.Transport.Call[question, answer](t.Context(), b.Addr(), "echo", question{"hi"})
 	if err != nil || got != (answer{"hi", a.Host()}) {
 		t.Errorf("echo = %v, %v", got, err)
 	}
-	if got, err := Call[struct{}, *answer](t.Context(), a.Transport, b.Addr(), "nothing", struct{}{}); got != nil || err != nil {
+	if got, err := a.Transport.Call[struct{}, *answer](t.Context(), b.Addr(), "nothing", struct{}{}); got != nil || err != nil {
 		t.Errorf("nothing = %v, %v", got, err)
 	}
 
-	_, err = Call[question, answer](t.Context(), a.Transport, b.Addr(), "refuse", question{})
+	_, err = a.Transport.Call[question, answer](t.Context(), b.Addr(), "refuse", question{})
 	var refusal *cluster.Refusal
 	if !errors.As(err, &refusal) || refusal.Code != cluster.Held || refusal.Text != "address is held" || len(refusal.Holders) != 1 {
 		t.Errorf("refuse: %v", err)
@@ -58,25 +58,25 @@ func TestCall(t *testing.T) {
 		"fail":    "call fail at " + b.Addr().String() + ": disk full",
 		"unknown": "call unknown at " + b.Addr().String() + ": no such method",
 	} {
-		_, err := Call[question, answer](t.Context(), a.Transport, b.Addr(), method, question{})
+		_, err := a.Transport.Call[question, answer](t.Context(), b.Addr(), method, question{})
 		if err == nil {
 			t.Errorf("%s succeeded", method)
 			continue
 		}
 		wantText(t, "error", err.Error(), says)
 	}
-	if _, err := Call[string, answer](t.Context(), a.Transport, b.Addr(), "echo", "no struct"); err == nil {
+	if _, err := a.Transport.Call[string, answer](t.Context(), b.Addr(), "echo", "no struct"); err == nil {
 		t.Error("a request of another type was understood")
 	} else {
 		wantText(t, "error", err.Error(), "read request")
 	}
 
-	if _, err := Call[question, answer](t.Context(), a.Transport, b.Addr(), "echo", question{strings.Repeat("x", requestLimit)}); err == nil {
+	if _, err := a.Transport.Call[question, answer](t.Context(), b.Addr(), "echo", question{strings.Repeat("x", requestLimit)}); err == nil {
 		t.Error("a request above the limit was sent")
 	} else {
 		wantText(t, "error", err.Error(), "exceeds the limit")
 	}
-	large, err := Call[int, string](t.Context(), a.Transport, b.Addr(), "large", 8<<20)
+	large, err := a.Transport.Call[int, string](t.Context(), b.Addr(), "large", 8<<20)
 	if err != nil || len(large) != 8<<20 {
 		t.Errorf("large = %d bytes, %v", len(large), err)
 	}
@@ -90,7 +90,7 @@ func TestCall(t *testing.T) {
 func TestCallFailsAsDialDoes(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyB, "c1")
-	_, err := Call[question, answer](t.Context(), a.Transport, b.Addr(), "echo", question{})
+	_, err := a.Transport.Call[question, answer](t.Context(), b.Addr(), "echo", question{})
 	var failed *DialError
 	if !errors.As(err, &failed) || failed.Cause != OtherKey {
 		t.Errorf("call: %v", err)
@@ -101,7 +101,7 @@ func TestHandlerEndsWithItsCaller(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
 	entered, left := make(chan time.Duration, 1), make(chan error, 1)
-	Handle(b.Transport, "wait", func(ctx context.Context, _ cluster.HostID, _ question) (answer, error) {
+	b.Transport.Handle("wait", func(ctx context.Context, _ cluster.HostID, _ question) (answer, error) {
 		deadline, ok := ctx.Deadline()
 		if !ok {
 			t.Error("a handler without a deadline")
@@ -114,7 +114,7 @@ func TestHandlerEndsWithItsCaller(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() {
-		_, err := Call[question, answer](ctx, a.Transport, b.Addr(), "wait", question{})
+		_, err := a.Transport.Call[question, answer](ctx, b.Addr(), "wait", question{})
 		done <- err
 	}()
 	if d := <-entered; d > handlerTime {
@@ -132,7 +132,7 @@ func TestHandlerEndsWithItsCaller(t *testing.T) {
 func TestStreamPush(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
-	HandleStream(b.Transport, "count", func(ctx context.Context, from cluster.HostID, n int, send func(any) error) error {
+	b.Transport.HandleStream("count", func(ctx context.Context, from cluster.HostID, n int, send func(any) error) error {
 		for i := range n {
 			if err := send(i); err != nil {
 				return err
@@ -146,7 +146,7 @@ func TestStreamPush(t *testing.T) {
 		}
 		return nil
 	})
-	HandleStream(b.Transport, "follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
+	b.Transport.HandleStream("follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
 		for i := 0; ; i++ {
 			if err := send(i); err != nil {
 				return err
@@ -161,16 +161,16 @@ func TestStreamPush(t *testing.T) {
 		next++
 		return nil
 	}
-	if err := CallStream(t.Context(), a.Transport, b.Addr(), "count", 1000, count); err != nil || next != 1000 {
+	if err := a.Transport.CallStream(t.Context(), b.Addr(), "count", 1000, count); err != nil || next != 1000 {
 		t.Errorf("%d messages, %v", next, err)
 	}
 	next = 0
-	err := CallStream(t.Context(), a.Transport, b.Addr(), "count", 3, count)
+	err := a.Transport.CallStream(t.Context(), b.Addr(), "count", 3, count)
 	if refusal := (*cluster.Refusal)(nil); !errors.As(err, &refusal) || next != 3 {
 		t.Errorf("%d messages, %v", next, err)
 	}
 	stop := errors.New("enough")
-	if err := CallStream(t.Context(), a.Transport, b.Addr(), "follow", 0, func(i int) error {
+	if err := a.Transport.CallStream(t.Context(), b.Addr(), "follow", 0, func(i int) error {
 		if i == 10 {
 			return stop
 		}
@@ -178,7 +178,7 @@ func TestStreamPush(t *testing.T) {
 	}); err != stop {
 		t.Errorf("stream: %v", err)
 	}
-	if _, err := Call[int, int](t.Context(), a.Transport, b.Addr(), "count", 1); err == nil {
+	if _, err := a.Transport.Call[int, int](t.Context(), b.Addr(), "count", 1); err == nil {
 		t.Error("a stream was called as a call")
 	}
 }
@@ -245,7 +245,7 @@ func (c *cable) pass(to, from net.Conn) {
 func TestDialog(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
-	HandleStream(b.Transport, "sum", func(ctx context.Context, _ cluster.HostID, first int, send func(any) error) error {
+	b.Transport.HandleStream("sum", func(ctx context.Context, _ cluster.HostID, first int, send func(any) error) error {
 		if err := send(0); err != nil {
 			return err
 		}
@@ -259,7 +259,7 @@ func TestDialog(t *testing.T) {
 	})
 
 	var sum int
-	err := CallDialog(t.Context(), a.Transport, b.Addr(), "sum", 3, func(message int) (any, error) {
+	err := a.Transport.CallDialog(t.Context(), b.Addr(), "sum", 3, func(message int) (any, error) {
 		if sum = message; message == 0 {
 			return 4, nil
 		}
@@ -274,7 +274,7 @@ func TestDialog(t *testing.T) {
 func TestStreamNoticesADeadServer(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
-	HandleStream(b.Transport, "follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
+	b.Transport.HandleStream("follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
 		if err := send(1); err != nil {
 			return err
 		}
@@ -285,7 +285,7 @@ func TestStreamNoticesADeadServer(t *testing.T) {
 	alive := make(chan struct{})
 	done := make(chan error, 1)
 	go func() {
-		done <- CallStream(t.Context(), a.Transport, way.addr, "follow", 0, func(int) error {
+		done <- a.Transport.CallStream(t.Context(), way.addr, "follow", 0, func(int) error {
 			close(alive)
 			return nil
 		})
@@ -309,7 +309,7 @@ func TestStreamNoticesALeavingClient(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), start(t, keyA, "c1")
 	left := make(chan error, 1)
-	HandleStream(b.Transport, "follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
+	b.Transport.HandleStream("follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
 		if err := send(1); err != nil {
 			return err
 		}
@@ -318,7 +318,7 @@ func TestStreamNoticesALeavingClient(t *testing.T) {
 		return nil
 	})
 	ctx, cancel := context.WithCancel(t.Context())
-	err := CallStream(ctx, a.Transport, b.Addr(), "follow", 0, func(int) error {
+	err := a.Transport.CallStream(ctx, b.Addr(), "follow", 0, func(int) error {
 		cancel()
 		return nil
 	})
@@ -336,7 +336,7 @@ func TestStreamEndsWithTheServersRun(t *testing.T) {
 	t.Parallel()
 	a, b := start(t, keyA, "c1"), open(t, "127.0.0.1:0", keyA, "c1")
 	stop := run(t, b)
-	HandleStream(b.Transport, "follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
+	b.Transport.HandleStream("follow", func(ctx context.Context, _ cluster.HostID, _ int, send func(any) error) error {
 		if err := send(1); err != nil {
 			return err
 		}
@@ -345,7 +345,7 @@ func TestStreamEndsWithTheServersRun(t *testing.T) {
 	})
 	alive, done := make(chan struct{}), make(chan error, 1)
 	go func() {
-		done <- CallStream(t.Context(), a.Transport, b.Addr(), "follow", 0, func(int) error {
+		done <- a.Transport.CallStream(t.Context(), b.Addr(), "follow", 0, func(int) error {
 			close(alive)
 			return nil
 		})
@@ -377,11 +377,11 @@ func TestSecondHandlerPanics(t *testing.T) {
 	t.Parallel()
 	a := start(t, keyA, "c1")
 	echo := func(_ context.Context, _ cluster.HostID, s string) (string, error) { return s, nil }
-	Handle(a.Transport, "m", echo)
+	a.Transport.Handle("m", echo)
 	defer func() {
 		if recover() == nil {
 			t.Error("a method was handled twice")
 		}
 	}()
-	Handle(a.Transport, "m", echo)
+	a.Transport.Handle("m", echo)
 }

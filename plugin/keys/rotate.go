@@ -171,10 +171,10 @@ func (r *Rotator) callAll(ctx context.Context, hosts []cluster.Member, method st
 
 // Serve registers the handlers for the calls of other hosts.
 func (r *Rotator) Serve(t *transport.Transport) {
-	transport.Handle(t, fetchKeyMethod, r.serveFetch)
-	transport.Handle(t, storeKeyMethod, r.serveStore)
-	transport.Handle(t, useKeyMethod, r.serveUse)
-	transport.Handle(t, dropKeyMethod, r.serveDrop)
+	t.Handle(fetchKeyMethod, r.serveFetch)
+	t.Handle(storeKeyMethod, r.serveStore)
+	t.Handle(useKeyMethod, r.serveUse)
+	t.Handle(dropKeyMethod, r.serveDrop)
 }
 
 func (r *Rotator) serveFetch(_ context.Context, from cluster.HostID, have keyVersion) (Key, error) {

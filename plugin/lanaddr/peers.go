@@ -14,7 +14,7 @@ const reclaimMethod = "dhcp.reclaim"
 
 // Serve registers the handler for the calls of Peers.
 func (d *DHCP) Serve(t *transport.Transport) {
-	transport.Handle(t, reclaimMethod, func(ctx context.Context, _ cluster.HostID, pool cluster.PoolKey) (struct{}, error) {
+	t.Handle(reclaimMethod, func(ctx context.Context, _ cluster.HostID, pool cluster.PoolKey) (struct{}, error) {
 		d.Keeper.Reclaim(ctx, groupOf(pool))
 		return struct{}{}, nil
 	})

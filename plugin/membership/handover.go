@@ -18,7 +18,7 @@ const inheritMethod = "networks.inherit"
 const inheritTimeout = 10 * time.Second
 
 // Serve registers the handler for the calls of other hosts that are leaving.
-func (d *Departure) Serve(t *transport.Transport) { transport.Handle(t, inheritMethod, d.serveInherit) }
+func (d *Departure) Serve(t *transport.Transport) { t.Handle(inheritMethod, d.serveInherit) }
 
 func (d *Departure) serveInherit(ctx context.Context, from cluster.HostID, _ struct{}) (struct{}, error) {
 	if !d.Ledger.Knows(from) {

@@ -79,7 +79,7 @@ func (s swarmManagers) candidates(ctx context.Context) []cluster.HostID {
 
 // Serve registers the handler for the calls of Swarm workers.
 func (s *Service) Serve(t *transport.Transport) {
-	transport.Handle(t, aliasesMethod, func(ctx context.Context, _ cluster.HostID, task string) (names.TaskAliases, error) {
+	t.Handle(aliasesMethod, func(ctx context.Context, _ cluster.HostID, task string) (names.TaskAliases, error) {
 		return s.cfg.Engine.TaskAliases(ctx, task)
 	})
 }

@@ -48,7 +48,7 @@ func (c *Client) call(ctx context.Context, host cluster.HostID, method string, r
 		return err
 	}
 
-	body, err := transport.Call[any, json.RawMessage](ctx, c.Transport, at, method, req)
+	body, err := c.Transport.Call[any, json.RawMessage](ctx, at, method, req)
 	if err != nil || resp == nil {
 		return err
 	}

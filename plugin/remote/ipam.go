@@ -58,19 +58,19 @@ type Kernel interface {
 
 // ServeIPAM registers the handlers for the calls of IPAMPeers.
 func ServeIPAM(t *transport.Transport, local IPAM, k Kernel) {
-	transport.Handle(t, recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
+	t.Handle(recallMethod, func(ctx context.Context, _ cluster.HostID, req recallRequest) (struct{}, error) {
 		return struct{}{}, local.HandleRecall(ctx, req.Pool, req.Addr)
 	})
 
-	transport.Handle(t, batchMethod, func(ctx context.Context, _ cluster.HostID, req batchRequest) (struct{}, error) {
+	t.Handle(batchMethod, func(ctx context.Context, _ cluster.HostID, req batchRequest) (struct{}, error) {
 		return struct{}{}, local.HandleRecallBatch(ctx, req.Pool, req.Addrs)
 	})
 
-	transport.Handle(t, claimsMethod, func(_ context.Context, _ cluster.HostID, claim cluster.Claim) (claimsReply, error) {
+	t.Handle(claimsMethod, func(_ context.Context, _ cluster.HostID, claim cluster.Claim) (claimsReply, error) {
 		return claimsReply{local.OverlapsClaim(claim)}, nil
 	})
 
-	transport.Handle(t, routesMethod, func(ctx context.Context, _ cluster.HostID, _ routesRequest) (routesReply, error) {
+	t.Handle(routesMethod, func(ctx context.Context, _ cluster.HostID, _ routesRequest) (routesReply, error) {
 		routes, err := k.Destinations(ctx)
 		return routesReply{routes[:min(len(routes), maxRoutes)]}, err
 	})
@@ -85,7 +85,7 @@ type IPAMPeers struct {
 // NewIPAMPeers returns the other hosts as address management needs them.
 func NewIPAMPeers(c *Client, k Kernel, log logrus.FieldLogger) IPAMPeers {
 	fetch := func(ctx context.Context, at netip.AddrPort) ([]netip.Prefix, error) {
-		reply, err := transport.Call[routesRequest, routesReply](ctx, c.Transport, at, routesMethod, routesRequest{})
+		reply, err := c.Transport.Call[routesRequest, routesReply](ctx, at, routesMethod, routesRequest{})
 		return reply.Routes, err
 	}
 

@@ -49,7 +49,7 @@ type Checker struct {
 
 // Serve registers the handler for the Releasers of other hosts.
 func (c *Checker) Serve(t *transport.Transport) {
-	transport.Handle(t, checkMethod, func(ctx context.Context, _ cluster.HostID, req checkRequest) (checkReply, error) {
+	t.Handle(checkMethod, func(ctx context.Context, _ cluster.HostID, req checkRequest) (checkReply, error) {
 		return c.answer(ctx, req), nil
 	})
 }

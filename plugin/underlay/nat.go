@@ -45,14 +45,14 @@ const (
 
 // QueryObservedAddr asks a host how it sees this host, whose local address is own.
 func QueryObservedAddr(ctx context.Context, t *transport.Transport, to, own netip.AddrPort) (ObservedAddr, error) {
-	return transport.Call[observedAddrRequest, ObservedAddr](ctx, t, to, observedAddrMethod, observedAddrRequest{own})
+	return t.Call[observedAddrRequest, ObservedAddr](ctx, to, observedAddrMethod, observedAddrRequest{own})
 }
 
 // HandleObservedAddr registers the handler for QueryObservedAddr. To keep callers from using this host to scan other
 // machines, the handler reports success only if it reaches the caller itself, and never connects to a public address.
 // Without a cluster key, it does not connect at all.
 func HandleObservedAddr(t *transport.Transport, key bool) {
-	transport.Handle(t, observedAddrMethod, func(ctx context.Context, from cluster.HostID, req observedAddrRequest) (ObservedAddr, error) {
+	t.Handle(observedAddrMethod, func(ctx context.Context, from cluster.HostID, req observedAddrRequest) (ObservedAddr, error) {
 		reply := ObservedAddr{From: transport.CallerAddr(ctx).Addr()}
 		if reply.From == req.Address.Addr() {
 			reply.Reached = true // there is no NAT between the hosts

@@ -19,14 +19,14 @@ const (
 
 // HandleAdvertisedAddr registers the handler for Host.QueryAdvertisedAddr.
 func HandleAdvertisedAddr(t *transport.Transport) {
-	transport.Handle(t, advertisedAddrMethod, func(context.Context, cluster.HostID, struct{}) (netip.AddrPort, error) {
+	t.Handle(advertisedAddrMethod, func(context.Context, cluster.HostID, struct{}) (netip.AddrPort, error) {
 		return t.Addr(), nil
 	})
 }
 
 // QueryAdvertisedAddr implements Joiner.
 func (h *Host) QueryAdvertisedAddr(ctx context.Context, to netip.AddrPort) (netip.AddrPort, error) {
-	return transport.Call[struct{}, netip.AddrPort](ctx, h.Transport, to, advertisedAddrMethod, struct{}{})
+	return h.Transport.Call[struct{}, netip.AddrPort](ctx, to, advertisedAddrMethod, struct{}{})
 }
 
 // Joiner is a host that has not joined a cluster yet.

@@ -106,12 +106,12 @@ type Host struct {
 // Serve registers the handlers for the Coordinators of other hosts.
 func (h *Host) Serve(t *transport.Transport) {
 	for method := range steps {
-		transport.Handle(t, method, func(ctx context.Context, _ cluster.HostID, req request) (reply, error) {
+		t.Handle(method, func(ctx context.Context, _ cluster.HostID, req request) (reply, error) {
 			return h.answer(ctx, method, req), nil
 		})
 	}
 
-	transport.Handle(t, trafficMethod, h.testTraffic)
+	t.Handle(trafficMethod, h.testTraffic)
 }
 
 func (h *Host) answer(ctx context.Context, method string, req request) reply {

@@ -43,12 +43,12 @@ func (m Method[Req, Resp]) Call(ctx context.Context, c *Client, to netip.AddrPor
 		return none, err
 	}
 	defer done()
-	return transport.Call[Req, Resp](ctx, c.Transport, to, string(m), req)
+	return c.Transport.Call[Req, Resp](ctx, to, string(m), req)
 }
 
 // Handle registers serve as the handler of the method.
 func (m Method[Req, Resp]) Handle(t *transport.Transport, serve func(ctx context.Context, from cluster.HostID, req Req) (Resp, error)) {
-	transport.Handle(t, string(m), serve)
+	t.Handle(string(m), serve)
 }
 
 // StreamMethod is an RPC method that responds with a stream of messages.
@@ -61,12 +61,12 @@ func (m StreamMethod[Req, Msg]) Call(ctx context.Context, c *Client, to netip.Ad
 		return err
 	}
 	defer done()
-	return transport.CallStream(ctx, c.Transport, to, string(m), req, each)
+	return c.Transport.CallStream(ctx, to, string(m), req, each)
 }
 
 // Handle registers serve as the handler of the method.
 func (m StreamMethod[Req, Msg]) Handle(t *transport.Transport, serve func(ctx context.Context, from cluster.HostID, req Req, send func(any) error) error) {
-	transport.HandleStream(t, string(m), serve)
+	t.HandleStream(string(m), serve)
 }
 
 // DialRaft opens a Raft connection to an address.

@@ -66,8 +66,8 @@ type Checker struct {
 
 // Serve registers the handlers for the tests of other hosts.
 func (c *Checker) Serve(t *transport.Transport) {
-	transport.Handle(t, method, c.answer)
-	transport.HandleStream(t, tunnelMethod, c.answerTunnel)
+	t.Handle(method, c.answer)
+	t.HandleStream(tunnelMethod, c.answerTunnel)
 }
 
 // Check tests the ports between this host and the inviting host once.
@@ -105,7 +105,7 @@ func (c *Checker) Check(ctx context.Context, in report.PortCheckRequest) (report
 // observe makes one call for each direction, because only the first response names the ports to test.
 func (c *Checker) observe(ctx context.Context, socket Socket, inviter netip.AddrPort, req request) (observation, error) {
 	called := time.Now()
-	first, err := transport.Call[request, response](ctx, c.Transport, inviter, method, req)
+	first, err := c.Transport.Call[request, response](ctx, inviter, method, req)
 
 	o := observation{response: first, local: req.Address, remote: inviter, arrivedHere: socket.Receive()}
 	if err != nil || o.inboundFault() != "" {
@@ -124,7 +124,7 @@ func (c *Checker) observe(ctx context.Context, socket Socket, inviter netip.Addr
 	}()
 
 	req.Address = netip.AddrPortFrom(cluster.RelayedAddr(c.Transport.Host()), 0) // No release sends to a relayed address.
-	second, err := transport.Call[request, response](ctx, c.Transport, inviter, method, req)
+	second, err := c.Transport.Call[request, response](ctx, inviter, method, req)
 
 	responded := time.Now()
 	lead := responded.Sub(<-sentAt)

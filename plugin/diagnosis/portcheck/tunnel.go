@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
 // In this streaming call, the peer sends its datagrams and replies, the caller sends its own, and the peer replies with the
@@ -61,7 +60,7 @@ func (c *Checker) Test(ctx context.Context, peer cluster.HostID, port uint16) Ve
 	var isInTime bool
 
 	called := time.Now()
-	err = transport.CallStream(ctx, c.Transport, member.Address, tunnelMethod, req, func(reply tunnelReply) error {
+	err = c.Transport.CallStream(ctx, member.Address, tunnelMethod, req, func(reply tunnelReply) error {
 		if result = reply; !reply.IsResult && !peerDrops {
 			socket.Send(ctx, member.Info.VTEP.Unmap(), slices.Repeat([]uint16{port}, tunnelCopies)...)
 			isInTime = time.Since(called) <= listenTime-minTravelTime

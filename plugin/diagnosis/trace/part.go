@@ -16,7 +16,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
 	"github.com/isthmus-net/isthmus/internal/sandbox/nsprobe"
-	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/internal/vpn"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -78,13 +77,13 @@ type (
 
 // RegisterHandlers registers the RPC handlers that serve trace requests from other hosts.
 func (t *Tracer) RegisterHandlers() {
-	transport.Handle(t.Transport, partMethod, anyCaller(t.localPart))
-	transport.Handle(t.Transport, nameMethod, anyCaller(t.localName))
-	transport.Handle(t.Transport, portMethod, anyCaller(t.localPort))
-	transport.Handle(t.Transport, findMethod, anyCaller(t.localFind))
-	transport.Handle(t.Transport, policyMethod, anyCaller(t.localPolicy))
-	transport.Handle(t.Transport, serviceMethod, anyCaller(t.localService))
-	transport.Handle(t.Transport, trafficMethod, anyCaller(t.Locate))
+	t.Transport.Handle(partMethod, anyCaller(t.localPart))
+	t.Transport.Handle(nameMethod, anyCaller(t.localName))
+	t.Transport.Handle(portMethod, anyCaller(t.localPort))
+	t.Transport.Handle(findMethod, anyCaller(t.localFind))
+	t.Transport.Handle(policyMethod, anyCaller(t.localPolicy))
+	t.Transport.Handle(serviceMethod, anyCaller(t.localService))
+	t.Transport.Handle(trafficMethod, anyCaller(t.Locate))
 }
 
 // anyCaller adapts fn to an RPC handler that ignores the identity of the calling host.

@@ -306,5 +306,5 @@ func callWithin[Req, Resp any](ctx context.Context, timeout time.Duration, t *Tr
 		var none Resp
 		return none, err
 	}
-	return transport.Call[Req, Resp](ctx, t.Transport, at, method, req)
+	return t.Transport.Call[Req, Resp](ctx, at, method, req)
 }

@@ -66,7 +66,7 @@ type Checker struct {
 func New(c Config) *Checker {
 	checker := &Checker{Config: c, served: make(chan struct{}, maxServed), schedule: newSchedule(), isSilent: map[sender]bool{}, ignored: map[listener]time.Time{}}
 
-	transport.HandleStream(c.Transport, exchangeMethod, checker.serveExchange)
+	c.Transport.HandleStream(exchangeMethod, checker.serveExchange)
 
 	return checker
 }

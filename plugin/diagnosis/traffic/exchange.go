@@ -97,7 +97,7 @@ func (c *Checker) exchange(ctx context.Context, peer cluster.HostID, tests []Tes
 	var wasLate bool
 
 	called := time.Now()
-	err = transport.CallDialog(ctx, c.Transport, at, exchangeMethod, req, func(reply exchangeReply) (any, error) {
+	err = c.Transport.CallDialog(ctx, at, exchangeMethod, req, func(reply exchangeReply) (any, error) {
 		if first.Ends != nil {
 			second = reply
 			return nil, nil

@@ -157,7 +157,7 @@ func TestLegacyCaller(t *testing.T) {
 		for _, wantsContainer := range []bool{true, isShielded} {
 			var replies []exchangeReply
 
-			err := transport.CallStream(t.Context(), a.Transport, b.Transport.Addr(), exchangeMethod, req, func(r exchangeReply) error {
+			err := a.Transport.CallStream(t.Context(), b.Transport.Addr(), exchangeMethod, req, func(r exchangeReply) error {
 				replies = append(replies, r)
 				return nil
 			})

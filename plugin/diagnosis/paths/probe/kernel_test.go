@@ -140,10 +140,10 @@ func TestLowPathMTU(t *testing.T) {
 				})
 
 				// Control traffic works although full-size packets are lost.
-				transport.Handle(far.Transport, "echo", func(_ context.Context, _ cluster.HostID, s string) (string, error) { return s, nil })
+				far.Transport.Handle("echo", func(_ context.Context, _ cluster.HostID, s string) (string, error) { return s, nil })
 				in(t, s.Near, func() error {
 					long := strings.Repeat("x", 500_000)
-					got, err := transport.Call[string, string](context.Background(), near.Transport, far.Addr(), "echo", long)
+					got, err := near.Transport.Call[string, string](context.Background(), far.Addr(), "echo", long)
 					if got != long {
 						t.Errorf("echo of %d bytes, %v", len(got), err)
 					}
