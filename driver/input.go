@@ -21,7 +21,7 @@ import (
 func (d *Driver) planInput() plan.Input {
 	// Read the fencing state first. A host is unfenced because of a newer cluster state, and the same input must
 	// contain that newer state.
-	w := plan.Input{Cluster: plan.Cluster{Host: d.cfg.Host}, Port: d.cfg.Port, Forward: d.cfg.Forward, LookupName: d.cfg.ContainerName}
+	w := plan.Input{Host: d.cfg.Host, Port: d.cfg.Port, Forward: d.cfg.Forward, LookupName: d.cfg.ContainerName}
 	w.FenceReason, _ = d.hostFence.state()
 	w.Publication = d.cfg.Publication
 	w.BehindNAT = d.cfg.PortForwarded

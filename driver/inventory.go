@@ -112,7 +112,7 @@ func (i *inventory) holdsNetwork(network uint32) bool {
 	if resetting || !scanned {
 		return !resetting
 	}
-	w, networks := plan.Input{Cluster: plan.Cluster{ClusterState: i.ledger.State()}}, i.store.Intent().Merged()
+	w, networks := plan.Input{ClusterState: i.ledger.State()}, i.store.Intent().Merged()
 	return slices.ContainsFunc(orphans, func(f plan.FoundInterface) bool {
 		n, _ := w.NetworkOf(f, networks)
 		return n.Cluster == network
@@ -130,7 +130,7 @@ func (i *inventory) hasAddress(pool cluster.PoolKey, addr netip.Addr) bool {
 	if len(orphans) == 0 {
 		return false
 	}
-	w, networks := plan.Input{Cluster: plan.Cluster{ClusterState: i.ledger.State()}}, i.store.Intent().Merged()
+	w, networks := plan.Input{ClusterState: i.ledger.State()}, i.store.Intent().Merged()
 	for _, f := range orphans {
 		if !slices.ContainsFunc(f.Addrs, func(p netip.Prefix) bool { return p.Addr() == addr }) {
 			continue
@@ -312,7 +312,7 @@ func (i *inventory) scan(ctx context.Context) error {
 	before := i.store.Intent()
 	interfaces, err := i.kernel.SandboxInterfaces(ctx, sandboxDirs(before)...)
 	now := i.store.Intent() // endpoints may have been added or removed during the scan
-	w, networks := plan.Input{Cluster: plan.Cluster{ClusterState: i.ledger.State()}}, now.Merged()
+	w, networks := plan.Input{ClusterState: i.ledger.State()}, now.Merged()
 	found, fenced := make([]plan.FoundInterface, 0, len(interfaces)), map[string]bool{}
 	for _, t := range interfaces {
 		found = append(found, i.withLeases(plan.FoundInterface{SandboxInterface: t}, w, networks))

@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -156,13 +157,13 @@ func TestLANOnThisKernel(t *testing.T) {
 			if vlan {
 				kinds = append(kinds, kernel.VLAN)
 			}
-			for i := len(kinds) - 1; i >= 0; i-- { // the driver checks VLAN support first
-				able, err := s.driverKernel.Supports(anyContext, kinds[i])
+			for _, kind := range slices.Backward(kinds) { // the driver checks VLAN support first
+				able, err := s.driverKernel.Supports(anyContext, kind)
 				s.ok(err)
 				if !able {
 					s.sh("ip -n %H link add eth1 type veth peer name port netns %L; ip -n %H link set eth1 up")
 					err := s.create("n", []string{"10.1.0.0/16"}, strings.Fields(options)...)
-					s.refused(err, "create network: "+kernel.Unsupported(kinds[i]).Error())
+					s.refused(err, "create network: "+kernel.Unsupported(kind).Error())
 					return
 				}
 			}

@@ -57,7 +57,7 @@ func (h *host) registerRouted(number int, options string, holders ...cluster.Hos
 	}
 
 	if parsed.Everywhere {
-		n.Shared = &cluster.Shared{ID: "id", Template: cluster.Template{Name: fmt.Sprint("n", number), Options: texts}}
+		n.Shared = &cluster.Shared{ID: "id", Name: fmt.Sprint("n", number), Options: texts}
 	}
 
 	h.ledger.update(func(state *cluster.State) {

@@ -405,7 +405,7 @@ func peersOf(self cluster.HostID, networks map[uint32]cluster.Network, paths map
 		for _, h := range n.Holders {
 			p := peers[h]
 			if p == nil {
-				p = &peer{PeerPaths: PeerPaths{Tunnels: map[string]bool{}}}
+				p = &peer{Tunnels: map[string]bool{}}
 				peers[h] = p
 			}
 			switch {

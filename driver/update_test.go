@@ -73,7 +73,7 @@ func startShared(t *testing.T) *host {
 	h.run("web", "app", "10.1.0.2/16")
 
 	n := h.ledger.State().Networks[1]
-	n.Shared = &cluster.Shared{ID: "app", Template: cluster.Template{Name: "app", Options: map[string]string{"everywhere": "on"}}}
+	n.Shared = &cluster.Shared{ID: "app", Name: "app", Options: map[string]string{"everywhere": "on"}}
 	h.setNetwork(n, 10)
 
 	return h
@@ -326,7 +326,7 @@ func TestCreateOffersUpdate(t *testing.T) {
 	h.createOnHost2(cluster.Definition{Mode: "vxlan", MTU: 8000})
 
 	n := h.ledger.State().Networks[1]
-	n.Shared = &cluster.Shared{Template: cluster.Template{Name: "app"}}
+	n.Shared = &cluster.Shared{Name: "app"}
 	h.setNetwork(n, 10)
 
 	for want, err := range map[string]error{

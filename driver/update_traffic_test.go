@@ -40,7 +40,7 @@ func TestUndoSettings(t *testing.T) {
 		}
 
 		var set, unset []string
-		for _, word := range strings.Fields(settings) {
+		for word := range strings.FieldsSeq(settings) {
 			if strings.Contains(word, "=") {
 				set = append(set, word)
 			} else if word != "--unset" {

@@ -399,7 +399,7 @@ func TestThreeHosts(t *testing.T) {
 			if i == j {
 				continue
 			}
-			ip := strings.Split(e.addr, "/")[0]
+			ip, _, _ := strings.Cut(e.addr, "/")
 			h.await("knows "+ip, func() bool {
 				text := h.kernel.String()
 				return strings.Contains(text, "neigh "+ip+" ") && strings.Contains(text, "dst "+hosts[j].vtep())

@@ -208,8 +208,8 @@ func TestManifestSettings(t *testing.T) {
 		mounts[m.Name] = m
 	}
 	settings := reflect.TypeFor[config.Settings]()
-	for i := range settings.NumField() {
-		tag := settings.Field(i).Tag
+	for field := range settings.Fields() {
+		tag := field.Tag
 		if name, ok := tag.Lookup("mount"); ok {
 			source := "/dev/null"
 			if name == "docker" {
@@ -220,7 +220,7 @@ func TestManifestSettings(t *testing.T) {
 				t.Errorf("mount %s: config.json has %+v, want %s on %s", name, m, source, tag.Get("default"))
 			}
 		}
-		if settings.Field(i).Name == "State" && c.PropagatedMount != tag.Get("default") {
+		if field.Name == "State" && c.PropagatedMount != tag.Get("default") {
 			t.Errorf("propagatedMount is %q, state is in %q", c.PropagatedMount, tag.Get("default"))
 		}
 	}

@@ -62,7 +62,7 @@ func (o Options) CheckExternalVXLAN(pools []cluster.PoolKey, agreed cluster.Defi
 		if strings.Contains(segment, "group=") {
 			flags = "-o discovery=multicast"
 		}
-		for _, word := range strings.Fields(segment) {
+		for word := range strings.FieldsSeq(segment) {
 			flags += " -o " + word
 		}
 		return fmt.Errorf("network %s was created on %s as a VXLAN with external VTEPs; use %s", PoolText(pools), creator, flags)

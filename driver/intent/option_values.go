@@ -160,7 +160,7 @@ func ParseMACs(list string) ([]cluster.MAC, error) {
 		return nil, nil
 	}
 	var out []cluster.MAC
-	for _, text := range strings.Split(list, ",") {
+	for text := range strings.SplitSeq(list, ",") {
 		m, err := cluster.ParseMAC(strings.TrimSpace(text))
 		if err != nil {
 			return nil, err

@@ -139,7 +139,7 @@ func errorText(err error) string {
 func TestCheckExternalVXLAN(t *testing.T) {
 	parse := func(words string) (o intent.Options) {
 		in := map[string]string{}
-		for _, word := range strings.Fields(words) {
+		for word := range strings.FieldsSeq(words) {
 			key, value, _ := strings.Cut(word, "=")
 			in[key] = value
 		}

@@ -117,7 +117,7 @@ func TestNextHop(t *testing.T) {
 			info.VTEP, _ = netip.ParseAddr(tc.vtep)
 			info.LinkLocal6, _ = netip.ParseAddr(tc.near)
 			info.Global6, _ = netip.ParseAddr(tc.far)
-			v := plan.Input{Cluster: plan.Cluster{Members: []cluster.Member{{ID: "two", Info: info}}}}
+			v := plan.Input{Members: []cluster.Member{{ID: "two", Info: info}}}
 			for v4, want := range map[bool]string{true: tc.ipv4, false: tc.ipv6} {
 				w := nextHop(t.Context(), k, plan.Target{Host: "two", V4: v4}, v, plan.Path{})
 				got := w.Why

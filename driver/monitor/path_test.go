@@ -40,7 +40,7 @@ func (w *fixture) MayHaveOrphans() bool      { return w.orphans }
 func (w *fixture) Changed()                  {}
 
 func (w *fixture) PlanInput() plan.Input {
-	return plan.Input{Cluster: plan.Cluster{Host: "host1", Members: w.members, ClusterState: w.registry}, VTEP: netip.MustParseAddr("192.0.2.1")}
+	return plan.Input{Host: "host1", Members: w.members, ClusterState: w.registry, VTEP: netip.MustParseAddr("192.0.2.1")}
 }
 
 // restarted returns a monitor in a newly started process that finds the given routes of the previous process. It has

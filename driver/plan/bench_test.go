@@ -93,7 +93,7 @@ func BenchmarkPlanRouted(b *testing.B) {
 // endpoints.
 func large(networks, records int) (*intent.Intent, plan.Input) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}
-	v := plan.Input{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
+	v := plan.Input{Host: "self", VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
 	v.ClusterState = &cluster.State{Index: 1 << 32}
 	for h := range 20 {
 		s := cluster.Stream{Owner: cluster.HostID(fmt.Sprint("h", h)), Info: cluster.HostInfo{VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(h)})}, Records: map[cluster.RecordKey]cluster.Record{}}
@@ -123,7 +123,7 @@ func large(networks, records int) (*intent.Intent, plan.Input) {
 
 func routedOver(hosts int) (*intent.Intent, plan.Input) {
 	in := &intent.Intent{Networks: map[string]intent.Network{}}
-	v := plan.Input{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Paths: map[plan.Target]plan.Path{}}
+	v := plan.Input{Host: "self", VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Paths: map[plan.Target]plan.Path{}}
 	v.ClusterState = &cluster.State{Index: 1, Hosts: map[cluster.HostID]cluster.Host{}}
 	for h := range hosts {
 		id, vtep := cluster.HostID(fmt.Sprintf("host%04d", h)), netip.AddrFrom4([4]byte{192, 1, byte(h >> 8), byte(h)})

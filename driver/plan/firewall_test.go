@@ -52,7 +52,7 @@ func TestPlanEgress(t *testing.T) {
 		{Name: "eth0", Kind: "device", Up: true, Addrs: prefixes("192.0.2.1/24", "2001:db8::1/64")},
 	}
 	state := kernel.State{}
-	plan.Input{Cluster: plan.Cluster{ClusterState: registry}, Links: links}.PlanEgress(here, [][2]uint32{{3, 1}, {1, 9}, {2, 2}}, state)
+	plan.Input{ClusterState: registry, Links: links}.PlanEgress(here, [][2]uint32{{3, 1}, {1, 9}, {2, 2}}, state)
 	want := `gateway dev is-b1 ipv6
 gateway dev is-p7
 guard drop-across dev docker0
@@ -76,7 +76,7 @@ uplink dev eth0 ipv6
 	// A host_access interface is not a gateway, so the forward rules must not match it.
 	shim := kernel.Link{Name: "is-h12345678", Kind: kernel.Macvlan, Parent: "eth0"}
 	state = kernel.State{shim.Key(): shim}
-	plan.Input{Cluster: plan.Cluster{ClusterState: registry}, Links: links}.PlanEgress(here, nil, state)
+	plan.Input{ClusterState: registry, Links: links}.PlanEgress(here, nil, state)
 	delete(state, shim.Key())
 	fine := `guard accept-forward dev eth0 out is-b+
 guard accept-forward dev eth0 out is-p+
@@ -91,7 +91,7 @@ guard accept-forward dev is-p+ out is-p+
 		t.Errorf("with %s: got\n%swant\n%s", shim, got, fine)
 	}
 	state = kernel.State{}
-	plan.Input{Cluster: plan.Cluster{ClusterState: registry}, Links: links}.PlanEgress(nil, nil, state)
+	plan.Input{ClusterState: registry, Links: links}.PlanEgress(nil, nil, state)
 	if len(state) > 0 {
 		t.Errorf("a host that routes for no network has\n%s", planned(state))
 	}

@@ -74,7 +74,7 @@ func TestPlanProperties(t *testing.T) {
 			id := fmt.Sprint("own", i)
 			in.Endpoints[id] = intent.Endpoint{ID: id, Network: "n", MAC: mac.Draw(t, "own mac"), IPv4: netip.PrefixFrom(ip.Draw(t, "own ip"), 24), Sandbox: rapid.SampledFrom([]string{"", "/s/x"}).Draw(t, "sandbox")}
 		}
-		v := plan.Input{Cluster: plan.Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
+		v := plan.Input{Host: "self", VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
 		for i := range rapid.IntRange(0, 4).Draw(t, "hosts") {
 			s := cluster.Stream{Owner: cluster.HostID(fmt.Sprint("h", i)), Info: cluster.HostInfo{VTEP: netip.AddrFrom4([4]byte{192, 0, 2, byte(i)})}, Records: map[cluster.RecordKey]cluster.Record{}}
 			for j := range rapid.IntRange(0, 4).Draw(t, "records") {
@@ -232,7 +232,7 @@ func TestGatewayStatus(t *testing.T) {
 		{"host:host2", "host:host2", "one", "host:host2, now host1"},
 		{"host:host2", "host:host2", "", "host:host2"}, // no host has the network
 	} {
-		s := &plan.Segment{Merged: intent.Merged{Network: intent.Network{Def: cluster.Definition{Gateway: c.gateway}, Options: intent.Options{Gateway: c.option}}}, GatewayHost: c.router}
+		s := &plan.Segment{Def: cluster.Definition{Gateway: c.gateway}, Options: intent.Options{Gateway: c.option}, GatewayHost: c.router}
 		if got := s.GatewayText(v); got != c.want {
 			t.Errorf("%+v: %q, want %q", c, got, c.want)
 		}
@@ -259,7 +259,7 @@ func TestFastLinksEncrypted(t *testing.T) {
 	segment := func(space, subnet, encrypt string) *plan.Segment {
 		pool := cluster.PoolKey{Space: space, Prefix: netip.MustParsePrefix(subnet)}
 		n := intent.Network{Pools: []cluster.PoolKey{pool}, Def: cluster.Definition{Mode: intent.ModeVXLAN, Encrypt: encrypt}}
-		return &plan.Segment{Merged: intent.Merged{Network: n}, Device: "is-v1"}
+		return &plan.Segment{Network: n, Device: "is-v1"}
 	}
 	overlay := segment("", "10.1.0.0/16", intent.EncryptWireGuard)
 	for _, c := range []struct {

@@ -48,7 +48,7 @@ func poolOf(network uint32) cluster.PoolKey {
 
 func newChanging() *changing {
 	c := &changing{in: &intent.Intent{Networks: map[string]intent.Network{}, Endpoints: map[string]intent.Endpoint{}}}
-	c.w = Input{Cluster: Cluster{Host: "self"}, VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
+	c.w = Input{Host: "self", VTEP: netip.MustParseAddr("192.0.2.100"), Port: 8475, MTU: 1500}
 	r := &cluster.State{Index: 100, Hosts: map[cluster.HostID]cluster.Host{}, Networks: map[uint32]cluster.Network{}}
 	for i, n := range someKinds {
 		n.Cluster = uint32(i + 1)

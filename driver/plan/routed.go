@@ -267,7 +267,7 @@ func (plan *Plan) routeBlock(s *Segment, input Input, l cluster.Lease, remoteAdd
 	fits := path.Via.IsValid() && (!path.Routed || s.UsesBGP())
 	native := fits && (path.Native || s.fallback() == "none")
 	if own := s.hostAddr(remoteAddr); fits && remoteAddr.IsValid() && own.IsValid() {
-		echo := Echo{Echo: kernel.Echo{Src: own, Dst: remoteAddr}, Via: path.Via, Container: plan.Echoes[at].Container}
+		echo := Echo{Src: own, Dst: remoteAddr, Via: path.Via, Container: plan.Echoes[at].Container}
 		if container.IsValid() && s.fallback() == "none" {
 			echo.Container = kernel.Echo{Src: own, Dst: container}
 		}

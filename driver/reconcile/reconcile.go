@@ -105,7 +105,7 @@ func (l *Loop) apply(ctx context.Context, want plan.Plan, input plan.Input, r *r
 	rules := kernel.Options{KeepRemote: input.GossipPending, Keep: want.Keep(input)}
 	var failed error
 
-	for attempt := 0; attempt < 2; attempt++ {
+	for range 2 {
 		have, err := l.cfg.Kernel.DumpExcept(ctx, want.UnchangedLinks)
 		if err != nil {
 			r.err = fmt.Errorf("read kernel state: %w", err)

@@ -160,7 +160,7 @@ func encrypted(ctx context.Context, o options) (err error) {
 // createWith creates an isthmus network with the given options.
 func createWith(ctx context.Context, h *lab.Host, name, subnet, options string) error {
 	args := []string{"network", "create", "-d", driver, "--ipam-driver", driver, "--subnet", subnet}
-	for _, o := range strings.Fields(options) {
+	for o := range strings.FieldsSeq(options) {
 		args = append(args, "-o", o)
 	}
 	_, err := h.Docker(ctx, append(args, name)...)

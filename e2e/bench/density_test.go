@@ -14,7 +14,7 @@ func TestDensityTables(t *testing.T) {
 	}
 
 	const ms = time.Millisecond
-	r := densityRun{options: options{containers: 100}, groups: []*group{
+	r := densityRun{containers: 100, groups: []*group{
 		{kind: dockerBridge, smallStart: starts(200*ms, 0, 0), fullStart: starts(300*ms, 0, 0)},
 		{
 			kind:           "vxlan",

@@ -99,7 +99,7 @@ func (s *namespace) in(t *testing.T, fn func() error) {
 // join connects the test's namespace to a router's namespace with a veth pair, and assigns the addresses of both ends.
 func join(t *testing.T, link string, router *namespace, here, there []string) {
 	t.Helper()
-	veth := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: link}, PeerName: "host", PeerNamespace: netlink.NsFd(router.ns)}
+	veth := &netlink.Veth{Name: link, PeerName: "host", PeerNamespace: netlink.NsFd(router.ns)}
 	if err := netlink.LinkAdd(veth); err != nil {
 		t.Fatal(err)
 	}

@@ -45,8 +45,8 @@ func TestContainersFollowEvents(t *testing.T) {
 		}
 		b.engine.stop("c2")
 		b.names("www on back")
-		want := Endpoint{ID: "c1 on back", Network: "id of back", NetworkName: "back", Sandbox: "/run/docker/netns/c1"}
-		want.Report = container.Report{Container: "c1", Name: "www", Health: "healthy"}
+		want := Endpoint{ID: "c1 on back", Network: "id of back", NetworkName: "back", Sandbox: "/run/docker/netns/c1",
+			Report: container.Report{Container: "c1", Name: "www", Health: "healthy"}}
 		want.Publication.HasIPv6NAT = true
 		got := b.list.Endpoints()["c1 on back"]
 		if !slices.Equal(got.Names, []string{"www", "c1"}) {
@@ -247,7 +247,7 @@ func TestOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	endpoints := in.endpoints([]datedNetwork{{Network: Network{ID: "i", Internal: true}}, {Network: Network{ID: "s", Scope: "swarm"}}}, nil)
+	endpoints := in.endpoints([]datedNetwork{{ID: "i", Internal: true}, {ID: "s", Scope: "swarm"}}, nil)
 	slices.SortFunc(endpoints, Order)
 	var got string
 	for _, ep := range endpoints {

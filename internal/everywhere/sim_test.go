@@ -286,7 +286,7 @@ func (h *host) Create(ctx context.Context, t cluster.Template) (string, error) {
 func (h *host) add(t cluster.Template) string {
 	h.created++
 	id := fmt.Sprintf("%s-%d", h.name, h.created)
-	h.networks[id] = &docker{Network: Network{ID: id, Template: t, Ours: true}}
+	h.networks[id] = &docker{ID: id, Template: t, Ours: true}
 	h.driver[id] = true
 	h.w.logf("%s creates %s: %s", h.name, id, describe(t))
 	return id

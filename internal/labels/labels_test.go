@@ -174,7 +174,7 @@ func TestSelectByReadiness(t *testing.T) {
 		outranked,
 		malformed,
 		member("large", options, "traefik.rule", strings.Repeat("x", ContainerMax)),
-		{Record: cluster.Record{Name: "unreported", Names: "unreported"}},
+		{Name: "unreported", Names: "unreported"},
 	})
 
 	got := map[bool][]string{}

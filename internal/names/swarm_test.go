@@ -32,12 +32,12 @@ func TestTaskAliases(t *testing.T) {
 			return TaskAliases{"app": append([]string{"web", "www"}, long...), "other": {"admin"}}, nil
 		}
 
-		task := engine.Endpoint{ID: "e", Network: "app"}
-		task.Report = container.Report{
-			Names:       []string{"web.1"},
-			Labels:      map[string]string{"com.docker.swarm.service.name": "web", "com.docker.swarm.task.id": "t"},
-			ImageLabels: map[string]string{},
-		}
+		task := engine.Endpoint{ID: "e", Network: "app",
+			Report: container.Report{
+				Names:       []string{"web.1"},
+				Labels:      map[string]string{"com.docker.swarm.service.name": "web", "com.docker.swarm.task.id": "t"},
+				ImageLabels: map[string]string{},
+			}}
 
 		g := &fakeGossip{}
 		p := Publisher{

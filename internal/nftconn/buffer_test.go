@@ -27,7 +27,7 @@ func TestSmallBuffers(t *testing.T) {
 	dialer := Dialer{Timeout: time.Minute, Options: []nftables.SockOption{shrink}}
 
 	for rules, want := range map[int]error{1000: unix.ENOBUFS, 10000: unix.EMSGSIZE} {
-		chain := ruleset.Chain{Chain: nftables.Chain{Name: "long"}}
+		chain := ruleset.Chain{Name: "long"}
 		for range rules {
 			chain.Add([]expr.Any{&expr.Counter{}})
 		}

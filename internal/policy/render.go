@@ -20,10 +20,10 @@ const Forged Reason = "forged"
 // Reasons lists all reasons.
 var Reasons = []Reason{Reason(From), Reason(To), Forged}
 
-func newChain(name string) ruleset.Chain { return ruleset.Chain{Chain: nftables.Chain{Name: name}} }
+func newChain(name string) ruleset.Chain { return ruleset.Chain{Name: name} }
 
 func baseChain(name string, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
-	return ruleset.Chain{Chain: nftables.Chain{Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority}}
+	return ruleset.Chain{Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority}
 }
 
 // side describes the packets that arrive in the container or that leave it.

@@ -23,11 +23,11 @@ func TestOfferUpdates(t *testing.T) {
 			1: {
 				Pools:  []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/16")}},
 				Def:    cluster.Definition{Fallback: "gre"},
-				Shared: &cluster.Shared{Template: cluster.Template{Name: c.name, Labels: map[string]string{"com.docker.compose.project": c.project}}},
+				Shared: &cluster.Shared{Name: c.name, Labels: map[string]string{"com.docker.compose.project": c.project}},
 			},
 			2: {
 				Pools:  []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.2.0.0/16")}},
-				Shared: &cluster.Shared{Template: cluster.Template{Name: "unrelated"}},
+				Shared: &cluster.Shared{Name: "unrelated"},
 			},
 		}}
 		facts.Subject = c.name

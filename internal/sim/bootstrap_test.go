@@ -113,7 +113,7 @@ func joinsText(joins [][]int) string {
 
 func joinsOf(text string) [][]int {
 	var out [][]int
-	for _, s := range strings.Fields(text) {
+	for s := range strings.FieldsSeq(text) {
 		var join []int
 		for _, c := range s {
 			join = append(join, int(c-'a'))

@@ -51,7 +51,7 @@ func configOf(keys map[string]string) (config, error) {
 	if c.hosts, err = strconv.Atoi(keys["hosts"]); err != nil {
 		return c, fmt.Errorf("parse hosts: %w", err)
 	}
-	for _, s := range strings.Split(keys["pools"], ", ") {
+	for s := range strings.SplitSeq(keys["pools"], ", ") {
 		prefix, mode, _ := strings.Cut(s, " ")
 		p, err := netip.ParsePrefix(prefix)
 		if err != nil {

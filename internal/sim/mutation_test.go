@@ -222,7 +222,7 @@ func joined(hosts int) []event {
 // events parses a comma-separated list of events.
 func events(text string) []event {
 	var out []event
-	for _, line := range strings.Split(text, ", ") {
+	for line := range strings.SplitSeq(text, ", ") {
 		if line == "" {
 			continue
 		}

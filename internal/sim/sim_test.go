@@ -250,7 +250,7 @@ type eventFields map[string]string
 
 func (e event) String() string {
 	out := e.op
-	for _, field := range strings.Fields(allEventFields[e.op]) {
+	for field := range strings.FieldsSeq(allEventFields[e.op]) {
 		switch field {
 		case "what":
 			out += " " + e.what
@@ -314,7 +314,7 @@ func readRecording(t *testing.T, path string) recording {
 		t.Fatal(err)
 	}
 	r := recording{keys: map[string]string{}}
-	for _, line := range strings.Split(string(b), "\n") {
+	for line := range strings.SplitSeq(string(b), "\n") {
 		line = strings.TrimSpace(line)
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
@@ -335,7 +335,7 @@ func readRecording(t *testing.T, path string) recording {
 func (r recording) write(t *testing.T, path, comment string) {
 	t.Helper()
 	var b strings.Builder
-	for _, line := range strings.Split(comment, "\n") {
+	for line := range strings.SplitSeq(comment, "\n") {
 		fmt.Fprintln(&b, "#", line)
 	}
 	var keys []string

@@ -64,8 +64,7 @@ func errNotIsthmus(detail string) *fault {
 }
 
 func causeOf(err error) Cause {
-	var f *fault
-	if errors.As(err, &f) {
+	if f, ok := errors.AsType[*fault](err); ok {
 		return f.cause
 	}
 	return ""

@@ -76,13 +76,13 @@ func (t Table) Render() ruleset.Ruleset {
 	input := baseChain("input", nftables.ChainTypeFilter, nftables.ChainHookInput, 110)
 	postrouting := baseChain("postrouting", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, 110)
 
-	retry := ruleset.Chain{Chain: nftables.Chain{Name: "retry"}}
+	retry := ruleset.Chain{Name: "retry"}
 	input.Add(isRefusal(), goTo(retry))
 	postrouting.Add(isRefusal(), goTo(retry))
 
 	var chains []ruleset.Chain
 	for _, addr := range slices.SortedFunc(maps.Keys(t), netip.Addr.Compare) {
-		chain := ruleset.Chain{Chain: nftables.Chain{Name: ChainOf(addr)}}
+		chain := ruleset.Chain{Name: ChainOf(addr)}
 		f := familyOf(addr)
 
 		if backends := t[addr]; len(backends) > 0 {
@@ -121,7 +121,7 @@ func isFromOtherNetwork() exprs {
 // translate returns the rule that selects a random backend. The map is anonymous, so that a packet never sees the
 // modulus of one version with the elements of another.
 func (f family) translate(backends []netip.Addr) ruleset.Rule {
-	choices := &ruleset.Set{Set: nftables.Set{Anonymous: true, Constant: true, IsMap: true, KeyType: nftables.TypeInteger, DataType: f.addrType}}
+	choices := &ruleset.Set{Anonymous: true, Constant: true, IsMap: true, KeyType: nftables.TypeInteger, DataType: f.addrType}
 	for i, b := range backends {
 		choices.Elements = append(choices.Elements, nftables.SetElement{Key: binary.BigEndian.AppendUint32(nil, uint32(i)), Val: b.AsSlice()})
 	}
@@ -164,7 +164,7 @@ func isRefusal() exprs {
 func (f family) retried() ruleset.Set {
 	key := nftables.MustConcatSetType(f.addrType, nftables.TypeInetService)
 
-	return ruleset.Set{Set: nftables.Set{Name: f.retriedSet, KeyType: key, Dynamic: true, HasTimeout: true, Timeout: retryMemory}}
+	return ruleset.Set{Name: f.retriedSet, KeyType: key, Dynamic: true, HasTimeout: true, Timeout: retryMemory}
 }
 
 // dropOnce drops the first refusal of a connection. The refusal has deleted the conntrack entry, so the retransmitted SYN
@@ -212,7 +212,7 @@ func (f family) addrIs(offset uint32, a netip.Addr) exprs {
 }
 
 func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
-	return ruleset.Chain{Chain: nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: &priority}}
+	return ruleset.Chain{Name: name, Type: kind, Hooknum: hook, Priority: &priority}
 }
 
 func metaIs(key expr.MetaKey, value byte) exprs {

@@ -93,7 +93,7 @@ func (r *rig) startTunnel() (stop func()) {
 	const mtu = 1300
 
 	open := func(s *lantest.Namespace) *os.File {
-		tun := &netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: "tun0"}, Mode: netlink.TUNTAP_MODE_TUN, Flags: netlink.TUNTAP_NO_PI, Queues: 1, NonPersist: true}
+		tun := &netlink.Tuntap{Name: "tun0", Mode: netlink.TUNTAP_MODE_TUN, Flags: netlink.TUNTAP_NO_PI, Queues: 1, NonPersist: true}
 		if err := s.In(func() error { return netlink.LinkAdd(tun) }); err != nil {
 			r.t.Fatal(err)
 		}

@@ -84,5 +84,5 @@ func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
 }
 
 func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
-	return ruleset.Chain{Chain: nftables.Chain{Name: name, Type: kind, Hooknum: hook, Priority: &priority}}
+	return ruleset.Chain{Name: name, Type: kind, Hooknum: hook, Priority: &priority}
 }

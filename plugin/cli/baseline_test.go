@@ -16,13 +16,13 @@ func TestStatusWithBaseline(t *testing.T) {
 	}
 
 	for baseline, want := range map[string]string{
-		saved("b9477a86", ""):                        "<nil>",
-		saved("0.7.0", ""):                           "<nil>",
-		"\ufeff" + saved("0.7.0", "") + "\r\n":       "<nil>",
-		saved("0.8.0", `{"code":"traffic-lost"}`):    "<nil>",
-		saved("0.8.0", ""):                           ErrUnhealthy.Error(),
-		saved("0.10.1+1.gabc", ""):                   ErrUnhealthy.Error(),
-		"":                                           "does not contain",
+		saved("b9477a86", ""):                     "<nil>",
+		saved("0.7.0", ""):                        "<nil>",
+		"\ufeff" + saved("0.7.0", "") + "\r\n":    "<nil>",
+		saved("0.8.0", `{"code":"traffic-lost"}`): "<nil>",
+		saved("0.8.0", ""):                        ErrUnhealthy.Error(),
+		saved("0.10.1+1.gabc", ""):                ErrUnhealthy.Error(),
+		"":                                        "does not contain",
 		`{"cluster":"the content of a backup file"}`: "does not contain",
 	} {
 		file := filepath.Join(t.TempDir(), "status.json")

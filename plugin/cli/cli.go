@@ -434,7 +434,7 @@ func otherHosts(s report.Status) []string {
 func heldSubnets(pools []report.Pool) []string {
 	var subnets []string
 	for _, p := range pools {
-		if anyOf(p.Blocks, func(b report.Block) bool { return b.Here }) {
+		if slices.ContainsFunc(p.Blocks, func(b report.Block) bool { return b.Here }) {
 			subnets = append(subnets, p.Pool.Prefix.String())
 		}
 	}

@@ -142,7 +142,7 @@ func renderDoctor(w io.Writer, e doctorResult, all bool, bundle string) {
 	if len(passed) > 0 {
 		show(doctor.OK, strings.Join(passed, ", "))
 	}
-	if e.Well && !anyOf(e.Findings, func(f doctor.Finding) bool { return f.Level == doctor.Warning }) {
+	if e.Well && !slices.ContainsFunc(e.Findings, func(f doctor.Finding) bool { return f.Level == doctor.Warning }) {
 		fmt.Fprintln(w, "No problems found.")
 	}
 	if bundle != "" {

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -134,9 +135,7 @@ func TestJoinScript(t *testing.T) {
 			commands := map[string]string{
 				"id": "#!/bin/sh\necho 0\n", "docker": note("[ \"$2\" != ls ] || exit 0\n"), "linked": program, "systemctl": note(""),
 			}
-			for name, text := range c.commands {
-				commands[name] = text
-			}
+			maps.Copy(commands, c.commands)
 			// PATH contains only these tools, because this machine may have isthmus installed.
 			for _, tool := range []string{"basename", "cat", "grep", "head", "mkdir", "readlink", "sed", "tail", "sleep", "tr", "uname"} {
 				if path, err := exec.LookPath(tool); err == nil && commands[tool] == "" {

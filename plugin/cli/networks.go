@@ -20,7 +20,7 @@ import (
 func networksCommand(c *console) *cobra.Command {
 	list := func(cmd *cobra.Command, _ []string) error {
 		return getAndShow(cmd, c, "networks", renderNetworkDetails, func(ns []driver.NetworkStatus) bool {
-			return !anyOf(ns, func(n driver.NetworkStatus) bool { return len(n.Problems) > 0 })
+			return !slices.ContainsFunc(ns, func(n driver.NetworkStatus) bool { return len(n.Problems) > 0 })
 		})
 	}
 	networks := &cobra.Command{Use: "networks [COMMAND]", Short: "List the networks of this host", Example: "isthmus networks", RunE: list}
@@ -341,14 +341,14 @@ func denialText(d policy.Denial, endpoints []driver.EndpointStatus) string {
 
 func ipamCommand(c *console) *cobra.Command {
 	unhealthy := func(p report.Pool) bool {
-		lost := anyOf(p.DHCP, func(l report.Lease) bool { return l.Lost || l.Problem != "" })
+		lost := slices.ContainsFunc(p.DHCP, func(l report.Lease) bool { return l.Lost || l.Problem != "" })
 		return p.Problem != "" || len(p.Alarms)+len(p.Conflicts) > 0 || lost
 	}
 	pools := &cobra.Command{
 		Use: "ipam [COMMAND]", Short: "Show address pools, their blocks and free addresses", Example: "isthmus ipam",
 		Long: "Show the address pools, which host leases each block, and how many addresses are used and free.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return getAndShow(cmd, c, "ipam", renderPools, func(ps []report.Pool) bool { return !anyOf(ps, unhealthy) })
+			return getAndShow(cmd, c, "ipam", renderPools, func(ps []report.Pool) bool { return !slices.ContainsFunc(ps, unhealthy) })
 		},
 	}
 	pools.AddCommand(releaseCommand(c))

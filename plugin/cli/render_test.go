@@ -56,7 +56,7 @@ func pool(s string) cluster.PoolKey { return cluster.PoolKey{Prefix: netip.MustP
 
 func sampleStatus() report.Status {
 	since := time.Date(2026, 8, 1, 12, 0, 0, 0, time.UTC)
-	trouble := problem.Problem{Facts: problem.Facts{Network: "10.32.0.0/16"}, Cause: "The path MTU to host2 is 1450, but the interfaces have an MTU of 1500.", Remedy: "Recreate the network with -o mtu=1400."}
+	trouble := problem.Problem{Network: "10.32.0.0/16", Cause: "The path MTU to host2 is 1450, but the interfaces have an MTU of 1500.", Remedy: "Recreate the network with -o mtu=1400."}
 	return report.Status{
 		Version: "1.0", Ready: true, Host: host1, Name: "host1", Cluster: "0123456789abcdef", HasKey: true,
 		Underlay: report.Underlay{Link: "eth0", MTU: 1500, Addr: netip.MustParseAddr("10.0.0.1")},
@@ -350,16 +350,16 @@ Network policy of db in 10.32.0.0/16:
 // TestRenderDoctor checks that faults are printed in full, that colors appear only on a terminal, and that passed
 // checks share one line.
 func TestRenderDoctor(t *testing.T) {
-	well := doctorResult{Report: doctor.Report{Well: true, Findings: []doctor.Finding{
+	well := doctorResult{Well: true, Findings: []doctor.Finding{
 		{Group: "names", Level: doctor.NotChecked, Cause: "DNS in containers", Remedy: "This check needs a running container on an isthmus network."},
 		{Group: "plugin", Level: doctor.OK, Cause: "The plugin is running (isthmus v1 on host1)."},
 		{Group: "kernel", Level: doctor.OK, Cause: "The kernel supports all features that isthmus can use."},
 		{Group: "kernel", Level: doctor.OK, Cause: "Interface eth0 forwards container traffic."},
-	}}}
-	sick := doctorResult{Report: doctor.Report{Findings: append([]doctor.Finding{
+	}}
+	sick := doctorResult{Findings: append([]doctor.Finding{
 		{Group: "kernel", Level: doctor.Fault, Code: problem.ForwardOff, Cause: "Containers get no replies from external networks: net.ipv4.ip_forward is 0.", Remedy: "Run `sysctl -w net.ipv4.ip_forward=1`, and check whether a file in /etc/sysctl.d disables forwarding."},
 		{Group: "state", Level: doctor.Warning, Cause: "5 MB are left on the disk\x1b[2J", Remedy: "free some space there"},
-	}, slices.DeleteFunc(slices.Clone(well.Findings), func(f doctor.Finding) bool { return f.Group == "kernel" })...)}}
+	}, slices.DeleteFunc(slices.Clone(well.Findings), func(f doctor.Finding) bool { return f.Group == "kernel" })...)}
 	bundled := well
 	bundled.Bundle = []doctor.BundleFile{{Name: "doctor.json", What: "results of the checks"}, {Name: "log.txt", What: "the last 7 lines of the plugin's log"}}
 	t.Setenv("TERM", "xterm")

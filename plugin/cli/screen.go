@@ -198,12 +198,3 @@ func addrsText(addrs []netip.Addr) string {
 	}
 	return strings.Join(out, " and ")
 }
-
-func anyOf[T any](s []T, f func(T) bool) bool {
-	for _, v := range s {
-		if f(v) {
-			return true
-		}
-	}
-	return false
-}

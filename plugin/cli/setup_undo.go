@@ -35,7 +35,7 @@ func (s *setup) savePrevious(ctx context.Context, current, target revision) erro
 		return nil
 	}
 
-	previous := revision{Bundle: bundle.Bundle{Manifest: current.Manifest}, Settings: bundle.Settings{}}
+	previous := revision{Manifest: current.Manifest, Settings: bundle.Settings{}}
 	for name := range target.Settings { // A setting that only target has must be cleared.
 		previous.Settings[name] = ""
 	}

@@ -72,7 +72,7 @@ func leaveObstacle(s report.Status) error {
 		return nil
 	case !s.Ledger.Reachable:
 		return errors.New("it cannot reach a quorum")
-	case s.Ledger.Role == ledger.Voter && len(others) > 0 && !anyOf(others, func(m cluster.Member) bool { return m.State == cluster.Alive }):
+	case s.Ledger.Role == ledger.Voter && len(others) > 0 && !slices.ContainsFunc(others, func(m cluster.Member) bool { return m.State == cluster.Alive }):
 		return errors.New("it is the only voter, and no other host is reachable to take over the cluster state")
 	}
 	return nil

@@ -31,7 +31,7 @@ func TestCompareOptions(t *testing.T) {
 		n := cluster.Network{
 			Pools:  []cluster.PoolKey{{Prefix: netip.MustParsePrefix("10.1.0.0/24")}},
 			Def:    cluster.Definition{Mode: "vxlan", Encrypt: "off"},
-			Shared: &cluster.Shared{Template: cluster.Template{Options: c.created}},
+			Shared: &cluster.Shared{Options: c.created},
 		}
 
 		if got := CompareOptions(n, c.updates); got != c.want {

@@ -14,7 +14,7 @@ func directory(t *testing.T, files string) string {
 	t.Helper()
 	dir := t.TempDir()
 
-	for _, name := range strings.Fields(files) {
+	for name := range strings.FieldsSeq(files) {
 		text := "text"
 		name, valid := strings.CutSuffix(name, "!")
 		if valid {

@@ -20,7 +20,7 @@ import (
 
 func TestPickUnderlay(t *testing.T) {
 	prefixes := func(s string) (out []netip.Prefix) {
-		for _, p := range strings.Fields(s) {
+		for p := range strings.FieldsSeq(s) {
 			out = append(out, netip.MustParsePrefix(p))
 		}
 		return out

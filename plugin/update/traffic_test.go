@@ -53,8 +53,8 @@ func TestVerification(t *testing.T) {
 		"a connected network":   {2, []report.Outcome{lost}, "false 1 0"},
 		"a route_to is removed": {3, []report.Outcome{lost}, "true 0 0"},
 	} {
-		d := report.Delivery{Direction: report.Direction{FromHost: "a", ToHost: "b", FromNetwork: 1, ToNetwork: c.toNetwork}, Outcome: arrived}
-		lostBefore := report.Delivery{Direction: report.Direction{FromHost: "b", ToHost: "a", FromNetwork: 1, ToNetwork: 1}, Outcome: lost}
+		d := report.Delivery{FromHost: "a", ToHost: "b", FromNetwork: 1, ToNetwork: c.toNetwork, Outcome: arrived}
+		lostBefore := report.Delivery{FromHost: "b", ToHost: "a", FromNetwork: 1, ToNetwork: 1, Outcome: lost}
 
 		v := newVerification([]report.Delivery{d}, state)
 		for _, d.Outcome = range c.outcomes {

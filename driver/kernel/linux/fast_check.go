@@ -160,7 +160,7 @@ func setUpTestHost(programs *fastpath.Programs, container, remote int) error {
 		other         int
 		kind          fastpath.Kind
 	}{{"c0", "10.0.0.1/24", container, fastpath.Veth}, {"u0", "10.0.1.1/24", remote, fastpath.Wire}} {
-		pair := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: l.name}, PeerName: "eth0", PeerNamespace: netlink.NsFd(l.other)}
+		pair := &netlink.Veth{Name: l.name, PeerName: "eth0", PeerNamespace: netlink.NsFd(l.other)}
 		if err := errors.Join(netlink.LinkAdd(pair), addAddress(l.name, l.address), writeSysctl("ipv4", l.name, "forwarding", "1"), attachTo(programs, l.name, l.kind)); err != nil {
 			return err
 		}
@@ -190,7 +190,7 @@ func attachTo(programs *fastpath.Programs, link string, kind fastpath.Kind) erro
 // addTestTunnel creates a VXLAN device between the addresses a.b.c.1 and a.b.c.2. own is the last byte of the local
 // address.
 func addTestTunnel(a, b, c, own byte) error {
-	v := &netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{Name: "v0"}, VxlanId: 1, SrcAddr: net.IPv4(a, b, c, own), Group: net.IPv4(a, b, c, 3-own), Port: 8475}
+	v := &netlink.Vxlan{Name: "v0", VxlanId: 1, SrcAddr: net.IPv4(a, b, c, own), Group: net.IPv4(a, b, c, 3-own), Port: 8475}
 	return errors.Join(netlink.LinkAdd(v), addAddress("v0", fmt.Sprintf("10.0.2.%d/24", own)))
 }
 

@@ -53,12 +53,12 @@ func attach(l netlink.Link, program *ebpf.Program, name string) error {
 	if err == nil {
 		return nil
 	}
-	if err := netlink.QdiscAdd(&netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{LinkIndex: l.Attrs().Index, Handle: netlink.MakeHandle(0xffff, 0), Parent: netlink.HANDLE_CLSACT}}); err != nil {
+	if err := netlink.QdiscAdd(&netlink.Clsact{LinkIndex: l.Attrs().Index, Handle: netlink.MakeHandle(0xffff, 0), Parent: netlink.HANDLE_CLSACT}); err != nil {
 		return err
 	}
 	return netlink.FilterAdd(&netlink.BpfFilter{
-		FilterAttrs: netlink.FilterAttrs{LinkIndex: l.Attrs().Index, Parent: netlink.HANDLE_MIN_INGRESS, Priority: 1, Protocol: unix.ETH_P_ALL},
-		Fd:          program.FD(), Name: name, DirectAction: true,
+		LinkIndex: l.Attrs().Index, Parent: netlink.HANDLE_MIN_INGRESS, Priority: 1, Protocol: unix.ETH_P_ALL,
+		Fd: program.FD(), Name: name, DirectAction: true,
 	})
 }
 

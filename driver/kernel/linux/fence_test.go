@@ -235,7 +235,7 @@ func modes(kind kernel.Kind) (out []linkMode) {
 	if kind == kernel.IPvlan {
 		for _, mode := range []string{"", "l2 bridge", "l3", "l3s", "private", "vepa", "l3 private", "l3 vepa", "l3s private", "l3s vepa"} {
 			l := kernel.Link{Name: "is-p1", Kind: kind, Parent: "eth0", MTU: 1500}
-			for _, word := range strings.Fields(mode) {
+			for word := range strings.FieldsSeq(mode) {
 				if strings.HasPrefix(word, "l") {
 					l.Mode = word
 				} else {

@@ -33,17 +33,17 @@ func TestLinuxListLinks(t *testing.T) {
 	}))
 	defer k.Close()
 
-	bridge := &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: "is-b1", Group: kernel.Group}}
+	bridge := &netlink.Bridge{Name: "is-b1", Group: kernel.Group}
 	must(k.handle.LinkAdd(bridge))
 	must(k.handle.LinkSetAlias(bridge, "odd"))
-	must(k.handle.LinkAdd(&netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{Name: "is-v1", MasterIndex: bridge.Index}, VxlanId: 1, Port: 8475, Proxy: true}))
-	must(k.handle.LinkAdd(&netlink.Macvlan{LinkAttrs: netlink.LinkAttrs{Name: "is-a1", ParentIndex: bridge.Index}, Mode: netlink.MACVLAN_MODE_VEPA}))
+	must(k.handle.LinkAdd(&netlink.Vxlan{Name: "is-v1", MasterIndex: bridge.Index, VxlanId: 1, Port: 8475, Proxy: true}))
+	must(k.handle.LinkAdd(&netlink.Macvlan{Name: "is-a1", ParentIndex: bridge.Index, Mode: netlink.MACVLAN_MODE_VEPA}))
 
 	for i := range 300 {
 		must(k.handle.LinkAddAltName(bridge, fmt.Sprintf("%0120d", i)))
 	}
 	for i := range 40 {
-		must(k.handle.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: fmt.Sprint("is-p", i), MTU: 1400 + i, MasterIndex: bridge.Index}, PeerName: fmt.Sprint("is-e", i)}))
+		must(k.handle.LinkAdd(&netlink.Veth{Name: fmt.Sprint("is-p", i), MTU: 1400 + i, MasterIndex: bridge.Index, PeerName: fmt.Sprint("is-e", i)}))
 	}
 
 	describe := func(links []netlink.Link, err error) (out []string) {

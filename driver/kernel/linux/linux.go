@@ -418,7 +418,7 @@ func (k *Kernel) supports(kind kernel.Kind) (bool, error) {
 	case errors.Is(err, unix.EOPNOTSUPP):
 		return false, nil
 	case err == nil:
-		err = k.handle.LinkDel(&netlink.Dummy{LinkAttrs: netlink.LinkAttrs{Name: kernel.Prefix + "probe"}})
+		err = k.handle.LinkDel(&netlink.Dummy{Name: kernel.Prefix + "probe"})
 		if err == nil {
 			return true, nil
 		}

@@ -168,7 +168,7 @@ func (k *Kernel) SandboxInterfaces(ctx context.Context, dirs ...string) ([]kerne
 	names := namesByIndex(links)
 	hostLinks := map[int]hostLink{}
 	for _, l := range links {
-		g := hostLink{Link: kernel.Link{Name: l.Attrs().Name}}
+		g := hostLink{Name: l.Attrs().Name}
 		if o, ok := linkOf(l, names); ok && isOurs(l, names) {
 			g = hostLink{o, true}
 		}

@@ -141,7 +141,7 @@ func (r ruleset) write(conn *nftconn.Conn, t *nftables.Table) error {
 	for _, c := range r.chains {
 		made := &nftables.Chain{Name: c.name, Table: t}
 		if c.typ != "" {
-			made.Type, made.Hooknum, made.Priority, made.Policy = c.typ, c.hook, nftables.ChainPriorityRef(c.priority), &policy
+			made.Type, made.Hooknum, made.Priority, made.Policy = c.typ, c.hook, new(c.priority), &policy
 		}
 		chains[c.name] = conn.AddChain(made)
 	}

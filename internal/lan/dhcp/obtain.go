@@ -56,7 +56,7 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 		key := Key{group, h.Prefix.Addr()}
 		holder := k.cfg.Probe(ctx, r.Interface, key.Addr)
 		if holder == "" {
-			return h.Lease, k.save(key, trackedLease{Lease: h.Lease, leaseState: leaseState{confirmed: h.confirmed}})
+			return h.Lease, k.save(key, trackedLease{Lease: h.Lease, confirmed: h.confirmed})
 		}
 		if holder == r.MAC.String() { // A DECLINE would end the lease of the other container.
 			return Lease{}, fmt.Errorf("MAC address %s is already in use on the LAN, with address %s; stop the other container or device, or choose another --mac-address", r.MAC, key.Addr)
@@ -126,7 +126,7 @@ func (k *Keeper) negotiate(ctx context.Context, c client, r Request) (trackedLea
 		defer cancel()
 		l, err := k.cfg.Client.Reboot(within, resumed.Lease)
 		if err == nil {
-			return trackedLease{Lease: l, leaseState: leaseState{confirmed: true}}, nil
+			return trackedLease{Lease: l, confirmed: true}, nil
 		}
 		if errors.Is(err, ErrNoResponse) {
 			return k.resume(resumed, err), nil
@@ -228,7 +228,7 @@ func (k *Keeper) begin(c client, r Request) *attempt {
 		l, err := k.cfg.Client.Obtain(ctx, r)
 		if a.key = (Key{c.group, l.Prefix.Addr()}); err == nil {
 			now := time.Now()
-			err = k.save(a.key, trackedLease{Lease: l, leaseState: leaseState{confirmed: true, releaseAt: now.Add(10 * k.cfg.Linger)}, idleSince: now, unclaimed: true})
+			err = k.save(a.key, trackedLease{Lease: l, confirmed: true, releaseAt: now.Add(10 * k.cfg.Linger), idleSince: now, unclaimed: true})
 		}
 		if _, taken := errors.AsType[*conflictError](err); taken { // A DECLINE would block the address for its user.
 			k.logUnsent(a.key, k.cfg.Client.Release(ctx, l))

@@ -21,8 +21,8 @@ func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
 var (
 	zero        = time.Unix(1.7e9, 0).UTC()
 	sampleLease = Lease{
-		Request: Request{Interface: "eth0", ClientID: Identity("web"), MAC: cluster.MAC{2, 0, 0, 0, 0, 9}, Hostname: "web", Addr: addr("192.0.2.9")},
-		Prefix:  netip.MustParsePrefix("192.0.2.9/24"), Router: addr("192.0.2.1"), DNS: []netip.Addr{addr("192.0.2.2")}, Domain: "example.org", MTU: 1400,
+		Interface: "eth0", ClientID: Identity("web"), MAC: cluster.MAC{2, 0, 0, 0, 0, 9}, Hostname: "web", Addr: addr("192.0.2.9"),
+		Prefix: netip.MustParsePrefix("192.0.2.9/24"), Router: addr("192.0.2.1"), DNS: []netip.Addr{addr("192.0.2.2")}, Domain: "example.org", MTU: 1400,
 		Server: addr("192.0.2.1"), ServerMAC: cluster.MAC{2, 0, 0, 0, 0, 1},
 		Granted: zero, Renew: zero.Add(30 * time.Minute), Rebind: zero.Add(52 * time.Minute), Expires: zero.Add(time.Hour),
 	}
@@ -329,7 +329,7 @@ func TestLeaseTimes(t *testing.T) {
 		if c.t2 > 0 {
 			m.UpdateOption(dhcpv4.OptRebindingTimeValue(c.t2))
 		}
-		l, err := reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}.lease(sampleLease.Request, zero)
+		l, err := reply{DHCPv4: m, from: addr("192.0.2.1")}.lease(sampleLease.Request, zero)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -338,7 +338,7 @@ func TestLeaseTimes(t *testing.T) {
 		}
 	}
 	m, _ := dhcpv4.New(dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}), dhcpv4.WithLeaseTime(0xffffffff))
-	if l, err := (reply{DHCPv4: m, addressing: addressing{from: addr("192.0.2.1")}}).lease(sampleLease.Request, zero); err != nil || !l.Expires.IsZero() || l.Prefix.Bits() != 32 || l.Server != addr("192.0.2.1") {
+	if l, err := (reply{DHCPv4: m, from: addr("192.0.2.1")}).lease(sampleLease.Request, zero); err != nil || !l.Expires.IsZero() || l.Prefix.Bits() != 32 || l.Server != addr("192.0.2.1") {
 		t.Errorf("for ever: %+v, %v", l, err)
 	}
 	m, _ = dhcpv4.New(dhcpv4.WithYourIP(net.IP{192, 0, 2, 9}))

@@ -22,7 +22,7 @@ func parse(t *testing.T, servers, hosts string) State {
 	t.Helper()
 	s := State{Stable: 10 * time.Second, Replace: time.Minute}
 	members := map[cluster.HostID]Candidate{}
-	for _, word := range strings.Fields(servers) {
+	for word := range strings.FieldsSeq(servers) {
 		host, flags := cluster.HostID(word[:1]), word[1:]
 		srv := Server{ID: string(host) + "1", Host: host, Voter: !strings.Contains(flags, "-"), Healthy: !strings.Contains(flags, "!"),
 			CaughtUp: !strings.Contains(flags, "~"), Unresponsive: strings.Contains(flags, "_"), Lost: strings.Contains(flags, "?"), For: 30 * time.Second}
@@ -35,7 +35,7 @@ func parse(t *testing.T, servers, hosts string) State {
 		s.Servers = append(s.Servers, srv)
 		members[host] = Candidate{ID: host, Healthy: srv.Healthy, For: srv.For}
 	}
-	for _, word := range strings.Fields(hosts) {
+	for word := range strings.FieldsSeq(hosts) {
 		h := Candidate{ID: cluster.HostID(word[:1]), Healthy: true, For: time.Hour}
 		switch word[1:] {
 		case ".":

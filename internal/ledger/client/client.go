@@ -211,8 +211,7 @@ func (c *Client) retry(ctx context.Context, try func() error) error {
 		if err == nil {
 			return nil
 		}
-		var refusal *cluster.Refusal
-		if errors.As(err, &refusal) {
+		if refusal, ok := errors.AsType[*cluster.Refusal](err); ok {
 			return refusal
 		}
 		// If ctx interrupted this attempt, keep the previous error, which is more informative.

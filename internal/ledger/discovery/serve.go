@@ -50,8 +50,8 @@ func (d *Discovery) serveAwait(ctx context.Context, _ cluster.HostID, req rpc.In
 func (d *Discovery) info(asking cluster.ID) (rpc.HostInfo, error) {
 	state, id, search := d.Cache.State(), d.Self.Cluster(), d.Status()
 	info := rpc.HostInfo{
-		Answer: bootstrap.Answer{Host: d.Self.Host, Name: d.Self.Hello.Name, Cluster: id},
-		Nonce:  d.Self.Hello.Nonce, Gen: state.Gen, Index: state.Index, Dissolved: d.dissolved[asking], Version: d.Self.Version,
+		Host: d.Self.Host, Name: d.Self.Hello.Name, Cluster: id,
+		Nonce: d.Self.Hello.Nonce, Gen: state.Gen, Index: state.Index, Dissolved: d.dissolved[asking], Version: d.Self.Version,
 	}
 	switch {
 	case id != "":

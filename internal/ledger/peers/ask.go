@@ -46,10 +46,10 @@ func (d *Directory) AskEntry(ctx context.Context, entry string) JoinAnswer {
 	d.joined[entry] = addresses
 	d.mu.Unlock()
 	if len(addresses) == 0 {
-		return JoinAnswer{Answer: Answer{Err: err}}
+		return JoinAnswer{Err: err}
 	}
 	if d.IsSelf(addresses) {
-		return JoinAnswer{Answer: Answer{Address: addresses[0]}, Self: true}
+		return JoinAnswer{Address: addresses[0], Self: true}
 	}
 	out := summarize(d.Ask(ctx, addresses))
 	out.Self = out.Err == nil && out.Info.Host == d.Self.Host

@@ -18,7 +18,7 @@ import (
 
 func TestMembers(t *testing.T) {
 	at := netip.MustParseAddrPort("192.0.2.1:7946")
-	d := Directory{Config: Config{Self: &Self{Host: "self"}}, addresses: map[cluster.HostID]netip.AddrPort{"heard": at, "former": at, "removed": at}}
+	d := Directory{Self: &Self{Host: "self"}, addresses: map[cluster.HostID]netip.AddrPort{"heard": at, "former": at, "removed": at}}
 	got := d.Members(&cluster.State{Hosts: map[cluster.HostID]cluster.Host{
 		"self": {Address: at}, "registered": {Address: at}, "heard": {}, "nowhere": {},
 		"former": {Replaced: "heard"}, "removed": {Tombstone: true},
@@ -41,7 +41,7 @@ func TestSample(t *testing.T) {
 	}
 	cache.Feed(nil).Replace(&cluster.State{Index: 1, Hosts: map[cluster.HostID]cluster.Host{"left": {ID: "left", Tombstone: true}}})
 	d := Directory{
-		Config:    Config{Self: &Self{Host: "self"}, Cache: cache},
+		Self: &Self{Host: "self"}, Cache: cache,
 		addresses: map[cluster.HostID]netip.AddrPort{"self": at("192.0.2.1"), "a": at("192.0.2.2"), "b": at("192.0.2.3"), "left": at("192.0.2.4")},
 		joined:    map[string][]netip.AddrPort{"a.example": {at("192.0.2.2")}},
 	}
@@ -53,7 +53,7 @@ func TestSample(t *testing.T) {
 // A search that is interrupted by its caller must not clear an earlier key mismatch. Otherwise the host would wrongly
 // advise `isthmus recover`.
 func TestRefusalSurvivesInterruptedSearch(t *testing.T) {
-	d := &Directory{Config: Config{Self: &Self{Available: &Availability{}}}, hints: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7950")}}
+	d := &Directory{Self: &Self{Available: &Availability{}}, hints: []netip.AddrPort{netip.MustParseAddrPort("192.0.2.1:7950")}}
 	over, cancel := context.WithCancel(t.Context())
 	cancel()
 	for _, step := range []struct {

@@ -100,8 +100,7 @@ func (c *Client) bindToPath(ctx context.Context, to netip.AddrPort) (context.Con
 
 // Explain simplifies the error of an RPC for display to users.
 func Explain(err error) error {
-	var dial *transport.DialError
-	if errors.As(err, &dial) {
+	if dial, ok := errors.AsType[*transport.DialError](err); ok {
 		err = dial.Err
 	}
 	if refusal := (*cluster.Refusal)(nil); errors.As(err, &refusal) {

@@ -3,6 +3,7 @@ package rules_test
 import (
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 
@@ -291,10 +292,8 @@ func checkTransition(before, after *cluster.State, c cluster.Command, res cluste
 
 func unfenced(r *cluster.State, key cluster.PoolKey) bool {
 	for _, n := range r.Networks {
-		for _, k := range n.Pools {
-			if k == key {
-				return n.Def.Mode != "vxlan"
-			}
+		if slices.Contains(n.Pools, key) {
+			return n.Def.Mode != "vxlan"
 		}
 	}
 	return false
@@ -306,10 +305,8 @@ func endpoint(p cluster.Pool, a netip.Addr) bool {
 	if a == p.Gateway {
 		return false
 	}
-	for _, b := range p.Reserved {
-		if a == b {
-			return false
-		}
+	if slices.Contains(p.Reserved, a) {
+		return false
 	}
 	if a.Is4() && p.Key.Prefix.Bits() < 31 && (!p.Key.Prefix.Contains(a.Prev()) || !p.Key.Prefix.Contains(a.Next())) {
 		return false

@@ -60,7 +60,7 @@ func rules(docker Ports) ruleset.Ruleset {
 type exprs = []expr.Any
 
 func chain(name string, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
-	return ruleset.Chain{Chain: nftables.Chain{Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority}}
+	return ruleset.Chain{Name: name, Type: nftables.ChainTypeFilter, Hooknum: hook, Priority: &priority}
 }
 
 // loadIP loads an address of the IP header into register 1.

@@ -103,7 +103,7 @@ func withHosts(t *testing.T, networks []string, run func(t *testing.T, a, b *hos
 
 			members = append(members, cluster.Member{ID: wire.Host(), Address: at, Info: cluster.HostInfo{VTEP: at.Addr()}})
 			h.Checker = Checker{
-				Settings: Settings{VXLANPort: vxlan, WireGuardPort: wireGuard}, Name: name, Transport: wire, Open: h.open,
+				VXLANPort: vxlan, WireGuardPort: wireGuard, Name: name, Transport: wire, Open: h.open,
 				Underlay: func() kernel.UnderlayLink { return kernel.UnderlayLink{} },
 				State:    func() *cluster.State { return state },
 				Members:  func() []cluster.Member { return members },

@@ -51,7 +51,7 @@ func TestVerdict(t *testing.T) {
 
 		settings := Settings{VXLANPort: 8475, WireGuardPort: 8476, EncryptsNew: c.encryptsNew}
 		o := observation{
-			response:    response{Name: "a", Connected: !c.noTCP, Arrived: portsExcept(c.closedThere), Tunnels: settings.tunnels(state, "a", "b", c.relayed)},
+			Name: "a", Connected: !c.noTCP, Arrived: portsExcept(c.closedThere), Tunnels: settings.tunnels(state, "a", "b", c.relayed),
 			local:       netip.MustParseAddrPort("192.0.2.2:7950"),
 			remote:      netip.MustParseAddrPort("192.0.2.1:7950"),
 			arrivedHere: portsExcept(c.closedHere),

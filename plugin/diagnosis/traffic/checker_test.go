@@ -338,7 +338,7 @@ func TestCommands(t *testing.T) {
 		time.Sleep(tick + time.Millisecond)
 
 		h := w.hosts[0]
-		test := Test{Path: Path{Peer: w.hosts[1].Self, Network: 1, PeerNetwork: 1}, Local: client.addr, Remote: server.addr}
+		test := Test{Peer: w.hosts[1].Self, Network: 1, PeerNetwork: 1, Local: client.addr, Remote: server.addr}
 		hasFailed := func(d report.Delivery) bool { return d.Outcome != report.Arrived }
 
 		for range 10 {

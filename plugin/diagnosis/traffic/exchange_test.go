@@ -150,7 +150,7 @@ func TestLegacyCaller(t *testing.T) {
 			b.loseAll(func() {})
 		})
 
-		test := Test{Path: Path{Peer: b.Self, Network: 1, PeerNetwork: 1}, Local: addr("10.0.0.1")}
+		test := Test{Peer: b.Self, Network: 1, PeerNetwork: 1, Local: addr("10.0.0.1")}
 		req := exchangeRequest{Offers: []offer{{Test: test, MTU: 1500}}, IsLosing: true}
 
 		// Outside an overlay, a firewall may be the cause, so the second call gets no container.

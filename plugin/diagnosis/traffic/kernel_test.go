@@ -146,7 +146,7 @@ func (p routedPair) await(t *testing.T, out, in report.Outcome) (r Result) {
 		b.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[1], Sandbox: p.b.Path(), Interface: "eth0"})
 	})
 
-	test := Test{Path: Path{Peer: peer.Self, Network: 1, PeerNetwork: 1, IPv6: p.addrs[0].Is6()}, Local: p.addrs[0], Remote: p.addrs[1]}
+	test := Test{Peer: peer.Self, Network: 1, PeerNetwork: 1, IPv6: p.addrs[0].Is6(), Local: p.addrs[0], Remote: p.addrs[1]}
 
 	lantest.Await(t, "the expected outcome", func() error {
 		results, err := caller.testNow(t.Context(), peer.Self, []Test{test}, exchangeRequest{Locate: true, IsCertain: true})
@@ -176,7 +176,7 @@ func TestSilentNextHop(t *testing.T) {
 		b.setEnds(driver.TrafficEnd{Network: 1, Addr: p.addrs[1], Sandbox: p.b.Path(), Interface: "eth0"})
 	})
 
-	test := Test{Path: Path{Peer: peer.Self, Network: 1, PeerNetwork: 1}, Local: p.addrs[0], Remote: p.addrs[1]}
+	test := Test{Peer: peer.Self, Network: 1, PeerNetwork: 1, Local: p.addrs[0], Remote: p.addrs[1]}
 	for range 3 {
 		got, err := caller.Locate(t.Context(), test)
 		if err != nil || !slices.ContainsFunc(got, func(d report.Delivery) bool { return strings.Contains(d.LastSeen, "MAC address") }) {

@@ -35,7 +35,7 @@ func (s *schedule) yield(now time.Time, path Path) {
 // suspect makes this host test two containers.
 func (s *schedule) suspect(now time.Time, test Test) {
 	if s.losses[test.Path] == nil && s.peers[test.Peer] != nil {
-		s.losses[test.Path] = &loss{Result: Result{Test: test}, next: test, due: now, expires: s.expiry(now)}
+		s.losses[test.Path] = &loss{Test: test, next: test, due: now, expires: s.expiry(now)}
 	}
 }
 
@@ -63,7 +63,7 @@ func (s *schedule) record(now time.Time, r Result, isRetest, isCaller bool) {
 		l.add(now, r)
 		l.expires = s.expiry(now)
 	case r.isPending && r.passes && l.fails && !isOtherPair: // The outage has ended, and the other packets follow.
-		*l = loss{Result: Result{Test: r.Test}, expires: s.expiry(now)}
+		*l = loss{Test: r.Test, expires: s.expiry(now)}
 	case r.isPending, r.isHeld && l.count > 0:
 		l.expires = s.expiry(now)
 	case l.count == 0:

@@ -195,7 +195,7 @@ func (s *schedule) takeRoutine(now time.Time, pathsTo func(cluster.HostID) []Pat
 	})
 
 	for _, id := range due {
-		next := job{peer: id, exchangeRequest: exchangeRequest{IsRoutine: true}}
+		next := job{peer: id, IsRoutine: true}
 		for _, path := range s.peers[id].advance(now, pathsTo(id), s.interval()) {
 			if s.losses[path] == nil {
 				next.tests = append(next.tests, Test{Path: path})

@@ -189,7 +189,7 @@ func TestUnconfirmedLossEnds(t *testing.T) {
 		within time.Duration
 	}{
 		"the plugin stops":        {func(s *simulation) { clear(s.alive) }, tick},
-		"the containers are gone": {func(s *simulation) { s.result = func(t Test) Result { return Result{Test: Test{Path: t.Path}} } }, 15 * time.Second},
+		"the containers are gone": {func(s *simulation) { s.result = func(t Test) Result { return Result{Path: t.Path} } }, 15 * time.Second},
 		"the tests cannot tell":   {func(s *simulation) { s.result = withOutcome(report.Untested) }, 70 * time.Second},
 	} {
 		s := newSimulation(1, 1)
@@ -243,7 +243,7 @@ func TestChoose(t *testing.T) {
 		"one is silent": {Test{Path: path}, map[sender]bool{{a, 1}: true}, 1},
 		"all silent":    {Test{Path: path}, map[sender]bool{{a, 1}: true, {b, 1}: true}, 2},
 		"named":         {Test{Path: path, Local: b.Addr}, map[sender]bool{{b, 1}: true}, 1},
-		"not connected": {Test{Path: Path{Network: 1, PeerNetwork: 2}}, nil, 0},
+		"not connected": {Test{Network: 1, PeerNetwork: 2}, nil, 0},
 	} {
 		chosen := map[driver.TrafficEnd]bool{}
 		for range 100 {

@@ -41,7 +41,7 @@ const tokensPerTest = 3
 
 // openSide chooses a container, and starts to capture its packets.
 func (c *Checker) openSide(ends localEnds, test Test, req exchangeRequest, index int, isCaller bool) *side {
-	s := &side{Test: Test{Path: test.Path}, isLegacy: !req.IsDialog}
+	s := &side{Path: test.Path, isLegacy: !req.IsDialog}
 
 	c.mu.Lock()
 	s.history = c.schedule.historyOf(time.Now(), test.Path)
@@ -202,7 +202,7 @@ func (c *Checker) observe(sides []*side, deadline time.Time) []endResult {
 	remaining := c.localEnds()
 	for i, s := range sides {
 		if !remaining.has(s.end) {
-			results[i] = endResult{Observation: tap.Observation{Unreliable: true}}
+			results[i] = endResult{Unreliable: true}
 		}
 	}
 
