@@ -10,7 +10,7 @@ import (
 )
 
 // causes maps each log message with which the library reports a session failure to a function that builds an
-// explanation and a remedy for the user. TestCauses verifies that the library still uses these messages.
+// explanation and a remedy for the user. After an update of the library, check that it still uses these messages.
 var causes = map[string]func(p Peer, as uint32, field func(string) slog.Value) string{
 	"failed to connect": func(p Peer, _ uint32, field func(string) slog.Value) string {
 		return explainConnectError(p, fmt.Sprint(field("Error").Any()))
@@ -24,9 +24,6 @@ var causes = map[string]func(p Peer, as uint32, field func(string) slog.Value) s
 	"received notification": func(p Peer, as uint32, field func(string) slog.Value) string {
 		return explainNotification(p, as, uint8(field("Code").Int64()), uint8(field("Subcode").Int64()), false)
 	},
-	md5Failed: func(p Peer, _ uint32, field func(string) slog.Value) string {
-		return fmt.Sprintf("set the password for %s: %v; connections with this router are refused", p.Name(), field("Err").Any())
-	},
 	"cannot set TTL": func(p Peer, _ uint32, field func(string) slog.Value) string {
 		return fmt.Sprintf("set the TTL for %s: %v", p.Name(), field("Error").Any())
 	},
@@ -38,9 +35,20 @@ const sentNotification = "sent notification"
 // bfdDown is the Cease subcode of RFC 9384.
 const bfdDown = 10
 
-// md5Failed is the message that the library logs when it cannot set a session's password. The session would then run
-// without authentication.
+// md5Failed begins the error with which the library refuses a router whose password it cannot set.
 const md5Failed = "failed to set md5"
+
+// explainAddError explains why the library refused a router.
+func explainAddError(p Peer, err error) string {
+	switch {
+	case strings.HasPrefix(err.Error(), md5Failed):
+		_, cause, _ := strings.CutLast(err.Error(), ": ")
+		return fmt.Sprintf("set the password for %s: %s; connections with this router are refused", p.Name(), cause)
+	case p.Interface != "":
+		return fmt.Sprintf("find the router on %s: %v; the router must be the only neighbor on the interface and must send router advertisements", p.Interface, err)
+	}
+	return fmt.Sprintf("add %s: %v", p.Name(), err)
+}
 
 // explainConnectError explains why the TCP connection to a router failed.
 func explainConnectError(p Peer, err string) string {

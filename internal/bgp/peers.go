@@ -135,8 +135,8 @@ func (s *Speaker) closeOverLimit(ctx context.Context, lib *server.BgpServer, x *
 	s.log.WithField("router", x.peer.Name()).Error(cause)
 }
 
-// add adds a router to the library. If the router has a password that cannot be set, add removes the router again, so
-// that the session never runs unauthenticated.
+// add adds a router to the library. The library refuses a router whose password cannot be set, so the session never
+// runs unauthenticated.
 func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
 	peer := x.peer
 	peer.Source = s.config.sourceFor(peer)
@@ -150,32 +150,17 @@ func (s *Speaker) add(ctx context.Context, lib *server.BgpServer, x *session) {
 	if err == nil && x.peer.Interface != "" {
 		addr, err = neighborOn(ctx, lib, x.peer.Interface)
 	}
-	s.sessions.mu.Lock()
-	passwordFailed := x.passwordFailed
-	x.passwordFailed = false
-	switch {
-	case err != nil && x.peer.Interface != "":
-		x.added, x.until = false, time.Now().Add(discoverInterval)
-		x.lastError = fmt.Sprintf("find the router on %s: %v; the router must be the only neighbor on the interface and must send router advertisements", x.peer.Interface, err)
-	case err != nil:
-		x.added, x.until = false, time.Now().Add(discoverInterval)
-		x.lastError = fmt.Sprintf("add %s: %v", x.peer.Name(), err)
-	default:
-		x.addr, x.addedAt = addr, time.Now()
-		s.sessions.setState(x, Connecting)
-	}
-	s.sessions.mu.Unlock()
-	if err != nil || !passwordFailed {
-		return
-	}
-	if err := s.remove(ctx, lib, x); err != nil {
-		s.log.WithError(err).Error("cannot close a BGP session whose password could not be set")
-		return
-	}
+
 	s.sessions.mu.Lock()
 	defer s.sessions.mu.Unlock()
-	x.until = time.Now().Add(passwordRetry)
-	s.sessions.setState(x, Waiting)
+	if err != nil {
+		x.added, x.until = false, time.Now().Add(addRetry)
+		x.lastError = explainAddError(x.peer, err)
+		return
+	}
+
+	x.addr, x.addedAt = addr, time.Now()
+	s.sessions.setState(x, Connecting)
 }
 
 // reset removes a router and its routes. Once the interface has carrier, updateSessions starts a new session and looks

@@ -32,19 +32,18 @@ type sessions struct {
 }
 
 type session struct {
-	peer           Peer
-	addr           netip.Addr // for an interface peer, zero until the neighbor is discovered
-	state          State
-	since          time.Time
-	lastError      string
-	added          bool      // the router is in the library; if not, its events are ignored
-	passwordFailed bool      // the password could not be set
-	overLimit      bool      // the router exceeded Config.ReceiveMax
-	until          time.Time // earliest time to add the router again
-	families       families  // negotiated address families
-	pending        families  // families whose End-of-RIB marker has not arrived yet
-	graceful       bool
-	accepted       int
+	peer      Peer
+	addr      netip.Addr // for an interface peer, zero until the neighbor is discovered
+	state     State
+	since     time.Time
+	lastError string
+	added     bool      // the router is in the library; if not, its events are ignored
+	overLimit bool      // the router exceeded Config.ReceiveMax
+	until     time.Time // earliest time to add the router again
+	families  families  // negotiated address families
+	pending   families  // families whose End-of-RIB marker has not arrived yet
+	graceful  bool
+	accepted  int
 
 	extended bool // the router accepts IPv6 next hops for IPv4 routes (RFC 8950)
 
@@ -145,7 +144,6 @@ func (s *sessions) synced() (some, all bool) {
 func (s *Speaker) onLogLine(router netip.Addr, message string, field func(string) slog.Value) {
 	s.sessions.update(router, func(x *session) {
 		x.lastError = causes[message](x.peer, s.config.AS, field)
-		x.passwordFailed = x.passwordFailed || message == md5Failed
 		if message == sentNotification && x.state == Established && field("Code").Int64() == bgp.BGP_ERROR_HOLD_TIMER_EXPIRED {
 			x.expired = true
 		}

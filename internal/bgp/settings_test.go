@@ -277,7 +277,6 @@ func TestCauses(t *testing.T) {
 		{"received notification", plain, notification(6, 1), "raise maximum-prefix on the router"},
 		{"received notification", plain, notification(6, 2), "shut down or reconfigured on the router"},
 		{"received notification", plain, notification(3, 1), "10.0.0.1 closed the session: "},
-		{"failed to set md5", signed, map[string]slog.Value{"Err": slog.StringValue("invalid argument")}, "set the password for 10.0.0.1: invalid argument"},
 		{"cannot set TTL", plain, map[string]slog.Value{"Error": slog.StringValue("invalid argument")}, "set the TTL for 10.0.0.1: invalid argument"},
 	} {
 		explain, ok := causes[tt.line]

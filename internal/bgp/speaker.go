@@ -26,14 +26,13 @@ import (
 const InitialSyncTimeout = 30 * time.Second
 
 const (
-	interval         = 500 * time.Millisecond
-	overLimitDelay   = time.Minute      // delay before retrying a router that exceeded Config.ReceiveMax
-	discoverInterval = 2 * time.Second  // delay between attempts to discover the neighbor on an interface
-	stuckTimeout     = 30 * time.Second // time without a session after which the library's backoff is reset and the neighbor is rediscovered
-	linkInterval     = 5 * time.Second  // interval between lookups of interface addresses
-	passwordRetry    = time.Minute      // delay before retrying to set a password
-	listenRetry      = 3 * time.Second  // delay before retrying to listen on BGP_LISTEN
-	closeTimeout     = 5 * time.Second  // time limit for closing the sessions
+	interval       = 500 * time.Millisecond
+	overLimitDelay = time.Minute      // delay before retrying a router that exceeded Config.ReceiveMax
+	addRetry       = 2 * time.Second  // delay before retrying to discover the neighbor on an interface, or to set a password
+	stuckTimeout   = 30 * time.Second // time without a session after which the library's backoff is reset and the neighbor is rediscovered
+	linkInterval   = 5 * time.Second  // interval between lookups of interface addresses
+	listenRetry    = 3 * time.Second  // delay before retrying to listen on BGP_LISTEN
+	closeTimeout   = 5 * time.Second  // time limit for closing the sessions
 )
 
 // Speaker announces prefixes to routers. Its methods are safe for concurrent use.
