@@ -370,7 +370,6 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 	a.box.sh("ip addr add 10.33.9.2/16 dev eth0")
 	b.sh("ip neigh add 10.33.9.2 lladdr %s dev is-v1 nud permanent", containerMAC(1))
 	to := b.serveEcho(t, "10.33.2.2:81")
-	own := a.dial(t, "tcp", to)
 	var other net.Conn
 	if err := a.box.in(func() (err error) {
 		other, err = (&net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(netip.MustParseAddrPort("10.33.9.2:0"))}).Dial("tcp", to)
@@ -383,6 +382,9 @@ func TestLinuxFastEncryptedForged(t *testing.T) {
 	if out, in := a.k.FastPackets(); out+in > 0 {
 		t.Errorf("%d and %d bare packets of an address that is not the host's", out, in)
 	}
+
+	// This connection starts after the count, because its handshake can already send bare packets.
+	own := a.dial(t, "tcp", to)
 
 	var heard net.PacketConn
 	if err := b.box.in(func() (err error) { heard, err = net.ListenPacket("udp4", ":9"); return err }); err != nil {
