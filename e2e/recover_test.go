@@ -32,11 +32,20 @@ func TestRecover(t *testing.T) {
 	}
 	refused := func(t *testing.T, why string) {
 		t.Helper()
-		if out, err := h.Exec(t.Context(), "isthmus", "recover"); err == nil || !strings.Contains(err.Error(), why) {
-			t.Fatalf("isthmus recover: %v, want it refused with %q: %s", err, why, out)
-		} else {
+
+		// Until the connection to the leader times out, the command is refused because the cluster has a leader.
+		eventually(t, 30*time.Second, func() error {
+			out, err := h.Exec(t.Context(), "isthmus", "recover")
+			if err != nil && strings.Contains(err.Error(), "the cluster still has a leader") {
+				return err
+			}
+			if err == nil || !strings.Contains(err.Error(), why) {
+				t.Fatalf("isthmus recover: %v, want it refused with %q: %s", err, why, out)
+			}
+
 			t.Log(err)
-		}
+			return nil
+		})
 	}
 	cutOff := func(t *testing.T, code string) {
 		t.Helper()
