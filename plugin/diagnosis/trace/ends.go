@@ -9,10 +9,12 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -50,6 +52,28 @@ func (t *Tracer) candidates() []candidate {
 		})
 	}
 	return slices.Concat(local, remote)
+}
+
+const (
+	nameWait     = 2 * time.Second
+	nameInterval = 20 * time.Millisecond
+)
+
+// awaitNames returns the result of list. The engine reports the name of a container shortly after its start, so
+// awaitNames waits for a limited time while an end of the trace is unknown and a local container has no name.
+func awaitNames(ctx context.Context, list func() []candidate, local cluster.HostID, req report.TraceRequest) []candidate {
+	ctx, cancel := context.WithTimeout(ctx, nameWait)
+	defer cancel()
+
+	for {
+		known := list()
+		isUnknown := match(known, req.From) == nil || match(known, req.To) == nil
+		isStarting := slices.ContainsFunc(known, func(c candidate) bool { return c.Host == local && c.Name == "" })
+
+		if !isUnknown || !isStarting || !notify.Wait(ctx, nil, nameInterval) {
+			return known
+		}
+	}
 }
 
 // container returns a key that identifies the container to which the address belongs.

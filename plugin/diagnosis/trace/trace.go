@@ -68,7 +68,7 @@ func (t *Tracer) Trace(ctx context.Context, req report.TraceRequest) (report.Tra
 	if err != nil {
 		return report.Trace{}, err
 	}
-	known := t.candidates()
+	known := awaitNames(ctx, t.candidates, t.Self, req)
 	from, err := t.resolveSource(ctx, req, known)
 	if err != nil {
 		return report.Trace{}, err

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -14,6 +16,41 @@ import (
 	"github.com/isthmus-net/isthmus/internal/transport"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
+
+// TestAwaitNames checks that a trace waits only for the name of a local container, and only for a limited time.
+func TestAwaitNames(t *testing.T) {
+	for _, c := range []struct {
+		name       string
+		host       cluster.HostID
+		namedAfter time.Duration
+		from, to   string
+		want       time.Duration
+	}{
+		{"the source has just started", "local", 100 * time.Millisecond, "new", "db", 100 * time.Millisecond},
+		{"the destination has just started", "local", 100 * time.Millisecond, "db", "new", 100 * time.Millisecond},
+		{"the engine does not respond", "local", time.Hour, "new", "db", nameWait},
+		{"both ends are known", "local", time.Hour, "10.1.0.2", "db", 0},
+		{"all containers have names", "local", 0, "db", "example.org", 0},
+		{"a remote container has no name", "remote", time.Hour, "db", "example.org", 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			began := time.Now()
+			list := func() []candidate {
+				started := candidate{Host: c.host, Addr: netip.MustParseAddr("10.1.0.2")}
+				if time.Since(began) >= c.namedAfter {
+					started.Name = "new"
+				}
+
+				return []candidate{started, {Host: "local", Name: "db"}}
+			}
+
+			known := awaitNames(t.Context(), list, "local", report.TraceRequest{From: c.from, To: c.to})
+			if took := time.Since(began); took != c.want || known[0].Name != list()[0].Name {
+				t.Errorf("%s: the name is %q after %s, want a wait of %s", c.name, known[0].Name, took, c.want)
+			}
+		})
+	}
+}
 
 // TestTraceEnds checks which container each kind of user input selects.
 func TestTraceEnds(t *testing.T) {
