@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
@@ -157,8 +158,8 @@ func TestResolverInGateway(t *testing.T) {
 		t.Error("the dropped queries are not reported")
 	}
 
-	// The kernel ends the block after forwardingTime, which a test cannot advance.
-	if set := r.gateway.Sh("nft list set inet isthmus_vpn_gateway closed"); !strings.Contains(set, "127.0.0.11 expires") {
+	// The kernel ends the block after forwardingTime, which a test cannot advance. Older kernels also list the timeout.
+	if set := r.gateway.Sh("nft list set inet isthmus_vpn_gateway closed"); !regexp.MustCompile(`127\.0\.0\.11 (timeout \w+ )?expires`).MatchString(set) {
 		t.Errorf("the block does not expire:\n%s", set)
 	}
 
