@@ -43,8 +43,8 @@ func TestStoredBackups(t *testing.T) {
 				}
 			}
 
-			if commit == "aab5a6b" {
-				// Release 0.8.0 has added a reader to a shared network. The comparisons below cover it only if it was decoded.
+			if commit == "aab5a6b" || commit == "0be2223" {
+				// An update has added a reader to a shared network. The comparisons below cover it only if it was decoded.
 				shared := strings.Join(describeSharedNetworks(&original.State), "\n")
 				if !strings.Contains(shared, `"labels.metrics":"prometheus"`) {
 					t.Errorf("the shared networks of the backup lack the reader:\n%.2000s", shared)

@@ -10,10 +10,10 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/stored/storedtest"
 )
 
-// TestStoredRetries reads the retries that releases 0.6.0 and 0.8.0 stored. Docker was restarting waiting1, and a user
+// TestStoredRetries reads the retries that releases since 0.6.0 stored. Docker was restarting waiting1, and a user
 // was starting manual1. Both failed with the same error.
 func TestStoredRetries(t *testing.T) {
-	for _, commit := range []string{"2c40db0", "aab5a6b"} {
+	for _, commit := range []string{"2c40db0", "aab5a6b", "0be2223"} {
 		t.Run(commit, func(t *testing.T) { checkStoredRetries(t, "../../e2e/testdata/"+commit+"/host1") })
 	}
 }

@@ -17,9 +17,9 @@ func TestRouterID(t *testing.T) {
 	}
 }
 
-// TestStoredCapabilities reads the routers that accepted IPv6 next hops for IPv4 routes under releases 0.6.0 and 0.8.0.
+// TestStoredCapabilities reads the routers that accepted IPv6 next hops for IPv4 routes under releases since 0.6.0.
 func TestStoredCapabilities(t *testing.T) {
-	for _, commit := range []string{"2c40db0", "aab5a6b"} {
+	for _, commit := range []string{"2c40db0", "aab5a6b", "0be2223"} {
 		t.Run(commit, func(t *testing.T) {
 			tx, err := storedtest.Open(t, "../../e2e/testdata/"+commit+"/host2.tar.gz").Begin(false)
 			if err != nil {
