@@ -161,8 +161,8 @@ func (r ring) valid() []ringKey {
 }
 
 // certificate returns the certificate for a peer whose newest secret has the given name. If the name is unknown, the
-// peer's secret is newer or comes from a concurrent rotation, or the peer runs an earlier release that sends no name.
-// In all these cases, the peer knows the oldest valid secret, so that one is used.
+// peer's secret is newer or comes from a concurrent rotation. In both cases, the peer knows the oldest valid secret, so that
+// one is used.
 func (r ring) certificate(name string) tls.Certificate {
 	all := r.valid()
 	for _, k := range all {

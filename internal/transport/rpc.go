@@ -105,7 +105,7 @@ func (t *Transport) handle(method string, h handler) {
 	t.handlers[method] = h
 }
 
-// Methods returns the methods that have a handler, so that tests can compare them with those of earlier releases.
+// Methods returns the methods that have a handler, so that tests can compare them with those of the previous release.
 func (t *Transport) Methods() map[string]Signature {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -264,7 +264,7 @@ func (t *Transport) CallStream[Req, Msg any](ctx context.Context, to netip.AddrP
 }
 
 // CallDialog is like CallStream, but each can return one response for the handler, which receives it with
-// AwaitResponse. Releases up to 0.8.0 cancel the handler instead, so respond only to a message that asks for it.
+// AwaitResponse.
 func (t *Transport) CallDialog[Req, Msg any](ctx context.Context, to netip.AddrPort, method string, req Req, each func(Msg) (any, error)) error {
 	return t.call(ctx, to, method, true, req, maxSilence, func(body json.RawMessage) (any, error) {
 		var msg Msg

@@ -137,24 +137,26 @@ var errDiverged = errors.New("the local copy of the cluster state differs from t
 func (s *stream) handleUpdate(ctx context.Context, u rpc.Update) error {
 	s.applying.Store(true)
 	defer s.applying.Store(false)
+
+	var full *cluster.State
 	if u.Piece != nil {
 		text, err := s.pieces.Add(*u.Piece)
 		if text == nil {
 			return err
 		}
-		if u.State, err = rules.Decode(text); err != nil {
+		if full, err = rules.Decode(text); err != nil {
 			return err
 		}
 	}
 	if u.Servers != nil {
 		s.servers = u.Servers
 	}
-	from := cmp.Or(u.State, s.current)
+	from := cmp.Or(full, s.current)
 	if from == nil && u.Sum != nil {
 		from = s.base
 	}
 	if from != nil {
-		if err := s.advance(ctx, from, u); err != nil {
+		if err := s.advance(ctx, from, full != nil, u); err != nil {
 			return err
 		}
 	}
@@ -165,7 +167,7 @@ func (s *stream) handleUpdate(ctx context.Context, u rpc.Update) error {
 }
 
 // advance applies the entries of an update to from, verifies the result and updates the local copy.
-func (s *stream) advance(ctx context.Context, from *cluster.State, u rpc.Update) (err error) {
+func (s *stream) advance(ctx context.Context, from *cluster.State, isFullCopy bool, u rpc.Update) (err error) {
 	to := from
 	for _, e := range u.Entries {
 		if to, _, err = e.Apply(to, s.Self.Version); err != nil {
@@ -185,7 +187,7 @@ func (s *stream) advance(ctx context.Context, from *cluster.State, u rpc.Update)
 	if u.Servers != nil { // must come first, so that this host never reports a new generation with the old servers
 		s.Peers.SetServers(u.Servers)
 	}
-	if s.base, s.current, s.diverged = nil, to, false; u.State != nil {
+	if s.base, s.current, s.diverged = nil, to, false; isFullCopy {
 		s.feed.Replace(to)
 	} else {
 		s.feed.Advance(from, u.Entries, to)

@@ -409,7 +409,7 @@ func (s *Server) CheckMembership(state *cluster.State, servers []rpc.Server, com
 // wasRemoved reports whether a server was removed, given that its own log includes it and that the leader's servers at
 // the position committed do not.
 //
-// Leaders up to release 0.8.0 can send servers that are older than the position, so Raft must agree: the log must lack
+// A removed server deletes its log, which cannot be undone, so Raft must agree with the list: the log must lack
 // a committed entry, which can be the removal, and no leader may still send heartbeats to the server.
 func wasRemoved(r *replica.Replica, committed rpc.Position) bool {
 	end := r.End()

@@ -130,7 +130,7 @@ func (f *Feed) continuesLocalCopy(from *cluster.State) bool {
 }
 
 // Run writes changes of the local copy to disk until ctx is done. It then compacts the journal into the database,
-// because earlier releases do not read the journal.
+// so that the next start has nothing to replay.
 func (c *Cache) Run(ctx context.Context, log logrus.FieldLogger) {
 	for {
 		select {
