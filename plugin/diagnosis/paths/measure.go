@@ -117,7 +117,7 @@ func (p *Monitor) measureLoss(ctx context.Context, to *path, kind string, n int)
 	defer p.mu.Unlock()
 	if err != nil { // total loss is detected by the other probes
 		if w := to.routes[kind]; w != nil && overdue(w.at, time.Now()) {
-			delete(to.routes, kind) // the host may have been downgraded, and no new series would clear the old results
+			delete(to.routes, kind) // no new series would clear the old results
 		}
 		return
 	}

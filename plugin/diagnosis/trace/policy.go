@@ -79,8 +79,8 @@ type policyResult struct {
 	noPing, noReversePing bool
 }
 
-// checkPolicies queries the host of the source and then the host of the destination. It ignores errors: a host with an
-// earlier release has no policies, and the rest of the trace reports a host that does not respond.
+// checkPolicies queries the host of the source and then the host of the destination. It ignores errors, because the
+// rest of the trace reports a host that does not respond.
 func (t *Tracer) checkPolicies(ctx context.Context, ends [2]traceEnd, port policy.Ports) policyResult {
 	ask := func(own, peer traceEnd, d policy.Direction) (reply policyReply) {
 		if own.Host != "" {

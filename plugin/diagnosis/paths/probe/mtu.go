@@ -42,8 +42,8 @@ func (pr *Prober) ProbeMTU(ctx context.Context, to netip.AddrPort, size int) (An
 
 func (pr *Prober) probeMTU(ctx context.Context, to netip.AddrPort, size int, how socketOptions) (none Answer, _ error) {
 	length := size - headers(to.Addr())
-	if length <= probeShort || size > 65535 {
-		return none, fmt.Errorf("size out of range (%d to 65535)", probeShort+headers(to.Addr())+1)
+	if length < probeNamed || size > 65535 {
+		return none, fmt.Errorf("size out of range (%d to 65535)", probeNamed+headers(to.Addr()))
 	}
 	p := probe{kind: probeRequest, length: uint16(length)}
 	rand.Read(p.nonce[:])

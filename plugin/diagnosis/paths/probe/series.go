@@ -44,7 +44,7 @@ type Count struct {
 
 // MeasureLoss sends a series of n small probes in bursts of ten, which the other host answers over the same route. It
 // then reports the result to that host, so that only one of the two needs to measure. If no reply arrives, it returns
-// an error; either all probes were lost, or the host runs a release that does not support series.
+// an error.
 func (pr *Prober) MeasureLoss(ctx context.Context, by Route, n int) (Count, error) {
 	count, err := pr.measureLoss(ctx, by, n)
 	if err == nil && count.Returned == 0 {

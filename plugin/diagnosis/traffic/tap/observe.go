@@ -99,8 +99,7 @@ type observer struct {
 
 	seen Observation
 
-	// Release 0.8.0 sends its SYN from any port. A router may translate the peer's address, so the datagrams show which
-	// source to expect.
+	// A router may translate the address and the port of the peer's SYN, so the datagrams show which source to expect.
 	datagramSource netip.Addr
 	synSources     map[netip.Addr]bool
 

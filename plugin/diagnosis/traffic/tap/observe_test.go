@@ -21,7 +21,7 @@ const token = 7
 
 func newObserver() *observer { return &observer{own: own, peer: peer, nextHop: peer, token: token} }
 
-// testPacket returns a datagram with a token, or a SYN as release 0.8.0 sends it.
+// testPacket returns a datagram with a token, or a SYN from any port.
 func testPacket(kind uint8, protocol byte, from, to netip.Addr, token Token) packet {
 	p := ipv4Packet(kind, protocol, netip.AddrPortFrom(from, 40000), netip.AddrPortFrom(to, Port))
 	binary.BigEndian.PutUint32(p.data[ipv4Header+udpHeader:], uint32(token))
