@@ -317,14 +317,14 @@ func (f *fakeSharing) NetworkRemoved(network string) error {
 // reported before the network is deleted.
 func TestEverywhere(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	f := &fakeSharing{why: errors.New("host3 runs an earlier release: upgrade it first"), has: func(id string) bool { return h.HasNetwork(id) }}
+	f := &fakeSharing{why: errors.New("no Docker socket"), has: func(id string) bool { return h.HasNetwork(id) }}
 	h.everywhere = f
 	h.start(fastIntervals)
 	defer func() { h.stop() }()
 	create := func(id, pool string, options ...string) error {
 		return h.CreateNetwork(anyContext, request(id, []string{pool}, options...))
 	}
-	h.refused(create("n", "10.1.0.0/16", "everywhere=true"), "create network: option everywhere=on: host3 runs an earlier release: upgrade it first")
+	h.refused(create("n", "10.1.0.0/16", "everywhere=true"), "create network: option everywhere=on: no Docker socket")
 	f.why = nil
 	h.ok(create("n", "10.1.0.0/16", "everywhere=on"))
 	h.ok(create("m", "10.2.0.0/16"))

@@ -219,7 +219,7 @@ const (
 	maxKey   = 64
 	maxValue = 4096
 	maxName  = 255
-	// maxNames is the maximum number of bytes of DNS names in one entry. Older releases do not accept more.
+	// maxNames is the maximum number of bytes of DNS names in one entry. It is part of the protocol.
 	maxNames = 3000
 )
 
@@ -439,7 +439,7 @@ func decodeRecord(k cluster.RecordKey, value string) (cluster.Record, bool) {
 	return r, !d.failed
 }
 
-// decodeExtensions decodes the fields that releases before 0.3.0 do not send. A record is valid without them, because it
+// decodeExtensions decodes the optional fields, which stored records may lack. A record is valid without them, because it
 // still provides the location of the endpoint.
 func decodeExtensions(r *cluster.Record, d decoder) {
 	names := d.text(maxNames)

@@ -63,7 +63,7 @@ func checksSources(def cluster.Definition) bool {
 }
 
 // reportRouteConflicts reports the connected networks on this host whose traffic is blocked or unencrypted. The driver
-// refuses to create such pairs, but earlier releases and simultaneous commands can.
+// refuses to create such pairs, but simultaneous commands can, and the cluster state may already contain them.
 func (plan *Plan) reportRouteConflicts(input Input) {
 	for _, from := range plan.Segments {
 		if from.Def.RouteTo == "" {

@@ -349,7 +349,7 @@ type Hop struct {
 	Kind    string       `json:"kind"` // container, veth, bridge, vxlan, neighbour, fdb, route, gateway, peer, tunnel, firewall, parent, underlay
 	Text    string       `json:"text"`
 	Object  string       `json:"object,omitempty"`  // planned object in the syntax of ip, bridge or nft
-	Code    problem.Code `json:"code,omitempty"`    // code of the fault; hosts on older releases omit it
+	Code    problem.Code `json:"code,omitempty"`    // code of the fault
 	Fault   string       `json:"fault,omitempty"`   // why packets are dropped
 	Remedy  string       `json:"remedy,omitempty"`  // how to fix the fault
 	Unknown bool         `json:"unknown,omitempty"` // the hop could not be checked; Fault contains the reason

@@ -9,7 +9,7 @@ import (
 )
 
 // Guest is a container that uses the network namespace of another container, as with network_mode: service:vpn. It has no record,
-// so it is published in the listing of that owner. Release 0.8.0 ignores guests.
+// so it is published in the listing of that owner.
 type Guest struct {
 	Name     string          `json:"name"`
 	Names    cluster.Names   `json:"names,omitempty"` // see container.Report.GuestNames

@@ -27,7 +27,6 @@ type Listing struct {
 	Health   string            `json:"health,omitempty"`
 	Paused   bool              `json:"paused,omitempty"`
 
-	// Release 0.8.0 omits these fields.
 	Created  int64   `json:"created,omitempty"`  // in Unix milliseconds
 	Withheld Digest  `json:"withheld,omitempty"` // only if Traefik may be a reader
 	Guests   []Guest `json:"guests,omitempty"`   // present even with TooLarge

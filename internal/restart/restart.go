@@ -255,9 +255,8 @@ func (r *Restarter) start(ctx context.Context, id string) error {
 
 // interruptedCall matches the temporary errors that have no Marker.
 var interruptedCall = regexp.MustCompile(strings.Join([]string{
-	`Post "\S+(Driver\.\w+|Plugin\.Activate)": `,              // The plugin stopped, or Docker stopped waiting for it.
-	`failed to add interface is-.*Link not found`,             // The interface disappeared after Join.
-	`Driver\.\w+: .*(deadline exceeded|timed out|empty body)`, // Releases up to 0.6.0 did not mark these errors.
+	`Post "\S+(Driver\.\w+|Plugin\.Activate)": `,  // The plugin stopped, or Docker stopped waiting for it.
+	`failed to add interface is-.*Link not found`, // The interface disappeared after Join.
 }, "|"))
 
 func isTemporary(text string) bool {

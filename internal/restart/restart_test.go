@@ -235,7 +235,6 @@ func TestReportsWithoutStarting(t *testing.T) {
 		`Post "http://plugin.moby.localhost/NetworkDriver.Join": context deadline exceeded (Client.Timeout exceeded while awaiting headers)`,
 		`legacy plugin: Post "http://plugin.moby.localhost/Plugin.Activate": EOF`,
 		"failed to add interface is-3f9c to sandbox: Link not found",
-		"NetworkDriver.Join: join: apply network: timed out waiting for the kernel to be updated: context deadline exceeded",
 	} {
 		e := newEngine(t)
 		e.fail("web", cause)

@@ -32,7 +32,7 @@ const (
 func symbolOf(kind Kind, h hook) string { return "is_" + string(kind) + "_" + h.name }
 
 // nameOf returns the name of a program in the kernel, which other processes use to recognize it. Inner and WireGuard
-// programs reuse the VXLAN and Wire names, so that releases that know only Veth, Wire and VXLAN also recognize them.
+// programs reuse the VXLAN and Wire names. Programs outlast the plugin, so their names must not change in an upgrade.
 func nameOf(kind Kind, h hook) string {
 	switch kind {
 	case Inner:

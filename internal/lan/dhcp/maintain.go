@@ -223,7 +223,7 @@ func (k *Keeper) releaseUnused(ctx context.Context, key Key, l Lease) {
 	}
 	h, _ := k.get(key)
 	released := h
-	released.Released, released.Expires = true, time.Now() // Releases up to 0.4.0 read only Expires.
+	released.Released, released.Expires = true, time.Now()
 	if err := k.put(key, released); err != nil {
 		k.cfg.Log.WithError(err).Warn("cannot release an unused DHCP lease")
 		h.releaseAt = time.Now().Add(retryInterval)

@@ -62,7 +62,7 @@ func (k *Keeper) Obtain(ctx context.Context, group string, r Request) (Lease, er
 			return Lease{}, fmt.Errorf("MAC address %s is already in use on the LAN, with address %s; stop the other container or device, or choose another --mac-address", r.MAC, key.Addr)
 		}
 
-		// A peer gets one chance to reclaim its addresses. Its plugin may be stopped, or may be of an earlier release.
+		// A peer gets one chance to reclaim its addresses. Its plugin may be stopped.
 		if !reclaimed && k.cfg.Peers != nil && k.cfg.Peers.Use(key) {
 			if err := k.Release(ctx, key); err != nil {
 				return Lease{}, err
