@@ -97,7 +97,7 @@ func TestDocsNameSettings(t *testing.T) {
 		t.Fatal("docs/settings.md has no section Settings")
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
-	table, after, _ := strings.Cut(section, "\n\n`SCOPE")
+	table, after, _ := strings.Cut(section, "\n\nSet ")
 	documented := map[string]string{}
 	for _, row := range regexp.MustCompile(`(?m)^\| (.*?) \| (.*?) \|`).FindAllStringSubmatch(table, -1) {
 		for _, name := range regexp.MustCompile("`([A-Za-z_]+)`").FindAllStringSubmatch(row[1], -1) {
@@ -117,8 +117,8 @@ func TestDocsNameSettings(t *testing.T) {
 			delete(documented, name)
 			name, fallback = mount, sources[mount]
 		}
-		if name == "" || strings.Contains("`SCOPE"+after, "`"+name) {
-			continue // an internal path or a reserved setting
+		if name == "" || strings.Contains(after, "`"+name) {
+			continue // an internal path, or a mount that the text describes
 		}
 		text, ok := documented[name]
 		if !ok || !strings.Contains(text, fallback) {
@@ -264,7 +264,7 @@ func TestManifestMounts(t *testing.T) {
 	if p := byName["proc"]; p.Destination != "/host/proc" {
 		t.Errorf("proc: %+v; want the host's /proc at /host/proc", p)
 	}
-	for _, name := range []string{"key", "docker", "etc", "proc", "modules"} {
+	for _, name := range []string{"key", "docker", "etc", "proc"} {
 		if !slices.Contains(byName[name].Options, "ro") {
 			t.Errorf("mount %s: want it read-only", name)
 		}

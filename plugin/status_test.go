@@ -43,9 +43,6 @@ func TestStatusAfterLeave(t *testing.T) {
 		t.Fatalf("leave: %v\n%s", err, out)
 	}
 	leaves.awaitProblem(problem.LeftCluster)
-	if p, _ := problem.Find(leaves.status().Problems, problem.NotReady); p.Because != problem.LeftCluster {
-		t.Errorf("not-ready is reported as %+v", p)
-	}
 	if out, _ := runCommand(t, "--socket", leaves.cfg.Socket, "status"); !strings.Contains(out, "No repair is needed") || strings.Contains(out, "doctor") {
 		t.Errorf("the status after leave is:\n%s", out)
 	}

@@ -244,8 +244,7 @@ func isBrowser(r *http.Request) bool {
 	return len(r.Header.Values("Accept-Language")) > 0 || strings.HasPrefix(r.UserAgent(), "Mozilla/")
 }
 
-// viewMethod is the RPC that fetches the part of the status page that only the remote host knows. Releases before 0.3.0
-// do not implement it.
+// viewMethod is the RPC that fetches the part of the status page that only the remote host knows.
 const viewMethod = "page.view"
 
 // statusPage returns the handler for the status page, which also works while there is no instance.

@@ -107,15 +107,15 @@ type Record struct {
 	// does not answer in DNS. ServicesPending is set while some of these names may be missing.
 	Services        Names `json:"services,omitempty"`
 	ServicesPending bool  `json:"servicesPending,omitempty"`
-	// LocalData is set if the container can write to a volume that only its host has. Releases up to 0.7.0 never set it.
+	// LocalData is set if the container can write to a volume that only its host has.
 	LocalData bool `json:"-"`
-	// Listing is set only in a network with the option labels.NAME. Releases up to 0.7.0 never set it.
+	// Listing is set only in a network with the option labels.NAME.
 	Listing Listing `json:"-"`
 	// DefaultLists is the policy.Lists.Digest of the network's default lists on this host, or 0 if it is unknown. It is
 	// set only in the host's own record for the network, and only while some host has such a list.
 	DefaultLists uint32 `json:"defaultLists,omitempty"`
 	// ServiceDigest is the vip.Options.Digest of the network on this host. It is set only in the host's own record for the
-	// network. Releases up to 0.6.0 publish no digest.
+	// network.
 	ServiceDigest string `json:"-"`
 	// PathMTU is the lowest path MTU, in bytes, from this host to any other host of an overlay network. It is set only
 	// in the host's own record for the network. 0 means that the paths support the interface MTU.
@@ -137,7 +137,7 @@ type Listing string
 // String hides the labels from logs and messages, because labels can contain secrets.
 func (l Listing) String() string { return fmt.Sprintf("(%d bytes)", len(l)) }
 
-// GatewayRole states whether a host is the single gateway of a network. Releases up to 0.6.0 publish no role.
+// GatewayRole states whether a host is the single gateway of a network.
 type GatewayRole uint8
 
 // The roles of a host. Their values are part of the gossip protocol.

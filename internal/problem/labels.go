@@ -4,10 +4,9 @@ package problem
 var (
 	LabelsMissing = declare(Kind{
 		Code: "labels-missing", Level: Warning,
-		Cause: "Reader {subject} does not see {count} of the network's containers, because their labels are not published on {hosts}.",
-		Remedy: "Run {run} there. Each host needs a release after 0.7.0, access to the Docker socket, " +
-			"and the same value of the option labels.{subject}.",
-		Run: "isthmus networks", On: There,
+		Cause:  "Reader {subject} does not see {count} of the network's containers, because their labels are not published on {hosts}.",
+		Remedy: "Run {run} there. Each host needs access to the Docker socket, and the same value of the option labels.{subject}.",
+		Run:    "isthmus networks", On: There,
 		More: "The container is omitted even if it has no labels, because this host cannot know that. " +
 			"See [what a reader sees](reverse-proxy.md#what-a-reader-sees).",
 	})

@@ -73,7 +73,7 @@ var (
 		Harm:   "The containers of the network must stop on that host.",
 		More: "A host that has missed an [update](update.md) adopts it as soon as it reaches the cluster, unless it reports `policy-unsupported`. " +
 			"The comparison includes `inbound`, and whether a shared network applies [`host_binding_ipv4`](bridge.md#options). " +
-			"A host with release 0.5.0 or earlier is not compared. See [network policy](policy.md#setting-an-allow-list).",
+			"See [network policy](policy.md#setting-an-allow-list).",
 	})
 	TraceDenied = declare(Kind{
 		Code: "trace-denied", Level: Fault,

@@ -19,8 +19,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// Problem is a fault or warning to report to the user. Create one with [New]. Problems received from hosts that run
-// earlier releases may contain only a network, a cause and a remedy.
+// Problem is a fault or warning to report to the user. Create one with [New].
 type Problem struct {
 	Code  Code  `json:"code,omitempty"`
 	Level Level `json:"level,omitempty"`
@@ -102,8 +101,8 @@ func WithNetwork(network, text string) string {
 	return "network " + network + ": " + text
 }
 
-// Join combines a cause and its remedy into one line. Sentences are separated by a space. Releases up to 0.4.0 send lower-case
-// fragments without a period, which are separated by a colon.
+// Join combines a cause and its remedy into one line. Sentences are separated by a space, and fragments without a period
+// by a colon.
 func Join(cause, remedy string) string {
 	switch {
 	case remedy == "":
@@ -147,9 +146,6 @@ func (p Problem) Keys() []string {
 }
 
 func (p Problem) keyWithoutHosts() string {
-	if p.Code == "" {
-		return p.What()
-	}
 	return string(p.Code) + "|" + p.Network + "|" + p.Container + "|" + p.Link + "|" + p.Address + "|" + p.Port + "|" + p.Subject
 }
 

@@ -44,7 +44,6 @@ func TestExplain(t *testing.T) {
 		{"two faults", []Problem{about(DiskLow), about(LinkDown), about(ForwardOff)}, "link-down, forward-off, disk-low"},
 		{"another network", []Problem{in("a", about(HostSilent, "a")), in("b", about(TunnelCut, "a"))}, "host-silent, tunnel-cut"},
 		{"duplicates", []Problem{about(ForwardOff), New(ForwardOff, Facts{Seen: "otherwise"})}, "forward-off"},
-		{"without codes", []Problem{{Cause: "a"}, {Cause: "b"}, {Cause: "a"}}, ", "},
 	} {
 		var got []string
 		for _, p := range Explain(tt.found) {
@@ -70,7 +69,7 @@ func TestNamesAreNotInterpreted(t *testing.T) {
 	}
 }
 
-// TestString checks how the cause and the remedy are joined, including the fragments that releases up to 0.4.0 send.
+// TestString checks how the cause and the remedy are joined, as sentences and as fragments.
 func TestString(t *testing.T) {
 	network := Facts{Network: "10.1.0.0/16"}
 	for want, p := range map[string]Problem{

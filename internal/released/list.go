@@ -1,6 +1,6 @@
 // Package released lets tests guard the names and formats on which users and hosts of other releases depend.
 //
-// A golden file does not guard them, because -update accepts a renamed entry. The lists of this package only grow.
+// A golden file does not guard them, because -update accepts a renamed entry. This package never removes an entry from a list.
 package released
 
 import (

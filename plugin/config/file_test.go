@@ -26,15 +26,16 @@ func settingsFile(t *testing.T, text string) string {
 // TestSettingsFile checks the different ways in which users write the same setting.
 func TestSettingsFile(t *testing.T) {
 	for name, text := range map[string]string{
-		"plain":            "JOIN=host1,host2",
-		"end of line":      "JOIN=host1,host2\n",
-		"from Windows":     "\ufeffJOIN=host1,host2\r\nNAMES=on\r\n",
-		"quoted":           `JOIN="host1,host2"`,
-		"quoted otherwise": "JOIN='host1,host2'",
-		"for a shell":      "export JOIN=host1,host2",
-		"with spaces":      "  JOIN = host1, host2  ",
-		"twice":            "JOIN=host9\nJOIN=host1,host2",
-		"with comments":    "# JOIN=host9\n\n#JOIN=host9\nJOIN=host1,host2",
+		"plain":                 "JOIN=host1,host2",
+		"end of line":           "JOIN=host1,host2\n",
+		"with a former setting": "SCOPE=local\nJOIN=host1,host2\nNAMES=on\n",
+		"from Windows":          "\ufeffJOIN=host1,host2\r\nNAMES=on\r\n",
+		"quoted":                `JOIN="host1,host2"`,
+		"quoted otherwise":      "JOIN='host1,host2'",
+		"for a shell":           "export JOIN=host1,host2",
+		"with spaces":           "  JOIN = host1, host2  ",
+		"twice":                 "JOIN=host9\nJOIN=host1,host2",
+		"with comments":         "# JOIN=host9\n\n#JOIN=host9\nJOIN=host1,host2",
 	} {
 		c, err := check(t, "--node-name=host1", "--settings="+settingsFile(t, text))
 		if err != nil || strings.Join(c.Join, " ") != "host1 host2" {
@@ -93,7 +94,7 @@ func TestPackagedSettings(t *testing.T) {
 	}
 	for _, f := range reflect.VisibleFields(reflect.TypeFor[Settings]()) {
 		name := f.Tag.Get("env")
-		if withheld := name == "" || name == "CLUSTER_KEY" || name == "SCOPE"; !withheld && !strings.Contains(text, "\n"+name+"=") {
+		if withheld := name == "" || name == "CLUSTER_KEY"; !withheld && !strings.Contains(text, "\n"+name+"=") {
 			t.Errorf("packaging/isthmus.conf does not name %s", name)
 		}
 	}

@@ -33,7 +33,7 @@ func NotReady(reason error) problem.Problem {
 }
 
 // LeftCluster describes a host after isthmus leave. It joins again when the plugin restarts.
-func LeftCluster() []problem.Problem {
+func LeftCluster() problem.Problem {
 	how := "restart `isthmus serve`"
 	if environment.IsSystemdService() {
 		how = "run `systemctl restart isthmus`"
@@ -41,10 +41,7 @@ func LeftCluster() []problem.Problem {
 		how = "run `docker plugin disable isthmus; docker plugin enable --timeout 0 isthmus`"
 	}
 
-	return problem.Explain([]problem.Problem{
-		problem.New(problem.LeftCluster, problem.Facts{Words: problem.Words{"restart": how}}),
-		problem.New(problem.NotReady, problem.Facts{Seen: "this host has left its cluster"}), // Releases up to 0.4.0 report only this code.
-	})
+	return problem.New(problem.LeftCluster, problem.Facts{Words: problem.Words{"restart": how}})
 }
 
 // SettingsProblem returns the problem for invalid settings. The remedy depends on how the plugin is installed.

@@ -83,7 +83,7 @@ func (r *Rotator) fetchKeyFromAnyHost(ctx context.Context) (remoteKey Key, answe
 
 		if remoteKey, err := r.fetchKey(ctx, host); err == nil {
 			return remoteKey, true
-		} // otherwise the host is offline or runs an older release
+		} // otherwise the host is offline
 	}
 
 	return Key{}, false

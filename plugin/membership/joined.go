@@ -33,7 +33,7 @@ func (j JoinSetting) HasServed() bool {
 }
 
 // Record stores the value once the cluster has another host. A value that was set while this host was a member counts only
-// if it lists another member, because it may be meant for another cluster. Releases up to 0.8.0 stored no value.
+// if it lists another member, because it may be meant for another cluster. The first value always counts.
 func (j JoinSetting) Record(ctx context.Context, l *ledger.Ledger, wasMember bool, resolve func(context.Context) []netip.AddrPort) error {
 	if len(j.Entries) == 0 || j.HasServed() {
 		return nil

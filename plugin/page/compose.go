@@ -231,8 +231,7 @@ type Overview struct {
 	Events    []Event       `json:"events"`    // newest first
 }
 
-// Problem is a problem that one or more hosts report. Problems from releases before 0.4.0 have no code and do not refer to
-// other hosts.
+// Problem is a problem that one or more hosts report.
 type Problem struct {
 	Cause   string `json:"cause"`
 	Remedy  string `json:"remedy,omitempty"` // commands are enclosed in backquotes
@@ -308,7 +307,7 @@ const (
 	fetchInterval        = 10 * time.Second
 	fetchIntervalPerHost = time.Second / 10
 	// viewTTL is the minimum time for which a view stays valid. It is also the retry delay for a host that returns no
-	// view, such as one that runs an older release.
+	// view.
 	viewTTL = time.Minute
 )
 

@@ -25,7 +25,7 @@ type sample struct {
 	paths    []report.PathStatus
 	events   []report.Event
 	local    []driver.NetworkStatus  // the networks of the first host
-	noView   map[cluster.HostID]bool // hosts that run an older release and return no view
+	noView   map[cluster.HostID]bool // hosts that return no view
 }
 
 // newSample creates the named hosts, with addresses derived from their indexes and healthy paths between all of them.

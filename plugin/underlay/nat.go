@@ -156,7 +156,7 @@ func (w *NATDetector) check(ctx context.Context) bool {
 		r, err := w.QueryObservedAddr(ctx, to, netip.AddrPortFrom(own, w.Port))
 		switch {
 		case err != nil:
-			continue // the host is offline or runs an earlier release
+			continue // the host is offline
 		case r.Reached:
 			reached++
 		case !u.Relayed() && w.failures < natConfirmations:

@@ -147,7 +147,7 @@ func hasContainers(s cluster.Stream, networks []uint32) bool {
 	return false
 }
 
-// testPairs returns no result for a pair whose test cannot run, as with a host of an earlier release.
+// testPairs returns no result for a pair whose test cannot run.
 func (c *Coordinator) testPairs(ctx context.Context, network uint32, pairs []hostPair) []report.Delivery {
 	var calls errgroup.Group
 	calls.SetLimit(remote.ParallelCalls)

@@ -112,8 +112,7 @@ func consolidate(found []Finding) (out []Finding) {
 	return append(out, rest...)
 }
 
-// failed returns the finding for a problem. A problem from a plugin of an earlier release has no level, and counts as a
-// fault.
+// failed returns the finding for a problem. A problem without a level counts as a fault.
 func failed(group string, p problem.Problem) []Finding {
 	return []Finding{{Group: group, Level: cmp.Or(Level(p.Level), Fault), Cause: p.What(), Remedy: p.Remedy, Code: p.Code, Problem: p}}
 }

@@ -91,7 +91,7 @@ func TestExamine(t *testing.T) {
 		{"healthy", nil, "", ""},
 		{"clock, and all hosts have the new key", []change{rotated}, "", ""},
 		{"clock", []change{rotated, func(f *Facts) { f.Status.Members = []cluster.Member{{State: cluster.Failed}} }}, "warning clock clock-adrift", "timesyncd"},
-		{"problem of an earlier release", []change{status(problem.Problem{Facts: problem.Facts{Network: "10.32.0.0/16"}, Cause: "bad", Remedy: "fix it"})}, "fault cluster ", "network 10.32.0.0/16: bad: fix it"},
+		{"problem without a level", []change{status(problem.Problem{Facts: problem.Facts{Network: "10.32.0.0/16"}, Cause: "bad", Remedy: "fix it"})}, "fault cluster ", "network 10.32.0.0/16: bad: fix it"},
 		{"warning of the plugin", []change{status(problem.New(problem.NamesCut, problem.Facts{Container: "web"}))}, "warning cluster names-cut", "container web"},
 		{"disabled", []change{off, func(f *Facts) { f.Plugins[0].Enabled = false }}, "fault plugin plugin-disabled", "Run `docker plugin enable --timeout 0 isthmus:latest`"},
 		{"silent", []change{off, func(f *Facts) { f.LastError = "boom" }}, "fault plugin plugin-silent", "does not respond; its last error was: boom"},
