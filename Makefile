@@ -46,7 +46,7 @@ test-vm: ## run the kernel-dependent tests in emulated machines; KERNEL selects 
 test-long: ## run the soak tests, the long simulations and the fuzz targets, and check the guaranteed times; needs root
 	@scripts/test long
 
-test-release: ## test the files of make release, and the upgrade from each release to this commit and back; needs root
+test-release: ## test the files of make release, and the upgrades to this commit; needs root
 	@scripts/test release
 
 fuzz: ## run each fuzz target for ten seconds, or for a given time: make fuzz TIME=2m

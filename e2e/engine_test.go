@@ -190,7 +190,7 @@ func (s *engineStartLab) systemFiles(t *testing.T) {
 	s.awaitHealthy(t)
 }
 
-// mounts covers the installation method of earlier releases, which mounted individual files.
+// mounts covers the settings that mount individual files.
 func (s *engineStartLab) mounts(t *testing.T) {
 	sh(t, s.h, "ln /run/docker.sock /run/other.sock")
 	setPlugin(t, s.h, "KEY_FILE= BGP_PASSWORD_FILE= key.source=/etc/isthmus.key bgp.source=/etc/isthmus.bgp docker.source=/run/other.sock")

@@ -264,7 +264,11 @@ func TestManualUpgrade(t *testing.T) {
 		if err := h.WriteFile("/etc/isthmus.key", clusterKey, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		sh(t, h, "cd /root; "+block(t, "../docs/install.md", "docker plugin create"))
+		sh(t, h, `cd /root; tar -xf isthmus-plugin_*_linux_amd64.tar.gz
+			docker plugin create isthmus:latest isthmus-plugin
+			docker plugin set isthmus:latest KEY_FILE=/etc/isthmus.key
+			docker plugin enable --timeout 0 isthmus:latest
+			/run/docker/isthmus install`)
 		copyExecutable(t, h, program)
 		upgrade(t, h, "cd /root; "+block(t, "../docs/upgrade.md", "./isthmus setup"))
 	})

@@ -14,7 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestPluginMounts checks what the managed plugin sees of its host, after an upgrade from the manifest of an earlier release.
+// TestPluginMounts checks what the managed plugin sees of its host, after an upgrade from the manifest of the previous release.
 func TestPluginMounts(t *testing.T) {
 	t.Parallel()
 	s, must := &site{Lab: lab.New(t, lab.Config{Hosts: 1})}, lab.Must(t)
@@ -22,7 +22,7 @@ func TestPluginMounts(t *testing.T) {
 	if err := os.CopyFS(old, os.DirFS(pluginDir(t))); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(old, "config.json"), []byte(must(runLocal(t, "git", "show", "ab21344:plugin/config.json"))), 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(old, "config.json"), []byte(must(runLocal(t, "git", "show", previousRelease+":plugin/config.json"))), 0o644); err != nil {
 		t.Fatal(err)
 	}
 	s.ref = must(s.StorePluginAs(old, "isthmus:old"))
@@ -56,7 +56,7 @@ func TestPluginMounts(t *testing.T) {
 			all := mounts(t)
 			for line := range strings.Lines(all) {
 				isWritableHostMount := strings.HasPrefix(line, "/host/") && !strings.Contains(line, " ro")
-				if strings.HasPrefix(line, "/host/lib") || isWritableHostMount {
+				if strings.Contains(line, "/modules") || isWritableHostMount {
 					t.Errorf("the plugin has the mount %s", line)
 				}
 			}
@@ -65,8 +65,8 @@ func TestPluginMounts(t *testing.T) {
 			}
 			sh(t, h, "touch /etc/secrets/writable-for-the-host")
 		}},
-		{"earlier-settings", func(t *testing.T) {
-			set(t, "modules.source=/usr/lib proc.source=/proc etc.source=/etc FORWARD=on")
+		{"other-settings", func(t *testing.T) {
+			set(t, "proc.source=/proc etc.source=/etc FORWARD=on")
 			// The plugin sets sysctls without a writable /host/proc.
 			sh(t, h, "echo 0 >/proc/sys/net/ipv6/conf/eth0/forwarding; echo 0 >/proc/sys/net/ipv4/conf/eth0/forwarding")
 			s.createNetwork(t, "routed", []string{"--subnet", "10.32.0.0/16", "-o", "mode=host-gw"})

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
-	"github.com/isthmus-net/isthmus/e2e/release"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -247,7 +246,7 @@ func (s *fullSite) uninstall(t *testing.T) {
 func TestUpgradeProcedure(t *testing.T) {
 	t.Parallel()
 	must := lab.Must(t)
-	s := newFullSite(t, must(release.Build(t.Context(), releases[len(releases)-1], t.TempDir())))
+	s := newFullSite(t, builtRelease(t, previousRelease))
 	must(s.StorePluginAs(pluginDir(t), "isthmus:NEW"))
 
 	upgrade := func(h *lab.Host) {

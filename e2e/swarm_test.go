@@ -26,8 +26,7 @@ const replicas, perNode = 4, 2
 // TestSwarm follows docs/swarm.md with a VXLAN network and a macvlan network at the same time.
 func TestSwarm(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, lab.Config{Hosts: 2}, "SCOPE=global")
-	awaitStatusText(t, s.Host(1), true, []string{"SCOPE=global has no effect"})
+	s := newSite(t, lab.Config{Hosts: 2})
 	before := snapshots(t, s)
 	if err := s.Swarm(t.Context()); err != nil {
 		t.Fatal(err)

@@ -9,19 +9,15 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
-	"github.com/isthmus-net/isthmus/e2e/release"
 )
 
-// beforeTrafficCheck is release 0.7.0, the last release without the traffic check.
-const beforeTrafficCheck = "b9477a86"
-
-// TestTrafficWithOtherHosts checks that a host with an earlier release, a starved plugin and a stopped plugin cause no report.
+// TestTrafficWithOtherHosts checks that a host with the previous release, a starved plugin and a stopped plugin cause no report.
 func TestTrafficWithOtherHosts(t *testing.T) {
 	t.Parallel()
 
 	s := &site{Lab: lab.New(t, lab.Config{Hosts: 3, Engine: "sid"})}
 	current := lab.Must(t)(s.StorePlugin(pluginDir(t)))
-	earlier := lab.Must(t)(s.StorePluginAs(lab.Must(t)(release.Build(t.Context(), beforeTrafficCheck, t.TempDir())), beforeTrafficCheck))
+	earlier := lab.Must(t)(s.StorePluginAs(builtRelease(t, previousRelease), previousRelease))
 
 	for i, ref := range []string{current, current, earlier} {
 		s.ref = ref

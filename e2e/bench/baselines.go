@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/e2e/lab"
@@ -13,13 +12,8 @@ import (
 // compareCommit compares the plugin with an earlier commit in alternating rounds. Each version runs on its own two
 // hosts in one lab, with the same networks.
 func compareCommit(ctx context.Context, o options) (err error) {
-	dir, err := os.MkdirTemp("", "isthmus-release-")
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(dir)
 	progress("building the plugin of " + o.against)
-	old, err := release.Build(ctx, o.against, dir)
+	old, err := release.Build(ctx, o.against)
 	if err != nil {
 		return err
 	}

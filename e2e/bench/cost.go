@@ -315,13 +315,8 @@ const startupTime = 30 * time.Second
 // idle measures the CPU time of idle plugins. It compares a cluster with one network against a cluster of the same size
 // that runs an earlier commit.
 func idle(ctx context.Context, o options) (err error) {
-	dir, err := os.MkdirTemp("", "isthmus-release-")
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(dir)
 	progress("building the plugin of " + o.idleAgainst)
-	old, err := release.Build(ctx, o.idleAgainst, dir)
+	old, err := release.Build(ctx, o.idleAgainst)
 	if err != nil {
 		return err
 	}

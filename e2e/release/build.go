@@ -6,37 +6,39 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
+	"runtime"
+
+	"github.com/isthmus-net/isthmus/e2e/lab/tree"
 )
 
-// Build builds the managed plugin of a commit in the empty directory dir, and returns the directory that contains
-// config.json and rootfs. It can be called from any directory in the repository.
-func Build(ctx context.Context, commit, dir string) (string, error) {
-	fail := func(what string, err error, out []byte) (string, error) {
-		return "", fmt.Errorf("build the plugin of commit %s: %s: %w: %s", commit, what, err, bytes.TrimSpace(out))
-	}
-	top, err := exec.CommandContext(ctx, "git", "rev-parse", "--show-toplevel").CombinedOutput()
+// buildScript builds the plugin of the commit $1 in the new directory $2. Like any source archive, the files determine
+// the version of the build.
+const buildScript = `
+	mkdir -p "$2/source"
+	git -C "$(git rev-parse --show-toplevel)" archive -o "$2/source/files.tar" "$1"
+	cd "$2"
+	tar -xf source/files.tar -C source
+	VERSION= source/scripts/plugin
+	mv source/build/plugin .
+	rm -r source`
+
+// Build returns the directory that contains config.json and rootfs of the managed plugin of a commit. The directory is
+// cached, and must not be changed. Build can be called from any directory in the repository.
+func Build(ctx context.Context, commit string) (string, error) {
+	id, err := exec.CommandContext(ctx, "git", "rev-parse", "--verify", commit+"^{commit}").Output()
 	if err != nil {
-		return fail("find the repository", err, top)
+		return "", fmt.Errorf("find commit %s: %w; if the clone is shallow, run git fetch --unshallow", commit, err)
 	}
-	root := strings.TrimSpace(string(top))
-	if out, err := exec.CommandContext(ctx, "git", "-C", root, "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
-		return fail("the commit is missing from this clone (run git fetch --unshallow if the clone is shallow)", err, out)
-	}
-	source := filepath.Join(dir, "source.tar")
-	if out, err := exec.CommandContext(ctx, "git", "-C", root, "archive", "-o", source, commit).CombinedOutput(); err != nil {
-		return fail("read its files", err, out)
-	}
-	if out, err := exec.CommandContext(ctx, "tar", "-xf", source, "-C", dir).CombinedOutput(); err != nil {
-		return fail("unpack its files", err, out)
-	}
-	build := exec.CommandContext(ctx, filepath.Join(dir, "scripts", "plugin"))
-	build.Env = append(os.Environ(), "VERSION="+commit)
-	if out, err := build.CombinedOutput(); err != nil {
-		return fail("scripts/plugin", err, out)
-	}
-	return filepath.Join(dir, "build", "plugin"), nil
+
+	dir, err := tree.Cached(fmt.Sprintf("isthmus-%.12s-%s", id, runtime.Version()), func(dir string) error {
+		if out, err := exec.CommandContext(ctx, "sh", "-ec", buildScript, "sh", commit, dir).CombinedOutput(); err != nil {
+			return fmt.Errorf("build the plugin of commit %s: %w: %s", commit, err, bytes.TrimSpace(out))
+		}
+
+		return nil
+	})
+
+	return filepath.Join(dir, "plugin"), err
 }
