@@ -303,7 +303,7 @@ type fakeSharing struct {
 	missed  bool // a network was deleted before NetworkRemoved was called
 }
 
-func (f *fakeSharing) Check(context.Context) error { return f.why }
+func (f *fakeSharing) Check() error { return f.why }
 
 func (f *fakeSharing) SharedID(network string) string { return network }
 

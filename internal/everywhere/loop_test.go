@@ -245,7 +245,7 @@ func TestSocketMissing(t *testing.T) {
 	w := newFaultFreeSim(t)
 	noAccessHost := w.hosts[1]
 	noAccessHost.noSocket = true
-	if err := noAccessHost.loop.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "docker.source=") {
+	if err := noAccessHost.loop.Check(); err == nil || !strings.Contains(err.Error(), "docker.source=") {
 		t.Errorf("it takes a network: %v", err)
 	}
 	if _, err := w.hosts[0].Create(t.Context(), app("everywhere")); err != nil {
