@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 
 	"github.com/isthmus-net/isthmus/internal/hostfs"
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -40,7 +42,7 @@ func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 // parseSecret extracts the secret from user input by removing comments and surrounding quotes. If the result would be
 // too short, they are kept as part of the secret.
 func parseSecret(written []byte) string {
-	text := strings.TrimSpace(DecodeText(written))
+	text := strings.TrimSpace(decodeKey(written))
 	key := unquote(text)
 	if key == text {
 		key = unquote(strings.TrimSpace(withoutComments(text)))
@@ -49,6 +51,34 @@ func parseSecret(written []byte) string {
 		return parseLegacySecret(written)
 	}
 	return key
+}
+
+// decodeKey converts a key file or the value of CLUSTER_KEY to text.
+//
+// The conversion is a stored format and must never change, because all hosts must derive the same key from the same bytes,
+// whatever their release. Unlike textfile.Decode, it accepts binary content. If that content has a zero byte and no
+// byte-order mark, it counts as UTF-16 in the byte order that the positions of the zero bytes indicate.
+func decodeKey(b []byte) string {
+	var zeros [2]int
+	for i, c := range b {
+		if c == 0 {
+			zeros[i%2]++
+		}
+	}
+
+	var unmarked transform.Transformer = transform.Nop
+	switch {
+	case zeros[0] > zeros[1]:
+		unmarked = unicode.UTF16(unicode.BigEndian, unicode.IgnoreBOM).NewDecoder()
+	case zeros[1] > 0:
+		unmarked = unicode.UTF16(unicode.LittleEndian, unicode.IgnoreBOM).NewDecoder()
+	}
+
+	if decoded, _, err := transform.Bytes(unicode.BOMOverride(unmarked), b); err == nil {
+		b = decoded
+	}
+
+	return strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(b))
 }
 
 // parseLegacySecret extracts the secret as releases before 0.3.0 did, by removing only the surrounding whitespace.
