@@ -1,12 +1,12 @@
 package intent
 
 import (
-	"bytes"
-	"encoding/json"
 	"strconv"
 	"strings"
 
 	"github.com/spf13/pflag"
+
+	"github.com/isthmus-net/isthmus/internal/daemonjson"
 )
 
 // Daemon contains the settings of dockerd on which a project in a bridge network may rely.
@@ -24,23 +24,14 @@ type Daemon struct {
 
 // ParseDaemon parses the content of daemon.json, which may be empty, and the command line of dockerd.
 func ParseDaemon(content []byte, args []string) (Daemon, error) {
-	file := struct {
-		Defaults      map[string]map[string]string `json:"default-network-opts"`
-		MTU           int                          `json:"mtu"`
-		Iptables      bool                         `json:"iptables"`
-		IP6tables     bool                         `json:"ip6tables"`
-		DirectRouting bool                         `json:"allow-direct-routing"`
-		Pools         []AddressPool                `json:"default-address-pools"`
-	}{Iptables: true, IP6tables: true, DirectRouting: true}
-
-	if content = bytes.TrimSpace(bytes.TrimPrefix(content, []byte("\ufeff"))); len(content) > 0 {
-		if err := json.Unmarshal(content, &file); err != nil {
-			return Daemon{}, err
-		}
+	file, err := daemonjson.Parse(content)
+	if err != nil {
+		return Daemon{}, err
 	}
 
 	flags := pflag.NewFlagSet("dockerd", pflag.ContinueOnError)
 	flags.ParseErrorsAllowlist.UnknownFlags = true
+	flags.StringArrayP("host", "H", nil, "") // Otherwise, pflag takes the h in -Htcp://localhost for a request for help.
 	flags.IntVar(&file.MTU, "mtu", file.MTU, "")
 	flags.BoolVar(&file.Iptables, "iptables", file.Iptables, "")
 	flags.BoolVar(&file.IP6tables, "ip6tables", file.IP6tables, "")
@@ -55,20 +46,23 @@ func ParseDaemon(content []byte, args []string) (Daemon, error) {
 	// The flag has the form DRIVER=KEY=VALUE. dockerd does not start if the file contains the same setting.
 	for _, option := range *defaults {
 		if parts := strings.SplitN(option, "=", 3); len(parts) == 3 && parts[0] == "bridge" {
-			if file.Defaults["bridge"] == nil {
-				file.Defaults = map[string]map[string]string{"bridge": {}}
+			if file.NetworkDefaults["bridge"] == nil {
+				file.NetworkDefaults = map[string]map[string]string{"bridge": {}}
 			}
 
-			file.Defaults["bridge"][parts[1]] = parts[2]
+			file.NetworkDefaults["bridge"][parts[1]] = parts[2]
 		}
 	}
 
 	d := Daemon{
-		BridgeDefaults:  file.Defaults["bridge"],
+		BridgeDefaults:  file.NetworkDefaults["bridge"],
 		MTU:             file.MTU,
-		AddressPools:    file.Pools,
 		NoIptables:      !file.Iptables || !file.IP6tables,
 		NoDirectRouting: !file.DirectRouting,
+	}
+
+	for _, pool := range file.AddressPools {
+		d.AddressPools = append(d.AddressPools, AddressPool(pool))
 	}
 
 	for _, text := range *pools {

@@ -2,20 +2,17 @@ package sandbox
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/daemonjson"
 	"github.com/isthmus-net/isthmus/internal/hostfs"
 )
 
-const (
-	configFlag    = "--config-file"
-	defaultConfig = "/etc/docker/daemon.json"
-)
+const configFlag = "--config-file"
 
 // EngineConfig is how dockerd is configured. Docker's API omits most of these settings.
 type EngineConfig struct {
@@ -47,7 +44,7 @@ func ReadEngineConfig() (EngineConfig, error) {
 
 func (e Engine) readConfig(host string) (EngineConfig, error) {
 	config := EngineConfig{Args: e.args}
-	file := cmp.Or(flagValue(e.args, configFlag), defaultConfig)
+	file := cmp.Or(flagValue(e.args, configFlag), daemonjson.DefaultPath)
 	path := hostfs.Path(host, file)
 
 	if e.IsAccessible() {
@@ -67,12 +64,9 @@ func (e Engine) readConfig(host string) (EngineConfig, error) {
 
 // readExecRoot reads the option exec-root from the command line or the configuration file.
 func (e Engine) readExecRoot(host string) string {
-	var file struct {
-		ExecRoot string `json:"exec-root"`
-	}
-
+	// The driver reports an unreadable file, and the status reports sandboxes that are not in the resulting directory.
 	config, _ := e.readConfig(host)
-	_ = json.Unmarshal(config.Content, &file) // The file is optional.
+	file, _ := daemonjson.Parse(config.Content)
 
 	return filepath.Clean(cmp.Or(flagValue(e.args, "--exec-root"), file.ExecRoot, filepath.Dir(Dir)))
 }

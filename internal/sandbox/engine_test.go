@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/daemonjson"
 )
 
 // fakeHost returns an empty directory in which this process looks for engines until the test ends.
@@ -33,14 +35,15 @@ func TestEngines(t *testing.T) {
 	const root = "Uid:\t0\t0\t0\t0\nNSpid:\t7\n"
 
 	for name, c := range map[string]struct{ command, status, config, want string }{
-		"default":        {"dockerd", root, "", "/var/run/docker"},
-		"flag":           {"dockerd --exec-root=/run/snap.docker", root, "{}", "/run/snap.docker"},
-		"separate value": {"dockerd --exec-root /run/a/ --debug", root, "", "/run/a"},
-		"file":           {"dockerd", root, `{"exec-root": "/run/b"}`, "/run/b"},
-		"other file":     {"dockerd --config-file /other.json", root, `{"exec-root": "/run/b"}`, "/run/other"},
-		"other program":  {"dockerd-wrapper", root, "", ""},
-		"other user":     {"dockerd", "Uid:\t1000\t0\t0\t0\nNSpid:\t7\n", "", ""},
-		"in a container": {"dockerd", "Uid:\t0\t0\t0\t0\nNSpid:\t7\t1\n", "", ""},
+		"default":         {"dockerd", root, "", "/var/run/docker"},
+		"flag":            {"dockerd --exec-root=/run/snap.docker", root, "{}", "/run/snap.docker"},
+		"separate value":  {"dockerd --exec-root /run/a/ --debug", root, "", "/run/a"},
+		"file":            {"dockerd", root, `{"exec-root": "/run/b"}`, "/run/b"},
+		"byte-order mark": {"dockerd", root, "\ufeff" + `{"exec-root": "/run/b"}`, "/run/b"},
+		"other file":      {"dockerd --config-file /other.json", root, `{"exec-root": "/run/b"}`, "/run/other"},
+		"other program":   {"dockerd-wrapper", root, "", ""},
+		"other user":      {"dockerd", "Uid:\t1000\t0\t0\t0\nNSpid:\t7\n", "", ""},
+		"in a container":  {"dockerd", "Uid:\t0\t0\t0\t0\nNSpid:\t7\t1\n", "", ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			args := strings.Fields(c.command)
@@ -114,10 +117,10 @@ func TestEngineConfig(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			root := t.TempDir()
-			writeFiles(t, root, map[string]string{defaultConfig: "default", "etc/other.json": "inside", "srv/daemon.json": "outside"})
+			writeFiles(t, root, map[string]string{daemonjson.DefaultPath: "default", "etc/other.json": "inside", "srv/daemon.json": "outside"})
 
 			if c.link != "" {
-				if err := errors.Join(os.Remove(root+defaultConfig), os.Symlink(c.link, root+defaultConfig)); err != nil {
+				if err := errors.Join(os.Remove(root+daemonjson.DefaultPath), os.Symlink(c.link, root+daemonjson.DefaultPath)); err != nil {
 					t.Fatal(err)
 				}
 			}

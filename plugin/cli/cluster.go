@@ -13,7 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger"
-	"github.com/isthmus-net/isthmus/plugin/config"
+	"github.com/isthmus-net/isthmus/internal/textfile"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
 )
@@ -211,7 +211,13 @@ func readText(file string) ([]byte, error) {
 		from = f
 	}
 	b, err := io.ReadAll(io.LimitReader(from, report.MaxBackup))
-	return []byte(config.DecodeText(b)), err // The file may have been re-encoded by the shell that saved the output of ssh.
+	if err != nil {
+		return nil, err
+	}
+
+	text, err := textfile.Decode(b) // The file may have been re-encoded by the shell that saved the output of ssh.
+
+	return []byte(text), err
 }
 
 func renderRemove(w io.Writer, r report.RemoveResult) {

@@ -3,7 +3,6 @@ package cli
 import (
 	"bytes"
 	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -15,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/daemonjson"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -131,14 +131,7 @@ func originalOf(launcher string) (string, error) {
 
 // dataRoot returns Docker's data directory according to daemon.json.
 func dataRoot(root string) string {
-	var settings struct {
-		DataRoot string `json:"data-root"`
-	}
-
-	text, _ := os.ReadFile(filepath.Join(root, "etc/docker/daemon.json"))
-	_ = json.Unmarshal(text, &settings) // The file is optional.
-
-	return cmp.Or(settings.DataRoot, filepath.Join(root, "var/lib/docker"))
+	return cmp.Or(daemonjson.DataRoot(filepath.Join(root, daemonjson.DefaultPath)), filepath.Join(root, "var/lib/docker"))
 }
 
 func pluginsDirOf(program string) string { return managedProgram.ReplaceAllString(program, "/plugins") }

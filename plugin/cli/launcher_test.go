@@ -57,7 +57,7 @@ func TestLauncher(t *testing.T) {
 		}, 0, "/run/docker/isthmus"},
 		"moved and configured": {func(t *testing.T, h launcherHost) {
 			move(t, h)
-			writeHostFile(t, h.root+"/etc/docker/daemon.json", `{"data-root" : "`+h.root+`/moved", "debug": true}`)
+			writeHostFile(t, h.root+"/etc/docker/daemon.json", "\ufeff"+`{"data-root" : "`+h.root+`/moved", "debug": true}`)
 		}, 0, "/moved/plugins/"},
 		"replaced by the package": {func(t *testing.T, h launcherHost) {
 			move(t, h)

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/textfile"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/doctor"
 	"github.com/isthmus-net/isthmus/plugin/disk"
@@ -100,7 +101,12 @@ func backupTarget(path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if len(start) > 0 && !backupStart.MatchString(config.DecodeText(start)) {
+
+	text, err := textfile.Decode(start)
+	if err != nil {
+		return "", fmt.Errorf("%s exists and is binary, or UTF-16 without a byte-order mark; choose another file, or delete that file first", path)
+	}
+	if len(start) > 0 && !backupStart.MatchString(text) {
 		return "", fmt.Errorf("%s exists and is not a backup of isthmus; choose another file, or delete that file first", path)
 	}
 

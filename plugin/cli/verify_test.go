@@ -82,6 +82,7 @@ func TestBackupTarget(t *testing.T) {
 		"": "<nil>",
 		"{\n  \"format\": 1,\n  \"cluster\": \"a": "<nil>",
 		"\ufeff{\r\n\"format\":1,\"cluster\"":     "<nil>",
+		"{\x00\n\x00":                             "without a byte-order mark",
 		"the cluster key\n":                       "is not a backup",
 		`{"log-driver": "local"}`:                 "is not a backup",
 	} {

@@ -22,6 +22,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/isthmus-net/isthmus/internal/textfile"
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
@@ -157,8 +158,17 @@ func (h *Collector) assignments(f Facts) (out []string) {
 	for _, p := range f.Plugins {
 		out = append(out, p.Settings.Env...)
 	}
-	b, _ := os.ReadFile(h.process.Argument("--settings", "/etc/isthmus/isthmus.conf"))
-	return append(out, strings.Split(config.DecodeText(b), "\n")...)
+	settings := readSecretText(h.process.Argument("--settings", "/etc/isthmus/isthmus.conf"))
+	return append(out, strings.Split(settings, "\n")...)
+}
+
+// readSecretText returns the text of a file that may contain secrets. It drops zero bytes, so that a secret is redacted
+// even if its file is UTF-16 without a byte-order mark.
+func readSecretText(file string) string {
+	b, _ := os.ReadFile(file)
+	text, _ := textfile.Decode(b)
+
+	return strings.ReplaceAll(text, "\x00", "")
 }
 
 // secrets returns all secrets on this host: the cluster keys, the BGP passwords, and the private keys in the plugin's
@@ -191,8 +201,7 @@ func (h *Collector) secrets(ctx context.Context, f Facts) (out []string) {
 	}
 	for _, file := range files {
 		if info, err := os.Stat(file); err == nil && info.Mode().IsRegular() {
-			b, _ := os.ReadFile(file)
-			out = append(out, secretsIn(config.DecodeText(b))...)
+			out = append(out, secretsIn(readSecretText(file))...)
 		}
 	}
 	return out

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/isthmus-net/isthmus/internal/daemonjson"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/plugin/config"
@@ -36,7 +37,7 @@ func (h *Collector) checkMounts(f *Facts) {
 	dir, plugins := filepath.Join(f.Engine.DockerRootDir, "plugins"), f.Plugins
 	if f.EngineErr != nil {
 		program, _ := os.Executable()
-		dir = pluginsDir(engineConfig, program)
+		dir = pluginsDir(daemonjson.DefaultPath, program)
 		plugins = enabledPlugins(dir)
 	}
 	f.LostMounts = lostMounts(dir, plugins)
@@ -76,19 +77,12 @@ func resolveVarRun(path string) string {
 	return path
 }
 
-const engineConfig = "/etc/docker/daemon.json"
-
 // pluginsDir returns the directory in which Docker stores its plugins. Unless Docker's configuration file names a data
 // directory, it derives the directory from program, which is usually the executable of a managed plugin, and otherwise
 // returns the default.
 func pluginsDir(configFile, program string) string {
-	var configured struct {
-		Root string `json:"data-root"`
-	}
-
-	b, _ := os.ReadFile(configFile)
-	if json.Unmarshal(b, &configured) == nil && disk.Exists(configured.Root) {
-		return filepath.Join(configured.Root, "plugins")
+	if root := daemonjson.DataRoot(configFile); disk.Exists(root) {
+		return filepath.Join(root, "plugins")
 	}
 
 	if own, ok := strings.CutSuffix(program, "/rootfs/isthmus"); ok {

@@ -36,7 +36,7 @@ func TestNoexec(t *testing.T) {
 func TestMovedDataDirectory(t *testing.T) {
 	moved := t.TempDir()
 	config := filepath.Join(moved, "daemon.json")
-	if err := os.WriteFile(config, []byte(`{"data-root": "`+moved+`"}`), 0o644); err != nil {
+	if err := os.WriteFile(config, []byte("\ufeff"+`{"data-root": "`+moved+`"}`), 0o644); err != nil {
 		t.Fatal(err)
 	}
 
