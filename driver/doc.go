@@ -7,6 +7,7 @@
 //	network.go           creates and deletes networks
 //	register.go          registers a new network in the cluster state
 //	restrictions.go      the options of Docker's bridge, and their defaults in daemon.json
+//	daemon.go            the settings of dockerd
 //	route_to.go          checks the networks that route_to connects
 //	services.go          reserves service addresses
 //	endpoint.go          creates and deletes endpoints

@@ -82,8 +82,8 @@ func (nn *networkNames) refresh(ctx context.Context) {
 			n.Name = identity.Name
 			n.ComposeKey = identity.ComposeKey
 
-			if !n.HasKnownOptions {
-				n = n.WithUnapplied(identity.Options, nn.daemon().BridgeDefaults)
+			if daemon := nn.daemon(); !n.HasKnownOptions && !daemon.IsIncomplete {
+				n = n.WithUnapplied(identity.Options, daemon.BridgeDefaults)
 			}
 			if !n.HasKnownOrigins() {
 				n = n.WithOrigins(identity.Options)

@@ -191,6 +191,7 @@ func TestBridge(t *testing.T) {
 	runAllParts(t, []part{
 		{"manual", checkBridgeManual},
 		{"daemon.json", l.bridgeDefaults},
+		{"unreadable-daemon.json", l.unreadableDefaults},
 		{"icc-remedy", l.iccRemedy},
 		{"disabled-ipv6", l.disabledIPv6},
 		{"closed-on-one-host", l.closedOnOneHost},

@@ -161,9 +161,11 @@ func TestPlatformRemedies(t *testing.T) {
 				restartEngineOf(t, s, h)
 			}
 
-			if c.platform == lab.Snap { // Otherwise, the plugin also reports that it cannot read this file.
-				sh(t, h, "mv "+lab.SnapConfig+" /etc/default/; ln -s /etc/default/daemon.json "+lab.SnapConfig)
-				restartEngineOf(t, s, h)
+			if c.platform == lab.Snap { // The plugin would otherwise refuse to create networks.
+				const daemonCopy = "/etc/default/isthmus-daemon.json"
+
+				awaitProblem(t, h, problem.DaemonHidden, lab.SnapConfig, daemonCopy)
+				sh(t, h, "cp "+lab.SnapConfig+" "+daemonCopy)
 			}
 
 			s.awaitMembers(t, 2)

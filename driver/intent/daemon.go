@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/isthmus-net/isthmus/internal/daemonjson"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // Daemon contains the settings of dockerd on which a project in a bridge network may rely.
@@ -19,7 +20,9 @@ type Daemon struct {
 	NoIptables      bool // Docker publishes ports through proxies, to which the host's INPUT chain applies
 	NoDirectRouting bool // allow-direct-routing is explicitly false
 
-	HiddenFile string // a configuration file that the plugin cannot read, so that the other fields are incomplete
+	PID          string           // the process of dockerd that has these settings
+	Problem      *problem.Problem // why the configuration file cannot be read now, or nil
+	IsIncomplete bool             // the file has never been read for this process, so it may contain any restriction
 }
 
 // ParseDaemon parses the content of daemon.json, which may be empty, and the command line of dockerd.

@@ -98,9 +98,8 @@ func (plan *Plan) clampGwbridge(input Input) {
 
 // reportGaps reports the options that should restrict access to local containers, but do not work.
 func (plan *Plan) reportGaps(input Input, in *intent.Intent) {
-	inheritsDefaults := func(n intent.Network) bool { return n.Kind() != intent.LAN }
-	if file := input.Daemon.HiddenFile; file != "" && in.Any(inheritsDefaults) {
-		plan.report(nil, problem.New(problem.DaemonHidden, problem.Facts{Subject: file}))
+	if p := input.Daemon.Problem; p != nil {
+		plan.report(nil, *p)
 	}
 
 	for _, s := range plan.Segments {

@@ -23,7 +23,7 @@ const (
 // the engine. Without that file, the next engine gets a new namespace, as it can after a refresh of the snap.
 const SnapNamespace = "/run/snap-namespace.pid"
 
-// SnapConfig is the configuration file of dockerd on the platform Snap. If it is a link, dockerd gets the target.
+// SnapConfig is the configuration file of dockerd on the platform Snap.
 const SnapConfig = "/var/snap/docker/current/config/daemon.json"
 
 // snapLayout does what snapd does for the snap's layouts in /etc. It replaces that directory with a tmpfs, and binds the
@@ -62,7 +62,7 @@ var platformProfiles = map[Platform]struct{ boot, engine string }{
 		engine: `
 			[ -e ` + SnapNamespace + ` ] || unshare --mount --propagation slave sh -ec '` + snapLayout + `
 				sleep infinity & echo $! >` + SnapNamespace + `'
-			exec nsenter --mount --target "$(cat ` + SnapNamespace + `)" dockerd --config-file="$(realpath ` + SnapConfig + `)" \
+			exec nsenter --mount --target "$(cat ` + SnapNamespace + `)" dockerd --config-file=` + SnapConfig + ` \
 				--exec-root=/run/snap.docker --data-root=/var/snap/docker/common/var-lib-docker`,
 	},
 }

@@ -61,10 +61,17 @@ var (
 	})
 	DaemonHidden = declare(Kind{
 		Code: "daemon-config-hidden", Level: Warning,
-		Cause:  "Docker's defaults for bridges may not apply: without CAP_SYS_PTRACE, the plugin cannot read {subject}, which is outside /etc.",
-		Remedy: "Run `isthmus setup`, which adds that capability if Docker has it. Otherwise, move the file into /etc.",
-		More: "If the file sets `default-network-opts`, create the networks again afterwards. " +
-			"See the [settings of daemon.json](bridge.md#options) that isthmus applies.",
+		Cause: "Without CAP_SYS_PTRACE, the plugin cannot read Docker's configuration file {subject}, which is outside /etc and may restrict new networks.",
+		Remedy: "Run `isthmus setup`, which adds that capability if Docker has it. " +
+			"Otherwise, copy the file to {copy}, and update the copy whenever the file changes.",
+		More: "The effects are those of `daemon-config-unreadable`.",
+	})
+	DaemonUnreadable = declare(Kind{
+		Code: "daemon-config-unreadable", Level: Warning,
+		Cause:  "The plugin cannot read Docker's configuration file {subject}, which may restrict new networks: {seen}.",
+		Remedy: "Repair the file. The plugin needs no restart.",
+		More: "If the plugin has read the file since Docker started, it keeps those settings. Otherwise, it refuses to create networks, except LAN networks. " +
+			"Existing networks keep working. See the [settings of daemon.json](bridge.md#options) that isthmus applies.",
 	})
 	PolicyDiffers = declare(Kind{
 		Code: "policy-differs", Level: Warning, CausedBy: []Code{PolicyUnsupported},

@@ -10,18 +10,21 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/daemonjson"
 	"github.com/isthmus-net/isthmus/internal/hostfs"
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 const configFlag = "--config-file"
 
+// configCopy is where the operator can provide a copy of a configuration file that is outside /etc. The Docker snap has a
+// fixed path for that file, and shows new files only in the existing directories of /etc.
+const configCopy = "/etc/default/isthmus-daemon.json"
+
 // EngineConfig is how dockerd is configured. Docker's API omits most of these settings.
 type EngineConfig struct {
+	PID     string   // empty until an engine has run
 	Args    []string // the command line
-	Content []byte   // the configuration file, which is optional
-
-	// Hidden is the path of a configuration file that this process cannot access. A managed plugin without
-	// CAP_SYS_PTRACE sees only /etc.
-	Hidden string
+	File    string   // the path of the configuration file on the host
+	Content []byte   // the content of that file; empty after an error
 }
 
 // ReadEngineConfig returns the configuration of the host's engine. Until an engine has run, it reads the default file.
@@ -43,23 +46,39 @@ func ReadEngineConfig() (EngineConfig, error) {
 }
 
 func (e Engine) readConfig(host string) (EngineConfig, error) {
-	config := EngineConfig{Args: e.args}
-	file := cmp.Or(flagValue(e.args, configFlag), daemonjson.DefaultPath)
-	path := hostfs.Path(host, file)
+	named := flagValue(e.args, configFlag)
+	config := EngineConfig{PID: e.PID, Args: e.args, File: cmp.Or(named, daemonjson.DefaultPath)}
 
-	if e.IsAccessible() {
-		path = e.path(file)
-	} else if target := hostfs.Resolve(host, file); host != "/" && target != os.DevNull && !strings.HasPrefix(target, "/etc/") {
-		config.Hidden = target
+	target := hostfs.Resolve(host, config.File)
+	path := filepath.Join(host, target)
+
+	var errMissing error // Like dockerd, accept a missing file only at the default path.
+	if named != "" {
+		errMissing = fs.ErrNotExist
+	}
+
+	switch {
+	case e.IsAccessible():
+		path = e.path(config.File)
+	case target == os.DevNull:
 		return config, nil
+	case host != "/" && !strings.HasPrefix(target, "/etc/"): // A managed plugin without CAP_SYS_PTRACE sees only /etc.
+		config.File = configCopy
+		path = hostfs.Path(host, configCopy)
+		errMissing = problem.New(problem.DaemonHidden, problem.Facts{Subject: target, Words: problem.Words{"copy": configCopy}})
 	}
 
-	var err error
-	if config.Content, err = os.ReadFile(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return config, err
+	content, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return config, errMissing
+	}
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
+		return config, pathErr.Err // The path has no meaning on the host.
 	}
 
-	return config, nil
+	config.Content = content
+
+	return config, err
 }
 
 // readExecRoot reads the option exec-root from the command line or the configuration file.

@@ -1,7 +1,9 @@
 package sandbox
 
 import (
+	"cmp"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -102,9 +104,9 @@ func TestEngineRestart(t *testing.T) {
 
 func TestEngineConfig(t *testing.T) {
 	for name, c := range map[string]struct {
-		command, link   string
-		isAccessible    bool
-		content, hidden string
+		command, link string
+		isAccessible  bool
+		content, err  string
 	}{
 		"default":                     {"dockerd", "", true, "default", ""},
 		"link":                        {"dockerd", "/srv/daemon.json", true, "outside", ""},
@@ -113,11 +115,20 @@ func TestEngineConfig(t *testing.T) {
 		"link in /etc without ptrace": {"dockerd", "/etc/other.json", false, "inside", ""},
 		"link without ptrace":         {"dockerd", "../../srv/daemon.json", false, "", "/srv/daemon.json"},
 		"flag without ptrace":         {"dockerd --config-file /srv/daemon.json", "", false, "", "/srv/daemon.json"},
+		"missing default":             {"dockerd", "/etc/gone.json", true, "", ""},
+		"missing flag":                {"dockerd --config-file /etc/gone.json", "", true, "", "does not exist"},
+		"directory":                   {"dockerd --config-file /srv", "", true, "", "is a directory"},
+		"copy":                        {"dockerd --config-file /srv/daemon.json", "", true, "outside", ""},
+		"copy without ptrace":         {"dockerd --config-file /srv/daemon.json", "", false, "copy", ""},
 		"no file without ptrace":      {"dockerd --config-file /dev/null", "", false, "", ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			root := t.TempDir()
 			writeFiles(t, root, map[string]string{daemonjson.DefaultPath: "default", "etc/other.json": "inside", "srv/daemon.json": "outside"})
+
+			if strings.HasPrefix(name, "copy") {
+				writeFiles(t, root, map[string]string{configCopy: "copy"})
+			}
 
 			if c.link != "" {
 				if err := errors.Join(os.Remove(root+daemonjson.DefaultPath), os.Symlink(c.link, root+daemonjson.DefaultPath)); err != nil {
@@ -133,8 +144,9 @@ func TestEngineConfig(t *testing.T) {
 				root = t.TempDir()
 			}
 
-			if got, err := e.readConfig(root); err != nil || string(got.Content) != c.content || got.Hidden != c.hidden {
-				t.Errorf("content %q, hidden %q, %v; want %q and %q", got.Content, got.Hidden, err, c.content, c.hidden)
+			got, err := e.readConfig(root)
+			if string(got.Content) != c.content || !strings.Contains(fmt.Sprint(err), cmp.Or(c.err, "<nil>")) {
+				t.Errorf("got %q, %v; want %q, %q", got.Content, err, c.content, c.err)
 			}
 		})
 	}
