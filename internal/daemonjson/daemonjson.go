@@ -1,6 +1,6 @@
 // Package daemonjson parses the configuration file of dockerd.
 //
-// It accepts every file that dockerd accepts (moby, daemon/config/config.go, getConflictFreeConfiguration). Invalid UTF-8
+// It accepts every file that dockerd accepts (moby, daemon/config/config.go). Invalid UTF-8
 // is no error, because Docker Engine 20.10 starts with such a file.
 package daemonjson
 

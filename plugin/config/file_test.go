@@ -114,8 +114,6 @@ func encodings(t testing.TB, text string) map[string]string {
 		"with a byte-order mark":  "\ufeff" + text,
 		"UTF-16 of PowerShell":    utf16(unicode.LittleEndian, unicode.UseBOM),
 		"big-endian UTF-16":       utf16(unicode.BigEndian, unicode.UseBOM),
-		"UTF-16 without a mark":   utf16(unicode.LittleEndian, unicode.IgnoreBOM),
-		"big-endian without one":  utf16(unicode.BigEndian, unicode.IgnoreBOM),
 		"with line ends of DOS":   strings.ReplaceAll(text, "\n", "\r\n"),
 		"with those of Macintosh": strings.ReplaceAll(text, "\n", "\r"),
 		"with a blank line first": "\n" + text,
@@ -155,6 +153,26 @@ func TestFileEncodings(t *testing.T) {
 		c, err := check(t, "--node-name=a", "--bgp-as=65001", "--bgp-peers=192.0.2.1 as=65000, 192.0.2.2 as=65000", "--bgp-passwords="+write(t, text))
 		if err != nil || c.BGP.Peers[0].Password != "first" || c.BGP.Peers[1].Password != "second" {
 			t.Errorf("BGP passwords, %s: %v", save, err)
+		}
+	}
+}
+
+func TestUnmarkedUTF16IsRefused(t *testing.T) {
+	for _, order := range []unicode.Endianness{unicode.LittleEndian, unicode.BigEndian} {
+		text, _ := unicode.UTF16(order, unicode.IgnoreBOM).NewEncoder().String("# a comment\nJOIN=host1\n")
+		file := write(t, text)
+
+		for _, args := range [][]string{
+			{"--node-name=a", "--settings=" + file},
+			{"--node-name=a", "--bgp-as=65001", "--bgp-peers=192.0.2.1 as=65000", "--bgp-passwords=" + file},
+		} {
+			if _, err := check(t, args...); err == nil || !strings.Contains(err.Error(), "UTF-16 without a byte-order mark") {
+				t.Errorf("%s: got %v", args, err)
+			}
+		}
+
+		if _, err := check(t, "--node-name=a", "--bgp-passwords="+file); err != nil {
+			t.Errorf("an unused password file causes the error %v", err)
 		}
 	}
 }

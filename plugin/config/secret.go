@@ -15,6 +15,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/hostfs"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/textfile"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 )
 
@@ -157,9 +158,9 @@ func (f SecretFile) checkOutside(c *Config, mount string, needed bool) error {
 
 // LacksBGPPassword reports whether BGP runs with a password file that contains no password. /dev/null is not such a file.
 func (c Config) LacksBGPPassword() bool {
-	passwords := strings.TrimSpace(DecodeText(c.Passwords))
+	passwords, _ := textfile.Decode(c.Passwords) // Settings.Check has reported any error.
 
-	return c.PasswordFile.Name != "" && len(c.BGP.Peers) > 0 && passwords == ""
+	return c.PasswordFile.Name != "" && len(c.BGP.Peers) > 0 && strings.TrimSpace(passwords) == ""
 }
 
 func managed() bool { return disk.Exists(filepath.Join(hostRoot, "proc/1")) }
