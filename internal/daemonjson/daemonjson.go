@@ -1,7 +1,7 @@
 // Package daemonjson parses the configuration file of dockerd.
 //
-// It accepts every file that dockerd accepts (moby, daemon/config/config.go). Invalid UTF-8
-// is no error, because Docker Engine 20.10 starts with such a file.
+// It accepts every file that dockerd accepts (moby, daemon/config/config.go). It also accepts invalid UTF-8, which
+// only newer engines refuse.
 package daemonjson
 
 import (
