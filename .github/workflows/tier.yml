@@ -25,7 +25,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
-      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           fetch-depth: 0 # tests build earlier commits
           persist-credentials: false
@@ -41,7 +41,7 @@ jobs:
           TIER: ${{ inputs.tier }}
         run: echo "CACHE=go-build-${TIER%% *}" >>"$GITHUB_ENV"
       - name: keep the compiled packages between runs
-        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        uses: actions/cache@55cc8345863c7cc4c66a329aec7e433d2d1c52a9 # v6.1.0
         with:
           path: ${{ runner.temp }}/go-build
           key: ${{ env.CACHE }}-${{ hashFiles('go.sum', 'scripts/goenv') }}-${{ github.sha }}
