@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"go4.org/netipx"
+
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
@@ -22,7 +24,7 @@ func RoutesAvoiding(routes []kernel.SandboxRoute, subnets []netip.Prefix) Routes
 	var out []string
 	seen := map[netip.Prefix]bool{}
 	for _, r := range routes {
-		for _, dst := range subtract(r.Dst, subnets) {
+		for _, dst := range Subtract(r.Dst, subnets) {
 			switch {
 			case seen[dst]:
 			case r.Via.IsValid():
@@ -36,17 +38,23 @@ func RoutesAvoiding(routes []kernel.SandboxRoute, subnets []netip.Prefix) Routes
 	return Routes(strings.Join(out, ","))
 }
 
-// subtract returns the prefixes that cover the IPv4 prefix p except for the holes.
-func subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
-	switch {
-	case !slices.ContainsFunc(holes, p.Overlaps):
+// Subtract returns the fewest prefixes that cover p except for the holes, in ascending order.
+func Subtract(p netip.Prefix, holes []netip.Prefix) []netip.Prefix {
+	if !slices.ContainsFunc(holes, p.Overlaps) {
 		return []netip.Prefix{p}
-	case slices.ContainsFunc(holes, func(h netip.Prefix) bool { return h.Overlaps(p) && h.Bits() <= p.Bits() }):
-		return nil
 	}
-	upper := p.Addr().As4()
-	upper[p.Bits()/8] |= 0x80 >> (p.Bits() % 8)
-	return append(subtract(netip.PrefixFrom(p.Addr(), p.Bits()+1), holes), subtract(netip.PrefixFrom(netip.AddrFrom4(upper), p.Bits()+1), holes)...)
+
+	var b netipx.IPSetBuilder
+	b.AddPrefix(p)
+	for _, hole := range holes {
+		if hole.Overlaps(p) { // The builder would sort the other holes for nothing.
+			b.RemovePrefix(hole)
+		}
+	}
+
+	rest, _ := b.IPSet() // Prefixes that overlap are valid.
+
+	return rest.Prefixes()
 }
 
 // List parses the routes.

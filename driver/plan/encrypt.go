@@ -303,7 +303,7 @@ func (input Input) protectedSubnets(s *Segment, segments []*Segment) (out []neti
 		}
 	}
 	for _, p := range s.Prefixes() {
-		out = append(out, without(p, elsewhere)...)
+		out = append(out, intent.Subtract(p, elsewhere)...)
 	}
 	return out
 }
@@ -317,7 +317,7 @@ func (plan *Plan) addUnreachable(p netip.Prefix) {
 			return
 		}
 		lower := []netip.Prefix{netip.PrefixFrom(p.Addr(), p.Bits()+1)}
-		for _, r.Dst = range append(without(p, lower), lower...) {
+		for _, r.Dst = range append(intent.Subtract(p, lower), lower...) {
 			if plan.State[r.Key()] == nil {
 				plan.State.Put(r)
 			}

@@ -253,27 +253,12 @@ func (plan *Plan) excludeReserved(input Input) {
 			continue
 		}
 		delete(plan.State, c.with(c.Prefix).Key())
-		for _, p := range without(c.Prefix, needed) {
+		for _, p := range intent.Subtract(c.Prefix, needed) {
 			if o := c.with(p); plan.State[o.Key()] == nil {
 				plan.State.Put(o)
 			}
 		}
 	}
-}
-
-// without returns the prefixes that cover p except for the addresses in others.
-func without(p netip.Prefix, others []netip.Prefix) []netip.Prefix {
-	i := slices.IndexFunc(others, p.Overlaps)
-	switch {
-	case i < 0:
-		return []netip.Prefix{p}
-	case others[i].Bits() <= p.Bits():
-		return nil
-	}
-	upper := p.Addr().AsSlice()
-	upper[p.Bits()/8] |= 0x80 >> (p.Bits() % 8)
-	half, _ := netip.AddrFromSlice(upper)
-	return append(without(netip.PrefixFrom(p.Addr(), p.Bits()+1), others), without(netip.PrefixFrom(half, p.Bits()+1), others)...)
 }
 
 // FirewallPackets returns sample packets that the host's firewall must accept. There is one container packet for each

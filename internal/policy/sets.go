@@ -3,12 +3,12 @@ package policy
 import (
 	"encoding/binary"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/google/nftables"
+	"go4.org/netipx"
 
 	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 )
@@ -90,22 +90,11 @@ func intervals(prefixes []netip.Prefix, f family) (out []nftables.SetElement) {
 		} else {
 			out = append(out, nftables.SetElement{Key: first})
 		}
-		if end := lastAddr(p); end.Next().IsValid() {
+		if end := netipx.PrefixLastIP(p); end.Next().IsValid() {
 			out = append(out, nftables.SetElement{Key: end.Next().AsSlice(), IntervalEnd: true})
 		}
 	}
 	return out
-}
-
-func lastAddr(p netip.Prefix) netip.Addr {
-	octets := p.Addr().AsSlice()
-	for i, bits := range net.CIDRMask(p.Bits(), p.Addr().BitLen()) {
-		octets[i] |= ^bits
-	}
-
-	last, _ := netip.AddrFromSlice(octets)
-
-	return last
 }
 
 // prefixesOf is the inverse of intervals. The elements may be in any order.
@@ -118,21 +107,13 @@ func prefixesOf(elements []nftables.SetElement) (out []netip.Prefix) {
 			continue
 		}
 
-		last := lastAddr(netip.PrefixFrom(first, 0))
+		last := netipx.PrefixLastIP(netip.PrefixFrom(first, 0))
 		if i+1 < len(elements) {
 			end, _ := netip.AddrFromSlice(elements[i+1].Key)
 			last = end.Prev()
 		}
 
-		for first.IsValid() && !last.Less(first) {
-			p := netip.PrefixFrom(first, 0)
-			for p != p.Masked() || last.Less(lastAddr(p)) {
-				p = netip.PrefixFrom(first, p.Bits()+1)
-			}
-
-			out = append(out, p)
-			first = lastAddr(p).Next()
-		}
+		out = append(out, netipx.IPRangeFrom(first, last).Prefixes()...)
 	}
 
 	return out

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"go4.org/netipx"
+
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -163,19 +165,9 @@ func IsSubnetAddress(pool netip.Prefix, a netip.Addr) bool {
 		return false
 	}
 
-	isBroadcast := a.Is4() && a == Last(pool)
+	isBroadcast := a.Is4() && a == netipx.PrefixLastIP(pool)
 
 	return a == pool.Masked().Addr() || isBroadcast
-}
-
-// Last returns the highest address of a prefix.
-func Last(p netip.Prefix) netip.Addr {
-	b := p.Masked().Addr().AsSlice()
-	for bit := p.Bits(); bit < len(b)*8; bit++ {
-		b[bit/8] |= 0x80 >> (bit % 8)
-	}
-	a, _ := netip.AddrFromSlice(b)
-	return a
 }
 
 // Intersect returns the intersection of two prefixes. This is the longer prefix if they overlap, and an invalid prefix
@@ -266,7 +258,7 @@ func (s Scope) Size(p netip.Prefix) int {
 		return math.MaxInt
 	}
 	n := 1 << host
-	taken := map[netip.Addr]bool{s.Pool.Masked().Addr(): true, Last(s.Pool): true}
+	taken := map[netip.Addr]bool{s.Pool.Masked().Addr(): true, netipx.PrefixLastIP(s.Pool): true}
 	for _, a := range append(slices.Clone(s.Reserved), s.Gateway) {
 		taken[a] = true
 	}
@@ -283,7 +275,7 @@ func (s Scope) Size(p netip.Prefix) int {
 func (s Scope) LowestOutside(foreign []netip.Prefix, taken func(netip.Addr) bool) (netip.Addr, bool) {
 	for a := s.Pool.Masked().Addr(); s.Pool.Contains(a); a = a.Next() {
 		if k := slices.IndexFunc(foreign, func(b netip.Prefix) bool { return b.Contains(a) }); k >= 0 {
-			a = Last(foreign[k])
+			a = netipx.PrefixLastIP(foreign[k])
 			continue
 		}
 		if s.Usable(a) && !taken(a) {
@@ -306,8 +298,8 @@ func (s Scope) HighestOutside(foreign []cluster.Lease, n int, taken func(netip.A
 			return true
 		})
 	}
-	a := Last(s.Within)
-	if a.Is6() && a == Last(s.Pool) && s.Size(s.Within) > 2*reservedAnycast {
+	a := netipx.PrefixLastIP(s.Within)
+	if a.Is6() && a == netipx.PrefixLastIP(s.Pool) && s.Size(s.Within) > 2*reservedAnycast {
 		for range reservedAnycast {
 			a = a.Prev()
 		}

@@ -185,17 +185,6 @@ func TestIsSubnetAddress(t *testing.T) {
 	}
 }
 
-func TestLast(t *testing.T) {
-	for p, want := range map[string]string{
-		"10.0.0.0/8": "10.255.255.255", "10.0.0.8/29": "10.0.0.15", "10.0.0.1/32": "10.0.0.1", "0.0.0.0/0": "255.255.255.255",
-		"fd00::/64": "fd00::ffff:ffff:ffff:ffff", "fd00::1/128": "fd00::1",
-	} {
-		if got := Last(prefix(p)); got != addr(want) {
-			t.Errorf("Last(%s) = %s, want %s", p, got, want)
-		}
-	}
-}
-
 func TestBlocksDoubleUpTo64(t *testing.T) {
 	for held, want := range []int{8, 16, 32, 64, 64, 64} {
 		if got := BlockSize(held); got != want {

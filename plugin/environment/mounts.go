@@ -7,6 +7,8 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/moby/sys/mountinfo"
+
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
@@ -57,18 +59,17 @@ const hostMountinfo = "/host/proc/1/mountinfo"
 
 // hostPathsOf is like hostPathOf, but also returns the other paths that bind mounts provide, and the host's mounts.
 func hostPathsOf(point string) (paths []string, host []mount, err error) {
-	own, err := os.ReadFile("/proc/self/mountinfo")
+	own, err := readMounts("/proc/self/mountinfo")
 	if err != nil {
 		return nil, nil, err
 	}
 
-	mountinfo, err := os.ReadFile(hostMountinfo)
+	host, err = readMounts(hostMountinfo)
 	if err != nil {
 		return nil, nil, err
 	}
 
-	host = mounts(string(mountinfo))
-	paths = mountOnHost(point, mounts(string(own)), host)
+	paths = mountOnHost(point, own, host)
 	if len(paths) == 0 {
 		return nil, nil, fmt.Errorf("no mount on the host contains the plugin's %s", point)
 	}
@@ -80,14 +81,14 @@ func hostPathsOf(point string) (paths []string, host []mount, err error) {
 func mountOnHost(point string, own, host []mount) (paths []string) {
 	var root mount
 	for _, m := range own {
-		if m.mountPoint == point {
+		if m.Mountpoint == point {
 			root = m // the last mount hides earlier ones
 		}
 	}
 
 	for _, m := range host {
-		if rest, ok := below(m.dir, root.dir); ok && m.device == root.device {
-			paths = append(paths, path.Join(m.mountPoint, rest))
+		if rest, ok := below(m.Root, root.Root); ok && m.Major == root.Major && m.Minor == root.Minor {
+			paths = append(paths, path.Join(m.Mountpoint, rest))
 		}
 	}
 
@@ -101,46 +102,22 @@ func below(dir, name string) (rest string, ok bool) {
 }
 
 // mount is a mountinfo entry: a directory of a device, and where it is mounted (see proc_pid_mountinfo(5)).
-type mount struct {
-	id, parent              string
-	device, dir, mountPoint string
-	noexec                  bool
-	shared, master          string // the peer groups to which and from which mounts propagate, if any
-}
+type mount = mountinfo.Info
 
-func mounts(mountinfo string) []mount {
-	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
+// readMounts reads a mountinfo file.
+func readMounts(file string) ([]mount, error) {
+	f, err := os.Open(file)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+
+	entries, err := mountinfo.GetMountsFromReader(f, nil)
 
 	var all []mount
-	for line := range strings.Lines(mountinfo) {
-		if f := strings.Fields(line); len(f) > 5 {
-			all = append(all, mount{
-				id:         f[0],
-				parent:     f[1],
-				device:     f[2],
-				dir:        unescape.Replace(f[3]),
-				mountPoint: unescape.Replace(f[4]),
-				noexec:     strings.Contains(f[5], "noexec"),
-				shared:     optionalField(f[6:], "shared:"),
-				master:     optionalField(f[6:], "master:"),
-			})
-		}
+	for _, m := range entries {
+		all = append(all, *m)
 	}
 
-	return all
-}
-
-// optionalField returns the value of a tag among the optional fields of a mountinfo entry, which end with a hyphen.
-func optionalField(fields []string, tag string) string {
-	for _, field := range fields {
-		if field == "-" {
-			break
-		}
-
-		if value, ok := strings.CutPrefix(field, tag); ok {
-			return value
-		}
-	}
-
-	return ""
+	return all, err
 }

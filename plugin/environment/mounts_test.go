@@ -1,9 +1,27 @@
 package environment
 
 import (
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 )
+
+func parseMounts(t *testing.T, table string) []mount {
+	t.Helper()
+
+	file := filepath.Join(t.TempDir(), "mountinfo")
+	if err := os.WriteFile(file, []byte(table), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	all, err := readMounts(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return all
+}
 
 func TestMountOnHost(t *testing.T) {
 	own := func(device, dir string) string {
@@ -16,7 +34,7 @@ func TestMountOnHost(t *testing.T) {
 		"not on this host":      {own("8:1", "/var/lib/docker/plugins/ab/rootfs"), "20 1 8:2 / / rw - ext4 /dev/sda2 rw\n", ""},
 		"nothing":               {"", "", ""},
 	} {
-		if got := mountOnHost("/", mounts(tt.own), mounts(tt.host)); strings.Join(got, ",") != tt.want {
+		if got := mountOnHost("/", parseMounts(t, tt.own), parseMounts(t, tt.host)); strings.Join(got, ",") != tt.want {
 			t.Errorf("%s: %q, want %q", name, got, tt.want)
 		}
 	}
@@ -42,9 +60,9 @@ func TestPreferExecutable(t *testing.T) {
 		"a hidden mount":             {noexec + "40 30 8:17 / /var rw - ext4 /dev/sdb1 rw\n41 30 8:17 /lib /var/lib rw,noexec - ext4 /dev/sdb1 rw\n", usual, true},
 		"a bind mount elsewhere":     {noexec + "40 20 8:17 /lib/docker /docker rw - ext4 /dev/sdb1 rw\n", "/docker/plugins/ab/rootfs", true},
 	} {
-		host := mounts(tt.host)
+		host := parseMounts(t, tt.host)
 
-		got, executable := preferExecutable(mountOnHost("/", mounts(own), host), host)
+		got, executable := preferExecutable(mountOnHost("/", parseMounts(t, own), host), host)
 		if got != tt.want || executable != tt.executable {
 			t.Errorf("%s: %s, %t; want %s, %t", name, got, executable, tt.want, tt.executable)
 		}

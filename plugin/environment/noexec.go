@@ -3,6 +3,7 @@ package environment
 import (
 	"path"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/isthmus-net/isthmus/internal/problem"
@@ -58,7 +59,7 @@ func rootOnHost() (root string, executable bool, err error) {
 // directory can be a bind mount that allows programs, although its source does not.
 func preferExecutable(paths []string, host []mount) (path string, executable bool) {
 	for _, path := range paths {
-		if !mountAt(path, host).noexec {
+		if !strings.Contains(mountAt(path, host).Options, "noexec") {
 			return path, true
 		}
 	}
@@ -69,7 +70,7 @@ func preferExecutable(paths []string, host []mount) (path string, executable boo
 // mountAt returns the mount that contains a path. It descends from the root as the kernel does, because the list also
 // contains mounts that others hide.
 func mountAt(path string, all []mount) (found mount) {
-	if root := slices.IndexFunc(all, func(m mount) bool { return m.mountPoint == "/" }); root >= 0 {
+	if root := slices.IndexFunc(all, func(m mount) bool { return m.Mountpoint == "/" }); root >= 0 {
 		found = all[root]
 	}
 
@@ -85,10 +86,10 @@ func mountAt(path string, all []mount) (found mount) {
 // childTowards returns the first child of a mount that a lookup of path reaches.
 func childTowards(path string, parent mount, all []mount) (child mount, ok bool) {
 	for _, m := range all {
-		_, contains := below(m.mountPoint, path)
-		isChild := m.parent == parent.id && m.id != parent.id
+		_, contains := below(m.Mountpoint, path)
+		isChild := m.Parent == parent.ID && m.ID != parent.ID
 
-		if contains && isChild && (!ok || len(m.mountPoint) < len(child.mountPoint)) {
+		if contains && isChild && (!ok || len(m.Mountpoint) < len(child.Mountpoint)) {
 			child, ok = m, true
 		}
 	}

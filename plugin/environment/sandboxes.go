@@ -2,7 +2,6 @@ package environment
 
 import (
 	"fmt"
-	"os"
 	"path"
 	"slices"
 	"strings"
@@ -24,11 +23,10 @@ func SandboxProblems() (problems []problem.Problem) {
 			return nil
 		}
 
-		tables := mountTables{
-			own:    readMounts("/proc/self/mountinfo"),
-			host:   readMounts(hostMountinfo),
-			engine: readMounts(path.Join("/host/proc", e.PID, "mountinfo")),
-		}
+		var tables mountTables // A table remains empty if its process has exited.
+		tables.own, _ = readMounts("/proc/self/mountinfo")
+		tables.host, _ = readMounts(hostMountinfo)
+		tables.engine, _ = readMounts(path.Join("/host/proc", e.PID, "mountinfo"))
 
 		if problems = tables.sandboxProblems(e); len(problems) == 0 {
 			return nil
@@ -36,12 +34,6 @@ func SandboxProblems() (problems []problem.Problem) {
 	}
 
 	return problems
-}
-
-// readMounts returns nil if the process has exited.
-func readMounts(mountinfo string) []mount {
-	text, _ := os.ReadFile(mountinfo)
-	return mounts(string(text))
 }
 
 // mountTables are the mounts of this plugin, of the host's first process and of an engine.
@@ -60,14 +52,16 @@ func (t mountTables) sandboxProblems(e sandbox.Engine) []problem.Problem {
 	}
 
 	dir := path.Join(root, "netns")
-	theirs := mountAt(dir, t.engine)
+	theirs, ours := mountAt(dir, t.engine), mountAt(sandbox.Dir, t.own)
+	group, isShared := theirs.PeerGroup()
+	master, _ := ours.Master()
 	words := problem.Words{"share": t.shareCommand(e.PID, dir)}
 	hasDefaultSource := slices.Contains(sources, "/run/docker") || slices.Contains(sources, "/var/run/docker")
 
 	switch {
 	case hasDefaultSource && !slices.Contains(sources, root):
 		return []problem.Problem{problem.New(problem.SandboxesElsewhere, problem.Facts{Subject: e.ExecRoot, Words: words})}
-	case theirs.shared == "" || theirs.shared != mountAt(sandbox.Dir, t.own).master:
+	case !isShared || group != master:
 		return []problem.Problem{problem.New(problem.SandboxesUnshared, problem.Facts{Words: words})}
 	}
 
@@ -78,7 +72,7 @@ func (t mountTables) sandboxProblems(e sandbox.Engine) []problem.Problem {
 // file system: with DOCKER_RAMDISK, the next start of a plugin would then unmount the host's /proc.
 func (t mountTables) shareCommand(pid, dir string) problem.Shell {
 	m := mountAt(dir, t.engine)
-	if m.shared != "" {
+	if _, isShared := m.PeerGroup(); isShared {
 		return ""
 	}
 
@@ -87,8 +81,8 @@ func (t mountTables) shareCommand(pid, dir string) problem.Shell {
 		program = "nsenter -t " + pid + " -m mount"
 	}
 
-	if slices.Contains([]string{"/run", "/var/run", dir}, m.mountPoint) {
-		return problem.Shell(fmt.Sprintf("%s --make-shared %s; ", program, problem.Quote(m.mountPoint)))
+	if slices.Contains([]string{"/run", "/var/run", dir}, m.Mountpoint) {
+		return problem.Shell(fmt.Sprintf("%s --make-shared %s; ", program, problem.Quote(m.Mountpoint)))
 	}
 
 	return problem.Shell(fmt.Sprintf("mkdir -p %[2]s && %[1]s --rbind %[2]s %[2]s && %[1]s --make-shared %[2]s; ", program, problem.Quote(dir)))

@@ -10,7 +10,7 @@ import (
 
 func TestSandboxProblems(t *testing.T) {
 	table := func(entry string) []mount {
-		return mounts("1 0 8:1 / / rw - ext4 shared:9 rw\n" + entry + " - tmpfs tmpfs rw\n")
+		return parseMounts(t, "1 0 8:1 / / rw - ext4 shared:9 rw\n"+entry+" - tmpfs tmpfs rw\n")
 	}
 
 	const (

@@ -1,7 +1,6 @@
 package environment
 
 import (
-	"os"
 	"strings"
 	"sync"
 
@@ -28,15 +27,15 @@ var managedHostView = sync.OnceValue(func() health.HostView {
 	if err != nil || source != "/run" {
 		return view
 	}
-	mountinfo, err := os.ReadFile("/host/proc/1/mountinfo")
+	mounts, err := readMounts(hostMountinfo)
 	if err != nil {
 		return view
 	}
 
 	view.Run = config.DockerSocketMount
-	for _, m := range mounts(string(mountinfo)) {
-		if strings.HasPrefix(m.mountPoint, "/run/") {
-			view.RunMounts = append(view.RunMounts, m.mountPoint)
+	for _, m := range mounts {
+		if strings.HasPrefix(m.Mountpoint, "/run/") {
+			view.RunMounts = append(view.RunMounts, m.Mountpoint)
 		}
 	}
 	return view

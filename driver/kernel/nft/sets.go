@@ -9,6 +9,7 @@ import (
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
+	"go4.org/netipx"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
@@ -184,7 +185,7 @@ func (s objects) internal(network uint32) bool {
 // each interval, even if the next one starts there.
 func intervals(pools []kernel.Pool, kind expr.VerdictKind, chain func(kernel.Pool) string) (out []element) {
 	for _, p := range pools {
-		first, after := p.Prefix.Addr(), lastOf(p.Prefix).Next()
+		first, after := p.Prefix.Addr(), netipx.PrefixLastIP(p.Prefix).Next()
 		e := element{text: p.Prefix.String(), key: first.AsSlice()}
 		if to := chain(p); to != "" {
 			e = verdictElement(e.text, e.key, kind, to)
@@ -195,15 +196,6 @@ func intervals(pools []kernel.Pool, kind expr.VerdictKind, chain func(kernel.Poo
 		}
 	}
 	return out
-}
-
-func lastOf(p netip.Prefix) netip.Addr {
-	b := p.Addr().AsSlice()
-	for i := p.Bits(); i < len(b)*8; i++ {
-		b[i/8] |= 0x80 >> (i % 8)
-	}
-	a, _ := netip.AddrFromSlice(b)
-	return a
 }
 
 func ifname(dev string) []byte {

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 )
 
@@ -118,21 +119,16 @@ func (m *mounter) leaveRootGroup(c cgroupMount) {
 
 // cgroupMounts returns the mounted cgroup hierarchies.
 func cgroupMounts() ([]cgroupMount, error) {
-	b, err := os.ReadFile("/proc/self/mountinfo")
+	mounts, err := mountinfo.GetMounts(mountinfo.FSTypeFilter("cgroup", "cgroup2"))
 	if err != nil {
 		return nil, err
 	}
 	var list []cgroupMount
-	for line := range strings.Lines(string(b)) {
-		fields, rest, ok := strings.Cut(line, " - ")
-		f, r := strings.Fields(fields), strings.Fields(rest)
-		if !ok || len(f) < 5 || len(r) < 3 || (r[0] != "cgroup" && r[0] != "cgroup2") {
-			continue
-		}
-		c := cgroupMount{kind: r[0], dir: f[4]}
+	for _, m := range mounts {
+		c := cgroupMount{kind: m.FSType, dir: m.Mountpoint}
 		if c.kind == "cgroup" {
 			var options []string
-			for o := range strings.SplitSeq(r[2], ",") {
+			for o := range strings.SplitSeq(m.VFSOptions, ",") {
 				if o != "rw" && o != "ro" {
 					options = append(options, o)
 				}
