@@ -15,8 +15,8 @@ import (
 func TestEngineUpgrade(t *testing.T) {
 	t.Parallel()
 
-	layers := lab.Must(t)(tree.Engine(t.Context(), "moby", func(step string) { t.Log(step) }))
-	newest, base, _ := strings.Cut(layers, ":")
+	layers := strings.Split(lab.Must(t)(tree.Engine(t.Context(), "moby", func(step string) { t.Log(step) })), ":")
+	newest, base := layers[0], layers[len(layers)-1]
 
 	runc, err := os.ReadFile(base + "/usr/bin/runc")
 	if err != nil {

@@ -19,7 +19,6 @@ func TestPolicyTools(t *testing.T) {
 	t.Parallel()
 
 	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)})
-	installSelectedCompose(t, s.Lab)
 
 	runAllParts(t, []part{
 		s.part("example", policyExample),

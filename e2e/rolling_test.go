@@ -17,7 +17,6 @@ func TestRollingUpdate(t *testing.T) {
 	t.Parallel()
 
 	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)})
-	installSelectedCompose(t, s.Lab)
 	testRollingUpdate(t, s)
 }
 

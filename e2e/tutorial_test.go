@@ -36,7 +36,6 @@ func TestTutorial(t *testing.T) {
 	t.Parallel()
 
 	l := lab.New(t, lab.Config{Hosts: 5, Engine: selectedEngine(policyEngine)})
-	installSelectedCompose(t, l)
 
 	u := newTutorial(t, l)
 	u.follow(t, "Start on one host")

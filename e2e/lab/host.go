@@ -432,8 +432,13 @@ func (h *Host) Compose(ctx context.Context, file, project string, args ...string
 	return h.Exec(ctx, append([]string{"docker-compose", "-f", copied, "-p", project}, args...)...)
 }
 
-// InstallCompose installs the newest Compose as the docker compose plugin on all hosts.
+// InstallCompose installs the newest Compose as the docker compose plugin on all hosts. Hosts with the newest engine
+// already have it.
 func (l *Lab) InstallCompose(ctx context.Context) error {
+	if l.config.Engine == tree.MobyEngine {
+		return nil
+	}
+
 	path, err := tree.Compose(ctx, l.config.Progress)
 	if err != nil {
 		return err

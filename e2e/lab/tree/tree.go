@@ -137,11 +137,30 @@ const buildFlags = "GOFLAGS=-trimpath -gcflags=all=-dwarf=false"
 
 // The newest engine is not in Debian yet. It is built from the Go module and runs on top of Debian sid.
 const (
-	mobyEngine  = "moby"
+	MobyEngine  = "moby"
 	mobyBelow   = "sid"
 	mobyModule  = "github.com/moby/moby/v2"
-	mobyVersion = "v2.0.0-beta.24" // Docker Engine 29
+	mobyVersion = "v2.0.0-beta.28" // Docker Engine 29.9.1
 )
+
+// mobyGoMod defines the module in which the engine is built. Not every module proxy serves the versions of three
+// dependencies that the engine requires, so the nearest available versions replace them. Review them whenever
+// mobyVersion changes.
+const mobyGoMod = `module engine
+
+go 1.27
+
+require (
+	` + mobyModule + ` ` + mobyVersion + `
+	github.com/grpc-ecosystem/go-grpc-middleware/providers/prometheus v1.1.1 // for the replacement of swarmkit
+)
+
+replace (
+	github.com/moby/extensions => github.com/moby/extensions v0.0.0-20261020100352-d2819d88bcbe
+	github.com/moby/profiles/apparmor => github.com/moby/profiles/apparmor v0.2.2-0.20260828104831-61eaf32614c7
+	github.com/moby/swarmkit/v2 => github.com/moby/swarmkit/v2 v2.1.3
+)
+`
 
 // HostPackages returns the packages that a host needs in addition to the base system of a Debian release.
 func HostPackages(release string) []string {
@@ -153,14 +172,14 @@ func HostPackages(release string) []string {
 }
 
 // Engine returns the overlayfs lower directories, separated by colons, for a host with the given engine. The engine is
-// a Debian release, moby for the newest version, or "" for the engine installed on this machine. Directories that are
+// a Debian release, moby for the newest engine and Compose, or "" for the engine installed on this machine. Directories that are
 // not cached take minutes to build, which is reported through progress.
 func Engine(ctx context.Context, engine string, progress func(string)) (string, error) {
 	if engine == "" {
 		return "/", nil
 	}
 	release := engine
-	if engine == mobyEngine {
+	if engine == MobyEngine {
 		release = mobyBelow
 	}
 	tree, err := Cached(release, func(dir string) error {
@@ -170,19 +189,35 @@ func Engine(ctx context.Context, engine string, progress func(string)) (string, 
 	if err != nil {
 		return "", err
 	}
-	if engine != mobyEngine {
+	if engine != MobyEngine {
 		return tree, checkEngine(release, tree)
 	}
-	built, err := Cached(mobyEngine+"-"+mobyVersion, func(dir string) error {
+	built, err := Cached(MobyEngine+"-"+mobyVersion, func(dir string) error {
 		progress("building dockerd " + mobyVersion)
 		return mobyTree(ctx, dir)
 	})
-	return built + ":" + tree, err
+	if err != nil {
+		return "", err
+	}
+
+	compose, err := composeTree(ctx, progress)
+
+	return built + ":" + compose + ":" + tree, err
 }
 
 func mobyTree(ctx context.Context, dir string) error {
-	cmd := exec.CommandContext(ctx, "go", "install", "-ldflags", "-w", mobyModule+"/cmd/dockerd@"+mobyVersion, mobyModule+"/cmd/docker-proxy@"+mobyVersion)
-	cmd.Env = append(os.Environ(), "GOBIN="+filepath.Join(dir, "usr/sbin"), buildFlags, "CGO_ENABLED=1")
+	module, err := os.MkdirTemp("", "isthmus-engine")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(module)
+
+	if err := os.WriteFile(filepath.Join(module, "go.mod"), []byte(mobyGoMod), 0o644); err != nil {
+		return err
+	}
+
+	cmd := exec.CommandContext(ctx, "go", "install", "-mod=mod", "-ldflags", "-w", mobyModule+"/cmd/dockerd", mobyModule+"/cmd/docker-proxy")
+	cmd.Dir, cmd.Env = module, append(os.Environ(), "GOBIN="+filepath.Join(dir, "usr/sbin"), buildFlags, "CGO_ENABLED=1")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("go install: %w: %s", err, tail(string(out), 5))
 	}
@@ -203,13 +238,20 @@ func Systemd(ctx context.Context, release string, packages []string, progress fu
 // The newest Compose is not in Debian yet.
 const (
 	composeModule  = "github.com/docker/compose/v5"
-	ComposeVersion = "v5.6.0"
+	ComposeVersion = "v5.8.1"
+	composePlugin  = "usr/libexec/docker/cli-plugins/docker-compose" // Debian's path, to which /usr/bin/docker-compose links
 )
 
 // Compose returns the path of the newest Compose. If it is not cached, building it takes minutes.
 func Compose(ctx context.Context, progress func(string)) (string, error) {
-	const program = "docker-compose"
-	dir, err := Cached("compose-"+ComposeVersion, func(dir string) error {
+	dir, err := composeTree(ctx, progress)
+
+	return filepath.Join(dir, composePlugin), err
+}
+
+// composeTree returns a layer that replaces Debian's Compose with the newest version.
+func composeTree(ctx context.Context, progress func(string)) (string, error) {
+	return Cached("compose-"+ComposeVersion, func(dir string) error {
 		progress("building Compose " + ComposeVersion)
 		// go install rejects modules with exclude directives, so build in the download directory instead.
 		download := exec.CommandContext(ctx, "go", "mod", "download", "-json", composeModule+"@"+ComposeVersion)
@@ -223,12 +265,11 @@ func Compose(ctx context.Context, progress func(string)) (string, error) {
 			return fmt.Errorf("go mod download: %w: %s", err, out)
 		}
 		build := exec.CommandContext(ctx, "go", "build", "-ldflags", "-s -w -X "+composeModule+"/internal.Version="+ComposeVersion,
-			"-o", filepath.Join(dir, program), "./cmd")
+			"-o", filepath.Join(dir, composePlugin), "./cmd")
 		build.Dir, build.Env = module.Dir, append(os.Environ(), buildFlags, "CGO_ENABLED=0")
 		if out, err := build.CombinedOutput(); err != nil {
 			return fmt.Errorf("go build: %w: %s", err, tail(string(out), 5))
 		}
 		return nil
 	})
-	return filepath.Join(dir, program), err
 }
