@@ -17,7 +17,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
 
@@ -32,10 +31,7 @@ func memoryInUse() int64 {
 // handshakes, and checks that all of them receive each entry. The test measures memory, so it is not parallel.
 func TestThousandFollowers(t *testing.T) {
 	simulateAlone(t, func(t *testing.T) {
-		count := 1000
-		if race.Enabled {
-			count = 100
-		}
+		const count = 1000
 		lead := newNode(t, "leader").start().fresh()
 		lead.must(attach(pool))
 		ctx, cancel := context.WithCancel(t.Context())

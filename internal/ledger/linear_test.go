@@ -23,7 +23,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/internal/seed"
 )
 
@@ -450,8 +449,7 @@ func (h *history) check(t *testing.T) {
 	}
 	t.Logf("%d operations, of which %d have an unknown outcome", len(h.ops), lost)
 
-	// The race detector needs real time, in which the number of operations depends on the load of the machine.
-	if answered := len(h.ops) - lost; answered < 500 && !race.Enabled {
+	if answered := len(h.ops) - lost; answered < 500 {
 		t.Errorf("only %d operations were answered", answered)
 	}
 

@@ -18,7 +18,6 @@ import (
 	bolt "go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/ledger/replica"
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/internal/seed"
 	"github.com/isthmus-net/isthmus/internal/transport"
 )
@@ -55,14 +54,11 @@ func simulateWithStalls(t *testing.T, test func(*testing.T)) {
 }
 
 func seedCount() uint64 {
-	switch {
-	case race.Enabled: // The scenarios run in real time, where the machine causes the pauses.
-		return 0
-	case os.Getenv("ISTHMUS_NIGHTLY") != "":
+	if os.Getenv("ISTHMUS_NIGHTLY") != "" {
 		return nightlySeeds
-	default:
-		return unitSeeds
 	}
+
+	return unitSeeds
 }
 
 // stallsByTest passes the stalls of a test to the hosts that the test creates.

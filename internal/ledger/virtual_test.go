@@ -11,7 +11,6 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/internal/transport/memnet"
 )
 
@@ -38,15 +37,10 @@ func simulate(t *testing.T, test func(*testing.T)) {
 }
 
 // simulateAlone runs a test in virtual time, so that the load of the machine cannot cause a timeout. Raft, TLS and the
-// databases are real. The race detector needs real time; see package race.
+// databases are real.
 //
 // The virtual clock stops while a goroutine waits for a mutex, so a test must not sleep with a contended mutex held.
 func simulateAlone(t *testing.T, test func(*testing.T)) {
-	if race.Enabled {
-		test(t)
-		return
-	}
-
 	// synctest panics if any goroutine remains. TestMain makes the same check, with an exception for Raft's futures.
 	defer func() {
 		cause := recover()

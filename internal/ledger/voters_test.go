@@ -20,19 +20,10 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/autopilot"
 	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // fastTiming has short timeouts for tests.
 var fastTiming = Timing{Election: 300 * time.Millisecond, Position: 100 * time.Millisecond, Stable: 300 * time.Millisecond, Replace: 2 * time.Second}
-
-// Under the race detector, the tests run in real time, and a busy machine would exceed the short timeouts.
-func init() {
-	if race.Enabled {
-		fastTiming.Election = time.Second
-		fastTiming.Position = 300 * time.Millisecond
-	}
-}
 
 // stableTiming has timeouts that keep the leader and voters unchanged on a busy machine.
 var stableTiming = Timing{Election: 1500 * time.Millisecond, Position: time.Second, Stable: fastTiming.Stable}
