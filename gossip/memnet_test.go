@@ -29,8 +29,11 @@ type memNet struct {
 	partition func(from, to netip.AddrPort) bool // reports whether traffic is blocked; may be nil
 	down      map[netip.AddrPort]bool            // hosts whose interface is down, so that their sockets fail to send
 
-	datagrams, datagramBytes, streams, streamBytes int
+	traffic
 }
+
+// traffic counts what all hosts have sent.
+type traffic struct{ datagrams, datagramBytes, streams, streamBytes int }
 
 func newMemNet(seed uint64, delay time.Duration) *memNet {
 	return &memNet{delay: delay, rand: rand.New(rand.NewPCG(seed, 0)), nodes: map[netip.AddrPort]*memNode{}, down: map[netip.AddrPort]bool{}}
@@ -71,10 +74,13 @@ func (n *memNet) isPartitioned(a, b netip.AddrPort) bool {
 }
 
 // reset resets the traffic counters.
-func (n *memNet) reset() {
+// takeTraffic returns the traffic since the previous call.
+func (n *memNet) takeTraffic() traffic {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.datagrams, n.datagramBytes, n.streams, n.streamBytes = 0, 0, 0, 0
+	sent := n.traffic
+	n.traffic = traffic{}
+	return sent
 }
 
 // memNode is one host's attachment to a memNet.

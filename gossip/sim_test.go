@@ -15,6 +15,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -23,7 +24,6 @@ import (
 	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // sim runs many hosts in one synctest bubble, on virtual time.
@@ -48,9 +48,6 @@ const simCluster = "00000000000000c1"
 // simulate runs fn in a synctest bubble and then stops all hosts.
 func simulate(t *testing.T, fn func(s *sim)) {
 	t.Helper()
-	if race.Enabled {
-		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestThreeHostsOnLoopback covers it")
-	}
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) { runSim(t, dir, fn) })
 }
@@ -444,7 +441,9 @@ func TestAddressBookOutlivesRestarts(t *testing.T) {
 		}
 		time.Sleep(10 * time.Minute)
 		h := s.start(2, nil)
+		h.mu.Lock()
 		clear(h.book.hosts) // so that host 2 does not dial the other hosts
+		h.mu.Unlock()
 		h.Publish(recordsOf(1, 2, 3))
 		s.await(15*time.Second, "host 2 is found", func() bool { return s.agree(all(3)) })
 	})
@@ -598,10 +597,11 @@ func TestClustersDoNotMix(t *testing.T) {
 func TestHostMovesToAnotherCluster(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.start(0, nil).Publish(recordsOf(1, 0, 1))
-		id := cluster.ID("00000000000000c2")
-		s.start(1, []int{0}, inCluster(func() cluster.ID { return id })).Publish(recordsOf(1, 1, 2))
+		var id atomic.Pointer[cluster.ID]
+		id.Store(new(cluster.ID("00000000000000c2")))
+		s.start(1, []int{0}, inCluster(func() cluster.ID { return *id.Load() })).Publish(recordsOf(1, 1, 2))
 		time.Sleep(20 * time.Second)
-		id = simCluster
+		id.Store(new(cluster.ID(simCluster)))
 		s.await(30*time.Second, "host is in the other cluster", func() bool { return s.agree(all(2)) })
 		// After moving to another cluster, the host does not report the members of the previous cluster, even if the
 		// move happens across a restart.
@@ -609,8 +609,7 @@ func TestHostMovesToAnotherCluster(t *testing.T) {
 		s.kill(0)
 		time.Sleep(time.Minute)
 		s.kill(1)
-		id = "00000000000000c3"
-		s.start(1, nil, inCluster(func() cluster.ID { return id })).Publish(nil)
+		s.start(1, nil, inCluster(func() cluster.ID { return "00000000000000c3" })).Publish(nil)
 		s.await(2*time.Second, "a single host converges", s.hosts[1].Converged)
 		if got := s.hosts[1].Members(); len(got) != 1 {
 			s.Errorf("in a new cluster it has members %v", got)
@@ -904,7 +903,15 @@ func TestHostChangesItsAddress(t *testing.T) {
 		s.start(2, []int{0}, func(c *simConfig) { c.at = addrOf(7) }).Publish(recordsOf(1, 2, 3))
 		// The new address is rejected until the old address has expired.
 		s.await(90*time.Second, "the new address is known", func() bool {
-			return s.agree(all(3)) && s.hosts[0].book.hosts[hostID(2)].Addresses[0] == addrOf(7)
+			if !s.agree(all(3)) {
+				return false
+			}
+
+			h := s.hosts[0]
+			h.mu.Lock()
+			defer h.mu.Unlock()
+
+			return h.book.hosts[hostID(2)].Addresses[0] == addrOf(7)
 		})
 	})
 }
@@ -931,20 +938,22 @@ func TestBurst(t *testing.T) {
 		}
 		joined := s.await(2*time.Minute, "all hosts join", func() bool { return s.agree(all(n)) })
 		time.Sleep(10 * time.Second)
-		s.reset()
+		s.takeTraffic()
 		for i, h := range s.hosts {
 			h.Publish(recordsOf(1, i*each, (i+1)*each))
 		}
 		took := s.await(10*time.Second, "all records everywhere", func() bool { return s.agree(all(n)) })
+		sent := s.takeTraffic()
 		s.Logf("%d hosts joined after %v; %d records everywhere after %v; per host %d kB in %d datagrams, %d kB in %d streams",
-			n, joined, n*each, took, s.datagramBytes/n/1000, s.datagrams/n, s.streamBytes/n/1000, s.streams/n)
+			n, joined, n*each, took, sent.datagramBytes/n/1000, sent.datagrams/n, sent.streamBytes/n/1000, sent.streams/n)
 		if took > 3*time.Second {
 			s.Errorf("took %v, want at most 3s", took)
 		}
 		time.Sleep(10 * time.Second)
-		s.reset()
+		s.takeTraffic()
 		time.Sleep(20 * time.Second)
-		idle := (s.datagramBytes + s.streamBytes) / n / 20
+		sent = s.takeTraffic()
+		idle := (sent.datagramBytes + sent.streamBytes) / n / 20
 		s.Logf("idle: %d B/s per host", idle)
 		if idle > 2000 {
 			s.Errorf("an idle host sends %d B/s, want at most 2000", idle)

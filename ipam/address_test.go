@@ -15,7 +15,6 @@ import (
 	docker "github.com/docker/go-plugins-helpers/ipam"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 func TestStartsNeedNoClusterAfterPrepare(t *testing.T) {
@@ -195,7 +194,7 @@ func TestUnknownPoolOfAddress(t *testing.T) {
 
 // TestFullPool runs on virtual time. In real time, a machine that stalls for two seconds would make a recall time out
 // and fail the test spuriously.
-func TestFullPool(t *testing.T) { bubble(t, testFullPool) }
+func TestFullPool(t *testing.T) { synctest.Test(t, testFullPool) }
 
 func testFullPool(t *testing.T) {
 	l := newLab(t, "host1", "host2")
@@ -377,9 +376,6 @@ func TestHolderThatIsDown(t *testing.T) {
 // TestUnresponsiveHoldersCauseLittleDelay checks that unresponsive hosts neither prevent a recall from a responsive
 // host nor delay a container start beyond the timeout.
 func TestUnresponsiveHoldersCauseLittleDelay(t *testing.T) {
-	if race.Enabled {
-		t.Skip("measures virtual time, which crashes under the race detector before Go 1.27; the others cover the code")
-	}
 	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h0", "h1", "h2", "h3")
 		var id string

@@ -15,20 +15,8 @@ import (
 	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/internal/problem"
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
-
-// bubble runs a test on virtual time, so that timeouts do not depend on the load of the machine. Under the race
-// detector, which does not support synctest, it uses real time.
-func bubble(t *testing.T, test func(*testing.T)) {
-	t.Helper()
-	if race.Enabled {
-		test(t)
-		return
-	}
-	synctest.Test(t, test)
-}
 
 // smallSubnet is a test case with a small subnet that many hosts share.
 type smallSubnet struct {
@@ -58,7 +46,7 @@ func (c smallSubnet) open(t testing.TB) (l *lab, ids map[*host]string, size int)
 func TestEveryLastAddressIsServed(t *testing.T) {
 	for _, c := range smallSubnets {
 		t.Run(c.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
 				rng := rand.New(rand.NewPCG(3, 9))
 				l, ids, size := c.open(t)
 				any := func() *host { return l.hosts[rng.IntN(len(l.hosts))] }
@@ -130,7 +118,7 @@ func TestEveryLastAddressIsServed(t *testing.T) {
 // allocated twice, no call may hang, and afterward every address must still be allocatable.
 func TestConcurrentRecalls(t *testing.T) {
 	c := smallSubnet{"10.0.0.0/27", 6}
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		l, ids, size := c.open(t)
 		var mu sync.Mutex
 		owner := map[netip.Addr]string{}
@@ -367,7 +355,7 @@ func TestRecallInSmallSubnet(t *testing.T) {
 
 // TestUnresponsiveHolder checks that a start is retried if it needs an address from a host that is still booting.
 func TestUnresponsiveHolder(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
 		holder, h := l.hosts[0], l.hosts[1]
 

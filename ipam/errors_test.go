@@ -11,10 +11,10 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -79,10 +79,7 @@ func TestErrorsNameTheCause(t *testing.T) {
 // TestNoCallHangs checks that every call returns within its timeout when the cluster never responds, even if many calls
 // wait for each other.
 func TestNoCallHangs(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		if race.Enabled {
-			return // the timeouts would elapse in real time
-		}
+	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
 		h := l.hosts[0]
 		id := must[string](t)(h.network("10.0.0.0/28", "", ""))

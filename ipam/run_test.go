@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // blocksOf returns the prefixes of the blocks that a host holds in a pool.
@@ -250,7 +249,7 @@ func TestOldCopyDoesNotReviveAPool(t *testing.T) {
 // TestNewBlockWaitsForLocalCopy checks that a new block is not used until it is in the local copy of the cluster state,
 // on which other hosts rely. Allocations from existing blocks do not wait.
 func TestNewBlockWaitsForLocalCopy(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
 		h1, h2 := l.hosts[0], l.hosts[1]
 		id := must[string](t)(h1.network("10.0.0.0/24", "", ""))
@@ -268,7 +267,7 @@ func TestNewBlockWaitsForLocalCopy(t *testing.T) {
 		begin := time.Now()
 		err = h1.Prepare(t.Context(), []cluster.PoolKey{keyOf(other)})
 		wantErr(t, err, "use newly leased block 10.1.0.0/29 of subnet 10.1.0.0/24: the local copy of the cluster state is behind (context deadline exceeded); try again")
-		if took := time.Since(begin); !race.Enabled && took != localCopyTimeout {
+		if took := time.Since(begin); took != localCopyTimeout {
 			t.Errorf("refused after %s", took)
 		}
 		if got := h1.Claims(); len(got) != 1 {
@@ -276,7 +275,7 @@ func TestNewBlockWaitsForLocalCopy(t *testing.T) {
 		}
 		begin = time.Now()
 		must[netip.Addr](t)(h1.start(id, "", ""))
-		if took := time.Since(begin); !race.Enabled && took > 0 {
+		if took := time.Since(begin); took > 0 {
 			t.Errorf("an address at hand took %s", took)
 		}
 		h1.lag = nil
@@ -335,9 +334,6 @@ func TestSweep(t *testing.T) {
 }
 
 func TestRun(t *testing.T) {
-	if race.Enabled {
-		t.Skip("testing/synctest crashes under the race detector before Go 1.27; TestRunConcurrently covers that")
-	}
 	synctest.Test(t, func(t *testing.T) {
 		h := newLab(t, "h1").hosts[0]
 		h.cfg.Now = time.Now

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -248,7 +247,7 @@ func (s *sim) check() {
 
 func TestSimulation(t *testing.T) {
 	seeds, steps := 12, 600
-	if testing.Short() || race.Enabled {
+	if testing.Short() {
 		seeds = 4
 	}
 	total, rollbacks := 0, 0

@@ -9,10 +9,10 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/race"
 	"github.com/isthmus-net/isthmus/ipam/lease"
 )
 
@@ -28,7 +28,7 @@ func signaled(ch <-chan struct{}) bool {
 // TestUntrustedDiskAllocatesNothing checks that, while the disk is not trusted, calls wait briefly for the cluster and
 // then fail with the reason. Once the cluster confirms the blocks, allocation works again.
 func TestUntrustedDiskAllocatesNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h1", "h2")
 		h := l.hosts[0]
 		id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -45,7 +45,7 @@ func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 			begin := time.Now()
 			_, err := h.start(id, asked, "db")
 			wantErr(t, err, want)
-			if took := time.Since(begin); !race.Enabled && took != trustTimeout {
+			if took := time.Since(begin); took != trustTimeout {
 				t.Errorf("refused after %s", took)
 			}
 		}
@@ -73,7 +73,7 @@ func TestUntrustedDiskAllocatesNothing(t *testing.T) {
 // TestCallsWaitForStartupCheck checks that a container start immediately after boot waits for the startup check, but
 // not any longer, even if the cluster is unreachable.
 func TestCallsWaitForStartupCheck(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t, "h1")
 		h := l.hosts[0]
 		id := must[string](t)(h.network("10.0.0.0/24", "", ""))
@@ -82,7 +82,7 @@ func TestCallsWaitForStartupCheck(t *testing.T) {
 		h.boot = func() cluster.Boot { return cluster.Boot{Settled: time.Since(begin) >= time.Second} }
 		h.reboot()
 		must[netip.Addr](t)(h.start(id, "", ""))
-		if took := time.Since(begin); !race.Enabled && (took < time.Second || took > 1200*time.Millisecond) {
+		if took := time.Since(begin); took < time.Second || took > 1200*time.Millisecond {
 			t.Errorf("started after %s", took)
 		}
 		h.boot = func() cluster.Boot { return cluster.Boot{} }

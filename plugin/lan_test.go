@@ -369,6 +369,6 @@ func TestWithoutALAN(t *testing.T) {
 	// The same applies to a LAN that exists but cannot be probed.
 	h.kernel.SetDevice(kernel.Device{Name: "eth1", Kind: "device", MTU: 1500, MAC: h.lan.MAC, Up: true, Carrier: true})
 	h.await("it is back", func() bool { return len(h.status().Problems) == 0 })
-	h.lan.Down = errors.New("operation not permitted")
+	h.lan.Fail(errors.New("operation not permitted"))
 	h.call("IpamDriver.RequestAddress", map[string]any{"PoolID": pool, "Address": "", "Options": map[string]string{}})
 }

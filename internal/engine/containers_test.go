@@ -15,7 +15,6 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/isthmus-net/isthmus/internal/container"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 func TestContainersFollowEvents(t *testing.T) {
@@ -69,9 +68,6 @@ func TestBurstIsInspectedOnce(t *testing.T) {
 			want = append(want, id+" on app")
 		}
 		b.names(want...)
-		if race.Enabled {
-			return // the race detector is too slow for events to be batched
-		}
 		time.Sleep(time.Minute)
 		for id, times := range b.engine.inspected {
 			if times != 1 {
@@ -105,11 +101,9 @@ func TestLockedContainersDoNotBlockOthers(t *testing.T) {
 		}
 		b.engine.start("c2", "db", "app")
 		b.await("so is a new one", func() bool { return len(b.list.Endpoints()) == 2 })
-		if !race.Enabled {
-			time.Sleep(inspectTimeout + time.Second)
-			if n := b.engine.inspections("locked0"); n != 2 {
-				b.Errorf("after %s the locked one was inspected %d times", inspectTimeout, n)
-			}
+		time.Sleep(inspectTimeout + time.Second)
+		if n := b.engine.inspections("locked0"); n != 2 {
+			b.Errorf("after %s the locked one was inspected %d times", inspectTimeout, n)
 		}
 		close(b.engine.locked["locked0"])
 		b.await("all are there", func() bool { return len(b.list.Endpoints()) == 2*maxInspections+2 && b.list.Err() == nil })
@@ -158,9 +152,6 @@ func TestEngineRestarts(t *testing.T) {
 }
 
 func TestStreamIsRenewed(t *testing.T) {
-	if race.Enabled {
-		t.Skip("takes minutes of simulated time")
-	}
 	bubble(t, func(f *fake) {
 		f.set("c1", "web", "", "app")
 		f.set("c2", "db", "", "app")
@@ -261,9 +252,6 @@ func TestOrder(t *testing.T) {
 // TestStoppedEngineStaysStopped checks that the client does not connect between the moment at which the engine stops
 // accepting connections and its next start. If systemd owns the socket, any connection would start the engine again.
 func TestStoppedEngineStaysStopped(t *testing.T) {
-	if race.Enabled {
-		t.Skip("takes minutes of simulated time")
-	}
 	for name, begin := range map[string]func(*fixture){
 		"before 24": func(b *fixture) { b.socket.Close() }, // keeps answering on existing connections
 		"since 24":  func(b *fixture) { go b.server.Shutdown(context.WithoutCancel(b.Context())) },
@@ -302,9 +290,6 @@ func TestStoppedEngineStaysStopped(t *testing.T) {
 // TestIdleTimeoutIsNotAShutdown checks that the engine is not considered stopped when it closes connections that have
 // been idle for five minutes.
 func TestIdleTimeoutIsNotAShutdown(t *testing.T) {
-	if race.Enabled {
-		t.Skip("takes minutes of simulated time")
-	}
 	for name, idleTimeout := range map[string]time.Duration{"unused connections": 0, "all connections": 5 * time.Minute} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(f *fake) { f.idleTimeout = idleTimeout }, func(b *fixture) {

@@ -20,7 +20,6 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // fake is an engine whose containers the test starts and stops.
@@ -234,9 +233,21 @@ type fixture struct {
 }
 
 // bubble runs a test against a fake engine whose initial containers are set up by prepare. It uses simulated time and
-// in-memory connections, except under the race detector.
+// in-memory connections.
 func bubble(t *testing.T, prepare func(*fake), f func(*fixture)) {
-	run := func(t *testing.T, connect func(context.Context) (net.Conn, error), listen func() net.Listener) {
+	synctest.Test(t, func(t *testing.T) {
+		conns := make(chan net.Conn)
+		connect := func(ctx context.Context) (net.Conn, error) {
+			here, there := net.Pipe()
+			select {
+			case conns <- there:
+				return here, nil
+			case <-ctx.Done():
+				return nil, ctx.Err()
+			}
+		}
+		listen := func() net.Listener { return &pipes{conns: conns, closed: make(chan struct{})} }
+
 		log := logrus.New()
 		log.SetOutput(t.Output())
 		engine := newFake()
@@ -263,31 +274,6 @@ func bubble(t *testing.T, prepare func(*fake), f func(*fixture)) {
 			b.off()
 		}()
 		f(b)
-	}
-	if race.Enabled {
-		socket := filepath.Join(t.TempDir(), "docker.sock")
-		connect := func(ctx context.Context) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", socket) }
-		run(t, connect, func() net.Listener {
-			l, err := net.Listen("unix", socket)
-			if err != nil {
-				t.Fatal(err)
-			}
-			return l
-		})
-		return
-	}
-	synctest.Test(t, func(t *testing.T) {
-		conns := make(chan net.Conn)
-		connect := func(ctx context.Context) (net.Conn, error) {
-			here, there := net.Pipe()
-			select {
-			case conns <- there:
-				return here, nil
-			case <-ctx.Done():
-				return nil, ctx.Err()
-			}
-		}
-		run(t, connect, func() net.Listener { return &pipes{conns: conns, closed: make(chan struct{})} })
 	})
 }
 

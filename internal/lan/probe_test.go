@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -20,7 +22,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 func addr(s string) netip.Addr { return netip.MustParseAddr(s) }
@@ -51,15 +52,12 @@ type fixture struct {
 	*lantest.Net
 	*lan.Prober
 	log    bytes.Buffer
-	groups []cluster.MAC
+	groups atomic.Pointer[[]cluster.MAC] // of the most recently opened wire
 }
 
 // bubble runs a test on virtual time.
 func bubble(t *testing.T, test func(b *fixture)) {
 	t.Helper()
-	if race.Enabled {
-		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestLinuxProbe covers it")
-	}
 	synctest.Test(t, func(t *testing.T) {
 		b := &fixture{T: t, Net: &lantest.Net{MAC: mac(1), Own: []netip.Addr{addr("192.0.2.1")}, Delay: time.Millisecond}}
 		log := logrus.New()
@@ -68,7 +66,7 @@ func bubble(t *testing.T, test func(b *fixture)) {
 			if ifname != "eth0" {
 				return nil, errors.New("no such interface")
 			}
-			b.groups = groups
+			b.groups.Store(&groups)
 			return b.Net.Open(), nil
 		}})
 		test(b)
@@ -146,8 +144,8 @@ func TestProbeJoinsGroups(t *testing.T) {
 	bubble(t, func(b *fixture) {
 		b.probe(addr("fd00::1:2:3"), addr("fd01::2:3"))
 		want := []cluster.MAC{{0x33, 0x33, 0, 0, 0, 1}, {0x33, 0x33, 0xff, 2, 0, 3}}
-		if len(b.groups) != 2 || b.groups[0] != want[0] || b.groups[1] != want[1] {
-			b.Errorf("groups %v, want %v", b.groups, want)
+		if got := *b.groups.Load(); !slices.Equal(got, want) {
+			b.Errorf("groups %v, want %v", got, want)
 		}
 	})
 }
@@ -172,8 +170,9 @@ func TestProbeErrors(t *testing.T) {
 		if _, err := b.Probe(ctx, "eth0", addr("192.0.2.9")); !errors.Is(err, context.DeadlineExceeded) || time.Since(start) != 120*time.Millisecond {
 			b.Errorf("with a limit of 120 ms: %v after %s", err, time.Since(start))
 		}
-		b.Down = errors.New("network is down")
-		if _, err := b.Probe(b.Context(), "eth0", addr("192.0.2.9")); !errors.Is(err, b.Down) {
+		down := errors.New("network is down")
+		b.Fail(down)
+		if _, err := b.Probe(b.Context(), "eth0", addr("192.0.2.9")); !errors.Is(err, down) {
 			b.Errorf("on a dead interface: %v", err)
 		}
 		if c := b.Conflicts(""); len(c) > 0 {
@@ -211,8 +210,8 @@ func TestProbeRateLimit(t *testing.T) {
 
 func TestConflicts(t *testing.T) {
 	bubble(t, func(b *fixture) {
-		there := true
-		b.Join(holder(addr("192.0.2.9"), mac(9), 1, func() bool { return there }))
+		var isGone atomic.Bool
+		b.Join(holder(addr("192.0.2.9"), mac(9), 1, func() bool { return !isGone.Load() }))
 		ctx, cancel := context.WithCancel(b.Context())
 		ended := make(chan error)
 		go func() { ended <- b.Prober.Run(ctx) }()
@@ -236,17 +235,17 @@ func TestConflicts(t *testing.T) {
 		if !c.Since.Equal(start.Add(350*time.Millisecond)) || c.Seen.Sub(start) < 50*time.Second || c.Seen.Sub(start) > 71*time.Second {
 			b.Errorf("since %s, seen %s", c.Since.Sub(start), c.Seen.Sub(start))
 		}
-		b.Down = errors.New("network is down")
-		there = false
+		b.Fail(errors.New("network is down"))
+		isGone.Store(true)
 		time.Sleep(70 * time.Second)
 		check("when nobody can be asked", "192.0.2.9 02:00:00:00:00:09")
-		b.Down = nil
+		b.Fail(nil)
 		time.Sleep(80 * time.Second)
 		check("when it is gone")
 		if n := strings.Count(b.log.String(), "in use by an external device"); n != 1 || !strings.Contains(b.log.String(), "no longer in use") {
 			b.Errorf("log:\n%s", &b.log)
 		}
-		there = true
+		isGone.Store(false)
 		b.probe(addr("192.0.2.9"))
 		check("when it is back", "192.0.2.9 02:00:00:00:00:09")
 		b.Forget("eth0")

@@ -16,7 +16,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan/frame"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 	"github.com/isthmus-net/isthmus/internal/problem"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 var (
@@ -36,10 +35,6 @@ type containerLAN struct {
 func (l *containerLAN) LANAddresses() []driver.LANAddress { return l.addresses }
 
 func withContainers(t *testing.T, count int, test func(*testing.T, *containerLAN)) {
-	if race.Enabled {
-		t.Skip("synctest bubbles crash under the race detector before Go 1.27")
-	}
-
 	synctest.Test(t, func(t *testing.T) {
 		l := &containerLAN{net: &lantest.Net{MAC: parentMAC, Delay: time.Millisecond}, replies: func() [][]byte { return nil }}
 		for i := range byte(count) {

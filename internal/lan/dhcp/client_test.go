@@ -18,7 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/internal/lan"
 	"github.com/isthmus-net/isthmus/internal/lan/dhcp"
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
-	"github.com/isthmus-net/isthmus/internal/race"
 )
 
 // fixture is a host on an in-memory LAN with one DHCP server. It runs on virtual time.
@@ -32,9 +31,6 @@ type fixture struct {
 
 func bubble(t *testing.T, test func(b *fixture)) {
 	t.Helper()
-	if race.Enabled {
-		t.Skip("synctest bubbles crash under the race detector before Go 1.27; TestDnsmasq covers it")
-	}
 	synctest.Test(t, func(t *testing.T) {
 		b := &fixture{T: t, Net: &lantest.Net{MAC: mac(100), Own: []netip.Addr{addr("192.0.2.100")}, Delay: time.Millisecond}, start: time.Now()}
 		b.server = newServer(1, time.Hour, "192.0.2.10", "192.0.2.11", "192.0.2.12")
@@ -241,8 +237,9 @@ func TestObtainFails(t *testing.T) {
 				b.Errorf("%v, want %q", err, want)
 			}
 		}
-		b.Down = errors.New("network is down")
-		if _, err := try(time.Minute, requestFor("web")); !errors.Is(err, b.Down) {
+		down := errors.New("network is down")
+		b.Fail(down)
+		if _, err := try(time.Minute, requestFor("web")); !errors.Is(err, down) {
 			b.Errorf("on a dead interface: %v", err)
 		}
 	})
@@ -411,8 +408,9 @@ func TestReleaseAndDecline(t *testing.T) {
 		if l := b.obtain(requestFor("web")); l.Addr != addr("192.0.2.11") {
 			b.Errorf("after a DECLINE: %s", l.Addr)
 		}
-		b.Down = errors.New("network is down")
-		if err := b.Release(b.Context(), l); !errors.Is(err, b.Down) || !strings.HasPrefix(err.Error(), "release address 192.0.2.10 by DHCP on eth0: ") {
+		down := errors.New("network is down")
+		b.Fail(down)
+		if err := b.Release(b.Context(), l); !errors.Is(err, down) || !strings.HasPrefix(err.Error(), "release address 192.0.2.10 by DHCP on eth0: ") {
 			b.Errorf("on a dead interface: %v", err)
 		}
 	})

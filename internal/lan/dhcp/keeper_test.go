@@ -70,6 +70,17 @@ func withKeeper(t *testing.T, test func(k *keeperFixture)) {
 	})
 }
 
+// stored returns the leases in the store.
+func (k *keeperFixture) stored() map[dhcp.Key]dhcp.Lease {
+	leases, _ := k.disk.Load()
+	return leases
+}
+
+// setHolder lets another device use an address. An empty MAC address removes the device.
+func (k *keeperFixture) setHolder(a netip.Addr, mac string) {
+	k.do(func() { k.holders[a] = mac })
+}
+
 // held returns the addresses of the Keeper's leases in a group, sorted.
 func (k *keeperFixture) held(group string) (out []netip.Addr) {
 	for _, s := range k.Status() {
@@ -87,7 +98,10 @@ func (k *keeperFixture) run() {
 	log.SetOutput(&k.log)
 	var err error
 	k.Keeper, err = dhcp.NewKeeper(dhcp.Config{Store: k.disk, Log: log, Client: &k.Client, Peers: k.peers,
-		Probe: func(_ context.Context, _ string, a netip.Addr) string { return k.holders[a] }})
+		Probe: func(_ context.Context, _ string, a netip.Addr) (holder string) {
+			k.do(func() { holder = k.holders[a] })
+			return holder
+		}})
 	if err != nil {
 		k.Fatal(err)
 	}
@@ -173,15 +187,17 @@ func TestKeeperRenews(t *testing.T) {
 			k.Errorf("%d renewals in a day", n)
 		}
 		k.wantStatus(false, "")
-		if l, _ := k.Keeper.Lease(key); l.Expires.Before(time.Now().Add(30*time.Minute)) || k.disk.leases[key].Expires != l.Expires {
-			k.Errorf("lease until %s, on disk %s", l.Expires, k.disk.leases[key].Expires)
+		if l, _ := k.Keeper.Lease(key); l.Expires.Before(time.Now().Add(30*time.Minute)) || k.stored()[key].Expires != l.Expires {
+			k.Errorf("lease until %s, on disk %s", l.Expires, k.stored()[key].Expires)
 		}
 		select {
 		case <-changed:
 			k.Error("a renewal that changed only the times notified subscribers")
 		default:
 		}
-		k.extra = func(m *dhcpv4.DHCPv4) { m.UpdateOption(dhcpv4.OptRouter([]byte{192, 0, 2, 254})) }
+		k.do(func() {
+			k.extra = func(m *dhcpv4.DHCPv4) { m.UpdateOption(dhcpv4.OptRouter([]byte{192, 0, 2, 254})) }
+		})
 		time.Sleep(time.Hour)
 		<-changed
 		if l, _ := k.Keeper.Lease(key); l.Router != addr("192.0.2.254") {
@@ -205,8 +221,8 @@ func TestKeeperSetMAC(t *testing.T) {
 		k.must(k.SetMAC(key, mac(77), true))
 		k.advanceTo(2 * time.Minute)
 		l, _ := k.Keeper.Lease(key)
-		if l.MAC != mac(77) || k.disk.leases[key].MAC != mac(77) || !bytes.Equal(l.ClientID, was.ClientID) {
-			k.Errorf("the lease is %+v, on disk %+v", l, k.disk.leases[key])
+		if l.MAC != mac(77) || k.stored()[key].MAC != mac(77) || !bytes.Equal(l.ClientID, was.ClientID) {
+			k.Errorf("the lease is %+v, on disk %+v", l, k.stored()[key])
 		}
 		k.wantStatus(false, "")
 		k.do(func() { k.refuse = "no" })
@@ -233,8 +249,8 @@ func TestKeeperSetName(t *testing.T) {
 		k.must(k.SetName(key, "web"))
 		time.Sleep(time.Second)
 		k.wantReceived("REQUEST from 02:00:00:00:00:32, wants 192.0.2.11, called web")
-		if k.disk.leases[old].Hostname != "" || k.disk.leases[key].Hostname != "web" {
-			k.Errorf("on disk: %+v", k.disk.leases)
+		if k.stored()[old].Hostname != "" || k.stored()[key].Hostname != "web" {
+			k.Errorf("on disk: %+v", k.stored())
 		}
 	})
 }
@@ -364,8 +380,8 @@ func TestKeeperReleaseAndDecline(t *testing.T) {
 			}
 		}
 		k.wantReceived("RELEASE from 02:00:00:00:00:32 to me, in use 192.0.2.10, of 192.0.2.1")
-		if _, ok := k.disk.leases[web]; ok || len(k.disk.leases) != 1 || len(k.held("lab")) != 1 {
-			k.Errorf("on disk %v", k.disk.leases)
+		if _, ok := k.stored()[web]; ok || len(k.stored()) != 1 || len(k.held("lab")) != 1 {
+			k.Errorf("on disk %v", k.stored())
 		}
 		if err := k.Keeper.Decline(k.Context(), db, "leased to another host"); err != nil {
 			k.Error(err)
@@ -374,14 +390,14 @@ func TestKeeperReleaseAndDecline(t *testing.T) {
 
 		// The lease is deleted even if the server is unreachable.
 		web = k.get("web")
-		k.Down = errors.New("network is down")
-		if err := k.Keeper.Release(k.Context(), web); err != nil || len(k.disk.leases) > 0 {
-			k.Errorf("%v, on disk %v", err, k.disk.leases)
+		k.Fail(errors.New("network is down"))
+		if err := k.Keeper.Release(k.Context(), web); err != nil || len(k.stored()) > 0 {
+			k.Errorf("%v, on disk %v", err, k.stored())
 		}
 		if !strings.Contains(k.log.String(), "network is down") {
 			k.Error("the failure was not logged")
 		}
-		k.Down = nil
+		k.Fail(nil)
 		k.disk.broken = errors.New("disk is full")
 		if _, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("web")); !errors.Is(err, k.disk.broken) || len(k.held("lab")) > 0 {
 			k.Errorf("without a disk: %v, held %v", err, k.held("lab"))
@@ -401,13 +417,13 @@ func TestKeeperWithoutServer(t *testing.T) {
 		{"all power was cut", func(k *keeperFixture, key dhcp.Key) { k.restart(20 * time.Minute); k.MarkIdle(key) }, time.Minute, ""},
 		{"all power was cut, and the engine was killed", func(k *keeperFixture, _ dhcp.Key) { k.restart(20 * time.Minute) }, 5 * time.Minute, ""},
 		{"the lease ended meanwhile", func(k *keeperFixture, key dhcp.Key) { k.restart(50 * time.Minute); k.MarkIdle(key) }, 11 * time.Minute, "no DHCP server responded"},
-		{"somebody has it", func(k *keeperFixture, key dhcp.Key) { k.MarkIdle(key); k.holders[key.Addr] = "02:00:00:00:00:63" }, time.Second, "no DHCP server responded"},
+		{"somebody has it", func(k *keeperFixture, key dhcp.Key) { k.MarkIdle(key); k.setHolder(key.Addr, "02:00:00:00:00:63") }, time.Second, "no DHCP server responded"},
 		{"another one is wanted", func(k *keeperFixture, key dhcp.Key) { k.MarkIdle(key) }, 0, "no DHCP server responded"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			withKeeper(t, func(k *keeperFixture) {
 				key := k.get("web")
-				was := k.disk.leases[key]
+				was := k.stored()[key]
 				k.do(func() { k.silent = true })
 				c.before(k, key)
 				time.Sleep(c.after)
@@ -417,9 +433,9 @@ func TestKeeperWithoutServer(t *testing.T) {
 				}
 				l, err := k.Keeper.Obtain(k.Context(), "lab", r)
 				if c.want != "" {
-					hasUnexpectedLease := len(k.disk.leases) > 0 && c.name != "the lease ended meanwhile"
+					hasUnexpectedLease := len(k.stored()) > 0 && c.name != "the lease ended meanwhile"
 					if err == nil || !strings.Contains(err.Error(), c.want) || hasUnexpectedLease {
-						k.Errorf("%+v, %v; on disk %v", l, err, k.disk.leases)
+						k.Errorf("%+v, %v; on disk %v", l, err, k.stored())
 					}
 					return
 				}
@@ -477,17 +493,17 @@ func TestKeeperMarkIdle(t *testing.T) {
 		k.wantReceived()
 		time.Sleep(11 * time.Second)
 		k.wantReceived(release)
-		if s := k.Keeper.Status(); !k.disk.leases[key].Released || len(s) != 1 || !s[0].Idle || !s[0].Lost {
-			k.Errorf("on disk %v, status %v", k.disk.leases, k.Keeper.Status())
+		if s := k.Keeper.Status(); !k.stored()[key].Released || len(s) != 1 || !s[0].Idle || !s[0].Lost {
+			k.Errorf("on disk %v, status %v", k.stored(), k.Keeper.Status())
 		}
 
 		key = k.get("web") // A container with the same MAC address on another host takes over the address.
 		k.takeLog()
 		k.MarkIdle(key)
-		k.holders[key.Addr] = "02:00:00:00:00:32"
+		k.setHolder(key.Addr, "02:00:00:00:00:32")
 		time.Sleep(time.Minute)
 		k.wantReceived()
-		clear(k.holders)
+		k.setHolder(key.Addr, "")
 
 		key = k.get("web") // The container restarts.
 		k.MarkIdle(key)
@@ -509,7 +525,7 @@ func TestKeeperMarkIdle(t *testing.T) {
 		k.restart(time.Minute)
 		k.MarkIdle(dhcp.Key{Group: "lab", Addr: other.Addr})
 		time.Sleep(10 * time.Minute)
-		if got := k.takeLog(); strings.Contains(got, "RELEASE") || len(k.disk.leases) != 1 {
+		if got := k.takeLog(); strings.Contains(got, "RELEASE") || len(k.stored()) != 1 {
 			k.Errorf("without a server: said %s", got)
 		}
 		k.do(func() { k.silent = false })
@@ -523,7 +539,8 @@ func TestKeeperMarkIdle(t *testing.T) {
 // The server assigns an address that another device on the LAN uses.
 func TestKeeperDeclines(t *testing.T) {
 	withKeeper(t, func(k *keeperFixture) {
-		k.holders[addr("192.0.2.10")], k.holders[addr("192.0.2.11")] = "02:00:00:00:00:63", "02:00:00:00:00:63"
+		k.setHolder(addr("192.0.2.10"), "02:00:00:00:00:63")
+		k.setHolder(addr("192.0.2.11"), "02:00:00:00:00:63")
 		if key := k.get("web"); key.Addr != addr("192.0.2.12") {
 			k.Errorf("got %s", key.Addr)
 		}
@@ -531,7 +548,7 @@ func TestKeeperDeclines(t *testing.T) {
 			k.Errorf("%d declined", n)
 		}
 		k.do(func() { k.declined = nil; k.free = append(k.free, addr("192.0.2.13")) })
-		k.holders[addr("192.0.2.13")] = "02:00:00:00:00:63"
+		k.setHolder(addr("192.0.2.13"), "02:00:00:00:00:63")
 		_, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("db"))
 		if err == nil || !strings.Contains(err.Error(), "DHCP server 192.0.2.1 assigned address 192.0.2.1") || !strings.Contains(err.Error(), "which is in use on the LAN by 02:00:00:00:00:63") {
 			k.Errorf("all taken: %v", err)
@@ -551,8 +568,8 @@ func TestKeeperReleaseDuringRenewal(t *testing.T) {
 		k.takeLog()
 		time.Sleep(2 * time.Hour)
 		k.wantReceived()
-		if len(k.held("lab"))+len(k.disk.leases) > 0 {
-			k.Errorf("held %v, on disk %v", k.held("lab"), k.disk.leases)
+		if len(k.held("lab"))+len(k.stored()) > 0 {
+			k.Errorf("held %v, on disk %v", k.held("lab"), k.stored())
 		}
 	})
 }
@@ -696,8 +713,8 @@ func TestKeeperRemembers(t *testing.T) {
 			k.disk.leases[dhcp.Key{Group: "lab", Addr: a}] = dhcp.Lease{Request: requestFor(a.String()), Released: true}
 		}
 		k.run()
-		if key := k.get("db"); key != second || len(k.disk.leases) != 1001 {
-			k.Errorf("db has %s, and %d leases are stored", key.Addr, len(k.disk.leases))
+		if key := k.get("db"); key != second || len(k.stored()) != 1001 {
+			k.Errorf("db has %s, and %d leases are stored", key.Addr, len(k.stored()))
 		}
 		if key := k.get("web"); key != first {
 			k.Errorf("web has %s", key.Addr)
@@ -721,7 +738,7 @@ func TestKeeperOwnContainer(t *testing.T) {
 		k.do(func() { clear(k.given) })
 		want[string(dhcp.Identity("db"))] = k.get("db").Addr
 
-		if !maps.Equal(k.given, want) || len(k.declined) > 0 || len(k.disk.leases) != 101 {
+		if !maps.Equal(k.given, want) || len(k.declined) > 0 || len(k.stored()) != 101 {
 			k.Errorf("the server has %d leases, and %v were declined", len(k.given), k.declined)
 		}
 	})
@@ -738,7 +755,7 @@ func TestKeeperContainerOfPeer(t *testing.T) {
 	for _, responds := range []bool{true, false} {
 		withKeeper(t, func(k *keeperFixture) {
 			remote := k.obtain(requestFor("remote"))
-			k.holders[remote.Addr] = mac(51).String()
+			k.setHolder(remote.Addr, mac(51).String())
 			k.do(func() { clear(k.given) })
 
 			k.peers = peerFunc(func() {
@@ -819,7 +836,7 @@ func TestNameOfHostIsNotSent(t *testing.T) {
 // A second container with the same MAC address must not decline the lease of the first container.
 func TestKeeperDuplicateMAC(t *testing.T) {
 	withKeeper(t, func(k *keeperFixture) {
-		k.holders[addr("192.0.2.10")] = mac(50).String()
+		k.setHolder(addr("192.0.2.10"), mac(50).String())
 		_, err := k.Keeper.Obtain(k.Context(), "lab", requestFor("web"))
 		if said := k.takeLog(); err == nil || !strings.Contains(err.Error(), "already in use on the LAN") || strings.Contains(said, "DECLINE") {
 			k.Errorf("%v; the server heard\n%s", err, said)

@@ -21,9 +21,9 @@ type Net struct {
 	MAC   cluster.MAC   // MAC address of the host's interface
 	Own   []netip.Addr  // IP addresses of the host
 	Delay time.Duration // delay of each reply
-	Down  error         // if not nil, Send fails with this error
 
 	mu      sync.Mutex
+	down    error
 	devices []Device
 	wires   []*wire
 	sent    []Sent
@@ -41,6 +41,13 @@ func (n *Net) Join(m Device) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.devices = append(n.devices, m)
+}
+
+// Fail makes Send return err. If err is nil, Send works again.
+func (n *Net) Fail(err error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.down = err
 }
 
 // Sent returns the frames that the host has sent since the previous call.
@@ -90,9 +97,9 @@ func (w *wire) Has(a netip.Addr) bool { return slices.Contains(w.net.Own, a) }
 func (w *wire) Send(frame []byte) error {
 	n := w.net
 	n.mu.Lock()
-	if n.Down != nil {
+	if n.down != nil {
 		defer n.mu.Unlock()
-		return n.Down
+		return n.down
 	}
 	n.sent = append(n.sent, Sent{time.Now(), slices.Clone(frame)})
 	machines := slices.Clone(n.devices)
