@@ -243,7 +243,7 @@ type Config struct {
 	// LXC makes each host an unprivileged LXC container with nesting, as on Proxmox. It needs Linux 5.19 or later.
 	LXC bool `json:"lxc,omitempty"`
 	// Engine selects the Docker Engine: empty for the docker.io package installed on the machine, a Debian release such
-	// as trixie or sid, or moby for the newest version, built from source.
+	// as trixie or sid, or moby for the newest engine and Compose, built from source.
 	Engine string `json:"engine,omitempty"`
 	// Legacy is the number of the host that uses iptables-legacy, as Ubuntu 20.04 does, or 0 for none. The rules of
 	// that host's engine are not visible in nftables.
