@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"net/url"
 	"os"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -205,6 +206,15 @@ type Info struct {
 	ServerVersion       string
 	DockerRootDir       string
 	DefaultAddressPools []AddressPool // pools for networks without --subnet; empty means the built-in defaults
+	RegistryConfig      struct{ InsecureRegistryCIDRs []Lenient[netip.Prefix] }
+}
+
+// RequiresTLSOnLoopback reports whether a registry at 127.0.0.1 needs a trusted certificate. Since Docker Engine 29.10,
+// it does if insecure-registries is set and omits that address (moby, daemon/pkg/registry/config.go).
+func (i Info) RequiresTLSOnLoopback() bool {
+	return !slices.ContainsFunc(i.RegistryConfig.InsecureRegistryCIDRs, func(p Lenient[netip.Prefix]) bool {
+		return p.Value.Contains(netip.AddrFrom4([4]byte{127, 0, 0, 1}))
+	})
 }
 
 // AddressPool is an entry of default-address-pools.

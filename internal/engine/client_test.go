@@ -109,6 +109,18 @@ func TestInfo(t *testing.T) {
 	}
 }
 
+func TestRequiresTLSOnLoopback(t *testing.T) {
+	for cidrs, want := range map[string]bool{`["::1/128","127.0.0.0/8"]`: false, `["0.0.0.0/0"]`: false, `["10.0.0.0/8"]`: true, `null`: true} {
+		client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+			fmt.Fprintf(w, `{"RegistryConfig":{"InsecureRegistryCIDRs":%s}}`, cidrs)
+		})
+
+		if info, err := client.Info(t.Context()); err != nil || info.RequiresTLSOnLoopback() != want {
+			t.Errorf("%s: got %+v, %v; want %t", cidrs, info, err, want)
+		}
+	}
+}
+
 func TestMalformedFields(t *testing.T) {
 	client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `{"DefaultAddressPools":[{"Base":"invalid Prefix"}],"ServerVersion":"28.5.2",

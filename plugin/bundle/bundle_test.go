@@ -5,6 +5,8 @@ import (
 	"bytes"
 	"compress/gzip"
 	"crypto/sha256"
+	"crypto/tls"
+	"crypto/x509"
 	"debug/elf"
 	"encoding/binary"
 	"encoding/json"
@@ -111,13 +113,11 @@ func TestReadEndlessFile(t *testing.T) {
 
 // TestRegistry fetches a plugin as Docker does, and checks that the registry accepts nothing and ends when it is closed.
 func TestRegistry(t *testing.T) {
-	privileged := listen
-	listen = func() (net.Listener, error) { return net.Listen("tcp4", "127.0.0.1:0") }
-	defer func() { listen = privileged }()
+	listenUnprivileged(t)
 
 	b := Bundle{Manifest: Manifest{Entrypoint: []string{"/isthmus"}}, Executable: []byte("program")}
 
-	r, err := b.Serve()
+	r, err := b.Serve("")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -175,4 +175,52 @@ func TestRegistry(t *testing.T) {
 	if _, err := http.Get(base + "/manifests/" + tag); err == nil {
 		t.Error("the registry still answers")
 	}
+}
+
+// TestRegistryWithTLS connects as Docker does to a secure registry, which trusts the certificates in the directory that is
+// named after the registry's address.
+func TestRegistryWithTLS(t *testing.T) {
+	listenUnprivileged(t)
+
+	certs := filepath.Join(t.TempDir(), "certs.d")
+
+	r, err := Bundle{}.Serve(certs)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Close()
+
+	address, tag, _ := strings.Cut(r.Reference, "/"+repository+":")
+
+	roots := x509.NewCertPool()
+	files, _ := filepath.Glob(filepath.Join(certs, address, "*.crt"))
+	for _, file := range files {
+		text, _ := os.ReadFile(file)
+		roots.AppendCertsFromPEM(text)
+	}
+
+	client := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}}
+	defer client.CloseIdleConnections()
+
+	resp, err := client.Head("https://" + address + "/v2/" + repository + "/manifests/" + tag)
+	if err != nil || resp.Body.Close() != nil || resp.StatusCode != http.StatusOK {
+		t.Errorf("got %+v, %v", resp, err)
+	}
+
+	r.Close()
+
+	if left, err := os.ReadDir(certs); err != nil || len(left) > 0 {
+		t.Errorf("the registry left %v behind: %v", left, err)
+	}
+
+	if _, err := (Bundle{}).Serve(os.DevNull); err == nil || !strings.Contains(err.Error(), "add 127.0.0.0/8 to insecure-registries") {
+		t.Errorf("got %v, want a remedy for a directory that is not writable", err)
+	}
+}
+
+// listenUnprivileged lets registries run without root.
+func listenUnprivileged(t *testing.T) {
+	privileged := listen
+	listen = func() (net.Listener, error) { return net.Listen("tcp4", "127.0.0.1:0") }
+	t.Cleanup(func() { listen = privileged })
 }

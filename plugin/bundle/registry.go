@@ -5,11 +5,14 @@ import (
 	"bytes"
 	"compress/gzip"
 	"crypto/sha256"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
 	"net/http"
+	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"time"
@@ -25,21 +28,22 @@ const (
 	layerType    = "application/vnd.docker.image.rootfs.diff.tar.gzip"
 )
 
-// Registry is a read-only registry with one plugin. It listens on a loopback address, for which Docker needs neither TLS nor
-// any configuration, and uses no proxy.
+// Registry is a read-only registry with one plugin. It listens on a loopback address, for which Docker uses no proxy.
 type Registry struct {
 	// Reference has a tag instead of a digest, which would make Docker Engine 20.10 panic (moby, plugin/fetch_linux.go).
 	// The caller must therefore verify the installed files.
 	Reference string
 
-	server http.Server
+	server      http.Server
+	certificate string // the file that makes Docker trust the registry, if it uses TLS
 }
 
 // IsTemporary reports whether a plugin's reference names a Registry, which no longer exists.
 func IsTemporary(reference string) bool { return strings.Contains(reference, "/"+repository+":") }
 
-// Serve starts a registry that contains b. The caller must close it.
-func (b Bundle) Serve() (*Registry, error) {
+// Serve starts a registry that contains b. The caller must close it. If certsDir is set, the registry uses TLS, and
+// Docker finds its certificate in that directory for as long as it runs.
+func (b Bundle) Serve(certsDir string) (*Registry, error) {
 	layer, err := b.layer()
 	if err != nil {
 		return nil, err
@@ -77,6 +81,19 @@ func (b Bundle) Serve() (*Registry, error) {
 		Reference: fmt.Sprintf("%s/%s:%s", listener.Addr(), repository, tag),
 		server:    http.Server{Handler: mux, ReadHeaderTimeout: 10 * time.Second},
 	}
+
+	if certsDir != "" {
+		r.certificate = filepath.Join(certsDir, listener.Addr().String(), repository+".crt")
+
+		config, err := writeCertificate(r.certificate)
+		if err != nil {
+			return nil, errors.Join(fmt.Errorf("let Docker trust a temporary registry: %w. "+
+				"If %s is read-only, add 127.0.0.0/8 to insecure-registries in daemon.json, and reload Docker", err, certsDir), listener.Close(), r.Close())
+		}
+
+		listener = tls.NewListener(listener, config)
+	}
+
 	go r.server.Serve(listener)
 
 	return r, nil
@@ -96,8 +113,15 @@ var listen = func() (l net.Listener, err error) {
 	return l, err
 }
 
-// Close stops the registry.
-func (r *Registry) Close() error { return r.server.Close() }
+// Close stops the registry, and removes its certificate.
+func (r *Registry) Close() error {
+	if r.certificate != "" {
+		_ = os.Remove(r.certificate)
+		_ = os.Remove(filepath.Dir(r.certificate)) // It remains if it contains the user's files.
+	}
+
+	return r.server.Close()
+}
 
 // descriptor identifies a part of a plugin.
 type descriptor struct {

@@ -108,7 +108,7 @@ func (s *setup) apply(ctx context.Context, target revision) error {
 
 // replace asks Docker to install the files of target, and leaves the plugin disabled.
 func (s *setup) replace(ctx context.Context, current, target revision) error {
-	registry, err := target.Serve()
+	registry, err := target.Serve(s.certsDir)
 	if err != nil {
 		return err
 	}
