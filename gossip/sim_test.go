@@ -769,7 +769,10 @@ func TestAdmit(t *testing.T) {
 			s.Fatal("a refused host is served")
 		}
 		s.await(2*time.Second, "subscribers are notified", func() bool { return len(changed) > 0 })
-		if _, ok := s.hosts[0].table.streams[hostID(2)]; ok {
+		s.hosts[0].mu.Lock()
+		_, isKept := s.hosts[0].table.streams[hostID(2)]
+		s.hosts[0].mu.Unlock()
+		if isKept {
 			s.Fatal("what a refused host said is kept")
 		}
 		// Host 2 is still running and keeps publishing, and host 3 relays its records.
