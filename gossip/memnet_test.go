@@ -73,7 +73,6 @@ func (n *memNet) isPartitioned(a, b netip.AddrPort) bool {
 	return n.down[a] || n.down[b] || (n.partition != nil && n.partition(a, b))
 }
 
-// reset resets the traffic counters.
 // takeTraffic returns the traffic since the previous call.
 func (n *memNet) takeTraffic() traffic {
 	n.mu.Lock()
