@@ -191,7 +191,7 @@ func TestConcurrentOverlappingNetworks(t *testing.T) {
 	h.check(strings.Contains(errorText(err), "overlaps 10.1.0.0/16 of another network on this host"), "created: "+errorText(err))
 }
 
-// refusingLedger rejects every command but still advances the Raft index, as leaders of older releases do.
+// refusingLedger rejects every command but still advances the Raft index.
 type refusingLedger struct{ *fakeLedger }
 
 func (l refusingLedger) Propose(context.Context, cluster.Command) (cluster.Result, error) {

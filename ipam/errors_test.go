@@ -296,7 +296,7 @@ func TestUnleased(t *testing.T) {
 	}
 }
 
-// TestStoredEncoding pins the on-disk format, because newer and older releases must be able to read each other's state.
+// TestStoredEncoding pins the on-disk format, because later releases must be able to read it.
 func TestStoredEncoding(t *testing.T) {
 	key := cluster.PoolKey{Space: "lab", Prefix: netip.MustParsePrefix("10.1.0.0/24")}
 	addr := netip.MustParseAddr("10.1.0.9")

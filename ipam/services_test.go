@@ -87,7 +87,7 @@ func TestReserveServicesTogether(t *testing.T) {
 	}
 }
 
-// TestHolderLeasesAhead simulates release 0.6.0, which leases the next block as soon as a recall leaves it short of addresses.
+// TestHolderLeasesAhead simulates a holder that leases the next block right after each recall.
 func TestHolderLeasesAhead(t *testing.T) {
 	l := newLab(t, "h1", "h2")
 	h1, h2 := l.hosts[0], l.hosts[1]

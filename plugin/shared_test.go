@@ -159,7 +159,7 @@ func TestLastHoldersLeaveTogether(t *testing.T) {
 	c.awaitNetworks(c.hosts[0])
 }
 
-// TestLeaderKeepsLastHolder sends the commands with which a host of an earlier release would delete shared networks.
+// TestLeaderKeepsLastHolder sends the commands that would delete shared networks.
 func TestLeaderKeepsLastHolder(t *testing.T) {
 	t.Parallel()
 	c := newSharedCluster(t, 2, true)

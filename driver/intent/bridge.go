@@ -13,7 +13,7 @@ import (
 // keys are from moby, daemon/libnetwork/drivers/bridge/labels.go and daemon/libnetwork/netlabel/labels.go.
 
 // Restrictions are the settings that options of Docker's bridge have given a network on this host. They are separate from
-// Options, which an update takes from the template of a shared network, because a host may be exempt from them.
+// Options, which an update takes from the template of a shared network, because they can differ between hosts.
 type Restrictions struct {
 	Binding netip.Addr `json:"binding,omitzero"` // the host address for published ports that specify none
 	NoNAT   bool       `json:"noNAT,omitempty"`

@@ -124,7 +124,7 @@ func (n Network) fixedOptionsChangedIn(wanted Network, shared *cluster.Shared) (
 		}
 	}
 
-	// The options of Docker's bridge cannot be compared, because a host may be exempt from them.
+	// The options of Docker's bridge cannot be compared, because a stored network may run without them.
 	for _, key := range slices.Sorted(maps.Keys(shared.NamedAt)) {
 		if _, isKnown := optionOf(key); !isKnown && shared.NamedAt[key] > n.Revision {
 			keys = append(keys, key)

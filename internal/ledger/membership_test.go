@@ -83,7 +83,7 @@ func (n *node) keepsLog(server string) {
 	}
 }
 
-// Followers of release 0.8.0 discard their log if an update omits their server. An update must therefore list a server
+// A follower may discard its log if an update omits its server. An update must therefore list a server
 // as soon as its addition is committed.
 func TestUpdateListsNewServer(t *testing.T) {
 	simulate(t, func(t *testing.T) {
@@ -109,7 +109,7 @@ func TestUpdateListsNewServer(t *testing.T) {
 	})
 }
 
-// A leader of release 0.8.0 can send a current position with a list that is older than the follower's server.
+// A list that is older than the follower's server is no reason to delete a log, even with a current position.
 func TestOutdatedListKeepsLog(t *testing.T) {
 	t.Parallel()
 
@@ -176,8 +176,8 @@ func TestResignWithOutdatedList(t *testing.T) {
 	})
 }
 
-// The non-voters lose their logs after the leader has decided to promote one of them, as followers of release 0.8.0 can
-// because of an earlier leader. The promotion would leave the leader without a quorum.
+// The non-voters lose their logs after the leader has decided to promote one of them.
+// The promotion would leave the leader without a quorum.
 func TestLostLogIsNotPromoted(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		nodes, b := grow(t, autopilot.Promote, "changing the voters")

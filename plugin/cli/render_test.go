@@ -72,7 +72,7 @@ func sampleStatus() report.Status {
 			Mode: "vxlan", VNI: 4096, Attach: "macvlan", MTU: 1450, Gateway: "docker", Hosts: []string{"host1", "host2"}, Local: 2, Remote: 1,
 			Problems: []problem.Problem{trouble},
 		}},
-		Problems: []problem.Problem{trouble, {Cause: "host host2 does not answer"}}, // The second is from an earlier release.
+		Problems: []problem.Problem{trouble, {Cause: "host host2 does not answer"}}, // The second has no code.
 	}
 }
 

@@ -31,7 +31,7 @@ func TestStartEvent(t *testing.T) {
 	}
 }
 
-// An earlier release must recognize a clean shutdown in the file, although users see another text.
+// The stored text of a clean shutdown must not change, although users see another text.
 func TestStoredStopText(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "events")
 	l := Open(path, logrus.New())

@@ -195,8 +195,7 @@ func home() *sample {
 }
 
 // racks returns a large cluster of 300 hosts in 12 racks, with 10,000 containers. One host is offline, one host
-// receives no packets from another, and large packets are lost between two racks, which hosts with an older release
-// report.
+// receives no packets from another, and large packets are lost between two racks.
 func racks() *sample {
 	names := make([]string, 300)
 	for i := range names {

@@ -93,7 +93,7 @@ func TestAdapt(t *testing.T) {
 	}{
 		{"replicas", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + oldAuth}, ""},
 		{"new password", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + newAuth}, "1 omitted"},
-		{"older release", "", []string{"web/1" + protected + newAuth, "web/2 undated" + protected + oldAuth}, "2 omitted"},
+		{"undated", "", []string{"web/1" + protected + newAuth, "web/2 undated" + protected + oldAuth}, "2 omitted"},
 		{"starting", "", []string{"web/1" + protected + oldAuth, "web/2 sick" + protected + newAuth}, "2 omitted"},
 		{"draining", "", []string{"web/1" + protected + oldAuth, "web/2 draining" + protected + newAuth}, "2 omitted"},
 		{"more middlewares", "", []string{"web/1" + protected + oldAuth, "web/2" + site}, "2 omitted"},

@@ -139,7 +139,7 @@ func TestJournal(t *testing.T) {
 		}
 		got := 0
 		if d.must(d.db.Load(Servers, &got)); rules.Sum(d.whole()) != rules.Sum(d.State()) || got != value {
-			rt.Fatalf("after a planned stop an earlier release finds the copy at %d of %d, and value %d of %d", d.whole().Index, d.State().Index, got, value)
+			rt.Fatalf("after a planned stop the full copy is at %d of %d, and value %d of %d", d.whole().Index, d.State().Index, got, value)
 		}
 	})
 }
@@ -168,7 +168,7 @@ func TestJournalOfAnotherCopy(t *testing.T) {
 	defer d.db.Close()
 	d.feed(d.Feed(d.State()), 0, 1)
 	d.must(d.save(false))
-	d.must(d.db.Save(State, d.at(3))) // simulate an earlier release, which ignores the journal
+	d.must(d.db.Save(State, d.at(3))) // a full copy that the journal does not extend
 	if d.start(); d.position() != 3 {
 		t.Errorf("the copy is at entry %d, want 3", d.position())
 	}
