@@ -18,6 +18,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/rpc"
+	"github.com/isthmus-net/isthmus/internal/ledger/rules"
 	"github.com/isthmus-net/isthmus/internal/ledger/storage"
 )
 
@@ -78,7 +79,7 @@ func (s *testNet) start(t *testing.T, host cluster.HostID, first *cluster.Comman
 	s.hosts[host] = listener
 	s.mu.Unlock()
 	r, err := Open(Config{
-		Dir: dir, Version: 1, Listener: listener, Positions: positions, Election: 300 * time.Millisecond, Interval: time.Hour,
+		Dir: dir, Version: rules.Version, Listener: listener, Positions: positions, Election: 300 * time.Millisecond, Interval: time.Hour,
 		Server: server{dial: func(to cluster.HostID) (net.Conn, error) { return s.dial(host, to) }}, AddTimeout: time.Minute, Feed: cache.Feed(nil),
 		Log: log.WithField("host", host),
 	})
