@@ -51,13 +51,14 @@ var (
 		Harm:   "The containers of the network must stop, and connections that the option forbids no longer work.",
 		More:   "If you do not need the option, create the network without it. See [existing networks](bridge.md#existing-networks).",
 	})
-	RuleBypassed = declare(Kind{
-		Code: "rule-bypassed", Level: Warning,
-		Cause: "A rule for {address} in the chain {subject} has no effect, because the containers use docker_gwbridge for external traffic.",
-		Remedy: "Only if the containers can stop, create the network again with -o gateway=distributed -o inbound=published. " +
-			"If you no longer need the rule, delete it instead.",
-		Harm: "The containers of the network must stop on all hosts.",
-		More: "The rule drops packets or sets their source address. See [the host's own rules](bridge.md#the-hosts-own-rules).",
+	GatewayHeld = declare(Kind{
+		Code: "gateway-held", Level: Warning,
+		Cause: "The containers still use docker_gwbridge, because the chain {subject} would otherwise {seen} for that bridge or {bridge}.",
+		Remedy: "Write the same rule for {subnet} or for is-* (is-+ in iptables and ufw), or delete the rule. " +
+			"To keep the bridge, create the network with -o gateway=docker.",
+		More: "The containers keep their traffic and their protection, and isthmus checks the rules again every 10 seconds. " +
+			"If firewalld lacks the zone for isthmus, the remedy is that of `firewalld-forward`. " +
+			"See [rules for docker_gwbridge](firewall.md#rules-for-docker_gwbridge).",
 	})
 	DaemonHidden = declare(Kind{
 		Code: "daemon-config-hidden", Level: Warning,

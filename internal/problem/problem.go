@@ -239,6 +239,14 @@ func New(code Code, f Facts) Problem {
 	return p
 }
 
+// WithRemedyOf returns p with the remedy of another code.
+func (p Problem) WithRemedyOf(code Code) Problem {
+	other := New(code, p.Facts)
+	p.Remedy, p.Run, p.On, p.Harm = other.Remedy, other.Run, other.On, other.Harm
+
+	return p
+}
+
 func (p Problem) word(name string) string {
 	if name == "run" {
 		return "`" + p.Run + "`"

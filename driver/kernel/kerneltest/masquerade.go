@@ -3,6 +3,9 @@ package kerneltest
 import (
 	"context"
 	"net/netip"
+	"slices"
+
+	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // LacksMasquerade implements kernel.Kernel. It always returns false, because the fake has no Docker bridges.
@@ -10,7 +13,18 @@ func (f *Fake) LacksMasquerade(context.Context, string, netip.Prefix) (bool, err
 	return false, nil
 }
 
-// BypassedRules implements kernel.Kernel. The fake has no third-party rules.
-func (f *Fake) BypassedRules(context.Context, string, netip.Prefix, []netip.Prefix) (map[netip.Prefix]string, error) {
-	return nil, nil
+// SetGatewayObstacles sets the result of GatewayObstacles.
+func (f *Fake) SetGatewayObstacles(obstacles ...problem.Problem) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	f.obstacles = obstacles
+}
+
+// GatewayObstacles implements kernel.Kernel. Fail can make it fail as "obstacles LINK".
+func (f *Fake) GatewayObstacles(ctx context.Context, link string, _ []netip.Prefix) ([]problem.Problem, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	return slices.Clone(f.obstacles), f.injectedError(ctx, "obstacles "+link)
 }

@@ -49,32 +49,6 @@ func (fw *firewall) mayTranslate(flows kernel.Flows) (translated bool, err error
 	return translated, err
 }
 
-// BypassedRules implements Kernel.
-func (fw *firewall) BypassedRules(_ context.Context, bridge string, bridgeSubnet netip.Prefix, subnets []netip.Prefix) (found map[netip.Prefix]string, err error) {
-	err = fw.inHost(func() error {
-		legacy, err := fw.legacyChains("filter", "nat")
-		if err != nil {
-			return err
-		}
-
-		found, err = nftconn.ReadConsistent(fw.querier().Generation, func() (map[netip.Prefix]string, error) {
-			var nftables netfilter.Nftables
-			chains := slices.Concat(nftables.Chains(nft.TableName), nftables.NATChains(nft.TableName), legacy)
-
-			bySubnet := map[netip.Prefix]string{}
-			for _, subnet := range subnets {
-				bySubnet[subnet] = netfilter.FindBypassedRule(chains, subnet, bridge, bridgeSubnet)
-			}
-
-			return bySubnet, nftables.Err
-		})
-
-		return err
-	})
-
-	return found, err
-}
-
 // legacyChains returns the built-in chains of those IPv4 tables of iptables-legacy that exist.
 func (fw *firewall) legacyChains(tables ...string) (chains []netfilter.Chain, err error) {
 	f := legacyFilter{fw, xtables4}

@@ -18,6 +18,8 @@ type Chain struct {
 	name   string
 	family byte
 	hook   uint32
+
+	policyDrops bool // nftables only; in iptables-legacy, the policy is the last rule
 }
 
 type table interface {
@@ -29,8 +31,8 @@ type rule interface {
 	// evaluate returns the possible outcomes of the rule for the given packets. A verdict map can produce more than
 	// one.
 	evaluate(packet) []outcome
-	// restricts reports whether the rule drops packets, or gives them a fixed source address.
-	restricts() bool
+	// steps returns the verdicts that the rule can have for the given IPv4 packets, with their conditions.
+	steps(packet) []step
 }
 
 // outcome is a verdict together with the set of packets to which it applies.
@@ -137,6 +139,10 @@ type packet struct {
 	protocol byte
 	atLink   bool // the chain runs at an interface or a bridge rather than in the IP stack
 	first    bool // the packet opens a new connection
+
+	// Only FindObstacles sets these fields.
+	compared  []netip.Prefix // the subnets of the containers before and after the move
+	published bool           // the destination was translated
 }
 
 func (p packet) tunnel() bool { return p.Port != 0 }
@@ -191,7 +197,10 @@ func (p packet) transport() value {
 	case p.protocol == unix.IPPROTO_UDP:
 		return byFlow(4)
 	}
-	const ack, psh, ece, cwr = 0x10, 0x08, 0x40, 0x80
+	const syn, ack, psh, ece, cwr = 0x02, 0x10, 0x08, 0x40, 0x80
+	if p.first {
+		return slices.Concat(byFlow(4), byPacket(9), value{{ones: syn, byPacket: ece | cwr}})
+	}
 	return slices.Concat(byFlow(4), byPacket(9), value{{ones: ack, byPacket: psh | ece | cwr}})
 }
 

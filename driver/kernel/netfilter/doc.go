@@ -7,6 +7,9 @@
 // depend on a bit of the last kind, or if it counts, logs or modifies packets. Matches and actions that this package
 // does not know are assumed to need every packet.
 //
-// The same evaluation, applied to the NAT chains, shows whether any rule masquerades a subnet. It also finds the
-// rules for the subnet of an overlay that its containers bypass.
+// The same evaluation, applied to the NAT chains, shows whether any rule masquerades a subnet.
+//
+// FindObstacles compares the verdicts for two gateways. It treats each match that the known bits do not decide as an
+// independent condition, and tries the conditions of each rule that only one gateway reaches. It does not look into
+// ipsets, named sets of addresses, or concatenations.
 package netfilter

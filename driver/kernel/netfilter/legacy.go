@@ -28,7 +28,7 @@ func (t Legacy) Chains() (chains []Chain) {
 		family = unix.NFPROTO_IPV6
 	}
 	for hook, name := range []string{"PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"} {
-		chains = append(chains, Chain{t, name, family, uint32(hook)})
+		chains = append(chains, Chain{table: t, name: name, family: family, hook: uint32(hook)})
 	}
 	return chains
 }
@@ -206,6 +206,9 @@ func (x extension) conntrack(p packet) match {
 	is, m := uint16(p.state()), all
 	if p.state() == untracked {
 		is = untrackedXT
+	}
+	if p.published {
+		is |= 1 << 7 // XT_CONNTRACK_STATE_DNAT
 	}
 	switch {
 	case x.revision < 2 || asks&expires != 0:

@@ -44,7 +44,8 @@ func (n *Nftables) baseChains(exclude string, nat bool) (chains []Chain) {
 		}
 		t = cmp.Or(tables[t.String()], t)
 		tables[t.String()] = t
-		chains = append(chains, Chain{t, c.text(unix.NFTA_CHAIN_NAME), t.family, c.in(unix.NFTA_CHAIN_HOOK).number(unix.NFTA_HOOK_HOOKNUM)})
+		hook, policy := c.in(unix.NFTA_CHAIN_HOOK).number(unix.NFTA_HOOK_HOOKNUM), c.number(unix.NFTA_CHAIN_POLICY)
+		chains = append(chains, Chain{t, c.text(unix.NFTA_CHAIN_NAME), t.family, hook, policy == dropped})
 	}
 	return chains
 }
@@ -96,10 +97,11 @@ func (t *nftTable) rules(chain string) []rule {
 	return rules
 }
 
-// set is an nftables set or map. Elements are read only for anonymous sets and verdict maps. Other sets can be huge,
-// such as the address ranges of whole countries, and can change without a notification.
+// set is an nftables set or map. Elements are read only for anonymous sets, sets of interface names and verdict maps.
+// Other sets can be huge, such as the address ranges of whole countries, and can change without a notification.
 type set struct {
 	anonymous bool // the set is anonymous, that is, part of a rule
+	ofLinks   bool // the keys are interface names
 	ranges    bool
 	stateful  bool // its elements have stateful expressions, such as limits
 	elements  []element
@@ -117,6 +119,7 @@ func (t *nftTable) set(name string) set {
 		return s
 	}
 	const oneExpression, expressions = 17, 18 // NFTA_SET_EXPR, NFTA_SET_EXPRESSIONS
+	const linkNames = 41                      // TYPE_IFNAME in nft
 	var attrs attributes
 	for _, m := range t.request(unix.NFT_MSG_GETSET, 0, t.family, t.name, name) {
 		attrs = parse(m[nl.SizeofNfgenmsg:])
@@ -125,9 +128,9 @@ func (t *nftTable) set(name string) set {
 	hasNonCounter := attrs.has(oneExpression) && attrs.in(oneExpression).text(unix.NFTA_EXPR_NAME) != "counter"
 	s = set{
 		anonymous: flags&unix.NFT_SET_ANONYMOUS != 0, ranges: flags&unix.NFT_SET_INTERVAL != 0,
-		stateful: attrs.has(expressions) || hasNonCounter,
+		stateful: attrs.has(expressions) || hasNonCounter, ofLinks: attrs.number(unix.NFTA_SET_KEY_TYPE) == linkNames,
 	}
-	if s.anonymous || attrs.number(unix.NFTA_SET_DATA_TYPE) == unix.NFT_DATA_VERDICT {
+	if s.anonymous || s.ofLinks || attrs.number(unix.NFTA_SET_DATA_TYPE) == unix.NFT_DATA_VERDICT {
 		for _, m := range t.request(unix.NFT_MSG_GETSETELEM, unix.NLM_F_DUMP, t.family, t.name, name) {
 			for _, e := range parse(m[nl.SizeofNfgenmsg:]).list(unix.NFTA_SET_ELEM_LIST_ELEMENTS) {
 				end := e.number(unix.NFTA_SET_ELEM_FLAGS)&unix.NFT_SET_ELEM_INTERVAL_END != 0
@@ -313,6 +316,11 @@ func (s set) has(key value) match {
 	if !s.anonymous {
 		return key.uncertainty()
 	}
+	return s.contains(key)
+}
+
+// contains looks key up in the elements that were read.
+func (s set) contains(key value) match {
 	m := none
 	for _, o := range s.outcomes(key, all) {
 		m = m.or(o.match)
@@ -400,7 +408,8 @@ func (p packet) meta(key uint32, n *Nftables) value {
 }
 
 func (p packet) index(link uint32) value {
-	if link == 0 || p.atLink {
+	isUnknown := link == 0 && p.compared == nil // No rule can contain the index of a future gateway.
+	if isUnknown || p.atLink {
 		return byFlow(4)
 	}
 	return number(link)
@@ -410,6 +419,10 @@ func (p packet) connection(key uint32) value {
 	switch {
 	case key == unix.NFT_CT_STATE && !p.atLink:
 		return number(p.state())
+	case key == unix.NFT_CT_STATUS && p.published:
+		return number(1 << 5) // IPS_DST_NAT
+	case key == unix.NFT_CT_STATUS && p.first && p.compared != nil:
+		return number(0)
 	case key == unix.NFT_CT_PKTS, key == unix.NFT_CT_BYTES, key == unix.NFT_CT_AVGPKT, key == unix.NFT_CT_EXPIRATION:
 		return byPacket(allRegisters)
 	}

@@ -227,7 +227,6 @@ const (
 type Checker struct {
 	Kernel interface {
 		NATReader
-		RuleReader
 		LinkReader
 		CheckHealth(ctx context.Context, uplink string) (kernel.Health, error)
 	}
@@ -254,13 +253,12 @@ func (w *Checker) Problems(now time.Time, s *report.Status) []problem.Problem {
 	found, err := w.Kernel.CheckHealth(context.Background(), s.Underlay.Link)
 	unmasqueraded, natErr := FindUnmasqueraded(context.Background(), w.Kernel, networks)
 	brokenGateway, gatewayErr := FindBrokenGateway(context.Background(), w.Kernel, networks)
-	bypassed, rulesErr := findBypassedRules(context.Background(), w.Kernel, networks, s)
-	if err := errors.Join(err, natErr, gatewayErr, rulesErr); err != nil {
+	if err := errors.Join(err, natErr, gatewayErr); err != nil {
 		w.Log.WithError(err).Debug("some host checks failed")
 	}
 
 	w.facts = Facts{Health: found, Disk: CheckDisk(w.State), Unmasqueraded: unmasqueraded, BrokenGateway: brokenGateway}
-	w.others = append(bypassed, w.Mounts()...)
+	w.others = w.Mounts()
 	w.expires = now.Add(healthyTTL)
 	problems := append(w.facts.Problems(s.Underlay.Link, s), w.others...)
 	if len(problems) > 0 {

@@ -17,7 +17,6 @@ import (
 type countingKernel struct {
 	natRules
 	oneLink
-	RuleReader
 	health kernel.Health
 	checks int
 }
