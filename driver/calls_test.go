@@ -439,7 +439,7 @@ func TestSwarmCalls(t *testing.T) {
 		t.Fatalf("got %+v, %v", r, err)
 	}
 	_, err = h.AllocateNetwork(anyContext, &network.AllocateNetworkRequest{Options: map[string]string{"host_access": "on"}})
-	h.refused(err, "allocate network: option host_access=on does not apply to mode vxlan; omit it, because the hosts can reach the containers if the network has gateway=distributed or gateway=host:NAME")
+	h.refused(err, "allocate network: option host_access=on does not apply to mode vxlan; omit it, because each host reaches its own containers, and all containers with gateway=distributed")
 	h.ok(h.FreeNetwork(anyContext, &network.FreeNetworkRequest{}))
 	h.ok(h.DiscoverNew(anyContext, &network.DiscoveryNotification{}))
 	h.ok(h.DiscoverDelete(anyContext, &network.DiscoveryNotification{}))

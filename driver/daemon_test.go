@@ -51,7 +51,7 @@ func TestUnreadableDaemonRefusesNetworks(t *testing.T) {
 			h.daemon.Store(&fakeDaemon{content: loopbackDaemon})
 			h.await("the report ends", func() bool { return !h.problem(c.code)() })
 
-			h.ok(h.create("shop", shopSubnets))
+			h.ok(h.create("shop", shopSubnets, onGwbridge))
 			h.refusedWith(h.createPublishing("web", "shop", "10.1.0.2/16", ""), "-p 127.0.0.1:")
 		})
 	}
@@ -63,7 +63,7 @@ func TestDaemonSettingsLastUntilEngineRestarts(t *testing.T) {
 	h.daemon.Store(&fakeDaemon{content: "{"})
 	h.await("the file is reported", h.problem(problem.DaemonUnreadable))
 
-	h.ok(h.create("overlay", []string{"10.2.0.0/16"}))
+	h.ok(h.create("overlay", []string{"10.2.0.0/16"}, onGwbridge))
 	h.ok(h.create("shop", shopSubnets, "mode=routed"))
 
 	h.daemon.Store(&fakeDaemon{pid: "8", content: "{"})

@@ -335,8 +335,15 @@ func (s *fakeContainers) FollowComposeOptions(context.Context, func([]container.
 
 func (s *fakeContainers) Subnets(context.Context) ([]netip.Prefix, error) { return nil, s.err }
 
-func (s *fakeContainers) PendingNetworks(context.Context, string) (bool, []string, error) {
-	return s.bridge, s.networks, s.err
+func (s *fakeContainers) PendingNetworks(context.Context, string) (out []container.Network, err error) {
+	for _, id := range s.networks {
+		out = append(out, container.Network{ID: id})
+	}
+	if s.bridge {
+		out = append(out, container.Network{ID: "bridge", HasIPv4Gateway: true})
+	}
+
+	return out, s.err
 }
 
 // TestNamedInterface checks that Join returns the requested interface name, and disables docker_gwbridge only if
@@ -347,9 +354,7 @@ func TestNamedInterface(t *testing.T) {
 	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
 	h.app()
-	routed := request("routed", []string{"10.2.0.0/16"}, "mode=host-gw")
-	routed.IPv4Data[0].Gateway = "10.2.0.1/16"
-	h.ok(h.CreateNetwork(t.Context(), routed))
+	h.ok(h.createWithGateway("lan", "10.2.0.0/16", "mode=macvlan", "parent=eth0"))
 	silent := errors.New("no answer")
 	for _, c := range []struct {
 		what, ifname string
@@ -363,8 +368,8 @@ func TestNamedInterface(t *testing.T) {
 		{"beside a bridge", "eth1", fakeContainers{name: "web", bridge: true}, true},
 		{"the engine starts", "eth1", fakeContainers{name: "web", err: silent}, true},
 		{"the engine starts another container", "eth1", fakeContainers{name: "db", err: silent}, false},
-		{"beside host-gw", "lan5", fakeContainers{name: "web", networks: []string{"app", "routed"}}, true},
-		{"alone again", "eth1", fakeContainers{name: "web"}, false},
+		{"beside a LAN", "lan5", fakeContainers{name: "web", networks: []string{"app", "lan"}}, true},
+		{"alone again", "eth1", fakeContainers{name: "web", networks: []string{"app"}}, false},
 		{"the engine starts after that", "eth1", fakeContainers{name: "web", err: silent}, false},
 	} {
 		*engine = c.engine

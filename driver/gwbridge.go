@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // The engine connects a container to its networks in random order (moby, daemon/container_operations.go,
@@ -23,8 +24,8 @@ const (
 // postponesGwbridge reports whether the container of an endpoint with an explicit interface name is about to get a gateway
 // through another network. While the engine boots, it starts containers but does not answer API requests. In that case, the
 // networks of the container's previous start are used.
-func (d *Driver) postponesGwbridge(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) bool {
-	if e.Name == "" || !n.UsesDockerGateway() {
+func (d *Driver) postponesGwbridge(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string, ownerIn func(intent.Network) intent.RouteOwner) bool {
+	if e.Name == "" || !addsGwbridge(n, e.Egress.Owner) {
 		return false
 	}
 
@@ -34,7 +35,7 @@ func (d *Driver) postponesGwbridge(ctx context.Context, e intent.Endpoint, n int
 		return false
 	}
 
-	hasGateway, overlays, err := d.pendingGateways(ctx, name)
+	hasGateway, overlays, err := d.pendingGateways(ctx, name, ownerIn)
 	if err == nil {
 		d.rememberGateways(n.ID, name, hasGateway, overlays)
 	} else {
@@ -53,23 +54,42 @@ func (d *Driver) postponesGwbridge(ctx context.Context, e intent.Endpoint, n int
 	return hasGateway || mayCollide
 }
 
-// pendingGateways reports whether a network of a starting container has a gateway, and returns those that use docker_gwbridge.
-func (d *Driver) pendingGateways(ctx context.Context, container string) (hasGateway bool, overlays []string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
-	defer cancel()
+// addsGwbridge reports whether Docker connects a container to docker_gwbridge unless another of its networks has a gateway.
+func addsGwbridge(n intent.Network, owner intent.RouteOwner) bool {
+	return n.UsesDockerGateway() || owner == intent.ByDriver
+}
 
-	hasGateway, networks, err := d.cfg.Containers.PendingNetworks(ctx, container)
+// pendingGateways reports whether a network of a starting container has a gateway, and returns those that add docker_gwbridge.
+func (d *Driver) pendingGateways(ctx context.Context, name string, ownerIn func(intent.Network) intent.RouteOwner) (hasGateway bool, overlays []string, err error) {
+	networks, err := d.pendingNetworks(ctx, name)
 
-	for _, id := range networks {
-		switch n, isOurs := d.store.Intent().Networks[id]; {
-		case isOurs && n.ProvidesGateway():
+	for _, pending := range networks {
+		switch n, isOurs := d.store.Intent().Networks[pending.ID]; {
+		case pending.HasGateway(), isOurs && ownerIn(n) == intent.ByDocker:
 			hasGateway = true
-		case isOurs && n.UsesDockerGateway():
-			overlays = append(overlays, id)
+		case isOurs && addsGwbridge(n, ownerIn(n)):
+			overlays = append(overlays, pending.ID)
 		}
 	}
 
 	return hasGateway, overlays, err
+}
+
+// pendingNetworks returns the networks of a starting container, with the gateways of Docker's drivers and of LAN networks.
+func (d *Driver) pendingNetworks(ctx context.Context, name string) ([]container.Network, error) {
+	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
+	defer cancel()
+
+	networks, err := d.cfg.Containers.PendingNetworks(ctx, name)
+
+	for i, pending := range networks {
+		if n := d.store.Intent().Networks[pending.ID]; n.Kind() == intent.LAN && n.ProvidesGateway() {
+			networks[i].HasIPv4Gateway = n.HasFamily(true)
+			networks[i].HasIPv6Gateway = n.HasFamily(false)
+		}
+	}
+
+	return networks, err
 }
 
 // rememberGateways stores the result of pendingGateways for a container that is joining a network.

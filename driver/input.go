@@ -132,6 +132,7 @@ func (d loopAdapter) Reconciled(repairs []Repair, changed map[string]bool) {
 	d.inventory.reconciled()
 	d.fast.reconciled(changed)
 	d.leftovers.reconciled()
+	d.egress.wake()
 
 	if d.routers.takeRerouted() {
 		d.paths.Reroute()

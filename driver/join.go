@@ -15,6 +15,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
+	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
@@ -41,7 +42,16 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	if err := d.checkJoin(ctx, e, n, r.SandboxKey); err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}
-	if err := retryTimeouts(ctx, func() error { return d.join(ctx, e, n, r.SandboxKey) }); err != nil {
+
+	requests, err := portmap.ParseRequests(r.Options)
+	if err != nil {
+		return nil, fmt.Errorf("join: %w", err)
+	}
+
+	ownerIn := func(n intent.Network) intent.RouteOwner { return d.routeOwner(ctx, n, requests, r.Options) }
+	e.Egress = intent.Egress{Owner: ownerIn(n)}
+
+	if err := retryTimeouts(ctx, func() error { return d.join(ctx, e, n, r.SandboxKey, requests) }); err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}
 
@@ -61,7 +71,7 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		// A LAN whose DHCP server names no router must not get a default route through docker_gwbridge.
 		answer.DisableGatewayService = n.Options.Internal || n.L3() || d.usesDHCP(n.Pools)
 	} else {
-		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.postponesGwbridge(ctx, e, n, r.SandboxKey)
+		answer.DisableGatewayService = n.Options.Internal || n.Options.Gateway == "none" || d.postponesGwbridge(ctx, e, n, r.SandboxKey, ownerIn)
 	}
 
 	v := d.planInput()
@@ -130,7 +140,7 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 
 // join creates the interface and records that the endpoint is in the sandbox. It succeeds only once the endpoint's
 // network policy and its VPN rules are in force there.
-func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string) error {
+func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, sandbox string, requests []portmap.Request) error {
 	if e.Sandbox != sandbox || !d.inSandbox(ctx, e) {
 		if err := d.createInterface(ctx, e.ID); err != nil {
 			// The underlying device may have just been deleted. Reconcile to recreate it, and try again.
@@ -154,7 +164,11 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 				now.Sandbox = sandbox
 				now.SandboxIfname = ""
 				now.Gone = false
+				now.Egress = e.Egress
 				in.Endpoints[e.ID] = now
+			}
+			if now.Egress.Owner == intent.ByDriver {
+				in.EditPorts(e.ID, func(p *intent.Ports) { p.Requested = portmap.Bindings(requests) })
 			}
 
 			return nil
@@ -235,9 +249,9 @@ type Containers interface {
 	// Name returns the name of the container to which an address was allocated. Docker Engine versions before 29 do not
 	// provide the name.
 	Name(cluster.PoolKey, netip.Addr) string
-	// PendingNetworks returns the IDs of all networks that a starting container will join, and reports whether one of
-	// them is a Docker bridge network with a gateway. It returns no networks for a running container.
-	PendingNetworks(ctx context.Context, name string) (bridge bool, networks []string, err error)
+	// PendingNetworks returns all networks that a starting container will join, with the gateways of Docker's own drivers. It
+	// returns no networks for a running container.
+	PendingNetworks(ctx context.Context, name string) ([]container.Network, error)
 	// Subnets returns the subnets of all Docker networks. It fails without delay while the engine is booting.
 	Subnets(ctx context.Context) ([]netip.Prefix, error)
 	// Attachments returns the attachments of all containers. It fails without delay while the engine is booting.

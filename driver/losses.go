@@ -61,7 +61,7 @@ func trafficOf(n intent.Network, input plan.Input, to plan.Target) (t problem.Tr
 	if isBehindRouter && n.UsesBGP() && hasNoTunnel {
 		t |= problem.ViaBGP
 	}
-	if intent.HostGateway(n.Def) || n.Options.Attach == "bridge" {
+	if n.Kind() == intent.Routed || n.Options.Attach == "bridge" {
 		t |= problem.Filtered
 	}
 

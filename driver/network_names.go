@@ -20,7 +20,7 @@ type NetworkIdentity struct {
 func isUnnamed(n intent.Network) bool { return n.Name == "" }
 
 func needsListing(n intent.Network) bool {
-	return isUnnamed(n) || !n.HasKnownOptions || !n.HasKnownOrigins()
+	return isUnnamed(n) || !n.HasKnownOptions || !n.HasKnownOrigins() || !n.HasKnownGateway
 }
 
 // networkNames stores what only the engine's list of networks reveals.
@@ -28,6 +28,7 @@ type networkNames struct {
 	store      *store
 	containers Containers
 	daemon     func() intent.Daemon
+	onChange   func() // called when the gateway options of a network have become known
 	log        logrus.FieldLogger
 
 	mu      sync.Mutex
@@ -72,6 +73,8 @@ func (nn *networkNames) refresh(ctx context.Context) {
 		return
 	}
 
+	hasChanged := false
+
 	err = nn.store.Edit(func(in *intent.Intent) error {
 		for id, n := range in.Networks {
 			identity, isListed := listed[id]
@@ -89,6 +92,11 @@ func (nn *networkNames) refresh(ctx context.Context) {
 				n = n.WithOrigins(identity.Options)
 			}
 
+			if !n.HasKnownGateway {
+				n = n.WithGatewayOptions(identity.Options)
+				hasChanged = true
+			}
+
 			in.Networks[id] = n
 		}
 
@@ -96,5 +104,7 @@ func (nn *networkNames) refresh(ctx context.Context) {
 	})
 	if err != nil {
 		nn.log.WithError(err).Debug("cannot store the names of networks")
+	} else if hasChanged {
+		nn.onChange()
 	}
 }

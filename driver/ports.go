@@ -18,7 +18,7 @@ import (
 )
 
 // ProgramExternalConnectivity publishes the ports of an endpoint that has become its container's default gateway
-// endpoint. If the container uses docker_gwbridge, Docker publishes the ports instead. Docker Engine 29 and later may
+// endpoint. That happens only if Join has named a gateway; see intent.RouteOwner. Docker Engine 29 and later may
 // repeat the call without revoking first, in which case the new ports replace the old ones.
 func (d *Driver) ProgramExternalConnectivity(ctx context.Context, r *network.ProgramExternalConnectivityRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, JoinTimeout)
@@ -51,6 +51,10 @@ func (d *Driver) publishPorts(ctx context.Context, r *network.ProgramExternalCon
 	}
 	if !n.PublishesPorts() {
 		return nil
+	}
+	if daemon := d.daemonSettings(); len(requests) > 0 && (daemon.NoIptables || (daemon.NoIP6tables && e.IPv6.IsValid())) {
+		return errors.New("Docker's configuration disables iptables or ip6tables, but these ports would need NAT, which bypasses the host's " +
+			"INPUT rules; specify a host address and a host port for each, as in -p 127.0.0.1:8080:80")
 	}
 
 	if err := d.ports.publish(e, portmap.Select(requests, d.portTarget(ctx, e, n))); err != nil {
@@ -88,19 +92,21 @@ func (p *ports) publish(e intent.Endpoint, s portmap.Selection) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	before := p.store.Intent().Ports[e.ID]
+	if len(s.Requests)+len(s.Skipped)+len(before.Published)+len(before.Skipped) == 0 {
+		return nil
+	}
+
 	got, err := p.Reserve(e.ID, s.Requests, s.Addrs, before.Published)
 	if err != nil {
 		return err
 	}
 	err = p.store.Edit(func(in *intent.Intent) error {
-		switch _, ok := in.Endpoints[e.ID]; {
-		case !ok:
+		if _, ok := in.Endpoints[e.ID]; !ok {
 			return fmt.Errorf("endpoint %s was deleted concurrently", cluster.ShortID(e.ID))
-		case len(got)+len(s.Skipped) == 0:
-			delete(in.Ports, e.ID)
-		default:
-			in.Ports[e.ID] = intent.Ports{Endpoint: e.ID, Published: got, Skipped: s.Skipped}
 		}
+
+		in.EditPorts(e.ID, func(ports *intent.Ports) { ports.Published, ports.Skipped = got, s.Skipped })
+
 		return nil
 	})
 	if err != nil {

@@ -23,7 +23,7 @@ func (d *Driver) bridgeKeepsIPv6Clients(ctx context.Context) bool {
 
 	isOld, _ := d.cfg.Containers.IsBefore(ctx, firstWithIPv6NAT)
 
-	return !isOld && !d.daemonSettings().NoIptables
+	return !isOld && !d.daemonSettings().NoIP6tables
 }
 
 // closedPorts returns the ports of a new endpoint that its network keeps IPv6 clients from. A port that Docker has yet to

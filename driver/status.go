@@ -111,7 +111,7 @@ type EndpointStatus struct {
 	State         string        `json:"state"`             // local: created, joined, gone, found (orphan), cut off (lease lost); remote: alive, failed
 	SandboxIfname string        `json:"inside,omitempty"`  // interface name inside the container
 	Sandbox       string        `json:"sandbox,omitempty"` // local endpoints only
-	Ports         []PortStatus  `json:"ports,omitempty"`   // local endpoints only; ports that isthmus publishes and Docker does not list
+	Ports         []PortStatus  `json:"ports,omitempty"`   // local endpoints only; the ports that isthmus translates
 	Policy        *PolicyStatus `json:"policy,omitempty"`  // local endpoints only; see Driver.Policies
 }
 
@@ -174,7 +174,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	in, input := d.store.Intent(), d.planInputWithLeases()
 	p := plan.Make(in, input)
 	made, err := d.loop.Last()
-	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made, d.unpublished.problems(in, &d.cfg, time.Now()))
+	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made, d.egressProblems(in))
 	s := Status{
 		VTEP: input.VTEP, Port: input.Port, MTU: input.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: input.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
@@ -205,7 +205,7 @@ func (d *Driver) CachedStatus() Status {
 	for _, n := range in.Merged() {
 		held = append(held, &plan.Segment{Merged: n})
 	}
-	problems := slices.Concat(d.loop.Problems(), d.registrar.problems(held), d.unpublished.problems(in, &d.cfg, time.Now()))
+	problems := slices.Concat(d.loop.Problems(), d.registrar.problems(held), d.egressProblems(in))
 	s := Status{Converged: d.cfg.Gossip.Converged(), Endpoints: len(in.Endpoints), Problems: problems}
 	if err != nil {
 		s.Error = err.Error()
@@ -261,7 +261,7 @@ func (d *Driver) describe(segments []*plan.Segment, input plan.Input, problems [
 				n.Mode, n.Attach, n.Parent, n.VLAN, n.ExternalVXLAN = intent.ModeVXLAN, string(kin.Kind), s.Options.MulticastParent, "", s.Options.ExternalOptions()
 			}
 		}
-		if intent.HostGateway(s.Def) {
+		if s.IsHostRouted() {
 			n.NAT, n.Host = intent.OnOff(s.HasNAT() && !s.Options.Internal), s.HostAddrs
 		}
 		if s.Inbound() != intent.InboundAll {
@@ -308,7 +308,7 @@ func (d *Driver) Endpoints() []EndpointStatus {
 				state = "cut off"
 			}
 			var ports []PortStatus
-			for _, p := range in.Ports[e.ID].Published {
+			for _, p := range in.Ports[e.ID].All() {
 				if e.Joined() {
 					ports = append(ports, PortStatus{p.Proto, p.Host, p.To})
 				}

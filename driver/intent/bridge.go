@@ -40,30 +40,6 @@ func (r *Restrictions) Family(v4 bool) *FamilyRestrictions {
 // HasNAT reports whether the options of a host-routed network ask for source NAT.
 func (n Network) HasNAT() bool { return !n.Options.NoNAT && !n.Restrictions.NoNAT }
 
-// OnlyPublished reports whether external machines may reach only published ports in an address family.
-func (n Network) OnlyPublished(v4 bool) bool {
-	return n.HasFamily(v4) && (n.Options.OnlyPublished || n.Restrictions.Family(v4).OnlyPublished)
-}
-
-// InboundAll is the default of the option inbound.
-const InboundAll = "all"
-
-// Inbound returns the effective value of the option inbound. Hosts compare the result, so it must not change.
-func (n Network) Inbound() string {
-	closed4, closed6 := n.OnlyPublished(true), n.OnlyPublished(false)
-
-	switch {
-	case !closed4 && !closed6:
-		return InboundAll
-	case closed4 != n.HasFamily(true):
-		return "published-ipv6"
-	case closed6 != n.HasFamily(false):
-		return "published-ipv4"
-	}
-
-	return "published"
-}
-
 // verdict compares a network with what an option asks for. The zero value means that the network complies.
 type verdict struct {
 	isVoid bool // the option has no effect, but no protection is lost
@@ -165,16 +141,13 @@ func (o Options) isOpenLAN() bool {
 	return KindOf(o.Mode) == LAN && o.Parent != "" && o.Allow.From != policy.None
 }
 
-// isHostRouted is like HostGateway for a network that has no definition yet.
-func (o Options) isHostRouted() bool { return KindOf(o.Mode) == Routed || IsHostGateway(o.Gateway) }
-
 // leavesThroughHost reports whether isthmus or Docker connects the containers to external networks.
 func (o Options) leavesThroughHost() bool {
 	return KindOf(o.Mode) != LAN && !o.Internal && o.Gateway != "none"
 }
 
-// addGateway is the remedy for options that Docker would have to apply to docker_gwbridge. It opens no additional port.
-const addGateway = "add -o gateway=distributed -o inbound=published"
+// addGateway is the remedy for options that Docker would have to apply to docker_gwbridge.
+const addGateway = "create the network without gateway=docker, arp=flood, ipam=foreign and overlap=on"
 
 func judgeNoICC(n Network) verdict {
 	if n.Options.Allow.From == policy.None {
@@ -194,18 +167,23 @@ func judgeNoMasquerade(n Network) verdict {
 	switch {
 	case !n.Options.leavesThroughHost(), !n.HasNAT():
 		return verdict{}
-	case !n.Options.isHostRouted():
+	case !n.mayBeHostRouted():
 		return verdict{
 			lack:       lack,
-			equivalent: "add --internal if the containers need no external networks, or -o gateway=distributed if the LAN may reach all of their ports",
+			equivalent: "add --internal if the containers need no external networks, or, if the LAN may reach all of their ports, " + addGateway,
 
 			replacesGateway: true,
 		}
-	case n.Options.Gateway == gatewayDistributed && n.Options.OnlyPublished:
+	case n.hasDistributedGateway() && n.Options.OnlyPublished:
 		return verdict{lack: lack, equivalent: symmetricModes}
 	}
 
 	return verdict{lack: lack, equivalent: "add -o nat=off", apply: func(r *Restrictions) { r.NoNAT = true }}
+}
+
+// hasDistributedGateway reports whether each host of an overlay is the gateway for its own containers.
+func (n Network) hasDistributedGateway() bool {
+	return n.HasLocalGateway || n.Options.Gateway == gatewayDistributed
 }
 
 // symmetricModes is the remedy for a distributed gateway that has no NAT but must recognize replies.
@@ -215,7 +193,7 @@ func judgeNoHostAddress(n Network) verdict {
 	const lack = "the containers reach their host"
 
 	switch o := n.Options; {
-	case o.isHostRouted(), o.leavesThroughHost():
+	case o.hasHostGateway(), o.leavesThroughHost():
 		return verdict{lack: lack, equivalent: "use -o mode=vxlan -o gateway=none", replacesGateway: true}
 	case o.HostAccess:
 		return verdict{lack: lack, equivalent: "omit host_access"}
@@ -242,7 +220,7 @@ func judgeBinding(n Network, value string) verdict {
 	case !n.Options.leavesThroughHost():
 		return verdict{}
 	case n.HasVPN():
-	case !n.Options.isHostRouted():
+	case !n.mayBeHostRouted():
 		v.equivalent += ", or " + addGateway
 	default:
 		v.apply = func(r *Restrictions) { r.Binding = addr }
@@ -271,7 +249,7 @@ func judgeSource(n Network, v4 bool, value string) verdict {
 		return verdict{lack: lack, equivalent: "replace the option with --ip for each container"}
 	case !n.Options.leavesThroughHost():
 		return verdict{}
-	case !n.Options.isHostRouted():
+	case !n.mayBeHostRouted():
 		return verdict{lack: lack, equivalent: addGateway, replacesGateway: true}
 	case !n.HasNAT():
 		return verdict{isVoid: true}
@@ -292,7 +270,19 @@ const lacksOnlyPublished = "machines that have a route to the containers reach a
 func (n Network) IsReachable() bool { return n.isReachableIn(true) || n.isReachableIn(false) }
 
 func (n Network) isReachableIn(v4 bool) bool {
-	return n.HasFamily(v4) && n.Options.isHostRouted() && !n.Options.Internal && !n.OnlyPublished(v4)
+	return n.HasFamily(v4) && n.mayBeHostRouted() && !n.Options.Internal && !n.OnlyPublished(v4)
+}
+
+// isUnprotected reports whether an option of Docker's bridge opens the unpublished ports of an address family.
+func (n Network) isUnprotected(v4 bool) bool {
+	key := bridgePrefix + "gateway_mode_ipv6"
+	if v4 {
+		key = bridgePrefix + "gateway_mode_ipv4"
+	}
+
+	_, is := choice.Of(strings.TrimSpace(n.Unapplied[key]), "nat-unprotected")
+
+	return is
 }
 
 func judgeGatewayMode(n Network, v4 bool, value string) verdict {
@@ -316,7 +306,7 @@ func judgeGatewayMode(n Network, v4 bool, value string) verdict {
 		}
 	case !n.isReachableIn(v4):
 		return verdict{}
-	case n.Options.Gateway == gatewayDistributed && !n.HasNAT():
+	case n.hasDistributedGateway() && !n.HasNAT():
 		return verdict{lack: lacksOnlyPublished, equivalent: symmetricModes}
 	}
 

@@ -17,8 +17,8 @@ type Daemon struct {
 
 	AddressPools []AddressPool // default-address-pools, or nil for DockerPools
 
-	NoIptables      bool // Docker publishes ports through proxies, to which the host's INPUT chain applies
-	NoDirectRouting bool // allow-direct-routing is explicitly false
+	// NoIptables and NoIP6tables are set if Docker publishes the ports of a family through proxies, to which the INPUT chain applies.
+	NoIptables, NoIP6tables bool
 
 	PID          string           // the process of dockerd that has these settings
 	Problem      *problem.Problem // why the configuration file cannot be read now, or nil
@@ -38,7 +38,6 @@ func ParseDaemon(content []byte, args []string) (Daemon, error) {
 	flags.IntVar(&file.MTU, "mtu", file.MTU, "")
 	flags.BoolVar(&file.Iptables, "iptables", file.Iptables, "")
 	flags.BoolVar(&file.IP6tables, "ip6tables", file.IP6tables, "")
-	flags.BoolVar(&file.DirectRouting, "allow-direct-routing", file.DirectRouting, "")
 	defaults := flags.StringArray("default-network-opt", nil, "")
 	pools := flags.StringArray("default-address-pool", nil, "")
 
@@ -58,10 +57,10 @@ func ParseDaemon(content []byte, args []string) (Daemon, error) {
 	}
 
 	d := Daemon{
-		BridgeDefaults:  file.NetworkDefaults["bridge"],
-		MTU:             file.MTU,
-		NoIptables:      !file.Iptables || !file.IP6tables,
-		NoDirectRouting: !file.DirectRouting,
+		BridgeDefaults: file.NetworkDefaults["bridge"],
+		MTU:            file.MTU,
+		NoIptables:     !file.Iptables,
+		NoIP6tables:    !file.IP6tables,
 	}
 
 	for _, pool := range file.AddressPools {

@@ -82,3 +82,7 @@ func addsItem(next, own string) bool {
 func isSubset[T comparable](part, whole []T) bool {
 	return !slices.ContainsFunc(part, func(item T) bool { return !slices.Contains(whole, item) })
 }
+
+func (c change) opensPorts() bool {
+	return c.before.Options.closesPorts() && !c.after.Options.closesPorts()
+}

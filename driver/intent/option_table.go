@@ -144,6 +144,9 @@ var OptionKeys = []option{
 		Update:  needsRecreation,
 		Weakens: change.changesGateway,
 
+		Effective: func(n Network) string {
+			return cmp.Or(n.Options.Gateway, GatewayLocal)
+		},
 		NeedsOverlay: func(o Options) bool { return o.Gateway != "" },
 	},
 	{
@@ -247,22 +250,28 @@ var OptionKeys = []option{
 			Copy:     func(to *Options, from Options) { to.NoNAT = from.NoNAT },
 			Disrupts: func(c change) bool { return c.before.Options.NoNAT != c.after.Options.NoNAT },
 		},
-		Weakens: never,
+		Weakens: func(c change) bool { return c.opensPorts() && c.before.Options.NoNAT != c.after.Options.NoNAT },
 
 		Effective:    func(n Network) string { return OnOff(n.HasNAT()) },
 		NeedsOverlay: func(o Options) bool { return o.NoNAT },
 	},
 	{
-		Key:     "inbound",
-		modes:   Modes(Overlay, Routed),
-		Values:  []string{InboundAll, "published"},
-		Set:     func(o *Options, v string) error { o.OnlyPublished = v != InboundAll; return nil },
-		Get:     func(n Network) string { return wordIf(n.Options.OnlyPublished, "published") },
-		Match:   matchOnHost,
-		Update:  needsRecreation,
-		Weakens: func(c change) bool { return c.before.Options.OnlyPublished && !c.after.Options.OnlyPublished },
+		Key:    "inbound",
+		modes:  Modes(Overlay, Routed),
+		Values: []string{inboundAuto, inboundPublished, InboundAll},
+		Set: func(o *Options, v string) error {
+			o.OnlyPublished, o.InboundAll = v == inboundPublished, v == InboundAll
+			return nil
+		},
+		Get:   func(n Network) string { return n.Options.inbound() },
+		Match: matchOnHost,
+		Update: &update{
+			Copy:     func(to *Options, from Options) { to.OnlyPublished, to.InboundAll = from.OnlyPublished, from.InboundAll },
+			Disrupts: never, // Established connections continue.
+		},
+		Weakens: func(c change) bool { return c.opensPorts() && c.before.Options.inbound() != c.after.Options.inbound() },
 
-		Effective:    Network.Inbound,
+		Effective:    Network.finalInbound,
 		NeedsOverlay: func(o Options) bool { return o.OnlyPublished },
 	},
 	{

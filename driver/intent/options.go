@@ -63,7 +63,8 @@ type Options struct {
 	Overlap  bool   `json:"overlap,omitempty"` // the subnets may overlap third-party routes
 	RouteTo  string `json:"routeTo,omitempty"` // sorted, comma-separated subnets
 
-	OnlyPublished bool `json:"onlyPublished,omitempty"` // external machines reach only published ports
+	OnlyPublished bool `json:"onlyPublished,omitempty"` // inbound=published
+	InboundAll    bool `json:"inboundAll,omitempty"`    // inbound=all
 }
 
 // ParseOptions parses the -o options of a network. It rejects keys and values that the mode does not support, but
@@ -105,18 +106,18 @@ func (o Options) checkConflicts() error {
 	case o.Source != "" && o.MacvlanMode != "source":
 		return fmt.Errorf("option source requires -o macvlan_mode=source")
 	case o.HostAccess && KindOf(o.Mode) == Overlay:
-		return fmt.Errorf("option host_access=on does not apply to mode %s; omit it, because the hosts can reach the containers if the network has gateway=distributed or gateway=host:NAME", o.Mode)
+		return fmt.Errorf("option host_access=on does not apply to mode %s; omit it, because each host reaches its own containers, and all containers with gateway=distributed", o.Mode)
 	case o.BGP && o.Mode == ModeIPvlan && (o.IPvlanMode == "" || o.IPvlanMode == "l2"):
 		return fmt.Errorf("option bgp=on does not work with ipvlan_mode=l2, in which containers are attached directly to the LAN; use ipvlan_mode=l3 or l3s")
-	case !o.isHostRouted() && (o.NoNAT || o.RouteTo != ""):
-		return fmt.Errorf("options nat and route_to apply only to networks whose traffic the hosts route; add -o gateway=distributed")
-	case o.OnlyPublished && !o.isHostRouted():
-		return errors.New("option inbound applies only to networks whose traffic the hosts route; omit it, because no host routes external packets into this network")
-	case o.OnlyPublished && o.NoNAT && o.Gateway == gatewayDistributed:
-		return errors.New("options inbound=published and nat=off do not work together with gateway=distributed; " + symmetricModes)
+	case o.RouteTo != "" && !o.hasHostGateway():
+		return errors.New("option route_to applies only to networks in which the hosts have their own addresses; add -o gateway=distributed")
+	case (o.NoNAT || o.OnlyPublished) && !o.hasHostGateway() && !o.IsDefaultOverlay():
+		return errors.New("options nat and inbound apply only to networks whose traffic the hosts route; omit them, or " + addGateway)
+	case o.OnlyPublished && o.NoNAT && (o.Gateway == gatewayDistributed || o.IsDefaultOverlay()):
+		return errors.New("options inbound=published and nat=off do not work together in this overlay; " + symmetricModes)
 	case o.Gateway == gatewayDistributed && o.ARP == "flood":
 		return fmt.Errorf("option gateway=distributed does not work with arp=flood, because every host would answer ARP requests for the gateway; omit arp")
-	case IsHostGateway(o.Gateway) && o.Attach == "macvlan":
+	case strings.HasPrefix(o.Gateway, gatewayHost) && o.Attach == "macvlan":
 		return fmt.Errorf("option gateway=%s does not work with attach=macvlan, because the gateway requires a bridge; omit attach", o.Gateway)
 	case o.Foreign && IsHostGateway(o.Gateway):
 		return fmt.Errorf("option ipam=foreign does not work with gateway=%s, because all hosts must agree on the gateway address; pass the same name to --ipam-driver as to -d", o.Gateway)

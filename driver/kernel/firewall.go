@@ -203,7 +203,7 @@ type Guard struct {
 	Rule   GuardRule
 	Tunnel netip.AddrPort // replaces Dev: local VTEP and UDP port (NoTrack, DropUnknownVTEPs, OnlyEncrypted), or any VTEP (NoContainers)
 	Subnet netip.Prefix   // replaces Dev for OnlyInOverlay, OnlyPublished and ResetUnused
-	Peer   netip.Addr     // replaces Dev for AllowVTEP and IdleVTEP: the VTEP of a remote host
+	Peer   netip.Addr     // replaces Dev for AllowVTEP and IdleVTEP, as the VTEP of a remote host, and for CloseSpare
 	Out    string         // AcceptForward: the outgoing interface, if it differs from Dev; see also OnlyOnLink
 	Kind   Kind           // NoTrack only: IPIP or GRE (Tunnel then has no port); empty for VXLAN
 	Port   uint16         // AcceptInput and AcceptOutput: the UDP destination port, or 0 for ICMPv6; see also OnlyOnLink
@@ -244,7 +244,7 @@ const (
 	// It cannot use prerouting, which also sees bridged frames if br_netfilter is enabled. It cannot use meta ibrname
 	// in a bridge table either, because some kernels do not support that.
 	DropBridgeInput GuardRule = "drop-bridge-input"
-	// HostAccess hides the host's interface Dev from the LAN that it shares with its parent. The Sources of Dev are the
+	// HostAccess hides the host's interface Dev from the LAN or the overlay that it is in. The Sources of Dev are the
 	// addresses of the local containers and the IPv4 addresses of Dev itself.
 	//
 	// Only Sources can open connections through Dev, because firewall rules written for the parent do not match on Dev
@@ -303,6 +303,9 @@ const (
 	// next hop outside Subnet. If Subnet has length 0, it drops all that leave through another interface. Tunnel is the
 	// local VXLAN endpoint, which lies in Subnet, and Port is the port of WireGuard (table inet isthmus, chain off_link).
 	OnlyOnLink GuardRule = "only-on-link"
+	// CloseSpare drops new connections from Peer, and those that this host would forward to it. Peer is the address that a
+	// container has on Gwbridge but does not need (set spare4 of table inet isthmus).
+	CloseSpare GuardRule = "spare"
 	// AllowVTEP exempts the VTEP Peer from DropUnknownVTEPs, and makes NoTrack apply to its IPIP and GRE tunnels (sets
 	// admitted4 and admitted6 of table inet isthmus).
 	AllowVTEP GuardRule = "admit"

@@ -360,6 +360,8 @@ type SandboxInterface struct {
 type SandboxRoute struct {
 	Dst netip.Prefix
 	Via netip.Addr
+
+	IsOwn bool // a default route that Docker does not know; see package defaultroute
 }
 
 // StaysInMainTable reports whether a route cannot conflict with another network of an interface's container.

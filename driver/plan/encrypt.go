@@ -282,7 +282,7 @@ func (input Input) protectedSubnets(s *Segment, segments []*Segment) (out []neti
 		return nil
 	}
 
-	routed := intent.HostGateway(s.Def)
+	routed := s.IsHostRouted()
 	if !routed && s.Options.Overlap {
 		return nil
 	}
@@ -297,7 +297,7 @@ func (input Input) protectedSubnets(s *Segment, segments []*Segment) (out []neti
 			elsewhere = append(elsewhere, h.Prefix)
 		}
 		for _, other := range segments {
-			if other.Kind() == intent.LAN || intent.HostGateway(other.Def) {
+			if other.Kind() == intent.LAN || other.IsHostRouted() {
 				elsewhere = append(elsewhere, other.Prefixes()...)
 			}
 		}

@@ -44,7 +44,7 @@ func (plan *Plan) addFirewall(input Input, in *intent.Intent) {
 	var here []RoutedNetwork
 	for _, s := range plan.Segments {
 		encrypted := intent.Encrypted(s.Def) && s.Kind() == intent.Routed
-		if intent.HostGateway(s.Def) {
+		if s.IsHostRouted() {
 			// Packets to a gateway on another host are bridged. br_netfilter passes them through the firewall, which
 			// must not modify them.
 			isGateway := intent.GatewayHost(s.Def) == "" || s.GatewayHost == input.Host

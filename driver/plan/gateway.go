@@ -19,7 +19,7 @@ func gatewayMAC(pools []cluster.PoolKey) cluster.MAC {
 }
 
 // addGateway makes this host the gateway for an overlay's containers, or directs them to the host that is the gateway.
-// Containers reach the gateway on bridge; device is the VXLAN device that leads to the other hosts.
+// Containers reach the gateway on bridge, which can also be a macvlan interface; device is the VXLAN device that leads to the other hosts.
 func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge *kernel.Link) {
 	s.hostAddrs = plan.leasedHostAddrs(s, input)
 	for _, a := range s.hostAddrs {
@@ -54,6 +54,9 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 	}
 
 	s.GatewayLinks = []string{bridge.Name}
+	if s.HasLocalGateway {
+		plan.hideGateway(s, bridge.Name)
+	}
 
 	for _, e := range s.Endpoints {
 		for _, a := range e.Addrs() {
@@ -64,6 +67,9 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 	}
 
 	for _, p := range s.Remotes {
+		if s.HasLocalGateway && s.OnlyPublished(true) { // This host sends nothing to the containers of other hosts.
+			break
+		}
 		if !p.IsHost() {
 			for _, a := range p.addrs() {
 				plan.addNeighbor(bridge.Name, a, p.MAC)
@@ -92,6 +98,20 @@ func (plan *Plan) addGateway(s *Segment, input Input, device kernel.Link, bridge
 
 		plan.addRoute(s, r)
 	}
+}
+
+// hideGateway keeps the containers of other hosts from the gateway of a default overlay, and from the services of this host.
+func (plan *Plan) hideGateway(s *Segment, link string) {
+	plan.State.Put(kernel.Guard{Rule: kernel.HostAccess, Dev: link})
+
+	sources := slices.DeleteFunc(slices.Clone(s.Gateways), netip.Addr.Is6)
+	for _, e := range s.Endpoints {
+		if e.Joined() && !s.Fenced[e.ID] {
+			sources = append(sources, e.IPs()...)
+		}
+	}
+
+	s.Sources = map[string][]netip.Addr{link: sources}
 }
 
 // addOwner records the MAC of a host's own addresses. It changes when the host takes over or returns the gateway, and
@@ -263,6 +283,9 @@ func (plan *Plan) addRemoteHost(device kernel.Link, bridge string, mac cluster.M
 // GatewayText describes the network's gateway for display.
 func (s *Segment) GatewayText(c Cluster) string {
 	usual := cmp.Or(s.Def.Gateway, intent.GatewayDocker)
+	if s.HasLocalGateway {
+		usual = intent.GatewayLocal
+	}
 	if s.Options.Gateway == "none" {
 		usual = "none"
 	}

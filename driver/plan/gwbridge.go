@@ -1,19 +1,21 @@
 package plan
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// keepSubnetsFromDocker prevents Docker from giving the subnet of an overlay to docker_gwbridge, after which no container
-// could start in the overlay. Docker skips a subnet that overlaps an on-link route (moby, daemon/libnetwork/netutils).
+// keepSubnetsFromDocker prevents Docker from giving the subnet of a network to docker_gwbridge, after which no container
+// could start in the network. Docker skips a subnet that overlaps an on-link route (moby, daemon/libnetwork/netutils).
 // Each route covers a single address, so the host still reaches external machines in that subnet.
 func (plan *Plan) keepSubnetsFromDocker(input Input) {
 	for _, s := range plan.Segments {
-		if !s.UsesDockerGateway() || len(s.DockerIDs) == 0 {
+		if !(s.UsesDockerGateway() || s.Kind() == intent.Routed) || len(s.DockerIDs) == 0 {
 			continue
 		}
 
@@ -31,8 +33,11 @@ func (plan *Plan) keepSubnet(input Input, s *Segment, subnet netip.Prefix) {
 	}
 
 	for _, a := range input.Daemon.Candidates(subnet) {
-		route := kernel.Route{Dst: netip.PrefixFrom(a, a.BitLen()), Dev: s.Announcer}
-		if !input.isOnLink(a) && plan.State[route.Key()] == nil {
+		route := kernel.Route{Dst: netip.PrefixFrom(a, a.BitLen()), Dev: cmp.Or(s.Announcer, s.Device)}
+		pool, _ := s.PoolOf(a)
+		mayBeRouted := s.Kind() == intent.Routed && a != subnet.Addr() && input.Leases().Holder(pool, a) != ""
+
+		if !input.isOnLink(a) && !mayBeRouted && plan.State[route.Key()] == nil {
 			plan.State.Put(route)
 		}
 	}

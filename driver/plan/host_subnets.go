@@ -64,7 +64,7 @@ func (input Input) hostSubnets(links []kernel.Device) []hostSubnet {
 // subnets. With ipvlan in l3 mode, the host routes only the blocks of other hosts, and the user must keep LAN addresses
 // out of those blocks with --ip-range.
 func (input Input) reservedIn(n intent.Network) (out []hostSubnet) {
-	if !intent.HostGateway(n.Def) {
+	if !n.IsHostRouted() {
 		return nil
 	}
 	return input.overlappingReserved(n)
@@ -164,7 +164,7 @@ func (s CheckInput) checkSubnets(n intent.Network) error {
 // its neighbors, or the entire destination of a route, such as a VPN route. A network that already exists in the
 // cluster is accepted, and reportOverlap reports the overlap instead.
 func (s CheckInput) checkShadowed(n intent.Network) error {
-	if !n.UsesDockerGateway() || n.Options.Overlap || s.hasNetwork(n) {
+	if !(n.UsesDockerGateway() || n.HasLocalGateway) || n.Options.Overlap || s.hasNetwork(n) {
 		return nil
 	}
 	if s.ClusterState != nil {
@@ -203,7 +203,7 @@ func (plan *Plan) excludeReserved(input Input) {
 	var subnets, routed []netip.Prefix // routed contains the subnets that this host routes entirely
 	for _, s := range plan.Segments {
 		subnets = append(subnets, s.Prefixes()...)
-		if intent.HostGateway(s.Def) {
+		if s.IsHostRouted() {
 			routed = append(routed, s.Prefixes()...)
 		}
 	}
@@ -267,7 +267,7 @@ func (plan *Plan) excludeReserved(input Input) {
 func (input Input) FirewallPackets(segments []*Segment, underlay string) (out []kernel.Packet) {
 	overlay := map[netip.Prefix]bool{} // for each subnet that this host has a route to, whether it is an overlay
 	for _, s := range segments {
-		if intent.HostGateway(s.Def) {
+		if s.IsHostRouted() {
 			for _, p := range s.Prefixes() {
 				overlay[p] = s.Kind() != intent.Routed
 			}
@@ -282,7 +282,7 @@ func (input Input) FirewallPackets(segments []*Segment, underlay string) (out []
 				way = kernel.WireGuardLink
 			}
 			links = [][2]string{{s.Device, s.Device}, {s.Device, way}, {way, s.Device}}
-		case intent.HostGateway(s.Def):
+		case s.IsHostRouted():
 			links = [][2]string{{s.Announcer, s.Announcer}, {s.Announcer, underlay}}
 		case s.Kind() != intent.LAN && s.Options.Attach == "bridge":
 			links = [][2]string{{s.Announcer, s.Announcer}}
@@ -295,7 +295,7 @@ func (input Input) FirewallPackets(segments []*Segment, underlay string) (out []
 			for _, link := range links {
 				out = append(out, kernel.Packet{In: link[0], Out: link[1], Src: p.Addr().Next(), Dst: p.Addr().Next(), Pool: p})
 			}
-			if len(links) > 0 && !intent.HostGateway(s.Def) {
+			if len(links) > 0 && !s.IsHostRouted() {
 				out = append(out, kernel.Packet{In: s.Announcer, Out: s.Announcer, Src: p.Addr().Next(), Dst: p.Addr().Next(), Asymmetric: true})
 			}
 			for _, from := range joined {

@@ -421,7 +421,7 @@ func Attach(o intent.Options, makes func(kernel.Kind) (bool, error)) (string, er
 	case kind == intent.LAN:
 		able, err := makes(kernel.Dummy)
 		return string(map[bool]kernel.Kind{true: kernel.Dummy, false: kernel.Veth}[able]), err
-	case o.Attach == "bridge", intent.IsHostGateway(o.Gateway):
+	case o.Attach == "bridge", intent.GatewayHost(cluster.Definition{Gateway: o.Gateway}) != "":
 		return "bridge", nil
 	}
 	able, err := makes(kernel.Macvlan)

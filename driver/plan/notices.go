@@ -10,23 +10,23 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // The notices about requests that work in Docker's bridge, but have no effect here. Each takes a list of subjects.
 const (
 	noticeVoid      = "These options have no effect in isthmus: %s."
 	noticeUnchecked = "isthmus has not yet checked %s for options of Docker's bridge, which needs the Docker socket or a recreated network."
+	noticeRestart   = "These containers use docker_gwbridge until they restart: %s."
 	noticeLAN       = "A LAN network publishes no ports, and does not close the other ports. Clients must use the container's own address for %s."
 	noticeFamily    = "Ports are not published for an address family that the container lacks: %s. Give the network a subnet of that family, " +
 		"or publish on the corresponding address of the other family."
 	noticeLoopback = "The host cannot connect to %s. Publish on 127.0.0.1 instead."
 	noticeMTU      = "The MTU in daemon.json is lower than the MTU of %s. If downloads hang, set the option mtu."
-	noticeIptables = "daemon.json disables iptables or ip6tables, but isthmus still publishes the ports of %s with NAT, which bypasses the host's INPUT rules."
-	noticeRouting  = "allow-direct-routing in daemon.json does not close %s. Use the option inbound=published."
 	noticeProxy    = "IPv6 clients appear to %s" + trustsHost
 	noticeGateway  = "With gateway=host:NAME, all clients appear to %s" + trustsHost + useDistributed
 	trustsHost     = " with an address of the host, so a server that trusts its own subnets trusts them too."
-	useDistributed = " The option gateway=distributed preserves their addresses."
+	useDistributed = " An overlay that does not use docker_gwbridge preserves their addresses."
 	noticeTraefik  = "Traefik cannot get a port from the Docker socket for %s. Add the label traefik.http.services.NAME.loadbalancer.server.port, " +
 		"or let Traefik read the labels from isthmus with the option labels.NAME."
 )
@@ -89,17 +89,21 @@ func (input Input) noteNetwork(all notices, n intent.Network, mtu int) {
 		all.add(noticeVoid, key+" of "+name)
 	}
 
-	all.addIf(!n.HasKnownOptions, noticeUnchecked, name)
+	all.addIf(!n.HasKnownOptions || !n.HasKnownGateway, noticeUnchecked, name)
 	all.addIf(n.PublishesPorts() && n.Def.MTU == 0 && 0 < daemon.MTU && daemon.MTU < mtu, noticeMTU, name)
 	all.addIf(input.mayHaveUnknownProxy(n), proxyNotice(n), "any container with a published port in "+name)
-	all.addIf(daemon.NoDirectRouting && n.IsReachable(), noticeRouting, name)
 }
 
 func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoint) {
 	n := in.Networks[e.Network]
 	ports := in.Ports[e.ID]
 
-	p, _ := input.publicationOf(e)
+	p, isReported := input.publicationOf(e)
+
+	isKnown := isReported || input.Publication == nil
+	if n.HasLocalGateway && isKnown && e.Egress == (intent.Egress{}) && !slices.ContainsFunc(p.Networks, container.Network.HasGateway) && !isRerouted(in, e.Sandbox) {
+		all.add(noticeRestart, input.ContainerName(e))
+	}
 
 	if e.VoidOptions == "" && ports.Endpoint == "" && !p.IsRequested && !p.IsHiddenFromTraefik {
 		return
@@ -108,14 +112,12 @@ func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoin
 	name := "container " + input.ContainerName(e)
 	of := " of " + name
 
-	all.addIf(n.NeedsProxy() && input.proxyStateOf(e) == proxyAsBridge, proxyNotice(n), name)
+	all.addIf(n.NeedsProxy() && !n.HasLocalGateway && input.proxyStateOf(e) == proxyAsBridge, proxyNotice(n), name)
 	all.addIf(p.IsHiddenFromTraefik && !hasReaders(in, e.Sandbox), noticeTraefik, name)
 
 	for key := range strings.FieldsSeq(e.VoidOptions) {
 		all.add(noticeVoid, key+of)
 	}
-
-	all.addIf(input.Daemon.NoIptables && len(ports.Published) > 0, noticeIptables, networkSubject(n))
 
 	isExternal := func(p kernel.PublishedPort) bool { return !p.Host.Addr().IsLoopback() }
 	all.addIf(intent.GatewayHost(n.Def) != "" && slices.ContainsFunc(ports.Published, isExternal), noticeGateway, name)
@@ -132,6 +134,17 @@ func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoin
 			all.add(noticeFamily, "the ports on "+host.String()+of)
 		}
 	}
+}
+
+// isRerouted reports whether the routes of a container lead to a gateway of isthmus.
+func isRerouted(in *intent.Intent, sandbox string) bool {
+	for _, e := range in.Endpoints {
+		if e.Sandbox == sandbox && (e.Egress.IsRouted() || in.Networks[e.Network].HasVPN()) {
+			return true
+		}
+	}
+
+	return false
 }
 
 // hasReaders reports whether any network of a container serves its labels.
@@ -157,7 +170,7 @@ func publishesOn(in *intent.Intent, sandbox string, host netip.Addr) bool {
 	isOnHost := func(p kernel.PublishedPort) bool { return p.Host.Addr() == host }
 
 	for id, ports := range in.Ports {
-		if in.Endpoints[id].Sandbox == sandbox && slices.ContainsFunc(ports.Published, isOnHost) {
+		if in.Endpoints[id].Sandbox == sandbox && slices.ContainsFunc(ports.All(), isOnHost) {
 			return true
 		}
 	}

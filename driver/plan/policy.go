@@ -229,7 +229,7 @@ func addOtherNetworks(endpoints map[string]policy.Endpoint, segments []*Segment)
 // addrsOfHosts returns the sorted addresses that the cluster's hosts have in the network.
 func (s *Segment) addrsOfHosts() []netip.Addr {
 	out := append([]netip.Addr{}, s.HostAddrs...)
-	if intent.HostGateway(s.Def) {
+	if s.IsHostRouted() {
 		out = append(out, s.Gateways...)
 	}
 	for _, r := range s.Remotes {

@@ -1,7 +1,6 @@
 package plan
 
 import (
-	"maps"
 	"net/netip"
 	"slices"
 
@@ -25,9 +24,14 @@ const (
 
 // closeProxies closes the ports of joined endpoints. Docker starts its proxy only after Join has returned.
 func (plan *Plan) closeProxies(input Input, in *intent.Intent) {
+	isTranslated := map[string]bool{}
+	for _, e := range in.Endpoints {
+		isTranslated[e.Sandbox] = isTranslated[e.Sandbox] || (e.Egress.IPv6 && e.Joined())
+	}
+
 	for _, s := range plan.Segments {
 		for _, e := range s.Endpoints {
-			if !e.Joined() || !in.Networks[e.Network].NeedsProxy() {
+			if !e.Joined() || !in.Networks[e.Network].NeedsProxy() || isTranslated[e.Sandbox] {
 				continue
 			}
 
@@ -51,11 +55,11 @@ func (input Input) proxyStateOf(e intent.Endpoint) proxyState {
 		return proxyUnused
 	}
 
-	isOnGwbridge := len(p.Gateways) == 0
+	isOnGwbridge := !slices.ContainsFunc(p.Networks, container.Network.HasGateway)
 	_, hasIPv6Gwbridge := input.gwbridgeSubnet(isGlobalIPv6)
-	hasIPv6Gateway := slices.Contains(slices.Collect(maps.Values(p.Gateways)), true) || (isOnGwbridge && hasIPv6Gwbridge)
+	hasIPv6Gateway := slices.ContainsFunc(p.Networks, func(n container.Network) bool { return n.HasIPv6Gateway }) || (isOnGwbridge && hasIPv6Gwbridge)
 	isOpen := slices.ContainsFunc(p.BoundIPv6, func(port container.Port) bool { return !e.ClosedPorts.Has(port.Split()) })
-	isLikeBridge := !p.HasIPv6NAT || input.Daemon.NoIptables
+	isLikeBridge := !p.HasIPv6NAT || input.Daemon.NoIP6tables
 
 	switch {
 	case hasIPv6Gateway:
@@ -75,7 +79,7 @@ func (input Input) proxyStateOf(e intent.Endpoint) proxyState {
 
 // mayHaveUnknownProxy reports whether a network leaves its ports open, and the engine does not report which containers have any.
 func (input Input) mayHaveUnknownProxy(n intent.Network) bool {
-	return input.Publication == nil && n.NeedsProxy() && !n.ClosesProxy && input.hasIPv6Clients()
+	return input.Publication == nil && n.NeedsProxy() && !n.HasLocalGateway && !n.ClosesProxy && input.hasIPv6Clients()
 }
 
 func isGlobalIPv6(p netip.Prefix) bool { return p.Addr().Is6() && p.Addr().IsGlobalUnicast() }

@@ -27,7 +27,7 @@ func (plan *Plan) closeSubnets() {
 // orphanedSubnets returns the subnets of the host-routed networks whose options were lost together with the plugin's state.
 func (plan *Plan) orphanedSubnets() (out []netip.Prefix) {
 	for _, s := range plan.Segments {
-		if len(s.DockerIDs) == 0 && intent.HostGateway(s.Def) {
+		if len(s.DockerIDs) == 0 && s.IsHostRouted() {
 			out = append(out, s.Prefixes()...)
 		}
 	}
@@ -62,8 +62,8 @@ func (plan *Plan) hasOptionsFor(subnet netip.Prefix) bool {
 // without inbound=published opens a whole overlay. A shared network has the same binding on all hosts that apply the option.
 // The text is part of protectionDigest, so its wording must not change.
 func (s *Segment) restrictionsText() (text string) {
-	if s.Inbound() != intent.InboundAll {
-		text += ", and inbound=" + s.Inbound()
+	if s.ChosenInbound() != intent.InboundAll {
+		text += ", and inbound=" + s.ChosenInbound()
 	}
 	if s.Options.Everywhere && s.Restrictions.Binding.IsValid() {
 		text += ", and host_binding_ipv4"
@@ -135,7 +135,7 @@ func (input Input) isExposedBy(g intent.Gap, in *intent.Intent, e intent.Endpoin
 	}
 
 	if n.PublishesPorts() {
-		return slices.ContainsFunc(in.Ports[e.ID].Published, func(p kernel.PublishedPort) bool { return p.Host.Addr().IsUnspecified() })
+		return slices.ContainsFunc(in.Ports[e.ID].All(), func(p kernel.PublishedPort) bool { return p.Host.Addr().IsUnspecified() })
 	}
 
 	// Only Docker knows the ports of an overlay. If the plugin follows the containers, their report is about to arrive.

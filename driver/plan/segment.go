@@ -80,7 +80,7 @@ func newSegment(n intent.Merged, fenced map[string]bool) *Segment {
 func (s *Segment) published(in *intent.Intent) (out []kernel.PublishedPort) {
 	for _, e := range s.Endpoints {
 		if e.Joined() && !s.Fenced[e.ID] {
-			out = append(out, in.Ports[e.ID].Published...)
+			out = append(out, in.Ports[e.ID].All()...)
 		}
 	}
 
@@ -295,7 +295,7 @@ func (input Input) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []k
 
 	for _, p := range e.Addrs() {
 		var via netip.Addr
-		if intent.HostGateway(n.Def) {
+		if n.IsHostRouted() {
 			via = n.GatewayOf(p.Addr())
 		}
 
@@ -318,12 +318,16 @@ func (input Input) ContainerRoutes(n intent.Network, e intent.Endpoint) (out []k
 			out = append(out, kernel.SandboxRoute{Dst: netip.PrefixFrom(via, via.BitLen())})
 		}
 
-		if n.Options.Internal {
-			beyond = append(beyond, input.joinedSubnets(n)...)
-		} else {
-			beyond = append(beyond, netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0))
-		}
+		anywhere := netip.PrefixFrom(via, 0).Masked()
 
+		switch {
+		case n.Options.Internal:
+			beyond = append(beyond, input.joinedSubnets(n)...)
+		case n.NamesGateway(e):
+			beyond = append(beyond, anywhere)
+		case via.Is4() && e.Egress.IPv4, via.Is6() && e.Egress.IPv6:
+			out = append(out, kernel.SandboxRoute{Dst: anywhere, Via: via, IsOwn: true})
+		}
 		for _, dst := range beyond {
 			if dst.Addr().Is4() == via.Is4() {
 				out = append(out, kernel.SandboxRoute{Dst: dst, Via: via})

@@ -232,7 +232,7 @@ func (input Input) overlayStates(networks []intent.Merged) map[uint32]overlaySta
 		}
 
 		device, exists := input.Link(VXLANDevice(n.Def.VNI))
-		bridge, _ := input.Link(bridgeDevice(n.Def.VNI))
+		bridge, _ := input.Link(GatewayLink(n.Def.VNI))
 		isGateway := hasSingleGateway && bridge.MAC == gatewayMAC(n.Pools)
 
 		if exists && (isGateway || input.GossipPending) {

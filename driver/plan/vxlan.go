@@ -51,7 +51,11 @@ func checkVXLAN(n intent.Network, s CheckInput) error {
 		return s.checkHostGateway(n)
 	}
 
-	return s.checkShadowed(n)
+	if err := s.checkShadowed(n); err != nil {
+		return err
+	}
+
+	return s.checkBridgeSubnets(n)
 }
 
 func (plan *Plan) addVXLAN(s *Segment, input Input) {
@@ -75,18 +79,22 @@ func (plan *Plan) addVXLAN(s *Segment, input Input) {
 		kernel.Guard{Dev: device.Name, Rule: kernel.DropInput},
 		kernel.Guard{Dev: announcer.Name, Rule: kernel.DropInput},
 	}
+	if s.IsHostRouted() {
+		announcer.Name = GatewayLink(s.Def.VNI)
+		guards = guards[:1]
+	}
 	if s.Options.Attach == "bridge" {
-		announcer = kernel.Link{Name: bridgeDevice(s.Def.VNI), Kind: kernel.Bridge, MTU: device.MTU}
+		announcer = kernel.Link{Name: GatewayLink(s.Def.VNI), Kind: kernel.Bridge, MTU: device.MTU}
 		device.Master = announcer.Name
 
 		guards = []kernel.Object{kernel.Guard{Dev: announcer.Name, Rule: kernel.AcceptForward}}
-		if !intent.HostGateway(s.Def) {
+		if !s.IsHostRouted() {
 			guards = append(guards, kernel.Guard{Dev: announcer.Name, Rule: kernel.DropBridgeInput})
 		}
 	}
 	device.MAC = intent.DeriveMAC(input.Host, device.Name)
 	announcer.MAC = intent.DeriveMAC(input.Host, announcer.Name)
-	if intent.HostGateway(s.Def) {
+	if s.IsHostRouted() {
 		plan.addGateway(s, input, device, &announcer)
 	}
 	plan.State.Put(device, announcer)
@@ -163,7 +171,7 @@ func (s *Segment) vxlanInterface(e intent.Endpoint, input Input) kernel.Interfac
 			Ownership: kernel.Adopted,
 			Peer:      e.LinkName(),
 			MTU:       s.hostEndMTU(e),
-			Master:    bridgeDevice(s.Def.VNI),
+			Master:    GatewayLink(s.Def.VNI),
 			Down:      s.Fenced[e.ID],
 		}
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // PortMapKey is the ProgramExternalConnectivity option that contains the port mappings requested with -p and -P. Its
@@ -24,13 +25,7 @@ const PortMapKey = intent.DockerPrefix + "portmap"
 var protocolNames = map[uint8]string{6: "tcp", 17: "udp", 132: "sctp"}
 
 // Request is a request to forward a host port to a container port.
-type Request struct {
-	Proto string     // tcp, udp or sctp
-	Port  uint16     // container port
-	Host  netip.Addr // host address; the zero Addr means all addresses
-	// First and Last are the range from which the host port is chosen. If both are zero, the kernel chooses a port.
-	First, Last uint16
-}
+type Request container.Binding
 
 // ParseRequests parses the ports to publish. The engine expands a range of container ports into individual mappings, so
 // HostPortEnd only delimits the range from which one host port is chosen. Duplicate requests are dropped. Unknown

@@ -288,7 +288,7 @@ func (l *Loop) networkOf(want plan.Plan, op kernel.Op) (network uint32, ok bool)
 		return o.Network, op.Action != kernel.Remove
 	case kernel.PublishedPort:
 		i := slices.IndexFunc(want.Segments, func(s *plan.Segment) bool {
-			return intent.HostGateway(s.Def) && s.LocalIP[o.To.Addr()] != nil
+			return s.IsHostRouted() && s.LocalIP[o.To.Addr()] != nil
 		})
 		if i >= 0 && op.Action != kernel.Remove {
 			return want.Segments[i].Cluster, true

@@ -127,6 +127,12 @@ func (w *builder) fromHost() {
 	}
 	r, routed := w.longestMatch()
 	peerNetwork := w.Input.ClusterState.Networks[w.peer.Network]
+
+	// The gateway of a default overlay has the same address on each host, so other hosts would keep the replies.
+	if s := w.segmentOf(w.peer.Network); s != nil && s.HasLocalGateway && !w.peerIsLocal() {
+		routed = false
+	}
+
 	switch {
 	case routed && r.Dev != "":
 		w.addObject("route", routeText(r), r)

@@ -129,7 +129,7 @@ func (w *builder) egress() {
 		}
 	case isViaVPN:
 		w.viaVPN(gateway)
-	case !intent.HostGateway(s.Def):
+	case !s.IsHostRouted(), s.HasLocalGateway && w.Namespace.Via.IsValid() && !slices.Contains(s.Gateways, w.Namespace.Via):
 		w.viaDockerBridge()
 	case s.Options.Internal && !w.connected():
 		w.addFault("gateway", "none", problem.New(problem.TraceInternal, problem.Facts{}))

@@ -26,7 +26,6 @@ type File struct {
 	MTU             int                          `json:"mtu"`
 	Iptables        bool                         `json:"iptables"`
 	IP6tables       bool                         `json:"ip6tables"`
-	DirectRouting   bool                         `json:"allow-direct-routing"` // true unless the file disables it explicitly
 }
 
 // AddressPool is an entry of default-address-pools.
@@ -37,7 +36,7 @@ type AddressPool struct {
 
 // Parse parses the content of the file, which may be empty. After an error, the result is incomplete.
 func Parse(content []byte) (File, error) {
-	file := File{Iptables: true, IP6tables: true, DirectRouting: true}
+	file := File{Iptables: true, IP6tables: true}
 
 	text, err := textfile.Decode(content)
 	if text = strings.TrimSpace(text); err != nil || text == "" {

@@ -16,7 +16,7 @@ func TestEncodings(t *testing.T) {
 		`"default-network-opts": {"bridge": {"a": "b"}}, "default-address-pools": [{"base": "10.8.0.0/14", "Size": 24}]}`
 
 	want := File{
-		DataRoot: "/srv/Bücher", ExecRoot: "/run/b", MTU: 1400, IP6tables: true, DirectRouting: true,
+		DataRoot: "/srv/Bücher", ExecRoot: "/run/b", MTU: 1400, IP6tables: true,
 		NetworkDefaults: map[string]map[string]string{"bridge": {"a": "b"}},
 		AddressPools:    []AddressPool{{netip.MustParsePrefix("10.8.0.0/14"), 24}},
 	}

@@ -240,10 +240,10 @@ func TestPendingNetworks(t *testing.T) {
 		}
 	})
 	for listed, want := range map[string]string{
-		`[{"State":"created","NetworkSettings":{"Networks":{"app":{},"front":{}}}}]`: "true [1 2] <nil>",
-		`[{"State":"exited","NetworkSettings":{"Networks":{"app":{},"back":{}}}}]`:   "false [1 3] <nil>",
-		`[{"State":"running","NetworkSettings":{"Networks":{"app":{},"front":{}}}}]`: "false [] <nil>",
-		`[]`: "false [] <nil>",
+		`[{"State":"created","NetworkSettings":{"Networks":{"app":{"GwPriority":1},"front":{}}}}]`: "[{1 app 1 false false} {2 front 0 true false}] <nil>",
+		`[{"State":"exited","NetworkSettings":{"Networks":{"app":{},"back":{}}}}]`:                 "[{1 app 0 false false} {3 back 0 false false}] <nil>",
+		`[{"State":"running","NetworkSettings":{"Networks":{"app":{},"front":{}}}}]`:               "[] <nil>",
+		`[]`: "[] <nil>",
 	} {
 		container = listed
 		if got := fmt.Sprint(client.PendingNetworks(t.Context(), "web.1")); got != want {

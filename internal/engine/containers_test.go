@@ -48,6 +48,7 @@ func TestContainersFollowEvents(t *testing.T) {
 			Report: container.Report{Container: "c1", Name: "www", Health: "healthy"}}
 		want.Publication.HasIPv6NAT = true
 		got := b.list.Endpoints()["c1 on back"]
+		got.Publication.Networks = nil
 		if !slices.Equal(got.Names, []string{"www", "c1"}) {
 			t.Errorf("names are %q", got.Names)
 		}

@@ -10,7 +10,10 @@ import (
 	"net/netip"
 	"net/url"
 	"regexp"
+	"slices"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // changeTimeout limits requests such as creating or removing a network, during which the engine calls the driver
@@ -110,33 +113,36 @@ func (c *Client) NetworkUsed(ctx context.Context, id, name string) (byID, byName
 	return byID, byName, nil
 }
 
-// PendingNetworks returns the IDs of all networks that a container will join when it starts, and reports whether one of
-// them is a bridge network with a gateway. It returns no networks for a running container. It works while the engine is
-// starting the container, because listing containers, unlike inspecting one, does not wait for the container's lock.
-func (c *Client) PendingNetworks(ctx context.Context, name string) (bridge bool, networks []string, err error) {
+// PendingNetworks returns all networks that a container will join when it starts, with the gateways that Docker's own drivers
+// will provide. It returns no networks for a running container. It works while the engine is starting the container, because
+// listing containers, unlike inspecting one, does not wait for the container's lock.
+func (c *Client) PendingNetworks(ctx context.Context, name string) (networks []container.Network, err error) {
 	filters, err := json.Marshal(map[string]map[string]bool{"name": {"^/?" + regexp.QuoteMeta(name) + "$": true}})
 	if err != nil {
-		return false, nil, err
+		return nil, err
 	}
 	var containers []struct {
 		State           string
-		NetworkSettings struct{ Networks map[string]struct{} }
+		NetworkSettings struct {
+			Networks map[string]struct{ GwPriority int }
+		}
 	}
 	if err := c.call(ctx, http.MethodGet, "/containers/json", url.Values{"all": {"1"}, "filters": {string(filters)}}, nil, &containers); err != nil {
-		return false, nil, fmt.Errorf("list containers: %w", err)
+		return nil, fmt.Errorf("list containers: %w", err)
 	}
 	if len(containers) != 1 || containers[0].State == "running" || containers[0].State == "paused" {
-		return false, nil, nil
+		return nil, nil
 	}
 	listed, err := c.Networks(ctx)
 	for _, n := range listed {
-		if _, awaited := containers[0].NetworkSettings.Networks[n.Name]; awaited {
-			isOpenBridge := n.Driver == "bridge" && !n.Internal
-			bridge = bridge || isOpenBridge
-			networks = append(networks, n.ID)
+		if at, awaited := containers[0].NetworkSettings.Networks[n.Name]; awaited {
+			hasGateway := slices.Contains([]string{"bridge", "macvlan", "ipvlan"}, n.Driver) && !n.Internal
+			networks = append(networks, container.Network{
+				ID: n.ID, Name: n.Name, Priority: at.GwPriority, HasIPv4Gateway: hasGateway, HasIPv6Gateway: hasGateway && n.EnableIPv6,
+			})
 		}
 	}
-	return bridge, networks, err
+	return networks, err
 }
 
 // RemoveNetwork removes a network. It returns ErrInUse if containers use the network, and nil if the network does not

@@ -1,8 +1,12 @@
 package engine
 
 import (
+	"cmp"
+	"maps"
 	"net/netip"
 	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/container"
 )
@@ -11,7 +15,11 @@ import (
 var ipv6NATVersion = apiVersion{1, 46}
 
 // portBindings contains the host addresses and ports of each container port.
-type portBindings map[container.Port][]struct{ HostIP, HostPort string }
+type portBindings map[container.Port][]portBinding
+
+type portBinding struct{ HostIP, HostPort string }
+
+func (b portBinding) isIPv6() bool { return strings.Contains(b.HostIP, ":") }
 
 func (all portBindings) addresses() (out []string) {
 	for _, bindings := range all {
@@ -54,18 +62,54 @@ func (in *inspection) publication() container.Publication {
 		IsRequested:         publishesAll || len(requested) > 0,
 		WantsIPv6:           usesDefault || len(in.HostConfig.PortBindings.onIPv6()) > 0,
 		IsOpen:              usesDefault && isOnAllAddresses,
-		IsBound:             len(bound) > 0,
+		Bound:               in.bound(),
 		BoundIPv6:           in.NetworkSettings.Ports.onIPv6(),
 		HasIPv6NAT:          !in.version.before(ipv6NATVersion),
-		Gateways:            map[string]bool{},
 		IsHiddenFromTraefik: hidesPorts && container.NeedsPortForTraefik(in.Config.Labels),
 	}
 
-	for _, at := range in.NetworkSettings.Networks {
-		if at.Gateway != "" || at.IPv6Gateway != "" {
-			p.Gateways[at.NetworkID] = at.IPv6Gateway != ""
+	for name, at := range in.NetworkSettings.Networks {
+		p.Networks = append(p.Networks, container.Network{
+			ID: at.NetworkID, Name: name, Priority: at.GwPriority, HasIPv4Gateway: at.Gateway != "", HasIPv6Gateway: at.IPv6Gateway != "",
+		})
+	}
+
+	slices.SortFunc(p.Networks, func(a, b container.Network) int { return cmp.Compare(a.ID, b.ID) })
+
+	return p
+}
+
+// bound returns the ports that Docker has published. Without docker-proxy, a bridge without IPv6 binds only 0.0.0.0, even if the
+// user has asked for both families or only for IPv6. The result also contains those requests.
+func (in *inspection) bound() (out []container.Binding) {
+	for _, port := range slices.Sorted(maps.Keys(in.NetworkSettings.Ports)) {
+		bindings, requests := in.NetworkSettings.Ports[port], in.HostConfig.PortBindings[port]
+		hasIPv6 := slices.ContainsFunc(bindings, portBinding.isIPv6)
+
+		if !hasIPv6 {
+			bindings = slices.Concat(bindings, slices.DeleteFunc(slices.Clone(requests), func(b portBinding) bool { return !b.isIPv6() }))
+		}
+
+		for _, b := range bindings {
+			host, addrErr := netip.ParseAddr(b.HostIP)
+			number, portErr := strconv.ParseUint(b.HostPort, 10, 16)
+			if addrErr != nil || portErr != nil || number == 0 {
+				continue
+			}
+
+			mayBeIPv4Only := slices.ContainsFunc(requests, func(r portBinding) bool {
+				isOtherPort := r.HostPort != b.HostPort && r.HostPort != "" && !strings.Contains(r.HostPort, "-")
+
+				return r.HostIP == b.HostIP && !isOtherPort
+			})
+			if host == netip.IPv4Unspecified() && !hasIPv6 && !mayBeIPv4Only {
+				host = netip.Addr{}
+			}
+
+			inside, protocol := port.Split()
+			out = append(out, container.Binding{Proto: protocol, Port: inside, Host: host, First: uint16(number), Last: uint16(number)})
 		}
 	}
 
-	return p
+	return out
 }

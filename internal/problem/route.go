@@ -52,6 +52,11 @@ var (
 		Harm: "The containers of all default overlays on this host must stop.",
 		More: "Docker creates the bridge again with a free subnet when the next container starts.",
 	})
+	GatewayOverlap = declare(Kind{
+		Code: "gateway-overlap", Level: Fault,
+		Cause:  "The containers use docker_gwbridge, where the host's rules for their subnet do not apply, because {seen}.",
+		Remedy: "Remove the overlapping network or route, or create the network again with another subnet or with -o gateway=docker.",
+	})
 	SubnetNeeded = declare(Kind{
 		Code: "subnet-needed", Level: Fault,
 		Cause:  "Part of this network does not work on this host: it overlaps {what}, which the host itself needs.",

@@ -95,7 +95,7 @@ func (s *Service) Endpoints() map[string]engine.Endpoint { return s.Containers.E
 
 // Publications returns a function that looks up the ports of an endpoint's container, or nil if the engine will report none.
 func (s *Service) Publications() func(endpoint string) (container.Publication, bool) {
-	if !s.cfg.Enabled || s.SocketMasked() {
+	if s.SocketMasked() {
 		return nil
 	}
 
@@ -253,16 +253,16 @@ func (s *Service) NamedEndpoints() []driver.EndpointStatus {
 func (s *Service) Run(ctx context.Context) error {
 	defer s.balancer.Close()
 
-	if !s.cfg.Enabled {
-		<-ctx.Done()
-		return nil
-	}
-
 	changed := s.Containers.Subscribe()
 
 	group, ctx := errgroup.WithContext(ctx)
 	if !s.cfg.Engine.SocketMasked() {
 		group.Go(func() error { return s.Containers.Run(ctx) })
+	}
+
+	if !s.cfg.Enabled { // The driver still needs the ports and the networks of containers.
+		<-ctx.Done()
+		return group.Wait()
 	}
 
 	group.Go(func() error { return s.Publisher.Run(ctx, changed) })

@@ -15,7 +15,7 @@ import (
 
 // Format is the format that this release writes. One number covers all buckets of the database, and all formats so far
 // have the same layout. Raise it if the previous release must not ignore something that this release stores.
-const Format = 5
+const Format = 6
 
 // steps convert what any release has stored. A step must be repeatable, and the previous release must be able to read its
 // result, because a rollback keeps the converted data.

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/defaultroute"
 )
 
 const (
@@ -36,6 +37,10 @@ func sandboxRoute(l netlink.Link, r kernel.SandboxRoute) *netlink.Route {
 	if r.Via.IsValid() {
 		route.Gw = r.Via.AsSlice()
 		route.Scope = netlink.SCOPE_UNIVERSE
+	}
+	if r.IsOwn {
+		route.Protocol = defaultroute.Protocol
+		route.Priority = defaultroute.Metric
 	}
 
 	return route

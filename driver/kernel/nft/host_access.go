@@ -12,7 +12,8 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// This file contains the rules for the interfaces that host_access=on creates. See kernel.HostAccess.
+// This file contains the rules for the interfaces that host_access=on creates, and for the gateways of default overlays.
+// See kernel.HostAccess.
 
 // hostAccessInput checks the packets that arrive on a guarded interface.
 func (s objects) hostAccessInput() []rule {
@@ -26,7 +27,18 @@ func (s objects) hostAccessInput() []rule {
 // opened in the reverse direction of an Uplink, because the accept rules in Docker's chain are stateless. An interface
 // without a guard is open to all devices on its network, so new connections from it are never forwarded.
 func (s objects) hostAccessForward() []rule {
-	out := s.hostAccessInput()
+	var out []rule
+
+	// br_netfilter also shows the frames that the bridge of an overlay passes between its containers.
+	isOverlay := func(dev string) bool { return strings.HasPrefix(dev, kernel.OverlayBridge) }
+	if slices.ContainsFunc(s.hostLinks, isOverlay) {
+		onOverlay := iifnamePrefix([]string{kernel.OverlayBridge})
+		out = append(out, newRule(onOverlay, oifnameNotPrefix(kernel.OverlayBridge), iifname("host_links"), jump("host_access")))
+	}
+	if inLAN := slices.DeleteFunc(slices.Clone(s.hostLinks), isOverlay); len(inLAN) > 0 {
+		out = append(out, newRule(iifnamePrefix(inLAN), iifname("host_links"), jump("host_access")))
+	}
+
 	for _, u := range s.uplinks {
 		switch {
 		case slices.Contains(s.hostLinks, u.Dev):

@@ -4,7 +4,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// This file implements kernel.OnlyPublished.
+// This file implements kernel.OnlyPublished and kernel.CloseSpare.
 
 // inboundForward selects the new connections that this host delivers to containers. Packets that it only routes to another
 // host are left to that host, which sees both directions of their connections.
@@ -45,4 +45,21 @@ func (s objects) inboundChain() []rule {
 	}
 
 	return out
+}
+
+// spareInput drops the connections from spare addresses. The replies to docker-proxy still pass.
+func (s objects) spareInput() []rule {
+	if len(s.spare) == 0 {
+		return nil
+	}
+
+	return []rule{newRule(notEstablished(), families[0].saddrIn("spare4", true), drop())}
+}
+
+func (s objects) spareForward() []rule {
+	if len(s.spare) == 0 {
+		return nil
+	}
+
+	return append(s.spareInput(), newRule(notEstablished(), families[0].daddrIn("spare4", true), drop()))
 }

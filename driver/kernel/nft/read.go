@@ -115,7 +115,7 @@ func (c Contents) objects(out kernel.State) {
 		out.Put(kernel.Uplink{Dev: dev, IPv6: up6[dev], Forward: forwarded[dev], Loose: loose[dev]})
 	}
 	for _, f := range families {
-		for set, rule := range map[string]kernel.GuardRule{"admitted": kernel.AllowVTEP, "idle": kernel.IdleVTEP} {
+		for set, rule := range map[string]kernel.GuardRule{"admitted": kernel.AllowVTEP, "idle": kernel.IdleVTEP, "spare": kernel.CloseSpare} {
 			for _, e := range c.Elements[set+f.digit] {
 				if ip, ok := netip.AddrFromSlice(e.Key); ok {
 					out.Put(kernel.Guard{Rule: rule, Peer: ip})
@@ -244,6 +244,7 @@ type objects struct {
 	dropLinks, dropBridges []string
 	otherBridges           []string
 	hostLinks              []string
+	spare                  []netip.Addr
 	peers, idle            []netip.Addr
 	untracked, closedPorts []kernel.Guard
 	openVTEPs, overlays    []kernel.Guard
@@ -292,6 +293,8 @@ func sortObjects(state kernel.State) (s objects) {
 				s.otherBridges = append(s.otherBridges, o.Dev)
 			case kernel.IdleVTEP:
 				s.idle = append(s.idle, o.Peer)
+			case kernel.CloseSpare:
+				s.spare = append(s.spare, o.Peer)
 			case kernel.AllowVTEP:
 				s.peers = append(s.peers, o.Peer)
 			case kernel.NoTrack:

@@ -271,7 +271,7 @@ func Check(o kernel.Object, want kernel.State) error {
 			return Check(kernel.Pool{Prefix: o.Subnet}, want)
 		case o.Rule == kernel.NoContainers && o.Kind == "" && o.Tunnel.IsValid(), o.Rule == kernel.IdleVTEP && o.Peer.IsValid():
 			return nil
-		case o.Rule == kernel.AllowVTEP && o.Peer.IsValid():
+		case o.Rule == kernel.AllowVTEP && o.Peer.IsValid(), o.Rule == kernel.CloseSpare && o.Peer.Is4():
 			return nil
 		case o.Rule == kernel.NoTrack && o.Tunnel.IsValid() && slices.Contains([]kernel.Kind{"", kernel.IPIP, kernel.GRE}, o.Kind):
 			return nil

@@ -74,10 +74,10 @@ func (s objects) ingressChains() map[string]string {
 	return out
 }
 
-// peerSets returns the sets of allowed and of idle VTEPs for each address family.
+// peerSets returns the sets of allowed VTEPs, idle VTEPs and spare addresses for each address family.
 func (s objects) peerSets() (out []ruleSet) {
 	for _, f := range families {
-		out = append(out, f.peerSet("admitted", s.peers), f.peerSet("idle", s.idle))
+		out = append(out, f.peerSet("admitted", s.peers), f.peerSet("idle", s.idle), f.peerSet("spare", s.spare))
 	}
 	return out
 }
