@@ -94,7 +94,7 @@ func (l *bridgeLab) closedOnOneHost(t *testing.T) {
 	const flags = "--subnet 10.57.0.0/24 -o gateway=distributed"
 
 	l.createNetwork(t, "half", strings.Fields(flags+" -o inbound=published"), l.Host(1))
-	l.createNetwork(t, "half", strings.Fields(flags), l.Host(2))
+	l.createNetwork(t, "half", strings.Fields(flags+" -o inbound=all"), l.Host(2))
 	defer l.removeNetwork(t, "half")
 
 	awaitProblem(t, l.Host(1), problem.PolicyDiffers, "inbound=published")
@@ -146,6 +146,6 @@ func download(t *testing.T, b *box) error {
 func (l *bridgeLab) cloudMTU(t *testing.T) {
 	l.narrowUplink(t)
 
-	p := l.mustRun(t, "mode=vxlan", bridgeCase{})
+	p := l.mustRun(t, noOption, bridgeCase{})
 	eventually(t, 10*time.Second, func() error { return download(t, p.server) })
 }

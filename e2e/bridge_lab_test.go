@@ -65,8 +65,7 @@ func newBridgeLab(t *testing.T, s *site) *bridgeLab {
 
 	for _, h := range s.Hosts() {
 		lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", withAddrsOf(h, `ip addr add SECOND4/32 dev eth0
-			ip addr add SECOND6/128 dev eth0 nodad preferred_lft 0
-			echo 1 >/proc/sys/net/ipv6/conf/all/forwarding`)))
+			ip addr add SECOND6/128 dev eth0 nodad preferred_lft 0`)))
 	}
 
 	return &bridgeLab{site: s, lan: lan}
@@ -126,7 +125,18 @@ type bridgeProject struct {
 	remote           *box // the neighbor on host2; in a bridge network, the local neighbor stands in for it
 }
 
-const bridgeMode = "bridge"
+// Each other mode is a list of options, separated by commas.
+const bridgeMode, noOption = "bridge", "default"
+
+// isthmusFlags returns the flags of docker network create for a mode.
+func isthmusFlags(mode string) string {
+	flags := fmt.Sprintf(" -d %s --ipam-driver %[1]s", driverName)
+	if mode != noOption {
+		flags += " -o " + strings.ReplaceAll(mode, ",", " -o ")
+	}
+
+	return flags
+}
 
 func (p *bridgeProject) withPorts(text string) string {
 	return strings.ReplaceAll(text, "NN", fmt.Sprint(100+p.number%200))
@@ -149,7 +159,7 @@ func (l *bridgeLab) newProject(t *testing.T, mode string, c bridgeCase) (*bridge
 	hosts := l.Hosts()[:1]
 	if mode != bridgeMode {
 		hosts = l.Hosts()
-		flags += fmt.Sprintf(" -d %s --ipam-driver %[1]s -o %s %s", driverName, strings.ReplaceAll(mode, ",", " -o "), c.isthmusFlags)
+		flags += isthmusFlags(mode) + " " + c.isthmusFlags
 	}
 
 	for _, h := range hosts {
@@ -217,9 +227,8 @@ func (l *bridgeLab) startContainers(t *testing.T, p *bridgeProject, c bridgeCase
 	p.server = add(h, "server", p.network+c.endpoint, ports...)
 	p.neighbor = add(h, "neighbor", p.network)
 
-	if usesGwbridge := p.mode == "gateway=docker" || p.mode == "mode=vxlan"; usesGwbridge && !strings.Contains(c.flags, "--internal") {
-		subnet := docker(t, h, "network", "inspect", "-f", "{{(index .IPAM.Config 0).Subnet}}", "docker_gwbridge")
-		p.subnets = append(p.subnets, netip.MustParsePrefix(subnet))
+	if subnet, err := h.Docker(t.Context(), "network", "inspect", "-f", "{{(index .IPAM.Config 0).Subnet}}", "docker_gwbridge"); err == nil {
+		p.subnets = append(p.subnets, netip.MustParsePrefix(strings.TrimSpace(subnet)))
 	}
 
 	p.remote = p.neighbor
@@ -228,7 +237,8 @@ func (l *bridgeLab) startContainers(t *testing.T, p *bridgeProject, c bridgeCase
 	}
 }
 
-// randomPorts returns the host ports that the kernel has chosen for the server, by protocol.
+// randomPorts returns the host ports that the kernel has chosen for the server, by protocol. Docker must list them, unless the
+// network has a default address for ports.
 func (p *bridgeProject) randomPorts(t *testing.T) map[string]string {
 	listed := docker(t, p.server.host, "ps", "--filter", "name="+p.server.name, "--format", "{{.Ports}}")
 
@@ -236,8 +246,10 @@ func (p *bridgeProject) randomPorts(t *testing.T) map[string]string {
 		MAC   string
 		Ports []struct{ Protocol, Host string }
 	}
-	if err := decode(lab.Must(t)(isthmus(t.Context(), p.server.host, "endpoints", "--json")), &endpoints); err != nil {
-		t.Fatal(err)
+	if strings.Contains(docker(t, p.server.host, "network", "inspect", p.network), "host_binding_ipv4") {
+		if err := decode(lab.Must(t)(isthmus(t.Context(), p.server.host, "endpoints", "--json")), &endpoints); err != nil {
+			t.Fatal(err)
+		}
 	}
 
 	for _, e := range endpoints {

@@ -18,8 +18,8 @@ import (
 	"github.com/isthmus-net/isthmus/e2e/lab"
 )
 
-// publishingModes lists the options of each kind of network that publishes ports. All but the first are host-routed.
-var publishingModes = []string{"gateway=docker", "gateway=distributed", "gateway=host:host2", "mode=host-gw", "mode=routed"}
+// publishingModes lists each kind of network that publishes ports. All but the first are host-routed.
+var publishingModes = []string{"gateway=docker", noOption, "gateway=distributed", "gateway=host:host2", "mode=host-gw", "mode=routed"}
 
 // A bridgeCase describes a project that moves from Docker's bridge to isthmus.
 type bridgeCase struct {
@@ -32,10 +32,9 @@ type bridgeCase struct {
 	publishesAll bool     // the server has -P instead
 	rules        []string // commands that insert rules of the host
 
-	refusedIn  string // a regular expression for the modes that refuse the network
-	remedy     string // a part of the refusal
-	notice     string // a part of the status
-	reportedIn string // a mode that has a problem with the remedy
+	refusedIn string // a regular expression for the modes that refuse the network
+	remedy    string // a part of the refusal
+	notice    string // a part of the status
 
 	shortModes string // the modes in which TestBridge runs the case
 }
@@ -50,31 +49,27 @@ func gatewayModes(mode string) string {
 }
 
 var bridgeCases = []bridgeCase{
-	{name: "default", hasAllForms: true, notice: "cannot connect to the ports on ::1", shortModes: "gateway=docker gateway=distributed mode=routed"},
-	{name: "ipv4", hasAllForms: true, isIPv4Only: true, notice: "address family that the container lacks"},
+	{name: "plain", hasAllForms: true, shortModes: "default gateway=docker gateway=distributed mode=routed"},
+	{name: "ipv4", hasAllForms: true, isIPv4Only: true, shortModes: "default"},
 	{name: "ipv6", hasAllForms: true, flags: "--ipv4=false"},
-	{name: "publish-all", publishesAll: true},
+	{name: "publish-all", publishesAll: true, shortModes: "gateway=host:host2 mode=host-gw"},
 	{name: "internal", flags: "--internal"},
-	{
-		name: "closed", isthmusFlags: "-o inbound=published", refusedIn: "docker", remedy: "omit it",
-		notice: "all clients appear to container", shortModes: "gateway=host:host2 mode=host-gw",
-	},
-	{name: "closed-encrypted", isthmusFlags: "-o inbound=published -o encrypt=wireguard", refusedIn: "docker", remedy: "omit it"},
-	{name: "closed-nat", flags: gatewayModes("nat")},
-	{name: "closed-no-masquerade", flags: gatewayModes("nat") + bridgeOption + "enable_ip_masquerade=false", refusedIn: "docker|distributed", remedy: "gateway="},
+	{name: "encrypted", isthmusFlags: "-o encrypt=wireguard"},
+	{name: "nat", flags: gatewayModes("nat")},
+	{name: "nat-no-masquerade", flags: gatewayModes("nat") + bridgeOption + "enable_ip_masquerade=false", refusedIn: "docker|default|distributed", remedy: "gateway="},
 	{name: "unprotected", flags: gatewayModes("nat-unprotected")},
 	{name: "routed", flags: gatewayModes("routed"), refusedIn: ".", remedy: "nat=off"},
 	{name: "internal-isolated", flags: "--internal" + gatewayModes("isolated"), refusedIn: "distributed|host|routed", remedy: "gateway=none"},
 	{name: "inhibit", flags: bridgeOption + "inhibit_ipv4=true", refusedIn: ".", remedy: "gateway=none"},
-	{name: "trusted", flags: bridgeOption + "trusted_host_interfaces=eth9", refusedIn: "distributed|host|routed", remedy: "inbound=published"},
-	{name: "no-icc", flags: bridgeOption + "enable_icc=false", refusedIn: ".", remedy: "allow_from=none", shortModes: "gateway=docker"},
-	{name: "no-masquerade", flags: bridgeOption + "enable_ip_masquerade=false", refusedIn: "docker", remedy: "gateway=distributed"},
-	{name: "binding", flags: bridgeOption + "host_binding_ipv4=SECOND4", hasAllForms: true, refusedIn: "docker", remedy: "gateway=distributed"},
+	{name: "trusted", flags: bridgeOption + "trusted_host_interfaces=eth9"},
+	{name: "no-icc", flags: bridgeOption + "enable_icc=false", refusedIn: ".", remedy: "allow_from=none", shortModes: "default"},
+	{name: "no-masquerade", flags: bridgeOption + "enable_ip_masquerade=false", refusedIn: "docker", remedy: "without gateway=docker"},
+	{name: "binding", flags: bridgeOption + "host_binding_ipv4=SECOND4", hasAllForms: true, refusedIn: "docker", remedy: "without gateway=docker"},
 	{name: "binding6", flags: bridgeOption + "host_binding_ipv4=::", refusedIn: "docker", remedy: "-p [::]:"},
 	{
 		name:      "loopback-and-source",
 		flags:     bridgeOption + "host_binding_ipv4=127.0.0.1" + dockerOption + "host_ipv4=SECOND4" + dockerOption + "host_ipv6=SECOND6",
-		refusedIn: "docker", remedy: "-p 127.0.0.1:", shortModes: "gateway=docker mode=host-gw",
+		refusedIn: "docker", remedy: "-p 127.0.0.1:", shortModes: "gateway=docker default",
 	},
 	{
 		name: "harmless",
@@ -84,14 +79,15 @@ var bridgeCases = []bridgeCase{
 		notice:   "no effect in isthmus: com.docker.network.bridge.default_bridge",
 	},
 	{name: "ipv4-by-sysctl", endpoint: withoutIPv6},
-	{name: "only-drivers", hasAllForms: true, reportedIn: "mode=vxlan", remedy: "gateway=distributed", shortModes: "mode=vxlan"},
 	{
 		name: "own-filter",
 		rules: []string{
 			"iptables -I DOCKER-USER -s SUBNET4 -d " + lanClient4 + " -m conntrack --ctstate NEW -j REJECT",
 			"ip6tables -I DOCKER-USER -s SUBNET6 -d " + lanClient6 + " -m conntrack --ctstate NEW -j REJECT",
+			"iptables -I DOCKER-USER -d SUBNET4 -s " + lanClient4 + " -p tcp -m conntrack --ctstate NEW -j REJECT",
+			"ip6tables -I DOCKER-USER -d SUBNET6 -s " + lanClient6 + " -p tcp -m conntrack --ctstate NEW -j REJECT",
 		},
-		reportedIn: "gateway=docker", remedy: "gateway=distributed", shortModes: "gateway=docker gateway=distributed",
+		shortModes: "default",
 	},
 	{
 		name: "own-source",
@@ -99,7 +95,7 @@ var bridgeCases = []bridgeCase{
 			"iptables -t nat -I POSTROUTING -s SUBNET4 -d " + lanClient4 + " -j SNAT --to-source SECOND4",
 			"ip6tables -t nat -I POSTROUTING -s SUBNET6 -d " + lanClient6 + " -j SNAT --to-source SECOND6",
 		},
-		reportedIn: "gateway=docker", remedy: "gateway=distributed", shortModes: "gateway=distributed mode=host-gw",
+		shortModes: "default mode=host-gw",
 	},
 }
 
@@ -107,71 +103,47 @@ const withoutIPv6 = ",driver-opt=com.docker.network.endpoint.sysctls=net.ipv6.co
 
 // bridgeDifferences pairs sentences of docs/bridge.md with regular expressions for the differences that they explain. A
 // difference has the form "CASE MODE CLIENT FORM ADDRESS PROTOCOL: BRIDGE, ISTHMUS", which ends with the two results: closed, or
-// the identity of the client. ROUTED stands for the host-routed modes, and DEFAULT for the default overlay.
+// the identity of the client. ROUTED stands for the host-routed modes.
 var bridgeDifferences = []struct{ sentence, pattern string }{
-	{
-		"a machine that has a route to the containers reaches all of their ports, unless the network has `inbound=published`.",
-		`(default|ipv\S+|publish-all|no-masquerade|binding6?|loopback-and-source|harmless|own-\S+) ROUTED lan direct .*: closed, own`,
-	},
-	{
-		"IPv6 clients reach a published port only if the container has an IPv6 address.",
-		`ipv4\S* ROUTED .* (FIRST|SECOND)6 ...: inside, closed`,
-	},
-	{
-		"The host cannot connect to a published port at ::1.",
-		`\S+ ROUTED host \S+ LOOPBACK6 ...: inside, closed`,
-	},
 	{
 		"Other machines reach no port at 127.0.0.1, even if the port is published on all addresses.",
 		`\S+ ROUTED lan \S+ LOOPBACK4 ...: own, closed`,
-	},
-	{
-		"With `gateway=host:NAME`, all clients of a published port appear with the host's address in the network's subnet.",
-		`\S+ gateway=host:host2 (lan|host) \S+ (FIRST|SECOND). ...: own, inside`,
 	},
 	{
 		"In `routed`, the host and containers that connect to a published port can appear with the host's address on the LAN.",
 		`\S+ mode=routed (host|neighbor|other-\S+) \S+ (FIRST|SECOND|LOOPBACK). ...: inside, (own|first)`,
 	},
 	{
-		"Without masquerading, outbound connections work if the LAN has a route to the containers.",
-		`\S*no-masquerade ROUTED server direct .*: closed, own`,
+		"Without masquerading, outbound connections work if the LAN has a route to the containers, and the LAN reaches all their ports.",
+		`\S*no-masquerade ROUTED (server|lan) direct .*: closed, own`,
+	},
+	{
+		"The host then cannot connect to them at ::1.",
+		`binding\S* ROUTED host \S+ LOOPBACK6 ...: inside, closed`,
+	},
+	{
+		"Containers in other networks reach only published ports, even with `nat-unprotected`.",
+		`unprotected \S+ other-\S+ direct .*: \S+, closed`,
+	},
+	{
+		"The host does not reach the containers of an internal overlay without a gateway option.",
+		`internal default host direct .*, closed`,
 	},
 	{
 		"Neither the host nor the LAN reaches the containers at their addresses in the overlay.",
-		`\S+ DEFAULT (host|lan) direct .*, closed`,
+		`\S+ gateway=docker (host|lan) direct .*, closed`,
 	},
 	{
-		"Containers reach external networks and published ports only over IPv4.",
-		`\S+ DEFAULT (server|neighbor) \S+ (lan|FIRST|SECOND)6 ...: \S+, closed`,
+		"Containers reach external networks and published ports only over IPv4, even with `--ipv4=false`.",
+		`\S+ gateway=docker (server|neighbor) \S+ (lan|FIRST|SECOND)6 ...: \S+, closed|ipv6 gateway=docker .*4 ...: closed, .*`,
 	},
 	{
-		"Containers have IPv4 connectivity and IPv4 ports even with `--ipv4=false`.",
-		`ipv6 DEFAULT .*4 ...: closed, .*`,
+		"IPv6 clients pass through docker-proxy, and appear with the address of that bridge.",
+		`\S+ gateway=docker (lan|host) \S+ (FIRST|SECOND)6 ...: (own|closed), inside`,
 	},
 	{
-		"isthmus therefore closes the published ports of a dual-stack default overlay to IPv6 clients",
-		`\S+ mode=vxlan (lan|other-\S+) \S+ (FIRST|SECOND)6 ...: \S+, closed`,
-	},
-	{
-		"A port whose host port Docker chooses stays open",
-		`\S+ mode=vxlan lan (choice|random) (FIRST|SECOND)6 ...: own, inside`,
-	},
-	{
-		"The host's own IPv6 connections still pass through the proxy.",
-		`\S+ DEFAULT host \S+ (FIRST|SECOND)6 ...: own, inside`,
-	},
-	{
-		"Specify `gateway=docker`, if the server does not depend on the addresses of its clients.",
-		`\S+ gateway=docker lan \S+ (FIRST|SECOND)6 ...: own, inside`,
-	},
-	{
-		"**In a default overlay, the host's rules for the network's subnet have no effect**",
-		`own-\S+ DEFAULT server direct lan4 ...: (closed|second), first`,
-	},
-	{
-		"containers in other networks reach only published ports, even with `nat-unprotected`.",
-		`unprotected \S+ other-\S+ direct .*: \S+, closed`,
+		"The host's rules for the network's subnet have no effect.",
+		`own-\S+ gateway=docker (server direct lan4|lan \S+ (FIRST|SECOND)4) ...: (closed|second), (first|own)`,
 	},
 }
 
@@ -190,6 +162,8 @@ func TestBridge(t *testing.T) {
 
 	runAllParts(t, []part{
 		{"manual", checkBridgeManual},
+		{"routes", func(t *testing.T) { l.compareRoutes(t, noOption) }},
+		{"multicast", l.castsWithoutInterface},
 		{"daemon.json", l.bridgeDefaults},
 		{"unreadable-daemon.json", l.unreadableDefaults},
 		{"icc-remedy", l.iccRemedy},
@@ -265,17 +239,12 @@ func (l *bridgeLab) compare(t *testing.T, c bridgeCase, modes []string) {
 		return errors.Join(errs...)
 	})
 
-	if slices.Contains(modes, c.reportedIn) {
-		awaitPrints(t, l.Host(1), "isthmus status", c.remedy, "status=1")
-		return
-	}
-
 	eventually(t, 20*time.Second, func() error { return isHealthyWith(t, l.Host(1), c.notice) })
 }
 
 // unexplained returns the differences between two results of observe that the manual does not explain.
 func unexplained(prefix string, bridge, isthmus map[string]string) (errs []error) {
-	modes := strings.NewReplacer("ROUTED", "("+strings.Join(publishingModes[1:], "|")+")", "DEFAULT", "(gateway=docker|mode=vxlan)")
+	modes := strings.NewReplacer("ROUTED", "("+strings.Join(publishingModes[1:], "|")+")")
 
 	var patterns []string
 	for _, d := range bridgeDifferences {

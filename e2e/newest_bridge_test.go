@@ -17,11 +17,9 @@ func TestNewestBridge(t *testing.T) {
 	l.startOthers(t)
 
 	for _, c := range bridgeCases {
-		modes := publishingModes
-		if c.reportedIn == "mode=vxlan" { // The other modes have the same case under another name.
-			modes = []string{c.reportedIn}
-		}
-
-		t.Run(c.name, func(t *testing.T) { l.compare(t, c, modes) })
+		t.Run(c.name, func(t *testing.T) { l.compare(t, c, publishingModes) })
 	}
+
+	t.Run("routes", func(t *testing.T) { l.compareRoutes(t, noOption, "mode=host-gw", "mode=routed") })
+	t.Run("multicast", l.castsWithoutInterface)
 }
