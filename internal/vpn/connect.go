@@ -12,6 +12,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/conntrack"
 	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
+	"github.com/isthmus-net/isthmus/internal/sandbox/routing"
 )
 
 // endEarlierConnections ends the external connections that a running container has opened before it became a client. It must
@@ -29,7 +30,7 @@ func (m *member) endEarlierConnections() error {
 			return nil
 		}
 
-		return withNetlink(func(h *netlink.Handle) (err error) {
+		return routing.WithNetlink(func(h *netlink.Handle) (err error) {
 			if uplinks, err = uplinkAddrs(h); err != nil || len(uplinks) == 0 {
 				return err
 			}

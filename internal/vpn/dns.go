@@ -39,7 +39,7 @@ var (
 
 // clientQueries drops the queries to servers in the client's other networks.
 func (e Endpoint) clientQueries() ruleset.Chain {
-	c := baseChain(queriesChain, nftables.ChainTypeFilter, nftables.ChainHookOutput, 0)
+	c := ruleset.BaseChain(queriesChain, nftables.ChainTypeFilter, nftables.ChainHookOutput, 0)
 
 	for _, own := range []netip.Addr{e.IPv4, e.IPv6} {
 		if own.IsValid() {
@@ -48,7 +48,7 @@ func (e Endpoint) clientQueries() ruleset.Chain {
 	}
 
 	for _, isQuery := range queries {
-		c.Drop(droppedDNS, isQuery, isEthernet(outgoing), isReply(false), lacksStatus(isTestFlow))
+		c.Drop(droppedDNS, isQuery, isEthernet(outgoing), ruleset.IsReply(false), lacksStatus(isTestFlow))
 	}
 
 	return c
@@ -68,8 +68,8 @@ func (e Endpoint) resolverRules(canRewrite bool) ruleset.Ruleset {
 	closeResolver := slices.Concat(loadResolver, exprs{&expr.Dynset{SrcRegKey: 1, SetName: closed.Name, Operation: unix.NFT_DYNSET_OP_UPDATE}})
 	isClosed := exprs{load(expr.PayloadBaseNetworkHeader, destinationOffset, 4), &expr.Lookup{SourceRegister: 1, SetName: closed.Name}}
 
-	incomingQueries := baseChain("resolver", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, raw)
-	ownQueries := baseChain(queriesChain, nftables.ChainTypeFilter, nftables.ChainHookOutput, raw)
+	incomingQueries := ruleset.BaseChain("resolver", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, raw)
+	ownQueries := ruleset.BaseChain(queriesChain, nftables.ChainTypeFilter, nftables.ChainHookOutput, raw)
 
 	for _, isQuery := range queries {
 		isQueryTo := func(a netip.Addr) exprs { return slices.Concat(addrIs(destination, a), isQuery, isEthernet(incoming)) }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
+	"github.com/isthmus-net/isthmus/internal/sandbox/routing"
 )
 
 const (
@@ -121,7 +122,7 @@ func (k *Keeper) remove(path, table string) error {
 	err := box.Enter(func(c *nftconn.Conn) error {
 		others, err := otherTables(c, table)
 		if err == nil && len(others) == 0 {
-			err = withNetlink(release)
+			err = routing.WithNetlink(release)
 		}
 		if err != nil {
 			return err

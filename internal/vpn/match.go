@@ -67,15 +67,6 @@ var (
 	loopback = binary.NativeEndian.AppendUint16(nil, unix.ARPHRD_LOOPBACK)
 )
 
-func isReply(reply bool) exprs {
-	direction := byte(0)
-	if reply {
-		direction = 1
-	}
-
-	return exprs{&expr.Ct{Key: expr.CtKeyDIRECTION, Register: 1}, equals(direction)}
-}
-
 func hasStatus(bit uint32) exprs   { return append(status(bit), equals(native32(bit)...)) }
 func lacksStatus(bit uint32) exprs { return append(status(bit), equals(native32(0)...)) }
 
@@ -104,19 +95,6 @@ func readdress(to netip.Addr, mark uint32) exprs {
 		&expr.Immediate{Register: 1, Data: to.AsSlice()},
 		&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: destinationOffset, Len: 4},
 		&expr.Immediate{Register: 1, Data: native32(mark)},
-		&expr.Meta{Key: expr.MetaKeyMARK, Register: 1, SourceRegister: true},
-	}
-}
-
-func markConnection() exprs {
-	return exprs{&expr.Immediate{Register: 1, Data: native32(ReplyMark)}, &expr.Ct{Key: expr.CtKeyMARK, Register: 1, SourceRegister: true}}
-}
-
-// markPacket marks a packet if markConnection has marked its connection.
-func markPacket() exprs {
-	return exprs{
-		&expr.Ct{Key: expr.CtKeyMARK, Register: 1},
-		equals(native32(ReplyMark)...),
 		&expr.Meta{Key: expr.MetaKeyMARK, Register: 1, SourceRegister: true},
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/conntrack"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
+	"github.com/isthmus-net/isthmus/internal/sandbox/routing"
 )
 
 // dnsMemory is how long Status reports a dropped DNS query.
@@ -56,7 +57,7 @@ func (m *member) update(now time.Time) {
 
 		m.countQueries(c, now)
 
-		return withNetlink(func(h *netlink.Handle) (err error) {
+		return routing.WithNetlink(func(h *netlink.Handle) (err error) {
 			if m.isGateway() {
 				isComplete, err = m.updateGateway(c, h, now)
 			} else {
@@ -104,7 +105,7 @@ func (m *member) updateGateway(c *nftconn.Conn, h *netlink.Handle, now time.Time
 		return false, err
 	}
 
-	index, err := interfaceWith(h, m.IPv4)
+	index, err := routing.InterfaceWith(h, m.IPv4)
 	if err != nil {
 		return false, err
 	}
@@ -163,15 +164,4 @@ func otherTables(c *nftconn.Conn, name string) ([]*nftables.Table, error) {
 
 func inetTable(name string) *nftables.Table {
 	return &nftables.Table{Name: name, Family: nftables.TableFamilyINet}
-}
-
-// withNetlink runs fn with a handle for the network namespace of the calling thread.
-func withNetlink(fn func(*netlink.Handle) error) error {
-	h, err := netlink.NewHandle(unix.NETLINK_ROUTE)
-	if err != nil {
-		return err
-	}
-	defer h.Close()
-
-	return fn(h)
 }

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/netip"
 	"os"
 	"slices"
 	"strings"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/ipconv"
 	"github.com/isthmus-net/isthmus/internal/sandbox"
+	"github.com/isthmus-net/isthmus/internal/sandbox/routing"
 )
 
 // The functions of this file must run in the sandbox.
@@ -99,46 +99,6 @@ func unreachable(r netlink.Rule, priority int) netlink.Rule {
 	return r
 }
 
-// setRules makes want the only rules of this package in an address family. It adds before it deletes.
-func setRules(h *netlink.Handle, family int, want []netlink.Rule) error {
-	have, err := h.RuleList(family)
-	if err != nil {
-		return fmt.Errorf("list routing rules: %w", err)
-	}
-
-	have = slices.DeleteFunc(have, func(r netlink.Rule) bool { return r.Protocol != protocol })
-
-	for _, r := range missing(want, have) {
-		if err := h.RuleAdd(&r); err != nil {
-			return fmt.Errorf("add routing rule %d, which needs CONFIG_IP_MULTIPLE_TABLES and CONFIG_IPV6_MULTIPLE_TABLES: %w", r.Priority, err)
-		}
-	}
-
-	for _, r := range missing(have, want) {
-		if err := h.RuleDel(&r); err != nil {
-			return fmt.Errorf("delete routing rule %d: %w", r.Priority, err)
-		}
-	}
-
-	return nil
-}
-
-// missing returns the rules that others lacks.
-func missing(rules, others []netlink.Rule) []netlink.Rule {
-	return slices.DeleteFunc(slices.Clone(rules), func(r netlink.Rule) bool {
-		return slices.ContainsFunc(others, func(o netlink.Rule) bool { return o.Priority == r.Priority && o.Dst.String() == r.Dst.String() })
-	})
-}
-
-// families returns the address families of the kernel.
-func families() []int {
-	if _, err := os.Stat("/proc/thread-self/net/if_inet6"); errors.Is(err, os.ErrNotExist) {
-		return []int{unix.AF_INET}
-	}
-
-	return []int{unix.AF_INET, unix.AF_INET6}
-}
-
 // unreachableRoute ends the lookup in routeTable if the route to the gateway is missing.
 func unreachableRoute(family int) *netlink.Route {
 	const lastMetric = 1 << 16
@@ -153,8 +113,8 @@ func unreachableRoute(family int) *netlink.Route {
 
 // confineClient keeps a client from all default routes. It does not need the interface, so it can run before Docker adds it.
 func confineClient(h *netlink.Handle) error {
-	for _, family := range families() {
-		if err := setRules(h, family, clientRules(family)); err != nil {
+	for _, family := range routing.Families() {
+		if err := routing.SetRules(h, family, protocol, clientRules(family)); err != nil {
 			return err
 		}
 
@@ -170,38 +130,7 @@ func confineClient(h *netlink.Handle) error {
 
 // routeToGateway adds the default route of a client, and reports whether the interface was ready for it.
 func (e Endpoint) routeToGateway(h *netlink.Handle) (isRouted bool, err error) {
-	index, err := interfaceWith(h, e.IPv4)
-	if err != nil || index == 0 {
-		return false, err
-	}
-
-	route := &netlink.Route{LinkIndex: index, Gw: e.Gateway.AsSlice(), Src: e.IPv4.AsSlice(), Table: routeTable, Protocol: protocol}
-	route.SetFlag(netlink.FLAG_ONLINK) // The gateway may be in another subnet of the network.
-
-	switch err := h.RouteReplace(route); {
-	case errors.Is(err, unix.ENETDOWN), errors.Is(err, unix.ENODEV):
-		return false, nil
-	case err != nil:
-		return false, fmt.Errorf("add the route to %s: %w", e.Gateway, err)
-	}
-
-	return true, nil
-}
-
-// interfaceWith returns the index of the interface that has an IPv4 address, or 0.
-func interfaceWith(h *netlink.Handle, a netip.Addr) (int, error) {
-	addrs, err := h.AddrList(nil, unix.AF_INET)
-	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
-		return 0, fmt.Errorf("list addresses: %w", err)
-	}
-
-	for _, addr := range addrs {
-		if ipconv.Addr(addr.IP) == a {
-			return addr.LinkIndex, nil
-		}
-	}
-
-	return 0, nil
+	return routing.SetGateway(h, e.IPv4, netlink.Route{Gw: e.Gateway.AsSlice(), Src: e.IPv4.AsSlice(), Table: routeTable, Protocol: protocol})
 }
 
 // confineGateway adds the rules of the gateway. It omits gatewayRules if the VPN program has made its tunnel the default route.
@@ -217,8 +146,8 @@ func (e Endpoint) confineGateway(h *netlink.Handle) error {
 		rules = append(rules, gatewayRules()...)
 	}
 
-	for _, family := range families() {
-		if err := setRules(h, family, rules); err != nil {
+	for _, family := range routing.Families() {
+		if err := routing.SetRules(h, family, protocol, rules); err != nil {
 			return err
 		}
 
@@ -242,8 +171,8 @@ func tunnelOf(h *netlink.Handle, r netlink.Route) *netlink.LinkAttrs {
 
 // release removes the rules and routes of both roles.
 func release(h *netlink.Handle) error {
-	for _, family := range families() {
-		if err := setRules(h, family, nil); err != nil {
+	for _, family := range routing.Families() {
+		if err := routing.SetRules(h, family, protocol, nil); err != nil {
 			return err
 		}
 

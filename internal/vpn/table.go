@@ -29,20 +29,20 @@ const (
 func (e Endpoint) clientTable() ruleset.Ruleset {
 	const mangle = -150 // after connection tracking, and before NAT
 
-	arrivals := baseChain("arrivals", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, mangle)
+	arrivals := ruleset.BaseChain("arrivals", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, mangle)
 	arrivals.Add(addrIs(destination, e.IPv4), accept())
-	arrivals.Add(isReply(false), markConnection())
+	arrivals.Add(ruleset.IsReply(false), ruleset.MarkConnection(ReplyMark))
 
 	// An accepted TCP connection inherits the mark. IPv6 depends on that, because it has no route without the mark.
-	requests := baseChain("requests", nftables.ChainTypeFilter, nftables.ChainHookInput, mangle)
-	requests.Add(isReply(false), markPacket())
+	requests := ruleset.BaseChain("requests", nftables.ChainTypeFilter, nftables.ChainHookInput, mangle)
+	requests.Add(ruleset.IsReply(false), ruleset.MarkPacket(ReplyMark))
 
-	replies := baseChain("replies", nftables.ChainTypeRoute, nftables.ChainHookOutput, mangle)
-	replies.Add(isReply(true), markPacket())
+	replies := ruleset.BaseChain("replies", nftables.ChainTypeRoute, nftables.ChainHookOutput, mangle)
+	replies.Add(ruleset.IsReply(true), ruleset.MarkPacket(ReplyMark))
 
 	// Most UDP servers let the route choose the source of a reply. For a remote peer, that is the address in this network,
 	// so the request must appear to have been sent there.
-	datagrams := baseChain("datagrams", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, -90)
+	datagrams := ruleset.BaseChain("datagrams", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, -90)
 	datagrams.Add(familyOf(e.IPv4), protocolIs(unix.IPPROTO_UDP), isForThisContainer(), hasAsymmetricRoute(), translateTo(e.IPv4))
 
 	return ruleset.Ruleset{Chains: []ruleset.Chain{arrivals, requests, replies, datagrams, e.clientQueries()}}
@@ -51,10 +51,10 @@ func (e Endpoint) clientTable() ruleset.Ruleset {
 // gatewayTable forwards packets only between the network and tunnels. The container's own firewall runs between the chains
 // forward and forwarded, so their counters show whether that firewall drops the packets.
 func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
-	arrivals := baseChain("arrivals", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, -400)
-	forward := baseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, -200)
-	forwarded := baseChain("forwarded", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, 90)
-	masquerade := baseChain("masquerade", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, 95)
+	arrivals := ruleset.BaseChain("arrivals", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, -400)
+	forward := ruleset.BaseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, -200)
+	forwarded := ruleset.BaseChain("forwarded", nftables.ChainTypeFilter, nftables.ChainHookPostrouting, 90)
+	masquerade := ruleset.BaseChain("masquerade", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, 95)
 
 	arrivals.Accept(received, isTunnel(incoming))
 	forward.Add(limitMSS())
@@ -65,7 +65,7 @@ func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
 		from, to := addrIn(source, subnet), addrIn(destination, subnet)
 
 		forward.Accept(offeredOut, from, isTunnel(outgoing))
-		forward.Accept(offeredIn, to, isTunnel(incoming), isReply(true))
+		forward.Accept(offeredIn, to, isTunnel(incoming), ruleset.IsReply(true))
 		forward.Accept(offeredIn, to, isTunnel(incoming), hasStatus(isTranslated))
 
 		forwarded.Accept(passedOut, from)
@@ -81,8 +81,4 @@ func (e Endpoint) gatewayTable(canRewrite bool) ruleset.Ruleset {
 	out.Chains = append(out.Chains, arrivals, forward, forwarded, masquerade)
 
 	return out
-}
-
-func baseChain(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority nftables.ChainPriority) ruleset.Chain {
-	return ruleset.Chain{Name: name, Type: kind, Hooknum: hook, Priority: &priority}
 }
