@@ -6,6 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
+	"github.com/isthmus-net/isthmus/internal/returnpath"
 )
 
 // ReplyMark is the mark of the packets to which the routing rules of a client do not apply. It avoids the bits that
@@ -31,6 +32,7 @@ func (e Endpoint) clientTable() ruleset.Ruleset {
 
 	arrivals := ruleset.BaseChain("arrivals", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, mangle)
 	arrivals.Add(addrIs(destination, e.IPv4), accept())
+	arrivals.Add(returnpath.IsMarked(), accept())
 	arrivals.Add(ruleset.IsReply(false), ruleset.MarkConnection(ReplyMark))
 
 	// An accepted TCP connection inherits the mark. IPv6 depends on that, because it has no route without the mark.
