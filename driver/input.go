@@ -124,7 +124,7 @@ func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan)
 	d.routers.announce(p.BGP, input.Member(input.Host).Info.Global6)
 	d.fast.plan(ctx, input, p.Segments)
 
-	return slices.Concat(d.enforce(input, p.Segments), d.keepVPNs(input, p.Segments), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments))
+	return slices.Concat(d.enforce(input, p.Segments), d.keepVPNs(input, p.Segments), d.keepReturnPaths(input, p), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments))
 }
 
 // Reconciled notifies the components and Config.OnReconcile that a reconcile has finished.
@@ -141,6 +141,10 @@ func (d loopAdapter) Reconciled(repairs []Repair, changed map[string]bool) {
 	if len(repairs) > 0 && d.cfg.VPN != nil && d.store.Intent().HasVPN() { // A recreated interface has no route to the gateway.
 		d.cfg.VPN.Expire()
 		d.loop.NotifyChange()
+	}
+
+	if len(repairs) > 0 { // A recreated interface has lost its routes.
+		d.cfg.ReturnPaths.Expire()
 	}
 
 	d.cfg.OnReconcile(repairs)

@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
+	"github.com/isthmus-net/isthmus/internal/returnpath"
 	"github.com/isthmus-net/isthmus/internal/vip"
 	"github.com/isthmus-net/isthmus/internal/vpn"
 )
@@ -28,7 +29,7 @@ type leftoverKernel interface {
 	RemoveSandboxTable(ctx context.Context, t kernel.SandboxTable) error
 }
 
-// leftovers removes the policy tables, VPN tables and service tables that a container keeps if it leaves a network while the plugin
+// leftovers removes the nftables tables that a container keeps if it leaves a network while the plugin
 // is stopped. The components that write those tables know only the ones that this process has written.
 //
 // An endpoint is also missing from the intent after the state was lost or reset, and its policy must then stay in force.
@@ -114,7 +115,9 @@ func (l *leftovers) scan(ctx context.Context) {
 		l.driver.log.WithError(err).Warn("cannot check all containers for outdated nftables tables; retrying")
 	}
 
-	l.tables = slices.DeleteFunc(all, func(t kernel.SandboxTable) bool { return endpointOf(t) == "" && t.Name != vip.TableName })
+	l.tables = slices.DeleteFunc(all, func(t kernel.SandboxTable) bool {
+		return endpointOf(t) == "" && t.Name != vip.TableName && t.Name != returnpath.TableName
+	})
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -151,7 +154,8 @@ func (l *leftovers) sweep(ctx context.Context) {
 	l.failures = failures
 }
 
-// unused returns the tables that no endpoint in a container needs. An orphan may need the service table of its sandbox.
+// unused returns the tables that no endpoint in a container needs. An orphan may need the tables of its sandbox.
+// ReturnPaths decides about its own tables.
 func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxTable) {
 	if len(tables) == 0 {
 		return nil
@@ -172,14 +176,16 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 	var found plan.Input
 	l.driver.inventory.addTo(&found)
 
+	orphans := map[string]bool{} // by the file name of the sandbox
 	for _, orphan := range found.Orphans {
-		clients[filepath.Base(orphan.Sandbox)] = true
+		orphans[filepath.Base(orphan.Sandbox)] = true
 	}
 
 	for _, t := range tables {
 		isUsed := joined[endpointOf(t)]
 		if endpointOf(t) == "" {
-			isUsed = found.SandboxScanPending || clients[filepath.Base(t.Sandbox)]
+			name := filepath.Base(t.Sandbox)
+			isUsed = found.SandboxScanPending || orphans[name] || (clients[name] && t.Name == vip.TableName)
 		}
 
 		if !isUsed {
@@ -236,9 +242,12 @@ func (l *leftovers) remove(ctx context.Context, t kernel.SandboxTable) error {
 	}
 
 	var err error
-	if strings.HasPrefix(t.Name, vpn.TablePrefix) && l.driver.cfg.VPN != nil {
+	switch {
+	case t.Name == returnpath.TableName:
+		l.driver.cfg.ReturnPaths.Release(t.Sandbox)
+	case strings.HasPrefix(t.Name, vpn.TablePrefix) && l.driver.cfg.VPN != nil:
 		err = l.driver.cfg.VPN.Release(t.Sandbox, t.Name)
-	} else {
+	default:
 		err = l.driver.cfg.Kernel.RemoveSandboxTable(ctx, t)
 	}
 	if err != nil {

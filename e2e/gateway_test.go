@@ -44,6 +44,7 @@ func TestGateways(t *testing.T) {
 			r.publish(t, r.Host(1), "every", "one")
 			r.publish(t, r.Host(2), "one", "every") // the gateway is on another host
 		}},
+		{"client-addresses", r.clientAddresses},
 		{"fail-over", r.failOver},
 		{"remove", r.remove},
 		{"nothing-left", func(t *testing.T) {
@@ -134,6 +135,8 @@ func checkEgressHost(b *box, h *lab.Host) error {
 // failOver powers off the gateway host and boots it again.
 func (r *routes) failOver(t *testing.T) {
 	first, b := r.Host(1), r.boxes["one"][2]
+	servers := r.startPublishing(t, r.Hosts()[1:]...)
+	defer removeBoxes(t, servers...)
 	started := time.Now()
 	if err := first.PowerOff(t.Context()); err != nil {
 		t.Fatal(err)
@@ -162,10 +165,12 @@ func (r *routes) failOver(t *testing.T) {
 		}
 		return nil
 	})
+	r.awaitClientAddresses(t, servers...)
 	if err := first.Reboot(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, 60*time.Second, func() error { return checkEgressHost(b, first) })
+	r.awaitClientAddresses(t, servers...)
 	// If forwarding is already enabled when the engine starts, the engine does not set the FORWARD policy to DROP.
 	if policy := lab.Must(t)(first.Exec(t.Context(), "iptables", "-S", "FORWARD")); !strings.HasPrefix(policy, "-P FORWARD DROP") {
 		t.Errorf("isthmus let the host forward before its engine started: %s", policy)

@@ -60,9 +60,6 @@ type Pool struct {
 	// Internal drops all routed traffic into and out of the network, including traffic to published ports, unless a
 	// Passage allows it.
 	Internal bool
-	// SNATPublished masquerades connections to the pool's published ports. Its containers might otherwise send their
-	// replies via another host.
-	SNATPublished bool
 	// Bridge is the local bridge of an overlay network. Frames that leave through this bridge are not masqueraded,
 	// although br_netfilter passes them to the firewall, because a container on the bridge may be a router to another
 	// network.
@@ -115,7 +112,7 @@ func (s Source) String() string { return fmt.Sprintf("source %s dev %s", s.IP, s
 
 // String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
 func (p Pool) String() string {
-	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + textIf(p.NAT, " nat") + textIf(p.NATToHosts, " nat-hosts") + textIf(p.Internal, " internal") + textIf(p.SNATPublished, " return") + textIf(p.Encrypted, " sealed") +
+	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + textIf(p.NAT, " nat") + textIf(p.NATToHosts, " nat-hosts") + textIf(p.Internal, " internal") + textIf(p.Encrypted, " sealed") +
 		textIf(p.Bridge != "", " bridge "+p.Bridge) + textIf(p.Source.IsValid(), " as "+p.Source.String())
 }
 

@@ -15,16 +15,15 @@ import (
 
 // RoutedNetwork contains what the firewall needs to know about a network that this host routes for.
 type RoutedNetwork struct {
-	Cluster       uint32 // ID of the cluster network
-	Pools         []netip.Prefix
-	Internal      bool
-	NAT           bool // masquerade traffic that leaves the cluster
-	NATToHosts    bool // masquerade traffic to cluster hosts, even if NAT is false
-	Direct        bool // other hosts send the network's packets without a tunnel
-	Encrypted     bool // other hosts send them through WireGuard, and nothing else is accepted
-	Asymmetric    bool // one host of a pair may tunnel IPv4 while the other sends it directly
-	Announced     bool // routers may send IPv4 to the containers through any uplink
-	RemoteGateway bool // another host may be the gateway, but replies from ports published here must return through this host
+	Cluster    uint32 // ID of the cluster network
+	Pools      []netip.Prefix
+	Internal   bool
+	NAT        bool // masquerade traffic that leaves the cluster
+	NATToHosts bool // masquerade traffic to cluster hosts, even if NAT is false
+	Direct     bool // other hosts send the network's packets without a tunnel
+	Encrypted  bool // other hosts send them through WireGuard, and nothing else is accepted
+	Asymmetric bool // one host of a pair may tunnel IPv4 while the other sends it directly
+	Announced  bool // routers may send IPv4 to the containers through any uplink
 	// Gateways are the interfaces that lead to the network's containers: its bridge, or the host ends of the veth
 	// pairs.
 	Gateways []string
@@ -56,7 +55,7 @@ func (plan *Plan) addFirewall(input Input, in *intent.Intent) {
 				Bridge:       bridge,
 				Restrictions: s.Restrictions,
 				Cluster:      s.Cluster, Pools: s.Prefixes(), NAT: isGateway && s.HasNAT(), NATToHosts: isGateway && !s.HasNAT() && s.Kind() != intent.Routed, Internal: s.Options.Internal,
-				Gateways: s.GatewayLinks, Tunnels: s.Tunnels, Sources: s.Sources, Ports: s.published(in), RemoteGateway: intent.GatewayHost(s.Def) != "", Direct: s.Kind() == intent.Routed && !encrypted, Encrypted: encrypted,
+				Gateways: s.GatewayLinks, Tunnels: s.Tunnels, Sources: s.Sources, Ports: s.published(in), Direct: s.Kind() == intent.Routed && !encrypted, Encrypted: encrypted,
 				Asymmetric: !encrypted && len(s.Tunnels) > 0 && slices.ContainsFunc(s.hostAddrs, netip.Addr.Is4), Announced: s.UsesBGP() && s.HasFamily(true),
 			})
 		}
@@ -85,15 +84,14 @@ func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 		ipv6 = ipv6 || six
 		for _, p := range n.Pools {
 			state.Put(kernel.Pool{
-				Prefix:        p,
-				Network:       n.Cluster,
-				NAT:           n.NAT && !n.Internal,
-				Source:        n.Restrictions.Family(p.Addr().Is4()).Source,
-				NATToHosts:    n.NATToHosts && !n.Internal,
-				Internal:      n.Internal,
-				SNATPublished: n.RemoteGateway,
-				Bridge:        n.Bridge,
-				Encrypted:     n.Encrypted,
+				Prefix:     p,
+				Network:    n.Cluster,
+				NAT:        n.NAT && !n.Internal,
+				Source:     n.Restrictions.Family(p.Addr().Is4()).Source,
+				NATToHosts: n.NATToHosts && !n.Internal,
+				Internal:   n.Internal,
+				Bridge:     n.Bridge,
+				Encrypted:  n.Encrypted,
 			})
 		}
 		for _, dev := range n.Gateways {

@@ -23,10 +23,8 @@ const (
 		"or publish on the corresponding address of the other family."
 	noticeLoopback = "The host cannot connect to %s. Publish on 127.0.0.1 instead."
 	noticeMTU      = "The MTU in daemon.json is lower than the MTU of %s. If downloads hang, set the option mtu."
-	noticeProxy    = "IPv6 clients appear to %s" + trustsHost
-	noticeGateway  = "With gateway=host:NAME, all clients appear to %s" + trustsHost + useDistributed
-	trustsHost     = " with an address of the host, so a server that trusts its own subnets trusts them too."
-	useDistributed = " An overlay that does not use docker_gwbridge preserves their addresses."
+	noticeProxy    = "IPv6 clients appear to %s with an address of the host, so a server that trusts its own subnets trusts them too."
+	useLocal       = " An overlay that does not use docker_gwbridge preserves their addresses."
 	noticeTraefik  = "Traefik cannot get a port from the Docker socket for %s. Add the label traefik.http.services.NAME.loadbalancer.server.port, " +
 		"or let Traefik read the labels from isthmus with the option labels.NAME."
 )
@@ -74,7 +72,7 @@ func proxyNotice(n intent.Network) string {
 		return noticeProxy + " To refuse them, publish the ports only on 0.0.0.0."
 	}
 
-	return noticeProxy + useDistributed
+	return noticeProxy + useLocal
 }
 
 func networkSubject(n intent.Network) string {
@@ -118,9 +116,6 @@ func (input Input) noteEndpoint(all notices, in *intent.Intent, e intent.Endpoin
 	for key := range strings.FieldsSeq(e.VoidOptions) {
 		all.add(noticeVoid, key+of)
 	}
-
-	isExternal := func(p kernel.PublishedPort) bool { return !p.Host.Addr().IsLoopback() }
-	all.addIf(intent.GatewayHost(n.Def) != "" && slices.ContainsFunc(ports.Published, isExternal), noticeGateway, name)
 
 	isLoopback6 := func(p kernel.PublishedPort) bool { return p.Host.Addr() == netip.IPv6Loopback() }
 	all.addIf(slices.ContainsFunc(ports.Published, isLoopback6), noticeLoopback, "the ports on ::1"+of)

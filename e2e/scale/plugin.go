@@ -20,6 +20,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
 	"github.com/isthmus-net/isthmus/internal/policy"
+	"github.com/isthmus-net/isthmus/internal/returnpath"
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
@@ -41,7 +42,7 @@ func startPlugin(h *host) (*plugin, error) {
 	}
 	if p.driver, err = driver.Open(driver.Config{
 		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.New(), entries: map[string]kernel.State{}},
-		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip,
+		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip, ReturnPaths: returnpath.NewKeeper(""),
 		DHCP: absent{}, Prober: absent{}, Everywhere: absent{}, Containers: absent{}, Enforcer: absent{}, Resolve: absent{}.resolve,
 		Addresses: p.ipam, Hosts: p.ipam, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Port: 4789, Log: discardLogger(),
 	}); err != nil {

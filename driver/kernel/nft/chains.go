@@ -344,9 +344,6 @@ func (s objects) egress() (out []rule) {
 	}
 	for _, p := range s.pools {
 		f := familyOf(p.Prefix.Addr())
-		if len(s.publishes) > 0 && p.SNATPublished && !p.Internal {
-			out = append(out, newRule(f.daddr(p.Prefix, true), dnatted(), jump("translate")))
-		}
 		if translated(p) {
 			out = append(out, s.translateEarly(outbound(p), p.Source)...)
 		}

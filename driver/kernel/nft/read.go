@@ -161,6 +161,8 @@ func putPublish(objects kernel.State, host netip.Addr, key, val []byte) {
 
 // parsePool parses the result of Pool.String. parsePassage does the same for Passage.String.
 func parsePool(text string) (kernel.Pool, bool) {
+	text = strings.Replace(text, " return", "", 1) // a flag of version 0.9.0
+
 	var p kernel.Pool
 	words := strings.Fields(text)
 	if len(words) < 4 || words[0] != "pool" {
@@ -177,7 +179,7 @@ func parsePool(text string) (kernel.Pool, bool) {
 		p.Bridge, words = words[n-1], words[:n-2]
 	}
 	for _, w := range words[4:] {
-		p.NAT, p.NATToHosts, p.Internal, p.SNATPublished = p.NAT || w == "nat", p.NATToHosts || w == "nat-hosts", p.Internal || w == "internal", p.SNATPublished || w == "return"
+		p.NAT, p.NATToHosts, p.Internal = p.NAT || w == "nat", p.NATToHosts || w == "nat-hosts", p.Internal || w == "internal"
 		p.Encrypted = p.Encrypted || w == "sealed"
 	}
 	return p, err == nil && failed == nil && p.String() == text
