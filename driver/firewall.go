@@ -21,6 +21,7 @@ import (
 type firewallKernel interface {
 	DroppedPackets(ctx context.Context, packets []kernel.Packet) ([]kernel.Packet, error)
 	LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error)
+	RuleForLink(ctx context.Context, link string) (string, error)
 }
 
 // firewallProblems returns problems for the traffic of the control plane and of the given networks that the host's

@@ -107,3 +107,11 @@ func ProxiedIPv6(container string, isOpen, hasVPN bool) Problem {
 
 	return New(OptionUnapplied, Facts{Subject: "enable_ipv6", Container: container, Seen: result, Words: Words{"equivalent": equivalent}})
 }
+
+// BridgeNameInRule returns the form of OptionUnapplied for a firewall rule that names the bridge. No container has to stop.
+func BridgeNameInRule(network, option, seen string) Problem {
+	p := New(OptionUnapplied, Facts{Network: network, Subject: option, Seen: seen})
+	p.Remedy, p.Harm = "Write the rule for the network's subnet instead, and delete the old rule.", ""
+
+	return p
+}

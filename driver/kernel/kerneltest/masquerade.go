@@ -28,3 +28,19 @@ func (f *Fake) GatewayObstacles(ctx context.Context, link string, _ []netip.Pref
 
 	return slices.Clone(f.obstacles), f.injectedError(ctx, "obstacles "+link)
 }
+
+// SetLinkRules sets the results of RuleForLink by interface name.
+func (f *Fake) SetLinkRules(chains map[string]string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	f.linkRules = chains
+}
+
+// RuleForLink implements kernel.Kernel.
+func (f *Fake) RuleForLink(_ context.Context, link string) (string, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	return f.linkRules[link], nil
+}

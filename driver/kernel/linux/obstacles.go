@@ -163,3 +163,17 @@ func obstacleProblem(o netfilter.Obstacle, bridge netip.Prefix, subnet string) p
 
 	return p
 }
+
+// RuleForLink implements Kernel.
+func (fw *firewall) RuleForLink(_ context.Context, link string) (string, error) {
+	exists := fw.linkIndex(link) != 0
+
+	chain, err := readRules(fw, func(chains []netfilter.Chain) (string, error) {
+		return netfilter.FindLinkRule(chains, link, exists), nil
+	})
+	if err != nil {
+		return "", fmt.Errorf("read the firewall rules for %s: %w", link, err)
+	}
+
+	return chain, nil
+}

@@ -204,3 +204,29 @@ func TestLinuxGatewayObstaclesInFirewalld(t *testing.T) {
 	load(isthmus)
 	check("with the zone, without the bridge", "")
 }
+
+func TestLinuxRuleForLink(t *testing.T) {
+	t.Parallel()
+
+	const own = "nft 'table inet own { %s chain c { type filter hook forward priority 0; %s; }; }'"
+	const docker = "iptables-nft -N DOCKER; iptables-nft -A FORWARD -o br-shop -j DOCKER; iptables-nft -A DOCKER -o br-shop -j DROP; ip link add br-shop type bridge"
+	const user = "; iptables-nft -N DOCKER-USER; iptables-nft -A FORWARD -j DOCKER-USER; iptables-nft -A DOCKER-USER -i br-shop -j DROP"
+
+	for rules, want := range map[string]string{
+		"iptables-nft -t mangle -A PREROUTING -i br-shop -j MARK --set-mark 7":                                 "ip mangle PREROUTING",
+		"iptables-legacy -N OWN; iptables-legacy -A INPUT -j OWN; iptables-legacy -A OWN ! -i br-shop -j DROP": "iptables-legacy filter OWN",
+		"iptables-legacy -A INPUT -i br-shop+ -j DROP; iptables-nft -A INPUT -i br-shop+ -j DROP":              "",
+		docker:        "",
+		docker + user: "ip filter DOCKER-USER",
+		fmt.Sprintf(own, "", `oifname { "lan", "br-shop" } accept`):                                       "inet own c",
+		fmt.Sprintf(own, `chain d { oifname "br-shop" drop; };`, "iifname vmap { lan : jump d }"):         "inet own d",
+		fmt.Sprintf(own, "", `iifname "br-*" accept; iifname "br-shop*" accept; iifname "br-shop2" drop`): "",
+	} {
+		s := newSpace(t)
+		s.sh("%s", rules)
+
+		if got, err := s.open().RuleForLink(t.Context(), "br-shop"); err != nil || got != want {
+			t.Errorf("%s: got %q, %v; want %q", rules, got, err, want)
+		}
+	}
+}

@@ -33,6 +33,8 @@ type rule interface {
 	evaluate(packet) []outcome
 	// steps returns the verdicts that the rule can have for the given IPv4 packets, with their conditions.
 	steps(packet) []step
+	// references returns the interfaces that the rule names, and the chains to which it can jump.
+	references() (links, chains []string)
 }
 
 // outcome is a verdict together with the set of packets to which it applies.
