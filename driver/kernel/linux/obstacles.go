@@ -2,6 +2,7 @@ package linux
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"regexp"
@@ -30,6 +31,10 @@ func (k *Kernel) GatewayObstacles(ctx context.Context, link string, subnets []ne
 	}
 
 	problems, err = readRules(k.firewall, func(chains []netfilter.Chain) (found []problem.Problem, err error) {
+		if slices.ContainsFunc(chains, netfilter.Chain.IsTemporary) {
+			return nil, errors.New("firewalld is loading its rules")
+		}
+
 		if move.Accepts, err = k.acceptPositions(); err != nil {
 			return nil, err
 		}
@@ -131,8 +136,8 @@ func (k *Kernel) moveFromGwbridge(ctx context.Context, taken []netip.Prefix) (m 
 	}
 
 	// By default, Docker gives a new bridge the first free subnet from 172.18.0.0/16 to 172.31.0.0/16.
-	m.IsNew = !m.From.Subnet.IsValid()
-	for second := byte(18); m.IsNew && second <= 31; second++ {
+	isNew := !m.From.Subnet.IsValid()
+	for second := byte(18); isNew && second <= 31; second++ {
 		m.From.Subnet = netip.PrefixFrom(netip.AddrFrom4([4]byte{172, second}), 16)
 		if !slices.ContainsFunc(taken, m.From.Subnet.Overlaps) {
 			break

@@ -203,6 +203,11 @@ func TestLinuxGatewayObstaclesInFirewalld(t *testing.T) {
 
 	load(isthmus)
 	check("with the zone, without the bridge", "")
+
+	s.sh("nft 'flush ruleset; table inet firewalld_policy_drop { chain filter_forward { type filter hook forward priority 9; policy drop; }; }'")
+	if _, err := s.open().GatewayObstacles(t.Context(), "is-b4096", nil); err == nil {
+		t.Error("the rules were evaluated during a reload")
+	}
 }
 
 func TestLinuxRuleForLink(t *testing.T) {

@@ -22,7 +22,6 @@ type Gateway struct {
 // Move describes the change from a bridge of Docker to a gateway of isthmus.
 type Move struct {
 	From, To Gateway
-	IsNew    bool     // Docker has yet to create the bridge
 	Uplinks  []string // the interfaces to external networks
 
 	// Accepts contains, for each FORWARD chain of iptables, the number of rules that precede the accept rules of isthmus.
@@ -68,6 +67,9 @@ func FindObstacles(chains []Chain, m Move) (found []Obstacle) {
 
 	return found
 }
+
+// IsTemporary reports whether c exists only while firewalld loads its rules, which are incomplete until then.
+func (c Chain) IsTemporary() bool { return c.table.String() == Firewalld+"_policy_drop" }
 
 // isDockers reports whether c belongs to Docker's nftables backend.
 func (c Chain) isDockers() bool { return strings.HasSuffix(c.table.String(), " docker-bridges") }
@@ -157,8 +159,8 @@ func (m Move) compare(chains []Chain, c Chain, t traffic) (Obstacle, bool) {
 	for _, assumed := range distinguishingCases(before, after) {
 		old, next := before.decide(assumed), after.decide(assumed)
 
-		// Docker adds a new bridge to a zone of firewalld that accepts everything.
-		if m.IsNew && table == Firewalld && !t.isInbound && len(assumed) == 0 {
+		// If the bridge is in no zone of firewalld yet, Docker will add it to a zone that accepts everything.
+		if table == Firewalld && !t.isInbound && len(assumed) == 0 && old == anyGateway.decide(nil) {
 			old = decision{}
 		}
 
