@@ -38,7 +38,7 @@ type Program struct {
 	Serve func(ctx context.Context, cfg config.Config, refused error) error
 	// Reset clears a host on which the plugin is not running.
 	Reset func(ctx context.Context, state string) error
-	// Kernel gives isthmus doctor access to the host's kernel.
+	// Kernel gives isthmus doctor and isthmus setup access to the host's kernel.
 	Kernel func() (doctor.Kernel, error)
 }
 

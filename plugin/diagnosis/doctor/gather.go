@@ -38,6 +38,9 @@ type Kernel interface {
 	health.LinkReader
 	Dump(ctx context.Context) (kernel.State, error)
 	CheckHealth(ctx context.Context, uplink string) (kernel.Health, error)
+	LinkTowards(ctx context.Context, to netip.Addr) (kernel.UnderlayLink, error)
+	DroppedPackets(ctx context.Context, packets []kernel.Packet) ([]kernel.Packet, error)
+	GatewayObstacles(ctx context.Context, link string, subnets []netip.Prefix) ([]problem.Problem, error)
 	Close()
 }
 
