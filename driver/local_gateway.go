@@ -24,6 +24,14 @@ type heldGateways struct {
 	problems atomic.Pointer[[]problem.Problem]
 }
 
+func (h *heldGateways) last() []problem.Problem {
+	if problems := h.problems.Load(); problems != nil {
+		return *problems
+	}
+
+	return nil
+}
+
 // withLocalGateway decides whether a new default overlay starts with the local gateway. n must have its final definition.
 func (d *Driver) withLocalGateway(ctx context.Context, n intent.Network, site plan.CheckInput) (intent.Network, error) {
 	if !n.HasLocalGateway {
@@ -117,7 +125,10 @@ func (d *Driver) releaseHeldGateways(ctx context.Context) (err error) {
 		isPossible, obstacles := d.checkLocalGateway(ctx, n, site)
 		problems = append(problems, obstacles...)
 
-		if isPossible {
+		// While a firewall reloads its rules, an obstacle can be absent for a moment.
+		wasHeld := slices.ContainsFunc(d.held.last(), func(p problem.Problem) bool { return p.Network == intent.PoolText(n.Pools) })
+
+		if isPossible && !wasHeld {
 			err = errors.Join(err, d.switchGateway(ctx, n))
 		}
 	}
@@ -158,11 +169,9 @@ func (d *Driver) switchGateway(ctx context.Context, next intent.Network) error {
 
 // egressProblems returns the problems that concern the external traffic of containers.
 func (d *Driver) egressProblems(in *intent.Intent) (out []problem.Problem) {
-	if held := d.held.problems.Load(); held != nil {
-		for _, p := range *held {
-			if in.Any(func(n intent.Network) bool { return n.AwaitsLocalGateway() && intent.PoolText(n.Pools) == p.Network }) {
-				out = append(out, p)
-			}
+	for _, p := range d.held.last() {
+		if in.Any(func(n intent.Network) bool { return n.AwaitsLocalGateway() && intent.PoolText(n.Pools) == p.Network }) {
+			out = append(out, p)
 		}
 	}
 

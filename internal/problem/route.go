@@ -53,7 +53,7 @@ var (
 		More: "Docker creates the bridge again with a free subnet when the next container starts.",
 	})
 	GatewayOverlap = declare(Kind{
-		Code: "gateway-overlap", Level: Fault,
+		Code: "gateway-overlap", Level: Warning,
 		Cause:  "The containers use docker_gwbridge, where the host's rules for their subnet do not apply, because {seen}.",
 		Remedy: "Remove the overlapping network or route, or create the network again with another subnet or with -o gateway=docker.",
 	})
