@@ -205,7 +205,7 @@ func (s objects) inputARP() (out []rule) {
 // forward returns the rules for forwarded packets. With br_netfilter, they also see bridged frames, for which the
 // bridge is both the incoming and the outgoing interface.
 func (s objects) forward() (out []rule) {
-	out = slices.Concat(s.dropUnencrypted(true), s.tunnelForward(), s.hostAccessForward(), s.spareForward())
+	out = slices.Concat(s.dropUnencrypted(true), s.tunnelForward(), s.hostAccessForward(), s.spareForward(), s.transitForward())
 	if len(s.dropBridges) > 0 {
 		out = append(out, newRule(iifnamePrefix(s.dropBridges), iifname("drop_bridges"), oifnameNot("drop_bridges"), drop()))
 	}

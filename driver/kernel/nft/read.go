@@ -206,6 +206,9 @@ func readObject(text string) (kernel.Object, error) {
 	if g, ok := parseOnlyOnLink(text); ok {
 		return g, nil
 	}
+	if g, ok := parseTransit(text); ok {
+		return g, nil
+	}
 	word, end, _ := strings.Cut(text, " ")
 	if ports, ok := kernel.ParsePortRange(end); ok && kernel.GuardRule(word) == kernel.DropProxied {
 		return kernel.Guard{Rule: kernel.DropProxied, Ports: ports}, nil
@@ -247,6 +250,8 @@ type objects struct {
 	otherBridges           []string
 	hostLinks              []string
 	spare                  []netip.Addr
+	knownBridges           []string
+	transit                []kernel.Guard
 	peers, idle            []netip.Addr
 	untracked, closedPorts []kernel.Guard
 	openVTEPs, overlays    []kernel.Guard
@@ -291,6 +296,10 @@ func sortObjects(state kernel.State) (s objects) {
 				s.dropBridges = append(s.dropBridges, o.Dev)
 			case kernel.HostAccess:
 				s.hostLinks = append(s.hostLinks, o.Dev)
+			case kernel.DropTransit4, kernel.DropTransit6:
+				s.transit = append(s.transit, o)
+			case kernel.KnownBridge:
+				s.knownBridges = append(s.knownBridges, o.Dev)
 			case kernel.IsolateBridge:
 				s.otherBridges = append(s.otherBridges, o.Dev)
 			case kernel.IdleVTEP:

@@ -112,6 +112,7 @@ func render(state kernel.State) []ruleset {
 		filter("forward", nftables.ChainHookForward, s.forward()),
 		ruleChain{name: "clamp", rules: s.clamp()},
 		ruleChain{name: "inbound", rules: s.inboundChain()},
+		ruleChain{name: "transit", rules: s.transitChain()},
 		ruleChain{name: "across", rules: s.acrossChain()},
 		filter("output", nftables.ChainHookOutput, s.output()),
 		ruleChain{name: "off_link", rules: s.offLinkChain()},
@@ -259,7 +260,7 @@ func Check(o kernel.Object, want kernel.State) error {
 	switch o := o.(type) {
 	case kernel.Guard:
 		switch {
-		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge || o.Rule == kernel.HostAccess:
+		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge || o.Rule == kernel.HostAccess || o.IsTransit():
 			return checkDev(o.Dev)
 		case o.Rule == kernel.OnlyOnLink && o.Subnet.Contains(o.Tunnel.Addr()):
 			return checkDev(o.Out)

@@ -54,7 +54,7 @@ func (s objects) linkSets() []ruleSet {
 		links.elements = append(links.elements, verdictElement(fmt.Sprintf("%q", dev), ifname(dev), expr.VerdictGoto, arriving[dev]))
 	}
 	return []ruleSet{linkSet("drop_links", s.dropLinks), linkSet("drop_bridges", s.dropBridges), linkSet("others", s.otherBridges), linkSet("gateways", gateways), linkSet("gateways6", gateways6),
-		linkSet("uplinks", uplinks), linkSet("uplinks6", uplinks6), linkSet("forwarded", forwarded), linkSet("loose", loose), linkSet("host_links", s.hostLinks), links}
+		linkSet("uplinks", uplinks), linkSet("uplinks6", uplinks6), linkSet("forwarded", forwarded), linkSet("loose", loose), linkSet("host_links", s.hostLinks), linkSet("bridges", s.knownBridges), links}
 }
 
 // ingressChains maps interface names to the chain that handles the packets arriving on them.
