@@ -20,7 +20,7 @@
 //	firewall    The nftables tables named "isthmus", and rules with the comment "isthmus LINK"
 //	            in Docker's FORWARD chain.
 //
-// Nothing else is ever changed, except for the sysctls of an Uplink if the user allows it.
+// Nothing else is ever changed, except for the sysctls that an Uplink or a Gateway needs.
 //
 // # Traps
 //

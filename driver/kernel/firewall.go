@@ -22,15 +22,17 @@ type Gateway struct {
 // Uplink is a third-party interface through which this host's networks reach external networks. Traffic between an
 // Uplink and a Gateway is accepted even if Docker's FORWARD policy would drop it. Traffic between a Gateway and any
 // other interface is left to Docker's rules, which isolate Docker's own networks.
+//
+// Forwarding is enabled on it, but only for the traffic of isthmus; see DropTransit4.
 type Uplink struct {
 	Dev  string
 	IPv6 bool
-	// Forward enables forwarding on Dev, which replies to containers require. It is set only if the user allows it. If
-	// it is false and Dev does not forward, applying the Uplink returns an error that names the sysctl.
+	// Forward permits changes to Dev that weaken the host; see Loose. It is the setting FORWARD, and is always set for our
+	// own interfaces.
 	Forward bool
 	// Loose indicates that routing may be asymmetric: the route back to the sender of a packet may use a different
-	// interface. A strict reverse-path filter (rp_filter=1) would drop such packets as spoofed, so it is handled like
-	// disabled forwarding: corrected if Forward is set, and reported otherwise. On an interface without an IPv4
+	// interface. A strict reverse-path filter (rp_filter=1) would drop such packets as spoofed, so it is
+	// loosened if Forward is set, and reported otherwise. On an interface without an IPv4
 	// address, loose mode (rp_filter=2) behaves like strict mode.
 	Loose  bool
 	Broken bool // set in a dump if a sysctl has the wrong value

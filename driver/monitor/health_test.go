@@ -100,16 +100,16 @@ func TestNextHop(t *testing.T) {
 	}{
 		{"an IPv4 neighbour", "192.0.2.2", "fe80::2", "", "192.0.2.2", "fe80::2"},
 		{"with a global address", "192.0.2.2", "fe80::2", "fd99::2", "192.0.2.2", "fe80::2"},
-		{"that forwards no IPv6", "192.0.2.2", "", "", "192.0.2.2", "FORWARD=on"},
+		{"that forwards no IPv6", "192.0.2.2", "", "", "192.0.2.2", "does not forward IPv6"},
 		{"an IPv6 neighbour", "fd99::2", "fe80::2", "fd99::2", "fd99::2", "fd99::2"},
 		{"behind routers for both", "198.51.100.2", "fe80::2", "fd98::2", "192.0.2.254*", "fe80::ff*"},
 		{"behind a router for IPv4 only", "198.51.100.2", "fe80::2", "fd99::2", "192.0.2.254*", "fd99::2"},
 		{"behind a router that has IPv6 addresses only", "198.51.100.3", "fe80::2", "", "fe80::ff*", "no global IPv6 address"},
 		{"IPv6 behind a router", "fd98::2", "fe80::2", "fd98::2", "fe80::ff*", "fe80::ff*"},
 		{"an IPv6 neighbour without a link-local address", "fd99::2", "", "fd99::2", "fd99::2", "fd99::2"},
-		{"an IPv6 neighbour that forwards no IPv6", "fd99::2", "", "", "fd99::2", "FORWARD=on"},
+		{"an IPv6 neighbour that forwards no IPv6", "fd99::2", "", "", "fd99::2", "does not forward IPv6"},
 		{"out of reach", "203.0.113.1", "fe80::2", "", "unreachable", "unreachable"},
-		{"out of reach, that forwards no IPv6 either", "203.0.113.1", "", "", "unreachable", "FORWARD=on"}, // no route lookup is needed
+		{"out of reach, that forwards no IPv6 either", "203.0.113.1", "", "", "unreachable", "does not forward IPv6"}, // no route lookup is needed
 		{"silent", "", "", "", "has not announced", "has not announced"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

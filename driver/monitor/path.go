@@ -185,7 +185,7 @@ func nextHop(ctx context.Context, k Kernel, to plan.Target, input plan.Input, la
 	hasAnnounced := info.VTEP.IsValid()
 	lacksNextHop := separate6 && !last.Via.IsValid()
 	if !forwards && (hasAnnounced || lacksNextHop) {
-		return plan.Path{Why: "the host does not forward IPv6 packets that arrive on its underlay interface (set FORWARD=on on that host to enable forwarding)"}
+		return plan.Path{Why: "the host does not forward IPv6 packets that arrive on its underlay interface (check the status of that host)"}
 	}
 	hop, err := k.NextHop(ctx, vtep)
 	if err == nil && separate6 {

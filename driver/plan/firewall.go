@@ -141,9 +141,7 @@ func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 	uplinks, _ := Uplinks(input.Links, input.VTEP, input.RouterLinks...)
 	for _, l := range uplinks {
 		// Neighbors may use a link-local address as their IPv6 next hop.
-		six := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool {
-			return p.Addr().Is6() && (input.Forward || onLoopback || !p.Addr().IsLinkLocalUnicast())
-		})
+		six := slices.ContainsFunc(l.Addrs, func(p netip.Prefix) bool { return p.Addr().Is6() })
 
 		isLooseUnderlay := loose && (onLoopback || hasAddr(l, input.VTEP))
 		isAnnouncedOnSeveral := anywhere && len(uplinks) > 1

@@ -24,7 +24,7 @@ type Input struct {
 	VTEP        netip.Addr
 	Port        uint16 // VXLAN UDP port
 	MTU         int    // MTU of the underlay interface; if 0, it is taken from Members
-	Forward     bool   // whether to enable forwarding on uplinks
+	Forward     bool   // whether the reverse-path filter of uplinks may be loosened
 	BehindNAT   bool   // the VTEP address is not on this host, but is forwarded to it
 	NoIPv6      bool   // the kernel was booted without IPv6
 	WireGuard   WireGuard

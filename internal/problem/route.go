@@ -128,22 +128,21 @@ var (
 		Cause:  "Local containers get no replies over IPv6: IPv6 forwarding is disabled on interface {link}.",
 		Remedy: "Run {run}, and add the same values to /etc/sysctl.d to make them permanent.",
 		Run:    "sysctl -w {settings}", On: Here,
-		More: "On Linux 6.17 and later, isthmus enables forwarding itself if you set [`FORWARD=on`](routing.md#ip-forwarding). " +
-			"Earlier kernels can enable IPv6 forwarding only for all interfaces at once. " +
-			"On those kernels, the command also preserves the routes learned from router advertisements.",
+		More: "isthmus [enables forwarding](routing.md#ip-forwarding) itself, so this problem means that it cannot write the sysctl. " +
+			"Before Linux 6.17, the command enables forwarding for all interfaces, and preserves the routes learned from router advertisements.",
 	})
 	SourceStrict = declare(Kind{
 		Code: "source-strict", Level: Fault,
 		Cause:  "Some packets do not reach local containers: the reverse-path filter on {link} drops packets whose return route uses a different interface.",
 		Remedy: "Run {run}, and add the same values to /etc/sysctl.d to make them permanent.",
 		Run:    "sysctl -w {settings}", On: Here,
-		More: "If you set [`FORWARD=on`](routing.md#ip-forwarding), isthmus configures the interface's reverse-path filter itself.",
+		More: "If you set [`FORWARD=on`](routing.md#reverse-path-filter), isthmus configures the interface's reverse-path filter itself.",
 	})
 	BlocksWithoutIPv6 = declare(Kind{
 		Code: "blocks-without-ipv6", Level: Fault, CausedBy: []Code{Forward6Off},
 		Cause:  "No IPv6 routes are announced to router {subject}: the interface {link} does not forward IPv6 or has no suitable address.",
-		Remedy: "Set FORWARD=on. For a multihop router, also give the interface a global IPv6 address.",
-		More:   "You can enable forwarding with [a sysctl](routing.md#ip-forwarding) instead of the setting.",
+		Remedy: "Give the interface an IPv6 address. A multihop router needs a global address.",
+		More:   "isthmus [enables forwarding](routing.md#ip-forwarding) itself, and reports `forward6-off` if it cannot.",
 	})
 	BlocksWithoutIPv4 = declare(Kind{
 		Code: "blocks-without-ipv4", Level: Fault,

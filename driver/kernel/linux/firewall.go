@@ -28,6 +28,9 @@ type firewall struct {
 	tables    tableCache
 	perPacket perPacketCache
 	omitted   omittedResets
+	// transit holds the transit guards that were installed last, so that they survive a flush of the tables. Kernel.mu protects it.
+	transit                guardSet
+	ignoresForceForwarding bool // set by tests to behave as on kernels before 6.17
 }
 
 // read calls fn with an nftables connection for reading. fn runs on a thread in the host's network namespace, so it can
@@ -79,6 +82,10 @@ func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others e
 	}
 
 	var errs []error
+	if err := fw.updateTransit(have, want); err != nil {
+		errs = append(errs, err)
+	}
+
 	for _, key := range slices.SortedFunc(maps.Keys(want), kernel.CompareKeys) {
 		if err := nft.Check(want[key], want); err != nil {
 			errs = append(errs, kernel.Failed(fmt.Errorf("%s: %w", key, err), key))
@@ -97,6 +104,10 @@ func (fw *firewall) apply(conn *nftconn.Conn, ops []kernel.Op) (tables, others e
 		}
 	}
 
+	if tables == nil {
+		fw.transit = transitGuardsIn(want)
+	}
+
 	if err := fw.applySettings(ops, have); err != nil {
 		errs = append(errs, err)
 	}
@@ -113,6 +124,7 @@ func (fw *firewall) dump(conn *nftconn.Conn, state kernel.State, links []netlink
 	}
 
 	fw.checkSettings(state, links)
+	fw.checkTransit(state, links)
 
 	if err := fw.dumpAccepts(state); err != nil {
 		return fmt.Errorf("read iptables chains: %w", err)

@@ -18,7 +18,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/kerneltest"
 	"github.com/isthmus-net/isthmus/driver/kernel/linux"
-	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
 // site is a host that routes two networks on the bridges is-b1 and is-b2. It also has a third-party bridge, and its
@@ -76,7 +75,7 @@ func newSite(t *testing.T) *site {
 	s.sh("ip link add eth0 type veth peer name eth0 netns %s; ip addr add 192.0.2.1/24 dev eth0; ip -6 addr add 2001:db8::1/64 dev eth0 nodad; ip link set eth0 up", s.external.path())
 	s.external.sh("ip addr add 192.0.2.2/24 dev eth0; ip -6 addr add 2001:db8::2/64 dev eth0 nodad; ip link set eth0 up; ip route add 10.0.0.0/8 via 192.0.2.1; ip -6 route add fd00::/8 via 2001:db8::1")
 	s.sh("ip route add default via 192.0.2.2; ip -6 route add default via 2001:db8::2")
-	s.forward("eth0")
+	s.sh("echo 1 > /proc/sys/net/ipv4/conf/eth0/forwarding")
 	s.k = s.open()
 	s.want = stateOf(
 		kernel.Link{Name: "is-b1", Kind: kernel.Bridge, MTU: 1500}, kernel.Link{Name: "is-b2", Kind: kernel.Bridge, MTU: 1500},
@@ -524,48 +523,9 @@ func testSources(t *testing.T, s *site) {
 	}
 }
 
-// If forwarding is disabled, the error names the sysctl. The sysctl is changed only if the user allows it.
-func TestLinuxForwarding(t *testing.T) {
+func TestLinuxInvalidFirewallObjects(t *testing.T) {
 	t.Parallel()
-	s := newSpace(t)
-	s.parent()
-	k := s.open()
-	s.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding")
-	if p, _ := errors.AsType[problem.Problem](do(k, t, stateOf(kernel.Uplink{Dev: "eth0"}))); p.Code != problem.ForwardOff || p.Run != "sysctl -w net.ipv4.conf.eth0.forwarding=1" {
-		t.Errorf("where only that link does not forward: %+v", p)
-	}
-	s.sh("echo 0 > /proc/sys/net/ipv4/ip_forward")
-	all := "cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding"
-	before := s.sh("%s", all)
-	file := "/proc/sys/net/ipv4/conf/eth0/forwarding"
-	want := stateOf(kernel.Uplink{Dev: "eth0", IPv6: true})
-	err := do(k, t, want)
-	if err == nil {
-		t.Fatal("no error")
-	}
-	contains(t, err.Error(), "sysctl -w net.ipv4.ip_forward=1")
-	s.sh("echo 1 > /proc/sys/net/ipv4/conf/eth0/forwarding")
-	err, want = do(k, t, want), stateOf(kernel.Uplink{Dev: "eth0", IPv6: true, Forward: true})
-	s.sh("echo 0 > /proc/sys/net/ipv4/conf/eth0/forwarding")
-	if forcesForwarding() {
-		contains(t, err.Error(), "sysctl -w net.ipv6.conf.eth0.force_forwarding=1")
-		file += " /proc/sys/net/ipv6/conf/eth0/force_forwarding"
-		apply(t, k, want)
-	} else { // IPv4 forwarding is enabled, but IPv6 is left to the user
-		for _, err := range []error{err, do(k, t, want)} {
-			contains(t, err.Error(), "sysctl -w net.ipv6.conf.all.forwarding=1")
-		}
-	}
-	if got := s.sh("cat %s", file); strings.Contains(got, "0") {
-		t.Errorf("forwarding: %q", got)
-	}
-	apply(t, k, stateOf())
-	if got := s.sh("cat %s", file); strings.Contains(got, "1") {
-		t.Errorf("forwarding afterwards: %q", got)
-	}
-	if after := s.sh("%s", all); after != before {
-		t.Errorf("all links: %q, were %q", after, before)
-	}
+	k := newSpace(t).open()
 	contains(t, do(k, t, stateOf(kernel.Uplink{Dev: "eth9"})).Error(), "interface eth9 does not exist")
 	contains(t, do(k, t, stateOf(kernel.Passage{A: 1, B: 2})).Error(), "networks 1 and 2 must be in ascending order and must both have a pool")
 }
@@ -582,13 +542,13 @@ func TestLinuxRemedies(t *testing.T) {
 		s.sh("cd /proc/sys/net/ipv4/conf; echo 0 >eth0.100/forwarding; echo 1 >all/rp_filter; echo 1 >eth0.100/rp_filter")
 		k, commands := s.open(), 0
 		for ; commands < 5; commands++ {
-			err := do(k, t, stateOf(kernel.Uplink{Dev: "eth0.100", IPv6: forcesForwarding(), Loose: true}))
+			err := do(k, t, stateOf(kernel.Uplink{Dev: "eth0.100", IPv6: true, Loose: true}))
 			if err == nil {
 				break
 			}
 			runRemedy(t, s, err, "sysctl -w")
 		}
-		if commands < 2 || commands == 5 {
+		if commands == 0 || commands == 5 {
 			t.Errorf("%d commands", commands)
 		}
 	}
@@ -609,7 +569,7 @@ func TestLinuxLinkRemedies(t *testing.T) {
 	}
 }
 
-// A strict reverse-path filter on an uplink with asymmetric routing is handled like disabled forwarding. It is also
+// A strict reverse-path filter on an uplink with asymmetric routing is loosened only if the user allows it. It is also
 // corrected if the distribution sets it again later, including on one of our new interfaces.
 func TestLinuxReversePathFilter(t *testing.T) {
 	t.Parallel()

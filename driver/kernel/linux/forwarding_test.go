@@ -10,6 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// IgnoreForceForwarding makes k enable IPv6 forwarding globally, as it must before Linux 6.17.
+func (k *Kernel) IgnoreForceForwarding() { k.firewall.ignoresForceForwarding = true }
+
 // A host that applies the remedy keeps the routes that it learned from router advertisements.
 func TestGlobalForwardingSettings(t *testing.T) {
 	runtime.LockOSThread() // never unlocked, so that the thread exits with the test

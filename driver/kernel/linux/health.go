@@ -24,7 +24,7 @@ import (
 func (k *Kernel) CheckHealth(ctx context.Context, uplink string) (h kernel.Health, err error) {
 	h.ClockUnsynced = clockUnsynced()
 	if err := k.inHost(func() error {
-		h.NotForwarding, h.IPv6, h.Neighbors = forwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighborTables()
+		h.NotForwarding, h.IPv6, h.Neighbors = hostForwardingOff(uplink), readConf("ipv6", "all", "forwarding") == "1", neighborTables()
 		h.Tracked, _ = strconv.Atoi(readSysctl(unix.AT_FDCWD, "/proc/sys/net/netfilter/nf_conntrack_count"))
 		h.TrackingLimit, _ = strconv.Atoi(readSysctl(unix.AT_FDCWD, "/proc/sys/net/netfilter/nf_conntrack_max"))
 		return nil
@@ -36,6 +36,17 @@ func (k *Kernel) CheckHealth(ctx context.Context, uplink string) (h kernel.Healt
 	}
 	h.Chains, err = k.ForwardChains(ctx)
 	return h, err
+}
+
+// hostForwardingOff is like forwardingOff, but reports ip_forward if the uplink forwards only for isthmus and Docker has
+// bridges that need it too.
+func hostForwardingOff(uplink string) string {
+	hasDockerBridge := readConf("ipv4", "docker0", "forwarding") != "" || readConf("ipv4", kernel.Gwbridge, "forwarding") != ""
+	if hasDockerBridge && readConf("ipv4", uplink, "forwarding") == ownForwarding4 {
+		return forwardingOff(kernel.AllLinks)
+	}
+
+	return forwardingOff(uplink)
 }
 
 // forwardingOff returns the name of the sysctl that disables IPv4 forwarding on an interface, or "" if forwarding is

@@ -84,7 +84,7 @@ func Open(c Config) (*Kernel, error) {
 	defer runtime.UnlockOSThread()
 	a := &access{log: c.Log, ns: netns.None(), sockets: map[int]*nl.SocketHandle{}, packetSocket: -1}
 	k := &Kernel{
-		access: a, firewall: &firewall{access: a, nft: nftconn.Dialer{Timeout: nftTimeout}, accepted: map[kernel.Guard]bool{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
+		access: a, firewall: &firewall{access: a, nft: nftconn.Dialer{Timeout: nftTimeout}, accepted: map[kernel.Guard]bool{}, transit: guardSet{}}, sandboxes: sandboxes{a, cmp.Or(c.Sandboxes, sandbox.Dir)}, watcher: watcher{access: a},
 		fastLinks: fastLinks{access: a},
 		wg:        wireGuardState{access: a, file: c.Keys, observer: c.Observer},
 	}
