@@ -48,7 +48,7 @@ type deployment struct {
 // TestApplications runs nginx and PostgreSQL on Docker's bridge, and with the same configuration across two hosts in each mode.
 func TestApplications(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, lab.Config{Hosts: 2}, "FORWARD=on")
+	s := newSite(t, lab.Config{Hosts: 2})
 	for _, h := range s.Hosts() {
 		for name, content := range map[string]string{"nginx.conf": nginxConfig, "postgres.sh": postgresScript, "passwd": "postgres:x:999:999::/:/bin/sh\n"} {
 			if err := h.WriteFile("/opt/applications/"+name, content+"\n", 0o644); err != nil {

@@ -99,7 +99,6 @@ var projects = []project{
 // composeSite starts two hosts with the given engine and the newest Compose.
 func composeSite(t *testing.T, engine string) *site {
 	s := newSite(t, lab.Config{Hosts: 2, Engine: engine})
-	(&routes{site: s}).forwardIPv6(t)
 	if err := s.InstallCompose(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -24,7 +24,6 @@ const plaintextFilter = "net 10.48.0.0/14 or ip6 net fd48::/16 or ip6 net fd69:7
 func TestEncrypted(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3})
-	(&routes{site: s}).forwardIPv6(t)
 	before := snapshots(t, s)
 	var wires []*lab.Capture
 	for _, h := range s.Hosts() {
@@ -304,7 +303,6 @@ func TestNoPlaintext(t *testing.T) {
 }
 
 func (s *plaintextLab) startFlows(t *testing.T) {
-	(&routes{site: s.site}).forwardIPv6(t)
 	s.wire = begin(t, s.Switch(), "box", "sniff", "--again=200ms", "--subnet=10.48.0.0/16,fd48::/16,fd69:7374:686d:7573::/64")
 	pause := "--pause=200ms" // faster than the hosts can encrypt would only fill queues
 	beat := writeTargets(t, s.Host(1), "beat", []target{{Label: heartbeat, To: echoAt("10.99.0.254"), Kinds: []string{"sendto"}}})

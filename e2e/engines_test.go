@@ -28,7 +28,6 @@ func TestEngines(t *testing.T) {
 		t.Run(engine, func(t *testing.T) {
 			s := newSite(t, lab.Config{Hosts: 3, Engine: engine})
 			r := &routes{site: s, boxes: map[string][]*box{}}
-			r.forwardIPv6(t)
 			var err error
 			if r.machine, err = s.Station(t.Context(), "machine", netip.MustParsePrefix(outside+"/24"), netip.MustParsePrefix(outside6+"/64")); err != nil {
 				t.Fatal(err)

@@ -18,7 +18,6 @@ import (
 func TestFastPath(t *testing.T) {
 	t.Parallel()
 	r := &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}
-	r.forwardIPv6(t)
 	before := snapshots(t, r.site)
 	r.create(t, "gw", "--subnet 10.60.0.0/24 -o mode=host-gw --ipv6 --subnet fd60::/64")
 	r.create(t, "rt", "--subnet 10.61.0.0/24 -o mode=routed --ipv6 --subnet fd61::/64")

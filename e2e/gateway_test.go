@@ -19,7 +19,7 @@ import (
 // host1 that fails over to another host.
 func TestGateways(t *testing.T) {
 	t.Parallel()
-	r := &routes{site: newSite(t, lab.Config{Hosts: 3}, "FORWARD=on"), boxes: map[string][]*box{}, joined: map[[2]string]bool{}}
+	r := &routes{site: newSite(t, lab.Config{Hosts: 3}), boxes: map[string][]*box{}, joined: map[[2]string]bool{}}
 	for _, other := range []string{"every", "one", "hidden"} {
 		r.joined[[2]string{other, "gw2"}], r.joined[[2]string{"gw2", other}] = true, true
 	}

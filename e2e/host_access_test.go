@@ -34,7 +34,7 @@ type accessLab struct {
 // the LAN.
 func TestHostAccess(t *testing.T) {
 	t.Parallel()
-	l := &accessLab{lan: &lan{site: newSite(t, lab.Config{Hosts: 1}, "FORWARD=on")}}
+	l := &accessLab{lan: &lan{site: newSite(t, lab.Config{Hosts: 1})}}
 	l.setUp(t)
 	advertised := l.advertisedRoutes(t)
 	l.containers = l.startMany(t, "near", 24)

@@ -100,7 +100,6 @@ func intoTunnel(from, to probeBox, at netip.Addr, kind string) verdict {
 func TestIsolation(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 3}) // the third host has no isthmus network
-	(&routes{site: s}).forwardIPv6(t)
 	all := startProbeBoxes(t, s)
 	runAllParts(t, []part{
 		{"fast", func(t *testing.T) { checkIsolation(t, s, all, true) }},

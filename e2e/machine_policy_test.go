@@ -14,7 +14,6 @@ import (
 // engine of Debian 12.
 func TestMachinePolicy(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 2})
-	(&routes{site: s}).forwardIPv6(t)
 	for i, mode := range []string{"l2", "l3", "l3s"} {
 		t.Run(mode, func(t *testing.T) {
 			s.createNetwork(t, mode, strings.Fields(fmt.Sprintf("--subnet 10.8%[1]d.0.0/24 --ipv6 --subnet fd8%[1]d::/64 -o mode=ipvlan -o parent=eth0 -o ipvlan_mode=%s", i, mode)))

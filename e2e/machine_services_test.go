@@ -13,7 +13,7 @@ import (
 func TestMachineServices(t *testing.T) {
 	const ipvlan = "mode=ipvlan -o parent=eth0 -o ipvlan_mode="
 
-	s := newSite(t, lab.Config{Hosts: 2}, "FORWARD=on")
+	s := newSite(t, lab.Config{Hosts: 2})
 	for i, options := range []string{ipvlan + "l2", ipvlan + "l3", "encrypt=on"} {
 		t.Run(options, func(t *testing.T) { balances(t, s, 40+i, options) })
 	}

@@ -11,7 +11,7 @@ import (
 
 // TestMachineStoppedPlugin is TestStoppedPlugin for ipvlan, VLANs and the kernel's WireGuard.
 func TestMachineStoppedPlugin(t *testing.T) {
-	l := newStoppedLab(t, newSite(t, lab.Config{Hosts: 2}, "FORWARD=on"))
+	l := newStoppedLab(t, newSite(t, lab.Config{Hosts: 2}))
 	if !l.hasWireGuard {
 		t.Fatal("the kernel lacks WireGuard")
 	}

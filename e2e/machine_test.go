@@ -34,7 +34,6 @@ func TestMachineVXLAN(t *testing.T) {
 // over IPv6 if the tunnel supports it. A firewall that drops the tunnel packets must be reported.
 func TestMachineFallback(t *testing.T) {
 	r := &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}
-	r.forwardIPv6(t)
 	// Loading these modules permanently creates tunl0 and gre0 in every namespace, so load them before the snapshot.
 	lab.Must(t)(r.Host(1).Exec(t.Context(), "modprobe", "-a", "ipip", "ip_gre"))
 	before := snapshots(t, r.site)

@@ -11,8 +11,7 @@ import (
 
 // TestMachineUpdate updates networks that need ipvlan, GRE or the kernel's WireGuard.
 func TestMachineUpdate(t *testing.T) {
-	s := newSite(t, lab.Config{Hosts: 2}, "FORWARD=on")
-	(&routes{site: s}).forwardIPv6(t)
+	s := newSite(t, lab.Config{Hosts: 2})
 
 	t.Run("ipvlan", func(t *testing.T) {
 		n := newUpdatedNetwork(t, s, 1, "-o mode=ipvlan -o parent=eth0")

@@ -66,13 +66,13 @@ func TestPluginMounts(t *testing.T) {
 			sh(t, h, "touch /etc/secrets/writable-for-the-host")
 		}},
 		{"other-settings", func(t *testing.T) {
-			set(t, "proc.source=/proc etc.source=/etc FORWARD=on")
+			set(t, "proc.source=/proc etc.source=/etc")
 			// The plugin sets sysctls without a writable /host/proc.
 			sh(t, h, "echo 0 >/proc/sys/net/ipv6/conf/eth0/forwarding; echo 0 >/proc/sys/net/ipv4/conf/eth0/forwarding")
 			s.createNetwork(t, "routed", []string{"--subnet", "10.32.0.0/16", "-o", "mode=host-gw"})
 			run(t, h, "web", "routed")
 			eventually(t, 30*time.Second, func() error {
-				_, err := h.Exec(t.Context(), "grep", "-x", "1", "/proc/sys/net/ipv4/conf/eth0/forwarding")
+				_, err := h.Exec(t.Context(), "grep", "-x", "2", "/proc/sys/net/ipv4/conf/eth0/forwarding")
 				return err
 			})
 		}},

@@ -93,7 +93,6 @@ func TestMTUOverIPv6(t *testing.T) {
 // round.
 func transfer(t *testing.T, c lab.Config, networks []mtuNetwork, rounds [][]mtuSetup) {
 	x := &transfers{site: newSite(t, c), networks: networks, boxes: map[string][]*box{}}
-	(&routes{site: x.site}).forwardIPv6(t)
 	var parts []part
 	for _, round := range rounds {
 		for i, w := range round {

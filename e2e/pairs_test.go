@@ -123,7 +123,6 @@ const pairService4, pairService6 = "10.96.0.240", "fd96::240"
 func testPairs(t *testing.T, engine string, withIPvlan bool) {
 	l := newHomeLAN(t, 2, engine)
 	l.resetServer(t, firstRange)
-	(&routes{site: l.site}).forwardIPv6(t)
 
 	lab.Must(t)(l.router.Exec(t.Context(), "ip", "addr", "add", "fd96::1/64", "dev", "eth0", "nodad"))
 	for _, router := range []*lab.Station{l.Switch(), l.router} {

@@ -35,7 +35,6 @@ func TestPolicy(t *testing.T) {
 	t.Parallel()
 
 	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)}, "METRICS=127.0.0.1:7951")
-	(&routes{site: s}).forwardIPv6(t)
 	for _, n := range policyNetworks {
 		s.createNetwork(t, n.name, strings.Fields(n.args))
 		t.Run(n.name, func(t *testing.T) { whoReachesWhom(t, s, n.name) })

@@ -111,7 +111,6 @@ type routed struct {
 // setUp starts the router and the hosts.
 func (f fabric) setUp(t *testing.T) *routed {
 	r := &routed{routes: &routes{site: &site{Lab: lab.New(t, f.lab)}, boxes: map[string][]*box{}}, fabric: f, dir: t.TempDir()} // stations share the test machine's file system
-	r.forwardIPv6(t)
 	var err error
 	if r.router, err = r.Station(t.Context(), "router", f.at); err != nil {
 		t.Fatal(err)

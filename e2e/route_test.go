@@ -39,7 +39,6 @@ const noReplies = `silent() { for a; do ! ping -c 1 -W 1 "$a" | grep "bytes from
 func TestRoutes(t *testing.T) {
 	t.Parallel()
 	r := &routes{site: newSite(t, lab.Config{Hosts: shortOrLong(3, 5), Legacy: 2}), boxes: map[string][]*box{}}
-	r.forwardIPv6(t)
 	r.startFirewalld(t, r.Host(3))
 	// Third-party routes and rules must be preserved, even if they overlap a network.
 	const foreign, foreign6 = "10.60.255.0/24", "fd60::ff00/120"
@@ -89,18 +88,9 @@ func TestRoutes(t *testing.T) {
 	runParts(t, append(parts, part{"lost-state", r.stateLost}, part{"remove-again", r.remove}))
 }
 
-// forwardIPv6 enables IPv6 forwarding, which is off by default, as status would ask the operator to do.
-func (r *routes) forwardIPv6(t *testing.T) {
-	each(t, r.Hosts(), func(h *lab.Host) error {
-		_, err := h.Exec(t.Context(), "sh", "-c", "f=/proc/sys/net/ipv6/conf; echo 1 >$f/eth0/force_forwarding || echo 1 >$f/all/forwarding")
-		return err
-	})
-}
-
 // routesOverIPv6 checks that IPv4 and IPv6 container packets cross an IPv6-only underlay without encapsulation.
 func routesOverIPv6(t *testing.T, s *site) {
 	r := &routes{site: s, boxes: map[string][]*box{}}
-	r.forwardIPv6(t)
 	r.create(t, "gw", "--subnet 10.60.0.0/16 -o mode=host-gw --ipv6 --subnet fd60::/64")
 	r.create(t, "rt", "--subnet 10.62.0.0/16 -o mode=routed --ipv6 --subnet fd62::/64")
 	r.reach(t)
@@ -338,7 +328,6 @@ func (r *routes) dockerBridges(t *testing.T) {
 			ip6tables -P FORWARD ACCEPT
 			nft delete chain ip6 nat POSTROUTING
 		fi`)
-	r.forwardIPv6(t)
 }
 
 // spoof checks that packets with a spoofed source address are dropped, whether the address is unused or belongs to a

@@ -15,7 +15,7 @@ import (
 func TestServiceLimits(t *testing.T) {
 	t.Parallel()
 
-	s := newSite(t, lab.Config{Hosts: 2, Engine: policyEngine}, "FORWARD=on")
+	s := newSite(t, lab.Config{Hosts: 2, Engine: policyEngine})
 	buildNginx(t, s.Host(1))
 
 	const subnets = "--subnet 10.48.0.0/24 --ipv6 --subnet fd48::/64"

@@ -28,7 +28,7 @@ var pluginOutages = []pluginOutage{
 func TestStoppedPlugin(t *testing.T) {
 	t.Parallel()
 
-	l := newStoppedLab(t, newSite(t, lab.Config{Hosts: 3, Engine: policyEngine}, "FORWARD=on", "BGP_AS=65001", "BGP_PEERS="+outside+" as=65000"))
+	l := newStoppedLab(t, newSite(t, lab.Config{Hosts: 3, Engine: policyEngine}, "BGP_AS=65001", "BGP_PEERS="+outside+" as=65000"))
 	l.startBGP(t)
 	l.startServerWith(t, "--no-ping", "--dhcp-range=10.96.0.100,10.96.0.250")
 	t.Cleanup(l.stopServer)

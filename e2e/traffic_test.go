@@ -123,7 +123,7 @@ func TestTraffic(t *testing.T) {
 			return s.install(t.Context(), h, "TRAFFIC_CHECK=off")
 		}
 
-		return s.install(t.Context(), h, "METRICS=:7951", "FORWARD=on")
+		return s.install(t.Context(), h, "METRICS=:7951")
 	})
 	s.awaitMembers(t, 3)
 

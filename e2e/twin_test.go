@@ -55,7 +55,6 @@ func emptyTwins(s *site) *twins {
 
 func newTwins(t *testing.T) *twins {
 	w := emptyTwins(newSite(t, lab.Config{Hosts: 2, Segmenting: true}))
-	w.forwardIPv6(t)
 	w.runOn(t, 0, "sysctl -w net.ipv6.conf.eth0.keep_addr_on_down=1 net.netfilter.nf_conntrack_acct=1")
 
 	for _, mode := range twinModes {

@@ -16,8 +16,7 @@ import (
 func TestUpdateUnderLoad(t *testing.T) {
 	t.Parallel()
 
-	s := newSite(t, lab.Config{Hosts: 2}, "FORWARD=on")
-	(&routes{site: s}).forwardIPv6(t)
+	s := newSite(t, lab.Config{Hosts: 2})
 
 	for i, option := range []string{"mode=vxlan", "gateway=distributed", "gateway=host:host1", "mode=host-gw", "mode=routed"} {
 		t.Run(option, func(t *testing.T) {

@@ -18,8 +18,7 @@ import (
 func TestUpdate(t *testing.T) {
 	t.Parallel()
 
-	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)}, "FORWARD=on")
-	(&routes{site: s}).forwardIPv6(t)
+	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)})
 
 	parts := []part{s.part("manual", updateAsInManual)}
 	for i, option := range []string{"mode=vxlan", "gateway=distributed", "mode=host-gw", "mode=routed", "mode=macvlan -o parent=eth0"} {

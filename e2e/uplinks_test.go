@@ -73,7 +73,6 @@ func newUplinkLab(t *testing.T) *uplinkLab {
 		// The route over eth0 lets the hosts form a cluster. The imported routes have a lower metric.
 		other := u.Host(3 - h.Index)
 		lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", fmt.Sprintf(`
-			echo 1 >/proc/sys/net/ipv6/conf/all/forwarding
 			ip address add 10.98.0.%[1]d/32 dev lo
 			ip route add 10.98.0.%[2]d via %[3]s metric 50000`, h.Index, other.Index, other.IP())))
 	}

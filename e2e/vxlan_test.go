@@ -164,7 +164,6 @@ func isolation(t *testing.T, s *site) {
 // The other tests in this package cover the details.
 func TestModes(t *testing.T) {
 	r := &routes{site: newSite(t, lab.Config{Hosts: 2}), boxes: map[string][]*box{}}
-	r.forwardIPv6(t)
 	before := snapshots(t, r.site)
 	var near []*box // in the hosts' LAN, which the other networks reach through NAT
 	runParts(t, []part{
