@@ -406,3 +406,19 @@ func TestVTEPsFollowTheirNames(t *testing.T) {
 		}
 	}
 }
+
+// TestRouteInOtherTable checks that a route outside the main table is reported only while the kernel prefers it.
+func TestRouteInOtherTable(t *testing.T) {
+	h := startHost(t)
+	h.ok(h.create("shop", []string{"10.1.0.0/16"}, "mode=routed"))
+
+	vpn := kernel.OtherRoute{Dst: netip.MustParsePrefix("10.0.0.0/8"), Dev: "tailscale0", Table: 52, Protocol: "boot"}
+	h.kernel.SetOtherRoutes(vpn)
+	h.refusedWith(h.create("other", []string{"10.2.0.0/16"}, "mode=routed"), "10.0.0.0/8 dev tailscale0 table 52")
+
+	h.kernel.SetUsedRoutes(map[netip.Addr]kernel.UsedRoute{netip.MustParseAddr("10.1.0.0"): {OtherRoute: vpn}})
+	h.await("the route is reported", h.problem(problem.RouteForeign, "table 52"))
+
+	h.kernel.SetUsedRoutes(nil)
+	h.await("the report ends", func() bool { return !h.problem(problem.RouteForeign)() })
+}

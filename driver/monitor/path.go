@@ -18,7 +18,8 @@ import (
 )
 
 // Paths determines whether the containers on other hosts are reachable without a tunnel. It looks up the next hop to
-// each host and sends pings via that next hop. It is idle while no local network needs this information.
+// each host and sends pings via that next hop. It does so only while a local network needs this information.
+// It also follows the third-party routes of this host.
 type Paths struct {
 	cfg      Config
 	rerouted chan struct{} // see Reroute
@@ -29,8 +30,9 @@ type Paths struct {
 	otherRoutes []kernel.OtherRoute
 
 	// The remaining fields are accessed only by the Run goroutine.
+	routes          routeCache
 	health          map[plan.Target]health
-	lastFullRefresh time.Time      // last refresh of all hosts and of third-party routes
+	lastFullRefresh time.Time      // last refresh of all hosts
 	dumped          bool           // previous has been read from the kernel
 	previous        []kernel.Route // see previousRoutes
 }
@@ -87,16 +89,20 @@ func waitAndReroute[T any](ctx context.Context, m *Paths, done <-chan T) {
 // Refresh looks up the next hop to every host and reads the third-party routes.
 func (m *Paths) Refresh(ctx context.Context) {
 	in := m.cfg.Driver.Intent()
+
+	m.routes.refresh(ctx, m.cfg)
+	otherRoutes := m.routes.withDiversions(ctx, m.cfg.Kernel, in)
+
 	if !in.HasKind(intent.Routed) && len(in.BGPPools()) == 0 && !m.cfg.Driver.MayHaveOrphans() {
 		clear(m.health) // the results would be stale by the time they are needed again
 		m.previous = nil
-		m.publish(nil, nil)
+		m.publish(nil, otherRoutes)
 		return
 	}
 	converged := m.cfg.Members.Converged() // read before PlanInput, so that a host missing from the input is known to be new
 	input := m.cfg.Driver.PlanInput()
 	input.Index = plan.IndexOf(input.Members)
-	paths, otherRoutes := m.Snapshot()
+	paths, _ := m.Snapshot()
 	now := time.Now()
 	all := now.Sub(m.lastFullRefresh) >= m.cfg.Resync
 	previous, byBGP := m.previousRoutes(ctx, input.ClusterState, converged), map[uint32][]previousRoute{}
@@ -132,9 +138,7 @@ func (m *Paths) Refresh(ctx context.Context) {
 	}
 	maps.DeleteFunc(m.health, func(to plan.Target, _ health) bool { _, ok := found[to]; return !ok })
 	if all {
-		if list, err := m.cfg.Kernel.OtherRoutes(ctx); err == nil {
-			otherRoutes, m.lastFullRefresh = list, now
-		}
+		m.lastFullRefresh = now
 	}
 	m.publish(found, otherRoutes)
 }

@@ -150,7 +150,7 @@ func (s CheckInput) checkSubnets(n intent.Network) error {
 		}
 	}
 	for _, r := range s.OtherRoutes {
-		if r.Dst.Bits() < 4 { // part of a split default route, as VPN clients install
+		if r.IsDefault() {
 			continue
 		}
 		if p := overlapping(n, r.Dst); p.IsValid() && !n.Options.Overlap {

@@ -32,7 +32,8 @@ type Input struct {
 	Links       []kernel.Device // sorted by name; empty while this host has no network
 	FenceReason string          // why all local containers are fenced; empty if they are not
 
-	UnderlayLink string // the interface that has VTEP, or had it last
+	UnderlayLink string              // the interface that has VTEP, or had it last
+	OtherRoutes  []kernel.OtherRoute // third-party routes on this host
 
 	// State received through gossip.
 	Streams       []cluster.Stream // records that other hosts publish
@@ -54,7 +55,6 @@ type Input struct {
 	Paths            map[Target]Path         // direct paths, without a tunnel
 	PathMTU          map[cluster.HostID]int  // only for hosts whose path MTU is below the interface MTU
 	DeadGateways     map[cluster.HostID]bool // gateway hosts that have stopped answering pings
-	OtherRoutes      []kernel.OtherRoute     // third-party routes on this host
 	Imported         []kernel.Route          // routes imported through BGP
 	RouterLinks      []string                // interfaces of unnumbered BGP sessions and of imported next hops
 	BGPRoutesPending bool                    // routers have not sent their routes yet

@@ -368,10 +368,19 @@ func (plan *Plan) reportUnreachable(s *Segment, c Cluster, host cluster.HostID, 
 // they usually take precedence over its own.
 func (plan *Plan) reportOtherRoutes(s *Segment, input Input) {
 	for _, f := range input.OtherRoutes {
+		taken := f.Dst
+		if f.Table != 0 {
+			taken = f.Diverts
+		}
+
 		for _, p := range s.Pools {
+			if !taken.Overlaps(p.Prefix) || taken.Bits() < p.Prefix.Bits() {
+				continue
+			}
+
 			needed := slices.ContainsFunc(input.reserved.all, func(h hostSubnet) bool { return h.Prefix == f.Dst }) // already reported by reportOverlap
-			if f.Dst.Overlaps(p.Prefix) && f.Dst.Bits() >= p.Prefix.Bits() && !needed {
-				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: f.Dst.String(), Subject: f.String(), Subnets: []netip.Prefix{f.Dst}}))
+			if !needed {
+				plan.report(s.Pools, problem.New(problem.RouteForeign, problem.Facts{Address: taken.String(), Subject: f.String(), Subnets: []netip.Prefix{taken}}))
 			}
 		}
 	}

@@ -94,6 +94,10 @@ func (w *builder) tunnel(encrypted bool) {
 	}
 	local, remote := w.Input.VTEP, w.Input.VtepOf(w.peer.Host)
 	if !cluster.Relayed(local) && !cluster.Relayed(remote) && remote.IsValid() {
+		if !encrypted { // WireGuard chooses its source address by the route.
+			w.followRoute(kernel.RouteQuery{Src: local, Dst: remote})
+		}
+
 		w.Packets = append(w.Packets, kernel.Packet{In: w.Next.Dev, Src: remote, Dst: local, Port: port})
 		if admit, ok := w.Plan.State[kernel.Guard{Rule: kernel.AllowVTEP, Peer: remote}.Key()]; ok && !encrypted {
 			if p, differs := w.differs(admit); differs {
@@ -262,9 +266,12 @@ func (w *builder) routed(in string) {
 		w.underlay()
 		return
 	case w.peer.Network == 0 && !ok:
+		w.followRoute(kernel.RouteQuery{Src: w.own.Addr, Dst: w.peer.Addr, In: in})
 		w.nat()
 		w.checkForward(in, w.Next.Dev)
 		w.underlay()
+		return
+	case ok && w.addDiversion(in):
 		return
 	case !ok || r.Dev == "":
 		w.unrouted()
@@ -300,6 +307,53 @@ func (w *builder) routed(in string) {
 	default:
 		w.underlay()
 	}
+}
+
+// usedRoute returns the route that the kernel uses for a packet, if it is known.
+func (w *builder) usedRoute(q kernel.RouteQuery) (kernel.UsedRoute, bool) {
+	if w.LookupRoute == nil {
+		return kernel.UsedRoute{}, false
+	}
+
+	r, err := w.LookupRoute(q)
+
+	return r, err == nil
+}
+
+// followRoute replaces the next hop, because routing rules can select by source address and by incoming interface.
+func (w *builder) followRoute(q kernel.RouteQuery) {
+	if r, ok := w.usedRoute(q); ok {
+		w.Next, w.NextHopErr = kernel.NextHop{Via: r.Via, Dev: r.Dev}, ""
+	}
+}
+
+// addDiversion adds a hop if the kernel prefers a third-party route to the planned one, and reports whether it does. The
+// packets arrive on interface in, which is empty if the host itself sends them.
+func (w *builder) addDiversion(in string) bool {
+	q := kernel.RouteQuery{Dst: w.peer.Addr}
+	if in != "" {
+		q.Src, q.In = w.own.Addr, in
+	}
+
+	r, ok := w.usedRoute(q)
+	if !ok || r.IsOurs {
+		return false
+	}
+
+	// A missing route has its own fault.
+	planned, _ := w.longestMatch()
+	if w.Kernel[planned.Key()] == nil {
+		return false
+	}
+
+	if w.Ping.PeerReplied {
+		w.add("route", r.String())
+	} else {
+		taken, _ := kernel.Intersection(r.Dst, planned.Dst)
+		w.addFault("route", r.String(), problem.New(problem.RouteForeign, problem.Facts{Address: taken.String(), Subject: r.String()}))
+	}
+
+	return true
 }
 
 // longestMatch returns the planned route with the longest prefix that matches the peer's address.

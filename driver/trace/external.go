@@ -134,6 +134,7 @@ func (w *builder) fromHost() {
 	}
 
 	switch {
+	case routed && w.addDiversion(""):
 	case routed && r.Dev != "":
 		w.addObject("route", routeText(r), r)
 		w.limitMTU(r.MTU)

@@ -26,6 +26,9 @@ type Snapshot struct {
 	Drops        []problem.Problem // problems for the Path.Packets that the firewall drops
 	Problems     Problems          // the host's diagnosis, including the problems of Plan
 	FastNetworks map[uint32]bool   // the networks that use the fast path, by ID
+
+	// LookupRoute asks the kernel which route it uses. If it is nil or fails, the trace follows the plan and Next.
+	LookupRoute func(kernel.RouteQuery) (kernel.UsedRoute, error)
 }
 
 // Namespace is what was observed in the network namespace of an end.
@@ -124,7 +127,7 @@ func (w *builder) egress() {
 		w.bridged(s)
 	case w.peer.Network == s.Cluster && w.peerIsLocal():
 		in := w.delivery()
-		if r, ok := w.longestMatch(); ok && r.Dev != "" {
+		if r, ok := w.longestMatch(); ok && r.Dev != "" && !w.addDiversion(in) {
 			w.checkForward(in, r.Dev)
 		}
 	case isViaVPN:

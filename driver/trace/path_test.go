@@ -335,3 +335,30 @@ func TestFast(t *testing.T) {
 		}
 	}
 }
+
+// TestRouteOfKernel checks that a trace shows the route that the kernel uses, even if the plan has another.
+func TestRouteOfKernel(t *testing.T) {
+	vpn := kernel.OtherRoute{Dst: prefix("0.0.0.0/0"), Dev: "tailscale0", Table: 52, Protocol: "boot"}
+	local := trace.End{Host: "host1", Network: 3, Addr: at(3, 2)}
+
+	for name, c := range map[string]struct {
+		own, peer trace.End
+		text      string
+		code      problem.Code
+	}{
+		"remote container": {own(3), peer(3), vpn.String(), problem.RouteForeign},
+		"local container":  {own(3), local, vpn.String(), problem.RouteForeign},
+		"from the host":    {trace.End{Host: "host1", Addr: addr("192.0.2.1")}, peer(3), vpn.String(), problem.RouteForeign},
+		"external address": {own(3), external, "tailscale0 to 198.51.100.7", ""},
+		"tunnel":           {own(1), peer(1), "tailscale0 to 192.0.2.2", ""},
+	} {
+		h := host1(true)
+		h.Ping.PeerReplied = c.code == ""
+		h.LookupRoute = func(kernel.RouteQuery) (kernel.UsedRoute, error) { return kernel.UsedRoute{OtherRoute: vpn}, nil }
+
+		hops := trace.Make(h, c.own, c.peer).Hops
+		if last := hops[len(hops)-1]; last.Text != c.text || last.Code != c.code {
+			t.Errorf("%s: the last hop is %+v, want %q with the code %q", name, last, c.text, c.code)
+		}
+	}
+}

@@ -68,7 +68,8 @@ var (
 		Code: "route-foreign", Level: Fault,
 		Cause:  "Containers in {address} are unreachable: this host has a conflicting route that isthmus did not create ({subject}).",
 		Remedy: "Check {run}. Use a different subnet for either the network or the destination of that route.",
-		Run:    "ip route show {address}", On: Here,
+		Run:    "ip route show table all match {address}", On: Here,
+		More: "A route in another table conflicts even if it is less specific, provided that `ip rule` lists its table before the main table.",
 	})
 	RouteTwice = declare(Kind{
 		Code: "route-twice", Level: Fault,

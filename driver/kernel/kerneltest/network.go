@@ -33,6 +33,29 @@ func (f *Fake) SetOtherRoutes(routes ...kernel.OtherRoute) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.otherRoutes = routes
+	f.routeChanges.Add(1)
+}
+
+// RouteChanges implements kernel.Kernel.
+func (f *Fake) RouteChanges() uint64 { return f.routeChanges.Load() }
+
+// SetUsedRoutes sets the results of LookupRoute, by destination.
+func (f *Fake) SetUsedRoutes(routes map[netip.Addr]kernel.UsedRoute) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.usedRoutes = routes
+}
+
+// LookupRoute implements kernel.Kernel.
+func (f *Fake) LookupRoute(_ context.Context, q kernel.RouteQuery) (kernel.UsedRoute, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	if r, ok := f.usedRoutes[q.Dst]; ok {
+		return r, nil
+	}
+
+	return kernel.UsedRoute{}, fmt.Errorf("find route to %s: network is unreachable", q.Dst)
 }
 
 // SetRejecting sets the function that decides which packets firewalld rejects. nil simulates a host without firewalld.

@@ -1,12 +1,10 @@
 package linux
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net/netip"
-	"slices"
 	"strings"
 
 	"github.com/vishvananda/netlink"
@@ -187,65 +185,6 @@ func (k *Kernel) applyRoute(op kernel.Op, r netlink.Route) error {
 		return err
 	}
 	return nil
-}
-
-// The code below reads all routes of the host, including third-party ones.
-
-// Destinations implements Kernel. The result includes the host's own addresses, except for link-local ones.
-func (k *Kernel) Destinations(ctx context.Context) ([]netip.Prefix, error) {
-	var out []netip.Prefix
-	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
-		for _, table := range []int{unix.RT_TABLE_MAIN, unix.RT_TABLE_LOCAL} {
-			routes, err := k.routes(ctx, family, table)
-			if err != nil && !isNoFamily(err) {
-				return nil, fmt.Errorf("list routes: %w", err)
-			}
-			for _, r := range routes {
-				delivers := r.Type == unix.RTN_UNICAST || r.Type == unix.RTN_LOCAL
-				if isDefault(r) || !delivers {
-					continue
-				}
-				if p := ipconv.Prefix(r.Dst); p.IsValid() && !p.Addr().IsLinkLocalUnicast() {
-					out = append(out, p)
-				}
-			}
-		}
-	}
-	slices.SortFunc(out, netip.Prefix.Compare)
-	return slices.Compact(out), nil
-}
-
-// OtherRoutes implements Kernel.
-func (k *Kernel) OtherRoutes(ctx context.Context) ([]kernel.OtherRoute, error) {
-	var indexes []int // of the interface of each route
-	var out []kernel.OtherRoute
-	for _, family := range []int{netlink.FAMILY_V4, netlink.FAMILY_V6} {
-		routes, err := k.routes(ctx, family, unix.RT_TABLE_MAIN)
-		if err != nil && !isNoFamily(err) {
-			return nil, fmt.Errorf("list routes: %w", err)
-		}
-		for _, r := range routes {
-			dst := ipconv.Prefix(r.Dst)
-			if r.Protocol == kernel.Protocol || isDefault(r) || !dst.IsValid() || dst.Addr().IsLinkLocalUnicast() || dst.Addr().IsMulticast() {
-				continue
-			}
-			out = append(out, kernel.OtherRoute{Dst: dst, Via: viaOf(r), Protocol: r.Protocol.String()})
-			indexes = append(indexes, routeIndex(r))
-		}
-	}
-
-	names, err := k.namesOf(indexes...)
-	if err != nil {
-		return nil, fmt.Errorf("list routes: %w", err)
-	}
-	for i := range out {
-		out[i].Dev = names[indexes[i]]
-	}
-
-	slices.SortFunc(out, func(a, b kernel.OtherRoute) int {
-		return cmp.Or(a.Dst.Compare(b.Dst), cmp.Compare(a.String(), b.String()))
-	})
-	return out, nil
 }
 
 func (k *Kernel) routes(ctx context.Context, family, table int) ([]netlink.Route, error) {

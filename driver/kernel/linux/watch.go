@@ -20,7 +20,8 @@ import (
 // watcher monitors netlink notifications for changes that require a reconcile.
 type watcher struct {
 	*access
-	watched atomic.Pointer[map[string]bool] // see WatchLinks
+	watched      atomic.Pointer[map[string]bool] // see WatchLinks
+	routeChanges atomic.Uint64                   // see RouteChanges
 
 	mu      sync.Mutex
 	changed map[string]bool // nil while there is no subscription
@@ -36,6 +37,9 @@ func (w *watcher) ChangedLinks() (links map[string]bool, known bool) {
 	}
 	return links, known
 }
+
+// RouteChanges implements Kernel.
+func (w *watcher) RouteChanges() uint64 { return w.routeChanges.Load() }
 
 func (w *watcher) setWatching(on bool) {
 	w.mu.Lock()
@@ -111,7 +115,15 @@ func (w *watcher) watch(ctx context.Context, signal func()) error {
 
 	isRelevantRule := func(m syscall.NetlinkMessage) bool { return !w.additions.isElement(m) && isRelevantNftables(m) }
 
-	g.Go(func() error { return receive(route, seen.isRelevant, signal) })
+	isRelevant := func(m syscall.NetlinkMessage) bool {
+		if changesOtherRoutes(m) {
+			w.routeChanges.Add(1)
+		}
+
+		return seen.isRelevant(m)
+	}
+
+	g.Go(func() error { return receive(route, isRelevant, signal) })
 	g.Go(func() error { return receive(filter, isRelevantRule, signal) })
 	return g.Wait()
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
+	"github.com/isthmus-net/isthmus/internal/ipconv"
 )
 
 // linkStates caches the state of the interfaces, so that the watcher can decide which notifications are relevant.
@@ -107,6 +108,25 @@ func (s *linkStates) isRelevant(m syscall.NetlinkMessage) bool {
 			return a.Attr.Type == unix.FRA_PRIORITY && nl.NativeEndian().Uint32(a.Value) == hostTable
 		})
 	}
+	return false
+}
+
+// changesOtherRoutes reports whether a notification may change the result of OtherRoutes.
+func changesOtherRoutes(m syscall.NetlinkMessage) bool {
+	switch m.Header.Type {
+	case unix.RTM_NEWRULE, unix.RTM_DELRULE:
+		return true
+	case unix.RTM_NEWROUTE, unix.RTM_DELROUTE:
+		if len(m.Data) < unix.SizeofRtMsg {
+			return false
+		}
+
+		r := nl.DeserializeRtMsg(m.Data)
+		dst := ipconv.Addr(findAttribute(m.Data[unix.SizeofRtMsg:], unix.RTA_DST))
+
+		return r.Protocol != kernel.Protocol && r.Table != unix.RT_TABLE_LOCAL && !dst.IsLinkLocalUnicast()
+	}
+
 	return false
 }
 
