@@ -305,6 +305,8 @@ const (
 	// CloseSpare drops new connections from Peer, and those that this host would forward to it. Peer is the address that a
 	// container has on Gwbridge but does not need (set spare4 of table inet isthmus).
 	CloseSpare GuardRule = "spare"
+	// AllowOffLink exempts the packets to Subnet that leave through Out from OnlyOnLink.
+	AllowOffLink GuardRule = "allow-off-link"
 	// AllowVTEP exempts the VTEP Peer from DropUnknownVTEPs, and makes NoTrack apply to its IPIP and GRE tunnels (sets
 	// admitted4 and admitted6 of table inet isthmus).
 	AllowVTEP GuardRule = "admit"
@@ -389,6 +391,9 @@ func (g Guard) Comment() string {
 	}
 	if g.Rule == OnlyOnLink {
 		return fmt.Sprintf("%s %s %d %d %s", g.Rule, g.Tunnel, g.Port, g.Subnet.Bits(), g.Out)
+	}
+	if g.Rule == AllowOffLink {
+		return fmt.Sprintf("%s %s %s", g.Rule, g.Subnet, g.Out)
 	}
 	if g.Subnet.IsValid() {
 		return string(g.Rule) + " " + g.Subnet.String()

@@ -71,6 +71,8 @@ func TypicalHost() kernel.State {
 		kernel.Guard{Rule: kernel.ResetProxied},
 		kernel.Guard{Rule: kernel.OnlyOnLink, Out: "eth0", Subnet: netip.MustParsePrefix("192.0.2.0/24"), Tunnel: netip.MustParseAddrPort("192.0.2.1:8475"), Port: 8476},
 		kernel.Guard{Rule: kernel.OnlyOnLink, Out: "eth1", Subnet: netip.MustParsePrefix("fd77::/64"), Tunnel: netip.MustParseAddrPort("[fd77::1]:8475"), Port: 8476},
+		kernel.Guard{Rule: kernel.AllowOffLink, Out: "eth2", Subnet: netip.MustParsePrefix("192.0.2.9/32")},
+		kernel.Guard{Rule: kernel.AllowOffLink, Out: "eth2", Subnet: netip.MustParsePrefix("fd77::/48")},
 		kernel.Pool{Prefix: netip.MustParsePrefix("10.10.0.0/16"), Network: 10, NAT: true, Source: netip.MustParseAddr("192.0.2.10")},
 		kernel.Pool{Prefix: netip.MustParsePrefix("fd0a::/64"), Network: 10, NAT: true, Source: netip.MustParseAddr("2001:db8::10")},
 		kernel.Guard{Rule: kernel.ResetUnused, Subnet: netip.MustParsePrefix("10.3.0.0/16")},

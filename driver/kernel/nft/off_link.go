@@ -9,7 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
 
-// This file implements kernel.OnlyOnLink.
+// This file implements kernel.OnlyOnLink and kernel.AllowOffLink.
 
 // offLinkOutput selects the packets of this host that bypass the underlay interface.
 func (s objects) offLinkOutput() (out []rule) {
@@ -29,6 +29,11 @@ func (s objects) offLinkOutput() (out []rule) {
 
 // offLinkChain drops the packets of all kinds of tunnel. WireGuard and the probes choose their source address by the route.
 func (s objects) offLinkChain() (out []rule) {
+	for _, g := range s.offLinkRoutes {
+		match := familyOf(g.Subnet.Addr()).daddr(g.Subnet, true)
+		out = append(out, rule{[]statement{oifnameIs(g.Out), match, returnVerdict()}, g.Comment()})
+	}
+
 	for _, g := range s.underlayLinks {
 		out = append(out, newRule(udpFrom(g.Port), drop()), newRule(append(tunnelPackets(g), drop())...))
 
@@ -68,4 +73,17 @@ func parseOnlyOnLink(text string) (kernel.Guard, bool) {
 	g.Subnet, _ = g.Tunnel.Addr().Prefix(bits)
 
 	return g, g.Rule == kernel.OnlyOnLink && g.Subnet.IsValid()
+}
+
+func parseAllowOffLink(text string) (kernel.Guard, bool) {
+	var g kernel.Guard
+	var subnet string
+
+	if _, err := fmt.Sscanf(text, "%s %s %s", &g.Rule, &subnet, &g.Out); err != nil {
+		return g, false
+	}
+
+	g.Subnet, _ = netip.ParsePrefix(subnet)
+
+	return g, g.Rule == kernel.AllowOffLink && g.Subnet.IsValid()
 }

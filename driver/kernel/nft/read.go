@@ -209,6 +209,9 @@ func readObject(text string) (kernel.Object, error) {
 	if g, ok := parseTransit(text); ok {
 		return g, nil
 	}
+	if g, ok := parseAllowOffLink(text); ok {
+		return g, nil
+	}
 	word, end, _ := strings.Cut(text, " ")
 	if ports, ok := kernel.ParsePortRange(end); ok && kernel.GuardRule(word) == kernel.DropProxied {
 		return kernel.Guard{Rule: kernel.DropProxied, Ports: ports}, nil
@@ -259,6 +262,7 @@ type objects struct {
 	closedSubnets          []kernel.Guard
 	gwbridgeClamps         []kernel.Guard
 	underlayLinks          []kernel.Guard
+	offLinkRoutes          []kernel.Guard
 	proxied, proxyResets   []kernel.Guard
 }
 
@@ -322,6 +326,8 @@ func sortObjects(state kernel.State) (s objects) {
 				s.gwbridgeClamps = append(s.gwbridgeClamps, o)
 			case kernel.OnlyOnLink:
 				s.underlayLinks = append(s.underlayLinks, o)
+			case kernel.AllowOffLink:
+				s.offLinkRoutes = append(s.offLinkRoutes, o)
 			case kernel.DropProxied:
 				s.proxied = append(s.proxied, o)
 			case kernel.ResetProxied:

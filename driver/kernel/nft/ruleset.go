@@ -262,7 +262,7 @@ func Check(o kernel.Object, want kernel.State) error {
 		switch {
 		case o.Rule == kernel.DropInput || o.Rule == kernel.DropBridgeInput || o.Rule == kernel.IsolateBridge || o.Rule == kernel.HostAccess || o.IsTransit():
 			return checkDev(o.Dev)
-		case o.Rule == kernel.OnlyOnLink && o.Subnet.Contains(o.Tunnel.Addr()):
+		case o.Rule == kernel.OnlyOnLink && o.Subnet.Contains(o.Tunnel.Addr()), o.Rule == kernel.AllowOffLink && o.Subnet.IsValid():
 			return checkDev(o.Out)
 		case o.Rule == kernel.ClampGwbridge, o.Rule == kernel.ResetProxied:
 			return nil

@@ -71,6 +71,11 @@ func iifnameIs(link string) statement {
 	return statement{fmt.Sprintf("iifname %q", link), []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, equals(ifname(link)...)}}
 }
 
+// oifnameIs matches packets that leave through the named interface.
+func oifnameIs(link string) statement {
+	return statement{fmt.Sprintf("oifname %q", link), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, equals(ifname(link)...)}}
+}
+
 // oifnameNotPrefix matches outgoing interfaces whose name does not start with prefix.
 func oifnameNotPrefix(prefix string) statement {
 	return statement{fmt.Sprintf("oifname != %q", prefix+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(prefix)}}}
