@@ -206,7 +206,7 @@ type Guard struct {
 	Out    string         // AcceptForward: the outgoing interface, if it differs from Dev; see also OnlyOnLink
 	Kind   Kind           // NoTrack only: IPIP or GRE (Tunnel then has no port); empty for VXLAN
 	Port   uint16         // AcceptInput and AcceptOutput: the UDP destination port, or 0 for ICMPv6; see also OnlyOnLink
-	MTU    uint16         // ClampGwbridge only: an additional limit, or 0
+	MTU    uint16         // ClampGwbridge: an additional limit, or 0; ClampExternal: the limit
 	Ports  PortRange      // replaces Dev for DropProxied
 	// Replies replaces Port: the guard accepts the UDP packets of flows that are already established.
 	Replies bool
@@ -282,6 +282,9 @@ const (
 	// inet isthmus, chain clamp). Docker creates that bridge with an MTU of 1500, regardless of the host and of daemon.json
 	// (moby, daemon/libnetwork/default_gateway_linux.go).
 	ClampGwbridge GuardRule = "clamp-gwbridge"
+	// ClampExternal limits the TCP maximum segment size to MTU for connections that are routed between the Gateway Dev
+	// and any interface that is not one of ours (table inet isthmus, chain clamp).
+	ClampExternal GuardRule = "clamp-external"
 	// DropProxied drops new IPv6 connections from other machines to Ports, on which docker-proxy would hide the client's address
 	// from a container (table inet isthmus, chain proxied). A connection that is translated to a container does not enter that chain.
 	DropProxied GuardRule = "drop-proxied"
@@ -358,7 +361,7 @@ func (g Guard) Key() Key {
 func (g Guard) String() string {
 	text := fmt.Sprintf("guard %s dev %s", g.Rule, g.Dev)
 	switch {
-	case g.Subnet.IsValid(), g.Rule == ClampGwbridge, g.Rule == DropProxied, g.Rule == ResetProxied:
+	case g.Subnet.IsValid(), g.Rule == ClampGwbridge, g.Rule == ClampExternal, g.Rule == DropProxied, g.Rule == ResetProxied:
 		text = "guard " + g.Comment()
 	case g.Tunnel.IsValid():
 		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.tunnelEndpoint())
@@ -378,7 +381,7 @@ func (g Guard) String() string {
 }
 
 // Comment returns the nftables rule comment from which a dump reconstructs g. It applies to guards that have a Tunnel
-// or a Subnet, and to ClampGwbridge, DropProxied and ResetProxied.
+// or a Subnet, and to ClampGwbridge, ClampExternal, DropProxied and ResetProxied.
 func (g Guard) Comment() string {
 	if g.Rule == ResetProxied {
 		return string(g.Rule)
@@ -388,6 +391,9 @@ func (g Guard) Comment() string {
 	}
 	if g.Rule == ClampGwbridge {
 		return fmt.Sprintf("%s %d", g.Rule, g.MTU)
+	}
+	if g.Rule == ClampExternal {
+		return fmt.Sprintf("%s %d %s", g.Rule, g.MTU, g.Dev)
 	}
 	if g.Rule == OnlyOnLink {
 		return fmt.Sprintf("%s %s %d %d %s", g.Rule, g.Tunnel, g.Port, g.Subnet.Bits(), g.Out)

@@ -49,7 +49,7 @@ func (plan *Plan) chooseMTU(s *Segment, input Input) {
 	}
 	link, over := input.UnderlayMTU(), overhead(s.Def, input.VTEP)
 	widest, required := link, 0 // required is the path MTU that the network needs
-	s.MTU = cmp.Or(s.Def.MTU, link-over)
+	s.MTU = cmp.Or(s.Def.MTU, min(link-over, input.daemonMTU(s)))
 	if s.HasFamily(false) {
 		required = min(link, input.wireSize(s.Def, minIPv6MTU))
 	}
@@ -106,6 +106,36 @@ func (plan *Plan) chooseMTU(s *Segment, input Input) {
 	}
 	for mtuLimit, hosts := range narrow {
 		report(mtuLimit, hosts)
+	}
+}
+
+// daemonMTU returns the limit that the MTU in daemon.json sets for a network, or math.MaxInt if there is none. The limit
+// leaves room for the minimum MTU of IP in a fallback tunnel.
+func (input Input) daemonMTU(s *Segment) int {
+	if input.Daemon.MTU <= 0 || s.Def.MTU > 0 {
+		return math.MaxInt
+	}
+
+	least := minIPv4MTU
+	if s.HasFamily(false) {
+		least = minIPv6MTU
+	}
+
+	return max(input.Daemon.MTU, least+input.FallbackOverhead(s.fallback()))
+}
+
+// clampOverlays applies the MTU in daemon.json to the external TCP connections of host-routed overlays. It cannot lower the
+// MTU of an overlay, which must be the same on all hosts.
+func (plan *Plan) clampOverlays(input Input) {
+	for _, s := range plan.Segments {
+		limit := input.daemonMTU(s)
+		if s.Kind() != intent.Overlay || limit >= s.MTU {
+			continue
+		}
+
+		for _, dev := range s.GatewayLinks {
+			plan.State.Put(kernel.Guard{Rule: kernel.ClampExternal, Dev: dev, MTU: uint16(limit)})
+		}
 	}
 }
 

@@ -22,7 +22,6 @@ const (
 	noticeFamily    = "Ports are not published for an address family that the container lacks: %s. Give the network a subnet of that family, " +
 		"or publish on the corresponding address of the other family."
 	noticeLoopback = "The host cannot connect to %s. Publish on 127.0.0.1 instead."
-	noticeMTU      = "The MTU in daemon.json is lower than the MTU of %s. If downloads hang, set the option mtu."
 	noticeProxy    = "IPv6 clients appear to %s with an address of the host, so a server that trusts its own subnets trusts them too."
 	useLocal       = " An overlay that does not use docker_gwbridge preserves their addresses."
 	noticeTraefik  = "Traefik cannot get a port from the Docker socket for %s. Add the label traefik.http.services.NAME.loadbalancer.server.port, " +
@@ -46,7 +45,7 @@ func (input Input) OptionNotices(in *intent.Intent, segments []*Segment) (out []
 
 	for _, s := range segments {
 		for _, id := range s.DockerIDs {
-			input.noteNetwork(all, in.Networks[id], s.MTU)
+			input.noteNetwork(all, in.Networks[id])
 		}
 
 		for _, e := range s.Endpoints {
@@ -79,16 +78,14 @@ func networkSubject(n intent.Network) string {
 	return "network " + cmp.Or(n.Name, intent.PoolText(n.Pools))
 }
 
-func (input Input) noteNetwork(all notices, n intent.Network, mtu int) {
+func (input Input) noteNetwork(all notices, n intent.Network) {
 	name := networkSubject(n)
-	daemon := input.Daemon
 
 	for _, key := range n.VoidOptions() {
 		all.add(noticeVoid, key+" of "+name)
 	}
 
 	all.addIf(!n.HasKnownOptions || !n.HasKnownGateway, noticeUnchecked, name)
-	all.addIf(n.PublishesPorts() && n.Def.MTU == 0 && 0 < daemon.MTU && daemon.MTU < mtu, noticeMTU, name)
 	all.addIf(input.mayHaveUnknownProxy(n), proxyNotice(n), "any container with a published port in "+name)
 }
 

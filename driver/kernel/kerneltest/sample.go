@@ -66,6 +66,7 @@ func TypicalHost() kernel.State {
 		kernel.Guard{Rule: kernel.OnlyPublished, Subnet: netip.MustParsePrefix("10.6.0.0/16")},
 		kernel.Guard{Rule: kernel.OnlyPublished, Subnet: netip.MustParsePrefix("fd0a::/64")},
 		kernel.Guard{Rule: kernel.ClampGwbridge, MTU: 1400},
+		kernel.Guard{Rule: kernel.ClampExternal, Dev: "is-b1", MTU: 1300},
 		kernel.Guard{Rule: kernel.DropProxied, Ports: kernel.PortRange{Proto: "tcp", Addr: netip.IPv6Unspecified(), First: 25, Last: 25}},
 		kernel.Guard{Rule: kernel.DropProxied, Ports: kernel.PortRange{Proto: "udp", Addr: netip.MustParseAddr("2001:db8::10"), First: 5000, Last: 5010}},
 		kernel.Guard{Rule: kernel.ResetProxied},

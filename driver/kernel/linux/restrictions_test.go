@@ -119,6 +119,36 @@ func TestLinuxClampGwbridge(t *testing.T) {
 	}
 }
 
+func TestLinuxClampExternal(t *testing.T) {
+	t.Parallel()
+
+	eachSite(t, func(t *testing.T, s *site) {
+		s.external.whoami("external", 80)
+		s.sibling.whoami("sibling", 80)
+
+		for _, limit := range []uint16{1300, 1400} {
+			s.want.Put(kernel.Guard{Rule: kernel.ClampExternal, Dev: "is-b1", MTU: limit})
+			apply(t, s.k, s.want)
+
+			atServer, atClient := s.external.capture("eth0"), s.one.capture("eth0")
+			s.one.expectReply("tcp", "192.0.2.2:80", "external 192.0.2.1")
+
+			for _, sizes := range [][]uint16{segmentSizes(atServer()), segmentSizes(atClient())} {
+				if !slices.Contains(sizes, limit-40) {
+					t.Errorf("with the limit %d, a handshake has the segment sizes %v", limit, sizes)
+				}
+			}
+		}
+
+		atSibling := s.sibling.capture("eth0")
+		s.one.expectReply("tcp", "10.1.0.3:80", "sibling 10.1.0.2")
+
+		if sizes := segmentSizes(atSibling()); len(sizes) == 0 || slices.Min(sizes) != 1460 {
+			t.Errorf("a handshake within the network has the segment sizes %v, want 1460", sizes)
+		}
+	})
+}
+
 // segmentSizes returns the MSS options of TCP over IPv4. Linux sends this option first.
 func segmentSizes(frames [][]byte) (sizes []uint16) {
 	const protocol, options, kindMSS = 23, 54, 2

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 )
@@ -18,6 +19,16 @@ func (s objects) clamp() (out []rule) {
 		out = append(out, newRule(iifname("gateways"), maxSegment()), newRule(oifname("gateways"), maxSegment()))
 	}
 
+	for _, g := range s.externalClamps {
+		for _, f := range families {
+			limit := f.fixedSegment(g.MTU)
+			outbound := []statement{iifnameIs(g.Dev), oifnameNotPrefix(kernel.Prefix), limit}
+			inbound := []statement{oifnameIs(g.Dev), iifnameNotPrefix(kernel.Prefix), limit}
+
+			out = append(out, rule{outbound, g.Comment()}, rule{inbound, g.Comment()})
+		}
+	}
+
 	if len(s.gwbridgeClamps) > 0 {
 		out = append(out, newRule(iifnameIsNot(kernel.Gwbridge), oifnameIsNot(kernel.Gwbridge), returnVerdict()))
 	}
@@ -26,10 +37,7 @@ func (s objects) clamp() (out []rule) {
 		out = append(out, rule{[]statement{maxSegment()}, g.Comment()})
 
 		if g.MTU != 0 {
-			const ipv4Header, ipv6Header, tcpHeader = 20, 40, 20
-
-			out = append(out, newRule(families[0].fixedSegment(g.MTU-ipv4Header-tcpHeader)))
-			out = append(out, newRule(families[1].fixedSegment(g.MTU-ipv6Header-tcpHeader)))
+			out = append(out, newRule(families[0].fixedSegment(g.MTU)), newRule(families[1].fixedSegment(g.MTU)))
 		}
 	}
 
@@ -45,8 +53,15 @@ func maxSegment() statement {
 	}}
 }
 
-// fixedSegment lowers the MSS in the packets of an address family to size.
-func (f ipFamily) fixedSegment(size uint16) statement {
+// fixedSegment lowers the MSS in the packets of an address family to fit an MTU.
+func (f ipFamily) fixedSegment(mtu uint16) statement {
+	const ipv4Header, ipv6Header, tcpHeader = 20, 40, 20
+
+	size := mtu - ipv4Header - tcpHeader
+	if f.proto == unix.NFPROTO_IPV6 {
+		size = mtu - ipv6Header - tcpHeader
+	}
+
 	text := fmt.Sprintf("meta nfproto ipv%s tcp option maxseg size set %d", f.digit, size)
 	load := &expr.Immediate{Register: 1, Data: binary.BigEndian.AppendUint16(nil, size)}
 
@@ -56,4 +71,11 @@ func (f ipFamily) fixedSegment(size uint16) statement {
 // storeSegment writes register 1 to the MSS option.
 func storeSegment() expr.Any {
 	return &expr.Exthdr{SourceRegister: 1, Type: 2, Offset: 2, Len: 2, Op: expr.ExthdrOpTcpopt}
+}
+
+func parseClampExternal(text string) (kernel.Guard, bool) {
+	var g kernel.Guard
+	_, err := fmt.Sscanf(text, "%s %d %s", &g.Rule, &g.MTU, &g.Dev)
+
+	return g, err == nil && g.Rule == kernel.ClampExternal
 }

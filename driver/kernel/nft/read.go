@@ -209,6 +209,9 @@ func readObject(text string) (kernel.Object, error) {
 	if g, ok := parseTransit(text); ok {
 		return g, nil
 	}
+	if g, ok := parseClampExternal(text); ok {
+		return g, nil
+	}
 	if g, ok := parseAllowOffLink(text); ok {
 		return g, nil
 	}
@@ -261,6 +264,7 @@ type objects struct {
 	onlyEncrypted, resets  []kernel.Guard
 	closedSubnets          []kernel.Guard
 	gwbridgeClamps         []kernel.Guard
+	externalClamps         []kernel.Guard
 	underlayLinks          []kernel.Guard
 	offLinkRoutes          []kernel.Guard
 	proxied, proxyResets   []kernel.Guard
@@ -324,6 +328,8 @@ func sortObjects(state kernel.State) (s objects) {
 				s.closedSubnets = append(s.closedSubnets, o)
 			case kernel.ClampGwbridge:
 				s.gwbridgeClamps = append(s.gwbridgeClamps, o)
+			case kernel.ClampExternal:
+				s.externalClamps = append(s.externalClamps, o)
 			case kernel.OnlyOnLink:
 				s.underlayLinks = append(s.underlayLinks, o)
 			case kernel.AllowOffLink:

@@ -264,6 +264,8 @@ func Check(o kernel.Object, want kernel.State) error {
 			return checkDev(o.Dev)
 		case o.Rule == kernel.OnlyOnLink && o.Subnet.Contains(o.Tunnel.Addr()), o.Rule == kernel.AllowOffLink && o.Subnet.IsValid():
 			return checkDev(o.Out)
+		case o.Rule == kernel.ClampExternal:
+			return checkDev(o.Dev)
 		case o.Rule == kernel.ClampGwbridge, o.Rule == kernel.ResetProxied:
 			return nil
 		case o.Rule == kernel.DropProxied && o.Ports.Addr.Is6() && Protocols[o.Ports.Proto] != 0:

@@ -76,9 +76,17 @@ func oifnameIs(link string) statement {
 	return statement{fmt.Sprintf("oifname %q", link), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, equals(ifname(link)...)}}
 }
 
-// oifnameNotPrefix matches outgoing interfaces whose name does not start with prefix.
+// oifnameNotPrefix and iifnameNotPrefix match interfaces whose name does not start with prefix.
 func oifnameNotPrefix(prefix string) statement {
-	return statement{fmt.Sprintf("oifname != %q", prefix+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(prefix)}}}
+	return linkNotPrefix("oifname", expr.MetaKeyOIFNAME, prefix)
+}
+
+func iifnameNotPrefix(prefix string) statement {
+	return linkNotPrefix("iifname", expr.MetaKeyIIFNAME, prefix)
+}
+
+func linkNotPrefix(word string, key expr.MetaKey, prefix string) statement {
+	return statement{fmt.Sprintf("%s != %q", word, prefix+"*"), []expr.Any{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(prefix)}}}
 }
 
 // verdictOfLink looks up the incoming interface in a verdict map and applies the verdict.
