@@ -36,6 +36,7 @@ func TestTrace(t *testing.T) {
 				})
 			}
 		}},
+		{"other-table", func(t *testing.T) { traceOtherTable(t, s) }},
 		{"one-line-per-hop", func(t *testing.T) {
 			out, err := isthmus(t.Context(), s.Host(1), "trace", "web", "db")
 			if err != nil || !strings.Contains(out, "No fault was found. The trace has not tested:") || !strings.Contains(out, "db resolves to "+db.ip4+" (answered by isthmus)") {
@@ -141,6 +142,24 @@ func awaitConclusion(t *testing.T, asked *lab.Host, ends []string, codes ...prob
 		return err
 	})
 	return w
+}
+
+// traceOtherTable adds a route that covers the network gw to a table that precedes the main table, as Tailscale does.
+func traceOtherTable(t *testing.T, s *site) {
+	h, ends := s.Host(1), []string{"shop", "till"}
+
+	sh(t, h, "ip link add vpn0 up type veth peer name vpn1; ip link set vpn1 up")
+	sh(t, h, "ip route add 10.61.0.0/16 dev vpn0 table 52; ip rule add priority 5270 lookup 52")
+
+	awaitProblem(t, h, problem.RouteForeign, "10.61.0.0/16 dev vpn0 table 52")
+	awaitPrints(t, h, "isthmus trace shop till || true", "dev vpn0 table 52")
+	awaitConclusion(t, h, ends, problem.RouteForeign)
+
+	sh(t, h, "ip rule add priority 5000 lookup main suppress_prefixlength 0")
+	awaitConclusion(t, h, ends)
+	s.awaitHealthy(t)
+
+	sh(t, h, "ip rule del priority 5000; ip rule del priority 5270; ip link del vpn0")
 }
 
 // traceRerouted replaces the default route of a container, and checks that the remedy, a restart, restores it.
