@@ -84,6 +84,18 @@ func TestLocalGateway(t *testing.T) {
 	h.lacks("spare")
 }
 
+func TestOverlayReachesMachineBridges(t *testing.T) {
+	h := startHost(t)
+
+	for name, subnet := range map[string]string{"vmbr1": "10.8.0.1/24", "br-0123456789ab": "10.9.0.1/24"} {
+		h.kernel.SetDevice(nic(name, func(d *kernel.Device) { d.Kind, d.Addrs = kernel.Bridge, prefixes(subnet) }))
+	}
+
+	h.ok(h.createWithGateway("shop", "10.1.0.0/16"))
+	h.contains("guard accept-forward dev is-b+ out vmbr1")
+	h.lacks("out br-")
+}
+
 func TestRouteOwner(t *testing.T) {
 	const exposed = intent.DockerPrefix + "endpoint.exposedports"
 

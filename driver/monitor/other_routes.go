@@ -43,7 +43,7 @@ func (c *routeCache) withDiversions(ctx context.Context, k Kernel, in *intent.In
 	var diversions []kernel.OtherRoute
 
 	for _, n := range in.Networks {
-		if !intent.HostGateway(n.Def) {
+		if !n.IsHostRouted() {
 			continue
 		}
 

@@ -152,6 +152,27 @@ func (input Input) PlanEgress(here []RoutedNetwork, joined [][2]uint32, state ke
 		})
 	}
 	state.Put(forwardRules(state)...)
+
+	if slices.ContainsFunc(here, func(n RoutedNetwork) bool { return n.Bridge != "" }) {
+		input.acceptMachineBridges(state)
+	}
+}
+
+// acceptMachineBridges lets the containers of overlays connect to virtual machines and system containers on the host's other
+// bridges, as the containers of Docker's bridges can. The IsolateBridge guards keep the opposite direction closed.
+func (input Input) acceptMachineBridges(state kernel.State) {
+	const overlays = kernel.OverlayBridge + "+"
+
+	_, others := Uplinks(input.Links, input.VTEP)
+	for _, bridge := range others {
+		hasName := func(prefix string) bool { return strings.HasPrefix(bridge.Name, prefix) }
+		isTap := func(port kernel.Device) bool { return port.Master == bridge.Name && port.Kind == "tun" }
+
+		if slices.ContainsFunc([]string{"vmbr", "virbr", "lxcbr", "lxdbr", "incusbr"}, hasName) || slices.ContainsFunc(input.Links, isTap) {
+			state.Put(kernel.Guard{Rule: kernel.AcceptForward, Dev: overlays, Out: bridge.Name})
+			state.Put(kernel.Guard{Rule: kernel.AcceptForward, Dev: bridge.Name, Out: overlays})
+		}
+	}
 }
 
 // isolateBridges adds a firewall rule for each third-party container bridge, so that the firewall can recognize traffic

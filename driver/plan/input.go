@@ -363,7 +363,7 @@ func (s CheckInput) checkHostGateway(n intent.Network) error {
 		}
 		for _, other := range s.Networks {
 			for _, q := range other.Pools {
-				if intent.HostGateway(other.Def) && q.Space != p.Space && q.Prefix.Overlaps(p.Prefix) {
+				if other.IsHostRouted() && q.Space != p.Space && q.Prefix.Overlaps(p.Prefix) {
 					return fmt.Errorf("%s overlaps %s of another network on this host, and both would use the same routing table; use different subnets", p, q)
 				}
 			}

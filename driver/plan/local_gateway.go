@@ -12,7 +12,7 @@ import (
 // This file checks whether a host can route the subnets of a default overlay. See intent.Network.HasLocalGateway.
 
 // LocalGatewayConflict describes what this host would no longer reach, or returns "". As with a bridge of Docker, the subnet may
-// lie inside the destination of a larger route.
+// lie inside the destination of a larger route, unless a routing rule can give that route precedence.
 func (s CheckInput) LocalGatewayConflict(n intent.Network) string {
 	for _, h := range s.hostSubnets(slices.DeleteFunc(slices.Clone(s.Links), kernel.Device.Internal)) {
 		if p := overlapping(n, h.Prefix); p.IsValid() {
@@ -21,7 +21,7 @@ func (s CheckInput) LocalGatewayConflict(n intent.Network) string {
 	}
 
 	for _, r := range s.OtherRoutes {
-		if p := overlapping(n, r.Dst); p.IsValid() && p.Bits() <= r.Dst.Bits() {
+		if p := overlapping(n, r.Dst); p.IsValid() && (p.Bits() <= r.Dst.Bits() || r.Table != 0) {
 			return fmt.Sprintf("subnet %s overlaps a route of this host (%s)", p, r)
 		}
 	}

@@ -102,7 +102,7 @@ func ProxiedIPv6(container string, isOpen, hasVPN bool) Problem {
 
 	equivalent := "publish the ports only on 0.0.0.0"
 	if !hasVPN {
-		equivalent = "add -o gateway=distributed -o inbound=published, or " + equivalent
+		equivalent = "create the network with options that do not need docker_gwbridge, or " + equivalent
 	}
 
 	return New(OptionUnapplied, Facts{Subject: "enable_ipv6", Container: container, Seen: result, Words: Words{"equivalent": equivalent}})

@@ -67,13 +67,3 @@ func parseTransit(text string) (kernel.Guard, bool) {
 func isBridge(word string, key expr.MetaKey) statement {
 	return statement{fmt.Sprintf("meta %s %q", word, "bridge"), []expr.Any{&expr.Meta{Key: key, Register: 1}, equals(ifname("bridge")...)}}
 }
-
-// oifnameIs matches packets that leave through the named interface.
-func oifnameIs(link string) statement {
-	return statement{fmt.Sprintf("oifname %q", link), []expr.Any{&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, equals(ifname(link)...)}}
-}
-
-// iifnameNotPrefix matches incoming interfaces whose name does not start with prefix.
-func iifnameNotPrefix(prefix string) statement {
-	return statement{fmt.Sprintf("iifname != %q", prefix+"*"), []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: []byte(prefix)}}}
-}
