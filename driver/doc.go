@@ -14,7 +14,9 @@
 //	endpoint_options.go  the options of a container
 //	lan.go               LAN networks and DHCP
 //	join.go              creates the interface of a container
-//	ports.go             published ports
+//	ports.go             the published ports that the driver reserves
+//	egress.go            the default routes of containers, and the ports that Docker reserves
+//	local_gateway.go     makes the host the gateway of default overlays
 //
 // These files keep the state of the driver, and supply the loop:
 //

@@ -101,7 +101,7 @@ var bridgeCases = []bridgeCase{
 
 const withoutIPv6 = ",driver-opt=com.docker.network.endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1"
 
-// bridgeDifferences pairs sentences of docs/bridge.md with regular expressions for the differences that they explain. A
+// bridgeDifferences pairs sentences of the manual with regular expressions for the differences that they explain. A
 // difference has the form "CASE MODE CLIENT FORM ADDRESS PROTOCOL: BRIDGE, ISTHMUS", which ends with the two results: closed, or
 // the identity of the client. ROUTED stands for the host-routed modes.
 var bridgeDifferences = []struct{ sentence, pattern string }{
@@ -175,15 +175,16 @@ func TestBridge(t *testing.T) {
 }
 
 func checkBridgeManual(t *testing.T) {
-	page, err := os.ReadFile("../docs/bridge.md")
-	if err != nil {
-		t.Fatal(err)
+	text := ""
+
+	for _, name := range []string{"bridge.md", "gateways.md"} {
+		page, err := os.ReadFile("../docs/" + name)
+		text += strings.Join(strings.Fields(lab.Must(t)(string(page), err)), " ")
 	}
 
-	text := strings.Join(strings.Fields(string(page)), " ")
 	for _, d := range bridgeDifferences {
 		if !strings.Contains(text, d.sentence) {
-			t.Errorf("docs/bridge.md lacks the sentence %q", d.sentence)
+			t.Errorf("the manual lacks the sentence %q", d.sentence)
 		}
 	}
 }
