@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -70,6 +71,8 @@ type routedSandbox struct {
 	applied egressInput
 	pending []container.Network // the networks of a container that has not started yet
 
+	isStarting   bool      // this process has given the container its first routes, and has no report yet
+	joinedAt     time.Time // of a Join after which Docker is going to call EndpointOperInfo
 	awaitedSince time.Time // since when the routes could not be set; zero once they are
 	err          error
 	name         string // of the container, for err
@@ -87,7 +90,7 @@ func newEgress(d *Driver) *egress {
 	// A container that has left a network while the plugin was stopped may need Docker's route back.
 	for _, e := range d.store.Intent().Endpoints {
 		if e.Egress.IsRouted() && e.Sandbox != "" {
-			g.sandboxes[e.Sandbox] = &routedSandbox{awaitedSince: time.Now()}
+			g.sandbox(e.Sandbox)
 		}
 	}
 
@@ -117,8 +120,6 @@ func (g *egress) run(ctx context.Context) error {
 
 // updateAll updates the sandboxes that need it, and returns the time until the next attempt, or 0.
 func (g *egress) updateAll(ctx context.Context) (pause time.Duration) {
-	const shortestPause = 4 * time.Millisecond
-
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -135,22 +136,50 @@ func (g *egress) updateAll(ctx context.Context) (pause time.Duration) {
 			continue
 		}
 
-		if g.update(ctx, path, input) {
+		isJoining := s != nil && time.Since(s.joinedAt) < callTimeout
+		if !isJoining && g.update(ctx, path, input) {
 			g.driver.loop.Wake()
 		}
 
-		if s := g.sandboxes[path]; s != nil && !s.awaitedSince.IsZero() {
-			next := min(max(shortestPause, time.Since(s.awaitedSince)/200), g.driver.intervals.Resync)
-			if s.err != nil {
-				next = max(next, time.Second)
-			}
-			if pause == 0 || next < pause {
-				pause = next
-			}
+		if s := g.sandboxes[path]; s != nil && (isJoining || !s.awaitedSince.IsZero()) {
+			next := min(s.pause(), g.driver.intervals.Resync)
+			pause = min(cmp.Or(pause, next), next)
 		}
 	}
 
 	return pause
+}
+
+// pause returns the time until the next attempt. It is short while a container is about to start with Docker's route.
+func (s *routedSandbox) pause() time.Duration {
+	isNew := func(e intent.Endpoint) bool { return e.Egress == intent.Egress{Owner: intent.ByDriver} }
+	waited := time.Since(s.awaitedSince)
+
+	if s.err == nil && s.joinedAt.IsZero() && slices.ContainsFunc(s.applied.Endpoints, isNew) {
+		return max(4*time.Millisecond, waited/200)
+	}
+
+	return max(time.Second, waited/4)
+}
+
+// joining leaves an existing sandbox alone until EndpointOperInfo, because Docker adds its route before it reserves the ports.
+func (g *egress) joining(path string) {
+	if _, err := g.driver.cfg.DefaultRoutes.Read(path); err != nil {
+		return
+	}
+
+	g.mu.Lock()
+	defer g.mu.Unlock()
+
+	g.sandbox(path).joinedAt = time.Now()
+}
+
+func (g *egress) sandbox(path string) *routedSandbox {
+	if g.sandboxes[path] == nil {
+		g.sandboxes[path] = &routedSandbox{awaitedSince: time.Now()}
+	}
+
+	return g.sandboxes[path]
 }
 
 // inputs returns the input for the selected sandboxes that have an endpoint whose routes the driver may set.
@@ -217,11 +246,8 @@ func (g *egress) updateOne(ctx context.Context, path string) (hasChanged bool) {
 
 // update applies an input to a sandbox, and reports whether the intent has changed. The caller must hold g.mu.
 func (g *egress) update(ctx context.Context, path string, input egressInput) (hasChanged bool) {
-	s := g.sandboxes[path]
-	if s == nil {
-		s = &routedSandbox{}
-		g.sandboxes[path] = s
-	}
+	s := g.sandbox(path)
+	s.joinedAt = time.Time{}
 
 	before := g.driver.store.Intent()
 	err := g.route(ctx, path, s, input)
@@ -251,6 +277,14 @@ var errUnconfigured = errors.New("Docker has not configured the sandbox yet")
 
 func (g *egress) route(ctx context.Context, path string, s *routedSandbox, input egressInput) error {
 	routes := g.driver.cfg.DefaultRoutes
+
+	// After a restart of the plugin or of Docker, a choice without the report could only be worse than the stored one.
+	isRouted := slices.ContainsFunc(input.Endpoints, func(e intent.Endpoint) bool { return e.Egress.IsRouted() })
+	s.isStarting = !input.IsReported && (s.isStarting || !isRouted)
+
+	if !input.IsReported && !s.isStarting && g.driver.cfg.Publication != nil {
+		return nil
+	}
 
 	seen, err := routes.Read(path)
 	if err != nil {

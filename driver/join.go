@@ -51,6 +51,10 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	ownerIn := func(n intent.Network) intent.RouteOwner { return d.routeOwner(ctx, n, requests, r.Options) }
 	e.Egress = intent.Egress{Owner: ownerIn(n)}
 
+	if e.Egress.Owner == intent.ByDriver {
+		d.egress.joining(r.SandboxKey)
+	}
+
 	if err := retryTimeouts(ctx, func() error { return d.join(ctx, e, n, r.SandboxKey, requests) }); err != nil {
 		return nil, fmt.Errorf("join: %w", err)
 	}

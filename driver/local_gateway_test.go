@@ -78,6 +78,15 @@ func TestLocalGateway(t *testing.T) {
 	h.awaitHas("publish tcp 0.0.0.0:40000 to 10.1.0.2:81")
 	h.awaitNot("172.18.0.2/32 unreachable")
 
+	// A new process keeps the port until the engine has reported the container again.
+	report.Store(nil)
+	h.restart(fastIntervals)
+
+	_, err = h.EndpointOperInfo(anyContext, &network.InfoRequest{EndpointID: "web"})
+	h.ok(err)
+	h.ok(h.loop.Sync(anyContext, 0))
+	h.contains("publish tcp 0.0.0.0:40000 to 10.1.0.2:81")
+
 	h.ok(h.Leave(anyContext, &network.LeaveRequest{EndpointID: "web"}))
 	h.check(!h.routes.gateway("/s/web").IsValid(), "the container keeps a route to a network that it has left")
 	h.lacks("publish tcp")
