@@ -38,7 +38,7 @@ func (d *Driver) routeOwner(ctx context.Context, n intent.Network, requests []po
 	switch {
 	case !n.PublishesPorts():
 		return intent.Inherited
-	case needsBinding, hasUnknowablePorts:
+	case needsBinding, hasUnknowablePorts, slices.ContainsFunc(requests, portmap.Request.LacksSockets):
 		return intent.ByDocker
 	case n.HasLocalGateway, len(requests) > 0, portmap.HasExposedPorts(options):
 		return intent.ByDriver

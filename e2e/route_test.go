@@ -230,11 +230,13 @@ func (r *routes) externalTraffic(t *testing.T) {
 // publish checks that a published port is reachable on the host from every kind of client while the container runs.
 // apart is the name of a second network. h must not be the last host.
 func (r *routes) publish(t *testing.T, h *lab.Host, network, apart string) {
-	web := run(t, h, "web", network, "-p", "8081:80", "-p", "7070:7000/udp", "-p", "127.0.0.1:8082:80", "-p", "9000-9001:7000-7001", "-p", "5060:5060/sctp")
+	web := run(t, h, "web", network, "-p", "8081:80", "-p", "7070:7000/udp", "-p", "127.0.0.1:8082:80", "-p", "9000-9001:7000-7001")
+
 	// Check only the rule, because not every kernel has SCTP sockets. Forwarding does not need them.
-	if out, err := h.Exec(t.Context(), "nft", "list", "map", "inet", "isthmus", "every4"); err != nil || !strings.Contains(out, "sctp . 5060 : "+web.ip4+" . 5060") {
-		t.Errorf("SCTP is not published: %v %s", err, out)
-	}
+	phone := run(t, h, "phone", network, "-p", "5060:5060/sctp")
+	awaitPrints(t, h, "nft list map inet isthmus every4", "sctp . 5060 : "+phone.ip4+" . 5060")
+	removeBoxes(t, phone)
+
 	askers := map[string]execFunc{
 		"another machine":           r.machine.Exec,
 		"another host":              r.Host(3).Exec,
@@ -283,7 +285,7 @@ func (r *routes) publish(t *testing.T, h *lab.Host, network, apart string) {
 	}
 	published()
 	out, err := h.Docker(t.Context(), "run", "--rm", "--name", "second", "--network", network, "-p", "8081:80", lab.Image, "true")
-	if err == nil || !strings.Contains(err.Error()+out, "8081 is already published") {
+	if err == nil || !strings.Contains(err.Error()+out, "port is already allocated") {
 		t.Errorf("a port that is taken: %v %s", err, out)
 	}
 	docker(t, h, "rm", "-f", "second")

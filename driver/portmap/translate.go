@@ -38,6 +38,20 @@ func Bindings(requests []Request) (out []container.Binding) {
 // IsDynamic reports whether the host port has yet to be chosen.
 func (r Request) IsDynamic() bool { return r.First == 0 || r.First != r.Last }
 
+// LacksSockets reports whether the kernel can forward the request's protocol, but Docker could not reserve the port.
+func (r Request) LacksSockets() bool {
+	if r.Proto != "sctp" {
+		return false
+	}
+
+	socket, err := openSocket(r.Proto, netip.AddrPortFrom(netip.IPv4Unspecified(), 0), false)
+	if err == nil {
+		socket.Close()
+	}
+
+	return err != nil
+}
+
 // HasExposedPorts reports whether the options of Join contain a port that Docker would list.
 func HasExposedPorts(options map[string]any) bool {
 	var list []struct{}
