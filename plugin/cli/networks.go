@@ -164,7 +164,7 @@ func renderNetworkDetails(w io.Writer, networks []driver.NetworkStatus) {
 		if defaults := (policy.Lists{From: n.AllowFrom, To: n.AllowTo}); !defaults.IsZero() {
 			paragraph(w, "", "The default network policy in %s is %s.", report.PoolsText(n.Pools), defaults.Text())
 		}
-		if n.Inbound != "" {
+		if n.Inbound != "" && n.Inbound != "published" { // The default needs no note.
 			paragraph(w, "", "Network %s has inbound=%s on this host.", report.PoolsText(n.Pools), n.Inbound)
 		}
 		if len(n.Options) > 0 {
