@@ -27,6 +27,7 @@ import (
 type DefaultRoutes interface {
 	Read(sandbox string) (defaultroute.State, error)
 	Apply(sandbox string, changes defaultroute.Families[defaultroute.Change]) error
+	AbortConnects(to netip.Addr) error
 }
 
 // routeOwner decides who gives a container its default route through a host-routed network. options are those of Join.
@@ -292,6 +293,8 @@ func (g *egress) route(ctx context.Context, path string, s *routedSandbox, input
 	}
 
 	c := input.Container
+	c.IsReportUsed = s.awaitedSince.IsZero() && reflect.DeepEqual(s.applied.Report, c.Report)
+
 	if slices.ContainsFunc(c.Endpoints, c.MayReroute) && !c.IsConfigured(seen) {
 		return errUnconfigured
 	}
@@ -373,6 +376,12 @@ func (g *egress) store(input egressInput, choice plan.Egress) error {
 			isProxied := input.usesProxy[defaultroute.IPv4]
 			egress.AwaitsPorts = egress.Spare.IsValid() && !isProxied && slices.ContainsFunc(portmap.Requests(requests), portmap.Request.IsDynamic)
 			choice.Endpoints[e.ID] = egress
+		}
+
+		if e.Egress.AwaitsPorts && !egress.AwaitsPorts {
+			if err := g.driver.cfg.DefaultRoutes.AbortConnects(e.Egress.Spare); err != nil {
+				g.driver.log.WithError(err).Debug("cannot end the pending connections of docker-proxy")
+			}
 		}
 	}
 

@@ -28,7 +28,6 @@ var routeCases = []string{
 	"d +b -b +c -c",
 	"a b -b",
 	"b d:1 -d",
-	"a:1 d",
 	"c d:1 -d",
 	"b c -b",
 }
@@ -55,7 +54,7 @@ func (l *bridgeLab) describeRoutes(t *testing.T, b *box, port string) string {
 		device, _, _ = strings.Cut(device, " ")
 
 		addrs, _ := b.exec(t.Context(), "ip", family, "addr", "show", device)
-		count := strings.Count(b.must(t, "ip", family, "route", "show", "table", "254"), "default")
+		count := strings.Count(inNetworkOf(t, b, "ip "+family+" route"), "default") // BusyBox lists the IPv6 routes of all tables.
 
 		facts = append(facts, fmt.Sprintf("%s: %d default routes, interface %s, source %s", family, count, networkOf(addrs), networkOf(source)))
 	}
@@ -80,8 +79,11 @@ func (a attempts) published(h *lab.Host, port string) attempts {
 	return a
 }
 
-// compareRoutes runs routeCases in bridge networks and in each mode.
-func (l *bridgeLab) compareRoutes(t *testing.T, modes ...string) {
+// singleStackFirst is a case for Engine 29. Engine 28 prefers a dual-stack bridge even to a network with a higher priority.
+const singleStackFirst = "a:1 d"
+
+// compareRoutes runs cases in bridge networks and in each mode.
+func (l *bridgeLab) compareRoutes(t *testing.T, cases []string, modes ...string) {
 	h := l.Host(1)
 	modes = append([]string{bridgeMode}, modes...)
 
@@ -102,7 +104,7 @@ func (l *bridgeLab) compareRoutes(t *testing.T, modes ...string) {
 		}
 	}
 
-	for _, c := range routeCases {
+	for _, c := range cases {
 		t.Run(c, func(t *testing.T) { l.compareRouteCase(t, modes, strings.Fields(c)) })
 	}
 }

@@ -162,7 +162,7 @@ func TestBridge(t *testing.T) {
 
 	runAllParts(t, []part{
 		{"manual", checkBridgeManual},
-		{"routes", func(t *testing.T) { l.compareRoutes(t, noOption) }},
+		{"routes", func(t *testing.T) { l.compareRoutes(t, routeCases, noOption) }},
 		{"multicast", l.castsWithoutInterface},
 		{"daemon.json", l.bridgeDefaults},
 		{"unreadable-daemon.json", l.unreadableDefaults},

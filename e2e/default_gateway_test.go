@@ -38,6 +38,13 @@ func awaitDefaultRoute(t *testing.T, b *box, source string) {
 	awaitPrints(t, b.host, "docker exec "+b.name+" ip route get "+lanClient4, "src "+source)
 }
 
+// inNetworkOf runs a program of the host in the network namespace of a container.
+func inNetworkOf(t *testing.T, b *box, command string) string {
+	t.Helper()
+
+	return sh(t, b.host, "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' "+b.name+") "+command)
+}
+
 // spareAddr returns the address of a container on docker_gwbridge.
 func spareAddr(t *testing.T, b *box) string {
 	t.Helper()
@@ -60,12 +67,9 @@ func (l *bridgeLab) noOtherPaths(t *testing.T) {
 	// The administrator of a container routes around the overlay, and to the gateway of the other host.
 	link := strings.TrimSpace(sh(t, h, "ip -o addr show to "+gateway+" | awk '{ print $2 }'"))
 	mac := strings.TrimSpace(sh(t, h, "cat /sys/class/net/"+link+"/address"))
-	inside := func(b *box, command string) {
-		sh(t, b.host, "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' "+b.name+") "+command)
-	}
 
-	inside(p.neighbor, "ip route add "+lanClient4+" via 172.18.0.1")
-	inside(p.remote, "ip neigh replace "+gateway+" lladdr "+mac+" dev eth0")
+	inNetworkOf(t, p.neighbor, "ip route add "+lanClient4+" via 172.18.0.1")
+	inNetworkOf(t, p.remote, "ip neigh replace "+gateway+" lladdr "+mac+" dev eth0")
 
 	inContainer(p.neighbor).awaitOpen(t, gateway+":7002", lanClient4+":7002")
 	inContainer(p.remote).awaitOpen(t, directly(p.neighbor), gateway+":7002 "+lanClient4+":7002")
@@ -189,7 +193,7 @@ func TestUpgradeGateway(t *testing.T) {
 	// This container stands for a VPN client, whose own firewall knows only its interface on docker_gwbridge.
 	tunnel := runIdentify(t, h, "tunnel", plain.network, "--cap-add", "NET_ADMIN")
 	defer removeBoxes(t, tunnel)
-	sh(t, h, "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' tunnel) ip link add tunnel0 up type bridge")
+	inNetworkOf(t, tunnel, "ip link add tunnel0 up type bridge")
 
 	onMachine(l.lan).awaitOpen(t, directly(routed.neighbor)+" "+directly(open.neighbor), "")
 

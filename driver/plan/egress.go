@@ -20,6 +20,9 @@ type Container struct {
 
 	IsReported bool // the engine has reported the running container
 	Report     container.Publication
+
+	// IsReportUsed is set if an earlier choice was based on the same report, which may be older than Docker's route.
+	IsReportUsed bool
 }
 
 // MayReroute reports whether the driver may have to route the container through an endpoint.
@@ -86,6 +89,7 @@ func (c Container) ChooseEgress(seen defaultroute.State) Egress {
 
 	if change := &out.Changes[defaultroute.IPv4]; len(candidates) > 0 && c.isSpare(four) && (change.Displaces || !needsIPv4) {
 		change.Displaces = true
+		change.KeepsFlows = change.IsNew && candidates[0].Egress.Owner == intent.Inherited
 
 		egress := out.Endpoints[candidates[0].ID]
 		egress.Spare = four.Source
@@ -134,13 +138,13 @@ func (c Container) candidates(seen defaultroute.State) []intent.Endpoint {
 }
 
 // isSpare reports whether a route leads through the interface that Docker adds for want of a gateway. Users can give that
-// bridge another name, so the first choice also recognizes it by the absence of other gateways.
+// bridge another name, so it is also recognized by the absence of other gateways in a new report.
 func (c Container) isSpare(r defaultroute.Route) bool {
 	wasSpare := slices.ContainsFunc(c.Endpoints, func(e intent.Endpoint) bool { return e.Egress.Spare == r.Source })
-	isFirstChoice := !slices.ContainsFunc(c.Endpoints, func(e intent.Endpoint) bool { return e.Egress.IsRouted() })
-	hasNoGateway := len(c.Report.Networks) > 0 && len(c.rivals(defaultroute.IPv4)) == 0
+	isNewReport := len(c.Report.Networks) > 0 && !c.IsReportUsed
+	isRenamed := len(c.rivals(defaultroute.IPv4)) == 0 && (wasSpare || isNewReport)
 
-	return r.IsVeth && r.Source.IsValid() && !c.hasAddr(r.Source) && (r.IsGwbridge || wasSpare || (isFirstChoice && hasNoGateway))
+	return r.IsVeth && r.Source.IsValid() && !c.hasAddr(r.Source) && (r.IsGwbridge || isRenamed)
 }
 
 // wins reports whether the route through an endpoint replaces Docker's route.

@@ -152,6 +152,23 @@ func TestChooseEgress(t *testing.T) {
 	}
 }
 
+// After a connect, Docker's route leads through a bridge that the previous report does not list.
+func TestNewBridgeIsNotSpare(t *testing.T) {
+	c, seen := containerIn("b:overlay:renamed")
+	c.IsReportUsed = true
+
+	if got := describeEgress(c, c.ChooseEgress(seen)); got != "" {
+		t.Errorf("with the previous report: got %q", got)
+	}
+
+	c, seen = containerIn("a:bridge b:overlay")
+	c.Endpoints[0].Egress.Spare = seen.Docker[defaultroute.IPv4].Source
+
+	if got := describeEgress(c, c.ChooseEgress(seen)); got != "" {
+		t.Errorf("with the next report: got %q", got)
+	}
+}
+
 func TestSandboxIsConfiguredLast(t *testing.T) {
 	c, seen := containerIn("a:overlay")
 

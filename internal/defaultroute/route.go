@@ -67,6 +67,9 @@ type Change struct {
 	// IsNew is set if the container has not had this route. Otherwise, the container may have deleted it as a kill switch, so
 	// it is added only in exchange for a route of Docker.
 	IsNew bool
+
+	// KeepsFlows lets the existing UDP flows continue on the displaced IPv4 route.
+	KeepsFlows bool
 }
 
 // Router changes the sandboxes that are mounted in Dir.
@@ -95,8 +98,18 @@ func (r Router) Read(path string) (state State, err error) {
 
 // Apply changes the default routes of a sandbox.
 func (r Router) Apply(path string, changes Families[Change]) error {
+	var host *netlink.Handle
+
+	if changes[IPv4].KeepsFlows {
+		var err error
+		if host, err = netlink.NewHandle(unix.NETLINK_NETFILTER); err != nil {
+			return err
+		}
+		defer host.Close()
+	}
+
 	return r.enter(path, func(n *namespace) error {
-		return errors.Join(n.apply(IPv4, changes[IPv4]), n.apply(IPv6, changes[IPv6]))
+		return errors.Join(n.apply(IPv4, changes[IPv4], host), n.apply(IPv6, changes[IPv6], nil))
 	})
 }
 
@@ -231,8 +244,9 @@ func (n *namespace) sourceOf(r *netlink.Route) netip.Addr {
 	return netip.Addr{}
 }
 
-// apply adds each route before it deletes the previous one, so the container is never without a default route.
-func (n *namespace) apply(family int, c Change) error {
+// apply adds each route before it deletes the previous one, so the container is never without a default route. host is
+// needed only for c.KeepsFlows.
+func (n *namespace) apply(family int, c Change, host *netlink.Handle) error {
 	docker := n.dockerRoute(family)
 	own := n.find(family, func(r netlink.Route) bool {
 		return r.Table == unix.RT_TABLE_MAIN && r.Protocol == Protocol && r.Priority == Metric
@@ -258,7 +272,7 @@ func (n *namespace) apply(family int, c Change) error {
 	}
 
 	if displaces {
-		if err := n.displace(family, docker); err != nil {
+		if err := n.displace(family, docker, host); err != nil {
 			return fmt.Errorf("move Docker's default route to table %d: %w", table, err)
 		}
 	}
@@ -275,7 +289,7 @@ func (n *namespace) add(c Change) error {
 	return n.RouteReplace(&netlink.Route{LinkIndex: n.addrs[i].LinkIndex, Gw: c.Via.AsSlice(), Protocol: Protocol, Priority: Metric})
 }
 
-func (n *namespace) displace(family int, docker *netlink.Route) error {
+func (n *namespace) displace(family int, docker *netlink.Route, host *netlink.Handle) error {
 	moved := plain(docker)
 	moved.Table = table
 	moved.Protocol = Protocol
@@ -285,6 +299,9 @@ func (n *namespace) displace(family int, docker *netlink.Route) error {
 	}
 	if err := n.selectTable(family, n.sourceOf(docker)); err != nil {
 		return err
+	}
+	if host != nil {
+		n.keepFlows(host, n.sourceOf(docker))
 	}
 
 	return n.RouteDel(plain(docker))
@@ -310,20 +327,20 @@ func (n *namespace) restore(family int, returns bool) error {
 	return n.selectTable(family, netip.Addr{})
 }
 
-// selectTable replaces the rule that selects the displaced route for a source address. An invalid address deletes the rule.
+// selectTable replaces the rules that select the displaced route with one for a source address. An invalid address adds none.
 // A kernel without routing rules needs none: its replies take the new route, on which the host's NAT still recognizes them.
 func (n *namespace) selectTable(family int, source netip.Addr) error {
-	rule := netlink.NewRule()
-	rule.Family = families[family]
-	rule.Priority = table
-	rule.Table = table
-	rule.Protocol = Protocol
+	rule := newRule(family)
 
-	err := n.RuleDel(rule)
+	var err error
+	for err == nil {
+		err = n.RuleDel(rule)
+	}
+
 	if errors.Is(err, unix.EAFNOSUPPORT) || errors.Is(err, unix.EOPNOTSUPP) {
 		return nil
 	}
-	if err != nil && !errors.Is(err, unix.ENOENT) {
+	if !errors.Is(err, unix.ENOENT) {
 		return err
 	}
 	if !source.IsValid() {
@@ -333,6 +350,16 @@ func (n *namespace) selectTable(family int, source netip.Addr) error {
 	rule.Src = &net.IPNet{IP: source.AsSlice(), Mask: net.CIDRMask(source.BitLen(), source.BitLen())}
 
 	return n.RuleAdd(rule)
+}
+
+func newRule(family int) *netlink.Rule {
+	rule := netlink.NewRule()
+	rule.Family = families[family]
+	rule.Priority = table
+	rule.Table = table
+	rule.Protocol = Protocol
+
+	return rule
 }
 
 // plain returns a route without the flags of a dump, which the kernel refuses in a request.

@@ -344,9 +344,11 @@ func (r *receiver) join(addr string, v4 *ipv4.PacketConn, v6 *ipv6.PacketConn) e
 	if err != nil {
 		return err
 	}
-	iface, err := net.InterfaceByName(r.iface)
-	if err != nil {
-		return err
+	var iface *net.Interface // Without one, the kernel uses the route to the group.
+	if r.iface != "" {
+		if iface, err = net.InterfaceByName(r.iface); err != nil {
+			return err
+		}
 	}
 	to := &net.UDPAddr{IP: group.AsSlice()}
 	if group.Is4() {
