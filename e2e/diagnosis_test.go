@@ -19,7 +19,7 @@ import (
 func TestDiagnosis(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 2, Legacy: 2}, "METRICS=127.0.0.1:7951")
-	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24", "-o", "gateway=docker"})
 	runAllParts(t, []part{
 		s.part("untagged-driver", untaggedDriver),
 		s.part("local-bridge", localBridge),

@@ -204,5 +204,11 @@ func remedyInsideWireGuard(t *testing.T, s *site, script string, code problem.Co
 	}
 
 	checkAttempts(t, allowed(client, server.ip4, "tcp:7000"))
+
+	if code == problem.FirewalldDrops { // The same zone admits the external traffic of the overlay.
+		p := awaitProblem(t, server.host, problem.FirewalldForward)
+		lab.Must(t)("", runRemedy(t.Context(), p.Remedy, command, server.host))
+	}
+
 	s.awaitHealthy(t)
 }

@@ -211,7 +211,7 @@ func whoReachesWhom(t *testing.T, s *site, network string) {
 	eventually(t, time.Minute, func() error { _, err := h2.Exec(t.Context(), "isthmus", "status"); return err })
 }
 
-// policyOfPublishedPorts covers ports that Docker publishes through docker_gwbridge, and ports that isthmus publishes.
+// policyOfPublishedPorts covers the ports of a default overlay and of a routed network.
 func policyOfPublishedPorts(t *testing.T, s *site) {
 	h := s.Host(2)
 	client, err := s.Station(t.Context(), "client", netip.MustParsePrefix(outside+"/24"))
@@ -236,7 +236,7 @@ func policyOfPublishedPorts(t *testing.T, s *site) {
 
 			// Containers connect from an address of a host, whatever their names are.
 			restricted(t, h, "for-host1", network, []string{"allow_from=" + s.Host(1).IP().String()}, "-p", "8072:7000")
-			restricted(t, h, "for-gateways", network, []string{"allow_from=172.16.0.0/12 10.73.0.0/24"}, "-p", "8073:7000")
+			restricted(t, h, "for-gateways", network, []string{"allow_from=10.70.0.1 10.73.0.0/24"}, "-p", "8073:7000")
 			for _, from := range s.Hosts() {
 				web := restricted(t, from, "web-"+from.Name, network, []string{"alias=web"})
 				attempts := []attempt{allowed(web, at, "http:8080"), denied(web, at, "tcp:8070"), web.tries(at, "tcp:8072", from != h), web.tries(at, "tcp:8073", from == h)}

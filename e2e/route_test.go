@@ -700,6 +700,8 @@ func (r *routes) killed(t *testing.T) {
 // engineRestarted checks that everything works after the engine restarts and rewrites its rules.
 func (r *routes) engineRestarted(t *testing.T, network string) {
 	h := r.Host(1)
+	restartDocker(t, h) // Earlier parts have deleted Docker's chains, without which it reserves no port.
+
 	web := run(t, h, "web", network, "--restart", "always", "-p", "8081:80")
 	if err := h.StopEngine(t.Context()); err != nil {
 		t.Fatal(err)
