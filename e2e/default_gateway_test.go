@@ -249,7 +249,7 @@ func TestUpgradeGateway(t *testing.T) {
 			return fmt.Errorf("the server sees these clients: %v", seen)
 		}
 
-		return isHealthyWith(t, h, "use docker_gwbridge until they restart: tunnel")
+		return isHealthyWith(t, h, "use docker_gwbridge, at most until they restart: tunnel")
 	})
 
 	awaitDefaultRoute(t, chosen.server, "172.18.")

@@ -17,7 +17,7 @@ import (
 const (
 	noticeVoid      = "These options have no effect in isthmus: %s."
 	noticeUnchecked = "isthmus has not yet checked %s for options of Docker's bridge, which needs the Docker socket or a recreated network."
-	noticeRestart   = "These containers use docker_gwbridge until they restart: %s."
+	noticeRestart   = "These containers use docker_gwbridge, at most until they restart: %s."
 	noticeLAN       = "A LAN network publishes no ports, and does not close the other ports. Clients must use the container's own address for %s."
 	noticeFamily    = "Ports are not published for an address family that the container lacks: %s. Give the network a subnet of that family, " +
 		"or publish on the corresponding address of the other family."
