@@ -45,7 +45,7 @@ func TestGatewayBridge(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, lab.Config{Hosts: 1, Systemd: true})
 	h := s.Host(1)
-	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24", "-o", "gateway=docker"})
 	web := run(t, h, "web", "app", "--restart", "always", "-p", "8081:80")
 
 	outbound := []string{"web", "198.51.100.1"} // The trace pings only the lab's router.
