@@ -106,6 +106,7 @@ func networksOf(ctx context.Context, l *lab.Lab, kinds []lanKind, tunnels bool) 
 // modes lists the modes whose packets pass through the host's network stack.
 var modes = []struct{ name, option string }{
 	{"isthmus vxlan", "attach=macvlan"},
+	{"isthmus vxlan, distributed", "gateway=distributed"},
 	{"isthmus vxlan, bridge", "attach=bridge"},
 	{"isthmus host-gw", "mode=host-gw"},
 	{"isthmus routed", "mode=routed"},
