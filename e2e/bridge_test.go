@@ -118,6 +118,10 @@ var bridgeDifferences = []struct{ sentence, pattern string }{
 		`\S*no-masquerade ROUTED (server|lan) direct .*: closed, own`,
 	},
 	{
+		"The host itself can connect to the published ports of an IPv6-only container over IPv4.",
+		`ipv6 ROUTED host \S+ (FIRST|SECOND|LOOPBACK)4 ...: closed, \S+`,
+	},
+	{
 		"The host then cannot connect to them at ::1.",
 		`binding\S* ROUTED host \S+ LOOPBACK6 ...: inside, closed`,
 	},
@@ -143,7 +147,7 @@ var bridgeDifferences = []struct{ sentence, pattern string }{
 	},
 	{
 		"The host's rules for the network's subnet have no effect.",
-		`own-\S+ gateway=docker (server direct lan4|lan \S+ (FIRST|SECOND)4) ...: (closed|second), (first|own)`,
+		`own-\S+ gateway=docker (server direct lan4|lan \S+ (FIRST|SECOND|LOOPBACK)4) ...: (closed|second), (first|own)`,
 	},
 }
 

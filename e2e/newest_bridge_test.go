@@ -20,6 +20,8 @@ func TestNewestBridge(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) { l.compare(t, c, publishingModes) })
 	}
 
-	t.Run("routes", func(t *testing.T) { l.compareRoutes(t, append(routeCases, singleStackFirst), noOption, "mode=host-gw", "mode=routed") })
+	t.Run("routes", func(t *testing.T) {
+		l.compareRoutes(t, append(routeCases, singleStackFirst), noOption, "mode=host-gw", "mode=routed")
+	})
 	t.Run("multicast", l.castsWithoutInterface)
 }

@@ -31,7 +31,10 @@ func (plan *Plan) closeProxies(input Input, in *intent.Intent) {
 
 	for _, s := range plan.Segments {
 		for _, e := range s.Endpoints {
-			if !e.Joined() || !in.Networks[e.Network].NeedsProxy() || isTranslated[e.Sandbox] {
+			// As in a bridge network, the proxy serves a container whose user has disabled IPv6.
+			wantsProxy := e.Egress.Owner == intent.ByDriver && !e.IPv6.IsValid() && s.HasLocalGateway
+
+			if !e.Joined() || !in.Networks[e.Network].NeedsProxy() || isTranslated[e.Sandbox] || wantsProxy {
 				continue
 			}
 
