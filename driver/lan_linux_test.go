@@ -290,13 +290,16 @@ func (s *netnsLab) container(id, ns, ip string) {
 	j, err := s.Join(anyContext, &network.JoinRequest{EndpointID: id, SandboxKey: sandbox})
 	s.ok(err)
 	length := "/16"
-	if j.Gateway != "" {
+	if len(j.StaticRoutes) > 0 {
 		length = "/32"
 	}
 	in := "ip -n " + ns
 	s.sh("ip -n %H link set " + j.InterfaceName.SrcName + " netns " + ns + " name eth0; " + in + " addr add " + ip + length + " dev eth0; " + in + " link set eth0 up")
+	for _, r := range j.StaticRoutes {
+		s.sh(strings.TrimSuffix(in+" route add "+r.Destination+" dev eth0 via "+r.NextHop, " via "))
+	}
 	if j.Gateway != "" {
-		s.sh(in + " route add " + j.Gateway + " dev eth0; " + in + " route add default via " + j.Gateway)
+		s.sh(in + " route add default via " + j.Gateway)
 	}
 	s.await(id+" is seen", func() bool { return s.store.Intent().Endpoints[id].SandboxIfname == "eth0" })
 }
