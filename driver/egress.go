@@ -274,7 +274,7 @@ func (g *egress) update(ctx context.Context, path string, input egressInput) (ha
 	return g.driver.store.Intent() != before
 }
 
-var errUnconfigured = errors.New("Docker has not configured the sandbox yet")
+var errUnconfigured = errors.New("the engine has not configured the sandbox yet")
 
 func (g *egress) route(ctx context.Context, path string, s *routedSandbox, input egressInput) error {
 	routes := g.driver.cfg.DefaultRoutes

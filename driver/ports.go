@@ -53,7 +53,7 @@ func (d *Driver) publishPorts(ctx context.Context, r *network.ProgramExternalCon
 		return nil
 	}
 	if daemon := d.daemonSettings(); len(requests) > 0 && (daemon.NoIptables || (daemon.NoIP6tables && e.IPv6.IsValid())) {
-		return errors.New("Docker's configuration disables iptables or ip6tables, but these ports would need NAT, which bypasses the host's " +
+		return errors.New("the configuration of Docker disables iptables or ip6tables, but these ports would need NAT, which bypasses the host's " +
 			"INPUT rules; specify a host address and a host port for each, as in -p 127.0.0.1:8080:80")
 	}
 
