@@ -161,7 +161,7 @@ func (s *fullSite) installWithKey(t *testing.T, key string, hosts ...*lab.Host) 
 
 		return errors.Join(err,
 			h.WriteFile("/etc/isthmus.key", key, 0o600),
-			h.InstallPlugin(t.Context(), s.ref, "KEY_FILE=/etc/isthmus.key", s.join()),
+			h.InstallPlugin(t.Context(), s.ref, "KEY_FILE=/etc/isthmus.key", "FORWARD=on", s.join()),
 			linkBinary(t.Context(), h))
 	})
 }
