@@ -27,6 +27,7 @@ import (
 type DefaultRoutes interface {
 	Read(sandbox string) (defaultroute.State, error)
 	Apply(sandbox string, changes defaultroute.Families[defaultroute.Change]) error
+	Watch(ctx context.Context, sandbox string, changed func()) error
 	AbortConnects(to netip.Addr) error
 }
 
@@ -60,8 +61,9 @@ func (d *Driver) routeOwner(ctx context.Context, n intent.Network, requests []po
 // egress keeps the default routes of all containers. It enters a sandbox only if the input for that sandbox has changed, or if
 // Docker may have added a route.
 type egress struct {
-	driver *Driver
-	kick   chan struct{}
+	driver  *Driver
+	kick    chan struct{}
+	watches sync.WaitGroup
 
 	mu        sync.Mutex
 	sandboxes map[string]*routedSandbox
@@ -77,6 +79,8 @@ type routedSandbox struct {
 	awaitedSince time.Time // since when the routes could not be set; zero once they are
 	err          error
 	name         string // of the container, for err
+
+	stopWatch context.CancelFunc // nil unless the container is about to start with Docker's route
 }
 
 type egressInput struct {
@@ -101,8 +105,10 @@ func newEgress(d *Driver) *egress {
 func (g *egress) wake() { notify.Send(g.kick) }
 
 // run follows the intent and the engine's reports until ctx is canceled. Engine 27 and earlier call no driver between
-// configuring a sandbox and starting its container, so it also polls the sandboxes that are not configured yet.
+// configuring a sandbox and starting its container, so it also watches the sandboxes that are not configured yet.
 func (g *egress) run(ctx context.Context) error {
+	defer g.watches.Wait()
+
 	for {
 		var poll <-chan time.Time
 		if pause := g.updateAll(ctx); pause > 0 {
@@ -143,7 +149,9 @@ func (g *egress) updateAll(ctx context.Context) (pause time.Duration) {
 		}
 
 		if s := g.sandboxes[path]; s != nil && (isJoining || !s.awaitedSince.IsZero()) {
-			next := min(s.pause(), g.driver.intervals.Resync)
+			g.watch(ctx, path, s)
+
+			next := min(max(time.Second, time.Since(s.awaitedSince)/4), g.driver.intervals.Resync)
 			pause = min(cmp.Or(pause, next), next)
 		}
 	}
@@ -151,16 +159,20 @@ func (g *egress) updateAll(ctx context.Context) (pause time.Duration) {
 	return pause
 }
 
-// pause returns the time until the next attempt. It is short while a container is about to start with Docker's route.
-func (s *routedSandbox) pause() time.Duration {
+// watch wakes the loop whenever Docker changes the sandbox of a container that is about to start with Docker's route.
+func (g *egress) watch(ctx context.Context, path string, s *routedSandbox) {
 	isNew := func(e intent.Endpoint) bool { return e.Egress == intent.Egress{Owner: intent.ByDriver} }
-	waited := time.Since(s.awaitedSince)
-
-	if s.err == nil && s.joinedAt.IsZero() && slices.ContainsFunc(s.applied.Endpoints, isNew) {
-		return max(4*time.Millisecond, waited/200)
+	if s.stopWatch != nil || s.err != nil || !s.joinedAt.IsZero() || !slices.ContainsFunc(s.applied.Endpoints, isNew) {
+		return
 	}
 
-	return max(time.Second, waited/4)
+	ctx, s.stopWatch = context.WithTimeout(ctx, time.Minute) // The watch must not keep an abandoned namespace alive.
+
+	g.watches.Go(func() {
+		if err := g.driver.cfg.DefaultRoutes.Watch(ctx, path, g.wake); err != nil {
+			g.driver.log.WithError(err).WithField("sandbox", path).Warn("cannot watch a starting container, so its default route may change late")
+		}
+	})
 }
 
 // joining leaves an existing sandbox alone until EndpointOperInfo, because Docker adds its route before it reserves the ports.
@@ -256,6 +268,11 @@ func (g *egress) update(ctx context.Context, path string, input egressInput) (ha
 
 	s.applied = input
 	s.err = nil
+
+	if s.stopWatch != nil && (!isPending || len(input.Endpoints) == 0) {
+		s.stopWatch()
+		s.stopWatch = nil
+	}
 
 	switch {
 	case len(input.Endpoints) == 0 && (err == nil || isPending):

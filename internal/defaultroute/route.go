@@ -80,9 +80,9 @@ type Router struct {
 
 // Read returns the state of a sandbox.
 func (r Router) Read(path string) (state State, err error) {
-	var gwbridge []net.Addr
-	if l, err := net.InterfaceByName(r.Gwbridge); err == nil {
-		if gwbridge, err = l.Addrs(); err != nil {
+	var gwbridge []netlink.Addr
+	if l, err := netlink.LinkByName(r.Gwbridge); err == nil {
+		if gwbridge, err = netlink.AddrList(l, netlink.FAMILY_ALL); err != nil {
 			return state, fmt.Errorf("list the addresses of %s: %w", r.Gwbridge, err)
 		}
 	}
@@ -127,16 +127,7 @@ func (r Router) RestoreAll() error {
 }
 
 func (r Router) enter(path string, fn func(*namespace) error) error {
-	ns, err := sandbox.Open(path, r.Dir)
-	if errors.Is(err, sandbox.ErrNone) || errors.Is(err, sandbox.ErrUnmounted) {
-		return ErrNoSandbox
-	}
-	if err != nil {
-		return err
-	}
-	defer ns.Close()
-
-	return sandbox.Enter(int(ns.Fd()), func() error {
+	return r.inside(path, func() error {
 		h, err := netlink.NewHandle(unix.NETLINK_ROUTE)
 		if err != nil {
 			return err
@@ -179,7 +170,7 @@ func list(h *netlink.Handle) (*namespace, error) {
 	return n, errors.Join(linkErr, addrErr, routeErr)
 }
 
-func (n *namespace) state(gwbridge []net.Addr) (s State) {
+func (n *namespace) state(gwbridge []netlink.Addr) (s State) {
 	for _, l := range n.links {
 		s.HasTunnel = s.HasTunnel || !isFromDocker(l)
 	}
@@ -199,7 +190,7 @@ func (n *namespace) state(gwbridge []net.Addr) (s State) {
 		s.Docker[family] = Route{
 			Source:     n.sourceOf(r),
 			IsVeth:     n.links[r.LinkIndex].Type() == "veth",
-			IsGwbridge: slices.ContainsFunc(gwbridge, func(a net.Addr) bool { return a.(*net.IPNet).IP.Equal(r.Gw) }),
+			IsGwbridge: slices.ContainsFunc(gwbridge, func(a netlink.Addr) bool { return a.IP.Equal(r.Gw) }),
 		}
 	}
 

@@ -3,10 +3,14 @@
 package defaultroute
 
 import (
+	"context"
 	"errors"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/lan/lantest"
 )
@@ -125,6 +129,39 @@ func TestOwnRoutesOfContainer(t *testing.T) {
 
 	if !c.read().HasTunnel {
 		t.Error("the tunnel is not found")
+	}
+}
+
+func TestWatch(t *testing.T) {
+	c := newContainer(t)
+	path := filepath.Join(t.TempDir(), "sandbox")
+
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+
+	changes, result := make(chan struct{}, 100), make(chan error)
+	go func() { result <- Router{}.Watch(ctx, path, func() { changes <- struct{}{} }) }()
+
+	await := func(event string) {
+		select {
+		case <-changes:
+		case <-time.After(time.Minute):
+			t.Fatalf("%s is not reported", event)
+		}
+	}
+
+	if err := os.Symlink(c.Path(), path); err != nil {
+		t.Fatal(err)
+	}
+	await("the new sandbox")
+
+	c.Sh("ip route del default")
+	await("the changed route")
+
+	cancel()
+
+	if err := <-result; err != nil {
+		t.Error(err)
 	}
 }
 
