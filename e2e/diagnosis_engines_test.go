@@ -12,7 +12,7 @@ import (
 func TestEnginesDiagnosis(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 2, Engine: "moby"})
 	withNftables(t, s)
-	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24"})
+	s.createNetwork(t, "app", []string{"--subnet", "10.64.0.0/24", "-o", "gateway=docker"})
 	runAllParts(t, []part{
 		s.part("untagged-driver", untaggedDriver),
 		s.part("local-bridge", localBridge),

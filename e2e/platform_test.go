@@ -81,7 +81,7 @@ func TestSnapFiles(t *testing.T) {
 func wantBindingDefault(t *testing.T, s *site, h *lab.Host) {
 	t.Helper()
 
-	s.createNetwork(t, "bound", []string{"--subnet", "10.39.0.0/24"}, h)
+	s.createNetwork(t, "bound", []string{"--subnet", "10.39.0.0/24", "-o", "gateway=docker"}, h)
 	runScript(t, h, "docker run --rm --network bound -p 8080:80 "+lab.Image+" true", "", false, "host_binding_ipv4")
 	s.removeNetwork(t, "bound", h)
 }

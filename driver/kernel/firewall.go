@@ -183,7 +183,7 @@ func (p Packet) BothWays(link string, local, remote netip.Addr) []Packet {
 func Repaired(o Object) Object {
 	switch o := o.(type) {
 	case Guard:
-		o.Broken = false
+		o.Broken, o.IsMisplaced = false, false
 		return o
 	case Gateway:
 		o.Broken = false
@@ -213,6 +213,8 @@ type Guard struct {
 	// Broken is set in a dump if the guard is only partly installed, for example because a chain was flushed. It is
 	// never set in the desired state, so Diff repairs the guard.
 	Broken bool
+	// IsMisplaced is set with Broken if the rules are intact, but other rules have been added around them.
+	IsMisplaced bool
 }
 
 // OverlayBridge is the name prefix of the bridges of overlay networks.

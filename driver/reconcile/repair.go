@@ -61,6 +61,9 @@ func (d *driftDetector) find(have kernel.State, p plan.Plan, ops []kernel.Op) (o
 		if _, gateway := op.Object.(kernel.Gateway); gateway && op.Action == kernel.Set {
 			continue // the bridge port of a new container does not have its mode set yet
 		}
+		if g, _ := have[key].(kernel.Guard); g.IsMisplaced {
+			continue // Docker appends a rule when it creates docker_gwbridge
+		}
 		link := kernel.Key{Type: "link", Dev: deviceOf(op.Object)}
 		if _, ours := want[link]; key != link && ours && (touched[link] || have[link] == nil) {
 			continue // the kernel removed it with the interface, which Docker deletes when a container stops

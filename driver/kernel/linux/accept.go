@@ -167,13 +167,14 @@ func (fw *firewall) dumpAccepts(state kernel.State) error {
 		}
 	}
 	for g := range guards {
-		all, any := true, false
+		all, any, isIntact := true, false, true
 		for _, f := range filters {
 			right, present := f.state(g)
 			all, any = all && right, any || present
+			isIntact = isIntact && (right || len(f.ours[g]) == 1)
 		}
 		if any || all {
-			g.Broken = !all
+			g.Broken, g.IsMisplaced = !all, !all && isIntact
 			state.Put(g)
 		}
 	}
