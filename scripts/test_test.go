@@ -198,7 +198,7 @@ func TestRotationAdvances(t *testing.T) {
 		t.Errorf("an edited test does not run outside of its quarter:\n%s", out)
 	}
 
-	write(t, dir+"/e2e/tests.txt", "TestModes 4 1201\nTestReadme core 1\n")
+	write(t, dir+"/e2e/tests.txt", "TestModes 4 601\nTestReadme core 1\n")
 	out, _ := runScript(t, dir, "--dry-run e2e ROTATION=1 ISTHMUS_BASE=HEAD")
 	if strings.Count(out, "TestModes") != 1 || !strings.Contains(out, "Run them with scripts/test TestModes\n") {
 		t.Errorf("an edited test that is too long must be named, and must not run:\n%s", out)
