@@ -1,5 +1,5 @@
 # The functions with which scripts/test runs test commands and counts their results.
-# shellcheck shell=sh disable=SC2154 # scripts/test sets $dry_run and $tier
+# shellcheck shell=sh disable=SC2154 # scripts/test sets $dry_run, $deadline and $tier
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -8,6 +8,7 @@ scratch=$work         # The files of the current command.
 results=$work/results # One line per test: pass, fail, skip or flaky, then the package and the name.
 : >"$results"
 : >"$work/messages"
+: >"$work/omitted"   # One line per test for which MINUTES has left no time.
 : >"$work/durations" # One line per top-level test: the seconds, the tier and the name.
 
 fail() { echo "fail $*" >>"$results"; }
@@ -76,7 +77,8 @@ run_e2e() {
 		passed=$(awk '$1 == "pass" && $3 !~ "/" { print $3 }' "$scratch/first" | paste -sd '|')
 		grep -E "^[a-z]+ [^ ]+ ($passed)(/|\$)" "$scratch/first" >>"$results"
 		printf '\n== %s: running the failed tests once more ==\n' "$tier"
-		attempt testname "$@" -skip "^($passed)\$"
+		skipped=$({ echo "$passed" && cat "$work/omitted"; } | paste -sd '|')
+		attempt testname "$@" ${deadline:+-until 0} -skip "^($skipped)\$" # The deadline must not hide a failure.
 		sed -n 's/^fail /pass /p' "$scratch/first" | grep -xFf "$scratch/attempt" | sed 's/^pass /flaky /' >>"$results"
 	fi
 	cat "$scratch/attempt" >>"$results"
@@ -101,6 +103,7 @@ print_times() {
 print_results() {
 	tail -n 40 "$work/messages"
 	echo
+	sed 's/^/NOT RUN (no time left): /' "$work/omitted"
 	sed -nE 's/^flaky /FLAKY (passed when run again): /p; s/^fail /FAILED: /p; s/^skip /FAILED (skipped): /p' "$results"
 
 	failed=$(grep -cE '^(fail|skip) ' "$results") # A skipped test proves nothing.

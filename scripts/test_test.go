@@ -197,11 +197,23 @@ func TestRotationAdvances(t *testing.T) {
 	if out, _ := runScript(t, dir, "--dry-run e2e ROTATION=1 ISTHMUS_BASE=HEAD"); !strings.Contains(out, "TestModes") {
 		t.Errorf("an edited test does not run outside of its quarter:\n%s", out)
 	}
+}
 
-	write(t, dir+"/e2e/tests.txt", "TestModes 4 601\nTestReadme core 1\n")
-	out, _ := runScript(t, dir, "--dry-run e2e ROTATION=1 ISTHMUS_BASE=HEAD")
-	if strings.Count(out, "TestModes") != 1 || !strings.Contains(out, "Run them with scripts/test TestModes\n") {
-		t.Errorf("an edited test that is too long must be named, and must not run:\n%s", out)
+// TestTimeLimit checks that MINUTES omits only tests of the rotation, names them, and hides no failure.
+func TestTimeLimit(t *testing.T) {
+	dir := sampleProject(t, "")
+
+	for _, c := range []struct{ table, fault, runs, summary string }{
+		{"TestModes 1 9000\nTestReadme core 9000\n", "", "TestReadme ", "NOT RUN (no time left): TestModes\n1 passed, 0 failed\n"},
+		{"TestModes 1 1\nTestReadme 2 9000\n", "fail", "TestModes TestModes ", "1 passed, 2 failed\n"},
+	} {
+		write(t, dir+"/e2e/tests.txt", c.table)
+		write(t, dir+"/runs", "")
+
+		out, _ := runScript(t, dir, "e2e MINUTES=60 RERUN=1", "CASE="+c.fault)
+		if got := read(t, dir+"/runs"); got != c.runs || !strings.HasSuffix(out, c.summary) {
+			t.Errorf("ran %q, want %q and the summary %q:\n%s", got, c.runs, c.summary, out)
+		}
 	}
 }
 

@@ -1,7 +1,7 @@
 // Schedule selects and runs the end-to-end tests for scripts/test. Run it in the root of the repository.
 //
 //	schedule edited [BASE]
-//	schedule run -package DIR [-tags TAGS] [-run PATTERN] [-skip PATTERN] [-timeout TIME]
+//	schedule run -package DIR [-tags TAGS] [-run PATTERN] [-skip PATTERN] [-timeout TIME] [-until TIME -omitted FILE]
 //
 // The command edited prints the tests that recent commits add or edit. The command run is a replacement for go test -json
 // that starts each test in its own process, longest first, whenever the machine has CPU time left.

@@ -21,6 +21,7 @@ type test struct {
 	pkg          testPackage
 	seconds      int  // the expected duration; 0 if the table lacks the test
 	needsMachine bool // no other test may run at the same time
+	isRotated    bool // the test is in a quarter of the rotation
 }
 
 type testPackage struct{ importPath, dir, binary string }
@@ -75,6 +76,7 @@ func order(tests []test) error {
 			continue
 		}
 
+		tests[i].isRotated = fields[1] != "core" && fields[1] != "host"
 		tests[i].needsMachine = slices.Contains(fields[3:], "alone")
 		if tests[i].seconds, err = strconv.Atoi(fields[2]); err != nil {
 			return fmt.Errorf("read the duration of %s in %s: %w", fields[0], tableFile, err)

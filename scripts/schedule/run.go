@@ -21,6 +21,8 @@ func run(ctx context.Context, args []string) error {
 	pattern := flags.String("run", ".", "the tests to run")
 	skipPattern := flags.String("skip", "^$", "the tests to omit")
 	timeout := flags.Duration("timeout", time.Hour, "the time limit for each test")
+	until := flags.Int64("until", 0, "the Unix time by which the tests of the rotation should end; 0 for none")
+	omitted := flags.String("omitted", "/dev/stderr", "the file for the names of the tests that -until omits")
 
 	var dirs []string
 	flags.Func("package", "the directory of a package with tests; can be repeated", func(dir string) error {
@@ -65,7 +67,14 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 
-	return runQueue(ctx, queue, *timeout)
+	var l limit
+	if *until != 0 {
+		l.deadline = time.Unix(*until, 0)
+	}
+
+	err = runQueue(ctx, l.prioritize(queue), *timeout, &l)
+
+	return errors.Join(err, l.report(*omitted))
 }
 
 // A result is the outcome of the process of one test.
@@ -75,7 +84,7 @@ type result struct {
 }
 
 // runQueue starts the tests in order as the machine admits them, and returns when all of them have ended.
-func runQueue(ctx context.Context, queue []test, timeout time.Duration) error {
+func runQueue(ctx context.Context, queue []test, timeout time.Duration, l *limit) error {
 	times, err := readCPUTimes()
 	if err != nil {
 		return err
@@ -92,6 +101,10 @@ func runQueue(ctx context.Context, queue []test, timeout time.Duration) error {
 		for len(queue) > 0 && ctx.Err() == nil && m.admits(queue[0]) {
 			next := queue[0]
 			queue = queue[1:]
+
+			if l.omits(next, time.Now()) {
+				continue
+			}
 
 			m.start(next)
 			go func() { results <- next.run(ctx, timeout) }()
