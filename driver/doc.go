@@ -38,8 +38,10 @@
 //	protection.go        keeps networks that an older cluster state would weaken
 //	update*.go           the type Updates, which drafts, checks and adopts new options
 //
-// These files implement the network policy:
+// These files implement the rules that protect a container:
 //
+//	sandbox_rules.go     the interface protection, and the steps that all protections share
+//	vpn*.go              the option gateway=vpn:ADDRESS
 //	policy.go            the options allow_from and allow_to
 //	saved_lists.go       the type savedLists, which keeps the allow lists that Docker can lose
 //	leftovers.go         removes the tables of networks that containers have left

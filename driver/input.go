@@ -124,7 +124,7 @@ func (d loopAdapter) Planned(ctx context.Context, input plan.Input, p plan.Plan)
 	d.routers.announce(p.BGP, input.Member(input.Host).Info.Global6)
 	d.fast.plan(ctx, input, p.Segments)
 
-	return slices.Concat(d.enforce(input, p.Segments), d.keepVPNs(input, p.Segments), d.keepReturnPaths(input, p), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments))
+	return slices.Concat(d.applyProtections(input, p.Segments), d.keepReturnPaths(input, p), firewallProblems(ctx, d.cfg.Kernel, d.log, input, p.Segments))
 }
 
 // Reconciled notifies the components and Config.OnReconcile that a reconcile has finished.
@@ -138,7 +138,7 @@ func (d loopAdapter) Reconciled(repairs []Repair, changed map[string]bool) {
 		d.paths.Reroute()
 	}
 
-	if len(repairs) > 0 && d.cfg.VPN != nil && d.store.Intent().HasVPN() { // A recreated interface has no route to the gateway.
+	if len(repairs) > 0 && d.store.Intent().HasVPN() { // A recreated interface has no route to the gateway.
 		d.cfg.VPN.Expire()
 		d.loop.NotifyChange()
 	}

@@ -132,11 +132,10 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 	if err := d.checkLeased(n, e); err != nil {
 		return err
 	}
-	if err := checkPolicyBypass(d.store.Intent(), e, sandbox); err != nil {
-		return err
-	}
-	if err := checkSingleVPN(d.store.Intent(), e, sandbox); err != nil {
-		return err
+	for _, p := range d.protections() {
+		if err := p.checkSandbox(d.store.Intent(), e, sandbox); err != nil {
+			return err
+		}
 	}
 
 	return d.planInput().CheckJoinedNetworks(d.store.Intent(), n, sandbox)
@@ -184,7 +183,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 
 	err := problem.Temporary(d.loop.Sync(ctx, n.Cluster))
 	if err == nil {
-		err = cmp.Or(d.checkEnforced(e), d.checkConfined(e, n))
+		err = d.checkInForce(n, e)
 	}
 	if err != nil {
 		if undo := inSandbox(""); undo != nil {

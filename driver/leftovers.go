@@ -5,7 +5,6 @@ import (
 	"maps"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,11 +15,9 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/notify"
-	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/returnpath"
 	"github.com/isthmus-net/isthmus/internal/vip"
-	"github.com/isthmus-net/isthmus/internal/vpn"
 )
 
 // leftoverKernel lists and removes the nftables tables of containers.
@@ -94,14 +91,9 @@ func (l *leftovers) noteLeft(endpoint string) {
 }
 
 // endpointOf returns the short ID of the endpoint that a policy table or a VPN table protects, or "" for any other table.
-func endpointOf(t kernel.SandboxTable) string {
-	for _, prefix := range []string{policy.TablePrefix, vpn.TablePrefix} {
-		if id, hasPrefix := strings.CutPrefix(t.Name, prefix); hasPrefix {
-			return id
-		}
-	}
-
-	return ""
+func (l *leftovers) endpointOf(t kernel.SandboxTable) string {
+	_, id := l.driver.protectionOf(t)
+	return id
 }
 
 // scan finds the tables in all sandboxes, including those that are in no isthmus network.
@@ -116,14 +108,14 @@ func (l *leftovers) scan(ctx context.Context) {
 	}
 
 	l.tables = slices.DeleteFunc(all, func(t kernel.SandboxTable) bool {
-		return endpointOf(t) == "" && t.Name != vip.TableName && t.Name != returnpath.TableName
+		return l.endpointOf(t) == "" && t.Name != vip.TableName && t.Name != returnpath.TableName
 	})
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	maps.DeleteFunc(l.left, func(id string, at time.Time) bool {
-		hasTable := slices.ContainsFunc(l.tables, func(t kernel.SandboxTable) bool { return endpointOf(t) == id })
+		hasTable := slices.ContainsFunc(l.tables, func(t kernel.SandboxTable) bool { return l.endpointOf(t) == id })
 		return !hasTable && at.Before(l.scanned)
 	})
 }
@@ -139,7 +131,7 @@ func (l *leftovers) sweep(ctx context.Context) {
 
 	var failures []problem.Problem
 	for _, t := range l.unused(l.tables...) {
-		if id := endpointOf(t); id != "" && !l.hasEnded(id, attachments) {
+		if id := l.endpointOf(t); id != "" && !l.hasEnded(id, attachments) {
 			continue
 		}
 
@@ -182,8 +174,8 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 	}
 
 	for _, t := range tables {
-		isUsed := joined[endpointOf(t)]
-		if endpointOf(t) == "" {
+		isUsed := joined[l.endpointOf(t)]
+		if l.endpointOf(t) == "" {
 			name := filepath.Base(t.Sandbox)
 			isUsed = found.SandboxScanPending || orphans[name] || (clients[name] && t.Name == vip.TableName)
 		}
@@ -242,11 +234,11 @@ func (l *leftovers) remove(ctx context.Context, t kernel.SandboxTable) error {
 	}
 
 	var err error
-	switch {
+	switch p, _ := l.driver.protectionOf(t); {
 	case t.Name == returnpath.TableName:
 		l.driver.cfg.ReturnPaths.Release(t.Sandbox)
-	case strings.HasPrefix(t.Name, vpn.TablePrefix) && l.driver.cfg.VPN != nil:
-		err = l.driver.cfg.VPN.Release(t.Sandbox, t.Name)
+	case p != nil:
+		err = p.release(ctx, t)
 	default:
 		err = l.driver.cfg.Kernel.RemoveSandboxTable(ctx, t)
 	}
@@ -261,7 +253,7 @@ func (l *leftovers) remove(ctx context.Context, t kernel.SandboxTable) error {
 
 func (l *leftovers) problemOf(t kernel.SandboxTable, err error) problem.Problem {
 	container := loopAdapter{l.driver}.ContainerName(intent.Endpoint{Sandbox: t.Sandbox, Discovered: true})
-	if endpointOf(t) != "" {
+	if l.endpointOf(t) != "" {
 		return problem.New(problem.PolicyStale, problem.Facts{Container: container, Seen: err.Error()})
 	}
 

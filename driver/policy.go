@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/policy"
@@ -30,18 +31,24 @@ type Names interface {
 	Subscribe() <-chan struct{}
 }
 
-// checkLists rejects an endpoint whose lists this host cannot enforce.
-func (d *Driver) checkLists(lists policy.Lists, def cluster.Definition) error {
-	switch names := lists.Names(); {
-	case lists.IsZero():
-	case bypassesPolicy(def):
+// allowLists is the protection for the options allow_from and allow_to.
+type allowLists struct{ *Driver }
+
+func (allowLists) tablePrefix() string { return policy.TablePrefix }
+
+func (allowLists) options(_ intent.Network, e intent.Endpoint) string {
+	if e.Allow.IsZero() {
+		return ""
+	}
+	return "allow_from and allow_to"
+}
+
+func (d allowLists) check(n intent.Network, e intent.Endpoint) error {
+	switch names := e.Allow.Names(); {
+	case bypassesPolicy(n.Def):
 		return errors.New("options allow_from and allow_to do not work with ipvlan_mode=l3s, in which packets bypass the container's firewall; use ipvlan_mode=l3 or l2")
 	case len(names) > 0 && d.cfg.Names == nil:
 		return fmt.Errorf("the network policy contains the name %s, but this host has the setting NAMES=off; use addresses or prefixes, or set NAMES=on", names[0])
-	case d.cfg.SandboxProblems != nil:
-		if found := d.cfg.SandboxProblems(); len(found) > 0 {
-			return fmt.Errorf("cannot enforce allow_from and allow_to, because isthmus cannot access the network namespaces of containers. %s", found[0].Remedy)
-		}
 	}
 	return nil
 }
@@ -52,8 +59,8 @@ func bypassesPolicy(def cluster.Definition) bool {
 	return def.Mode == intent.ModeIPvlan && def.Submode == "l3s"
 }
 
-// checkPolicyBypass rejects an endpoint if its container would have both a list and a network that bypasses the list.
-func checkPolicyBypass(in *intent.Intent, e intent.Endpoint, sandbox string) error {
+// checkSandbox rejects an endpoint if its container would have both a list and a network that bypasses the list.
+func (allowLists) checkSandbox(in *intent.Intent, e intent.Endpoint, sandbox string) error {
 	for _, other := range in.Endpoints {
 		if !other.Joined() || other.Sandbox != sandbox {
 			continue
@@ -68,9 +75,7 @@ func checkPolicyBypass(in *intent.Intent, e intent.Endpoint, sandbox string) err
 	return nil
 }
 
-// enforce updates the rules in the sandboxes. It runs before the plan is applied, so an address loses its rights before
-// this host learns the path to the address's next owner.
-func (d *Driver) enforce(input plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
+func (d allowLists) apply(input plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
 	var local map[cluster.RecordKey]cluster.Record
 	if d.cfg.Names != nil {
 		local = d.cfg.Names.Records()
@@ -98,19 +103,13 @@ func (d *Driver) enforce(input plan.Input, segments []*plan.Segment) (problems [
 	return problems
 }
 
-// checkEnforced returns an error unless the endpoint's lists are in force in its sandbox.
-func (d *Driver) checkEnforced(e intent.Endpoint) error {
-	if e.Allow.IsZero() {
-		return nil
-	}
-	switch err := d.cfg.Enforcer.Status(e.ID).Err; {
-	case errors.Is(err, policy.ErrNoSandbox):
-		return errors.New("options allow_from and allow_to require Docker Engine 28 or later, because earlier versions create the container's network namespace too late; " +
-			"upgrade Docker, or run isthmus doctor if this host already has such a version")
-	case err != nil:
-		return fmt.Errorf("cannot enforce allow_from and allow_to: %w", err)
-	}
-	return nil
+func (d allowLists) inForce(endpoint string) (hasSandbox bool, err error) {
+	err = d.cfg.Enforcer.Status(endpoint).Err
+	return !errors.Is(err, policy.ErrNoSandbox), err
+}
+
+func (d allowLists) release(ctx context.Context, t kernel.SandboxTable) error {
+	return d.cfg.Kernel.RemoveSandboxTable(ctx, t)
 }
 
 // forwardNameChanges notifies the loop when the names of local containers change, but only if this host has a list.

@@ -10,7 +10,6 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/driver/reconcile"
 	"github.com/isthmus-net/isthmus/internal/cluster"
-	"github.com/isthmus-net/isthmus/internal/policy"
 )
 
 // Updates performs this host's part in changing the options of a shared network. It drafts and checks an update, adopts the
@@ -46,7 +45,7 @@ type networkChecks interface {
 	planInput() plan.Input
 	planInputWithLeases() plan.Input
 	site(ctx context.Context, n intent.Network) (plan.CheckInput, error)
-	checkLists(lists policy.Lists, def cluster.Definition) error
+	checkDefaultProtections(n intent.Network) error
 	checkFeatures(n intent.Network) error
 	checkDefinition(ctx context.Context, n intent.Network, site plan.CheckInput) error
 }

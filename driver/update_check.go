@@ -125,7 +125,7 @@ func (u *Updates) checkEnforceable(shared cluster.Network) error {
 		}
 
 		e.Allow = n.Options.Allow
-		if err := checkPolicyBypass(in, e, e.Sandbox); err != nil {
+		if err := (allowLists{}).checkSandbox(in, e, e.Sandbox); err != nil {
 			return err
 		}
 	}

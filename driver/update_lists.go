@@ -38,7 +38,7 @@ func (u *Updates) checkNewLists(ctx context.Context, local, next intent.Network)
 		return nil
 	}
 
-	cause := u.checks.checkLists(next.Options.Allow, next.Def)
+	cause := u.checks.checkDefaultProtections(next)
 	if cause == nil && local.Options.Allow.IsZero() { // Otherwise, the containers already depend on the version.
 		cause = u.checkPolicyEngine(ctx)
 	}

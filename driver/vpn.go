@@ -53,29 +53,36 @@ func auxiliaryAddrs(subnets []*network.IPAMData) (out []netip.Addr) {
 	return out
 }
 
-// checkVPNSupport rejects a network with a VPN gateway if this host cannot protect its containers.
-func (d *Driver) checkVPNSupport(n intent.Network) error {
-	switch {
-	case !n.HasVPN():
-	case d.cfg.VPN == nil:
-		return errors.New("this driver does not support VPN gateways")
-	case d.cfg.SandboxProblems != nil:
-		if found := d.cfg.SandboxProblems(); len(found) > 0 {
-			return fmt.Errorf("cannot apply gateway=%s, because isthmus cannot access the network namespaces of containers. %s", n.Options.Gateway, found[0].Remedy)
-		}
+// vpnRules is the protection for the option gateway=vpn:ADDRESS.
+type vpnRules struct{ *Driver }
+
+func (vpnRules) tablePrefix() string { return vpn.TablePrefix }
+
+func (vpnRules) options(n intent.Network, _ intent.Endpoint) string {
+	if !n.HasVPN() {
+		return ""
 	}
 
-	return nil
+	return "gateway=" + n.Options.Gateway
 }
 
-// checkVPNEndpoint rejects a client whose DNS queries would bypass the VPN.
-func (d *Driver) checkVPNEndpoint(n intent.Network, e intent.Endpoint) error {
+// check rejects a client whose DNS queries would bypass the VPN.
+func (vpnRules) check(n intent.Network, e intent.Endpoint) error {
 	if e.UsesHostDNS && e.IPv4.Addr() != n.VPNGateway() {
 		return fmt.Errorf("the network has gateway=%s, but Docker would resolve the container's DNS queries outside the VPN; "+
 			"add --dns (in Compose, dns) with the resolver of the VPN provider or of the gateway, or --ip %s if this container is the gateway", n.Options.Gateway, n.VPNGateway())
 	}
 
-	return d.checkVPNSupport(n)
+	return nil
+}
+
+func (d vpnRules) inForce(endpoint string) (hasSandbox bool, err error) {
+	err = d.cfg.VPN.StatusOf(endpoint).Err
+	return !errors.Is(err, vpn.ErrNoSandbox), err
+}
+
+func (d vpnRules) release(_ context.Context, t kernel.SandboxTable) error {
+	return d.cfg.VPN.Release(t.Sandbox, t.Name)
 }
 
 // vpnConflict replaces the cluster's refusal of a network with a VPN gateway, which can advise another gateway. It returns nil for
@@ -89,8 +96,8 @@ func vpnConflict(n intent.Network) error {
 		intent.PoolText(n.Pools))
 }
 
-// checkSingleVPN rejects an endpoint if its container would be in two networks with a VPN gateway.
-func checkSingleVPN(in *intent.Intent, e intent.Endpoint, sandbox string) error {
+// checkSandbox rejects an endpoint if its container would be in two networks with a VPN gateway.
+func (vpnRules) checkSandbox(in *intent.Intent, e intent.Endpoint, sandbox string) error {
 	if !in.Networks[e.Network].HasVPN() {
 		return nil
 	}
@@ -98,23 +105,6 @@ func checkSingleVPN(in *intent.Intent, e intent.Endpoint, sandbox string) error 
 	if other, exists := in.VPNEndpointIn(sandbox); exists && other.ID != e.ID {
 		return fmt.Errorf("the container is already in network %s, and can be in only one network with a VPN gateway; create the container with one of the two",
 			intent.PoolText(in.Networks[other.Network].Pools))
-	}
-
-	return nil
-}
-
-// checkConfined returns an error unless the VPN rules of an endpoint are in force in its sandbox.
-func (d *Driver) checkConfined(e intent.Endpoint, n intent.Network) error {
-	if !n.HasVPN() {
-		return nil
-	}
-
-	switch err := d.cfg.VPN.StatusOf(e.ID).Err; {
-	case errors.Is(err, vpn.ErrNoSandbox):
-		return fmt.Errorf("option gateway=%s requires Docker Engine 28 or later, because earlier versions create the container's network namespace too late; "+
-			"upgrade Docker, or run isthmus doctor if this host already has such a version", n.Options.Gateway)
-	case err != nil:
-		return fmt.Errorf("cannot apply gateway=%s: %w", n.Options.Gateway, err)
 	}
 
 	return nil

@@ -12,12 +12,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/vpn"
 )
 
-// keepVPNs updates the sandboxes, and returns the problems of the networks that have local containers.
-func (d *Driver) keepVPNs(input plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
-	if d.cfg.VPN == nil {
-		return nil
-	}
-
+// apply returns the problems of the networks that have local containers.
+func (d vpnRules) apply(input plan.Input, segments []*plan.Segment) (problems []problem.Problem) {
 	d.cfg.VPN.Keep(plan.VPNEndpoints(segments))
 
 	for _, s := range segments {
@@ -93,7 +89,7 @@ const noticeNoRewrite = "In a user namespace, isthmus cannot keep DNS queries fr
 // vpnNotices returns the notices about the local gateways.
 func (d *Driver) vpnNotices(input plan.Input, segments []*plan.Segment) (out []string) {
 	for _, s := range segments {
-		if e := s.LocalIP[s.VPNGateway()]; e != nil && d.cfg.VPN != nil && d.cfg.VPN.StatusOf(e.ID).CannotRewrite {
+		if e := s.LocalIP[s.VPNGateway()]; e != nil && d.cfg.VPN.StatusOf(e.ID).CannotRewrite {
 			out = append(out, fmt.Sprintf(noticeNoRewrite, input.ContainerName(*e)))
 		}
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/ledger/ledgertest"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/returnpath"
+	"github.com/isthmus-net/isthmus/internal/vpn"
 	"github.com/isthmus-net/isthmus/ipam"
 )
 
@@ -44,6 +45,7 @@ func startPlugin(h *host) (*plugin, error) {
 		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.New(), entries: map[string]kernel.State{}},
 		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip, ReturnPaths: returnpath.NewKeeper(""),
 		DHCP: absent{}, Prober: absent{}, Everywhere: absent{}, Containers: absent{}, Enforcer: absent{}, Resolve: absent{}.resolve,
+		VPN: vpn.NewKeeper(""), DefaultRoutes: struct{ driver.DefaultRoutes }{},
 		Addresses: p.ipam, Hosts: p.ipam, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Port: 4789, Log: discardLogger(),
 	}); err != nil {
 		return nil, err
