@@ -14,7 +14,6 @@
 package returnpath
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -26,6 +25,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/nftconn/match"
 	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 	"github.com/isthmus-net/isthmus/internal/sandbox/routing"
 )
@@ -53,12 +53,8 @@ type Path struct {
 func (p Path) mark() uint32 { return markPrefix | p.Network }
 
 // IsMarked matches the packets of the connections that this package has marked. Other tables must not replace that mark.
-func IsMarked() []expr.Any {
-	return []expr.Any{
-		&expr.Ct{Key: expr.CtKeyMARK, Register: 1},
-		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: binary.NativeEndian.AppendUint32(nil, markPrefixMask), Xor: make([]byte, 4)},
-		&expr.Cmp{Register: 1, Data: binary.NativeEndian.AppendUint32(nil, markPrefix)},
-	}
+func IsMarked() match.Exprs {
+	return match.Exprs{&expr.Ct{Key: expr.CtKeyMARK, Register: 1}, match.Mask(1, match.Native32(markPrefixMask)...), match.Equals(match.Native32(markPrefix)...)}
 }
 
 func render(paths []Path) ruleset.Ruleset {
@@ -69,26 +65,21 @@ func render(paths []Path) ruleset.Ruleset {
 	replies := ruleset.BaseChain("replies", nftables.ChainTypeRoute, nftables.ChainHookOutput, priority)
 
 	for _, p := range slices.CompactFunc(slices.Clone(paths), func(a, b Path) bool { return a.Network == b.Network }) {
-		markPacket := ruleset.MarkPacket(p.mark())
+		markPacket := match.MarkPacket(p.mark())
 
-		arrivals.Add(ruleset.IsReply(false), comesFrom(p.MAC), ruleset.MarkConnection(p.mark()))
-		arrivals.Add(ruleset.IsReply(true), markPacket)  // The container may forward the connection.
-		requests.Add(ruleset.IsReply(false), markPacket) // A VPN client has no IPv6 route unless its socket inherits the mark.
-		replies.Add(ruleset.IsReply(true), markPacket)
+		arrivals.Add(match.Reply(false), comesFrom(p.MAC), match.MarkConnection(p.mark()))
+		arrivals.Add(match.Reply(true), markPacket)  // The container may forward the connection.
+		requests.Add(match.Reply(false), markPacket) // A VPN client has no IPv6 route unless its socket inherits the mark.
+		replies.Add(match.Reply(true), markPacket)
 	}
 
 	return ruleset.Ruleset{Chains: []ruleset.Chain{arrivals, requests, replies}}
 }
 
-func comesFrom(mac cluster.MAC) []expr.Any {
+func comesFrom(mac cluster.MAC) match.Exprs {
 	const sourceOffset = 6
 
-	return []expr.Any{
-		&expr.Meta{Key: expr.MetaKeyIIFTYPE, Register: 1},
-		&expr.Cmp{Register: 1, Data: binary.NativeEndian.AppendUint16(nil, unix.ARPHRD_ETHER)},
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseLLHeader, Offset: sourceOffset, Len: uint32(len(mac))},
-		&expr.Cmp{Register: 1, Data: mac[:]},
-	}
+	return append(match.Meta(expr.MetaKeyIIFTYPE, match.Native16(unix.ARPHRD_ETHER)...), match.Bytes(expr.PayloadBaseLLHeader, sourceOffset, mac[:]...)...)
 }
 
 // setRouting writes the rules and routes of paths, and deletes all others. It reports whether all interfaces were ready.
