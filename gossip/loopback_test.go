@@ -204,8 +204,8 @@ func TestIPv6Underlay(t *testing.T) {
 	dir := t.TempDir()
 	any6 := netip.MustParseAddrPort("[::1]:0")
 	const id = "00000000000000c1"
-	a := startLoop(t, any6, newKey(t), "", id, filepath.Join(dir, "a"))
-	b := startLoop(t, any6, newKey(t), "", id, filepath.Join(dir, "b"), a.transport.Addr().String())
+	a := startLoop(t, any6, newKey(t), "secret", id, filepath.Join(dir, "a"))
+	b := startLoop(t, any6, newKey(t), "secret", id, filepath.Join(dir, "b"), a.transport.Addr().String())
 	a.Publish(recordsOf(1, 0, 1))
 	b.Publish(recordsOf(1, 1, 2))
 	const limit = 30 * time.Second

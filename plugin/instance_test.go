@@ -495,7 +495,7 @@ func TestThreeHosts(t *testing.T) {
 // the same identity behind the same socket.
 func TestUnderlayChanges(t *testing.T) {
 	t.Parallel()
-	hosts := newHosts(t, 2, "")
+	hosts := newHosts(t, 2, "a secret of the cluster")
 	for _, h := range hosts {
 		h.start()
 		h.awaitUp()

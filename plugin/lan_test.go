@@ -140,7 +140,7 @@ func arpResponder(ip string, who cluster.MAC) lantest.Device {
 
 // onLAN starts n hosts, each with an interface eth1 on the LAN.
 func onLAN(t *testing.T, n int) []*host {
-	hosts := newHosts(t, n, "")
+	hosts := newHosts(t, n, "a secret of the cluster")
 	for i, h := range hosts {
 		h.lan.MAC = cluster.MAC{2, 0, 0, 0, 1, byte(i)}
 		h.kernel.SetDevice(kernel.Device{Name: "eth1", Kind: "device", MTU: 1500, MAC: h.lan.MAC, Up: true, Carrier: true})

@@ -154,7 +154,7 @@ func TestResetWithCorruptState(t *testing.T) {
 // TestResetOffline checks that a reset without a running plugin clears the kernel and the state directory.
 func TestResetOffline(t *testing.T) {
 	t.Parallel()
-	hosts := newHosts(t, 1, "")
+	hosts := newHosts(t, 1, "a secret of the cluster")
 	h := hosts[0]
 	h.start()
 	h.awaitUp()

@@ -38,7 +38,7 @@ func Serve(ctx context.Context, cfg config.Config, settingsErr error) error {
 		return settingsErr
 	}
 
-	log.WithField("version", cfg.Version).WithField("key", cfg.Secret.String()).Info("starting isthmus")
+	log.WithField("version", cfg.Version).Info("starting isthmus")
 
 	if environment.IsManaged() {
 		if err := environment.ProtectHostMounts(); err != nil {

@@ -36,9 +36,9 @@ func TestKeyOutlivesUpgrade(t *testing.T) {
 	if _, err := runCommand(t, "--socket", h.cfg.Socket, "reset"); err != nil {
 		t.Fatal(err)
 	}
-	h.await("is a new host without a key", func() bool {
+	h.await("is a new host with a generated key", func() bool {
 		s := h.status()
-		return s.Ready && s.Host != old && !s.HasKey && len(s.Problems) == 0 // at first, status reports that it is starting
+		return s.Ready && s.Host != old && h.key() != "a secret of the cluster" && len(s.Problems) == 0 // at first, status reports that it is starting
 	})
 }
 

@@ -195,10 +195,13 @@ func (s *Status) count(answered map[cluster.HostID]bool) {
 	s.Quorum.Needed = s.Quorum.Voters/2 + 1
 }
 
-// Admit returns an error if the host was removed from the cluster.
+// Admit returns an error if the host was removed from the cluster, or if the cluster is closed and does not list it.
 func (l *Ledger) Admit(id cluster.HostID) error {
 	if h := l.State().Hosts[id]; h.Tombstone {
 		return fmt.Errorf("host %s (%s) was removed from the cluster; run `isthmus reset` on it, so that it joins as a new host", h.Name, id.Short())
+	}
+	if l.cfg.IsClosed && !l.Knows(id) {
+		return fmt.Errorf("host %s is not a member, and a cluster without a key admits no new one", id.Short())
 	}
 	return nil
 }

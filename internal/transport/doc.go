@@ -7,8 +7,8 @@
 // both sides and the remedy.
 //
 // All keys are derived from the cluster secret. Each host uses the derived certificate authority to sign a certificate
-// for its own identity key, so [Conn.Peer] is authenticated. Certificates do not expire. Without a secret, any machine
-// can join, and membership packets are not encrypted.
+// for its own identity key, so [Conn.Peer] is authenticated. Certificates do not expire. Without a secret, only known
+// members can connect, and membership packets are not encrypted.
 //
 // A host behind NAT without port forwarding is reached through relays, to which it keeps connections open
 // ([Transport.KeepUplink]). Such a host has a virtual address, and callers dial that address like any other.

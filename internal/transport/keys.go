@@ -16,7 +16,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
-// publicSecret is used as the secret of a cluster that has none, so that both cases share one code path.
+// publicSecret is used as the secret of a cluster that has none, so that both cases share one code path. It proves
+// nothing, so only known members may use it.
 const publicSecret = "isthmus: no cluster key"
 
 // organization marks isthmus certificates, which distinguishes a host with a different key from an unrelated service.
@@ -134,7 +135,7 @@ func (k ringKey) name() string {
 // ring contains the keys for all secrets, newest first.
 type ring struct {
 	all     []ringKey
-	cluster Cluster // decides which hosts may use a former secret
+	cluster Cluster // decides which hosts may use a former secret or the public one
 }
 
 func newRing(c Config) (r ring, err error) {
@@ -177,6 +178,9 @@ func (r ring) certificate(name string) tls.Certificate {
 func (r ring) verify(state tls.ConnectionState) (ed25519.PublicKey, ringKey, error) {
 	all := r.valid()
 	key, err := all[0].verify(state)
+	if err == nil && !all[0].secret && !r.cluster.Knows(cluster.HostIDOf(key)) {
+		return nil, all[0], &fault{cause: OtherKey, text: "the peer is not a member, and a cluster without a key admits no new one; isthmus key rotate creates a key"}
+	}
 	if err == nil || causeOf(err) != OtherKey {
 		return key, all[0], err
 	}
@@ -223,10 +227,13 @@ func (t *Transport) noteUnknownKey(c *Conn) {
 	}
 }
 
-// DatagramKeys returns the keys that authenticate individual datagrams, newest first.
+// DatagramKeys returns the keys that authenticate individual datagrams, newest first. A datagram does not identify its
+// sender, so the public secret ends as soon as the cluster has a real one.
 func (t *Transport) DatagramKeys() (out [][]byte) {
 	for _, k := range t.ring.valid() {
-		out = append(out, k.datagram)
+		if k.secret || !t.keys.secret {
+			out = append(out, k.datagram)
+		}
 	}
 	return out
 }

@@ -53,11 +53,23 @@ func TestUnknownKeys(t *testing.T) {
 		{"older key", []string{"b", "a"}, []string{"a"}, true, true, false},
 		{"not a member", []string{"a"}, []string{"b", "a"}, false, true, false},
 		{"no shared key", []string{"a"}, []string{"b"}, true, false, false},
+		{"no key", []string{""}, []string{""}, true, true, false},
+		{"no key, and not a member", []string{""}, []string{""}, false, false, false},
+		{"missed the first key", []string{""}, []string{"a", ""}, true, true, true},
+		{"a stranger offers a first key", []string{""}, []string{"a", ""}, false, false, false},
+		{"the peer missed the first key", []string{"a", ""}, []string{""}, true, true, false},
+		{"a stranger after the first key", []string{"a", ""}, []string{""}, false, false, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			own, peer := listen(t, c.own, c.member), listen(t, c.peer, true)
 			if _, err := peer.Call[struct{}, struct{}](t.Context(), own.Addr(), "ping", struct{}{}); (err == nil) != c.accepted {
 				t.Fatalf("call: %v", err)
+			}
+			if _, err := own.Call[struct{}, struct{}](t.Context(), peer.Addr(), "ping", struct{}{}); err == nil && !c.accepted {
+				t.Error("the host sends requests to a peer that it refuses")
+			}
+			if got := len(own.DatagramKeys()); c.own[len(c.own)-1] == "" && got != 1 {
+				t.Errorf("%d datagram keys; the public one must end with the first real key", got)
 			}
 			noticed := len(own.UnknownKeys()) > 0
 			if noticed != c.notice || (noticed && <-own.UnknownKeys() != peer.Host()) {

@@ -113,8 +113,8 @@ func (u *upstream) enqueue(b []byte) {
 	}
 }
 
-// serveUplink serves the relay's end of an uplink. It rejects uplinks if the cluster has no secret, because anyone
-// could connect, and because relayed hosts can take part only in encrypted networks.
+// serveUplink serves the relay's end of an uplink. It rejects uplinks if the cluster has no secret, because relayed
+// hosts can take part only in encrypted networks.
 func (t *Transport) serveUplink(ctx context.Context, c *Conn) {
 	defer c.abort()
 	if !t.keys.secret {

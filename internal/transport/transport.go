@@ -46,8 +46,8 @@ type Config struct {
 	// UDP. If the port is 0, a free port is chosen; see Addr. The sockets are bound to the wildcard address,
 	// unless Address is a loopback address.
 	Address netip.AddrPort
-	// Secret is the cluster secret. If it is empty, there is no authentication and no key for membership packets. The
-	// Transport does not retain it.
+	// Secret is the cluster secret. If it is empty, only the hosts that Cluster.Knows can connect, and membership
+	// packets have no key. The Transport does not retain it.
 	Secret   []byte
 	Former   []FormerSecret // previous secrets, newest first
 	Identity ed25519.PrivateKey
@@ -71,7 +71,7 @@ type Cluster interface {
 	// Admit returns an error if a host may not communicate with this host. It does not apply to RPC, so that a rejected
 	// host can find out why.
 	Admit(cluster.HostID) error
-	// Knows reports whether a host may use former secrets.
+	// Knows reports whether a host may connect with a former secret, or without a secret.
 	Knows(cluster.HostID) bool
 	// Routes returns the routes to a relayed host (see cluster.Relayed). Without routes, the host is reachable only if
 	// it has an uplink to this host.

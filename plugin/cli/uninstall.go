@@ -366,7 +366,7 @@ func (u *uninstallation) clear(ctx context.Context) error {
 			return err
 		}
 		if !d.managed() {
-			if err := removeFiles(filepath.Join(d.state, stored.FormerMembersFile), filepath.Join(d.state, stored.JoinedFile)); err != nil { // A reset keeps these files.
+			if err := removeFiles(filepath.Join(d.state, stored.FormerMembersFile), filepath.Join(d.state, stored.JoinedFile), filepath.Join(d.state, stored.OwnKeyFile)); err != nil { // A reset keeps these files.
 				return err
 			}
 		}

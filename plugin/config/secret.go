@@ -2,6 +2,8 @@ package config
 
 import (
 	"bytes"
+	"crypto/rand"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -22,7 +24,7 @@ import (
 // minSecretLength is the minimum length of the cluster key, in bytes.
 const minSecretLength = 16
 
-// noKey is the value of CLUSTER_KEY that disables the key, even on a host that had one.
+// noKey is a value of CLUSTER_KEY that means the same as an empty value.
 const noKey = "none"
 
 // Secret holds a key or password. When printed, it reveals only whether it is set.
@@ -39,6 +41,14 @@ func (s Secret) String() string {
 func (s Secret) GoString() string { return s.String() }
 
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
+// GenerateKey returns a new random cluster key.
+func GenerateKey() string {
+	raw := make([]byte, 32)
+	rand.Read(raw) // It never fails.
+
+	return base64.StdEncoding.EncodeToString(raw)
+}
 
 // parseSecret extracts the secret from user input by removing comments and surrounding quotes. If the result would be
 // too short, they are kept as part of the secret.

@@ -20,7 +20,13 @@ func (c *Connectivity) keyLocation() keyLocation {
 	if environment.IsSystemdService() {
 		return keyLocation{cmp.Or(c.KeyFile, "/etc/isthmus/key"), "systemctl restart isthmus"}
 	}
-	return keyLocation{cmp.Or(c.KeyFile, "/etc/isthmus.key"), "docker plugin disable -f isthmus; docker plugin enable --timeout 0 isthmus"}
+
+	const disable, enable = "docker plugin disable -f isthmus; ", "docker plugin enable --timeout 0 isthmus"
+	if c.KeyFile == "" { // The plugin reads no file yet.
+		return keyLocation{"/etc/isthmus.key", disable + "docker plugin set isthmus KEY_FILE=/etc/isthmus.key CLUSTER_KEY=; " + enable}
+	}
+
+	return keyLocation{c.KeyFile, disable + enable}
 }
 
 // refusalProblems reports the hosts that this host rejects or is rejected by. Each host is reported once, regardless of

@@ -1,4 +1,4 @@
-// Package keys loads and rotates the cluster key, and checks the files that contain secrets.
+// Package keys loads, generates and rotates the cluster key, and checks the files that contain secrets.
 //
 // A rotation has four steps:
 //

@@ -2,9 +2,7 @@ package keys
 
 import (
 	"crypto/hkdf"
-	"crypto/rand"
 	"crypto/sha256"
-	"encoding/base64"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -96,21 +94,16 @@ func (v keyVersion) before(w keyVersion) bool {
 func (k Key) version() keyVersion { return keyVersion{k.Number, keyDigest(k.Key)} }
 
 // next generates the successor of k. The key of k stays valid for the duration keep.
-func (k Key) next(keep time.Duration, now time.Time) (Key, error) {
-	raw := make([]byte, 32)
-	if _, err := rand.Read(raw); err != nil {
-		return k, fmt.Errorf("generate key: %w", err)
-	}
-
+func (k Key) next(keep time.Duration, now time.Time) Key {
 	former := slices.DeleteFunc(slices.Clone(k.Former), func(f previousKey) bool { return now.After(f.Until) })
 
 	return Key{
 		Number:   k.Number + 1,
-		Key:      base64.StdEncoding.EncodeToString(raw),
+		Key:      config.GenerateKey(),
 		At:       now.UTC().Truncate(time.Second),
 		Former:   slices.Insert(former, 0, previousKey{k.Key, now.Add(keep).UTC().Truncate(time.Second)}),
 		Replaced: append(slices.Clone(k.Replaced), keyDigest(k.Key)),
-	}, nil
+	}
 }
 
 // superseding returns k as the successor of the key of an interrupted rotation, which some hosts may already use.
@@ -122,7 +115,7 @@ func (k Key) superseding(pending Key) Key {
 	return k
 }
 
-// IsSet reports whether the cluster has a key.
+// IsSet reports whether the cluster has a key. Only a cluster that an earlier release has bootstrapped can lack one.
 func (k Key) IsSet() bool { return k.Key != "" }
 
 // Secret returns the secret from which the transport derives its keys.

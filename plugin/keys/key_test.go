@@ -16,21 +16,17 @@ func TestLoadKey(t *testing.T) {
 	for _, step := range []struct {
 		what  string
 		given string
-		none  bool
 		want  string
 		kept  bool
 	}{
-		{"never had one", "", false, "", false},
-		{"the first", "the first key of all", false, "the first key of all", false},
-		{"after an upgrade", "", false, "the first key of all", true},
-		{"and after another start", "", false, "the first key of all", true},
-		{"rotated", "the second key of all", false, "the second key of all", false},
-		{"the new one is kept", "", false, "the second key of all", true},
-		{"withdrawn", "", true, "", false},
-		{"and forgotten", "", false, "", false},
-		{"withdrawn twice", "", true, "", false},
+		{"never had one", "", "", false},
+		{"the first", "the first key of all", "the first key of all", false},
+		{"after an upgrade", "", "the first key of all", true},
+		{"and after another start", "", "the first key of all", true},
+		{"rotated", "the second key of all", "the second key of all", false},
+		{"the new one is kept", "", "the second key of all", true},
 	} {
-		key, kept, err := loadKey(config.Config{State: dir, Secret: config.Secret(step.given), NoSecret: step.none})
+		key, kept, err := loadKey(config.Config{State: dir, Secret: config.Secret(step.given)})
 		if err != nil || string(key) != step.want || kept != step.kept {
 			t.Errorf("%s: %q, kept %t, %v", step.what, string(key), kept, err)
 		}
@@ -38,6 +34,7 @@ func TestLoadKey(t *testing.T) {
 			t.Errorf("%s: mode %o", step.what, info.Mode().Perm())
 		}
 	}
+	dir = t.TempDir()
 	if err := os.Mkdir(filepath.Join(dir, config.KeyCopy), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -58,6 +55,7 @@ func TestLegacyKey(t *testing.T) {
 		"ran with them":      {map[string]string{config.KeyCopy: quoted, stored.IdentityFile: ""}, quoted},
 		"kept no key":        {map[string]string{stored.IdentityFile: ""}, quoted},
 		"began without them": {map[string]string{config.KeyCopy: bare, stored.IdentityFile: ""}, bare},
+		"generated a key":    {map[string]string{stored.OwnKeyFile: "its own secret", stored.IdentityFile: ""}, bare},
 		"had another":        {map[string]string{config.KeyCopy: "another secret", stored.IdentityFile: ""}, bare},
 	} {
 		dir := t.TempDir()
@@ -79,17 +77,14 @@ func TestLegacyKey(t *testing.T) {
 func TestRotatedKey(t *testing.T) {
 	now, dir := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC), t.TempDir()
 	first := Key{Key: "the first key of all"}
-	second, err := first.next(time.Hour, now)
-	if err != nil {
-		t.Fatal(err)
+	second := first.next(time.Hour, now)
+	third := second.next(time.Hour, now.Add(30*time.Minute))
+	if len(third.Former) != 2 {
+		t.Fatalf("%+v", third)
 	}
-	third, err := second.next(time.Hour, now.Add(30*time.Minute))
-	if err != nil || len(third.Former) != 2 {
-		t.Fatalf("%+v, %v", third, err)
-	}
-	late, err := third.next(time.Hour, now.Add(80*time.Minute))
-	if err != nil || len(late.Former) != 2 || late.Former[1].Key != second.Key {
-		t.Fatalf("expired keys are kept: %+v, %v", late, err)
+	late := third.next(time.Hour, now.Add(80*time.Minute))
+	if len(late.Former) != 2 || late.Former[1].Key != second.Key {
+		t.Fatalf("expired keys are kept: %+v", late)
 	}
 	if !first.version().before(second.version()) || second.version().before(first.version()) || third.version().before(third.version()) {
 		t.Error("their order is wrong")
@@ -155,6 +150,7 @@ func TestChangedKeyProblems(t *testing.T) {
 		{"reformatted", first, "# comment\r\n" + quoted + "\r\n", plain, false},
 		{"overwritten", first, second, plain, true},
 		{"emptied", first, "", plain, true},
+		{"emptied in a cluster that began without a key", first, "", Key{}.next(time.Hour, time.Now()), true},
 		{"too short", first, "short", plain, true},
 		{"rotated", first, first, rotated, false},
 		{"rotated and updated", first, second, rotated, false},

@@ -30,6 +30,9 @@ func (l Loaded) Problems() []problem.Problem {
 		out = append(out, problem.New(problem.KeyKept, problem.Facts{}))
 	}
 
+	if !l.IsSet() {
+		out = append(out, problem.New(problem.ClusterKeyless, problem.Facts{}))
+	}
 	if l.cfg.LacksBGPPassword() {
 		out = append(out, problem.New(problem.PasswordEmpty, problem.Facts{Subject: l.cfg.PasswordFile.Name}))
 	}
@@ -49,7 +52,7 @@ func changedKeyProblems(file config.SecretFile, state string, inUse Key) []probl
 	if errors.Is(err, fs.ErrNotExist) { // fileProblems reports a missing file.
 		return nil
 	}
-	if inUse.descendsFrom(key) {
+	if len(key) > 0 && inUse.descendsFrom(key) {
 		return nil
 	}
 

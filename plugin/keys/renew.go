@@ -42,7 +42,7 @@ func (r *Rotator) Run(ctx context.Context) error {
 			// Gossip cannot receive messages from a host that has a newer key, so such a host does not appear to be
 			// alive.
 			missesMember := slices.ContainsFunc(r.Gossip.Members(), func(m cluster.Member) bool { return m.State != cluster.Alive })
-			if r.Key.IsSet() && (!answered || missesMember) {
+			if !answered || missesMember {
 				var ok bool
 				remoteKey, ok = r.fetchKeyFromAnyHost(ctx)
 				answered = answered || ok

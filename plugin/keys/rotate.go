@@ -75,7 +75,8 @@ type Rotator struct {
 	files sync.Mutex // guards the files of a rotation
 }
 
-// Rotate replaces the cluster key on all hosts. The previous key stays valid for the duration keep.
+// Rotate replaces the cluster key on all hosts. The previous key stays valid for the duration keep. A cluster without a key
+// gets its first one in the same way, because the transport then authenticates the members by their identities.
 func (r *Rotator) Rotate(ctx context.Context, keep time.Duration) (done report.RotateResult, err error) {
 	next, err := r.nextKey(keep)
 	if err != nil {
@@ -112,17 +113,11 @@ func (r *Rotator) Rotate(ctx context.Context, keep time.Duration) (done report.R
 }
 
 func (r *Rotator) nextKey(keep time.Duration) (Key, error) {
-	if !r.Key.IsSet() {
-		return Key{}, report.BadRequest(errors.New("the cluster has no key; configure a key on all hosts first (KEY_FILE=/etc/isthmus.key)"))
-	}
 	if keep < minGracePeriod {
 		return Key{}, report.BadRequest(fmt.Errorf("--keep=%s is too short for all hosts to switch to the new key; use at least %s", keep, minGracePeriod))
 	}
 
-	next, err := r.Key.next(keep, time.Now())
-	if err != nil {
-		return Key{}, err
-	}
+	next := r.Key.next(keep, time.Now())
 
 	if pending, err := readKeyFile(r.State, nextFile); err == nil && r.Key.version().before(pending.version()) {
 		return next.superseding(pending), nil

@@ -25,6 +25,9 @@ const (
 	FormerMembersFile = "former"
 	// JoinedFile contains the value of JOIN with which this host has found other hosts. Erase keeps it.
 	JoinedFile = "joined"
+	// OwnKeyFile contains the cluster key of a host that has no configured key. Erase keeps it, so that the host can
+	// join its cluster again, as a host with a key file can.
+	OwnKeyFile = "key.own"
 
 	// discardedFile is the name of IdentityFile from Discard until the end of Erase.
 	discardedFile = IdentityFile + ".gone"
@@ -33,7 +36,7 @@ const (
 // The names that isthmus creates in its state directory, including temporary files and copies.
 var (
 	ownFile = regexp.MustCompile(`^(identity|machine|former|joined|name|underlay|events|key|rotated|bgp-passwords|wireguard|state\.db|registry\.journal|trial)` +
-		`(\.(new|next|renew|gone|format\d+|\d+))*$`)
+		`(\.(new|next|renew|gone|own|format\d+|\d+))*$`)
 	ownDirectory = regexp.MustCompile(`^raft(\.(next|part|gone|kept))?$`)
 )
 
@@ -79,7 +82,7 @@ func Verify(dir string) (foreign []string, err error) {
 }
 
 // stateless matches the files of a plugin that has left its cluster or has never been ready.
-var stateless = regexp.MustCompile(`^(former|joined|events|bgp-passwords|underlay)\b`)
+var stateless = regexp.MustCompile(`^(former|joined|events|bgp-passwords|underlay|key\.own)\b`)
 
 func isIdentity(path string) bool {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
@@ -141,7 +144,7 @@ func erase(dir string) error {
 	}
 
 	for _, name := range own {
-		if name == FormerMembersFile || name == JoinedFile || name == discardedFile {
+		if name == FormerMembersFile || name == JoinedFile || name == OwnKeyFile || name == discardedFile {
 			continue
 		}
 		if err := os.RemoveAll(filepath.Join(dir, name)); err != nil {

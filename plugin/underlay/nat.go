@@ -50,16 +50,15 @@ func QueryObservedAddr(ctx context.Context, t *transport.Transport, to, own neti
 
 // HandleObservedAddr registers the handler for QueryObservedAddr. To keep callers from using this host to scan other
 // machines, the handler reports success only if it reaches the caller itself, and never connects to a public address.
-// Without a cluster key, it does not connect at all.
-func HandleObservedAddr(t *transport.Transport, key bool) {
+func HandleObservedAddr(t *transport.Transport) {
 	t.Handle(observedAddrMethod, func(ctx context.Context, from cluster.HostID, req observedAddrRequest) (ObservedAddr, error) {
 		reply := ObservedAddr{From: transport.CallerAddr(ctx).Addr()}
 		if reply.From == req.Address.Addr() {
 			reply.Reached = true // there is no NAT between the hosts
 			return reply, nil
 		}
-		if !key || public(req.Address.Addr()) || req.Address.Addr().IsLoopback() {
-			return reply, errors.New("the connection test requires a cluster key and a private address behind NAT")
+		if public(req.Address.Addr()) || req.Address.Addr().IsLoopback() {
+			return reply, errors.New("the connection test requires a private address behind NAT")
 		}
 		ctx, cancel := context.WithTimeout(ctx, connectBackTimeout)
 		defer cancel()

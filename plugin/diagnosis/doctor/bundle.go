@@ -26,6 +26,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/config"
 	"github.com/isthmus-net/isthmus/plugin/disk"
 	"github.com/isthmus-net/isthmus/plugin/report"
+	"github.com/isthmus-net/isthmus/plugin/stored"
 )
 
 // BundleFile is a file in a diagnostic bundle.
@@ -196,7 +197,7 @@ func (h *Collector) secrets(ctx context.Context, f Facts) (out []string) {
 			}
 		}
 	}
-	for _, name := range []string{config.KeyCopy, config.PasswordCopy, "rotated", "identity", "wireguard"} {
+	for _, name := range []string{config.KeyCopy, config.PasswordCopy, stored.OwnKeyFile, "rotated", "identity", "wireguard"} {
 		files = append(files, filepath.Join(f.Disk.Dir, name))
 	}
 	for _, file := range files {

@@ -354,6 +354,8 @@ func TestBundleHasNoSecrets(t *testing.T) {
 		{Name: "bgp", Source: write("isthmus.bgp", "10.0.0.1 "+secrets["router"]+"\n"+secrets["router, for all"]+"\n")},
 	}
 	write("rotated", fmt.Sprintf(`{"number":1,"former":[{"key":%q}]}`, secrets["key before"]))
+	secrets["key of the host"] = "no-file-has-this-key"
+	write("key.own", secrets["key of the host"])
 	write("identity", "-----BEGIN ISTHMUS IDENTITY-----\n"+secrets["identity"]+"\n-----END ISTHMUS IDENTITY-----\n")
 
 	delete(secrets, "other variable") // This secret appears only in the environment.

@@ -96,7 +96,7 @@ func withHosts(t *testing.T, networks []string, run func(t *testing.T, a, b *hos
 			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, name[0]}), control)
 			h.memnet = underlay
 
-			wire, err := transport.Listen(transport.Config{Address: at, Identity: identity, Cluster: transport.OpenCluster("c"), Log: log, Network: h})
+			wire, err := transport.Listen(transport.Config{Address: at, Secret: []byte("secret"), Identity: identity, Cluster: transport.OpenCluster("c"), Log: log, Network: h})
 			if err != nil {
 				t.Fatal(err)
 			}

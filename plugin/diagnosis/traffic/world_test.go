@@ -70,7 +70,7 @@ func simulate(t *testing.T, hosts int, run func(w *world)) {
 			_, identity, _ := ed25519.GenerateKey(nil)
 			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 1)}), 7950)
 
-			wire, err := transport.Listen(transport.Config{Address: at, Identity: identity, Cluster: transport.OpenCluster("c"), Log: log, Network: underlay})
+			wire, err := transport.Listen(transport.Config{Address: at, Secret: []byte("secret"), Identity: identity, Cluster: transport.OpenCluster("c"), Log: log, Network: underlay})
 			if err != nil {
 				t.Fatal(err)
 			}
