@@ -18,6 +18,7 @@ import (
 // fastKernel controls the fast path.
 type fastKernel interface {
 	PerPacketRules(ctx context.Context, flows []kernel.Flows) (map[kernel.Flows]string, error)
+	IPsecPolicies(ctx context.Context) ([]kernel.IPsecPolicy, error)
 	SetFastLinks(ctx context.Context, links []kernel.FastLink) ([]kernel.FastLink, error)
 }
 
@@ -40,7 +41,7 @@ type fastPath struct {
 }
 
 // plan selects the fast path interfaces for the given networks. A network stays on the kernel path if a firewall rule
-// must see each of its packets.
+// or an IPsec policy must see each of its packets.
 func (f *fastPath) plan(ctx context.Context, input plan.Input, segments []*plan.Segment) {
 	selected, reasons := map[uint32][]kernel.FastLink{}, map[uint32]string{}
 	uplinks, whyNoUplinks := input.FastUplinks()
@@ -62,6 +63,7 @@ func (f *fastPath) plan(ctx context.Context, input plan.Input, segments []*plan.
 		}
 	}
 	f.excludeFiltered(ctx, input, segments, uplinks, selected, reasons)
+	f.excludeIPsec(ctx, input, segments, uplinks, selected, reasons)
 	for _, s := range segments {
 		if len(selected[s.Cluster]) > 0 && !intent.Encrypted(s.Def) {
 			selected[s.Cluster] = append(selected[s.Cluster], uplinks...)
@@ -90,6 +92,36 @@ func (f *fastPath) excludeFiltered(ctx context.Context, input plan.Input, segmen
 			}
 			delete(links, s.Cluster)
 			reasons[s.Cluster] = cmp.Or(reasons[s.Cluster], why)
+		}
+	}
+}
+
+// excludeIPsec is like excludeFiltered for IPsec policies. Once the kernel has decrypted a packet of a flow, the fast path
+// would also accept plaintext packets of that flow.
+func (f *fastPath) excludeIPsec(ctx context.Context, input plan.Input, segments []*plan.Segment, uplinks []kernel.FastLink, links map[uint32][]kernel.FastLink, reasons map[uint32]string) {
+	if len(links) == 0 {
+		return
+	}
+
+	policies, err := f.kernel.IPsecPolicies(ctx)
+	if err == nil && len(policies) == 0 {
+		return
+	}
+
+	why := "an IPsec policy must see every packet"
+	if err != nil {
+		why = "cannot check whether " + why + ": " + err.Error()
+	}
+
+	for _, s := range segments {
+		if links[s.Cluster] == nil {
+			continue
+		}
+
+		flows := input.FastFlows(uplinks, s)
+		if err != nil || slices.ContainsFunc(policies, func(p kernel.IPsecPolicy) bool { return slices.ContainsFunc(flows, p.MayMatch) }) {
+			delete(links, s.Cluster)
+			reasons[s.Cluster] = why
 		}
 	}
 }

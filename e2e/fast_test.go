@@ -44,6 +44,19 @@ func TestFastPath(t *testing.T) {
 			lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "iptables -D "+rule))
 			r.awaitFastPath(t, h, "gw", "on")
 		}},
+		{"ipsec", func(t *testing.T) { // The policy is optional, so the traffic continues without a security association.
+			for _, h := range r.Hosts() {
+				sh(t, h, "ip xfrm policy add dir in src 0.0.0.0/0 dst "+h.IP().String()+" proto udp dport 8475 tmpl proto esp level use")
+			}
+			for _, h := range r.Hosts() {
+				r.awaitFastPath(t, h, "vx", "an IPsec policy must see every packet")
+			}
+			r.checkFastPath(t, "vx", false)
+			r.awaitFastPath(t, r.Host(1), "rt", "on")
+			for _, h := range r.Hosts() {
+				sh(t, h, "ip xfrm policy flush")
+			}
+		}},
 		{"off", func(t *testing.T) {
 			h := r.Host(1)
 			docker(t, h, "plugin", "disable", "-f", driverName)

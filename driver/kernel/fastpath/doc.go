@@ -7,8 +7,8 @@
 //
 // The programs cannot detect features that must see every packet, so user space does that. This package checks each
 // flow with connection tracking (conntrack.go). Before attaching the programs, the caller checks for third-party
-// qdiscs, filters and programs on the interfaces (attach.go) and for per-packet firewall rules. When the process exits,
-// the programs remain attached but soon stop forwarding.
+// qdiscs, filters and programs on the interfaces (attach.go), for per-packet firewall rules and for IPsec policies. When the
+// process exits, the programs remain attached but soon stop forwarding.
 //
 // scripts/bpf compiles the programs. The object file is checked in and works on all little-endian architectures.
 package fastpath

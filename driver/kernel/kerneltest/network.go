@@ -216,6 +216,20 @@ func (f *Fake) SetPerPacketRules(chains map[netip.Prefix]string) {
 	f.wake()
 }
 
+// IPsecPolicies implements kernel.Kernel.
+func (f *Fake) IPsecPolicies(context.Context) ([]kernel.IPsecPolicy, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.ipsecPolicies, nil
+}
+
+// SetIPsecPolicies sets the result of IPsecPolicies.
+func (f *Fake) SetIPsecPolicies(policies ...kernel.IPsecPolicy) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.ipsecPolicies = policies
+}
+
 // SetFastLinks implements kernel.Kernel.
 func (f *Fake) SetFastLinks(ctx context.Context, links []kernel.FastLink) ([]kernel.FastLink, error) {
 	f.mu.Lock()
