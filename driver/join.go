@@ -185,6 +185,9 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 	if err == nil {
 		err = d.checkInForce(n, e)
 	}
+	if err == nil {
+		err = d.checkGuarded(e)
+	}
 	if err != nil {
 		if undo := inSandbox(""); undo != nil {
 			d.log.WithError(undo).Warn("failed to roll back a join")

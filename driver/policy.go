@@ -19,6 +19,7 @@ import (
 // Enforcer enforces the options allow_from and allow_to in the sandboxes. See enforce.Enforcer for its methods.
 type Enforcer interface {
 	Apply(map[string]policy.Endpoint)
+	Refresh(endpoint string)
 	Status(endpoint string) policy.Status
 	Denials(endpoint string) ([]policy.Denial, error)
 }
@@ -80,8 +81,10 @@ func (d allowLists) apply(input plan.Input, segments []*plan.Segment) (problems 
 	if d.cfg.Names != nil {
 		local = d.cfg.Names.Records()
 	}
-	want := input.Policies(segments, local)
+	protected := d.protectedAddrs(input, segments)
+	want := input.Policies(segments, local, protected)
 	d.cfg.Enforcer.Apply(want)
+	d.storeGuarded(segments, protected)
 	d.owners.update(segments, time.Now())
 
 	problems = lostListProblems(d.store.Intent())

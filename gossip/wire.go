@@ -345,6 +345,7 @@ const (
 const (
 	flagLocalData = 1 << iota
 	flagVPN
+	flagHasLists
 )
 
 func moreFlags(r cluster.Record) (set byte) {
@@ -353,6 +354,9 @@ func moreFlags(r cluster.Record) (set byte) {
 	}
 	if r.VPN.Kind != 0 {
 		set |= flagVPN
+	}
+	if r.HasLists {
+		set |= flagHasLists
 	}
 	return set
 }
@@ -473,6 +477,7 @@ func decodeExtensions(r *cluster.Record, d decoder) {
 
 	flags = d.byte()
 	r.LocalData = flags&flagLocalData != 0
+	r.HasLists = flags&flagHasLists != 0
 
 	if flags&flagVPN != 0 {
 		r.VPN = cluster.VPNFault{Kind: cluster.VPNFaultKind(d.byte()), Tunnel: d.text(maxName)}

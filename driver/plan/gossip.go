@@ -82,8 +82,8 @@ func (scope GossipScope) includesChange(key cluster.RecordKey, before, now clust
 		return before.Tunnel() != now.Tunnel()
 	}
 
-	// Of other networks, guardTunnels needs to know only whether the host has them.
-	return !isInBoth(cluster.RecordKey{Network: key.Network})
+	// Of other networks, guardTunnels needs to know only whether the host has them, and NetworksWithLists whether they have lists.
+	return !isInBoth(cluster.RecordKey{Network: key.Network}) || before.Records[key].HasLists != now.Records[key].HasLists
 }
 
 // withoutNames clears what only service discovery needs to know about a container.

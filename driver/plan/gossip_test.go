@@ -14,7 +14,7 @@ func (c *changing) outcome() []any {
 	p := normalize(Make(c.in, c.w))
 
 	allowed := map[string][]policy.Member{}
-	for id, e := range c.w.Policies(p.Segments, nil) {
+	for id, e := range c.w.Policies(p.Segments, nil, nil) {
 		allowed[id] = e.Directory.Members("a", nil)
 	}
 

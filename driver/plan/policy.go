@@ -14,15 +14,22 @@ import (
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// Policies returns the endpoints that have or had a list, by ID. local contains the records of this
-// host's containers with their names.
-func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]cluster.Record) map[string]policy.Endpoint {
+// Policies returns the endpoints that need tables or may still have them, by ID. local contains the records of this
+// host's containers with their names. protected has an entry for each guarded network.
+func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]cluster.Record, protected map[uint32]policy.Protected) map[string]policy.Endpoint {
 	out := map[string]policy.Endpoint{}
 	var internal []netip.Prefix
 	for _, s := range segments {
 		var directory *policy.Directory
+		addrs, isGuarded := protected[s.Cluster]
 		for _, e := range s.Endpoints {
-			if !e.MayHaveTables() || e.Gone {
+			hasGuard := (isGuarded || s.IsGuarded) && !e.Discovered
+			mayHaveTables := hasGuard || e.MayHaveTables()
+			if !mayHaveTables || e.Gone {
+				continue
+			}
+			if e.Allow.IsZero() {
+				out[e.ID] = policy.Endpoint{Sandbox: e.Sandbox, Addrs: e.IPs(), Protected: addrs}
 				continue
 			}
 			if directory == nil && len(e.Allow.Names()) > 0 {
@@ -38,7 +45,9 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 				Subnets:      s.Prefixes(),
 				Directory:    directory,
 				Internal:     internal,
-				HostsPending: !input.hasAllRecords(),
+				HostsPending: !input.HasAllRecords(),
+				Protected:    policy.Protected{Sources: addrs.Sources},
+				LocalDNS:     e.UsesHostDNS && e.Allow.To.ReachesOnly(s.containerSubnets(addrs)),
 			}
 		}
 	}
@@ -48,12 +57,21 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 	return out
 }
 
-// hasAllRecords reports whether a record that this host lacks can be assumed not to exist.
-func (input Input) hasAllRecords() bool { return !input.GossipPending && input.FenceReason == "" }
+// containerSubnets returns the subnets of the network and of its connected networks, unless they contain other machines.
+func (s *Segment) containerSubnets(protected policy.Protected) []netip.Prefix {
+	if s.Kind() == intent.LAN {
+		return nil
+	}
+
+	return protected.Sources
+}
+
+// HasAllRecords reports whether a record that this host lacks can be assumed not to exist.
+func (input Input) HasAllRecords() bool { return !input.GossipPending && input.FenceReason == "" }
 
 // directory returns the containers that may use their addresses in a network, including those on failed hosts.
 func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Record) *policy.Directory {
-	d := &policy.Directory{Complete: input.hasAllRecords(), Domains: s.usedDomains()}
+	d := &policy.Directory{Complete: input.HasAllRecords(), Domains: s.usedDomains(), Local: map[netip.Addr]bool{}}
 	services := s.Services.Services()
 
 	add := func(r cluster.Record, addrs []netip.Addr) {
@@ -75,6 +93,10 @@ func (input Input) directory(s *Segment, local map[cluster.RecordKey]cluster.Rec
 			r.Names = named.Names
 			r.Services = named.Services
 			r.ServicesPending = named.ServicesPending
+
+			for _, a := range e.IPs() {
+				d.Local[a] = true
+			}
 		} else {
 			r.Endpoint = cluster.EndpointID{} // the address belongs to no container that could keep a name
 		}
@@ -198,7 +220,7 @@ func (input Input) publicSubnets() []netip.Prefix {
 func addOtherNetworks(endpoints map[string]policy.Endpoint, segments []*Segment) {
 	bySandbox := map[string][]string{}
 	for id, e := range endpoints {
-		if e.Sandbox != "" {
+		if e.Sandbox != "" && !e.IsZero() {
 			bySandbox[e.Sandbox] = append(bySandbox[e.Sandbox], id)
 		}
 	}
@@ -220,6 +242,7 @@ func addOtherNetworks(endpoints map[string]policy.Endpoint, segments []*Segment)
 					hosts = s.addrsOfHosts()
 				}
 				e.Hosts = slices.Concat(e.Hosts, hosts)
+				e.LocalDNS = e.LocalDNS && s.Kind() != intent.LAN
 				endpoints[id] = e
 			}
 		}

@@ -23,6 +23,7 @@ type remote struct {
 	Lease4, Lease6 uint64
 	MAC            cluster.MAC
 	Restricted     bool
+	HasLists       bool
 
 	*remoteDetails // read-only
 }
@@ -53,6 +54,7 @@ func newRemote(r cluster.Record, host cluster.HostID, vtep netip.Addr) remote {
 		Lease6:        r.Lease6,
 		MAC:           r.MAC,
 		Restricted:    r.Restricted,
+		HasLists:      r.HasLists,
 		remoteDetails: &noDetails,
 	}
 

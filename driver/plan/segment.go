@@ -28,6 +28,8 @@ type Segment struct {
 	remoteVTEPs  addrSet                     // VTEPs of the hosts in Remotes
 	usedLiveness map[cluster.HostID]liveness // see useLiveness
 
+	hasListsAnywhere bool // see findLists
+
 	// Interface names, set by the mode.
 	Device    string // the interface that leads to the other hosts
 	Announcer string // the interface on which the host sends address announcements; empty if it sends none

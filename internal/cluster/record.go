@@ -114,6 +114,9 @@ type Record struct {
 	// DefaultLists is the policy.Lists.Digest of the network's default lists on this host, or 0 if it is unknown. It is
 	// set only in the host's own record for the network, and only while some host has such a list.
 	DefaultLists uint32 `json:"defaultLists,omitempty"`
+	// HasLists is set if the network or one of its containers has an allow list on this host. It is set only in the host's
+	// own record for the network.
+	HasLists bool `json:"-"`
 	// ServiceDigest is the vip.Options.Digest of the network on this host. It is set only in the host's own record for the
 	// network.
 	ServiceDigest string `json:"-"`

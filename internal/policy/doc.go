@@ -8,9 +8,12 @@
 //	render.go   translates the same decisions into nftables rules
 //	sets.go     renders the sets that the rules use
 //	guard.go    renders the rules that restrict packet sockets
+//	claims.go   renders the rules that keep a container without lists from using the addresses of other containers
+//	dns.go      renders the rules that keep the DNS queries of a container on its host
 //
 // Each endpoint that has a list gets its own nftables table in the container's network namespace. A packet must pass
-// all tables, so a list can never weaken another list of the same container.
+// all tables, so a list can never weaken another list of the same container. A list is only as reliable as the
+// addresses of its peers, so the other endpoints of its network get tables too.
 //
 // # Traps
 //

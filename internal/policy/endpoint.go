@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// Endpoint is what the driver knows about a local endpoint that has a list.
+// Endpoint is what the driver knows about a local endpoint that has a list, or whose network has lists.
 type Endpoint struct {
 	Lists
 	Sandbox   string // empty while the endpoint is not in a container
@@ -19,7 +19,15 @@ type Endpoint struct {
 	Internal []netip.Prefix                // subnets of the cluster, and addresses of its hosts
 
 	HostsPending bool // Hosts and Internal may lack addresses of other hosts
+
+	Protected Protected
+	// LocalDNS is set if Docker would forward the container's DNS queries from the host, although the container may reach
+	// nothing external in its isthmus networks.
+	LocalDNS bool
 }
+
+// NeedsTables reports whether the endpoint has any rules.
+func (e Endpoint) NeedsTables() bool { return !e.IsZero() || len(e.Protected.Sources) > 0 }
 
 // Host describes the interfaces of the container's host.
 type Host struct {
@@ -33,11 +41,16 @@ type Observed struct {
 	Assigned []netip.Prefix // the addresses that were not configured automatically
 }
 
-// Table returns the table for the endpoint, without its Members.
+// Table returns the table for the endpoint, without its Members and its DirectNames.
 func (e Endpoint) Table(interfaces []Observed, host Host) Table {
-	t := Table{Lists: e.Lists, Addrs: e.Addrs, Subnets: e.Subnets}
+	t := Table{Lists: e.Lists, Addrs: e.Addrs, Subnets: e.Subnets, Protected: e.Protected, LocalDNS: e.LocalDNS}
 	for _, i := range interfaces {
-		i.Neighbors = e.neighbors(i.Assigned, host)
+		if !e.IsZero() {
+			i.Neighbors = e.neighbors(i.Assigned, host)
+		}
+		if len(i.Neighbors) > 0 && e.isInDockersLAN(i) {
+			t.LocalDNS = false
+		}
 		t.Interfaces = append(t.Interfaces, i.Interface)
 	}
 	hosts := slices.Clone(e.Hosts)
@@ -53,6 +66,13 @@ func (e Endpoint) Table(interfaces []Observed, host Host) Table {
 		}
 	}
 	return t
+}
+
+// isInDockersLAN reports whether an interface belongs to a network of Docker's own macvlan or ipvlan driver.
+func (e Endpoint) isInDockersLAN(i Observed) bool {
+	isOurs := slices.ContainsFunc(i.Assigned, func(p netip.Prefix) bool { return e.Others[p.Addr()] != nil })
+
+	return !isOurs && (i.Kind == "macvlan" || i.Kind == "ipvlan")
 }
 
 // neighbors returns the subnets that the lists leave open on an interface with the given addresses. There are none on

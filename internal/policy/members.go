@@ -18,6 +18,8 @@ type Directory struct {
 	Complete bool     // all containers have been added, so a missing address is unused
 	Domains  []string // names of the network, in lower case; NAME.DOMAIN matches the containers named NAME, as in DNS
 
+	Local map[netip.Addr]bool // the addresses of the containers on this host
+
 	owners map[netip.Addr]owner
 
 	mu     sync.Mutex // guards the sorting in Members
@@ -47,6 +49,8 @@ func (d *Directory) Add(m Member, names []string, allNames bool) {
 		}
 	}
 }
+
+func (d *Directory) isLocal(m Member) bool { return d.Local[m.Addr] }
 
 // Members returns the addresses that have a name, in ascending order. It must be called after the last Add, and is
 // then safe for concurrent use. The caller must not modify the result.

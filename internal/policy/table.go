@@ -21,12 +21,21 @@ type Table struct {
 	Interfaces []Interface    // the container's Ethernet interfaces that are up
 	Hosts      []netip.Addr   // addresses that never count as neighbors
 	Internal   []netip.Prefix // subnets of this host and of the cluster, which are not part of the internet
+
+	Protected Protected
+	LocalDNS  bool // the container's DNS queries must not leave the host
+	Direct    DirectNames
+}
+
+func (t Table) hasNeighbors() bool {
+	return slices.ContainsFunc(t.Interfaces, func(i Interface) bool { return len(i.Neighbors) > 0 })
 }
 
 // Interface is an interface of the container.
 type Interface struct {
 	Index     int
 	Name      string
+	Kind      string // as in ip link add
 	MAC       [6]byte
 	Addrs     []netip.Prefix
 	Neighbors []netip.Prefix // subnets of another network of the container, to which the lists do not apply

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -28,10 +27,6 @@ type fallback struct {
 
 // openFallback creates the table, or replaces the table of an earlier process.
 func openFallback(s *Sockets) (*fallback, error) {
-	if err := errors.Join(makeTransparent(s.UDP), makeTransparent(s.TCP)); err != nil {
-		return nil, fmt.Errorf("set IP_TRANSPARENT: %w", err)
-	}
-
 	f := &fallback{sockets: s, stop: make(chan struct{})}
 
 	if err := f.writeTable(); err != nil {
@@ -42,10 +37,6 @@ func openFallback(s *Sockets) (*fallback, error) {
 	f.running.Go(f.keepAlive)
 
 	return f, nil
-}
-
-func makeTransparent(socket syscall.Conn) error {
-	return control(socket, func(fd uintptr) error { return unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_TRANSPARENT, 1) })
 }
 
 // Close deletes the table.

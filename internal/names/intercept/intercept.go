@@ -88,6 +88,10 @@ func (s *Sockets) open() (err error) {
 	if s.Docker, err = net.DialUDP("udp4", net.UDPAddrFromAddrPort(at(pluginIP, 0)), net.UDPAddrFromAddrPort(at(dockerIP, s.Ports.UDP))); err != nil {
 		return err
 	}
+	// The fallback needs this option, and the rules of a network policy recognize the sockets by it.
+	if err := errors.Join(makeTransparent(s.UDP), makeTransparent(s.TCP)); err != nil {
+		return fmt.Errorf("set IP_TRANSPARENT: %w", err)
+	}
 	program, err := attach(s)
 	if err == nil {
 		s.redirect = program
@@ -101,11 +105,14 @@ func (s *Sockets) open() (err error) {
 	return nil
 }
 
-// DialDocker opens a TCP connection to Docker's resolver in the sandbox.
-func (s *Sockets) DialDocker(ctx context.Context) (conn net.Conn, err error) {
-	dialer := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(at(pluginIP, 0))}
+// DialDocker opens a connection to Docker's resolver in the sandbox. network is "tcp4" or "udp4".
+func (s *Sockets) DialDocker(ctx context.Context, network string) (conn net.Conn, err error) {
+	dialer, port := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(at(pluginIP, 0))}, s.Ports.TCP
+	if network == "udp4" {
+		dialer.LocalAddr, port = net.UDPAddrFromAddrPort(at(pluginIP, 0)), s.Ports.UDP
+	}
 	err = sandbox.Enter(int(s.ns.Fd()), func() error {
-		conn, err = dialer.DialContext(ctx, "tcp4", at(dockerIP, s.Ports.TCP).String())
+		conn, err = dialer.DialContext(ctx, network, at(dockerIP, port).String())
 		return err
 	})
 	return conn, err
@@ -182,6 +189,10 @@ func attachProgram(s *Sockets) (link.Link, error) {
 
 func put(sockets *ebpf.Map, key uint32, socket syscall.Conn) error {
 	return control(socket, func(fd uintptr) error { return sockets.Put(key, uint64(fd)) })
+}
+
+func makeTransparent(socket syscall.Conn) error {
+	return control(socket, func(fd uintptr) error { return unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_TRANSPARENT, 1) })
 }
 
 // control calls fn with the file descriptor of a socket.

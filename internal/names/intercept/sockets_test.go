@@ -91,7 +91,7 @@ func testShutdown(t *testing.T) {
 	} {
 		s := open(t, ns)
 		wants("isthmus", 0)
-		c, err := s.DialDocker(t.Context())
+		c, err := s.DialDocker(t.Context(), "tcp4")
 		if err != nil {
 			t.Fatal(err)
 		}

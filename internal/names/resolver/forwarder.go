@@ -11,6 +11,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/names/localquery"
 )
 
 const (
@@ -73,6 +75,12 @@ func (r *forwarder) forward(query []byte, client netip.AddrPort) error {
 	defer binary.BigEndian.PutUint16(query, q.id())
 	if _, err = r.docker.Write(query); errors.Is(err, syscall.ECONNREFUSED) { // this error belongs to the previous query
 		_, err = r.docker.Write(query)
+	}
+	if errors.Is(err, syscall.EPERM) { // The container may be restricted to local names.
+		var local []byte
+		if local, err = localquery.From(query, false); err == nil {
+			_, err = r.docker.Write(local)
+		}
 	}
 	if err != nil {
 		r.mu.Lock()

@@ -41,10 +41,10 @@ type Config struct {
 	// Source is the control message that sets the source address of UDP replies. If it is empty, replies come from the
 	// socket's address.
 	Source []byte
-	// Docker is a UDP socket that is connected to Docker's resolver. DialDocker opens a TCP connection to the same
-	// resolver.
+	// Docker is a UDP socket that is connected to Docker's resolver. DialDocker opens another connection to the same
+	// resolver, in the network "tcp4" or "udp4".
 	Docker     *net.UDPConn
-	DialDocker func(ctx context.Context) (net.Conn, error)
+	DialDocker func(ctx context.Context, network string) (net.Conn, error)
 	Names      Names
 	Queries    *Queries // query counters; may be nil
 	Log        logrus.FieldLogger

@@ -53,7 +53,7 @@ func dialUDP(t testing.TB, addr string) *net.UDPConn {
 func TestUnreachable(t *testing.T) {
 	d := newDocker(t, address("192.0.2.1"))
 	addr := serve(t, d, func(c *Config) {
-		c.DialDocker = func(context.Context) (net.Conn, error) { return nil, errors.New("no such namespace") }
+		c.DialDocker = func(context.Context, string) (net.Conn, error) { return nil, errors.New("no such namespace") }
 	})
 	d.stop()
 	for _, network := range []string{"udp", "tcp"} {
@@ -93,8 +93,8 @@ func newDocker(t testing.TB, answer dns.HandlerFunc) *docker {
 	return d
 }
 
-func (d *docker) dial(ctx context.Context) (net.Conn, error) {
-	return new(net.Dialer).DialContext(ctx, "tcp", d.addr)
+func (d *docker) dial(ctx context.Context, network string) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, network, d.addr)
 }
 
 // sockets opens a UDP and a TCP socket on the same loopback port.

@@ -9,9 +9,12 @@ import (
 	"os"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/miekg/dns"
+
+	"github.com/isthmus-net/isthmus/internal/names/localquery"
 )
 
 const (
@@ -150,10 +153,15 @@ func (c *client) serveQuery(ctx context.Context) error {
 	reply, forward := c.cfg.answer(message, true)
 	c.cfg.Queries.count(reply, forward)
 	if forward {
-		if err := c.connect(ctx); err == nil {
+		if err = c.connect(ctx); err == nil {
 			return writeMessage(c.docker, message)
 		}
-		reply = serverFailure(message)
+		if errors.Is(err, syscall.ECONNREFUSED) { // The container may be restricted to local names.
+			reply, err = c.askLocally(ctx, message)
+		}
+		if err != nil {
+			reply = serverFailure(message)
+		}
 	}
 	if reply == nil {
 		return errors.New("not a query")
@@ -169,7 +177,7 @@ func (c *client) connect(ctx context.Context) error {
 	}
 	dialing, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
-	docker, err := c.cfg.DialDocker(dialing)
+	docker, err := c.cfg.DialDocker(dialing, "tcp4")
 	if err != nil {
 		return err
 	}
@@ -190,6 +198,36 @@ func (c *client) connect(ctx context.Context) error {
 		}
 	})
 	return nil
+}
+
+// askLocally returns the reply of Docker's resolver to a query that it must not forward.
+func (c *client) askLocally(ctx context.Context, message []byte) ([]byte, error) {
+	query, err := localquery.From(message, true)
+	if err != nil {
+		return nil, err
+	}
+
+	docker, err := c.cfg.DialDocker(ctx, "udp4")
+	if err != nil {
+		return nil, err
+	}
+	defer docker.Close()
+
+	_ = docker.SetDeadline(time.Now().Add(dialTimeout))
+	if _, err := docker.Write(query); err != nil {
+		return nil, err
+	}
+
+	reply := make([]byte, maxUDP)
+
+	n, err := docker.Read(reply)
+	if err != nil {
+		return nil, err
+	}
+
+	shortenTTLs(c.cfg.Names, reply[:n])
+
+	return reply[:n], nil
 }
 
 func (c *client) write(reply []byte) error {

@@ -22,6 +22,10 @@ import (
 // deleted table must return within 15 s.
 const minResyncInterval = 4 * time.Second
 
+// listlessResyncInterval replaces minResyncInterval for a container without lists, so that the start of one container
+// enters no other. Only a program with NET_ADMIN can change the tables, and it can take any address anyway.
+const listlessResyncInterval = 10 * time.Minute
+
 // Enforcer enforces the lists of local endpoints. Its methods are safe for concurrent use.
 type Enforcer struct {
 	dir     string // see sandbox.Open
@@ -33,7 +37,7 @@ type Enforcer struct {
 	mu      sync.Mutex
 	filters map[string]*filter // by endpoint ID
 	queues  map[string]*queues // by sandbox path
-	lifted  map[string]error   // the result of removing the tables of each endpoint that no longer has a list
+	lifted  map[string]error   // the result of removing the tables of each endpoint that no longer needs them
 }
 
 // New returns an Enforcer for the sandboxes in dir. The caller must close it.
@@ -58,7 +62,7 @@ func New(dir string, log logrus.FieldLogger) *Enforcer {
 // An endpoint without a sandbox has left its container, but keeps its tables, because Docker has yet to remove its
 // interfaces. The tables are removed when a later call omits the endpoint. If an endpoint disappears without having
 // left, as it does in a reset, its tables remain in force, and the driver decides when they end. The tables of
-// an endpoint without lists are removed at once.
+// an endpoint that no longer needs them are removed at once.
 func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -67,7 +71,7 @@ func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 	used := map[string]bool{}
 	for id, f := range e.filters {
 		w, exists := want[id]
-		if exists && !w.IsZero() && (w.Sandbox == "" || w.Sandbox == f.sandbox.Path) {
+		if exists && w.NeedsTables() && (w.Sandbox == "" || w.Sandbox == f.sandbox.Path) {
 			f.left = w.Sandbox == ""
 			used[f.sandbox.Path] = true
 			continue
@@ -84,7 +88,7 @@ func (e *Enforcer) Apply(want map[string]policy.Endpoint) {
 			continue
 		}
 
-		if w.IsZero() {
+		if !w.NeedsTables() {
 			lifted[id] = e.lift(id, w.Sandbox)
 			continue
 		}
@@ -141,6 +145,14 @@ func (e *Enforcer) filter(id string) *filter {
 	defer e.mu.Unlock()
 
 	return e.filters[id]
+}
+
+// Refresh adapts the tables of an endpoint to the interfaces that its container has now, instead of waiting for the
+// notifications about them.
+func (e *Enforcer) Refresh(id string) {
+	if f := e.filter(id); f != nil {
+		f.refresh()
+	}
 }
 
 // Status returns the state of an endpoint's table without reading the kernel.

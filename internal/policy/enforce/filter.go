@@ -9,6 +9,7 @@ import (
 	"reflect"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/google/nftables"
 	"github.com/sirupsen/logrus"
@@ -35,6 +36,7 @@ type filter struct {
 	table     policy.Table // the table in the kernel, unless err is set
 	err       error
 	unguarded error
+	isClosed  bool
 
 	// mayLackHook is set after an interface was deleted. Some kernels delete its hook too, and its successor can look the same.
 	mayLackHook bool
@@ -68,12 +70,53 @@ func (f *filter) apply(want policy.Endpoint) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
+	isNew := !f.want.NeedsTables()
+	gainsLists := f.want.IsZero() && !want.IsZero() // The host's addresses have not been read yet.
 	f.want = want
 
-	if f.sandbox.NeedsResync(f.enforcer.resync) {
+	interval := f.enforcer.resync
+	if want.IsZero() && !f.queues.lacksQueue() {
+		interval = listlessResyncInterval
+	}
+
+	if gainsLists || f.sandbox.NeedsResync(interval) {
 		f.update(true)
 	} else if next := f.next(f.table.Members); !sameRules(next, f.table) || !maps.EqualFunc(next.Members, f.table.Members, slices.Equal) {
 		f.update(false)
+	}
+
+	if isNew && want.IsZero() {
+		f.awaitSandbox(time.Now())
+	}
+}
+
+// awaitSandbox polls for a sandbox that does not exist yet. Docker Engine 27 and earlier create it after Join, and call no
+// driver before they start the container. The caller must hold f.mu.
+func (f *filter) awaitSandbox(since time.Time) {
+	const minPause, limit = 2 * time.Millisecond, time.Minute
+
+	waited := time.Since(since)
+	if !errors.Is(f.err, policy.ErrNoSandbox) || waited > limit {
+		return
+	}
+
+	time.AfterFunc(max(minPause, waited/50), func() {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+
+		if !f.isClosed && f.table.Members == nil {
+			f.update(true)
+			f.awaitSandbox(since)
+		}
+	})
+}
+
+func (f *filter) refresh() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	if !f.isClosed && f.want.NeedsTables() {
+		f.update(true)
 	}
 }
 
@@ -90,6 +133,8 @@ func (f *filter) next(before map[string][]policy.Member) policy.Table {
 	for _, name := range t.Names() {
 		t.Members[name] = f.want.Directory.Members(name, before[name])
 	}
+
+	t.Direct = t.DirectNames(f.want.Directory)
 
 	return t
 }
@@ -156,6 +201,9 @@ func (f *filter) observe() (err error) {
 	if f.interfaces, err = readInterfaces(); err != nil {
 		return fmt.Errorf("list the container's interfaces: %w", err)
 	}
+	if f.want.IsZero() {
+		return nil
+	}
 	if f.host, err = readHost(); err != nil {
 		return fmt.Errorf("list the host's addresses: %w", err)
 	}
@@ -211,6 +259,9 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 		if err := f.writeGuard(k, next); err != nil {
 			return err
 		}
+		if err := k.writeDNSGuard(next); err != nil {
+			return fmt.Errorf("write nftables table ip %s: %w", f.name, err)
+		}
 		intact = k.conn.Has(k.table(inet), next.Render())
 	}
 
@@ -224,7 +275,7 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 		return fmt.Errorf("write nftables table %s: %w", f.name, err)
 	}
 
-	if isFirst := f.table.Members == nil; isFirst { // The sysctls exist once a table uses connection tracking.
+	if f.startsTracking(next) { // The sysctls exist once a table uses connection tracking.
 		if err := extendHalfClosed(); err != nil {
 			f.log.WithError(err).Warn("the network policy of a container drops half-closed connections after a minute without packets")
 		}
@@ -236,9 +287,12 @@ func (f *filter) write(k *kernel, resync, untouched bool) (err error) {
 	return nil
 }
 
-// replace writes the whole inet table. The first table may be the one that enables connection tracking.
+// startsTracking reports whether a table is the first with lists, and may therefore enable connection tracking.
+func (f *filter) startsTracking(t policy.Table) bool { return f.table.IsZero() && !t.IsZero() }
+
+// replace writes the whole inet table.
 func (f *filter) replace(k *kernel, t policy.Table) error {
-	if f.table.Members != nil {
+	if !f.startsTracking(t) {
 		return k.replace(t)
 	}
 
@@ -328,12 +382,13 @@ func (f *filter) close(remove bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
+	f.isClosed = true
 	f.stopWatching()
 	if !remove {
 		return nil
 	}
 
-	tables := []*nftables.Table{{Name: f.name, Family: inet}}
+	tables := []*nftables.Table{{Name: f.name, Family: inet}, {Name: f.name, Family: ipv4}}
 	if !f.enforcer.support.noEgress.Load() {
 		tables = append(tables, &nftables.Table{Name: f.name, Family: netdev})
 	}

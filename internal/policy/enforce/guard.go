@@ -24,14 +24,15 @@ type support struct {
 var errNoEgress = errors.New("the kernel has no nftables egress hook (Linux 5.16)")
 
 // writeGuard makes the netdev table equal to policy.Table.Guard, and reports whether it has replaced the rules. It
-// prefers a single hook for all interfaces, which also covers the interfaces that Docker adds after Join.
+// prefers a single hook for all interfaces, which also covers the interfaces that Docker adds after Join. A container
+// without lists never gets that hook, because it would make some versions of the nft program hang there.
 func (k *kernel) writeGuard(t policy.Table) (written bool, err error) {
 	if k.support.noEgress.Load() {
 		return false, errNoEgress
 	}
 
-	if !k.support.noWildcard.Load() {
-		if written, err = k.guardAll(t.Guard()); !unsupported(err) {
+	if !k.support.noWildcard.Load() && !t.IsZero() {
+		if written, err = k.guardAll(t.Guard().Chains); !unsupported(err) {
 			return written, err
 		}
 
@@ -98,23 +99,25 @@ func (k *kernel) guardAll(chains []ruleset.Chain) (written bool, err error) {
 // guardEach attaches a copy of the first chain to each interface that exists now, including those that are still down.
 // The name of each copy contains the index and the name of its interface, because some kernels bind a hook to the
 // interface and others to its name.
-func (k *kernel) guardEach(chains []ruleset.Chain) (written bool, err error) {
+func (k *kernel) guardEach(guard ruleset.Ruleset) (written bool, err error) {
 	links, err := dump(route.LinkList)
 	if err != nil {
 		return false, err
 	}
 
-	all := slices.Clone(chains[1:])
+	frames := guard.Chains[0]
+	guard.Chains = slices.Clone(guard.Chains[1:])
+
 	for _, l := range links {
-		c := egressChain(chains[0], l.Attrs().Name)
+		c := egressChain(frames, l.Attrs().Name)
 		c.Name = fmt.Sprintf("%s_%d_%x", c.Name, l.Attrs().Index, l.Attrs().Name)
-		all = append(all, c)
+		guard.Chains = append(guard.Chains, c)
 	}
 
-	if k.conn.Has(k.table(netdev), ruleset.Ruleset{Chains: all}) {
+	if k.conn.Has(k.table(netdev), guard) {
 		return false, nil
 	}
-	if err := k.conn.Replace(k.table(netdev), ruleset.Ruleset{Chains: all}); err != nil {
+	if err := k.conn.Replace(k.table(netdev), guard); err != nil {
 		return false, err
 	}
 

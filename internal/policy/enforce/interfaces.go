@@ -83,7 +83,7 @@ func readInterfaces() (out []policy.Observed, err error) {
 		if a.Flags&net.FlagUp == 0 || a.EncapType != "ether" || len(a.HardwareAddr) != 6 {
 			continue
 		}
-		i := policy.Observed{Index: a.Index, Name: a.Name, MAC: [6]byte(a.HardwareAddr)}
+		i := policy.Observed{Index: a.Index, Name: a.Name, Kind: l.Type(), MAC: [6]byte(a.HardwareAddr)}
 		for _, addr := range addrs {
 			p := ipconv.Prefix(addr.IPNet)
 			isIPv6LinkLocal := p.Addr().Is6() && p.Addr().IsLinkLocalUnicast()

@@ -17,10 +17,11 @@ type family = nftables.TableFamily
 
 const (
 	inet   = nftables.TableFamilyINet
+	ipv4   = nftables.TableFamilyIPv4
 	netdev = nftables.TableFamilyNetdev
 )
 
-// kernel reads and writes the two tables of an endpoint in the network namespace of the calling thread.
+// kernel reads and writes the tables of an endpoint in the network namespace of the calling thread.
 type kernel struct {
 	name    string
 	support *support
@@ -36,6 +37,24 @@ func (k *kernel) replace(t policy.Table) error {
 	}
 	if _, err := k.queueMembers(t, nil); err != nil {
 		return err
+	}
+
+	return k.conn.Flush()
+}
+
+// writeDNSGuard makes the ip table equal to policy.Table.DNSGuard, or removes it if the container may use external DNS.
+func (k *kernel) writeDNSGuard(t policy.Table) error {
+	table := k.table(ipv4)
+
+	switch {
+	case !t.LocalDNS && len(k.conn.Chains(table)) == 0, t.LocalDNS && k.conn.Has(table, t.DNSGuard()):
+		return nil
+	case !t.LocalDNS:
+		k.conn.RemoveTable(table)
+	default:
+		if err := k.conn.Replace(table, t.DNSGuard()); err != nil {
+			return err
+		}
 	}
 
 	return k.conn.Flush()

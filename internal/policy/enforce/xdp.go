@@ -85,6 +85,13 @@ func (q *queues) err() error {
 	return q.failed
 }
 
+// lacksQueue reports whether the last attempt to reserve the queues has failed.
+func (q *queues) lacksQueue() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.failed != nil
+}
+
 func (q *queues) close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
