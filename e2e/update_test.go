@@ -211,7 +211,7 @@ func updateAcrossRestarts(t *testing.T, s *site) {
 	docker(t, h, "update", "--restart", "always", b.name)
 
 	const options = " encrypt=wireguard mtu=1340 --unset allow_to,vip.old"
-	tables := "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' " + b.name + ") nft list tables | grep -E 'isthmus_(allow|services)'"
+	tables := "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' " + b.name + ") nft list chains | grep -E 'allow_to|isthmus_services'"
 	sh(t, h, tables)
 
 	docker(t, h, "plugin", "disable", "-f", driverName)

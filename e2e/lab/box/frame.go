@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"encoding/hex"
@@ -178,7 +179,7 @@ type sprayTarget struct {
 	Label  string
 	To     netip.AddrPort
 	Kinds  []string
-	Forged netip.Addr // source address for the kind "forged"
+	Forged netip.Addr // source address for the kinds "forged" and "forged-frame"
 	Head   []byte     // bytes to send before the label
 }
 
@@ -274,7 +275,9 @@ func (s *spray) sender(a sprayTarget, kind string) func() {
 	case "forged":
 		return func() { s.sendRaw(a.Forged, to, unix.IPPROTO_UDP, datagram) }
 	case "frame":
-		return func() { s.sendFrames(to, datagram) }
+		return func() { s.sendFrames(netip.Addr{}, to, datagram) }
+	case "forged-frame":
+		return func() { s.sendFrames(a.Forged, to, datagram) }
 	}
 	return nil
 }
@@ -334,8 +337,9 @@ func (s *spray) sendRaw(from, to netip.Addr, protocol byte, body []byte) {
 	}
 }
 
-// sendFrames sends a datagram to every neighbor on every interface, bypassing the routing table.
-func (s *spray) sendFrames(to netip.Addr, datagram []byte) {
+// sendFrames sends a datagram to every neighbor on every interface, bypassing the routing table. The source is the
+// interface's address unless forged is set.
+func (s *spray) sendFrames(forged, to netip.Addr, datagram []byte) {
 	kind := map[bool]uint16{true: unix.ETH_P_IP, false: unix.ETH_P_IPV6}[to.Is4()]
 	for _, a := range s.addrs {
 		from, _ := netip.AddrFromSlice(a.IP)
@@ -346,7 +350,7 @@ func (s *spray) sendFrames(to netip.Addr, datagram []byte) {
 			if n.LinkIndex == a.LinkIndex && len(n.HardwareAddr) == 6 && !n.IP.IsMulticast() && (n.Family == unix.AF_INET) == to.Is4() {
 				at := &unix.SockaddrLinklayer{Protocol: networkOrder(kind), Ifindex: n.LinkIndex, Halen: 6}
 				copy(at.Addr[:], n.HardwareAddr)
-				unix.Sendto(s.frames, ipPacket(from, to, unix.IPPROTO_UDP, datagram), 0, at)
+				unix.Sendto(s.frames, ipPacket(cmp.Or(forged, from), to, unix.IPPROTO_UDP, datagram), 0, at)
 			}
 		}
 	}
