@@ -92,10 +92,10 @@ func TestGuardOutlastsRestartOfList(t *testing.T) {
 
 func TestGuardOfConnectedNetworks(t *testing.T) {
 	h := startHost(t)
-	h.ok(h.create("back", []string{"10.2.0.0/24"}, "mode=host-gw"))
-	h.ok(h.create("front", []string{"10.4.0.0/24"}, "mode=host-gw", "route_to=10.2.0.0/24"))
-	h.ok(h.create("admin", []string{"10.6.0.0/24"}, "mode=host-gw", "route_to=10.2.0.0/24"))
-	h.ok(h.create("other", []string{"10.8.0.0/24"}, "mode=host-gw"))
+	h.ok(h.create("back", []string{"10.2.0.0/24"}, "mode=routed"))
+	h.ok(h.create("front", []string{"10.4.0.0/24"}, "mode=routed", "route_to=10.2.0.0/24"))
+	h.ok(h.create("admin", []string{"10.6.0.0/24"}, "mode=routed", "route_to=10.2.0.0/24"))
+	h.ok(h.create("other", []string{"10.8.0.0/24"}, "mode=routed"))
 	h.run("web", "front", "10.4.0.2/24")
 	h.run("stranger", "other", "10.8.0.2/24")
 

@@ -11,7 +11,7 @@ var (
 	})
 	PolicyUnguarded = declare(Kind{
 		Code: "policy-unguarded", Level: Warning,
-		Cause:  "A program with the capability NET_RAW can bypass the network policy of {containers}: {subject}.",
+		Cause:  "A program with the capability NET_RAW in {containers} can bypass a network policy: {subject}.",
 		Remedy: "Make sure that these containers have `cap_drop: [NET_RAW]`. This warning remains, because isthmus does not check capabilities.",
 		More:   "See [the limits of network policy](policy.md#limits), and [locked memory](kernel-objects.md#locked-memory) if the message names that limit.",
 	})
