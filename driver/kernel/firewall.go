@@ -112,13 +112,13 @@ func (u Uplink) String() string {
 
 func (s Source) String() string { return fmt.Sprintf("source %s dev %s", s.IP, s.Dev) }
 
-// String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
+// String formats p. The result is also its record; see ParseRecord.
 func (p Pool) String() string {
 	return fmt.Sprintf("pool %s network %d", p.Prefix, p.Network) + textIf(p.NAT, " nat") + textIf(p.NATToHosts, " nat-hosts") + textIf(p.Internal, " internal") + textIf(p.Encrypted, " sealed") +
 		textIf(p.Bridge != "", " bridge "+p.Bridge) + textIf(p.Source.IsValid(), " as "+p.Source.String())
 }
 
-// String formats p. The result is also the nftables rule comment from which a dump reconstructs p.
+// String formats p. The result is also its record; see ParseRecord.
 func (p Passage) String() string {
 	return fmt.Sprintf("passage %d %d", p.A, p.B) + textIf(p.Untracked, " untracked")
 }
@@ -349,7 +349,7 @@ func (g Guard) Chain() string {
 func (g Guard) Key() Key {
 	switch {
 	case g.Tunnel.IsValid(), g.Subnet.IsValid(), g.Rule == DropProxied:
-		return Key{"guard", g.Dev, g.Comment()}
+		return Key{"guard", g.Dev, g.Record()}
 	case g.Peer.IsValid():
 		return Key{"guard", g.Dev, string(g.Rule) + " " + g.Peer.String()}
 	case g.Port != 0:
@@ -363,10 +363,10 @@ func (g Guard) Key() Key {
 func (g Guard) String() string {
 	text := fmt.Sprintf("guard %s dev %s", g.Rule, g.Dev)
 	switch {
-	case g.Subnet.IsValid(), g.Rule == ClampGwbridge, g.Rule == ClampExternal, g.Rule == DropProxied, g.Rule == ResetProxied:
-		text = "guard " + g.Comment()
-	case g.Tunnel.IsValid():
-		text = fmt.Sprintf("guard %s tunnel %s", g.Rule, g.tunnelEndpoint())
+	case g.Tunnel.IsValid() && !g.Subnet.IsValid():
+		text = "guard " + strings.Replace(g.Record(), " ", " tunnel ", 1)
+	case g.Record() != "" && !g.IsTransit():
+		text = "guard " + g.Record()
 	case g.Peer.IsValid():
 		text = fmt.Sprintf("guard %s peer %s", g.Rule, g.Peer)
 	case g.Out != "":
@@ -380,39 +380,4 @@ func (g Guard) String() string {
 		text += " broken"
 	}
 	return text
-}
-
-// Comment returns the nftables rule comment from which a dump reconstructs g. It applies to guards that have a Tunnel
-// or a Subnet, and to ClampGwbridge, ClampExternal, DropProxied and ResetProxied.
-func (g Guard) Comment() string {
-	if g.Rule == ResetProxied {
-		return string(g.Rule)
-	}
-	if g.Rule == DropProxied {
-		return fmt.Sprintf("%s %s", g.Rule, g.Ports)
-	}
-	if g.Rule == ClampGwbridge {
-		return fmt.Sprintf("%s %d", g.Rule, g.MTU)
-	}
-	if g.Rule == ClampExternal {
-		return fmt.Sprintf("%s %d %s", g.Rule, g.MTU, g.Dev)
-	}
-	if g.Rule == OnlyOnLink {
-		return fmt.Sprintf("%s %s %d %d %s", g.Rule, g.Tunnel, g.Port, g.Subnet.Bits(), g.Out)
-	}
-	if g.Rule == AllowOffLink {
-		return fmt.Sprintf("%s %s %s", g.Rule, g.Subnet, g.Out)
-	}
-	if g.Subnet.IsValid() {
-		return string(g.Rule) + " " + g.Subnet.String()
-	}
-	return string(g.Rule) + " " + g.tunnelEndpoint()
-}
-
-// tunnelEndpoint formats the local endpoint of the tunnels that g applies to. Package nft parses the result.
-func (g Guard) tunnelEndpoint() string {
-	if g.Kind != "" {
-		return string(g.Kind) + " " + g.Tunnel.Addr().String()
-	}
-	return g.Tunnel.String()
 }

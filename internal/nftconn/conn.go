@@ -121,12 +121,6 @@ func firstCause(err error) error {
 // RemoveTable queues the deletion of a table that may not exist.
 func (c *Conn) RemoveTable(t *nftables.Table) { c.DelTable(c.AddTable(t)) }
 
-// RecreateTable queues the commands that leave an empty table, whether or not the table exists.
-func (c *Conn) RecreateTable(t *nftables.Table) {
-	c.RemoveTable(t)
-	c.AddTable(t)
-}
-
 // setIDs serializes the creation of sets, for which the library increments a global variable without a lock.
 var setIDs sync.Mutex
 

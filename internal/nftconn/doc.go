@@ -6,6 +6,7 @@
 //	support.go  finds the function that the kernel lacks after a transaction has failed
 //	buffer.go   explains transactions that exceed the socket buffers
 //	query.go    reads that the library cannot perform, or would falsify
-//	tables.go   writes a ruleset.Ruleset, and compares it with the kernel
+//	tables.go   writes a ruleset.Ruleset
+//	listing.go  compares a ruleset.Ruleset with the kernel
 //	sandbox.go  keeps tables in the network namespace of a container
 package nftconn

@@ -3,7 +3,9 @@ package nftconn
 import (
 	"bytes"
 	"crypto/sha256"
+	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -14,23 +16,82 @@ import (
 	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 )
 
-// Replace queues the commands that replace a table. They take effect in one transaction, so the table is never missing.
+// Replace queues the commands that replace a table, or delete it if content is empty. They take effect in one transaction, so the
+// table is never missing.
 func (c *Conn) Replace(table *nftables.Table, content ruleset.Ruleset) error {
-	c.RecreateTable(table)
-
-	for _, s := range content.Sets {
-		s.Table = table
-		if err := c.AddSet(&s.Set, s.Elements); err != nil {
-			return err
-		}
+	c.RemoveTable(table)
+	if content.IsEmpty() {
+		return nil
 	}
 
-	for _, chain := range content.Chains { // a chain must exist before a rule jumps to it
+	c.AddTable(table)
+
+	for _, chain := range content.Chains { // A chain must exist before a rule or an element jumps to it.
 		chain.Table = table
 		c.AddChain(&chain.Chain)
 	}
 
+	for _, s := range content.Sets {
+		s.Table = table
+		if err := c.AddSet(&s.Set, s.Elements); err != nil {
+			return fmt.Errorf("set %s: %w", s.Name, err)
+		}
+	}
+
 	return c.AddRules(table, content.Chains)
+}
+
+// UpdateElements queues the commands that turn the content previous into next by deleting and adding set elements. It fails if
+// there is any other difference. That includes the elements of interval sets, because they depend on each other.
+func (c *Conn) UpdateElements(table *nftables.Table, previous, next ruleset.Ruleset) error {
+	isSameSet := func(a, b ruleset.Set) bool {
+		return reflect.DeepEqual(a.Set, b.Set) && (!a.Interval || reflect.DeepEqual(a.Elements, b.Elements))
+	}
+	if !slices.EqualFunc(previous.Sets, next.Sets, isSameSet) || !reflect.DeepEqual(previous.Chains, next.Chains) {
+		return errors.New("the tables differ in more than their set elements")
+	}
+
+	for i, s := range next.Sets {
+		s.Table = table
+		old := previous.Sets[i].Elements
+
+		var deleted []nftables.SetElement
+		for _, e := range without(old, s.Elements) {
+			deleted = append(deleted, nftables.SetElement{Key: e.Key})
+		}
+
+		if err := errors.Join(c.SetDeleteElements(&s.Set, deleted), c.SetAddElements(&s.Set, without(s.Elements, old))); err != nil {
+			return fmt.Errorf("set %s: %w", s.Name, err)
+		}
+	}
+
+	return nil
+}
+
+// element is a comparable form of a set element.
+type element struct {
+	key, value string
+	verdict    expr.Verdict
+	isEnd      bool
+}
+
+func elementOf(e nftables.SetElement) element {
+	out := element{key: string(e.Key), value: string(e.Val), isEnd: e.IntervalEnd}
+	if e.VerdictData != nil {
+		out.verdict = *e.VerdictData
+	}
+
+	return out
+}
+
+// without returns the elements that others lacks, or maps to a different value.
+func without(elements, others []nftables.SetElement) []nftables.SetElement {
+	present := make(map[element]bool, len(others))
+	for _, e := range others {
+		present[elementOf(e)] = true
+	}
+
+	return slices.DeleteFunc(slices.Clone(elements), func(e nftables.SetElement) bool { return present[elementOf(e)] })
 }
 
 // Refill queues the commands that replace the rules of existing chains.
@@ -52,7 +113,8 @@ func (c *Conn) AddRules(table *nftables.Table, chains []ruleset.Chain) error {
 				return err
 			}
 
-			c.AddRule(&nftables.Rule{Table: table, Chain: &chain.Chain, Exprs: exprs, UserData: comment(table.Family, r)})
+			text := userdata.AppendString(nil, userdata.TypeComment, comment(table.Family, r))
+			c.AddRule(&nftables.Rule{Table: table, Chain: &chain.Chain, Exprs: exprs, UserData: text})
 		}
 	}
 
@@ -88,8 +150,12 @@ func (c *Conn) bindMap(table *nftables.Table, r ruleset.Rule) ([]expr.Any, error
 	return exprs, nil
 }
 
-// comment returns the comment of a rule: a checksum by which Has recognizes the rule, and the label of its counter.
-func comment(f nftables.TableFamily, r ruleset.Rule) []byte {
+// comment returns the comment of a rule: a checksum by which a Listing recognizes the rule, and the label of its counter.
+func comment(f nftables.TableFamily, r ruleset.Rule) string {
+	if r.Note != "" {
+		return r.Note
+	}
+
 	sum := sha256.New()
 	for _, e := range r.Exprs {
 		b, _ := expr.Marshal(byte(f), e) // AddRule reports the same error
@@ -103,39 +169,7 @@ func comment(f nftables.TableFamily, r ruleset.Rule) []byte {
 		}
 	}
 
-	return userdata.AppendString(nil, userdata.TypeComment, strings.TrimSpace(fmt.Sprintf("%x %s", sum.Sum(nil)[:6], r.Counts)))
-}
-
-// Has reports whether a table contains exactly the given rules and sets. Elements count only in fixed sets. A table that
-// cannot be read counts as different.
-func (c *Conn) Has(table *nftables.Table, want ruleset.Ruleset) bool {
-	chains := c.Chains(table)
-	if len(chains) != len(want.Chains) || len(c.SetNames(table)) != len(want.Sets) {
-		return false
-	}
-
-	for _, w := range want.Chains {
-		if !slices.ContainsFunc(chains, func(chain *nftables.Chain) bool { return chain.Name == w.Name && SameHook(chain, &w.Chain) }) {
-			return false
-		}
-
-		rules, err := c.GetRules(table, &w.Chain)
-		isSame := func(r *nftables.Rule, w ruleset.Rule) bool { return bytes.Equal(r.UserData, comment(table.Family, w)) }
-		if err != nil || !slices.EqualFunc(rules, w.Rules, isSame) {
-			return false
-		}
-	}
-
-	for _, s := range want.Sets {
-		if s.Fixed {
-			have, err := c.Elements(table, s.Name)
-			if err != nil || !slices.Equal(keys(have), keys(s.Elements)) {
-				return false
-			}
-		}
-	}
-
-	return true
+	return strings.TrimSpace(fmt.Sprintf("%x %s", sum.Sum(nil)[:6], r.Counts))
 }
 
 // SetNames returns the names of the named sets in a table, or nil if the table does not exist.
@@ -198,24 +232,6 @@ func (c *Conn) Chains(table *nftables.Table) []*nftables.Chain {
 	chains, _ := c.ListChainsOfTableFamily(table.Family)
 
 	return slices.DeleteFunc(chains, func(chain *nftables.Chain) bool { return chain.Table.Name != table.Name })
-}
-
-// SameHook reports whether a chain in the kernel is attached as desired, and accepts packets by default.
-func SameHook(have, want *nftables.Chain) bool {
-	if have.Hooknum == nil || want.Hooknum == nil {
-		return have.Hooknum == want.Hooknum
-	}
-	return *have.Hooknum == *want.Hooknum && *have.Priority == *want.Priority && *have.Policy == nftables.ChainPolicyAccept
-}
-
-func keys(elements []nftables.SetElement) (out []string) {
-	for _, e := range elements {
-		out = append(out, fmt.Sprint(e.Key, e.IntervalEnd))
-	}
-
-	slices.Sort(out)
-
-	return out
 }
 
 // Counters returns the number of packets that the rules of some chains have counted, by ruleset.Rule.Counts. It omits rules that

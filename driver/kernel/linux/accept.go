@@ -16,6 +16,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
+	"github.com/isthmus-net/isthmus/internal/nftconn/match"
 )
 
 // commentPrefix starts the comment that identifies our rules in third-party chains. In FORWARD, it is followed by one
@@ -60,7 +61,6 @@ func (fw *firewall) filters() (out []filter) {
 type rawRule struct {
 	handle      uint64 // nftables only
 	comment     string // empty unless it starts with commentPrefix
-	chain       string // nftables only
 	jump        string // chain to which the rule jumps
 	target      string // otherwise DROP or an extension such as REJECT; empty for other verdicts
 	conditional bool   // the rule does not match all packets
@@ -389,19 +389,15 @@ func acceptExprs(g kernel.Guard) []expr.Any {
 	if g.Rule != kernel.AcceptForward {
 		return localExprs(g)
 	}
-	return []expr.Any{
-		&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, matchLinkName(g.Dev),
-		&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1}, matchLinkName(cmp.Or(g.Out, g.Dev)),
-		&expr.Counter{},
-		&expr.Verdict{Kind: expr.VerdictAccept},
-	}
+	links := append(matchLinkName(expr.MetaKeyIIFNAME, g.Dev), matchLinkName(expr.MetaKeyOIFNAME, cmp.Or(g.Out, g.Dev))...)
+
+	return append(links, &expr.Counter{}, &expr.Verdict{Kind: expr.VerdictAccept})
 }
 
-// matchLinkName returns an expression that compares an interface name, including its terminating NUL byte. If link ends
-// in "+", the expression compares only the prefix.
-func matchLinkName(link string) expr.Any {
+// matchLinkName compares an interface name, including its terminating NUL byte. If link ends in "+", it compares only the prefix.
+func matchLinkName(key expr.MetaKey, link string) match.Exprs {
 	if prefix, ok := strings.CutSuffix(link, "+"); ok {
-		return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte(prefix)}
+		return match.Meta(key, []byte(prefix)...)
 	}
-	return &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: append([]byte(link), 0)}
+	return match.Meta(key, []byte(link+"\x00")...)
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -13,6 +14,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/nftconn/match"
 )
 
 // This file encodes the rules of kernel.AcceptInput and kernel.AcceptOutput. They are the same that ip6tables generates
@@ -86,25 +88,17 @@ func localTraffic(g kernel.Guard) (protocol byte, match *xtMatch) {
 // localExprs returns the expressions of g's rule for nftables. It uses the match extensions, because older
 // versions of iptables cannot parse the native expressions, and would then refuse the whole table.
 func localExprs(g kernel.Guard) []expr.Any {
-	const sourceOffset, destinationOffset = 8, 24
-
-	link, remote := expr.MetaKeyIIFNAME, uint32(sourceOffset)
+	link, remote := expr.MetaKeyIIFNAME, match.Source
 	if g.Rule == kernel.AcceptOutput {
-		link, remote = expr.MetaKeyOIFNAME, destinationOffset
+		link, remote = expr.MetaKeyOIFNAME, match.Destination
 	}
 
-	protocol, match := localTraffic(g)
+	protocol, extension := localTraffic(g)
 	prefix := cluster.WireGuardNet.Addr().AsSlice()[:cluster.WireGuardNet.Bits()/8]
-	exprs := []expr.Any{
-		&expr.Meta{Key: link, Register: 1}, matchLinkName(g.Dev),
-		&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1},
-		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{protocol}},
-		&expr.Payload{Base: expr.PayloadBaseNetworkHeader, Offset: remote, Len: uint32(len(prefix)), DestRegister: 1},
-		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: prefix},
-	}
+	exprs := slices.Concat(matchLinkName(link, g.Dev), match.Protocol(protocol), match.Bytes(expr.PayloadBaseNetworkHeader, match.IPv6.Addr(remote, 1).Offset, prefix...))
 
-	if match != nil {
-		exprs = append(exprs, &expr.Match{Name: match.name, Rev: uint32(match.revision), Info: (*xt.Unknown)(&match.data)})
+	if extension != nil {
+		exprs = append(exprs, &expr.Match{Name: extension.name, Rev: uint32(extension.revision), Info: (*xt.Unknown)(&extension.data)})
 	}
 
 	return append(exprs, &expr.Counter{}, &expr.Verdict{Kind: expr.VerdictAccept})

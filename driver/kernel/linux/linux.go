@@ -272,8 +272,7 @@ func (fw *firewall) chainPolicy(table *nftables.Table, chain string) (exists, dr
 	return err == nil, drops, err
 }
 
-// rules lists the rules of an nftables chain, or of all chains in the table if chain is empty. It returns no rules if
-// the chain does not exist.
+// rules lists the rules of an nftables chain. It returns no rules if the chain does not exist.
 func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error) {
 	msgs, err := retry(context.Background(), func() ([][]byte, error) { // any change to nftables interrupts the dump
 		return fw.querier().Query(unix.NFT_MSG_GETRULE, unix.NLM_F_DUMP, byte(table.Family), table.Name, chain)
@@ -290,8 +289,6 @@ func (fw *firewall) rules(table *nftables.Table, chain string) ([]rawRule, error
 		var r rawRule
 		for _, a := range attrs {
 			switch a.Attr.Type &^ unix.NLA_F_NESTED {
-			case unix.NFTA_RULE_CHAIN:
-				r.chain = nl.BytesToString(a.Value)
 			case unix.NFTA_RULE_HANDLE:
 				r.handle = binary.BigEndian.Uint64(a.Value)
 			case unix.NFTA_RULE_USERDATA:

@@ -1,11 +1,8 @@
 package linux
 
 import (
-	"fmt"
 	"maps"
 	"time"
-
-	"github.com/google/nftables"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/driver/kernel/nft"
@@ -36,12 +33,12 @@ func (fw *firewall) dumpTables(conn *nftconn.Conn, state kernel.State) error {
 
 	cache := &fw.tables
 	if generation != cache.generation || time.Since(cache.readAt) > tableCacheLifetime {
-		read, err := nftconn.ReadConsistent(fw.querier().Generation, func() (map[nftables.TableFamily]nft.Contents, error) { return fw.readTables(conn) })
+		read, err := nftconn.ReadConsistent(fw.querier().Generation, func() (kernel.State, error) { return nft.Read(conn, cache.written) })
 		if err != nil {
 			return err
 		}
 
-		cache.objects = nft.Read(read)
+		cache.objects = read
 		cache.generation = generation
 		cache.readAt = time.Now()
 	}
@@ -52,63 +49,11 @@ func (fw *firewall) dumpTables(conn *nftconn.Conn, state kernel.State) error {
 	return nil
 }
 
-func (fw *firewall) readTables(conn *nftconn.Conn) (map[nftables.TableFamily]nft.Contents, error) {
-	tables, err := conn.ListTables()
-	if err != nil {
-		return nil, err
-	}
-
-	read := map[nftables.TableFamily]nft.Contents{}
-	for _, t := range tables {
-		isOurFamily := t.Family == nftables.TableFamilyINet || t.Family == nftables.TableFamilyARP
-		if t.Name != nft.TableName || !isOurFamily {
-			continue
-		}
-		if read[t.Family], err = fw.readTable(conn, t); err != nil {
-			return nil, fmt.Errorf("table %s: %w", t.Name, err)
-		}
-	}
-
-	return read, nil
-}
-
-func (fw *firewall) readTable(conn *nftconn.Conn, t *nftables.Table) (nft.Contents, error) {
-	c := nft.Contents{Elements: map[string][]nftables.SetElement{}, Comments: map[string][]string{}}
-	sets, err := conn.GetSets(t)
-	if err != nil {
-		return c, err
-	}
-
-	for _, s := range sets {
-		if c.Elements[s.Name], err = conn.GetSetElements(&nftables.Set{Table: t, Name: s.Name}); err != nil {
-			return c, fmt.Errorf("set %s: %w", s.Name, err)
-		}
-	}
-
-	chains, err := conn.ListChainsOfTableFamily(t.Family)
-	if err != nil {
-		return c, err
-	}
-
-	for _, chain := range chains {
-		if chain.Table.Name == t.Name {
-			c.Comments[chain.Name] = nil
-		}
-	}
-
-	rules, err := fw.rules(t, "")
-	for _, r := range rules {
-		c.Comments[r.chain] = append(c.Comments[r.chain], r.comment)
-	}
-
-	return c, err
-}
-
 // writeTables makes our tables implement want, in one transaction. It must follow dumpTables. If the tables are as this
 // process wrote them, it changes only the set elements that differ. It replaces the tables if that is not enough, or fails.
 func (fw *firewall) writeTables(want kernel.State) error {
 	previous := fw.tables.written
-	next := nft.NewTables(want)
+	next := nft.Render(want)
 
 	update := func(c *nftconn.Conn) error {
 		fw.additions.expectElements(fw.tables.generation)

@@ -238,7 +238,7 @@ func TestLinuxOnlyEncrypted(t *testing.T) {
 	a.mustReach(t, "10.32.2.1:80")
 	b.sh("ip -6 addr add fd00::2/64 dev u0 nodad")
 	a.sh("ip -6 addr add fd00::1/64 dev u0 nodad")
-	dropped := func() string { return b.sh("nft list chain inet isthmus input | grep only-encrypted") }
+	dropped := func() string { return b.sh(`nft list chain inet isthmus input | grep 'iifname != "is-w"'`) }
 	await(t, "a tunnel packet in the clear is dropped", func() error {
 		if err := a.in(func() error {
 			c, err := net.Dial("udp6", "[fd00::2]:8477")

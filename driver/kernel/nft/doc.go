@@ -1,10 +1,13 @@
-// Package nft translates the firewall objects of package kernel into nftables tables (Render, Tables), and
-// reconstructs the objects from existing tables (Read). It performs no I/O; package linux talks to the kernel.
+// Package nft translates the firewall objects of package kernel into the rulesets of the host's nftables tables (Render), and
+// reconstructs the objects from existing tables (Read). Package nftconn writes and compares them like the tables of containers.
 // testdata/tables.nft shows the tables of a typical host.
 //
-// Interfaces, VTEPs, sources and ports are read back from sets. Tunnels, pools and passages are read back from rule
-// comments. If the tables differ in any way from what their objects would generate, they are rewritten completely in
-// one transaction.
+// A restarted plugin keeps some objects until it has current information, so every object can be read back. Interfaces, VTEPs,
+// sources and ports are set elements. Each other object has a record (see kernel.ParseRecord) in a comment of the chain
+// "records". The comments of all other rules are checksums. If the tables differ in any way from what their objects would
+// generate, they are rewritten completely in one transaction.
+//
+// A new guard needs a function that generates its rules, and either a set (linkSets, peerSets) or the fields of its record.
 //
 // # Costs
 //

@@ -1,58 +1,41 @@
 package nft
 
 import (
-	"encoding/binary"
-	"fmt"
-	"net/netip"
-
-	"github.com/google/nftables/expr"
-
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn/match"
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 )
 
 // This file implements kernel.DropProxied and kernel.ResetProxied.
 
 // proxiedInput selects the new IPv6 connections of other machines.
 func (s objects) proxiedInput() []rule {
-	if len(s.proxied) == 0 {
+	if !s.has(kernel.DropProxied) {
 		return nil
 	}
 
-	isIPv6 := statement{"meta nfproto ipv6", families[1].ofFamily()}
-
-	return []rule{newRule(isIPv6, notEstablished(), iifnameIsNot("lo"), jump("proxied"))}
+	return []rule{newRule(match.IPv6.Matches(), notEstablished(), iif.isNot("lo"), match.Jump("proxied"))}
 }
 
-func (s objects) proxiedChains() []ruleChain {
+func (s objects) proxiedChains() []ruleset.Chain {
 	var ports, verdicts []rule
 
-	for _, g := range s.proxied {
-		match := []statement{toPorts(g.Ports)}
-		if a := g.Ports.Addr; !a.IsUnspecified() {
-			match = append(match, families[1].daddr(netip.PrefixFrom(a, a.BitLen()), true))
+	for _, g := range s.guards[kernel.DropProxied] {
+		to := match.Ports(Protocols[g.Ports.Proto], match.Destination, g.Ports.First, g.Ports.Last)
+		if !g.Ports.Addr.IsUnspecified() {
+			to = append(to, daddr.is(g.Ports.Addr)...)
 		}
 
-		ports = append(ports, rule{append(match, goTo("unproxied")), g.Comment()})
+		ports = append(ports, newRule(to, match.Goto("unproxied")))
 	}
 
-	for _, g := range s.proxyResets {
-		verdicts = append(verdicts, rule{[]statement{tcpReset()}, g.Comment()})
+	if s.has(kernel.ResetProxied) {
+		verdicts = append(verdicts, newRule(tcpReset()))
 	}
 
 	if len(ports) > 0 {
 		verdicts = append(verdicts, newRule(drop()))
 	}
 
-	return []ruleChain{{name: "unproxied", rules: verdicts}, {name: "proxied", rules: ports}}
-}
-
-// toPorts matches packets whose destination port is in a range.
-func toPorts(r kernel.PortRange) statement {
-	port := func(n uint16) []byte { return binary.BigEndian.AppendUint16(nil, n) }
-
-	return statement{fmt.Sprintf("%[1]s dport >= %[2]d %[1]s dport <= %[3]d", r.Proto, r.First, r.Last), append(l4proto(Protocols[r.Proto]).exprs,
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2},
-		&expr.Cmp{Op: expr.CmpOpGte, Register: 1, Data: port(r.First)},
-		&expr.Cmp{Op: expr.CmpOpLte, Register: 1, Data: port(r.Last)},
-	)}
+	return []ruleset.Chain{chain("unproxied", verdicts), chain("proxied", ports)}
 }

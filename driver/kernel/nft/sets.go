@@ -1,60 +1,121 @@
 package nft
 
 import (
-	"encoding/binary"
 	"fmt"
 	"maps"
-	"net/netip"
 	"slices"
 
 	"github.com/google/nftables"
+	"github.com/google/nftables/binaryutil"
 	"github.com/google/nftables/expr"
 	"go4.org/netipx"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn/match"
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 )
 
 // This file generates the sets and maps of our tables.
 
-// linkSet returns a set of interface names. Read reconstructs objects from these sets.
-func linkSet(name string, devs []string) ruleSet {
-	set := ruleSet{name: name, key: []nftables.SetDatatype{nftables.TypeIFName}, native: true}
-	for _, dev := range devs {
-		set.elements = append(set.elements, element{text: fmt.Sprintf("%q", dev), key: ifname(dev)})
+// The guards with these rules are the elements of a set: their Dev, or their Peer in the set of its address family.
+var (
+	linkSets = map[kernel.GuardRule]string{
+		kernel.DropInput: "drop_links", kernel.DropBridgeInput: "drop_bridges", kernel.IsolateBridge: "others", kernel.HostAccess: "host_links",
 	}
-	return set
+	peerSets = map[kernel.GuardRule]string{kernel.AllowVTEP: "admitted", kernel.IdleVTEP: "idle", kernel.CloseSpare: "spare"}
+)
+
+type element = nftables.SetElement
+
+// newSet returns a set whose keys consist of the given parts.
+func newSet(name string, elements []element, key ...nftables.SetDatatype) ruleset.Set {
+	s := ruleset.Set{Name: name, KeyType: key[0], KeyByteOrder: binaryutil.BigEndian, Elements: elements, Fixed: true}
+	if len(key) > 1 {
+		s.KeyType, s.Concatenation = nftables.MustConcatSetType(key...), true
+	}
+	if key[0] == nftables.TypeIFName {
+		s.KeyByteOrder = binaryutil.NativeEndian
+	}
+
+	return s
 }
 
-// linkSets returns the sets of interface names and the verdict map "links". The map selects the chain for packets that
-// arrive on each interface, which takes one lookup instead of one per set.
-func (s objects) linkSets() []ruleSet {
-	var gateways, gateways6, uplinks, uplinks6, forwarded, loose []string
-	for _, g := range s.gateways {
-		gateways = append(gateways, g.Dev)
-		if g.IPv6 {
-			gateways6 = append(gateways6, g.Dev)
+func asMap(s ruleset.Set, value nftables.SetDatatype) ruleset.Set {
+	s.IsMap, s.DataType = true, value
+	return s
+}
+
+func linkSet(name string, devs []string) ruleset.Set {
+	var elements []element
+	for _, dev := range devs {
+		elements = append(elements, element{Key: ifname(dev)})
+	}
+	return newSet(name, elements, nftables.TypeIFName)
+}
+
+func (s objects) guardedLinks(rules ...kernel.GuardRule) (out []ruleset.Set) {
+	for _, r := range rules {
+		out = append(out, linkSet(linkSets[r], s.devs(r)))
+	}
+	return out
+}
+
+func (s objects) inetSets() []ruleset.Set {
+	out := slices.Concat(s.guardedLinks(slices.Sorted(maps.Keys(linkSets))...), s.routerSets())
+	out = append(out, linkSet("bridges", s.devs(kernel.KnownBridge)), s.ingressMap())
+
+	for _, f := range match.Families {
+		out = slices.Concat(out, s.guardedPeers(f), []ruleset.Set{sourceSet(f, s.sources)}, s.portMaps(f), s.poolSets(f))
+	}
+
+	return out
+}
+
+func (s objects) arpSets() []ruleset.Set {
+	hostLinks := s.devs(kernel.HostAccess)
+	sources := slices.DeleteFunc(slices.Clone(s.sources), func(a kernel.Source) bool { return !slices.Contains(hostLinks, a.Dev) })
+
+	return append(s.guardedLinks(kernel.DropInput, kernel.DropBridgeInput, kernel.HostAccess), sourceSet(match.IPv4, sources))
+}
+
+// routerSets returns the sets of Gateways and Uplinks, and one set for each of their flags.
+func (s objects) routerSets() (out []ruleset.Set) {
+	devs := map[string][]string{}
+	add := func(set, dev string, isMember bool) {
+		if isMember {
+			devs[set] = append(devs[set], dev)
 		}
+	}
+
+	for _, g := range s.gateways {
+		add("gateways", g.Dev, true)
+		add("gateways6", g.Dev, g.IPv6)
 	}
 	for _, u := range s.uplinks {
-		uplinks = append(uplinks, u.Dev)
-		if u.IPv6 {
-			uplinks6 = append(uplinks6, u.Dev)
-		}
-		if u.Forward {
-			forwarded = append(forwarded, u.Dev)
-		}
-		if u.Loose {
-			loose = append(loose, u.Dev)
-		}
+		add("uplinks", u.Dev, true)
+		add("uplinks6", u.Dev, u.IPv6)
+		add("forwarded", u.Dev, u.Forward)
+		add("loose", u.Dev, u.Loose)
 	}
-	arriving := s.ingressChains()
-	links := linkSet("links", nil)
-	links.data = []nftables.SetDatatype{nftables.TypeVerdict}
-	for _, dev := range slices.Sorted(maps.Keys(arriving)) {
-		links.elements = append(links.elements, verdictElement(fmt.Sprintf("%q", dev), ifname(dev), expr.VerdictGoto, arriving[dev]))
+
+	for _, name := range []string{"gateways", "gateways6", "uplinks", "uplinks6", "forwarded", "loose"} {
+		out = append(out, linkSet(name, devs[name]))
 	}
-	return []ruleSet{linkSet("drop_links", s.dropLinks), linkSet("drop_bridges", s.dropBridges), linkSet("others", s.otherBridges), linkSet("gateways", gateways), linkSet("gateways6", gateways6),
-		linkSet("uplinks", uplinks), linkSet("uplinks6", uplinks6), linkSet("forwarded", forwarded), linkSet("loose", loose), linkSet("host_links", s.hostLinks), linkSet("bridges", s.knownBridges), links}
+
+	return out
+}
+
+// ingressMap returns the map that selects the chain for the packets that arrive on each interface, which takes one lookup instead
+// of one per set.
+func (s objects) ingressMap() ruleset.Set {
+	var elements []element
+
+	chains := s.ingressChains()
+	for _, dev := range slices.Sorted(maps.Keys(chains)) {
+		elements = append(elements, element{Key: ifname(dev), VerdictData: &expr.Verdict{Kind: expr.VerdictGoto, Chain: chains[dev]}})
+	}
+
+	return asMap(newSet("links", elements, nftables.TypeIFName), nftables.TypeVerdict)
 }
 
 // ingressChains maps interface names to the chain that handles the packets arriving on them.
@@ -63,88 +124,113 @@ func (s objects) ingressChains() map[string]string {
 	for _, g := range s.gateways {
 		out[g.Dev] = "sent"
 	}
+	hostLinks := s.devs(kernel.HostAccess)
 	for _, a := range s.sources {
-		if !slices.Contains(s.hostLinks, a.Dev) {
+		if !slices.Contains(hostLinks, a.Dev) {
 			out[a.Dev] = "checked"
 		}
 	}
-	for _, dev := range s.dropLinks {
+	for _, dev := range s.devs(kernel.DropInput) {
 		out[dev] = "refused"
 	}
 	return out
 }
 
-// peerSets returns the sets of allowed VTEPs, idle VTEPs and spare addresses for each address family.
-func (s objects) peerSets() (out []ruleSet) {
-	for _, f := range families {
-		out = append(out, f.peerSet("admitted", s.peers), f.peerSet("idle", s.idle), f.peerSet("spare", s.spare))
+func (s objects) guardedPeers(f match.Family) (out []ruleset.Set) {
+	for _, r := range slices.Sorted(maps.Keys(peerSets)) {
+		var elements []element
+		for _, g := range s.guards[r] {
+			if f.Has(g.Peer) {
+				elements = append(elements, element{Key: g.Peer.AsSlice()})
+			}
+		}
+		out = append(out, newSet(peerSets[r]+f.Digit, elements, f.Key))
 	}
 	return out
 }
 
-func (f ipFamily) peerSet(name string, peers []netip.Addr) ruleSet {
-	set := ruleSet{name: name + f.digit, key: []nftables.SetDatatype{f.typ}}
-	for _, p := range peers {
-		if f.has(p) {
-			set.elements = append(set.elements, element{text: p.String(), key: p.AsSlice()})
+func sourceSet(f match.Family, sources []kernel.Source) ruleset.Set {
+	var elements []element
+	for _, a := range sources {
+		if f.Has(a.IP) {
+			elements = append(elements, element{Key: append(ifname(a.Dev), a.IP.AsSlice()...)})
 		}
 	}
-	return set
+	return newSet("sources"+f.Digit, elements, nftables.TypeIFName, f.Key)
 }
 
-// sourceSet returns the set of Sources for one address family.
-func (s objects) sourceSet(f ipFamily) ruleSet {
-	sources := ruleSet{name: "sources" + f.digit, key: []nftables.SetDatatype{nftables.TypeIFName, f.typ}, native: true}
-	for _, a := range s.sources {
-		if f.has(a.IP) {
-			sources.elements = append(sources.elements, element{text: fmt.Sprintf("%q . %s", a.Dev, a.IP), key: append(ifname(a.Dev), a.IP.AsSlice()...)})
-		}
-	}
-	return sources
-}
-
-// addressSets returns the sets and maps of sources, published ports and pools for one address family.
-func (s objects) addressSets(f ipFamily) []ruleSet {
-	ports := ruleSet{name: "ports" + f.digit, data: []nftables.SetDatatype{f.typ, nftables.TypeInetService},
-		key: []nftables.SetDatatype{f.typ, nftables.TypeInetProto, nftables.TypeInetService}}
-	every := ruleSet{name: "every" + f.digit, key: ports.key[1:], data: ports.data}
+// portMaps returns the map of the ports that are published on one address, and the map of those on every address.
+func (s objects) portMaps(f match.Family) []ruleset.Set {
+	var one, every []element
 	for _, p := range s.publishes {
-		if !f.has(p.Host.Addr()) {
-			continue
+		key, to := portKey(p.Proto, p.Host.Port()), append(p.To.Addr().AsSlice(), word16(p.To.Port())...)
+
+		switch host := p.Host.Addr(); {
+		case !f.Has(host):
+		case host.IsUnspecified():
+			every = append(every, element{Key: key, Val: to})
+		default:
+			one = append(one, element{Key: append(host.AsSlice(), key...), Val: to})
 		}
-		e := element{key: portKey(p.Proto, p.Host.Port()), val: append(p.To.Addr().AsSlice(), word16(p.To.Port())...),
-			text: fmt.Sprintf("%s . %d : %s . %d", p.Proto, p.Host.Port(), p.To.Addr(), p.To.Port())}
-		if p.Host.Addr().IsUnspecified() {
-			every.elements = append(every.elements, e)
-			continue
-		}
-		e.key = append(p.Host.Addr().AsSlice(), e.key...)
-		e.text = p.Host.Addr().String() + " . " + e.text
-		ports.elements = append(ports.elements, e)
 	}
-	pools := ruleSet{name: "pools" + f.digit, key: []nftables.SetDatatype{f.typ}, interval: true}
-	from := ruleSet{name: "from" + f.digit, key: pools.key, data: []nftables.SetDatatype{nftables.TypeVerdict}, interval: true}
-	into := ruleSet{name: "into" + f.digit, key: pools.key, data: from.data, interval: true}
+
+	target := nftables.MustConcatSetType(f.Key, nftables.TypeInetService)
+
+	return []ruleset.Set{
+		asMap(newSet("ports"+f.Digit, one, f.Key, nftables.TypeInetProto, nftables.TypeInetService), target),
+		asMap(newSet("every"+f.Digit, every, nftables.TypeInetProto, nftables.TypeInetService), target),
+	}
+}
+
+// poolSets returns the interval sets of the pools.
+func (s objects) poolSets(f match.Family) []ruleset.Set {
 	var overlaid []kernel.Pool
 	for _, pair := range s.untrackedPairs(f) {
 		overlaid = append(overlaid, pair[0])
 	}
 	slices.SortFunc(overlaid, func(a, b kernel.Pool) int { return a.Prefix.Compare(b.Prefix) })
-	joined := ruleSet{name: "joined" + f.digit, key: pools.key, interval: true, elements: intervals(objects{pools: overlaid}.disjoint(f), expr.VerdictGoto, func(kernel.Pool) string { return "" })}
-	disjoint := s.disjoint(f)
-	pools.elements = intervals(disjoint, expr.VerdictGoto, func(kernel.Pool) string { return "" })
-	from.elements = intervals(disjoint, expr.VerdictGoto, func(p kernel.Pool) string { return chainFrom(p.Network) })
-	into.elements = intervals(slices.DeleteFunc(disjoint, func(p kernel.Pool) bool { return !s.internal(p.Network) }), expr.VerdictJump,
-		func(p kernel.Pool) string { return chainInto(p.Network) })
-	return []ruleSet{s.sourceSet(f), ports, every, pools, from, into, joined}
+
+	all := s.disjoint(f)
+	internal := slices.DeleteFunc(slices.Clone(all), func(p kernel.Pool) bool { return !s.isInternal[p.Network] })
+
+	noVerdict := func(uint32) *expr.Verdict { return nil }
+	from := func(network uint32) *expr.Verdict {
+		return &expr.Verdict{Kind: expr.VerdictGoto, Chain: chainFrom(network)}
+	}
+	into := func(network uint32) *expr.Verdict {
+		return &expr.Verdict{Kind: expr.VerdictJump, Chain: chainInto(network)}
+	}
+
+	return []ruleset.Set{
+		intervals(f, "pools", all, noVerdict),
+		asMap(intervals(f, "from", all, from), nftables.TypeVerdict),
+		asMap(intervals(f, "into", internal, into), nftables.TypeVerdict),
+		intervals(f, "joined", objects{pools: overlaid}.disjoint(f), noVerdict),
+	}
+}
+
+// intervals converts sorted, disjoint pools to an interval set. The kernel requires an explicit end for each interval, even if
+// the next one starts there.
+func intervals(f match.Family, name string, pools []kernel.Pool, verdict func(network uint32) *expr.Verdict) ruleset.Set {
+	set := newSet(name+f.Digit, nil, f.Key)
+	set.Interval = true
+
+	for _, p := range pools {
+		set.Elements = append(set.Elements, element{Key: p.Prefix.Addr().AsSlice(), VerdictData: verdict(p.Network)})
+		if after := netipx.PrefixLastIP(p.Prefix).Next(); after.IsValid() {
+			set.Elements = append(set.Elements, element{Key: after.AsSlice(), IntervalEnd: true})
+		}
+	}
+
+	return set
 }
 
 // untrackedPairs returns the (source, destination) pairs of pools in one address family that an untracked Passage
 // connects. Each pair appears in both directions.
-func (s objects) untrackedPairs(f ipFamily) (out [][2]kernel.Pool) {
+func (s objects) untrackedPairs(f match.Family) (out [][2]kernel.Pool) {
 	of := map[uint32][]kernel.Pool{}
 	for _, p := range s.pools {
-		if f.has(p.Prefix.Addr()) {
+		if f.Has(p.Prefix.Addr()) {
 			of[p.Network] = append(of[p.Network], p)
 		}
 	}
@@ -163,37 +249,15 @@ func (s objects) untrackedPairs(f ipFamily) (out [][2]kernel.Pool) {
 // disjoint returns the pools of one address family that are not contained in another pool. Pools can overlap only if
 // their networks are in different address spaces. The firewall treats a contained pool as part of the enclosing one,
 // because a packet does not reveal which of the two it belongs to.
-func (s objects) disjoint(f ipFamily) (out []kernel.Pool) {
+func (s objects) disjoint(f match.Family) (out []kernel.Pool) {
 	for _, p := range s.pools {
-		if !f.has(p.Prefix.Addr()) {
+		if !f.Has(p.Prefix.Addr()) {
 			continue
 		}
 		if n := len(out); n > 0 && out[n-1].Prefix.Overlaps(p.Prefix) {
 			continue
 		}
 		out = append(out, p)
-	}
-	return out
-}
-
-// internal reports whether a network is internal.
-func (s objects) internal(network uint32) bool {
-	return slices.ContainsFunc(s.pools, func(p kernel.Pool) bool { return p.Network == network && p.Internal })
-}
-
-// intervals converts sorted, disjoint pools to the elements of an interval set. The kernel requires an explicit end for
-// each interval, even if the next one starts there.
-func intervals(pools []kernel.Pool, kind expr.VerdictKind, chain func(kernel.Pool) string) (out []element) {
-	for _, p := range pools {
-		first, after := p.Prefix.Addr(), netipx.PrefixLastIP(p.Prefix).Next()
-		e := element{text: p.Prefix.String(), key: first.AsSlice()}
-		if to := chain(p); to != "" {
-			e = verdictElement(e.text, e.key, kind, to)
-		}
-		out = append(out, e)
-		if after.IsValid() {
-			out = append(out, element{key: after.AsSlice(), end: true})
-		}
 	}
 	return out
 }
@@ -209,7 +273,7 @@ func portKey(proto string, port uint16) []byte {
 	return append([]byte{Protocols[proto], 0, 0, 0}, word16(port)...)
 }
 
-func word16(port uint16) []byte { return append(binary.BigEndian.AppendUint16(nil, port), 0, 0) }
+func word16(port uint16) []byte { return append(match.Big16(port), 0, 0) }
 
 func chainFrom(network uint32) string { return fmt.Sprintf("from_%d", network) }
 

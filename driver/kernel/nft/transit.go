@@ -1,12 +1,12 @@
 package nft
 
 import (
-	"fmt"
-	"strings"
+	"slices"
 
 	"github.com/google/nftables/expr"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn/match"
 )
 
 // This file implements the guards against transit traffic; see kernel.DropTransit4.
@@ -19,18 +19,18 @@ const (
 
 // transitForward returns the rules of chain forward that select transit traffic.
 func (s objects) transitForward() (out []rule) {
-	for _, g := range s.transit {
-		family := statement{"meta nfproto ipv4", families[0].ofFamily()}
+	for _, g := range slices.Concat(s.guards[kernel.DropTransit4], s.guards[kernel.DropTransit6]) {
+		family := match.IPv4
 		if g.Rule == kernel.DropTransit6 {
-			family = statement{"meta nfproto ipv6", families[1].ofFamily()}
+			family = match.IPv6
 		}
 
-		from := iifnameIs(g.Dev)
+		from := iif.is(g.Dev)
 		if g.Dev == kernel.AllLinks {
-			from = iifnameNotPrefix(kernel.Prefix)
+			from = iif.lacksPrefix(kernel.Prefix)
 		}
 
-		out = append(out, rule{[]statement{family, from, oifnameNotPrefix(kernel.Prefix), jump("transit")}, transitComment(g)})
+		out = append(out, newRule(family.Matches(), from, oif.lacksPrefix(kernel.Prefix), match.Jump("transit")))
 	}
 
 	return out
@@ -39,31 +39,18 @@ func (s objects) transitForward() (out []rule) {
 // transitChain drops transit traffic, unless it involves an unknown bridge or stays within one bridge. The forward hook
 // cannot distinguish the frames that br_netfilter shows from packets that are routed back into their bridge.
 func (s objects) transitChain() (out []rule) {
-	if len(s.transit) == 0 {
+	if !s.has(kernel.DropTransit4) && !s.has(kernel.DropTransit6) {
 		return nil
 	}
 
-	for _, dev := range s.knownBridges {
-		g := kernel.Guard{Rule: kernel.KnownBridge, Dev: dev}
-		out = append(out, rule{[]statement{iifnameIs(dev), oifnameIs(dev), returnVerdict()}, transitComment(g)})
+	for _, dev := range s.devs(kernel.KnownBridge) {
+		out = append(out, newRule(iif.is(dev), oif.is(dev), match.Return()))
 	}
 
 	return append(out,
-		newRule(isBridge("iifkind", metaIIFKind), iifnameNot("bridges"), returnVerdict()),
-		newRule(isBridge("oifkind", metaOIFKind), oifnameNot("bridges"), returnVerdict()),
+		newRule(isBridge(metaIIFKind), iif.notIn("bridges"), match.Return()),
+		newRule(isBridge(metaOIFKind), oif.notIn("bridges"), match.Return()),
 		newRule(drop()))
 }
 
-func transitComment(g kernel.Guard) string { return string(g.Rule) + " " + g.Dev }
-
-// parseTransit parses the result of transitComment.
-func parseTransit(text string) (kernel.Guard, bool) {
-	word, dev, _ := strings.Cut(text, " ")
-	g := kernel.Guard{Rule: kernel.GuardRule(word), Dev: dev}
-
-	return g, g.IsTransit() && checkDev(dev) == nil
-}
-
-func isBridge(word string, key expr.MetaKey) statement {
-	return statement{fmt.Sprintf("meta %s %q", word, "bridge"), []expr.Any{&expr.Meta{Key: key, Register: 1}, equals(ifname("bridge")...)}}
-}
+func isBridge(kind expr.MetaKey) statement { return match.Meta(kind, ifname("bridge")...) }

@@ -5,6 +5,8 @@ import (
 	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/nftconn/match"
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 )
 
 // The rules in this file prevent containers from injecting packets into the tunnels between hosts. A host authenticates tunnel
@@ -14,17 +16,17 @@ import (
 
 // unencryptedTunnels returns the guards of the cluster's unencrypted tunnels, or nil if there is no remote host.
 func (s objects) unencryptedTunnels() []kernel.Guard {
-	if len(s.peers) == 0 {
+	if !s.has(kernel.AllowVTEP) {
 		return nil
 	}
-	return slices.Concat(s.closedPorts, slices.DeleteFunc(slices.Clone(s.untracked), func(g kernel.Guard) bool { return g.Kind == "" }))
+	return slices.Concat(s.guards[kernel.DropUnknownVTEPs], slices.DeleteFunc(slices.Clone(s.guards[kernel.NoTrack]), func(g kernel.Guard) bool { return g.Kind == "" }))
 }
 
 // tunnelPrerouting checks the source of all tunnel packets, whether this host receives or forwards them.
 func (s objects) tunnelPrerouting() (out []rule) {
 	for _, g := range s.unencryptedTunnels() {
 		for _, packet := range tunnelPackets(g) {
-			out = append(out, newRule(packet, jump("forged")))
+			out = append(out, newRule(packet, match.Jump("forged")))
 		}
 	}
 	return out
@@ -33,12 +35,12 @@ func (s objects) tunnelPrerouting() (out []rule) {
 // tunnelInput returns the rules for tunnel packets that are delivered to this host. They match any destination, because
 // the kernel accepts tunnel packets on all local addresses.
 func (s objects) tunnelInput() (out []rule) {
-	for _, g := range s.closedPorts {
-		f := familyOf(g.Tunnel.Addr())
-		out = append(out, rule{append(tunnelPackets(g), f.saddrIn("admitted"+f.digit, false), drop()), g.Comment()}, onlyAtVTEP(g, s.closedPorts))
+	for _, g := range s.guards[kernel.DropUnknownVTEPs] {
+		f := match.FamilyOf(g.Tunnel.Addr())
+		out = append(out, newRule(toPortOf(g), saddr.notIn(f, "admitted"), drop()), onlyAtVTEP(g, s.guards[kernel.DropUnknownVTEPs]))
 	}
-	for _, g := range s.onlyEncrypted { // WireGuard also delivers packets from containers to this host's addresses in their networks
-		out = append(out, rule{append(tunnelPackets(g), iifnameIsNot(kernel.WireGuardLink), drop()), g.Comment()}, onlyAtVTEP(g, s.onlyEncrypted))
+	for _, g := range s.guards[kernel.OnlyEncrypted] { // WireGuard also delivers packets from containers to this host's addresses in their networks
+		out = append(out, newRule(toPortOf(g), iif.isNot(kernel.WireGuardLink), drop()), onlyAtVTEP(g, s.guards[kernel.OnlyEncrypted]))
 	}
 	return append(out, s.toOpenPorts("no_containers")...)
 }
@@ -46,10 +48,10 @@ func (s objects) tunnelInput() (out []rule) {
 // onlyAtVTEP returns a rule that drops packets to g's port unless they are addressed to the VTEP of one of the guards
 // in all. There can be several, because a guard for the host's previous address may still exist.
 func onlyAtVTEP(g kernel.Guard, all []kernel.Guard) rule {
-	f, elsewhere := familyOf(g.Tunnel.Addr()), tunnelPackets(g)
+	f, elsewhere := match.FamilyOf(g.Tunnel.Addr()), tunnelPackets(g)
 	for _, own := range all {
-		if vtep := own.Tunnel.Addr(); f.has(vtep) {
-			elsewhere = append(elsewhere, f.daddr(netip.PrefixFrom(vtep, vtep.BitLen()), false))
+		if vtep := own.Tunnel.Addr(); f.Has(vtep) {
+			elsewhere = append(elsewhere, daddr.outside(netip.PrefixFrom(vtep, vtep.BitLen())))
 		}
 	}
 	return newRule(append(elsewhere, drop())...)
@@ -58,9 +60,9 @@ func onlyAtVTEP(g kernel.Guard, all []kernel.Guard) rule {
 // tunnelForward returns the rules for tunnel packets that this host forwards.
 func (s objects) tunnelForward() (out []rule) {
 	for _, g := range s.unencryptedTunnels() {
-		f := familyOf(g.Tunnel.Addr())
+		f := match.FamilyOf(g.Tunnel.Addr())
 		for _, packet := range tunnelPackets(g) {
-			out = append(out, newRule(packet, f.daddrIn("admitted"+f.digit, true), jump("between_hosts")))
+			out = append(out, newRule(packet, daddr.in(f, "admitted"), match.Jump("between_hosts")))
 		}
 	}
 	return append(out, s.toOpenPorts("open_vteps")...)
@@ -69,9 +71,9 @@ func (s objects) tunnelForward() (out []rule) {
 // toOpenPorts returns rules that jump to chain for packets to the port of a VXLAN network with external VTEPs.
 func (s objects) toOpenPorts(chain string) (out []rule) {
 	seen := map[uint16]bool{}
-	for _, g := range s.openVTEPs {
+	for _, g := range s.guards[kernel.NoContainers] {
 		if !seen[g.Tunnel.Port()] {
-			out = append(out, newRule(append(tunnelPackets(g), jump(chain))...))
+			out = append(out, newRule(toPortOf(g), match.Jump(chain)))
 		}
 		seen[g.Tunnel.Port()] = true
 	}
@@ -81,28 +83,28 @@ func (s objects) toOpenPorts(chain string) (out []rule) {
 // tunnelChains returns the chains to which the tunnel rules jump. A host can be the router for other hosts, for example
 // for virtual machines on one of its bridges. A reverse-path check distinguishes those hosts from a container that
 // spoofs their address.
-func (s objects) tunnelChains() (out []ruleChain) {
+func (s objects) tunnelChains() (out []ruleset.Chain) {
 	if len(s.unencryptedTunnels()) > 0 {
-		between, forged := ruleChain{name: "between_hosts"}, ruleChain{name: "forged"}
-		for _, f := range families {
-			if !slices.ContainsFunc(s.peers, f.has) {
+		between, forged := ruleset.Chain{Name: "between_hosts"}, ruleset.Chain{Name: "forged"}
+		for _, f := range match.Families {
+			if !slices.ContainsFunc(s.guards[kernel.AllowVTEP], func(g kernel.Guard) bool { return f.Has(g.Peer) }) {
 				continue
 			}
 
-			between.rules = append(between.rules, newRule(f.saddrIn("admitted"+f.digit, false), drop()))
+			between.Rules = append(between.Rules, newRule(saddr.notIn(f, "admitted"), drop()))
 			for _, links := range []string{"others", "gateways"} {
-				forged.rules = append(forged.rules, newRule(iifname(links), f.saddrIn("admitted"+f.digit, true), noReverseRoute(), drop()))
+				forged.Rules = append(forged.Rules, newRule(iif.in(links), saddr.in(f, "admitted"), match.NotViaIncoming(match.Source), drop()))
 			}
 		}
 		out = append(out, between, forged)
 	}
-	if len(s.openVTEPs) > 0 {
+	if s.has(kernel.NoContainers) {
 		var open []rule
-		for _, g := range s.openVTEPs {
-			open = append(open, rule{append(tunnelPackets(g), tunnelAddr(g, "daddr"), goTo("no_containers")), g.Comment()})
+		for _, g := range s.guards[kernel.NoContainers] {
+			open = append(open, newRule(toPortOf(g), daddr.is(g.Tunnel.Addr()), match.Goto("no_containers")))
 		}
-		out = append(out, ruleChain{name: "open_vteps", rules: open},
-			ruleChain{name: "no_containers", rules: []rule{newRule(iifname("others"), drop()), newRule(iifname("gateways"), drop())}})
+		out = append(out, ruleset.Chain{Name: "open_vteps", Rules: open},
+			ruleset.Chain{Name: "no_containers", Rules: []rule{newRule(iif.in("others"), drop()), newRule(iif.in("gateways"), drop())}})
 	}
 	return out
 }

@@ -36,6 +36,9 @@ func FamilyOf(a netip.Addr) Family {
 	return IPv6
 }
 
+// Has reports whether an address is of the family.
+func (f Family) Has(a netip.Addr) bool { return a.BitLen() == 8*int(f.Key.Bytes) }
+
 // Matches matches the packets of the family.
 func (f Family) Matches() Exprs { return Meta(expr.MetaKeyNFPROTO, f.Proto) }
 
