@@ -308,7 +308,7 @@ func (f *fakeSharing) Check() error { return f.why }
 
 func (f *fakeSharing) SharedID(network string) string { return network }
 
-func (f *fakeSharing) NetworkRemoved(network string) error {
+func (f *fakeSharing) NetworkRemoved(_ context.Context, network string) error {
 	f.removed = append(f.removed, network)
 	f.missed = f.missed || !f.has(network)
 	return nil

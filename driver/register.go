@@ -42,6 +42,10 @@ func (r *registrar) register(ctx context.Context, n intent.Network, requested cl
 	if n.Options.Everywhere {
 		r.awaitRemoval(ctx, n, requested)
 	}
+	if err := checkWeakerCopy(n, r.ledger.State()); err != nil {
+		return cluster.Network{}, err
+	}
+
 	agreed, known := r.ledger.State().NetworkOf(n.Pools)
 	for _, local := range r.store.Intent().Networks {
 		if !slices.Equal(local.Pools, agreed.Pools) {
@@ -105,7 +109,8 @@ func (r *registrar) awaitRemoval(ctx context.Context, n intent.Network, requeste
 	for !r.store.Intent().HasNetwork(n.Pools) {
 		agreed, _ := r.ledger.State().NetworkOf(n.Pools)
 		isContradicted := r.neededByOthers(agreed) && intent.Contradicts(requested, agreed.Def)
-		isBlocked := isContradicted || r.checkNewRoutes(agreed, cluster.Network{Pools: n.Pools, Def: requested}) != nil
+		isWeaker := checkWeakerCopy(n, r.ledger.State()) != nil
+		isBlocked := isContradicted || isWeaker || r.checkNewRoutes(agreed, cluster.Network{Pools: n.Pools, Def: requested}) != nil
 
 		if !isBlocked || !notify.Wait(ctx, nil, removalTimeout/80) {
 			return

@@ -56,7 +56,7 @@ func TestEverywhere(t *testing.T) {
 				return strings.TrimSpace(id)
 			}
 			here, there := id(s.Host(1)), id(s.Host(2))
-			docker(t, s.Host(1), "network", "prune", "-f")
+			docker(t, s.Host(1), "network", "rm", "app")
 			eventually(t, time.Minute, func() error {
 				if now := id(s.Host(1)); now == "" || now == here {
 					return fmt.Errorf("host1 has the network %q", now)
@@ -69,6 +69,17 @@ func TestEverywhere(t *testing.T) {
 			awaitProblem(t, s.Host(1), problem.NetworkKept, "stopped containers on host2")
 			docker(t, s.Host(2), "start", "db")
 			removeBoxes(t, b)
+		}},
+		{"prune", func(t *testing.T) {
+			const id = "docker network inspect -f {{.Id}} app"
+
+			there := sh(t, s.Host(2), id)
+			awaitPrints(t, s.Host(1), "docker system prune -f", "Deleted Networks:\napp")
+			s.awaitEverywhere(t, "app")
+
+			if now := sh(t, s.Host(2), id); now != there {
+				t.Errorf("host2 has another network: %q, not %q", now, there)
+			}
 		}},
 		{"offline", func(t *testing.T) {
 			away := s.Host(3)

@@ -278,35 +278,19 @@ func (u *tutorial) encrypt(t *testing.T) {
 	u.wantEncryption(t)
 }
 
-// prune removes the network twice. It is created again with the tutorial's first command, and then with the saved command.
+// prune prunes the network while the project is down.
 func (u *tutorial) prune(t *testing.T) {
-	u.follow(t, "Save the network")
-
 	s := &site{Lab: u.Lab}
 	one := u.Host(1)
 	docker(t, one, "rm", "-f", "web") // The container of the quick start would keep its network.
-
-	removeAndCreate := func(command string) {
-		sh(t, u.Host(2), "docker system prune -f")
-		s.awaitNowhere(t, "shop", u.live...)
-		sh(t, one, inShop+command)
-		s.awaitEverywhere(t, "shop", u.live...)
-	}
 
 	// The proxies stop first, so that no order is accepted and then lost.
 	for _, command := range []string{"stop -t 1 proxy", "--profile data down"} {
 		each(t, u.live, func(h *lab.Host) error { return runOn(h, inShop+"docker compose "+command) })
 	}
 
-	removeAndCreate(block(t, "../docs/tutorial.md", "docker network create"))
-	awaitPrints(t, u.Host(3), "timeout 2 isthmus watch --since 1m", "shop was removed on host2", "encrypt=wireguard")
-
-	for _, h := range u.live {
-		awaitProblem(t, h, problem.OptionsLost, "removed on host2", "encrypt=wireguard vip.web=10.40.0.200")
-	}
-
-	lab.Must(t)("", runProblemRemedy(t.Context(), one, "status", problem.OptionsLost, "isthmus networks update", ""))
-	removeAndCreate("sh network.sh")
+	awaitPrints(t, u.Host(2), "docker system prune -f", "shop")
+	s.awaitEverywhere(t, "shop", u.live...)
 
 	sh(t, one, inShop+"docker compose --profile data up -d --wait")
 	each(t, u.live[1:], func(h *lab.Host) error { return runOn(h, inShop+"docker compose up -d --wait") })

@@ -162,6 +162,20 @@ func (c *Client) RemoveNetwork(ctx context.Context, id string) error {
 	return err
 }
 
+// matchesNothing is a prune filter that requires a label both to exist and not to exist.
+const matchesNothing = `{"label": {"isthmus.none": true}, "label!": {"isthmus.none": true}}`
+
+// IsPruning reports whether the engine is running a prune. The engine runs one prune at a time, and refuses another with
+// the status 409 (moby, daemon/prune.go), so IsPruning requests a prune that removes nothing. Calls must not overlap.
+func (c *Client) IsPruning(ctx context.Context) (bool, error) {
+	err := c.do(ctx, http.MethodPost, "/networks/prune", url.Values{"filters": {matchesNothing}}, nil, nil)
+	if refusal, isAnswer := errors.AsType[*Error](err); isAnswer {
+		return refusal.Status == http.StatusConflict, nil
+	}
+
+	return false, err
+}
+
 // networkEvents is the filter for the creation and removal of networks.
 const networkEvents = `{"type": {"network": true}, "event": {"create": true, "destroy": true}}`
 

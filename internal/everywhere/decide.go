@@ -370,7 +370,7 @@ func (l *Loop) Problems() []problem.Problem {
 		return []problem.Problem{problem.New(problem.EverywhereWithheld, problem.Facts{Seen: strings.Join(missing, ", "), Words: problem.Words{"how": l.Remedy}})}
 	}
 	users := l.users(r)
-	lost, _ := l.reportLost()
+	lost := l.reportLost()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	out := slices.Concat(l.problems, l.failures, lost)

@@ -6,6 +6,7 @@
 //
 //   - A new local Docker network is shared with the cluster, and a shared network that is missing locally is created.
 //   - A network that the user removed locally is unshared, and a network that is no longer shared is removed locally.
+//     A prune does not count as such a removal.
 //
 // Docker does not ask a driver for permission to remove a network, so the cluster decides afterwards. If containers on
 // any host still use the network, it stays shared and is recreated on the host where it was removed. Running containers

@@ -13,17 +13,16 @@ import (
 	"github.com/isthmus-net/isthmus/internal/vip"
 )
 
-// No file records the options that updates have set, and a prune on any host removes them together with the network. Each
-// host therefore remembers them by the network's name, and reports if a new network of that name lacks them.
+// No file records the options that updates have set, and docker network rm removes them together with the network. Each
+// host therefore remembers them by the network's name, and reports if a new network of that name is less protected.
 
-// reminderTime is how long a host remembers a removed network without updates, and shows a notice for lost options.
+// reminderTime is how long a host remembers a removed network without updates.
 const reminderTime = 24 * time.Hour
 
 // History is what this host knows about the latest shared network of one name.
 type History struct {
 	Shared cluster.Shared `json:"shared"`
 	Epoch  string         `json:"era"`
-	Since  time.Time      `json:"since"` // when this host first saw the network
 
 	// Updates contains the values that updates have set in this network or its predecessors, or "" for an unset option.
 	Updates map[string]string `json:"updates,omitempty"`
@@ -66,7 +65,7 @@ func followHistory(all map[string]History, state *cluster.State, removedBy func(
 	}
 
 	for name, n := range current {
-		all[name] = all[name].with(n, epochOf(state), now)
+		all[name] = all[name].with(n, epochOf(state))
 	}
 
 	return removed
@@ -88,11 +87,7 @@ func (h History) removed(state *cluster.State, by cluster.HostID, now time.Time)
 }
 
 // with returns the history after the cluster state has shown n.
-func (h History) with(n cluster.Network, epoch string, now time.Time) History {
-	if h.Shared.ID != n.Shared.ID {
-		h.Since = now
-	}
-
+func (h History) with(n cluster.Network, epoch string) History {
 	// An update does not record which service addresses it has named, so it confirms all of them.
 	isService := func(key, _ string) bool { return strings.HasPrefix(key, vip.KeyPrefix) }
 	hasOtherPools := !slices.Equal(h.Shared.Pools(), n.Pools)
@@ -123,7 +118,7 @@ func (h History) with(n cluster.Network, epoch string, now time.Time) History {
 	return h
 }
 
-// WithEncryption adds the encryption that a network has inherited from the setting ENCRYPT or from another host.
+// WithEncryption adds the encryption that a network has got by default or from another host.
 func WithEncryption(t cluster.Template, def cluster.Definition) cluster.Template {
 	if _, hasAlias := t.Options["encrypted"]; hasAlias || cmp.Or(def.Encrypt, "off") == "off" {
 		return t
@@ -161,7 +156,7 @@ func (l *Loop) lostOptions(n cluster.Network) (History, LostOptions) {
 		return h, LostOptions{}
 	}
 
-	h = h.with(n, h.Epoch, time.Now()) // The history may be older than the cluster state.
+	h = h.with(n, h.Epoch) // The history may be older than the cluster state.
 
 	return h, l.CompareOptions(n, h.Updates)
 }
@@ -174,28 +169,20 @@ func (l *Loop) Confirms(current, proposed cluster.Network) bool {
 	return before != after
 }
 
-// reportLost returns problems for the networks that are weaker than their predecessors, and notices for other losses.
-func (l *Loop) reportLost() (problems []problem.Problem, notices []string) {
+// reportLost returns problems for the networks that are weaker than their predecessors.
+func (l *Loop) reportLost() (problems []problem.Problem) {
 	for _, n := range l.Ledger.State().Shared() {
-		switch h, lost := l.lostOptions(n); {
-		case lost.Restore == "":
-		case lost.IsWeaker && n.IsUpdatable():
-			problems = append(problems, problem.New(problem.OptionsLost, problem.Facts{Subject: n.Shared.Name, Seen: lost.Restore, Words: problem.Words{
-				"removal": h.Removal(),
-				"restore": problem.Shell(strings.Trim(problem.UpdateCommand(n, lost.Restore), "`")),
-				"confirm": problem.UpdateCommand(n, lost.Confirm),
-			}}))
-		case time.Since(h.Since) < reminderTime:
-			notices = append(notices, fmt.Sprintf("Network %s was %s, and was created again without its updates: %s.", quoteName(n.Shared.Name), h.Removal(), lost.Restore))
+		h, lost := l.lostOptions(n)
+		if !lost.IsWeaker || !n.IsUpdatable() {
+			continue
 		}
+
+		problems = append(problems, problem.New(problem.OptionsLost, problem.Facts{Subject: n.Shared.Name, Seen: lost.Restore, Words: problem.Words{
+			"removal": h.Removal(),
+			"restore": problem.Shell(strings.Trim(problem.UpdateCommand(n, lost.Restore), "`")),
+			"confirm": problem.UpdateCommand(n, lost.Confirm),
+		}}))
 	}
 
-	return problems, notices
-}
-
-// Notices describes lost options that protect nothing.
-func (l *Loop) Notices() []string {
-	_, notices := l.reportLost()
-
-	return notices
+	return problems
 }

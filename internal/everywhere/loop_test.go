@@ -96,7 +96,7 @@ func TestRun(t *testing.T) {
 // TestStoppedContainers checks that all hosts keep a network that a stopped container on any host still uses.
 func TestStoppedContainers(t *testing.T) {
 	w := newFaultFreeSim(t)
-	holds, prunes := w.hosts[0], w.hosts[1]
+	holds, removes := w.hosts[0], w.hosts[1]
 	id, err := holds.Create(t.Context(), app("everywhere"))
 	if err != nil {
 		t.Fatal(err)
@@ -104,25 +104,25 @@ func TestStoppedContainers(t *testing.T) {
 	w.converge(t.Context())
 	holds.networks[id].stopped = true
 	for range 2 {
-		for made := range prunes.networks {
-			prunes.drop(made)
+		for made := range removes.networks {
+			removes.drop(made)
 		}
-		prunes.loop.converge(t.Context())
+		removes.loop.converge(t.Context())
 		w.converge(t.Context())
-		if holds.networks[id] == nil || len(prunes.networks) != 1 {
-			t.Fatalf("there are %v, and on the other host %v", holds.networks, prunes.networks)
+		if holds.networks[id] == nil || len(removes.networks) != 1 {
+			t.Fatalf("there are %v, and on the other host %v", holds.networks, removes.networks)
 		}
-		if p, _ := problem.Find(prunes.loop.Problems(), problem.NetworkKept); p.Seen != "stopped containers on host1" {
+		if p, _ := problem.Find(removes.loop.Problems(), problem.NetworkKept); p.Seen != "stopped containers on host1" {
 			t.Errorf("the reason is %q", p.Seen)
 		}
 	}
 	holds.networks[id].stopped = false
-	for made := range prunes.networks {
-		prunes.drop(made)
+	for made := range removes.networks {
+		removes.drop(made)
 	}
 	w.converge(t.Context())
-	if len(holds.networks)+len(prunes.networks) > 0 {
-		t.Errorf("without containers there are %v, and on the other host %v", holds.networks, prunes.networks)
+	if len(holds.networks)+len(removes.networks) > 0 {
+		t.Errorf("without containers there are %v, and on the other host %v", holds.networks, removes.networks)
 	}
 
 	holds.add(app("everywhere"))
@@ -130,9 +130,41 @@ func TestStoppedContainers(t *testing.T) {
 	for _, n := range holds.networks {
 		n.containers = 1
 	}
-	prunes.sync()
-	if problems := prunes.loop.Problems(); len(prunes.networks) != 1 || len(problems) > 0 {
-		t.Errorf("after a user has created the network again, the host has %v and reports %v", prunes.networks, problems)
+	removes.sync()
+	if problems := removes.loop.Problems(); len(removes.networks) != 1 || len(problems) > 0 {
+		t.Errorf("after a user has created the network again, the host has %v and reports %v", removes.networks, problems)
+	}
+}
+
+// TestPruneStaysLocal removes an unused network in a prune, while Docker does not answer, and on request.
+func TestPruneStaysLocal(t *testing.T) {
+	for name, c := range map[string]struct {
+		isPruning bool
+		err       error
+		want      int
+	}{
+		"prune":     {isPruning: true, want: 1},
+		"no answer": {err: context.DeadlineExceeded, want: 1},
+		"rm":        {},
+	} {
+		w := newFaultFreeSim(t)
+		h := w.hosts[0]
+
+		id, err := h.Create(t.Context(), app("everywhere"))
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		w.converge(t.Context())
+		h.isPruning, h.pruneErr = c.isPruning, c.err
+		h.drop(id)
+		w.converge(t.Context())
+
+		for _, h := range w.hosts {
+			if problems := h.loop.Problems(); len(h.networks) != c.want || len(problems) > 0 {
+				t.Errorf("%s: %s has %v and reports %v", name, h.name, h.networks, problems)
+			}
+		}
 	}
 }
 

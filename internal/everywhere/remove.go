@@ -12,7 +12,11 @@ import (
 
 // Docker does not tell the driver who removes a network. It also completes a removal whose request was canceled, even
 // after the plugin has restarted. The loop therefore stores each of its own removals before it sends the request, and
-// attributes all other removals to the user.
+// attributes all other removals to the user, unless the engine is pruning. A prune names no network and often runs
+// unattended, so it must not delete the only record of a network's options.
+
+// pruneQueryTimeout leaves time for the rest of Docker's request.
+const pruneQueryTimeout = 5 * time.Second
 
 // userRemoval describes the user's latest removal of a local network.
 type userRemoval struct {
@@ -77,15 +81,17 @@ func (l *Loop) removeLocally(ctx context.Context, id string) error {
 	return err
 }
 
-// NetworkRemoved records that a Docker network is being removed. If the user initiated the removal, the network will be
-// removed on all hosts.
-func (l *Loop) NetworkRemoved(network string) error {
+// NetworkRemoved records that a Docker network is being removed. If the user has asked for that, the network will be
+// removed on all hosts. Otherwise, the loop creates it again as long as it is shared.
+func (l *Loop) NetworkRemoved(ctx context.Context, network string) error {
 	defer notify.Send(l.kick)
+
+	isRequested := l.isRequestedByUser(ctx, network)
 
 	return l.update(func(m localState) {
 		own, known := m.Networks[network]
 		delete(m.Networks, network)
-		if !known || m.Removing[network] {
+		if !known || !isRequested {
 			return
 		}
 
@@ -93,6 +99,34 @@ func (l *Loop) NetworkRemoved(network string) error {
 		l.userRemovals[own.Template.Name] = userRemoval{time.Now(), own.Template.Pools(), own.Shared}
 		time.AfterFunc(l.grace, func() { notify.Send(l.kick) })
 	})
+}
+
+// isRequestedByUser reports whether a network is being removed neither by the loop nor by a prune.
+func (l *Loop) isRequestedByUser(ctx context.Context, network string) bool {
+	l.mu.Lock()
+	isOwn := l.state.Removing[network]
+	l.mu.Unlock()
+
+	if isOwn {
+		return false
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, pruneQueryTimeout)
+	defer cancel()
+
+	l.pruneQuery.Lock()
+	defer l.pruneQuery.Unlock()
+
+	isPruning, err := l.Engine.IsPruning(ctx)
+
+	switch log := l.Log.WithField("network", cluster.ShortID(network)); {
+	case err != nil:
+		log.WithError(err).Warn("cannot ask Docker whether a prune removes a network with everywhere=on, so the network stays in the cluster; remove it again")
+	case isPruning:
+		log.Info("a prune has removed a network with everywhere=on from this host; it stays in the cluster, and is created again")
+	}
+
+	return err == nil && !isPruning
 }
 
 // AwaitRemovals waits briefly until the cluster has processed the user's removals of networks that no other host has.
