@@ -20,7 +20,7 @@ import (
 
 func registered(n byte, session uint64, tombstone bool) cluster.Host {
 	name := "host" + string('0'+n)
-	return cluster.Host{ID: cluster.HostID(name), Name: name, VTEP: netip.AddrFrom4([4]byte{192, 0, 2, n}), Session: session, Tombstone: tombstone}
+	return cluster.Host{ID: cluster.HostID(name), Name: name, VTEP: netip.AddrFrom4([4]byte{192, 168, 202, n}), Session: session, Tombstone: tombstone}
 }
 
 // TestRemovedHostLosesAccess checks that the entries and firewall rules for a host that was removed from the cluster
@@ -33,35 +33,35 @@ func TestRemovedHostLosesAccess(t *testing.T) {
 	h.gossip.announce("host3", cluster.Record{Network: 1}, remote(1, "new", "10.1.0.4", "02:00:00:00:03:04"))
 	h.awaitHas("neigh 10.1.0.3")
 	h.awaitHas("neigh 10.1.0.4")
-	h.contains("guard admit peer 192.0.2.2")
-	h.contains("guard admit peer 192.0.2.3")
-	h.contains("guard drop-strangers tunnel 192.0.2.1:8475")
+	h.contains("guard admit peer 192.168.202.2")
+	h.contains("guard admit peer 192.168.202.3")
+	h.contains("guard drop-strangers tunnel 192.168.202.1:8475")
 
 	// Restart the plugin with no gossip data.
 	h.stop()
 	h.gossip.change(func() { h.gossip.converged, h.gossip.streams = false, map[cluster.HostID]cluster.Stream{} })
-	h.kernel.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: netip.MustParseAddr("192.0.2.77")})
+	h.kernel.Put(kernel.Guard{Rule: kernel.AllowVTEP, Peer: netip.MustParseAddr("192.168.202.77")})
 	h.start(fastIntervals)
 	h.ok(h.loop.Sync(context.Background(), 0))
 	h.contains("neigh 10.1.0.3")
-	h.contains("guard admit peer 192.0.2.77")
+	h.contains("guard admit peer 192.168.202.77")
 	for _, gone := range []cluster.Host{registered(2, 5, true), registered(2, 0, false)} {
 		h.ledger.register(gone)
-		h.awaitNot("192.0.2.2\n")
+		h.awaitNot("192.168.202.2\n")
 		h.lacks("neigh 10.1.0.3")
 		h.lacks("neigh fe80::ff:fe00:203")
 		h.contains("neigh 10.1.0.4")
-		h.contains("guard admit peer 192.0.2.3")
-		h.contains("guard admit peer 192.0.2.77")
+		h.contains("guard admit peer 192.168.202.3")
+		h.contains("guard admit peer 192.168.202.77")
 		h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 		h.ok(h.loop.Sync(context.Background(), 0))
-		h.lacks("192.0.2.2\n")
+		h.lacks("192.168.202.2\n")
 		h.ledger.register(registered(2, 9, false))
 		h.awaitHas("neigh 10.1.0.3")
-		h.contains("guard admit peer 192.0.2.2")
+		h.contains("guard admit peer 192.168.202.2")
 	}
 	h.gossip.change(func() { h.gossip.converged = true })
-	h.awaitNot("192.0.2.77")
+	h.awaitNot("192.168.202.77")
 	h.ok(h.delete("app"))
 	if left := h.kernel.String(); left != "" {
 		t.Fatalf("left in the kernel:\n%s", left)
@@ -89,8 +89,8 @@ func TestDuplicateAddressIsReported(t *testing.T) {
 	// Compute the other host's plan from the same two records.
 	in, v := h.store.Intent(), h.planInput()
 	local := plan.Make(in, v).Records
-	v.Host, v.VTEP = "host2", netip.MustParseAddr("192.0.2.2")
-	v.Streams = []cluster.Stream{{Owner: "host1", Info: cluster.HostInfo{VTEP: netip.MustParseAddr("192.0.2.1")}, Records: map[cluster.RecordKey]cluster.Record{}}}
+	v.Host, v.VTEP = "host2", netip.MustParseAddr("192.168.202.2")
+	v.Streams = []cluster.Stream{{Owner: "host1", Info: cluster.HostInfo{VTEP: netip.MustParseAddr("192.168.202.1")}, Records: map[cluster.RecordKey]cluster.Record{}}}
 	for _, r := range local {
 		v.Streams[0].Records[r.Key()] = r
 	}

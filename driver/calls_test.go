@@ -23,7 +23,7 @@ func TestContainerLifecycle(t *testing.T) {
 		t.Run(attach, func(t *testing.T) {
 			h := startHost(t)
 			h.app("attach=" + attach)
-			h.contains("link is-v4097 type vxlan id 4097 local 192.0.2.1 dstport 8475 proxy")
+			h.contains("link is-v4097 type vxlan id 4097 local 192.168.202.1 dstport 8475 proxy")
 			h.run("web", "app", "10.1.0.2/16 fd01::2/64")
 			in, ok := h.kernel.Interface("/s/web", "eth0")
 			if !ok || in.Link.MAC.String() != h.mac("web") || in.Link.MTU != 1450 || fmt.Sprint(in.Addrs) != "[10.1.0.2/16 fd01::2/64]" {
@@ -157,7 +157,7 @@ func TestCreateNetworkRefusals(t *testing.T) {
 		{"underlay too small for IPv6", func(h *host) { h.ok(h.SetUnderlay(netip.Addr{}, 1280)) }, []string{"fd01::/64"}, nil, "create network: the underlay MTU is 1280, but IPv6 in this network needs 1330; raise the underlay MTU, or omit the IPv6 subnet"},
 		{"mtu of another host", func(h *host) { h.createOnHost2(cluster.Definition{Mode: "vxlan", MTU: 8000}) }, []string{"10.1.0.0/16"}, nil, "create network: host2 created the network, and its mtu=8000 needs packets of 8050 bytes, but the underlay MTU is 1500; remove the network on all hosts and create it with -o mtu=1450 or less"},
 		{"contradiction", func(h *host) { h.createOnHost2(cluster.Definition{Mode: "vxlan", ARP: "flood"}) }, []string{"10.1.0.0/16"}, []string{"arp=suppress"}, "create network: attach network 10.1.0.0/16: network 10.1.0.0/16 is {Mode:vxlan VNI:4097 MTU:0 ARP:flood BUM:replicate Encrypt:off Underlay: Submode: Flag: VLAN: Fallback: Gateway:docker RouteTo:}"},
-		{"encrypted without a key", nil, []string{"10.1.0.0/16"}, []string{"encrypted="}, "create network: encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; set the same cluster key on all hosts (KEY_FILE=/etc/isthmus.key)"},
+		{"encrypted without a key", nil, []string{"10.1.0.0/16"}, []string{"encrypted="}, "create network: encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; give it a key with `isthmus key rotate`"},
 		{"no answer", func(h *host) { h.ledger.setUnreachable(true) }, []string{"10.1.0.0/16"}, nil, "create network: attach network 10.1.0.0/16: ask the cluster: host9 does not answer"},
 		{"no addresses", func(h *host) { h.addresses.fail(errors.New("pool is full")) }, []string{"10.1.0.0/16"}, nil, "create network: pool is full"},
 		{"device in the way", func(h *host) { h.kernel.Fail(-1, "add link is-v4097", errors.New("VNI is in use")) }, []string{"10.1.0.0/16"}, nil, "create network: add link is-v4097: VNI is in use\nadd link is-a4097: no such parent is-v4097"},

@@ -24,7 +24,7 @@ func TestInterfaceDumpsPerStart(t *testing.T) {
 		t.Run(mode, func(t *testing.T) {
 			s := newNetnsLab(t)
 			s.cable(false, false)
-			s.sh("ip -n %H addr add 192.0.2.1/24 dev eth1; ip netns exec %H sysctl -w net.ipv4.ip_forward=1")
+			s.sh("ip -n %H addr add 192.168.202.1/24 dev eth1; ip netns exec %H sysctl -w net.ipv4.ip_forward=1")
 
 			s.restart(defaultIntervals)
 			s.appWithGateway("mode=" + mode)
@@ -85,7 +85,7 @@ func TestNotificationsSuffice(t *testing.T) {
 		t.Run(options, func(t *testing.T) {
 			s := newNetnsLab(t)
 			s.cable(false, false)
-			s.sh("ip -n %H addr add 192.0.2.1/24 dev eth1; ip netns exec %H sysctl -w net.ipv4.ip_forward=1")
+			s.sh("ip -n %H addr add 192.168.202.1/24 dev eth1; ip netns exec %H sysctl -w net.ipv4.ip_forward=1")
 
 			rare := defaultIntervals
 			rare.Resync = time.Hour
@@ -142,9 +142,9 @@ func (s *netnsLab) randomChange(random *rand.Rand) string {
 		"ip route replace blackhole 10.1.0.2 proto 105 metric 26995",
 		"ip neigh flush to 10.1.0.0/16 nud permanent",
 		"ip neigh replace 10.1.0.3 dev is-v4097 lladdr 02:00:00:00:09:09 nud permanent",
-		"bridge fdb replace 02:00:00:00:02:00 dev is-v4097 dst 192.0.2.99 self permanent",
+		"bridge fdb replace 02:00:00:00:02:00 dev is-v4097 dst 192.168.202.99 self permanent",
 		"nft flush set inet isthmus sources4",
-		"nft add element inet isthmus admitted4 '{ 192.0.2.99 }'",
+		"nft add element inet isthmus admitted4 '{ 192.168.202.99 }'",
 		"nft add element inet isthmus sources4 '{ is-x . 10.1.0.99 }'",
 		"ip link set down " + e.PeerName(),
 		"ip link set nomaster " + e.PeerName(),

@@ -219,7 +219,7 @@ func TestScanAfterEndOfPolicy(t *testing.T) {
 func TestMTUChangesDuringStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := startBusyHost(t, "attach=bridge")
-		time.AfterFunc(time.Second, func() { h.SetUnderlay(netip.MustParseAddr("192.0.2.1"), 1400) })
+		time.AfterFunc(time.Second, func() { h.SetUnderlay(netip.MustParseAddr("192.168.202.1"), 1400) })
 
 		h.workOf(func() { h.startSlowly(2 * time.Second) })
 

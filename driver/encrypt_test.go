@@ -61,7 +61,8 @@ func TestEncryptAll(t *testing.T) {
 		{[]string{"mode=routed"}, "wireguard"},
 		{[]string{"mode=host-gw"}, "wireguard"},
 		{[]string{"mode=host-gw", "fallback=none"}, "wireguard"},
-		{[]string{"mode=host-gw", "fallback=ipip"}, "create network: option fallback=ipip conflicts with this host's setting ENCRYPT=on; omit fallback, or add -o encrypt=off"},
+		{[]string{"mode=host-gw", "fallback=ipip"}, "create network: option fallback=ipip does not work with encryption; omit fallback; " +
+			"the network is encrypted by default because this host has the setting ENCRYPT=on, so add -o encrypt=off only if plaintext is acceptable"},
 		{[]string{"mode=host-gw", "fallback=ipip", "encrypt=off"}, "off"},
 		{[]string{"encrypt=off"}, "off"},
 		{[]string{"mode=macvlan", "parent=eth0"}, "off"},

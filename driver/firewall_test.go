@@ -29,7 +29,7 @@ func TestFirewalldIsAProblem(t *testing.T) {
 	h.app()
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ok(h.create("rt", []string{"10.2.0.0/16"}, "mode=routed"))
-	forwards, arrives := h.problem(problem.FirewalldForward), h.problem(problem.FirewalldDrops, "source address=192.0.2.2 port port=8475 protocol=udp")
+	forwards, arrives := h.problem(problem.FirewalldForward), h.problem(problem.FirewalldDrops, "source address=192.168.202.2 port port=8475 protocol=udp")
 	h.kernel.SetRejecting(func(c kernel.Packet) bool { return c.Out != "" })
 	h.await("it is said", func() bool { return forwards() && !arrives() })
 	h.kernel.SetRejecting(func(c kernel.Packet) bool { return c.Out == "" })
@@ -49,13 +49,13 @@ func TestFirewalldIsAProblem(t *testing.T) {
 // TestFirewalldDropsControlPort checks that each protocol of the configured port is checked on a host without networks,
 // and that the remedy opens both.
 func TestFirewalldDropsControlPort(t *testing.T) {
-	const remedy = "firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=192.0.2.2 port port=7000 protocol=tcp accept' " +
-		"--add-rich-rule='rule family=ipv4 source address=192.0.2.2 port port=7000 protocol=udp accept'; firewall-cmd --reload"
+	const remedy = "firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=192.168.202.2 port port=7000 protocol=tcp accept' " +
+		"--add-rich-rule='rule family=ipv4 source address=192.168.202.2 port port=7000 protocol=udp accept'; firewall-cmd --reload"
 
 	h := startHost(t)
 	h.gossip.announce("host2")
 	input := h.planInput()
-	input.Members[0].Address = netip.MustParseAddrPort("192.0.2.1:7000")
+	input.Members[0].Address = netip.MustParseAddrPort("192.168.202.1:7000")
 	input.Index = plan.IndexOf(input.Members)
 
 	for port, tcp := range map[string]bool{"7000/tcp": true, "7000/udp": false} {
@@ -118,7 +118,7 @@ func TestChainIsAProblem(t *testing.T) {
 // reconcile.
 func TestSysctlIsAdvice(t *testing.T) {
 	h := startHost(t)
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	r := request("gw", []string{"10.1.0.0/16"}, "mode=host-gw")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))
@@ -186,7 +186,7 @@ func TestDroppedInsideWireGuard(t *testing.T) {
 // affected hosts.
 func TestAcceptCommand(t *testing.T) {
 	a := netip.MustParseAddr
-	hosts := map[netip.Addr]problem.Host{a("192.0.2.2"): {Name: "host2"}, a("192.0.2.3"): {Name: "host3"}, a("fd00::2"): {Name: "host2"}}
+	hosts := map[netip.Addr]problem.Host{a("192.168.202.2"): {Name: "host2"}, a("192.168.202.3"): {Name: "host3"}, a("fd00::2"): {Name: "host2"}}
 	from := func(chain, host string) kernel.Packet {
 		return kernel.Packet{In: "eth0", Src: a(host), Port: 8475, Chain: chain}
 	}
@@ -194,16 +194,16 @@ func TestAcceptCommand(t *testing.T) {
 		return kernel.Packet{Out: "eth0", Dst: a(host), Port: 8475, Chain: chain}
 	}
 	for want, dropped := range map[string][]kernel.Packet{
-		"iptables -I INPUT -s 192.0.2.2,192.0.2.3 -p udp --dport 8475 -j ACCEPT":           {from("ip filter INPUT", "192.0.2.2"), from("ip filter INPUT", "192.0.2.3")},
-		"ip6tables -I OUTPUT -t raw -d fd00::2 -p udp --dport 8475 -j ACCEPT":              {to("ip6 raw OUTPUT", "fd00::2")},
-		"nft insert rule inet filter input ip saddr '{ 192.0.2.2 }' udp dport 8475 accept": {from("inet filter input", "192.0.2.2")},
-		"nft insert rule ip6 own 'a;b' ip6 daddr '{ fd00::2 }' udp dport 8475 accept":      {to("ip6 own a;b", "fd00::2")},
+		"iptables -I INPUT -s 192.168.202.2,192.168.202.3 -p udp --dport 8475 -j ACCEPT":       {from("ip filter INPUT", "192.168.202.2"), from("ip filter INPUT", "192.168.202.3")},
+		"ip6tables -I OUTPUT -t raw -d fd00::2 -p udp --dport 8475 -j ACCEPT":                  {to("ip6 raw OUTPUT", "fd00::2")},
+		"nft insert rule inet filter input ip saddr '{ 192.168.202.2 }' udp dport 8475 accept": {from("inet filter input", "192.168.202.2")},
+		"nft insert rule ip6 own 'a;b' ip6 daddr '{ fd00::2 }' udp dport 8475 accept":          {to("ip6 own a;b", "fd00::2")},
 
 		"ip6tables -I INPUT -i is-w -p udp --dport 8477 -j ACCEPT":        {{In: "is-w", Src: a("fd00::2"), Port: 8477, Chain: "ip6 filter INPUT"}},
 		"nft insert rule inet own out oifname is-w udp dport 8477 accept": {{Out: "is-w", Dst: a("fd00::2"), Port: 8477, Chain: "inet own out"}},
 
-		"iptables -I INPUT -s 192.0.2.2 -p tcp --dport 7950 -j ACCEPT; iptables -I INPUT -s 192.0.2.2 -p udp --dport 7950 -j ACCEPT": {
-			{In: "eth0", Src: a("192.0.2.2"), Port: 7950, Control: true, Chain: "ip filter INPUT"},
+		"iptables -I INPUT -s 192.168.202.2 -p tcp --dport 7950 -j ACCEPT; iptables -I INPUT -s 192.168.202.2 -p udp --dport 7950 -j ACCEPT": {
+			{In: "eth0", Src: a("192.168.202.2"), Port: 7950, Control: true, Chain: "ip filter INPUT"},
 		},
 	} {
 		got := droppedPorts(dropped, hosts, "eth0")

@@ -113,7 +113,7 @@ func TestGatewayHostFailover(t *testing.T) {
 	h.driverKernel = wrapper
 	h.start(fastIntervals)
 	defer func() { h.stop() }()
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	r := request("app", []string{"10.1.0.0/16"}, "gateway=host:host2")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
@@ -122,10 +122,10 @@ func TestGatewayHostFailover(t *testing.T) {
 	h.awaitHas(elsewhere)
 	h.lacks(here)
 	h.await("host2 answers", func() bool { return wrapper.answers.Load() > 1 }) // a host that never replied may just be blocking pings
-	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
+	h.kernel.SetUnanswered(netip.MustParseAddr("192.168.202.2"), true)
 	h.awaitHas(here)
 	h.lacks(elsewhere)
-	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), false)
+	h.kernel.SetUnanswered(netip.MustParseAddr("192.168.202.2"), false)
 	h.awaitHas(elsewhere)
 	h.lacks(here)
 }
@@ -138,7 +138,7 @@ func TestBackupGatewayFailover(t *testing.T) {
 	h.driverKernel = wrapper
 	h.start(fastIntervals)
 	defer func() { h.stop() }()
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	for _, host := range []string{"host0", "host2"} {
 		h.gossip.announce(host, cluster.Record{Network: 1})
 	}
@@ -146,11 +146,11 @@ func TestBackupGatewayFailover(t *testing.T) {
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))
 	h.await("host2 answers", func() bool { return wrapper.answers.Load() > 1 })
-	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
+	h.kernel.SetUnanswered(netip.MustParseAddr("192.168.202.2"), true)
 	h.await("host0 stands in", h.problem(problem.GatewayOff, "host0 has taken over"))
 	before := wrapper.answers.Load()
 	h.await("host0 answers", func() bool { return wrapper.answers.Load() > before+1 })
-	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.0"), true)
+	h.kernel.SetUnanswered(netip.MustParseAddr("192.168.202.0"), true)
 	h.awaitHas("addr 10.1.0.1/32 dev is-b4097")
 	h.kernel.ResetLog()
 	requested := wrapper.calls.Load()
@@ -168,10 +168,10 @@ func TestGatewayHostUnreachableAtStartup(t *testing.T) {
 	h := newHost(t, t.TempDir())
 	h.start(fastIntervals)
 	defer func() { h.stop() }()
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	h.gossip.change(func() { h.gossip.converged = false })
-	h.kernel.SetUnanswered(netip.MustParseAddr("192.0.2.2"), true)
-	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", Session: 1, VTEP: netip.MustParseAddr("192.0.2.2")})
+	h.kernel.SetUnanswered(netip.MustParseAddr("192.168.202.2"), true)
+	h.ledger.register(cluster.Host{ID: "host2", Name: "host2", Session: 1, VTEP: netip.MustParseAddr("192.168.202.2")})
 	r := request("app", []string{"10.1.0.0/16"}, "gateway=host:host2")
 	r.IPv4Data[0].Gateway = "10.1.0.1/16"
 	h.ok(h.CreateNetwork(anyContext, r))

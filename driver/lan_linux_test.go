@@ -259,7 +259,7 @@ func TestLowMTUHostOnThisKernel(t *testing.T) {
 			p := fastIntervals
 			p.Resync, p.SandboxScan = 10*time.Second, time.Hour // prevent periodic resyncs from hiding missed changes
 			s.start(p)
-			s.sh("ip -n %H link add eth1 type bridge; ip -n %H addr add 192.0.2.1/24 dev eth1; ip -n %H link set eth1 up")
+			s.sh("ip -n %H link add eth1 type bridge; ip -n %H addr add 192.168.202.1/24 dev eth1; ip -n %H link set eth1 up")
 			s.gossip.announce("host2", cluster.Record{Network: 1, IPv4: netip.MustParseAddr("10.1.1.1")})
 			s.ledger.lease(1, cluster.Lease{ID: 8, Holder: "host2", Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.1.0/24")})
 			s.ok(s.create("n", []string{"10.1.0.0/16"}, c.options))

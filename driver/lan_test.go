@@ -168,7 +168,7 @@ func TestLANRefusals(t *testing.T) {
 		{"passthru beside another", first("mode=macvlan"), p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth1"}, "macvlan_mode=passthru needs exclusive use of its parent, but eth1 is already used by network 10.9.0.0/16; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
 		{"beside passthru", first("mode=macvlan", "macvlan_mode=passthru"), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is used exclusively by network 10.9.0.0/16, with macvlan_mode=passthru; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
 		{"passthru beside a stranger", child(kernel.Child{Name: "mv0", Kind: kernel.Macvlan, Mode: "bridge"}), p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth1"}, "macvlan_mode=passthru needs exclusive use of its parent, but eth1 is already used by interface mv0 on this host; use another parent, or a VLAN on this one, such as -o parent=eth1.50"},
-		{"passthru of the underlay", nil, p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth0"}, "macvlan_mode=passthru takes over all frames of parent eth0, which this host uses to reach the other hosts (192.0.2.1); use an interface that can be dedicated to the container"},
+		{"passthru of the underlay", nil, p4, []string{"mode=macvlan", "macvlan_mode=passthru", "parent=eth0"}, "macvlan_mode=passthru takes over all frames of parent eth0, which this host uses to reach the other hosts (192.168.202.1); use an interface that can be dedicated to the container"},
 		{"wireless", with(func(d *kernel.Device) { d.Wireless = true }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is wireless, and an access point accepts only one source MAC address per station; use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan"},
 		{"Amazon", with(func(d *kernel.Device) { d.Driver = "ena" }), p4, []string{"mode=macvlan", "parent=eth1"}, "parent eth1 is a virtual NIC of AWS (driver ena), which drops frames from MAC addresses that it did not assign; use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan, which needs no addresses from the cloud network"},
 		{"Google", with(func(d *kernel.Device) { d.Driver = "gve" }), p4, []string{"mode=macvlan", "parent=eth1.5"}, "parent eth1.5 is a virtual NIC of Google Cloud (driver gve), which drops frames from MAC addresses that it did not assign; use -o mode=ipvlan, whose containers share the host's MAC address, or mode vxlan, which needs no addresses from the cloud network"},
@@ -330,11 +330,11 @@ func TestBlocksAreRouted(t *testing.T) {
 		return cluster.Lease{ID: id, Pool: pools("10.9.0.0/16")[0], Block: netip.MustParsePrefix(prefix), Holder: cluster.HostID(holder)}
 	}
 	h.ledger.lease(50, block(8, "host1", "10.9.0.0/26"), block(9, "host2", "10.9.0.64/26"))
-	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.2 dev eth0")
+	h.awaitHas("fib 10.9.0.64/26 via 192.168.202.2 dev eth0")
 	h.lacks("fib 10.9.0.0/26")
 	h.gossip.announce("host3", cluster.Record{Network: 1})
 	h.ledger.lease(51, block(9, "host2", "10.9.0.64/26"), block(10, "host3", "10.9.0.128/26"))
-	h.awaitHas("fib 10.9.0.128/26 via 192.0.2.3 dev eth0")
+	h.awaitHas("fib 10.9.0.128/26 via 192.168.202.3 dev eth0")
 	h.ledger.lease(52, block(10, "host3", "10.9.0.128/26"))
 	h.awaitNot("fib 10.9.0.64/26")
 	// A manually deleted route is restored.

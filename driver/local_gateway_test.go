@@ -59,7 +59,7 @@ func TestLocalGateway(t *testing.T) {
 
 	h.ok(h.endpoint("web", "shop", "10.1.0.2/16"))
 
-	options := map[string]any{portmap.PortMapKey: []any{binding(6, "192.0.2.1", 80, 0), binding(6, "", 0, 0)}}
+	options := map[string]any{portmap.PortMapKey: []any{binding(6, "192.168.202.1", 80, 0), binding(6, "", 0, 0)}}
 	joined, err := h.Join(anyContext, &network.JoinRequest{EndpointID: "web", SandboxKey: "/s/web", Options: options})
 	h.ok(err)
 	h.check(joined.Gateway == "" && !joined.DisableGatewayService, "Docker would not list the ports")
@@ -69,7 +69,7 @@ func TestLocalGateway(t *testing.T) {
 	_, err = h.EndpointOperInfo(anyContext, &network.InfoRequest{EndpointID: "web"})
 	h.ok(err)
 	h.check(h.routes.gateway("/s/web").String() == "10.1.0.1", "the container would start with Docker's route")
-	h.awaitHas("publish tcp 192.0.2.1:80 to 10.1.0.2:")
+	h.awaitHas("publish tcp 192.168.202.1:80 to 10.1.0.2:")
 	h.awaitHas("guard spare peer 172.18.0.2")
 	h.awaitHas("172.18.0.2/32 unreachable")
 

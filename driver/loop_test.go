@@ -26,13 +26,13 @@ func TestRemoteEndpointsComeAndGo(t *testing.T) {
 	h := startHost(t)
 	h.app()
 	h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
-	h.awaitHas("fdb 02:00:00:00:02:03 dev is-v4097 dst 192.0.2.2")
+	h.awaitHas("fdb 02:00:00:00:02:03 dev is-v4097 dst 192.168.202.2")
 	h.awaitHas("neigh 10.1.0.3 dev is-v4097 lladdr 02:00:00:00:02:03")
 	h.contains("neigh fe80::ff:fe00:203 dev is-v4097 lladdr 02:00:00:00:02:03")
-	h.contains("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
+	h.contains("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.168.202.2")
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.awaitNot("02:00:00:00:02:03")
-	h.contains("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
+	h.contains("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.168.202.2")
 }
 
 // TestRemoteEntriesSurviveUntilConvergence checks that a restarted plugin keeps the kernel's entries for remote
@@ -478,21 +478,21 @@ func TestUnderlayChanges(t *testing.T) {
 	h.app()
 	h.run("web", "app", "10.1.0.2/16")
 	h.kernel.ResetLog()
-	h.ok(h.SetUnderlay(netip.MustParseAddr("192.0.2.99"), 1400))
-	h.awaitHas("link is-v4097 type vxlan id 4097 local 192.0.2.99 dstport 8475 proxy address 6a:be:97:2a:42:9a mtu 1350")
-	h.contains("guard notrack tunnel 192.0.2.99:8475")
-	h.awaitNot("guard notrack tunnel 192.0.2.1:8475")
+	h.ok(h.SetUnderlay(netip.MustParseAddr("192.168.202.99"), 1400))
+	h.awaitHas("link is-v4097 type vxlan id 4097 local 192.168.202.99 dstport 8475 proxy address 6a:be:97:2a:42:9a mtu 1350")
+	h.contains("guard notrack tunnel 192.168.202.99:8475")
+	h.awaitNot("guard notrack tunnel 192.168.202.1:8475")
 	for _, op := range h.kernel.Log() {
 		if strings.Contains(op, " link ") && !strings.HasPrefix(op, "set ") {
 			t.Fatalf("recreated: %s", op)
 		}
 	}
-	h.refused(h.SetUnderlay(netip.MustParseAddr("fd00::1"), 1400), "change underlay address: 192.0.2.99 is ipv4, but fd00::1 is ipv6; restart the plugin to change the address family")
+	h.refused(h.SetUnderlay(netip.MustParseAddr("fd00::1"), 1400), "change underlay address: 192.168.202.99 is ipv4, but fd00::1 is ipv6; restart the plugin to change the address family")
 }
 
 func TestPathMTU(t *testing.T) {
 	h := startHost(t)
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	h.app()
 	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "10.1.0.0/16", "fd01::/64")
 	h.gossip.announce("host2", cluster.Record{Network: 1})
@@ -501,7 +501,7 @@ func TestPathMTU(t *testing.T) {
 	if got := fmt.Sprint(h.Status().Problems); got != want {
 		t.Fatalf("problems %s, want %s", got, want)
 	}
-	h.awaitHas("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.0.2.2")
+	h.awaitHas("fdb 00:00:00:00:00:00 dev is-v4097 dst 192.168.202.2")
 	h.awaitHas("mtu 1350")
 	h.restart(fastIntervals)
 	h.ok(h.Sync(anyContext, 1))
@@ -523,7 +523,7 @@ func TestStatus(t *testing.T) {
 	h.gossip.announce("host2", cluster.Record{Network: 1}, remote(1, "db", "10.1.0.3", "02:00:00:00:02:03"))
 	h.awaitHas("neigh 10.1.0.3")
 	s := h.Status()
-	if s.VTEP.String() != "192.0.2.1" || s.Port != 8475 || s.MTU != 1500 || !s.Converged || s.Networks != 1 || s.Endpoints != 1 || s.Error != "" || len(s.Problems) != 0 {
+	if s.VTEP.String() != "192.168.202.1" || s.Port != 8475 || s.MTU != 1500 || !s.Converged || s.Networks != 1 || s.Endpoints != 1 || s.Error != "" || len(s.Problems) != 0 {
 		t.Fatalf("status %+v", s)
 	}
 	n := h.Networks()
@@ -535,7 +535,7 @@ func TestStatus(t *testing.T) {
 		t.Fatalf("networks %+v", n)
 	}
 	e := h.Endpoints()
-	if len(e) != 2 || e[0].State != "joined" || e[0].SandboxIfname != "eth0" || e[1].Host != "host2" || e[1].State != "alive" || e[1].VTEP.String() != "192.0.2.2" {
+	if len(e) != 2 || e[0].State != "joined" || e[0].SandboxIfname != "eth0" || e[1].Host != "host2" || e[1].State != "alive" || e[1].VTEP.String() != "192.168.202.2" {
 		t.Fatalf("endpoints %+v", e)
 	}
 	pool, v6 := pools("10.1.0.0/16")[0], pools("fd01::/64")[0]
@@ -594,8 +594,8 @@ func TestReset(t *testing.T) {
 	h.ok(h.endpoint("new", "second", "10.2.0.3/16"))
 	_, err := h.callJoin("new")
 	h.ok(err)
-	h.kernel.Put(kernel.Link{Name: "is-v999", Kind: kernel.VXLAN, VNI: 999, Port: 8475, Local: netip.MustParseAddr("192.0.2.1")},
-		kernel.FDB{Dev: "is-v999", MAC: cluster.MAC{2}, Dst: netip.MustParseAddr("192.0.2.2")}, kernel.Guard{Dev: "is-v999", Rule: kernel.DropInput})
+	h.kernel.Put(kernel.Link{Name: "is-v999", Kind: kernel.VXLAN, VNI: 999, Port: 8475, Local: netip.MustParseAddr("192.168.202.1")},
+		kernel.FDB{Dev: "is-v999", MAC: cluster.MAC{2}, Dst: netip.MustParseAddr("192.168.202.2")}, kernel.Guard{Dev: "is-v999", Rule: kernel.DropInput})
 	h.ok(h.Reset(context.Background()))
 	if left := h.kernel.String(); strings.Contains(left, "is-") {
 		t.Fatalf("left in the kernel:\n%s", left)
@@ -625,24 +625,24 @@ func TestCallsTimeOut(t *testing.T) {
 // routes of a network that was removed locally.
 func TestRoutesOfRemovedNetworks(t *testing.T) {
 	h := startHost(t)
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
 	h.ok(h.create("rt2", []string{"10.2.0.0/16"}, "mode=routed"))
 	h.gossip.change(func() { h.gossip.converged = false })
 	for _, block := range prefixes("10.1.0.8/29", "10.2.0.8/29") {
-		h.kernel.Put(kernel.Route{Dst: block, Via: netip.MustParseAddr("192.0.2.2"), Dev: "eth0"})
+		h.kernel.Put(kernel.Route{Dst: block, Via: netip.MustParseAddr("192.168.202.2"), Dev: "eth0"})
 	}
 	h.ok(h.loop.Sync(context.Background(), 0))
-	h.contains("fib 10.1.0.8/29 via 192.0.2.2")
+	h.contains("fib 10.1.0.8/29 via 192.168.202.2")
 	h.ok(h.delete("rt"))
 	h.awaitNot("fib 10.1.0.8/29")
-	h.contains("fib 10.2.0.8/29 via 192.0.2.2")
+	h.contains("fib 10.2.0.8/29 via 192.168.202.2")
 }
 
 // TestPathTooSmall checks that the remedy never suggests an MTU that is too low for IPv6.
 func TestPathTooSmall(t *testing.T) {
 	h := startHost(t)
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	for _, subnet := range []string{"10.1.0.0/16", "10.2.0.0/16"} {
 		h.ok(h.create(subnet, []string{subnet}))
 		h.createOnHost2(cluster.Definition{Mode: "vxlan"}, subnet)

@@ -60,7 +60,7 @@ func TestFirewallExplainsLosses(t *testing.T) {
 	h.ok(h.create("rt", []string{"10.2.0.0/16"}, "mode=routed"))
 	h.ok(h.create("rt2", []string{"10.3.0.0/16"}, "mode=routed"))
 
-	peer, remote := problem.Host{ID: "host2"}, netip.MustParseAddr("192.0.2.2")
+	peer, remote := problem.Host{ID: "host2"}, netip.MustParseAddr("192.168.202.2")
 	port := func(p kernel.Packet) []problem.Problem {
 		p.In, p.Src, p.Chain = "eth0", remote, "inet own input"
 		return droppedPorts([]kernel.Packet{p}, map[netip.Addr]problem.Host{remote: peer}, "eth0")

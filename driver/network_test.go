@@ -35,37 +35,37 @@ func TestSubnetOverlapsHost(t *testing.T) {
 		return r
 	}
 	const (
-		lan    = "overlaps 192.0.2.0/24 on eth0, which this host could no longer reach; choose another --subnet"
+		lan    = "overlaps 192.168.202.0/24 on eth0, which this host could no longer reach; choose another --subnet"
 		bridge = "overlaps 172.17.0.0/16 on docker0, which this host could no longer reach; choose another --subnet"
-		member = "overlaps 198.51.100.9, the underlay address of host9, which this host could no longer reach; choose another --subnet"
+		member = "overlaps 172.30.100.9, the underlay address of host9, which this host could no longer reach; choose another --subnet"
 		vpn    = "overlaps a route of this host (10.64.0.0/12 dev tun0 proto static); choose another --subnet, or add -o overlap=on if containers may use these addresses"
-		office = "overlaps a route of this host (10.9.3.0/24 via 192.0.2.254 dev eth0 proto static); choose another --subnet, or add -o overlap=on if containers may use these addresses"
+		office = "overlaps a route of this host (10.9.3.0/24 via 192.168.202.254 dev eth0 proto static); choose another --subnet, or add -o overlap=on if containers may use these addresses"
 	)
 	const hidden = ", which the network's containers could not reach; choose another --subnet, or add -o overlap=on if they do not need to reach it"
 	for _, c := range []struct {
 		subnet, options, refusal string
 	}{
-		{"192.0.2.0/24", "mode=host-gw", lan},
-		{"192.0.2.128/25", "mode=routed", lan},
-		{"192.0.0.0/16", "gateway=distributed", lan},
-		{"192.0.2.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3", "overlaps 192.0.2.0/24 on eth0; choose another --subnet, or add -o overlap=on and an --ip-range that only containers use"},
-		{"192.0.2.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3 overlap=on", ""},
-		{"192.0.2.0/24", "mode=host-gw overlap=on", lan},
-		{"192.0.2.0/24", "", "overlaps 192.0.2.0/24 on eth0" + hidden},
-		{"192.0.2.128/25", "attach=bridge", "overlaps 192.0.2.0/24 on eth0" + hidden},
-		{"192.0.2.0/24", "overlap=on", ""},
-		{"192.0.2.0/24", "gateway=none", ""},
-		{"192.0.2.0/24", "--internal", ""},
-		{"192.0.2.0/24", "mode=macvlan parent=eth1", ""},
-		{"192.0.2.0/24", "mode=ipvlan parent=eth1 host_access=on", ""},
+		{"192.168.202.0/24", "mode=host-gw", lan},
+		{"192.168.202.128/25", "mode=routed", lan},
+		{"192.168.0.0/16", "gateway=distributed", lan},
+		{"192.168.202.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3", "overlaps 192.168.202.0/24 on eth0; choose another --subnet, or add -o overlap=on and an --ip-range that only containers use"},
+		{"192.168.202.0/24", "mode=ipvlan parent=eth1 ipvlan_mode=l3 overlap=on", ""},
+		{"192.168.202.0/24", "mode=host-gw overlap=on", lan},
+		{"192.168.202.0/24", "", "overlaps 192.168.202.0/24 on eth0" + hidden},
+		{"192.168.202.128/25", "attach=bridge", "overlaps 192.168.202.0/24 on eth0" + hidden},
+		{"192.168.202.0/24", "overlap=on", ""},
+		{"192.168.202.0/24", "gateway=none", ""},
+		{"192.168.202.0/24", "--internal", ""},
+		{"192.168.202.0/24", "mode=macvlan parent=eth1", ""},
+		{"192.168.202.0/24", "mode=ipvlan parent=eth1 host_access=on", ""},
 		{"172.17.0.0/16", "mode=host-gw", bridge},
-		{"198.51.100.0/24", "mode=host-gw", member},
-		{"198.51.100.0/24", "", "overlaps 198.51.100.9, the underlay address of host9" + hidden},
+		{"172.30.100.0/24", "mode=host-gw", member},
+		{"172.30.100.0/24", "", "overlaps 172.30.100.9, the underlay address of host9" + hidden},
 		{"172.17.0.0/16", "gateway=docker", ""},
 		{"172.17.0.0/16", "", "overlaps 172.17.0.0/16 on docker0; choose another --subnet, or add -o overlap=on to use docker_gwbridge"},
 		{"10.65.0.0/16", "", ""},
 		{"10.64.0.0/12", "", "overlaps a route of this host (10.64.0.0/12 dev tun0 proto static)" + hidden},
-		{"10.9.0.0/16", "", "overlaps a route of this host (10.9.3.0/24 via 192.0.2.254 dev eth0 proto static)" + hidden},
+		{"10.9.0.0/16", "", "overlaps a route of this host (10.9.3.0/24 via 192.168.202.254 dev eth0 proto static)" + hidden},
 		{"10.9.0.0/16", "overlap=on", ""},
 		{"10.65.0.0/16", "mode=host-gw", vpn},
 		{"10.65.0.0/16", "mode=host-gw overlap=on", ""},
@@ -84,12 +84,12 @@ func TestSubnetOverlapsHost(t *testing.T) {
 	} {
 		t.Run(c.subnet+" "+c.options, func(t *testing.T) {
 			h := newHost(t, t.TempDir())
-			h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+			h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 			h.kernel.SetDevice(nic("eth1"))
 			h.kernel.SetDevice(nic("docker0", func(d *kernel.Device) { d.Kind, d.Addrs = kernel.Bridge, prefixes("172.17.0.1/16") }))
-			h.kernel.SetOtherRoutes(route("192.0.2.0/24", "", "eth0"), route("10.9.3.0/24", "192.0.2.254", "eth0"), route("10.64.0.0/12", "", "tun0"),
+			h.kernel.SetOtherRoutes(route("192.168.202.0/24", "", "eth0"), route("10.9.3.0/24", "192.168.202.254", "eth0"), route("10.64.0.0/12", "", "tun0"),
 				route("0.0.0.0/1", "10.64.0.1", "tun0"), route("128.0.0.0/1", "10.64.0.1", "tun0"))
-			h.ledger.register(cluster.Host{ID: "host9", Name: "host9", VTEP: netip.MustParseAddr("198.51.100.9"), Session: 1})
+			h.ledger.register(cluster.Host{ID: "host9", Name: "host9", VTEP: netip.MustParseAddr("172.30.100.9"), Session: 1})
 			h.start(fastIntervals)
 			t.Cleanup(func() { h.stop() })
 			want := ""
@@ -110,17 +110,17 @@ func TestSubnetOverlapsHost(t *testing.T) {
 // both when a host joins it and when it is recreated. The status reports which subnet the containers cannot reach.
 func TestHiddenLAN(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
-	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "192.0.2.0/24")
-	said := h.problem(problem.SubnetHidden, "Network 192.0.2.0/24: Containers on this network cannot reach 192.0.2.0/24 on eth0")
+	h.createOnHost2(cluster.Definition{Mode: "vxlan"}, "192.168.202.0/24")
+	said := h.problem(problem.SubnetHidden, "Network 192.168.202.0/24: Containers on this network cannot reach 192.168.202.0/24 on eth0")
 	for _, name := range []string{"joined", "again"} {
-		h.ok(h.create(name, []string{"192.0.2.0/24"}))
+		h.ok(h.create(name, []string{"192.168.202.0/24"}))
 		h.await("the problem is reported", said)
 		h.ok(h.delete(name))
 	}
-	h.ok(h.create("wanted", []string{"192.0.2.0/24"}, "overlap=on"))
+	h.ok(h.create("wanted", []string{"192.168.202.0/24"}, "overlap=on"))
 	h.await("it is none", func() bool { return !said() })
 }
 
@@ -128,7 +128,7 @@ func TestHiddenLAN(t *testing.T) {
 // connected to its LAN. The network recovers when the address is removed.
 func TestHostGetsAddress(t *testing.T) {
 	h := newHost(t, t.TempDir())
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	h.kernel.SetDevice(nic("eth1"))
 	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
@@ -388,16 +388,16 @@ func TestVTEPsFollowTheirNames(t *testing.T) {
 	}); e != nil {
 		t.Fatal(e)
 	}
-	a, b := netip.MustParseAddr("192.0.2.8"), netip.MustParseAddr("192.0.2.9")
+	a, b := netip.MustParseAddr("192.168.202.8"), netip.MustParseAddr("192.168.202.9")
 	for _, c := range []struct {
 		found    []netip.Addr
 		err      error
 		want     string
 		problems int
 	}{
-		{[]netip.Addr{a}, nil, "[192.0.2.8]", 0},
-		{nil, errors.New("no DNS server answers"), "[192.0.2.8]", 1},
-		{[]netip.Addr{b}, nil, "[192.0.2.9]", 0},
+		{[]netip.Addr{a}, nil, "[192.168.202.8]", 0},
+		{nil, errors.New("no DNS server answers"), "[192.168.202.8]", 1},
+		{[]netip.Addr{b}, nil, "[192.168.202.9]", 0},
 	} {
 		found, err = c.found, c.err
 		v.refresh(t.Context())

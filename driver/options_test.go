@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
@@ -19,7 +20,7 @@ type optionSample struct {
 
 const (
 	lanOptions      = "parent=eth0 mode="
-	externalOptions = "vni=9 vteps=192.0.2.8"
+	externalOptions = "vni=9 vteps=192.168.202.8"
 )
 
 // optionSamples has a sample for each option. If an option can weaken a network, the sample changes it in that direction.
@@ -30,7 +31,7 @@ var optionSamples = map[string]optionSample{
 	"attach":        {"", "attach=macvlan", "attach=bridge", "host"},
 	"discovery":     {externalOptions, "discovery=gossip", "discovery=multicast group=239.1.2.3", "cluster"},
 	"group":         {"vni=9", "group=239.1.2.3", "group=239.1.2.4", "cluster"},
-	"vteps":         {"vni=9", "vteps=192.0.2.8", "vteps=192.0.2.9", "host weakens"},
+	"vteps":         {"vni=9", "vteps=192.168.202.8", "vteps=192.168.202.9", "host weakens"},
 	"port":          {externalOptions, "port=4790", "port=4791", "cluster"},
 	"arp":           {"", "arp=suppress", "arp=flood", "cluster"},
 	"bum":           {"", "bum=replicate", "bum=none", "cluster"},
@@ -78,7 +79,7 @@ func forEachOption(t *testing.T, test func(t *testing.T, key string, s optionSam
 func (h *host) createdWith(t *testing.T, options ...string) (intent.Network, cluster.Network) {
 	local, shared := describeNetwork(t, strings.Join(options, " "))
 
-	requested := h.requestedDefinition(local, h.planInput())
+	requested := plan.ModeOf(local.Options.Mode).Define(local, h.planInput())
 	local.Def = intent.Complete(requested, requested)
 	shared.Def = local.Def
 	shared.Pools = local.Pools

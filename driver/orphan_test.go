@@ -147,7 +147,7 @@ func TestOrphanInUnknownNetwork(t *testing.T) {
 			h.await("the problem is reported", h.problem(problem.NetworkUnknown, "container web "))
 			h.ok(h.loop.Sync(context.Background(), 0))
 			h.contains("neigh 10.1.0.9")
-			h.contains("guard drop-strangers tunnel 192.0.2.1:8475")
+			h.contains("guard drop-strangers tunnel 192.168.202.1:8475")
 			if log := h.kernel.Log(); len(log) > 0 {
 				t.Errorf("changed:\n%s", strings.Join(log, "\n"))
 			}
@@ -280,12 +280,12 @@ func TestMTUChanges(t *testing.T) {
 // and external networks are kept.
 func TestOrphanInRoutedNetwork(t *testing.T) {
 	h := startHost(t)
-	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") }))
+	h.kernel.SetDevice(nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") }))
 	h.ok(h.create("rt", []string{"10.1.0.0/16"}, "mode=routed"))
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ledger.lease(50, cluster.Lease{ID: 9, Pool: pools("10.1.0.0/16")[0], Block: netip.MustParsePrefix("10.1.0.8/29"), Holder: "host2"})
 	h.run("web", "rt", "10.1.0.3/32")
-	stays := []string{"fib 10.1.0.3/32", "fib 10.1.0.8/29 via 192.0.2.2 dev eth0", "uplink dev eth0"}
+	stays := []string{"fib 10.1.0.3/32", "fib 10.1.0.8/29 via 192.168.202.2 dev eth0", "uplink dev eth0"}
 	for _, what := range stays {
 		h.awaitHas(what)
 	}
@@ -451,7 +451,7 @@ func TestEndpointExpiresAfterReboot(t *testing.T) {
 	h.restart(fastIntervals)
 	h.check(h.Endpoints()[0].State == "joined", "its container may run, and be out of sight")
 	h.stop()
-	h.kernel = kerneltest.New()
+	h.kernel = kerneltest.NewAt(underlayAddr)
 	h.driverKernel = h.kernel
 	h.boot = "two"
 	h.start(fastExpiry)

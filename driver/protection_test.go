@@ -121,7 +121,7 @@ func TestCheckProtection(t *testing.T) {
 		{macvlan + "macvlan_mode=source", macvlan + "macvlan_mode=source source=02:00:00:00:00:01", "source"},
 		{ipvlan, ipvlan + "ipvlan_mode=l3s", "ipvlan_mode"},
 		{ipvlan + "ipvlan_flag=private", ipvlan, "ipvlan_flag"},
-		{"vni=9 vteps=192.0.2.8", "vni=9 vteps=192.0.2.8,192.0.2.9", "vteps"},
+		{"vni=9 vteps=192.168.202.8", "vni=9 vteps=192.168.202.8,192.168.202.9", "vteps"},
 		{"mode=routed inbound=published", "mode=routed", ""},
 		{"mode=routed", "mode=routed inbound=all", "inbound"},
 		{"mode=routed", "mode=routed nat=off", "nat"},

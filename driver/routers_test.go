@@ -46,17 +46,17 @@ func TestImportedRoutes(t *testing.T) {
 	h.routers = true
 	h.start(fastIntervals)
 	defer func() { h.stop() }()
-	up := nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.0.2.1/24") })
+	up := nic("eth0", func(d *kernel.Device) { d.Addrs = prefixes("192.168.202.1/24") })
 	h.kernel.SetDevice(up)
 	h.ok(h.create("gw", []string{"10.1.0.0/16", "fd01::/64"}, "mode=routed", "bgp=on"))
 	h.Import(map[netip.Prefix][][]netip.Addr{
-		netip.MustParsePrefix("203.0.113.0/24"):  {nextHops("192.0.2.254")},
+		netip.MustParsePrefix("203.0.113.0/24"):  {nextHops("192.168.202.254")},
 		netip.MustParsePrefix("2001:db8:5::/48"): {nextHops("fe80::1%eth0")},
 		netip.MustParsePrefix("2001:db8:6::/48"): {nextHops("fe80::1")},
 		netip.MustParsePrefix("198.51.100.0/24"): {nextHops("10.9.9.9")},
-		netip.MustParsePrefix("10.1.5.0/24"):     {nextHops("192.0.2.254")}, // inside a cluster subnet
+		netip.MustParsePrefix("10.1.5.0/24"):     {nextHops("192.168.202.254")}, // inside a cluster subnet
 	})
-	const four, six = "fib 203.0.113.0/24 via 192.0.2.254 dev eth0", "fib 2001:db8:5::/48 via fe80::1 dev eth0"
+	const four, six = "fib 203.0.113.0/24 via 192.168.202.254 dev eth0", "fib 2001:db8:5::/48 via fe80::1 dev eth0"
 	h.awaitHas(four)
 	h.awaitHas(six)
 	h.lacks("fib 2001:db8:6::/48")
@@ -142,7 +142,7 @@ func TestBlocksBehindARouter(t *testing.T) {
 	h.gossip.announce("host2", cluster.Record{Network: 1})
 	h.ok(h.create("n", []string{"10.9.0.0/16"}, "mode=ipvlan", "ipvlan_mode=l3", "parent=eth0", "bgp=on"))
 	h.ledger.lease(50, cluster.Lease{ID: 9, Pool: pools("10.9.0.0/16")[0], Block: netip.MustParsePrefix("10.9.0.64/26"), Holder: "host2"})
-	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.2 dev eth0")
-	h.kernel.SetNextHop(netip.MustParseAddr("192.0.2.2"), kernel.NextHop{Via: netip.MustParseAddr("192.0.2.254"), Dev: "eth0"})
-	h.awaitHas("fib 10.9.0.64/26 via 192.0.2.254 dev eth0")
+	h.awaitHas("fib 10.9.0.64/26 via 192.168.202.2 dev eth0")
+	h.kernel.SetNextHop(netip.MustParseAddr("192.168.202.2"), kernel.NextHop{Via: netip.MustParseAddr("192.168.202.254"), Dev: "eth0"})
+	h.awaitHas("fib 10.9.0.64/26 via 192.168.202.254 dev eth0")
 }

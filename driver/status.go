@@ -174,7 +174,7 @@ func (d *Driver) Report() (Status, []NetworkStatus) {
 	in, input := d.store.Intent(), d.planInputWithLeases()
 	p := plan.Make(in, input)
 	made, err := d.loop.Last()
-	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made, d.egressProblems(in), d.bridgeNameProblems(in))
+	problems := slices.Concat(p.Problems, d.registrar.problems(p.Segments), made, d.egressProblems(in), d.bridgeNameProblems(in), d.plaintextProblems(in))
 	s := Status{
 		VTEP: input.VTEP, Port: input.Port, MTU: input.UnderlayMTU(), Converged: d.cfg.Gossip.Converged(), Fenced: input.FenceReason,
 		Networks: len(p.Segments), Endpoints: len(in.Endpoints), Problems: problems,
@@ -205,7 +205,7 @@ func (d *Driver) CachedStatus() Status {
 	for _, n := range in.Merged() {
 		held = append(held, &plan.Segment{Merged: n})
 	}
-	problems := slices.Concat(d.loop.Problems(), d.registrar.problems(held), d.egressProblems(in), d.bridgeNameProblems(in))
+	problems := slices.Concat(d.loop.Problems(), d.registrar.problems(held), d.egressProblems(in), d.bridgeNameProblems(in), d.plaintextProblems(in))
 	s := Status{Converged: d.cfg.Gossip.Converged(), Endpoints: len(in.Endpoints), Problems: problems}
 	if err != nil {
 		s.Error = err.Error()

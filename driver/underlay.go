@@ -117,6 +117,13 @@ func loadPathMTUs(db *bbolt.DB) (map[cluster.HostID]int, error) {
 	return out, nil
 }
 
+func (u *underlay) address() netip.Addr {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	return u.vtep
+}
+
 func (u *underlay) addTo(input *plan.Input) {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -44,6 +44,7 @@ type Updates struct {
 type networkChecks interface {
 	planInput() plan.Input
 	planInputWithLeases() plan.Input
+	encryptionReason(n intent.Network, input plan.Input) string
 	site(ctx context.Context, n intent.Network) (plan.CheckInput, error)
 	checkDefaultProtections(n intent.Network) error
 	checkFeatures(n intent.Network) error

@@ -27,6 +27,9 @@ type Draft struct {
 	Changes    []OptionChange
 	Unused     []netip.Addr // the service addresses that the network loses
 	Disruptive []string     // the options whose change can interrupt connections
+
+	ChoosesPlaintext bool // the user confirms that the network stays unencrypted, which is not among the changes
+	KeepsPlaintext   bool // the network was created with encrypt=off, which only counts after an update if that names it
 }
 
 // UpdatableKeys lists the options that an update can change, for use in messages.
@@ -51,12 +54,22 @@ func (u *Updates) Draft(n cluster.Network, set, unset []string) (Draft, error) {
 		return Draft{}, err
 	}
 
-	after.Def = intent.Complete(plan.ModeOf(n.Def.Mode).Define(after, u.checks.planInput()), n.Def)
+	input := u.checks.planInput()
+	if slices.Contains(named, "encrypt") && !after.Options.HasFallback() && u.checks.encryptionReason(after, input) != "" {
+		after.Options.Encrypt = intent.EncryptWireGuard // The option returns to its default.
+	}
+
+	after.Def = intent.Complete(plan.ModeOf(n.Def.Mode).Define(after, input), n.Def)
+	staysOff := after.Options.Encrypt == intent.EncryptOff && !intent.Encrypted(n.Def)
 
 	draft := Draft{
 		Changes:    DiffOptions(before.Updatable(), after.Updatable()),
 		Unused:     servicesOnlyIn(before, after),
 		Disruptive: before.DisruptedBy(after),
+
+		ChoosesPlaintext: staysOff && before.IsPlaintextByDefault(),
+		KeepsPlaintext:   staysOff && n.Shared.Revision == 0 && !slices.Contains(named, "encrypt"),
+
 		Command: cluster.UpdateShared{
 			Network:  n.ID,
 			ID:       n.Shared.ID,

@@ -223,10 +223,10 @@ func TestPortForwarding(t *testing.T) {
 	if printed := lab.Must(t)(far.Exec(t.Context(), "isthmus", "status")); !strings.Contains(printed, public+":7950 forwarded by a NAT router to eth0") {
 		t.Errorf("its status does not say how it is reached:\n%s", printed)
 	}
-	if _, err := createNetwork(t.Context(), far, "clear", "--subnet", "10.49.0.0/24"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
+	if _, err := createNetwork(t.Context(), far, "clear", "--subnet", "10.49.0.0/24", "-o", "encrypt=off"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
 		t.Errorf("a network that cannot work: %v", err)
 	}
-	s.createNetwork(t, "all", []string{"--subnet", "10.50.0.0/24", "-o", "everywhere=on"}, near)
+	s.createNetwork(t, "all", []string{"--subnet", "10.50.0.0/24", "-o", "everywhere=on", "-o", "encrypt=off"}, near)
 	eventually(t, time.Minute, func() error {
 		out, err := isthmus(t.Context(), far, "status")
 		if err == nil && !strings.Contains(out, "Network all cannot be created on this host: the host is behind NAT") {

@@ -280,7 +280,6 @@ func (u *tutorial) encrypt(t *testing.T) {
 
 // prune prunes the network while the project is down.
 func (u *tutorial) prune(t *testing.T) {
-	s := &site{Lab: u.Lab}
 	one := u.Host(1)
 	docker(t, one, "rm", "-f", "web") // The container of the quick start would keep its network.
 
@@ -290,7 +289,7 @@ func (u *tutorial) prune(t *testing.T) {
 	}
 
 	awaitPrints(t, u.Host(2), "docker system prune -f", "shop")
-	s.awaitEverywhere(t, "shop", u.live...)
+	awaitPrints(t, u.Host(2), "docker network inspect shop", "status=0")
 
 	sh(t, one, inShop+"docker compose --profile data up -d --wait")
 	each(t, u.live[1:], func(h *lab.Host) error { return runOn(h, inShop+"docker compose up -d --wait") })

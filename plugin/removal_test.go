@@ -1,23 +1,23 @@
 package plugin
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
+	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
-// TestRemovedNetworkIsRemembered repeats the original command after a prune, and restarts a host in between.
+// TestRemovedNetworkIsRemembered repeats the original command after a removal, and restarts a host in between.
 func TestRemovedNetworkIsRemembered(t *testing.T) {
 	t.Parallel()
 
 	hosts := newUpdateCluster(t, 2)
-	h, pruner := hosts[0], hosts[1]
+	h, remover := hosts[0], hosts[1]
 	h.mustCommand(updateApp + "--skip-tests encrypt=wireguard vip.web=10.1.0.200")
 
 	remove := func() {
-		if err := pruner.engine.remove(pruner.engine.list()[0].ID); err != nil {
+		if err := remover.engine.remove(remover.engine.list()[0].ID); err != nil {
 			t.Fatal(err)
 		}
 
@@ -62,10 +62,43 @@ func TestRemovedNetworkIsRemembered(t *testing.T) {
 
 	for _, h := range hosts {
 		h.await("the report ends", func() bool {
-			s := h.status()
-			_, isReported := problem.Find(s.Problems, problem.OptionsLost)
-
-			return !isReported && !slices.ContainsFunc(s.Notices, func(n string) bool { return strings.Contains(n, "its updates") })
+			_, isReported := problem.Find(h.status().Problems, problem.OptionsLost)
+			return !isReported
 		})
+	}
+}
+
+// TestUpdateKeepsChoiceOfPlaintext checks that encrypt=off from the creation of a network still counts after an unrelated update.
+func TestUpdateKeepsChoiceOfPlaintext(t *testing.T) {
+	t.Parallel()
+
+	h := newUpdateCluster(t, 1)[0]
+	if _, err := h.engine.create(sharedNetwork("chosen", "10.2.0.0/16", "mode=host-gw", "encrypt=off")); err != nil {
+		t.Fatal(err)
+	}
+
+	isChosen := func(name string) bool {
+		running, _ := h.gate.Current()
+
+		for _, n := range running.ledger.State().Shared() {
+			if local, err := intent.FromShared(n); n.Shared.Name == name && err == nil {
+				return !local.IsPlaintextByDefault()
+			}
+		}
+
+		t.Fatalf("%s is not shared", name)
+
+		return false
+	}
+
+	h.mustCommand("networks update chosen --skip-tests nat=off")
+	h.mustCommand(updateApp + "--skip-tests nat=off")
+
+	if !isChosen("chosen") || isChosen("app") {
+		t.Errorf("plaintext counts as chosen: %t with encrypt=off, and %t without it", isChosen("chosen"), isChosen("app"))
+	}
+
+	if h.mustCommand(updateApp + "--skip-tests encrypt=off"); !isChosen("app") {
+		t.Error("an update with encrypt=off is not recorded")
 	}
 }

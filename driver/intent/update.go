@@ -72,7 +72,7 @@ func (n Network) TemplateOptions(template map[string]string) map[string]string {
 		}
 	}
 
-	if n.Kind() != LAN { // An explicit value takes precedence over the setting ENCRYPT.
+	if n.Kind() != LAN && !n.IsPlaintextByDefault() {
 		out["encrypt"] = n.Def.Encrypt
 	}
 
@@ -94,6 +94,11 @@ func (o Options) WithUpdatable(from Options) Options {
 func FromShared(n cluster.Network) (Network, error) {
 	options, err := ParseOptions(n.Shared.Options, "")
 	options.Internal = n.Shared.Internal
+
+	// Every update by release 0.9.0 or earlier has added encrypt=off to the options of an unencrypted network.
+	if options.Encrypt == EncryptOff && n.Shared.Revision != 0 && n.Shared.NamedAt["encrypt"] == 0 {
+		options.Encrypt = ""
+	}
 
 	return Network{Pools: n.Pools, Options: options, Cluster: n.ID, Def: n.Def, Revision: n.Shared.Revision}, err
 }

@@ -93,7 +93,7 @@ func (s CheckInput) checkEncrypted(n intent.Network) error {
 		return s.needsEncryption()
 	}
 	if s.WireGuard.Secret.IsZero() {
-		return errors.New("encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; set the same cluster key on all hosts (KEY_FILE=/etc/isthmus.key)")
+		return errors.New("encrypt=wireguard: the cluster has no key, so any machine could join it and read the traffic; give it a key with `isthmus key rotate`")
 	}
 	if _, err := s.Supports(kernel.WireGuard); err != nil { // neither kernel nor user-space WireGuard is available
 		return fmt.Errorf("encrypt=wireguard: %w", err)

@@ -42,11 +42,11 @@ func startPlugin(h *host) (*plugin, error) {
 		return nil, err
 	}
 	if p.driver, err = driver.Open(driver.Config{
-		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.New(), entries: map[string]kernel.State{}},
+		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.NewAt(underlay), entries: map[string]kernel.State{}},
 		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip, ReturnPaths: returnpath.NewKeeper(""),
 		DHCP: absent{}, Prober: absent{}, Everywhere: absent{}, Containers: absent{}, Enforcer: absent{}, Resolve: absent{}.resolve,
 		VPN: vpn.NewKeeper(""), DefaultRoutes: struct{ driver.DefaultRoutes }{},
-		Addresses: p.ipam, Hosts: p.ipam, VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1500, Port: 4789, Log: discardLogger(),
+		Addresses: p.ipam, Hosts: p.ipam, VTEP: underlay, MTU: 1500, Port: 4789, Log: discardLogger(),
 	}); err != nil {
 		return nil, err
 	}
@@ -139,6 +139,9 @@ type noLAN struct{}
 
 func (noLAN) Probe(context.Context, cluster.PoolKey, netip.Addr) (string, bool) { return "", false }
 func (noLAN) Conflicts(cluster.PoolKey) []netip.Addr                            { return nil }
+
+// underlay is private, so that networks are unencrypted by default.
+var underlay = netip.MustParseAddr("192.168.202.1")
 
 // fakeKernel stores forwarding and neighbor entries by interface. Like Linux, and unlike kerneltest.Fake, it therefore
 // spends no time on the entries of interfaces that the driver does not request.

@@ -36,7 +36,7 @@ func (v *clusterView) addSimulatedHosts(records bool) {
 		if r.Hosts[id].Address.IsValid() {
 			continue
 		}
-		info := cluster.HostInfo{Name: r.Hosts[id].Name, VTEP: netip.AddrFrom4([4]byte{198, 18, byte(i >> 8), byte(i)}), MTU: 1500}
+		info := cluster.HostInfo{Name: r.Hosts[id].Name, VTEP: netip.AddrFrom4([4]byte{100, 64, byte(i >> 8), byte(i)}), MTU: 1500}
 		v.members = append(v.members, cluster.Member{ID: id, State: cluster.Alive, Info: info})
 		s := cluster.Stream{Owner: id, Info: info, Records: map[cluster.RecordKey]cluster.Record{}}
 		if records {

@@ -151,7 +151,7 @@ func (d *Failover) maySwitch(ctx context.Context, now, next kernel.UnderlayLink,
 		return false
 	case now.Addr.Is4() && next.Addr.Is6():
 		return false
-	case exposes(now.Addr, next.Addr) && !public(peer):
+	case exposes(now.Addr, next.Addr) && !cluster.IsPublic(peer):
 		return false
 	case next.Name == now.Name:
 		return true

@@ -50,7 +50,7 @@ func Find(ctx context.Context, k LinkFinder, advertise config.Advertise, was ker
 		direct.Addr, direct.Inside, direct.Router, direct.Forwarded = was.Inside, netip.Addr{}, netip.Addr{}, false
 		// Other hosts do not know a relayed host by a local address, so it can simply follow the best default route.
 		best, err := k.LinkTowards(ctx, netip.Addr{})
-		if isOther := best.Name != was.Name || public(best.Addr); err == nil && isOther && best.Addr.Is4() {
+		if isOther := best.Name != was.Name || cluster.IsPublic(best.Addr); err == nil && isOther && best.Addr.Is4() {
 			direct = best
 		}
 		u, err := Find(ctx, k, advertise, direct)
@@ -94,18 +94,11 @@ func Find(ctx context.Context, k LinkFinder, advertise config.Advertise, was ker
 	return u, nil
 }
 
-// sharedSpace is the shared address space for carrier-grade NAT (RFC 6598).
-var sharedSpace = netip.MustParsePrefix("100.64.0.0/10")
-
-func public(a netip.Addr) bool {
-	return a.IsGlobalUnicast() && !a.IsPrivate() && !sharedSpace.Contains(a)
-}
-
 // behindNAT reports whether address, which is not on any local interface, could be the public address of a NAT router
 // that translates own. A host that has a public address itself is not behind NAT, so the mismatch is a configuration
 // error there.
 func behindNAT(own, address netip.Addr) bool {
-	return own.IsValid() && own.Is4() == address.Is4() && !public(own) && public(address)
+	return own.IsValid() && own.Is4() == address.Is4() && !cluster.IsPublic(own) && cluster.IsPublic(address)
 }
 
 // pick returns the address that the ADVERTISE setting selects. If several match, it prefers current, then the first

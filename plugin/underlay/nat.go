@@ -57,7 +57,7 @@ func HandleObservedAddr(t *transport.Transport) {
 			reply.Reached = true // there is no NAT between the hosts
 			return reply, nil
 		}
-		if public(req.Address.Addr()) || req.Address.Addr().IsLoopback() {
+		if cluster.IsPublic(req.Address.Addr()) || req.Address.Addr().IsLoopback() {
 			return reply, errors.New("the connection test requires a private address behind NAT")
 		}
 		ctx, cancel := context.WithTimeout(ctx, connectBackTimeout)
@@ -139,7 +139,7 @@ func (w *NATDetector) check(ctx context.Context) bool {
 	if u.Relayed() {
 		own = u.Inside
 	}
-	if w.Off || !own.Is4() || own.IsLoopback() || public(own) {
+	if w.Off || !own.Is4() || own.IsLoopback() || cluster.IsPublic(own) {
 		return true
 	}
 	if !u.Relayed() && !w.HasLink() { // The queries would take another link, and relays would then keep the host there.
@@ -200,9 +200,9 @@ func (w *NATDetector) others(ctx context.Context) (out []netip.AddrPort) {
 	rand.Shuffle(len(out), func(i, j int) { out[i], out[j] = out[j], out[i] })
 	slices.SortStableFunc(out, func(a, b netip.AddrPort) int {
 		switch {
-		case public(a.Addr()) == public(b.Addr()):
+		case cluster.IsPublic(a.Addr()) == cluster.IsPublic(b.Addr()):
 			return 0
-		case public(a.Addr()):
+		case cluster.IsPublic(a.Addr()):
 			return -1
 		}
 		return 1

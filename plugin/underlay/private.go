@@ -72,7 +72,7 @@ func linkToAll(ctx context.Context, k LinkFinder, hosts []netip.AddrPort) (commo
 
 		u, err := k.LinkTowards(ctx, to.Addr())
 		differs := found && u.Addr != common.Addr
-		if err != nil || differs || public(to.Addr()) {
+		if err != nil || differs || cluster.IsPublic(to.Addr()) {
 			return kernel.UnderlayLink{}, false
 		}
 

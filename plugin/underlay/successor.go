@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/plugin/config"
 )
 
@@ -21,7 +22,7 @@ func stillSelects(advertise config.Advertise, was kernel.UnderlayLink) bool {
 }
 
 // exposes reports whether a change leads from a private address to a public one. One interface can have both.
-func exposes(old, next netip.Addr) bool { return public(next) && !public(old) }
+func exposes(old, next netip.Addr) bool { return cluster.IsPublic(next) && !cluster.IsPublic(old) }
 
 func mayReplace(old, next netip.Addr) bool {
 	return next.IsGlobalUnicast() && next.Is4() == old.Is4() && !exposes(old, next)

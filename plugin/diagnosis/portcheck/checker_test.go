@@ -93,7 +93,7 @@ func withHosts(t *testing.T, networks []string, run func(t *testing.T, a, b *hos
 		var members []cluster.Member
 		for name, h := range hosts {
 			_, identity, _ := ed25519.GenerateKey(nil)
-			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, name[0]}), control)
+			at := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 168, 2, name[0]}), control)
 			h.memnet = underlay
 
 			wire, err := transport.Listen(transport.Config{Address: at, Secret: []byte("secret"), Identity: identity, Cluster: transport.OpenCluster("c"), Log: log, Network: h})

@@ -64,15 +64,14 @@ func (s Settings) drops(state *cluster.State, receiver, sender cluster.HostID, p
 	return port == s.VXLANPort && receiverGuards && !senderGuards
 }
 
-// tunnels returns the tunnels of the cluster's networks. Without a network, it returns the tunnel of a default network,
-// which is not required, because the first network may use the LAN.
-func (s Settings) tunnels(state *cluster.State, inviter, invited cluster.HostID, behindNAT bool) (out []tunnel) {
-	isEmpty := len(state.Networks) == 0
+// tunnels returns the tunnels of the cluster's networks, and the tunnel of the next default network. The latter is not
+// required, because that network may use the LAN. isPublic is set if one of the two hosts has a public address.
+func (s Settings) tunnels(state *cluster.State, inviter, invited cluster.HostID, isPublic, behindNAT bool) (out []tunnel) {
 	vxlan := tunnel{Kind: "VXLAN", Port: s.VXLANPort}
 	wireGuard := tunnel{Kind: "WireGuard", Port: s.WireGuardPort}
 
-	usesVXLAN := isEmpty && !s.EncryptsNew
-	usesWireGuard := isEmpty && s.EncryptsNew
+	usesWireGuard := s.EncryptsNew || isPublic || len(state.PublicHosts()) > 0
+	usesVXLAN := len(state.Networks) == 0 && !usesWireGuard
 
 	for _, n := range state.Networks {
 		use := driver.TunnelUseOf(n.Def)

@@ -24,12 +24,15 @@ func TestVerdict(t *testing.T) {
 	for name, c := range map[string]struct {
 		network                     *cluster.Network
 		encryptsNew, relayed, noTCP bool
+		isPublic                    bool
 		closedHere, closedThere     uint16
 		result, says                string
 	}{
 		"no network":              {closedHere: 8476, says: "VXLAN tunnel to a is open (UDP port 8475)."},
 		"no network, closed":      {closedHere: 8475, result: "warning", says: "allow UDP port 8475 between 192.0.2.2 and 192.0.2.1"},
 		"ENCRYPT":                 {encryptsNew: true, closedHere: 8475, says: "WireGuard tunnel to a is open"},
+		"public":                  {isPublic: true, closedHere: 8476, result: "warning", says: "allow UDP port 8476"},
+		"public, with an overlay": {isPublic: true, network: network(overlay, "a", "b"), closedThere: 8476, result: "warning", says: "8476 of a"},
 		"no TCP":                  {noTCP: true, result: "problem", says: "allow TCP and UDP port 7950 and UDP port 8475"},
 		"no gossip here":          {closedHere: 7950, result: "problem", says: "7950 of this host"},
 		"no gossip there":         {closedThere: 7950, result: "problem", says: "7950 of a"},
@@ -51,7 +54,7 @@ func TestVerdict(t *testing.T) {
 
 		settings := Settings{VXLANPort: 8475, WireGuardPort: 8476, EncryptsNew: c.encryptsNew}
 		o := observation{
-			Name: "a", Connected: !c.noTCP, Arrived: portsExcept(c.closedThere), Tunnels: settings.tunnels(state, "a", "b", c.relayed),
+			Name: "a", Connected: !c.noTCP, Arrived: portsExcept(c.closedThere), Tunnels: settings.tunnels(state, "a", "b", c.isPublic, c.relayed),
 			local:       netip.MustParseAddrPort("192.0.2.2:7950"),
 			remote:      netip.MustParseAddrPort("192.0.2.1:7950"),
 			arrivedHere: portsExcept(c.closedHere),
