@@ -81,7 +81,6 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 	v := d.planInput()
 	elsewhere := v.RoutesOfOtherInterfaces(d.store.Intent(), r.SandboxKey, e.ID)
 	routes := slices.DeleteFunc(v.ContainerRoutes(n, e), func(r kernel.SandboxRoute) bool { return elsewhere[r.Dst] })
-	routes = withoutBypasses(d.store.Intent(), n, r.SandboxKey, routes)
 
 	for _, r := range routes {
 		switch {
@@ -137,6 +136,9 @@ func (d *Driver) checkJoin(ctx context.Context, e intent.Endpoint, n intent.Netw
 			return err
 		}
 	}
+	if err := d.checkExitsBySandbox(ctx, n, e, sandbox); err != nil {
+		return err
+	}
 
 	return d.planInput().CheckJoinedNetworks(d.store.Intent(), n, sandbox)
 }
@@ -183,7 +185,7 @@ func (d *Driver) join(ctx context.Context, e intent.Endpoint, n intent.Network, 
 
 	err := problem.Temporary(d.loop.Sync(ctx, n.Cluster))
 	if err == nil {
-		err = d.checkInForce(n, e)
+		err = d.checkInForce(n, e, sandbox)
 	}
 	if err == nil {
 		err = d.checkGuarded(e)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/kernel"
@@ -27,6 +28,12 @@ type protection interface {
 	tablePrefix() string
 	// release removes the rules of an endpoint that has ended without the knowledge of apply.
 	release(context.Context, kernel.SandboxTable) error
+}
+
+// Processes examines the processes in a sandbox. See sandbox.Processes for its methods.
+type Processes interface {
+	ContainersIn(sandbox string) ([]string, error)
+	HasGVisor(sandbox string) (bool, error)
 }
 
 // protections returns all protections.
@@ -68,8 +75,10 @@ func (d *Driver) applyProtections(input plan.Input, segments []*plan.Segment) (p
 	return problems
 }
 
-// checkInForce returns an error unless all rules that an endpoint needs are in its sandbox.
-func (d *Driver) checkInForce(n intent.Network, e intent.Endpoint) error {
+// checkInForce returns an error unless all rules that an endpoint needs are in its sandbox, and apply to its container.
+func (d *Driver) checkInForce(n intent.Network, e intent.Endpoint, sandbox string) error {
+	hasGVisor := sync.OnceValues(func() (bool, error) { return d.cfg.Processes.HasGVisor(sandbox) })
+
 	for _, p := range d.protections() {
 		options := p.options(n, e)
 		if options == "" {
@@ -82,6 +91,13 @@ func (d *Driver) checkInForce(n intent.Network, e intent.Endpoint) error {
 				"upgrade Docker, or run isthmus doctor if this host already has such a version", options)
 		case err != nil:
 			return fmt.Errorf("cannot enforce %s: %w", options, err)
+		}
+
+		switch isBypassed, err := hasGVisor(); {
+		case err != nil:
+			return fmt.Errorf("cannot enforce %s: find the container's runtime: %w", options, err)
+		case isBypassed:
+			return fmt.Errorf("cannot enforce %s, because gVisor has its own network stack, which bypasses the rules; create the container with --runtime runc", options)
 		}
 	}
 

@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -68,7 +69,7 @@ func (vpnRules) options(n intent.Network, _ intent.Endpoint) string {
 
 // check rejects a client whose DNS queries would bypass the VPN.
 func (vpnRules) check(n intent.Network, e intent.Endpoint) error {
-	if e.UsesHostDNS && e.IPv4.Addr() != n.VPNGateway() {
+	if e.UsesHostDNS && n.IsVPNClient(e) {
 		return fmt.Errorf("the network has gateway=%s, but Docker would resolve the container's DNS queries outside the VPN; "+
 			"add --dns (in Compose, dns) with the resolver of the VPN provider or of the gateway, or --ip %s if this container is the gateway", n.Options.Gateway, n.VPNGateway())
 	}
@@ -96,32 +97,25 @@ func vpnConflict(n intent.Network) error {
 		intent.PoolText(n.Pools))
 }
 
-// checkSandbox rejects an endpoint if its container would be in two networks with a VPN gateway.
+// checkSandbox rejects a second network with a VPN gateway, and an exit for a client. It never rejects the only VPN network,
+// because Docker can remove the network whose Join fails.
 func (vpnRules) checkSandbox(in *intent.Intent, e intent.Endpoint, sandbox string) error {
-	if !in.Networks[e.Network].HasVPN() {
-		return nil
-	}
+	n := in.Networks[e.Network]
 
-	if other, exists := in.VPNEndpointIn(sandbox); exists && other.ID != e.ID {
+	switch other, exists := in.VPNEndpointIn(sandbox); {
+	case !exists, other.ID == e.ID:
+	case n.HasVPN():
 		return fmt.Errorf("the container is already in network %s, and can be in only one network with a VPN gateway; create the container with one of the two",
 			intent.PoolText(in.Networks[other.Network].Pools))
+	case n.IsExit() && in.Networks[other.Network].IsVPNClient(other):
+		return exitError(cmp.Or(n.Name, intent.PoolText(n.Pools)))
 	}
 
 	return nil
 }
 
-// withoutBypasses removes the static routes from DHCP that would take precedence over a VPN gateway until the loop has moved them
-// out of the main table.
-func withoutBypasses(in *intent.Intent, n intent.Network, sandbox string, routes []kernel.SandboxRoute) []kernel.SandboxRoute {
-	if _, isMember := in.VPNEndpointIn(sandbox); !isMember || n.Kind() != intent.LAN {
-		return routes
-	}
-
-	return slices.DeleteFunc(routes, func(r kernel.SandboxRoute) bool { return r.Via.IsValid() && r.Dst.Bits() > 0 })
-}
-
 // awaitVPNRoute completes the routes of a starting client, which need the interface that Docker adds after Join. Docker asks
-// about each network of the client, so further reconciles move the routes from DHCP out of the main table.
+// about each network of a gateway, so further reconciles move its routes from DHCP out of the main table.
 func (d *Driver) awaitVPNRoute(ctx context.Context, e intent.Endpoint, n intent.Network) {
 	in := d.store.Intent()
 	if !in.HasVPN() {

@@ -22,7 +22,7 @@ func (d vpnRules) apply(input plan.Input, segments []*plan.Segment) (problems []
 		}
 	}
 
-	return append(problems, escapedMemberProblems(d.store.Intent())...)
+	return problems
 }
 
 // gatewayProblems says why the VPN gateway of a network does not work.
@@ -44,7 +44,7 @@ func (d *Driver) gatewayProblems(input plan.Input, s *plan.Segment) []problem.Pr
 	return []problem.Problem{problem.VPNFaulty(facts, gateway.Name+" on "+input.HostName(gateway.Host), gateway.Fault)}
 }
 
-// memberProblems reports the local containers whose rules are outdated, or drop DNS queries.
+// memberProblems reports the local containers whose rules are outdated or drop DNS queries, and the clients that may have an exit.
 func (d *Driver) memberProblems(input plan.Input, s *plan.Segment) (problems []problem.Problem) {
 	for _, e := range s.Endpoints {
 		status := d.cfg.VPN.StatusOf(e.ID)
@@ -60,6 +60,15 @@ func (d *Driver) memberProblems(input plan.Input, s *plan.Segment) (problems []p
 			problems = append(problems, problem.VPNAsksHost(facts()))
 		case status.DropsDNS:
 			problems = append(problems, problem.VPNDropsDNS(facts()))
+		}
+
+		if !e.Joined() || !s.IsVPNClient(e) {
+			continue
+		}
+		if seen, step := d.whyUnsafe(e); seen != "" {
+			f := facts()
+			f.Seen, f.Words = seen, problem.Words{"step": step}
+			problems = append(problems, problem.New(problem.VPNUnsafe, f))
 		}
 	}
 

@@ -154,6 +154,9 @@ func newVPNLab(t *testing.T, engine string) *vpnLab {
 		lab.Must(t)("", h.WriteFile("/etc/resolv.conf", "nameserver "+hostResolver+"\n", 0o644))
 		lab.Must(t)("", h.WriteFile("/srv/wg0.conf", fmt.Sprintf(gatewayConfig, gatewayPrivate, providerPublic), 0o600))
 
+		docker(t, h, "network", "create", "--ipv6", "--subnet", "fd61::/64", "dual")
+		docker(t, h, "network", "create", "--internal", "inner")
+
 		buildWireGuard(t, h)
 		buildVPNClient(t, h)
 	}

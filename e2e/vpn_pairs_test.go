@@ -25,11 +25,11 @@ func TestVPNPairs(t *testing.T) {
 		l.step("labels", l.labelReader),
 		l.step("ipv6-clients", l.ipv6Clients),
 		l.step("routed-networks", l.routedNetworks),
-		l.step("running-container", l.runningContainer),
+		l.step("exits", l.refusedExits),
+		l.step("late-exit", l.lateExit),
 		l.step("lost-interface", l.lostInterface),
 		l.step("update", l.updateEncryption),
 		l.step("live-restore", l.liveRestore),
-		l.step("lost-network", l.lostNetwork),
 		l.step("swarm", l.swarmTask),
 	})
 }
@@ -93,42 +93,13 @@ func (l *vpnLab) ipv6Clients(t *testing.T) {
 	}
 }
 
-// runningContainer connects a container of Docker's default bridge network that already has an external connection. The host
-// must no longer pass the server's packets to the container, which would answer them outside the VPN.
-func (l *vpnLab) runningContainer(t *testing.T) {
-	const server = "203.0.113.2" // the provider's echo server replies from this address
-
-	h := l.Host(2)
-
-	b := &box{host: h, name: "running"}
-	t.Cleanup(func() { removeBoxes(t, b) })
-
-	docker(t, h, "run", "-d", "--name", b.name, "--dns", vpnResolver, lab.Image, "box", "serve")
-	b.begin(t, "box", "stream", "--over", "udp", server)
-
-	isTranslated := func() bool { return strings.Contains(lab.Must(t)(h.Flows(t.Context(), server)), "dport=7000") }
-	if !isTranslated() {
-		t.Fatal("the host does not track the connection, so the test proves nothing")
-	}
-
-	docker(t, h, "network", "connect", vpnNetwork, b.name)
-
-	if isTranslated() {
-		t.Error("the host still translates the earlier connection")
-	}
-
-	runOnStation(t, l.router, "nft flush set inet router leaks4")
-	awaitTunnel(t, b)
-	sendOnce(t, b)
-}
-
-// routedNetworks lets isthmus supply the default route of a client, and publish its port.
+// routedNetworks connects a client to internal networks of the host-routed modes.
 func (l *vpnLab) routedNetworks(t *testing.T) {
 	h := l.Host(2)
 
 	for i, mode := range []string{"host-gw", "routed"} {
 		t.Run(mode, func(t *testing.T) {
-			l.createNetwork(t, mode, strings.Fields(fmt.Sprintf("--subnet 10.7%d.0.0/24 -o mode=%s", i, mode)))
+			l.createNetwork(t, mode, strings.Fields(fmt.Sprintf("--internal --subnet 10.7%d.0.0/24 -o mode=%s", i, mode)))
 			t.Cleanup(func() { l.removeNetwork(t, mode) })
 
 			server := run(t, l.Host(1), "server", mode)
@@ -195,22 +166,4 @@ func (l *vpnLab) swarmTask(t *testing.T) {
 	sendOnce(t, task)
 
 	docker(t, h, "service", "rm", "task")
-}
-
-// lostNetwork takes the network from a stopped container, as Compose does. The container then sends nothing.
-func (l *vpnLab) lostNetwork(t *testing.T) {
-	h := l.Host(2)
-
-	docker(t, h, "network", "create", "plain")
-	b := startContainer(t, h, "escaped", "--network plain "+asVPNClient+lab.Image+" box serve")
-	awaitTunnel(t, b)
-	l.awaitHealthy(t)
-
-	docker(t, h, "stop", b.name)
-	docker(t, h, "network", "disconnect", vpnNetwork, b.name)
-	docker(t, h, "start", b.name)
-	awaitProblem(t, h, problem.PolicyUnenforced, "escaped is no longer in the isthmus network "+vpnNetwork)
-
-	removeBoxes(t, b)
-	awaitPrints(t, h, "isthmus status", "status=0")
 }

@@ -45,7 +45,7 @@ func startPlugin(h *host) (*plugin, error) {
 		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.NewAt(underlay), entries: map[string]kernel.State{}},
 		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip, ReturnPaths: returnpath.NewKeeper(""),
 		DHCP: absent{}, Prober: absent{}, Everywhere: absent{}, Containers: absent{}, Enforcer: absent{}, Resolve: absent{}.resolve,
-		VPN: vpn.NewKeeper(""), DefaultRoutes: struct{ driver.DefaultRoutes }{},
+		VPN: vpn.NewKeeper(""), Processes: struct{ driver.Processes }{}, DefaultRoutes: struct{ driver.DefaultRoutes }{},
 		Addresses: p.ipam, Hosts: p.ipam, VTEP: underlay, MTU: 1500, Port: 4789, Log: discardLogger(),
 	}); err != nil {
 		return nil, err

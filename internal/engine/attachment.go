@@ -31,6 +31,10 @@ func (c *Client) Attachments(ctx context.Context) (out []container.Attachment, e
 		for key, at := range ctr.NetworkSettings.Networks {
 			i := slices.IndexFunc(networks, func(n Network) bool { return n.isCalled(key) })
 			if i < 0 {
+				i = slices.IndexFunc(networks, func(n Network) bool { return strings.HasPrefix(n.ID, key) })
+			}
+			if i < 0 { // A worker learns of a Swarm network only when a container joins it.
+				out = append(out, container.Attachment{Container: ctr.ID, Name: ctr.name(), NetworkName: key})
 				continue
 			}
 
@@ -41,6 +45,8 @@ func (c *Client) Attachments(ctx context.Context) (out []container.Attachment, e
 				NetworkName: networks[i].Name,
 				Endpoint:    at.EndpointID,
 				ComposeKey:  networks[i].ComposeKey(),
+				IsInternal:  networks[i].Internal,
+				IsIngress:   networks[i].Ingress,
 				IsCompose:   ctr.Labels[container.ComposeHash] != "",
 				IsNew:       at.NetworkID == "",
 			})

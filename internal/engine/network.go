@@ -34,6 +34,7 @@ type Network struct {
 	EnableIPv6 bool
 	Internal   bool
 	Attachable bool
+	Ingress    bool `json:",omitempty"`
 	Options    map[string]string
 	Labels     map[string]string
 	IPAM       IPAM

@@ -27,7 +27,7 @@ var (
 		Cause:  "Container {container} is no longer in the isthmus network {subject}, so nothing enforces {seen}.",
 		Remedy: "Check the network's driver in the Compose file. Only if the container's data is in volumes, run `docker compose up -d --force-recreate --no-deps SERVICE` in its project.",
 		Harm:   "The containers of the service restart, and lose the files outside their volumes.",
-		More:   "See [Compose and network policy](policy.md#compose), or the [limits of a VPN gateway](vpn.md#limits).",
+		More:   "See [Compose and network policy](policy.md#compose).",
 	})
 	PolicyDropped = declare(Kind{
 		Code: "policy-dropped", Level: Fault,

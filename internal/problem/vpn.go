@@ -14,6 +14,14 @@ var VPNDown = declare(Kind{
 	More:   "The traffic does not use another path in the meantime. See [the causes of an outage](vpn.md#outages).",
 })
 
+// VPNUnsafe is the problem of a running client that isthmus would refuse to start.
+var VPNUnsafe = declare(Kind{
+	Code: "vpn-unsafe", Level: Warning,
+	Cause:  "Container {container} could lose the protection of the VPN gateway {address}, and will not start again: {seen}.",
+	Remedy: "Before the container restarts, {step}.",
+	More:   "While the container runs, its traffic uses the VPN. See [the other networks of a client](vpn.md#other-networks-of-a-client).",
+})
+
 func vpnDown(f Facts, subject, seen, step string) Problem {
 	f.Subject = subject
 	f.Seen = seen
