@@ -124,6 +124,11 @@ func TestQueriesToOtherNetworks(t *testing.T) {
 	if r.keep(); r.StatusOf("client").DropsDNS {
 		t.Error("the report does not end")
 	}
+
+	r.Keeper = NewKeeper(r.dir)
+	if r.keep(); r.StatusOf("client").DropsDNS {
+		t.Error("a new process reports the old queries")
+	}
 }
 
 func TestResolverInGateway(t *testing.T) {
@@ -250,16 +255,75 @@ func TestTailscaleRoutes(t *testing.T) {
 	}
 }
 
+// expectQueries checks whether the queries of the client reach the resolver in the gateway.
+func (r *rig) expectQueries(isAnswered bool, when string) {
+	r.t.Helper()
+
+	for _, network := range []string{"tcp", "udp"} {
+		if isAnswered {
+			r.expect(r.client, network, "", "10.60.0.254:53", "10.60.0.2")
+		} else if _, err := ask(r.client, network, "", "10.60.0.254:53", 200*time.Millisecond); err == nil {
+			r.t.Errorf("%s, the gateway's resolver gets queries over %s", when, network)
+		}
+	}
+}
+
+// TestTunnelAsDefaultRoute replaces and restores the default route, as some VPN programs do.
 func TestTunnelAsDefaultRoute(t *testing.T) {
 	r := newRig(t)
 	r.startTunnel()
 	r.serve(r.provider, 80)
-	r.gateway.Sh("ip route flush table 51820; ip route replace default dev tun0")
+	r.serve(r.gateway, 53)
+	r.gateway.Sh("ip route flush table 51820")
+
+	for range 2 {
+		r.gateway.Sh("ip route replace default dev tun0")
+		r.keep()
+		r.expect(r.client, "tcp", "", external4+":80", "10.8.0.2")
+		r.expectQueries(true, "with the tunnel")
+
+		r.gateway.Sh("ip route replace default via 172.18.1.1")
+		r.expectNoLeak("after the default route has returned")
+		r.expectQueries(false, "before the plugin has noticed the default route")
+
+		r.keep()
+		r.expectQueries(false, "after the plugin has noticed the default route")
+	}
+
+	r.gateway.Sh("nft flush ruleset")
+	r.expectQueries(true, "without the table")
+}
+
+// TestRunningGateway connects a container in which wg-quick has already added its rules directly before the main table.
+func TestRunningGateway(t *testing.T) {
+	r := newRig(t)
+	r.serve(r.provider, 80)
+	r.serve(r.gateway, 53)
+
+	if err := NewKeeper(r.dir).Release(r.gateway.Path(), tableName("gateway")); err != nil {
+		t.Fatal(err)
+	}
+
+	r.Keeper = NewKeeper(r.dir)
+	r.now = func() time.Time { return r.clock }
+
+	stop := r.startTunnel()
+	if rules := r.gateway.Sh("ip rule"); !strings.Contains(rules, "32765:") {
+		t.Fatalf("the rules of the tunnel are not the last, so the test proves nothing:\n%s", rules)
+	}
+
 	r.keep()
 	r.expect(r.client, "tcp", "", external4+":80", "10.8.0.2")
+	r.expectQueries(true, "with the tunnel")
 
-	r.gateway.Sh("ip route replace default via 172.18.1.1")
-	r.expectNoLeak("after the default route has returned")
+	if fault := r.StatusOf("gateway").Fault; fault.Kind != 0 {
+		t.Errorf("the gateway has the fault %v", fault)
+	}
+
+	stop()
+	r.gateway.Sh("ip route flush table 51820")
+	r.expectNoLeak("after the tunnel")
+	r.expectQueries(false, "after the tunnel")
 }
 
 func TestEndOfProtection(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/conntrack"
 	"github.com/isthmus-net/isthmus/internal/nftconn"
+	"github.com/isthmus-net/isthmus/internal/nftconn/ruleset"
 	"github.com/isthmus-net/isthmus/internal/sandbox/routing"
 )
 
@@ -27,41 +28,29 @@ type member struct {
 	sandbox nftconn.Sandbox
 	left    time.Time // when the endpoint was last seen without its sandbox
 
-	isPrepared bool // endEarlierConnections has succeeded
+	shadowed string // the tunnel for which the table was last written; see shadowedTunnel
 
 	status     Status
 	due        time.Time // of the next update; zero while the last one is incomplete
 	diagnosis  diagnosis
 	droppedDNS uint64
+	hasCounted bool // droppedDNS has been read
 	lastDNS    time.Time
 }
 
 // update restores the objects of an endpoint, and reads its counters.
 func (m *member) update(now time.Time) {
-	if !m.isGateway() && !m.isPrepared {
-		if m.status.Err = m.endEarlierConnections(); m.status.Err != nil {
-			return
-		}
-
-		m.isPrepared = true
-	}
-
 	isComplete := false
 
 	m.status.Err = m.sandbox.Update(true, func(c *nftconn.Conn, untouched bool) error {
-		if !untouched {
-			if err := m.writeTable(c); err != nil {
-				return fmt.Errorf("write nftables table %s: %w", m.table.Name, err)
-			}
-		}
-
-		m.countQueries(c, now)
-
 		return routing.WithNetlink(func(h *netlink.Handle) (err error) {
 			if m.isGateway() {
-				isComplete, err = m.updateGateway(c, h, now)
+				isComplete, err = m.updateGateway(c, h, untouched, now)
 			} else {
-				isComplete, err = m.updateClient(h)
+				isComplete, err = m.updateClient(c, h, untouched)
+			}
+			if err == nil {
+				m.countQueries(c, now)
 			}
 
 			return err
@@ -84,15 +73,21 @@ func (m *member) update(now time.Time) {
 
 func (m *member) countQueries(c *nftconn.Conn, now time.Time) {
 	dropped := c.Counters(m.table, &nftables.Chain{Name: queriesChain})[droppedDNS]
-	if dropped > m.droppedDNS {
+	if m.hasCounted && dropped > m.droppedDNS { // The first reading includes the queries from before this process.
 		m.lastDNS = now
 	}
 
-	m.droppedDNS = dropped
+	m.droppedDNS, m.hasCounted = dropped, true
 	m.status.DropsDNS = now.Sub(m.lastDNS) < dnsMemory
 }
 
-func (m *member) updateClient(h *netlink.Handle) (isComplete bool, err error) {
+func (m *member) updateClient(c *nftconn.Conn, h *netlink.Handle, untouched bool) (isComplete bool, err error) {
+	if !untouched {
+		if err := m.writeTable(c, m.clientTable()); err != nil {
+			return false, err
+		}
+	}
+
 	if err := confineClient(h); err != nil {
 		return false, err
 	}
@@ -100,8 +95,24 @@ func (m *member) updateClient(h *netlink.Handle) (isComplete bool, err error) {
 	return m.routeToGateway(h)
 }
 
-func (m *member) updateGateway(c *nftconn.Conn, h *netlink.Handle, now time.Time) (isComplete bool, err error) {
-	if err := m.confineGateway(h); err != nil {
+func (m *member) updateGateway(c *nftconn.Conn, h *netlink.Handle, untouched bool, now time.Time) (isComplete bool, err error) {
+	shadowed, err := shadowedTunnel(h)
+	if err != nil {
+		return false, err
+	}
+
+	// Either the routing rules or the table keep queries from the resolver, so each is added before the other is removed.
+	if shadowed == "" {
+		err = m.confineGateway(h, gatewayRules())
+	}
+	if err == nil && (!untouched || shadowed != m.shadowed) {
+		m.shadowed = shadowed
+		err = m.writeTable(c, m.gatewayTable(!m.status.CannotRewrite, shadowed))
+	}
+	if err == nil && shadowed != "" {
+		err = m.confineGateway(h, nil)
+	}
+	if err != nil {
 		return false, err
 	}
 
@@ -123,11 +134,12 @@ func (m *member) updateGateway(c *nftconn.Conn, h *netlink.Handle, now time.Time
 }
 
 // writeTable writes the table unless it is intact, and removes those of the container's earlier endpoints.
-func (m *member) writeTable(c *nftconn.Conn) error {
-	content := m.clientTable()
-	if m.isGateway() {
-		content = m.gatewayTable(!m.status.CannotRewrite)
-	}
+func (m *member) writeTable(c *nftconn.Conn, content ruleset.Ruleset) (err error) {
+	defer func() {
+		if err != nil {
+			err = fmt.Errorf("write nftables table %s: %w", m.table.Name, err)
+		}
+	}()
 
 	if c.Has(m.table, content) {
 		return nil

@@ -28,26 +28,18 @@ type rig struct {
 	t                               *testing.T
 	client, gateway, host, provider *lantest.Namespace
 	clock                           time.Time
-	all, want                       map[string]Endpoint
+	want                            map[string]Endpoint
 }
 
-func newRig(t *testing.T) *rig { return newRigWith(t, "client", "gateway") }
-
-// newRigWith protects only the given endpoints at first.
-func newRigWith(t *testing.T, ids ...string) *rig {
+func newRig(t *testing.T) *rig {
 	r := &rig{Keeper: NewKeeper(t.TempDir()), t: t, clock: time.Now()}
 	r.now = func() time.Time { return r.clock }
 	r.client, r.gateway, r.host, r.provider = lantest.NewNamespace(t), lantest.NewNamespace(t), lantest.NewNamespace(t), lantest.NewNamespace(t)
 
 	gateway, subnets := netip.MustParseAddr("10.60.0.254"), []netip.Prefix{netip.MustParsePrefix("10.60.0.0/24")}
-	r.all = map[string]Endpoint{
+	r.want = map[string]Endpoint{
 		"client":  {Sandbox: r.client.Path(), IPv4: netip.MustParseAddr("10.60.0.2"), Gateway: gateway, Subnets: subnets},
 		"gateway": {Sandbox: r.gateway.Path(), IPv4: gateway, Gateway: gateway, Subnets: subnets, UsesHostDNS: true},
-	}
-
-	r.want = map[string]Endpoint{}
-	for _, id := range ids {
-		r.want[id] = r.all[id]
 	}
 
 	r.client.Sh("sysctl -w net.ipv4.conf.all.rp_filter=1")

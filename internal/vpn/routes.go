@@ -133,18 +133,41 @@ func (e Endpoint) routeToGateway(h *netlink.Handle) (isRouted bool, err error) {
 	return routing.SetGateway(h, e.IPv4, netlink.Route{Gw: e.Gateway.AsSlice(), Src: e.IPv4.AsSlice(), Table: routeTable, Protocol: protocol})
 }
 
-// confineGateway adds the rules of the gateway. It omits gatewayRules if the VPN program has made its tunnel the default route.
-func (e Endpoint) confineGateway(h *netlink.Handle) error {
-	routes, err := h.RouteList(nil, unix.AF_INET)
-	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
-		return fmt.Errorf("list routes: %w", err)
+// shadowedTunnel returns the name of the tunnel that the gateway uses itself, if gatewayRules would keep clients from it. That is
+// the case if the tunnel is the default route of the main table, or if its routing rule comes later, as that of wg-quick does in a
+// container that was already running.
+func shadowedTunnel(h *netlink.Handle) (string, error) {
+	routes, err := h.RouteGetWithOptions(anyExternal.AsSlice(), &netlink.RouteGetOptions{FIBMatch: true})
+	if err != nil || len(routes) == 0 { // The gateway has no route.
+		return "", nil
 	}
 
-	rules := e.returnRules()
+	route := routes[0]
 
-	if i := slices.IndexFunc(routes, isDefault); i < 0 || tunnelOf(h, routes[i]) == nil {
-		rules = append(rules, gatewayRules()...)
+	tunnel := tunnelOf(h, route)
+	if tunnel == nil {
+		return "", nil
 	}
+
+	rules, err := h.RuleList(unix.AF_INET)
+	if err != nil {
+		return "", fmt.Errorf("list routing rules: %w", err)
+	}
+
+	isShadowed := isDefault(route)
+	if route.Table != unix.RT_TABLE_MAIN {
+		isShadowed = !slices.ContainsFunc(rules, func(r netlink.Rule) bool { return r.Table == route.Table && r.Priority < lastPriority })
+	}
+	if !isShadowed {
+		return "", nil
+	}
+
+	return tunnel.Name, nil
+}
+
+// confineGateway makes returnRules and the given rules the only rules of this package, and enables forwarding.
+func (e Endpoint) confineGateway(h *netlink.Handle, rules []netlink.Rule) error {
+	rules = append(e.returnRules(), rules...)
 
 	for _, family := range routing.Families() {
 		if err := routing.SetRules(h, family, protocol, rules); err != nil {
