@@ -35,7 +35,8 @@
 //
 //	registrar.go         keeps this host's networks in the cluster state up to date
 //	shared.go            keeps a holder for each shared network
-//	protection.go        keeps networks that an older cluster state would weaken
+//	protection.go        keeps networks that an older cluster state or a repeated command would weaken
+//	plaintext.go         encrypts networks by default, and keeps plaintext off public addresses
 //	update*.go           the type Updates, which drafts, checks and adopts new options
 //
 // These files implement the rules that protect a container:

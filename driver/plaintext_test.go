@@ -154,30 +154,3 @@ func TestEarlierPlaintextKeepsWorking(t *testing.T) {
 		h.ok(h.create("app", []string{"10.1.0.0/16"}))
 	}
 }
-
-func TestWeakerCopy(t *testing.T) {
-	_, shared := describeNetwork(t, "everywhere=on allow_from=web encrypt=wireguard")
-	shared.Pools = pools("10.1.0.0/16")
-	shared.Shared.Name, shared.Shared.Revision = "app", 5
-	state := &cluster.State{Networks: map[uint32]cluster.Network{1: shared}}
-
-	for _, c := range []struct {
-		name, subnet, options string // A network gets its name after it is stored.
-		want                  string
-	}{
-		{"", "10.1.0.0/16", "everywhere=on", "less secure in allow_from;"},
-		{"", "10.1.0.0/16", "everywhere=on allow_from=web", ""},
-		{"", "10.2.0.0/16", "everywhere=on", ""},
-		{"app", "10.2.0.0/16", "everywhere=on", "less secure in allow_from, encrypt;"},
-		{"other", "10.2.0.0/16", "everywhere=on", ""},
-		{"app", "10.1.0.0/16", "everywhere=on", ""},
-	} {
-		n, _ := describeNetwork(t, c.options)
-		n.Name, n.Pools, n.Cluster = c.name, pools(c.subnet), uint32(len(c.name))
-
-		got := errorText(checkWeakerCopy(n, state))
-		if !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
-			t.Errorf("%+v: got %q", c, got)
-		}
-	}
-}

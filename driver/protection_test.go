@@ -184,3 +184,48 @@ func TestReassignedNumbers(t *testing.T) {
 	networks := h.store.Intent().Merged()
 	h.check(len(networks) == 2 && networks[0].Def.VNI != networks[1].Def.VNI, "the networks share an ID or a VNI")
 }
+
+func TestWeakerCopy(t *testing.T) {
+	_, shared := describeNetwork(t, "everywhere=on allow_from=web encrypt=wireguard")
+	shared.Pools = pools("10.1.0.0/16")
+	shared.Shared.Name, shared.Shared.Revision = "app", 5
+	state := &cluster.State{Networks: map[uint32]cluster.Network{1: shared}}
+
+	for _, c := range []struct {
+		name, subnet, options string // A network gets its name after it is stored.
+		want                  string
+	}{
+		{"", "10.1.0.0/16", "everywhere=on", "less secure in allow_from;"},
+		{"", "10.1.0.0/16", "everywhere=on allow_from=web", ""},
+		{"", "10.2.0.0/16", "everywhere=on", ""},
+		{"app", "10.2.0.0/16", "everywhere=on", "less secure in allow_from, encrypt;"},
+		{"other", "10.2.0.0/16", "everywhere=on", ""},
+		{"app", "10.1.0.0/16", "everywhere=on", ""},
+	} {
+		n, _ := describeNetwork(t, c.options)
+		n.Name, n.Pools, n.Cluster = c.name, pools(c.subnet), uint32(len(c.name))
+
+		got := errorText(checkWeakerCopy(n, state))
+		if !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
+// TestRepeatedCreation repeats the original command on a host that has just lost its copy of an updated network.
+func TestRepeatedCreation(t *testing.T) {
+	t.Parallel()
+
+	h := startShared(t)
+	h.everywhere.(*fakeSharing).has = h.HasNetwork
+	h.commitUpdate("allow_from=none", "")
+	h.stopContainer("web")
+	h.ok(h.delete("app"))
+
+	subnets := []string{"10.1.0.0/16", "fd01::/64"}
+	if got := errorText(h.create("app", subnets, "everywhere=on")); !strings.Contains(got, "less secure in allow_from") {
+		t.Errorf("got %q", got)
+	}
+
+	h.app("everywhere=on", "allow_from=none")
+}

@@ -100,9 +100,9 @@ func (n *internet) awaitHealthy(t *testing.T) {
 	}
 }
 
-// fetch is a command that succeeds if a new container gets the page of the container web.
+// fetch is a command that succeeds if a new container gets the page of the container web. As PID 1, wget would ignore the timeout.
 func fetch(name, network string) string {
-	return fmt.Sprintf("docker run --rm --name %s --network %s %s timeout 3 wget -qO- http://web/", name, network, lab.Image)
+	return fmt.Sprintf("docker run --rm --name %s --network %s %s sh -c 'timeout 3 wget -qO- http://web/; exit'", name, network, lab.Image)
 }
 
 // TestPublicQuickStart follows the quick start on three hosts with public addresses, and then prunes and repeats its command.
