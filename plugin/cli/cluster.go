@@ -70,7 +70,7 @@ func keyCommand(c *console) *cobra.Command {
 	var req report.RotateRequest
 	rotate := &cobra.Command{
 		Use: "rotate", Short: "Rotate the cluster key and the WireGuard keys", Example: "isthmus key rotate --keep 48h",
-		Long: "Replace the cluster key and the keys of encrypted networks on all hosts, without interrupting container traffic.\n" +
+		Long: "Replace the cluster key and the keys of encrypted networks on all hosts, without interrupting container traffic. A cluster without a key gets its first one.\n" +
 			"Offline hosts use the old key to fetch the new one, provided that they return within the --keep period.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			members, _ := get[[]cluster.Member](cmd.Context(), c, "members") // The rotation waits for a plugin that is not ready.
