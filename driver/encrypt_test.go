@@ -157,7 +157,7 @@ func TestFastPath(t *testing.T) {
 	h.loop.Wake()
 	expect("[eth0 is-v4097]", "on", "a firewall rule in chain inet own forward must see every packet", "fast=off")
 	h.kernel.SetPerPacketRules(nil)
-	h.kernel.SetIPsecPolicies(kernel.IPsecPolicy{Src: netip.MustParsePrefix("172.16.0.0/12"), Dst: netip.MustParsePrefix("10.2.7.0/24")})
+	h.kernel.SetIPsecPolicies(kernel.IPsecPolicy{Forwarded: true, Src: netip.MustParsePrefix("172.16.0.0/12"), Dst: netip.MustParsePrefix("10.2.7.0/24")})
 	h.loop.Wake()
 	expect("[eth0 is-v4097]", "on", "an IPsec policy must see every packet", "fast=off")
 	h.kernel.SetIPsecPolicies()

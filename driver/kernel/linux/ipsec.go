@@ -50,7 +50,7 @@ func (fw *firewall) IPsecPolicies(ctx context.Context) (out []kernel.IPsecPolicy
 			return netip.PrefixFrom(netip.AddrFrom16(a), int(bits))
 		}
 
-		p := kernel.IPsecPolicy{Src: prefix(s.Saddr, s.PrefixlenS), Dst: prefix(s.Daddr, s.PrefixlenD), Protocol: s.Proto}
+		p := kernel.IPsecPolicy{Forwarded: policy.Dir == forward, Src: prefix(s.Saddr, s.PrefixlenS), Dst: prefix(s.Daddr, s.PrefixlenD), Protocol: s.Proto}
 		if s.DportMask == 0xffff {
 			p.Port = nl.Swap16(s.Dport)
 		}
