@@ -46,8 +46,8 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 				Directory:    directory,
 				Internal:     internal,
 				HostsPending: !input.HasAllRecords(),
-				Protected:    policy.Protected{Sources: addrs.Sources},
-				LocalDNS:     e.UsesHostDNS && e.Allow.To.ReachesOnly(s.containerSubnets(addrs)),
+				Protected:    policy.Protected{Sources: addrs.Sources, Inside: s.unlessLAN(s.Prefixes())},
+				LocalDNS:     e.UsesHostDNS && e.Allow.To.ReachesOnly(s.unlessLAN(addrs.Sources)),
 			}
 		}
 	}
@@ -57,13 +57,13 @@ func (input Input) Policies(segments []*Segment, local map[cluster.RecordKey]clu
 	return out
 }
 
-// containerSubnets returns the subnets of the network and of its connected networks, unless they contain other machines.
-func (s *Segment) containerSubnets(protected policy.Protected) []netip.Prefix {
+// unlessLAN returns subnets that contain only containers and their hosts, or nil if the network also contains other machines.
+func (s *Segment) unlessLAN(subnets []netip.Prefix) []netip.Prefix {
 	if s.Kind() == intent.LAN {
 		return nil
 	}
 
-	return protected.Sources
+	return subnets
 }
 
 // HasAllRecords reports whether a record that this host lacks can be assumed not to exist.

@@ -20,6 +20,7 @@ import (
 type Protected struct {
 	Sources   []netip.Prefix // must not be the source of a packet
 	Announced []netip.Prefix // must not be announced with ARP or neighbor discovery
+	Inside    []netip.Prefix // the subnets of the network unless it is a LAN; their packets never arrive from other networks
 }
 
 const (
@@ -70,14 +71,7 @@ func (t Table) packetClaims() ruleset.Ruleset {
 // forwardCheck returns the chain that drops a forwarded packet with a protected source, if it has arrived from an unrelated
 // network or from the container itself. Containers inherit ip_forward=1 from the host, so they forward without NET_ADMIN.
 func (t Table) forwardCheck() ruleset.Chain {
-	arrivals := []match.Exprs{match.Meta(expr.MetaKeyIIFTYPE, match.Native16(unix.ARPHRD_LOOPBACK)...)}
-
-	for _, i := range t.Interfaces {
-		isRelated := slices.ContainsFunc(i.Addrs, func(p netip.Prefix) bool { return slices.ContainsFunc(t.Protected.Sources, p.Overlaps) })
-		if len(i.Addrs) > 0 && !isRelated {
-			arrivals = append(arrivals, match.Meta(expr.MetaKeyIIF, match.Native32(uint32(i.Index))...))
-		}
-	}
+	arrivals := append(t.fromUnrelated(), match.Meta(expr.MetaKeyIIFTYPE, match.Native16(unix.ARPHRD_LOOPBACK)...))
 
 	c := ruleset.BaseChain("forward", nftables.ChainTypeFilter, nftables.ChainHookForward, -150)
 	for _, arrival := range arrivals {
@@ -87,6 +81,28 @@ func (t Table) forwardCheck() ruleset.Chain {
 	}
 
 	return c
+}
+
+// addArrivalCheck adds the rules that drop a packet from an unrelated network if it claims to come from the endpoint's
+// network. Docker's rules for a published port pass such a packet on with its source.
+func (t Table) addArrivalCheck(c *ruleset.Chain) {
+	for _, arrival := range t.fromUnrelated() {
+		for _, subnet := range t.Protected.Inside {
+			c.Drop(string(Forged), arrival, match.AddrIn(match.Source, subnet))
+		}
+	}
+}
+
+// fromUnrelated returns a match for each interface that has addresses, but none in the protected subnets.
+func (t Table) fromUnrelated() (out []match.Exprs) {
+	for _, i := range t.Interfaces {
+		isRelated := slices.ContainsFunc(i.Addrs, func(p netip.Prefix) bool { return slices.ContainsFunc(t.Protected.Sources, p.Overlaps) })
+		if len(i.Addrs) > 0 && !isRelated {
+			out = append(out, match.Meta(expr.MetaKeyIIF, match.Native32(uint32(i.Index))...))
+		}
+	}
+
+	return out
 }
 
 // claimChain returns a chain that drops a packet if the loaded address is in a set, and is not the container's own.

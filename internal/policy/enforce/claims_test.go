@@ -180,6 +180,44 @@ func TestForwardedClaims(t *testing.T) {
 	}
 }
 
+// TestClaimsFromOtherNetwork checks that the address of an allowed container counts only in the endpoint's own network.
+func TestClaimsFromOtherNetwork(t *testing.T) {
+	r := newRig(t).connect()
+	server, frames := socket(t, r.container, unix.AF_INET, unix.SOCK_DGRAM, 0), socket(t, r.peer, unix.AF_PACKET, unix.SOCK_RAW, 0)
+	if err := unix.Bind(server, sockaddr(netip.IPv4Unspecified(), 80)); err != nil {
+		t.Fatal(err)
+	}
+
+	arrives := func(via string) (hasArrived bool) {
+		before := r.Dropped()[policy.Forged]
+		b := frame(ownMAC, []byte{2, 0, 0, 0, 0, 3}, firstPacket(peer4, own4, policy.UDP, 5000, 80, "xx"))
+		passed(t, unix.Sendto(frames, b, 0, &unix.SockaddrLinklayer{Ifindex: indexOf(t, r.peer, via)}))
+
+		eventually(t, "the packet is delivered or counted", func() bool {
+			_, err := unix.Read(server, make([]byte, 2))
+			hasArrived = err == nil
+			return hasArrived || r.Dropped()[policy.Forged] > before
+		})
+
+		return hasArrived
+	}
+
+	e := r.endpoint(policy.Lists{From: "worker:80/udp"}, named("worker", "1", peer4))
+	e.Protected.Sources = e.Subnets
+	r.enforce(e)
+
+	if !arrives("eth1") {
+		t.Fatal("the forgery does not arrive without the check, so the test proves nothing")
+	}
+
+	e.Protected.Inside = e.Subnets
+	r.enforce(e)
+
+	if fromOther, fromOwn := arrives("eth1"), arrives("eth0"); fromOther || !fromOwn {
+		t.Errorf("the packet arrives from the other network: %t, and from its own: %t", fromOther, fromOwn)
+	}
+}
+
 // TestLateSandbox checks that a container gets its rules without another call of Apply if its sandbox appears after Join.
 func TestLateSandbox(t *testing.T) {
 	r := newRig(t).connect()
