@@ -190,6 +190,8 @@ func withRemote(have, want State, stale func(Object) bool) State {
 			switch o.Rule {
 			case AllowVTEP:
 				keep = tunnels
+			case NoTrack: // The rules against forged packets for a kept IPIP or GRE tunnel depend on this guard.
+				keep = routed && o.Kind != ""
 			case NoContainers:
 				keep = guardedPorts[o.Tunnel.Port()]
 			}

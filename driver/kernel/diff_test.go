@@ -110,6 +110,7 @@ del guard drop-strangers tunnel 192.0.2.1:8475
 del guard admit peer 192.0.2.3
 del guard admit peer 192.0.2.2
 `},
+		{"KeepRemote: the guard of IPIP tunnels remains", stateOf(kernel.Gateway{Dev: "is-b1"}, kernel.Guard{Rule: kernel.NoTrack, Kind: kernel.IPIP, Tunnel: dropUnknown.Tunnel}), stateOf(kernel.Gateway{Dev: "is-b1"}), kernel.Options{KeepRemote: true}, ``},
 		{"without KeepRemote: VTEPs are removed", stateOf(dropUnknown, admit2, admit3), stateOf(dropUnknown, admit2), kernel.Options{}, `
 del guard admit peer 192.0.2.3
 `},
