@@ -43,6 +43,13 @@ func TestFloatingMacvlan(t *testing.T) {
 	runParts(t, []part{
 		{"open", func(t *testing.T) {
 			f.deploy(t, "In a macvlan network")
+
+			// With a list in the network, keepalived has rules too, and must still announce its address without the plugins.
+			restricted(t, f.Host(2), "bystander", f.project+"_lan", []string{"allow_from=none"})
+			for _, h := range f.Hosts() {
+				awaitPrints(t, h, "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' "+f.keepalived()+") nft list tables", "netdev isthmus_allow")
+			}
+
 			f.survivesFailures(t)
 		}},
 		{"policy", func(t *testing.T) {
