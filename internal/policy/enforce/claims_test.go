@@ -24,9 +24,9 @@ func (r *rig) listless() policy.Endpoint {
 	return e
 }
 
-// TestClaims tries each way in which a container without lists can claim the address of another container, and the similar
+// TestForgedAddresses tries each way in which a container without lists can claim the address of another container, and the similar
 // packets that must still pass.
-func TestClaims(t *testing.T) {
+func TestForgedAddresses(t *testing.T) {
 	r := newRig(t)
 	r.enforce(r.listless())
 	r.connect()
@@ -180,8 +180,8 @@ func TestForwardedClaims(t *testing.T) {
 	}
 }
 
-// TestClaimsFromOtherNetwork checks that the address of an allowed container counts only in the endpoint's own network.
-func TestClaimsFromOtherNetwork(t *testing.T) {
+// TestForgedFromOtherNetwork checks that the address of an allowed container counts only in the endpoint's own network.
+func TestForgedFromOtherNetwork(t *testing.T) {
 	r := newRig(t).connect()
 	server, frames := socket(t, r.container, unix.AF_INET, unix.SOCK_DGRAM, 0), socket(t, r.peer, unix.AF_PACKET, unix.SOCK_RAW, 0)
 	if err := unix.Bind(server, sockaddr(netip.IPv4Unspecified(), 80)); err != nil {

@@ -142,7 +142,7 @@ func (r *rig) resolves(client dns.Client, name string, kind uint16) bool {
 	return err == nil && len(reply.Answer) > 0
 }
 
-func TestLocalDNS(t *testing.T) {
+func TestDNSGuard(t *testing.T) {
 	const long = "the-database.of-a-project-with-a-long-name"
 
 	r := newRig(t)
