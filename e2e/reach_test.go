@@ -294,8 +294,8 @@ func datagram(from, to netip.Addr, port uint16) []byte {
 func guardDrops(t *testing.T, h *lab.Host) int {
 	t.Helper()
 	sum := 0
-	for line := range strings.Lines(lab.Must(t)(h.Exec(t.Context(), "nft", "list", "ruleset"))) {
-		if _, counter, ok := strings.Cut(line, "counter packets "); ok && strings.Contains(line, "drop") && strings.Contains(line, "isthmus") {
+	for line := range strings.Lines(lab.Must(t)(h.Exec(t.Context(), "sh", "-ec", "nft list table inet isthmus; nft list table arp isthmus"))) {
+		if _, counter, ok := strings.Cut(line, "counter packets "); ok && strings.Contains(line, "drop") {
 			var n int
 			fmt.Sscan(counter, &n)
 			sum += n
