@@ -148,7 +148,7 @@ func TestNAT(t *testing.T) {
 			})
 		}},
 		{"unencrypted-rejected", func(t *testing.T) {
-			if _, err := createNetwork(t.Context(), homes[0], "clear", "--subnet", "10.52.0.0/24"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
+			if _, err := createNetwork(t.Context(), homes[0], "clear", "--subnet", "10.52.0.0/24", "-o", "encrypt=off"); err == nil || !strings.Contains(err.Error(), "encrypt=wireguard") {
 				t.Errorf("a network that cannot work: %v", err)
 			}
 		}},
