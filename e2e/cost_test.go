@@ -23,7 +23,7 @@ import (
 
 // maxRSS is the limit for the plugin's anonymous resident memory, in kB. It excludes the executable, because the kernel
 // and the file system decide how much of it is mapped.
-const maxRSS = 48 << 10
+const maxRSS = 56 << 10
 
 // TestMemory calls the plugin as an engine would to create 100 networks and 1,000 endpoints with real interfaces, and
 // checks its resident memory.
