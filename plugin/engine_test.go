@@ -82,6 +82,8 @@ func (e *fakeEngine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		answer = json.RawMessage(failedContainer)
 	case last == "networks":
 		answer = e.list()
+	case last == "volumes":
+		answer = struct{}{}
 	case last == "info":
 		answer = map[string]string{"ServerVersion": "28.0.0"}
 	case last == "events":
@@ -105,7 +107,7 @@ func (e *fakeEngine) serveEvents(w http.ResponseWriter, r *http.Request) {
 
 		select {
 		case <-changed:
-			fmt.Fprintln(w, "{}")
+			fmt.Fprintln(w, `{"Type": "network", "Action": "create", "timeNano":`, time.Now().UnixNano(), "}")
 		case <-r.Context().Done():
 			return
 		}

@@ -82,6 +82,7 @@ type instance struct {
 	bgp        *peering.Routes
 	names      *naming.Service
 	engine     *engine.Client
+	mirror     *engine.Mirror
 	restarter  *restart.Restarter
 	networks   *networks.Engine
 	forgetter  *networks.Forgetter
@@ -179,8 +180,9 @@ func (n *instance) tasks() map[string]func(context.Context) error {
 		"LAN prober":          n.lan.Prober.Run,
 		"DHCP leases":         n.dhcp.Keeper.Run,
 		"DHCP host addresses": n.dhcp.ReplaceRefusedHostAddrs,
-		"DHCP names":          func(ctx context.Context) error { return n.dhcp.SyncNames(ctx, n.names.Containers) },
-		"restarter":           n.runRestarter,
+		"DHCP names":          func(ctx context.Context) error { return n.dhcp.SyncNames(ctx, n.mirror) },
+		"restarter":           n.withSocket(n.restarter.Run),
+		"view of Docker":      n.withSocket(n.mirror.Run),
 		"events":              n.recorder.Run,
 		"instance": func(ctx context.Context) error {
 			select {
@@ -193,12 +195,13 @@ func (n *instance) tasks() map[string]func(context.Context) error {
 	}
 }
 
-// runRestarter retries failed container starts. It does nothing if the user has disabled access to the Docker socket.
-func (n *instance) runRestarter(ctx context.Context) error {
+// withSocket returns a task that does nothing if the user has disabled access to the Docker socket.
+func (n *instance) withSocket(run func(context.Context) error) func(context.Context) error {
 	if n.engine.SocketMasked() {
-		return nil
+		return func(context.Context) error { return nil }
 	}
-	return n.restarter.Run(ctx)
+
+	return run
 }
 
 // runGossip runs gossip. When ctx is canceled, it announces to the other hosts that the plugin is stopping before it

@@ -170,22 +170,20 @@ func drain(resp *http.Response) {
 // to its own events, and it may drop the last events when it closes a stream.
 const eventOverlap = time.Second
 
-// containerEvents is the filter for container events. It excludes exec events, because health checks generate more of
+// mirrorEvents is the filter for the events that a Mirror needs. It excludes exec events, because health checks generate more of
 // them than all other events combined.
-const containerEvents = `{"type": {"container": true, "network": true},
-	"event": {"start": true, "die": true, "rename": true, "health_status": true, "connect": true, "disconnect": true,
-		"kill": true, "pause": true, "unpause": true}}`
+const mirrorEvents = `{"type": {"container": true, "network": true, "volume": true},
+	"event": {"create": true, "destroy": true, "start": true, "die": true, "rename": true, "health_status": true,
+		"connect": true, "disconnect": true, "kill": true, "pause": true, "unpause": true}}`
 
-// event contains the fields of an engine event that identify the affected container.
+// event contains the fields of an engine event that identify the affected object.
 type event struct {
 	Type, Action string
 	TimeNano     int64
 	Actor        struct {
-		ID         string // container or network ID
-		Attributes struct {
-			Container string // ID of the container in a network event
-			Signal    string // number of the signal in a kill event
-		}
+		ID string // container ID, network ID or volume name
+		// Attributes also has the labels of a container. The fields of a struct would match labels that differ only in case.
+		Attributes map[string]string
 	}
 }
 

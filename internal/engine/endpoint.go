@@ -91,23 +91,52 @@ type datedNetwork struct {
 	Created Lenient[time.Time]
 }
 
-// inspect returns the endpoints of a container, or the container as a guest, and reports whether it is running.
-func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, error) {
+// inspected is the result of an inspection. It is zero if the container does not exist.
+type inspected struct {
+	container Container
+	isRunning bool
+	endpoints []Endpoint // or the container as a guest
+}
+
+func (c *Client) inspect(ctx context.Context, id string) (inspected, error) {
 	var in inspection
 	err := c.do(ctx, http.MethodGet, "/containers/"+id+"/json", nil, nil, &in)
 	if isNotFound(err) {
-		return nil, false, nil
+		return inspected{}, nil
 	}
 	if err != nil || !in.State.Running {
-		return nil, false, err
+		return inspected{container: in.container()}, err
 	}
 
+	endpoints, err := c.endpointsOf(ctx, in)
+
+	return inspected{in.container(), true, endpoints}, err
+}
+
+func (in *inspection) container() Container {
+	c := newContainer(strings.TrimPrefix(in.Name, "/"), in.Config.Labels, in.Mounts)
+	if c.IsCompose {
+		c.Options = map[string]map[string]string{}
+	}
+
+	for key, at := range in.NetworkSettings.Networks {
+		c.Networks[key] = Connection{at.NetworkID, at.EndpointID}
+		if c.IsCompose && len(at.DriverOpts) > 0 {
+			c.Options[key] = at.DriverOpts
+		}
+	}
+
+	return c
+}
+
+// endpointsOf returns the endpoints of a running container, or the container as a guest.
+func (c *Client) endpointsOf(ctx context.Context, in inspection) (_ []Endpoint, err error) {
 	if last := c.version.Load(); last != nil {
 		in.version = *last
 	}
 
 	if g, isGuest := in.guest(); isGuest {
-		return []Endpoint{g}, true, nil
+		return []Endpoint{g}, nil
 	}
 
 	dependsOnLabels := slices.ContainsFunc(in.endpoints(nil, nil), func(e Endpoint) bool { return e.DependsOnLabels() })
@@ -116,14 +145,14 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 	var networks []datedNetwork
 	if dependsOnLabels || needsOrder {
 		if err := c.call(ctx, http.MethodGet, "/networks", nil, nil, &networks); err != nil {
-			return nil, true, err
+			return nil, err
 		}
 	}
 
 	var imageLabels map[string]string
 	if dependsOnLabels {
 		if imageLabels, err = c.imageLabels(ctx, in.Image); err != nil {
-			return nil, true, err
+			return nil, err
 		}
 	}
 
@@ -134,7 +163,7 @@ func (c *Client) inspect(ctx context.Context, id string) ([]Endpoint, bool, erro
 		}
 	}
 
-	return endpoints, true, nil
+	return endpoints, nil
 }
 
 func isNotFound(err error) bool {

@@ -30,7 +30,7 @@ type fake struct {
 	mu        sync.Mutex
 	running   map[string]string        // inspect responses by container ID
 	inspected map[string]int           // number of inspections by container ID
-	locked    map[string]chan struct{} // containers whose inspections block
+	locked    map[string]chan struct{} // containers whose inspections block, and paths whose requests block
 	broken    map[string]bool          // containers whose inspections fail
 	lists     int                      // number of list requests
 	streams   map[chan string]bool     // open event streams
@@ -72,25 +72,38 @@ func (f *fake) find() (string, error) {
 
 func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	path := strings.Split(r.URL.Path, "/")
+
+	f.mu.Lock()
+	object, locked := f.objects[r.URL.Path], f.locked[r.URL.Path]
+	f.mu.Unlock()
+
+	if locked != nil {
+		select {
+		case <-locked:
+		case <-r.Context().Done():
+		}
+	}
+
 	switch {
 	case r.URL.Path == "/events":
 		f.stream(w, r)
 	case r.URL.Path == "/containers/json":
 		f.do(func() {
 			f.lists++
-			ids := []map[string]string{}
-			for id := range f.running {
-				ids = append(ids, map[string]string{"Id": id})
+			listed := []map[string]any{}
+			for id, text := range f.running {
+				listed = append(listed, summarize(id, text))
 			}
-			json.NewEncoder(w).Encode(ids)
+			json.NewEncoder(w).Encode(listed)
 		})
-	case f.objects[r.URL.Path] != "":
-		fmt.Fprint(w, f.objects[r.URL.Path])
+	case object != "":
+		fmt.Fprint(w, object)
+	case r.URL.Path == "/volumes":
+		fmt.Fprint(w, "{}")
 	case r.URL.Path == "/networks":
 		fmt.Fprint(w, "[]")
 	case len(path) == 4 && path[1] == "containers" && path[3] == "json":
 		id := path[2]
-		var locked chan struct{}
 		f.do(func() {
 			f.inspected[id]++
 			locked = f.locked[id]
@@ -115,6 +128,21 @@ func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	default:
 		w.WriteHeader(http.StatusNotFound)
 	}
+}
+
+// summarize turns an inspection into an entry of the container list.
+func summarize(id, text string) map[string]any {
+	var in inspection
+	if err := json.Unmarshal([]byte(text), &in); err != nil {
+		panic(err)
+	}
+
+	state := "exited"
+	if in.State.Running {
+		state = "running"
+	}
+
+	return map[string]any{"Id": id, "Names": []string{in.Name}, "State": state, "Labels": in.Config.Labels, "Mounts": in.Mounts, "NetworkSettings": in.NetworkSettings}
 }
 
 func (f *fake) stream(w http.ResponseWriter, r *http.Request) {
@@ -164,11 +192,11 @@ func (f *fake) is(what func() bool) bool {
 }
 
 // emit sends events. Each event consists of the type, the action, the actor ID and, for network events, the container
-// ID or, for kill events, the signal.
+// ID or, for kill events, the signal or, for volume events, the driver.
 func (f *fake) emit(events ...[4]string) {
 	f.do(func() {
 		for _, e := range events {
-			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"signal":%[4]q,"name":"x"}},"timeNano":%d}`+"\n",
+			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"signal":%[4]q,"driver":%[4]q,"name":"x"}},"timeNano":%d}`+"\n",
 				e[0], e[1], e[2], e[3], time.Now().UnixNano())
 			f.buffered = append(f.buffered, text)
 			for s := range f.streams {
@@ -218,11 +246,11 @@ func (f *fake) inspections(id string) int {
 	return f.inspected[id]
 }
 
-// fixture is a Containers that follows a fake engine.
+// fixture is a Mirror that follows a fake engine.
 type fixture struct {
 	*testing.T
 	engine        *fake
-	list          *Containers
+	list          *Mirror
 	listen        func() net.Listener
 	server        *http.Server
 	socket        net.Listener
@@ -268,7 +296,7 @@ func bubble(t *testing.T, prepare func(*fake), f func(*fixture)) {
 		b := &fixture{T: t, engine: engine, listen: listen, engineChanged: engine.changed.Subscribe()}
 		prepare(b.engine)
 		b.on()
-		b.run(NewContainers(client, db, log))
+		b.run(NewMirror(client, db, log))
 		defer func() {
 			b.stop()
 			b.off()
@@ -278,7 +306,7 @@ func bubble(t *testing.T, prepare func(*fake), f func(*fixture)) {
 }
 
 // run runs list until b.stop is called.
-func (b *fixture) run(list *Containers) {
+func (b *fixture) run(list *Mirror) {
 	b.list = list
 	b.listChanged = list.Subscribe()
 	ctx, cancel := context.WithCancel(b.Context())

@@ -36,9 +36,9 @@ func TestLocalData(t *testing.T) {
 				f.objects["/volumes/v"] = `{"Options": ` + c.options + `}`
 			}
 		}, func(b *fixture) {
-			endpoints, _, err := b.list.client.inspect(b.Context(), "c1")
-			if err != nil || endpoints[0].HasLocalData != c.want {
-				b.Errorf("%s: got %+v, %v", c.what, endpoints, err)
+			found, err := b.list.client.inspect(b.Context(), "c1")
+			if err != nil || found.endpoints[0].HasLocalData != c.want {
+				b.Errorf("%s: got %+v, %v", c.what, found.endpoints, err)
 			}
 		})
 	}

@@ -79,6 +79,7 @@ type containerSummary struct {
 	Names      []string // includes the names of links, which contain a second slash
 	State      string
 	Labels     map[string]string
+	Mounts     []mount
 	HostConfig struct {
 		NetworkMode   string
 		RestartPolicy struct{ Name string } // only in an inspection
@@ -86,6 +87,19 @@ type containerSummary struct {
 	NetworkSettings struct {
 		Networks map[string]struct{ NetworkID, EndpointID, MacAddress string } // keyed by network name
 	}
+}
+
+func (s containerSummary) isRunning() bool {
+	return s.State == "running" || s.State == "paused" || s.State == "restarting"
+}
+
+func (s containerSummary) container() Container {
+	c := newContainer(s.name(), s.Labels, s.Mounts)
+	for key, at := range s.NetworkSettings.Networks {
+		c.Networks[key] = Connection{at.NetworkID, at.EndpointID}
+	}
+
+	return c
 }
 
 // networkIDs returns the sorted IDs of a container's networks. The engine has no ID for a network in which the container

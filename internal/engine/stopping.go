@@ -31,73 +31,73 @@ func (s signals) since(start time.Time) signals {
 	return later
 }
 
-// signaled records a kill event. The caller must hold c.mu.
-func (c *Containers) signaled(id string, e event) {
-	number, err := strconv.Atoi(e.Actor.Attributes.Signal)
+// signaled records a kill event. The caller must hold m.mu.
+func (m *Mirror) signaled(id string, e event) {
+	number, err := strconv.Atoi(e.Actor.Attributes["signal"])
 	if err != nil {
 		return
 	}
 
 	sent := time.Unix(0, e.TimeNano)
-	if !sent.After(c.signals[id][number]) { // The engine repeats its earlier events for each new stream.
+	if !sent.After(m.signals[id][number]) { // The engine repeats its earlier events for each new stream.
 		return
 	}
 
-	if c.signals[id] == nil {
-		c.signals[id] = signals{}
+	if m.signals[id] == nil {
+		m.signals[id] = signals{}
 	}
 
-	c.signals[id][number] = sent
-	c.markChanged()
+	m.signals[id][number] = sent
+	m.markChanged()
 
 	if number != int(unix.SIGKILL) {
-		notify.Send(c.unsaved)
+		notify.Send(m.unsaved)
 	}
 }
 
-// dropOldSignals forgets the signals of containers that no longer run. The caller must hold c.mu.
-func (c *Containers) dropOldSignals() {
-	maps.DeleteFunc(c.signals, func(id string, _ signals) bool { return c.running[id] == nil })
+// dropOldSignals forgets the signals of containers that no longer run. The caller must hold m.mu.
+func (m *Mirror) dropOldSignals() {
+	maps.DeleteFunc(m.signals, func(id string, _ signals) bool { return m.running[id] == nil })
 }
 
-func (c *Containers) loadSignals() error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+func (m *Mirror) loadSignals() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 
-	return c.db.View(func(tx *bbolt.Tx) error {
+	return m.db.View(func(tx *bbolt.Tx) error {
 		bucket := tx.Bucket(engineBucket)
 		if bucket == nil {
 			return nil
 		}
 
-		return json.Unmarshal(bucket.Get(signalsKey), &c.signals)
+		return json.Unmarshal(bucket.Get(signalsKey), &m.signals)
 	})
 }
 
 // keepSignalsSaved stores the signals after each change until ctx is canceled. It has its own goroutine, so that a slow disk
 // does not delay events.
-func (c *Containers) keepSignalsSaved(ctx context.Context) {
-	for ctx.Err() == nil || len(c.unsaved) > 0 {
+func (m *Mirror) keepSignalsSaved(ctx context.Context) {
+	for ctx.Err() == nil || len(m.unsaved) > 0 {
 		select {
 		case <-ctx.Done():
-		case <-c.unsaved:
-			if err := c.saveSignals(); err != nil {
-				c.log.WithError(err).Warn("cannot store which containers are stopping")
+		case <-m.unsaved:
+			if err := m.saveSignals(); err != nil {
+				m.log.WithError(err).Warn("cannot store which containers are stopping")
 			}
 		}
 	}
 }
 
-func (c *Containers) saveSignals() error {
-	c.mu.Lock()
-	encoded, err := json.Marshal(c.signals)
-	c.mu.Unlock()
+func (m *Mirror) saveSignals() error {
+	m.mu.Lock()
+	encoded, err := json.Marshal(m.signals)
+	m.mu.Unlock()
 
 	if err != nil {
 		return err
 	}
 
-	return c.db.Update(func(tx *bbolt.Tx) error {
+	return m.db.Update(func(tx *bbolt.Tx) error {
 		bucket, err := tx.CreateBucketIfNotExists(engineBucket)
 		if err != nil {
 			return err

@@ -31,7 +31,7 @@ func TestDraining(t *testing.T) {
 		restart := func(meanwhile func()) {
 			b.stop()
 			meanwhile()
-			b.run(NewContainers(b.list.client, b.list.db, b.list.log))
+			b.run(NewMirror(b.list.client, b.list.db, b.list.log))
 			b.names("db on app", "web on app")
 		}
 		b.names("db on app", "web on app")

@@ -20,7 +20,7 @@ func TestStoredSignals(t *testing.T) {
 		{"aab5a6b", "23ce7756de15e9b1bb83260307f694bd5551320aecf1cbd3414b03f837d60919", time.Date(2027, time.January, 4, 5, 22, 13, 627268603, time.UTC)},
 		{"0be2223", "7181aa1a403d3ee489cf446c18f2c64e1521a3dab27704b47bd5338146d0d920", time.Date(2027, time.January, 8, 14, 24, 42, 986527188, time.UTC)},
 	} {
-		c := &Containers{db: storedtest.Open(t, "../../e2e/testdata/"+stored.commit+"/host1.tar.gz")}
+		c := &Mirror{db: storedtest.Open(t, "../../e2e/testdata/"+stored.commit+"/host1.tar.gz")}
 		if err := c.loadSignals(); err != nil {
 			t.Fatal(err)
 		}

@@ -74,7 +74,7 @@ func (d *DHCP) misassigned(pool cluster.PoolKey, lease dhcp.Lease, mac cluster.M
 
 // SyncNames copies the names of running containers to their DHCP leases. Engines before 29 reveal a name only after the
 // container has started, and a container can be renamed at any time.
-func (d *DHCP) SyncNames(ctx context.Context, containers *engine.Containers) error {
+func (d *DHCP) SyncNames(ctx context.Context, containers *engine.Mirror) error {
 	for changed := containers.Subscribe(); ; {
 		if leases := d.Keeper.Status(); len(leases) > 0 && containers.Err() == nil {
 			d.updateNames(leases, containers.Endpoints())

@@ -49,7 +49,7 @@ func (s *Service) longDrains() []string {
 	}
 
 	var draining []container.Report
-	for id, e := range s.Containers.Endpoints() {
+	for id, e := range s.Mirror.Endpoints() {
 		if isDraining[cluster.EndpointIDOf(id)] {
 			draining = append(draining, e.Report)
 		}

@@ -17,7 +17,7 @@ func (s *Service) reports() (out []container.Report) {
 		isOurs[n.ID] = true
 	}
 
-	for _, e := range s.Containers.Endpoints() {
+	for _, e := range s.Mirror.Endpoints() {
 		if isOurs[e.Network] {
 			out = append(out, e.Report)
 		}

@@ -27,7 +27,7 @@ func (startingDriver) DockerNetworks() []driver.DockerNetwork {
 }
 
 func TestUnreportedSandbox(t *testing.T) {
-	s := New(Config{Engine: engine.New(""), State: func() *cluster.State { return &cluster.State{} }, Log: logrus.New()})
+	s := New(Config{Engine: engine.New(""), Mirror: engine.NewMirror(nil, nil, nil), State: func() *cluster.State { return &cluster.State{} }, Log: logrus.New()})
 	s.Driver = startingDriver{}
 
 	view := names.View{Directory: &names.Directory{}, Networks: s.Sandboxes()[0].Networks}

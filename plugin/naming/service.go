@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
-	"go.etcd.io/bbolt"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/driver"
@@ -43,8 +42,8 @@ type Config struct {
 	Self    cluster.HostID
 	Enabled bool           // the setting NAMES
 	Listen  netip.AddrPort // the setting DNS_LISTEN
-	DB      *bbolt.DB
 	Engine  *engine.Client
+	Mirror  *engine.Mirror
 	Gossip  names.Gossip
 	Hosts   Hosts
 	State   func() *cluster.State
@@ -54,12 +53,13 @@ type Config struct {
 
 // Service publishes the names of local containers, and resolves names for them. It implements names.Local.
 type Service struct {
-	Containers *engine.Containers
-	Publisher  *names.Publisher
-	Resolver   *names.Service
-	Driver     Driver // must be set before Run
+	Mirror    *engine.Mirror
+	Publisher *names.Publisher
+	Resolver  *names.Service
+	Driver    Driver // must be set before Run
 
 	cfg      Config
+	changed  <-chan struct{} // subscribed before the mirror runs
 	listener listener
 	balancer *balancer.Balancer
 	labels   *labelService
@@ -71,12 +71,11 @@ func New(cfg Config) *Service {
 	log := cfg.Log.WithField("part", "names")
 	managers := swarmManagers{cfg.Self, cfg.Engine, cfg.Hosts}
 
-	s := &Service{cfg: cfg}
+	s := &Service{Mirror: cfg.Mirror, cfg: cfg, changed: cfg.Mirror.Subscribe()}
 	s.listener.service = s
 	s.balancer = balancer.New(sandbox.Dir, log)
 	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1), started: time.Now()}
 	s.labels.unread = make(chan struct{}, 1)
-	s.Containers = engine.NewContainers(cfg.Engine, cfg.DB, cfg.Log.WithField("part", "engine"))
 	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions, IsClosed: isClosed}
 	s.Resolver = names.NewService(names.Config{
 		Host:      cfg.Self,
@@ -91,7 +90,7 @@ func New(cfg Config) *Service {
 }
 
 // Endpoints returns the endpoints that the engine has reported, by ID.
-func (s *Service) Endpoints() map[string]engine.Endpoint { return s.Containers.Endpoints() }
+func (s *Service) Endpoints() map[string]engine.Endpoint { return s.Mirror.Endpoints() }
 
 // Publications returns a function that looks up the ports of an endpoint's container, or nil if the engine will report none.
 func (s *Service) Publications() func(endpoint string) (container.Publication, bool) {
@@ -129,7 +128,7 @@ func (s *Service) AwaitResolver(ctx context.Context, sandbox string, network uin
 
 // ContainerIn returns the name of the container in a sandbox, or "" if the engine has not reported it.
 func (s *Service) ContainerIn(sandbox string) string {
-	for _, e := range s.Containers.Endpoints() {
+	for _, e := range s.Mirror.Endpoints() {
 		if e.Sandbox == sandbox {
 			return e.Name
 		}
@@ -164,7 +163,7 @@ func (s *Service) Sandboxes() []names.Sandbox {
 		joined[j.Sandbox][j.Docker] = j.Network
 	}
 
-	endpoints := s.Containers.Endpoints()
+	endpoints := s.Mirror.Endpoints()
 	reported := map[string][]engine.Endpoint{} // by sandbox
 	docker := map[string]map[string]bool{}     // names on the sandboxes' non-isthmus networks, by Docker network ID
 
@@ -253,19 +252,13 @@ func (s *Service) NamedEndpoints() []driver.EndpointStatus {
 func (s *Service) Run(ctx context.Context) error {
 	defer s.balancer.Close()
 
-	changed := s.Containers.Subscribe()
+	if !s.cfg.Enabled {
+		<-ctx.Done()
+		return nil
+	}
 
 	group, ctx := errgroup.WithContext(ctx)
-	if !s.cfg.Engine.SocketMasked() {
-		group.Go(func() error { return s.Containers.Run(ctx) })
-	}
-
-	if !s.cfg.Enabled { // The driver still needs the ports and the networks of containers.
-		<-ctx.Done()
-		return group.Wait()
-	}
-
-	group.Go(func() error { return s.Publisher.Run(ctx, changed) })
+	group.Go(func() error { return s.Publisher.Run(ctx, s.changed) })
 	group.Go(func() error { return s.Publisher.Aliases.Run(ctx, s.Publisher.Republish) })
 	group.Go(func() error { return s.Resolver.Run(ctx) })
 	group.Go(func() error { return s.labels.run(ctx) })
@@ -292,7 +285,7 @@ func (s *Service) Problems() []problem.Problem {
 	out = append(out, lostNameProblems(s.reports())...)
 
 	if lost := s.Publisher.Unnamed(nameTimeout); lost > 0 {
-		out = append(out, missingNamesProblem(lost, s.cfg.Engine.SocketMasked(), s.Containers.Err()))
+		out = append(out, missingNamesProblem(lost, s.cfg.Engine.SocketMasked(), s.Mirror.Err()))
 	}
 	if name := s.Publisher.Truncated(); name != "" {
 		out = append(out, problem.New(problem.NamesCut, problem.Facts{Container: name, Words: problem.Words{"most": cluster.NamesMax >> 10, "total": cluster.HostNamesMax >> 20}}))
