@@ -194,7 +194,7 @@ func (h *host) createOnHost2(def cluster.Definition, subnets ...string) {
 func TestTwoDockerNetworksAreOne(t *testing.T) {
 	h := startHost(t)
 	h.app("attach=bridge")
-	h.ok(h.create("again", []string{"fd01::/64", "10.1.0.0/16"}, "attach=bridge"))
+	h.ok(h.create("again", []string{"fd01::/64", "10.1.0.0/16"}, "attach=bridge", "same_as=app"))
 	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "mode=host-gw"), "create network: networks again and third on this host have the same subnets (10.1.0.0/16 + fd01::/64) and are therefore one network, but the first has mode=vxlan and the second has mode=host-gw; use the same value or different subnets")
 	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "attach=macvlan"), "create network: networks again and third on this host have the same subnets (10.1.0.0/16 + fd01::/64) and are therefore one network, but the first has attach=bridge and the second has attach=macvlan; use the same value or different subnets")
 	h.refused(h.create("third", []string{"10.1.0.0/16", "fd01::/64"}, "attach=bridge", "--internal"), "create network: networks again and third on this host have the same subnets (10.1.0.0/16 + fd01::/64) and are therefore one network, but the first has internal=false and the second has internal=true; use the same value or different subnets")

@@ -4,13 +4,17 @@
 // These files handle Docker's calls. Each call edits the stored intent. A call that needs the edit in the kernel, such as
 // CreateNetwork or Join, also waits for a reconcile.
 //
-//	network.go           creates and deletes networks
+//	network.go           creates networks
+//	network_request.go   parses the request for a network
+//	network_remove.go    deletes and forgets networks
+//	naming.go            keeps two projects with the same subnets apart
 //	register.go          registers a new network in the cluster state
 //	restrictions.go      the options of Docker's bridge, and their defaults in daemon.json
 //	daemon.go            the settings of dockerd
 //	route_to.go          checks the networks that route_to connects
 //	services.go          reserves service addresses
 //	endpoint.go          creates and deletes endpoints
+//	endpoint_mac.go      the MAC address of a container in a LAN network
 //	endpoint_options.go  the options of a container
 //	lan.go               LAN networks and DHCP
 //	join.go              creates the interface of a container

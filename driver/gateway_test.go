@@ -216,7 +216,7 @@ func TestHostAccess(t *testing.T) {
 			h.check(h.hosts.requests == requested, "it asked again")
 			h.hosts.fail(nil)
 			// Another Docker network with the same pools shares the address.
-			h.ok(h.create("same", []string{"10.1.0.0/16", "fd01::/64"}, append([]string{"parent=eth1"}, options...)...))
+			h.ok(h.create("same", []string{"10.1.0.0/16", "fd01::/64"}, append([]string{"parent=eth1", "same_as=lan"}, options...)...))
 			h.check(h.hosts.requests == requested, "it asked for a second address")
 			h.stopContainer("web")
 			h.lacks("fib ")

@@ -150,16 +150,12 @@ type LAN struct {
 // returns false for networks that have no LAN or whose containers do not send Ethernet frames.
 func (d *Driver) LAN(pool cluster.PoolKey) (LAN, bool) {
 	for _, n := range d.store.Intent().Networks {
-		if slices.Contains(n.Pools, pool) && isOnLAN(n) {
+		if slices.Contains(n.Pools, pool) && n.IsOnLAN() {
 			dev, exists := d.planInput().Link(n.Options.Parent)
 			return LAN{n.Options.Parent, dev.MAC, n.SharesParentMAC(), !exists, dev.Up}, true
 		}
 	}
 	return LAN{}, false
-}
-
-func isOnLAN(n intent.Network) bool {
-	return n.Kind() == intent.LAN && !n.L3() && n.Options.Parent != ""
 }
 
 // LANAddress is an address that a running local container uses on the LAN of an interface.
@@ -174,7 +170,7 @@ type LANAddress struct {
 // fenced containers, whose addresses may belong to another host.
 func (d *Driver) LANAddresses() (out []LANAddress) {
 	in := d.store.Intent()
-	if fenced, _ := d.hostFence.state(); fenced != "" || !in.Any(isOnLAN) {
+	if fenced, _ := d.hostFence.state(); fenced != "" || !in.Any(intent.Network.IsOnLAN) {
 		return nil
 	}
 
@@ -188,7 +184,7 @@ func (d *Driver) LANAddresses() (out []LANAddress) {
 		}
 
 		for addr, pool := range n.PoolsOf(e) {
-			if _, isFenced := unleased[pool][addr]; isOnLAN(n) && e.Joined() && !isFenced {
+			if _, isFenced := unleased[pool][addr]; n.IsOnLAN() && e.Joined() && !isFenced {
 				out = append(out, LANAddress{intent.PoolText(n.Pools), n.Options.Parent, addr, e.MAC})
 			}
 		}

@@ -14,6 +14,7 @@ import (
 type NetworkIdentity struct {
 	Name       string
 	ComposeKey string
+	PoolName   string            // the value of --ipam-opt network=NAME
 	Options    map[string]string // needed for networks of releases that did not store Docker's own options
 }
 
@@ -28,7 +29,7 @@ type networkNames struct {
 	store      *store
 	containers Containers
 	daemon     func() intent.Daemon
-	onChange   func() // called when the gateway options of a network have become known
+	onChange   func() // called when the name or the gateway options of a network have become known
 	log        logrus.FieldLogger
 
 	mu      sync.Mutex
@@ -82,7 +83,9 @@ func (nn *networkNames) refresh(ctx context.Context) {
 				continue
 			}
 
+			hasChanged = hasChanged || isUnnamed(n)
 			n.Name = identity.Name
+			n.PoolName = identity.PoolName
 			n.ComposeKey = identity.ComposeKey
 
 			if daemon := nn.daemon(); !n.HasKnownOptions && !daemon.IsIncomplete {

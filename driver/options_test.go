@@ -53,6 +53,7 @@ var optionSamples = map[string]optionSample{
 	"route_to":      {"mode=routed", "route_to=10.8.0.0/16", "route_to=10.9.0.0/16", "cluster updatable weakens"},
 	"ipam":          {"", "", "ipam=foreign", "host"},
 	"space":         {"", "space=a", "space=b", ""},
+	"same_as":       {"", "same_as=a", "same_as=b", ""},
 	"everywhere":    {"", "", "everywhere=on", ""},
 	"fast":          {"", "", "fast=off", "host updatable"},
 	"allow_from":    {"", "allow_from=web", "allow_from=db", "updatable weakens"},

@@ -49,6 +49,7 @@ var optionsWithoutRow = map[string]string{
 	"bcqueue": "It sets a constant attribute of an interface.",
 	"ipam":    "It affects only the assignment of addresses.",
 	"overlap": "It affects only the checks of a new network.",
+	"same_as": "It affects only the checks of a new network and of its first container.",
 	"source":  "The list of MACs is written only after gossip has converged, and includes the containers of failed hosts.",
 	"space":   "It affects only the assignment of addresses.",
 	"vteps":   "The resolved addresses are stored, and TestRestartChangesNothing in driver/plan covers their entries.",

@@ -154,7 +154,7 @@ func (l *vpnLab) swarmTask(t *testing.T) {
 
 	sh(t, h, "docker network create --config-only --ipam-driver "+driverName+" --subnet 10.67.0.0/24 -o gateway=vpn:10.67.0.254 tasks-config")
 	sh(t, h, "docker network create -d "+driverName+" --scope swarm --config-from tasks-config --attachable tasks")
-	sh(t, h, createOverlay+"--subnet 10.67.0.0/24 -o gateway=vpn:10.67.0.254 gateway")
+	sh(t, h, createOverlay+"--subnet 10.67.0.0/24 -o gateway=vpn:10.67.0.254 -o same_as=tasks gateway")
 	sh(t, h, runGateway+" --network gateway --ip 10.67.0.254 "+vpnImage)
 
 	// For an image name, the engine would contact a registry, which the router records.

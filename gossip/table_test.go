@@ -134,6 +134,7 @@ var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
 		Services:        cluster.NamesOf(rapid.SliceOfN(rapid.StringMatching(`[a-z]{1,200}`), 0, 3).Draw(t, "services")),
 		ServicesPending: rapid.Bool().Draw(t, "pending"), DefaultLists: rapid.Uint32().Draw(t, "lists"),
 		VPN:           rapid.SampledFrom([]cluster.VPNFault{{}, {Kind: cluster.NoTunnel}, {Kind: cluster.TunnelFiltered, Tunnel: "tun0"}}).Draw(t, "vpn"),
+		NetworkNames:  rapid.SampledFrom([]cluster.Names{"", "app", "prod\x00staging"}).Draw(t, "network names"),
 		HasLists:      rapid.Bool().Draw(t, "lists"),
 		LocalData:     rapid.Bool().Draw(t, "data"),
 		PathMTU:       rapid.Uint16().Draw(t, "path"),

@@ -325,6 +325,10 @@ func encodeRecord(r cluster.Record) string {
 	if r.VPN.Kind != 0 {
 		b = appendText(append(b, byte(r.VPN.Kind)), r.VPN.Tunnel)
 	}
+	if r.NetworkNames != "" {
+		names, _ := r.NetworkNames.Cut(cluster.NetworkNamesMax)
+		b = appendText(b, string(names))
+	}
 	return string(b)
 }
 
@@ -346,6 +350,7 @@ const (
 	flagLocalData = 1 << iota
 	flagVPN
 	flagHasLists
+	flagNetworkNames
 )
 
 func moreFlags(r cluster.Record) (set byte) {
@@ -357,6 +362,9 @@ func moreFlags(r cluster.Record) (set byte) {
 	}
 	if r.HasLists {
 		set |= flagHasLists
+	}
+	if r.NetworkNames != "" {
+		set |= flagNetworkNames
 	}
 	return set
 }
@@ -481,6 +489,9 @@ func decodeExtensions(r *cluster.Record, d decoder) {
 
 	if flags&flagVPN != 0 {
 		r.VPN = cluster.VPNFault{Kind: cluster.VPNFaultKind(d.byte()), Tunnel: d.text(maxName)}
+	}
+	if flags&flagNetworkNames != 0 {
+		r.NetworkNames = cluster.Names(d.text(cluster.NetworkNamesMax))
 	}
 }
 

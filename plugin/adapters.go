@@ -84,7 +84,7 @@ func (c containerLookup) NetworkIdentities(ctx context.Context) (map[string]driv
 
 	out := map[string]driver.NetworkIdentity{}
 	for _, n := range listed {
-		out[n.ID] = driver.NetworkIdentity{Name: n.Name, ComposeKey: n.ComposeKey(), Options: n.Options}
+		out[n.ID] = driver.NetworkIdentity{Name: n.Name, ComposeKey: n.ComposeKey(), PoolName: n.IPAM.Options["network"], Options: n.Options}
 	}
 
 	return out, err

@@ -328,6 +328,14 @@ var OptionKeys = []option{
 		Weakens: never,
 	},
 	{
+		Key:     SameAsKey,
+		Set:     setSameAs,
+		Get:     func(n Network) string { return n.Options.SameAs },
+		Match:   matchNowhere,
+		Update:  needsRecreation,
+		Weakens: never, // The names decide whether a network gets containers, and not whom they reach.
+	},
+	{
 		Key:     "everywhere",
 		Values:  offOrOn,
 		Set:     func(o *Options, v string) error { o.Everywhere = v == "on"; return nil },

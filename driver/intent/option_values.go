@@ -194,6 +194,16 @@ func setSpace(o *Options, value string) error {
 	return nil
 }
 
+func setSameAs(o *Options, value string) error {
+	if cluster.NamesOf([]string{value}) == "" {
+		return fmt.Errorf("must be the name of a Docker network")
+	}
+
+	o.SameAs = value
+
+	return nil
+}
+
 func number(value string, lo, hi int) (int, error) {
 	n, err := strconv.Atoi(value)
 	if err != nil || n < lo || n > hi {

@@ -28,6 +28,7 @@ type Options struct {
 	BUM         string `json:"bum,omitempty"`
 	Gateway     string `json:"gateway,omitempty"`
 	Space       string `json:"space,omitempty"`
+	SameAs      string `json:"sameAs,omitempty"`  // name of a network with the same subnets
 	Foreign     bool   `json:"foreign,omitempty"` // addresses come from a third-party IPAM driver
 	Internal    bool   `json:"internal,omitempty"`
 

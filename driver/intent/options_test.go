@@ -12,7 +12,7 @@ import (
 )
 
 func TestParseOptions(t *testing.T) {
-	const keys = "mode, mtu, vni, attach, discovery, group, vteps, port, arp, bum, encrypt, gateway, parent, host_access, nat, inbound, overlap, route_to, ipam, space, everywhere, fast, allow_from, allow_to, vip.NAME, labels.NAME, com.docker.network.driver.mtu"
+	const keys = "mode, mtu, vni, attach, discovery, group, vteps, port, arp, bum, encrypt, gateway, parent, host_access, nat, inbound, overlap, route_to, ipam, space, same_as, everywhere, fast, allow_from, allow_to, vip.NAME, labels.NAME, com.docker.network.driver.mtu"
 	for _, c := range []struct {
 		name string
 		in   map[string]string
@@ -106,8 +106,8 @@ func TestParseOptions(t *testing.T) {
 		{"multicast source", map[string]string{"mode": "macvlan", "macvlan_mode": "source", "source": "01:00:5e:00:00:01"}, intent.Options{}, "option source=01:00:5e:00:00:01: 01:00:5e:00:00:01 is not a valid unicast MAC address"},
 		{"source of another mode", map[string]string{"mode": "macvlan", "source": "02:00:00:00:00:0a"}, intent.Options{}, "option source requires -o macvlan_mode=source"},
 		{"bad bcqueue", map[string]string{"mode": "macvlan", "bcqueue": "0"}, intent.Options{}, "option bcqueue=0: must be a number from 1 to 1000000"},
-		{"vxlan's in macvlan", map[string]string{"mode": "macvlan", "vni": "7"}, intent.Options{}, "option vni applies only to mode vxlan; mode macvlan supports mode, mtu, parent, vlan_protocol, macvlan_mode, source, bcqueue, host_access, ipam, space, everywhere, fast, allow_from, allow_to, vip.NAME, labels.NAME, com.docker.network.driver.mtu"},
-		{"macvlan's in ipvlan", map[string]string{"mode": "ipvlan", "macvlan_mode": "vepa"}, intent.Options{}, "option macvlan_mode applies only to mode macvlan; mode ipvlan supports mode, mtu, parent, vlan_protocol, ipvlan_mode, ipvlan_flag, host_access, bgp, overlap, ipam, space, everywhere, fast, allow_from, allow_to, vip.NAME, labels.NAME, com.docker.network.driver.mtu"},
+		{"vxlan's in macvlan", map[string]string{"mode": "macvlan", "vni": "7"}, intent.Options{}, "option vni applies only to mode vxlan; mode macvlan supports mode, mtu, parent, vlan_protocol, macvlan_mode, source, bcqueue, host_access, ipam, space, same_as, everywhere, fast, allow_from, allow_to, vip.NAME, labels.NAME, com.docker.network.driver.mtu"},
+		{"macvlan's in ipvlan", map[string]string{"mode": "ipvlan", "macvlan_mode": "vepa"}, intent.Options{}, "option macvlan_mode applies only to mode macvlan; mode ipvlan supports mode, mtu, parent, vlan_protocol, ipvlan_mode, ipvlan_flag, host_access, bgp, overlap, ipam, space, same_as, everywhere, fast, allow_from, allow_to, vip.NAME, labels.NAME, com.docker.network.driver.mtu"},
 		{"bgp of ipvlan", map[string]string{"mode": "ipvlan", "bgp": "on"}, intent.Options{}, "option bgp=on does not work with ipvlan_mode=l2, in which containers are attached directly to the LAN; use ipvlan_mode=l3 or l3s"},
 		{"two mtus", map[string]string{"mtu": "1400", "com.docker.network.driver.mtu": "1450"}, intent.Options{}, "options mtu and com.docker.network.driver.mtu both set the MTU (the latter sets the underlay MTU); use only one of them"},
 		{"vni 0", map[string]string{"vni": "0"}, intent.Options{}, "option vni=0: must be a number from 1 to 16777215"},

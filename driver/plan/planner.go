@@ -40,7 +40,8 @@ type networkInput struct {
 	network  intent.Merged
 	fenced   map[string]bool
 	holders  []cluster.HostID
-	leases   []uint64 // checksum of the leases in each pool
+	shared   cluster.Names // see sharedNames
+	leases   []uint64      // checksum of the leases in each pool
 	reserved []hostSubnet
 	joined   []netip.Prefix
 	agreed   bool            // the cluster state is available
@@ -105,6 +106,7 @@ func (input Input) inputOf(n intent.Merged, fenced map[string]bool) networkInput
 	if r := input.ClusterState; r != nil {
 		registered, isKnown := r.Networks[n.Cluster]
 		in.holders = registered.Holders
+		in.shared = sharedNames(registered)
 		in.isKnown = isKnown
 		in.agreed = r.Index > 0
 

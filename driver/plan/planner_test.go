@@ -254,7 +254,7 @@ func normalize(p Plan) Plan {
 	p.UnchangedLinks = nil
 
 	text := func(r remote) string {
-		return fmt.Sprint(r.Endpoint, r.IPv4, r.Lease4, r.Lease6, r.Restricted, *r.remoteDetails)
+		return fmt.Sprint(r.Endpoint, r.IPv4, r.Lease4, r.Lease6, r.Restricted, r.NetworkNames, *r.remoteDetails)
 	}
 
 	for _, s := range p.Segments {

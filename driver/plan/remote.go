@@ -24,6 +24,7 @@ type remote struct {
 	MAC            cluster.MAC
 	Restricted     bool
 	HasLists       bool
+	NetworkNames   cluster.Names
 
 	*remoteDetails // read-only
 }
@@ -55,6 +56,7 @@ func newRemote(r cluster.Record, host cluster.HostID, vtep netip.Addr) remote {
 		MAC:           r.MAC,
 		Restricted:    r.Restricted,
 		HasLists:      r.HasLists,
+		NetworkNames:  r.NetworkNames,
 		remoteDetails: &noDetails,
 	}
 

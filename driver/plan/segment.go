@@ -30,6 +30,9 @@ type Segment struct {
 
 	hasListsAnywhere bool // see findLists
 
+	names     cluster.Names // published as cluster.Record.NetworkNames
+	isRefused bool          // all Docker networks are refused because of their names
+
 	// Interface names, set by the mode.
 	Device    string // the interface that leads to the other hosts
 	Announcer string // the interface on which the host sends address announcements; empty if it sends none

@@ -120,6 +120,9 @@ type Record struct {
 	// ServiceDigest is the vip.Options.Digest of the network on this host. It is set only in the host's own record for the
 	// network.
 	ServiceDigest string `json:"-"`
+	// NetworkNames are the Docker names that the network has on this host, once the host has admitted it. They are set only in
+	// the host's own record for the network.
+	NetworkNames Names `json:"-"`
 	// PathMTU is the lowest path MTU, in bytes, from this host to any other host of an overlay network. It is set only
 	// in the host's own record for the network. 0 means that the paths support the interface MTU.
 	PathMTU uint16 `json:"pathMTU,omitempty"`
@@ -239,6 +242,9 @@ const HostNamesMax = 2 << 20
 // ServicesMax is the maximum total size, in bytes, of Record.Services.
 const ServicesMax = 700
 
+// NetworkNamesMax is the maximum total size, in bytes, of Record.NetworkNames.
+const NetworkNamesMax = 800
+
 // nameMax is the maximum length of a DNS name.
 const nameMax = 255
 
@@ -279,6 +285,17 @@ func (n Names) List() []string {
 		return nil
 	}
 	return strings.Split(string(n), "\x00")
+}
+
+// Overlaps reports whether n and other have a name in common.
+func (n Names) Overlaps(other Names) bool {
+	if n == "" || n == other {
+		return n != ""
+	}
+
+	others := other.List()
+
+	return slices.ContainsFunc(n.List(), func(name string) bool { return slices.Contains(others, name) })
 }
 
 // MarshalJSON encodes the names as a JSON array.
