@@ -45,7 +45,10 @@ type composeEdit struct {
 	losesNames bool // Compose reconnects the database only to the network in which it has no lists
 }
 
-var renameBack = []string{"#back", "name: site_renamed"}
+// sameAsBack lets a network start beside site_back, which Compose may leave behind.
+const sameAsBack = "driver_opts: {same_as: site_back}"
+
+var renameBack = []string{"#back", "name: site_renamed\n    " + sameAsBack}
 
 // TestEnginesComposeEdits has more edits.
 var commonEdits = []composeEdit{
