@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	inShop      = "export PATH=/usr/local/bin:$PATH; cd /srv/shop; "
-	splitNotice = "each have their own volume"
+	inShop         = "export PATH=/usr/local/bin:$PATH; cd /srv/shop; "
+	startStateless = "docker compose up -d --wait --no-deps proxy web worker"
 )
 
 // A tutorial is a lab that follows docs/tutorial.md.
@@ -85,8 +85,6 @@ func TestTutorial(t *testing.T) {
 	for _, h := range u.live {
 		u.public[h]()
 	}
-
-	t.Run("split-database", u.splitDatabase)
 }
 
 func newTutorial(t *testing.T, l *lab.Lab) *tutorial {
@@ -112,7 +110,7 @@ func newTutorial(t *testing.T, l *lab.Lab) *tutorial {
 
 var (
 	stepHost   = regexp.MustCompile(`\bhost(\d)\b`)
-	stepFile   = regexp.MustCompile("(save|replace the last line of) `(/\\S+)`")
+	stepFile   = regexp.MustCompile("save `(/\\S+)`")
 	stepIndent = regexp.MustCompile(`(?m)^ {7}`)
 )
 
@@ -140,13 +138,10 @@ func (u *tutorial) follow(t *testing.T, heading string) (out string) {
 		for _, host := range hosts {
 			h := u.Host(int(host[1][0] - '0'))
 
-			switch file := stepFile.FindStringSubmatch(instruction); {
-			case file == nil:
+			if file := stepFile.FindStringSubmatch(instruction); file != nil {
+				lab.Must(t)("", h.WriteFile(file[1], code, 0o644))
+			} else {
 				out += runScript(t, h, "set -e; "+inShop+code, "", true)
-			case file[1] == "save":
-				lab.Must(t)("", h.WriteFile(file[2], code, 0o644))
-			default:
-				runScript(t, h, fmt.Sprintf("sed -i '$d' %[1]s && cat >>%[1]s", file[2]), code, true)
 			}
 		}
 	}
@@ -154,7 +149,7 @@ func (u *tutorial) follow(t *testing.T, heading string) (out string) {
 	return out
 }
 
-// verify checks that the shop works, that it has lost no order, and that only one host has data.
+// verify checks that the shop works, and that it has lost no order.
 func (u *tutorial) verify(t *testing.T) {
 	t.Helper()
 
@@ -163,12 +158,6 @@ func (u *tutorial) verify(t *testing.T) {
 
 	for _, h := range u.live {
 		eventually(t, time.Minute, func() error { return checkHealthy(t, h, nil) })
-		sh(t, h, "! isthmus status | grep '"+splitNotice+"'")
-
-		data := strings.Fields(sh(t, h, "docker ps -aq -f name=shop-db -f name=shop-redis; docker volume ls -q"))
-		if h != u.data && len(data) > 0 {
-			t.Errorf("%s has the databases or volumes %v", h.Name, data)
-		}
 	}
 }
 
@@ -198,18 +187,20 @@ func (u *tutorial) addServiceAddress(t *testing.T) {
 	awaitPrints(t, u.Host(1), "docker exec shop-proxy-1 ping -c 1 web", "(10.40.0.200)", "status=0")
 }
 
-// addHosts also runs the commands that could start a second database.
+// addHosts also starts second databases by mistake, whose volumes then remain.
 func (u *tutorial) addHosts(t *testing.T) {
 	u.follow(t, "Add two hosts")
 	u.customer.use(u.live...)
 
-	for _, arguments := range []string{"up -d", "up -d web", "up -d worker", "run --rm worker true"} {
-		runScript(t, u.Host(2), inShop+"docker compose "+arguments, "", true)
+	sh(t, u.Host(2), inShop+"docker compose up -d --wait")
+	u.customer.awaitOrders(t)
+
+	for _, h := range u.live {
+		awaitProblem(t, h, problem.CopyUnused, "shop-db-1 on host2", "original is on host1")
+		awaitProblem(t, h, problem.CopyUnused, "shop-redis-1 on host2", "original is on host1")
 	}
 
-	for _, arguments := range []string{"up -d db", "up -d redis", "--profile data up -d"} {
-		runScript(t, u.Host(2), inShop+"docker compose "+arguments, "", false, "external volume")
-	}
+	sh(t, u.Host(2), inShop+"docker compose rm -fs db redis")
 }
 
 func (u *tutorial) loseLink(t *testing.T) {
@@ -284,15 +275,15 @@ func (u *tutorial) prune(t *testing.T) {
 	docker(t, one, "rm", "-f", "web") // The container of the quick start would keep its network.
 
 	// The proxies stop first, so that no order is accepted and then lost.
-	for _, command := range []string{"stop -t 1 proxy", "--profile data down"} {
+	for _, command := range []string{"stop -t 1 proxy", "down"} {
 		each(t, u.live, func(h *lab.Host) error { return runOn(h, inShop+"docker compose "+command) })
 	}
 
 	awaitPrints(t, u.Host(2), "docker system prune -f", "shop")
 	awaitPrints(t, u.Host(2), "docker network inspect shop", "status=0")
 
-	sh(t, one, inShop+"docker compose --profile data up -d --wait")
-	each(t, u.live[1:], func(h *lab.Host) error { return runOn(h, inShop+"docker compose up -d --wait") })
+	sh(t, one, inShop+"docker compose up -d --wait")
+	each(t, u.live[1:], func(h *lab.Host) error { return runOn(h, inShop+startStateless) })
 	u.wantEncryption(t)
 }
 
@@ -311,7 +302,7 @@ func (u *tutorial) replaceHost(t *testing.T) {
 	awaitPrints(t, u.Host(1), "echo backends=$(isthmus networks | grep -o 'shop-web-1 on host[124]' | wc -l)", "backends=3\n")
 }
 
-// replaceFirstHost also checks that the copy of another host protects the database.
+// replaceFirstHost also checks that the files of another host protect the database.
 func (u *tutorial) replaceFirstHost(t *testing.T) {
 	awaitPrints(t, u.Host(2), "isthmus status --json", `"reachable": 3`)
 	u.follow(t, "Copy the databases")
@@ -332,20 +323,5 @@ func (u *tutorial) replaceFirstHost(t *testing.T) {
 		awaitUnderlay(t, h, "eth1", privateAddr(h))
 		awaitPrints(t, h, "docker exec shop-worker-1 psql -c 'SELECT count(*) FROM orders'", "status=0")
 		runScript(t, h, "docker exec shop-web-1 nc -w 3 db 5432", "", false, "timed out")
-	}
-}
-
-// splitDatabase removes the precautions of the tutorial on one host, so that depends_on starts second databases.
-func (u *tutorial) splitDatabase(t *testing.T) {
-	sh(t, u.Host(2), inShop+"sed -i '/^volumes:/,$d' compose.override.yml; docker compose up -d worker")
-
-	for _, h := range u.live {
-		awaitPrints(t, h, "isthmus status", splitNotice+": db (host2, host5), redis (host2, host5).", "status=0")
-	}
-
-	sh(t, u.Host(2), inShop+"docker compose kill db redis")
-
-	for _, h := range u.live {
-		awaitPrints(t, h, "isthmus status | grep '"+splitNotice+"'", "status=1")
 	}
 }

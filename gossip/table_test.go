@@ -116,6 +116,10 @@ var drawPrefix = rapid.Custom(func(t *rapid.T) netip.Prefix {
 })
 
 var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
+	if rapid.IntRange(0, 9).Draw(t, "host") == 0 {
+		size := rapid.SampledFrom([]int{0, 1, maxValue + 1}).Draw(t, "size")
+		return cluster.Record{Tunnel: cluster.TunnelEnd{Port: rapid.Uint16().Draw(t, "port")}, NameClaims: cluster.NameClaims(strings.Repeat("x", size))}
+	}
 	if rapid.Bool().Draw(t, "claim") {
 		return cluster.Record{Claim: cluster.Claim{
 			Lease: rapid.Uint64Min(1).Draw(t, "lease"),

@@ -212,6 +212,7 @@ const (
 	namesKind  = 'n' // DNS names of an endpoint that do not fit into its record
 	listKind   = 'd' // a part of cluster.Record.Listing
 	claimKind  = 'c'
+	ownedKind  = 'o' // a part of cluster.Record.NameClaims
 	tunnelKey  = "w" // public key and port of the host's WireGuard interface
 )
 
@@ -235,18 +236,19 @@ func entriesOf(info cluster.HostInfo, records []cluster.Record) []entry {
 			entries = append(entries, entry{partKey(namesKind, r.Key(), part), string(names)})
 		}
 
-		entries = appendListing(entries, r)
+		entries = appendParts(entries, listKind, r.Key(), string(r.Listing))
+		entries = appendParts(entries, ownedKind, r.Key(), string(r.NameClaims))
 	}
 	// Marshaling a struct of strings, numbers and an address cannot fail.
 	b, _ := json.Marshal(info)
 	return sorted(append(entries, entry{infoKey, string(b)}))
 }
 
-// appendListing adds the listing of a record, in as many parts as it needs.
-func appendListing(entries []entry, r cluster.Record) []entry {
-	for part, rest := byte(0), string(r.Listing); rest != ""; part++ {
+// appendParts adds a long field of a record, in as many parts as it needs.
+func appendParts(entries []entry, kind byte, k cluster.RecordKey, value string) []entry {
+	for part, rest := byte(0), value; rest != ""; part++ {
 		size := min(len(rest), maxValue)
-		entries = append(entries, entry{partKey(listKind, r.Key(), part), rest[:size]})
+		entries = append(entries, entry{partKey(kind, k, part), rest[:size]})
 		rest = rest[size:]
 	}
 
@@ -408,7 +410,7 @@ func appendPrefix(b []byte, p netip.Prefix) []byte {
 
 // recordKeyOf returns the key of the record that an entry belongs to, or false if the entry is not part of a record.
 func recordKeyOf(key string) (k cluster.RecordKey, ok bool) {
-	if key == tunnelKey {
+	if key == tunnelKey || (len(key) == 2 && key[0] == ownedKind) {
 		return k, true
 	}
 	if len(key) == 9 && key[0] == claimKind {
@@ -512,6 +514,9 @@ func viewOf(owner cluster.HostID, now *stream, previous cluster.Stream, changes 
 			if r, ok := decodeRecord(k, now.get(keyOf(k))); ok {
 				r.Names += cluster.Names(now.joinParts(namesKind, k, "\x00"))
 				r.Listing = cluster.Listing(now.joinParts(listKind, k, ""))
+				if k == (cluster.RecordKey{}) {
+					r.NameClaims = cluster.NameClaims(now.joinParts(ownedKind, k, ""))
+				}
 				s.Records[k] = r
 			}
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/portcheck"
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/trace"
 	"github.com/isthmus-net/isthmus/plugin/membership"
+	"github.com/isthmus-net/isthmus/plugin/naming"
 	"github.com/isthmus-net/isthmus/plugin/networks"
 	"github.com/isthmus-net/isthmus/plugin/report"
 	"github.com/isthmus-net/isthmus/plugin/reservation"
@@ -34,6 +35,7 @@ func (s *server) addAPI(mux *http.ServeMux) {
 		"networks/await":   jsonCommand(60*time.Second, onComponent(updaterOf, (*update.Coordinator).Await)),
 		"networks/verify":  jsonCommand(100*time.Second, onComponent(updaterOf, (*update.Coordinator).Verify)),
 		"ipam/release":     jsonCommand(60*time.Second, onComponent(releaserOf, (*reservation.Releaser).Release)),
+		"promote":          jsonCommand(15*time.Second, onComponent(namesOf, (*naming.Service).Promote)),
 		"ports/check":      jsonCommand(15*time.Second, onComponent(portsOf, (*portcheck.Checker).Check)),
 		"trace":            jsonCommand(15*time.Second, onComponent(tracerOf, (*trace.Tracer).Trace)),
 		"leave":            jsonCommand(report.LeaveTimeout, exclusive((*server).leave)),
@@ -54,6 +56,7 @@ func forgetterOf(n *instance) *networks.Forgetter  { return n.forgetter }
 func releaserOf(n *instance) *reservation.Releaser { return n.releaser }
 func updaterOf(n *instance) *update.Coordinator    { return n.updater }
 func portsOf(n *instance) *portcheck.Checker       { return n.ports }
+func namesOf(n *instance) *naming.Service          { return n.names }
 func tracerOf(n *instance) *trace.Tracer           { return n.tracer }
 
 // A command handles a POST request, and returns the value to encode as the response.

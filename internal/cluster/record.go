@@ -84,7 +84,7 @@ func (e *EndpointID) UnmarshalText(b []byte) error {
 //
 //   - an endpoint;
 //   - an address block that the host uses (Claim);
-//   - the host's WireGuard device (Tunnel);
+//   - the host's WireGuard device (Tunnel), and the names of its local data (NameClaims);
 //   - the host's participation in a network (Endpoint is zero), so that other hosts send it the network's broadcasts.
 //
 // Records are comparable with ==.
@@ -107,7 +107,7 @@ type Record struct {
 	// does not answer in DNS. ServicesPending is set while some of these names may be missing.
 	Services        Names `json:"services,omitempty"`
 	ServicesPending bool  `json:"servicesPending,omitempty"`
-	// LocalData is set if the container can write to a volume that only its host has.
+	// LocalData is set if the container can write data that only its host has, and is not a replica.
 	LocalData bool `json:"-"`
 	// Listing is set only in a network with the option labels.NAME.
 	Listing Listing `json:"-"`
@@ -130,8 +130,10 @@ type Record struct {
 	Gateway GatewayRole `json:"gateway,omitempty"`
 	// VPN is set only for the gateway of a network with gateway=vpn:ADDRESS.
 	VPN VPNFault `json:"-"`
-	// Tunnel is set in the record that describes the host's WireGuard device. All other fields of that record are zero.
+	// Tunnel is set in the record that describes the host's WireGuard device.
 	Tunnel TunnelEnd `json:"tunnel,omitzero"`
+	// NameClaims is set in the same record as Tunnel. All other fields of that record are zero.
+	NameClaims NameClaims `json:"-"`
 	// Claim is set in a record that describes an address block of the host. All other fields of that record are zero.
 	// Other hosts check newly granted leases against these claims.
 	Claim Claim `json:"claim,omitzero"`
@@ -142,6 +144,9 @@ type Listing string
 
 // String hides the labels from logs and messages, because labels can contain secrets.
 func (l Listing) String() string { return fmt.Sprintf("(%d bytes)", len(l)) }
+
+// NameClaims are the encoded claims of a host; see package names/claim.
+type NameClaims string
 
 // GatewayRole states whether a host is the single gateway of a network.
 type GatewayRole uint8

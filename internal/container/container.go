@@ -16,15 +16,15 @@ import (
 
 // Report is what the engine says about a running container in one network.
 type Report struct {
-	Container    string   // container ID
-	Name         string   // as shown by docker ps
-	Names        []string // the names that Docker's resolver answers, starting with Name
-	Aliases      []string // in the order in which they were requested
-	VolumesFrom  []string
-	Labels       map[string]string // including those of the image
-	Ports        []Port            // the exposed ports; see LowestPorts
-	Created      time.Time
-	HasLocalData bool // the container can write to a volume that only its host has
+	Container   string   // container ID
+	Name        string   // as shown by docker ps
+	Names       []string // the names that Docker's resolver answers, starting with Name
+	Aliases     []string // in the order in which they were requested
+	VolumesFrom []string
+	Labels      map[string]string // including those of the image
+	Ports       []Port            // the exposed ports; see LowestPorts
+	Created     time.Time
+	Data        []Storage // where the container can write data that only its host has
 
 	// These fields are needed only if DependsOnLabels returns true.
 	ImageLabels    map[string]string // nil if the engine no longer has the image
@@ -79,7 +79,6 @@ func Describe(r cluster.Record, f Facts) (described cluster.Record, isCut bool) 
 	names, services := c.splitNames(f.TaskAliases)
 
 	r.Name = c.Name
-	r.LocalData = c.HasLocalData
 	r.Names = cluster.NamesOf(names)
 	r.Services, _ = cluster.NamesOf(Distinct(services)).Cut(cluster.ServicesMax)
 	r.ServicesPending = c.Task() != "" && !f.ManagerHasAnswered

@@ -240,3 +240,16 @@ func TestTasksNeedsService(t *testing.T) {
 		t.Errorf("the names are %q", got)
 	}
 }
+
+func TestReplicaLabel(t *testing.T) {
+	for value, want := range map[string]bool{"true": true, " Yes\r": true, "1": true, "": true, "false": false, "ture": false} {
+		if c := (Report{Labels: map[string]string{ReplicaLabel: value}}); c.IsReplica() != want {
+			t.Errorf("%q: got %v", value, !want)
+		}
+	}
+
+	task := Report{Labels: map[string]string{swarmTaskID: "t"}, ImageLabels: map[string]string{}}
+	if !task.IsReplica() || new(Report).IsReplica() {
+		t.Error("only a Swarm task is a replica without the label")
+	}
+}

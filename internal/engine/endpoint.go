@@ -136,6 +136,7 @@ func (c *Client) endpointsOf(ctx context.Context, in inspection) (_ []Endpoint, 
 	}
 
 	if g, isGuest := in.guest(); isGuest {
+		g.Data = c.localData(ctx, &in)
 		return []Endpoint{g}, nil
 	}
 
@@ -157,9 +158,10 @@ func (c *Client) endpointsOf(ctx context.Context, in inspection) (_ []Endpoint, 
 	}
 
 	endpoints := in.endpoints(networks, imageLabels)
-	if len(endpoints) > 0 && c.hasLocalData(ctx, &in) {
+	if len(endpoints) > 0 {
+		data := c.localData(ctx, &in)
 		for i := range endpoints {
-			endpoints[i].HasLocalData = true
+			endpoints[i].Data = data
 		}
 	}
 

@@ -5,6 +5,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // guest describes a container that has joined the network namespace of another container. The result has no ID, because the
@@ -54,4 +56,21 @@ func addGuests(endpoints map[string]Endpoint, guests []Endpoint) {
 		endpointsOf[e.Container] = ids
 		endpointsOf[e.Name] = ids
 	}
+}
+
+// NamespaceData returns the local data that the names of an endpoint lead to, which includes that of its guests. Replicas have
+// none, and the label of one container applies to the whole namespace.
+func (e *Endpoint) NamespaceData() (data []container.Storage, isReplica bool) {
+	data, isReplica = e.Data, e.IsReplica()
+
+	for _, g := range e.Guests {
+		data = slices.Concat(data, g.Data)
+		isReplica = isReplica || g.IsReplica()
+	}
+
+	if isReplica {
+		return nil, true
+	}
+
+	return data, false
 }

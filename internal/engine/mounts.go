@@ -6,7 +6,10 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 	"time"
+
+	"github.com/isthmus-net/isthmus/internal/container"
 )
 
 // mountsTimeout limits how long a volume, such as one whose file server is down, can delay the names of its container.
@@ -17,58 +20,73 @@ var diskTypes = []string{"", "btrfs", "ext3", "ext4", "xfs", "zfs"}
 
 // mount is a volume, a bind mount or a tmpfs of a container.
 type mount struct {
-	Type, Destination string
-	Name, Driver      string // of a volume
-	RW                bool
+	Type, Source, Destination string
+	Name, Driver              string // of a volume
+	RW                        bool
 }
 
-// hasLocalData reports whether a container is known to have writable storage that only this host has. The result only causes
-// a notice, so a failed request does not fail the inspection.
-func (c *Client) hasLocalData(ctx context.Context, in *inspection) bool {
+// localData returns the sorted storage to which a container can write data that only this host has. A volume or an image that
+// cannot be inspected counts as having such data.
+func (c *Client) localData(ctx context.Context, in *inspection) (data []container.Storage) {
 	ctx, cancel := context.WithTimeout(ctx, mountsTimeout)
 	defer cancel()
 
-	var binds []string
+	imageVolumes := sync.OnceValues(func() ([]string, error) { return c.imageVolumes(ctx, in.Image) })
+
+	// Most bind mounts contain code, configuration files or sockets, and every host has the same.
+	bindsData := func(dir string) bool {
+		if container.IsDataDirectory(dir) {
+			return true
+		}
+
+		declared, err := imageVolumes()
+
+		return err != nil || slices.Contains(declared, dir)
+	}
 
 	for _, m := range in.Mounts {
-		if m.RW && m.Type == "bind" {
-			binds = append(binds, m.Destination)
+		if !m.RW || container.IsDisposable(m.Destination) {
+			continue
 		}
-		if !m.RW || m.Driver != "local" {
+		if m.Type == "bind" && bindsData(m.Destination) {
+			data = append(data, container.Storage(m.Source))
+		}
+		if m.Driver != "local" {
 			continue
 		}
 
 		var volume struct{ Options map[string]string }
-		if c.do(ctx, http.MethodGet, "/volumes/"+m.Name, nil, nil, &volume) != nil {
-			continue
-		}
+		_ = c.do(ctx, http.MethodGet, "/volumes/"+m.Name, nil, nil, &volume) // Without options, it is an ordinary volume.
 
 		flags := strings.Split(volume.Options["o"], ",")
+		isData := slices.Contains(diskTypes, volume.Options["type"])
 		if slices.Contains(flags, "bind") || slices.Contains(flags, "rbind") {
-			binds = append(binds, m.Destination)
-		} else if slices.Contains(diskTypes, volume.Options["type"]) {
-			return true
+			isData = bindsData(m.Destination)
+		}
+
+		if isData {
+			data = append(data, container.Storage(m.Name))
 		}
 	}
 
-	return len(binds) > 0 && c.declaresVolume(ctx, in.Image, binds)
+	slices.Sort(data)
+
+	return data
 }
 
-// declaresVolume reports whether an image has a VOLUME instruction for one of the directories. Images of databases do, which
-// distinguishes the bind mounts of their data from those of sockets, logs and configuration files.
-func (c *Client) declaresVolume(ctx context.Context, id string, dirs []string) bool {
+// imageVolumes returns the directories of an image's VOLUME instructions. With the containerd image store, a running container
+// can outlive its image, which then has none.
+func (c *Client) imageVolumes(ctx context.Context, id string) (dirs []string, err error) {
 	var image struct {
 		Config struct{ Volumes map[string]struct{} }
 	}
-	if c.do(ctx, http.MethodGet, "/images/"+id+"/json", nil, nil, &image) != nil {
-		return false
+	if err := c.do(ctx, http.MethodGet, "/images/"+id+"/json", nil, nil, &image); err != nil && !isNotFound(err) {
+		return nil, err
 	}
 
 	for dir := range image.Config.Volumes {
-		if slices.Contains(dirs, path.Clean(dir)) {
-			return true
-		}
+		dirs = append(dirs, path.Clean(dir))
 	}
 
-	return false
+	return dirs, nil
 }

@@ -16,6 +16,11 @@ func (s *Service) WithBackends(network uint32, service vip.Service) vip.Service 
 	service.Backends = toBackends(preferred)
 	service.Omitted = toBackends(omitted)
 
+	for _, b := range toBackends(s.directory.copiesOf(network, service.Name)) {
+		b.State = "copy"
+		service.Omitted = append(service.Omitted, b)
+	}
+
 	losesFlows := func(c entry) bool { return c.readiness != container.Unmonitored }
 	service.Retained = toBackends(slices.DeleteFunc(omitted, losesFlows))
 
@@ -48,11 +53,12 @@ func toBackends(found []entry) []vip.Backend {
 	return out
 }
 
-// backends returns the containers and Swarm tasks with a name, sorted by address.
+// backends returns the containers and Swarm tasks with a name, without copies and sorted by address.
 func (d *Directory) backends(id uint32, name string) []entry {
 	d.mu.Lock()
 	d.index(id) // The network may be newer than the last call of SetNetworks.
-	found := slices.Concat(d.networks[id].byName[name], d.networks[id].tasks[name])
+	found, _ := d.splitCopies(id, name, d.networks[id].byName[name])
+	found = append(found, d.networks[id].tasks[name]...)
 	d.mu.Unlock()
 
 	slices.SortFunc(found, func(a, b entry) int { return cmp.Or(a.ipv4.Compare(b.ipv4), a.ipv6.Compare(b.ipv6)) })
@@ -69,7 +75,11 @@ func (v View) findIn(n Network, name string) []entry {
 		return v.Directory.find(n.ID, name)
 	}
 	if wantsBackends {
-		return v.Directory.backends(n.ID, service)
+		if found := v.Directory.backends(n.ID, service); len(found) > 0 {
+			return found
+		}
+
+		return v.Directory.find(n.ID, service) // The service may have only copies.
 	}
 
 	c := entry{name: service}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/names/claim"
 )
 
 // Directory indexes the containers of a set of networks by name and by address. The zero Directory contains no
@@ -17,6 +18,10 @@ type Directory struct {
 	networks map[uint32]*network
 	hosts    map[cluster.HostID]records
 	stopped  map[cluster.HostID]bool // hosts whose plugins do not respond
+
+	claims     claim.Table // of all hosts and networks
+	self       cluster.HostID
+	unreported map[uint32]bool // the networks in which the engine has not reported some local container
 }
 
 type records = map[cluster.RecordKey]cluster.Record
@@ -40,6 +45,8 @@ type entry struct {
 	host      cluster.HostID
 	readiness container.Readiness // as published by the host
 	localData bool
+
+	isUnreported bool // localData and some names are unknown
 }
 
 // SetNetworks sets the networks that the directory indexes.
@@ -113,14 +120,23 @@ func (d *Directory) Set(host cluster.HostID, published records) {
 	}
 }
 
-// find returns the containers with the given name in a network.
+// find returns the containers with the given name in a network. If the name has only copies, it returns one entry without
+// addresses, because neither another network nor Docker's resolver may answer instead.
 func (d *Directory) find(id uint32, name string) []entry {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	if n := d.networks[id]; n != nil {
-		return slices.Clone(n.byName[name])
+
+	n := d.networks[id]
+	if n == nil {
+		return nil
 	}
-	return nil
+
+	found, copies := d.splitCopies(id, name, n.byName[name])
+	if len(found) == 0 && (len(copies) > 0 || d.withholds(claim.Key{Network: id, Name: name})) {
+		return []entry{{}}
+	}
+
+	return found
 }
 
 // hasNamesBelow reports whether a name in a network ends with a dot and the domain.
@@ -157,6 +173,7 @@ func (n *network) add(host cluster.HostID, r cluster.Record) {
 
 	names := r.Names.List()
 	c := entry{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, host: host, readiness: container.ReadinessOf(r), localData: r.LocalData}
+	c.isUnreported = !r.HasAllNames()
 	if len(names) > 0 {
 		c.name = names[0]
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // Members returns the containers of a network on all hosts that have not failed, sorted by address and followed by their
-// guests. It omits the local containers that have no name yet.
+// guests. It omits copies, and the local containers that have no name yet.
 func (s *Service) Members(network uint32) []container.Member { return s.directory.members(network) }
 
 // LocalRecord returns the record of a local container as Members has it, or the zero record.
@@ -49,8 +49,8 @@ func (d *Directory) containersIn(id uint32) (out []container.Member) {
 
 	for addr, owners := range d.networks[id].byAddr {
 		for _, c := range owners {
-			if addr == cmp.Or(c.ipv4, c.ipv6) {
-				r := d.hosts[c.host][cluster.RecordKey{Network: id, Endpoint: c.endpoint}]
+			r := d.hosts[c.host][cluster.RecordKey{Network: id, Endpoint: c.endpoint}]
+			if addr == cmp.Or(c.ipv4, c.ipv6) && !d.isHiddenCopy(c, r) {
 				out = append(out, container.Member{Host: c.host, Record: r})
 			}
 		}

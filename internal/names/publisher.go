@@ -19,6 +19,7 @@ type Publisher struct {
 	Local   Local
 	Gossip  Gossip
 	Aliases *Aliases // may be nil
+	Claims  *Claimer // may be nil
 	// Readers returns the labels options of the Docker networks that have any, by network ID. It may be nil.
 	Readers func() map[string]labels.Options
 	// IsClosed reports whether a container has closed its ports. It is called for overdue containers only, and may be nil.
@@ -128,6 +129,8 @@ func (p *Publisher) describe() []cluster.Record {
 		var facts container.Facts
 		if e := known[r.Endpoint]; e != nil {
 			byNetwork := aliases[e.Task()]
+			data, _ := e.NamespaceData()
+			r.LocalData = len(data) > 0
 			facts = p.factsOf(e)
 			facts.TaskAliases = byNetwork[e.Network]
 			facts.ManagerHasAnswered = byNetwork != nil
@@ -149,6 +152,9 @@ func (p *Publisher) describe() []cluster.Record {
 
 	if p.Readers != nil {
 		p.addListings(records, known, p.Readers())
+	}
+	if p.Claims != nil {
+		records = p.Claims.addTo(records, known)
 	}
 
 	return records

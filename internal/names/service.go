@@ -99,7 +99,7 @@ type Service struct {
 
 // NewService returns a Service. Call Run to start it.
 func NewService(cfg Config) *Service {
-	return &Service{
+	s := &Service{
 		cfg:        cfg,
 		started:    time.Now(),
 		graceStart: time.Now(),
@@ -110,6 +110,12 @@ func NewService(cfg Config) *Service {
 		engine:     make(chan struct{}, 1),
 		syncs:      make(chan chan struct{}),
 	}
+
+	if p := cfg.Publisher; p != nil && p.Claims != nil {
+		p.Claims.directory = &s.directory
+	}
+
+	return s
 }
 
 // EngineStarted notifies the service that the engine has restarted. With live-restore, Docker's resolvers in running

@@ -97,8 +97,11 @@ func (s *Service) syncDirectory() (until time.Time) {
 		}
 	}
 
+	streams := s.cfg.Gossip.Streams()
+	s.syncClaims(streams)
+
 	remotes := map[cluster.HostID]*remoteHost{}
-	for _, stream := range s.cfg.Gossip.Streams() {
+	for _, stream := range streams {
 		if unresponsive[stream.Owner] && s.cfg.Local.IsHostDown(stream.Owner) {
 			continue
 		}
@@ -127,6 +130,7 @@ func (s *Service) syncDirectory() (until time.Time) {
 
 	// Docker's resolver knows the names of local containers before the engine reports them.
 	local := maps.Clone(s.cfg.Publisher.Records())
+	s.syncOwnClaims(local)
 	maps.DeleteFunc(local, func(_ cluster.RecordKey, r cluster.Record) bool { return r.Names == "" })
 	s.directory.Set(s.cfg.Host, local)
 

@@ -1,5 +1,24 @@
 package problem
 
+// Problems with several copies of a stateful service. Subject is the name that the copies share.
+var (
+	CopyUnused = declare(Kind{
+		Code: "copy-unused", Level: Warning,
+		Cause:  "Container {container} on {host} gets no connections for the name {subject}, because it has its own data and {seen}.",
+		Remedy: "Remove it with `docker rm -f`, or give replicas the label isthmus.replica=true. Only if it has the right data, run {run} on {host}.",
+		Run:    "isthmus promote {container}", On: There,
+		Harm: "Clients no longer reach the data of the original.",
+		More: "`docker rm` keeps the volumes. If the container is a different service, give it another name. See [stateful services](stateful.md).",
+	})
+	CopiesInUse = declare(Kind{
+		Code: "copies-in-use", Level: Warning,
+		Cause:  "The name {subject} can lead to containers on {seen} that each have their own data, because isthmus cannot tell which is the original.",
+		Remedy: "Give replicas the label isthmus.replica=true. Only if they are not replicas, back up and merge their data, and run `isthmus promote` for one.",
+		Harm:   "Clients no longer reach the data of the other copies.",
+		More:   "The containers were already running when their hosts were upgraded, or got `NAMES=on`. See [stateful services](stateful.md).",
+	})
+)
+
 // Problems with service addresses, and with the setting DNS_LISTEN.
 var (
 	ServiceStale = declare(Kind{

@@ -93,7 +93,7 @@ func (p Program) Command() *cobra.Command {
 		"Connect to the plugin on socket `FILE`, or listen on it with serve. [$ISTHMUS_SOCKET]")
 	flags.Lookup("socket").DefValue = ""
 	root.AddCommand(
-		statusCommand(c), doctorCommand(c), membersCommand(c), networksCommand(c), endpointsCommand(c), ipamCommand(c), watchCommand(c), traceCommand(c),
+		statusCommand(c), doctorCommand(c), membersCommand(c), networksCommand(c), endpointsCommand(c), ipamCommand(c), watchCommand(c), traceCommand(c), promoteCommand(c),
 		inviteCommand(c), keyCommand(c), nodeCommand(c), leaveCommand(c), adoptCommand(c), recoverCommand(c), backupCommand(c), restoreCommand(c), resetCommand(c),
 		setupCommand(c), serveCommand(c), installCommand(c), uninstallCommand(c), completionCommand(), versionCommand(c), licensesCommand(c), metadataCommand(c),
 		inviteResultCommand(c),
@@ -176,7 +176,7 @@ func validateArgs(cmd *cobra.Command, args []string) error {
 }
 
 // destructive are the commands that delete or replace something. They are never suggested for a mistyped command.
-var destructive = []string{"rm", "forget", "leave", "reset", "uninstall", "recover", "restore", "adopt", "rotate"}
+var destructive = []string{"rm", "forget", "leave", "reset", "uninstall", "recover", "restore", "adopt", "rotate", "promote"}
 
 func suggestions(cmd *cobra.Command, typed string) []string {
 	return slices.DeleteFunc(cmd.SuggestionsFor(typed), func(name string) bool { return slices.Contains(destructive, name) })

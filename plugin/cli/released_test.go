@@ -27,6 +27,7 @@ func TestReleasedFields(t *testing.T) {
 		"networks update":  report.UpdateResult{},
 		"endpoints":        []driver.EndpointStatus{},
 		"ipam":             []report.Pool{},
+		"promote":          report.PromoteResult{},
 		"ipam release":     report.ReleaseResult{},
 		"watch":            report.Event{},
 		"trace":            report.Trace{},

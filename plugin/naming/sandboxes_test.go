@@ -2,9 +2,11 @@ package naming
 
 import (
 	"fmt"
+	"path/filepath"
 	"testing"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 
 	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
@@ -27,7 +29,13 @@ func (startingDriver) DockerNetworks() []driver.DockerNetwork {
 }
 
 func TestUnreportedSandbox(t *testing.T) {
-	s := New(Config{Engine: engine.New(""), Mirror: engine.NewMirror(nil, nil, nil), State: func() *cluster.State { return &cluster.State{} }, Log: logrus.New()})
+	db, err := bbolt.Open(filepath.Join(t.TempDir(), "state.db"), 0o600, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+
+	s := New(Config{DB: db, Engine: engine.New(""), Mirror: engine.NewMirror(nil, nil, nil), State: func() *cluster.State { return &cluster.State{} }, Log: logrus.New()})
 	s.Driver = startingDriver{}
 
 	view := names.View{Directory: &names.Directory{}, Networks: s.Sandboxes()[0].Networks}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/sirupsen/logrus"
+	"go.etcd.io/bbolt"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/isthmus-net/isthmus/driver"
@@ -33,6 +34,7 @@ type Driver interface {
 	JoinedEndpoints() []driver.JoinedEndpoint
 	Endpoints() []driver.EndpointStatus
 	DockerNetworks() []driver.DockerNetwork
+	NetworkName(network uint32) string
 	IsHostDown(cluster.HostID) bool
 	SubscribeHosts() <-chan struct{}
 }
@@ -42,6 +44,7 @@ type Config struct {
 	Self    cluster.HostID
 	Enabled bool           // the setting NAMES
 	Listen  netip.AddrPort // the setting DNS_LISTEN
+	DB      *bbolt.DB
 	Engine  *engine.Client
 	Mirror  *engine.Mirror
 	Gossip  names.Gossip
@@ -77,6 +80,7 @@ func New(cfg Config) *Service {
 	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1), started: time.Now()}
 	s.labels.unread = make(chan struct{}, 1)
 	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions, IsClosed: isClosed}
+	s.Publisher.Claims = names.NewClaimer(cfg.Self, claimHost{s}, loadClaims(cfg.DB, log), log)
 	s.Resolver = names.NewService(names.Config{
 		Host:      cfg.Self,
 		Local:     s,
@@ -260,6 +264,7 @@ func (s *Service) Run(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return s.Publisher.Run(ctx, s.changed) })
 	group.Go(func() error { return s.Publisher.Aliases.Run(ctx, s.Publisher.Republish) })
+	group.Go(func() error { return s.Publisher.Claims.Run(ctx) })
 	group.Go(func() error { return s.Resolver.Run(ctx) })
 	group.Go(func() error { return s.labels.run(ctx) })
 	group.Go(func() error { return s.labels.readSettings(ctx) })
@@ -282,6 +287,7 @@ func (s *Service) Problems() []problem.Problem {
 	}
 
 	out = append(out, s.occupiedProblems()...)
+	out = append(out, s.copyProblems()...)
 	out = append(out, lostNameProblems(s.reports())...)
 
 	if lost := s.Publisher.Unnamed(nameTimeout); lost > 0 {
@@ -299,7 +305,7 @@ func (s *Service) Problems() []problem.Problem {
 
 // Notices describes possible mistakes that do not affect the exit status.
 func (s *Service) Notices() []string {
-	return slices.Concat(s.longDrains(), splitNotices(s.Resolver.SplitNames(), s.cfg.State().HostName), s.labels.proxyNotices())
+	return slices.Concat(s.longDrains(), s.labels.proxyNotices())
 }
 
 // missingNamesProblem explains why the engine has not reported the names of some containers.
