@@ -49,6 +49,7 @@
 //	vpn*.go              the option gateway=vpn:ADDRESS
 //	policy.go            the options allow_from and allow_to
 //	saved_lists.go       the type savedLists, which keeps the allow lists that Docker can lose
+//	mirror.go            follows the view of the engine for saved lists, VPN clients and the names of networks
 //	leftovers.go         removes the tables of networks that containers have left
 //	owners.go            records since when an endpoint has had its address
 //

@@ -109,7 +109,7 @@ func (g *egress) wake() { notify.Send(g.kick) }
 func (g *egress) run(ctx context.Context) error {
 	defer g.watches.Wait()
 
-	for {
+	for reported := g.driver.cfg.Mirror.Subscribe(); ; {
 		var poll <-chan time.Time
 		if pause := g.updateAll(ctx); pause > 0 {
 			poll = time.After(pause)
@@ -119,7 +119,7 @@ func (g *egress) run(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-g.kick:
-		case <-g.driver.cfg.PublicationChanged:
+		case <-reported:
 		case <-poll:
 		}
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -325,13 +326,7 @@ func (s *fakeContainers) Attachments(context.Context) ([]container.Attachment, e
 	return nil, nil
 }
 
-func (s *fakeContainers) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) {
-	return nil, nil
-}
-
-func (s *fakeContainers) FollowComposeOptions(context.Context, func([]container.EndpointOptions) error) error {
-	return errors.ErrUnsupported
-}
+func (s *fakeContainers) Networks(context.Context) ([]engine.Network, error) { return nil, nil }
 
 func (s *fakeContainers) Subnets(context.Context) ([]netip.Prefix, error) { return nil, s.err }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -65,7 +66,6 @@ func (d *Driver) Join(ctx context.Context, r *network.JoinRequest) (*JoinRespons
 		cancel()
 	}
 
-	d.savedLists.wake()
 	answer := &JoinResponse{}
 	answer.InterfaceName.SrcName = e.LinkName()
 	answer.InterfaceName.DstPrefix = cmp.Or(e.Ifname, "eth")
@@ -264,10 +264,8 @@ type Containers interface {
 	Subnets(ctx context.Context) ([]netip.Prefix, error)
 	// Attachments returns the attachments of all containers. It fails without delay while the engine is booting.
 	Attachments(ctx context.Context) ([]container.Attachment, error)
-	// NetworkIdentities describes all Docker networks, by ID. It fails without delay while the engine is booting.
-	NetworkIdentities(ctx context.Context) (map[string]NetworkIdentity, error)
-	// FollowComposeOptions passes the options of all existing and new Compose containers to handle, until it fails.
-	FollowComposeOptions(ctx context.Context, handle func([]container.EndpointOptions) error) error
+	// Networks lists all Docker networks. It fails without delay while the engine is booting.
+	Networks(ctx context.Context) ([]engine.Network, error)
 	// IsBefore reports whether the engine is older than a major version. It fails without delay while the engine is booting.
 	IsBefore(ctx context.Context, version int) (bool, error)
 	// SocketMasked reports whether the user has disabled access to the engine API.

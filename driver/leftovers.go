@@ -129,9 +129,14 @@ func (l *leftovers) sweep(ctx context.Context) {
 		return l.driver.cfg.Containers.Attachments(ctx)
 	})
 
+	viewed := sync.OnceValues(func() ([]container.Attachment, error) {
+		view := l.driver.cfg.Mirror.View()
+		return view.Attachments(), view.Err
+	})
+
 	var failures []problem.Problem
 	for _, t := range l.unused(l.tables...) {
-		if id := l.endpointOf(t); id != "" && !l.hasEnded(id, attachments) {
+		if id := l.endpointOf(t); id != "" && !l.hasEnded(id, viewed, attachments) {
 			continue
 		}
 
@@ -189,7 +194,7 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 }
 
 // hasEnded reports whether Docker has finished disconnecting the endpoint of an unused table.
-func (l *leftovers) hasEnded(shortID string, attachments func() ([]container.Attachment, error)) bool {
+func (l *leftovers) hasEnded(shortID string, viewed, listed func() ([]container.Attachment, error)) bool {
 	canAsk := !l.driver.cfg.Containers.SocketMasked()
 
 	isStored := false
@@ -215,10 +220,12 @@ func (l *leftovers) hasEnded(shortID string, attachments func() ([]container.Att
 		return false
 	}
 
-	listed, err := attachments()
-	isListed := slices.ContainsFunc(listed, func(a container.Attachment) bool { return cluster.ShortID(a.Endpoint) == shortID })
+	lacksEndpoint := func(source func() ([]container.Attachment, error)) bool {
+		all, err := source()
+		return err == nil && !slices.ContainsFunc(all, func(a container.Attachment) bool { return cluster.ShortID(a.Endpoint) == shortID })
+	}
 
-	return err == nil && !isListed
+	return lacksEndpoint(viewed) && lacksEndpoint(listed) // The view may lack a new endpoint.
 }
 
 // remove removes a table if it is still unused. It holds the kernel lock, so that a concurrent Join writes its tables

@@ -27,7 +27,7 @@ type engineWith struct {
 func (engineWith) SocketMasked() bool { return false }
 
 func (e engineWith) Attachments(context.Context) ([]container.Attachment, error) {
-	return []container.Attachment{{Endpoint: e.endpoint}}, e.err
+	return []container.Attachment{{NetworkName: "app", Endpoint: e.endpoint}}, e.err
 }
 
 func (h *host) hasTable(sandbox, name string) bool {
@@ -144,4 +144,14 @@ func TestPolicyEndsBeforeEndpoint(t *testing.T) {
 	}
 
 	t.Error("the endpoint was deleted before its policy ended")
+}
+
+func TestOutdatedViewRemovesNoTable(t *testing.T) {
+	h := startHost(t)
+	h.containers, h.mirror = engineWith{endpoint: "db"}, frozenMirror(viewOf(nil))
+	h.kernel.AddSandboxTable("/s/db", policy.TableName("db"))
+	h.restart(fastIntervals)
+	h.awaitSweep()
+
+	h.check(h.hasTable("/s/db", policy.TableName("db")), "the policy of an endpoint that the engine lists was removed")
 }

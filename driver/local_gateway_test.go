@@ -13,6 +13,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/portmap"
 	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/defaultroute"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -177,11 +178,11 @@ func TestHeldGateway(t *testing.T) {
 
 // Releases up to 0.9.0 have stored inbound=all like the default, and some also gateway=docker.
 func TestStoredNetworksGetNewDefaults(t *testing.T) {
-	listed := map[string]NetworkIdentity{
-		"plain":  {Name: "plain"},
-		"docker": {Name: "docker", Options: map[string]string{"gateway": "Docker"}},
-		"closed": {Name: "closed"},
-		"open":   {Name: "open", Options: map[string]string{"inbound": "all"}},
+	listed := []engine.Network{
+		{ID: "plain", Name: "plain"},
+		{ID: "docker", Name: "docker", Options: map[string]string{"gateway": "Docker"}},
+		{ID: "closed", Name: "closed"},
+		{ID: "open", Name: "open", Options: map[string]string{"inbound": "all"}},
 	}
 
 	h := startHost(t)

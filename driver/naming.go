@@ -9,6 +9,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
@@ -39,7 +40,7 @@ func (d *Driver) dropLostSiblings(ctx context.Context, n intent.Network) error {
 	query, cancel := context.WithTimeout(ctx, networksQueryTimeout)
 	defer cancel()
 
-	listed, err := d.cfg.Containers.NetworkIdentities(query)
+	listed, err := d.cfg.Containers.Networks(query)
 	if err != nil {
 		d.log.WithError(err).Debug("cannot query Docker for its networks")
 		return nil
@@ -47,7 +48,8 @@ func (d *Driver) dropLostSiblings(ctx context.Context, n intent.Network) error {
 
 	for _, other := range in.Siblings(n) {
 		// Docker may still be creating a network that it has never listed.
-		if _, exists := listed[other.ID]; exists || isUnnamed(other) || in.HasContainers(other.ID) {
+		exists := slices.ContainsFunc(listed, func(l engine.Network) bool { return l.ID == other.ID })
+		if exists || isUnnamed(other) || in.HasContainers(other.ID) {
 			continue
 		}
 		if err := d.dropNetwork(other); err != nil {

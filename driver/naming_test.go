@@ -13,6 +13,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 )
 
@@ -21,23 +22,24 @@ type projectEngine struct {
 	fakeContainers
 
 	listMu   sync.Mutex
-	networks map[string]NetworkIdentity
+	networks map[string]engine.Network
 }
 
 func (*projectEngine) SocketMasked() bool { return false }
 
-func (e *projectEngine) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) {
+func (e *projectEngine) Networks(context.Context) ([]engine.Network, error) {
 	e.listMu.Lock()
 	defer e.listMu.Unlock()
 
-	return maps.Clone(e.networks), nil
+	return slices.Collect(maps.Values(e.networks)), nil
 }
 
 // list adds a network, or removes it if its name is empty.
-func (e *projectEngine) list(id string, identity NetworkIdentity) {
+func (e *projectEngine) list(id string, identity engine.Network) {
 	e.listMu.Lock()
 	defer e.listMu.Unlock()
 
+	identity.ID = id
 	e.networks[id] = identity
 	if identity.Name == "" {
 		delete(e.networks, id)
@@ -51,7 +53,7 @@ type projectHost struct {
 }
 
 func startProjectHost(t *testing.T) projectHost {
-	h := projectHost{newHost(t, t.TempDir()), &projectEngine{networks: map[string]NetworkIdentity{}}}
+	h := projectHost{newHost(t, t.TempDir()), &projectEngine{networks: map[string]engine.Network{}}}
 	h.containers = h.engine
 	h.start(fastIntervals)
 	t.Cleanup(func() { h.stop() })
@@ -62,14 +64,14 @@ func startProjectHost(t *testing.T) projectHost {
 func (h projectHost) add(name string, options ...string) {
 	h.t.Helper()
 	h.ok(h.create(name, shopSubnets, options...))
-	h.engine.list(name, NetworkIdentity{Name: name})
+	h.engine.list(name, engine.Network{Name: name})
 	h.Driver.names.refresh(context.Background())
 }
 
 func (h projectHost) drop(name string) {
 	h.t.Helper()
 	h.ok(h.delete(name))
-	h.engine.list(name, NetworkIdentity{})
+	h.engine.list(name, engine.Network{})
 }
 
 // try creates and deletes an endpoint.
@@ -148,7 +150,7 @@ func TestSecondProjectOnOneHost(t *testing.T) {
 func TestNetworkThatDockerHasLost(t *testing.T) {
 	h := startProjectHost(t)
 	h.add("prod")
-	h.engine.list("prod", NetworkIdentity{})
+	h.engine.list("prod", engine.Network{})
 
 	h.add("staging")
 	h.ok(h.try("staging"))
@@ -212,7 +214,7 @@ func TestSharingAcrossHosts(t *testing.T) {
 		h := startProjectHost(t)
 		h.onHost2(strings.Fields(c.remote)...)
 
-		h.engine.list("id", NetworkIdentity{Name: c.name, PoolName: c.poolName})
+		h.engine.list("id", engine.Network{Name: c.name, IPAM: engine.IPAM{Options: map[string]string{"network": c.poolName}}})
 		h.ok(h.create("id", shopSubnets, strings.Fields(c.option)...))
 
 		if err := h.try("id"); (err == nil) != c.isAdmitted {
@@ -286,7 +288,7 @@ func TestMixedNetworksOnOneHost(t *testing.T) {
 	h := startProjectHost(t)
 	h.add("prod")
 
-	h.engine.list("staging", NetworkIdentity{Name: "staging"})
+	h.engine.list("staging", engine.Network{Name: "staging"})
 	h.ok(h.store.Edit(func(in *intent.Intent) error {
 		n := in.Networks["prod"]
 		n.ID, n.Name = "staging", "staging"
@@ -364,6 +366,6 @@ func TestUnlistedNetworkGetsNoContainer(t *testing.T) {
 	h.ok(h.create("id", shopSubnets))
 	h.refusedWith(h.try("id"), "Docker has not reported the name")
 
-	h.engine.list("id", NetworkIdentity{Name: "prod"})
+	h.engine.list("id", engine.Network{Name: "prod"})
 	h.ok(h.try("id"))
 }

@@ -3,20 +3,15 @@ package driver
 import (
 	"context"
 	"errors"
+	"iter"
+	"slices"
 	"sync"
 
 	"github.com/sirupsen/logrus"
 
 	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/engine"
 )
-
-// NetworkIdentity is what Docker does not tell a driver about a network.
-type NetworkIdentity struct {
-	Name       string
-	ComposeKey string
-	PoolName   string            // the value of --ipam-opt network=NAME
-	Options    map[string]string // needed for networks of releases that did not store Docker's own options
-}
 
 func isUnnamed(n intent.Network) bool { return n.Name == "" }
 
@@ -33,7 +28,7 @@ type networkNames struct {
 	log        logrus.FieldLogger
 
 	mu      sync.Mutex
-	listErr error // the result of the latest query
+	listErr error // of the latest query or view
 }
 
 var errSocketMasked = errors.New("the plugin has no access to the Docker socket")
@@ -53,8 +48,10 @@ func (nn *networkNames) whyUnnamed(n intent.Network) error {
 	return nn.listErr
 }
 
-// refresh stores the identities of networks. A container can ask for NAME.NETWORK before the engine has reported the
-// container, which at boot takes until all containers have started.
+// DockerName returns the name of a Docker network, or "" if it is unknown.
+func (d *Driver) DockerName(id string) string { return d.store.Intent().Networks[id].Name }
+
+// refresh asks the engine, for a call from Docker that the view may not have reached yet.
 func (nn *networkNames) refresh(ctx context.Context) {
 	if !nn.store.Intent().Any(needsListing) || nn.containers.SocketMasked() {
 		return
@@ -63,30 +60,41 @@ func (nn *networkNames) refresh(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, networksQueryTimeout)
 	defer cancel()
 
-	listed, err := nn.containers.NetworkIdentities(ctx)
-
-	nn.mu.Lock()
-	nn.listErr = err
-	nn.mu.Unlock()
-
+	listed, err := nn.containers.Networks(ctx)
 	if err != nil {
 		nn.log.WithError(err).Debug("cannot query Docker for the names of networks")
+	}
+
+	nn.save(slices.Values(listed), err)
+}
+
+// save stores the identities of networks. A container can ask for NAME.NETWORK before the engine has reported the
+// container, which at boot takes until all containers have started.
+func (nn *networkNames) save(listed iter.Seq[engine.Network], listErr error) {
+	defer func() { // Until the names are stored, a network must not count as unlisted.
+		nn.mu.Lock()
+		defer nn.mu.Unlock()
+
+		nn.listErr = listErr
+	}()
+
+	if !nn.store.Intent().Any(needsListing) {
 		return
 	}
 
 	hasChanged := false
 
-	err = nn.store.Edit(func(in *intent.Intent) error {
-		for id, n := range in.Networks {
-			identity, isListed := listed[id]
-			if !isListed {
+	err := nn.store.Edit(func(in *intent.Intent) error {
+		for identity := range listed {
+			n, isOurs := in.Networks[identity.ID]
+			if !isOurs {
 				continue
 			}
 
 			hasChanged = hasChanged || isUnnamed(n)
 			n.Name = identity.Name
-			n.PoolName = identity.PoolName
-			n.ComposeKey = identity.ComposeKey
+			n.PoolName = identity.IPAM.Options["network"]
+			n.ComposeKey = identity.ComposeKey()
 
 			if daemon := nn.daemon(); !n.HasKnownOptions && !daemon.IsIncomplete {
 				n = n.WithUnapplied(identity.Options, daemon.BridgeDefaults)
@@ -100,7 +108,7 @@ func (nn *networkNames) refresh(ctx context.Context) {
 				hasChanged = true
 			}
 
-			in.Networks[id] = n
+			in.Networks[n.ID] = n
 		}
 
 		return nil

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"sync/atomic"
 	"testing"
+
+	"github.com/isthmus-net/isthmus/internal/engine"
 )
 
 var errEngineStopped = errors.New("the engine is not running")
@@ -18,12 +20,12 @@ type stoppedEngine struct {
 
 func (e *stoppedEngine) SocketMasked() bool { return e.isMasked }
 
-func (e *stoppedEngine) NetworkIdentities(context.Context) (map[string]NetworkIdentity, error) {
+func (e *stoppedEngine) Networks(context.Context) ([]engine.Network, error) {
 	if !e.isRunning.Load() {
 		return nil, errEngineStopped
 	}
 
-	return map[string]NetworkIdentity{"shop": {Name: "Shop"}}, nil
+	return []engine.Network{{ID: "shop", Name: "Shop"}}, nil
 }
 
 func TestNetworkNames(t *testing.T) {

@@ -244,6 +244,12 @@ func (d *Driver) describe(segments []*plan.Segment, input plan.Input, problems [
 			Local: len(s.Local), Fast: d.fast.status(s), Encrypt: cmp.Or(s.Def.Encrypt, "off"),
 			AllowFrom: s.Options.Allow.From, AllowTo: s.Options.Allow.To,
 		}
+		n.Names = map[string]string{}
+		for _, id := range s.DockerIDs {
+			if name := d.DockerName(id); name != "" {
+				n.Names[id] = name
+			}
+		}
 		if s.Options.Everywhere {
 			n.Options = s.Updatable()
 		}

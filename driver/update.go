@@ -31,10 +31,9 @@ type Updates struct {
 
 	// These components apply a stored update. The registrar also calls adoptAll, so that an adoption never overlaps with its
 	// own changes of a network.
-	registrar  *registrar
-	loop       *reconcile.Loop
-	fast       *fastPath
-	savedLists *savedLists
+	registrar *registrar
+	loop      *reconcile.Loop
+	fast      *fastPath
 
 	mu       sync.Mutex
 	outdated map[uint32]error // why a shared network lacks the cluster's options, by cluster network ID
@@ -66,7 +65,6 @@ func newUpdates(d *Driver) *Updates {
 		registrar:     d.registrar,
 		loop:          d.loop,
 		fast:          d.fast,
-		savedLists:    d.savedLists,
 	}
 }
 

@@ -125,7 +125,6 @@ func (u *Updates) storeUpdate(name string, next intent.Network) error {
 	u.log.WithField("network", name).WithField("revision", next.Revision).Info("stored the current options of a shared network")
 
 	u.loop.Wake() // The reconcile publishes new service addresses, which wakes service discovery.
-	u.savedLists.wake()
 
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/intent"
 	"github.com/isthmus-net/isthmus/internal/container"
-	"github.com/isthmus-net/isthmus/internal/notify"
+	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/vpn"
 )
@@ -108,32 +108,18 @@ func (d *Driver) listAttachments(ctx context.Context) ([]container.Attachment, e
 	return attachments, nil
 }
 
-// followExits finds the running clients that have an exit, until ctx is canceled. Such a client has started with an earlier
-// release, or was connected to a network of another driver afterwards.
-func (d *Driver) followExits(ctx context.Context) error {
-	if d.cfg.Containers.SocketMasked() {
-		return nil
+// findExits finds the running clients that have an exit. Such a client has started with an earlier release, or was connected to a
+// network of another driver afterwards.
+func (d *Driver) findExits(view engine.View) {
+	in := d.store.Intent()
+	if !in.HasVPNClients() {
+		return
 	}
 
-	for pause := d.intervals.Retry; notify.Wait(ctx, nil, pause); pause = d.intervals.Resync {
-		in := d.store.Intent()
-		if !in.HasVPNClients() {
-			continue
-		}
-
-		attachments, err := d.listAttachments(ctx)
-		if err != nil {
-			d.log.WithError(err).Debug("cannot list the networks of VPN clients")
-			continue
-		}
-
-		exits := in.ExitsOfVPNClients(attachments)
-		if before := d.vpnExits.Swap(&exits); before == nil || !maps.Equal(*before, exits) {
-			d.loop.Wake()
-		}
+	exits := in.ExitsOfVPNClients(slices.DeleteFunc(view.Attachments(), func(a container.Attachment) bool { return a.Endpoint == "" }))
+	if before := d.vpnExits.Swap(&exits); before == nil || !maps.Equal(*before, exits) {
+		d.loop.Wake()
 	}
-
-	return nil
 }
 
 // whyUnsafe says why a running client would be refused, and what the user can do. Otherwise, it returns empty strings.

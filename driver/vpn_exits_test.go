@@ -79,7 +79,7 @@ func startVPNHost(t *testing.T, engine *clientEngine) *host {
 	return h
 }
 
-var bridgeAttachment = container.Attachment{Network: "b1", NetworkName: "proxy"}
+var bridgeAttachment = container.Attachment{Network: "b1", NetworkName: "proxy", Endpoint: "other"}
 
 func TestVPNRefusesExits(t *testing.T) {
 	for _, engine := range []*clientEngine{{}, {isOld: true}} {

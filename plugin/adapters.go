@@ -75,19 +75,12 @@ func (c containerLookup) IsBefore(ctx context.Context, version int) (bool, error
 	return c.Client.IsBefore(ctx, version)
 }
 
-func (c containerLookup) NetworkIdentities(ctx context.Context) (map[string]driver.NetworkIdentity, error) {
+func (c containerLookup) Networks(ctx context.Context) ([]engine.Network, error) {
 	if c.Booting(ctx) {
 		return nil, engine.ErrBooting
 	}
 
-	listed, err := c.Networks(ctx)
-
-	out := map[string]driver.NetworkIdentity{}
-	for _, n := range listed {
-		out[n.ID] = driver.NetworkIdentity{Name: n.Name, ComposeKey: n.ComposeKey(), PoolName: n.IPAM.Options["network"], Options: n.Options}
-	}
-
-	return out, err
+	return c.Client.Networks(ctx)
 }
 
 // ledgerAdapter gives the ledger access to components that are opened after it.

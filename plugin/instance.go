@@ -272,7 +272,7 @@ func (n *instance) runNetworkSweeper(ctx context.Context) error {
 		return ids
 	}
 
-	sweeper := networks.Sweeper{List: n.networks.List, Known: known, Forget: n.forgetter.ForgetID, Log: n.componentLog("sweeper")}
+	sweeper := networks.Sweeper{View: n.mirror.View, List: n.networks.List, Known: known, Forget: n.forgetter.ForgetID, Log: n.componentLog("sweeper")}
 
 	return sweeper.Run(ctx)
 }

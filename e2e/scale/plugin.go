@@ -44,7 +44,7 @@ func startPlugin(h *host) (*plugin, error) {
 	if p.driver, err = driver.Open(driver.Config{
 		DB: h.db, Host: self, Kernel: &fakeKernel{Fake: kerneltest.NewAt(underlay), entries: map[string]kernel.State{}},
 		Ledger: viewedLedger{h.ledger, p.view}, Gossip: viewedGossip{h.gossip, p.view}, Publisher: h.gossip, ReturnPaths: returnpath.NewKeeper(""),
-		DHCP: absent{}, Prober: absent{}, Everywhere: absent{}, Containers: absent{}, Enforcer: absent{}, Resolve: absent{}.resolve,
+		DHCP: absent{}, Prober: absent{}, Everywhere: absent{}, Containers: absent{}, Mirror: absent{}, Enforcer: absent{}, Resolve: absent{}.resolve,
 		VPN: vpn.NewKeeper(""), Processes: struct{ driver.Processes }{}, DefaultRoutes: struct{ driver.DefaultRoutes }{},
 		Addresses: p.ipam, Hosts: p.ipam, VTEP: underlay, MTU: 1500, Port: 4789, Log: discardLogger(),
 	}); err != nil {
@@ -188,6 +188,7 @@ type absent struct {
 	driver.DHCP
 	driver.Everywhere
 	driver.Containers
+	driver.Mirror
 	driver.Enforcer
 }
 

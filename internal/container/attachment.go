@@ -10,9 +10,3 @@ type Attachment struct {
 	IsCompose             bool   // the container has the labels of a Compose service
 	IsNew                 bool   // the container has not run since it was connected to the network
 }
-
-// EndpointOptions are the driver options with which a container is configured for a network.
-type EndpointOptions struct {
-	Container, NetworkName string
-	Options                map[string]string
-}

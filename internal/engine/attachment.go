@@ -2,15 +2,16 @@ package engine
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/container"
 )
 
-// Attachments returns the attachments of all containers. It works while the engine is starting a container, and does not
+// Attachments lists the attachments of all containers. It works while the engine is starting a container, and does not
 // wait for an engine that is booting.
-func (c *Client) Attachments(ctx context.Context) (out []container.Attachment, err error) {
+func (c *Client) Attachments(ctx context.Context) ([]container.Attachment, error) {
 	if c.Booting(ctx) {
 		return nil, ErrBooting
 	}
@@ -25,35 +26,56 @@ func (c *Client) Attachments(ctx context.Context) (out []container.Attachment, e
 		return nil, err
 	}
 
-	for _, ctr := range containers {
-		out = append(out, container.Attachment{Container: ctr.ID, Name: ctr.name()})
+	v := View{Containers: map[string]Container{}, Networks: byID(networks)}
+	for _, c := range containers {
+		v.Containers[c.ID] = c.container()
+	}
 
-		for key, at := range ctr.NetworkSettings.Networks {
-			i := slices.IndexFunc(networks, func(n Network) bool { return n.isCalled(key) })
-			if i < 0 {
-				i = slices.IndexFunc(networks, func(n Network) bool { return strings.HasPrefix(n.ID, key) })
-			}
-			if i < 0 { // A worker learns of a Swarm network only when a container joins it.
-				out = append(out, container.Attachment{Container: ctr.ID, Name: ctr.name(), NetworkName: key})
-				continue
-			}
+	return v.Attachments(), nil
+}
 
+// Attachments returns the attachments of all containers in the view.
+func (v View) Attachments() (out []container.Attachment) {
+	networks := slices.Collect(maps.Values(v.Networks))
+
+	for _, id := range slices.Sorted(maps.Keys(v.Containers)) {
+		c := v.Containers[id]
+		out = append(out, container.Attachment{Container: id, Name: c.Name})
+
+		for key, at := range c.Networks {
+			n := networkCalled(key, at.NetworkID, networks)
 			out = append(out, container.Attachment{
-				Container:   ctr.ID,
-				Name:        ctr.name(),
-				Network:     networks[i].ID,
-				NetworkName: networks[i].Name,
+				Container:   id,
+				Name:        c.Name,
+				Network:     n.ID,
+				NetworkName: n.Name,
 				Endpoint:    at.EndpointID,
-				ComposeKey:  networks[i].ComposeKey(),
-				IsInternal:  networks[i].Internal,
-				IsIngress:   networks[i].Ingress,
-				IsCompose:   ctr.Labels[container.ComposeHash] != "",
+				ComposeKey:  n.ComposeKey(),
+				IsInternal:  n.Internal,
+				IsIngress:   n.Ingress,
+				IsCompose:   c.IsCompose,
 				IsNew:       at.NetworkID == "",
 			})
 		}
 	}
 
-	return out, nil
+	return out
+}
+
+// networkCalled returns the network to which a key in the networks of a container refers. Engines before 25 allow duplicate
+// names, so it prefers the network in which the container has last run.
+func networkCalled(key, lastID string, networks []Network) Network {
+	for _, matches := range []func(Network) bool{
+		func(n Network) bool { return n.ID == lastID && n.Name == key },
+		func(n Network) bool { return n.isCalled(key) },
+		func(n Network) bool { return strings.HasPrefix(n.ID, key) },
+	} {
+		if i := slices.IndexFunc(networks, matches); i >= 0 {
+			return networks[i]
+		}
+	}
+
+	return Network{Name: key} // A worker learns of a Swarm network only when a container joins it.
 }
 
 // isCalled reports whether a key in the networks of a container refers to n. Until the container starts, the key is the

@@ -188,10 +188,10 @@ type event struct {
 }
 
 // events opens an event stream that the engine closes at the time until.
-func (c *Client) events(ctx context.Context, filters string, since, until time.Time) (io.ReadCloser, error) {
+func (c *Client) events(ctx context.Context, since, until time.Time) (io.ReadCloser, error) {
 	moment := func(t time.Time) string { return fmt.Sprintf("%d.%09d", t.Unix(), t.Nanosecond()) }
 	resp, err := c.send(ctx, http.MethodGet, "/events", url.Values{
-		"filters": {filters}, "since": {moment(since)}, "until": {moment(until)},
+		"filters": {mirrorEvents}, "since": {moment(since)}, "until": {moment(until)},
 	}, nil)
 	if err != nil {
 		return nil, err

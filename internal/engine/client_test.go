@@ -275,16 +275,6 @@ func TestRemoveNetwork(t *testing.T) {
 	}
 }
 
-func TestWatchNetworks(t *testing.T) {
-	client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
-		fmt.Fprint(w, `{"Type":"network","Action":"create"}{"Type":"network","Action":"destroy"}`)
-	})
-	calls := 0
-	if err := client.WatchNetworks(t.Context(), func() { calls++ }); err == nil || calls != 3 {
-		t.Errorf("called %d times, want 3: at the beginning and for two events; %v", calls, err)
-	}
-}
-
 func TestDriverName(t *testing.T) {
 	client := serve(t, func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, `[{"Name":"old:1","Enabled":false,"Config":{"Interface":{"Socket":"isthmus.sock"}}},

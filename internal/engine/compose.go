@@ -2,8 +2,6 @@ package engine
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"net/http"
 	"slices"
 	"strings"
@@ -67,61 +65,4 @@ func (c *Client) ComposeContainers(ctx context.Context, matches func(networkID s
 	}
 
 	return out, err
-}
-
-// composeEvents is the filter for the containers of Compose.
-const composeEvents = `{"type": {"container": true}, "event": {"create": true, "start": true, "destroy": true},
-	"label": {"` + container.ComposeHash + `": true}}`
-
-// FollowComposeOptions passes the options of all Compose containers to handle, and then those of each new container. A driver
-// receives these options only if the container starts. handle is also called, without options, when such a container starts
-// or is removed. FollowComposeOptions runs until it fails or ctx is canceled.
-func (c *Client) FollowComposeOptions(ctx context.Context, handle func([]container.EndpointOptions) error) error {
-	hasListed := false
-
-	for {
-		err := c.watch(ctx, composeEvents, func(e event) error {
-			if e.Action == "create" {
-				return c.handleOptions(ctx, []containerSummary{{ID: e.Actor.ID}}, handle)
-			}
-			if hasListed {
-				return handle(nil)
-			}
-
-			listed, err := c.listAll(ctx, map[string][]string{"label": {container.ComposeHash}})
-			if err != nil {
-				return err
-			}
-			hasListed = true
-
-			return c.handleOptions(ctx, listed, handle)
-		})
-		if err != nil {
-			return err
-		}
-	}
-}
-
-// handleOptions inspects containers. A container that cannot be inspected does not hide the options of the others.
-func (c *Client) handleOptions(ctx context.Context, containers []containerSummary, handle func([]container.EndpointOptions) error) error {
-	var found []container.EndpointOptions
-	var errs []error
-
-	for _, ctr := range containers {
-		var in inspection
-
-		limited, cancel := context.WithTimeout(ctx, inspectTimeout)
-		err := c.do(limited, http.MethodGet, "/containers/"+ctr.ID+"/json", nil, nil, &in)
-		cancel()
-
-		if err != nil && !isNotFound(err) {
-			errs = append(errs, fmt.Errorf("inspect container %s: %w", cluster.ShortID(ctr.ID), err))
-		}
-
-		for name, at := range in.NetworkSettings.Networks {
-			found = append(found, container.EndpointOptions{Container: ctr.ID, NetworkName: name, Options: at.DriverOpts})
-		}
-	}
-
-	return errors.Join(append(errs, handle(found))...)
 }

@@ -191,12 +191,12 @@ func (f *fake) is(what func() bool) bool {
 	return what()
 }
 
-// emit sends events. Each event consists of the type, the action, the actor ID and, for network events, the container
-// ID or, for kill events, the signal or, for volume events, the driver.
+// emit sends events. Each event consists of the type, the action, the actor ID and one attribute: the container of a network,
+// the driver of a volume, a signal, or the hash of a Compose container.
 func (f *fake) emit(events ...[4]string) {
 	f.do(func() {
 		for _, e := range events {
-			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"signal":%[4]q,"driver":%[4]q,"name":"x"}},"timeNano":%d}`+"\n",
+			text := fmt.Sprintf(`{"Type":%q,"Action":%q,"Actor":{"ID":%q,"Attributes":{"container":%q,"signal":%[4]q,"driver":%[4]q,"com.docker.compose.config-hash":%[4]q,"name":"x"}},"timeNano":%d}`+"\n",
 				e[0], e[1], e[2], e[3], time.Now().UnixNano())
 			f.buffered = append(f.buffered, text)
 			for s := range f.streams {

@@ -3,8 +3,10 @@ package engine
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/url"
 	"reflect"
@@ -44,7 +46,6 @@ type Mirror struct {
 	client         *Client
 	db             *bbolt.DB
 	log            logrus.FieldLogger
-	streamLifetime time.Duration
 	changed        notify.List
 	networksListed notify.List
 	staleNetworks  chan struct{}  // the networks must be listed again
@@ -82,15 +83,14 @@ type trackedContainer struct {
 // NewMirror returns an empty Mirror. Call Run to populate it.
 func NewMirror(client *Client, db *bbolt.DB, log logrus.FieldLogger) *Mirror {
 	return &Mirror{
-		client:         client,
-		db:             db,
-		log:            log,
-		streamLifetime: streamLifetime,
-		slots:          make(chan struct{}, maxInspections),
-		unsaved:        make(chan struct{}, 1),
-		staleNetworks:  make(chan struct{}, 1),
-		signals:        map[string]signals{},
-		err:            errNotListed,
+		client:        client,
+		db:            db,
+		log:           log,
+		slots:         make(chan struct{}, maxInspections),
+		unsaved:       make(chan struct{}, 1),
+		staleNetworks: make(chan struct{}, 1),
+		signals:       map[string]signals{},
+		err:           errNotListed,
 	}
 }
 
@@ -164,30 +164,45 @@ func (m *Mirror) Run(ctx context.Context) error {
 }
 
 // follow lists all objects and then processes events. It inspects all running containers if all is true, and only new
-// ones otherwise. It returns nil when the event stream has reached its end time.
+// ones otherwise.
+//
+// follow returns nil if the engine closes the stream after its lifetime. Requesting an end time is the only way to
+// distinguish a dead connection from an idle engine.
 func (m *Mirror) follow(ctx context.Context, all bool) error {
 	defer m.work.Wait()
 
-	since := time.Now().Add(-eventOverlap)
+	since, until := time.Now().Add(-eventOverlap), time.Now().Add(streamLifetime)
 	if all {
 		since = time.Unix(1, 0) // Only the engine's buffered events show the signals that were sent in the meantime.
 	}
 
-	var listed time.Time
+	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
+	defer cancel()
 
-	return m.client.stream(ctx, mirrorEvents, since, m.streamLifetime, func(ctx context.Context, e event) error {
-		if !listed.IsZero() {
-			m.apply(ctx, e, e.TimeNano < listed.UnixNano())
+	body, err := m.client.events(ctx, since, until)
+	if err != nil {
+		return fmt.Errorf("subscribe to Docker events: %w", err)
+	}
+	defer body.Close()
+
+	listed := time.Now()
+	if err := m.list(ctx, all); err != nil {
+		return fmt.Errorf("list containers: %w", err)
+	}
+
+	for events := json.NewDecoder(body); ; {
+		var e event
+
+		err := events.Decode(&e)
+		if err == io.EOF && time.Until(until) < inspectDelay { // The clocks of the two processes may differ slightly.
 			return nil
 		}
-
-		listed = time.Now()
-		if err := m.list(ctx, all); err != nil {
-			return fmt.Errorf("list containers: %w", err)
+		if err != nil {
+			return fmt.Errorf("read Docker events: %w", err)
 		}
 
-		return nil
-	})
+		m.apply(ctx, e, e.TimeNano < listed.UnixNano())
+	}
 }
 
 // streamFailed records that updates from the engine have stopped.

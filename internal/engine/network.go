@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/netip"
 	"net/url"
@@ -175,62 +174,6 @@ func (c *Client) IsPruning(ctx context.Context) (bool, error) {
 	}
 
 	return false, err
-}
-
-// networkEvents is the filter for the creation and removal of networks.
-const networkEvents = `{"type": {"network": true}, "event": {"create": true, "destroy": true}}`
-
-// WatchNetworks waits until the engine is running and subscribes to its events. It calls changed once when the
-// subscription is active, and again whenever a network is created or removed. It periodically returns nil and should
-// then be called again, because that is the only way to distinguish a dead connection from an idle engine.
-func (c *Client) WatchNetworks(ctx context.Context, changed func()) error {
-	return c.watch(ctx, networkEvents, func(event) error {
-		changed()
-		return nil
-	})
-}
-
-// watch waits for the engine, and follows one stream of current events. See stream.
-func (c *Client) watch(ctx context.Context, filters string, handle func(event) error) error {
-	c.detector.await(ctx)
-
-	since := time.Now().Add(-eventOverlap)
-
-	return c.stream(ctx, filters, since, streamLifetime, func(_ context.Context, e event) error { return handle(e) })
-}
-
-// stream follows one event stream. It calls handle with the zero event when the subscription is active, and then with each
-// event. The context of handle ends with the stream.
-//
-// stream returns nil if the engine closes the stream after its lifetime. Requesting an end time is the only way to
-// distinguish a dead connection from an idle engine.
-func (c *Client) stream(ctx context.Context, filters string, since time.Time, lifetime time.Duration, handle func(context.Context, event) error) error {
-	until := time.Now().Add(lifetime)
-	ctx, cancel := context.WithDeadline(ctx, until.Add(streamGrace))
-	defer cancel()
-
-	body, err := c.events(ctx, filters, since, until)
-	if err != nil {
-		return fmt.Errorf("subscribe to Docker events: %w", err)
-	}
-	defer body.Close()
-
-	var e event
-	for events := json.NewDecoder(body); ; {
-		if err := handle(ctx, e); err != nil {
-			return err
-		}
-
-		e = event{} // Decode would keep the fields that the next event omits.
-
-		err := events.Decode(&e)
-		if err == io.EOF && time.Until(until) < inspectDelay { // The clocks of the two processes may differ slightly.
-			return nil
-		}
-		if err != nil {
-			return fmt.Errorf("read Docker events: %w", err)
-		}
-	}
 }
 
 // DriverName returns the name of the enabled managed plugin that serves the given socket, or "" if there is none.

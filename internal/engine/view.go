@@ -173,7 +173,7 @@ func (m *Mirror) applyLifecycle(ctx context.Context, e event) {
 
 	switch {
 	case e.Type == "network":
-		m.RefreshNetworks()
+		notify.Send(m.staleNetworks)
 		return
 	case e.Type == "volume" && e.Actor.Attributes["driver"] == "local":
 		m.volumeEvents[id] = exists
@@ -208,9 +208,6 @@ func (m *Mirror) applyVolumeEvents() {
 	}
 }
 
-// RefreshNetworks requests a new list of networks. It does not block.
-func (m *Mirror) RefreshNetworks() { notify.Send(m.staleNetworks) }
-
 // SubscribeNetworks returns a channel that is signaled after each list of networks: when a network was created or removed, and
 // at each resynchronization.
 func (m *Mirror) SubscribeNetworks() <-chan struct{} { return m.networksListed.Subscribe() }
@@ -225,7 +222,7 @@ func (m *Mirror) keepListed(ctx context.Context, stale <-chan struct{}, list fun
 			notify.Wait(ctx, stale, pause)
 		} else {
 			pause = inspectDelay
-			notify.Wait(ctx, stale, 2*m.streamLifetime) // The end of the stream cancels ctx earlier.
+			notify.Wait(ctx, stale, 2*streamLifetime) // The end of the stream cancels ctx earlier.
 		}
 
 		if !notify.Wait(ctx, nil, inspectDelay) {

@@ -150,3 +150,36 @@ func TestViewOfContainers(t *testing.T) {
 		}
 	})
 }
+
+func TestViewOfComposeOptions(t *testing.T) {
+	const stopped = `{"Config": {"Labels": {"com.docker.compose.config-hash": "1"}},
+		"NetworkSettings": {"Networks": {"back": {"DriverOpts": {"allow_from": "none"}}}}}`
+
+	bubble(t, func(f *fake) {
+		f.running["db"], f.running["broken"] = stopped, stopped
+		f.broken["broken"] = true
+	}, func(b *fixture) {
+		hasOptions := func(id string) func() bool {
+			return func() bool { return b.list.View().Containers[id].Options["back"]["allow_from"] == "none" }
+		}
+
+		b.await("the listed container has options", hasOptions("db"))
+
+		b.engine.do(func() { b.engine.running["new"] = stopped })
+		b.engine.emit([4]string{"container", "create", "removed", "1"}, [4]string{"container", "create", "new", "1"})
+
+		created := time.Now()
+		b.await("the new container has options", hasOptions("new"))
+		if late := time.Since(created); late > 2*inspectDelay {
+			b.Errorf("the options took %s", late)
+		}
+
+		time.Sleep(2 * streamLifetime)
+		if !hasOptions("db")() || b.engine.inspections("db") != 1 {
+			b.Errorf("after a resynchronization and %d inspections: %+v", b.engine.inspections("db"), b.list.View().Containers["db"])
+		}
+		if err := b.list.Err(); err != nil {
+			b.Errorf("a broken container that does not run causes the error %v", err)
+		}
+	})
+}

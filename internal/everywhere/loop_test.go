@@ -46,13 +46,15 @@ func TestRun(t *testing.T) {
 		runs, other := w.hosts[0], w.hosts[1]
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error)
+		changed := make(chan struct{})
+		runs.loop.NetworksListed = changed
 		go func() { ended <- runs.loop.Run(ctx) }()
 		synctest.Wait()
 		id, err := runs.Create(ctx, app("everywhere"))
 		if err != nil {
 			t.Fatal(err)
 		}
-		runs.changed()
+		changed <- struct{}{}
 		synctest.Wait()
 		if len(w.r.Shared()) != 1 {
 			t.Fatal("a new network is not shared")

@@ -34,7 +34,7 @@ type Departure struct {
 	Everywhere Everywhere
 
 	ForgetNetwork  func(ctx context.Context, id string) error
-	NetworkNames   func(ids []string) []string
+	NetworkName    func(id string) string // "" if unknown
 	ReleaseDHCP    func(context.Context)
 	WithdrawRoutes func()             // from BGP
 	Stop           func(reason error) // stops the components of the plugin

@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -129,7 +130,7 @@ func (d *Departure) checkNoNetworksExcept(allowed []string) error {
 				continue
 			}
 
-			name := d.NetworkNames([]string{id})[0]
+			name := cmp.Or(d.NetworkName(id), cluster.ShortID(id))
 			names = append(names, fmt.Sprintf("%s (%s)", name, report.PoolsText(network.Pools)))
 			ids = append(ids, cluster.ShortID(id)) // The command uses IDs, because a name can contain any text.
 		}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path"
 	"slices"
 	"strings"
@@ -22,11 +23,11 @@ import (
 	"github.com/isthmus-net/isthmus/plugin/diagnosis/health"
 )
 
-// Engine presents the networks of the local engine as templates, which are identical on all hosts. It remembers the latest
-// list for status reports.
+// Engine presents the networks of the local engine as templates, which are identical on all hosts.
 type Engine struct {
 	*engine.Client
 
+	View        func() engine.View
 	Socket      string // path of the plugin socket
 	Managed     bool   // running as a managed plugin
 	State       func() *cluster.State
@@ -34,7 +35,6 @@ type Engine struct {
 	LinkState   func(name string) (kernel.LinkState, error)
 	Log         logrus.FieldLogger
 
-	cache
 	localBridges
 }
 
@@ -71,7 +71,6 @@ func (e *Engine) list(ctx context.Context, driver string) ([]engine.Network, err
 		return nil, err
 	}
 
-	e.cache.update(listed)
 	e.localBridges.update(listed, driver, e.Log)
 
 	return listed, nil
@@ -140,20 +139,22 @@ func (e *Engine) Remove(ctx context.Context, id string) error {
 	return err
 }
 
-// Cached returns the latest list of networks. The engine creates docker_gwbridge without an event, so the list is refreshed
-// if that interface has appeared since.
+// Cached returns the networks in the view of the engine. The engine creates docker_gwbridge without an event, so Cached asks the
+// engine if that interface has appeared since the last resynchronization.
 func (e *Engine) Cached() []engine.Network {
-	isGateway := func(n engine.Network) bool { return n.Name == health.GatewayNetwork }
-	if slices.ContainsFunc(e.listing(), isGateway) {
-		return e.listing()
+	known := slices.Collect(maps.Values(e.View().Networks))
+	if slices.ContainsFunc(known, func(n engine.Network) bool { return n.Name == health.GatewayNetwork }) {
+		return known
 	}
 
 	if state, err := e.LinkState(health.GatewayNetwork); err == nil && state != kernel.Gone && e.Client.HasSocket() {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
 
-		_, _ = e.List(ctx) // After a failure, the next health check tries again.
+		if listed, err := e.List(ctx); err == nil {
+			return listed
+		}
 	}
 
-	return e.listing()
+	return known
 }

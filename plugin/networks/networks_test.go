@@ -14,7 +14,6 @@ import (
 
 	"github.com/sirupsen/logrus"
 
-	"github.com/isthmus-net/isthmus/driver"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
@@ -113,9 +112,6 @@ func TestAnotherEngine(t *testing.T) {
 			t.Errorf("with the plugins %s: %v, %v", text, listed, err)
 		}
 	}
-	if got := e.AddNames([]driver.NetworkStatus{{Docker: []string{"77aa", "88bb"}}, {Docker: []string{"88bb"}}}); got[0].Names["77aa"] != "bridge" || len(got[0].Names) != 1 || got[1].Names != nil {
-		t.Errorf("the networks of a report are called %v", got)
-	}
 }
 
 // TestRelatedSparePools checks that forgetting any subnet of a removed network selects all of its spare pools.
@@ -148,43 +144,50 @@ func TestRelatedSparePools(t *testing.T) {
 
 func TestNetworkSweeper(t *testing.T) {
 	type step struct {
-		name   string
-		listed []string // nil if the engine does not respond
-		known  []string
-		want   []string // the networks that are removed
+		name         string
+		view, listed []string // nil if the view is outdated, or if the engine must not be asked
+		known        []string
+		want         []string // the networks that are removed
 	}
+	ab := []string{"a", "b"}
 	steps := []step{
-		{"all there", []string{"a", "b", "x"}, []string{"a", "b"}, nil},
-		{"b missing once", []string{"a"}, []string{"a", "b"}, nil},
-		{"b was only being created", []string{"a", "b"}, []string{"a", "b"}, nil},
-		{"b missing", []string{"a"}, []string{"a", "b"}, nil},
-		{"the engine does not answer: no listing", nil, []string{"a", "b"}, nil},
-		{"b missing in the next listing", []string{"a"}, []string{"a", "b"}, []string{"b"}},
-		{"gone", []string{"a"}, []string{"a"}, nil},
-		{"all missing", []string{}, []string{"a", "c"}, nil},
-		{"a and c missing again", []string{}, []string{"a", "c"}, []string{"a", "c"}},
+		{"all there", []string{"a", "b", "x"}, nil, ab, nil},
+		{"b missing once", []string{"a"}, nil, ab, nil},
+		{"b was only being created", ab, nil, ab, nil},
+		{"b missing", []string{"a"}, nil, ab, nil},
+		{"the view is outdated", nil, nil, ab, nil},
+		{"the view has missed an event", []string{"a"}, ab, ab, nil},
+		{"the engine confirms", []string{"a"}, []string{"a"}, ab, []string{"b"}},
+		{"gone", []string{"a"}, nil, []string{"a"}, nil},
+		{"all missing", []string{}, nil, ab, nil},
+		{"all missing again", []string{}, []string{}, ab, ab},
 	}
 	var now step
 	var forgotten []string
 	s := Sweeper{
-		List: func(context.Context) ([]engine.Network, error) {
-			if now.listed == nil {
-				return nil, errors.New("no answer")
+		View: func() engine.View {
+			v := engine.View{IsCurrent: now.view != nil, Networks: map[string]engine.Network{}}
+			for _, id := range now.view {
+				v.Networks[id] = engine.Network{ID: id}
 			}
-			var networks []engine.Network
+			return v
+		},
+		List: func(context.Context) (networks []engine.Network, _ error) {
+			if now.listed == nil {
+				return nil, errors.New("a needless request")
+			}
 			for _, id := range now.listed {
 				networks = append(networks, engine.Network{ID: id})
 			}
 			return networks, nil
 		},
-		Known:  func() []string { return now.known },
+		Known:  func() []string { return slices.Clone(now.known) },
 		Forget: func(_ context.Context, id string) error { forgotten = append(forgotten, id); return nil },
 		Log:    &logrus.Logger{Out: io.Discard},
 	}
 	for _, now = range steps {
 		forgotten = nil
-		err := s.sweep(context.Background())
-		if (err != nil) != (now.listed == nil) {
+		if err := s.sweep(t.Context()); err != nil {
 			t.Errorf("%s: %v", now.name, err)
 		}
 		if !slices.Equal(forgotten, now.want) {
@@ -197,6 +200,7 @@ func TestNetworkSweeper(t *testing.T) {
 func TestNetworkSweeperRetries(t *testing.T) {
 	tries := 0
 	s := Sweeper{
+		View:   func() engine.View { return engine.View{IsCurrent: true} },
 		List:   func(context.Context) ([]engine.Network, error) { return nil, nil },
 		Known:  func() []string { return []string{"a"} },
 		Forget: func(context.Context, string) error { tries++; return errors.New("disk full") },

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -21,66 +22,53 @@ const (
 // Docker socket. It never runs inside a driver call, because at boot the engine responds only after its containers have
 // started.
 type Sweeper struct {
+	View   func() engine.View
 	List   func(ctx context.Context) ([]engine.Network, error) // lists all networks of the engine
 	Known  func() []string                                     // returns the Docker IDs of the driver's networks
 	Forget func(ctx context.Context, id string) error
 	Log    logrus.FieldLogger
 
-	missing map[string]bool // networks that were missing from the previous list
+	missing []string // the networks that the view lacked at the previous sweep
 }
 
-// Run sweeps periodically until ctx is canceled. It keeps trying after errors, because an engine that does not respond
-// may be starting.
+// Run sweeps periodically until ctx is canceled.
 func (s *Sweeper) Run(ctx context.Context) error {
-	wait := firstSweepDelay
-	for {
-		if !notify.Wait(ctx, nil, wait) {
-			return nil
-		}
-
-		wait = sweepInterval
-
+	for wait := firstSweepDelay; notify.Wait(ctx, nil, wait); wait = sweepInterval {
 		if err := s.sweep(ctx); err != nil && !errors.Is(err, engine.ErrStopped) {
 			s.Log.WithError(err).Warn("cannot clean up networks that were removed from Docker")
 		}
 	}
+
+	return nil
 }
 
-// sweep removes the networks that were missing from two consecutive lists. One list is not enough, because the driver
-// learns of a new network before the engine lists it.
+// sweep removes the networks that the view has lacked twice, and that the engine does not list either. Once is not enough,
+// because the driver learns of a new network before the engine lists it.
 func (s *Sweeper) sweep(ctx context.Context) error {
-	networks, err := s.List(ctx)
+	view := s.View()
+	if !view.IsCurrent {
+		return nil
+	}
+
+	before := s.missing
+	s.missing = slices.DeleteFunc(s.Known(), func(id string) bool { return view.Networks[id].ID != "" })
+
+	gone := slices.DeleteFunc(before, func(id string) bool { return !slices.Contains(s.missing, id) })
+	if len(gone) == 0 {
+		return nil
+	}
+
+	listed, err := s.List(ctx)
 	if err != nil {
 		return fmt.Errorf("list Docker networks: %w", err)
 	}
 
-	listed := map[string]bool{}
-	missing := map[string]bool{}
-
-	for _, n := range networks {
-		listed[n.ID] = true
-	}
-
-	var errs []error
-	for _, id := range s.Known() {
-		if listed[id] {
-			continue
-		}
-
-		if !s.missing[id] {
-			missing[id] = true
-			continue
-		}
-
-		s.Log.WithField("network", id).Info("network no longer exists in Docker; removing it from isthmus")
-
-		if err := s.Forget(ctx, id); err != nil {
-			missing[id] = true
-			errs = append(errs, err)
+	for _, id := range gone {
+		if !slices.ContainsFunc(listed, func(n engine.Network) bool { return n.ID == id }) {
+			s.Log.WithField("network", id).Info("network no longer exists in Docker; removing it from isthmus")
+			err = errors.Join(err, s.Forget(ctx, id))
 		}
 	}
 
-	s.missing = missing
-
-	return errors.Join(errs...)
+	return err
 }
