@@ -61,7 +61,7 @@ func (t Table) DirectNames(d *Directory) (out DirectNames) {
 // The offsets of a DNS message and of its first question in a UDP datagram.
 const (
 	messageAt  = 8
-	questionAt = messageAt + 12
+	questionAt = int(match.UDPQuestion)
 )
 
 // DNSGuard returns the table of family ip for a table with LocalDNS.
@@ -76,7 +76,7 @@ func (t Table) DNSGuard() ruleset.Ruleset {
 
 	// The plugin repeats a query as a local query if sending it fails. Its probes are too short to contain a question.
 	const lengthAt = 4
-	isProbe := match.Exprs{match.Payload(expr.PayloadBaseTransportHeader, lengthAt, 2), &expr.Cmp{Op: expr.CmpOpLte, Register: 1, Data: match.Big16(questionAt)}}
+	isProbe := match.Exprs{match.Payload(expr.PayloadBaseTransportHeader, lengthAt, 2), &expr.Cmp{Op: expr.CmpOpLte, Register: 1, Data: match.Big16(uint16(questionAt))}}
 
 	var isLocalQuery match.Exprs
 	for _, part := range localquery.Signature {
@@ -108,47 +108,17 @@ func (t Table) DNSGuard() ruleset.Ruleset {
 
 // addRules adds the rules that accept the queries for the names.
 func (n DirectNames) addRules(c *ruleset.Chain) {
-	const maxLabel = 63
-
-	at := func(offset int, value byte) match.Exprs {
-		return match.Bytes(expr.PayloadBaseTransportHeader, uint32(questionAt+offset), value)
-	}
-
-	for size := 1; n.SingleLabels && size <= maxLabel; size++ {
-		c.Add(at(0, byte(size)), at(size+1, 0), match.Accept())
+	if n.SingleLabels {
+		for _, isSingleLabel := range match.UDPQuestion.InDomain("") {
+			c.Add(isSingleLabel, match.Accept())
+		}
 	}
 
 	for _, name := range n.Listed {
 		typeAt := uint32(questionAt + len(name) + 2)
 
 		for _, kind := range []uint16{dns.TypeA, dns.TypeAAAA} { // Docker forwards most other types even for a local name.
-			c.Add(nameIs(name), match.Bytes(expr.PayloadBaseTransportHeader, typeAt, match.Big16(kind)...), match.Accept())
+			c.Add(match.UDPQuestion.Is(name), match.Bytes(expr.PayloadBaseTransportHeader, typeAt, match.Big16(kind)...), match.Accept())
 		}
 	}
-}
-
-// nameIs matches the name in the first question, in any case.
-func nameIs(name string) (m match.Exprs) {
-	const registerSize, lowerCase = 16, 0x20
-
-	var encoded []byte
-	for label := range strings.SplitSeq(name+".", ".") {
-		encoded = append(append(encoded, byte(len(label))), label...)
-	}
-
-	offset := uint32(questionAt)
-	for chunk := range slices.Chunk(encoded, registerSize) {
-		mask := slices.Repeat([]byte{0xff}, len(chunk))
-		for i, b := range chunk {
-			if 'a' <= b && b <= 'z' {
-				mask[i] &^= lowerCase
-				chunk[i] &^= lowerCase
-			}
-		}
-
-		m = append(m, match.Payload(expr.PayloadBaseTransportHeader, offset, uint32(len(chunk))), match.Mask(1, mask...), match.Equals(chunk...))
-		offset += registerSize
-	}
-
-	return m
 }
