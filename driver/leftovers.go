@@ -14,6 +14,7 @@ import (
 	"github.com/isthmus-net/isthmus/driver/plan"
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/names/guard"
 	"github.com/isthmus-net/isthmus/internal/notify"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/returnpath"
@@ -108,7 +109,7 @@ func (l *leftovers) scan(ctx context.Context) {
 	}
 
 	l.tables = slices.DeleteFunc(all, func(t kernel.SandboxTable) bool {
-		return l.endpointOf(t) == "" && t.Name != vip.TableName && t.Name != returnpath.TableName
+		return l.endpointOf(t) == "" && t.Name != vip.TableName && t.Name != returnpath.TableName && t.Name != guard.TableName
 	})
 
 	l.mu.Lock()
@@ -160,10 +161,12 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 
 	joined := map[string]bool{}  // by short ID
 	clients := map[string]bool{} // by the file name of the sandbox
+	members := map[string]bool{} // likewise
 
 	in := l.driver.store.Intent()
 	for id, e := range in.Endpoints {
 		joined[cluster.ShortID(id)] = e.Sandbox != ""
+		members[filepath.Base(e.Sandbox)] = true
 
 		if in.Networks[e.Network].Options.Services != "" {
 			clients[filepath.Base(e.Sandbox)] = true
@@ -183,6 +186,10 @@ func (l *leftovers) unused(tables ...kernel.SandboxTable) (out []kernel.SandboxT
 		if l.endpointOf(t) == "" {
 			name := filepath.Base(t.Sandbox)
 			isUsed = found.SandboxScanPending || orphans[name] || (clients[name] && t.Name == vip.TableName)
+
+			if t.Name == guard.TableName {
+				isUsed = l.driver.cfg.Names != nil && (isUsed || members[name])
+			}
 		}
 
 		if !isUsed {

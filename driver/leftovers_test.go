@@ -12,6 +12,7 @@ import (
 
 	"github.com/isthmus-net/isthmus/driver/kernel"
 	"github.com/isthmus-net/isthmus/internal/container"
+	"github.com/isthmus-net/isthmus/internal/names/guard"
 	"github.com/isthmus-net/isthmus/internal/policy"
 	"github.com/isthmus-net/isthmus/internal/problem"
 	"github.com/isthmus-net/isthmus/internal/vip"
@@ -77,7 +78,7 @@ func TestLeftoverTables(t *testing.T) {
 			h.run("db", "app", "10.1.0.2/16")
 			h.stop()
 
-			for _, table := range []string{policy.TableName("db"), vip.TableName, "filter"} {
+			for _, table := range []string{policy.TableName("db"), vip.TableName, guard.TableName, "filter"} {
 				h.kernel.AddSandboxTable("/s/db", table)
 			}
 
@@ -93,6 +94,9 @@ func TestLeftoverTables(t *testing.T) {
 			}
 			if got := h.hasTable("/s/db", vip.TableName); got != c.hasServices {
 				t.Errorf("the service table exists: %t", got)
+			}
+			if got := h.hasTable("/s/db", guard.TableName); got != c.hasServices {
+				t.Errorf("the table for names exists: %t", got)
 			}
 			h.check(h.hasTable("/s/db", "filter"), "the container's own table was removed")
 		})

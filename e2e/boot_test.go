@@ -53,7 +53,7 @@ func testLockedMemory(t *testing.T, s *site) {
 			s.awaitHealthy(t)
 
 			tables := sh(t, h, "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' "+boxes[0].name+") nft list tables")
-			if usesTable := strings.Contains(tables, "table ip isthmus"); usesTable != (limit != "unlimited") {
+			if usesTable := strings.Contains(tables+"\n", "table ip isthmus\n"); usesTable != (limit != "unlimited") {
 				t.Errorf("the container has these tables:\n%s", tables)
 			}
 

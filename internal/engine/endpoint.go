@@ -25,6 +25,7 @@ type Endpoint struct {
 	NetworkName string            // as shown by docker network ls
 	Links       map[string]string // --link aliases, mapped to the names of the linked containers
 	Sandbox     string            // path of the container's network namespace
+	ResolvConf  string            // path of the container's resolv.conf, as the engine sees it
 	Started     time.Time         // when the container started
 	Publication container.Publication
 	container.Report
@@ -72,6 +73,7 @@ type inspection struct {
 		PublishAllPorts bool
 		PortBindings    portBindings
 	}
+	ResolvConfPath  string
 	NetworkSettings struct {
 		SandboxKey string
 		Ports      portBindings // empty if isthmus publishes the ports
@@ -221,6 +223,7 @@ func (in *inspection) endpoints(networks []datedNetwork, imageLabels map[string]
 			Network:     at.NetworkID,
 			NetworkName: network,
 			Sandbox:     in.NetworkSettings.SandboxKey,
+			ResolvConf:  in.ResolvConfPath,
 			Started:     in.State.StartedAt.Value,
 			Publication: in.publication(),
 			Report:      in.report(),

@@ -90,7 +90,9 @@ type Service struct {
 	engine     chan struct{}      // see EngineStarted
 	syncs      chan chan struct{} // see Sync
 
-	queries resolver.Queries
+	learning *learning
+	guards   *guardKeeper
+	queries  resolver.Queries
 
 	mu     sync.Mutex
 	served map[string]*liveView // the sandboxes whose queries are being intercepted, by path
@@ -100,6 +102,7 @@ type Service struct {
 // NewService returns a Service. Call Run to start it.
 func NewService(cfg Config) *Service {
 	s := &Service{
+		learning:   newLearning(),
 		cfg:        cfg,
 		started:    time.Now(),
 		graceStart: time.Now(),
@@ -110,6 +113,7 @@ func NewService(cfg Config) *Service {
 		engine:     make(chan struct{}, 1),
 		syncs:      make(chan chan struct{}),
 	}
+	s.guards = &guardKeeper{service: s, wake: make(chan struct{}, 1), boxes: map[string]*guardedSandbox{}}
 
 	if p := cfg.Publisher; p != nil && p.Claims != nil {
 		p.Claims.directory = &s.directory
@@ -122,10 +126,15 @@ func NewService(cfg Config) *Service {
 // containers then listen on new ports.
 func (s *Service) EngineStarted() { notify.Send(s.engine) }
 
-// Run answers queries until ctx is canceled. After that, queries go directly to Docker's resolver again.
+// Run answers queries until ctx is canceled. After that, queries go to Docker's resolver again, unless package guard drops them.
 func (s *Service) Run(ctx context.Context) error {
 	defer s.running.Wait()
 
+	// The keeper ends last, so that it gets the last state of the directory.
+	keeping, stopKeeping := context.WithCancel(context.WithoutCancel(ctx))
+	defer stopKeeping()
+
+	s.running.Go(func() { s.guards.run(keeping) })
 	s.running.Go(intercept.Prepare)
 
 	if err := s.creations.start(ctx, &s.running); err != nil {
@@ -138,18 +147,22 @@ func (s *Service) Run(ctx context.Context) error {
 	for {
 		isComplete := s.sourcesAreComplete() // Check first, so that the directory is at least as new.
 		lacksHosts := s.sourcesLackHosts()
+		sources := s.readSources()
 
 		var expired <-chan time.Time
 		if until := s.syncDirectory(); !until.IsZero() {
 			expired = time.After(time.Until(until))
 		}
-		if !isComplete {
-			expired = time.After(completePoll)
-		}
 
 		s.lacksHosts.Store(lacksHosts)
 		s.isComplete.Store(isComplete)
-		s.serveSandboxes(ctx)
+
+		sandboxes := s.cfg.Local.Sandboxes()
+		if isLearning := s.learn(sources, sandboxes); isLearning || !isComplete {
+			expired = time.After(completePoll)
+		}
+
+		s.serveSandboxes(ctx, sandboxes)
 		s.cfg.Local.Updated()
 		notify.Send(synced)
 
@@ -206,6 +219,8 @@ func (s *Service) setFailed(path string, err error) {
 	defer s.mu.Unlock()
 	if s.failed[path] = err; err == nil {
 		delete(s.failed, path)
+	} else {
+		notify.Send(s.guards.wake)
 	}
 }
 
@@ -248,9 +263,9 @@ func (s *Service) isPending(path string, network uint32) bool {
 }
 
 // serveSandboxes starts a server in each current sandbox, and stops the servers of all others.
-func (s *Service) serveSandboxes(ctx context.Context) {
+func (s *Service) serveSandboxes(ctx context.Context, sandboxes []Sandbox) {
 	wanted, networks := map[string]Sandbox{}, map[uint32]bool{}
-	for _, b := range s.cfg.Local.Sandboxes() {
+	for _, b := range sandboxes {
 		wanted[b.Path] = b
 		for _, n := range b.Networks {
 			networks[n.ID] = true
@@ -260,11 +275,13 @@ func (s *Service) serveSandboxes(ctx context.Context) {
 	for path, srv := range s.servers {
 		if _, ok := wanted[path]; !ok {
 			srv.stop()
+			srv.begin() // A server that has not begun would never end.
 		}
 		if srv.isDone() {
 			delete(s.servers, path)
 		}
 	}
+	guarded := map[string]*View{}
 	for path, b := range wanted {
 		srv := s.servers[path]
 		if srv == nil || srv.ctx.Err() != nil {
@@ -272,8 +289,14 @@ func (s *Service) serveSandboxes(ctx context.Context) {
 			s.servers[path] = srv
 		}
 		srv.set(View{Directory: &s.directory, Networks: b.Networks, Partial: b.Partial})
-		srv.begin()
+		if s.mayServe(b) {
+			srv.begin()
+		}
+		if guarded[path] = nil; s.mayGuard(b) {
+			guarded[path] = srv.view.Load()
+		}
 	}
+	s.guards.set(guarded)
 }
 
 // servedSandbox is the resolver of one sandbox.
@@ -422,7 +445,7 @@ func (s *Service) serve(ctx context.Context, srv *servedSandbox) error {
 		stop()
 	})()
 	err = resolver.New(resolver.Config{
-		UDP: sockets.UDP, TCP: sockets.TCP, Source: intercept.Source, Docker: sockets.Docker, DialDocker: sockets.DialDocker, Names: srv.liveView, Queries: &s.queries, Log: s.cfg.Log,
+		UDP: sockets.UDP, TCP: sockets.TCP, Source: intercept.Source, Docker: sockets.Docker, DialDocker: sockets.DialDocker, Names: s.learningView(srv), Queries: &s.queries, Log: s.cfg.Log,
 	}).Run(serving)
 	return errors.Join(err, sockets.Close())
 }

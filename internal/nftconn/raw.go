@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/google/nftables"
+	"github.com/google/nftables/userdata"
 	"github.com/mdlayher/netlink"
 	"golang.org/x/sys/unix"
 )
@@ -38,6 +39,50 @@ func (c *Conn) transactRaw(messages ...netlink.Message) error {
 	c.commits++
 
 	return nil
+}
+
+// CreateHashSets creates a table and sets for the results of a hash expression, unless they exist. The nft program can load a
+// saved ruleset with such a set only if the set has a typeof declaration, which the library cannot express.
+func (c *Conn) CreateHashSets(t *nftables.Table, names ...string) error {
+	// The declaration "typeof numgen inc mod 1" stands for 32 bits in host byte order (numgen_expr_build_udata in nft's src/numgen.c).
+	const hostOrder, numgen = 1, 23
+
+	var generator []byte
+	for attribute, value := range []uint32{unix.NFT_NG_INCREMENTAL, 1, 0} {
+		generator = userdata.AppendUint32(generator, userdata.Type(attribute), value)
+	}
+
+	declaration := userdata.AppendUint32(nil, userdata.NFTNL_UDATA_SET_KEYBYTEORDER, hostOrder)
+	declaration = userdata.Append(declaration, userdata.NFTNL_UDATA_SET_KEY_TYPEOF, userdata.Append(userdata.AppendUint32(nil, 0, numgen), 1, generator))
+
+	table, err := netlink.MarshalAttributes([]netlink.Attribute{{Type: unix.NFTA_TABLE_NAME, Data: []byte(t.Name + "\x00")}})
+	if err != nil {
+		return err
+	}
+
+	messages := []netlink.Message{request(unix.NFT_MSG_NEWTABLE, t.Family, netlink.Create, table)}
+
+	for i, name := range names {
+		set := netlink.NewAttributeEncoder()
+		set.ByteOrder = binary.BigEndian
+		set.String(unix.NFTA_SET_TABLE, t.Name)
+		set.String(unix.NFTA_SET_NAME, name)
+		set.Uint32(unix.NFTA_SET_ID, uint32(i))
+		set.Uint32(unix.NFTA_SET_KEY_TYPE, nftables.TypeInteger.GetNFTMagic())
+		set.Uint32(unix.NFTA_SET_KEY_LEN, 4)
+		set.Bytes(unix.NFTA_SET_USERDATA, declaration)
+
+		encoded, err := set.Encode()
+		if err != nil {
+			return err
+		}
+
+		messages = append(messages, request(unix.NFT_MSG_NEWSET, t.Family, netlink.Create, encoded))
+	}
+
+	messages[len(messages)-1].Header.Flags |= netlink.Acknowledge
+
+	return c.transactRaw(messages...)
 }
 
 // ErrNoWildcard means that the kernel is older than Linux 6.17.

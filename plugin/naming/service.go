@@ -305,7 +305,15 @@ func (s *Service) Problems() []problem.Problem {
 
 // Notices describes possible mistakes that do not affect the exit status.
 func (s *Service) Notices() []string {
-	return slices.Concat(s.longDrains(), s.labels.proxyNotices())
+	return slices.Concat(s.longDrains(), s.labels.proxyNotices(), s.guardNotices())
+}
+
+func (s *Service) guardNotices() []string {
+	if err := s.Resolver.GuardErr(); err != nil {
+		return []string{"While the plugin is stopped, the name of a container on another host can resolve to a wrong address: " + err.Error() + "."}
+	}
+
+	return nil
 }
 
 // missingNamesProblem explains why the engine has not reported the names of some containers.

@@ -33,8 +33,8 @@ var errBusy = errors.New("too many queries are waiting for Docker's resolver")
 
 // CheckReachable returns ErrBlocked if the container's firewall blocks packets from the plugin to Docker's resolver.
 func CheckReachable(docker *net.UDPConn) error {
-	const header = 12 // size of a DNS message without a question, which gets no reply
-	if _, err := docker.Write(make([]byte, header)); errors.Is(err, syscall.EPERM) {
+	probe := [12]byte{1} // A message without a question gets no reply. The ID 0 would suspend the rules of package guard.
+	if _, err := docker.Write(probe[:]); errors.Is(err, syscall.EPERM) {
 		return ErrBlocked
 	}
 	return nil

@@ -34,6 +34,13 @@ type Names interface {
 	Covers(addr netip.Addr) bool
 }
 
+// Learner is optionally implemented by Names.
+type Learner interface {
+	// IsPending reports whether the right answer for a name is not known yet. The server then drops the query, so that the client
+	// repeats it.
+	IsPending(name string) bool
+}
+
 // Config configures a server. New takes ownership of the sockets.
 type Config struct {
 	UDP *net.UDPConn
@@ -216,6 +223,9 @@ func answer(names Names, message []byte, tcp bool) (reply []byte, forward bool) 
 	case err != nil || len(message) > maxQuery || len(query.Question) != 1 || countOptions(&query) > 1:
 		query.Question, query.Extra = nil, nil // these sections may be malformed
 		return pack(respond(&query, dns.RcodeFormatError), message), false
+	}
+	if l, ok := names.(Learner); ok && l.IsPending(unescape(strings.TrimSuffix(query.Question[0].Name, "."))) {
+		return nil, false
 	}
 	records, known := lookup(names, query.Question[0])
 	if !known {
