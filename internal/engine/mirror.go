@@ -49,6 +49,7 @@ type Mirror struct {
 	changed        notify.List
 	networksListed notify.List
 	staleNetworks  chan struct{}  // the networks must be listed again
+	staleVolumes   chan struct{}  // the volumes must be listed again
 	slots          chan struct{}  // semaphore that limits concurrent inspections
 	unsaved        chan struct{}  // signals must be stored
 	work           sync.WaitGroup // goroutines started for the current event stream
