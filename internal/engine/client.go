@@ -173,7 +173,7 @@ const eventOverlap = time.Second
 // mirrorEvents is the filter for the events that a Mirror needs. It excludes exec events, because health checks generate more of
 // them than all other events combined.
 const mirrorEvents = `{"type": {"container": true, "network": true, "volume": true},
-	"event": {"create": true, "destroy": true, "start": true, "die": true, "rename": true, "health_status": true,
+	"event": {"create": true, "destroy": true, "prune": true, "start": true, "die": true, "rename": true, "health_status": true,
 		"connect": true, "disconnect": true, "kill": true, "pause": true, "unpause": true}}`
 
 // event contains the fields of an engine event that identify the affected object.

@@ -66,8 +66,7 @@ type Mirror struct {
 	networks       map[string]Network   // by ID; replaced, but never modified
 	networksErr    error                // why networks may be outdated
 	volumes        map[string]bool      // by name; nil while unknown
-	volumeEvents   map[string]bool      // whether a volume exists, according to the events that the next list may lack
-	awaitsVolumes  bool                 // the volumes have not been listed for the current stream
+	volumeEvents   map[string]bool      // whether a volume exists, according to the events during the outstanding list; otherwise nil
 	view           View
 	isViewOutdated bool
 }
@@ -90,6 +89,7 @@ func NewMirror(client *Client, db *bbolt.DB, log logrus.FieldLogger) *Mirror {
 		slots:         make(chan struct{}, maxInspections),
 		unsaved:       make(chan struct{}, 1),
 		staleNetworks: make(chan struct{}, 1),
+		staleVolumes:  make(chan struct{}, 1),
 		signals:       map[string]signals{},
 		err:           errNotListed,
 	}
@@ -137,7 +137,7 @@ func (m *Mirror) Err() error {
 		return m.err
 	}
 	for _, ctr := range m.running {
-		if ctr.err != nil && !ctr.isStopped {
+		if ctr.err != nil {
 			return fmt.Errorf("inspect container %s: %w", cluster.ShortID(ctr.id), ctr.err)
 		}
 	}
@@ -271,9 +271,8 @@ func (m *Mirror) list(ctx context.Context, all bool) error {
 	if all {
 		m.volumes, m.networksErr = nil, errNotListed
 	}
-	m.volumeEvents, m.awaitsVolumes = map[string]bool{}, true
 	m.work.Go(func() { m.keepListed(ctx, m.staleNetworks, m.listNetworks) })
-	m.work.Go(func() { m.keepListed(ctx, nil, m.listVolumes) })
+	m.work.Go(func() { m.keepListed(ctx, m.staleVolumes, m.listVolumes) })
 	m.markViewChanged()
 
 	return nil
@@ -306,7 +305,7 @@ func (m *Mirror) markChanged() {
 func (m *Mirror) apply(ctx context.Context, e event, old bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if e.Action == "create" || e.Action == "destroy" {
+	if e.Action == "create" || e.Action == "destroy" || e.Action == "prune" {
 		if !old {
 			m.applyLifecycle(ctx, e)
 		}
@@ -457,7 +456,7 @@ func (m *Mirror) failed(ctx context.Context, ctr *trackedContainer, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	ctr.stale = true
-	if ctx.Err() != nil || m.running[ctr.id] != ctr {
+	if ctx.Err() != nil || m.running[ctr.id] != ctr || ctr.isStopped {
 		return
 	}
 	if ctr.err == nil || ctr.err == errNotInspected {

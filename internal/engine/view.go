@@ -172,12 +172,16 @@ func (m *Mirror) applyLifecycle(ctx context.Context, e event) {
 	_, isKnown := m.containers[id]
 
 	switch {
+	case e.Action == "prune":
+		if e.Type == "volume" { // Engine 20.10 does not report the pruned volumes (moby, volume/service/service.go).
+			notify.Send(m.staleVolumes)
+		}
+		return
 	case e.Type == "network":
 		notify.Send(m.staleNetworks)
 		return
 	case e.Type == "volume" && e.Actor.Attributes["driver"] == "local":
-		m.volumeEvents[id] = exists
-		m.applyVolumeEvents()
+		m.setVolume(id, exists)
 	case e.Type != "container" || exists == isKnown:
 		return
 	case !exists:
@@ -193,18 +197,16 @@ func (m *Mirror) applyLifecycle(ctx context.Context, e event) {
 	m.markViewChanged()
 }
 
-// applyVolumeEvents updates the volumes. While a list is outstanding, it keeps the events for it. The caller must hold m.mu.
-func (m *Mirror) applyVolumeEvents() {
-	for name, exists := range m.volumeEvents {
-		if exists && m.volumes != nil {
-			m.volumes[name] = true
-		} else {
-			delete(m.volumes, name)
-		}
+// setVolume records whether a volume exists. The caller must hold m.mu.
+func (m *Mirror) setVolume(name string, exists bool) {
+	if m.volumeEvents != nil {
+		m.volumeEvents[name] = exists
 	}
 
-	if !m.awaitsVolumes {
-		clear(m.volumeEvents)
+	if exists && m.volumes != nil {
+		m.volumes[name] = true
+	} else {
+		delete(m.volumes, name)
 	}
 }
 
@@ -265,6 +267,10 @@ func (m *Mirror) listVolumes(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 
+	m.mu.Lock()
+	m.volumeEvents = map[string]bool{}
+	m.mu.Unlock()
+
 	var listed struct{ Volumes []struct{ Name string } }
 	if err := m.client.do(ctx, http.MethodGet, "/volumes", url.Values{"filters": {`{"driver": {"local": true}}`}}, nil, &listed); err != nil {
 		return fmt.Errorf("list volumes: %w", err)
@@ -273,12 +279,16 @@ func (m *Mirror) listVolumes(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	m.volumes, m.awaitsVolumes = map[string]bool{}, false
+	events := m.volumeEvents
+	m.volumes, m.volumeEvents = map[string]bool{}, nil
+
 	for _, v := range listed.Volumes {
 		m.volumes[v.Name] = true
 	}
+	for name, exists := range events {
+		m.setVolume(name, exists)
+	}
 
-	m.applyVolumeEvents()
 	m.markViewChanged()
 
 	return nil

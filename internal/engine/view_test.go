@@ -58,6 +58,10 @@ func TestViewOfVolumes(t *testing.T) {
 		b.engine.remove("successor")
 		b.volumes(map[string]bool{"data": false, "new": false})
 
+		b.engine.do(func() { b.engine.objects["/volumes"] = `{"Volumes": null}` })
+		b.engine.emit([4]string{"volume", "prune"})
+		b.volumes(nil)
+
 		b.engine.put("web", "unreported", true)
 		b.engine.emit([4]string{"container", "start", "web"})
 		b.names("web on app")
