@@ -20,7 +20,7 @@ services:
     image: postgres:17-alpine
     restart: always
     environment: [POSTGRES_PASSWORD=secret]
-    healthcheck: {test: pg_isready -h 127.0.0.1 -U postgres, interval: 2s}
+    healthcheck: {test: pg_isready -h 127.0.0.1 -U postgres, interval: 2s, start_period: 2m}
     volumes: ["db:/var/lib/postgresql/data"]
     stop_grace_period: 1s
   client:
