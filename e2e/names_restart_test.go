@@ -15,7 +15,7 @@ import (
 // TestNamesRestart checks that a name resolves correctly or fails while the plugin is away. The client's second network and the
 // external DNS server both have other addresses for the names of the remote container.
 func TestNamesRestart(t *testing.T) {
-	s := newSite(t, lab.Config{Hosts: 2})
+	s := newSite(t, lab.Config{Hosts: 2, Engine: selectedEngine(policyEngine)})
 	h, other := s.Host(1), s.Host(2)
 
 	s.createNetwork(t, "app", []string{"--subnet", "10.90.0.0/24"})

@@ -145,7 +145,7 @@ func TestLearning(t *testing.T) {
 		old := Sandbox{Path: "old", Networks: []Network{{ID: 1, Name: "app"}, {ID: 2, Name: "other"}}}
 		recent := Sandbox{Path: "new", Networks: old.Networks}
 
-		s := NewService(Config{Host: "here"})
+		s := NewService(Config{Host: "here", Gossip: &fakeGossip{}})
 		s.directory.SetNetworks([]uint32{1, 2})
 		s.directory.Set("here", recordsOf(containerRecord(2, 2, false, "db", "near")))
 		s.directory.Set("third", recordsOf(containerRecord(2, 3, false, "mq")))

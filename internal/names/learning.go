@@ -115,6 +115,15 @@ func (s *Service) networksWithoutNames() map[uint32]bool {
 		}
 	}
 
+	// The directory omits a host until a probe has shown that its containers are running.
+	for _, stream := range s.cfg.Gossip.Streams() {
+		if s.remotes[stream.Owner] == nil && !s.IsComplete() {
+			for _, r := range stream.Records {
+				networks[r.Network] = true
+			}
+		}
+	}
+
 	return networks
 }
 
