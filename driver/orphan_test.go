@@ -436,6 +436,23 @@ func TestFencedInterfaceIsNotRecreated(t *testing.T) {
 	}
 }
 
+// TestNoEndpointSurvivesReboot checks that endpoints are gone before any reconcile has examined their sandboxes.
+func TestNoEndpointSurvivesReboot(t *testing.T) {
+	h := newHost(t, t.TempDir())
+	h.boot = "one"
+	h.start(fastIntervals)
+	h.app()
+	h.run("web", "app", "10.1.0.2/16")
+	h.await("its name is seen", func() bool { return h.Endpoints()[0].SandboxIfname != "" })
+	defer h.stop()
+
+	h.ok(h.loop.Lock(t.Context())) // The sandbox still exists, so a reconcile would find it.
+	defer h.loop.Unlock()
+
+	h.ok(h.store.noteBoot("two"))
+	h.check(len(h.JoinedEndpoints()) == 0, "its container is gone")
+}
+
 // TestEndpointExpiresAfterReboot checks the case in which the machine reboots during a container start and runs no
 // containers afterwards, for example because the host was removed from the cluster. The endpoint must expire even
 // though no sandbox was ever visible.

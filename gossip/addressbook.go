@@ -35,6 +35,7 @@ type contact struct {
 	Stream []byte `json:"stream,omitempty"`
 
 	alive   bool      // according to memberlist
+	boot    uint64    // HostInfo.Boot according to memberlist
 	since   time.Time // when the host entered its current state
 	refused error     // why the host is not admitted; see state.updateAdmission
 }

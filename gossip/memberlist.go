@@ -2,6 +2,7 @@ package gossip
 
 import (
 	"context"
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -170,23 +171,28 @@ var (
 	_ memberlist.ConflictDelegate = (*delegate)(nil)
 )
 
-// The metadata of a memberlist node consists of metaVersion and the host name. It is kept short because every alive
-// message contains it.
+// The metadata of a memberlist node consists of metaVersion, HostInfo.Boot and the host name. It is kept short because
+// every alive message contains it. The other hosts receive it before the host has published its stream.
 const (
-	metaVersion = 1
+	metaVersion = 2
+	metaHeader  = 1 + 8
 	metaName    = 64
 )
 
 func (d *delegate) NodeMeta(limit int) []byte {
-	name := d.currentInfo().Name
-	return append([]byte{metaVersion}, name[:min(len(name), metaName, limit-1)]...)
+	info := d.currentInfo()
+	meta := binary.BigEndian.AppendUint64([]byte{metaVersion}, info.Boot)
+
+	return append(meta, info.Name[:min(len(info.Name), metaName, limit-metaHeader)]...)
 }
 
-func nameFromMeta(meta []byte) string {
-	if len(meta) < 1 || meta[0] != metaVersion {
-		return ""
+// infoFromMeta returns the fields that the metadata contains.
+func infoFromMeta(meta []byte) cluster.HostInfo {
+	if len(meta) < metaHeader || meta[0] != metaVersion {
+		return cluster.HostInfo{}
 	}
-	return string(meta[1:])
+
+	return cluster.HostInfo{Boot: binary.BigEndian.Uint64(meta[1:]), Name: string(meta[metaHeader:])}
 }
 
 // LocalState returns the root message, which memberlist includes in its own state exchange.

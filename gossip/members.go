@@ -54,6 +54,7 @@ func (s *state) Members() []cluster.Member {
 		}
 		if stream := s.table.streams[id]; stream != nil {
 			m.Info = stream.view.Info
+			m.HasRebooted = h.alive && h.boot != 0 && m.Info.Boot != 0 && h.boot != m.Info.Boot
 		}
 		if former := registered[id]; former.Replaced != "" {
 			m.Info.Name = former.Name // The name that the host has published now belongs to its successor.
@@ -77,11 +78,11 @@ func (d *delegate) updateMember(n *memberlist.Node, alive bool) {
 	if n.Name == string(d.self) || d.ctx.Err() != nil {
 		return // memberlist's timers can fire after the membership has ended
 	}
-	d.setAlive(cluster.HostID(n.Name), nodeAddress(n), nameFromMeta(n.Meta), alive)
+	d.setAlive(cluster.HostID(n.Name), nodeAddress(n), infoFromMeta(n.Meta), alive)
 }
 
 // setAlive records whether memberlist considers a host alive.
-func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, alive bool) {
+func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, meta cluster.HostInfo, alive bool) {
 	now := time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -90,9 +91,8 @@ func (s *state) setAlive(id cluster.HostID, addr netip.AddrPort, name string, al
 	if alive {
 		h.setAddress(addr)
 		h.Left = h.Left && h.alive // A host that comes back online has rejoined.
-		if name != "" {
-			h.Name = name
-		}
+		h.Name = cmp.Or(meta.Name, h.Name)
+		h.boot = meta.Boot
 	}
 	if h.alive != alive {
 		h.alive, h.since = alive, now

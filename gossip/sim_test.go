@@ -532,6 +532,41 @@ func TestSlowHostDelaysConvergence(t *testing.T) {
 	})
 }
 
+// TestStreamOfEarlierBoot restarts a host with and without a reboot, both before and after the others have noticed its absence.
+func TestStreamOfEarlierBoot(t *testing.T) {
+	simulate(t, func(s *sim) {
+		start := func(boot uint64) *simHost { return s.start(1, []int{0}, func(c *simConfig) { c.Info.Boot = boot }) }
+		hasRebooted := func() bool {
+			return slices.ContainsFunc(s.hosts[0].Members(), func(m cluster.Member) bool { return m.HasRebooted })
+		}
+
+		s.start(0, nil).Publish(nil)
+		start(1).Publish(nil)
+		s.await(time.Minute, "both hosts converge", func() bool { return s.agree(all(2)) })
+
+		for i, outage := range []time.Duration{0, time.Minute} {
+			boot := uint64(i + 2)
+
+			s.kill(1)
+			time.Sleep(outage)
+			h := start(boot)
+			s.await(15*time.Second, "the reboot is noticed", hasRebooted)
+
+			h.Publish(nil)
+			s.await(5*time.Second, "the new stream arrives", func() bool { return !hasRebooted() })
+
+			s.kill(1)
+			time.Sleep(outage)
+			start(boot)
+			time.Sleep(15 * time.Second)
+
+			if hasRebooted() || s.hosts[0].state(1) != cluster.Alive {
+				s.Errorf("after a restart of the plugin, the members are %+v", s.hosts[0].Members())
+			}
+		}
+	})
+}
+
 func TestRestartBeginsNewEpoch(t *testing.T) {
 	simulate(t, func(s *sim) {
 		s.startAll(3)

@@ -288,10 +288,14 @@ func (l local) Endpoints() map[string]engine.Endpoint { return l.endpoints }
 func (l local) NameFromRequest(cluster.Record) string { return l.called }
 func (l local) Sandboxes() []Sandbox                  { return l.sandboxes }
 func (l local) BackendNetworks() []uint32             { return l.networks }
-func (l local) IsHostDown(host cluster.HostID) bool   { return l.down[host] }
 func (local) SubscribeHosts() <-chan struct{}         { return nil }
 func (local) SocketMasked() bool                      { return false }
 func (local) Updated()                                {}
+
+func (l local) IsHostDown(host cluster.HostID) (isDown, isProbed bool) {
+	isDown, isProbed = l.down[host]
+	return isDown, isProbed
+}
 
 // fakeGossip is a fake implementation of Gossip.
 type fakeGossip struct {

@@ -43,8 +43,8 @@ type Local interface {
 	// Updated is called whenever the sandboxes or the backends may have changed.
 	Updated()
 	// IsHostDown reports whether the containers of a host whose plugin does not respond are known to be unreachable.
-	// The channel from SubscribeHosts signals changes.
-	IsHostDown(cluster.HostID) bool
+	// isProbed is false until the first probe has ended. The channel from SubscribeHosts signals changes.
+	IsHostDown(cluster.HostID) (isDown, isProbed bool)
 	SubscribeHosts() <-chan struct{}
 }
 

@@ -32,7 +32,7 @@ func (s *Service) sourcesAreComplete() bool {
 		return true
 	}
 
-	return s.cfg.Gossip.Converged() && s.cfg.Publisher.hasAllNames() && !s.awaitsRemoteNames()
+	return s.cfg.Gossip.Converged() && s.cfg.Publisher.hasAllNames() && !s.awaitsRemoteHosts()
 }
 
 // LacksHosts reports whether the directory lacks some host entirely, because gossip has not converged and has not stored the
@@ -62,14 +62,23 @@ func (s *Service) awaitsEndpoints() bool {
 	return slices.ContainsFunc(s.cfg.Gossip.Members(), func(m cluster.Member) bool { return m.State == cluster.Alive && !hasPublished[m.ID] })
 }
 
-// awaitsRemoteNames reports whether another plugin is still learning the names of possible backends. In a key rotation,
-// all plugins restart at once, so that none has earlier records to inherit.
-func (s *Service) awaitsRemoteNames() bool {
+// awaitsRemoteHosts reports whether it is still unknown if the containers of another host are running, or if that host is still
+// learning the names of possible backends. In a key rotation, all plugins restart at once, so that none has earlier records to inherit.
+func (s *Service) awaitsRemoteHosts() bool {
 	networks := s.cfg.Local.BackendNetworks()
+	own := s.cfg.Publisher.Records()
+	members := s.membersByID()
 
 	for _, stream := range s.cfg.Gossip.Streams() {
+		state := s.livenessOf(members[stream.Owner])
+
 		for _, r := range stream.Records {
-			if lacksNames(r) && slices.Contains(networks, r.Network) && !s.cfg.Local.IsHostDown(stream.Owner) {
+			_, isShared := own[cluster.RecordKey{Network: r.Network}]
+			isShared = isShared && r.Endpoint != cluster.EndpointID{}
+
+			awaitsProbe := state == unprobed && isShared
+			awaitsNames := state == running && lacksNames(r) && slices.Contains(networks, r.Network)
+			if awaitsProbe || awaitsNames {
 				return true
 			}
 		}
@@ -78,11 +87,47 @@ func (s *Service) awaitsRemoteNames() bool {
 	return false
 }
 
+func (s *Service) membersByID() map[cluster.HostID]cluster.Member {
+	members := map[cluster.HostID]cluster.Member{}
+	for _, m := range s.cfg.Gossip.Members() {
+		members[m.ID] = m
+	}
+
+	return members
+}
+
+// liveness says whether the containers in the stream of a host are running.
+type liveness int
+
+const (
+	running liveness = iota
+	unprobed
+	dead
+)
+
+func (s *Service) livenessOf(m cluster.Member) liveness {
+	if m.HasRebooted {
+		return dead
+	}
+	if m.State != cluster.Failed {
+		return running
+	}
+
+	switch isDown, isProbed := s.cfg.Local.IsHostDown(m.ID); {
+	case isDown:
+		return dead
+	case !isProbed:
+		return unprobed
+	}
+
+	return running
+}
+
 // syncDirectory updates the directory. It returns the time at which it must be called again, or zero if there is no
 // such deadline.
 //
 // The containers of a failed host do not resolve until the host returns. If only the host's plugin is stopped, its
-// containers still resolve; see container.Readiness.
+// containers still resolve; see container.Readiness. Until a probe has distinguished the two, the host is neither added nor removed.
 func (s *Service) syncDirectory() (until time.Time) {
 	callAgainAt := func(t time.Time) {
 		if until.IsZero() || t.Before(until) {
@@ -90,8 +135,10 @@ func (s *Service) syncDirectory() (until time.Time) {
 		}
 	}
 
+	members := s.membersByID()
+
 	unresponsive := map[cluster.HostID]bool{}
-	for _, m := range s.cfg.Gossip.Members() {
+	for _, m := range members {
 		if m.State == cluster.Failed {
 			unresponsive[m.ID] = true
 		}
@@ -102,11 +149,13 @@ func (s *Service) syncDirectory() (until time.Time) {
 
 	remotes := map[cluster.HostID]*remoteHost{}
 	for _, stream := range streams {
-		if unresponsive[stream.Owner] && s.cfg.Local.IsHostDown(stream.Owner) {
+		h := s.remotes[stream.Owner]
+
+		state := s.livenessOf(members[stream.Owner])
+		if state == dead || (state == unprobed && h == nil) {
 			continue
 		}
 
-		h := s.remotes[stream.Owner]
 		if h == nil {
 			h = &remoteHost{}
 		}

@@ -2,9 +2,12 @@ package environment
 
 import (
 	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"os"
 	"strings"
+	"sync"
 
 	"golang.org/x/sys/unix"
 
@@ -35,6 +38,18 @@ func BootIdentity() string {
 
 	return fmt.Sprintf("%s %d %d", bytes.TrimSpace(id), inode.Ino, space)
 }
+
+// BootNumber returns a digest of BootIdentity, or 0 if that is unknown.
+var BootNumber = sync.OnceValue(func() uint64 {
+	identity := BootIdentity()
+	if identity == "" {
+		return 0
+	}
+
+	digest := sha256.Sum256([]byte(identity))
+
+	return binary.BigEndian.Uint64(digest[:])
+})
 
 // BootID returns the kernel's boot ID.
 func BootID() ([]byte, error) { return os.ReadFile("/proc/sys/kernel/random/boot_id") }

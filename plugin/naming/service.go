@@ -35,7 +35,7 @@ type Driver interface {
 	Endpoints() []driver.EndpointStatus
 	DockerNetworks() []driver.DockerNetwork
 	NetworkName(network uint32) string
-	IsHostDown(cluster.HostID) bool
+	IsHostDown(cluster.HostID) (isDown, isProbed bool)
 	SubscribeHosts() <-chan struct{}
 }
 
@@ -113,8 +113,10 @@ func (s *Service) Publications() func(endpoint string) (container.Publication, b
 func (s *Service) SocketMasked() bool { return s.cfg.Engine.SocketMasked() }
 
 // IsHostDown and SubscribeHosts pass on the results of the driver's probes.
-func (s *Service) IsHostDown(host cluster.HostID) bool { return s.Driver.IsHostDown(host) }
-func (s *Service) SubscribeHosts() <-chan struct{}     { return s.Driver.SubscribeHosts() }
+func (s *Service) IsHostDown(host cluster.HostID) (isDown, isProbed bool) {
+	return s.Driver.IsHostDown(host)
+}
+func (s *Service) SubscribeHosts() <-chan struct{} { return s.Driver.SubscribeHosts() }
 
 // Resolves reports whether isthmus, rather than Docker, resolves a name in a sandbox.
 func (s *Service) Resolves(sandbox, name string) bool {
