@@ -48,6 +48,7 @@
 //	sandbox_rules.go     the interface protection, and the steps that all protections share
 //	vpn*.go              the option gateway=vpn:ADDRESS
 //	policy.go            the options allow_from and allow_to
+//	policy_domains.go    reports external domains in allow lists
 //	saved_lists.go       the type savedLists, which keeps the allow lists that Docker can lose
 //	mirror.go            follows the view of the engine for saved lists, VPN clients and the names of networks
 //	leftovers.go         removes the tables of networks that containers have left

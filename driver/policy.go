@@ -87,7 +87,7 @@ func (d allowLists) apply(input plan.Input, segments []*plan.Segment) (problems 
 	d.storeGuarded(segments, protected)
 	d.owners.update(segments, time.Now())
 
-	problems = lostListProblems(d.store.Intent())
+	problems = append(lostListProblems(d.store.Intent()), d.domains.update(input, segments, want, time.Now())...)
 	unguarded := map[string][]string{} // container names, by cause
 	for _, id := range slices.Sorted(maps.Keys(want)) {
 		name := func() string { return input.ContainerName(intent.Endpoint{ID: id, Sandbox: want[id].Sandbox}) }

@@ -183,3 +183,11 @@ func TestMembers(t *testing.T) {
 		}
 	}
 }
+
+func TestDomains(t *testing.T) {
+	l := Lists{From: "nas.lan 10.0.0.0/8 10.0.0.1", To: "api.example.com:443 example.org. web web.app tasks.web tasks.web.app web.shop_app web.1 internet"}
+
+	if got, want := strings.Join(l.Domains("App"), " "), "api.example.com example.org. nas.lan"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}

@@ -15,6 +15,14 @@ var (
 		Remedy: "Make sure that these containers have `cap_drop: [NET_RAW]`. This warning remains, because isthmus does not check capabilities.",
 		More:   "See [the limits of network policy](policy.md#limits), and [locked memory](kernel-objects.md#locked-memory) if the message names that limit.",
 	})
+	PolicyDomain = declare(Kind{
+		Code: "policy-domain", Level: Warning,
+		Cause:  "The name {subject} in the network policy of {containers} matches no container, and allow lists do not resolve external domains.",
+		Remedy: "Only if the name is an external domain, replace it with addresses, subnets or a proxy container. Otherwise, start the container with that alias.",
+		Harm:   "The policy allows more connections, and a container restarts if you recreate it.",
+		More: "isthmus reports a name with a dot after a minute, unless the name has matched a container since the plugin started. " +
+			"See [external domains](policy.md#external-domains).",
+	})
 	PolicyLost = declare(Kind{
 		Code: "policy-lost", Level: Warning,
 		Cause:  "Container {container} was connected to the network {subject} without its allow lists, so isthmus applies {seen}.",
