@@ -14,6 +14,37 @@ type TunnelUse struct {
 	Guarded   bool // the network's hosts accept VXLAN packets only from hosts that also have a guarded network
 }
 
+// NetworksVia returns the local networks whose packets travel to a host through a tunnel of the given kind: vxlan, ipip, gre
+// or wireguard.
+func (d *Driver) NetworksVia(host cluster.HostID, kind string) (out []uint32) {
+	paths, _ := d.paths.Snapshot()
+	state := d.cfg.Ledger.State()
+
+	for _, local := range d.store.Intent().Networks {
+		if n := state.Networks[local.Cluster]; tunnelTo(n, host, paths) == kind {
+			out = append(out, n.ID)
+		}
+	}
+
+	return out
+}
+
+// tunnelTo returns the kind of tunnel that carries the packets of a network to a host, or "" if they use no tunnel.
+func tunnelTo(n cluster.Network, host cluster.HostID, paths map[plan.Target]plan.Path) string {
+	switch kind := intent.KindOf(n.Def.Mode); {
+	case kind == intent.LAN || !n.HeldBy(host):
+		return ""
+	case intent.Encrypted(n.Def):
+		return intent.EncryptWireGuard
+	case kind == intent.Overlay:
+		return intent.ModeVXLAN
+	case n.Def.Fallback == "none" || direct(n, host, paths):
+		return ""
+	}
+
+	return n.Def.Fallback
+}
+
 // TunnelUseOf returns the TunnelUse of a network.
 func TunnelUseOf(def cluster.Definition) TunnelUse {
 	if intent.Encrypted(def) {

@@ -164,6 +164,7 @@ func (n *instance) tasks() map[string]func(context.Context) error {
 		"probes":                      n.prober.Run,
 		"path prober":                 n.paths.Run,
 		"traffic check":               n.traffic.Run,
+		"reachability":                n.runReachWatcher,
 		"relays":                      n.relays.Run,
 		"NAT detection":               n.natDetector.Run,
 		"underlay failover":           n.newUnderlayFailover().Run,

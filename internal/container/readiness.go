@@ -15,7 +15,11 @@ const (
 	// reply to clients that started later.
 	Unmonitored
 	Draining // told to stop, but otherwise ready
-	Unready  // starting, unhealthy, paused or not reported yet
+	// An Unreachable container is ready, but the path to its host seems to be cut. It precedes the unready containers, because
+	// a false alarm must not send connections to them. A health check may pass only on the primary of a database.
+	Unreachable
+	Unready            // starting, unhealthy, paused or not reported yet
+	UnreachableUnready // unreachable, and draining or unready
 )
 
 // Member is a container in a network, as another host knows it.
@@ -23,14 +27,25 @@ type Member struct {
 	cluster.Record
 	Host cluster.HostID
 
-	// IsOutranked is set if the container is draining or unready, and shares a name with a container that is more ready.
-	// For an unready container, only the containers of the same Compose project count.
+	IsUnreachable bool
+
+	// IsOutranked is set if the container is not ready, and shares a name with a container that is more ready. Unless the
+	// container drains, only the containers of the same Compose project count.
 	IsOutranked bool
+}
+
+// Readiness returns the readiness for the readers of labels, who cannot see whether a plugin is stopped.
+func (m Member) Readiness() Readiness {
+	if m.IsUnreachable {
+		return ReadinessOf(m.Record).WithoutPath()
+	}
+
+	return ReadinessOf(m.Record)
 }
 
 // String returns the value of the JSON field "state" of a backend.
 func (r Readiness) String() string {
-	return [...]string{vip.StateReady, "unmonitored", "draining", "unready"}[r]
+	return [...]string{vip.StateReady, "unmonitored", "draining", "unreachable", "unready", "unreachable-unready"}[r]
 }
 
 // ReadinessOf returns the readiness that a host has published.
@@ -47,6 +62,15 @@ func ReadinessOf(r cluster.Record) Readiness {
 
 // WithoutPlugin returns the readiness while the plugin of the container's host does not respond.
 func (r Readiness) WithoutPlugin() Readiness { return max(r, Unmonitored) }
+
+// WithoutPath returns the readiness while this host cannot reach the container.
+func (r Readiness) WithoutPath() Readiness {
+	if r == Ready {
+		return Unreachable
+	}
+
+	return UnreachableUnready
+}
 
 func (c *Report) readiness(f Facts) Readiness {
 	isHealthy := c.Health == "" || c.Health == "none" || c.Health == "healthy"

@@ -32,7 +32,7 @@ type Selection struct {
 func Select(n Network, reader Reader, members []container.Member) (s Selection) {
 	s.Reader = reader
 
-	routesOf := map[int]string{} // the draining containers, by their index in s.Containers
+	routesOf := map[int]string{} // the draining and unreachable containers, by their index in s.Containers
 	isServed := map[string]bool{}
 
 	for _, m := range members {
@@ -48,10 +48,10 @@ func Select(n Network, reader Reader, members []container.Member) (s Selection) 
 		default:
 			c := newContainer(n, m, l, reader.Prefixes)
 
-			switch routes := reader.Prefixes.routesOf(c.Labels); container.ReadinessOf(m.Record) {
+			switch routes := reader.Prefixes.routesOf(c.Labels); m.Readiness() {
 			case container.Ready:
 				isServed[routes] = routes != ""
-			case container.Draining:
+			case container.Draining, container.Unreachable, container.UnreachableUnready:
 				routesOf[len(s.Containers)] = routes
 			}
 
@@ -59,7 +59,7 @@ func Select(n Network, reader Reader, members []container.Member) (s Selection) 
 		}
 	}
 
-	// The backends of a proxy need no common name, so equal labels also identify the replacement of a draining container.
+	// The backends of a proxy need no common name, so equal labels also identify the replacement of such a container.
 	for i, routes := range routesOf {
 		if isServed[routes] {
 			s.Containers[i].IsListed = false

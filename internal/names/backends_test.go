@@ -173,8 +173,8 @@ func TestComplete(t *testing.T) {
 	check("if that host never publishes", true)
 }
 
-// TestReadiness runs one container per host. Its name describes its own state, and whether its plugin is stopped or its
-// host has failed.
+// TestReadiness runs one container per host. Its name describes its own state, and whether its plugin is stopped, its
+// tunnel is cut or its host has failed.
 func TestReadiness(t *testing.T) {
 	for _, c := range []struct{ containers, preferred, retained string }{
 		{"healthy healthy-stopped healthy-failed draining unhealthy unhealthy-stopped", "healthy", "healthy-stopped"},
@@ -183,9 +183,16 @@ func TestReadiness(t *testing.T) {
 		{"healthy-failed draining draining-stopped unhealthy", "draining draining-stopped", ""},
 		{"healthy-failed unhealthy unhealthy-stopped", "unhealthy unhealthy-stopped", ""},
 		{"healthy-failed", "", ""},
+		{"healthy healthy-cut healthy-stopped", "healthy", "healthy-stopped"},
+		{"healthy-cut healthy-stopped", "healthy-stopped", ""},
+		{"healthy-cut draining", "draining", ""},
+		{"healthy-cut draining-cut unhealthy", "healthy-cut", ""},
+		{"draining-cut unhealthy unhealthy-cut", "unhealthy", ""},
+		{"unhealthy-cut healthy-failed", "unhealthy-cut", ""},
 	} {
 		g := &fakeGossip{}
 		down := map[cluster.HostID]bool{}
+		cut := map[cluster.HostInNetwork]bool{}
 
 		for i, name := range strings.Fields(c.containers) {
 			health, fault, _ := strings.Cut(name, "-")
@@ -202,9 +209,13 @@ func TestReadiness(t *testing.T) {
 			p.Publish([]cluster.Record{r})
 
 			m := cluster.Member{ID: cluster.HostID(name), State: cluster.Alive}
-			if fault != "" {
+			if fault == "stopped" || fault == "failed" {
 				m.State = cluster.Failed
 			}
+
+			// Neither the probes to a stopped plugin nor those of another network count.
+			cut[cluster.HostInNetwork{Host: m.ID, Network: 1}] = fault != ""
+			cut[cluster.HostInNetwork{Host: m.ID, Network: 2}] = true
 
 			down[m.ID] = fault == "failed"
 			g.members = append(g.members, m)
@@ -212,6 +223,7 @@ func TestReadiness(t *testing.T) {
 		}
 
 		s := NewService(Config{Host: "own", Gossip: g, Publisher: &Publisher{}, Local: local{down: down}})
+		s.directory.unreachable = cut
 		s.syncDirectory()
 
 		web := s.WithBackends(1, vip.Service{Name: "web"})

@@ -19,6 +19,8 @@ type Directory struct {
 	hosts    map[cluster.HostID]records
 	stopped  map[cluster.HostID]bool // hosts whose plugins do not respond
 
+	unreachable map[cluster.HostInNetwork]bool
+
 	claims     claim.Table // of all hosts and networks
 	self       cluster.HostID
 	unreported map[uint32]bool // the networks in which the engine has not reported some local container
@@ -45,6 +47,7 @@ type entry struct {
 	host      cluster.HostID
 	readiness container.Readiness // as published by the host
 	localData bool
+	network   uint32
 
 	isUnreported bool // localData and some names are unknown
 }
@@ -173,6 +176,7 @@ func (n *network) add(host cluster.HostID, r cluster.Record) {
 
 	names := r.Names.List()
 	c := entry{endpoint: r.Endpoint, ipv4: r.IPv4, ipv6: r.IPv6, host: host, readiness: container.ReadinessOf(r), localData: r.LocalData}
+	c.network = r.Network
 	c.isUnreported = !r.HasAllNames()
 	if len(names) > 0 {
 		c.name = names[0]

@@ -30,7 +30,7 @@ func (d *Directory) members(id uint32) []container.Member {
 
 	for _, owner := range members {
 		for _, r := range labels.Guests(owner.Record) {
-			members = append(members, container.Member{Host: owner.Host, Record: r})
+			members = append(members, container.Member{Host: owner.Host, Record: r, IsUnreachable: owner.IsUnreachable})
 		}
 	}
 
@@ -51,7 +51,7 @@ func (d *Directory) containersIn(id uint32) (out []container.Member) {
 		for _, c := range owners {
 			r := d.hosts[c.host][cluster.RecordKey{Network: id, Endpoint: c.endpoint}]
 			if addr == cmp.Or(c.ipv4, c.ipv6) && !d.isHiddenCopy(c, r) {
-				out = append(out, container.Member{Host: c.host, Record: r})
+				out = append(out, container.Member{Host: c.host, Record: r, IsUnreachable: d.isUnreachable(c)})
 			}
 		}
 	}
@@ -73,33 +73,31 @@ func groupByName(members []container.Member) map[string][]*container.Member {
 
 // markOutranked marks the containers of one name that have a better replacement.
 //
-// Unrelated Compose projects use the same service names, so only its own project replaces an unready container. Any project
-// replaces a draining container, because a deployment can start the new version under another project name.
+// Unrelated Compose projects use the same service names, so only its own project replaces an unready or unreachable container.
+// Any project replaces a draining container, because a deployment can start the new version under another project name.
 func markOutranked(group []*container.Member) {
-	if len(group) < 2 || !slices.ContainsFunc(group, func(m *container.Member) bool { return m.Waiting }) {
+	if len(group) < 2 || !slices.ContainsFunc(group, func(m *container.Member) bool { return m.Readiness() != container.Ready }) {
 		return // This avoids decoding the listings.
 	}
 
-	hasReady := slices.ContainsFunc(group, func(m *container.Member) bool { return !m.Waiting })
-	isServing := map[string]bool{}            // by project
-	unready := map[*container.Member]string{} // the project of each container
+	projects := make([]string, len(group))
+	bestOf := map[string]container.Readiness{} // by project
+	bestHealthy := container.UnreachableUnready
 
-	for _, m := range group {
+	for i, m := range group {
 		l, _ := labels.Decode(m.Record)
-		project := l.Labels[cluster.ComposeProject]
+		projects[i] = l.Labels[cluster.ComposeProject]
 
-		if container.ReadinessOf(m.Record) == container.Unready {
-			unready[m] = project
-		} else {
-			isServing[project] = true
+		if best, exists := bestOf[projects[i]]; !exists || m.Readiness() < best {
+			bestOf[projects[i]] = m.Readiness()
 		}
-
-		if m.Draining && hasReady {
-			m.IsOutranked = true
+		if !m.Waiting {
+			bestHealthy = min(bestHealthy, m.Readiness())
 		}
 	}
 
-	for m, project := range unready {
-		m.IsOutranked = m.IsOutranked || isServing[project]
+	for i, m := range group {
+		hasSuccessor := m.Draining && bestHealthy < m.Readiness()
+		m.IsOutranked = m.IsOutranked || hasSuccessor || bestOf[projects[i]] < m.Readiness()
 	}
 }

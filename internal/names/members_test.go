@@ -82,6 +82,44 @@ func TestMembersOfSeveralProjects(t *testing.T) {
 	}
 }
 
+// TestUnreachableMembers runs one container per host. Its name consists of its project, its state and its path.
+func TestUnreachableMembers(t *testing.T) {
+	for containers, want := range map[string]string{
+		"a-ready-ok a-ready-cut":     "[a-ready-cut]",
+		"a-ready-ok b-ready-cut":     "[]",
+		"a-ready-cut a-ready-cut2":   "[]",
+		"a-draining-ok a-ready-cut":  "[a-ready-cut]",
+		"a-draining-ok b-ready-cut":  "[]",
+		"a-draining-cut b-ready-cut": "[a-draining-cut]",
+		"a-sick-ok a-ready-cut":      "[a-sick-ok]",
+		"a-sick-ok a-sick-cut":       "[a-sick-cut]",
+	} {
+		d := Directory{unreachable: map[cluster.HostInNetwork]bool{}}
+
+		for i, name := range strings.Fields(containers) {
+			parts := strings.Split(name, "-")
+
+			r := containerRecord(1, byte(i+1), parts[1] != "ready", name, "web")
+			r.Draining = parts[1] == "draining"
+			r.Listing = cluster.Listing(fmt.Sprintf(`{"id":%q,"labels":{%q:%q}}`, name, cluster.ComposeProject, parts[0]))
+
+			d.Set(cluster.HostID(name), recordsOf(r))
+			d.unreachable[cluster.HostInNetwork{Host: cluster.HostID(name), Network: 1}] = parts[2] != "ok"
+		}
+
+		var got []cluster.HostID
+		for _, m := range d.members(1) {
+			if m.IsOutranked {
+				got = append(got, m.Host)
+			}
+		}
+
+		if fmt.Sprint(got) != want {
+			t.Errorf("%s: %v are outranked, want %s", containers, got, want)
+		}
+	}
+}
+
 // TestPublishedListings checks that new containers never displace older ones, and that other networks publish nothing.
 func TestPublishedListings(t *testing.T) {
 	endpoints := map[string]engine.Endpoint{"plain": {Network: "plain", Report: container.Report{Container: "plain"}}}

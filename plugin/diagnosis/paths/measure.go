@@ -79,6 +79,7 @@ func (p *Monitor) routeOf(to *path, kind string) probe.Route {
 func (p *Monitor) measure(ctx context.Context, to path, spec probeSpec, fits int) {
 	if fits == 0 {
 		p.findReplyAddr(ctx, to)
+		p.checkTunnels(ctx, to)
 		return
 	}
 	for _, kind := range to.kinds() {
@@ -115,7 +116,8 @@ func (p *Monitor) measureLoss(ctx context.Context, to *path, kind string, n int)
 	c, err := p.Prober.MeasureLoss(ctx, p.routeOf(to, kind), n)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err != nil { // total loss is detected by the other probes
+	if err != nil { // total loss is reported from the other probes
+		p.noteSeries(Tunnel{to.ID, kind}, false)
 		if w := to.routes[kind]; w != nil && overdue(w.at, time.Now()) {
 			delete(to.routes, kind) // no new series would clear the old results
 		}
@@ -156,6 +158,7 @@ func (p *Monitor) recordRoundTrip(to *path, kind string, trip time.Duration, tol
 	}
 	w.at, w.rtt, w.reported = time.Now(), trip, told
 	to.replyAddr = netip.Addr{}
+	p.noteSeries(Tunnel{to.ID, kind}, true)
 	if have := p.paths[to.ID]; have != nil && kind == "vxlan" {
 		have.tunnels[slices.Index(probe.Tunnels[:], kind)] = tunnel{sent: w.at, received: w.at}
 	}

@@ -104,6 +104,10 @@ func TestFirewalls(t *testing.T) {
 					w.lose(func(p packet) bool { return p.to.host == last })
 					w.await(c.hosts, detectionTime)
 
+					if outages := w.hosts[0].Outages(); len(outages) != 1 || w.hosts[0].HasPassed(outages[0], time.Time{}) {
+						w.t.Errorf("the outages are %v", outages)
+					}
+
 					for range 5 {
 						_, _ = w.hosts[last].Locate(w.t.Context(), w.hosts[last].lostTest())
 						w.stay(c.hosts, 10*time.Second)
