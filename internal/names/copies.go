@@ -121,16 +121,8 @@ func (d *Directory) copiesOf(id uint32, name string) (copies []entry) {
 	return copies
 }
 
-// isWithheld reports whether a local container that has or may have a lowercase name must get no connections for it. Docker's
-// resolver would return that container.
-func (d *Directory) isWithheld(id uint32, name string) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-
-	return d.withholds(claim.Key{Network: id, Name: name})
-}
-
-// withholds implements isWithheld. The caller must hold d.mu.
+// withholds reports whether Docker's resolver must not answer a name, because it could return a local copy, or another container
+// in place of an original whose host has failed. The caller must hold d.mu.
 func (d *Directory) withholds(key claim.Key) bool {
 	contest, n := d.claims.Contests()[key], d.networks[key.Network]
 	if len(contest) == 0 || n == nil {
@@ -140,10 +132,14 @@ func (d *Directory) withholds(key claim.Key) bool {
 		return true
 	}
 
+	if len(n.byName[key.Name]) == 0 {
+		return slices.ContainsFunc(contest.Originals(), func(o claim.Claim) bool { return o.Host != d.self && d.hosts[o.Host] == nil })
+	}
+
 	return slices.ContainsFunc(n.byName[key.Name], func(c entry) bool { return c.host == d.self && c.isCopy(contest) })
 }
 
-// withheldNames returns the sorted names for which isWithheld is true.
+// withheldNames returns the sorted names for which withholds is true.
 func (d *Directory) withheldNames(id uint32) (names []string) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()

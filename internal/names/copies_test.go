@@ -216,7 +216,7 @@ func (c *dataCluster) answer() (answer string, err error) {
 		if len(h.endpoints) > 0 && !isKnown {
 			return "", errors.New("a query goes to Docker, which returns the local container")
 		}
-		if isHidden := len(h.endpoints) > 0 && !strings.Contains(answer, string(id)); isHidden != slices.Contains(h.service.directory.withheldNames(1), "db") {
+		if isHidden := !strings.Contains(answer, string(id)); len(h.endpoints) > 0 && isHidden != slices.Contains(h.service.directory.withheldNames(1), "db") {
 			return "", fmt.Errorf("%s withholds %v", id, h.service.directory.withheldNames(1))
 		}
 
@@ -355,9 +355,27 @@ func TestUnreportedCopy(t *testing.T) {
 			h.service.cfg.Publisher.Publish([]cluster.Record{containerRecord(1, 7, false)})
 			h.service.syncDirectory()
 
-			if addrs, isKnown := view.Lookup("db", false); len(addrs) > 0 || !isKnown || !h.service.directory.isWithheld(1, "db") {
+			if addrs, isKnown := view.Lookup("db", false); len(addrs) > 0 || !isKnown || !slices.Contains(h.service.directory.withheldNames(1), "db") {
 				t.Errorf("with the requested name %q, got %v, %v", h.called, addrs, isKnown)
 			}
+		}
+	})
+}
+
+func TestFailedOriginalHidesOtherNetworks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		hosts := newDataCluster()
+		hosts.do("a:up a:off")
+
+		view := View{Directory: &hosts.hosts["b"].service.directory, Networks: []Network{{ID: 1}, {Docker: map[string]bool{"db": true}}}}
+		if addrs, isKnown := view.Lookup("db", false); len(addrs) > 0 || !isKnown {
+			t.Errorf("got %v, %v", addrs, isKnown)
+		}
+
+		hosts.do("a:removed")
+
+		if _, isKnown := view.Lookup("db", false); isKnown {
+			t.Error("the name stays hidden after the removal of the host")
 		}
 	})
 }

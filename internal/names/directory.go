@@ -123,7 +123,7 @@ func (d *Directory) Set(host cluster.HostID, published records) {
 	}
 }
 
-// find returns the containers with the given name in a network. If the name has only copies, it returns one entry without
+// find returns the containers with the given name in a network. If the name has only copies or is withheld, it returns one entry without
 // addresses, because neither another network nor Docker's resolver may answer instead.
 func (d *Directory) find(id uint32, name string) []entry {
 	d.mu.RLock()
