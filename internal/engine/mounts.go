@@ -33,8 +33,9 @@ func (c *Client) localData(ctx context.Context, in *inspection) (data []containe
 
 	imageVolumes := sync.OnceValues(func() ([]string, error) { return c.imageVolumes(ctx, in.Image) })
 
-	// Most bind mounts contain code, configuration files or sockets, and every host has the same.
-	bindsData := func(dir string) bool {
+	// Most bind mounts contain code, configuration files or sockets. Most anonymous volumes that the image does not declare only
+	// hide a part of such a mount.
+	holdsData := func(dir string) bool {
 		if container.IsDataDirectory(dir) {
 			return true
 		}
@@ -48,7 +49,7 @@ func (c *Client) localData(ctx context.Context, in *inspection) (data []containe
 		if !m.RW || container.IsDisposable(m.Destination) {
 			continue
 		}
-		if m.Type == "bind" && bindsData(m.Destination) {
+		if m.Type == "bind" && holdsData(m.Destination) {
 			data = append(data, container.Storage(m.Source))
 		}
 		if m.Driver != "local" {
@@ -61,7 +62,10 @@ func (c *Client) localData(ctx context.Context, in *inspection) (data []containe
 		flags := strings.Split(volume.Options["o"], ",")
 		isData := slices.Contains(diskTypes, volume.Options["type"])
 		if slices.Contains(flags, "bind") || slices.Contains(flags, "rbind") {
-			isData = bindsData(m.Destination)
+			isData = holdsData(m.Destination)
+		}
+		if container.Storage(m.Name).IsAnonymous() {
+			isData = isData && holdsData(m.Destination)
 		}
 
 		if isData {

@@ -8,12 +8,18 @@ import (
 func TestLocalData(t *testing.T) {
 	const volume = `{"Type": "volume", "Name": "v", "Driver": "local", "Destination": "/srv", "RW": true}`
 
+	anonymous := func(dir string) string {
+		return fmt.Sprintf(`{"Name": "%064d", "Driver": "local", "Destination": %q, "RW": true}`, 0, dir)
+	}
+
 	for _, c := range []struct {
 		what, mounts, options string
 		want                  bool
 	}{
 		{"no mounts", "", "", false},
-		{"a named or anonymous volume", volume, "null", true},
+		{"a named volume", volume, "null", true},
+		{"an anonymous volume of the image", anonymous("/state"), "", true},
+		{"another anonymous volume", anonymous("/app/node_modules"), "", false},
 		{"a disk", volume, `{"type": "ext4", "device": "/dev/sdb"}`, true},
 		{"NFS", volume, `{"type": "nfs", "o": "addr=192.0.2.1"}`, false},
 		{"a tmpfs volume", volume, `{"type": "tmpfs"}`, false},
