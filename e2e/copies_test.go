@@ -56,22 +56,22 @@ func TestCopiedDatabase(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 3, Engine: selectedEngine(policyEngine)})
 	first, copies := s.Host(1), s.Hosts()[1:]
 
-	committed := func(h *lab.Host) []string { return strings.Fields(sh(t, h, "docker logs ledger-client-1 2>/dev/null")) }
+	committed := func(t *testing.T, h *lab.Host) []string { return strings.Fields(sh(t, h, "docker logs ledger-client-1 2>/dev/null")) }
 
 	verify := func(t *testing.T) {
 		var rows []string
 
 		for _, h := range s.Hosts() {
-			before := len(committed(h))
+			before := len(committed(t, h))
 			eventually(t, 90*time.Second, func() error {
-				if now := committed(h); len(now) < before+3 {
+				if now := committed(t, h); len(now) < before+3 {
 					return fmt.Errorf("the client on %s writes nothing", h.Name)
 				}
 
 				return nil
 			})
 
-			rows = append(rows, committed(h)...)
+			rows = append(rows, committed(t, h)...)
 		}
 
 		stored := strings.Fields(sh(t, first, query+"'SELECT id FROM entries'"))
@@ -86,9 +86,9 @@ func TestCopiedDatabase(t *testing.T) {
 		t.Logf("the first database has %d rows", len(stored))
 	}
 
-	// absent waits until a client has tried to write several times.
-	absent := func(h *lab.Host) {
-		sh(t, h, "for i in 1 2 3; do docker exec ledger-client-1 timeout 3 psql -c 'CREATE TABLE IF NOT EXISTS entries (id text)'; done; true")
+	// tryWriting makes a client try to write while its database may be unreachable.
+	tryWriting := func(t *testing.T, h *lab.Host) {
+		sh(t, h, "for i in 1 2 3; do docker exec ledger-client-1 timeout 3 psql -c 'CREATE TABLE IF NOT EXISTS entries (id text)' || true; done")
 	}
 
 	for _, stage := range []part{
@@ -108,7 +108,7 @@ func TestCopiedDatabase(t *testing.T) {
 		{"plugin-restarts", func(t *testing.T) {
 			for _, h := range s.Hosts() {
 				sh(t, h, "docker plugin disable -f isthmus")
-				absent(h)
+				tryWriting(t, h)
 				sh(t, h, "docker plugin enable isthmus")
 				s.awaitMembers(t, 3)
 			}
@@ -120,7 +120,7 @@ func TestCopiedDatabase(t *testing.T) {
 		}},
 		{"down-and-up", func(t *testing.T) {
 			sh(t, first, compose+"down")
-			absent(copies[0])
+			tryWriting(t, copies[0])
 			sh(t, first, compose+"up -d --wait")
 		}},
 		{"power-failure", func(t *testing.T) {
@@ -131,7 +131,7 @@ func TestCopiedDatabase(t *testing.T) {
 			sh(t, copies[1], compose+"down -v; docker compose up -d --wait")
 
 			for _, h := range copies {
-				absent(h)
+				tryWriting(t, h)
 				awaitProblem(t, h, problem.CopyUnused, "ledger-db-1 on host3", "original is on host1")
 			}
 
