@@ -56,7 +56,9 @@ func TestCopiedDatabase(t *testing.T) {
 	s := newSite(t, lab.Config{Hosts: 3, Engine: selectedEngine(policyEngine)})
 	first, copies := s.Host(1), s.Hosts()[1:]
 
-	committed := func(t *testing.T, h *lab.Host) []string { return strings.Fields(sh(t, h, "docker logs ledger-client-1 2>/dev/null")) }
+	committed := func(t *testing.T, h *lab.Host) []string {
+		return strings.Fields(sh(t, h, "docker logs ledger-client-1 2>/dev/null"))
+	}
 
 	verify := func(t *testing.T) {
 		var rows []string
@@ -135,7 +137,7 @@ func TestCopiedDatabase(t *testing.T) {
 				awaitProblem(t, h, problem.CopyUnused, "ledger-db-1 on host3", "original is on host1")
 			}
 
-			lab.Must(t)("", first.Boot(t.Context()))
+			lab.Must(t)("", first.Reboot(t.Context()))
 		}},
 	} {
 		if !t.Run(stage.name, func(t *testing.T) { stage.do(t); verify(t) }) {
