@@ -18,7 +18,7 @@ func TestManualCommands(t *testing.T) {
 	r.enforce(r.endpoint(policy.Lists{To: "any:80/udp"}, nil))
 
 	name := policy.TableName(id[:12])
-	r.container.Sh("nft add table inet isthmus_services; nft add table ip isthmus")
+	r.container.Sh("nft add table inet isthmus_services; nft add table ip isthmus; nft add table ip isthmus_names")
 
 	recommended := regexp.MustCompile("nsenter -t PID -n (nft [^`\n]*)")
 	shown := ""
