@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -37,7 +38,7 @@ func (fw *firewall) flushPortFlows(ports []kernel.PublishedPort) error {
 	}
 	var errs []error
 	for _, list := range byFamily {
-		errs = append(errs, conntrack.Delete(flowFamily(list[0].Host.Addr()), changedPorts{list, local}.match))
+		errs = append(errs, changedPorts{list, local}.flush())
 	}
 	return errors.Join(errs...)
 }
@@ -66,6 +67,31 @@ func flowFamily(a netip.Addr) uint8 {
 type changedPorts struct {
 	ports []kernel.PublishedPort
 	local map[netip.Addr]bool // addresses of this host
+}
+
+// flush deletes the flows. A flow that is being deleted can still cause an early reply, so a second pass follows.
+func (m changedPorts) flush() error {
+	family, hasFlows := flowFamily(m.ports[0].Host.Addr()), false
+
+	err := conntrack.Delete(family, func(f conntrack.Flow) bool {
+		isStale := m.match(f)
+		hasFlows = hasFlows || isStale
+
+		return isStale || m.isEarlyReply(f)
+	})
+	if err != nil || !hasFlows {
+		return err
+	}
+
+	return conntrack.Delete(family, m.isEarlyReply)
+}
+
+// isEarlyReply matches an unanswered flow from the new target of a port. A container's default route changes just before its
+// ports follow, and a reply in between starts such a flow. The kernel would give the client another source port to avoid it.
+func (m changedPorts) isEarlyReply(f conntrack.Flow) bool {
+	return !f.IsAnswered && slices.ContainsFunc(m.ports, func(p kernel.PublishedPort) bool {
+		return f.Protocol == nft.Protocols[p.Proto] && netip.AddrPortFrom(f.Source, f.SourcePort) == p.To
+	})
 }
 
 func (m changedPorts) match(f conntrack.Flow) bool {
