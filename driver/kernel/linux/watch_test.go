@@ -291,7 +291,9 @@ func TestLinuxPortInUse(t *testing.T) {
 			t.Errorf("left: %s", left)
 		}
 		if socket != nil {
+			// A child process of a parallel test keeps the socket open until it executes its program.
 			socket.Close()
+			await(t, "the tunnel", func() error { return do(k, t, stateOf(c.link)) })
 			apply(t, k, stateOf(c.link))
 		}
 	}
