@@ -30,6 +30,10 @@ const (
 	maxListedDotted = 4000
 )
 
+// maxSearched limits the number of a network's names times the number of a sandbox's search domains. Above it, the sandbox is
+// guarded as with listNone.
+const maxSearched = 30_000
+
 // guardPlan is the state of a directory from which the guards of all sandboxes are derived.
 type guardPlan struct {
 	docker   Directory // what Docker's resolver knows about the isthmus networks
@@ -150,6 +154,14 @@ func (p *guardPlan) namesFor(v View, search []string) (out guard.Names) {
 		case listNone:
 			out.DeniesAll = true
 		}
+
+		if len(p.networks[n.ID].names)*len(search) > maxSearched {
+			out.DeniesAll = true
+		}
+	}
+
+	if out.DeniesAll {
+		search = nil
 	}
 
 	slices.Sort(out.Domains)

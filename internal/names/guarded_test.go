@@ -129,13 +129,36 @@ func TestGuardsOfLargeNetworks(t *testing.T) {
 	}
 }
 
+// TestManySearchDomains checks that the last search domain is guarded on both sides of the limit.
+func TestManySearchDomains(t *testing.T) {
+	const count = 100
+
+	var d Directory
+	d.SetNetworks([]uint32{1})
+	d.Set("here", recordsOf(containerRecord(1, 2, false, "web")))
+	d.Set("there", remoteNames(count-1, "c%d"))
+
+	plan := (*guardPlan)(nil).next(&d, "here", nil)
+	view := View{Directory: &d, Networks: []Network{{ID: 1}}}
+	search := append(slices.Repeat([]string{"lan"}, maxSearched/count-1), "last")
+
+	if got := plan.namesFor(view, search); got.DeniesAll || !slices.Contains(got.Denied, "c0.last") {
+		t.Errorf("at the limit, the guard is %.200s", fmt.Sprint(got))
+	}
+
+	got := plan.namesFor(view, append(search, "more"))
+	if !got.DeniesAll || len(got.Denied) > count || !slices.Equal(got.Allowed, []string{"web"}) {
+		t.Errorf("above the limit, the guard is %.200s", fmt.Sprint(got))
+	}
+}
+
 func TestSearchDomains(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "resolv.conf")
-	if err := os.WriteFile(path, []byte("nameserver 127.0.0.11\nsearch lan. . corp.example\noptions ndots:0\n"), 0o600); err != nil {
+	if err := os.WriteFile(path, []byte("nameserver 127.0.0.11\nsearch lan. . corp.example a b c d e\noptions ndots:0\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	if got := searchDomains(path); !slices.Equal(got, []string{"lan", "corp.example"}) {
+	if got := searchDomains(path); !slices.Equal(got, strings.Fields("lan corp.example a b c d e")) {
 		t.Errorf("got %q", got)
 	}
 }

@@ -198,7 +198,7 @@ func (s *Service) stateOf(path string) (isServed, hasFailed bool) {
 // searchDomains returns the search domains in a container's resolv.conf. If that file is unknown or unreadable, it returns the
 // domains of the host, which Docker copies by default. The result is not nil.
 func searchDomains(resolvConf string) []string {
-	const maxSize, maxDomains = 16 << 10, 6
+	const maxSize = 16 << 10
 
 	text, err := sandbox.ReadEngineFile(resolvConf, maxSize)
 	if err != nil {
@@ -209,7 +209,7 @@ func searchDomains(resolvConf string) []string {
 
 	if config, err := dns.ClientConfigFromReader(bytes.NewReader(text)); err == nil {
 		for _, domain := range config.Search {
-			if domain = strings.Trim(domain, "."); domain != "" && len(domains) < maxDomains {
+			if domain = strings.Trim(domain, "."); domain != "" {
 				domains = append(domains, domain)
 			}
 		}
