@@ -473,6 +473,19 @@ func testPublish(t *testing.T, s *site) {
 	s.want.Put(publish("udp", "0.0.0.0:8080", "10.1.0.2:80"))
 	apply(t, s.k, s.want)
 	answers("one 192.0.2.2")
+
+	// A reply that the new target sends before the port leads to it must not leave a flow behind.
+	const earlyReply = "src=10.1.0.2 dst=192.0.2.2 sport=81 dport=5001 "
+
+	_, _ = s.one.query("udp", "192.0.2.2:5001", net.Dialer{LocalAddr: &net.UDPAddr{IP: net.IPv4(10, 1, 0, 2), Port: 81}})
+	contains(t, s.sh("cat /proc/net/nf_conntrack"), earlyReply)
+
+	s.want.Put(publish("udp", "0.0.0.0:8080", "10.1.0.2:81"))
+	apply(t, s.k, s.want)
+
+	if flows := s.sh("cat /proc/net/nf_conntrack"); strings.Contains(flows, earlyReply) {
+		t.Errorf("the flow of an early reply remains:\n%s", flows)
+	}
 }
 
 // A container can send only from its own addresses, and its TCP MSS is clamped to the route's MTU.
