@@ -1,9 +1,14 @@
 package driver
 
 import (
+	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/docker/go-plugins-helpers/network"
+
+	"github.com/isthmus-net/isthmus/driver/intent"
+	"github.com/isthmus-net/isthmus/internal/cluster"
 )
 
 // TestCopiedMAC gives the generated MAC address of a container to its successor, as Watchtower does.
@@ -45,4 +50,18 @@ func TestCopiedMAC(t *testing.T) {
 	h.ok(h.endpoint("next", "app", "10.1.0.2/16"))
 	h.check(h.mac("next") == substitute, "the MAC address of an IP address has changed")
 	startSuccessor(map[string]any{macKey: copied})
+}
+
+func TestOldestRequestedMACIsForgotten(t *testing.T) {
+	in := &intent.Intent{Networks: map[string]intent.Network{"app": {ID: "app", Def: cluster.Definition{Mode: intent.ModeMacvlan}}}}
+
+	var macs []cluster.MAC
+	for i := range maxRequestedMACs + 1 {
+		macs = append(macs, intent.DeriveMAC("host", fmt.Sprint(i)))
+		noteRequestedMAC(in, in.Networks["app"], macs[i])
+	}
+
+	if got := in.Networks["app"].RequestedMACs; !slices.Equal(got, macs[1:]) {
+		t.Errorf("the network has %d addresses, want the newest %d", len(got), maxRequestedMACs)
+	}
 }

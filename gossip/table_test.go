@@ -156,6 +156,20 @@ var drawRecord = rapid.Custom(func(t *rapid.T) cluster.Record {
 	return r
 })
 
+// TestTooManyNetworkNames checks that the record still arrives, with the first names in full.
+func TestTooManyNetworkNames(t *testing.T) {
+	var names []string
+	for _, letter := range "abcd" {
+		names = append(names, strings.Repeat(string(letter), cluster.NetworkNamesMax/4))
+	}
+
+	r := cluster.Record{Network: 1, NetworkNames: cluster.NamesOf(names)}
+
+	if got, ok := decodeRecord(r.Key(), encodeRecord(r)); !ok || got.NetworkNames != cluster.NamesOf(names[:3]) {
+		t.Errorf("got %q, %t", got.NetworkNames.List(), ok)
+	}
+}
+
 func TestRecordsSurviveEncoding(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		info := cluster.HostInfo{Name: rapid.String().Draw(t, "host"), VTEP: netip.MustParseAddr("fd00::1"), MTU: 9000, Version: "1"}
