@@ -28,6 +28,7 @@ type Member struct {
 	Host cluster.HostID
 
 	IsUnreachable bool
+	IsFailed      bool // this is the last record from a host that has failed
 
 	// IsOutranked is set if the container is not ready, and shares a name with a container that is more ready. Unless the
 	// container drains, only the containers of the same Compose project count.

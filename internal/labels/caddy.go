@@ -13,12 +13,21 @@ import (
 // caddy-docker-proxy merges the blocks of all containers. Two versions of a named matcher then match only the requests that
 // both describe, which can remove a protection. Two passwords for one user make Caddy reject its whole configuration.
 var (
+	caddyBlock   = regexp.MustCompile(`^caddy(?:_\d+)?$`)
 	caddyMatcher = regexp.MustCompile(`^(caddy(?:_\d+)?)(\.(?:[^@]*[._])?@[^.]+)(.*)$`)
 	caddyUser    = regexp.MustCompile(`^((caddy(?:_\d+)?)\.(?:.*[._])?basic_?auth(?:_\d+)?)\.([^.]+)$`)
 )
 
+// hasCaddyBlock reports whether a container defines a site or a snippet.
+func hasCaddyBlock(c Container) bool {
+	return slices.ContainsFunc(slices.Collect(maps.Keys(c.Labels)), caddyBlock.MatchString)
+}
+
 // caddyPart identifies a named matcher or a user in the replicas of one service.
-type caddyPart struct{ service, site, name string }
+type caddyPart struct {
+	service, site, name string
+	isUser              bool
+}
 
 // caddyParts returns the text of each part that replicas must define equally.
 func caddyParts(c Container) map[caddyPart]string {
@@ -27,9 +36,9 @@ func caddyParts(c Container) map[caddyPart]string {
 
 	for _, key := range slices.Sorted(maps.Keys(c.Labels)) {
 		if m := caddyMatcher.FindStringSubmatch(key); m != nil {
-			out[caddyPart{service, c.Labels[m[1]], m[2]}] += m[3] + "=" + c.Labels[key] + "\n"
+			out[caddyPart{service, c.Labels[m[1]], m[2], false}] += m[3] + "=" + c.Labels[key] + "\n"
 		} else if m := caddyUser.FindStringSubmatch(key); m != nil {
-			out[caddyPart{service, c.Labels[m[2]], c.Labels[m[1]] + " " + m[3]}] = c.Labels[key]
+			out[caddyPart{service, c.Labels[m[2]], c.Labels[m[1]] + " " + m[3], true}] = c.Labels[key]
 		}
 	}
 
@@ -53,15 +62,24 @@ func (s *Selection) omitCaddyConflicts() {
 	for _, c := range listed {
 		parts := caddyParts(*c)
 		for part, own := range parts {
+			// The replacement of a failed container can have any name.
+			if c.IsFailed && part.isUser {
+				part.service = ""
+			}
 			if other, exists := texts[part]; exists && other != own {
 				c.IsListed = false
 			}
 		}
 
-		if c.IsListed {
-			maps.Copy(texts, parts)
-		} else {
+		if !c.IsListed {
 			s.Superseded = append(s.Superseded, *c)
+			continue
+		}
+
+		for part, own := range parts {
+			texts[part] = own
+			part.service = ""
+			texts[part] = own
 		}
 	}
 }

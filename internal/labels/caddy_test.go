@@ -1,6 +1,7 @@
 package labels
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -22,7 +23,7 @@ func TestCaddyConflicts(t *testing.T) {
 			report.Labels[key] = value
 		}
 
-		return container.Member{Record: cluster.Record{Name: words[0], Listing: new(Budget).Describe(&report, options)}}
+		return container.Member{Record: cluster.Record{Name: words[0], Listing: new(Budget).Describe(&report, options)}, IsFailed: slices.Contains(words, "failed")}
 	}
 
 	for _, c := range []struct {
@@ -37,6 +38,13 @@ func TestCaddyConflicts(t *testing.T) {
 		{"web caddy=a caddy.basic_auth=/a caddy.basic_auth.admin=1", "web caddy=a caddy.basic_auth=/b caddy.basic_auth.admin=2", false},
 		{"web caddy=a caddy.@p.path=/a", "web caddy=b caddy.@p.path=/b", false},
 		{"web caddy=a caddy.@p.path=/a", "api caddy=a caddy.@p.path=/b", false},
+		{"web caddy=a caddy.basic_auth.admin=1", "api caddy=a caddy.basic_auth.admin=2", false},
+
+		{"auth failed caddy_1=(auth) caddy_1.basic_auth.admin=1", "web caddy=a caddy.import=auth", false},
+		{"admin failed caddy=a caddy.@p.path=/a", "web caddy=a caddy.@p.path=/b", false},
+		{"old failed caddy=a caddy.basic_auth.admin=1", "new caddy=a caddy.basic_auth.admin=2", true},
+		{"one failed caddy=a", "two caddy=a", true},
+		{"db failed", "web caddy=a", true},
 	} {
 		s := Select(Network{}, options.Readers()[0], []container.Member{replica(c.older, 1), replica(c.newer, 2)})
 

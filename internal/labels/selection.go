@@ -32,27 +32,29 @@ type Selection struct {
 func Select(n Network, reader Reader, members []container.Member) (s Selection) {
 	s.Reader = reader
 
-	routesOf := map[int]string{} // the draining and unreachable containers, by their index in s.Containers
+	routesOf := map[int]string{} // the draining, unreachable and failed containers, by their index in s.Containers
 	isServed := map[string]bool{}
 
 	for _, m := range members {
 		l, isPublished := Decode(m.Record)
+		isAccepted := n.accepts(reader, l.Options.PrefixesOf(reader.Name))
 
 		switch {
+		case m.IsFailed && !isAccepted:
 		case !isPublished && !m.HasAllNames():
 			s.Unreported = append(s.Unreported, m)
 		case l.TooLarge:
 			s.TooLarge = append(s.TooLarge, m)
-		case !n.accepts(reader, l.Options.PrefixesOf(reader.Name)):
+		case !isAccepted:
 			s.Unpublished = append(s.Unpublished, m)
 		default:
 			c := newContainer(n, m, l, reader.Prefixes)
 
-			switch routes := reader.Prefixes.routesOf(c.Labels); m.Readiness() {
-			case container.Ready:
-				isServed[routes] = routes != ""
-			case container.Draining, container.Unreachable, container.UnreachableUnready:
+			switch routes := reader.Prefixes.routesOf(c.Labels); {
+			case m.IsFailed || m.IsUnreachable || m.Readiness() == container.Draining:
 				routesOf[len(s.Containers)] = routes
+			case m.Readiness() == container.Ready:
+				isServed[routes] = routes != ""
 			}
 
 			s.Containers = append(s.Containers, c)
@@ -90,10 +92,10 @@ func (p Prefixes) routesOf(labels map[string]string) string {
 	return fmt.Sprintf("%q", labels) // The keys are sorted.
 }
 
-// Listed returns the number of containers in the reader's list.
+// Listed returns the number of running containers in the reader's list.
 func (s Selection) Listed() (count int) {
 	for _, c := range s.Containers {
-		if c.IsListed {
+		if c.IsListed && !c.IsFailed {
 			count++
 		}
 	}

@@ -29,6 +29,7 @@ type Container struct {
 	Host       cluster.HostID
 	Created    int64 // see Listing
 	IsDraining bool
+	IsFailed   bool // see container.Member; the container has no addresses
 	Withheld   Digest
 }
 
@@ -51,6 +52,13 @@ func newContainer(n Network, m container.Member, l Listing, prefixes Prefixes) C
 		Host:        m.Host,
 		Created:     l.Created,
 		IsDraining:  m.Draining,
+		IsFailed:    m.IsFailed,
+	}
+
+	// The sites and snippets of a failed host remain, because Caddy could otherwise serve their paths without protection.
+	if m.IsFailed {
+		c.Attachments = []Attachment{{Network: n}}
+		c.IsListed = hasCaddyBlock(c)
 	}
 
 	// The listing also contains the labels of other readers.
@@ -66,6 +74,8 @@ type View struct {
 	Networks   []Network
 	Grants     []Grant
 	Containers map[string]Container // by ID
+
+	own []string // see Sandbox
 }
 
 // Grant is an option labels.NAME that applies to the reader.
@@ -82,6 +92,9 @@ func (v *View) Prefixes() (out Prefixes) {
 
 	return out
 }
+
+// Sandbox returns the sorted IDs of the reader and its guests, or nothing if the engine has not reported the reader.
+func (v *View) Sandbox() []string { return slices.Compact(slices.Sorted(slices.Values(v.own))) }
 
 // Add adds a selection. own is the record of the reader in that network.
 func (v *View) Add(n Network, own cluster.Record, s Selection) {
@@ -102,6 +115,12 @@ func (v *View) Add(n Network, own cluster.Record, s Selection) {
 	if l, isReported := Decode(own); isReported {
 		v.Self = l.ID
 		v.merge(Container{ID: l.ID, Name: own.Name, Attachments: []Attachment{{n, own.IPv4, own.IPv6}}})
+	}
+
+	for _, r := range append(Guests(own), own) {
+		if l, isReported := Decode(r); isReported {
+			v.own = append(v.own, l.ID)
+		}
 	}
 }
 

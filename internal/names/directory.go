@@ -17,7 +17,8 @@ type Directory struct {
 	mu       sync.RWMutex
 	networks map[uint32]*network
 	hosts    map[cluster.HostID]records
-	stopped  map[cluster.HostID]bool // hosts whose plugins do not respond
+	stopped  map[cluster.HostID]bool       // hosts whose plugins do not respond
+	failed   map[cluster.HostID]failedHost // only Service.syncDirectory replaces it
 
 	unreachable map[cluster.HostInNetwork]bool
 

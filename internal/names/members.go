@@ -9,8 +9,8 @@ import (
 	"github.com/isthmus-net/isthmus/internal/labels"
 )
 
-// Members returns the containers of a network on all hosts that have not failed, sorted by address and followed by their
-// guests. It omits copies, and the local containers that have no name yet.
+// Members returns the containers of a network, sorted by address and followed by their guests. It omits copies, and the local
+// containers that have no name yet. Of a failed host, it returns only the containers with a listing.
 func (s *Service) Members(network uint32) []container.Member { return s.directory.members(network) }
 
 // LocalRecord returns the record of a local container as Members has it, or the zero record.
@@ -22,7 +22,7 @@ func (s *Service) LocalRecord(key cluster.RecordKey) cluster.Record {
 }
 
 func (d *Directory) members(id uint32) []container.Member {
-	members := d.containersIn(id)
+	members := append(d.containersIn(id), d.failedIn(id)...)
 
 	slices.SortFunc(members, func(a, b container.Member) int {
 		return cmp.Or(a.IPv4.Compare(b.IPv4), a.IPv6.Compare(b.IPv6), cmp.Compare(a.Host, b.Host))
@@ -30,7 +30,7 @@ func (d *Directory) members(id uint32) []container.Member {
 
 	for _, owner := range members {
 		for _, r := range labels.Guests(owner.Record) {
-			members = append(members, container.Member{Host: owner.Host, Record: r, IsUnreachable: owner.IsUnreachable})
+			members = append(members, container.Member{Host: owner.Host, Record: r, IsUnreachable: owner.IsUnreachable, IsFailed: owner.IsFailed})
 		}
 	}
 
@@ -64,7 +64,9 @@ func groupByName(members []container.Member) map[string][]*container.Member {
 
 	for i, m := range members {
 		for _, name := range container.ReplicaNames(m.Record) {
-			groups[name] = append(groups[name], &members[i])
+			if !m.IsFailed {
+				groups[name] = append(groups[name], &members[i])
+			}
 		}
 	}
 

@@ -148,12 +148,22 @@ func (s *Service) syncDirectory() (until time.Time) {
 	s.syncClaims(streams)
 
 	remotes := map[cluster.HostID]*remoteHost{}
+	failed := map[cluster.HostID]failedHost{}
+
 	for _, stream := range streams {
 		h := s.remotes[stream.Owner]
 
 		state := s.livenessOf(members[stream.Owner])
-		if state == dead || (state == unprobed && h == nil) {
+		isDown := state == dead || (state == unprobed && h == nil)
+
+		if f := s.directory.failed[stream.Owner].next(stream, isDown); len(f.streams) > 0 {
+			failed[stream.Owner] = f
+		}
+		if isDown {
 			continue
+		}
+		if f, remains := failed[stream.Owner]; remains {
+			callAgainAt(f.until)
 		}
 
 		if h == nil {
@@ -168,6 +178,8 @@ func (s *Service) syncDirectory() (until time.Time) {
 			callAgainAt(h.inheritUntil)
 		}
 	}
+
+	s.directory.setFailed(failed)
 
 	for host := range s.remotes {
 		if remotes[host] == nil {

@@ -23,6 +23,12 @@ var (
 		Harm:   "A restarted reader has no routes to the containers of the other hosts until isthmus reaches those hosts.",
 		More:   "The readers keep their routes in the meantime. See [what a reader sees](reverse-proxy.md#what-a-reader-sees).",
 	})
+	LabelsSettings = declare(Kind{
+		Code: "labels-settings", Level: Warning,
+		Cause:  "Traefik in {containers} gets no list of containers, because isthmus cannot read its settings: {seen}.",
+		Remedy: "Write out the address {address}, the constraints and the default rule in its command line, environment or configuration file. The plugin needs the Docker socket.",
+		More:   "Traefik keeps its routes in the meantime. See [Traefik's settings](reverse-proxy.md#traefiks-settings).",
+	})
 	LabelsUnserved = declare(Kind{
 		Code: "labels-unserved", Level: Warning,
 		Cause: "Labels cannot be read in {containers}: {seen}.",

@@ -26,7 +26,6 @@ type labelService struct {
 	server  *api.Server
 	changed chan struct{}
 	started time.Time
-	unread  chan struct{} // a proxy needs its settings
 
 	mu              sync.Mutex
 	sources         labelSources

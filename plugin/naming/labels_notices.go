@@ -22,11 +22,8 @@ func (l *labelService) proxyNotices() (notices []string) {
 	defer l.mu.Unlock()
 
 	for _, p := range l.proxies {
-		if p.view != nil {
+		if p.hasSettings {
 			notices = append(notices, p.notices(hostName)...)
-		} else if p.isUnanswered {
-			text := "Reader %s gets no list of containers until Docker answers the request for its settings. Check that docker inspect and docker cp work for it."
-			notices = append(notices, fmt.Sprintf(text, cluster.ShortID(p.id)))
 		}
 	}
 
@@ -50,18 +47,20 @@ func (l *labelService) proxyNotices() (notices []string) {
 var changeTexts = map[traefik.ChangeKind]string{
 	traefik.Superseded: "Reader %[1]s does not see %[2]s, because another container of the same site defines the %[3]s differently. " +
 		"Finish the rolling update, or give all replicas the same labels.",
-	traefik.Separated: "Reader %[1]s gets %[2]s as a separate site, because a container with other labels also has the %[3]s. " +
-		"Unless a rolling update is in progress, give each site its own names.",
-	traefik.Undefined: "Reader %[1]s refuses some requests for %[2]s, because no available container defines the %[3]s. " +
-		"Start the container that defines it, or correct the name.",
-	traefik.Constrained: "Reader %[1]s does not see %[2]s, because its constraints may exclude them by a label that is not selected.",
+	traefik.Exposed: "Reader %[1]s does not see %[2]s, because another site also defines the %[3]s, and its routers would bypass the middlewares. " +
+		"Give each site's service its own name.",
+	traefik.Weaker: "Reader %[1]s refuses the requests of the %[3]s on %[2]s, because a replica has other middlewares for them. " +
+		"Finish the rolling update, or remove the replica's host if it has failed.",
+	traefik.Remembered: "Reader %[1]s keeps the middlewares of %[2]s, and refuses the requests that only they could serve with a middleware. " +
+		"This ends when their host returns or is removed.",
+	traefik.Constrained: "Reader %[1]s does not see %[2]s, because its constraints or its default rule use a label that is not selected.",
 	traefik.Reflecting: "Reader %[1]s does not see %[2]s, because a server with port " + labels.Port + " could show all labels to visitors. " +
 		"Use another port.",
 }
 
 func (p *proxy) notices(hostName func(cluster.HostID) string) (out []string) {
 	reader := p.view.Grants[0].Reader.Name
-	if own, exists := p.view.Containers[p.id]; exists {
+	if own, exists := p.view.Containers[p.view.Self]; exists {
 		reader = own.Name
 	}
 
@@ -69,15 +68,11 @@ func (p *proxy) notices(hostName func(cluster.HostID) string) (out []string) {
 		out = append(out, fmt.Sprintf(changeTexts[change.Kind], reader, containersText(containers, hostName), change.Subject))
 	}
 
-	if keys := slices.DeleteFunc(p.settings.ConstraintKeys(), p.view.Prefixes().Selects); len(keys) > 0 {
+	if keys := slices.DeleteFunc(p.settings.Keys(), p.view.Prefixes().Selects); len(keys) > 0 {
 		g := p.view.Grants[slices.IndexFunc(p.view.Grants, func(g labels.Grant) bool { return g.Reader.Prefixes.SelectsTraefik() })]
 
-		out = append(out, fmt.Sprintf("Reader %s has constraints on labels that it cannot see. Set the option labels.%s=%s,%s of network %s.",
+		out = append(out, fmt.Sprintf("Reader %s has constraints or a default rule with labels that it cannot see. Set the option labels.%s=%s,%s of network %s.",
 			reader, g.Reader.Name, g.Reader.Prefixes, strings.ToLower(strings.Join(keys, ",")), g.Network.Name))
-	}
-
-	if p.err != nil {
-		out = append(out, fmt.Sprintf("Reader %s may have constraints that isthmus cannot check: %v. Select every label that they use.", reader, p.err))
 	}
 
 	return out

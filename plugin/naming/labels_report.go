@@ -24,7 +24,7 @@ func (s *Service) readerStatuses(n driver.DockerNetwork) (out []labels.ReaderSta
 	members := s.Resolver.Members(n.Cluster)
 
 	for _, reader := range n.Readers.Readers() {
-		named := slices.DeleteFunc(slices.Clone(members), func(m container.Member) bool { return !reader.HasName(m.Record) })
+		named := slices.DeleteFunc(slices.Clone(members), func(m container.Member) bool { return m.IsFailed || !reader.HasName(m.Record) })
 
 		out = append(out, labels.ReaderStatus{
 			Name:       reader.Name,
@@ -57,6 +57,10 @@ func (s *Service) labelProblems() (out []problem.Problem) {
 
 	if containers, err := s.failedContainers(s.labels.server.Errors()); err != nil {
 		out = append(out, unservedProblem(containers, err.Error()))
+	}
+
+	if containers, err := s.failedContainers(s.labels.unreadSettings()); err != nil {
+		out = append(out, problem.New(problem.LabelsSettings, problem.Facts{Address: api.Address, Seen: err.Error(), Words: problem.Words{"containers": containers}}))
 	}
 
 	if waiting := s.labels.waitingReaders(); len(waiting) > 0 {

@@ -1,7 +1,6 @@
 package naming
 
 import (
-	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -9,29 +8,39 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/isthmus-net/isthmus/internal/cluster"
+	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/engine"
 	"github.com/isthmus-net/isthmus/internal/engine/enginetest"
-	"github.com/isthmus-net/isthmus/internal/labels/traefik"
+	"github.com/isthmus-net/isthmus/internal/labels"
+	"github.com/isthmus-net/isthmus/internal/labels/api"
 )
 
-// TestUnknownSettings checks that a proxy gets no list while its constraints are unknown because the engine does not answer.
+// TestUnknownSettings checks that Traefik gets a list only if its settings are known.
 func TestUnknownSettings(t *testing.T) {
 	enginetest.Run(t)
 
+	reader := []string{"proxy"}
 	hangUp := func(http.ResponseWriter) { panic(http.ErrAbortHandler) }
 	status := func(code int) func(http.ResponseWriter) {
 		return func(w http.ResponseWriter) { w.WriteHeader(code) }
 	}
-	process := func(w http.ResponseWriter) { fmt.Fprint(w, `{"Args": []}`) }
+	script := func(w http.ResponseWriter) { fmt.Fprint(w, `{"Args": ["/start.sh"]}`) }
+	process := func(w http.ResponseWriter) {
+		fmt.Fprintf(w, `{"Args": ["--providers.docker.endpoint=tcp://%s"]}`, api.Address)
+	}
 
 	for name, c := range map[string]struct {
 		inspect, archive func(http.ResponseWriter)
-		waits            bool
+		ids              []string
+		want             string
 	}{
-		"no file":               {process, status(http.StatusNotFound), false},
-		"files are forbidden":   {process, status(http.StatusForbidden), false},
-		"no inspection":         {hangUp, hangUp, true},
-		"the connection closes": {process, hangUp, true},
+		"no file":               {process, status(http.StatusNotFound), reader, "a list"},
+		"a script":              {script, status(http.StatusNotFound), reader, "do not contain"},
+		"no socket":             {process, status(http.StatusNotFound), nil, "no access to the Docker socket"},
+		"files are forbidden":   {process, status(http.StatusForbidden), reader, "read /"},
+		"no inspection":         {hangUp, hangUp, reader, "waiting"},
+		"the connection closes": {process, hangUp, reader, "waiting"},
 	} {
 		socket := filepath.Join(t.TempDir(), "s")
 
@@ -50,16 +59,30 @@ func TestUnknownSettings(t *testing.T) {
 		go server.Serve(listener)
 		defer server.Close()
 
-		l := &labelService{service: &Service{cfg: Config{Engine: engine.New(socket)}}}
-		if _, err := l.settingsOf(t.Context(), "proxy"); errors.Is(err, errNoAnswer) != c.waits {
-			t.Errorf("%s: got %v", name, err)
+		p := &proxy{ids: c.ids}
+		l := &labelService{service: &Service{cfg: Config{Engine: engine.New(socket)}}, proxies: map[string]*proxy{"sandbox": p}}
+		p.settings, p.err = l.settingsOf(c.ids)
+
+		view := &labels.View{}
+		own := cluster.Record{}
+		for _, id := range c.ids {
+			own.Listing = new(labels.Budget).Describe(&container.Report{Container: id}, "proxy=traefik")
 		}
-	}
+		view.Add(labels.Network{}, own, labels.Selection{Reader: labels.Reader{Prefixes: labels.Prefixes{"traefik"}}})
 
-	p := &proxy{}
-	l := &labelService{proxies: map[string]*proxy{"sandbox": p}}
+		p.hasSettings = p.err == nil
+		accesses := map[string]api.Access{"sandbox": {View: view}}
+		l.adaptToTraefik(accesses)
 
-	if !l.setSettings("sandbox", p, traefik.Settings{}, errNoAnswer) || p.hasSettings {
-		t.Error("the proxy gets a list with the default settings")
+		got := "waiting"
+		if access := accesses["sandbox"].ForTraefik; access.View != nil {
+			got = "a list"
+		} else if access.Refusal != nil {
+			got = access.Refusal.Error()
+		}
+
+		if !strings.Contains(got, c.want) || accesses["sandbox"].View != view {
+			t.Errorf("%s: got %s", name, got)
+		}
 	}
 }

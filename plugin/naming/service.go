@@ -78,7 +78,6 @@ func New(cfg Config) *Service {
 	s.listener.service = s
 	s.balancer = balancer.New(sandbox.Dir, log)
 	s.labels = &labelService{service: s, server: api.New(api.Config{Dir: sandbox.Dir}), changed: make(chan struct{}, 1), started: time.Now()}
-	s.labels.unread = make(chan struct{}, 1)
 	s.Publisher = &names.Publisher{Local: s, Gossip: cfg.Gossip, Aliases: names.NewAliases(managers.taskAliases, log), Readers: s.readerOptions, IsClosed: isClosed}
 	s.Publisher.Claims = names.NewClaimer(cfg.Self, claimHost{s}, loadClaims(cfg.DB, log), log)
 	s.Resolver = names.NewService(names.Config{
@@ -269,7 +268,6 @@ func (s *Service) Run(ctx context.Context) error {
 	group.Go(func() error { return s.Publisher.Claims.Run(ctx) })
 	group.Go(func() error { return s.Resolver.Run(ctx) })
 	group.Go(func() error { return s.labels.run(ctx) })
-	group.Go(func() error { return s.labels.readSettings(ctx) })
 
 	if s.cfg.Listen.IsValid() {
 		group.Go(func() error { return s.listener.run(ctx) })

@@ -32,7 +32,7 @@ func (h *handler) streamEvents(w http.ResponseWriter, r *http.Request) {
 
 	for reported := (*labels.View)(nil); ; {
 		access, changed := h.current()
-		if access.IsDenied {
+		if access = access.forClient(r); access.IsDenied || access.Refusal != nil {
 			return
 		}
 

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -12,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -33,6 +33,21 @@ const (
 type Access struct {
 	IsDenied bool
 	View     *labels.View
+	Refusal  error // the answer to every request
+
+	// ForTraefik, if it is set, applies to the clients that may be Traefik.
+	ForTraefik *Access
+}
+
+// Some releases of Traefik send the default User-Agent of a library, so every unknown client may be Traefik.
+var otherClient = regexp.MustCompile(`(?i)^(curl|wget|docker-client|docker-sdk-|python|prometheus)`)
+
+func (a Access) forClient(r *http.Request) Access {
+	if a.ForTraefik == nil || otherClient.MatchString(r.UserAgent()) {
+		return a
+	}
+
+	return *a.ForTraefik
 }
 
 var errNoReader = errors.New("this container may not read labels; give it the name or alias of a reader, " +
@@ -56,6 +71,8 @@ type handler struct {
 	snapshots map[string]*snapshot // by User-Agent
 	active    int                  // requests that are being answered, except for event streams
 	lastUsed  time.Time            // of the latest answer or event
+
+	hasRefused atomic.Bool // a client has received an Access.Refusal
 }
 
 func newHandler() *handler {
@@ -105,22 +122,21 @@ func (h *handler) isIdleFor(d time.Duration) bool {
 }
 
 // awaitAccess returns the zero Access after a timeout.
-func (h *handler) awaitAccess(ctx context.Context) Access {
-	access, changed := h.current()
+func (h *handler) awaitAccess(r *http.Request) Access {
+	for deadline := time.Now().Add(holdTimeout); ; {
+		access, changed := h.current()
+		access = access.forClient(r)
 
-	for deadline := time.Now().Add(holdTimeout); access == (Access{}) && time.Now().Before(deadline); access, changed = h.current() {
-		if !notify.Wait(ctx, changed, time.Until(deadline)) {
-			break
+		if access != (Access{}) || !time.Now().Before(deadline) || !notify.Wait(r.Context(), changed, time.Until(deadline)) {
+			return access
 		}
 	}
-
-	return access
 }
 
 var versionPrefix = regexp.MustCompile(`^/v[0-9]+\.[0-9]+/`)
 
 func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	access := h.awaitAccess(r.Context())
+	access := h.awaitAccess(r)
 	path := versionPrefix.ReplaceAllString(r.URL.Path, "/")
 
 	// A sandbox with the sysctl route_localnet accepts packets for loopback addresses from its neighbors.
@@ -134,6 +150,9 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		h.send(w, r, failure(http.StatusForbidden, errForwarded))
 	case !isRead:
 		h.send(w, r, failure(http.StatusForbidden, errUnsupported))
+	case access.Refusal != nil:
+		h.hasRefused.Store(true)
+		h.send(w, r, failure(http.StatusForbidden, access.Refusal))
 	case access.View == nil:
 		h.send(w, r, failure(http.StatusServiceUnavailable, errNotReady))
 	case path == "/events":

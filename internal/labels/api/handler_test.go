@@ -374,3 +374,19 @@ func TestCloseWaits(t *testing.T) {
 		})
 	}
 }
+
+// TestClients checks which clients get the view for Traefik.
+func TestClients(t *testing.T) {
+	adapted := &Access{View: viewOf("adapted")}
+
+	for agent, want := range map[string]bool{
+		"Traefik 3.7.1": true, "Go-http-client/1.1": true, "moby-client/v0.4.0": true, "": true, "unknown (curl)": true,
+		"curl/7.88.1": false, "Wget": false, "Docker-Client/28.5.2 (linux)": false, "docker-sdk-python/7.1.0": false, "Prometheus/3.5.0": false,
+	} {
+		r := &http.Request{Header: http.Header{"User-Agent": {agent}}}
+
+		if got := (Access{View: viewOf(), ForTraefik: adapted}).forClient(r); (got == *adapted) != want {
+			t.Errorf("%q gets %+v", agent, got)
+		}
+	}
+}

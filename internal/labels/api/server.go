@@ -134,6 +134,14 @@ func (s *Server) Errors() map[string]error {
 	return out
 }
 
+// HasRefused reports whether a client in a sandbox has received an Access.Refusal.
+func (s *Server) HasRefused(path string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	return s.listeners[path] != nil && s.listeners[path].hasRefused.Load()
+}
+
 // Close lets the readers finish their current requests, and closes all ports.
 func (s *Server) Close() {
 	s.mu.Lock()

@@ -22,8 +22,7 @@ type snapshot struct {
 	used        time.Time
 }
 
-// viewFor returns the view that answers a request. The User-Agent separates the clients in a sandbox, but it cannot identify
-// Traefik, because some releases send Go's default.
+// viewFor returns the view that answers a request. The User-Agent separates the clients in a sandbox.
 func (h *handler) viewFor(r *http.Request, path string, current *labels.View) *labels.View {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -10,7 +10,7 @@ import (
 	"github.com/isthmus-net/isthmus/internal/labels"
 )
 
-// Report describes how Adapt has changed a view.
+// Report describes how a view differs from the labels.
 type Report map[Change][]labels.Container
 
 // Change is something that has happened to containers. Subject names a definition, if there is one.
@@ -24,111 +24,127 @@ type ChangeKind int
 
 // The kinds of changes.
 const (
-	Superseded  ChangeKind = iota // omitted, because another version of the site defines the subject differently
-	Separated                     // served with other names, because another site uses the name of the subject
-	Undefined                     // refuses the requests that need the subject
-	Constrained                   // omitted, because a label that the reader cannot see may exclude it
+	Superseded  ChangeKind = iota // omitted, because a replica defines the subject differently
+	Exposed                       // omitted, because the routers of another site would reach it through the subject
+	Constrained                   // omitted, because the settings use a label that the reader cannot see
 	Reflecting                    // omitted, because it would forward requests to the port for labels
+	Remembered                    // on a failed host, with guards or middlewares
+	Weaker                        // behind a guard, because a replica has other middlewares for the subject
 )
 
-// refusals are middlewares that refuse every request in all releases of Traefik. No connection to port 0 can succeed.
-var refusals = map[string]definition{
-	"http": {"forwardauth.address": {"forwardauth.address", "http://127.0.0.1:0"}},
-	"tcp":  {"inflightconn.amount": {"inflightconn.amount", "0"}},
+// member is a container that Traefik may use. It has its own copy of the labels.
+type member struct {
+	labels.Container
+	config      config
+	site        string // the implicit name, and the suffix from adapter.separate
+	selectors   map[string]string
+	scope       string // equal for the containers that can replace each other
+	protections int
 }
 
-// noService is Traefik's own service that answers with status 418.
-const noService = "noop@internal"
-
-// route is a router with its rule.
-type route struct {
-	router name
-	rule   string
+func (m *member) isHealthy() bool {
+	return !m.Paused && slices.Contains([]string{"", "none", "healthy"}, m.Health)
 }
 
-// pool is the part of a service that the containers with one implicit name contribute.
-type pool struct {
-	service  name
-	identity string
+func (m *member) isServed() bool { return m.IsListed && !m.IsFailed && m.isHealthy() }
+
+// slot is a name within a site or a scope.
+type slot struct {
+	group string
+	name  name
 }
 
-// merger builds the configuration that Traefik will have.
-type merger struct {
-	view     *labels.View
-	settings Settings
-	report   Report
-
-	texts       map[name]string
-	middlewares config
-	isAvailable map[name]bool // the services that Traefik will create
-	owners      map[route]*version
-	rules       map[pool]map[string]bool
+type adapter struct {
+	view    labels.View
+	members []*member // the oldest is the first
+	report  Report
 }
 
-// Adapt changes a view so that Traefik finds no conflict and no undefined middleware in it. It modifies no label map, because
-// other views share them.
-func Adapt(view *labels.View, settings Settings) Report {
-	m := &merger{
-		view: view, settings: settings, report: Report{},
-		texts: map[name]string{}, middlewares: config{}, isAvailable: map[name]bool{}, owners: map[route]*version{}, rules: map[pool]map[string]bool{},
-	}
+// Adapt returns the view that a Traefik with the settings gets.
+func Adapt(view *labels.View, settings Settings) (*labels.View, Report) {
+	a := &adapter{view: *view, report: Report{}}
+	a.view.Containers = maps.Clone(view.Containers)
 
-	candidates, unlisted, ignored := m.classify()
-	versions := versionsOf(candidates)
-
-	var accepted []*version
-	for _, v := range versions {
-		if m.accept(v) {
-			accepted = append(accepted, v)
+	for _, c := range view.Containers {
+		if selectors, isDisabled := settings.selectors(c); !isDisabled {
+			c.Labels = maps.Collect(maps.All(c.Labels))
+			a.members = append(a.members, &member{Container: c, config: parse(c), selectors: selectors, scope: hash(implicitName(c), selectors)})
 		}
 	}
 
-	// A middleware remains valid while its container drains or is omitted.
-	for _, v := range append(versions, versionsOf(unlisted)...) {
-		m.addMiddlewares(v.replicas[0].config)
-	}
+	slices.SortFunc(a.members, func(a, b *member) int { return cmp.Or(cmp.Compare(a.Created, b.Created), cmp.Compare(a.ID, b.ID)) })
+	a.separate()
 
-	for _, v := range accepted {
-		for _, r := range v.replicas {
-			m.serve(r, v.renames)
+	for _, m := range a.members {
+		if settings.dependOnWithheld(m) {
+			a.omit(m, Change{Kind: Constrained})
+			maps.DeleteFunc(m.config, func(n name, _ definition) bool { return n.kind == middlewares }) // They may be excluded too.
+		} else if reflects(m.Container) {
+			a.omit(m, Change{Kind: Reflecting})
 		}
 	}
 
-	// This has an effect on Traefik only if the settings are wrong.
-	for _, v := range versionsOf(ignored) {
-		if len(v.conflicts(m.texts)) > 0 {
-			for _, r := range v.replicas {
-				m.omit(r.Container)
+	all := a.routers()
+
+	a.omitSuperseded()
+	a.omitExposed(all)
+	a.addGuards(all)
+	a.keepMiddlewares()
+
+	for _, m := range a.members {
+		a.view.Containers[m.ID] = m.Container
+	}
+
+	return &a.view, a.report
+}
+
+func (a *adapter) note(m *member, change Change) {
+	a.report[change] = append(a.report[change], m.Container)
+}
+
+func (a *adapter) omit(m *member, change Change) {
+	if m.isServed() {
+		a.note(m, change)
+	}
+
+	m.IsListed = false
+}
+
+// separate renames the implicit services of the containers that share a name, but no router, with an older container.
+// They are different sites on different hosts, and Traefik would distribute the requests of each site among all of them.
+func (a *adapter) separate() {
+	sites := map[slot]string{} // by implicit name and router
+	isTaken := map[string]bool{}
+
+	for _, m := range a.members {
+		implicit, own := implicitName(m.Container), m.config.names(routers)
+
+		for _, n := range own {
+			m.site = cmp.Or(m.site, sites[slot{implicit, n}])
+		}
+		if m.site == "" && isTaken[implicit] {
+			m.site = implicit + "-" + hash(own)[:8]
+		}
+
+		m.site = cmp.Or(m.site, implicit)
+		isTaken[implicit] = true
+
+		for _, n := range own {
+			sites[slot{implicit, n}] = m.site
+
+			if service := n.reference(services, implicit); m.site != implicit && m.config[service] != nil && len(m.config[service]) == 0 {
+				m.Labels[n.reference(services, m.site).key(serverPrefix+"port")] = "" // This repeats the default.
+
+				if key := m.config[n]["service"].key; key != "" && m.config.serviceOf(n) == service {
+					m.Labels[key] = m.site
+				}
 			}
 		}
-	}
 
-	return m.report
-}
-
-// classify divides the containers. Traefik itself skips the ignored containers, which may belong to another Traefik.
-func (m *merger) classify() (candidates, unlisted, ignored []labels.Container) {
-	for _, c := range m.view.Containers {
-		isEnabled := isSet(c, "traefik.enable", !m.settings.needsEnable)
-		seen, actual := m.settings.constraint.evaluate(c)
-
-		switch {
-		case !isEnabled || seen == no:
-			ignored = append(ignored, c)
-		case actual != yes:
-			m.omit(c)
-			m.note(Change{Kind: Constrained}, c)
-		case reflects(c):
-			m.omit(c)
-			m.note(Change{Kind: Reflecting}, c)
-		case c.IsListed:
-			candidates = append(candidates, c)
-		default:
-			unlisted = append(unlisted, c)
+		if m.site != implicit {
+			m.config = parse(m.Container)
 		}
 	}
-
-	return candidates, unlisted, ignored
 }
 
 var apiPort = regexp.MustCompile(`:0*` + labels.Port + `\b`)
@@ -145,172 +161,55 @@ func reflects(c labels.Container) bool {
 	return false
 }
 
-func (m *merger) omit(c labels.Container) {
-	c.IsListed = false
-	m.view.Containers[c.ID] = c
-}
+// omitSuperseded leaves one version of each site, because Traefik would refuse the site until a rolling update has ended.
+// Protection takes precedence over age, so that the clocks of the hosts cannot delay it.
+func (a *adapter) omitSuperseded() {
+	served := slices.DeleteFunc(slices.Clone(a.members), func(m *member) bool { return !m.isServed() })
+	slices.Reverse(served)
+	slices.SortStableFunc(served, func(a, b *member) int { return cmp.Compare(b.protections, a.protections) })
 
-// note reports a change, unless Traefik would not have used the container anyway.
-func (m *merger) note(change Change, c labels.Container) {
-	if c.IsListed && m.isUsed(c) {
-		m.report[change] = append(m.report[change], c)
-	}
-}
+	accepted := map[string]config{}
 
-func (m *merger) isUsed(c labels.Container) bool {
-	return isHealthy(c) || m.settings.allowsEmptyServices || isSet(c, "traefik.docker.allownonrunning", false)
-}
+	for _, m := range served {
+		key, names := m.scope+m.site, m.config.names(routers, middlewares, services)
+		known := accepted[key]
 
-// accept adds a version to the configuration, or omits its containers.
-func (m *merger) accept(v *version) bool {
-	if conflicts := m.conflictsInSite(v); len(conflicts) > 0 {
-		for _, r := range v.replicas {
-			m.omit(r.Container)
-			m.note(Change{Superseded, conflicts[0]}, r.Container)
-		}
-
-		return false
-	}
-
-	if conflicts := append(v.conflicts(m.texts), m.foreignServices(v)...); len(conflicts) > 0 {
-		m.separate(v, conflicts[0])
-	}
-
-	m.add(v)
-
-	return true
-}
-
-// conflictsInSite returns the definitions in which a version differs from the accepted versions of the same site.
-func (m *merger) conflictsInSite(v *version) (names []string) {
-	isCompared := map[*version]bool{nil: true}
-
-	for router, rule := range v.rules {
-		owner := m.owners[route{router, rule}]
-		if !isCompared[owner] && v.isSameSite(owner) {
-			names = append(names, v.conflicts(owner.texts)...)
-		}
-
-		isCompared[owner] = true
-	}
-
-	slices.Sort(names)
-
-	return names
-}
-
-// foreignServices returns the services that a version shares with containers that have its name, but none of its rules.
-func (m *merger) foreignServices(v *version) (names []string) {
-	own := slices.Collect(maps.Values(v.rules))
-
-	for n := range v.texts {
-		known := m.rules[pool{n, v.identity}]
-		if len(known) > 0 && len(own) > 0 && !slices.ContainsFunc(own, func(rule string) bool { return known[rule] }) {
-			names = append(names, n.String())
-		}
-	}
-
-	slices.Sort(names)
-
-	return names
-}
-
-// separate renames all definitions whose names are taken. The containers are then reachable only through their own routers.
-func (m *merger) separate(v *version, subject string) {
-	v.renames = map[name]string{}
-
-	for n := range v.texts {
-		if _, isTaken := m.texts[n]; isTaken {
-			v.renames[n] = n.id + "-" + v.key[:12]
-		}
-	}
-
-	for _, r := range v.replicas {
-		m.note(Change{Separated, subject}, r.Container)
-	}
-}
-
-func (m *merger) add(v *version) {
-	served := v.replicas[0].config.renamed(v.renames)
-	isUsed := m.isUsed(v.replicas[0].Container)
-
-	m.addMiddlewares(served)
-	maps.Copy(m.texts, served.texts())
-
-	for n := range served {
-		if n.kind == services {
-			m.isAvailable[n] = m.isAvailable[n] || isUsed
-			m.addRules(pool{n, v.identity}, v.rules)
-		}
-	}
-
-	for router, rule := range v.rules {
-		m.owners[route{router, rule}] = cmp.Or(m.owners[route{router, rule}], v)
-	}
-}
-
-func (m *merger) addRules(p pool, rules map[name]string) {
-	if m.rules[p] == nil {
-		m.rules[p] = map[string]bool{}
-	}
-
-	for _, rule := range rules {
-		m.rules[p][rule] = true
-	}
-}
-
-// addMiddlewares adds the middlewares whose names are not taken.
-func (m *merger) addMiddlewares(c config) {
-	for n, d := range c {
-		if n.kind == middlewares && m.middlewares[n] == nil {
-			m.middlewares[n] = d
-			m.texts[n] = d.text()
+		if i := slices.IndexFunc(names, func(n name) bool { return known[n] != nil && !known[n].equals(m.config[n]) }); i >= 0 {
+			a.omit(m, Change{Superseded, names[i].String()})
+		} else if known == nil {
+			accepted[key] = maps.Clone(m.config)
+		} else {
+			maps.Copy(known, m.config)
 		}
 	}
 }
 
-// serve gives a container a copy of each middleware that it refers to, so that its routers depend on no other container.
-func (m *merger) serve(r replica, renames map[name]string) {
-	served := r.config.renamed(renames)
-	isChanged := len(renames) > 0
+// omitExposed omits each protected container that defines the same service as another site, but lacks one of its routers.
+// A router that only refers to a service does not count, because that is on purpose.
+func (a *adapter) omitExposed(all []*router) {
+	users := map[name]map[name]bool{} // the routers of each service
+	inSite := map[slot]bool{}
 
-	for queue := slices.Collect(maps.Keys(served)); len(queue) > 0; queue = queue[1:] {
-		n := queue[0]
-
-		// A router without middlewares protects nothing, and may be meant to exist only while its service does.
-		mayProtect := n.protocol == "http" && (n.kind != routers || served[n]["middlewares"].value != "")
-
-		served[n] = served[n].withReferences(n.protocol, func(target name) string {
-			switch {
-			case target.kind == middlewares && served[target] == nil:
-				served[target] = m.middleware(target, r.Container)
-				queue = append(queue, target)
-				isChanged = true
-			case target.kind == services && mayProtect && !m.isAvailable[target] && m.isUsed(r.Container):
-				m.note(Change{Undefined, target.String()}, r.Container)
-				isChanged = true
-
-				return noService
+	for _, r := range all {
+		if service := r.config.serviceOf(r.name); r.isServed() && r.config[service] != nil {
+			if users[service] == nil {
+				users[service] = map[name]bool{}
 			}
 
-			return target.id
-		})
+			users[service][r.name], inSite[slot{r.site, r.name}] = true, true
+		}
 	}
 
-	if isChanged {
-		r.Labels = served.replaceIn(r.Labels)
-		m.view.Containers[r.ID] = r.Container
+	for _, m := range a.members {
+		for _, service := range m.config.names(services) {
+			for router := range users[service] {
+				if m.protections == 0 || !m.isServed() {
+					break
+				}
+				if m.config[router] == nil && !inSite[slot{m.site, router}] {
+					a.omit(m, Change{Exposed, service.String()})
+				}
+			}
+		}
 	}
-}
-
-// middleware returns the definition of a middleware that a container refers to, or a refusal.
-func (m *merger) middleware(n name, user labels.Container) definition {
-	if d := m.middlewares[n]; d != nil {
-		return d
-	}
-
-	m.note(Change{Undefined, n.String()}, user)
-	m.texts[n] = refusals[n.protocol].text()
-
-	return refusals[n.protocol]
 }

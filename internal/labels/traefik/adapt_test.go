@@ -43,7 +43,7 @@ func viewOf(lines ...string) *labels.View {
 		}
 
 		record := cluster.Record{Name: name, Draining: slices.Contains(words, "draining"), Listing: new(labels.Budget).Describe(&report, options)}
-		members = append(members, container.Member{Record: record, IsOutranked: slices.Contains(words, "outranked")})
+		members = append(members, container.Member{Record: record, IsOutranked: slices.Contains(words, "outranked"), IsFailed: slices.Contains(words, "failed")})
 	}
 
 	view := &labels.View{}
@@ -52,21 +52,39 @@ func viewOf(lines ...string) *labels.View {
 	return view
 }
 
-var suffix = regexp.MustCompile(`-[0-9a-f]{12}\b`)
+var (
+	suffix   = regexp.MustCompile(`-[0-9a-f]{8}\b`)
+	guardKey = regexp.MustCompile(`^routers\.\w+-guard-X\.`)
+)
 
-// changes describes the omitted containers, and the labels that containers have gained.
+// changes describes the omitted containers, the labels that containers have gained, and the added containers.
 func changes(before, after *labels.View) string {
 	var out []string
 
 	for id, c := range after.Containers {
-		if before.Containers[id].IsListed && !c.IsListed {
+		old, exists := before.Containers[id]
+		if old.IsListed && !c.IsListed {
 			out = append(out, id+" omitted")
 		}
 
+		var added []string
+		kind := "placeholder"
+
 		for key, value := range c.Labels {
-			if old, exists := before.Containers[id].Labels[key]; !exists || old != value {
-				out = append(out, suffix.ReplaceAllString(id+" "+strings.TrimPrefix(key, "traefik.")+"="+value, "-X"))
+			text := suffix.ReplaceAllString(strings.TrimPrefix(key, "traefik.http.")+"="+value, "-X")
+			if guardKey.MatchString(text) {
+				kind = "guard"
 			}
+
+			if previous, had := old.Labels[key]; exists && (!had || previous != value) {
+				out = append(out, id+" "+text)
+			} else if !exists && !strings.Contains(key, "isthmus-") {
+				added = append(added, guardKey.ReplaceAllString(text, ""))
+			}
+		}
+
+		if slices.Sort(added); !exists {
+			out = append(out, kind+" "+strings.Join(added, " "))
 		}
 	}
 
@@ -77,13 +95,13 @@ func changes(before, after *labels.View) string {
 
 func TestAdapt(t *testing.T) {
 	const (
-		site      = " R.web.rule=Host(`a`) "
+		site      = " R.web.rule=Host(`a`) " // priority 9
 		otherSite = " R.web.rule=Host(`b`) "
 		protected = site + "R.web.middlewares=auth "
 		oldAuth   = " M.auth.basicauth.users=old "
 		newAuth   = " M.auth.basicauth.users=new "
-		redirect  = " R.all.rule=HostRegexp(`.*`) "
-		refusal   = "http.middlewares.auth.forwardauth.address=http://127.0.0.1:0"
+		shared    = " S.s.loadbalancer.server.port=1 "
+		guard     = "guard priority=8 rule=Host(`a`)"
 	)
 
 	for _, c := range []struct {
@@ -91,64 +109,63 @@ func TestAdapt(t *testing.T) {
 		containers  []string
 		want        string
 	}{
-		{"replicas", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + oldAuth}, ""},
-		{"new password", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + newAuth}, "1 omitted"},
-		{"undated", "", []string{"web/1" + protected + newAuth, "web/2 undated" + protected + oldAuth}, "2 omitted"},
-		{"starting", "", []string{"web/1" + protected + oldAuth, "web/2 sick" + protected + newAuth}, "2 omitted"},
-		{"draining", "", []string{"web/1" + protected + oldAuth, "web/2 draining" + protected + newAuth}, "2 omitted"},
-		{"more middlewares", "", []string{"web/1" + protected + oldAuth, "web/2" + site}, "2 omitted"},
+		{"public", "", []string{"web/1" + site, "web/2 failed" + site}, ""},
+		{"replicas", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + oldAuth}, guard},
+		{"new password", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + newAuth}, "1 omitted; " + guard},
+		{"undated", "", []string{"web/1" + protected + newAuth, "web/2 undated" + protected + oldAuth}, "2 omitted; " + guard},
+		{"more middlewares", "", []string{"web/1" + protected + oldAuth, "web/2" + site}, "2 omitted; " + guard},
 		{"new router", "", []string{"web/1" + site, "web/2" + site + "R.api.rule=Host(`api`)"}, ""},
-		{"other container name", "", []string{"blue/1" + site, "green/2" + site}, "1 omitted"},
+		{"new rule", "", []string{"web/1" + protected + "R.web.rule=Host(`longer`)", "web/2" + protected}, "1 omitted; " + guard + "; guard priority=8 rule=Host(`longer`)"},
 		{"other service", "", []string{"web/1" + site, "web/2" + site + "S.web.loadbalancer.sticky.cookie=true"}, "1 omitted"},
-		{"shared service", "", []string{"a/1" + site + "S.s.loadbalancer.server.port=1", "b/2 R.b.rule=Host(`b`) S.s.loadbalancer.server.port=2"}, ""},
-		{"equal meaning", "", []string{
-			"web/1" + site + "R.web.entryPoints=a,_b S.web.loadBalancer.passHostHeader=true", "web/2" + site + "R.web.entrypoints=a,b",
-		}, ""},
-		{"case of a header", "", []string{
-			"web/1" + site + "M.h.headers.customRequestHeaders.X=1", "web/2" + site + "M.h.headers.customRequestHeaders.x=1",
-		}, "1 omitted"},
+		{"other container name", "", []string{"blue/1" + site, "green/2" + site}, ""},
+		{"not enabled", "", []string{"web/1 traefik.enable=true" + site, "web/2" + otherSite}, ""},
+		{"other Traefik", "Label(`seen`,`a`)", []string{"web/1 seen=a" + site, "web/2 seen=b" + otherSite}, ""},
+		{"disabled", "", []string{"web/1 traefik.enable=false" + protected}, ""},
 
-		{"disabled", "", []string{"web/1" + site, "other/2 traefik.enable=false" + site}, "2 omitted"},
-		{"not enabled", "", []string{"web/1 traefik.enable=true" + site, "other/2" + site}, "2 omitted"},
-		{"other Traefik", "constraints=Label(`seen`,`a`)", []string{"web/1 seen=a" + site, "other/2 seen=b" + protected + oldAuth}, "2 omitted"},
+		{"other type", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + "M.auth.compress=true"}, "1 omitted; guard priority=10 rule=Host(`a`); " + guard},
+		{"renamed router", "", []string{"web/1 R.old.rule=Host(`a`)" + shared, "web/2 R.b.rule=Host(`b`) R.old.rule=Host(`c`)" + shared}, "1 omitted"},
+		{"protection of a failed replica", "", []string{"web/1" + site, "web/2 failed" + protected}, "guard priority=10 rule=Host(`a`)"},
+		{"protection of a sick replica", "", []string{"web/1" + site, "web/2 sick" + protected}, guard},
+		{"protection of a draining replica", "", []string{"web/1" + site, "web/2 draining outranked" + protected}, guard},
+		{"protection under a new name", "", []string{"web/1 R.old.rule=Host(`a`)", "web/2" + protected}, "2 services.web-X.loadbalancer.server.port=; guard priority=10 rule=Host(`a`)"},
 
-		{"equal names", "", []string{"web/1 R.a.rule=Host(`a`)", "web/2 R.b.rule=Host(`b`)"}, "1 http.services.web-X.loadbalancer.server.port="},
-		{"equal router names", "", []string{"a/1" + site, "b/2" + otherSite}, "1 http.routers.web-X.rule=Host(`a`)"},
-		{"shared redirection", "", []string{"a/1 R.a.rule=Host(`a`)" + redirect, "b/2 R.b.rule=Host(`b`)" + redirect}, "1 http.routers.all-X.rule=HostRegexp(`.*`)"},
-		{"equal middleware names", "", []string{"a/1" + protected + oldAuth, "b/2 R.b.rule=Host(`b`) R.b.middlewares=auth" + newAuth},
-			"1 http.middlewares.auth-X.basicauth.users=old; 1 http.routers.web.middlewares=auth-X"},
+		{"failed", "", []string{"web/1 failed" + protected + oldAuth}, "guard priority=9 rule=Host(`a`); placeholder middlewares.auth.basicauth.users=old"},
+		{"failed with an old password", "", []string{"web/1 failed" + protected + oldAuth, "web/2" + protected + newAuth}, guard},
+		{"equal middleware names", "", []string{"a/1" + oldAuth, "b/2" + newAuth}, ""},
+		{"mistyped field", "", []string{"web/1" + site + "R.web.middleware=auth R.web.other=1"}, guard},
+		{"middleware of a service", "", []string{"web/1" + site + "S.s.middlewares=auth"}, guard},
+		{"default rule", "", []string{"web/1 R.web.middlewares=auth"}, "guard priority=8"},
+		{"TLS", "", []string{"web/1" + protected + "R.web.tls.certresolver=acme R.web.entryPoints=a"}, "guard entrypoints=a priority=8 rule=Host(`a`) tls=true"},
+		{"new TLS options", "", []string{"web/1" + site + "R.web.tls.options=old", "web/2" + site + "R.web.tls.options=new"},
+			"1 omitted; guard priority=10 rule=Host(`a`) tls.options=new tls=true; " + guard + " tls.options=new tls=true"},
 
-		{"undefined", "", []string{"web/1" + protected}, "1 " + refusal},
-		{"other provider", "", []string{"web/1" + site + "R.web.middlewares=auth@file R.web.service=api@internal"}, ""},
-		{"chain", "", []string{"web/1" + site + "R.web.middlewares=all@docker", "chain/2 sick M.all.chain.middlewares=auth"},
-			"1 http.middlewares.all.chain.middlewares=auth; 1 " + refusal + "; 2 " + refusal},
-		{"TCP", "", []string{"db/1 traefik.tcp.routers.db.middlewares=office"}, "1 tcp.middlewares.office.inflightconn.amount=0"},
-		{"unlisted definition", "", []string{"web/1" + protected, "auth/2 outranked" + oldAuth}, "1 http.middlewares.auth.basicauth.users=old"},
-		{"definition for another Traefik", "", []string{"web/1" + protected, "auth/2 traefik.enable=false" + oldAuth}, "1 " + refusal + "; 2 omitted"},
-		{"undefined service", "", []string{"web/1" + protected + oldAuth + "R.web.service=api", "api/2 sick"}, "1 http.routers.web.service=noop@internal"},
-		{"empty service", "allowEmptyServices", []string{"web/1" + protected + oldAuth + "R.web.service=api", "api/2 sick"}, ""},
-		{"optional router", "", []string{"web/1" + site + "R.web.service=maintenance"}, ""},
+		{"priority 1", "", []string{"web/1" + protected + "R.web.priority=1"}, "guard priority=-1 rule=Host(`a`)"},
+		{"adjacent priorities", "", []string{"web/1" + protected + "R.web.Priority=2 R.a.priority=1 R.b.priority=3 R.c.priority=5"},
+			"1 routers.b.priority=4; 1 routers.web.Priority=3; guard priority=2 rule=Host(`a`)"},
 
-		{"negation", "constraints=!Label(`zone`,`in`)", []string{"a/1 zone=in", "b/2 zone=out", "c/3"}, "1 omitted"},
-		{"label of another reader", "constraints=!Label(`other`,`in`)", []string{"a/1 other=in", "b/2 other=out"}, "1 omitted"},
-		{"pattern", "constraints=!LabelRegex(`zone`,`^in`)", []string{"a/1 zone=in", "b/2 zone=out", "c/3"}, "1 omitted; 2 omitted"},
-		{"empty value", "constraints=Label(`zone`,``)", []string{"a/1 zone=in", "b/2"}, "1 omitted"},
-		{"alternative", "constraints=Label(`seen`,`a`)||!(Label(`zone`,`in`))", []string{"a/1 zone=in seen=a", "b/2 zone=in"}, "2 omitted"},
-		{"conjunction", "constraints=!(Label(`seen`,`a`)&&Label(`zone`,`in`))", []string{"a/1 zone=in seen=a", "b/2 zone=in"}, "1 omitted"},
+		{"equal names", "", []string{"web/1 R.a.rule=Host(`a`)", "web/2 R.b.rule=Host(`b`) R.b.service=web@docker"},
+			"2 routers.b.service=web-X; 2 services.web-X.loadbalancer.server.port="},
+		{"shared service", "", []string{"a/1" + site + shared, "b/2 R.b.rule=Host(`b`)" + shared}, ""},
+		{"shared protected service", "", []string{"a/1" + protected + shared, "b/2 R.b.rule=Host(`b`)" + shared}, "1 omitted; guard priority=9 rule=Host(`a`)"},
+		{"replicas without a common name", "", []string{"a/1" + protected + shared, "b/2" + protected + shared}, guard + "; " + guard},
+		{"reference to a protected service", "", []string{"a/1" + protected + shared, "b/2 R.b.rule=Host(`b`) R.b.service=s"}, guard},
+
+		{"constraint", "!Label(`zone`,`in`)", []string{"a/1 zone=in", "b/2 zone=out", "c/3"}, "1 omitted"},
+		{"label of another reader", "!Label(`other`,`in`)", []string{"a/1 other=in", "b/2 other=out"}, "1 omitted"},
+		{"pattern", "!LabelRegex(`zone`,`in`)", []string{"a/1 zone=in", "b/2 zone=out", "c/3"}, "1 omitted; 2 omitted"},
+		{"empty value", "Label(`zone`,``)", []string{"a/1 zone=in", "b/2"}, "1 omitted"},
+		{"middleware of an excluded container", "!Label(`zone`,`in`)", []string{"a/1 zone=in" + oldAuth}, "1 omitted"},
+		{"label in the default rule", "Host(`{{ index .Labels \"host\" }}`)", []string{"a/1 host=a", "b/2 host=b" + site}, "1 omitted"},
+		{"selected label", "Label(`seen`,`a`)", []string{"a/1 seen=a seen.other=b" + protected}, guard + " seen=a"},
 
 		{"API as server", "", []string{
 			"a/1 S.a.loadbalancer.server.url=http://name:07954", "b/2 S.b.loadBalancer.server.scheme=http://name:7954/#", "c/3 S.c.loadbalancer.server.port=7954",
 		}, "1 omitted; 2 omitted"},
 	} {
-		settings, err := ReadSettings(container.Process{Args: []string{"--" + provider + c.flags}}, files(nil))
-		if err != nil {
-			t.Fatalf("%s: %v", c.name, err)
-		}
-
 		view := viewOf(c.containers...)
-		report := Adapt(view, settings)
+		adapted, report := Adapt(view, settingsOf(t, c.flags))
 
-		if got := changes(viewOf(c.containers...), view); got != c.want {
+		if got := changes(view, adapted); got != c.want {
 			t.Errorf("%s:\ngot  %s\nwant %s", c.name, got, c.want)
 		}
 		if subjects := fmt.Sprint(slices.Collect(maps.Keys(report))); strings.ContainsAny(subjects, "=`") {
@@ -157,14 +174,21 @@ func TestAdapt(t *testing.T) {
 	}
 }
 
+func settingsOf(t testing.TB, text string) (s Settings) {
+	if err := s.search(text); err != nil {
+		t.Fatal(err)
+	}
+
+	return s
+}
+
 func TestManyWithheldLabels(t *testing.T) {
 	line := "web/1"
 	for i := range 1000 {
 		line += fmt.Sprintf(" label%d=x", i)
 	}
 
-	view := viewOf(line)
-	Adapt(view, Settings{constraint: parseConstraint("!Label(`label999`,`x`)")})
+	view, _ := Adapt(viewOf(line), settingsOf(t, "!Label(`label999`,`x`)"))
 
 	if c := view.Containers["1"]; c.IsListed || len(c.Withheld) > 10 {
 		t.Errorf("got %+v", c)
@@ -174,87 +198,67 @@ func TestManyWithheldLabels(t *testing.T) {
 func drawContainer(t *rapid.T, id int) string {
 	pick := func(options ...string) string { return " " + rapid.SampledFrom(options).Draw(t, "word") }
 
-	line := fmt.Sprintf("%s/%d", pick("web", "api"), id) + pick("", "", "sick", "draining", "outranked", "traefik.enable=false")
+	line := fmt.Sprintf("%s/%d hidden=secret", pick("web", "api"), id) + pick("", "", "sick", "failed", "draining", "outranked", "traefik.enable=false")
 
 	for _, router := range []string{"R.a.", "R.b."} {
 		if rapid.Bool().Draw(t, "router") {
-			line += pick(router+"rule=Host(`x`)", router+"rule=Host(`y`)", router+"rule=Path(`/`)", router+"priority=1")
+			line += pick(router+"rule=Host(`x`)", router+"rule=Host(`y`)", router+"priority=1", router+"priority=2")
 			line += pick("", router+"middlewares=m", router+"middlewares=n,m@docker") + pick("", "", router+"service=s")
 		}
 	}
 
-	line += pick("", "M.m.basicauth.users=1", "M.m.basicauth.users=2", "M.m.errors.service=s")
+	line += pick("", "M.m.basicauth.users=1", "M.m.basicauth.users=2", "M.m.chain.middlewares=n")
 	line += pick("", "", "M.n.chain.middlewares=m", "M.n.chain.middlewares=o")
 
 	return line + pick("", "", "S.s.loadbalancer.server.port=1", "S.s.loadbalancer.sticky.cookie=true", "S.web.loadbalancer.server.port=2")
 }
 
-// TestTraefikRemovesNothing merges the served labels as Traefik does.
-func TestTraefikRemovesNothing(t *testing.T) {
+// TestAdaptIsPure also checks that an unchanged cluster causes no event. TestTraefikOracle in e2e checks the effect on Traefik.
+func TestAdaptIsPure(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var lines []string
 		for id := range rapid.IntRange(1, 7).Draw(t, "count") {
 			lines = append(lines, drawContainer(t, id))
 		}
 
-		settings := Settings{allowsEmptyServices: rapid.Bool().Draw(t, "allowEmptyServices")}
-		original, view, again := viewOf(lines...), viewOf(lines...), viewOf(lines...)
-		shared := maps.Clone(view.Containers)
+		view := viewOf(lines...)
+		first, _ := Adapt(view, Settings{})
+		second, _ := Adapt(view, Settings{})
 
-		Adapt(view, settings)
-		Adapt(again, settings)
-
-		if !reflect.DeepEqual(view, again) || !reflect.DeepEqual(shared, original.Containers) {
+		if !reflect.DeepEqual(first, second) || !reflect.DeepEqual(view, viewOf(lines...)) {
 			t.Fatal("the result varies, or a shared map has changed")
 		}
 
-		merged := config{}
-
-		for id, c := range view.Containers {
-			isUsed := isHealthy(c) || settings.allowsEmptyServices
-			if !c.IsListed || !isUsed || c.Labels["traefik.enable"] == "false" {
-				continue
-			}
-
-			own := parse(c)
-			if len(own.ids("http", routers)) != len(parse(original.Containers[id]).ids("http", routers)) {
-				t.Fatalf("container %s has lost a router: %v", id, c.Labels)
-			}
-
-			for n, d := range own {
-				if merged[n] != nil && merged[n].text() != d.text() {
-					t.Fatalf("%s is both %s and %s", n, merged[n].text(), d.text())
+		for _, c := range first.Containers {
+			for key := range c.Labels {
+				if !view.Prefixes().Selects(key) {
+					t.Fatalf("the reader sees the label %s", key)
 				}
-				merged[n] = d
 			}
-		}
-
-		for n, d := range merged {
-			d.withReferences("http", func(target name) string {
-				if isPublic := n.kind == routers && d["middlewares"].value == ""; merged[target] == nil && !isPublic {
-					t.Fatalf("%s refers to the undefined %s", n, target)
-				}
-
-				return target.id
-			})
 		}
 	})
 }
 
-// BenchmarkAdapt uses the most expensive kind of view, in which all sites have the same names.
+// BenchmarkAdapt uses protected sites with their own names, and replicas that differ and share all names.
 func BenchmarkAdapt(b *testing.B) {
-	for _, count := range []int{1000, 4000} {
-		var lines []string
-		for i := range count {
-			lines = append(lines, fmt.Sprintf("web/%d R.web.rule=Host(`%[1]d`) R.web.middlewares=auth,sso M.auth.basicauth.users=%[1]d traefik.enable=true", i))
-		}
-
-		original := viewOf(lines...)
-
-		b.Run(fmt.Sprint(count), func(b *testing.B) {
-			for b.Loop() {
-				Adapt(&labels.View{Containers: maps.Clone(original.Containers)}, Settings{})
+	for name, format := range map[string]string{
+		"sites":    "web%d/%[1]d R.web%[1]d.rule=Host(`%[1]d`) R.web%[1]d.middlewares=auth%[1]d M.auth%[1]d.basicauth.users=%[1]d traefik.enable=true",
+		"versions": "web/%d R.web.rule=Host(`%[1]d`) R.web.middlewares=auth,sso M.auth.basicauth.users=%[1]d traefik.enable=true",
+		"unnamed":  "web%d/%[1]d R.web.rule=Host(`a`) R.web.middlewares=auth S.web.loadbalancer.server.port=80 traefik.enable=true",
+	} {
+		for _, count := range []int{1000, 4000} {
+			var lines []string
+			for i := range count {
+				lines = append(lines, fmt.Sprintf(format, i))
 			}
-		})
+
+			view := viewOf(lines...)
+
+			b.Run(fmt.Sprint(name, "/", count), func(b *testing.B) {
+				for b.Loop() {
+					Adapt(view, Settings{})
+				}
+			})
+		}
 	}
 }

@@ -1,8 +1,6 @@
 package traefik
 
 import (
-	"cmp"
-	"fmt"
 	"maps"
 	"regexp"
 	"slices"
@@ -14,11 +12,12 @@ import (
 	"github.com/isthmus-net/isthmus/internal/labels"
 )
 
-// The kinds of definitions, as they appear in label keys.
 const (
 	routers     = "routers"
 	middlewares = "middlewares"
 	services    = "services"
+
+	serverPrefix = "loadbalancer.server." // starts the fields in which the replicas of a service may differ
 )
 
 // name identifies a router, a middleware or a service.
@@ -27,32 +26,69 @@ type name struct{ protocol, kind, id string }
 // String returns a text such as "http router web".
 func (n name) String() string { return n.protocol + " " + strings.TrimSuffix(n.kind, "s") + " " + n.id }
 
-// field is one label of a definition. The spelling is the end of the key. It is empty for a value that Traefik adds itself.
-type field struct{ spelling, value string }
+func (n name) key(field string) string {
+	return "traefik." + n.protocol + "." + n.kind + "." + n.id + "." + field
+}
 
-// definition contains the fields of a router, a middleware or a service, by their normalized keys.
-type definition map[string]field
+// reference returns the name that a text such as "auth@docker" refers to.
+func (n name) reference(kind, text string) name {
+	return name{n.protocol, kind, strings.TrimSuffix(strings.TrimSpace(text), "@docker")}
+}
 
-// config contains the definitions of one container, including the implicit ones.
+// definition contains labels by the lowercase names of their fields. A value that Traefik adds itself has no key.
+type definition map[string]label
+
+type label struct{ key, value string }
+
+// equals reports whether Traefik can merge two definitions. It is also false if they only spell a value differently.
+func (d definition) equals(other definition) bool {
+	differs := func(field string) bool {
+		return d[field].value != other[field].value && !strings.HasPrefix(field, serverPrefix)
+	}
+
+	return !slices.ContainsFunc(slices.AppendSeq(slices.Collect(maps.Keys(d)), maps.Keys(other)), differs)
+}
+
+// config contains the definitions of one container.
 type config map[name]definition
 
-var (
-	definitionKey = regexp.MustCompile(`(?i)^traefik\.(http|tcp|udp)\.(routers|middlewares|services)\.([^.]+)\.(.+)$`)
+var definitionKey = regexp.MustCompile(`(?i)^traefik\.(http|tcp|udp)\.(routers|middlewares|services)\.([^.]+)\.(.+)$`)
 
-	// Traefik ignores the case of field names, but not of the keys in these maps.
-	mapPrefix = regexp.MustCompile(`(?i)^(plugin|headers\.(custom\w+|sslproxy)headers|loadbalancer\.healthcheck\.headers)\.`)
-)
+// parse includes the router and the services that Traefik derives from a container, and links routers to their only service.
+func parse(c labels.Container) config {
+	out := config{}
+	spellings := map[name]name{} // Within a container, Traefik ignores the case of a name, and uses its first spelling.
 
-// serverPrefix starts the fields in which the replicas of a service may differ.
-const serverPrefix = "loadbalancer.server."
+	for _, key := range slices.Sorted(maps.Keys(c.Labels)) {
+		if parts := definitionKey.FindStringSubmatch(key); parts != nil {
+			folded := name{strings.ToLower(parts[1]), strings.ToLower(parts[2]), strings.ToLower(parts[3])}
+			if _, exists := spellings[folded]; !exists {
+				spellings[folded] = name{folded.protocol, folded.kind, parts[3]}
+				out[spellings[folded]] = definition{}
+			}
 
-// referenceKinds contains the fields that list the names of other definitions, with the kind of those definitions.
-var referenceKinds = map[string]string{
-	"middlewares":       middlewares,
-	"chain.middlewares": middlewares,
-	"service":           services,
-	"errors.service":    services,
-	"parentrefs":        routers,
+			out[spellings[folded]][strings.ToLower(parts[4])] = label{key, c.Labels[key]}
+		}
+	}
+
+	if len(out.names(routers)) == 0 {
+		out[name{"http", routers, implicitName(c)}] = definition{}
+	}
+
+	explicit := out.names(services)
+
+	for _, n := range out.names(routers) {
+		own := slices.DeleteFunc(slices.Clone(explicit), func(s name) bool { return s.protocol != n.protocol })
+		if len(own) == 0 {
+			own = []name{n.reference(services, implicitName(c))}
+			out[own[0]] = definition{}
+		}
+		if len(own) == 1 && out[n]["service"].value == "" {
+			out[n]["service"] = label{value: own[0].id}
+		}
+	}
+
+	return out
 }
 
 // implicitName returns the name of a container's implicit router and service.
@@ -62,141 +98,45 @@ func implicitName(c labels.Container) string {
 		text = service + "-" + project
 	}
 
-	isSeparator := func(r rune) bool { return !unicode.IsLetter(r) && !unicode.IsNumber(r) }
-
-	return strings.Join(strings.FieldsFunc(text, isSeparator), "-")
+	return strings.Join(strings.FieldsFunc(text, func(r rune) bool { return !unicode.IsLetter(r) && !unicode.IsNumber(r) }), "-")
 }
 
-func parse(c labels.Container) config {
-	out := config{}
-	spellings := map[name]name{} // Within a container, the first spelling of a name applies.
-
-	for _, key := range slices.Sorted(maps.Keys(c.Labels)) {
-		parts := definitionKey.FindStringSubmatch(key)
-		if parts == nil {
-			continue
-		}
-
-		folded := name{strings.ToLower(parts[1]), strings.ToLower(parts[2]), strings.ToLower(parts[3])}
-		if _, exists := spellings[folded]; !exists {
-			spellings[folded] = name{folded.protocol, folded.kind, parts[3]}
-			out[spellings[folded]] = definition{}
-		}
-
-		out[spellings[folded]][normalizeKey(parts[4])] = field{parts[4], c.Labels[key]}
-	}
-
-	out.addImplicit(implicitName(c))
+// names returns the sorted names of the definitions of some kinds.
+func (c config) names(kinds ...string) []name {
+	out := slices.DeleteFunc(slices.Collect(maps.Keys(c)), func(n name) bool { return !slices.Contains(kinds, n.kind) })
+	slices.SortFunc(out, func(a, b name) int { return strings.Compare(a.String(), b.String()) })
 
 	return out
 }
 
-func normalizeKey(key string) string {
-	prefix := cmp.Or(mapPrefix.FindString(key), key)
-
-	return strings.ToLower(prefix) + key[len(prefix):]
+func (c config) serviceOf(router name) name {
+	return router.reference(services, c[router]["service"].value)
 }
 
-// ids returns the names of one kind of definitions.
-func (c config) ids(protocol, kind string) (out []string) {
-	for n := range c {
-		if n.protocol == protocol && n.kind == kind {
-			out = append(out, n.id)
-		}
-	}
+// protection contains the middlewares of a router with their types, such as "basicauth", if the container defines them.
+// All middlewares count, because isthmus cannot know which ones refuse requests. So do TLS options, which can require a
+// client certificate.
+type protection map[name]string
 
-	return out
-}
+// A mistyped field such as "middleware" also asks for protection.
+var middlewareField = regexp.MustCompile(`(^|\.)middleware[^.]*$`)
 
-// addImplicit adds the routers, services and fields that Traefik derives from a container.
-func (c config) addImplicit(id string) {
-	has := func(protocol, kind string) bool { return len(c.ids(protocol, kind)) > 0 }
-	uses := func(protocol string) bool { return has(protocol, routers) || has(protocol, services) }
+// protectionOf follows chains, and includes the middlewares of the router's service.
+func (c config) protectionOf(router name) protection {
+	out := protection{}
 
-	hasOtherProtocol := uses("tcp") || uses("udp")
-	usesHTTP := uses("http") || has("http", middlewares) || !hasOtherProtocol
-
-	if usesHTTP && !has("http", routers) && len(c.ids("http", services)) <= 1 {
-		c[name{"http", routers, id}] = definition{}
-	}
-
-	for _, protocol := range []string{"http", "tcp", "udp"} {
-		if has(protocol, routers) && !has(protocol, services) {
-			c[name{protocol, services, id}] = definition{}
-		}
-
-		own := c.ids(protocol, services)
-
-		for _, router := range c.ids(protocol, routers) {
-			d := c[name{protocol, routers, router}]
-			if d["service"].value == "" && len(own) == 1 {
-				d["service"] = field{value: own[0]}
-			}
-			if d["rule"].value == "" && protocol == "http" {
-				d["rule"] = field{value: "the default rule of " + id}
-			}
-		}
-	}
-}
-
-func (d definition) isImplicit() bool {
-	return !slices.ContainsFunc(slices.Collect(maps.Values(d)), func(f field) bool { return f.spelling != "" })
-}
-
-// text returns a text that is equal for two definitions only if Traefik can merge them.
-func (d definition) text() string {
-	var lines []string
-
-	for key, f := range d {
-		value := f.value
-		if referenceKinds[key] == middlewares || key == "entrypoints" {
-			value = strings.Join(splitList(value), ",")
-		}
-
-		isDefault := key == "loadbalancer.passhostheader" && value == "true"
-		if !isDefault && !strings.HasPrefix(key, serverPrefix) {
-			lines = append(lines, fmt.Sprintf("%q=%q", key, value))
-		}
-	}
-
-	slices.Sort(lines)
-
-	return strings.Join(lines, " ")
-}
-
-func (c config) texts() map[name]string {
-	out := make(map[name]string, len(c))
-	for n, d := range c {
-		out[n] = d.text()
-	}
-
-	return out
-}
-
-func splitList(value string) (items []string) {
-	for item := range strings.SplitSeq(value, ",") {
-		items = append(items, strings.TrimSpace(item))
-	}
-
-	return items
-}
-
-// withReferences returns a copy of the definition in which replace has changed the references to Docker's definitions.
-func (d definition) withReferences(protocol string, replace func(name) string) definition {
-	out := maps.Clone(d)
-
-	for key, kind := range referenceKinds {
-		items := splitList(d[key].value)
-
-		for i, item := range items {
-			id := strings.TrimSuffix(item, "@docker")
-			if id == "" || strings.Contains(id, "@") {
-				continue
+	for queue := []name{router, c.serviceOf(router)}; len(queue) > 0; queue = queue[1:] {
+		for _, field := range slices.Sorted(maps.Keys(c[queue[0]])) {
+			if queue[0].kind == middlewares {
+				out[queue[0]], _, _ = strings.Cut(field, ".")
 			}
 
-			if replacement := replace(name{protocol, kind, id}); replacement != id {
-				items[i] = replacement
-				out[key] = field{d[key].spelling, strings.Join(items, ",")}
+			for text := range strings.SplitSeq(c[queue[0]][field].value, ",") {
+				n := router.reference(middlewares, text)
+				if _, isKnown := out[n]; !isKnown && n.id != "" && (field == "tls.options" || middlewareField.MatchString(field)) {
+					out[n] = ""
+					queue = append(queue, n)
+				}
 			}
 		}
 	}
@@ -204,41 +144,12 @@ func (d definition) withReferences(protocol string, replace func(name) string) d
 	return out
 }
 
-// renamed returns a copy of the configuration in which some definitions have new names.
-func (c config) renamed(ids map[name]string) config {
-	idOf := func(n name) string { return cmp.Or(ids[n], n.id) }
-	out := config{}
-
-	for n, d := range c {
-		d = d.withReferences(n.protocol, idOf)
-
-		// An implicit definition needs a label to get another name. These labels only repeat the defaults.
-		if ids[n] != "" && d.isImplicit() {
-			if n.kind == routers {
-				d["priority"] = field{"priority", "0"}
-			} else {
-				d[serverPrefix+"port"] = field{serverPrefix + "port", ""}
-			}
-		}
-
-		out[name{n.protocol, n.kind, idOf(n)}] = d
-	}
-
-	return out
-}
-
-// replaceIn returns a copy of a container's labels with the definitions of the configuration.
-func (c config) replaceIn(original map[string]string) map[string]string {
-	out := maps.Clone(original)
-	maps.DeleteFunc(out, func(key, _ string) bool { return definitionKey.MatchString(key) })
-
-	for n, d := range c {
-		for _, f := range d {
-			if f.spelling != "" {
-				out[strings.Join([]string{"traefik", n.protocol, n.kind, n.id, f.spelling}, ".")] = f.value
-			}
+func (p protection) covers(other protection) bool {
+	for n, wanted := range other {
+		if own, exists := p[n]; !exists || (own != wanted && own != "" && wanted != "") {
+			return false
 		}
 	}
 
-	return out
+	return true
 }

@@ -1,69 +1,141 @@
 package traefik
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 
-	"github.com/pelletier/go-toml/v2"
-	"go.yaml.in/yaml/v4"
-
+	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
 	"github.com/isthmus-net/isthmus/internal/labels"
 )
 
-// Settings is the part of Traefik's static configuration that decides which containers it uses. The zero value contains
-// Traefik's defaults.
-type Settings struct {
-	constraint          *constraint
-	needsEnable         bool // exposedByDefault=false
-	allowsEmptyServices bool
+// maxTests limits the work for each container.
+const maxTests = 100
+
+// Settings contains the labels that Traefik's constraints and default rule use. isthmus does not parse or evaluate Traefik's
+// configuration. It searches all of its possible sources, so it can find too many labels.
+type Settings struct{ tests map[test]bool }
+
+// test is the use of a label.
+type test struct {
+	key    string
+	value  string // empty if any value can matter
+	inRule bool
 }
 
-// ConstraintKeys returns the sorted keys of the labels that the constraints test.
-func (s Settings) ConstraintKeys() []string {
-	return slices.Compact(slices.Sorted(slices.Values(s.constraint.keys())))
-}
+// The patterns accept the quotes and escapes of Go, YAML, TOML and the shell.
+var (
+	quoted = strings.NewReplacer("Q", "[\\\\\"'`]+", "WORD", `([\w./:@-]+)`).Replace
 
-// options are settings by their lowercase names, such as "providers.docker.constraints".
-type options map[string]string
+	labelUse       = regexp.MustCompile(`\bLabel(Regex)?\s*\(|\.Labels\b`)
+	constraintTest = regexp.MustCompile(quoted(`^Label(Regex)?\s*\(\s*QWORDQ\s*,\s*(?:QWORDQ\s*\))?`))
+	ruleTest       = regexp.MustCompile(quoted(`^\.Labels(?:\s+QWORDQ|\.(\w+))`))
+	substitution   = regexp.MustCompile(`(?i)(constraints|defaultrule)[= ]["']?\$`)
+	fileOption     = regexp.MustCompile(`(?i)configfile[=\s]+["']?(([^\s"';]+).*)`)
+)
 
-const provider = "providers.docker."
+// Read searches the command line, the environment and the configuration files of a container. readFile returns
+// fs.ErrNotExist for a missing file. The result is true if they mention the endpoint. Otherwise, a Traefik that connects to the
+// endpoint has its settings elsewhere.
+func (s *Settings) Read(p container.Process, endpoint string, readFile func(path string) ([]byte, error)) (isFound bool, err error) {
+	texts := slices.Concat(p.Args, p.Env)
 
-// ReadSettings finds the settings of the Traefik in a container. readFile returns fs.ErrNotExist for a missing file. After an
-// error, the result contains the settings that were found nevertheless. Errors never quote the configuration.
-func ReadSettings(p container.Process, readFile func(path string) ([]byte, error)) (Settings, error) {
-	flags := parseFlags(p.Args)
-	file, err := readConfiguration(configurationPaths(p, flags["configfile"]), readFile)
+	for _, file := range configurationPaths(p) {
+		content, err := readFile(file)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return false, fmt.Errorf("read %s: %w", file, err)
+		}
+		if slices.Contains(content, 0) {
+			return false, fmt.Errorf("%s is not UTF-8 text", file)
+		}
 
-	// Traefik uses only one source. A source without the Docker provider cannot be the one that a reader uses.
-	sources := []options{file, flags, parseEnvironment(p.Env)}
-	found := sources[max(0, slices.IndexFunc(sources, options.hasProvider))]
-
-	text := found[provider+"constraints"]
-	s := Settings{
-		constraint:          parseConstraint(text),
-		needsEnable:         !parseBool(found[provider+"exposedbydefault"], true),
-		allowsEmptyServices: parseBool(found[provider+"allowemptyservices"], false),
+		texts = append(texts, string(content))
 	}
 
-	if text != "" && s.constraint == nil {
-		err = cmp.Or(err, errors.New("the constraints are invalid, or depend on a shell variable"))
-	}
+	isComment := func(line string) bool { return strings.HasPrefix(strings.TrimSpace(line), "#") }
+	text := strings.Join(slices.DeleteFunc(strings.Split(strings.Join(texts, "\n"), "\n"), isComment), "\n")
 
-	return s, err
+	return strings.Contains(text, endpoint), s.search(text)
 }
 
-func (o options) hasProvider() bool {
-	for key := range o {
-		if strings.HasPrefix(key, provider) {
+func (s *Settings) search(text string) error {
+	if s.tests == nil {
+		s.tests = map[test]bool{}
+	}
+
+	uses := labelUse.FindAllStringIndex(text, maxTests+1)
+	if len(uses) > maxTests {
+		return fmt.Errorf("they use labels more than %d times", maxTests)
+	}
+	if len(uses) == 0 && substitution.MatchString(text) {
+		return errors.New("a shell supplies the constraints or the default rule")
+	}
+
+	for _, use := range uses {
+		if m := ruleTest.FindStringSubmatch(text[use[0]:]); m != nil {
+			s.tests[test{key: m[1] + m[2], inRule: true}] = true
+		} else if m := constraintTest.FindStringSubmatch(text[use[0]:]); m == nil {
+			return errors.New("they use a label whose key is not written out")
+		} else if m[1] != "" {
+			s.tests[test{key: m[2]}] = true
+		} else {
+			s.tests[test{key: m[2], value: m[3]}] = true
+		}
+	}
+
+	return nil
+}
+
+// configurationPaths returns the files that Traefik looks for (pkg/cli/loader_file.go).
+func configurationPaths(p container.Process) (out []string) {
+	for _, m := range fileOption.FindAllStringSubmatch(strings.Join(p.Args, "\n"), 4) {
+		out = append(out, m[1], m[2]) // The name ends with the argument, or with a word of a script.
+	}
+
+	for _, dir := range []string{"/etc/traefik", "$XDG_CONFIG_HOME", "$HOME/.config", "."} {
+		out = append(out, dir+"/traefik.toml", dir+"/traefik.yaml", dir+"/traefik.yml")
+	}
+
+	variables := map[string]string{"HOME": "/root"}
+	for _, entry := range p.Env {
+		key, value, _ := strings.Cut(entry, "=")
+		variables[key] = value
+	}
+
+	for i, file := range out {
+		if out[i] = os.Expand(file, func(key string) string { return variables[key] }); !path.IsAbs(out[i]) {
+			out[i] = path.Join("/", p.Dir, out[i])
+		}
+	}
+
+	return slices.Compact(slices.Sorted(slices.Values(out)))
+}
+
+// Keys returns the sorted keys of the labels that the settings use.
+func (s Settings) Keys() (keys []string) {
+	for t := range s.tests {
+		keys = append(keys, t.key)
+	}
+
+	return slices.Compact(slices.Sorted(slices.Values(keys)))
+}
+
+// dependOnWithheld reports whether the settings may give another result for a container than with all of its labels.
+func (s Settings) dependOnWithheld(m *member) bool {
+	hasDefaultRule := slices.ContainsFunc(m.config.names(routers), func(n name) bool { return m.config[n]["rule"].value == "" })
+
+	for t := range s.tests {
+		_, isVisible := m.Labels[t.key]
+		hasKey, hasValue := m.Withheld.MayContain(t.key, t.value)
+
+		if !isVisible && (hasValue || (hasKey && t.value == "")) && (hasDefaultRule || !t.inRule) {
 			return true
 		}
 	}
@@ -71,174 +143,19 @@ func (o options) hasProvider() bool {
 	return false
 }
 
-func parseBool(text string, fallback bool) bool {
-	if value, err := strconv.ParseBool(text); err == nil {
-		return value
-	}
+// selectors returns the labels that decide whether Traefik uses a container, and what its default rule is.
+func (s Settings) selectors(c labels.Container) (out map[string]string, isDisabled bool) {
+	keys := append(s.Keys(), cluster.ComposeProject, container.ComposeService)
+	out = map[string]string{}
 
-	return fallback
-}
-
-// isSet returns the value of a boolean label.
-func isSet(c labels.Container, key string, fallback bool) bool {
-	for own, value := range c.Labels {
-		if strings.EqualFold(own, key) {
-			return parseBool(value, fallback)
+	for _, key := range slices.Sorted(maps.Keys(c.Labels)) {
+		if value := c.Labels[key]; strings.EqualFold(key, "traefik.enable") {
+			out["traefik.enable"] = value
+			isDisabled = strings.EqualFold(value, "false")
+		} else if slices.Contains(keys, key) && !definitionKey.MatchString(key) {
+			out[key] = value
 		}
 	}
 
-	return fallback
-}
-
-func parseFlags(args []string) options {
-	if i := slices.IndexFunc(args, shellOption.MatchString); i >= 0 && i+1 < len(args) {
-		args = shellWords(args[i+1])
-	}
-
-	out := options{}
-
-	for i, arg := range args {
-		if !strings.HasPrefix(arg, "-") {
-			continue
-		}
-
-		key, value, hasValue := strings.Cut(strings.TrimLeft(arg, "-"), "=")
-		if !hasValue {
-			value = "true"
-			if i+1 < len(args) && !strings.HasPrefix(args[i+1], "-") {
-				value = args[i+1]
-			}
-		}
-
-		out[strings.ToLower(key)] = value
-	}
-
-	return out
-}
-
-var (
-	shellOption = regexp.MustCompile(`^-[a-z]{0,3}c$`)
-	shellWord   = regexp.MustCompile(`(?s)(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s'"\\;])+`)
-	shellQuote  = regexp.MustCompile(`(?s)'[^']*'|"(?:\\.|[^"\\])*"|\\.|\$`)
-	shellEscape = regexp.MustCompile("\\\\([\"`$\\\\])")
-	shellDollar = regexp.MustCompile(`(^|[^\\])\$[\w{(]`)
-)
-
-// shellWords splits the script of "sh -c". It replaces a variable with a character that makes a constraint invalid.
-func shellWords(script string) (words []string) {
-	unquote := func(part string) string {
-		switch {
-		case part[0] == '\'':
-			return part[1 : len(part)-1]
-		case part[0] == '\\':
-			return part[1:]
-		case part == "$" || shellDollar.MatchString(part):
-			return "\x00"
-		}
-
-		return shellEscape.ReplaceAllString(part[1:len(part)-1], "$1")
-	}
-
-	for _, word := range shellWord.FindAllString(strings.ReplaceAll(script, "\\\n", ""), -1) {
-		words = append(words, shellQuote.ReplaceAllStringFunc(word, unquote))
-	}
-
-	return words
-}
-
-func parseEnvironment(env []string) options {
-	out := options{}
-
-	for _, entry := range env {
-		key, value, _ := strings.Cut(entry, "=")
-		if rest, ok := strings.CutPrefix(strings.ToLower(key), "traefik_"); ok {
-			out[strings.ReplaceAll(rest, "_", ".")] = value
-		}
-	}
-
-	return out
-}
-
-// configurationPaths returns the files that Traefik looks for, in its order (pkg/cli/loader_file.go).
-func configurationPaths(p container.Process, explicit string) (out []string) {
-	variables := map[string]string{"HOME": "/root"}
-	for _, entry := range p.Env {
-		key, value, _ := strings.Cut(entry, "=")
-		variables[key] = value
-	}
-
-	add := func(file string) {
-		file = os.Expand(file, func(key string) string { return variables[key] })
-		if !path.IsAbs(file) {
-			file = path.Join("/", p.Dir, file)
-		}
-		if !slices.Contains(out, file) {
-			out = append(out, file)
-		}
-	}
-
-	if explicit != "" {
-		add(explicit)
-	}
-
-	for _, dir := range []string{"/etc/traefik", "$XDG_CONFIG_HOME", "$HOME/.config", "."} {
-		for _, extension := range []string{"toml", "yaml", "yml"} {
-			add(dir + "/traefik." + extension)
-		}
-	}
-
-	return out
-}
-
-// readConfiguration returns the settings in the first file that exists.
-func readConfiguration(paths []string, readFile func(string) ([]byte, error)) (options, error) {
-	for _, file := range paths {
-		content, err := readFile(file)
-		if errors.Is(err, fs.ErrNotExist) {
-			continue
-		}
-		if err != nil {
-			return nil, fmt.Errorf("read %s: %w", file, err)
-		}
-
-		tree, ok := decode(file, content)
-		if !ok {
-			return nil, fmt.Errorf("%s has a syntax error", file)
-		}
-
-		out := options{}
-		for key, value := range subtree(subtree(tree, "providers"), "docker") {
-			if value != nil {
-				out[provider+strings.ToLower(key)] = fmt.Sprint(value)
-			}
-		}
-
-		return out, nil
-	}
-
-	return nil, nil
-}
-
-// decode returns no error, because the decoders quote their input.
-func decode(file string, content []byte) (tree map[string]any, ok bool) {
-	defer func() { _ = recover() }() // A container's file must not be able to stop the plugin.
-
-	unmarshal := yaml.Unmarshal
-	if strings.EqualFold(path.Ext(file), ".toml") {
-		unmarshal = toml.Unmarshal
-	}
-
-	err := unmarshal(content, &tree)
-
-	return tree, err == nil
-}
-
-func subtree(tree map[string]any, key string) map[string]any {
-	for own, value := range tree {
-		if child, isTree := value.(map[string]any); isTree && strings.EqualFold(own, key) {
-			return child
-		}
-	}
-
-	return nil
+	return out, isDisabled
 }

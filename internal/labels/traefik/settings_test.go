@@ -3,6 +3,8 @@ package traefik
 import (
 	"fmt"
 	"io/fs"
+	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
@@ -21,46 +23,76 @@ func files(contents map[string]string) func(string) ([]byte, error) {
 
 func TestReadSettings(t *testing.T) {
 	const (
+		endpoint = "127.0.0.12:7954"
 		flag     = "--providers.docker.constraints"
-		variable = "TRAEFIK_PROVIDERS_DOCKER_CONSTRAINTS=Label(`env`,`x`)"
-		inYAML   = "# constraints: Label(`comment`,`x`)\nproviders:\n  Docker:\n    exposedByDefault: false\n    constraints: >-\n      Label(`a`,`x`) &&\n      !LabelRegex(`b`,`x`)\n"
-		inTOML   = "[providers.docker]\nconstraints = \"Label(\\\"toml\\\", `x`)\"\n"
+		inYAML   = "# constraints: Label(`comment`,`x`)\nproviders:\n  docker:\n    endpoint: tcp://" + endpoint + "\n    constraints: >-\n      Label(`a`,\n      `x`) &&\n      !LabelRegex(`b`,`x`)\n"
+		inTOML   = "[providers.docker]\nendpoint = 'tcp://" + endpoint + "'\nconstraints = \"Label(\\\"toml\\\", `x`)\"\n"
 	)
 
 	for _, c := range []struct {
 		args, env  []string
 		file, text string
-		want       string // the keys of the constraints, whether containers must be enabled, and the error
+		want       string // whether the endpoint is found, the tests, and the error
 	}{
-		{want: "[] false <nil>"},
-		{args: []string{flag + "=Label(`a`,`x`)", "--Providers.Docker.ExposedByDefault=false"}, env: []string{variable}, want: "[a] true <nil>"},
-		{args: []string{"traefik", "--providers.docker.exposedbydefault", flag, "Label(`a`,`x`)"}, want: "[a] false <nil>"},
-		{env: []string{variable}, want: "[env] false <nil>"},
-		{args: []string{flag + "=Label(`flag`,`x`)"}, file: "/etc/traefik/traefik.yml", text: inYAML, want: "[a b] true <nil>"},
-		{args: []string{"--configFile=my.toml"}, file: "/work/my.toml", text: inTOML, want: "[toml] false <nil>"},
-		{env: []string{"HOME=/home/me"}, file: "/home/me/.config/traefik.toml", text: inTOML, want: "[toml] false <nil>"},
-		{args: []string{"-ec", "init; exec traefik \\\n '" + flag + "=!Label(`a`, `x$`)'"}, want: "[a] false <nil>"},
-		{args: []string{"-c", "traefik " + flag + "=\"Label(\\`a\\`, \\\"x\\\")\""}, want: "[a] false <nil>"},
-		{args: []string{"-c", "traefik " + flag + "=\"Label(\\`a\\`, \\`$ZONE\\`)\""}, want: "[] false the constraints are invalid"},
-		{args: []string{flag + "=Label(`secret`) + 1"}, want: "[] false the constraints are invalid"},
-		{env: []string{variable}, file: "/traefik.toml", text: "secret = secret", want: "[env] false /traefik.toml has a syntax error"},
-		{file: "/traefik.yaml", text: "secret", want: "[] false /traefik.yaml has a syntax error"},
+		{want: "false [] <nil>"},
+		{env: []string{"DOCKER_HOST=tcp://" + endpoint}, want: "true [] <nil>"},
+		{file: "/etc/traefik/traefik.yml", text: "  # endpoint: " + endpoint, want: "false [] <nil>"},
+		{args: []string{flag, "Label(`a`,`x`)"}, env: []string{"TRAEFIK_PROVIDERS_DOCKER_CONSTRAINTS=Label(`env`,`y`)"}, want: "false [a=x env=y] <nil>"},
+		{file: "/etc/traefik/traefik.yml", text: inYAML, want: "true [a=x b=] <nil>"},
+		{file: "/etc/traefik/traefik.yml", text: "\ufeff" + strings.ReplaceAll(inYAML[strings.Index(inYAML, "\n"):], "\n", " \r\n"), want: "true [a=x b=] <nil>"},
+		{file: "/etc/traefik/traefik.toml", text: "\ufeff" + inTOML, want: "true [toml=x] <nil>"},
+		{file: "/etc/traefik/traefik.toml", text: "\xff\xfes\x00e\x00", want: "false [] /etc/traefik/traefik.toml is not UTF-8"},
+		{args: []string{"--configFile=my file.toml"}, file: "/work/my file.toml", text: inTOML, want: "true [toml=x] <nil>"},
+		{args: []string{"--configfile", "/a.toml"}, file: "/a.toml", text: inTOML, want: "true [toml=x] <nil>"},
+		{args: []string{"-c", "exec traefik --configFile='$DIR/a.toml' --x"}, env: []string{"DIR=/d"}, file: "/d/a.toml", text: inTOML, want: "true [toml=x] <nil>"},
+		{env: []string{"HOME=/home/me"}, file: "/home/me/.config/traefik.toml", text: inTOML, want: "true [toml=x] <nil>"},
+		{args: []string{"-c", "traefik " + flag + "=\"Label(\\`a\\`, \\\"x\\\")\""}, want: "false [a=x] <nil>"},
+		{args: []string{"-c", "traefik " + flag + "=\"Label(\\`a\\`, \\`$ZONE\\`)\""}, want: "false [a=] <nil>"},
+		{args: []string{flag + "=Label(`a`,`two words`)"}, want: "false [a=] <nil>"},
+		{args: []string{"Host(`{{ index .Labels \"app.host\" }}{{ .Labels.domain }}`)"}, want: "false [app.host= domain=] <nil>"},
+		{args: []string{"-c", "traefik " + flag + "=\"Label(\\`$secret\\`, \\`x\\`)\""}, want: "false [] they use a label whose key"},
+		{args: []string{"{{ range .Labels }}secret"}, want: "false [] they use a label whose key"},
+		{args: []string{"-c", "traefik " + flag + "=\"$(cat /secret)\""}, want: "false [] a shell supplies"},
+		{file: "/work/traefik.yml", text: strings.Repeat("Label(`a`,`x`)", maxTests), want: "false [a=x] <nil>"},
+		{file: "/work/traefik.yml", text: strings.Repeat("Label(`a`,`x`)", maxTests+1), want: "false [] they use labels more than 100 times"},
 	} {
-		s, err := ReadSettings(container.Process{Args: c.args, Env: c.env, Dir: "/work"}, files(map[string]string{c.file: c.text}))
+		var s Settings
+		isFound, err := s.Read(container.Process{Args: c.args, Env: c.env, Dir: "/work"}, endpoint, files(map[string]string{c.file: c.text}))
 
-		if got := fmt.Sprint(s.ConstraintKeys(), s.needsEnable, err); !strings.HasPrefix(got, c.want) || strings.Contains(got, "secret") {
+		var tests []string
+		for t := range s.tests {
+			tests = append(tests, t.key+"="+t.value)
+		}
+
+		if got := fmt.Sprint(isFound, slices.Sorted(slices.Values(tests)), err); !strings.HasPrefix(got, c.want) || strings.Contains(got, "secret") {
 			t.Errorf("%+v: got %s", c, got)
 		}
 	}
 }
 
+// TestSettingsMemory reads the largest files that the engine's client returns, with contents that are expensive for a parser.
+func TestSettingsMemory(t *testing.T) {
+	for _, line := range []string{"key: 1\n", "a: &a [*a, *a]\n", "[", "Label(", "#\n"} {
+		read := files(map[string]string{"/traefik.yml": strings.Repeat(line, 256<<10/len(line))})
+
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		_, _ = new(Settings).Read(container.Process{}, "endpoint", read)
+		runtime.ReadMemStats(&after)
+
+		if used := after.TotalAlloc - before.TotalAlloc; used > 8<<20 {
+			t.Errorf("%q needs %d bytes", line, used)
+		}
+	}
+}
+
 func FuzzReadSettings(f *testing.F) {
-	f.Add("traefik '--providers.docker.constraints=!Label(`a`,`b`)' \"$X\" \\", "[providers.docker]\nconstraints = 1")
+	f.Add("traefik --configFile=$X '--providers.docker.constraints=!Label(`a`,`b`)'", "{{ index .Labels \"a\" }}")
 
 	f.Fuzz(func(_ *testing.T, script, text string) {
-		for _, file := range []string{"/traefik.toml", "/traefik.yml"} {
-			s, _ := ReadSettings(container.Process{Args: []string{"-c", script}}, files(map[string]string{file: text}))
-			Adapt(viewOf("web/1 a=b"), s)
-		}
+		var s Settings
+		_, _ = s.Read(container.Process{Args: []string{"-c", script}}, "endpoint", files(map[string]string{"/traefik.yml": text}))
+
+		Adapt(viewOf("web/1 a=b"), s)
 	})
 }
