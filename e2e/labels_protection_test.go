@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -35,6 +36,8 @@ func TestTraefikProtection(t *testing.T) {
 		{"middleware", s.addMiddleware},
 		{"constraints", s.keepsConstraints},
 		{"equal-names", s.separatesSites},
+		{"equal-middlewares", s.keepsPasswordsApart},
+		{"settings", s.needsSettings},
 		{"forwarded", s.hidesAPI},
 		{"failed-host", s.failDefiningHost},
 	})
@@ -46,7 +49,7 @@ type protectedSite struct {
 	ports []int // the proxies' published HTTP ports; each TCP entry point has the number plus 10
 }
 
-// Traefik 2 has its settings in flags, and Traefik 3 in a file behind a symbolic link.
+// Traefik 2 has its settings in flags, and Traefik 3 in a file with a byte-order mark behind a symbolic link.
 const proxiesFile = `name: proxies
 services:
   two:
@@ -70,7 +73,7 @@ networks:
   app: {external: true}
 `
 
-const traefikFile = `global: {checkNewVersion: false}
+const traefikFile = "\ufeff" + `global: {checkNewVersion: false}
 entryPoints:
   http: {address: ":80"}
   raw: {address: ":81"}
@@ -326,8 +329,46 @@ func (s *protectedSite) separatesSites(t *testing.T) {
 	for site, backend := range backends {
 		s.awaitSite(t, site+".test/", backend)
 	}
+}
 
-	awaitPrints(t, s.Host(1), "isthmus status", "gets site on host1 as a separate site", "status=0")
+// keepsPasswordsApart starts a site with its own middleware of the name that another site refers to.
+func (s *protectedSite) keepsPasswordsApart(t *testing.T) {
+	defer s.neverServes(t, "shop.test/login")()
+
+	runSite(t, s.Host(2), "third", "third", "traefik.http.middlewares.login.basicauth.users="+htpasswd("third"))
+	s.awaitStatus(t, "shop.test/login", "third", http.StatusBadGateway)
+
+	docker(t, s.Host(2), "rm", "-f", "third")
+	s.awaitStatus(t, "shop.test/login", "login", http.StatusOK)
+}
+
+// needsSettings runs Traefik in the namespace of the reader, first with settings that a script hides.
+func (s *protectedSite) needsSettings(t *testing.T) {
+	const (
+		flags      = "--global.checkNewVersion=false --entryPoints.http.address=:8000 --entryPoints.raw.address=:8001 --providers.docker.endpoint=tcp://" + api.Address
+		constraint = `--providers.docker.constraints=!Label("tier","internal")`
+	)
+
+	h := s.Host(1)
+	owner := run(t, h, "owner", "app", "--network-alias", "proxy")
+	start := []string{"run", "-d", "--name", "guest", "--network", "container:owner", "-v", "/srv/start.sh:/start.sh", "--entrypoint", "/start.sh"}
+	get := owner.inSandbox() + "curl -s -o /dev/null -w '%{http_code}' http://127.0.0.1:8000 -H Host:"
+
+	runSite(t, s.Host(2), "intranet", "intranet", "tier=internal")
+	lab.Must(t)("", h.WriteFile("/srv/start.sh", "#!/bin/sh\nexec traefik "+flags+" '"+constraint+"'\n", 0o755))
+
+	docker(t, h, append(start, "traefik:3")...)
+	awaitPrints(t, h, "docker logs guest", "isthmus cannot read the settings of Traefik")
+	awaitPrints(t, h, "isthmus status", "Traefik in owner gets no list", "status=1")
+	awaitPrints(t, h, get+"intranet.test", "404")
+
+	docker(t, h, "rm", "-f", "guest")
+	docker(t, h, append(start, "-e", "SETTINGS="+flags+" "+constraint, "traefik:3")...)
+	awaitPrints(t, h, get+"open.test", "200")
+	awaitPrints(t, h, get+"intranet.test", "404")
+	awaitPrints(t, h, "isthmus status", "Reader owner does not see intranet on host2", "status=0")
+
+	docker(t, h, "rm", "-f", "guest", "owner")
 }
 
 func (s *protectedSite) hidesAPI(t *testing.T) {
@@ -341,26 +382,51 @@ func (s *protectedSite) hidesAPI(t *testing.T) {
 	awaitPrints(t, s.Host(1), reader.inSandbox()+"curl -sH 'X-Forwarded-For: 10.99.0.90' "+api.Address+"/containers/json", "a proxy has forwarded")
 }
 
+// failDefiningHost stops the host that has a shared middleware, a shared service, and the only router that protects /billing.
 func (s *protectedSite) failDefiningHost(t *testing.T) {
-	defer s.neverServes(t, "shop.test/admin", "shop.test/login", "shop.test/tools")()
+	const router = "traefik.http.routers.billing"
 
-	lab.Must(t)("", s.HostDown(3))
+	docker(t, s.Host(3), "run", "-d", "--name", "billing", "--restart", "always", "--network", "app", "-l", "traefik.enable=true",
+		"-l", router+".rule=Host(`shop.test`) && PathPrefix(`/billing`)", "-l", router+".middlewares=login", "nginx:alpine")
+	s.awaitStatus(t, "shop.test/billing", "", http.StatusUnauthorized)
 
-	s.awaitStatus(t, "shop.test/login", "login", http.StatusInternalServerError)
-	s.awaitStatus(t, "shop.test/tools", "new", http.StatusTeapot)
-	s.awaitSite(t, "shop.test/", s.backendsOn(t, s.Hosts()[:2])...)
-	s.awaitStatus(t, "shop.test/admin", "new", http.StatusOK)
-	awaitPrints(t, s.Host(1), "isthmus status", "defines the http middleware login", "defines the tcp middleware office")
+	stop := s.neverServes(t, "shop.test/admin", "shop.test/login", "shop.test/tools", "shop.test/billing")
+	defer stop()
 
-	for _, port := range s.ports {
-		lab.Must(t)("", s.checkStatus(port+10, "raw.test/", "", 0))
+	isGuarded := func() {
+		awaitPrints(t, s.Host(1), "isthmus status", "keeps the middlewares of billing on host3")
+		s.awaitSite(t, "shop.test/", s.backendsOn(t, s.Hosts()[:2])...)
+		s.awaitStatus(t, "shop.test/billing", "", http.StatusBadGateway)
+		s.awaitStatus(t, "shop.test/tools", "", http.StatusBadGateway)
+		s.awaitStatus(t, "shop.test/login", "login", http.StatusOK)
+		s.awaitStatus(t, "shop.test/admin", "new", http.StatusOK)
 	}
 
+	lab.Must(t)("", s.HostDown(3))
+	isGuarded()
+
+	for _, port := range s.ports {
+		lab.Must(t)("", s.checkStatus(port+10, "raw.test/", "", http.StatusOK))
+	}
+
+	// A new site shows that the proxies have a list from the restarted plugin.
+	lab.Must(t)("", replacePlugin(t.Context(), s.Host(1), s.ref))
+	s.awaitSite(t, "restarted.test/", runSite(t, s.Host(2), "restarted", "restarted"))
+	isGuarded()
+
 	lab.Must(t)("", s.HostUp(3))
-	s.awaitStatus(t, "shop.test/login", "login", http.StatusOK)
+	s.awaitStatus(t, "shop.test/billing", "login", http.StatusOK)
+
+	lab.Must(t)("", s.HostDown(3))
+	isGuarded()
+	stop()
+
+	sh(t, s.Host(1), "isthmus node rm host3")
+	s.awaitStatus(t, "shop.test/billing", "", http.StatusOK)
 }
 
-// TestCaddyProtection starts a replica whose matcher and password differ from those of the running replica.
+// TestCaddyProtection starts a replica whose matcher and password differ from those of the running replica. Then the host
+// with a snippet and a protected path fails.
 func TestCaddyProtection(t *testing.T) {
 	t.Parallel()
 
@@ -388,4 +454,27 @@ func TestCaddyProtection(t *testing.T) {
 	s.awaitStatus(t, "shop.test/admin", "new", http.StatusOK)
 	s.awaitSite(t, "shop.test/", containerHostname(t, s.Host(2), "web"))
 	awaitPrints(t, s.Host(1), "isthmus status", "does not see web on host1", "status=0")
+
+	start := func(h *lab.Host, name string, labels ...string) {
+		docker(t, h, slices.Concat([]string{"run", "-d", "--name", name, "--network", "app"}, strings.Split("-l\n"+strings.Join(labels, "\n-l\n"), "\n"), []string{"nginx:alpine"})...)
+	}
+
+	hash, err := bcrypt.GenerateFromPassword([]byte("wiki"), bcrypt.MinCost)
+	user := "admin=" + lab.Must(t)(string(hash), err)
+
+	start(s.Host(2), "snippet", "caddy=(auth)", "caddy.basic_auth."+user)
+	start(s.Host(2), "billing", "caddy=http://blog.test", "caddy.handle=/billing*", "caddy.handle.basic_auth."+user, "caddy.handle.reverse_proxy={{upstreams 80}}")
+	start(s.Host(1), "wiki", "caddy=http://wiki.test", "caddy.import=auth", "caddy.reverse_proxy={{upstreams 80}}")
+	start(s.Host(1), "blog", "caddy=http://blog.test", "caddy.reverse_proxy={{upstreams 80}}")
+
+	s.awaitSite(t, "blog.test/", containerHostname(t, s.Host(1), "blog"))
+	s.awaitStatus(t, "blog.test/billing", "wiki", http.StatusOK)
+	s.awaitStatus(t, "wiki.test/", "", http.StatusUnauthorized)
+
+	defer s.neverServes(t, "wiki.test/", "blog.test/billing", "shop.test/staff")()
+
+	lab.Must(t)("", s.HostDown(2))
+	s.awaitStatus(t, "blog.test/billing", "wiki", http.StatusServiceUnavailable)
+	s.awaitStatus(t, "wiki.test/", "wiki", http.StatusOK)
+	s.awaitSite(t, "blog.test/", containerHostname(t, s.Host(1), "blog"))
 }
