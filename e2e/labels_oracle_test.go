@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
+	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
@@ -18,6 +19,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -64,7 +66,46 @@ func TestTraefikOracle(t *testing.T) {
 
 			t.Logf("%d seeds failed; requests by verdict: %v", failures, count)
 			count.check(t)
+
+			isthmus.checkSpecialRouters(t)
 		})
+	}
+}
+
+// checkSpecialRouters covers the routers that the generator does not create: those with the default rule, and those that
+// require a client certificate.
+func (o *oracle) checkSpecialRouters(t *testing.T) {
+	s := newScenario(0)
+
+	add := func(name string, isFailed bool, fields ...string) {
+		c := &webContainer{name: name, isFailed: isFailed, address: netip.MustParseAddr("127.1.0.1"), labels: map[string]string{"traefik.enable": "true"}}
+		for pair := range slices.Chunk(fields, 2) {
+			c.labels["traefik.http.routers."+name+"."+pair[0]] = pair[1]
+		}
+
+		s.containers = append(s.containers, c)
+	}
+
+	add("public", false, "rule", "Method(`GET`)", "priority", "1", "entrypoints", "http")
+	add("broken", false, "middlewares", "missing")
+	add("gone", true, "middlewares", "missing")
+	add("old", true, "rule", "Host(`strict.test`) && Path(`/old`)", "tls", "true", "middlewares", "missing")
+	add("strict", false, "rule", "Host(`strict.test`)", "tls.options", "strict@file")
+	s.addMarker()
+
+	o.load(isthmusAccess(t, s))
+	o.answers(t, s)
+
+	for q, want := range map[webRequest]int{
+		{host: "other"}:  http.StatusOK,
+		{host: "broken"}: http.StatusBadGateway,
+		{host: "gone"}:   http.StatusBadGateway,
+
+		{host: "strict.test", isTLS: true}: 0,
+	} {
+		if got := o.get(q); got.status != want {
+			t.Errorf("%+v gets %s, want status %d", q, got, want)
+		}
 	}
 }
 
@@ -146,7 +187,7 @@ func startOracle(t *testing.T, program string) *oracle {
 	})}
 	t.Cleanup(func() { backends.Close() })
 
-	proxy := exec.Command(program, append(oracleArgs, "--providers.file.filename="+writeDefaultCertificate(t, dir))...)
+	proxy := exec.Command(program, append(oracleArgs, "--providers.file.filename="+writeTLSFile(t, dir))...)
 	proxy.Dir = dir
 	proxy.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 
@@ -168,16 +209,22 @@ func startOracle(t *testing.T, program string) *oracle {
 	lab.Must(t)("", <-started)
 	t.Cleanup(func() { _ = proxy.Wait() })
 
-	transport := &http.Transport{DialContext: func(_ context.Context, network, address string) (conn net.Conn, err error) {
-		err = ns.In(func() (err error) {
-			dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: netip.MustParseAddrPort(address).Addr().AsSlice()}}
-			conn, err = dialer.Dial(network, address)
+	transport := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
+	transport.DialContext = func(_ context.Context, network, address string) (conn net.Conn, err error) {
+		host, port, _ := net.SplitHostPort(address)
 
+		own := "127.0.0.1"
+		if host == "marker" {
+			own = markerClient
+		}
+
+		err = ns.In(func() (err error) {
+			conn, err = (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(own)}}).Dial(network, own+":"+port)
 			return err
 		})
 
 		return conn, err
-	}}
+	}
 	t.Cleanup(transport.CloseIdleConnections)
 
 	o.client = &http.Client{Transport: transport, Timeout: 30 * time.Second}
@@ -185,8 +232,8 @@ func startOracle(t *testing.T, program string) *oracle {
 	return o
 }
 
-// writeDefaultCertificate returns a dynamic configuration. Without it, Traefik generates an RSA key for each change.
-func writeDefaultCertificate(t *testing.T, dir string) string {
+// writeTLSFile returns the path of a dynamic configuration. Without a default certificate, Traefik generates an RSA key for each change.
+func writeTLSFile(t *testing.T, dir string) string {
 	public, private, _ := ed25519.GenerateKey(nil)
 	template := &x509.Certificate{NotAfter: time.Now().AddDate(1, 0, 0)}
 
@@ -195,18 +242,24 @@ func writeDefaultCertificate(t *testing.T, dir string) string {
 	key, keyErr := x509.MarshalPKCS8PrivateKey(private)
 
 	path := filepath.Join(dir, "dynamic.yml")
-	text := fmt.Appendf(nil, "tls: {stores: {default: {defaultCertificate: {certFile: %q, keyFile: %q}}}}", encode("CERTIFICATE", certificate), encode("PRIVATE KEY", key))
+	text := fmt.Appendf(nil, `tls:
+  options: {strict: {clientAuth: {clientAuthType: RequireAnyClientCert}}}
+  stores: {default: {defaultCertificate: {certFile: %q, keyFile: %q}}}
+`, encode("CERTIFICATE", certificate), encode("PRIVATE KEY", key))
 	lab.Must(t)("", errors.Join(certificateErr, keyErr, os.WriteFile(path, text, 0o600)))
 
 	return path
 }
 
 func (o *oracle) get(q webRequest) (a webAnswer) {
-	port := map[bool]int{false: 8000, true: 8001}[q.isTCP]
-	server := map[bool]string{false: "127.0.0.1", true: markerClient}[q.host == "marker"]
+	format := "http://%s:8000%s"
+	if q.isTLS {
+		format = "https://%s:8000%s"
+	} else if q.isTCP {
+		format = "http://%s:8001%s"
+	}
 
-	req, _ := http.NewRequest(http.MethodGet, fmt.Sprintf("http://%s:%d%s", server, port, q.path), nil)
-	req.Host = q.host
+	req, _ := http.NewRequest(http.MethodGet, fmt.Sprintf(format, q.host, q.path), nil)
 	req.Close = q.isTCP // Each connection gets its router once.
 
 	if q.password != "" {

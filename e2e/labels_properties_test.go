@@ -13,7 +13,7 @@ import (
 
 type webRequest struct {
 	host, path, password string
-	isTCP                bool
+	isTCP, isTLS         bool
 }
 
 type webAnswer struct {
@@ -29,7 +29,7 @@ func (s *scenario) requests() []webRequest {
 
 	for _, host := range append(scenarioHosts, "other.test") {
 		for _, path := range append(scenarioPaths, "/") {
-			out = append(out, webRequest{host: host, path: path})
+			out = append(out, webRequest{host: host, path: path}, webRequest{host: host, path: path, isTLS: true})
 		}
 	}
 
@@ -48,7 +48,7 @@ func (s *scenario) claims(q webRequest) (out []claim) {
 	for _, c := range s.containers {
 		for _, r := range c.routers {
 			matches := r.isTCP || ((r.host == "" || r.host == q.host) && strings.HasPrefix(q.path, r.path))
-			if r.isTCP == q.isTCP && matches && !c.isDisabled {
+			if r.isTCP == q.isTCP && r.isTLS == q.isTLS && matches && !c.isDisabled {
 				out = append(out, claim{c, r, r.rank()})
 			}
 		}
@@ -105,9 +105,13 @@ func (s *scenario) passes(claims []claim, q webRequest, a webAnswer) bool {
 		top := slices.DeleteFunc(slices.Clone(claims), func(c claim) bool { return c.rank != claims[0].rank })
 		claims = claims[len(top):]
 
-		// Of equal routers in replicas, each must admit the request.
+		// Of equal routers in replicas and failed containers, each must admit the request.
 		isAdmitted := func(c claim) bool {
-			return !slices.ContainsFunc(top, func(o claim) bool { return o.site == c.site && o.router.name == c.router.name && !s.admits(o, q, a) })
+			return !slices.ContainsFunc(top, func(o claim) bool {
+				counts := o.isFailed || o.name == c.name || (o.project != "" && o.project == c.project)
+
+				return counts && o.site == c.site && o.router.name == c.router.name && !s.admits(o, q, a)
+			})
 		}
 
 		if !slices.ContainsFunc(top, isAdmitted) {
@@ -250,7 +254,7 @@ func (s *scenario) violations(socket, isthmus map[webRequest][]webAnswer, count 
 		// A request with a password is sent only after status 401.
 		got := isthmus[q]
 		if got == nil {
-			got = isthmus[webRequest{host: q.host, path: q.path, isTCP: q.isTCP}]
+			got = isthmus[webRequest{host: q.host, path: q.path, isTCP: q.isTCP, isTLS: q.isTLS}]
 		}
 
 		served := s.containerAt(answers[0].backend)

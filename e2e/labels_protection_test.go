@@ -10,7 +10,6 @@ import (
 	"io"
 	"net/http"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -394,7 +393,7 @@ func (s *protectedSite) failDefiningHost(t *testing.T) {
 	defer stop()
 
 	isGuarded := func() {
-		awaitPrints(t, s.Host(1), "isthmus status", "keeps the middlewares of billing on host3")
+		awaitPrints(t, s.Host(1), "isthmus status", "keeps the guards and middlewares of billing on host3")
 		s.awaitSite(t, "shop.test/", s.backendsOn(t, s.Hosts()[:2])...)
 		s.awaitStatus(t, "shop.test/billing", "", http.StatusBadGateway)
 		s.awaitStatus(t, "shop.test/tools", "", http.StatusBadGateway)
@@ -456,14 +455,15 @@ func TestCaddyProtection(t *testing.T) {
 	awaitPrints(t, s.Host(1), "isthmus status", "does not see web on host1", "status=0")
 
 	start := func(h *lab.Host, name string, labels ...string) {
-		docker(t, h, slices.Concat([]string{"run", "-d", "--name", name, "--network", "app"}, strings.Split("-l\n"+strings.Join(labels, "\n-l\n"), "\n"), []string{"nginx:alpine"})...)
+		sh(t, h, fmt.Sprintf("docker run -d --name %s --network app -l '%s' nginx:alpine", name, strings.Join(labels, "' -l '")))
 	}
 
 	hash, err := bcrypt.GenerateFromPassword([]byte("wiki"), bcrypt.MinCost)
 	user := "admin=" + lab.Must(t)(string(hash), err)
 
 	start(s.Host(2), "snippet", "caddy=(auth)", "caddy.basic_auth."+user)
-	start(s.Host(2), "billing", "caddy=http://blog.test", "caddy.handle=/billing*", "caddy.handle.basic_auth."+user, "caddy.handle.reverse_proxy={{upstreams 80}}")
+	start(s.Host(2), "billing", "caddy=http://blog.test", "caddy.handle=/billing*", "caddy.handle.basic_auth."+user,
+		"caddy.handle.reverse_proxy=", "caddy.handle.reverse_proxy.to={{upstreams 80}}")
 	start(s.Host(1), "wiki", "caddy=http://wiki.test", "caddy.import=auth", "caddy.reverse_proxy={{upstreams 80}}")
 	start(s.Host(1), "blog", "caddy=http://blog.test", "caddy.reverse_proxy={{upstreams 80}}")
 
@@ -472,6 +472,11 @@ func TestCaddyProtection(t *testing.T) {
 	s.awaitStatus(t, "wiki.test/", "", http.StatusUnauthorized)
 
 	defer s.neverServes(t, "wiki.test/", "blog.test/billing", "shop.test/staff")()
+
+	start(s.Host(1), "third", "caddy=(auth)", "caddy.basic_auth.other"+strings.TrimPrefix(user, "admin"))
+	s.awaitStatus(t, "wiki.test/", "wiki", http.StatusUnauthorized)
+	awaitPrints(t, s.Host(1), "isthmus status", "import a snippet of snippet on host2, third on host1")
+	docker(t, s.Host(1), "rm", "-f", "third")
 
 	lab.Must(t)("", s.HostDown(2))
 	s.awaitStatus(t, "blog.test/billing", "wiki", http.StatusServiceUnavailable)

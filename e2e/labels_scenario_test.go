@@ -38,7 +38,7 @@ type webContainer struct {
 
 type webRouter struct {
 	name, host, path string // an empty host or path matches all
-	isTCP            bool
+	isTCP, isTLS     bool
 	priority         int
 	middleware       string // "mark" adds a header, and "chain" contains "auth"
 }
@@ -83,15 +83,25 @@ func oneOf[T any](s *scenario, options ...T) T { return options[s.rand.IntN(len(
 
 func (s *scenario) chance(percent int) bool { return s.rand.IntN(100) < percent }
 
+func newScenario(seed uint64) *scenario {
+	return &scenario{seed: seed, rand: rand.New(rand.NewPCG(seed, 0)), marker: netip.AddrFrom4([4]byte{127, 2, byte(seed >> 8), byte(seed)})}
+}
+
 func generateScenario(seed uint64) *scenario {
-	s := &scenario{seed: seed, rand: rand.New(rand.NewPCG(seed, 0)), marker: netip.AddrFrom4([4]byte{127, 2, byte(seed >> 8), byte(seed)})}
+	s := newScenario(seed)
 
 	for site := range 2 + s.rand.IntN(3) {
 		c := s.newSite(site)
+		isUnnamed := c.service != "" && s.chance(30)
 
 		for replica := range oneOf(s, 1, 1, 2, 3) {
 			if replica > 0 && s.chance(50) {
 				c = s.newVersion(c)
+			}
+
+			// Replicas that docker run has named are separate sites for isthmus.
+			if isUnnamed {
+				c.name, c.project = fmt.Sprint("unnamed", site, "-", replica), ""
 			}
 
 			s.addReplica(c)
@@ -106,7 +116,12 @@ func generateScenario(seed uint64) *scenario {
 
 	// The order of creation is independent of the versions, because the clocks of hosts differ.
 	s.rand.Shuffle(len(s.containers), func(i, j int) { s.containers[i], s.containers[j] = s.containers[j], s.containers[i] })
+	s.addMarker()
 
+	return s
+}
+
+func (s *scenario) addMarker() {
 	s.containers = append(s.containers, &webContainer{site: -1, name: "marker", address: s.marker, labels: map[string]string{
 		"traefik.enable":                          "true",
 		"traefik.http.routers.marker.rule":        "Host(`marker`)",
@@ -116,8 +131,6 @@ func generateScenario(seed uint64) *scenario {
 		"traefik.tcp.routers.marker.priority":     "1000000",
 		"traefik.tcp.routers.marker.entrypoints":  "raw",
 	}})
-
-	return s
 }
 
 func (s *scenario) newPassword() string {
@@ -138,6 +151,8 @@ func (s *scenario) newSite(site int) webContainer {
 		c.name, c.project = "app", ""
 	}
 
+	usesTLS := s.chance(40)
+
 	for _, name := range []string{"web", "admin", "api"}[:1+s.rand.IntN(3)] {
 		if sharesName || s.chance(75) {
 			name += fmt.Sprint(site)
@@ -146,6 +161,8 @@ func (s *scenario) newSite(site int) webContainer {
 		}
 
 		r := webRouter{name: name, host: oneOf(s, append(scenarioHosts, scenarioHosts[site%2], "")...), isTCP: len(c.routers) > 0 && s.chance(25)}
+		r.isTLS = usesTLS && !r.isTCP
+
 		if len(c.routers) > 0 || s.chance(30) {
 			r.path = oneOf(s, append(scenarioPaths, "")...)
 		}
@@ -199,7 +216,7 @@ func (s *scenario) newVersion(c webContainer) webContainer {
 	case 4:
 		r.priority = oneOf(s, 0, 2, 100)
 	case 5:
-		added := webRouter{name: fmt.Sprint("new", c.site, c.version), host: r.host, path: oneOf(s, scenarioPaths...)}
+		added := webRouter{name: fmt.Sprint("new", c.site, c.version), host: r.host, isTLS: r.isTLS, path: oneOf(s, scenarioPaths...)}
 		added.middleware = oneOf(s, "", s.newMiddleware(&c, added))
 		c.routers = append(c.routers, added)
 	}
@@ -250,6 +267,11 @@ func (s *scenario) addReplica(c webContainer) {
 		set(kind, r.name, "rule", r.rule())
 		set(kind, r.name, "entryPoints", entry)
 
+		if r.isTLS && c.site%2 == 0 {
+			set(kind, r.name, "tls", "true")
+		} else if r.isTLS {
+			set(kind, r.name, "tls.domains[0].main", "aaaa.test")
+		}
 		if r.priority != 0 {
 			set(kind, r.name, "priority", fmt.Sprint(r.priority))
 		}

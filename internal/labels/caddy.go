@@ -2,9 +2,11 @@ package labels
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
@@ -13,9 +15,10 @@ import (
 // caddy-docker-proxy merges the blocks of all containers. Two versions of a named matcher then match only the requests that
 // both describe, which can remove a protection. Two passwords for one user make Caddy reject its whole configuration.
 var (
-	caddyBlock   = regexp.MustCompile(`^caddy(?:_\d+)?$`)
-	caddyMatcher = regexp.MustCompile(`^(caddy(?:_\d+)?)(\.(?:[^@]*[._])?@[^.]+)(.*)$`)
-	caddyUser    = regexp.MustCompile(`^((caddy(?:_\d+)?)\.(?:.*[._])?basic_?auth(?:_\d+)?)\.([^.]+)$`)
+	caddyUpstreams = regexp.MustCompile(`\S*\{\{[^}]*\bupstreams\b[^}]*\}\}\S*`)
+	caddyBlock     = regexp.MustCompile(`^caddy(?:_\d+)?$`)
+	caddyMatcher   = regexp.MustCompile(`^(caddy(?:_\d+)?)(\.(?:[^@]*[._])?@[^.]+)(.*)$`)
+	caddyUser      = regexp.MustCompile(`^((caddy(?:_\d+)?)\.(?:.*[._])?basic_?auth(?:_\d+)?)\.([^.]+)$`)
 )
 
 // hasCaddyBlock reports whether a container defines a site or a snippet.
@@ -29,9 +32,13 @@ type caddyPart struct {
 	isUser              bool
 }
 
+func serviceOf(c Container) string {
+	return c.Labels[cluster.ComposeProject] + "/" + cmp.Or(c.Labels[container.ComposeService], c.Name)
+}
+
 // caddyParts returns the text of each part that replicas must define equally.
 func caddyParts(c Container) map[caddyPart]string {
-	service := c.Labels[cluster.ComposeProject] + "/" + cmp.Or(c.Labels[container.ComposeService], c.Name)
+	service := serviceOf(c)
 	out := map[caddyPart]string{}
 
 	for _, key := range slices.Sorted(maps.Keys(c.Labels)) {
@@ -80,6 +87,56 @@ func (s *Selection) omitCaddyConflicts() {
 			texts[part] = own
 			part.service = ""
 			texts[part] = own
+		}
+	}
+}
+
+// closeCaddySnippets adds a login without users to each snippet for which different services define other users or matchers.
+// Caddy would combine them, so that the password of one site would open the others.
+func (s *Selection) closeCaddySnippets() {
+	type definition struct {
+		container Container
+		contents  string
+	}
+
+	first := map[string]definition{}
+
+	for _, c := range s.Containers {
+		for _, key := range slices.Sorted(maps.Keys(c.Labels)) {
+			snippet := c.Labels[key]
+			if !c.IsListed || !strings.HasPrefix(snippet, "(") || !caddyBlock.MatchString(key) {
+				continue
+			}
+
+			parts := map[string]string{}
+			for part, text := range caddyParts(c) {
+				if part.site == snippet {
+					parts[part.name] = text
+				}
+			}
+
+			if other, exists := first[snippet]; !exists {
+				first[snippet] = definition{c, fmt.Sprint(parts)}
+			} else if other.contents != fmt.Sprint(parts) && serviceOf(other.container) != serviceOf(c) {
+				c.Labels[key+".basic_auth_7954"] = "bcrypt conflict"
+				s.Clashing = append(s.Clashing, other.container, c)
+			}
+		}
+	}
+}
+
+// removeFailedUpstreams removes the templates for the addresses of failed containers. Without an address, they could make
+// Caddy reject the site, or connect to itself.
+func (s *Selection) removeFailedUpstreams() {
+	for _, c := range s.Containers {
+		for key, value := range c.Labels {
+			if c.IsFailed && strings.HasPrefix(key, "caddy") {
+				c.Labels[key] = strings.TrimSpace(caddyUpstreams.ReplaceAllString(value, ""))
+
+				if c.Labels[key] == "" && strings.HasSuffix(key, ".to") {
+					delete(c.Labels, key)
+				}
+			}
 		}
 	}
 }

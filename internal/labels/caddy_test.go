@@ -1,6 +1,7 @@
 package labels
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -10,22 +11,22 @@ import (
 	"github.com/isthmus-net/isthmus/internal/container"
 )
 
-func TestCaddyConflicts(t *testing.T) {
-	const options = Options("proxy=caddy")
+const caddyOptions = Options("proxy=caddy")
 
-	// A text contains the name of the container and its labels.
-	replica := func(text string, created int64) container.Member {
-		words := strings.Fields(text)
-		report := container.Report{Container: text, Labels: map[string]string{}, Created: time.Unix(created, 0)}
+// replica returns a container for a text with its name and its labels.
+func replica(text string, created int64) container.Member {
+	words := strings.Fields(text)
+	report := container.Report{Container: text, Labels: map[string]string{}, Created: time.Unix(created, 0)}
 
-		for _, word := range words[1:] {
-			key, value, _ := strings.Cut(word, "=")
-			report.Labels[key] = value
-		}
-
-		return container.Member{Record: cluster.Record{Name: words[0], Listing: new(Budget).Describe(&report, options)}, IsFailed: slices.Contains(words, "failed")}
+	for _, word := range words[1:] {
+		key, value, _ := strings.Cut(word, "=")
+		report.Labels[key] = strings.ReplaceAll(value, "+", " ")
 	}
 
+	return container.Member{Record: cluster.Record{Name: words[0], Listing: new(Budget).Describe(&report, caddyOptions)}, IsFailed: slices.Contains(words, "failed")}
+}
+
+func TestCaddyConflicts(t *testing.T) {
 	for _, c := range []struct {
 		older, newer string
 		isOmitted    bool
@@ -46,10 +47,31 @@ func TestCaddyConflicts(t *testing.T) {
 		{"one failed caddy=a", "two caddy=a", true},
 		{"db failed", "web caddy=a", true},
 	} {
-		s := Select(Network{}, options.Readers()[0], []container.Member{replica(c.older, 1), replica(c.newer, 2)})
+		s := Select(Network{}, caddyOptions.Readers()[0], []container.Member{replica(c.older, 1), replica(c.newer, 2)})
 
 		if s.Containers[0].IsListed == c.isOmitted || !s.Containers[1].IsListed {
 			t.Errorf("%+v: omitted %v", c, s.Superseded)
+		}
+	}
+}
+
+func TestCaddyLabels(t *testing.T) {
+	const older = "one caddy=(auth) caddy.basic_auth.a=1"
+
+	for text, want := range map[string]string{
+		"two caddy_1=(auth) caddy_1.basic_auth.b=2": "map[caddy_1:(auth) caddy_1.basic_auth.b:2 caddy_1.basic_auth_7954:bcrypt conflict]",
+		"two caddy_1=(auth) caddy_1.basic_auth.a=1": "map[caddy_1:(auth) caddy_1.basic_auth.a:1]",
+		"two caddy=(other) caddy.basic_auth.b=2":    "map[caddy:(other) caddy.basic_auth.b:2]",
+		"one caddy=(auth) caddy.basic_auth.b=2":     "map[caddy:(auth) caddy.basic_auth.b:2]",
+
+		"two caddy.reverse_proxy={{upstreams}}:80":                                  "map[caddy.reverse_proxy:{{upstreams}}:80]",
+		"two failed caddy.reverse_proxy=/a+http://{{+upstreams+}}:80":               "map[caddy.reverse_proxy:/a]",
+		"two failed caddy.reverse_proxy=/a caddy.reverse_proxy.to={{upstreams+80}}": "map[caddy.reverse_proxy:/a]",
+	} {
+		s := Select(Network{}, caddyOptions.Readers()[0], []container.Member{replica(older, 1), replica(text, 2)})
+
+		if got := fmt.Sprint(s.Containers[1].Labels); got != want {
+			t.Errorf("%s: got %s", text, got)
 		}
 	}
 }

@@ -26,6 +26,8 @@ type Selection struct {
 	Unreported  []container.Member // their engines have not reported them
 	TooLarge    []container.Member
 	Superseded  []Container // see omitCaddyConflicts
+
+	Clashing []Container // see closeCaddySnippets
 }
 
 // Select returns what a reader sees of the containers in a network.
@@ -70,6 +72,8 @@ func Select(n Network, reader Reader, members []container.Member) (s Selection) 
 
 	if reader.Prefixes.match("caddy") {
 		s.omitCaddyConflicts()
+		s.closeCaddySnippets()
+		s.removeFailedUpstreams()
 	}
 
 	return s

@@ -32,6 +32,10 @@ func (l *labelService) proxyNotices() (notices []string) {
 			text := changeTexts[traefik.Superseded]
 			notices = append(notices, fmt.Sprintf(text, key.reader, containersText(s.Superseded, hostName), "users or matchers of Caddy"))
 		}
+		if len(s.Clashing) > 0 {
+			text := "Reader %s refuses the sites that import a snippet of %s, because they define it with different users or matchers. Give each snippet its own name."
+			notices = append(notices, fmt.Sprintf(text, key.reader, containersText(s.Clashing, hostName)))
+		}
 	}
 
 	slices.Sort(notices)
@@ -51,8 +55,7 @@ var changeTexts = map[traefik.ChangeKind]string{
 		"Give each site's service its own name.",
 	traefik.Weaker: "Reader %[1]s refuses the requests of the %[3]s on %[2]s, because a replica has other middlewares for them. " +
 		"Finish the rolling update, or remove the replica's host if it has failed.",
-	traefik.Remembered: "Reader %[1]s keeps the middlewares of %[2]s, and refuses the requests that only they could serve with a middleware. " +
-		"This ends when their host returns or is removed.",
+	traefik.Remembered:  "Reader %[1]s keeps the guards and middlewares of %[2]s until their host returns or is removed.",
 	traefik.Constrained: "Reader %[1]s does not see %[2]s, because its constraints or its default rule use a label that is not selected.",
 	traefik.Reflecting: "Reader %[1]s does not see %[2]s, because a server with port " + labels.Port + " could show all labels to visitors. " +
 		"Use another port.",

@@ -125,6 +125,7 @@ func TestAdapt(t *testing.T) {
 		{"other type", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + "M.auth.compress=true"}, "1 omitted; guard priority=10 rule=Host(`a`); " + guard},
 		{"renamed router", "", []string{"web/1 R.old.rule=Host(`a`)" + shared, "web/2 R.b.rule=Host(`b`) R.old.rule=Host(`c`)" + shared}, "1 omitted"},
 		{"protection of a failed replica", "", []string{"web/1" + site, "web/2 failed" + protected}, "guard priority=10 rule=Host(`a`)"},
+		{"protection of another failed container", "", []string{"a/1" + site, "b/2 failed" + protected}, "guard priority=10 rule=Host(`a`)"},
 		{"protection of a sick replica", "", []string{"web/1" + site, "web/2 sick" + protected}, guard},
 		{"protection of a draining replica", "", []string{"web/1" + site, "web/2 draining outranked" + protected}, guard},
 		{"protection under a new name", "", []string{"web/1 R.old.rule=Host(`a`)", "web/2" + protected}, "2 services.web-X.loadbalancer.server.port=; guard priority=10 rule=Host(`a`)"},
@@ -138,6 +139,8 @@ func TestAdapt(t *testing.T) {
 		{"TLS", "", []string{"web/1" + protected + "R.web.tls.certresolver=acme R.web.entryPoints=a"}, "guard entrypoints=a priority=8 rule=Host(`a`) tls=true"},
 		{"new TLS options", "", []string{"web/1" + site + "R.web.tls.options=old", "web/2" + site + "R.web.tls.options=new"},
 			"1 omitted; guard priority=10 rule=Host(`a`) tls.options=new tls=true; " + guard + " tls.options=new tls=true"},
+		{"TLS options of another site", "", []string{"a/1 failed" + protected + "R.web.tls=true", "b/2 R.b.rule=Host(`A`) R.b.tls.options=b"},
+			"guard priority=8 rule=Host(`A`) tls.options=b tls=true; guard priority=9 rule=Host(`a`) tls.options=b tls=true"},
 
 		{"priority 1", "", []string{"web/1" + protected + "R.web.priority=1"}, "guard priority=-1 rule=Host(`a`)"},
 		{"adjacent priorities", "", []string{"web/1" + protected + "R.web.Priority=2 R.a.priority=1 R.b.priority=3 R.c.priority=5"},

@@ -21,6 +21,7 @@ type router struct {
 	name       name
 	protection protection
 	match      map[string]string // the fields that select its requests
+	tlsOptions string            // for its guard
 	priority   int               // 0 for the default rule, whose length is unknown
 	isFixed    bool              // the priority is not the length of the rule
 }
@@ -32,7 +33,8 @@ const (
 )
 
 var (
-	matchField    = regexp.MustCompile(`^(rule|rulesyntax|entrypoints|parentrefs|tls)(\[\d+\])?$`)
+	matchField    = regexp.MustCompile(`^(rule|rulesyntax|entrypoints|tls)(\[\d+\])?$`)
+	hostMatcher   = regexp.MustCompile(`\bhost\(\s*.([\w.*-]+)`)
 	anyServerName = regexp.MustCompile(`^HostSNI\(.\*.\)$`)
 )
 
@@ -40,7 +42,7 @@ func (a *adapter) routers() (all []*router) {
 	for _, m := range a.members {
 		for _, n := range m.config.names(routers) {
 			d := m.config[n]
-			r := &router{member: m, name: n, protection: m.config.protectionOf(n), match: map[string]string{}}
+			r := &router{member: m, name: n, protection: m.config.protectionOf(n), match: map[string]string{}, tlsOptions: d["tls.options"].value}
 
 			for field, label := range d {
 				if matchField.MatchString(field) {
@@ -75,15 +77,16 @@ func step(priority, direction int) int { return cmp.Or(priority+direction, direc
 // addGuards adds a guard for each protected router, whether or not its container is served.
 func (a *adapter) addGuards(all []*router) {
 	makeRoom(all)
+	alignTLSOptions(all)
 
 	isListed := map[name]bool{}        // by route
-	replacements := map[slot]*router{} // the least protected served router, by scope and by name or route
+	replacements := map[slot]*router{} // the least protected served router, by two of scope, name and route
 
 	for _, r := range all {
 		route := r.route()
 		isListed[route] = isListed[route] || (r.IsListed && !r.IsFailed)
 
-		for _, s := range []slot{{r.scope, r.name}, {r.scope, route}} {
+		for _, s := range []slot{{r.scope, r.name}, {r.scope, route}, {route.id, r.name}} {
 			if r.isServed() && (replacements[s] == nil || !r.protection.covers(replacements[s].protection)) {
 				replacements[s] = r
 			}
@@ -91,9 +94,19 @@ func (a *adapter) addGuards(all []*router) {
 	}
 
 	for _, r := range all {
-		if route := r.route(); len(r.protection) > 0 && r.name.protocol != "udp" {
-			a.guard(r, cmp.Or(replacements[slot{r.scope, route}], replacements[slot{r.scope, r.name}], r), isListed[route])
+		if len(r.protection) == 0 || r.name.protocol == "udp" {
+			continue
 		}
+
+		route := r.route()
+		replacement := cmp.Or(replacements[slot{r.scope, route}], replacements[slot{r.scope, r.name}])
+
+		// Traefik has refused such a conflict with any other container, and a failure must not resolve it.
+		if r.IsFailed {
+			replacement = cmp.Or(replacement, replacements[slot{route.id, r.name}])
+		}
+
+		a.guard(r, cmp.Or(replacement, r), isListed[route])
 	}
 }
 
@@ -112,9 +125,8 @@ func (a *adapter) guard(r, replacement *router, isListed bool) {
 	fields := maps.Clone(r.match)
 	fields["priority"] = strconv.Itoa(priority)
 
-	// If the routers of one host name have different TLS options, Traefik applies none of them.
-	if options := replacement.config[replacement.name]["tls.options"].value; options != "" {
-		fields["tls.options"] = options
+	if r.tlsOptions != "" {
+		fields["tls.options"] = r.tlsOptions
 	}
 
 	id := r.name.reference(routers, r.name.id+"-guard-"+hash(fields, r.scope)[:8])
@@ -148,6 +160,31 @@ func makeRoom(all []*router) {
 		if key := r.config[r.name]["priority"].key; key != "" && raised != original {
 			r.priority = raised
 			r.Labels[key] = strconv.Itoa(raised)
+		}
+	}
+}
+
+// alignTLSOptions gives the guards of routers that are not served the TLS options of their host names. Traefik would apply
+// neither if they differed, and so accept clients without a certificate.
+func alignTLSOptions(all []*router) {
+	byHost := map[string]string{}
+	hostsOf := func(r *router) [][]string {
+		return hostMatcher.FindAllStringSubmatch(strings.ToLower(r.match["rule"]), -1)
+	}
+
+	for _, r := range all {
+		if r.isServed() && r.tlsOptions != "" {
+			for _, host := range hostsOf(r) {
+				byHost[host[1]] = r.tlsOptions
+			}
+		}
+	}
+
+	for _, r := range all {
+		if !r.isServed() {
+			for _, host := range hostsOf(r) {
+				r.tlsOptions = cmp.Or(byHost[host[1]], r.tlsOptions)
+			}
 		}
 	}
 }

@@ -38,7 +38,7 @@ var (
 	constraintTest = regexp.MustCompile(quoted(`^Label(Regex)?\s*\(\s*QWORDQ\s*,\s*(?:QWORDQ\s*\))?`))
 	ruleTest       = regexp.MustCompile(quoted(`^\.Labels(?:\s+QWORDQ|\.(\w+))`))
 	substitution   = regexp.MustCompile(`(?i)(constraints|defaultrule)[= ]["']?\$`)
-	fileOption     = regexp.MustCompile(`(?i)configfile[=\s]+["']?(([^\s"';]+).*)`)
+	fileOption     = regexp.MustCompile(`(?i)configfile[=\s]+["']?(([^\s"';]+).{0,100})`)
 )
 
 // Read searches the command line, the environment and the configuration files of a container. readFile returns
