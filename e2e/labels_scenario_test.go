@@ -151,7 +151,7 @@ func (s *scenario) newSite(site int) webContainer {
 		c.name, c.project = "app", ""
 	}
 
-	usesTLS := s.chance(40)
+	usesTLS, isNumbered := s.chance(40), s.chance(20)
 
 	for _, name := range []string{"web", "admin", "api"}[:1+s.rand.IntN(3)] {
 		if sharesName || s.chance(75) {
@@ -166,7 +166,9 @@ func (s *scenario) newSite(site int) webContainer {
 		if len(c.routers) > 0 || s.chance(30) {
 			r.path = oneOf(s, append(scenarioPaths, "")...)
 		}
-		if s.chance(25) {
+		if isNumbered {
+			r.priority = len(c.routers) + 1
+		} else if s.chance(25) {
 			r.priority = oneOf(s, -2, 1, 2, 3, 100, 101)
 		}
 		if s.chance(map[bool]int{true: 25, false: 75}[r.path == ""]) {
@@ -185,7 +187,7 @@ func (s *scenario) newMiddleware(c *webContainer, r webRouter) string {
 	}
 
 	own := fmt.Sprint("auth", c.site)
-	name := oneOf(s, own, own, own, "auth", "auth", "Auth", "chain", "mark", "auth@file")
+	name := oneOf(s, own, own, "auth", "auth", "auth", "auth", "Auth", "chain", "mark", "auth@file")
 
 	if defined := strings.Replace(name, "chain", "auth", 1); name != "mark" && name != "auth@file" && (name == own || s.chance(70)) {
 		// Within a container, Traefik ignores the case of a name.

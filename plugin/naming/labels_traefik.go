@@ -28,6 +28,7 @@ var (
 // proxy is a local reader of Traefik's labels. labelService.mu guards its fields.
 type proxy struct {
 	ids         []string // of the containers in the sandbox; empty without the Docker socket
+	since       time.Time
 	hasSettings bool
 	settings    traefik.Settings
 	err         error // why the settings are unknown
@@ -48,7 +49,7 @@ func (l *labelService) adaptToTraefik(accesses map[string]api.Access) {
 
 		p := l.proxies[sandbox]
 		if ids := access.View.Sandbox(); p == nil || !slices.Equal(p.ids, ids) {
-			p = &proxy{ids: ids}
+			p = &proxy{ids: ids, since: time.Now()}
 			go l.readSettings(sandbox, p)
 		}
 
@@ -138,7 +139,8 @@ func (l *labelService) unreadSettings() map[string]error {
 
 	out := map[string]error{}
 	for sandbox, p := range l.proxies {
-		if errors.Is(p.err, errNoAnswer) || (p.err != nil && l.server.HasRefused(sandbox)) {
+		isStuck := errors.Is(p.err, errNoAnswer) && time.Since(p.since) > settingsTimeout
+		if isStuck || (p.err != nil && l.server.HasRefused(sandbox)) {
 			out[sandbox] = p.err
 		}
 	}

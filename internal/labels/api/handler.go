@@ -39,11 +39,11 @@ type Access struct {
 	ForTraefik *Access
 }
 
-// Some releases of Traefik send the default User-Agent of a library, so every unknown client may be Traefik.
+// Some releases of Traefik send Go's default User-Agent, so every unknown client that names an API version may be Traefik.
 var otherClient = regexp.MustCompile(`(?i)^(curl|wget|docker-client|docker-sdk-|python|prometheus)`)
 
 func (a Access) forClient(r *http.Request) Access {
-	if a.ForTraefik == nil || otherClient.MatchString(r.UserAgent()) {
+	if a.ForTraefik == nil || otherClient.MatchString(r.UserAgent()) || !versionPrefix.MatchString(r.URL.Path) {
 		return a
 	}
 
@@ -72,7 +72,7 @@ type handler struct {
 	active    int                  // requests that are being answered, except for event streams
 	lastUsed  time.Time            // of the latest answer or event
 
-	hasRefused atomic.Bool // a client has received an Access.Refusal
+	lastRefusal atomic.Int64 // when a client has received an Access.Refusal, in Unix seconds
 }
 
 func newHandler() *handler {
@@ -151,7 +151,7 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case !isRead:
 		h.send(w, r, failure(http.StatusForbidden, errUnsupported))
 	case access.Refusal != nil:
-		h.hasRefused.Store(true)
+		h.lastRefusal.Store(time.Now().Unix())
 		h.send(w, r, failure(http.StatusForbidden, access.Refusal))
 	case access.View == nil:
 		h.send(w, r, failure(http.StatusServiceUnavailable, errNotReady))

@@ -383,10 +383,36 @@ func TestClients(t *testing.T) {
 		"Traefik 3.7.1": true, "Go-http-client/1.1": true, "moby-client/v0.4.0": true, "": true, "unknown (curl)": true,
 		"curl/7.88.1": false, "Wget": false, "Docker-Client/28.5.2 (linux)": false, "docker-sdk-python/7.1.0": false, "Prometheus/3.5.0": false,
 	} {
-		r := &http.Request{Header: http.Header{"User-Agent": {agent}}}
+		for path, want := range map[string]bool{"/v1.24/containers/json": want, "/containers/json": false} {
+			r := &http.Request{URL: &url.URL{Path: path}, Header: http.Header{"User-Agent": {agent}}}
 
-		if got := (Access{View: viewOf(), ForTraefik: adapted}).forClient(r); (got == *adapted) != want {
-			t.Errorf("%q gets %+v", agent, got)
+			if got := (Access{View: viewOf(), ForTraefik: adapted}).forClient(r); (got == *adapted) != want {
+				t.Errorf("%q gets %+v for %s", agent, got, path)
+			}
 		}
 	}
+}
+
+// TestRefusalEnds checks that a refusal is reported only while its client may still be trying.
+func TestRefusalEnds(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		s := &Server{listeners: map[string]*listener{"sandbox": {handler: r.handler}}}
+		r.set(Access{View: viewOf(), ForTraefik: &Access{Refusal: errNotReady}})
+
+		for _, path := range []string{"/version", "/v1.24/version"} {
+			res, err := r.client.Get("http://" + Address + path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			res.Body.Close()
+
+			if want := path != "/version"; s.HasRefused("sandbox") != want || (res.StatusCode == http.StatusForbidden) != want {
+				t.Errorf("%s has status %d", path, res.StatusCode)
+			}
+		}
+
+		if time.Sleep(longestRetry); s.HasRefused("sandbox") {
+			t.Error("the refusal is still reported")
+		}
+	})
 }

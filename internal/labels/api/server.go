@@ -15,6 +15,9 @@ const (
 	// the containers one after another, and Caddy lists them 100 ms after an event.
 	quietTime       = 500 * time.Millisecond
 	shutdownTimeout = 3 * time.Second
+
+	// longestRetry exceeds the time after which Traefik repeats a failed request.
+	longestRetry = 2 * time.Minute
 )
 
 // Config configures a Server. Only tests set the unexported fields.
@@ -134,12 +137,14 @@ func (s *Server) Errors() map[string]error {
 	return out
 }
 
-// HasRefused reports whether a client in a sandbox has received an Access.Refusal.
+// HasRefused reports whether a client in a sandbox has recently received an Access.Refusal.
 func (s *Server) HasRefused(path string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	return s.listeners[path] != nil && s.listeners[path].hasRefused.Load()
+	l := s.listeners[path]
+
+	return l != nil && time.Since(time.Unix(l.lastRefusal.Load(), 0)) < longestRetry
 }
 
 // Close lets the readers finish their current requests, and closes all ports.
