@@ -58,7 +58,7 @@ func TestTraefikOracle(t *testing.T) {
 				isthmus.load(isthmusAccess(t, s))
 
 				if faults := s.violations(socket.answers(t, s), isthmus.answers(t, s), count); len(faults) > 0 {
-					if failures++; failures <= 3 {
+					if failures++; failures <= 5 {
 						t.Errorf("seed %d:\n%s\n%s", n, strings.Join(faults[:min(len(faults), 2)], "\n"), s)
 					}
 				}

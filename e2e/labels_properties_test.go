@@ -211,6 +211,12 @@ func (s *scenario) exception(q webRequest, served *webContainer) string {
 
 			return s.any(func(o *webContainer) bool { return o.site != c.site && o.passwords[name] != "" })
 		}},
+		{"sites have the same name", func(c claim) bool { return c.site != served.site && c.name == served.name }},
+		{"an omitted container causes no conflict", func(c claim) bool {
+			hasName := func(r webRouter) bool { return r.name == c.router.name }
+
+			return c.site != served.site && s.any(func(o *webContainer) bool { return o.site != c.site && slices.ContainsFunc(o.routers, hasName) })
+		}},
 		{"sites define the same service", func(c claim) bool {
 			return c.service != "" && s.any(func(o *webContainer) bool { return o.site != c.site && o.service == c.service })
 		}},

@@ -184,13 +184,16 @@ func (a *adapter) omitSuperseded() {
 	}
 }
 
-// omitExposed omits each protected container that defines the same service as another site, but lacks one of its routers.
+// omitExposed omits each container of a protected site that defines the same service as another site, but lacks one of its routers.
 // A router that only refers to a service does not count, because that is on purpose.
 func (a *adapter) omitExposed(all []*router) {
 	users := map[name]map[name]bool{} // the routers of each service
 	inSite := map[slot]bool{}
+	isProtected := map[string]bool{} // by site
 
 	for _, r := range all {
+		isProtected[r.site] = isProtected[r.site] || r.protections > 0
+
 		if service := r.config.serviceOf(r.name); r.isServed() && r.config[service] != nil {
 			if users[service] == nil {
 				users[service] = map[name]bool{}
@@ -203,7 +206,7 @@ func (a *adapter) omitExposed(all []*router) {
 	for _, m := range a.members {
 		for _, service := range m.config.names(services) {
 			for router := range users[service] {
-				if m.protections == 0 || !m.isServed() {
+				if !isProtected[m.site] || !m.isServed() {
 					break
 				}
 				if m.config[router] == nil && !inSite[slot{m.site, router}] {

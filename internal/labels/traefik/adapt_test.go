@@ -101,6 +101,7 @@ func TestAdapt(t *testing.T) {
 		oldAuth   = " M.auth.basicauth.users=old "
 		newAuth   = " M.auth.basicauth.users=new "
 		shared    = " S.s.loadbalancer.server.port=1 "
+		kept      = "; placeholder middlewares.auth.basicauth.users="
 		guard     = "guard priority=8 rule=Host(`a`)"
 	)
 
@@ -111,8 +112,8 @@ func TestAdapt(t *testing.T) {
 	}{
 		{"public", "", []string{"web/1" + site, "web/2 failed" + site}, ""},
 		{"replicas", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + oldAuth}, guard},
-		{"new password", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + newAuth}, "1 omitted; " + guard},
-		{"undated", "", []string{"web/1" + protected + newAuth, "web/2 undated" + protected + oldAuth}, "2 omitted; " + guard},
+		{"new password", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + newAuth}, "1 omitted; " + guard + kept + "new"},
+		{"undated", "", []string{"web/1" + protected + newAuth, "web/2 undated" + protected + oldAuth}, "2 omitted; " + guard + kept + "new"},
 		{"more middlewares", "", []string{"web/1" + protected + oldAuth, "web/2" + site}, "2 omitted; " + guard},
 		{"new router", "", []string{"web/1" + site, "web/2" + site + "R.api.rule=Host(`api`)"}, ""},
 		{"new rule", "", []string{"web/1" + protected + "R.web.rule=Host(`longer`)", "web/2" + protected}, "1 omitted; " + guard + "; guard priority=8 rule=Host(`longer`)"},
@@ -122,7 +123,8 @@ func TestAdapt(t *testing.T) {
 		{"other Traefik", "Label(`seen`,`a`)", []string{"web/1 seen=a" + site, "web/2 seen=b" + otherSite}, ""},
 		{"disabled", "", []string{"web/1 traefik.enable=false" + protected}, ""},
 
-		{"other type", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + "M.auth.compress=true"}, "1 omitted; guard priority=10 rule=Host(`a`); " + guard},
+		{"other type", "", []string{"web/1" + protected + oldAuth, "web/2" + protected + "M.auth.compress=true"},
+			"1 omitted; guard priority=10 rule=Host(`a`); " + guard + "; placeholder middlewares.auth.compress=true"},
 		{"renamed router", "", []string{"web/1 R.old.rule=Host(`a`)" + shared, "web/2 R.b.rule=Host(`b`) R.old.rule=Host(`c`)" + shared}, "1 omitted"},
 		{"protection of a failed replica", "", []string{"web/1" + site, "web/2 failed" + protected}, "guard priority=10 rule=Host(`a`)"},
 		{"protection of another failed container", "", []string{"a/1" + site, "b/2 failed" + protected}, "guard priority=10 rule=Host(`a`)"},
@@ -130,8 +132,8 @@ func TestAdapt(t *testing.T) {
 		{"protection of a draining replica", "", []string{"web/1" + site, "web/2 draining outranked" + protected}, guard},
 		{"protection under a new name", "", []string{"web/1 R.old.rule=Host(`a`)", "web/2" + protected}, "2 services.web-X.loadbalancer.server.port=; guard priority=10 rule=Host(`a`)"},
 
-		{"failed", "", []string{"web/1 failed" + protected + oldAuth}, "guard priority=9 rule=Host(`a`); placeholder middlewares.auth.basicauth.users=old"},
-		{"failed with an old password", "", []string{"web/1 failed" + protected + oldAuth, "web/2" + protected + newAuth}, guard},
+		{"failed", "", []string{"web/1 failed" + protected + oldAuth}, "guard priority=9 rule=Host(`a`)" + kept + "old"},
+		{"failed with an old password", "", []string{"web/1 failed" + protected + oldAuth, "web/2" + protected + newAuth}, guard + kept + "new"},
 		{"equal middleware names", "", []string{"a/1" + oldAuth, "b/2" + newAuth}, ""},
 		{"mistyped field", "", []string{"web/1" + site + "R.web.middleware=auth R.web.other=1"}, guard},
 		{"middleware of a service", "", []string{"web/1" + site + "S.s.middlewares=auth"}, guard},

@@ -189,28 +189,35 @@ func alignTLSOptions(all []*router) {
 	}
 }
 
-// keepMiddlewares keeps the middlewares of the containers that are not served, unless a replica defines them. Other sites may
-// use them, and must not get the middleware of a third site with the same name.
+// keepMiddlewares keeps the middlewares of the containers that are not served, in the version of a served replica if there is
+// one. Other sites may use them, and must not get the middleware of a third site with the same name.
 func (a *adapter) keepMiddlewares() {
-	isDefined := map[slot]bool{}
+	served := map[slot]definition{}
 
 	for _, m := range a.members {
-		for n := range m.config {
-			isDefined[slot{m.scope + m.site, n}] = isDefined[slot{m.scope + m.site, n}] || m.isServed()
+		for n, d := range m.config {
+			if m.isServed() {
+				served[slot{m.scope + m.site, n}] = d
+			}
 		}
 	}
 
 	for _, m := range a.members {
-		for _, n := range m.config.names(middlewares) {
-			if !isDefined[slot{m.scope + m.site, n}] {
-				// Traefik creates no default router for a container with two services.
-				definitions := map[string]string{closedPort("http", "guard"): "0", closedPort("http", "unused"): "0"}
-				for _, label := range m.config[n] {
-					definitions[label.key] = label.value
-				}
-
-				a.addPlaceholder(m, definitions)
+		for n, d := range m.config {
+			if n.kind != middlewares || m.isServed() {
+				continue
 			}
+			if current := served[slot{m.scope + m.site, n}]; current != nil {
+				d = current
+			}
+
+			// Traefik creates no default router for a container with two services.
+			definitions := map[string]string{closedPort("http", "guard"): "0", closedPort("http", "unused"): "0"}
+			for _, label := range d {
+				definitions[label.key] = label.value
+			}
+
+			a.addPlaceholder(m, definitions)
 		}
 	}
 }
