@@ -1,5 +1,5 @@
-// Package lantest provides LANs for tests. Net is simulated in memory. With the kernel build tag, the package also
-// builds LANs from network namespaces.
+// Package lantest provides LANs for tests. Net is simulated in memory. Namespace builds LANs from network
+// namespaces, and needs root.
 package lantest
 
 import (

@@ -1,5 +1,3 @@
-//go:build kernel || e2e
-
 package lantest
 
 import (
