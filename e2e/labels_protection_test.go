@@ -42,6 +42,32 @@ func TestTraefikProtection(t *testing.T) {
 	})
 }
 
+// TestUpgradeTraefik checks that running proxies keep their sites and their protection during a rolling upgrade.
+func TestUpgradeTraefik(t *testing.T) {
+	t.Parallel()
+
+	m := newMixed(t, previousRelease)
+	s := &protectedSite{newProxySite(t, m.site, "shop"), []int{8002, 8003}}
+	s.start(t)
+
+	defer s.neverServes(t, "shop.test/admin", "shop.test/login", "shop.test/tools")()
+
+	for _, h := range m.Hosts() {
+		lab.Must(t)("", replacePlugin(t.Context(), h, m.current))
+
+		// A new site shows that the proxies follow changes again.
+		s.awaitSite(t, h.Name+".test/", runSite(t, h, h.Name, h.Name))
+
+		for _, port := range s.ports {
+			lab.Must(t)("", s.checkStatus(port, "shop.test/login", "login", http.StatusOK))
+			lab.Must(t)("", s.checkStatus(port, "shop.test/tools", "old", http.StatusOK))
+			lab.Must(t)("", s.checkStatus(port+10, "raw.test/", "", http.StatusOK))
+		}
+
+		s.awaitSite(t, "shop.test/", s.backendsOn(t, s.Hosts())...)
+	}
+}
+
 // A protectedSite has its proxies on host1, and a replica on each host. With Traefik, host3 also has shared definitions.
 type protectedSite struct {
 	*proxySite
