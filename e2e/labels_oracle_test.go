@@ -72,15 +72,22 @@ func TestTraefikOracle(t *testing.T) {
 	}
 }
 
-// checkSpecialRouters covers the routers that the generator does not create: those with the default rule, and those that
-// require a client certificate.
+// checkSpecialRouters covers what the generator does not create: the default rule, client certificates, an invalid shared
+// middleware, and a middleware that refers to a service. A field without a kind belongs to the router of the container's name.
 func (o *oracle) checkSpecialRouters(t *testing.T) {
 	s := newScenario(0)
 
 	add := func(name string, isFailed bool, fields ...string) {
-		c := &webContainer{name: name, isFailed: isFailed, address: netip.MustParseAddr("127.1.0.1"), labels: map[string]string{"traefik.enable": "true"}}
+		c := &webContainer{name: name, isFailed: isFailed, labels: map[string]string{"traefik.enable": "true"}}
+		c.address = netip.AddrFrom4([4]byte{127, 1, 0, byte(len(s.containers) + 1)})
+
 		for pair := range slices.Chunk(fields, 2) {
-			c.labels["traefik.http.routers."+name+"."+pair[0]] = pair[1]
+			key := pair[0]
+			if !strings.HasPrefix(key, "routers.") && !strings.HasPrefix(key, "middlewares.") {
+				key = "routers." + name + "." + key
+			}
+
+			c.labels["traefik.http."+key] = pair[1]
 		}
 
 		s.containers = append(s.containers, c)
@@ -91,20 +98,38 @@ func (o *oracle) checkSpecialRouters(t *testing.T) {
 	add("gone", true, "middlewares", "missing")
 	add("old", true, "rule", "Host(`strict.test`) && Path(`/old`)", "tls", "true", "middlewares", "missing")
 	add("strict", false, "rule", "Host(`strict.test`)", "tls.options", "strict@file")
+	add("mistyped", false, "rule", "Host(`mistyped`)", "middlewares.shared.basicauth.user", "admin")
+	add("shop", false, "rule", "Host(`shop`)", "routers.staff.rule", "Host(`staff`)", "routers.staff.middlewares", "shared")
+	add("pages", false, "rule", "Host(`pages`)", "middlewares", "pages", "middlewares.pages.errors.status", "404", "middlewares.pages.errors.service", "gone")
+	add("front", false, "rule", "Host(`front`)", "routers.common.rule", "Host(`front`) && Path(`/x`)")
+	add("api", false, "rule", "Host(`front`) && Path(`/api`)", "routers.common.rule", "Host(`front`) && Path(`/x`)")
 	s.addMarker()
 
 	o.load(isthmusAccess(t, s))
 	o.answers(t, s)
 
-	for q, want := range map[webRequest]int{
-		{host: "other"}:  http.StatusOK,
-		{host: "broken"}: http.StatusBadGateway,
-		{host: "gone"}:   http.StatusBadGateway,
+	// The result is the name of the container that answers, or else the status.
+	for q, want := range map[webRequest]string{
+		{host: "other"}:  "public",
+		{host: "broken"}: "502",
+		{host: "gone"}:   "502",
+		{host: "shop"}:   "shop",
+		{host: "staff"}:  "502",
+		{host: "pages"}:  "502",
+		{host: "front"}:  "front",
 
-		{host: "strict.test", isTLS: true}: 0,
+		{host: "front", path: "/api"}:      "api",
+		{host: "strict.test", isTLS: true}: "0",
 	} {
-		if got := o.get(q); got.status != want {
-			t.Errorf("%+v gets %s, want status %d", q, got, want)
+		a := o.get(q)
+
+		got := fmt.Sprint(a.status)
+		if a.status == http.StatusOK {
+			got = s.containerAt(a.backend).name
+		}
+
+		if got != want {
+			t.Errorf("%+v gets %s, want %s", q, got, want)
 		}
 	}
 }

@@ -15,10 +15,13 @@ import (
 // caddy-docker-proxy merges the blocks of all containers. Two versions of a named matcher then match only the requests that
 // both describe, which can remove a protection. Two passwords for one user make Caddy reject its whole configuration.
 var (
-	caddyUpstreams = regexp.MustCompile(`\S*\{\{[^}]*\bupstreams\b[^}]*\}\}\S*`)
-	caddyBlock     = regexp.MustCompile(`^caddy(?:_\d+)?$`)
-	caddyMatcher   = regexp.MustCompile(`^(caddy(?:_\d+)?)(\.(?:[^@]*[._])?@[^.]+)(.*)$`)
-	caddyUser      = regexp.MustCompile(`^((caddy(?:_\d+)?)\.(?:.*[._])?basic_?auth(?:_\d+)?)\.([^.]+)$`)
+	caddyMatcher = regexp.MustCompile(`^(caddy(?:_\d+)?)(\.(?:[^@]*[._])?@[^.]+)(.*)$`)
+	caddyUser    = regexp.MustCompile(`^((caddy(?:_\d+)?)\.(?:.*[._])?basic_?auth(?:_\d+)?)\.([^.]+)$`)
+)
+
+var (
+	caddyBlock     = regexp.MustCompile(`^caddy(?:_\d+)?$`)                      // the key of a site or a snippet
+	caddyUpstreams = regexp.MustCompile(`\S*\{\{[^}]*\bupstreams\b[^}]*\}\}\S*`) // a word with the container's addresses
 )
 
 // hasCaddyBlock reports whether a container defines a site or a snippet.
@@ -118,6 +121,7 @@ func (s *Selection) closeCaddySnippets() {
 			if other, exists := first[snippet]; !exists {
 				first[snippet] = definition{c, fmt.Sprint(parts)}
 			} else if other.contents != fmt.Sprint(parts) && serviceOf(other.container) != serviceOf(c) {
+				// The suffix and the realm keep Caddy from merging this login with the others.
 				c.Labels[key+".basic_auth_7954"] = "bcrypt conflict"
 				s.Clashing = append(s.Clashing, other.container, c)
 			}

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/isthmus-net/isthmus/internal/cluster"
 	"github.com/isthmus-net/isthmus/internal/container"
@@ -83,6 +84,17 @@ func TestUnknownSettings(t *testing.T) {
 
 		if !strings.Contains(got, c.want) || accesses["sandbox"].View != view {
 			t.Errorf("%s: got %s", name, got)
+		}
+
+		// No client has been refused, so only a silent engine is a problem, and only after the timeout.
+		l.server = api.New(api.Config{})
+
+		for age, want := range map[time.Duration]bool{0: false, settingsTimeout + time.Second: c.want == "waiting"} {
+			p.since = time.Now().Add(-age)
+
+			if isReported := len(l.unreadSettings()) > 0; isReported != want {
+				t.Errorf("%s: after %v, the problem is reported: %t", name, age, isReported)
+			}
 		}
 	}
 }

@@ -74,7 +74,7 @@ func (s *Settings) search(text string) error {
 	if len(uses) > maxTests {
 		return fmt.Errorf("they use labels more than %d times", maxTests)
 	}
-	if len(uses) == 0 && substitution.MatchString(text) {
+	if substitution.MatchString(text) {
 		return errors.New("a shell supplies the constraints or the default rule")
 	}
 
@@ -95,7 +95,7 @@ func (s *Settings) search(text string) error {
 
 // configurationPaths returns the files that Traefik looks for (pkg/cli/loader_file.go).
 func configurationPaths(p container.Process) (out []string) {
-	for _, m := range fileOption.FindAllStringSubmatch(strings.Join(p.Args, "\n"), 4) {
+	for _, m := range fileOption.FindAllStringSubmatch(strings.Join(p.Args, "\n"), -1) {
 		out = append(out, m[1], m[2]) // The name ends with the argument, or with a word of a script.
 	}
 

@@ -53,6 +53,9 @@ func TestReadSettings(t *testing.T) {
 		{args: []string{"-c", "traefik " + flag + "=\"Label(\\`$secret\\`, \\`x\\`)\""}, want: "false [] they use a label whose key"},
 		{args: []string{"{{ range .Labels }}secret"}, want: "false [] they use a label whose key"},
 		{args: []string{"-c", "traefik " + flag + "=\"$(cat /secret)\""}, want: "false [] a shell supplies"},
+		{args: []string{"-c", "traefik " + flag + "=$C '{{ .Labels.domain }}'"}, want: "false [] a shell supplies"},
+		{args: append(slices.Repeat([]string{"--configFile=/b"}, 10), "--configFile=/a.toml"), file: "/a.toml", text: inTOML, want: "true [toml=x] <nil>"},
+		{args: []string{"--configFile=/a " + strings.Repeat("x", 101)}, file: "/a " + strings.Repeat("x", 101), text: inTOML, want: "false [] <nil>"},
 		{file: "/work/traefik.yml", text: strings.Repeat("Label(`a`,`x`)", maxTests), want: "false [a=x] <nil>"},
 		{file: "/work/traefik.yml", text: strings.Repeat("Label(`a`,`x`)", maxTests+1), want: "false [] they use labels more than 100 times"},
 	} {
